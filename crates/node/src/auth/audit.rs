@@ -63,6 +63,14 @@ impl Action {
     }
 }
 
+/// Returns the detail of the entry for a negative adjustment of `units`.
+pub(crate) fn give_back_detail(units: i64) -> String {
+    match units.unsigned_abs() {
+        1 => "1 unit".to_owned(),
+        units => format!("{units} units"),
+    }
+}
+
 /// Writes an audit entry to the node's log.
 pub(crate) fn log_entry(entry: &AuditEntry) {
     let AuditEntry { principal, address, action, target, key, detail, .. } = truncate(entry.clone());

@@ -27,7 +27,7 @@ mod sessions;
 mod tests;
 
 pub(crate) use access::Access;
-pub(crate) use audit::{Action, log_entry};
+pub(crate) use audit::{Action, give_back_detail, log_entry};
 pub(crate) use gate::{AuthMode, Gate};
 pub(crate) use rules::Operation;
 pub(crate) use sessions::SessionCipher;

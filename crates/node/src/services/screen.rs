@@ -13,7 +13,7 @@ use quorate_proto::v1::operation::Operation as WireOperation;
 use quorate_proto::v1::{self, ErrorCode, place_answer};
 use tonic::Status;
 
-use crate::auth::{Access, Action, Operation, SessionCipher};
+use crate::auth::{Access, Action, Operation, SessionCipher, give_back_detail};
 use crate::control::ControlState;
 use crate::sequencer::Failure;
 
@@ -180,7 +180,7 @@ fn audited(operation: &v1::Operation) -> Option<AuditedCommand> {
     let (action, policy, key, detail) = match operation.operation.as_ref()? {
         WireOperation::Reset(reset) => (Action::KeyReset, reset.policy, &reset.key, String::new()),
         WireOperation::Adjust(adjust) if operation_kind(operation) == CommandKind::GiveBack => {
-            (Action::KeyGiveBack, adjust.policy, &adjust.key, format!("{} units", adjust.units.unsigned_abs()))
+            (Action::KeyGiveBack, adjust.policy, &adjust.key, give_back_detail(adjust.units))
         }
         _ => return None,
     };

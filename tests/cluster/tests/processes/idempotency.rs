@@ -118,7 +118,7 @@ async fn keys_handles_and_rights_belong_to_the_caller_and_not_to_the_connection(
     });
     let entry = entry.await;
     assert!(
-        entry.principal == "token:shop" && entry.target == "bucket" && entry.detail.starts_with("1 units"),
+        entry.principal == "token:shop" && entry.target == "bucket" && entry.detail.starts_with("1 unit;"),
         "{entry:?}"
     );
 }

@@ -8,7 +8,7 @@ use tonic::Status;
 
 use super::route::{Repeat, Routed, mismatch, refusal};
 use super::{Call, check_key, check_units, policy_named, require_upgrade};
-use crate::auth::{Action, Operation};
+use crate::auth::{Action, Operation, give_back_detail};
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
 
@@ -43,7 +43,7 @@ impl<C: Cluster> Call<C> {
         packer.adjust(0, policy, key.as_bytes(), units);
         let executed = self.execute(&key, packer, Repeat::Never).await;
         if units < 0 {
-            self.audit(&executed, Action::KeyGiveBack, &name, &key, &format!("{} units", units.unsigned_abs()));
+            self.audit(&executed, Action::KeyGiveBack, &name, &key, &give_back_detail(units));
         }
         let Answer::Decision(decision) = executed.answer? else { return Err(mismatch()) };
         let limit = decision.limits.first().ok_or_else(mismatch)?;

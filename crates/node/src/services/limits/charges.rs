@@ -18,7 +18,7 @@ use super::records::Scope;
 use super::response::{merge, us};
 use super::send::Guard;
 use super::{handle, require_service};
-use crate::auth::{Action, Operation};
+use crate::auth::{Action, Operation, give_back_detail};
 use crate::caps;
 use crate::control::ControlState;
 use crate::random::Random;
@@ -112,7 +112,7 @@ impl<C: Cluster> Call<C> {
             Err(status) => may_have_charged(status).then(|| format!("; {UNCONFIRMED}")),
         };
         if let Some(note) = note.filter(|_| units < 0) {
-            let detail = format!("{} units{note}", units.unsigned_abs());
+            let detail = give_back_detail(units) + &note;
             self.access.audit(Action::KeyGiveBack, &name, key.as_bytes(), &detail);
         }
         let (receipt, Answer::Decision(decision)) = result? else { return Err(charged(mismatch(), true)) };

@@ -142,7 +142,7 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
         "cert:admin|token.create|leaked||role client",
         "cert:admin|token.revoke|leaked||",
         "cert:admin|token.create|ann||role operator",
-        "token:kept|key.give_back|api||1 units",
+        "token:kept|key.give_back|api||1 unit",
         "token:ann|key.reset|api|user-2|",
         "cert:admin|backup.save|||",
     ];
