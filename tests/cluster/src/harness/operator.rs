@@ -16,11 +16,14 @@ pub const MANY_SHARDS: u32 = 12;
 
 /// Initializes a cluster of `nodes`, retrying until they are reachable. `None` selects the default shard count.
 ///
+/// Only the first node is asked, so the nodes' IDs follow their order: the node that coordinates gets ID 1.
+///
 /// # Panics
 ///
 /// Panics if the cluster is not initialized in time.
 pub async fn init_cluster(nodes: Vec<String>, shards: Option<u32>) -> Admin {
-    init_through(admin_of(nodes.clone()), nodes, shards).await
+    init_through(admin_of(nodes[..1].to_vec()), nodes.clone(), shards).await;
+    admin_of(nodes)
 }
 
 fn admin_of(nodes: Vec<String>) -> Admin {
@@ -39,16 +42,21 @@ impl Cluster {
 
     /// Returns an admin client for all nodes, with the admin's certificate if the cluster has TLS.
     pub fn admin(&self) -> Admin {
-        self.pki.iter().map(|pki| pki.tls("admin", "admin")).fold(admin_of(self.endpoints()), Admin::tls)
+        self.admin_of(self.endpoints())
     }
 
-    /// Like [`init_cluster`] for all nodes, through [`admin`](Self::admin).
+    fn admin_of(&self, nodes: Vec<String>) -> Admin {
+        self.pki.iter().map(|pki| pki.tls("admin", "admin")).fold(admin_of(nodes), Admin::tls)
+    }
+
+    /// Like [`init_cluster`] for all nodes. Returns [`admin`](Self::admin).
     pub async fn init(&self, shards: Option<u32>) -> Admin {
-        init_through(self.admin(), self.endpoints(), shards).await
+        init_through(self.admin_of(self.endpoints()[..1].to_vec()), self.endpoints(), shards).await;
+        self.admin()
     }
 }
 
-/// Like [`init_cluster`], through `admin`.
+/// Like [`init_cluster`], through `admin`. If it has several endpoints, any of those nodes may get ID 1.
 #[expect(clippy::print_stderr, reason = "a failing test must show why initialization failed")]
 pub async fn init_through(admin: Admin, nodes: Vec<String>, shards: Option<u32>) -> Admin {
     let new = NewCluster { nodes, shards, ..NewCluster::default() };

@@ -9,7 +9,7 @@ use std::future::ready;
 use quorate_tests::faults::faulty_node::{CrashPoint, Fault, Stage, WriteKind};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::wait_for_leaders;
-use quorate_tests::harness::operator::init_cluster;
+use quorate_tests::harness::operator::init_through;
 use quorate_tests::load::audit::Audit;
 use quorate_tests::random::{SeededRng, seed, times};
 
@@ -35,7 +35,8 @@ async fn init_with_crashes(draw: &mut SeededRng, sync: &str) -> Cluster {
     let crash_now =
         |node: usize, write| Fault::Crash(CrashPoint { stage: Stage::ALL[(node + first) % 3], write, count: 1 });
     (0..3).for_each(|node| cluster.restart_with(node, crash_now(node, WriteKind::Member)));
-    let made = init_cluster(cluster.endpoints(), Some(2));
+    // Any node may take over from a coordinator that crashed.
+    let made = init_through(cluster.admin(), cluster.endpoints(), Some(2));
     let wait_for_crash = async {
         let mut armed = vec![0, 1, 2, 0, 1, 2];
         while !armed.is_empty() {

@@ -24,8 +24,10 @@ async fn made(nodes: usize, first: usize, name: &str) -> (Cluster, Admin) {
     (0..first).for_each(|node| cluster.restart(node));
     let members = cluster.endpoints()[..first].to_vec();
     let admin = Admin::new(members.clone()).expect("addresses").deadline(Duration::from_secs(30));
+    // The coordinator gets ID 1.
+    let coordinator = Admin::new([members[0].clone()]).expect("an address").deadline(Duration::from_secs(30));
     let new = NewCluster { nodes: members, name: Some(name.to_owned()), shards: Some(1), ..NewCluster::default() };
-    until("the cluster is initialized", || async { admin.cluster_init(new.clone()).await.ok() }).await;
+    until("the cluster is initialized", || async { coordinator.cluster_init(new.clone()).await.ok() }).await;
     (cluster, admin)
 }
 
