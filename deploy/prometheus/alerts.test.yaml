@@ -77,6 +77,8 @@ tests:
     input_series:
       - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="1"}', values: 0.95x10}
       - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="2"}', values: 0.5x10}
+      - {series: 'quorate_shard_idempotency_ratio{job="quorate", instance="a", shard="1"}', values: 0.9x10}
+      - {series: 'quorate_shard_idempotency_ratio{job="quorate", instance="a", shard="2"}', values: 0.2x3 0.95x6}
       - {series: 'quorate_shard_evictions_total{job="quorate", instance="a", shard="1"}', values: 0x3 7x6}
       - {series: 'quorate_shard_evictions_total{job="quorate", instance="a", shard="2"}', values: 9x10}
       - {series: 'quorate_shard_evictions_total{job="quorate", instance="b", shard="2"}', values: 0x3 9x6}
@@ -86,6 +88,11 @@ tests:
         exp_alerts:
           - exp_labels: {job: quorate, shard: "1", severity: warning}
             exp_annotations: {summary: Shard 1 is over 90% full}
+      - alertname: QuorateIdempotencyNearlyFull
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, shard: "2", severity: warning}
+            exp_annotations: {summary: Shard 2 has used over 90% of its memory for idempotency keys or handles}
       - alertname: QuorateEvicts
         eval_time: 6m
         exp_alerts:

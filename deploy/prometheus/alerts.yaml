@@ -35,6 +35,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Shard {{ $labels.shard }} is over 90% full"
+      - alert: QuorateIdempotencyNearlyFull
+        expr: max by (job, shard) (quorate_shard_idempotency_ratio) > 0.9
+        # Keys are kept for 10 minutes, so this memory fills quickly.
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "Shard {{ $labels.shard }} has used over 90% of its memory for idempotency keys or handles"
       - alert: QuorateEvicts
         # Stays for an hour, because a single eviction may have let a key exceed its limit.
         expr: increase((max by (job, shard) (quorate_shard_evictions_total))[1h:1m]) > 0

@@ -244,6 +244,11 @@ fn register_shard_metrics(registry: &mut Registry, status: &v1::NodeStatus) {
         by_shard(status, |replica| ConstGauge::new(f64::from(full(replica)) / 100.0)),
     );
     registry.register(
+        "shard_idempotency_ratio",
+        "Fraction of the shard's memory in use for idempotency keys or for spent handles, whichever is higher",
+        by_shard(status, |replica| ConstGauge::new(f64::from(replica.idempotency_percent) / 100.0)),
+    );
+    registry.register(
         "shard_evictions",
         "Keys of enforced policies evicted because the shard was full; each may have been granted its limit again",
         by_shard(status, |replica| ConstCounter::new(replica.evicted)),

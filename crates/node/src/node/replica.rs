@@ -80,11 +80,12 @@ impl Replica {
     /// Returns the replica's status.
     pub(super) fn status(&self) -> v1::ReplicaStatus {
         let state = self.state.lock();
-        let (usage, bounds) = (state.usage(), state.bounds());
+        let (usage, records, bounds) = (state.usage(), state.idempotency_usage(), state.bounds());
         v1::ReplicaStatus {
             keys: usage.keys,
             keys_percent: percent(usage.keys + usage.resets, bounds.keys),
             sliding_logs_percent: percent(usage.log_bytes, bounds.log_bytes),
+            idempotency_percent: percent(records.key_bytes.max(records.handle_bytes), bounds.session_bytes),
             evicted: usage.evicted,
             overrides: state.override_count(),
             sessions: usage.sessions,

@@ -3,7 +3,7 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use quorate_client::Client;
+use quorate_client::{Client, limit};
 use quorate_proto::v1::{self, topology_client::TopologyClient};
 use quorate_tests::faults::faulty_node::Fault;
 use quorate_tests::harness::Cluster;
@@ -34,6 +34,21 @@ pub(crate) async fn scrape(address: SocketAddr) -> Option<String> {
 
 async fn wait_for_metric(address: SocketAddr, line: &str) {
     until(line, || async { scrape(address).await?.lines().any(|said| said == line).then_some(()) }).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_reports_the_memory_of_idempotency_keys() {
+    let (mut cluster, address) = planned();
+    cluster.restart_with_flags(0, &["--memory-state-bytes=8388608".to_owned()]);
+    apply(&init_cluster(cluster.endpoints(), Some(1)).await, &yearly("api", 1_000)).await;
+    wait_for_metric(address, "quorate_shard_idempotency_ratio{shard=\"1\"} 0.0").await;
+    let limits = Client::builder().endpoints(cluster.endpoints()).limits().expect("the endpoint is valid");
+    // Keys get 1 MiB, and each of these takes about 200 bytes.
+    for number in 0..130 {
+        let keyed = limits.clone().deadline(Duration::from_secs(60)).idempotency_key(format!("call-{number}"));
+        assert!(keyed.check(limit("api", "alice")).await.expect("a decision").decision.allowed);
+    }
+    wait_for_metric(address, "quorate_shard_idempotency_ratio{shard=\"1\"} 0.02").await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
