@@ -249,6 +249,28 @@ faults! {
     DenialExtendsBlock,
     /// Renewing an expired permit that has not been dropped yet makes it count again. Breaks "Never over".
     RenewRevivesPermit,
+    /// A repeat of an idempotency key or of a handle is executed again. Breaks "Never twice".
+    RepeatExecutedAgain,
+    /// A different request with a used idempotency key gets the first request's answer.
+    KeyReuseAccepted,
+    /// A snapshot omits the idempotency records. Breaks "Never twice".
+    SnapshotOmitsRecords,
+    /// An empty node agrees to found a cluster without the answers of the members that it has heard of.
+    HeardMembersIgnored,
+    /// An empty node forgets the members that it has heard of when it restarts.
+    ContactsNotSaved,
+    /// A failed attempt of a multi-shard check refunds its parts although the check was committed.
+    CommittedRoundRefunded,
+    /// A command with an idempotency record whose answer was lost is reported as having charged nothing.
+    KeyedTimeoutHidesCharge,
+    /// A handle's lifetime counts from each answer instead of the grant, so a repeat gets a later expiry.
+    RepeatExtendsHandle,
+    /// A refund and a settlement of one handle use separate records, so both are applied.
+    HandleRefundsAndSettles,
+    /// Empty nodes found a cluster once a majority of their contacts answer, instead of all of them.
+    MajorityFoundsCluster,
+    /// A node that rejoins with an empty data directory gets its old ID back instead of a new one.
+    RejoinKeepsId,
 }
 
 impl Planted {

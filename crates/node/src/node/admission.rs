@@ -67,6 +67,15 @@ pub(super) async fn admit(node: &Node, request: v1::JoinRequest, access: &Access
         }
         ensure_version_supported(node, &member, &request, joiner.commands_version).await?;
         if let Some(former) = former {
+            if quorate_core::planted!(RejoinKeepsId) {
+                let state = member.state();
+                return Ok(v1::JoinResponse {
+                    cluster_id: cluster.to_vec().into(),
+                    cluster_name: state.name.clone(),
+                    node_id: former.0,
+                    nodes: state.nodes.values().map(|node| node.to_wire()).collect(),
+                });
+            }
             replace(node, former, &request, &joiner, access).await?;
         }
     }

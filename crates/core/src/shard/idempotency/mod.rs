@@ -48,9 +48,10 @@ impl Shard {
             return refuse(expired);
         }
         let is_claimed = match self.records.get(key.id, now) {
-            Some(record) if record.digest != key.digest => return refuse(reused),
+            Some(record) if record.digest != key.digest && !crate::planted!(KeyReuseAccepted) => return refuse(reused),
             Some(record) => match (item, record.answer(self.shard)) {
                 (Some(_), (_, Answer::Done)) => record.pool == pool,
+                (Some(_), _) if crate::planted!(RepeatExecutedAgain) => true,
                 (Some(_), stored) => return stored,
                 (None, (first, _)) => return (first, Answer::Done),
             },

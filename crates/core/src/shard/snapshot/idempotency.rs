@@ -15,7 +15,7 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
                        rebuild this replica from the others";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
-    for record in shard.records.iter() {
+    for record in shard.records.iter().filter(|_| !crate::planted!(SnapshotOmitsRecords)) {
         record.encode(&mut blocks.payload);
         blocks.flush_if_full(IDEMPOTENCY)?;
     }

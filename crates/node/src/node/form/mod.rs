@@ -133,7 +133,7 @@ async fn become_member(node: &Node) -> Result<(), Failure> {
             return Ok(());
         }
         let heard = locked(&node.forming.state).heard.clone();
-        if heard != saved {
+        if heard != saved && !quorate_core::planted!(ContactsNotSaved) {
             heard.save(&node.env.disk).await.map_err(disk_failure)?;
             saved = heard;
         }
@@ -183,6 +183,9 @@ async fn step(node: &Node) -> Result<(), Wait> {
 /// Returns the addresses that the node must account for before it agrees to found a cluster.
 fn contacts_of(node: &Node) -> BTreeSet<String> {
     let mut all: BTreeSet<String> = locked(&node.forming.state).heard.iter().cloned().collect();
+    if quorate_core::planted!(HeardMembersIgnored) {
+        all.clear();
+    }
     all.extend(node.forming.settings.initial_members.iter().cloned().chain(node.join_addresses()));
     all.extend(node.member_file().into_iter().filter(|file| file.joined()).flat_map(|file| file.members));
     all

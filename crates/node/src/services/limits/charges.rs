@@ -138,6 +138,10 @@ impl<C: Cluster> Call<C> {
             limits: parts().map(|(_, decided)| decided.decision.limits.len() as u32).sum(),
             ..v1::HandleContents::default()
         };
+        if quorate_core::planted!(RepeatExtendsHandle) {
+            let contents = v1::HandleContents { issued_us: self.now().0, ..contents };
+            return handle::seal(&self.state, self.access.name(), contents);
+        }
         handle::seal(&self.state, self.access.name(), contents)
     }
 }

@@ -59,7 +59,8 @@ impl<C: Cluster> Call<C> {
         let settlements = contents.grants.iter().map(|grant| {
             let actual = |charge: &v1::HashedCharge| request.actual.get(charge.index as usize).copied();
             let command = settlement(&contents, grant, |charge| actual(charge).unwrap_or(charge.cost));
-            let record = self.grant_record(CORRECTION, grant, &content, handle::expiry(&contents));
+            let purpose = if quorate_core::planted!(HandleRefundsAndSettles) { "settlement" } else { CORRECTION };
+            let record = self.grant_record(purpose, grant, &content, handle::expiry(&contents));
             self.correct(shard(grant), command, Guard::Record(record))
         });
         Ok(v1::CorrectionResponse { changed: changed(&all(settlements.collect()).await?) })

@@ -169,7 +169,11 @@ impl<C: Cluster> Round<C> {
         let (round, before) = (self.until(self.call.deadline + caps::ROLLBACK_TIMEOUT), outcomes.clone());
         let (report, refunded) = oneshot::channel();
         tokio::spawn(async move {
-            if needs_abort && !matches!(round.record_verdict(Step::Abort).await, Ok(true)) {
+            if needs_abort && quorate_core::planted!(CommittedRoundRefunded) {
+                if round.record_verdict(Step::Abort).await.is_err() {
+                    return;
+                }
+            } else if needs_abort && !matches!(round.record_verdict(Step::Abort).await, Ok(true)) {
                 return;
             }
             let (round, parts) = (&round, || round.plan.parts.iter().zip(&before));

@@ -46,6 +46,8 @@ impl<C: Cluster> Call<C> {
         let shard = self.state.shard(shard).ok_or_else(|| Status::internal(format!("there is no shard {shard}")))?;
         let request = self.request(keys_call::Call::Command(v1::NodeCommand { record, command }));
         let Routed { reply, had_lost_attempt } = self.ask_leader(shard, request, repeat).await;
+        let had_lost_attempt =
+            had_lost_attempt && !(quorate_core::planted!(KeyedTimeoutHidesCharge) && matches!(guard, Guard::Record(_)));
         let reply = reply.map_err(|status| charged(status, had_lost_attempt))?;
         let outcomes = reply.answers.first().and_then(|answer| unpack_answer(answer).ok());
         let result = outcomes.and_then(|mut outcomes| outcomes.pop()).ok_or_else(|| charged(mismatch(), true))?;
