@@ -14,8 +14,8 @@ pub const TOKEN_PATTERNS: usize = 16;
 pub const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a stream whose token has ended stays open, to answer the frames that it has already accepted.
 pub const TOKEN_END_GRACE: Duration = Duration::from_millis(500);
-/// Time that a node waits to catch up with the control group, for a new token or before it lists tokens or the audit
-/// log.
+/// Time that a node waits to catch up with the control group, for a new token or before it lists policies, tokens or
+/// the audit log.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval at which a node checks whether it has caught up.
 pub const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
@@ -40,6 +40,8 @@ pub const AUDIT_COMMIT_INTERVAL: Duration = Duration::from_secs(1);
 pub const AUDIT_COMMIT_BURST: u32 = 20;
 /// Time that an admin call waits for its audit entry to commit, if the action itself is outside the control group.
 pub const AUDIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a node retries that entry in the background.
+pub const AUDIT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Maximum length of the message of a policy change.
 pub const POLICY_MESSAGE_BYTES: usize = 1_024;

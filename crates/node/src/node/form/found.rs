@@ -4,6 +4,8 @@
 //! exists, and any active member can finish the work: activate the others and commit the genesis command. So the
 //! cluster forms even if its founder, or another minority, loses its data directory in between.
 
+use std::sync::Arc;
+
 use futures::future::join_all;
 use quorate_core::NodeId;
 use quorate_proto::v1;
@@ -59,7 +61,7 @@ pub(super) async fn begin(node: &Node, mut contacts: Vec<Candidate>) -> Result<(
 
 /// Repeats the remaining steps until this member has the cluster's state. Returns at once unless the node is one of the
 /// founders that its settings name.
-pub(super) async fn finish(node: &Node) {
+pub(super) async fn finish(node: &Arc<Node>) {
     let (Some(member), Ok(spec)) = (node.member(), spec_of(node)) else { return };
     let file = member.member_file();
     if file.joined() || !same_nodes(&file.members, &spec.nodes) {

@@ -4,11 +4,10 @@
 //! is recorded separately, and is not held up if that fails. Below cluster version 3, entries are only logged.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::{self, AuditEntry, peer_request::Kind};
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::{Code, Status};
 
 use super::change::commit_command;
@@ -42,12 +41,18 @@ pub(crate) async fn commit_audited(
     Ok(reply)
 }
 
-/// Records an action that is not a control command. Waits at most [`caps::AUDIT_COMMIT_TIMEOUT`].
-pub(crate) async fn record(cluster: &impl Cluster, entry: AuditEntry) {
+/// Records an action that is not a control command. Waits at most [`caps::AUDIT_COMMIT_TIMEOUT`]. The commit goes on in
+/// the background after that, or if the caller disconnects, so that the entry outlasts an election.
+pub(crate) async fn record(cluster: &Arc<impl Cluster>, entry: AuditEntry) {
     log_entry(&entry);
-    if !append(cluster, &[entry], caps::AUDIT_COMMIT_TIMEOUT).await {
-        tracing::warn!("the last audit entry may be only in this log, because the control group did not confirm it");
-    }
+    let cluster = Arc::downgrade(cluster);
+    let commit = tokio::spawn(async move {
+        let action = entry.action.clone();
+        if timeout(caps::AUDIT_RETRY_TIMEOUT, append(&cluster, vec![entry])).await.is_err() {
+            tracing::warn!(action, "an audit entry may be only in this log, because the control group is unavailable");
+        }
+    });
+    let _ = timeout(caps::AUDIT_COMMIT_TIMEOUT, commit).await;
 }
 
 /// The entry of an action in progress. If it is dropped, the action is recorded with an unknown outcome, so that a
@@ -80,7 +85,7 @@ impl PendingEntry {
             Err(status) => (status.code() == unconfirmed).then(|| with_unknown_outcome(entry)),
         });
         if let Some(entry) = entry {
-            record_detached(cluster, entry).await;
+            record(cluster, entry).await;
         }
         outcome
     }
@@ -99,20 +104,17 @@ fn with_unknown_outcome(mut entry: AuditEntry) -> AuditEntry {
     entry
 }
 
-/// Like [`record`], but continues if the caller disconnects.
-pub(super) async fn record_detached(cluster: &Arc<impl Cluster>, entry: AuditEntry) {
-    let cluster = Arc::clone(cluster);
-    // The task fails only if the runtime is stopping.
-    let _ = tokio::spawn(async move { record(&*cluster, entry).await }).await;
-}
-
-/// Appends `entries` to the audit log, if the cluster has one. Returns false if that is not confirmed in time.
-async fn append(cluster: &impl Cluster, entries: &[AuditEntry], limit: Duration) -> bool {
-    if !has_audit_log(cluster) {
-        return true;
+/// Appends `entries` to the audit log, if the cluster has one. Retries until that is confirmed or the node is gone.
+async fn append(cluster: &Weak<impl Cluster>, entries: Vec<AuditEntry>) {
+    let command = ControlCommand::AppendAudit(entries);
+    while let Some(cluster) = cluster.upgrade().filter(|cluster| has_audit_log(&**cluster)) {
+        let deadline = Instant::now() + caps::FORWARD_TIMEOUT;
+        if let Ok(Ok(_)) = timeout_at(deadline, commit_command(&*cluster, &command, true, deadline)).await {
+            return;
+        }
+        drop(cluster);
+        sleep(caps::AUDIT_COMMIT_INTERVAL).await;
     }
-    let command = ControlCommand::AppendAudit(entries.to_vec());
-    matches!(timeout(limit, commit_command(cluster, &command, true, Instant::now() + limit)).await, Ok(Ok(_)))
 }
 
 /// Commits the entries that calls queue in `gate`, until the node is gone. Each commit is a write on every node, so
@@ -121,14 +123,9 @@ pub(crate) async fn write_audit_log<C: Cluster>(cluster: Weak<C>, gate: Gate) {
     let burst = caps::AUDIT_COMMIT_INTERVAL * caps::AUDIT_COMMIT_BURST;
     let mut paid_until = Instant::now();
     loop {
-        let entries = gate.take_audit_entries().await;
-        loop {
-            let Some(cluster) = cluster.upgrade() else { return };
-            if append(&*cluster, &entries, caps::FORWARD_TIMEOUT).await {
-                break;
-            }
-            drop(cluster);
-            sleep(caps::AUDIT_COMMIT_INTERVAL).await;
+        append(&cluster, gate.take_audit_entries().await).await;
+        if cluster.strong_count() == 0 {
+            return;
         }
         paid_until = paid_until.max(Instant::now()) + caps::AUDIT_COMMIT_INTERVAL;
         if let Some(next) = paid_until.checked_sub(burst) {
@@ -149,6 +146,6 @@ pub(super) async fn catch_up(cluster: &impl Cluster) {
         }
         Some(())
     };
-    // A node that cannot catch up answers from the state that it has, as it does for policies.
+    // A node that cannot catch up answers from the state that it has.
     let _ = timeout(caps::CATCH_UP_TIMEOUT, caught_up).await;
 }

@@ -7,7 +7,6 @@ use quorate_proto::v1::policy_commit_request::Change;
 use quorate_proto::v1::{self, policy_history_server};
 use tonic::{Request, Response, Status};
 
-use super::audit::catch_up;
 use super::{Admin, Cluster};
 use crate::caps;
 use crate::control::parts::record_to_wire;
@@ -43,14 +42,12 @@ impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
         &self,
         request: Request<v1::PolicyHistoryRequest>,
     ) -> Result<Response<v1::PolicyHistoryResponse>, Status> {
-        catch_up(&*self.cluster).await;
-        let revisions = revisions(&*self.state(&request)?, &Capabilities::of(request.metadata()));
+        let revisions = revisions(&*self.current_state(&request).await?, &Capabilities::of(request.metadata()));
         Ok(self.respond(v1::PolicyHistoryResponse { revisions }))
     }
 
     async fn get(&self, request: Request<v1::PolicyVersionRequest>) -> Result<Response<v1::PolicySet>, Status> {
-        catch_up(&*self.cluster).await;
-        let set = set_at(&*self.state(&request)?, PolicyVersion(request.get_ref().version))?;
+        let set = set_at(&*self.current_state(&request).await?, PolicyVersion(request.get_ref().version))?;
         Ok(self.respond(Capabilities::of(request.metadata()).adapt_set(set)))
     }
 }

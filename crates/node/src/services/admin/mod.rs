@@ -83,6 +83,13 @@ impl<C: Cluster> Admin<C> {
         }
     }
 
+    /// Like [`state`](Self::state), after catching up with the leader, so that a caller reads its own writes.
+    async fn current_state<Q: Sync>(&self, request: &Request<Q>) -> Result<Arc<ControlState>, Status> {
+        self.state(request)?;
+        audit::catch_up(&*self.cluster).await;
+        self.state(request)
+    }
+
     /// Returns the audit entry of an action that `request` asks for.
     fn entry<Q>(&self, request: &Request<Q>, action: Action, target: String, detail: String) -> v1::AuditEntry {
         Access::of(request.extensions()).entry(action, target, detail, self.cluster.now())
@@ -153,7 +160,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         if let Some(state) = self.cluster.state().filter(|_| is_new && is_committed) {
             let detail = format!("nodes: {}, shards: {}", state.nodes.len(), state.shards.len());
             let entry = access.entry(Action::ClusterInit, state.name.clone(), detail, self.cluster.now());
-            audit::record_detached(&self.cluster, entry).await;
+            audit::record(&self.cluster, entry).await;
         }
         created.map(|created| self.respond(created))
     }
@@ -179,7 +186,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::PolicyListRequest>,
     ) -> Result<Response<v1::PolicyListResponse>, Status> {
-        let state = self.state(&request)?;
+        let state = self.current_state(&request).await?;
         let policies = Capabilities::of(request.metadata()).adapt_set(catalog_to_wire(&state.catalog()));
         let mut list = v1::PolicyListResponse { policies: Some(policies), ..Default::default() };
         if request.into_inner().false_positives {
@@ -193,7 +200,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyGetRequest>,
     ) -> Result<Response<v1::PolicyGetResponse>, Status> {
         let caller = Capabilities::of(request.metadata());
-        let (state, name) = (self.state(&request)?, request.into_inner().name);
+        let (state, name) = (self.current_state(&request).await?, request.into_inner().name);
         let Some(policy) = state.catalog().specs().find(|policy| policy.name == name) else {
             let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
             return Err(Status::not_found(format!(
@@ -215,7 +222,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::PolicyLogRequest>,
     ) -> Result<Response<v1::PolicyLogResponse>, Status> {
-        let state = self.state(&request)?;
+        let state = self.current_state(&request).await?;
         Ok(self.respond(v1::PolicyLogResponse { records: state.history.iter().map(record_to_wire).collect() }))
     }
 
@@ -288,7 +295,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
             )
         })?;
         // The entry comes first, so that no part of a backup leaves unrecorded, and the backup includes it.
-        audit::record(&*self.cluster, self.entry(&request, Action::BackupSave, String::new(), String::new())).await;
+        audit::record(&self.cluster, self.entry(&request, Action::BackupSave, String::new(), String::new())).await;
         Ok(self.respond(save::save(Arc::clone(&self.cluster), timeout, slot)))
     }
 }

@@ -8,7 +8,7 @@ use quorate_proto::v1::{self, security_server};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::{Request, Response, Status};
 
-use super::audit::{catch_up, commit_audited};
+use super::audit::commit_audited;
 use super::status::gather;
 use super::{Admin, Cluster};
 use crate::auth::secret::Secret;
@@ -28,9 +28,7 @@ pub(super) struct Security<C> {
 impl<C: Cluster> Security<C> {
     /// Returns the control state after catching up with the leader. Fails if its version lacks `feature`.
     async fn state<Q: Sync>(&self, request: &Request<Q>, feature: Feature) -> Result<Arc<ControlState>, Status> {
-        self.admin.state(request)?;
-        catch_up(&*self.admin.cluster).await;
-        let state = self.admin.state(request)?;
+        let state = self.admin.current_state(request).await?;
         let allowed = feature.ensure_allowed(state.cluster_version);
         allowed.map(|()| state).map_err(|error| Status::failed_precondition(error.to_string()))
     }

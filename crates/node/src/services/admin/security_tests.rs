@@ -10,7 +10,7 @@ use quorate_proto::v1::policy_history_server::PolicyHistory;
 use quorate_proto::v1::security_server::Security as _;
 use quorate_proto::v1::versions_server::Versions as _;
 use quorate_proto::v1::{self, TokenRole};
-use tokio::time::timeout;
+use tokio::time::{Instant, sleep, timeout};
 use tonic::{Code, Request, Status};
 
 use super::tests::{FakeCluster, LEADER, fake_cluster, window};
@@ -143,6 +143,42 @@ async fn upgrade_and_actions_on_nodes_are_audited_unless_they_certainly_failed()
             "cluster.upgrade quorate: from version 2 to 3"
         ]
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn action_during_an_election_is_audited_afterward() {
+    for (outage, expected) in [(caps::AUDIT_RETRY_TIMEOUT / 2, 1), (caps::AUDIT_RETRY_TIMEOUT, 0)] {
+        let (cluster, security) = services(3);
+        cluster.leadership.send_modify(|leadership| leadership.leader = None);
+        let started = Instant::now();
+        security.admin.node_drain(Request::new(v1::NodeDrainRequest { node: 2, force: true })).await.unwrap();
+        assert_eq!(started.elapsed(), caps::AUDIT_COMMIT_TIMEOUT, "the caller does not wait for the election");
+        sleep(outage).await;
+        // The first response after the election is lost too.
+        *cluster.responses_to_lose.lock().unwrap() = 1;
+        cluster.leadership.send_modify(|leadership| leadership.leader = Some(LEADER));
+        sleep(caps::AUDIT_RETRY_TIMEOUT).await;
+        assert_eq!(audit(&security, Default::default()).await, vec!["node.drain n2: forced"; expected]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn lagging_node_catches_up_before_it_lists_policies() {
+    let (cluster, security) = services(3);
+    let admin = &security.admin;
+    *cluster.others_last_audit_entry.lock().unwrap() = 1;
+    let replication = async {
+        sleep(caps::CATCH_UP_TIMEOUT / 2).await;
+        commit(admin, Change::Apply(apply(vec![window("a", 1)])), "").await.unwrap();
+    };
+    let (list, one, log, ()) = tokio::join!(
+        admin.policy_list(Request::new(Default::default())),
+        admin.policy_get(Request::new(v1::PolicyGetRequest { name: "a".into() })),
+        admin.policy_log(Request::new(Default::default())),
+        replication
+    );
+    assert_eq!(list.unwrap().into_inner().policies.unwrap().version, 1);
+    assert_eq!((one.unwrap().into_inner().version, log.unwrap().into_inner().records.len()), (1, 1));
 }
 
 #[tokio::test(start_paused = true)]

@@ -48,6 +48,8 @@ pub(in crate::services) struct FakeCluster {
     requested_snapshots: Mutex<BTreeSet<(NodeId, GroupId)>>,
     /// The number of upcoming commands that take effect but whose responses are lost.
     pub(super) responses_to_lose: Mutex<usize>,
+    /// The last audit entry that other nodes report to have applied.
+    pub(super) others_last_audit_entry: Mutex<u64>,
     stops: AtomicBool,
     proposed: Mutex<usize>,
 }
@@ -84,6 +86,7 @@ pub(in crate::services) fn fake_cluster(leader: Option<NodeId>) -> Arc<FakeClust
         hung: Mutex::default(),
         requested_snapshots: Mutex::default(),
         responses_to_lose: Mutex::default(),
+        others_last_audit_entry: Mutex::default(),
         stops: AtomicBool::default(),
         proposed: Mutex::default(),
     })
@@ -102,6 +105,7 @@ impl FakeCluster {
             ..v1::ReplicaStatus::default()
         };
         let replicas = [(0, 2), (1, 1), (2, 3)].map(replica).to_vec();
+        let last_audit_entry = *self.others_last_audit_entry.lock().unwrap();
         let stops = node == ME && self.stops.load(Ordering::Relaxed);
         v1::NodeStatus {
             id: node.0,
@@ -110,6 +114,7 @@ impl FakeCluster {
             cluster_version: self.state.lock().unwrap().cluster_version,
             replicas,
             stops,
+            security: (last_audit_entry > 0).then(|| v1::SecurityStatus { last_audit_entry, ..Default::default() }),
             ..v1::NodeStatus::default()
         }
     }
