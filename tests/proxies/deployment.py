@@ -139,16 +139,25 @@ class Deployment:
             raise Failure(f"quorate {' '.join(arguments)} failed: {done.stdout}{done.stderr}")
         return done.stdout
 
+    def quorate_until_ok(self, *arguments: str) -> str:
+        """Repeats a command that fails while nodes are starting or electing a leader."""
+        deadline = time.monotonic() + TIMEOUT_SECONDS
+        while time.monotonic() < deadline:
+            with contextlib.suppress(Failure):
+                return self.quorate(*arguments)
+            time.sleep(0.05)
+        return self.quorate(*arguments)
+
     def start_cluster(self) -> None:
         for number, address in enumerate(self.node_addresses):
             variables = {"QUORATE_DATA_DIR": "data", "QUORATE_LISTEN": address}
             self.nodes[address] = self.spawn(f"node-{number}", [str(self.binaries / "quorated")], variables)
-        self.quorate("cluster", "init", "--nodes", self.endpoints, "--shards", "3")
+        self.quorate_until_ok("cluster", "init", "--nodes", self.endpoints, "--shards", "3")
         self.quorate("policy", "apply", "-f", str(SHIPPED / "policies.toml"))
 
     def busiest_node(self) -> subprocess.Popen[bytes]:
         """Returns the node that leads the most shards."""
-        status = json.loads(self.quorate("cluster", "status", "--output", "json"))
+        status = json.loads(self.quorate_until_ok("cluster", "status", "--output", "json"))
         leader = Counter(shard["leader"] for shard in status["shards"] if shard["leader"]).most_common(1)[0][0]
         return next(self.nodes[node["address"]] for node in status["nodes"] if node["id"] == leader)
 

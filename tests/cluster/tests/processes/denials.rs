@@ -25,6 +25,7 @@ async fn flood_of_denials_writes_nothing_to_the_log() {
         .connect()
         .await
         .expect("the cluster can be reached");
+    until("the client has the policy", || async { (!client.policies().policies.is_empty()).then_some(()) }).await;
 
     let granted = client.check("yearly", "alice").cost(10).await.expect("a decision");
     assert!(granted.allowed && granted.receipt.is_logged());

@@ -36,7 +36,10 @@ async fn init(cluster: &Cluster, option: &str, units: u64) -> Admin {
 async fn connect(cluster: &Cluster) -> Client {
     let timeout = Duration::from_secs(60);
     let builder = Client::builder().endpoints(cluster.endpoints()).connect_timeout(timeout).deadline(timeout);
-    builder.connect().await.expect("the cluster can be reached")
+    let client = builder.connect().await.expect("the cluster can be reached");
+    // The node that the client asked may not have the policy yet.
+    until("the client has the policy", || async { (!client.policies().policies.is_empty()).then_some(()) }).await;
+    client
 }
 
 async fn remaining(client: &Client, key: &str) -> u64 {

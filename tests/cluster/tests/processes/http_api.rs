@@ -180,9 +180,11 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
     let granted = first.keyed("order-17").ok("check", &alice).await;
     let builder = quorate_client::Client::builder().endpoints(cluster.endpoints());
     let client = builder.tls(cluster.pki().anonymous()).token(&token).connect().await.expect("the token is valid");
-    let (shard, topology) = (client.shard_of("alice"), client.topology());
-    let leader = topology.shards.iter().find(|one| Some(one.id) == shard).and_then(|one| one.leader);
-    let leader = topology.nodes.iter().find(|node| Some(node.id) == leader).expect("the shard has a leader");
+    let leader = until("the shard has a leader", || async {
+        let topology = client.topology();
+        topology.node(topology.shard(client.shard_of("alice")?)?.leader?).cloned()
+    })
+    .await;
     cluster.kill(cluster.endpoints().iter().position(|address| *address == leader.address).expect("it is a node"));
     assert_eq!(second.keyed("\"order-17\"").ok("check", &alice).await, granted);
     assert_eq!(second.remaining("alice").await, 93);

@@ -38,7 +38,8 @@ async fn repeat_through_another_node_after_a_failover_charges_once() {
     let keys: Vec<String> = (0..16).map(|number| format!("user-{number}")).collect();
     let spread = || keys.iter().map(|key| limit("bucket", key.as_str()).cost(3)).collect::<CheckSpec<'_>>();
     let shard = any.check(CheckSpec::from(limit("bucket", "alice")).peek()).await.unwrap().decision.receipt.shard;
-    let leader = status.shards.iter().find(|one| one.id == shard).and_then(|shard| shard.leader).unwrap();
+    let leader = async || admin.status().await.ok()?.shards.iter().find(|one| one.id == shard)?.leader;
+    let leader = until("the shard has a leader", leader).await;
     let leader = &status.nodes.iter().find(|node| node.id == leader).unwrap().address;
     let leader = endpoints.iter().position(|address| address == leader).unwrap();
 

@@ -103,7 +103,11 @@ impl Nodes {
 
     async fn explain(&self, key: &str, policy: &str) -> Vec<v1::KeyReport> {
         let request = v1::ExplainRequest { key: key.into(), policy: policy.into() };
-        self.keys().explain(request).await.expect("an explanation").into_inner().policies
+        until("all nodes report their denials", || async {
+            let answer = self.keys().explain(request.clone()).await.expect("an explanation").into_inner();
+            answer.unreachable.is_empty().then_some(answer.policies)
+        })
+        .await
     }
 
     async fn top(&self, request: v1::TopRequest) -> Result<v1::TopResponse, Status> {

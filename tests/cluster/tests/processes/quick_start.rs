@@ -231,12 +231,12 @@ async fn cli_exit_codes_match_outcomes() {
         (&["check", "two", "k"], 6),
         (&["check", "two"], 2),
         (&["cluster", "init", "--nodes", "127.0.0.1:1"], 7),
-        (&["cluster", "status"], 0),
     ];
     for (arguments, code) in cases {
         let ended = dev.quorate(arguments);
         assert_eq!(ended.code, *code, "quorate {}: {ended:?}", arguments.join(" "));
     }
+    until("the status is healthy", async || (dev.quorate(&["cluster", "status"]).code == 0).then_some(())).await;
 
     // Without a policy the shards cannot be probed, but the cluster's health is still reported.
     let listed = dev.quorate(&["policy", "ls", "-o", "json"]).json();

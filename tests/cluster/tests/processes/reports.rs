@@ -25,13 +25,14 @@ async fn false_positive_reports_are_summed_over_nodes() {
         let denied = denial(&client, &format!("key{key}")).await;
         client.report_false_positive(&denied, "a test\n\u{1b}[31mwith escapes").await.expect("the report is accepted");
     }
-    let reports = admin.policy_reports().await.expect("a node answers");
+    let from_all = async || admin.policy_reports().await.ok().filter(|reports| reports.unheard.is_empty());
+    let reports = until("every node reports", from_all).await;
     assert_eq!(reports.false_positives.into_iter().collect::<Vec<_>>(), [("yearly".to_owned(), 12)]);
-    assert_eq!(reports.unheard, Vec::<String>::new());
 
     let denied = denial(&client, "last").await;
     admin.policy_remove(&["yearly"], None).await.expect("the policy is removed");
-    let gone = client.report_false_positive(&denied, "").await.expect_err("a report for a removed policy must fail");
+    let refusal = async || client.report_false_positive(&denied, "").await.err();
+    let gone = until("a report for the removed policy fails", refusal).await;
     assert_eq!(gone.kind(), ErrorKind::Invalid);
     assert!(admin.policy_reports().await.expect("a node answers").false_positives.is_empty());
 }

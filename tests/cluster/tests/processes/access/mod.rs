@@ -102,11 +102,11 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
     }
     send_bad_tokens(&caller(0, &kept), &kept).await;
     assert_eq!(succeeds(&cluster, None, "token revoke leaked").stdout, "revoked token leaked, ID 2\n");
-    for node in 0..3 {
-        assert!(caller(node, &leaked).frames(false).await.is_err_and(|text| text.contains("revoked")));
-    }
     for mut stream in streams {
         assert!(stream.receive().await.is_err_and(|text| text.contains("revoked")));
+    }
+    for node in 0..3 {
+        assert!(caller(node, &leaked).frames(false).await.is_err_and(|text| text.contains("revoked")));
     }
     let ended = loop {
         if let Err((code, _)) = watch.receive().await {

@@ -4,7 +4,7 @@ use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::time::Duration;
 
-use quorate_client::admin::UnreachableCause;
+use quorate_client::admin::{Admin, ClusterStatus, UnreachableCause};
 use quorate_tests::faults::raw_h2::RawH2Client;
 use quorate_tests::harness::health::healthy;
 use quorate_tests::harness::operator::FEW_SHARDS;
@@ -83,6 +83,12 @@ async fn wait_until_closed(mut connection: RawH2Client) {
     tokio::time::timeout(super::DEADLINE, checking).await.expect("the node closes the connection");
 }
 
+/// Returns a status to which every node has responded.
+async fn status_of_all(admin: &Admin) -> ClusterStatus {
+    let complete = async || admin.status().await.ok().filter(|status| status.nodes.iter().all(|node| node.reachable));
+    until("every node responds", complete).await
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn rotations_fail_no_check() {
     let mut cluster = Cluster::planned(3).with_tls().started();
@@ -103,7 +109,7 @@ async fn rotations_fail_no_check() {
     let log = cluster.log(0);
     assert!(log.lines().any(|line| line.contains("WARN") && line.contains("n1.crt")), "{log}");
     assert_eq!(served_expiry(&endpoints[0], &tls).await, expiry);
-    let status = admin.status().await.expect("the status can be read");
+    let status = status_of_all(&admin).await;
     let reports_it = |node: &&quorate_client::admin::NodeStatus| {
         node.security.as_ref().is_some_and(|security| security.reload_error.is_some())
     };
@@ -118,7 +124,7 @@ async fn rotations_fail_no_check() {
     renew_all(&cluster, &new, 200).await;
     pki.replace(&new, &request("shop", "client"));
     pki.replace(&new, &request("admin", "admin"));
-    for node in cluster.admin().status().await.expect("the status can be read").nodes {
+    for node in status_of_all(&cluster.admin()).await.nodes {
         let security = node.security.expect("the node has a certificate");
         assert!(security.trusted_cas.len() == 2 && security.issuers == security.trusted_cas[1..], "{security:?}");
     }
@@ -172,7 +178,7 @@ async fn connection_ends_when_its_certificate_expires() {
     apply_policies(&cluster.init(Some(1)).await).await;
     let mut lasting = connect(endpoint, Some(&pki.tls("lasting", "client"))).await;
     assert_eq!(unary_check(&mut lasting, 0).await.expect("the node answers").0, 0);
-    let brief = request("brief", "client").valid_for(Duration::from_secs(2));
+    let brief = request("brief", "client").valid_for(Duration::from_secs(4));
     pki.replace(pki.authority(), &brief);
     wait_until_closed(connect(endpoint, Some(&pki.tls("brief", "client"))).await).await;
     assert!(quorate_tls::now() > brief.not_after, "the connection ended early");
