@@ -68,6 +68,11 @@ async fn crash_during_any_write_loses_no_charge() {
                 wait_for_leaders(&audit.admin).await;
             }
         }
+        // Checkpoints are seconds apart, so only the stage that tears one is tried.
+        let torn = CrashPoint { stage: Stage::In, write: WriteKind::Checkpoint, count: 1 };
+        let dead = audit.crash_one(&mut draw, torn).await;
+        audit.cluster.restart(dead);
+        wait_for_leaders(&audit.admin).await;
         // Recovery zeroes a torn append at the next start; crash during that write too.
         for stage in Stage::ALL {
             let torn = CrashPoint { stage: Stage::In, write: WriteKind::Append, count: 1 + draw.below(50) };

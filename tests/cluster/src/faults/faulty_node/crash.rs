@@ -21,6 +21,8 @@ pub enum WriteKind {
     Vote,
     /// Zeroing the remains of an interrupted append during recovery.
     Repair,
+    /// Writing the sync checkpoint to the newest segment's marker file.
+    Checkpoint,
     /// Writing the header of a new log segment.
     Segment,
     /// Renaming a new log segment into place.
@@ -61,10 +63,11 @@ pub struct CrashPoint {
 
 impl WriteKind {
     /// All kinds of write.
-    pub const ALL: [WriteKind; 10] = [
+    pub const ALL: [WriteKind; 11] = [
         WriteKind::Append,
         WriteKind::Vote,
         WriteKind::Repair,
+        WriteKind::Checkpoint,
         WriteKind::Segment,
         WriteKind::SegmentName,
         WriteKind::Purge,
@@ -79,6 +82,7 @@ impl WriteKind {
             WriteKind::Append => "append",
             WriteKind::Vote => "vote",
             WriteKind::Repair => "repair",
+            WriteKind::Checkpoint => "checkpoint",
             WriteKind::Segment => "segment",
             WriteKind::SegmentName => "segment-name",
             WriteKind::Purge => "purge",
@@ -94,6 +98,7 @@ impl WriteKind {
         match path.split_once('/') {
             // A new segment's header is written at offset 0 of the spare file; later writes are appends.
             Some(("log", "spare")) if at == 0 => Some(WriteKind::Segment),
+            Some(("log", name)) if name.ends_with(".newest") => Some(WriteKind::Checkpoint),
             Some(("log", _)) if bytes.iter().all(|byte| *byte == 0) => Some(WriteKind::Repair),
             Some(("log", _)) if has_vote(bytes) => Some(WriteKind::Vote),
             Some(("log", _)) => Some(WriteKind::Append),
@@ -209,6 +214,13 @@ mod tests {
             }
         }
         assert!("in append".parse::<CrashPoint>().is_err() && "in bed 1".parse::<CrashPoint>().is_err());
+    }
+
+    #[test]
+    fn checkpoint_is_no_append() {
+        let kind = |path| WriteKind::of_bytes(path, 0, &[1; 12]);
+        assert_eq!(kind("log/00000002.newest"), Some(WriteKind::Checkpoint));
+        assert_eq!(kind("log/00000002.wal"), Some(WriteKind::Append));
     }
 
     #[test]
