@@ -4,6 +4,7 @@
 //! is recorded separately, and is not held up if that fails. Below cluster version 3, entries are only logged.
 
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::{self, AuditEntry, peer_request::Kind};
@@ -134,12 +135,12 @@ pub(crate) async fn write_audit_log<C: Cluster>(cluster: Weak<C>, gate: Gate) {
     }
 }
 
-/// Waits briefly until this node has applied every audited change that the control group's leader has, so that a caller
-/// reads what it has just written through another node.
-pub(super) async fn catch_up(cluster: &impl Cluster) {
+/// Waits up to `limit` until this node has applied every audited change that the control group's leader has, so that a
+/// caller reads what it has just written through another node.
+pub(super) async fn catch_up(cluster: &impl Cluster, limit: Duration) {
     let Some(leader) = cluster.leadership().leader.filter(|leader| Some(*leader) != cluster.me()) else { return };
     let caught_up = async {
-        let body = cluster.call(leader, Kind::Status, Default::default(), caps::CATCH_UP_TIMEOUT).await.ok()?;
+        let body = cluster.call(leader, Kind::Status, Default::default(), limit).await.ok()?;
         let target = <v1::NodeStatus as prost::Message>::decode(body).ok()?.security?.last_audit_entry;
         while cluster.state()?.audit.last_sequence() < target {
             sleep(caps::CATCH_UP_INTERVAL).await;
@@ -147,5 +148,5 @@ pub(super) async fn catch_up(cluster: &impl Cluster) {
         Some(())
     };
     // A node that cannot catch up answers from the state that it has.
-    let _ = timeout(caps::CATCH_UP_TIMEOUT, caught_up).await;
+    let _ = timeout(limit, caught_up).await;
 }

@@ -86,7 +86,9 @@ impl<C: Cluster> Admin<C> {
     /// Like [`state`](Self::state), after catching up with the leader, so that a caller reads its own writes.
     async fn current_state<Q: Sync>(&self, request: &Request<Q>) -> Result<Arc<ControlState>, Status> {
         self.state(request)?;
-        audit::catch_up(&*self.cluster).await;
+        // A silent leader must not use up the caller's deadline.
+        let limit = handler_timeout(request.metadata(), 2 * caps::CATCH_UP_TIMEOUT) / 2;
+        audit::catch_up(&*self.cluster, limit).await;
         self.state(request)
     }
 

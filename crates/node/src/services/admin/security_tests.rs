@@ -182,6 +182,18 @@ async fn lagging_node_catches_up_before_it_lists_policies() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn policies_are_listed_in_time_although_the_leader_is_silent() {
+    let (cluster, security) = services(3);
+    cluster.silent.lock().unwrap().push(LEADER);
+    for (deadline, waited_ms) in [("160m", 70), ("1M", 1_000)] {
+        let (mut request, started) = (Request::new(v1::PolicyListRequest::default()), Instant::now());
+        request.metadata_mut().insert("grpc-timeout", deadline.parse().unwrap());
+        security.admin.policy_list(request).await.unwrap();
+        assert_eq!(started.elapsed().as_millis(), waited_ms);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn actions_are_audited_although_the_caller_disconnects() {
     let (cluster, security) = services(3);
     let (admin, gate) = (&security.admin, Gate::new(AuthMode::Off, || None, || Stamp(0)));
