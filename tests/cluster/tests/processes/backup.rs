@@ -197,7 +197,7 @@ async fn salvage_recovers_the_charges_of_one_surviving_node() {
 
     // Without a quorum, `snapshot save` fails promptly and says why.
     cluster.kill(0);
-    let unsaved = quorate(&cluster, &["--timeout", "4s", "snapshot", "save", file.to_str().unwrap_or_default()]);
+    let unsaved = quorate(&cluster, &["--timeout", "2s", "snapshot", "save", file.to_str().unwrap_or_default()]);
     assert!(unsaved.code != 0 && unsaved.stderr.contains("not a quorum"), "{unsaved:?}");
     let files = || std::fs::read_dir(directory.path()).expect("the directory can be listed").count();
     assert_eq!(files(), 0, "a failed save must leave no file");
