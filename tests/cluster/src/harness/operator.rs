@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_client::Client;
 use quorate_client::Policy;
 use quorate_client::admin::{Admin, ApplySpecs, NewCluster};
 
@@ -22,8 +23,13 @@ pub const MANY_SHARDS: u32 = 12;
 ///
 /// Panics if the cluster is not initialized in time.
 pub async fn init_cluster(nodes: Vec<String>, shards: Option<u32>) -> Admin {
-    init_through(admin_of(nodes[..1].to_vec()), nodes.clone(), shards).await;
-    admin_of(nodes)
+    init_as(NewCluster { nodes, shards, ..NewCluster::default() }).await
+}
+
+/// Like [`init_cluster`], with any parameters.
+pub async fn init_as(new: NewCluster) -> Admin {
+    retry_init(&admin_of(new.nodes[..1].to_vec()), &new).await;
+    admin_of(new.nodes)
 }
 
 fn admin_of(nodes: Vec<String>) -> Admin {
@@ -57,12 +63,20 @@ impl Cluster {
 }
 
 /// Like [`init_cluster`], through `admin`. If it has several endpoints, any of those nodes may get ID 1.
-#[expect(clippy::print_stderr, reason = "a failing test must show why initialization failed")]
 pub async fn init_through(admin: Admin, nodes: Vec<String>, shards: Option<u32>) -> Admin {
-    let new = NewCluster { nodes, shards, ..NewCluster::default() };
+    retry_init(&admin, &NewCluster { nodes, shards, ..NewCluster::default() }).await;
+    admin
+}
+
+#[expect(clippy::print_stderr, reason = "a failing test must show why initialization failed")]
+async fn retry_init(admin: &Admin, new: &NewCluster) {
     let made = || async { admin.cluster_init(new.clone()).await.inspect_err(|problem| eprintln!("{problem}")).ok() };
     until("the cluster is initialized", made).await;
-    admin
+}
+
+/// Waits until `client` has a policy. [`apply`] waits only for the shards' leaders, and a client may follow any node.
+pub async fn wait_for_policies(client: &Client) {
+    until("the client has a policy", || async { (!client.policies().policies.is_empty()).then_some(()) }).await;
 }
 
 /// Returns the TOML of a policy that grants each key `limit` units per year, so that a window practically never ends

@@ -5,7 +5,7 @@ use std::time::Duration;
 use quorate_client::admin::ClusterStatus;
 use quorate_client::{Client, limit};
 use quorate_tests::harness::Cluster;
-use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::harness::operator::{apply, init_cluster, wait_for_policies, yearly};
 use quorate_tests::wait::until;
 
 /// Returns the applied index of each replica of the only shard.
@@ -25,7 +25,7 @@ async fn flood_of_denials_writes_nothing_to_the_log() {
         .connect()
         .await
         .expect("the cluster can be reached");
-    until("the client has the policy", || async { (!client.policies().policies.is_empty()).then_some(()) }).await;
+    wait_for_policies(&client).await;
 
     let granted = client.check("yearly", "alice").cost(10).await.expect("a decision");
     assert!(granted.allowed && granted.receipt.is_logged());

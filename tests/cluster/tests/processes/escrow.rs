@@ -8,7 +8,7 @@ use quorate_client::admin::Admin;
 use quorate_client::{Client, DecidedBy};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::{agree, leader, wait_for_leaders};
-use quorate_tests::harness::operator::{apply, init_cluster};
+use quorate_tests::harness::operator::{apply, init_cluster, wait_for_policies};
 use quorate_tests::wait::until;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -37,8 +37,7 @@ async fn connect(cluster: &Cluster) -> Client {
     let timeout = Duration::from_secs(60);
     let builder = Client::builder().endpoints(cluster.endpoints()).connect_timeout(timeout).deadline(timeout);
     let client = builder.connect().await.expect("the cluster can be reached");
-    // The node that the client asked may not have the policy yet.
-    until("the client has the policy", || async { (!client.policies().policies.is_empty()).then_some(()) }).await;
+    wait_for_policies(&client).await;
     client
 }
 

@@ -6,12 +6,11 @@ use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown, lchown, symlink};
 use std::path::Path;
 use std::process::Stdio;
-use std::time::Duration;
 
 use quorate_client::admin::{Admin, NewCluster, NodeRemoval, NodeStatus, UnreachableCause};
 use quorate_client::{ErrorKind, NodeId};
 use quorate_node::transport::{JoinTransport as _, TonicJoinTransport};
-use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::harness::operator::{apply, init_as, init_cluster, yearly};
 use quorate_tests::harness::tool::run;
 use quorate_tests::harness::{Cluster, command};
 use quorate_tests::load::canary;
@@ -23,12 +22,8 @@ async fn made(nodes: usize, first: usize, name: &str) -> (Cluster, Admin) {
     let mut cluster = Cluster::planned(nodes);
     (0..first).for_each(|node| cluster.restart(node));
     let members = cluster.endpoints()[..first].to_vec();
-    let admin = Admin::new(members.clone()).expect("addresses").deadline(Duration::from_secs(30));
-    // The coordinator gets ID 1.
-    let coordinator = Admin::new([members[0].clone()]).expect("an address").deadline(Duration::from_secs(30));
     let new = NewCluster { nodes: members, name: Some(name.to_owned()), shards: Some(1), ..NewCluster::default() };
-    until("the cluster is initialized", || async { coordinator.cluster_init(new.clone()).await.ok() }).await;
-    (cluster, admin)
+    (cluster, init_as(new).await)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
