@@ -13,6 +13,7 @@ use super::Group;
 use crate::caps;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::raft::types::TypeConfig;
+use crate::raft::workarounds::failed_transfers::step_down;
 
 /// This node's view of a group's leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -98,16 +99,19 @@ where
     /// candidate must not block the others.
     async fn offer_leadership(&self, successors: Vec<NodeId>) {
         let mut leadership = self.leadership.clone();
-        if !leadership.borrow().is_self || successors.is_empty() {
-            return;
-        }
+        let Some(&first) = successors.first().filter(|_| leadership.borrow().is_self) else { return };
         let _handover = self.handover.begin().await;
         self.revoke_lease_for_transfer();
+        let term = leadership.borrow().term;
+        self.spawn_transfer_timeout(term, first);
         let offered = async {
             for target in successors.iter().cycle() {
-                tracing::info!(node = self.me.0, group = self.id.0, heir = target.0, "transferring leadership");
-                if self.raft.trigger().transfer_leader(*target).await.is_err() {
-                    return;
+                // If this node is elected again meanwhile, the new term has neither a revoked lease nor a timeout.
+                if leadership.borrow().term == term {
+                    tracing::info!(node = self.me.0, group = self.id.0, heir = target.0, "transferring leadership");
+                    if self.raft.trigger().transfer_leader(*target).await.is_err() {
+                        return;
+                    }
                 }
                 let taken = leadership.wait_for(|now| !now.is_self && now.leader.is_some());
                 if tokio::time::timeout(caps::TRANSFER_ATTEMPT_TIMEOUT, taken).await.is_ok() {
@@ -116,6 +120,23 @@ where
             }
         };
         let _ = tokio::time::timeout(caps::LEADER_TRANSFER_TIMEOUT, offered).await;
+    }
+
+    /// Steps down if this node still leads in `term` when the transfer to `target` has timed out. This is a task of its
+    /// own, because the transfer's caller may stop waiting.
+    fn spawn_transfer_timeout(&self, term: Term, target: NodeId) {
+        let (me, id, raft, mut leadership) = (self.me, self.id, self.raft.clone(), self.leadership.clone());
+        tokio::spawn(async move {
+            let ended = leadership.wait_for(|now| now.term != term || now.leader != Some(me));
+            if tokio::time::timeout(caps::LEADER_TRANSFER_TIMEOUT, ended).await.is_err() {
+                tracing::warn!(
+                    node = me.0,
+                    group = id.0,
+                    "no voter took over the leadership; the group will elect a leader"
+                );
+                step_down(&raft, term, target).await;
+            }
+        });
     }
 
     /// Revokes the leader lease, because voters grant the target of a leadership transfer their votes immediately.

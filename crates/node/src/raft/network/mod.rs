@@ -23,8 +23,8 @@ use futures::stream::{BoxStream, Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendResult, TransferLeaderRequest,
-    TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
+    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory};
 use quorate_core::{GroupId, NodeId, Term};
@@ -36,6 +36,7 @@ use super::messages::{Appended, Message, MessageError, WithLatency};
 use super::types::{LogId, Snapshot, TypeConfig, Vote};
 use super::workarounds::drop_foreign_commit;
 use super::workarounds::late_votes::outlast_timeout;
+use super::workarounds::reversions::{Exchange, FollowerLog, FollowerLogs, OutdatedAck};
 use crate::caps;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::transport::{Call, CallError, SnapshotOut, Transport};
@@ -53,6 +54,7 @@ pub struct Peers {
     lease: LeaderLease,
     hold: ElectionHold,
     recoveries: Recoveries,
+    logs: FollowerLogs,
 }
 
 /// One group's network client for one peer.
@@ -65,12 +67,14 @@ pub struct Peer {
     lease: LeaderLease,
     hold: ElectionHold,
     recoveries: Recoveries,
+    log: FollowerLog,
 }
 
 impl Peers {
     /// Creates the client factory of `group`. Its clients report accepted appends to `lease`.
     pub fn new(group: GroupId, transport: Arc<dyn Transport>, lease: LeaderLease) -> Self {
-        Peers { group, transport, lease, hold: ElectionHold::default(), recoveries: Recoveries::default() }
+        let (hold, recoveries, logs) = Default::default();
+        Peers { group, transport, lease, hold, recoveries, logs }
     }
 
     /// Returns the detector of followers that become reachable again.
@@ -88,8 +92,9 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, _node: &openraft::EmptyNode) -> Peer {
-        let Peers { group, transport, lease, hold, recoveries } = self.clone();
-        Peer { group, to: target, transport, lease, hold, recoveries }
+        let log = self.logs.of(target);
+        let Peers { group, transport, lease, hold, recoveries, logs: _ } = self.clone();
+        Peer { group, to: target, transport, lease, hold, recoveries, log }
     }
 }
 
@@ -162,6 +167,16 @@ fn to_stream_result(
     }
 }
 
+/// Records the result of an append in `exchange`, and turns an outdated acknowledgment into an error.
+fn screen(exchange: &Exchange, result: AppendResult) -> AppendResult {
+    match &result {
+        Ok(Ok(last)) => exchange.acknowledge(*last).map_err(outdated)?,
+        Ok(Err(StreamAppendError::Conflict(missing))) => exchange.conflict(*missing),
+        _ => {}
+    }
+    result
+}
+
 impl NetStreamAppend<TypeConfig> for Peer {
     fn stream_append<'s, S>(
         &'s mut self,
@@ -176,9 +191,10 @@ impl NetStreamAppend<TypeConfig> for Peer {
         let peer = &*self;
         let answers = input.then(move |request| peer.append(request)).buffered(caps::APPENDS_IN_FLIGHT);
         // Deliver the response that ends the pipeline, but none after it.
-        let answers = answers.scan(true, |continues, (answer, is_complete)| {
-            let delivered = continues.then_some(answer);
-            *continues &= is_complete;
+        let exchange = self.log.begin();
+        let answers = answers.scan(true, move |continues, (answer, is_complete)| {
+            let delivered = continues.then(|| screen(&exchange, answer));
+            *continues = is_complete && matches!(delivered, Some(Ok(_)));
             ready(delivered)
         });
         ready(Ok(answers.boxed())).boxed()
@@ -252,12 +268,17 @@ impl NetSnapshot<TypeConfig> for Peer {
             length: handle.len(),
             blocks: handle.blocks(),
         };
+        let exchange = self.log.begin();
         let sent = self.transport.send_snapshot(self.to, out);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             answer = sent => {
                 let answer = answer.map_err(unreachable)?;
-                SnapshotResponse::decode(answer).map_err(|error| decode_error(error).into())
+                let response = SnapshotResponse::decode(answer).map_err(decode_error)?;
+                if response.vote == vote {
+                    exchange.acknowledge(snapshot.meta.last_log_id).map_err(outdated)?;
+                }
+                Ok(response)
             }
         }
     }
@@ -268,6 +289,10 @@ fn unreachable(error: CallError) -> RpcError {
         CallError::Unreachable { .. } | CallError::WrongPeer { .. } => RPCError::Unreachable(Unreachable::new(&error)),
         CallError::Lost { .. } | CallError::Remote { .. } => RPCError::Network(NetworkError::new(&error)),
     }
+}
+
+fn outdated(error: OutdatedAck) -> RpcError {
+    RPCError::Network(NetworkError::new(&error))
 }
 
 fn decode_error(error: MessageError) -> RpcError {

@@ -6,8 +6,12 @@
 //!   response that takes longer than the heartbeat interval.
 //! - [`drop_foreign_commit`]: on several threads, a deposed leader's append can carry the commit index of a later term.
 //! - [`read_vote`]: openraft logs an error if a caller stops waiting for its state.
+//! - [`failed_transfers`]: a leadership transfer never expires.
+//! - [`reversions`]: a late acknowledgment can count for entries that the follower has since lost.
 
+pub(super) mod failed_transfers;
 pub(super) mod late_votes;
+pub(super) mod reversions;
 
 use std::time::Duration;
 

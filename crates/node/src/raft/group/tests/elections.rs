@@ -281,3 +281,23 @@ async fn replication_resumes_with_the_first_heartbeat_that_a_follower_answers() 
         assert_eq!(away.status().last, leader.status().last, "after {outage:?}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn leader_whose_transfer_fails_is_elected_again() {
+    // The caller waits for the end of the transfer, or stops waiting before it.
+    for wait in [LONG_TIMEOUT, caps::TRANSFER_ATTEMPT_TIMEOUT / 2] {
+        let replicas = Replicas::start(1, &[FAST; 3]).await;
+        let leader = replicas.leader_other_than(None).await;
+        let term = leader.status().leadership.term;
+        for (follower, _) in replicas.nodes.values().filter(|(group, _)| group.me != leader.me) {
+            follower.set_electable(false).await;
+        }
+        replicas.net.drops_transfers.store(true, Ordering::Relaxed);
+        let _ = timeout(wait, leader.transfer_leadership()).await;
+        assert!(propose(&leader).await.is_err(), "a leader that has offered its leadership takes no proposals");
+
+        let elected = replicas.leader_other_than(None).await;
+        assert!(elected.me == leader.me && elected.status().leadership.term > term);
+        replicas.assert_leader_stays(&elected).await;
+    }
+}

@@ -38,6 +38,8 @@ struct FakeNetwork {
     nodes: Arc<Mutex<BTreeMap<NodeId, Arc<Dispatch>>>>,
     /// If set, the network drops appends that carry a membership of exactly these voters.
     dropped_membership: Arc<Mutex<Option<BTreeSet<NodeId>>>>,
+    /// If true, the network drops the requests of leadership transfers.
+    drops_transfers: Arc<AtomicBool>,
     /// The nodes whose address refuses connections.
     refusing: Arc<Mutex<BTreeSet<NodeId>>>,
     /// The number of snapshots sent.
@@ -46,6 +48,9 @@ struct FakeNetwork {
 
 impl FakeNetwork {
     fn drops(&self, call: &Call) -> bool {
+        if call.kind == Kind::TransferLeader {
+            return self.drops_transfers.load(Ordering::Relaxed);
+        }
         let dropped_membership = self.dropped_membership.lock().unwrap().clone();
         let Some(voters) = dropped_membership.filter(|_| call.kind == Kind::Append) else { return false };
         let append = AppendEntriesRequest::<TypeConfig>::decode(call.body.clone()).unwrap();
