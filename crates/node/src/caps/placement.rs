@@ -7,6 +7,10 @@ use std::time::Duration;
 pub const CONCURRENT_MOVES: usize = 2;
 /// Minimum uptime of a node before the rebalancer transfers leaderships to it.
 pub const LEADER_MIN_UPTIME: Duration = Duration::from_secs(5);
+/// Maximum of the uptime that a node needs for that after repeated crashes, each of which doubles it.
+pub const LEADER_BACKOFF_MAX: Duration = Duration::from_secs(300);
+/// Uninterrupted uptime after which one of a node's crashes no longer counts toward that backoff.
+pub(crate) const CRASH_DECAY_INTERVAL: Duration = Duration::from_secs(600);
 /// A replica that lags by at most this many entries counts as caught up, and may become a voter or the leader.
 pub const CAUGHT_UP_LAG_ENTRIES: u64 = 1_000;
 /// Interval at which the control group's leader checks the placement of replicas and leaderships.
@@ -26,3 +30,5 @@ pub const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const _: () = assert!(PEER_SILENCE_TIMEOUT.as_millis() > 3 * REBALANCE_INTERVAL.as_millis());
+// Otherwise a node that crashes whenever it has received leaderships would never reach the longest backoff.
+const _: () = assert!(CRASH_DECAY_INTERVAL.as_millis() >= 2 * LEADER_BACKOFF_MAX.as_millis());

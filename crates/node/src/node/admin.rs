@@ -72,6 +72,7 @@ impl Cluster for Node {
             clients: self.subscribers.count(),
             old_clients: Some(self.subscribers.old_clients()),
             uptime_us: self.env.clock.monotonic().since(self.started).0 as u64,
+            crash_id: self.member().filter(|member| member.has_crashed()).map(|_| self.process),
             false_positives: self.reports.counts().into_iter().collect(),
             ..self.member().map(|member| member.status()).unwrap_or_default()
         };

@@ -14,7 +14,7 @@ use tokio::time::{Instant, sleep};
 use super::Node;
 use crate::caps;
 use crate::control::command::node_from_wire;
-use crate::control::placement::{self, Step};
+use crate::control::placement::{self, CrashBackoff, Step};
 use crate::control::{ControlAnswer, ControlCommand, ControlRefusal};
 use crate::raft::ProposeError;
 use crate::services::Cluster as _;
@@ -35,6 +35,7 @@ enum StepError {
 /// Runs rebalancing rounds until the node is dropped.
 pub(super) async fn run(node: Weak<Node>) {
     let (mut pause, mut clients) = (caps::REBALANCE_INTERVAL, ClientCounter::default());
+    let mut backoff = CrashBackoff::default();
     loop {
         sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
@@ -54,7 +55,14 @@ pub(super) async fn run(node: Weak<Node>) {
         if let Some(all) = clients.count(&status) {
             tokio::spawn(broadcast_client_count(Arc::clone(&node), all));
         }
-        for step in placement::next(&state, &status) {
+        for crashed in backoff.observe(&status.nodes) {
+            tracing::warn!(
+                crashed = crashed.0,
+                seconds = backoff.min_uptime(crashed).as_secs(),
+                "a node keeps crashing, and receives no leaderships until it has run this long; see that node's log"
+            );
+        }
+        for step in placement::next_with_backoff(&state, &status, &backoff) {
             tracing::debug!(?step, "executing a rebalancing step");
             let result = execute(&node, &step).await;
             // A failed leadership transfer stalls its shard, so do not retry it quickly. A transfer is always the last

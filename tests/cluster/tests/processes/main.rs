@@ -8,6 +8,7 @@ mod bootstrap;
 mod chaos;
 mod check_config;
 mod control_store;
+mod crash_loop;
 mod crashes;
 mod credentials;
 mod denials;

@@ -7,7 +7,8 @@
 //! 2. Move replicas off leaving nodes, and forget those nodes once they hold no replica and no vote.
 //! 3. Add replicas to shards that are below the target count, if there are enough nodes.
 //! 4. Spread each shard's replicas over zones, then balance the number of replicas per node.
-//! 5. Balance the number of leaderships per node, even while a move waits for an unreachable node.
+//! 5. Balance the number of leaderships per node, even while a move waits for an unreachable node. A node that keeps
+//!    crashing receives them only after a growing delay.
 //!
 //! While one replica of a shard is down or lagging, the shard's other replicas stay in place unless their node is
 //! leaving: the move's target would be one more node that the shard's quorum depends on.
@@ -16,11 +17,14 @@
 //! keeps that number and evens out two nodes whose load differs by at least two. Balancing therefore converges and
 //! never oscillates.
 
+mod backoff;
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
 
+pub(crate) use self::backoff::CrashBackoff;
 use super::command::{ControlCommand, node_from_wire};
 use super::state::ControlState;
 use super::topology::{MembershipState, NodeInfo, ShardInfo};
@@ -54,7 +58,17 @@ pub enum Step {
 
 /// Returns the steps to execute next, or an empty list if the cluster is balanced.
 pub fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
-    let planner = Planner { state, nodes: status.nodes.iter().map(|node| (NodeId(node.id), node)).collect(), status };
+    next_with_backoff(state, status, &CrashBackoff::default())
+}
+
+/// Like [`next`], and gives no leadership to a node that `backoff` still holds back.
+pub(crate) fn next_with_backoff(
+    state: &ControlState,
+    status: &v1::ClusterStatusResponse,
+    backoff: &CrashBackoff,
+) -> Vec<Step> {
+    let nodes = status.nodes.iter().map(|node| (NodeId(node.id), node)).collect();
+    let planner = Planner { state, status, nodes, backoff };
     let mut steps: Vec<Step> = planner.moves_in_progress().collect();
     steps.extend(planner.version());
     steps.extend(planner.forget_node());
@@ -76,6 +90,7 @@ struct Planner<'a> {
     state: &'a ControlState,
     status: &'a v1::ClusterStatusResponse,
     nodes: BTreeMap<NodeId, &'a v1::NodeStatus>,
+    backoff: &'a CrashBackoff,
 }
 
 impl Planner<'_> {
@@ -236,8 +251,8 @@ impl Planner<'_> {
         if quorate_core::planted!(NeverSettled) {
             return false;
         }
-        let settled =
-            self.nodes.get(&node).is_some_and(|node| node.uptime_us >= caps::LEADER_MIN_UPTIME.as_micros() as u64);
+        let min_uptime_us = self.backoff.min_uptime(node).as_micros() as u64;
+        let settled = self.nodes.get(&node).is_some_and(|node| node.uptime_us >= min_uptime_us);
         // Advice about a slow disk precedes the warning. Without this check, leaderships would move to the nodes that
         // are the last to notice that all disks are slow.
         let mut advice = self.nodes.get(&node).into_iter().flat_map(|status| &status.advice_details);

@@ -401,3 +401,21 @@ fn leaderships_do_not_move_to_a_disk_that_is_turning_slow() {
     }
     assert_eq!(next(&cluster.state, &status), []);
 }
+
+#[test]
+fn node_that_keeps_crashing_receives_leaderships_only_after_its_backoff() {
+    let (mut cluster, mut backoff) = (model(12, 3), CrashBackoff::default());
+    cluster.kill(NodeId(2));
+    cluster.settle();
+    cluster.down.clear();
+    for (crash, wait_seconds) in [(1, 5), (2, 10), (3, 20)] {
+        let mut steps_at = |uptime_us| {
+            let mut status = cluster.status();
+            (status.nodes[1].crash_id, status.nodes[1].uptime_us) = (Some(crash), uptime_us);
+            backoff.observe(&status.nodes);
+            next_with_backoff(&cluster.state, &status, &backoff)
+        };
+        assert_eq!(steps_at(wait_seconds * 1_000_000 - 1), []);
+        assert!(matches!(steps_at(wait_seconds * 1_000_000)[..], [Step::HandOver { to: NodeId(2), .. }]));
+    }
+}

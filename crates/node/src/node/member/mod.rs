@@ -33,7 +33,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use self::identity::ensure_address_unchanged;
-use self::recovery::{fetch_lost_snapshot, is_snapshot_missing};
+use self::recovery::{ended_as_leader, fetch_lost_snapshot, is_snapshot_missing};
 use super::disk_guard::DiskGuard;
 use super::environment::Environment;
 use super::failure::{self, Failed, Failure};
@@ -83,6 +83,8 @@ pub(super) struct Member {
     metrics: Arc<ShardMetrics>,
     /// Whether the node is about to stop.
     is_stopping: AtomicBool,
+    /// Whether the previous process ended without handing over its leaderships.
+    has_crashed: bool,
     failed: Failed,
 }
 
@@ -109,6 +111,7 @@ impl Member {
         let may_create = !member_file.began;
         let log_settings = LogSettings { segment_bytes, sync_every, may_create, ..LogSettings::default() };
         let log = Log::open(env.disk.clone(), me, log_settings).await?;
+        let has_crashed = ended_as_leader(&log);
         if !member_file.began {
             member_file.began = true;
             member_file.save(&env.disk).await?;
@@ -167,6 +170,7 @@ impl Member {
             disk_guard,
             metrics: Arc::default(),
             is_stopping: AtomicBool::new(false),
+            has_crashed,
             failed,
         });
         member.watch_log();
@@ -190,6 +194,11 @@ impl Member {
     /// Returns the node's identity.
     pub(super) fn identity(&self) -> Identity {
         self.member_file.identity
+    }
+
+    /// Returns whether the previous process ended without handing over its leaderships.
+    pub(super) fn has_crashed(&self) -> bool {
+        self.has_crashed
     }
 
     /// Returns the write-ahead log.

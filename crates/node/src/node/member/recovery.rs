@@ -10,7 +10,7 @@ use super::error::MemberError;
 use crate::caps;
 use crate::control::ShardInfo;
 use crate::disk::is_out_of_space;
-use crate::log::GroupLog;
+use crate::log::{GroupLog, Log};
 use crate::mutex::locked;
 use crate::raft::messages::Message as _;
 use crate::raft::snapshots::SnapshotFiles;
@@ -89,6 +89,14 @@ impl Member {
             member.reconcile_now.notify_one();
         });
     }
+}
+
+/// Returns whether the process that wrote `log` still led a group when it ended. A leader's stored vote is for itself,
+/// and a transfer replaces it. Call this before any group starts.
+pub(super) fn ended_as_leader(log: &Log) -> bool {
+    let mut votes = log.groups().into_iter().filter_map(|group| log.group(group).marks().vote);
+    // Initializing a group leaves such a vote in term 0.
+    votes.any(|vote| vote.committed && vote.node == log.identity().node && vote.term.0 > 0)
 }
 
 /// Returns whether the log was purged beyond the `applied` position, which means that the snapshot is lost or corrupt.
