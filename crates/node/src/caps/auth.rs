@@ -24,7 +24,8 @@ pub const REFUSAL_LOG_INTERVAL: Duration = Duration::from_secs(10);
 /// Maximum number of sources of plaintext or anonymous calls that a node remembers.
 pub const INSECURE_CALLERS: usize = 32;
 
-/// Maximum number of audit entries of each kind: changes to the cluster, overrides, resets, and units given back.
+/// Maximum number of audit entries of each kind: tokens, policies, other changes to the cluster, overrides, resets, and
+/// units given back.
 pub const AUDIT_ENTRIES: usize = 1_000;
 /// Maximum total size of the audit entries of each kind.
 pub const AUDIT_BYTES: usize = 512 << 10;

@@ -2,12 +2,15 @@
 //!
 //! Each kind of entry has its own limit. Resets and overrides can be frequent, and must not push out the record of who
 //! changed a policy, a node or a token. Clients that give units back must not push out the record of any operator.
+//! Policy changes, which need only the operator role, must not push out what an admin did, and nothing but other
+//! tokens may push out the record of a token.
 
 use std::sync::Arc;
 
 use prost::Message as _;
 use quorate_proto::v1::AuditEntry;
 
+use super::version::Feature;
 use crate::caps;
 
 /// The most recent audit entries, oldest first. Cloning is cheap.
@@ -15,9 +18,11 @@ use crate::caps;
 pub(crate) struct AuditLog(Arc<Vec<Arc<AuditEntry>>>);
 
 /// The start of the action of each kind of entry. The first match counts, and the last prefix matches every action.
-const PREFIXES: [&str; KINDS] = ["key.give_back", "key.", "override.", ""];
+const PREFIXES: [&str; KINDS] = ["key.give_back", "key.", "override.", "policy.", "token.", ""];
 /// The number of kinds of entries.
-pub(crate) const KINDS: usize = 4;
+pub(crate) const KINDS: usize = 6;
+/// The number of kinds before [`Feature::AUDIT_KINDS`], where the last of them also takes the entries of later kinds.
+const BASIC_KINDS: usize = 4;
 
 /// Returns the index of the entry's kind.
 pub(crate) fn kind(entry: &AuditEntry) -> usize {
@@ -55,7 +60,7 @@ impl AuditLog {
 
     /// Numbers and appends `entries`, and discards the oldest entries of each kind that is over its limit. Appending
     /// the same entries again, as a node does after a lost response, changes nothing.
-    pub(super) fn append(&mut self, entries: Vec<AuditEntry>) {
+    pub(super) fn append(&mut self, entries: Vec<AuditEntry>, cluster_version: u32) {
         let entries: Vec<AuditEntry> = entries.into_iter().map(truncate).collect();
         if entries.last().is_none_or(|last| self.contains(last)) {
             return;
@@ -64,10 +69,12 @@ impl AuditLog {
         let numbered = (self.last_sequence() + 1..=last).zip(entries);
         let log = Arc::make_mut(&mut self.0);
         log.extend(numbered.map(|(sequence, entry)| Arc::new(AuditEntry { sequence, ..entry })));
+        // Replicas of different releases must discard the same entries.
+        let kinds = if Feature::AUDIT_KINDS.ensure_allowed(cluster_version).is_ok() { KINDS } else { BASIC_KINDS };
         let mut used = [(0, 0); KINDS];
         log.reverse();
         log.retain(|entry| {
-            let (count, bytes) = &mut used[kind(entry)];
+            let (count, bytes) = &mut used[kind(entry).min(kinds - 1)];
             (*count, *bytes) = (*count + 1, *bytes + entry.encoded_len());
             *count <= caps::AUDIT_ENTRIES && *bytes <= caps::AUDIT_BYTES
         });
@@ -84,6 +91,8 @@ impl AuditLog {
 mod tests {
     use super::*;
 
+    const VERSION: u32 = Feature::AUDIT_KINDS.version();
+
     fn entry(action: &str, at_us: i64, key: &str) -> AuditEntry {
         AuditEntry { action: action.into(), at_us, key: key.into(), ..AuditEntry::default() }
     }
@@ -91,9 +100,9 @@ mod tests {
     #[test]
     fn frequent_resets_discard_only_older_resets() {
         let mut log = AuditLog::default();
-        log.append(vec![entry("token.create", 0, ""), entry("override.set", 0, "alice")]);
+        log.append(vec![entry("token.create", 0, ""), entry("override.set", 0, "alice")], VERSION);
         let count = 2 * caps::AUDIT_ENTRIES as i64;
-        log.append((0..count).map(|at| entry("key.reset", at, "bob")).collect());
+        log.append((0..count).map(|at| entry("key.reset", at, "bob")).collect(), VERSION);
         let actions: Vec<&str> = log.iter().take(3).map(|entry| &*entry.action).collect();
         assert_eq!(actions, ["token.create", "override.set", "key.reset"]);
         assert_eq!((log.iter().len(), log.last_sequence()), (caps::AUDIT_ENTRIES + 2, count as u64 + 2));
@@ -102,15 +111,18 @@ mod tests {
     #[test]
     fn units_given_back_discard_no_reset() {
         let mut log = AuditLog::default();
-        log.append(vec![entry("key.reset", 0, "alice")]);
-        log.append((0..2 * caps::AUDIT_ENTRIES as i64).map(|at| entry("key.give_back", at, "")).collect());
+        log.append(vec![entry("key.reset", 0, "alice")], VERSION);
+        log.append((0..2 * caps::AUDIT_ENTRIES as i64).map(|at| entry("key.give_back", at, "")).collect(), VERSION);
         assert_eq!((log.iter().len(), &*log.iter().next().unwrap().key), (caps::AUDIT_ENTRIES + 1, "alice"));
     }
 
     #[test]
     fn size_is_bounded_whatever_the_text() {
         let mut log = AuditLog::default();
-        log.append((0..caps::AUDIT_ENTRIES as i64).map(|at| entry("key.reset", at, &"é".repeat(2_000))).collect());
+        log.append(
+            (0..caps::AUDIT_ENTRIES as i64).map(|at| entry("key.reset", at, &"é".repeat(2_000))).collect(),
+            VERSION,
+        );
         assert!(log.iter().all(|entry| entry.key.len() <= caps::AUDIT_FIELD_BYTES && entry.key.ends_with("é…")));
         assert!(log.iter().map(|entry| entry.encoded_len()).sum::<usize>() <= caps::AUDIT_BYTES);
         assert_eq!(log.last_sequence(), caps::AUDIT_ENTRIES as u64);
@@ -119,9 +131,9 @@ mod tests {
     #[test]
     fn repeated_append_is_ignored() {
         let (mut log, batch) = (AuditLog::default(), vec![entry("key.reset", 1, "a"), entry("key.reset", 2, "a")]);
-        log.append(batch.clone());
-        log.append(vec![entry("key.reset", 2, "b")]);
-        log.append(batch);
+        log.append(batch.clone(), VERSION);
+        log.append(vec![entry("key.reset", 2, "b")], VERSION);
+        log.append(batch, VERSION);
         assert_eq!(log.last_sequence(), 3);
     }
 }

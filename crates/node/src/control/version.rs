@@ -39,6 +39,8 @@ impl Feature {
     pub const TOKENS: Feature = Feature { version: 3, name: "using tokens" };
     /// The replicated audit log.
     pub const AUDIT: Feature = Feature { version: 3, name: "the audit log" };
+    /// Separate limits in the audit log for the entries about policies and about tokens.
+    pub(super) const AUDIT_KINDS: Feature = Feature { version: 4, name: "separate limits in the audit log" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 

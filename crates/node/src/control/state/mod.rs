@@ -199,7 +199,7 @@ impl ControlState {
                 self.tokens.revoke(&request).map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
             }
             ControlCommand::AppendAudit(entries) => {
-                self.audit.append(entries);
+                self.audit.append(entries, self.cluster_version);
                 ControlAnswer::Done
             }
             ControlCommand::Audited { command, entry } => self.apply_audited(*command, truncate(entry)),
@@ -223,7 +223,7 @@ impl ControlState {
         }
         let answer = self.apply(command);
         if !matches!(answer, ControlAnswer::Refused(_)) {
-            self.audit.append(vec![entry]);
+            self.audit.append(vec![entry], self.cluster_version);
         }
         answer
     }
@@ -269,7 +269,8 @@ impl ControlState {
             if Feature::REVISIONS.ensure_allowed(self.cluster_version).is_ok() {
                 self.revisions.record(version, &before, &changes, &audit.clone().unwrap_or_default());
             }
-            self.audit.append(audit.into_iter().map(|entry| audit_entry(entry, version, &changes)).collect());
+            let entries = audit.into_iter().map(|entry| audit_entry(entry, version, &changes)).collect();
+            self.audit.append(entries, self.cluster_version);
             self.install(&set);
             self.last_policy = last_policy;
         }

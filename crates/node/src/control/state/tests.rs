@@ -121,3 +121,26 @@ fn restore_onto_fewer_nodes_keeps_the_target_replica_count() {
 fn debug_output_omits_secrets() {
     assert!(!format!("{:?}", sample_state()).contains("77, 77"));
 }
+
+#[test]
+fn other_changes_cannot_push_token_entries_out_of_the_audit_log_from_version_4() {
+    let entry = |action: &str, at_us| AuditEntry { action: action.into(), at_us, ..AuditEntry::default() };
+    let kept = |cluster_version, flood: &str| {
+        let mut state = ControlState { cluster_version, ..sample_state() };
+        let rare = ["token.create", "node.remove", "policy.remove"];
+        state.apply(ControlCommand::AppendAudit(rare.map(|action| entry(action, 0)).into()));
+        for at in 1..=caps::AUDIT_ENTRIES as i64 {
+            let policy = Policy::new("p", Algorithm::FixedWindow { limit: at as u64, window: Micros(1_000_000) });
+            let command = ControlCommand::PutPolicies(PutPolicies { policies: vec![policy], ..PutPolicies::default() });
+            state.apply(match flood {
+                "policy.apply" => ControlCommand::Audited { command: Box::new(command), entry: entry(flood, at) },
+                _ => ControlCommand::AppendAudit(vec![entry(flood, at)]),
+            });
+        }
+        assert_eq!(state.audit.iter().filter(|entry| entry.action == flood).count(), caps::AUDIT_ENTRIES);
+        state.audit.iter().map(|entry| entry.action.clone()).filter(|action| action != flood).collect::<Vec<_>>()
+    };
+    assert_eq!(kept(4, "policy.apply"), ["token.create", "node.remove"]);
+    assert_eq!(kept(4, "backup.save"), ["token.create", "policy.remove"]);
+    assert!(kept(3, "policy.apply").is_empty(), "every build that supports version 3 must keep the same entries");
+}
