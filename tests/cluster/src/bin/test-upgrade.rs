@@ -8,13 +8,16 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use clap::Parser;
-use quorate_tests::upgrade::{Released, STEPS, Totals, Trial, TrialConfig};
+use quorate_tests::upgrade::{Release, Released, Totals, Trial, TrialConfig, steps};
 use tokio::time::Instant;
 
-/// Upgrades a cluster of release 0.1.0 under load, rolls it back, upgrades it again and raises its version.
+/// Upgrades a cluster of an earlier release under load, rolls it back, upgrades it again and raises its version.
 #[derive(Parser)]
 struct Args {
-    /// Directory with the released `quorated` and `quorate` [default: build them from git history]
+    /// Release at which the cluster starts
+    #[arg(long, value_name = "RELEASE", default_value = "0.2.0")]
+    from: Release,
+    /// Directory with that release's `quorated` and `quorate` [default: build them from git history]
     #[arg(long, value_name = "DIR", env = "QUORATE_RELEASED_DIR")]
     released: Option<PathBuf>,
     /// Checks per second of the current client, and also of the released clients together
@@ -28,7 +31,8 @@ struct Args {
 #[tokio::main(worker_threads = 2)]
 async fn main() -> ExitCode {
     let args = Args::parse();
-    let released = match args.released.map_or_else(build_released, |directory| Released::prebuilt(&directory)) {
+    let prebuilt = args.released.map(|directory| Released::prebuilt(args.from, &directory));
+    let released = match prebuilt.unwrap_or_else(|| build_released(args.from)) {
         Ok(released) => released,
         Err(error) => {
             eprintln!("test-upgrade: {error}");
@@ -43,15 +47,16 @@ async fn main() -> ExitCode {
 }
 
 /// Builds the release in the target directory that this program was built in.
-fn build_released() -> io::Result<Released> {
+fn build_released(release: Release) -> io::Result<Released> {
     let this = std::env::current_exe()?;
-    Released::build(this.ancestors().nth(2).ok_or_else(|| io::Error::other("this program is in no target directory"))?)
+    let target = this.ancestors().nth(2).ok_or_else(|| io::Error::other("this program is in no target directory"))?;
+    Released::build(release, target)
 }
 
 async fn run(released: Released, config: TrialConfig) -> ExitCode {
     let began = Instant::now();
     let mut trial = Trial::start(released, config).await;
-    for step in STEPS {
+    for step in steps(trial.release()) {
         println!("{:>4} s  {step:?}", began.elapsed().as_secs());
         step.run(&mut trial).await;
     }

@@ -1,20 +1,18 @@
-//! Upgrades a cluster of release 0.1.0 under load, with released and current clients and tools: `just test-upgrade`.
+//! Upgrades a released cluster under load, with released and current clients and tools: `just test-upgrade`.
 //!
-//! [`STEPS`] is the scenario. `trial` runs the cluster and its load, and `released` provides the released programs.
+//! [`steps`] is the scenario. `trial` runs the cluster and its load, and `released` provides the released programs.
 //! The released and the current `quorate` command are verified after every step and every restart. At the end, no check
 //! may have failed, and each key's state must match the grants that its client received.
 
 mod released;
 mod trial;
 
-pub use self::released::{OldClient, Released};
+pub use self::released::{OldClient, Release, Released};
 pub use self::trial::{Build, Totals, Trial, TrialConfig};
 use crate::harness::operator::yearly;
 use crate::harness::tool::ProgramOutput;
 use crate::wait::until_ok;
 
-/// The cluster version of release 0.1.0.
-const RELEASED_VERSION: u64 = 2;
 /// The policy that has an escrow, and its limit.
 const ESCROW_POLICY: &str = "escrowed";
 const ESCROW_LIMIT: u64 = 1_000;
@@ -26,7 +24,7 @@ pub enum Step {
     Restart(Build),
     /// Verifies that the cluster is still at the release's version.
     VersionIsUnchanged,
-    /// Verifies that `cluster status` counts exactly the released clients as old.
+    /// Verifies that `cluster status` counts exactly the clients of release 0.1.0 as old.
     OldClientsAreCounted,
     /// Runs `quorate cluster upgrade`.
     RaiseVersion,
@@ -42,8 +40,15 @@ pub enum Step {
     EscrowServesOldClients,
 }
 
-/// The scenario, which starts with a cluster of released nodes.
-pub const STEPS: &[Step] = &[
+/// Returns the scenario that starts with a cluster of `release`.
+pub fn steps(release: Release) -> &'static [Step] {
+    match release {
+        Release::V0_1_0 => FROM_0_1_0,
+        Release::V0_2_0 => FROM_0_2_0,
+    }
+}
+
+const FROM_0_1_0: &[Step] = &[
     Step::VersionIsUnchanged,
     Step::EscrowIsRefused,
     Step::Restart(Build::Current),
@@ -63,6 +68,22 @@ pub const STEPS: &[Step] = &[
     Step::EscrowServesOldClients,
 ];
 
+/// This release has escrows, handles and idempotency keys, so its [`Trial`] uses them throughout.
+const FROM_0_2_0: &[Step] = &[
+    Step::VersionIsUnchanged,
+    Step::Restart(Build::Current),
+    Step::OldClientsAreCounted,
+    Step::VersionIsUnchanged,
+    Step::Restart(Build::Released),
+    Step::VersionIsUnchanged,
+    Step::Restart(Build::Current),
+    Step::RaiseVersion,
+    Step::OldNodeCannotJoin,
+    Step::OldNodeCannotRestore,
+    Step::Restart(Build::Current),
+    Step::OldClientsAreCounted,
+];
+
 impl Step {
     /// Runs the step, and then verifies both tools.
     ///
@@ -72,7 +93,9 @@ impl Step {
     pub async fn run(self, trial: &mut Trial) {
         match self {
             Step::Restart(build) => restart(trial, build).await,
-            Step::VersionIsUnchanged => assert_eq!(trial.status()["cluster_version"], RELEASED_VERSION),
+            Step::VersionIsUnchanged => {
+                assert_eq!(trial.status()["cluster_version"], trial.release().cluster_version())
+            }
             Step::OldClientsAreCounted => old_clients_are_counted(trial).await,
             Step::RaiseVersion => raise_version(trial),
             Step::OldNodeCannotJoin => old_node_cannot_join(trial).await,
@@ -98,7 +121,10 @@ async fn restart(trial: &mut Trial, build: Build) {
         }
         trial.start_node(node, build).await;
         trial.verify_tools(node).await;
-        if trial.has_released_node() {
+        // Without a current node, the newest version that the nodes support is the one that a cluster already has.
+        if trial.has_node_of(Build::Released)
+            && (trial.has_node_of(Build::Current) || trial.release() == Release::V0_1_0)
+        {
             let refused = trial.tool(Build::Current, node, &["cluster", "upgrade", "--yes"]);
             assert_eq!(refused.code, 7, "the version must not rise while a released node runs: {refused:?}");
         }
@@ -116,7 +142,7 @@ async fn old_clients_are_counted(trial: &Trial) {
 fn raise_version(trial: &Trial) {
     let newest = quorate_node::control::COMMANDS_VERSION;
     let raised = trial.succeed(Build::Current, 0, &["cluster", "upgrade", "--yes"]).json();
-    assert_eq!(raised["previous_version"], RELEASED_VERSION);
+    assert_eq!(raised["previous_version"], trial.release().cluster_version());
     assert_eq!(raised["cluster_version"], newest);
     assert_eq!(trial.status()["cluster_version"], newest);
 }

@@ -1,4 +1,4 @@
-//! The programs of release 0.1.0: builds them from git history, and runs the released client and tool.
+//! The programs of the releases: builds them from git history, and runs the released client and tool.
 
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
@@ -11,32 +11,73 @@ use rustix::process::{Pid, Signal};
 use crate::harness::binaries::{cargo, without_quorate_env};
 use crate::harness::tool::{ProgramOutput, end};
 
-/// The commit of release 0.1.0.
-const COMMIT: &str = "6b87269159665728983c15b73efd8df884052c87";
-/// The release's programs.
+/// The programs of a release that the test runs.
 const PROGRAMS: [&str; 2] = ["quorated", "quorate"];
-/// The release's packages that the programs are made of.
-const PACKAGES: [&str; 6] = ["backup", "cli", "client", "core", "node", "proto"];
 const WORKSPACE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 
-/// A directory with the released `quorated` and `quorate`.
+/// A release from which a cluster can be upgraded.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, clap::ValueEnum)]
+pub enum Release {
+    /// Commit 6b87269, with cluster version 2
+    #[value(name = "0.1.0")]
+    V0_1_0,
+    /// Commit 63bd9d34, with cluster version 3
+    #[value(name = "0.2.0")]
+    V0_2_0,
+}
+
+impl Release {
+    /// Returns the cluster version of the release's new clusters.
+    pub fn cluster_version(self) -> u32 {
+        match self {
+            Release::V0_1_0 => 2,
+            Release::V0_2_0 => 3,
+        }
+    }
+
+    fn commit(self) -> &'static str {
+        match self {
+            Release::V0_1_0 => "6b87269159665728983c15b73efd8df884052c87",
+            Release::V0_2_0 => "63bd9d3430a113a42903d447fe6d0e09e3a3c257",
+        }
+    }
+
+    /// Returns the packages that the release's programs are made of.
+    fn packages(self) -> &'static [&'static str] {
+        match self {
+            Release::V0_1_0 => &["backup", "cli", "client", "core", "node", "proto"],
+            Release::V0_2_0 => &["backup", "cli", "client", "core", "gateway", "node", "proto", "tls"],
+        }
+    }
+}
+
+/// A directory with the `quorated` and `quorate` of a release.
 #[derive(Clone, Debug)]
-pub struct Released(PathBuf);
+pub struct Released {
+    release: Release,
+    directory: PathBuf,
+}
 
 impl Released {
     /// Uses the programs in `directory`.
     ///
     /// # Errors
     ///
-    /// Fails if one is missing.
-    pub fn prebuilt(directory: &Path) -> io::Result<Released> {
-        match PROGRAMS.map(|name| directory.join(name)).into_iter().find(|program| !program.is_file()) {
-            None => Ok(Released(std::path::absolute(directory)?)),
-            Some(missing) => Err(io::Error::other(format!(
-                "{} does not exist; name a directory with the `quorated` and `quorate` of release 0.1.0",
-                missing.display()
-            ))),
+    /// Fails if one is missing, or if `quorated` supports another cluster version than `release`.
+    pub fn prebuilt(release: Release, directory: &Path) -> io::Result<Released> {
+        let advice = format!("name a directory with the `quorated` and `quorate` of commit {}", release.commit());
+        if let Some(missing) = PROGRAMS.map(|name| directory.join(name)).iter().find(|program| !program.is_file()) {
+            return Err(io::Error::other(format!("{} does not exist; {advice}", missing.display())));
         }
+        let released = Released { release, directory: std::path::absolute(directory)? };
+        // Both releases report the version 0.1.0, and only the later one prints its cluster version.
+        let shown = released.run("quorated", ["--version"]).stdout;
+        let supported = shown.split_once("cluster versions up to ").map_or("2", |(_, version)| version.trim());
+        if supported != release.cluster_version().to_string() {
+            let problem = format!("the `quorated` in {} supports cluster version {supported}", directory.display());
+            return Err(io::Error::other(format!("{problem}; {advice}, or choose another release with --from")));
+        }
+        Ok(released)
     }
 
     /// Builds the programs below cargo's directory `target`, unless an earlier run has.
@@ -44,15 +85,15 @@ impl Released {
     /// # Errors
     ///
     /// Fails if the git history lacks the release, or if the build fails.
-    pub fn build(target: &Path) -> io::Result<Released> {
-        let root = target.join("released").join(COMMIT);
+    pub fn build(release: Release, target: &Path) -> io::Result<Released> {
+        let root = target.join("released").join(release.commit());
         let (source, programs) = (root.join("source"), root.join("release"));
-        if let Ok(cached) = Released::prebuilt(&programs) {
+        if let Ok(cached) = Released::prebuilt(release, &programs) {
             return Ok(cached);
         }
         fs::create_dir_all(&source)?;
         let archive = root.join("source.tar");
-        run(Command::new("git").args(["archive", COMMIT, "--output"]).arg(&archive))
+        run(Command::new("git").args(["archive", release.commit(), "--output"]).arg(&archive))
             .map_err(|error| io::Error::other(format!("{error}; in a shallow clone, run `git fetch --unshallow`")))?;
         run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&source))?;
 
@@ -63,16 +104,23 @@ impl Released {
         cargo.env("CARGO_BUILD_BUILD_DIR", target).arg("--target-dir").arg(&root);
         cargo.args(["--package=quorate-node", "--package=quorate-cli", "--package=quorate-tests"]);
         cargo.args(PROGRAMS.map(|name| format!("--bin={name}")));
-        // The release's packages have the same names, versions and relative paths as the current ones. A profile of
-        // their own keeps cargo from taking the artifacts of one for the other.
-        cargo.args(PACKAGES.map(|name| format!("--config=profile.release.package.quorate-{name}.codegen-units=15")));
+        // The packages of both releases have the same names, versions and relative paths. A profile of their own keeps
+        // cargo from taking the artifacts of one for the other.
+        let units = 15 - release as u32;
+        let profile = |name| format!("--config=profile.release.package.quorate-{name}.codegen-units={units}");
+        cargo.args(release.packages().iter().map(profile));
         run(&mut cargo)?;
-        Released::prebuilt(&programs)
+        Released::prebuilt(release, &programs)
+    }
+
+    /// Returns the release of the programs.
+    pub fn release(&self) -> Release {
+        self.release
     }
 
     /// Returns the path of the program `name`.
     pub fn program(&self, name: &str) -> PathBuf {
-        self.0.join(name)
+        self.directory.join(name)
     }
 
     /// Runs the program `name` to completion.
@@ -97,7 +145,8 @@ impl Released {
         bench.args(["--endpoints", nodes, "--output=json", &format!("--timeout={}ms", deadline.as_millis())]);
         bench.args(["bench", "--policy", policy, "--keys=1", "--key-prefix", key_prefix, "--duration=1h"]);
         bench.arg(format!("--rate={rate}")).stdin(Stdio::null()).stdout(Stdio::piped());
-        OldClient { key: format!("{key_prefix}1"), process: bench.spawn().expect("the released tool can be started") }
+        let process = bench.spawn().expect("the released tool can be started");
+        OldClient { policy: policy.to_owned(), key: format!("{key_prefix}1"), process }
     }
 
     fn command(&self, name: &str) -> Command {
@@ -118,6 +167,8 @@ fn run(command: &mut Command) -> io::Result<()> {
 /// so that its total of grants can be compared with that key's state. Dropping it kills the process.
 #[derive(Debug)]
 pub struct OldClient {
+    /// The policy under which the client checks.
+    pub policy: String,
     /// The key that the client checks.
     pub key: String,
     process: Child,

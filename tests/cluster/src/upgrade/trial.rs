@@ -5,13 +5,14 @@ use std::fs;
 use std::time::Duration;
 
 use quorate_client::admin::Admin;
-use quorate_client::{Client, Fallback};
+use quorate_client::limits::Limits;
+use quorate_client::{Client, Fallback, limit};
 use quorate_core::policy::file as policy_file;
 use quorate_core::{Index, NodeId, ShardId};
 use tokio::task::block_in_place;
 use tokio::time::{Instant, sleep};
 
-use super::released::{OldClient, Released};
+use super::released::{OldClient, Release, Released};
 use crate::harness::Cluster;
 use crate::harness::binaries::binary;
 use crate::harness::health::{agree, healthy};
@@ -27,6 +28,13 @@ const FLAGS: [&str; 2] = ["--snapshot-log-bytes=1048576", "--log-segment-bytes=1
 const OLD_CLIENTS_POLICY: &str = "old-clients";
 const TOOLS_POLICY: &str = "tools";
 const HIGH_LIMIT: u64 = 1_000_000_000;
+/// The policy of further released clients if the release has escrows, and the checks per second of each: enough to keep
+/// its shard's escrow open.
+const EARLY_POLICY: &str = "early";
+const EARLY_RATE: u32 = 20;
+/// The policy of the calls with idempotency keys and handles, and the units that each of them reserves.
+const HANDLES_POLICY: &str = "handles";
+const RESERVED: u64 = 10;
 /// A policy of each algorithm, so that the snapshots hold every kind of state.
 const STARTER_POLICIES: &str = include_str!("../../../../deploy/starter-policies.toml");
 /// The pause after a restart that `docs/operations/nodes.md` prescribes.
@@ -37,7 +45,7 @@ const AUDIT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A build of the programs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Build {
-    /// Release 0.1.0.
+    /// The release at which the cluster starts.
     Released,
     /// This source tree.
     Current,
@@ -75,6 +83,8 @@ pub struct Trial {
     builds: [Build; Trial::NODES],
     /// The number of times that a tool has been verified, each of which charges one unit.
     tool_runs: u64,
+    /// The handle of each reservation so far. All but the last are settled with one unit.
+    handles: Vec<String>,
 }
 
 /// Runs the tool of either build, and keeps its files.
@@ -115,7 +125,7 @@ impl Operator {
     }
 }
 
-/// Returns the starter policies without their options, which the release does not know.
+/// Returns the starter policies without their options, which a release may not know.
 fn released_starter_policies() -> String {
     let specs = policy_file::parse_specs(STARTER_POLICIES, "starter-policies.toml").expect("the file is valid");
     policy_file::to_toml(&specs.into_iter().map(|spec| spec.policy).collect::<Vec<_>>())
@@ -125,7 +135,7 @@ impl Trial {
     /// Number of nodes in the cluster.
     pub const NODES: usize = 3;
 
-    /// Creates a cluster with the released programs, and starts the current client and one released client per shard.
+    /// Creates a cluster with the released programs, and starts the current client and released clients for each shard.
     ///
     /// # Panics
     ///
@@ -147,19 +157,31 @@ impl Trial {
         })
         .await;
         operator.apply(Build::Released, 0, &released_starter_policies());
-        operator.apply(Build::Released, 0, &(yearly(POLICY, LIMIT) + &yearly(OLD_CLIENTS_POLICY, HIGH_LIMIT)));
+        let policies = [(POLICY, LIMIT), (OLD_CLIENTS_POLICY, HIGH_LIMIT), (HANDLES_POLICY, HIGH_LIMIT)];
+        operator.apply(Build::Released, 0, &policies.map(|(name, limit)| yearly(name, limit)).concat());
+        let mut old_loads = vec![(OLD_CLIENTS_POLICY, config.rate.div_ceil(FEW_SHARDS))];
+        if operator.released.release() >= Release::V0_2_0 {
+            operator.apply(Build::Released, 0, &(yearly(EARLY_POLICY, HIGH_LIMIT) + "escrow = 100\n"));
+            old_loads.push((EARLY_POLICY, EARLY_RATE));
+        }
         healthy(&admin).await;
 
         let client = client.remember_denials(Duration::ZERO).connect().await.expect("the cluster can be reached");
-        let start_old_client = |shard| {
+        let start_old_client = |(shard, (policy, rate))| {
             let mut prefixes = (0..).map(|number| format!("old-{number}-"));
             let prefix = prefixes.find(|prefix| client.shard_of(&format!("{prefix}1")) == Some(ShardId(shard)));
-            let (prefix, rate) = (prefix.expect("some key belongs to the shard"), config.rate.div_ceil(FEW_SHARDS));
-            operator.released.start_client(&nodes, OLD_CLIENTS_POLICY, &prefix, rate, config.deadline)
+            let prefix = prefix.expect("some key belongs to the shard");
+            operator.released.start_client(&nodes, policy, &prefix, rate, config.deadline)
         };
-        let old_clients = (1..=FEW_SHARDS).map(start_old_client).collect();
+        let old_loads = old_loads.into_iter().flat_map(|load| (1..=FEW_SHARDS).map(move |shard| (shard, load)));
+        let old_clients = old_loads.map(start_old_client).collect();
         let (load, builds) = (Load::start(&client, config.rate), [Build::Released; Self::NODES]);
-        Trial { old_clients, load, client, admin, operator, cluster, builds, tool_runs: 0 }
+        Trial { old_clients, load, client, admin, operator, cluster, builds, tool_runs: 0, handles: Vec::new() }
+    }
+
+    /// Returns the release at which the cluster started.
+    pub fn release(&self) -> Release {
+        self.operator.released.release()
     }
 
     /// Runs the tool of `build` with JSON output, and with `node` as its only endpoint.
@@ -186,14 +208,14 @@ impl Trial {
         self.tool(Build::Current, 0, &["cluster", "status"]).json()
     }
 
-    /// Returns the number of released clients that are connected.
+    /// Returns the number of connected clients that announce no capabilities.
     pub fn old_clients(&self) -> usize {
-        self.old_clients.len()
+        if self.release() == Release::V0_1_0 { self.old_clients.len() } else { 0 }
     }
 
-    /// Returns whether some node runs the release.
-    pub fn has_released_node(&self) -> bool {
-        self.builds.contains(&Build::Released)
+    /// Returns whether some node runs `build`.
+    pub fn has_node_of(&self, build: Build) -> bool {
+        self.builds.contains(&build)
     }
 
     /// Stops a node with SIGTERM.
@@ -291,6 +313,33 @@ impl Trial {
             let decision = check.on_unavailable(Fallback::FailClosed).await;
             assert!(decision.as_ref().is_ok_and(|decision| decision.allowed), "{}: {decision:?}", policy.name);
         }
+        if self.release() >= Release::V0_2_0 {
+            self.verify_handles(node).await;
+        }
+    }
+
+    /// Repeats and settles the last reservation through `node`, and makes the next one. So every idempotency key and
+    /// handle outlives a restart or a change of the version, and many pass from one build to the other.
+    async fn verify_handles(&mut self, node: usize) {
+        let limits = Client::builder().endpoints([&self.operator.endpoints[node]]).limits();
+        let limits: Limits = limits.expect("the endpoint is an address").deadline(AUDIT_TIMEOUT);
+        let reserve = async |number: usize| {
+            let keyed = limits.clone().idempotency_key(format!("reservation-{number}"));
+            let spec = limit(HANDLES_POLICY, "key").cost(RESERVED);
+            keyed.reserve(spec, Some(Duration::from_secs(3_600))).await.expect("a reservation is answered")
+        };
+        let count = self.handles.len();
+        if let Some(last) = self.handles.last() {
+            let repeated = reserve(count - 1).await.handle.expect("the repeat is granted");
+            assert_eq!(repeated.text, *last, "a repeat gets the first answer");
+        }
+        // The handle before the last is already spent, and must change nothing.
+        for handle in &self.handles[count.saturating_sub(2)..] {
+            assert_eq!(limits.settle(handle, &[1]).await.expect("a settlement is answered"), 1);
+        }
+        let next = reserve(count).await;
+        assert_eq!(next.decision.remaining, HIGH_LIMIT - count as u64 - RESERVED, "each reservation is settled once");
+        self.handles.push(next.handle.expect("the reservation is granted").text);
     }
 
     /// Runs a command that reports the cluster's health, and repeats it while it reports a problem: a shard has no
@@ -318,13 +367,21 @@ impl Trial {
         let checks = self.load.end().await;
 
         let mut released = Totals::default();
-        for (OldClient { key, .. }, report) in self.old_clients.iter().zip(&reports) {
+        for (OldClient { policy, key, .. }, report) in self.old_clients.iter().zip(&reports) {
             let number = |pointer| report.pointer(pointer).and_then(serde_json::Value::as_u64).expect("a number");
             let (granted, failed) = (number("/granted"), number("/failed"));
-            let peek = self.client.peek(OLD_CLIENTS_POLICY, key.as_str()).deadline(AUDIT_TIMEOUT).await;
-            let charged = HIGH_LIMIT - peek.expect("a peek is answered").remaining;
-            // A failed check may have been charged.
-            assert!((granted..=granted + failed).contains(&charged), "{key} has {charged} charges: {report}");
+            let used = async |key: &str| {
+                let peek = self.client.peek(policy, key).deadline(AUDIT_TIMEOUT).await;
+                HIGH_LIMIT - peek.expect("a peek is answered").remaining
+            };
+            // The hash tag puts the unused key on the same shard.
+            let (charged, forfeited) = (used(key).await, used(&format!("{{{key}}}unused")).await);
+            // A failed check may have been charged. A transfer forfeits an escrow that takes too long to close.
+            let most = granted + failed + forfeited;
+            assert!(
+                (granted..=most).contains(&charged),
+                "{key} has {charged} charges, {forfeited} forfeited: {report}"
+            );
             assert!(granted > 0 && number("/denied") == 0, "{key}: {report}");
             released.checks += granted + failed;
             released.failed += failed;
