@@ -109,11 +109,11 @@ pub enum Refusal {
     /// The check names the same limit more than once, and the summed cost exceeds [`Cost::MAX`].
     #[error("the check repeats a limit, and its costs add up to more than {}", Cost::MAX)]
     CostTooLarge,
-    /// The shard has no capacity for the charge, and no key can be evicted to free some.
+    /// The policy has used its share of the shard's capacity, and no key can be evicted to free some.
     #[error(
-        "the shard has reached its memory budget for keys, or for sliding logs, reservations and overrides: give the \
-         nodes more memory (memory.state_bytes), use sliding_counter, which keeps no log, or set on_full = \"evict\", \
-         which may exceed limits"
+        "the policy has used its share of the shard's memory budget for keys, or for sliding logs, reservations and \
+         overrides: give the nodes more memory (memory.state_bytes), use sliding_counter, which keeps no log, or set \
+         on_full = \"evict\", which may exceed limits"
     )]
     TableFull,
     /// The session has expired or was never opened. If the frame was sent before, its outcome is unknown.

@@ -11,6 +11,7 @@
 use std::fmt;
 
 use crate::command::{Batch, CommandGroup};
+use crate::ids::PolicyId;
 use crate::operation::{Item, Operation};
 use crate::policy::amendment::PolicyChange;
 use crate::units::Stamp;
@@ -31,12 +32,23 @@ impl ShardVersion {
     pub const FIRST: ShardVersion = ShardVersion(2);
     /// The first version with policy options, the escrow and operations.
     pub const ESCROW: ShardVersion = ShardVersion(3);
+    /// The first version in which owners get [shares](crate::MemoryShare) of the memory, corrections have reserved
+    /// space, and the escrow opens per policy.
+    pub const SHARES: ShardVersion = ShardVersion(4);
     /// The newest version that this build supports.
-    pub const NEWEST: ShardVersion = ShardVersion(3);
+    pub const NEWEST: ShardVersion = ShardVersion(4);
 
     /// Returns the newest version that this build may give a shard in a cluster at `cluster_version`.
     pub fn for_cluster(cluster_version: u32) -> ShardVersion {
         ShardVersion(cluster_version.clamp(Self::FIRST.0, Self::NEWEST.0))
+    }
+
+    /// Returns the lowest version that accepts `operation`.
+    pub(crate) fn for_operation(operation: &Operation) -> ShardVersion {
+        match operation {
+            Operation::Idempotent(operation) if operation.options().is_some() => ShardVersion::SHARES,
+            _ => ShardVersion::ESCROW,
+        }
     }
 
     /// Returns the version with this number if it is supported and above [`FIRST`](Self::FIRST), which is never stored.
@@ -127,7 +139,7 @@ pub enum LogEntry {
         /// The change.
         change: PolicyChange,
     },
-    /// Opens the escrow for the entry's term. The next sequence number is 1.
+    /// Opens the escrow of every policy for the entry's term. The next sequence number is 1.
     OpenEscrow {
         /// The time that the leader assigned to the entry.
         stamp: Stamp,
@@ -144,7 +156,8 @@ pub enum LogEntry {
         /// The entry's number since the escrow was opened.
         sequence: u64,
     },
-    /// Closes the escrow and charges it to every key, in place of the early grants that may have been lost.
+    /// Closes the escrow and charges it to every key of its policies, in place of the early grants that may have been
+    /// lost.
     Forfeit {
         /// The time of the charge. The leader chooses one that is later than every early grant.
         stamp: Stamp,
@@ -153,6 +166,13 @@ pub enum LogEntry {
     Steps {
         /// The command groups, in the order in which they are applied.
         steps: Vec<Step>,
+    },
+    /// Like [`OpenEscrow`](Self::OpenEscrow), for some policies only. Needs [`ShardVersion::SHARES`].
+    OpenEscrowFor {
+        /// The time that the leader assigned to the entry.
+        stamp: Stamp,
+        /// The policies whose checks may be granted early, and that a forfeit charges.
+        policies: Vec<PolicyId>,
     },
 }
 
@@ -163,10 +183,14 @@ impl LogEntry {
             LogEntry::Batch(version, _) | LogEntry::Upgrade(version) => *version,
             LogEntry::Policies { .. }
             | LogEntry::OpenEscrow { .. }
-            | LogEntry::Escrowed { .. }
             | LogEntry::CloseEscrow { .. }
-            | LogEntry::Forfeit { .. }
-            | LogEntry::Steps { .. } => ShardVersion::ESCROW,
+            | LogEntry::Forfeit { .. } => ShardVersion::ESCROW,
+            LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps } => {
+                let operations = steps.iter().flat_map(|step| &step.operations);
+                let versions = operations.map(|(_, operation)| ShardVersion::for_operation(operation));
+                versions.fold(ShardVersion::ESCROW, Ord::max)
+            }
+            LogEntry::OpenEscrowFor { .. } => ShardVersion::SHARES,
         }
     }
 

@@ -271,6 +271,18 @@ faults! {
     MajorityFoundsCluster,
     /// A node that rejoins with an empty data directory gets its old ID back instead of a new one.
     RejoinKeepsId,
+    /// A correction's record is named after the cluster's ID, so a restored cluster accepts a spent handle again.
+    RestoreForgetsSpentHandles,
+    /// A grant reserves no record for its correction, which then fails on a full shard. Breaks "All or nothing".
+    CorrectionNeedsMemory,
+    /// A forfeit also charges the policies whose escrow was not open.
+    ForfeitChargesAllPolicies,
+    /// A leader opens a policy's escrow however much its unused keys have forfeited.
+    ForfeitsUnbounded,
+    /// One policy or principal may fill a whole budget. Breaks "Bounded".
+    OwnerTakesAllMemory,
+    /// A stored grant is replayed although its permit no longer counts. Breaks "Never over".
+    ReplayedPermitNotChecked,
 }
 
 impl Planted {

@@ -26,17 +26,20 @@ pub const TOO_MANY_OVERRIDES: &str =
 pub const LEASE_OVERRIDDEN: &str = "a key with an override cannot be leased; send ordinary checks";
 /// The shard's version has no operations.
 pub const NEEDS_UPGRADE: &str = "the operation needs cluster version 3; run `quorate cluster upgrade`";
+/// The shard's version has no [`RecordOptions`](crate::RecordOptions).
+pub(crate) const NEEDS_SHARES: &str = "the operation needs cluster version 4; run `quorate cluster upgrade`";
 /// An idempotency key is repeated with another digest.
 pub const KEY_REUSED: &str = "the idempotency key was already used for another request; use a new key for each request";
 /// An idempotency key is used at or after the time in its [`Retention::KeyUntil`](crate::Retention::KeyUntil).
 pub const KEY_EXPIRED: &str = "the idempotency key has just expired; sending it again counts as a new request";
-/// The shard's memory for idempotency keys is full.
-pub const KEYS_FULL: &str = "the shard has reached its memory budget for idempotency keys, and charged nothing; retry \
-                             later, or give the nodes more memory (memory.state_bytes)";
+/// The caller's share of the shard's memory for idempotency keys is full.
+pub const KEYS_FULL: &str = "the caller has used its share of the shard's memory budget for idempotency keys, and \
+                             nothing was charged; retry later, or give the nodes more memory (memory.state_bytes)";
 /// A handle is used again with another digest.
 pub const HANDLE_SPENT: &str = "the handle was already used for another request; a handle works once";
 /// A handle is used at or after its expiry.
 pub const HANDLE_EXPIRED: &str = "the handle has expired; its charge can no longer be changed";
-/// The shard's memory for spent handles is full.
-pub const HANDLES_FULL: &str = "the shard has reached its memory budget for spent handles, and changed nothing; retry \
-                                later, or give the nodes more memory (memory.state_bytes)";
+/// The caller's share of the shard's memory for handles is full.
+pub const HANDLES_FULL: &str = "the caller has used its share of the shard's memory budget for handles, and nothing \
+                                was changed; use a shorter ttl, retry later, or give the nodes more memory \
+                                (memory.state_bytes)";

@@ -21,3 +21,6 @@ pub const TABLE_FULL: &str = "table_full";
 pub const COST_ABOVE_MAX: &str = "cost_above_max";
 /// The cluster version is too low for the call.
 pub const UNSUPPORTED: &str = "unsupported";
+
+/// The response header, with the value `true`, of an answer that was stored for an earlier call.
+pub const REPLAYED: &str = "quorate-replayed";

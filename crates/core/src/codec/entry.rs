@@ -10,6 +10,7 @@
 //!       | version:uint  kind=5  sequence:uint                   close the escrow
 //!       | version:uint  kind=6  stamp:int                       forfeit
 //!       | version:uint  kind=7  steps:uint  step*               steps outside the escrow
+//!       | version:uint  kind=8  stamp:int  count:uint  policy:uint*   open the escrow of some policies; version 4
 //! step  = (stamp - the previous step's):int  flags:byte  group  [operations]
 //! ```
 //!
@@ -17,13 +18,14 @@
 //! unknown kind, flag or trailing field is an error. A later build can therefore add any of these, and a replica that
 //! does not know them stops instead of diverging.
 
-use super::batch::{FIRST_FORMAT, get_batch, get_group, put_batch, put_group};
+use super::batch::{FIRST_FORMAT, get_batch, get_group, get_policy_id, put_batch, put_group};
 use super::operation::{get_operations, put_operations};
 use super::options::{get_change, put_change};
 use super::{DecodeError, Reader};
 use crate::caps;
 use crate::command::Batch;
 use crate::entry::{LogEntry, ShardVersion, Step};
+use crate::ids::PolicyId;
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 
@@ -35,6 +37,7 @@ const ESCROWED: u64 = 4;
 const CLOSE_ESCROW: u64 = 5;
 const FORFEIT: u64 = 6;
 const STEPS: u64 = 7;
+const OPEN_ESCROW_FOR: u64 = 8;
 
 /// The flags of a step.
 const EARLY: u8 = 1;
@@ -113,6 +116,11 @@ impl LogEntry {
                 put_header(out, self.version(), STEPS);
                 put_steps(out, steps);
             }
+            LogEntry::OpenEscrowFor { stamp, policies } => {
+                put_header(out, self.version(), OPEN_ESCROW_FOR);
+                put_int(out, stamp.0);
+                put_policy_ids(out, policies);
+            }
         }
     }
 
@@ -140,9 +148,16 @@ impl LogEntry {
             CLOSE_ESCROW => LogEntry::CloseEscrow { sequence: reader.uint()? },
             FORFEIT => LogEntry::Forfeit { stamp: Stamp(reader.int()?) },
             STEPS => LogEntry::Steps { steps: get_steps(&mut reader).map_err(unknown)? },
+            OPEN_ESCROW_FOR if version >= ShardVersion::SHARES => LogEntry::OpenEscrowFor {
+                stamp: Stamp(reader.int()?),
+                policies: get_policy_ids(&mut reader).map_err(unknown)?,
+            },
             kind => return Err(EntryError::Unknown(format!("entry kind {kind}"))),
         };
         reader.end().map_err(unknown)?;
+        if entry.version() > version {
+            return Err(EntryError::Unknown(format!("a part of version {} in version {version}", entry.version())));
+        }
         Ok(entry)
     }
 }
@@ -161,6 +176,18 @@ impl Batch {
 fn put_header(out: &mut Vec<u8>, version: ShardVersion, kind: u64) {
     put_uint(out, version.get().into());
     put_uint(out, kind);
+}
+
+pub(crate) fn put_policy_ids(out: &mut Vec<u8>, policies: &[PolicyId]) {
+    put_uint(out, policies.len() as u64);
+    policies.iter().for_each(|policy| put_uint(out, policy.0.into()));
+}
+
+pub(crate) fn get_policy_ids(from: &mut Reader<'_>) -> Result<Vec<PolicyId>, DecodeError> {
+    match from.count(1)? {
+        count @ ..=caps::POLICIES => (0..count).map(|_| get_policy_id(from)).collect(),
+        _ => Err(DecodeError::OutOfBounds("the number of policies")),
+    }
 }
 
 fn put_steps(out: &mut Vec<u8>, steps: &[Step]) {

@@ -10,7 +10,7 @@ pub(crate) mod answer;
 pub(crate) mod batch;
 pub(crate) mod entry;
 mod extended_state;
-mod operation;
+pub(crate) mod operation;
 pub(crate) mod options;
 pub(crate) mod state;
 

@@ -3,7 +3,8 @@
 //! ```text
 //! operations = count:uint  (place:uint  kind:uint  part(body))*
 //! override   = key:text  reason:text  unlimited:byte  limit?  window?  capacity?  refill?  queue?  rate?  until?
-//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | 1 command | 2 operation)
+//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | 1 command | 2 operation)  [options]
+//! options    = owner:text  is transient:byte  (reserve:int)?  (follow-up:16)?        version 4
 //! value?     = 0  |  1 value
 //! ```
 
@@ -14,9 +15,10 @@ use super::batch::{
 };
 use super::state::{get_position, put_position};
 use super::{DecodeError, Reader, put_optional, put_part, put_text};
+use crate::caps;
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::operation::{IdempotencyKey, Idempotent, Item, Operation, Retention};
+use crate::operation::{IdempotencyKey, Idempotent, Item, Operation, RecordOptions, Retention};
 use crate::policy::Override;
 use crate::units::{Micros, Rate, Stamp};
 use crate::varint::{put_int, put_uint};
@@ -143,6 +145,12 @@ fn put_idempotent(out: &mut Vec<u8>, operation: &Idempotent) {
             put_part(out, |out| put_operation(out, operation));
         }
     }
+    if let Some(RecordOptions { owner, transient, reserve, follow_up }) = operation.options() {
+        put_text(out, owner);
+        out.push((*transient).into());
+        put_optional(out, reserve.map(|lifetime| lifetime.0), put_int);
+        put_optional(out, follow_up.as_ref(), |out, id| out.extend_from_slice(id));
+    }
 }
 
 fn get_idempotent(body: &mut Reader<'_>) -> Result<Operation, DecodeError> {
@@ -167,7 +175,23 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<Operation, DecodeError> {
         },
         _ => None,
     };
-    operation.ok_or(DecodeError::OutOfBounds("the kind of an idempotent operation's item"))
+    let operation = operation.ok_or(DecodeError::OutOfBounds("the kind of an idempotent operation's item"))?;
+    if body.left() == 0 {
+        return Ok(operation);
+    }
+    Ok(operation.with_record_options(RecordOptions {
+        owner: get_principal(body)?,
+        transient: body.flags(1, "a record's flags")? == 1,
+        reserve: body.optional(Reader::int)?.map(Micros),
+        follow_up: body.optional(Reader::array)?,
+    }))
+}
+
+pub(crate) fn get_principal(from: &mut Reader<'_>) -> Result<Arc<str>, DecodeError> {
+    match from.text("a principal")? {
+        name if name.len() <= caps::PRINCIPAL_BYTES => Ok(name.into()),
+        _ => Err(DecodeError::OutOfBounds("a principal")),
+    }
 }
 
 fn put_target(out: &mut Vec<u8>, policy: PolicyId, key: Fingerprint) {

@@ -90,7 +90,7 @@ impl Permits {
         true
     }
 
-    fn counts(&self, receipt: Position, cutoff: Stamp) -> bool {
+    pub(super) fn counts(&self, receipt: Position, cutoff: Stamp) -> bool {
         self.by_receipt.get(&receipt).is_some_and(|(at, _)| *at > cutoff)
     }
 

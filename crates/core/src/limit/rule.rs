@@ -13,7 +13,7 @@ use super::{forfeit, sliding_log, undo};
 use crate::caps;
 use crate::command::Charge;
 use crate::ids::Position;
-use crate::policy::{Algorithm, Calendar, Override, PolicyOptions};
+use crate::policy::{Algorithm, Calendar, Override, PolicyOptions, Portion};
 use crate::units::{Cost, Micros, Stamp};
 
 /// The numbers and the way of counting that apply to a key.
@@ -131,7 +131,7 @@ impl<'a> Rule<'a> {
         }
     }
 
-    pub(super) fn status(&self, state: &State, t: Stamp) -> LimitStatus {
+    pub(crate) fn status(&self, state: &State, t: Stamp) -> LimitStatus {
         match (self.kind(), state) {
             (Kind::Calendar(rule), _) => rule.status(state, t),
             (Kind::Permits(rule), State::Permits(permits)) => rule.status(permits.log(), t),
@@ -244,8 +244,15 @@ impl<'a> Rule<'a> {
         }
     }
 
+    /// Returns whether the permit with this `receipt` counts at `t`, or `None` if the rule has no permits.
+    pub(crate) fn permit_counts(&self, state: &State, t: Stamp, receipt: Position) -> Option<bool> {
+        let Kind::Permits(rule) = self.kind() else { return None };
+        Some(matches!(state, State::Permits(permits) if permits.counts(receipt, rule.cutoff(t))))
+    }
+
     /// Charges the smaller of `escrow` and the key's free allowance.
-    pub(crate) fn forfeit(&self, state: &mut State, t: Stamp, escrow: u64) {
+    pub(crate) fn forfeit(&self, state: &mut State, t: Stamp, escrow: Portion) {
+        let escrow = escrow.of(self.size());
         match self.kind() {
             Kind::Calendar(rule) => rule.add(state, t, escrow.min(rule.status(state, t).remaining).into()),
             _ => forfeit::forfeit(&self.algorithm, state, t, escrow),

@@ -3,9 +3,14 @@
 //! A session protects the retries of one client. An [`IdempotencyKey`] needs no session: the shard stores the answer
 //! under the key's ID, and gives it to every repeat.
 
+use std::sync::Arc;
+
 use super::{Item, Operation};
+use crate::answer::Receipt;
+use crate::caps;
 use crate::command::Command;
-use crate::units::Stamp;
+use crate::digest::{Hash, Part};
+use crate::units::{Micros, Stamp};
 
 /// The identity and content of a request that may be repeated.
 ///
@@ -44,11 +49,63 @@ pub enum Retention {
     Handle(Stamp),
 }
 
+/// The owner of an idempotency record, and its link to a *follow-up*: the record of the one command that corrects a
+/// grant, or that decides a claimed request. Needs [`ShardVersion::SHARES`](crate::ShardVersion::SHARES).
+///
+/// The shard reserves a follow-up's memory together with the grant, and names it by the grant's receipt. So the
+/// correction cannot fail for lack of memory, and happens once whatever ID its sender derives for it.
+///
+/// ```
+/// use quorate_core::{IdempotencyKey, Micros, Operation, RecordOptions, Retention};
+/// let mut options = RecordOptions::new("token:billing");
+/// options.reserve = Some(Micros(60_000_000));
+/// let claim = IdempotencyKey::new([1; 16], [2; 16], Retention::Key).claim().with_record_options(options.clone());
+/// assert!(matches!(claim, Operation::Idempotent(claim) if claim.options() == Some(&options)));
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordOptions {
+    pub(crate) owner: Arc<str>,
+    /// If set, the shard stores no record under the key's ID. A record that is already there still counts.
+    pub transient: bool,
+    /// If set, a claim, or a grant that charges something, reserves its follow-up for this long. Without memory for
+    /// that, the operation is refused before it is executed.
+    pub reserve: Option<Micros>,
+    /// The ID of the follow-up that this operation fills. If the shard has none, the key's own ID applies.
+    pub(crate) follow_up: Option<[u8; 16]>,
+}
+
+impl RecordOptions {
+    /// Creates the options of a record that counts against the share of the principal `owner`. The name is cut to
+    /// [`caps::PRINCIPAL_BYTES`].
+    pub fn new(owner: &str) -> Self {
+        let owner = owner[..owner.floor_char_boundary(caps::PRINCIPAL_BYTES)].into();
+        RecordOptions { owner, transient: false, reserve: None, follow_up: None }
+    }
+
+    /// Returns the principal that owns the record.
+    pub fn owner(&self) -> &str {
+        &self.owner
+    }
+
+    /// Makes the operation the follow-up of the grant or claim with this `receipt`.
+    pub fn follow(&mut self, receipt: &Receipt) {
+        self.follow_up = Some(follow_up_id(receipt));
+    }
+}
+
+/// Returns the ID of the follow-up of the grant or claim with this `receipt`.
+pub(crate) fn follow_up_id(Receipt { shard, term, index, place, stamp }: &Receipt) -> [u8; 16] {
+    let words = [shard.0.into(), term.0, index.0, (*place).into(), stamp.0 as u64];
+    words.into_iter().fold(Hash::of(Part::FollowUp), Hash::word).end().to_le_bytes()
+}
+
 /// The body of [`Operation::Idempotent`]. [`IdempotencyKey::wrap`] and [`IdempotencyKey::claim`] create it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Idempotent {
     key: IdempotencyKey,
     wrapped: Wrapped,
+    options: Option<RecordOptions>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -89,11 +146,26 @@ impl IdempotencyKey {
     }
 
     fn with(self, wrapped: Wrapped) -> Operation {
-        Operation::Idempotent(Box::new(Idempotent { key: self, wrapped }))
+        Operation::Idempotent(Box::new(Idempotent { key: self, wrapped, options: None }))
+    }
+}
+
+impl Operation {
+    /// Returns an [idempotent](Operation::Idempotent) operation with these `options`, and any other unchanged.
+    pub fn with_record_options(mut self, options: RecordOptions) -> Operation {
+        if let Operation::Idempotent(operation) = &mut self {
+            operation.options = Some(options);
+        }
+        self
     }
 }
 
 impl Idempotent {
+    /// Returns the options of the record, if it has any.
+    pub fn options(&self) -> Option<&RecordOptions> {
+        self.options.as_ref()
+    }
+
     /// Returns the key.
     pub fn key(&self) -> IdempotencyKey {
         self.key

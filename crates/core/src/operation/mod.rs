@@ -7,7 +7,8 @@ mod idempotency;
 
 use std::sync::Arc;
 
-pub use self::idempotency::{IdempotencyKey, Idempotent, Retention};
+pub(crate) use self::idempotency::follow_up_id;
+pub use self::idempotency::{IdempotencyKey, Idempotent, RecordOptions, Retention};
 use crate::command::{Charge, Check, Command};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
@@ -147,7 +148,10 @@ impl Operation {
 
     /// Returns an upper bound on the operation's size in a log entry.
     pub fn max_encoded_bytes(&self) -> usize {
-        let wrapper = if matches!(self, Operation::Idempotent(_)) { 80 } else { 0 };
+        let wrapper = match self {
+            Operation::Idempotent(operation) => 80 + operation.options().map_or(0, |options| 32 + options.owner.len()),
+            _ => 0,
+        };
         let more = match Item::Operation(self).unwrapped() {
             Item::Command(Command::Settle { actual, .. }) => 10 * actual.len(),
             Item::Operation(Operation::Check { limits, .. }) => 11 * limits.len(),

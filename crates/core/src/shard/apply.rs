@@ -61,13 +61,15 @@ impl Shard {
                     change.apply_to(shard.catalog()).map_or(Answer::Done, |catalog| shard.install(catalog, receipt))
                 })
             }
-            LogEntry::OpenEscrow { stamp } if !is_open => self.apply_single(term, index, *stamp, |shard, _, _| {
-                shard.escrow.expected = Some((term, 1));
-                Answer::Done
-            }),
+            LogEntry::OpenEscrow { stamp } if !is_open => {
+                self.apply_single(term, index, *stamp, |shard, _, _| shard.open_escrow(term, None))
+            }
+            LogEntry::OpenEscrowFor { stamp, policies } if !is_open => {
+                self.apply_single(term, index, *stamp, |shard, _, _| shard.open_escrow(term, Some(policies)))
+            }
             LogEntry::CloseEscrow { sequence } if expected == Some((term, *sequence)) => {
                 self.apply_single(term, index, self.stamp, |shard, _, _| {
-                    shard.escrow.expected = None;
+                    shard.escrow.close();
                     Answer::Done
                 })
             }
@@ -115,6 +117,9 @@ impl Shard {
         let reason = match item {
             _ if self.escrow.is_open() => "the escrow is open; close or forfeit it first",
             Item::Operation(_) if self.version < ShardVersion::ESCROW => reasons::NEEDS_UPGRADE,
+            Item::Operation(operation) if self.version < ShardVersion::for_operation(operation) => {
+                reasons::NEEDS_SHARES
+            }
             _ => {
                 let (before, receipt) = self.begin(term, index, stamp);
                 let (receipt, answer) = self.execute_item(item, &receipt);

@@ -2,6 +2,7 @@
 
 use super::Shard;
 use super::check::Loaded;
+use super::operations::Space;
 use super::resolved::ResolvedLimit;
 use crate::answer::{Decision, LimitAnswer};
 use crate::limit::composite::longest_wait;
@@ -31,7 +32,7 @@ impl Shard {
         for answer in &mut decision.limits {
             let Some(span) = self.block_started_by(resolved, answer, self.stamp) else { continue };
             let resolved = &resolved[usize::from(answer.ordinal)];
-            if !self.secure_annotation(resolved.key) {
+            if !self.secure_annotation(resolved, Space::Share) {
                 decision.degraded = true;
                 continue;
             }

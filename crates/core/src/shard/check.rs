@@ -304,14 +304,15 @@ impl Shard {
         }
     }
 
-    /// Stores a changed state, or drops the key if it equals the policy's default. `origin` describes the entry that
+    /// Stores a changed state, or drops the key if the policy's default can replace it. `origin` describes the entry that
     /// the state was loaded from.
     pub(super) fn store(&mut self, resolved: &ResolvedLimit, mut state: State, origin: Option<Origin>) {
         if state.annotations().is_some() {
             state = state.tidy(&self.installed.policy(resolved.policy_index).algorithm, self.stamp);
         }
         let old_generation = origin.map(|origin| origin.generation);
-        let droppable_at = self.installed.droppable_at(resolved.policy_index, &state);
+        let drops_equal = origin.is_none() || !self.has_shares();
+        let droppable_at = self.installed.droppable_at(resolved.policy_index, &state, drops_equal);
         if droppable_at <= self.stamp {
             if let Some(old_generation) = old_generation {
                 self.table.remove(resolved.key);

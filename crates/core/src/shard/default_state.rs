@@ -34,12 +34,13 @@ impl DefaultState {
         if self.recovered_at > t { &self.state } else { &State::NEW }
     }
 
-    /// Returns the time from which a key with `state` can be dropped if it stays idle: at once if the state equals the
-    /// default, and otherwise when both have fully recovered.
+    /// Returns the time from which a key with `state` can be dropped if it stays idle: when both it and the default have
+    /// fully recovered. With `drops_equal`, a state that equals the default can be dropped at once, although a refund
+    /// may then need memory to store it again.
     #[inline]
-    pub(crate) fn droppable_at(&self, state: &State, algorithm: &Algorithm) -> Stamp {
+    pub(crate) fn droppable_at(&self, state: &State, algorithm: &Algorithm, drops_equal: bool) -> Stamp {
         let recovered_at = state.recovered_at(algorithm);
-        if recovered_at == self.recovered_at && *state == self.state {
+        if recovered_at == self.recovered_at && drops_equal && *state == self.state {
             return Stamp(0);
         }
         recovered_at.max(self.recovered_at)

@@ -12,19 +12,26 @@
 //! later entry may take effect before the forfeit, or it could grant the same allowance again. While the escrow is
 //! open, the shard therefore ignores everything but the opening leader's next numbered entry, a forfeit and an upgrade.
 //!
+//! An opening names the policies that it covers, and a forfeit charges only those. To change them, a leader closes the
+//! escrow and opens it again.
+//!
 //! An early grant's stamp is later than every stamp in earlier entries, and earlier than the forfeit that follows it.
 //! So it was lost exactly if its stamp lies strictly between the shard's time before a forfeit and the forfeit's time.
 
 use super::Shard;
 use super::session::Admitted;
-use crate::answer::{Applied, CommandResult, Receipt};
+use crate::answer::{Answer, Applied, CommandResult, Receipt};
 use crate::caps;
 use crate::codec::answer::RunWriter;
 use crate::command::{Command, CommandGroup};
 use crate::digest::Hash;
 use crate::entry::Step;
-use crate::ids::{Index, Position, Term};
+use crate::ids::{Index, PolicyId, Position, Term};
+use crate::limit::State;
 use crate::units::Stamp;
+
+/// The number of escrows that unused keys may be short of while a leader still opens their policy's escrow.
+const MAX_OPEN_SHORTFALL: u64 = 2;
 
 /// A shard's open escrow.
 ///
@@ -53,6 +60,9 @@ pub struct OpenEscrow {
 pub(crate) struct Escrow {
     /// The term and sequence number of the entry that an open escrow expects next.
     pub(crate) expected: Option<(Term, u64)>,
+    /// The policies of an escrow that was opened at [`ShardVersion::SHARES`](crate::ShardVersion::SHARES) or later, in
+    /// ascending order. An earlier opening covers every policy, with the same units for all of a policy's keys.
+    pub(crate) policies: Option<Vec<PolicyId>>,
     /// The spans of time in which early grants were lost, without their ends, oldest first.
     pub(crate) lost: Vec<(Stamp, Stamp)>,
 }
@@ -60,6 +70,17 @@ pub(crate) struct Escrow {
 impl Escrow {
     pub(super) fn is_open(&self) -> bool {
         self.expected.is_some()
+    }
+
+    /// Returns the policies of the opening, if it named any.
+    pub(super) fn close(&mut self) -> Option<Vec<PolicyId>> {
+        self.expected = None;
+        self.policies.take()
+    }
+
+    /// Returns whether an open escrow covers `policy`, if that has an escrow.
+    pub(super) fn covers(&self, policy: PolicyId) -> bool {
+        self.policies.as_ref().is_none_or(|policies| policies.binary_search(&policy).is_ok())
     }
 
     /// Returns whether the receipt is that of an early grant that was never committed.
@@ -84,7 +105,9 @@ impl Escrow {
     pub(super) fn hash(&self, hash: Hash) -> Hash {
         let (term, sequence) = self.expected.unwrap_or((Term(0), 0));
         let hash = hash.word(term.0).word(sequence).word(self.lost.len() as u64);
-        self.lost.iter().fold(hash, |hash, (after, before)| hash.word(after.0 as u64).word(before.0 as u64))
+        let hash = self.lost.iter().fold(hash, |hash, (after, before)| hash.word(after.0 as u64).word(before.0 as u64));
+        let Some(policies) = &self.policies else { return hash };
+        policies.iter().fold(hash.word(policies.len() as u64), |hash, policy| hash.word(policy.0.into()))
     }
 }
 
@@ -93,6 +116,41 @@ impl Shard {
     pub fn escrow(&self) -> Option<OpenEscrow> {
         let (term, next_sequence) = self.escrow.expected?;
         Some(OpenEscrow { term, next_sequence, horizon: self.stamp.saturating_add(caps::ESCROW_HORIZON) })
+    }
+
+    /// Returns whether a leader may open the escrow of `policy` at `stamp`. It may not if the policy has none, or from
+    /// [`ShardVersion::SHARES`](crate::ShardVersion::SHARES) on while forfeits have left its unused keys short of more
+    /// than two escrows, or with nothing. So they are never short of more than three.
+    pub fn may_open_escrow(&self, stamp: Stamp, policy: PolicyId) -> bool {
+        let Some(at) = self.installed.find(policy) else { return false };
+        self.installed.escrow_units(at) > 0 && !self.is_escrow_suspended(at, self.time_at(stamp))
+    }
+
+    pub(super) fn is_escrow_suspended(&self, at: usize, t: Stamp) -> bool {
+        if crate::planted!(ForfeitsUnbounded) {
+            return false;
+        }
+        let default = self.installed.default_state(at).at(t);
+        if !self.has_shares() || *default == State::NEW {
+            return false;
+        }
+        let status = self.installed.rule(at).status(default, t);
+        let most = self.installed.escrow_units(at).saturating_mul(MAX_OPEN_SHORTFALL);
+        status.remaining == 0 || status.limit - status.remaining > most
+    }
+
+    /// Opens the escrow for `term`: that of `policies`, or of all.
+    pub(super) fn open_escrow(&mut self, term: Term, policies: Option<&[PolicyId]>) -> Answer {
+        let mut covered: Vec<PolicyId> = match policies {
+            Some(policies) => policies.to_vec(),
+            None => self.catalog().all_options().map(|(policy, _)| policy).collect(),
+        };
+        covered.retain(|policy| self.catalog().options(*policy).escrow.is_some());
+        covered.sort_unstable();
+        covered.dedup();
+        self.escrow.policies = self.has_shares().then_some(covered);
+        self.escrow.expected = Some((term, 1));
+        Answer::Done
     }
 
     /// Applies the steps of an entry, each at its own stamp. An open escrow must expect the entry.
@@ -142,10 +200,10 @@ impl Shard {
         self.run = bytes;
     }
 
-    /// Closes the escrow and charges it to every key at the shard's time, which was `before` ahead of this entry.
-    /// States are charged lazily, so the cost does not depend on the number of keys.
+    /// Closes the escrow and charges it to every key of its policies at the shard's time, which was `before` ahead of
+    /// this entry. States are charged lazily, so the cost does not depend on the number of keys.
     pub(super) fn forfeit(&mut self, before: Stamp) {
-        self.escrow.expected = None;
+        let policies = self.escrow.close();
         self.escrow.record_lost(before, self.stamp);
         if crate::planted!(NoForfeit) {
             return;
@@ -153,7 +211,7 @@ impl Shard {
         if self.installed.is_out_of_generations() {
             self.sweep_all();
         }
-        if self.installed.forfeit(self.stamp) {
+        if self.installed.forfeit(self.stamp, policies.as_deref()) {
             self.sweep.note(Stamp(0));
         }
     }

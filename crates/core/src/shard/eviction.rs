@@ -1,4 +1,4 @@
-//! Eviction: frees capacity for new keys if the table is full, and for logs if their memory budget is exhausted.
+//! Eviction: frees capacity for a policy that has used its [share](super::shares) of keys or of log bytes.
 //!
 //! Keys of unenforced (shadow-mode or disabled) policies are evicted first to admit keys of enforced ones. That exceeds
 //! no enforced limit; if such a policy is enforced later, its evicted keys start with their full allowance.
@@ -9,6 +9,10 @@
 //! The sample starts at a hash of the log position and proceeds in key order over the keys whose eviction would help,
 //! so all replicas evict the same key.
 //!
+//! Where there are shares, a policy evicts its own keys. Only if the sample has none does it evict those of another,
+//! and only of one that has used its share too. Otherwise a policy that holds nothing could stay locked out by one
+//! that filled the shard before its upgrade.
+//!
 //! A key with an override is never evicted, because the override would go with it.
 //!
 //! An unenforced policy never refuses a check and never evicts. It uses the capacity that enforced policies leave, and
@@ -18,6 +22,7 @@
 
 use super::Shard;
 use super::resolved::ResolvedLimit;
+use super::shares::{Budget, Owner};
 use crate::answer::{Decision, Refusal};
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
@@ -35,6 +40,11 @@ pub(super) const KEYS_SWEPT_FIRST: u64 = 64;
 
 /// A generous upper bound on the bytes that one charge adds to a sliding log.
 pub(super) const MAX_LOG_GROWTH_BYTES: u64 = 1 << 10;
+/// The bytes that a charge is taken to add: to a key that has accounted bytes, to a new key with permits, and to any
+/// other new key. They are part of how commands decide.
+const ENTRY_BYTES: u64 = 128;
+const FIRST_PERMIT_BYTES: u64 = 1024;
+const FIRST_ENTRY_BYTES: u64 = 320;
 
 /// The outcome of securing capacity for a check's charges.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -68,13 +78,10 @@ struct EvictionPlan {
     victims: Vec<Key>,
     /// The indexes of the limits for which no capacity was found.
     skipped: Vec<usize>,
-}
-
-/// A bounded resource of the shard: the number of keys, or the memory for logs and reservations.
-#[derive(Clone, Copy)]
-enum Resource {
-    Keys,
-    Logs,
+    /// The keys and log bytes that the planned charges add to each of their policies.
+    growth: Vec<(PolicyId, Budget, u64)>,
+    /// The budgets of which a policy has used its share.
+    exhausted: Vec<(PolicyId, Budget)>,
 }
 
 /// Returns whether the policy is enforced and prefers evicting keys, which may exceed limits, to refusing new ones.
@@ -95,25 +102,43 @@ impl Shard {
         self.bounds.keys
     }
 
-    /// Returns whether a check's charges might exceed a bound. The test is cheap and may give false positives.
+    /// Returns whether a check's charges might exceed a share. The test is cheap and may give false positives.
     pub(super) fn may_exceed_bounds(&self, resolved: &[ResolvedLimit], reserve: bool) -> bool {
-        self.table.len() + self.resets.len() + resolved.len() as u64 > self.max_keys()
-            || (self.table.log_bytes() >= self.bounds.log_bytes
-                && resolved.iter().any(|resolved| self.grows_log(resolved, reserve)))
+        let keys = resolved.len() as u64;
+        let bytes = if self.has_shares() { keys * MAX_LOG_GROWTH_BYTES } else { 1 };
+        if self.admits_all(Budget::Keys, keys) && self.admits_all(Budget::LogBytes, bytes) {
+            return false;
+        }
+        resolved.iter().any(|resolved| {
+            !self.admits(Budget::Keys, resolved.policy_index, keys)
+                || (self.log_growth(resolved, reserve) > 0
+                    && !self.admits(Budget::LogBytes, resolved.policy_index, bytes))
+        })
     }
 
     /// Returns whether `pending` more charges might evict a key of an enforced policy. May give false positives.
     pub(super) fn may_evict(&self, pending: u64) -> bool {
-        let keys = self.table.len() + self.resets.len() + pending > self.max_keys();
-        let logs = self.table.log_bytes() + pending * MAX_LOG_GROWTH_BYTES > self.bounds.log_bytes;
-        (keys || logs) && self.policies().policies.iter().any(evicts)
+        let fits =
+            self.admits_all(Budget::Keys, pending) && self.admits_all(Budget::LogBytes, pending * MAX_LOG_GROWTH_BYTES);
+        !fits && self.policies().policies.iter().any(evicts)
     }
 
-    pub(super) fn grows_log(&self, resolved: &ResolvedLimit, reserve: bool) -> bool {
-        match self.installed.policy(resolved.policy_index).algorithm {
+    /// Returns the log bytes that a charge must find space for, or 0 if it adds none. Without shares, any free byte
+    /// will do.
+    pub(super) fn log_growth(&self, resolved: &ResolvedLimit, reserve: bool) -> u64 {
+        let grows = match self.installed.policy(resolved.policy_index).algorithm {
             Algorithm::SlidingLog { .. } => true,
             Algorithm::TokenBucket { .. } => reserve,
             _ => false,
+        };
+        if !grows || !self.has_shares() {
+            grows.into()
+        } else if self.table.log_bytes_of(resolved.key) > 0 {
+            ENTRY_BYTES
+        } else if self.installed.options(resolved.policy_index).is_some_and(|options| options.concurrency) {
+            FIRST_PERMIT_BYTES
+        } else {
+            FIRST_ENTRY_BYTES
         }
     }
 
@@ -142,7 +167,9 @@ impl Shard {
             .filter(|&at| skip_mask & 1 << at == 0)
             .collect();
         self.sweep_some(KEYS_SWEPT_FIRST);
-        let EvictionPlan { victims, skipped } = self.plan_capacity(resolved, charged, reserve, Some(position));
+        let plan = self.plan_capacity(resolved, charged, reserve, Some(position));
+        self.note_exhausted(&plan);
+        let EvictionPlan { victims, skipped, .. } = plan;
         if skipped.iter().any(|&at| self.is_enforced(resolved[at].key.policy)) {
             return Err(Refusal::TableFull);
         }
@@ -163,7 +190,12 @@ impl Shard {
         }
         self.sweep_some(KEYS_SWEPT_FIRST);
         let plan = self.plan_capacity(overruns, (0..overruns.len()).collect(), false, None);
+        self.note_exhausted(&plan);
         plan.skipped.into_iter().map(|at| overruns[at].key).collect()
+    }
+
+    fn note_exhausted(&mut self, plan: &EvictionPlan) {
+        plan.exhausted.iter().for_each(|&(policy, budget)| self.note_refusal(budget, Owner::Policy(policy)));
     }
 
     /// Plans capacity for the limits at the indexes in `charged`. `position` seeds the choice of keys to evict for
@@ -178,26 +210,20 @@ impl Shard {
         let policy = |at: usize| self.installed.policy(resolved[at].policy_index);
         // Give free capacity to enforced policies first, and among those to the ones that refuse rather than evict.
         charged.sort_by_key(|&at| (policy(at).mode != Mode::Enforce, policy(at).on_full == OnFull::Evict));
-        let (mut plan, mut pending) = (EvictionPlan::default(), 0);
+        let mut plan = EvictionPlan::default();
         for at in charged {
-            let is_new = !self.table.has(resolved[at].key);
             let position = position.filter(|_| policy(at).mode == Mode::Enforce);
-            let (before, mut fits) = (plan.victims.len(), true);
-            for (resource, adds) in [(Resource::Keys, is_new), (Resource::Logs, self.grows_log(&resolved[at], reserve))]
-            {
-                if !adds || self.has_capacity(resource, pending, &plan.victims) {
-                    continue;
-                }
-                let victim =
-                    position.and_then(|position| self.choose_victim(resource, resolved, position, at, &plan.victims));
-                fits &= victim.is_some();
-                plan.victims.extend(victim);
-            }
-            if fits {
+            let is_new = !self.table.has(resolved[at].key);
+            let needs = [(Budget::Keys, is_new.into()), (Budget::LogBytes, self.log_growth(&resolved[at], reserve))];
+            let needs = needs.into_iter().filter(|(_, more)| *more > 0);
+            let before = plan.victims.len();
+            if needs.clone().all(|need| self.plan_evictions(&mut plan, resolved, at, need, position)) {
                 if crate::planted!(LastRoomGivenTwice) {
                     continue;
                 }
-                pending += u64::from(is_new);
+                // Without shares, one check's charges may overshoot the budget of log bytes.
+                let counted = needs.filter(|(budget, _)| *budget == Budget::Keys || self.has_shares());
+                plan.growth.extend(counted.map(|(budget, more)| (resolved[at].key.policy, budget, more)));
             } else {
                 plan.victims.truncate(before);
                 plan.skipped.push(at);
@@ -206,25 +232,57 @@ impl Shard {
         plan
     }
 
-    /// Returns whether one more key or log entry fits after `victims` are evicted and `pending` other keys are added.
-    fn has_capacity(&self, resource: Resource, pending: u64, victims: &[Key]) -> bool {
-        match resource {
-            Resource::Keys => {
-                let stay = self.table.len() - victims.len() as u64;
-                stay + self.resets.len() + pending < self.max_keys()
+    /// Adds victims to `plan` until the limit at index `at` may take `more` of `budget`, or until they free that much.
+    /// Returns `false` if there are too few.
+    fn plan_evictions(
+        &self,
+        plan: &mut EvictionPlan,
+        resolved: &[ResolvedLimit],
+        at: usize,
+        (budget, more): (Budget, u64),
+        position: Option<Position>,
+    ) -> bool {
+        let (policy, mut freed) = (resolved[at].key.policy, 0);
+        while freed < more && !self.has_capacity(plan, &resolved[at], budget, more) {
+            let victim =
+                position.and_then(|position| self.choose_victim(budget, resolved, position, at, &plan.victims));
+            // A policy that only displaces unenforced keys has lost nothing.
+            if victim.is_none_or(|victim| self.is_enforced(victim.policy)) {
+                plan.exhausted.push((policy, budget));
             }
-            Resource::Logs => {
-                let freed: u64 = victims.iter().map(|key| self.table.log_bytes_of(*key)).sum();
-                self.table.log_bytes() - freed < self.bounds.log_bytes
-            }
+            let Some(victim) = victim else { return false };
+            freed += self.size_of(budget, victim);
+            plan.victims.push(victim);
         }
+        true
+    }
+
+    /// Returns the part of `budget` that `key` takes.
+    fn size_of(&self, budget: Budget, key: Key) -> u64 {
+        if budget == Budget::Keys { 1 } else { self.table.log_bytes_of(key) }
+    }
+
+    /// Returns whether a limit's policy may take `more` of `budget` once `plan` is carried out.
+    fn has_capacity(&self, plan: &EvictionPlan, resolved: &ResolvedLimit, budget: Budget, more: u64) -> bool {
+        let mut share = self.policy_share(budget, resolved.policy_index);
+        let own = |policy, size| if policy == resolved.key.policy { size } else { 0 };
+        for &(policy, _, size) in plan.growth.iter().filter(|(_, grown, _)| *grown == budget) {
+            share.used += size;
+            share.held += own(policy, size);
+        }
+        for victim in &plan.victims {
+            let size = self.size_of(budget, *victim);
+            share.used -= size;
+            share.held = share.held.saturating_sub(own(victim.policy, size));
+        }
+        if self.has_shares() { share.admits(more) } else { share.has_free_space() }
     }
 
     /// Samples a few keys, excluding `victims`, and returns the best one to evict for the limit at index `at`. Returns
     /// `None` if no sampled key may be evicted.
     fn choose_victim(
         &self,
-        resource: Resource,
+        budget: Budget,
         resolved: &[ResolvedLimit],
         position: Position,
         at: usize,
@@ -232,20 +290,28 @@ impl Shard {
     ) -> Option<Key> {
         let seed = Hash::of(Part::Head).word(position.index.0).word(position.place.into()).word(at as u64).end();
         let from = Key { fingerprint: Fingerprint { table: seed as u64, ring: 0 }, ..Key::default() };
-        let sample: Box<dyn Iterator<Item = (Key, Entry<'_>)>> = match resource {
-            Resource::Keys => Box::new(self.table.from(from).chain(self.table.from(Key::default()))),
-            Resource::Logs => Box::new(self.table.logs_from(from).chain(self.table.logs_from(Key::default()))),
+        let incoming = self.installed.policy(resolved[at].policy_index);
+        let best_of = |is_candidate: &dyn Fn(PolicyId) -> bool| {
+            let sample: Box<dyn Iterator<Item = (Key, Entry<'_>)>> = match budget {
+                Budget::Keys => Box::new(self.table.from(from).chain(self.table.from(Key::default()))),
+                _ => Box::new(self.table.logs_from(from).chain(self.table.logs_from(Key::default()))),
+            };
+            let nearest = sample
+                .filter(|(key, _)| !victims.contains(key))
+                .take(MAX_SCANNED_KEYS)
+                .filter(|(key, _)| is_candidate(key.policy) && resolved.iter().all(|resolved| resolved.key != *key))
+                .filter_map(|(key, entry)| Some((self.eviction_rank(key, entry, incoming)?, key)))
+                .take(SAMPLE_SIZE)
+                .min();
+            nearest.map(|(_, key)| key)
         };
-        let nearest = sample
-            .filter(|(key, _)| !victims.contains(key))
-            .take(MAX_SCANNED_KEYS)
-            .filter(|(key, _)| resolved.iter().all(|resolved| resolved.key != *key))
-            .filter_map(|(key, entry)| {
-                Some((self.eviction_rank(key, entry, self.installed.policy(resolved[at].policy_index))?, key))
-            })
-            .take(SAMPLE_SIZE)
-            .min();
-        nearest.map(|(_, key)| key)
+        if !self.has_shares() {
+            return best_of(&|_| true);
+        }
+        let more = if budget == Budget::Keys { 1 } else { FIRST_ENTRY_BYTES };
+        let has_used_share = |policy| self.installed.find(policy).is_some_and(|at| !self.admits(budget, at, more));
+        best_of(&|policy| policy == incoming.id || !self.is_enforced(policy))
+            .or_else(|| evicts(incoming).then(|| best_of(&has_used_share)).flatten())
     }
 
     fn evict(&mut self, key: Key) {

@@ -5,6 +5,7 @@
 //! path in [`check`](super::check). Both paths give the same results, which the tests against the model verify.
 
 use super::Shard;
+use super::shares::Budget;
 use crate::answer::LimitAnswer;
 use crate::caps;
 use crate::command::Check;
@@ -40,7 +41,7 @@ impl Shard {
         };
         let exists = stored.is_some();
         let state = stored.as_ref().unwrap_or_else(|| self.installed.default_state(at).at(self.stamp));
-        if !exists && self.is_full() {
+        if !exists && !self.admits_key(at) {
             return None;
         }
         let SingleOutcome { verdict, state, mark, status } =
@@ -69,12 +70,12 @@ impl Shard {
         })
     }
 
-    /// Returns whether the table has no capacity for a new key.
+    /// Returns whether the policy at index `at` may add a key.
     #[inline]
-    pub(super) fn is_full(&self) -> bool {
+    pub(super) fn admits_key(&self, at: usize) -> bool {
         if crate::planted!(TableOverfilled) {
-            return false;
+            return true;
         }
-        self.table.len() + self.resets.len() >= self.max_keys()
+        self.admits(Budget::Keys, at, 1)
     }
 }

@@ -11,7 +11,7 @@ use crate::codec::state::put_state;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
 use crate::limit::{Rule, State};
-use crate::policy::{Policy, PolicyOptions};
+use crate::policy::{Policy, PolicyOptions, Portion};
 use crate::units::Stamp;
 
 /// The options of a policy that affect its keys' states, or `None` if it has no such option.
@@ -23,6 +23,9 @@ pub(super) fn state_options(options: &PolicyOptions) -> StateOptions {
     (!options.is_empty()).then(|| Arc::new(options))
 }
 
+/// The forfeit of a generation that a policy change has ended.
+pub(crate) const NO_FORFEIT: Portion = Portion::Units(0);
+
 /// A replaced generation of a policy, kept until its keys have been migrated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PastGeneration {
@@ -30,8 +33,8 @@ pub(crate) struct PastGeneration {
     pub(crate) options: StateOptions,
     /// The time at which this generation was replaced.
     pub(crate) until: Stamp,
-    /// The escrow that was forfeited at `until`, or 0 if a policy change ended this generation.
-    pub(crate) forfeited: u64,
+    /// The escrow that was forfeited at `until`, or [`NO_FORFEIT`]. A fraction refers to each key's own limit.
+    pub(crate) forfeited: Portion,
     /// The number of keys whose state still belongs to this generation.
     pub(crate) keys: u64,
 }
@@ -43,6 +46,14 @@ impl PastGeneration {
 
     pub(super) fn rule(&self) -> Rule<'_> {
         Rule::new(&self.policy.algorithm, self.options.as_deref())
+    }
+
+    /// Returns the forfeit as a number of units and as parts per million, at least one of which is 0.
+    pub(crate) fn forfeit_parts(&self) -> (u64, u32) {
+        match self.forfeited {
+            Portion::Units(units) => (units, 0),
+            Portion::Ppm(ppm) => (0, ppm),
+        }
     }
 }
 
@@ -76,6 +87,11 @@ impl PolicyHistory {
         self.keys > 0 || self.past.iter().any(|past| past.keys > 0)
     }
 
+    /// Returns the number of keys in all generations.
+    pub(super) fn all_keys(&self) -> u64 {
+        self.keys + self.past.iter().map(|past| past.keys).sum::<u64>()
+    }
+
     pub(crate) fn has_past_options(&self) -> bool {
         self.past.iter().any(|past| past.options.is_some())
     }
@@ -92,7 +108,11 @@ impl PolicyHistory {
             let mut default = Vec::new();
             put_state(&mut default, self.default.stored().unwrap_or(&State::NEW));
             let hash = Hash::of(Part::Forfeits).word(self.id.0.into()).bytes(&default);
-            self.past.iter().fold(hash, |hash, past| hash.word(past.forfeited)).end()
+            let add = |hash: Hash, past: &PastGeneration| match past.forfeited {
+                Portion::Units(units) => hash.word(units),
+                Portion::Ppm(ppm) => hash.word(0).word(ppm.into()),
+            };
+            self.past.iter().fold(hash, add).end()
         });
         let options = self.has_past_options().then(|| {
             let mut bytes = Vec::new();
@@ -117,7 +137,7 @@ impl PolicyHistory {
         let new = Rule::new(&after.algorithm, options.as_deref());
         let affects_keys = old != new && self.has_keys();
         if old != new {
-            self.end_generation(before, t, 0);
+            self.end_generation(before, t, NO_FORFEIT);
             self.default = DefaultState::new(old.migrate(&new, self.default.at(t).clone(), t), &after.algorithm);
             if !old.has_same_pace(&new) && !crate::planted!(OldPaceRefunded) {
                 self.void_before = position;
@@ -129,11 +149,11 @@ impl PolicyHistory {
 
     /// Returns whether a forfeit has left anything here.
     pub(crate) fn has_forfeits(&self) -> bool {
-        self.default.stored().is_some() || self.past.iter().any(|past| past.forfeited > 0)
+        self.default.stored().is_some() || self.past.iter().any(|past| !past.forfeited.is_zero())
     }
 
     /// Ends the current generation, that of `policy`, at `t`.
-    pub(super) fn end_generation(&mut self, policy: &Policy, t: Stamp, forfeited: u64) {
+    pub(super) fn end_generation(&mut self, policy: &Policy, t: Stamp, forfeited: Portion) {
         // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
         if self.has_keys() {
             let policy = Policy { description: String::new(), ..policy.clone() };

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::Shard;
 use crate::caps;
-use crate::ids::PolicyId;
+use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::policy::{Algorithm, Override};
 use crate::table::Key;
@@ -33,6 +33,20 @@ pub struct KeyStatus {
     pub blocked_until: Option<Stamp>,
     /// The override that is in force.
     pub overridden: Option<Arc<Override>>,
+    /// The effect of forfeits on the policy's keys in this shard, while it lasts.
+    pub forfeit: Option<ForfeitStatus>,
+}
+
+/// The allowance that a policy's unused keys in one shard are short of because of forfeits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ForfeitStatus {
+    /// The units that an unused key without an override is short of. A key that was reset since has them back.
+    pub units: u64,
+    /// The time until such a key has fully recovered.
+    pub recovers_after: Micros,
+    /// Whether the leader keeps the policy's escrow closed, so that checks wait for their commit.
+    pub suspends_escrow: bool,
 }
 
 /// One page of a shard's overrides.
@@ -90,7 +104,25 @@ impl Shard {
             reset_after: status.reset_after,
             blocked_until: state.blocked_until(t),
             overridden: state.overridden().cloned(),
+            forfeit: self.forfeit_status(resolved.policy_index, t),
         })
+    }
+
+    fn forfeit_status(&self, at: usize, t: Stamp) -> Option<ForfeitStatus> {
+        let status = self.installed.rule(at).status(self.installed.default_state(at).at(t), t);
+        (status.remaining < status.limit).then(|| ForfeitStatus {
+            units: status.limit - status.remaining,
+            recovers_after: status.reset_after,
+            suspends_escrow: self.installed.escrow_units(at) > 0 && self.is_escrow_suspended(at, t),
+        })
+    }
+
+    /// Returns whether a permit that the check with this `receipt` took for a key counts at `stamp` (or at the shard's
+    /// time, if later). Returns `None` if the policy is not installed, or is no concurrency limit.
+    pub fn permit_counts(&self, stamp: Stamp, receipt: Position, policy: PolicyId, key: Fingerprint) -> Option<bool> {
+        let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        let state = self.stored_state(&resolved, t);
+        self.terms(&resolved).rule(&state).permit_counts(state.usage(), t, receipt)
     }
 
     /// Returns the [status](Self::key_status) of one key under each policy for which it has state or an override.

@@ -22,7 +22,7 @@ use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
 use crate::limit::{Rule, State};
-use crate::policy::{Algorithm, Mode, Override, Policy, PolicyCatalog, PolicyOptions, PolicySet};
+use crate::policy::{Algorithm, Mode, Override, Policy, PolicyCatalog, PolicyOptions, PolicySet, Portion};
 use crate::units::Stamp;
 
 /// The maximum number of generations of one policy that can have keys. A key stores only 8 bits of its generation.
@@ -100,8 +100,20 @@ impl InstalledPolicies {
             && !matches!(default, State::HeldBucket(_) | State::Permits(_) | State::Annotated(_));
         let history = &mut self.histories[at];
         history.default = DefaultState::new(default, &algorithm);
-        history.past.iter_mut().zip(forfeited).for_each(|(past, units)| past.forfeited = *units);
+        history.past.iter_mut().zip(forfeited).for_each(|(past, units)| past.forfeited = Portion::Units(*units));
         is_possible && history.past.len() == forfeited.len() && history.past.iter().all(|past| past.until <= t)
+    }
+
+    /// Adds the fractions, in parts per million, that were forfeited at the end of a policy's past generations, from a
+    /// snapshot. Returns `false` if they do not fit the policy.
+    pub(crate) fn restore_forfeited_fractions(&mut self, id: PolicyId, fractions: &[u32]) -> bool {
+        let Some(at) = self.find(id) else { return false };
+        let past = &mut self.histories[at].past;
+        past.iter_mut()
+            .zip(fractions)
+            .filter(|(_, ppm)| **ppm > 0)
+            .for_each(|(past, ppm)| past.forfeited = Portion::Ppm(*ppm));
+        past.len() == fractions.len()
     }
 
     pub(crate) fn catalog(&self) -> &PolicyCatalog {
@@ -136,11 +148,11 @@ impl InstalledPolicies {
         self.histories[at].options.as_deref()
     }
 
-    fn rule(&self, at: usize) -> Rule<'_> {
+    pub(crate) fn rule(&self, at: usize) -> Rule<'_> {
         Rule::new(&self.policy(at).algorithm, self.options(at))
     }
 
-    /// Returns the policy's escrow per key in units, or 0 if it has none.
+    /// Returns the escrow of a key without an override in units, or 0 if the policy has none.
     pub(crate) fn escrow_units(&self, at: usize) -> u64 {
         let policy = self.policy(at);
         self.catalog.options(policy.id).escrow_units(&policy.algorithm)
@@ -153,12 +165,12 @@ impl InstalledPolicies {
     }
 
     /// Returns the time from which an idle key with this `state` of the current generation can be dropped, or loses
-    /// an annotation.
+    /// an annotation. See [`DefaultState::droppable_at`].
     #[inline]
-    pub(crate) fn droppable_at(&self, at: usize, state: &State) -> Stamp {
+    pub(crate) fn droppable_at(&self, at: usize, state: &State, drops_equal: bool) -> Stamp {
         match state.annotations() {
             Some(annotated) => annotated.due,
-            None => self.default_state(at).droppable_at(state, &self.policy(at).algorithm),
+            None => self.default_state(at).droppable_at(state, &self.policy(at).algorithm, drops_equal),
         }
     }
 
@@ -229,7 +241,7 @@ impl InstalledPolicies {
         let successors = missed.clone().skip(1).map(PastGeneration::rule).chain([self.rule(at)]);
         for (past, newer) in missed.zip(successors) {
             state.end_override(past.rule(), past.until);
-            if past.forfeited > 0 && !state.is_unlimited() {
+            if !past.forfeited.is_zero() && !state.is_unlimited() {
                 state.rule(past.rule()).forfeit(state.usage_mut(), past.until, past.forfeited);
             }
             state = state.change_policy(past.rule(), newer, past.until);
@@ -331,12 +343,19 @@ impl InstalledPolicies {
         affects_keys
     }
 
-    /// Charges every policy's escrow to all of its keys at `t`. Returns whether any existing key needs migrating.
-    pub(crate) fn forfeit(&mut self, t: Stamp) -> bool {
+    /// Charges the escrow of each of `policies` to all of its keys at `t`. With `None`, charges every policy, and the
+    /// same units to all of its keys. Returns whether any existing key needs migrating.
+    pub(crate) fn forfeit(&mut self, t: Stamp, policies: Option<&[PolicyId]>) -> bool {
         let mut affects_keys = false;
         for at in 0..self.histories.len() {
-            let (escrow, policy) = (self.escrow_units(at), &self.catalog.policies[at]);
-            if escrow == 0 || policy.mode == Mode::Disabled {
+            let policy = &self.catalog.policies[at];
+            let escrow = match (policies, self.catalog.options(policy.id).escrow) {
+                (Some(_), Some(escrow)) if crate::planted!(ForfeitChargesAllPolicies) => escrow,
+                (Some(policies), Some(escrow)) if policies.binary_search(&policy.id).is_ok() => escrow,
+                (Some(_), _) => continue,
+                (None, _) => Portion::Units(self.escrow_units(at)),
+            };
+            if escrow.is_zero() || policy.mode == Mode::Disabled {
                 continue;
             }
             let history = &mut self.histories[at];

@@ -8,8 +8,8 @@
 //! `check` evaluates and charges checks, and `fast_path` does so for the common single-limit case. `undo` handles
 //! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
 //! `operations` executes the commands of version 3, `blocking` locks keys out, and `inspect` describes keys.
-//! `idempotency` answers repeats. `installed`, `resets` and `session` hold parts of the state, and `snapshot` saves
-//! and restores it.
+//! `idempotency` answers repeats, and `shares` divides the memory among policies and principals. `installed`, `resets`
+//! and `session` hold parts of the state, and `snapshot` saves and restores it.
 
 #[cfg(test)]
 mod amendment_tests;
@@ -29,6 +29,7 @@ mod operations;
 mod resets;
 mod resolved;
 mod session;
+pub(crate) mod shares;
 pub(crate) mod snapshot;
 mod sweep;
 #[cfg(test)]
@@ -43,6 +44,7 @@ use self::idempotency::Records;
 use self::installed::InstalledPolicies;
 use self::resets::Resets;
 use self::session::Sessions;
+use self::shares::Refusals;
 use self::sweep::Sweep;
 use crate::answer::Decision;
 use crate::caps;
@@ -90,6 +92,8 @@ pub struct Shard {
     sweep: Sweep,
     escrow: Escrow,
     evicted: u64,
+    /// For operators only. Not replicated state.
+    refusals: Refusals,
     /// Whether the sweep also advances with logical time. Not replicated state: only an offline replay turns it off.
     sweeps_by_time: bool,
     /// A scratch buffer for encoding a frame's answers. Not replicated state.
@@ -138,6 +142,7 @@ impl Shard {
             sweep: Sweep::default(),
             escrow: Escrow::default(),
             evicted: 0,
+            refusals: Refusals::default(),
             sweeps_by_time: true,
             run: Vec::new(),
             config_hash: sync::OnceLock::new(),
@@ -153,6 +158,7 @@ impl Shard {
             sessions: self.sessions.fork(),
             records: self.records.fork(),
             escrow: self.escrow.clone(),
+            refusals: Refusals::default(),
             run: Vec::new(),
             config_hash: self.config_hash.clone(),
             ..*self

@@ -6,6 +6,7 @@ use super::Shard;
 use super::check::{Loaded, answer};
 use super::eviction::KEYS_SWEPT_FIRST;
 use super::resolved::ResolvedLimit;
+use super::shares::{Budget, Owner};
 use crate::answer::{Answer, Decision, LimitAnswer, Receipt, Refusal};
 use crate::command::{Charge, Check};
 use crate::ids::{PolicyId, Position};
@@ -16,6 +17,18 @@ use crate::policy::{Algorithm, Mode, Override};
 use crate::table::Key;
 use crate::units::{Cost, Micros};
 use crate::{caps, reasons};
+
+/// The bytes that the first annotation adds to a key, besides an override.
+const ANNOTATION_BYTES: u64 = 256;
+
+/// The memory that a command may use.
+#[derive(Clone, Copy)]
+pub(super) enum Space {
+    /// The share of the key's policy.
+    Share,
+    /// All that is free, so that an operator can ban a key during a flood.
+    AllFree,
+}
 
 impl Shard {
     /// Executes an operation at `receipt`. Returns its answer, with `receipt` or, for a repeat, the original receipt.
@@ -64,7 +77,7 @@ impl Shard {
         let has_usage = !state.usage().is_recovered(&rule.algorithm, t);
         let fits = match units {
             1.. => self.overruns_without_capacity(&[resolved]).is_empty(),
-            ..=-1 if has_usage => self.secure_annotation(resolved.key),
+            ..=-1 if has_usage => self.secure_annotation(&resolved, Space::Share),
             _ => true,
         };
         if !fits {
@@ -133,7 +146,7 @@ impl Shard {
         if self.table.overrides() >= caps::OVERRIDES && self.override_at(resolved.key, t).is_none() {
             return Err(Refusal::Invalid(reasons::TOO_MANY_OVERRIDES));
         }
-        if !self.secure_annotation(resolved.key) {
+        if !self.secure_annotation(&resolved, Space::AllFree) {
             return Err(Refusal::TableFull);
         }
         let Loaded { mut state, origin } = self.load(&resolved);
@@ -164,16 +177,25 @@ impl Shard {
         Ok(has_override)
     }
 
-    /// Returns whether the shard has capacity to annotate `key`, after a short sweep if necessary. Evicts nothing.
-    pub(super) fn secure_annotation(&mut self, key: Key) -> bool {
-        let fits = |shard: &Shard| match shard.table.get(key) {
-            Some(entry) if entry.state.annotations().is_some() => true,
-            entry => (entry.is_some() || !shard.is_full()) && shard.table.log_bytes() < shard.bounds.log_bytes,
+    /// Returns whether `space` has capacity to annotate a key, after a short sweep if necessary. Evicts nothing.
+    pub(super) fn secure_annotation(&mut self, resolved: &ResolvedLimit, space: Space) -> bool {
+        let ResolvedLimit { policy_index: at, key, .. } = *resolved;
+        let fits = |shard: &Shard, budget, more| match space {
+            Space::Share if shard.has_shares() => shard.admits(budget, at, more),
+            _ => shard.policy_share(budget, at).has_free_space(),
         };
-        fits(self) || {
-            self.sweep_some(KEYS_SWEPT_FIRST);
-            fits(self)
+        let lacking = |shard: &Shard| match shard.table.get(key) {
+            Some(entry) if entry.state.annotations().is_some() => None,
+            None if !fits(shard, Budget::Keys, 1) => Some(Budget::Keys),
+            _ => (!fits(shard, Budget::LogBytes, ANNOTATION_BYTES)).then_some(Budget::LogBytes),
+        };
+        if lacking(self).is_none() {
+            return true;
         }
+        self.sweep_some(KEYS_SWEPT_FIRST);
+        let Some(budget) = lacking(self) else { return true };
+        self.note_refusal(budget, Owner::Policy(key.policy));
+        false
     }
 }
 

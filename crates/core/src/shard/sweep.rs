@@ -1,5 +1,5 @@
-//! The sweep, which drops expired reset records and the keys that equal their policy's default state. Unless there was
-//! a recent forfeit, those are the fully recovered keys. It also drops the overrides and blocks that have ended.
+//! The sweep, which drops expired reset records and the fully recovered keys. After a forfeit, a key also waits for its
+//! policy's default state to recover. The sweep also drops the overrides and blocks that have ended.
 //!
 //! The sweep cycles through the table in key order. It visits a few keys per applied command and more as logical time
 //! passes (one round per [`ROUND_DURATION`], as long as entries arrive), so no single entry is delayed much. It pauses
@@ -126,7 +126,7 @@ impl Shard {
     }
 
     fn sweep_keys(&mut self, count: u64) {
-        let (now, installed) = (self.stamp, &self.installed);
+        let (now, installed, drops_equal) = (self.stamp, &self.installed, !self.has_shares());
         // Keys for the slow path: those of past generations or deleted policies, and those whose state does not fit its
         // slot.
         let mut slow_path_keys = Vec::new();
@@ -143,7 +143,7 @@ impl Shard {
                 }
                 return false;
             };
-            let due = installed.droppable_at(at, &state);
+            let due = installed.droppable_at(at, &state, drops_equal);
             if due > now {
                 visited_due = visited_due.min(due);
                 return false;
@@ -179,11 +179,10 @@ impl Shard {
         if entry.generation != self.installed.generation(at) {
             return None;
         }
-        Some(self.installed.droppable_at(at, &entry.state))
+        Some(self.installed.droppable_at(at, &entry.state, !self.has_shares()))
     }
 
-    /// Migrates a key to its policy's current generation. Drops the key if it equals the default or its policy was
-    /// deleted.
+    /// Migrates a key to its policy's current generation. Drops the key if it is due or its policy was deleted.
     fn migrate_or_drop(&mut self, key: Key) {
         let Some((origin, state)) = self.table.take(key) else { return };
         let generation = origin.generation;

@@ -10,6 +10,7 @@ use super::check::Loaded;
 use super::eviction::KEYS_SWEPT_FIRST;
 use super::resets::Reset;
 use super::resolved::{ResolvedLimit, ResolvedLimits};
+use super::shares::Budget;
 use crate::answer::{Answer, Refusal};
 use crate::codec::answer::invalid;
 use crate::command::Charge;
@@ -105,7 +106,7 @@ impl Shard {
     fn has_capacity_for_reset(&mut self, at: usize, key: Key) -> bool {
         let stays = |annotated: &Annotated| annotated.overridden.is_some() || annotated.void.is_some();
         let keeps_annotation = self.table.get(key).is_some_and(|entry| entry.state.annotations().is_some_and(stays));
-        if !keeps_annotation && self.installed.droppable_at(at, &State::NEW) <= self.stamp {
+        if !keeps_annotation && self.installed.droppable_at(at, &State::NEW, true) <= self.stamp {
             return true;
         }
         let fits = |shard: &Shard| {
@@ -119,12 +120,15 @@ impl Shard {
     }
 
     /// Returns whether units can be returned to the key of `charge`. A key that is not in the table has units to get
-    /// back only after a forfeit, and then needs capacity.
+    /// back only after a forfeit, and then needs capacity. From [`SHARES`](crate::ShardVersion::SHARES) on, a key with
+    /// a charge that can be refunded leaves the table only by eviction.
     fn can_return_units(&self, charge: &Charge) -> bool {
-        let needs_log = |limit: ResolvedLimit| self.grows_log(&limit, false);
-        let is_full = self.is_full()
-            || (self.table.log_bytes() >= self.bounds.log_bytes && self.charged_limit(charge).is_some_and(needs_log));
-        !is_full || self.table.has(Key::of(charge))
+        let fits = |limit: ResolvedLimit| {
+            let growth = self.log_growth(&limit, false);
+            self.admits_key(limit.policy_index)
+                && (growth == 0 || self.admits(Budget::LogBytes, limit.policy_index, growth))
+        };
+        self.charged_limit(charge).is_none_or(fits) || self.table.has(Key::of(charge))
     }
 
     /// Clamps a client-supplied stamp so that it is not later than the shard's time.

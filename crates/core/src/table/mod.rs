@@ -5,7 +5,7 @@
 //! reservations, permits and annotations take extra memory, which is accounted separately.
 //!
 //! Invariants:
-//! - `sum` and `log_bytes` are the totals over all slots.
+//! - `sum` and `log_bytes` are the totals over all slots, and `policy_log_bytes` those of each policy that has any.
 //! - `overflow` holds exactly the states that do not fit in their slots.
 //! - `overridden` holds exactly the keys whose stored state has an override.
 
@@ -21,6 +21,7 @@ use self::pages::{Pages, Slot};
 use self::slot::Packed;
 use crate::command::{Command, CommandGroup};
 use crate::digest::Sum;
+use crate::ids::PolicyId;
 use crate::limit::State;
 
 /// A key's state and the policy generation that it was written under.
@@ -78,6 +79,8 @@ pub(crate) struct Table {
     /// An index for listing and counting overrides.
     overridden: Pages<Key>,
     log_bytes: u64,
+    /// In the order of the policy IDs.
+    policy_log_bytes: Vec<(PolicyId, u64)>,
     sum: Sum,
 }
 
@@ -89,6 +92,24 @@ impl Table {
     /// Returns the accounted bytes of all states that do not fit in their slots.
     pub(crate) fn log_bytes(&self) -> u64 {
         self.log_bytes
+    }
+
+    /// Returns the part of [`log_bytes`](Self::log_bytes) that belongs to the keys of `policy`.
+    pub(crate) fn policy_log_bytes(&self, policy: PolicyId) -> u64 {
+        let found = self.policy_log_bytes.binary_search_by_key(&policy, |(policy, _)| *policy);
+        found.map_or(0, |at| self.policy_log_bytes[at].1)
+    }
+
+    /// Records that a key of `policy` has gone from `before` to `after` accounted bytes.
+    fn resize_log(&mut self, policy: PolicyId, before: u64, after: u64) {
+        self.log_bytes = self.log_bytes + after - before;
+        match self.policy_log_bytes.binary_search_by_key(&policy, |(policy, _)| *policy) {
+            Ok(at) => match self.policy_log_bytes[at].1 + after - before {
+                0 => drop(self.policy_log_bytes.remove(at)),
+                bytes => self.policy_log_bytes[at].1 = bytes,
+            },
+            Err(at) => self.policy_log_bytes.insert(at, (policy, after)),
+        }
     }
 
     /// Returns the accounted bytes of one key's sliding log or reservations.
@@ -178,18 +199,20 @@ impl Table {
     pub(crate) fn put(&mut self, key: Key, generation: u8, state: State) {
         let slot = Packed::new(key, generation, &state);
         self.sum.add(slot.hash());
-        self.log_bytes += slot.log_bytes();
         let before = self.slots.put(slot);
         if let Some(before) = &before {
             self.sum.remove(before.hash());
-            self.log_bytes -= before.log_bytes();
+        }
+        let bytes_before = before.as_ref().map_or(0, Packed::log_bytes);
+        if bytes_before != slot.log_bytes() {
+            self.resize_log(key.policy, bytes_before, slot.log_bytes());
         }
         if slot.may_be_annotated() || before.is_some_and(|before| before.may_be_annotated()) {
             self.index_override(key, state.overridden().is_some());
         }
         if state.is_boxed() {
             self.put_overflow(key, state);
-        } else if before.is_some_and(|before| before.log_bytes() > 0) {
+        } else if bytes_before > 0 {
             self.overflow.remove(key);
         }
     }
@@ -219,7 +242,7 @@ impl Table {
         let slot = self.slots.remove(key)?;
         self.sum.remove(slot.hash());
         if slot.log_bytes() > 0 {
-            self.log_bytes -= slot.log_bytes();
+            self.resize_log(key.policy, slot.log_bytes(), 0);
             self.overflow.remove(key);
         }
         if slot.may_be_annotated() {

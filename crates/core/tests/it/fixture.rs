@@ -1,4 +1,4 @@
-//! A shard with one policy, whose every entry and resulting state also pass through their encodings.
+//! A shard with a few policies, whose every entry and resulting state also pass through their encodings.
 
 use std::sync::Arc;
 
@@ -30,7 +30,11 @@ pub(crate) fn key(number: u64) -> Fingerprint {
 }
 
 pub(crate) fn check(number: u64, cost: u64) -> Check {
-    let limit = Limit { policy: POLICY, key: key(number), cost: Cost::new(cost).unwrap() };
+    check_under(POLICY, number, cost)
+}
+
+pub(crate) fn check_under(policy: PolicyId, number: u64, cost: u64) -> Check {
+    let limit = Limit { policy, key: fingerprint(policy, number), cost: Cost::new(cost).unwrap() };
     Check { limits: [limit].into_iter().collect(), ..Check::default() }
 }
 
@@ -64,9 +68,14 @@ pub(crate) fn invalid(reason: &'static str) -> Answer {
 impl Fixture {
     /// Creates a shard with the policy that has these TOML `fields`.
     pub(crate) fn new(fields: &str) -> Self {
+        Fixture::at(ShardVersion::NEWEST, &[fields])
+    }
+
+    /// Creates a shard of `version` with one policy for each of `policies`, numbered from 1.
+    pub(crate) fn at(version: ShardVersion, policies: &[&str]) -> Self {
         let mut fixture = Fixture { shard: Shard::new(ShardId(1), HashRange::WHOLE), now: 0, index: 0 };
-        fixture.apply(LogEntry::Upgrade(ShardVersion::NEWEST));
-        fixture.install(fields);
+        fixture.apply(LogEntry::Upgrade(version));
+        fixture.install_all(policies);
         fixture
     }
 
@@ -84,10 +93,19 @@ impl Fixture {
     }
 
     pub(crate) fn install(&mut self, fields: &str) {
-        let spec = file::parse_specs(&format!("policy = [{{ name = 'p', {fields} }}]"), "test").unwrap().remove(0);
-        let version = PolicyVersion(self.shard.policies().version.0 + 1);
-        let set = PolicySet { version, policies: vec![Policy { id: POLICY, ..spec.policy }] };
-        let change = PolicyChange::Install(PolicyCatalog::new(set, [(POLICY, spec.options)]));
+        self.install_all(&[fields]);
+    }
+
+    fn install_all(&mut self, policies: &[&str]) {
+        let parse = |(id, fields): (PolicyId, &&str)| {
+            let name = "p".repeat(id.0 as usize);
+            let spec =
+                file::parse_specs(&format!("policy = [{{ name = '{name}', {fields} }}]"), "test").unwrap().remove(0);
+            (Policy { id, ..spec.policy }, (id, spec.options))
+        };
+        let (policies, options): (Vec<_>, Vec<_>) = (1..).map(PolicyId).zip(policies).map(parse).unzip();
+        let set = PolicySet { version: PolicyVersion(self.shard.policies().version.0 + 1), policies };
+        let change = PolicyChange::Install(PolicyCatalog::new(set, options));
         assert_eq!(self.apply(LogEntry::Policies { stamp: Stamp(self.now), change })[0].answer, Answer::Done);
     }
 

@@ -38,6 +38,7 @@ struct GroupLocation {
     arc: Option<quorate_core::HashRange>,
     /// The shard's version, or `None` for the control group.
     version: Option<ShardVersion>,
+    has_spent_handles: bool,
 }
 
 /// The reason why no cluster can start from a backup whose checksums are valid.
@@ -80,6 +81,7 @@ impl Contents {
             }
             while let Some(group) = reader.next_group().map_err(|error| describe(&error))? {
                 let (position, mut arc, mut version) = (reader.position(), None, None);
+                let mut has_spent_handles = false;
                 if group.id == GroupId::CONTROL {
                     let mut bytes = Vec::new();
                     reader.group_data().read_to_end(&mut bytes).map_err(|error| describe(&BackupError::from(error)))?;
@@ -97,10 +99,12 @@ impl Contents {
                         )));
                     }
                     (arc, version) = (Some(shard.arc()), Some(shard.version()));
+                    has_spent_handles = shard.idempotency_usage().handles > 0;
                     installed.entry(shard.policies().version).or_insert_with(|| shard.catalog().clone());
                 }
                 if groups.get(&group.id).is_none_or(|known| is_more_recent(&group, &known.group)) {
-                    groups.insert(group.id, GroupLocation { file: Arc::clone(&file), position, group, arc, version });
+                    let file = Arc::clone(&file);
+                    groups.insert(group.id, GroupLocation { file, position, group, arc, version, has_spent_handles });
                 }
             }
         }
@@ -137,6 +141,11 @@ impl Contents {
     /// Returns each group's ID and the term and index of its last entry.
     pub fn groups(&self) -> impl Iterator<Item = Group> {
         self.groups.values().map(|found| found.group)
+    }
+
+    /// Returns whether the group is a shard that may have records of spent handles.
+    pub(super) fn has_spent_handles(&self, group: GroupId) -> bool {
+        self.groups.get(&group).is_some_and(|found| found.has_spent_handles)
     }
 
     /// Returns a group's position and a function that copies its data from the file. Groups in the same file share a

@@ -5,7 +5,7 @@ use std::hash::Hasher as _;
 use std::io;
 
 use prost::Message as _;
-use quorate_core::{GroupId, NodeId, ShardId, Term};
+use quorate_core::{GroupId, NodeId, Shard, ShardId, Term};
 use quorate_proto::convert::spec_to_wire;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
@@ -19,6 +19,7 @@ use crate::node::spec::{SpecError, validate_cluster};
 use crate::raft::Membership;
 use crate::raft::snapshots::SnapshotFiles;
 use crate::raft::types::{SnapshotMeta, StoredMembership, log_id};
+use crate::services::correction_id;
 
 /// The layout of the cluster that a backup is restored into. All fields except `me` must be the same on every node.
 ///
@@ -100,6 +101,9 @@ pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Res
         let written = if group == GroupId::CONTROL {
             let bytes = state.encode();
             files.create(meta, move |to| to.write_all(&bytes)).await
+        } else if contents.has_spent_handles(group) {
+            let (old, new) = (contents.control().clone(), state.clone());
+            files.create(meta, move |to| carry_spent_handles(copy, &old, &new, to)).await
         } else {
             files.create(meta, copy).await
         };
@@ -119,6 +123,22 @@ pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Res
     };
     record.save(&disk).await.map_err(describe)?;
     Ok(Restored { identity, shards })
+}
+
+/// Writes the shard that `copy` yields, with its spent handles also under the IDs that the cluster `new` derives for
+/// them. Otherwise a repeated call would get a handle that works once more.
+fn carry_spent_handles(
+    copy: impl FnOnce(&mut dyn io::Write) -> io::Result<()>,
+    old: &ControlState,
+    new: &ControlState,
+    to: &mut dyn io::Write,
+) -> io::Result<()> {
+    let mut bytes = Vec::new();
+    copy(&mut bytes)?;
+    let mut shard = Shard::restore(&mut bytes.as_slice()).map_err(io::Error::other)?;
+    drop(bytes);
+    shard.rename_corrections(|receipt| (correction_id(old, receipt), correction_id(new, receipt)));
+    shard.capture().write(to)
 }
 
 /// Returns the identity that [`restore`] would give the data directory. The result depends only on the arguments.
@@ -176,6 +196,10 @@ fn cluster_id(contents: &Contents, initial: &ControlState, token: &str) -> [u8; 
     initial.nodes.values().for_each(|node| put(&node.to_wire().encode_to_vec()));
     initial.shards.iter().for_each(|shard| put(&shard.to_wire().encode_to_vec()));
     put(token.as_bytes());
+    // Release 0.2.0 restores such a shard to another state, so its nodes must not join these.
+    if contents.groups().any(|group| contents.has_spent_handles(group.id)) {
+        put(b"spent handles");
+    }
     hasher.finish128().as_bytes()
 }
 
@@ -186,7 +210,7 @@ mod tests {
     use quorate_backup::{Group, Head, Writer};
     use quorate_core::{
         Algorithm, Command, Index, LogEntry, Micros, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicyOptions,
-        PolicySet, PolicyVersion, Portion, Shard, ShardVersion, Stamp,
+        PolicySet, PolicyVersion, Portion, ShardVersion, Stamp,
     };
 
     use super::*;
@@ -300,7 +324,7 @@ mod tests {
         };
         let (contents, catalog) = with_escrow(1);
         let (_, state) = check(&contents, &plan()).unwrap();
-        assert_eq!((state.catalog(), state.cluster_version), (catalog, 3));
+        assert_eq!((state.catalog(), state.cluster_version), (catalog, crate::control::COMMANDS_VERSION));
         assert_ne!(planned(&contents, &plan()), planned(&with_escrow(2).0, &plan()), "the options differ");
 
         let ((_, copy), mut bytes) = (contents.data(GroupId(2)).unwrap(), Vec::new());

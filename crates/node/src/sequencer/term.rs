@@ -166,7 +166,7 @@ impl<S: Proposer> LeaderTerm<S> {
 
     /// Proposes the frames as a plain batch, followed by the opening of the escrow if they call for it.
     fn propose_batch(&mut self, seat: Option<Seat>) {
-        let wants_escrow = self.escrow.record_demand(&self.context, &self.frames);
+        let wants_escrow = self.escrow.record_demand(&mut self.context, &self.frames);
         let (now, stamp) = self.context.stamp();
         let mut contents = Contents::default();
         contents.seat = seat;

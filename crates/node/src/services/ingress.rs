@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{
-    Command, CommandGroup, Epoch, Fingerprint, IdempotencyKey, Micros, NodeId, Operation, PolicyId, PolicySet,
-    RingSecret, ShardId, TableSecret,
+    Command, CommandGroup, Epoch, Fingerprint, Micros, NodeId, Operation, PolicyId, PolicySet, RingSecret, ShardId,
+    TableSecret,
 };
 use quorate_proto::convert::{UnpackError, Unpacked, unpack_head, unpack_items};
 use quorate_proto::v1::{self, ErrorCode};
@@ -183,10 +183,10 @@ impl Ingress {
     pub(super) fn submit_once(
         &self,
         frame: &v1::Frame,
-        record: Option<IdempotencyKey>,
+        record: node_command::Record,
         to: &mpsc::UnboundedSender<Reply>,
     ) -> Result<(), v1::Error> {
-        self.submit_edited(frame, None, to, |unpacked| node_command::wrap(unpacked, record))
+        self.submit_edited(frame, None, to, |unpacked| record.wrap(unpacked))
     }
 
     /// Validates a frame, and submits what `edit` makes of its commands.

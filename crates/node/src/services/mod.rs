@@ -35,6 +35,7 @@ pub use health::Health;
 pub use ingress::{ClusterView, Ingress, ShardHandle};
 pub use keys::Keys;
 pub use limits::Limits;
+pub(crate) use limits::correction_id;
 pub use registry::ShardRegistry;
 pub use reports::Reports;
 pub use routes::routes;

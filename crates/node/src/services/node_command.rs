@@ -5,7 +5,7 @@
 use bytes::Bytes;
 use quorate_core::{
     Answer, Charge, Command, CommandResult, Cost, Fingerprint, IdempotencyKey, Item, Micros, Operation, PolicyId,
-    Receipt, Refusal, Retention, ShardId, Stamp, reasons,
+    Receipt, RecordOptions, Refusal, Retention, Shard, ShardId, ShardVersion, Stamp, reasons,
 };
 use quorate_proto::convert::{Unpacked, mark_from_wire, pack_answers, receipt_from_wire};
 use quorate_proto::trailers;
@@ -13,7 +13,7 @@ use quorate_proto::v1::idempotency_record::Retention as WireRetention;
 use quorate_proto::v1::node_command::Command as WireCommand;
 use quorate_proto::v1::{self, ErrorCode};
 
-use super::ingress::error;
+use super::ingress::{error, upgrading};
 
 pub(super) fn record_to_wire(record: IdempotencyKey) -> v1::IdempotencyRecord {
     let retention = match record.retention {
@@ -25,7 +25,7 @@ pub(super) fn record_to_wire(record: IdempotencyKey) -> v1::IdempotencyRecord {
     v1::IdempotencyRecord { id, digest, retention }
 }
 
-pub(super) fn record_from_wire(wire: &v1::IdempotencyRecord) -> Result<IdempotencyKey, v1::Error> {
+fn record_from_wire(wire: &v1::IdempotencyRecord) -> Result<IdempotencyKey, v1::Error> {
     let hash = |bytes: &[u8]| bytes.try_into().map_err(|_| malformed("record"));
     let stamp = |us: i64| Stamp(us.clamp(0, quorate_core::caps::LONGEST_US));
     let retention = match wire.retention {
@@ -78,22 +78,82 @@ fn unpack_grant(grant: &v1::Grant) -> Result<(Receipt, Vec<Charge>), v1::Error> 
     receipt_from_wire(grant.receipt.as_ref()).ok().zip(charges).ok_or_else(|| malformed("grant"))
 }
 
-/// Puts the only command of `unpacked` under `record`. Without a command, the result claims the record.
-pub(super) fn wrap(unpacked: Unpacked, record: Option<IdempotencyKey>) -> Result<Unpacked, v1::Error> {
-    let Some(record) = record else { return Ok(unpacked) };
-    let operation = match (&unpacked.commands[..], &unpacked.operations[..]) {
-        ([], []) => Some(record.claim()),
-        ([(0, command)], []) => record.wrap(Item::Command(command)),
-        ([], [(0, operation)]) => record.wrap(Item::Operation(operation)),
-        _ => None,
-    };
-    let mut wrapped = Unpacked::default();
-    wrapped.operations.push((0, operation.ok_or_else(|| malformed("command"))?));
-    Ok(wrapped)
+/// The idempotency record under which a shard executes a node's command.
+pub(super) struct Record {
+    /// `None` if the command only reserves the record of its correction.
+    key: Option<IdempotencyKey>,
+    options: Option<RecordOptions>,
 }
 
-/// Returns the reply that carries a command's result.
+impl Record {
+    /// Returns the record of `command` in a shard that has applied `version`.
+    ///
+    /// The version must be read while this node leads the shard. A grant that reserved the record of its correction is
+    /// then applied, so the correction keeps the options that lead it to that record.
+    pub(super) fn of(command: &v1::NodeCommand, shard: ShardId, version: ShardVersion) -> Result<Record, v1::Error> {
+        let key = command.record.as_ref().map(record_from_wire).transpose()?;
+        let options = match &command.options {
+            Some(wire) if version >= ShardVersion::SHARES => Some(options_from_wire(wire, key.is_none())?),
+            Some(wire) if wire.transient => return Err(upgrading(shard)),
+            _ => None,
+        };
+        Ok(Record { key, options: options.filter(|options| key.is_some() || options.reserve.is_some()) })
+    }
+
+    /// Puts the only command of `unpacked` under the record. Without a command, the result claims the record.
+    pub(super) fn wrap(self, unpacked: Unpacked) -> Result<Unpacked, v1::Error> {
+        if self.key.is_none() && self.options.is_none() {
+            return Ok(unpacked);
+        }
+        let key = self.key.unwrap_or(IdempotencyKey::new([0; 16], [0; 16], Retention::Key));
+        let operation = match (&unpacked.commands[..], &unpacked.operations[..]) {
+            ([], []) => Some(key.claim()),
+            ([(0, command)], []) => key.wrap(Item::Command(command)),
+            ([], [(0, operation)]) => key.wrap(Item::Operation(operation)),
+            _ => None,
+        };
+        let operation = operation.ok_or_else(|| malformed("command"))?;
+        let mut wrapped = Unpacked::default();
+        wrapped.operations.push((0, self.options.into_iter().fold(operation, Operation::with_record_options)));
+        // A stored answer comes with its first receipt. That of a tick beside it shows whether this is the first time.
+        wrapped.commands.extend(self.key.map(|_| (1, Command::Tick)));
+        Ok(wrapped)
+    }
+}
+
+fn options_from_wire(wire: &v1::RecordOptions, has_no_key: bool) -> Result<RecordOptions, v1::Error> {
+    let mut options = RecordOptions::new(&wire.owner);
+    options.transient = wire.transient || has_no_key;
+    options.reserve = wire.reserve_us.map(|us| Micros(us.clamp(0, quorate_core::caps::SPAN_MAX_US)));
+    if let Some(receipt) = &wire.follows {
+        options.follow(&receipt_from_wire(Some(receipt)).map_err(|_| malformed("receipt"))?);
+    }
+    Ok(options)
+}
+
+/// Returns the indexes of the `permits` that the stored grant in `result` has taken, and that no longer count in
+/// `shard`. A limit in shadow mode denies nothing, so its permit is never lost.
+pub(super) fn lost_permits(shard: &Shard, result: &CommandResult, permits: &[v1::HashedCharge]) -> Vec<u32> {
+    let Answer::Decision(decision) = &result.answer else { return Vec::new() };
+    if quorate_core::planted!(ReplayedPermitNotChecked) {
+        return Vec::new();
+    }
+    let is_lost = |permit: &&v1::HashedCharge| {
+        let key = Fingerprint { ring: permit.ring_hash, table: permit.table_hash };
+        let answer = decision.limits.iter().find(|answer| u32::from(answer.ordinal) == permit.index);
+        answer.filter(|answer| answer.charged && !answer.shadow).is_some_and(|answer| {
+            shard.permit_counts(shard.stamp(), result.receipt.position(), answer.policy, key) != Some(true)
+        })
+    };
+    permits.iter().filter(is_lost).map(|permit| permit.index).collect()
+}
+
+/// Returns the reply that carries a command's result. `results` are those of what [`Record::wrap`] has returned.
 pub(super) fn reply(shard: ShardId, results: &[CommandResult]) -> v1::KeysReply {
+    let (results, tick) = results.split_at(results.len().min(1));
+    let replayed = results.iter().zip(tick).any(|(CommandResult { receipt, .. }, tick)| {
+        (receipt.index, receipt.place.wrapping_add(1)) != (tick.receipt.index, tick.receipt.place)
+    });
     let reason = match results.first().map(|result| &result.answer) {
         Some(Answer::Refused(Refusal::TableFull)) => trailers::TABLE_FULL,
         Some(Answer::Refused(Refusal::CostAboveMax { .. })) => trailers::COST_ABOVE_MAX,
@@ -107,7 +167,7 @@ pub(super) fn reply(shard: ShardId, results: &[CommandResult]) -> v1::KeysReply 
         _ => "",
     };
     let answers = pack_answers(0, shard, results).into_vec();
-    v1::KeysReply { answers, reason: reason.to_owned(), ..v1::KeysReply::default() }
+    v1::KeysReply { answers, reason: reason.to_owned(), replayed, ..v1::KeysReply::default() }
 }
 
 fn malformed(what: &str) -> v1::Error {

@@ -12,23 +12,49 @@
 //! ```
 //!
 //! A refusal changes nothing and its cause may pass, so storing it would only make a temporary error last.
+//!
+//! With [`RecordOptions`], a grant also stores an empty *follow-up* record, which its correction fills. That takes no
+//! more memory, so the correction cannot be refused for lack of it.
 
 mod record;
 mod store;
 
-use self::record::Pool;
+use std::sync::Arc;
+
+pub(super) use self::record::Pool;
 pub(crate) use self::record::Record;
+use self::record::{BYTES_PER_LIMIT, SMALL_RECORD_BYTES};
 pub use self::store::IdempotencyUsage;
 pub(crate) use self::store::Records;
 use super::Shard;
+use super::shares::Owner;
 use crate::answer::{Answer, Receipt, Refusal};
-use crate::operation::{Idempotent, Retention};
+use crate::command::Command;
+use crate::operation::{Idempotent, Item, Operation, RecordOptions, Retention, follow_up_id};
 use crate::{caps, reasons};
 
 impl Shard {
-    /// Returns the number and size of the records of idempotency keys and spent handles.
+    /// Returns the number and size of the records of idempotency keys and handles.
     pub fn idempotency_usage(&self) -> IdempotencyUsage {
         self.records.usage()
+    }
+
+    /// Copies the records of corrections to new IDs, for a shard that is restored into a cluster that derives other
+    /// ones. `ids` gives the old and the new ID for the receipt of a grant. Only the grants that a repeat can still
+    /// return are considered, because no other handle is valid in that cluster.
+    pub fn rename_corrections(&mut self, ids: impl Fn(&Receipt) -> ([u8; 16], [u8; 16])) {
+        if crate::planted!(RestoreForgetsSpentHandles) {
+            return;
+        }
+        let grants = self.records.iter().filter_map(|record| record.answer(self.shard));
+        let grants = grants.filter(|(_, answer)| matches!(answer, Answer::Decision(decision) if decision.allowed));
+        let renamed = grants.filter_map(|(receipt, _)| {
+            let (old, new) = ids(&receipt);
+            Some(self.records.get(old, self.stamp)?.renamed(new))
+        });
+        for record in renamed.collect::<Vec<_>>() {
+            self.records.put(record);
+        }
     }
 
     /// Executes an operation at `receipt` unless it is a repeat. Returns the receipt and answer of its first execution.
@@ -47,23 +73,88 @@ impl Shard {
         if until <= now && key.retention != Retention::Key {
             return refuse(expired);
         }
-        let is_claimed = match self.records.get(key.id, now) {
-            Some(record) if record.digest != key.digest && !crate::planted!(KeyReuseAccepted) => return refuse(reused),
-            Some(record) => match (item, record.answer(self.shard)) {
-                (Some(_), (_, Answer::Done)) => record.pool == pool,
+        let options = operation.options();
+        let follow_up = options.and_then(|options| options.follow_up);
+        let known = [key.id].into_iter().chain(follow_up).find_map(|id| self.records.get(id, now));
+        let mut record = Record::empty(key.id, pool, until, options.map(|options| &options.owner));
+        let has_space = match known.map(|known| (known, known.answer(self.shard))) {
+            Some((reserved, None)) => {
+                record = Record::empty(reserved.id, pool, until.max(reserved.until), reserved.owner.as_ref());
+                if crate::planted!(RestoreForgetsSpentHandles) {
+                    record.id = key.id;
+                }
+                reserved.pool == pool
+            }
+            Some((known, _)) if known.digest != key.digest && !crate::planted!(KeyReuseAccepted) => {
+                return refuse(reused);
+            }
+            Some((known, Some(stored))) => match (item, stored) {
+                (Some(_), (_, Answer::Done)) => known.pool == pool,
                 (Some(_), _) if crate::planted!(RepeatExecutedAgain) => true,
                 (Some(_), stored) => return stored,
                 (None, (first, _)) => return (first, Answer::Done),
             },
             None => false,
         };
-        if !is_claimed && !self.records.secure_capacity(pool, self.bounds.session_bytes, now) {
+        let is_stored = !options.is_some_and(|options| options.transient);
+        // The correction of a grant that reserved nothing may use all that is free.
+        let owner = options.filter(|_| follow_up.is_none()).map(|options| &options.owner);
+        if is_stored && !has_space && !self.secure_record(pool, owner, expected_bytes(item)) {
             return refuse(full);
         }
+        let reserve = options.and_then(|RecordOptions { owner, reserve, .. }| {
+            if crate::planted!(CorrectionNeedsMemory) {
+                return None;
+            }
+            Some((owner, (*reserve)?))
+        });
+        if reserve.is_some_and(|(owner, _)| !self.secure_record(Pool::Handles, Some(owner), SMALL_RECORD_BYTES)) {
+            return refuse(reasons::HANDLES_FULL);
+        }
         let answer = item.map_or(Answer::Done, |item| self.execute_item(item, receipt).1);
-        if !matches!(answer, Answer::Refused(_)) {
-            self.records.put(Record::new(&key, pool, until, receipt, &answer));
+        if is_stored && !matches!(answer, Answer::Refused(_)) {
+            self.records.put(record.with_answer(key.digest, receipt, &answer));
+        }
+        if let Some((owner, lifetime)) = reserve.filter(|_| has_follow_up(&answer)) {
+            let until = now.saturating_add(lifetime);
+            self.records.put(Record::empty(follow_up_id(receipt), Pool::Handles, until, Some(owner)));
         }
         (*receipt, answer)
+    }
+
+    /// Returns whether the share of `owner` in `pool` has space for `bytes`, or without an owner, whether anything is
+    /// free. Drops expired records if necessary.
+    fn secure_record(&mut self, pool: Pool, owner: Option<&Arc<str>>, bytes: u64) -> bool {
+        loop {
+            let share = self.records.share(pool, owner.map_or("", |owner| owner), self.bounds.session_bytes);
+            let fits = if owner.is_some() { share.admits(bytes) } else { share.has_free_space() };
+            if fits {
+                return true;
+            }
+            if !self.records.drop_oldest(pool, self.stamp) {
+                self.note_refusal(pool.budget(), Owner::Principal(owner.cloned().unwrap_or_default()));
+                return false;
+            }
+        }
+    }
+}
+
+/// Returns the size that the record of `item` is taken to have, before its answer is known.
+fn expected_bytes(item: Option<Item<'_>>) -> u64 {
+    let limits = match item {
+        Some(
+            Item::Command(Command::Check(check) | Command::Reserve { check, .. })
+            | Item::Operation(Operation::Check { check, .. }),
+        ) => check.limits.len() as u64,
+        _ => 0,
+    };
+    SMALL_RECORD_BYTES + BYTES_PER_LIMIT * limits
+}
+
+/// Returns whether `answer` is that of a claim, or of a grant that charged something.
+fn has_follow_up(answer: &Answer) -> bool {
+    match answer {
+        Answer::Decision(decision) => decision.limits.iter().any(|limit| limit.charged),
+        answer => *answer == Answer::Done,
     }
 }

@@ -4,13 +4,14 @@
 //! - No record is dropped before its expiry. An expired record never counts, even if it is still stored.
 //! - Records are dropped in order of expiry and ID, so all replicas hold the same ones.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use super::record::{Pool, Record};
 use crate::digest::Sum;
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
+use crate::shard::shares::Share;
 use crate::table::Key;
 use crate::table::pages::{Pages, Slot};
 use crate::units::Stamp;
@@ -33,7 +34,7 @@ pub struct IdempotencyUsage {
     pub keys: u64,
     /// The bytes that those records use.
     pub key_bytes: u64,
-    /// The number of records of spent handles.
+    /// The number of records of handles: the spent ones, and from shard version 4 on also the unspent ones.
     pub handles: u64,
     /// The bytes that those records use.
     pub handle_bytes: u64,
@@ -64,6 +65,8 @@ fn key(id: [u8; 16]) -> Key {
 struct PoolIndex {
     by_expiry: BTreeSet<(Stamp, [u8; 16])>,
     bytes: u64,
+    /// The bytes of each owner that has any. Records without an owner count under the empty name.
+    by_owner: BTreeMap<Arc<str>, u64>,
 }
 
 /// The idempotency records of a shard.
@@ -108,9 +111,13 @@ impl Records {
     }
 
     /// Stores a record. Returns whether it replaced one with the same ID.
-    pub(crate) fn put(&mut self, record: Record) -> bool {
+    pub(crate) fn put(&mut self, mut record: Record) -> bool {
         let has_replaced = self.remove(record.id);
         let pool = &mut self.pools[record.pool as usize];
+        let share = pool.by_owner.entry(record.owner.clone().unwrap_or_default());
+        // All records of an owner share one copy of its name.
+        record.owner = record.owner.map(|_| Arc::clone(share.key()));
+        *share.or_default() += record.bytes();
         pool.by_expiry.insert((record.until, record.id));
         pool.bytes += record.bytes();
         self.sum.add(record.hash());
@@ -123,18 +130,24 @@ impl Records {
         let pool = &mut self.pools[record.pool as usize];
         pool.by_expiry.remove(&(record.until, id));
         pool.bytes -= record.bytes();
+        let owner = record.owner.as_deref().unwrap_or_default();
+        match pool.by_owner.get_mut(owner) {
+            Some(held) if *held > record.bytes() => *held -= record.bytes(),
+            _ => drop(pool.by_owner.remove(owner)),
+        }
         self.sum.remove(record.hash());
         true
     }
 
-    /// Returns whether `pool` uses less than `budget`, after dropping expired records if necessary.
-    pub(super) fn secure_capacity(&mut self, pool: Pool, budget: u64, now: Stamp) -> bool {
-        while self.pools[pool as usize].bytes >= budget {
-            if !self.drop_oldest(pool, now) {
-                return false;
-            }
-        }
-        true
+    /// Iterates over the owners that have records in `pool`.
+    pub(in crate::shard) fn owners(&self, pool: Pool) -> impl Iterator<Item = &Arc<str>> {
+        self.pools[pool as usize].by_owner.keys()
+    }
+
+    /// Returns the share of `owner` in `pool`, whose budget is `bound`.
+    pub(in crate::shard) fn share(&self, pool: Pool, owner: &str, bound: u64) -> Share {
+        let pool = &self.pools[pool as usize];
+        Share { held: pool.by_owner.get(owner).copied().unwrap_or_default(), used: pool.bytes, bound }
     }
 
     /// Drops a bounded number of the records that have expired by `now`.
@@ -153,7 +166,7 @@ impl Records {
     }
 
     /// Drops the record of `pool` that expires first. Returns `false` instead if none has expired by `now`.
-    fn drop_oldest(&mut self, pool: Pool, now: Stamp) -> bool {
+    pub(super) fn drop_oldest(&mut self, pool: Pool, now: Stamp) -> bool {
         let oldest = self.pools[pool as usize].by_expiry.first().copied();
         oldest.is_some_and(|(until, id)| until <= now && self.remove(id))
     }

@@ -20,7 +20,7 @@ use crate::units::{Micros, Stamp};
 pub(super) struct ResolvedCheck {
     pub(super) limits: ResolvedLimits,
     pub(super) is_peek: bool,
-    /// Whether each of the check's policies has an escrow or is disabled.
+    /// Whether each of the check's policies has an open escrow or is disabled.
     pub(super) has_escrow: bool,
     max_delay: Option<Micros>,
     t: Stamp,
@@ -44,16 +44,24 @@ pub(super) fn heap_bytes(state: &State) -> usize {
     }
 }
 
-/// Returns the escrow of a limit's key, in units.
-pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit) -> u64 {
-    shard.installed.escrow_units(limit.policy_index)
+/// Returns the escrow of a limit's key in units. With `per_key`, a fraction refers to the key's own limit.
+pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64 {
+    let may_differ = per_key && shard.override_count() > 0;
+    let Some(value) = may_differ.then(|| shard.override_at(limit.key, shard.stamp)).flatten() else {
+        return shard.installed.escrow_units(limit.policy_index);
+    };
+    let algorithm = value.apply_to(&shard.installed.policy(limit.policy_index).algorithm);
+    shard.catalog().options(limit.key.policy).escrow_units(&algorithm)
 }
 
 impl ResolvedCheck {
     /// Resolves `check`, or returns `None` if the shard refuses it under the overrides that it has applied.
     pub(super) fn new(shard: &Shard, check: &Check, t: Stamp) -> Option<Self> {
         let limits = shard.resolve(check, t).ok()?;
-        let has_escrow = limits.iter().all(|limit| escrow(shard, limit) > 0 || shard.is_disabled(limit));
+        let is_open = |limit: &ResolvedLimit| {
+            shard.installed.escrow_units(limit.policy_index) > 0 && shard.escrow.covers(limit.key.policy)
+        };
+        let has_escrow = limits.iter().all(|limit| is_open(limit) || shard.is_disabled(limit));
         Some(ResolvedCheck { limits, is_peek: check.peek, has_escrow, max_delay: check.max_delay, t })
     }
 

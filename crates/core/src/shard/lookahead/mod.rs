@@ -134,18 +134,19 @@ impl Lookahead {
         }
     }
 
-    /// Returns whether the group may charge a key, and could be answered early if the escrow were open.
+    /// Returns whether the group may charge a key, and could be answered early if the escrow of its policies were open.
     pub fn wants_escrow(shard: &Shard, group: &CommandGroup) -> bool {
         let mut may_charge = false;
         let is_covered = |(_, command): &(u32, Command)| {
             let Command::Check(check) = command else { return false };
-            let Some(check) = ResolvedCheck::new(shard, check, shard.stamp) else { return false };
-            let mut charges = check.limits.iter().filter(|limit| !check.is_peek && !shard.is_disabled(limit));
-            may_charge |= charges.clone().any(|limit| limit.cost.get() > 0);
+            let Ok(limits) = shard.resolve(check, shard.stamp) else { return false };
+            let mut enabled = limits.iter().filter(|limit| !shard.is_disabled(limit));
+            may_charge |= !check.peek && enabled.clone().any(|limit| limit.cost.get() > 0);
             let has_end = |key| shard.override_at(key, shard.stamp).is_some_and(|value| value.until.is_some());
-            check.has_escrow
-                && charges.all(|limit| limit.cost.get() <= escrow(shard, limit))
-                && (shard.override_count() == 0 || !check.limits.iter().any(|limit| has_end(limit.key)))
+            enabled.all(|limit| {
+                shard.installed.escrow_units(limit.policy_index) > 0
+                    && (check.peek || limit.cost.get() <= escrow(shard, limit, shard.has_shares()))
+            }) && (shard.override_count() == 0 || !limits.iter().any(|limit| has_end(limit.key)))
         };
         shard.catalog().has_options() && group.commands.iter().all(is_covered) && may_charge
     }
@@ -162,7 +163,7 @@ impl Lookahead {
         let growth = self.pending.with(growth);
         let uncertain = if !at.is_current {
             Some(if may_answer { WaitReason::UnknownKey } else { WaitReason::NotAllowed })
-        } else if !growth.fits_table(at.shard) {
+        } else if !growth.fits_table(at.shard, group) {
             Some(WaitReason::Capacity)
         } else if !self.pending.is_fresh(at.shard, group, at.t) {
             Some(WaitReason::Session)
@@ -233,7 +234,7 @@ impl Lookahead {
         let mut is_within_escrow = true;
         for answer in decision.limits.iter().filter(|answer| answer.charged) {
             let limit = &check.limits[usize::from(answer.ordinal)];
-            let escrow = escrow(at.shard, limit);
+            let escrow = escrow(at.shard, limit, at.shard.escrow.policies.is_some());
             let (uncommitted, in_entry) = self.overlay.touch(at.sequence, limit.key, limit.cost.get());
             is_within_escrow &= uncommitted <= escrow || crate::planted!(EscrowExceeded);
             *running_low |= in_entry >= escrow.div_ceil(2);

@@ -7,9 +7,10 @@ use foldhash::fast::FixedState;
 use crate::command::{Command, CommandGroup, FrameId, Limit};
 use crate::ids::{Sequence, SessionId};
 use crate::operation::Operation;
-use crate::policy::Algorithm;
+use crate::policy::{Algorithm, Mode};
 use crate::shard::Shard;
 use crate::shard::eviction::MAX_LOG_GROWTH_BYTES;
+use crate::shard::shares::Budget;
 use crate::units::Stamp;
 
 /// An upper bound on the bytes that a session accounts for one frame, one command, or one limit of a check. Opening a
@@ -71,10 +72,24 @@ impl Growth {
         }
     }
 
-    /// Returns whether the table certainly takes this growth without a refusal or an eviction.
-    pub(super) fn fits_table(self, shard: &Shard) -> bool {
-        shard.table.len() + shard.resets.len() + self.keys <= shard.max_keys()
-            && (self.log_bytes == 0 || shard.table.log_bytes() + self.log_bytes <= shard.bounds.log_bytes)
+    /// Returns whether the table certainly takes this growth without refusing or evicting a key of `group`.
+    pub(super) fn fits_table(self, shard: &Shard, group: &CommandGroup) -> bool {
+        let fits = |admits: &dyn Fn(Budget, u64) -> bool| {
+            admits(Budget::Keys, self.keys) && (self.log_bytes == 0 || admits(Budget::LogBytes, self.log_bytes))
+        };
+        // Another policy may be evicting, but not the keys of an enforced one that is within its share.
+        let is_safe = |limit: &Limit| {
+            shard.installed.find(limit.policy).is_some_and(|at| match shard.installed.policy(at).mode {
+                Mode::Enforce => fits(&|budget, more| shard.admits(budget, at, more)),
+                mode => mode == Mode::Disabled,
+            })
+        };
+        let mut checks = group.commands.iter().filter_map(|(_, command)| match command {
+            Command::Check(check) => Some(check),
+            _ => None,
+        });
+        fits(&|budget, more| shard.admits_all(budget, more))
+            || (shard.has_shares() && checks.all(|check| check.limits.iter().all(is_safe)))
     }
 
     /// Returns whether this growth certainly expires no session.

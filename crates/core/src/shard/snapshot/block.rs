@@ -34,12 +34,12 @@ const _: () = assert!(
         < BLOCK_MAX_BYTES as usize
 );
 
-/// Labels a snapshot of format 3, whose first bytes are `start`, as format 2. Leaves any other data unchanged.
+/// Labels a snapshot of format 3 or 4, whose first bytes are `start`, as format 2. Leaves any other data unchanged.
 ///
-/// `quorate snapshot save` of release 0.1.0 discards a backup whose shards it cannot read. With this label it verifies
-/// them and skips the sections that format 3 adds, from which [`Shard::restore`](crate::Shard::restore) still
-/// recovers the exact state. Use it only beside a control state of version 3, which stops 0.1.0 from restoring the
-/// backup.
+/// `quorate snapshot save` of an earlier release discards a backup whose shards it cannot read. With this label it
+/// verifies them and skips the sections that it does not know, from which [`Shard::restore`](crate::Shard::restore)
+/// still recovers the exact state. Use it only beside a control state of at least the shard's version, which stops that
+/// release from restoring the backup.
 ///
 /// ```
 /// let mut start = *b"QSNP\x03\0\0\0";
@@ -49,7 +49,8 @@ const _: () = assert!(
 pub fn label_snapshot_for_backup(start: &mut [u8]) {
     if let Some((magic, rest)) = start.split_first_chunk_mut::<4>()
         && let Some(version) = rest.first_chunk_mut::<4>()
-        && (*magic, u32::from_le_bytes(*version)) == (MAGIC, FIRST_STRICT_VERSION)
+        && *magic == MAGIC
+        && (FIRST_STRICT_VERSION..=NEWEST_VERSION).contains(&u32::from_le_bytes(*version))
     {
         *version = ShardVersion::FIRST.get().to_le_bytes();
     }

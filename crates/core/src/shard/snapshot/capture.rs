@@ -5,7 +5,8 @@ use std::io::{self, Write};
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::extended::{self, ExtendedKeys};
 use super::sections::{
-    END, FRAMES, HEAD, KEYS, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head, put_policies, put_session,
+    END, FRAMES, HEAD, KEYS, LATER_VERSION, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head, put_policies,
+    put_session,
 };
 use super::{escrow, idempotency};
 use crate::codec::state::{put_entry, put_key, put_position};
@@ -106,11 +107,17 @@ impl CapturedState {
         }
         blocks.flush(FRAMES)?;
         if shard.version > ShardVersion::FIRST {
-            put_uint(&mut blocks.payload, shard.version.get().into());
+            put_uint(&mut blocks.payload, ShardVersion::ESCROW.get().into());
             blocks.flush(VERSION)?;
             escrow::write(&mut blocks, shard)?;
             extended::write(&mut blocks, shard, &extended)?;
             idempotency::write(&mut blocks, shard)?;
+        }
+        if shard.has_shares() {
+            put_uint(&mut blocks.payload, shard.version.get().into());
+            blocks.flush(LATER_VERSION)?;
+            escrow::write_per_policy(&mut blocks, shard)?;
+            idempotency::write_owned(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&extended.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -4,13 +4,17 @@
 //! options  = list                                                              see `codec::options`
 //! forfeits = (policy:uint  has default:byte  [state]  count:uint  units:uint*)*    one `units` per past generation
 //! escrow   = is open:byte  [term:uint  sequence:uint]  count:uint  (after:int  before:int)*
+//!
+//! forfeited fractions = (policy:uint  count:uint  ppm:uint*)*    one per past generation; its `units` above are 0
+//! escrow policies     = count:uint  policy:uint*
 //! ```
 
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{ESCROW, FORFEITS, OPTIONS, get_count};
+use super::sections::{ESCROW, ESCROW_POLICIES, FORFEITED_FRACTIONS, FORFEITS, OPTIONS, get_count};
 use crate::caps;
+use crate::codec::entry::{get_policy_ids, put_policy_ids};
 use crate::codec::options::{get_options_list, put_options_list};
 use crate::codec::state::{get_state, put_state};
 use crate::codec::{DecodeError, Reader};
@@ -38,6 +42,24 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
     blocks.flush(ESCROW)
 }
 
+/// Writes the sections of format 4.
+pub(super) fn write_per_policy(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    for history in shard.installed.histories() {
+        let fractions = history.past.iter().map(|past| past.forfeit_parts().1);
+        if fractions.clone().any(|ppm| ppm > 0) {
+            put_uint(&mut blocks.payload, history.id.0.into());
+            put_uint(&mut blocks.payload, history.past.len() as u64);
+            fractions.for_each(|ppm| put_uint(&mut blocks.payload, ppm.into()));
+            blocks.flush_if_full(FORFEITED_FRACTIONS)?;
+        }
+    }
+    blocks.flush(FORFEITED_FRACTIONS)?;
+    if let Some(policies) = &shard.escrow.policies {
+        put_policy_ids(&mut blocks.payload, policies);
+    }
+    blocks.flush(ESCROW_POLICIES)
+}
+
 /// Loads one block of `section`, strictly whatever the snapshot's label. Returns `false` if it contradicts the earlier
 /// sections.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
@@ -49,6 +71,19 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
             while from.left() > 0 {
                 is_valid &= read_forfeits(shard, from)?;
             }
+        }
+        FORFEITED_FRACTIONS => {
+            while from.left() > 0 {
+                let policy = PolicyId(from.uint32("a policy ID")?);
+                let fractions =
+                    (0..from.count(1)?).map(|_| from.uint32("a fraction")).collect::<Result<Vec<_>, _>>()?;
+                is_valid &= shard.has_shares() && shard.installed.restore_forfeited_fractions(policy, &fractions);
+            }
+        }
+        ESCROW_POLICIES => {
+            let policies = get_policy_ids(from)?;
+            is_valid &= shard.has_shares() && shard.escrow.is_open() && policies.is_sorted_by(|a, b| a < b);
+            shard.escrow.policies = Some(policies);
         }
         _ => shard.escrow = get_escrow(from)?,
     }
@@ -63,7 +98,7 @@ fn put_forfeits(out: &mut Vec<u8>, history: &PolicyHistory) {
         put_state(out, state);
     }
     put_uint(out, history.past.len() as u64);
-    history.past.iter().for_each(|past| put_uint(out, past.forfeited));
+    history.past.iter().for_each(|past| put_uint(out, past.forfeit_parts().0));
 }
 
 fn read_forfeits(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeError> {
@@ -96,5 +131,5 @@ fn get_escrow(from: &mut Reader<'_>) -> Result<Escrow, DecodeError> {
         return Err(DecodeError::OutOfBounds("the number of spans of lost grants"));
     }
     let lost = (0..count).map(|_| Ok((Stamp(from.int()?), Stamp(from.int()?)))).collect::<Result<_, _>>()?;
-    Ok(Escrow { expected, lost })
+    Ok(Escrow { expected, policies: None, lost })
 }

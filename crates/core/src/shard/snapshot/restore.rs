@@ -6,8 +6,9 @@ use super::block::{BlockReader, FIRST_STRICT_VERSION, FIRST_VERSION_WITH_CURRENT
 use super::error::SnapshotError;
 use super::extended::{ExtendedKeys, read_past_options};
 use super::sections::{
-    END, ESCROW, EXTENDED_KEYS, FRAMES, HEAD, IDEMPOTENCY, KEYS, OPTIONS, PAST_OPTIONS, POLICIES, RESETS, SESSIONS,
-    VERSION, get_frame, get_head, get_policies, get_session,
+    END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FORFEITED_FRACTIONS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_VERSION,
+    OPTIONS, OWNED_RECORDS, PAST_OPTIONS, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies,
+    get_session,
 };
 use super::{escrow, idempotency};
 use crate::codec::state::{get_entry, get_key, get_position};
@@ -57,13 +58,14 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=IDEMPOTENCY).contains(&section) {
+        if (HEAD..=OWNED_RECORDS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
             }
-            self.next_section =
-                if matches!(section, HEAD | POLICIES | VERSION | OPTIONS | ESCROW) { section + 1 } else { section };
+            let is_single =
+                matches!(section, HEAD | POLICIES | VERSION | OPTIONS | ESCROW | LATER_VERSION | ESCROW_POLICIES);
+            self.next_section = section + u32::from(is_single);
         }
         if section == HEAD {
             self.shard = Some(get_head(from)?);
@@ -107,11 +109,11 @@ impl Restorer {
                     }
                 }
             }
-            VERSION => {
+            VERSION | LATER_VERSION => {
                 let number = from.uint()?;
                 shard.version = ShardVersion::from_stored(number).ok_or(DecodeError::Version(number))?;
             }
-            OPTIONS..=ESCROW => {
+            OPTIONS..=ESCROW | FORFEITED_FRACTIONS | ESCROW_POLICIES => {
                 let payload = from.take(from.left())?;
                 if !escrow::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid policy options or escrow");
@@ -129,9 +131,9 @@ impl Restorer {
                     }
                 }
             }
-            IDEMPOTENCY => {
+            IDEMPOTENCY | OWNED_RECORDS => {
                 let payload = from.take(from.left())?;
-                if !idempotency::read(shard, payload)? {
+                if !idempotency::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid idempotency records");
                 }
             }

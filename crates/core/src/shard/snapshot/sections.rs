@@ -13,7 +13,7 @@ use crate::codec::{DecodeError, Reader, put_fixed, put_part};
 use crate::ids::{Index, PolicyId, Sequence, SessionId, ShardId};
 use crate::ring::HashRange;
 use crate::shard::Shard;
-use crate::shard::history::{PastGeneration, PolicyHistory};
+use crate::shard::history::{NO_FORFEIT, PastGeneration, PolicyHistory};
 use crate::shard::installed::InstalledPolicies;
 use crate::shard::session::{Frame, Session, Sessions};
 use crate::shard::sweep::{Round, Sweep};
@@ -33,6 +33,10 @@ pub(super) const ESCROW: u32 = 10;
 pub(super) const PAST_OPTIONS: u32 = 11;
 pub(super) const EXTENDED_KEYS: u32 = 12;
 pub(super) const IDEMPOTENCY: u32 = 13;
+pub(super) const LATER_VERSION: u32 = 14;
+pub(super) const FORFEITED_FRACTIONS: u32 = 15;
+pub(super) const ESCROW_POLICIES: u32 = 16;
+pub(super) const OWNED_RECORDS: u32 = 17;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
@@ -97,7 +101,7 @@ pub(super) fn get_policies(from: &mut Reader<'_>) -> Result<Option<InstalledPoli
         let mut past = std::collections::VecDeque::new();
         for _ in 0..part.count(4)? {
             let (until, policy) = part.record(|part| Ok((Stamp(part.int()?), part.record(get_policy)?)))?;
-            past.push_back(PastGeneration { until, policy, options: None, forfeited: 0, keys: 0 });
+            past.push_back(PastGeneration { until, policy, options: None, forfeited: NO_FORFEIT, keys: 0 });
         }
         part.end_record()?;
         histories.push(PolicyHistory { generation, past, ..PolicyHistory::new(policy.id, void_before) });

@@ -155,6 +155,10 @@ fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
             format!("policies of version {} at {}, {bytes} bytes", change.version().0, stamp.0)
         }
         Ok(Payload::Shard(LogEntry::OpenEscrow { stamp })) => format!("open escrow at {}", stamp.0),
+        Ok(Payload::Shard(LogEntry::OpenEscrowFor { stamp, policies })) => {
+            let policies: Vec<String> = policies.iter().map(ToString::to_string).collect();
+            format!("open escrow at {} for {}", stamp.0, policies.join(", "))
+        }
         Ok(Payload::Shard(LogEntry::Escrowed { sequence, steps })) => {
             let early = steps.iter().filter(|step| step.early).count();
             let kinds = count(steps.iter().flat_map(step_kinds));
@@ -189,6 +193,10 @@ fn detail(decoded: Result<&Payload, &String>) -> Value {
             json!({ "kind": "policies", "stamp_us": stamp.0, "policy_version": version, "change": change })
         }
         Ok(Payload::Shard(LogEntry::OpenEscrow { stamp })) => json!({ "kind": "open_escrow", "stamp_us": stamp.0 }),
+        Ok(Payload::Shard(LogEntry::OpenEscrowFor { stamp, policies })) => {
+            let policies: Vec<u32> = policies.iter().map(|policy| policy.0).collect();
+            json!({ "kind": "open_escrow", "stamp_us": stamp.0, "policies": policies })
+        }
         Ok(Payload::Shard(LogEntry::Escrowed { sequence, steps })) => {
             json!({ "kind": "escrowed", "sequence": sequence, "steps": steps.iter().map(step_detail).collect::<Vec<_>>() })
         }
@@ -326,6 +334,11 @@ mod tests {
         for (entry, text, json) in [
             (LogEntry::Policies { stamp, change }, "policies of version 0 at 5, 7 bytes", r#""kind":"policies""#),
             (LogEntry::OpenEscrow { stamp }, "open escrow at 5", r#"{"kind":"open_escrow","stamp_us":5}"#),
+            (
+                LogEntry::OpenEscrowFor { stamp, policies: [2, 7].map(quorate_core::PolicyId).to_vec() },
+                "open escrow at 5 for p2, p7",
+                r#"{"kind":"open_escrow","policies":[2,7],"stamp_us":5}"#,
+            ),
             (escrowed, "escrowed 4, 1 of 2 steps early: 2 tick, 18 bytes", r#""sequence":4,"steps":[{"early":true"#),
             (LogEntry::CloseEscrow { sequence: 5 }, "close escrow 5", r#"{"kind":"close_escrow","sequence":5}"#),
             (LogEntry::Forfeit { stamp }, "forfeit at 5", r#"{"kind":"forfeit","stamp_us":5}"#),

@@ -10,12 +10,16 @@
 //!
 //! While it is open, frames become [`Steps`]. While it is closed or closing, they go into plain batches. While it is
 //! opening or being forfeited, they wait in the queue.
+//!
+//! From [`ShardVersion::SHARES`] on, an opening covers only the [active policies](super::demand). If they change, the
+//! leader closes the escrow and opens it again as soon as the close is applied.
 
 use std::time::Duration;
 
-use quorate_core::{Applied, LogEntry, Lookahead, Stamp};
+use quorate_core::{Applied, LogEntry, Mode, PolicyId, ShardVersion, Stamp};
 use tokio::time::Instant;
 
+use super::demand::{ActivePolicies, Demand};
 use super::escrow_checks;
 use super::grants::Steps;
 use crate::caps;
@@ -36,8 +40,12 @@ pub(in crate::sequencer) struct Escrow {
     handover: Handover,
     /// Held from the proposal of the opening until the close is applied or can no longer be.
     handover_delay: Option<HandoverDelay>,
-    /// The start of the current window, and the number of frames in it that an open escrow could have answered.
-    demand: (Monotonic, usize),
+    /// The demand while frames go into plain batches.
+    demand: Demand,
+    /// Not empty while the escrow is closing or closed only if it is to be opened again.
+    active: ActivePolicies,
+    /// The policies that the last opening named, or `None` if it covers all.
+    opened: Option<Vec<PolicyId>>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -46,8 +54,6 @@ enum Phase {
     Opening,
     Open {
         flush_at: Instant,
-        /// The time at which the escrow closes unless a check is granted early before.
-        close_at: Instant,
     },
     Closing,
     /// If the escrow turns out to be closed, the forfeit does nothing but show that no earlier entry can still open it.
@@ -62,7 +68,8 @@ impl Escrow {
     /// That relies on a restarted leader never resuming its term (`enable_leader_restore` is off).
     pub(in crate::sequencer) fn new(shard: &impl Proposer) -> Self {
         let phase = horizon(shard).map_or(Phase::Closed, |_| Phase::Forfeiting { due_at: Instant::now() });
-        Escrow { phase, steps: None, handover: shard.handover(), handover_delay: None, demand: Default::default() }
+        let (demand, active) = Default::default();
+        Escrow { phase, steps: None, handover: shard.handover(), handover_delay: None, demand, active, opened: None }
     }
 
     /// Returns the steps while the escrow is open.
@@ -87,13 +94,13 @@ impl Escrow {
     /// Returns the time at which [`advance`](Self::advance) has work to do.
     pub(in crate::sequencer) fn wake_at(&self, pipeline: &Pipeline) -> Option<Instant> {
         match self.phase {
-            Phase::Open { flush_at, .. } => Some(flush_at),
+            Phase::Open { flush_at } => Some(flush_at),
             Phase::Forfeiting { due_at } if pipeline.is_empty() => Some(due_at),
             _ => None,
         }
     }
 
-    /// Schedules a flush, or proposes the close or the forfeit, if one is due.
+    /// Schedules a flush, or proposes the close, the reopening or the forfeit, if one is due.
     pub(in crate::sequencer) fn advance<S: Proposer>(
         &mut self,
         context: &mut Context<S>,
@@ -102,14 +109,19 @@ impl Escrow {
     ) {
         match (self.phase, &mut self.steps) {
             (Phase::Opening | Phase::Open { .. }, _) if self.handover.is_requested() => self.close(context, pipeline),
-            (Phase::Open { flush_at, close_at }, Some(steps)) if flush_at <= now => {
-                let close_at = if steps.take_has_granted() { now + caps::ESCROW_IDLE_TIMEOUT } else { close_at };
-                if close_at <= now {
-                    return self.close(context, pipeline);
+            (Phase::Open { flush_at }, Some(steps)) if flush_at <= now => {
+                self.active.add(steps.take_active(context.now()));
+                self.active.retain(|policy| has_escrow(context, policy));
+                self.active.advance(now);
+                let has_changed =
+                    self.opened.as_ref().is_some_and(|opened| !self.active.ids().eq(opened.iter().copied()));
+                if has_changed || self.active.is_empty() {
+                    return self.propose_close(context, pipeline);
                 }
                 steps.schedule_flush(context, caps::ESCROW_REFRESH_AGE);
-                self.phase = Phase::Open { flush_at: next_flush(context.now()), close_at };
+                self.phase = Phase::Open { flush_at: next_flush(context.now()) };
             }
+            (Phase::Closed, _) if !self.active.is_empty() => self.open(context, pipeline),
             (Phase::Forfeiting { due_at }, _) if due_at <= now && pipeline.is_empty() => {
                 self.forfeit(context, pipeline, now);
             }
@@ -121,7 +133,7 @@ impl Escrow {
     /// opening.
     pub(in crate::sequencer) fn record_demand<S: Proposer>(
         &mut self,
-        context: &Context<S>,
+        context: &mut Context<S>,
         batch: &[QueuedFrame],
     ) -> bool {
         if !context.catalog.has_options() {
@@ -134,40 +146,52 @@ impl Escrow {
         if let Some(metrics) = context.shard.metrics() {
             metrics.escrow.count_waits(Wait::Closed, checks);
         }
-        let now = context.now();
-        if self.demand.1 == 0 || now.since(self.demand.0) > caps::ESCROW_DEMAND_WINDOW {
-            self.demand = (now, 0);
-        }
-        let wanting = context.shard.read(|shard, _| {
+        let time @ (now, _) = context.stamp();
+        context.shard.read(|shard, _| {
             let plain = batch.iter().filter(|frame| frame.first && frame.operations.is_empty());
-            let wanting = plain.filter(|frame| Lookahead::wants_escrow(shard, &frame.group));
-            wanting.take(caps::ESCROW_DEMAND_FRAMES).count()
+            plain.for_each(|frame| self.demand.record(shard, time, &frame.group));
         });
-        self.demand.1 += wanting.unwrap_or(0);
-        self.demand.1 >= caps::ESCROW_DEMAND_FRAMES
+        self.demand.is_high(now)
     }
 
     /// Proposes the opening, if the escrow is closed and early grants would be possible.
     pub(in crate::sequencer) fn open<S: Proposer>(&mut self, context: &mut Context<S>, pipeline: &mut Pipeline) {
-        // On a log that is slower than the horizon is long, every stamp would be beyond the committed horizon.
-        let is_log_fast_enough = pipeline.baseline_latency() < quorate_core::caps::ESCROW_HORIZON;
-        let may_open = self.phase == Phase::Closed && is_log_fast_enough && !pipeline.changes_policies();
-        if !may_open || !context.shard.has_lease(context.term) {
+        if self.phase != Phase::Closed {
             return;
         }
-        let Some(delay) = self.handover.delay() else { return };
+        let mut active = std::mem::take(&mut self.active);
+        // On a log that is slower than the horizon is long, every stamp would be beyond the committed horizon.
+        let is_log_fast_enough = pipeline.baseline_latency() < quorate_core::caps::ESCROW_HORIZON;
+        // An opening for all policies must not follow the upgrade that would allow a narrower one.
+        let version = context.shard.version();
+        let is_changing = pipeline.changes_policies() || version < *context.shard.allowed_version().borrow();
+        if !is_log_fast_enough || is_changing || !context.shard.has_lease(context.term) {
+            return;
+        }
         let (now, stamp) = context.stamp();
-        pipeline.push(LogEntry::OpenEscrow { stamp }, Contents::default(), now);
+        active.add(self.demand.take(now));
+        context.shard.read(|shard, _| active.retain(|policy| shard.may_open_escrow(stamp, policy)));
+        let Some(delay) = (!active.is_empty()).then(|| self.handover.delay()).flatten() else { return };
+        self.opened = (version >= ShardVersion::SHARES).then(|| active.ids().collect());
+        let entry = match self.opened.clone() {
+            Some(policies) => LogEntry::OpenEscrowFor { stamp, policies },
+            None => LogEntry::OpenEscrow { stamp },
+        };
+        pipeline.push(entry, Contents::default(), now);
         context.separate_stamps();
-        (self.phase, self.handover_delay, self.demand.1) = (Phase::Opening, Some(delay), 0);
+        (self.phase, self.handover_delay, self.active) = (Phase::Opening, Some(delay), active);
     }
 
     /// Proposes the pending steps and the close, if the escrow is open or opening. Any entry may follow at once: if one
     /// of these fails, the shard ignores it.
     pub(in crate::sequencer) fn close<S: Proposer>(&mut self, context: &mut Context<S>, pipeline: &mut Pipeline) {
-        if !matches!(self.phase, Phase::Opening | Phase::Open { .. }) {
-            return;
+        self.active = ActivePolicies::default();
+        if matches!(self.phase, Phase::Opening | Phase::Open { .. }) {
+            self.propose_close(context, pipeline);
         }
+    }
+
+    fn propose_close<S: Proposer>(&mut self, context: &mut Context<S>, pipeline: &mut Pipeline) {
         let sequence = self.steps.as_mut().map_or(1, |steps| steps.flush(context, pipeline));
         pipeline.push(LogEntry::CloseEscrow { sequence }, Contents::default(), context.now());
         self.phase = Phase::Closing;
@@ -196,9 +220,10 @@ impl Escrow {
         applied: &Applied,
     ) {
         match (entry, self.phase) {
-            (LogEntry::OpenEscrow { stamp }, Phase::Opening) => {
-                let (flush_at, close_at) = (next_flush(context.now()), Instant::now() + caps::ESCROW_IDLE_TIMEOUT);
-                (self.phase, self.steps) = (Phase::Open { flush_at, close_at }, Some(Steps::new(*stamp)));
+            (LogEntry::OpenEscrow { stamp } | LogEntry::OpenEscrowFor { stamp, .. }, Phase::Opening) => {
+                self.active.advance(Instant::now());
+                (self.phase, self.steps) =
+                    (Phase::Open { flush_at: next_flush(context.now()) }, Some(Steps::new(*stamp)));
             }
             (LogEntry::Escrowed { sequence, .. }, _) => {
                 self.steps.iter_mut().for_each(|steps| steps.applied(*sequence))
@@ -223,10 +248,12 @@ impl Escrow {
     ) {
         let delay = match entry {
             LogEntry::Forfeit { .. } => caps::TICK_MIN_INTERVAL,
-            LogEntry::OpenEscrow { .. } | LogEntry::Escrowed { .. } | LogEntry::CloseEscrow { .. } => Duration::ZERO,
+            LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. } => Duration::ZERO,
+            LogEntry::Escrowed { .. } | LogEntry::CloseEscrow { .. } => Duration::ZERO,
             _ if was_ignored => Duration::ZERO,
             _ => return,
         };
+        self.active = ActivePolicies::default();
         self.stop(context, Phase::Forfeiting { due_at: Instant::now() + delay });
     }
 
@@ -242,6 +269,12 @@ impl Escrow {
         self.step_down(context, Failure::NotLeader { leader: None });
         self.phase = next;
     }
+}
+
+/// Returns whether `policy` is enabled and has an escrow. An early grant can also name disabled policies.
+fn has_escrow<S>(context: &Context<S>, policy: PolicyId) -> bool {
+    let is_enabled = context.catalog.get(policy).is_some_and(|policy| policy.mode != Mode::Disabled);
+    is_enabled && context.catalog.options(policy).escrow.is_some()
 }
 
 /// Returns the horizon if the escrow is open in the applied state.
@@ -261,8 +294,8 @@ fn report_forfeit<S: Proposer>(context: &Context<S>) {
         shard = %context.shard.id(),
         term = %context.term,
         "the shard forfeited its escrow, because a leader failed or lost its quorum before it had committed all early \
-         grants, or because the shard was restored from a state with an open escrow; each key of a policy with escrow \
-         was charged up to the escrow"
+         grants, or because the shard was restored from a state with an open escrow; each key of a policy whose \
+         escrow was open was charged up to the escrow"
     );
     if let Some(metrics) = context.shard.metrics() {
         metrics.escrow.count_forfeit();

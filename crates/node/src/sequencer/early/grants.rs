@@ -7,11 +7,16 @@
 //! Invariants: every step is logged in the order, in the entry and with the stamp that the lookahead saw. Each entry's
 //! stamps are later than those of all earlier entries, by which a shard recognizes the receipt of a lost grant.
 
+use std::collections::BTreeSet;
+
 use quorate_core::{
-    Answer, Command, CommandGroup, CommandResult, Foresight, LogEntry, Lookahead, Micros, Receipt, Stamp, Step,
+    Answer, Command, CommandGroup, CommandResult, Foresight, LogEntry, Lookahead, Micros, PolicyId, Receipt, Stamp,
+    Step, WaitReason,
 };
 
+use super::demand::{Demand, checked_policies};
 use super::escrow_checks;
+use crate::clock::Monotonic;
 use crate::metrics::Wait;
 use crate::sequencer::context::Context;
 use crate::sequencer::in_flight::{Contents, Pipeline};
@@ -27,8 +32,10 @@ pub(in crate::sequencer) struct Steps {
     pending: Pending,
     /// The stamp of the latest step, or of the opening.
     last_stamp: Stamp,
-    /// True if a check has been granted early since the last call of [`take_has_granted`](Self::take_has_granted).
-    has_granted: bool,
+    /// The policies of the early grants since the last call of [`take_active`](Self::take_active).
+    granted: BTreeSet<PolicyId>,
+    /// The demand for the escrow of policies that this opening does not cover.
+    demand: Demand,
     /// A buffer for [`decide`](Self::decide).
     foreseen: Vec<Foreseen>,
 }
@@ -64,7 +71,8 @@ impl Steps {
             sequence: 1,
             pending: Pending::default(),
             last_stamp: stamp,
-            has_granted: false,
+            granted: BTreeSet::new(),
+            demand: Demand::default(),
             foreseen: Vec::new(),
         }
     }
@@ -96,6 +104,9 @@ impl Steps {
                     let step = Step::new(stamp, group.clone(), false).with_operations(operations.clone());
                     Foresight::Wait(self.lookahead.step_with_operations(shard, self.sequence, &step))
                 };
+                if *first && operations.is_empty() && foresight == Foresight::Wait(WaitReason::NoEscrow) {
+                    self.demand.record(shard, (now, stamp), group);
+                }
                 Foreseen { foresight, obstacle, peeks }
             }));
             index
@@ -145,7 +156,8 @@ impl Steps {
         self.pending.contents.timeout_usage.add_answered(answers.len(), arrived, deadline);
         reply.reply(if has_lease { Ok(answers) } else { Err(Failure::Unknown) });
         if !group.commands.is_empty() {
-            (self.has_granted, self.pending.contents.has_early_grants) = (true, true);
+            self.granted.extend(checked_policies(&group));
+            self.pending.contents.has_early_grants = true;
             self.pending.contents.add(&group);
             self.push(Step::new(receipt.stamp, group, true));
         }
@@ -210,9 +222,9 @@ impl Steps {
         self.lookahead.applied(sequence);
     }
 
-    /// Returns whether a check has been granted early since the last call.
-    pub(super) fn take_has_granted(&mut self) -> bool {
-        std::mem::take(&mut self.has_granted)
+    /// Returns the policies that have had an early grant since the last call, and those that are in demand.
+    pub(super) fn take_active(&mut self, now: Monotonic) -> impl Iterator<Item = PolicyId> + use<> {
+        std::mem::take(&mut self.granted).into_iter().chain(self.demand.take(now))
     }
 
     /// Takes no more frames until the pending entry has been proposed.

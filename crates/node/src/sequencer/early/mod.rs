@@ -1,5 +1,6 @@
 //! Answers that the leader can give early, without waiting for the log.
 
+mod demand;
 pub(super) mod denials;
 pub(super) mod escrow;
 pub(super) mod grants;

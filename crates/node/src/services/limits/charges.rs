@@ -4,26 +4,24 @@ use std::mem::take;
 use std::sync::Arc;
 
 use futures::future::try_join_all;
+use quorate_core::Micros;
 use quorate_core::caps::{LONGEST_US, RESERVATION};
-use quorate_core::{Answer, Micros};
 use quorate_proto::convert::{FramePacker, receipt_to_wire};
 use quorate_proto::v1;
 use quorate_proto::v1::handle_contents::Kind;
 use tonic::Status;
 
-use super::errors::{charged, may_have_charged};
+use super::errors::may_have_charged;
 use super::multi_shard::Outcome;
-use super::plan::{Plan, PlanKind, PlannedLimit, normalize};
-use super::records::Scope;
-use super::response::{merge, us};
-use super::send::Guard;
-use super::{handle, require_service};
+use super::plan::{NO_POLICY, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize};
+use super::records::{KEYED_SCOPE_TTL, Scope};
+use super::response::{is_replayed, merge, us};
+use super::send::{Executed, Guard, Outgoing};
+use super::{Answered, handle};
 use crate::auth::{Action, Operation, give_back_detail};
 use crate::caps;
-use crate::control::ControlState;
 use crate::random::Random;
 use crate::services::admin::Cluster;
-use crate::services::keys::route::mismatch;
 use crate::services::keys::{Call, UNCONFIRMED, check_units, policy_named};
 
 impl<C: Cluster> Call<C> {
@@ -31,40 +29,48 @@ impl<C: Cluster> Call<C> {
         mut self,
         mut request: v1::LimitsCheckRequest,
         random: Arc<dyn Random>,
-    ) -> Result<v1::LimitsCheckResponse, Status> {
+    ) -> Answered<v1::LimitsCheckResponse> {
         let operation = if request.peek { Operation::Peek } else { Operation::Check };
         request.limits = normalize(take(&mut request.limits))?;
         let key = self.key_record(&take(&mut request.idempotency_key), "Check", &request)?;
         let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
-        let plan = Arc::new(self.plan(operation, &request.limits, PlanKind::Check { max_delay }).await?);
+        let key = key.filter(|_| !request.peek);
+        let mut plan = self.plan(operation, &request.limits, PlanKind::Check { max_delay }, key).await?;
+        // A part of a check on several shards can be rolled back while its scope lasts, and its handle may be issued
+        // that late.
+        let scope_ttl = (plan.parts.len() > 1).then(|| key.map_or(caps::STEP_RECORD_GRACE, |_| KEYED_SCOPE_TTL));
+        let handle_ttl = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
+        plan.correctable_for = scope_ttl.into_iter().chain(handle_ttl).reduce(|a, b| Micros(a.0 + b.0));
+        let plan = Arc::new(plan);
         let has_permits = plan.parts.iter().flat_map(|part| &part.limits).any(|limit| limit.is_concurrency);
-        if request.require_permit && !has_permits {
+        if request.require_permit && !has_permits && plan.missing_policy.is_none() {
             let problem = "no policy of the check is a concurrency limit, so it has no permits; nothing was charged";
             return Err(Status::invalid_argument(problem));
         }
         let outcomes = match (&plan.parts[..], key) {
             (parts, _) if request.peek => {
-                let peeks = parts.iter().map(|part| self.decide(plan.kind, part, true, Guard::Harmless));
+                let peeks = parts.iter().map(|part| self.decide(&plan, part, true, Guard::Harmless));
                 try_join_all(peeks).await?.into_iter().map(Outcome::Peeked).collect()
             }
             ([part], key) => {
-                vec![Outcome::Decided(self.decide(plan.kind, part, false, self.guard(key, part.shard).await?).await?)]
+                vec![Outcome::Decided(self.decide(&plan, part, false, self.guard(key, part.shard).await?).await?)]
             }
-            (_, Some(key)) => self.check_shards(&plan, self.claim(key).await?).await?,
+            (_, Some(key)) => self.check_shards(&plan, self.claim(key, true).await?).await?,
             (_, None) => self.check_shards(&plan, Scope::private(&*random, self.now())).await?,
         };
         let decision = merge(&plan, &outcomes);
         let is_granted = decision.allowed && !request.peek;
-        Ok(v1::LimitsCheckResponse {
+        let response = v1::LimitsCheckResponse {
             refund_handle: (is_granted && request.refundable)
                 .then(|| self.issue(Kind::Check, caps::REFUND_HANDLE_TTL, &plan, &outcomes)),
             permit_handle: (is_granted && has_permits)
                 .then(|| self.issue(Kind::Permit, permit_lifetime(&plan, &outcomes), &plan, &outcomes)),
             decision: Some(decision),
-        })
+        };
+        Ok((response, is_replayed(&outcomes)))
     }
 
-    pub(super) async fn reserve(mut self, mut request: v1::ReserveRequest) -> Result<v1::ReserveResponse, Status> {
+    pub(super) async fn reserve(mut self, mut request: v1::ReserveRequest) -> Answered<v1::ReserveResponse> {
         request.limits = normalize(take(&mut request.limits))?;
         let ttl_us = *request.ttl_us.get_or_insert(us(caps::RESERVATION_TTL));
         if !(1..=us(RESERVATION)).contains(&ttl_us) {
@@ -74,38 +80,40 @@ impl<C: Cluster> Call<C> {
         }
         let (key, ttl) =
             (self.key_record(&take(&mut request.idempotency_key), "Reserve", &request)?, Micros(ttl_us as i64));
-        let plan = self.plan(Operation::Reserve, &request.limits, PlanKind::Reserve { ttl }).await?;
+        let plan = self.plan(Operation::Reserve, &request.limits, PlanKind::Reserve { ttl }, key).await?;
+        let plan = Plan { correctable_for: Some(ttl), ..plan };
         let [part] = &plan.parts[..] else {
             return Err(Status::invalid_argument(
                 "the keys of the reservation belong to different shards; give them a hash tag: put their common part \
                  in braces, as in {acme} and {acme}/7",
             ));
         };
-        let outcomes =
-            [Outcome::Decided(self.decide(plan.kind, part, false, self.guard(key, part.shard).await?).await?)];
+        let outcomes = [Outcome::Decided(self.decide(&plan, part, false, self.guard(key, part.shard).await?).await?)];
         let decision = merge(&plan, &outcomes);
         let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &plan, &outcomes));
-        Ok(v1::ReserveResponse { decision: Some(decision), handle })
+        Ok((v1::ReserveResponse { decision: Some(decision), handle }, is_replayed(&outcomes)))
     }
 
     pub(super) async fn adjust_once(
         mut self,
         mut request: v1::LimitsAdjustRequest,
-    ) -> Result<v1::LimitsAdjustResponse, Status> {
+    ) -> Answered<v1::LimitsAdjustResponse> {
         let record = self.key_record(&take(&mut request.idempotency_key), "Adjust", &request)?;
         let v1::LimitsAdjustRequest { policy: name, key, units, .. } = request;
         self.access.permit(if units < 0 { Operation::GiveBack } else { Operation::Charge }, &name)?;
         normalize(vec![v1::CallerLimit { policy: name.clone(), key: key.clone(), cost: None, limit: None }])?;
         check_units(units)?;
-        let find = |state: &ControlState| require_service(state).and_then(|()| Ok(policy_named(state, &name)?.0.id));
+        let missing_policy = self.find_policies([name.as_str()].into_iter(), record).await?;
+        let policy = policy_named(&self.state, &name).map_or(NO_POLICY, |(policy, _)| policy.id);
         let mut packer = FramePacker::default();
-        packer.adjust(0, self.validated(find).await?, key.as_bytes(), units);
+        packer.adjust(0, policy, key.as_bytes(), units);
         let shard = self.shard_of(&key)?.id;
-        let result = self.send(shard, Some(self.frame(shard, packer)), self.guard(record, shard).await?).await;
+        let result = self.send(shard, Outgoing::new(self.frame(shard, packer), self.guard(record, shard).await?)).await;
+        let result = result.map_err(|status| name_missing_policy(status, missing_policy.as_ref()));
         // The first attempt may have ended before its entry, so a repeat is audited too. The position tells them apart
         // from separate adjustments.
         let note = match &result {
-            Ok((receipt, _)) if record.is_some() => {
+            Ok(Executed { receipt, .. }) if record.is_some() => {
                 Some(format!("; once, at {} index {} place {}", receipt.shard, receipt.index.0, receipt.place))
             }
             Ok(_) => Some(String::new()),
@@ -115,14 +123,15 @@ impl<C: Cluster> Call<C> {
             let detail = give_back_detail(units) + &note;
             self.access.audit(Action::KeyGiveBack, &name, key.as_bytes(), &detail);
         }
-        let (receipt, Answer::Decision(decision)) = result? else { return Err(charged(mismatch(), true)) };
+        let Executed { receipt, answer: decision, replayed, .. } = decided(result?)?;
         let after = decision.limits.first();
-        Ok(v1::LimitsAdjustResponse {
+        let response = v1::LimitsAdjustResponse {
             limit: after.map_or(u64::MAX, |after| after.limit),
             remaining: after.map_or(u64::MAX, |after| after.remaining),
             reset_after_us: after.map_or(0, |after| us(after.reset_after)),
             receipt: Some(receipt_to_wire(&receipt)),
-        })
+        };
+        Ok((response, replayed))
     }
 
     /// Returns the handle of a granted check or reservation. It depends only on the stored answers, so every repeat
@@ -135,7 +144,7 @@ impl<C: Cluster> Call<C> {
             issued_us: parts().map(|(_, decided)| decided.receipt.stamp.0).max().unwrap_or_default(),
             lifetime_us: lifetime.0,
             grants: parts().filter_map(|(part, decided)| part.grant(decided, select)).collect(),
-            limits: parts().map(|(_, decided)| decided.decision.limits.len() as u32).sum(),
+            limits: parts().map(|(_, decided)| decided.answer.limits.len() as u32).sum(),
             ..v1::HandleContents::default()
         };
         if quorate_core::planted!(RepeatExtendsHandle) {

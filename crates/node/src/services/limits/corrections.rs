@@ -4,28 +4,26 @@ use std::mem::take;
 
 use futures::future::join_all;
 use prost::Message;
-use quorate_core::{Cost, PolicyId, Receipt, ShardId};
+use quorate_core::{Cost, IdempotencyKey, PolicyId, ShardId};
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::v1::node_command::Command;
 use quorate_proto::{trailers, v1};
 use tonic::Status;
 
 use super::errors::{charged, has_reason, may_have_charged};
-use super::records::{Scope, Step};
-use super::send::Guard;
-use super::{handle, require_service};
+use super::records::{CORRECTION, Scope, Step};
+use super::send::{Executed, Guard, Outgoing};
+use super::{Answered, handle, require_service};
 use crate::auth::Operation;
 use crate::caps;
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
 use crate::services::keys::Call;
 
-/// The purpose of the record that a refund and a settlement of one grant share.
-const CORRECTION: &str = "correction";
 const RELEASE: &str = "release";
 
 impl<C: Cluster> Call<C> {
-    pub(super) async fn refund(mut self, mut request: v1::HandleRequest) -> Result<v1::CorrectionResponse, Status> {
+    pub(super) async fn refund(mut self, mut request: v1::HandleRequest) -> Answered<v1::CorrectionResponse> {
         let contents = self.open(&request.handle, &[Kind::Check, Kind::Reservation], Operation::Refund).await?;
         self.claim_key(&take(&mut request.idempotency_key), "Refund", &request).await?;
         let refunds = contents.grants.iter().map(|grant| {
@@ -34,12 +32,12 @@ impl<C: Cluster> Call<C> {
                 _ => Command::Refund(grant.clone()),
             };
             let record = self.grant_record(CORRECTION, grant, b"refund", handle::expiry(&contents));
-            self.correct(shard(grant), command, Guard::Record(record))
+            self.correct(shard(grant), Outgoing::new(command, Guard::Record(record)).following(grant.receipt))
         });
-        Ok(v1::CorrectionResponse { changed: changed(&all(refunds.collect()).await?) })
+        all(refunds.collect()).await.map(|results| corrected(&results))
     }
 
-    pub(super) async fn settle(mut self, mut request: v1::SettleRequest) -> Result<v1::CorrectionResponse, Status> {
+    pub(super) async fn settle(mut self, mut request: v1::SettleRequest) -> Answered<v1::CorrectionResponse> {
         let contents = self.open(&request.handle, &[Kind::Reservation], Operation::Settle).await?;
         let (amounts, limits) = (request.actual.len(), contents.limits as usize);
         if amounts != 1 && amounts != limits {
@@ -59,28 +57,32 @@ impl<C: Cluster> Call<C> {
         let settlements = contents.grants.iter().map(|grant| {
             let actual = |charge: &v1::HashedCharge| request.actual.get(charge.index as usize).copied();
             let command = settlement(&contents, grant, |charge| actual(charge).unwrap_or(charge.cost));
-            let purpose = if quorate_core::planted!(HandleRefundsAndSettles) { "settlement" } else { CORRECTION };
-            let record = self.grant_record(purpose, grant, &content, handle::expiry(&contents));
-            self.correct(shard(grant), command, Guard::Record(record))
+            if quorate_core::planted!(HandleRefundsAndSettles) {
+                let record = self.grant_record("settlement", grant, &content, handle::expiry(&contents));
+                return self.correct(shard(grant), Outgoing::new(command, Guard::Record(record)));
+            }
+            let record = self.grant_record(CORRECTION, grant, &content, handle::expiry(&contents));
+            self.correct(shard(grant), Outgoing::new(command, Guard::Record(record)).following(grant.receipt))
         });
-        Ok(v1::CorrectionResponse { changed: changed(&all(settlements.collect()).await?) })
+        all(settlements.collect()).await.map(|results| corrected(&results))
     }
 
-    pub(super) async fn renew(mut self, mut request: v1::HandleRequest) -> Result<v1::RenewResponse, Status> {
+    pub(super) async fn renew(mut self, mut request: v1::HandleRequest) -> Answered<v1::RenewResponse> {
         let contents = self.open(&request.handle, &[Kind::Permit], Operation::Renew).await?;
         let scope = self.claim_key(&take(&mut request.idempotency_key), "Renew", &request).await?;
         let renewals = contents.grants.iter().map(|grant| {
             let record = scope.map(|scope| scope.record(Step::Execute, 0, shard(grant)));
-            self.correct(shard(grant), Command::Renew(grant.clone()), record.map_or(Guard::Harmless, Guard::Record))
+            self.change_permits_once(shard(grant), Command::Renew(grant.clone()), record)
         });
         let results = all(renewals.collect()).await?;
         let held = changed(&results) as usize == contents.grants.iter().map(|grant| grant.charges.len()).sum::<usize>();
-        let issued_us = results.iter().map(|(receipt, _)| receipt.stamp).max().unwrap_or_else(|| self.now()).0;
+        let issued_us = results.iter().map(|result| result.receipt.stamp).max().unwrap_or_else(|| self.now()).0;
         let renewed = v1::HandleContents { issued_us, ..contents };
-        Ok(v1::RenewResponse { held, handle: held.then(|| handle::seal(&self.state, self.access.name(), renewed)) })
+        let handle = held.then(|| handle::seal(&self.state, self.access.name(), renewed));
+        Ok((v1::RenewResponse { held, handle }, is_replayed(&results)))
     }
 
-    pub(super) async fn release(mut self, mut request: v1::HandleRequest) -> Result<v1::ReleaseResponse, Status> {
+    pub(super) async fn release(mut self, mut request: v1::HandleRequest) -> Answered<v1::ReleaseResponse> {
         let mut contents = self.open(&request.handle, &[Kind::Permit], Operation::Refund).await?;
         self.claim_key(&take(&mut request.idempotency_key), "Release", &request).await?;
         // A permit is found by its receipt, so releasing it twice is harmless. Under another algorithm it would not be.
@@ -89,17 +91,25 @@ impl<C: Cluster> Call<C> {
         };
         contents.grants.iter_mut().for_each(|grant| grant.charges.retain(is_permit));
         let releases = contents.grants.iter().filter(|grant| !grant.charges.is_empty());
-        let releases = releases.map(|grant| self.release_grant(grant));
-        Ok(v1::ReleaseResponse { released: changed(&all(releases.collect()).await?) > 0 })
+        let releases = releases.map(|grant| {
+            let record = self.grant_record(RELEASE, grant, &[], self.now().saturating_add(caps::RELEASE_RECORD_TTL));
+            self.change_permits_once(shard(grant), Command::Refund(grant.clone()), Some(record))
+        });
+        let results = all(releases.collect()).await?;
+        Ok((v1::ReleaseResponse { released: changed(&results) > 0 }, is_replayed(&results)))
     }
 
-    /// Releases the permits of one shard. The record only keeps the answer for a repeat, so a shard that has no memory
-    /// for it releases them anyway.
-    async fn release_grant(&self, grant: &v1::Grant) -> Result<(Receipt, u32), Status> {
-        let record = self.grant_record(RELEASE, grant, &[], self.now().saturating_add(caps::RELEASE_RECORD_TTL));
-        let release = |guard| self.correct(shard(grant), Command::Refund(grant.clone()), guard);
-        match release(Guard::Record(record)).await {
-            Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => release(Guard::Harmless).await,
+    /// Renews or releases the permits of one shard. The record only keeps the answer for a repeat, so a shard that has
+    /// no memory for it goes ahead anyway.
+    async fn change_permits_once(
+        &self,
+        shard: ShardId,
+        command: Command,
+        record: Option<IdempotencyKey>,
+    ) -> Result<Executed<u32>, Status> {
+        let change = |guard| self.correct(shard, Outgoing::new(command.clone(), guard));
+        match change(record.map_or(Guard::Harmless, Guard::Record)).await {
+            Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => change(Guard::Harmless).await,
             result => result,
         }
     }
@@ -122,11 +132,13 @@ impl<C: Cluster> Call<C> {
         Ok(contents)
     }
 
-    /// Claims the caller's key, if it has sent one.
+    /// Claims the caller's key, if it has sent one. The handle makes the call safe to repeat, so it goes ahead without
+    /// the key if there is no memory for that.
     async fn claim_key(&self, key: &str, method: &str, request: &impl Message) -> Result<Option<Scope>, Status> {
-        match self.key_record(key, method, request)? {
-            Some(record) => self.claim(record).await.map(Some),
-            None => Ok(None),
+        let Some(record) = self.key_record(key, method, request)? else { return Ok(None) };
+        match self.claim(record, false).await {
+            Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => Ok(None),
+            claimed => claimed.map(Some),
         }
     }
 }
@@ -147,6 +159,14 @@ async fn all<T>(corrections: Vec<impl Future<Output = Result<T, Status>>>) -> Re
     results.into_iter().collect::<Result<_, _>>().map_err(|status| charged(status, may_have_changed))
 }
 
-fn changed(results: &[(Receipt, u32)]) -> u32 {
-    results.iter().map(|(_, changed)| changed).sum()
+fn corrected(results: &[Executed<u32>]) -> (v1::CorrectionResponse, bool) {
+    (v1::CorrectionResponse { changed: changed(results) }, is_replayed(results))
+}
+
+fn changed(results: &[Executed<u32>]) -> u32 {
+    results.iter().map(|result| result.answer).sum()
+}
+
+fn is_replayed(results: &[Executed<u32>]) -> bool {
+    !results.is_empty() && results.iter().all(|result| result.replayed)
 }

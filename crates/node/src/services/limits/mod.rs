@@ -23,8 +23,10 @@ use std::sync::Arc;
 
 use quorate_proto::trailers;
 use quorate_proto::v1::{self, limits_server};
+use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::records::correction_id;
 use super::admin::Cluster;
 use super::keys::{Call, Keys, require_upgrade};
 use crate::auth::{Access, Operation};
@@ -53,34 +55,46 @@ fn require_service(state: &ControlState) -> Result<(), Status> {
 
 type Reply<T> = Result<Response<T>, Status>;
 
+/// A handler's response, and whether it is the stored answer to an earlier call.
+type Answered<T> = Result<(T, bool), Status>;
+
+/// Marks a stored answer in the metadata, so that its message equals the first one.
+fn mark_replay<T>(response: Response<(T, bool)>) -> Response<T> {
+    let (mut metadata, (message, is_replayed), extensions) = response.into_parts();
+    if is_replayed {
+        metadata.insert(trailers::REPLAYED, MetadataValue::from_static("true"));
+    }
+    Response::from_parts(metadata, message, extensions)
+}
+
 #[tonic::async_trait]
 impl<C: Cluster> limits_server::Limits for Limits<C> {
     async fn check(&self, request: Request<v1::LimitsCheckRequest>) -> Reply<v1::LimitsCheckResponse> {
-        self.keys.handle(request, |call, request| call.check(request, Arc::clone(&self.random))).await
+        self.keys.handle(request, |call, request| call.check(request, Arc::clone(&self.random))).await.map(mark_replay)
     }
 
     async fn reserve(&self, request: Request<v1::ReserveRequest>) -> Reply<v1::ReserveResponse> {
-        self.keys.handle(request, Call::reserve).await
+        self.keys.handle(request, Call::reserve).await.map(mark_replay)
     }
 
     async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
-        self.keys.handle(request, Call::refund).await
+        self.keys.handle(request, Call::refund).await.map(mark_replay)
     }
 
     async fn settle(&self, request: Request<v1::SettleRequest>) -> Reply<v1::CorrectionResponse> {
-        self.keys.handle(request, Call::settle).await
+        self.keys.handle(request, Call::settle).await.map(mark_replay)
     }
 
     async fn adjust(&self, request: Request<v1::LimitsAdjustRequest>) -> Reply<v1::LimitsAdjustResponse> {
-        self.keys.handle(request, Call::adjust_once).await
+        self.keys.handle(request, Call::adjust_once).await.map(mark_replay)
     }
 
     async fn renew(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {
-        self.keys.handle(request, Call::renew).await
+        self.keys.handle(request, Call::renew).await.map(mark_replay)
     }
 
     async fn release(&self, request: Request<v1::HandleRequest>) -> Reply<v1::ReleaseResponse> {
-        self.keys.handle(request, Call::release).await
+        self.keys.handle(request, Call::release).await.map(mark_replay)
     }
 
     async fn authenticate(&self, request: Request<v1::AuthenticateRequest>) -> Reply<v1::AuthenticateResponse> {

@@ -9,7 +9,8 @@
 //! ```
 //!
 //! Every step has an idempotency record, so a repeat sees the same decisions and finishes what an interrupted call has
-//! left. Commit and abort share one record on the key's home shard, so the first of them stands.
+//! left. Commit and abort share one record on the key's home shard, so the first of them stands. A round reserves
+//! that record before it begins, and each grant that of its refund, so a full shard cannot keep a round from ending.
 //!
 //! Invariant: a round is refunded only if a stored denial or a stored abort shows that no call can report it as
 //! allowed.
@@ -20,16 +21,17 @@
 use std::sync::Arc;
 
 use futures::future::{join, join_all};
-use quorate_proto::trailers;
+use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1::node_command::Command;
+use quorate_proto::{trailers, v1};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::errors::{charged, has_reason, may_have_charged};
 use super::plan::{Decided, Part, Plan};
-use super::records::{Scope, Step};
-use super::send::Guard;
+use super::records::{KEYED_SCOPE_TTL, Scope, Step};
+use super::send::{Guard, Outgoing};
 use crate::caps;
 use crate::services::admin::Cluster;
 use crate::services::keys::Call;
@@ -54,13 +56,13 @@ impl Outcome {
     }
 
     fn is_allowed(&self) -> bool {
-        self.decided().is_some_and(|decided| decided.decision.allowed)
+        self.decided().is_some_and(|decided| decided.answer.allowed)
     }
 
     /// Returns whether the part has, or may have, a charge that is not refunded.
     fn may_be_charged(&self) -> bool {
         match self {
-            Outcome::Decided(decided) => decided.decision.limits.iter().any(|limit| limit.charged),
+            Outcome::Decided(decided) => decided.answer.limits.iter().any(|limit| limit.charged),
             Outcome::Peeked(_) | Outcome::Refunded(_) => false,
             Outcome::Failed(status) => may_have_charged(status),
         }
@@ -73,13 +75,16 @@ struct Round<C> {
     plan: Arc<Plan>,
     scope: Scope,
     number: u8,
+    /// The receipt of the claim that has reserved the record of the round's verdict.
+    claim: Option<v1::Receipt>,
 }
 
 impl<C: Cluster> Call<C> {
     /// Runs a check on several shards. Returns the outcome of each part: all are grants, or at least one is a denial.
     pub(super) async fn check_shards(&self, plan: &Arc<Plan>, scope: Scope) -> Result<Vec<Outcome>, Status> {
         for number in 0..caps::CHECK_ROUNDS {
-            let round = Round { call: self.clone(), plan: Arc::clone(plan), scope, number };
+            let claim = self.begin_round(&scope, number).await?;
+            let round = Round { call: self.clone(), plan: Arc::clone(plan), scope, number, claim };
             // An unresponsive shard must leave time to refund the others before the response.
             let mut outcomes = round.until(self.deadline - self.time_left() / 4).execute_all().await;
             if outcomes.iter().any(|outcome| matches!(outcome, Outcome::Decided(_)) && !outcome.is_allowed()) {
@@ -110,6 +115,15 @@ impl<C: Cluster> Call<C> {
         }
         Err(Status::aborted("the check was interrupted too often, and charged nothing; use a new idempotency key"))
     }
+
+    /// Reserves the record of a round's verdict, and returns the receipt that names it. The key's own claim has done so
+    /// for the first round.
+    async fn begin_round(&self, scope: &Scope, number: u8) -> Result<Option<v1::Receipt>, Status> {
+        let Some(home) = scope.home.filter(|_| number > 0) else { return Ok(scope.claim) };
+        let claim = Outgoing::claim(scope.record(Step::Begin, number, home)).reserving(Some(KEYED_SCOPE_TTL));
+        let claimed = self.send(home, claim).await.map_err(|status| charged(status, false))?;
+        Ok(Some(receipt_to_wire(&claimed.receipt)))
+    }
 }
 
 impl<C: Cluster> Round<C> {
@@ -117,7 +131,7 @@ impl<C: Cluster> Round<C> {
     fn until(&self, deadline: Instant) -> Round<C> {
         let mut call = self.call.clone();
         call.deadline = deadline;
-        Round { call, plan: Arc::clone(&self.plan), scope: self.scope, number: self.number }
+        Round { call, plan: Arc::clone(&self.plan), ..*self }
     }
 
     fn guard(&self, step: Step, part: &Part) -> Guard {
@@ -129,7 +143,7 @@ impl<C: Cluster> Round<C> {
             if !part.limits.iter().any(|limit| limit.takes_slot) {
                 return self.execute(part).await;
             }
-            let peeked = self.call.decide(self.plan.kind, part, true, self.guard(Step::Peek, part)).await;
+            let peeked = self.call.decide(&self.plan, part, true, self.guard(Step::Peek, part)).await;
             peeked.map_or_else(Outcome::Failed, Outcome::Peeked)
         });
         let mut outcomes = join_all(first_steps).await;
@@ -146,14 +160,15 @@ impl<C: Cluster> Round<C> {
     }
 
     async fn execute(&self, part: &Part) -> Outcome {
-        let decided = self.call.decide(self.plan.kind, part, false, self.guard(Step::Execute, part)).await;
+        let decided = self.call.decide(&self.plan, part, false, self.guard(Step::Execute, part)).await;
         decided.map_or_else(Outcome::Failed, Outcome::Decided)
     }
 
     /// Commits or aborts the round. Returns false if another call has done the opposite.
     async fn record_verdict(&self, verdict: Step) -> Result<bool, Status> {
         let Some(home) = self.scope.home else { return Ok(true) };
-        match self.call.send(home, None, Guard::Record(self.scope.record(verdict, self.number, home))).await {
+        let verdict = Outgoing::claim(self.scope.record(verdict, self.number, home)).following(self.claim);
+        match self.call.send(home, verdict).await {
             Ok(_) => Ok(true),
             Err(status) if has_reason(&status, trailers::HANDLE_SPENT) => Ok(false),
             Err(status) => Err(status),
@@ -192,7 +207,8 @@ impl<C: Cluster> Round<C> {
     async fn refund(&self, part: &Part, outcome: Outcome) -> Outcome {
         let Outcome::Decided(decided) = outcome else { return outcome };
         let Some(grant) = part.grant(&decided, |_| true) else { return Outcome::Decided(decided) };
-        match self.call.correct(part.shard, Command::Refund(grant), self.guard(Step::Refund, part)).await {
+        let (receipt, guard) = (grant.receipt, self.guard(Step::Refund, part));
+        match self.call.correct(part.shard, Outgoing::new(Command::Refund(grant), guard).following(receipt)).await {
             Ok(_) => Outcome::Refunded(decided),
             Err(_) => Outcome::Decided(decided),
         }

@@ -2,19 +2,19 @@
 
 use quorate_client::{CheckSpec, limit};
 use quorate_core::{
-    Algorithm, Answer, Cost, Decision, Fingerprint, LimitAnswer, Micros, Mode, PolicyId, Receipt, ShardId,
+    Algorithm, Answer, Cost, Decision, Fingerprint, IdempotencyKey, LimitAnswer, Micros, Mode, Policy, PolicyId,
+    ShardId,
 };
 use quorate_proto::convert::{FramePacker, LimitRef, mark_to_wire, receipt_to_wire};
 use quorate_proto::v1;
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::errors::charged;
 use super::require_service;
-use super::send::Guard;
+use super::send::{Executed, Guard, Outgoing};
 use crate::auth::Operation;
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
-use crate::services::keys::route::mismatch;
 use crate::services::keys::{Call, policy_named};
 
 /// A valid check or reservation.
@@ -22,7 +22,15 @@ pub(super) struct Plan {
     /// At least one part, in the order of their first limits.
     pub(super) parts: Vec<Part>,
     pub(super) kind: PlanKind,
+    /// The time for which a grant can be corrected, if it can.
+    pub(super) correctable_for: Option<Micros>,
+    /// Set if a policy does not exist, but the call is a repeat. Only its stored answers can then be returned, and a
+    /// part that has none fails with this error.
+    pub(super) missing_policy: Option<Status>,
 }
+
+/// The ID that a repeat names in place of its policies if it must not be executed. No policy has it.
+pub(super) const NO_POLICY: PolicyId = PolicyId(0);
 
 #[derive(Clone, Copy)]
 pub(super) enum PlanKind {
@@ -48,11 +56,7 @@ pub(super) struct PlannedLimit {
 }
 
 /// A shard's decision on its part.
-#[derive(Clone)]
-pub(super) struct Decided {
-    pub(super) receipt: Receipt,
-    pub(super) decision: Decision,
-}
+pub(super) type Decided = Executed<Decision>;
 
 impl PlannedLimit {
     pub(super) fn cost(&self) -> u64 {
@@ -66,11 +70,7 @@ impl Part {
         &'a self,
         decided: &'a Decided,
     ) -> impl Iterator<Item = (&'a PlannedLimit, &'a LimitAnswer)> + 'a {
-        decided
-            .decision
-            .limits
-            .iter()
-            .filter_map(|answer| Some((self.limits.get(usize::from(answer.ordinal))?, answer)))
+        decided.answer.limits.iter().filter_map(|answer| Some((self.limits.get(usize::from(answer.ordinal))?, answer)))
     }
 
     /// Returns the charges of the limits that `select` accepts, or `None` if there are none.
@@ -109,67 +109,99 @@ pub(super) fn normalize(limits: Vec<v1::CallerLimit>) -> Result<Vec<v1::CallerLi
 }
 
 impl<C: Cluster> Call<C> {
-    /// Authorizes `operation` on `limits`, which [`normalize`] has returned, and finds their policies and shards.
+    /// Authorizes `operation` on `limits`, which [`normalize`] has returned, and finds their policies and shards. `key`
+    /// is the call's idempotency key.
     pub(super) async fn plan(
         &mut self,
         operation: Operation,
         limits: &[v1::CallerLimit],
         kind: PlanKind,
+        key: Option<IdempotencyKey>,
     ) -> Result<Plan, Status> {
         limits.iter().try_for_each(|limit| self.access.permit(operation, &limit.policy))?;
-        let resolve = |state: &ControlState| {
-            require_service(state)?;
-            limits.iter().enumerate().map(|(order, limit)| resolve(state, order, limit)).collect::<Result<Vec<_>, _>>()
-        };
+        let missing_policy = self.find_policies(limits.iter().map(|limit| limit.policy.as_str()), key).await?;
         let mut parts: Vec<Part> = Vec::new();
-        for limit in self.validated(resolve).await? {
+        for (order, limit) in limits.iter().enumerate() {
+            let mut limit = resolve(&self.state, order, limit);
+            limit.takes_slot &= missing_policy.is_none();
             let shard = self.shard_at(limit.fingerprint.ring)?.id;
             match parts.iter_mut().find(|part| part.shard == shard) {
                 Some(part) => part.limits.push(limit),
                 None => parts.push(Part { shard, limits: vec![limit] }),
             }
         }
-        Ok(Plan { parts, kind })
+        Ok(Plan { parts, kind, correctable_for: None, missing_policy })
+    }
+
+    /// Fails if the service is unavailable, or if one of the policies does not exist. But if the call's `key` has been
+    /// used before, returns that error instead, because the policy may have been removed since.
+    pub(super) async fn find_policies(
+        &mut self,
+        names: impl Iterator<Item = &str> + Clone,
+        key: Option<IdempotencyKey>,
+    ) -> Result<Option<Status>, Status> {
+        let find = |state: &ControlState| {
+            require_service(state)?;
+            names.clone().try_for_each(|name| policy_named(state, name).map(drop))
+        };
+        match (self.validated(find).await, key) {
+            (Ok(()), _) => Ok(None),
+            (Err(status), Some(key)) if status.code() == Code::NotFound && self.is_claimed(key).await? => {
+                Ok(Some(status))
+            }
+            (Err(status), _) => Err(status),
+        }
     }
 
     /// Has the shard of `part` decide it.
-    pub(super) async fn decide(
-        &self,
-        kind: PlanKind,
-        part: &Part,
-        peek: bool,
-        guard: Guard,
-    ) -> Result<Decided, Status> {
+    pub(super) async fn decide(&self, plan: &Plan, part: &Part, peek: bool, guard: Guard) -> Result<Decided, Status> {
         let limits = part.limits.iter().map(|limit| LimitRef {
-            policy: limit.policy,
+            policy: if plan.missing_policy.is_some() { NO_POLICY } else { limit.policy },
             key: limit.request.key.as_bytes(),
             cost: Cost::new(limit.cost()).unwrap_or(Cost::MAX),
         });
         let limits: Vec<LimitRef<'_>> = limits.collect();
         let caller_limits: Vec<Option<u64>> = part.limits.iter().map(|limit| limit.request.limit).collect();
         let mut packer = FramePacker::default();
-        match kind {
+        match plan.kind {
             PlanKind::Check { max_delay } => packer.check_with_limits(0, &limits, &caller_limits, peek, max_delay),
             PlanKind::Reserve { ttl } => packer.reserve_with_limits(0, &limits, &caller_limits, ttl),
         }
-        match self.send(part.shard, Some(self.frame(part.shard, packer)), guard).await {
-            Ok((receipt, Answer::Decision(decision))) => Ok(Decided { receipt, decision }),
-            Ok(_) => Err(charged(mismatch(), !peek)),
-            Err(status) if peek => Err(charged(status, false)),
-            Err(status) => Err(status),
-        }
+        let permits = (0..).zip(&part.limits).filter(|(_, limit)| limit.is_concurrency).map(|(index, limit)| {
+            let Fingerprint { ring: ring_hash, table: table_hash } = limit.fingerprint;
+            v1::HashedCharge { ring_hash, table_hash, index, ..v1::HashedCharge::default() }
+        });
+        let outgoing = Outgoing::new(self.frame(part.shard, packer), guard).with_permits(permits.collect());
+        let result = self.send(part.shard, outgoing.reserving(plan.correctable_for.filter(|_| !peek))).await;
+        let result = result.map_err(|status| name_missing_policy(status, plan.missing_policy.as_ref()));
+        result.and_then(decided).map_err(|status| if peek { charged(status, false) } else { status })
     }
 }
 
-fn resolve(state: &ControlState, order: usize, limit: &v1::CallerLimit) -> Result<PlannedLimit, Status> {
-    let (policy, options) = policy_named(state, &limit.policy)?;
-    let is_leaky = matches!(policy.algorithm, Algorithm::LeakyBucket { .. });
-    Ok(PlannedLimit {
+pub(super) fn decided(executed: Executed) -> Result<Decided, Status> {
+    executed.narrow(|answer| match answer {
+        Answer::Decision(decision) => Some(decision),
+        _ => None,
+    })
+}
+
+/// Replaces a shard's refusal of [`NO_POLICY`] by the error that names the policy.
+pub(super) fn name_missing_policy(status: Status, missing_policy: Option<&Status>) -> Status {
+    missing_policy.filter(|_| status.code() == Code::NotFound).cloned().unwrap_or(status)
+}
+
+/// Resolves a limit. If its policy does not exist, only the ring hash has a meaning.
+fn resolve(state: &ControlState, order: usize, limit: &v1::CallerLimit) -> PlannedLimit {
+    let found = policy_named(state, &limit.policy).ok();
+    let policy = found.map_or(NO_POLICY, |(policy, _)| policy.id);
+    let is_leaky = |policy: &Policy| matches!(policy.algorithm, Algorithm::LeakyBucket { .. });
+    PlannedLimit {
         order,
         request: limit.clone(),
-        is_concurrency: options.concurrency,
-        takes_slot: is_leaky && policy.mode != Mode::Disabled && limit.cost() > 0,
-        policy: policy.id,
-        fingerprint: Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy.id, limit.key.as_bytes()),
-    })
+        is_concurrency: found.is_some_and(|(_, options)| options.concurrency),
+        takes_slot: found.is_some_and(|(policy, _)| is_leaky(policy) && policy.mode != Mode::Disabled)
+            && limit.cost() > 0,
+        policy,
+        fingerprint: Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy, limit.key.as_bytes()),
+    }
 }

@@ -8,22 +8,31 @@
 //! Every request with one key meets on the key's home shard, whichever shards its limits are on. The records of a
 //! call's steps depend on the receipt of that claim and all end together, after the claim. So a repeat finds all of
 //! them, and a later use of the same key finds none.
+//!
+//! From cluster version 4 on, a grant or a claim reserves the record of its correction or verdict, and the shard names
+//! that by the receipt. The IDs here then serve only for what was granted or claimed before the upgrade.
 
 use prost::Message;
 use quorate_core::caps::IDEMPOTENCY_TTL;
-use quorate_core::{IdempotencyKey, Retention, ShardId, Stamp};
+use quorate_core::{IdempotencyKey, Micros, Retention, ShardId, ShardVersion, Stamp};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::{IDEMPOTENCY_KEY_BYTES, v1};
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use super::errors::charged;
-use super::send::Guard;
+use super::send::{Guard, Outgoing};
 use crate::auth::secret::sign;
 use crate::caps;
+use crate::control::ControlState;
 use crate::random::Random;
 use crate::services::admin::Cluster;
 use crate::services::keys::Call;
+
+/// The purpose of the record that a refund and a settlement of one grant share.
+pub(super) const CORRECTION: &str = "correction";
+/// The time for which the records of a call's steps last, if it has a key.
+pub(super) const KEYED_SCOPE_TTL: Micros = Micros(IDEMPOTENCY_TTL.0 + caps::STEP_RECORD_GRACE.0);
 
 /// The source of the records of one call's steps.
 #[derive(Clone, Copy)]
@@ -32,6 +41,8 @@ pub(super) struct Scope {
     until: Stamp,
     /// The home shard of the caller's key. It is `None` if the node made the scope up, so that no repeat can share it.
     pub(super) home: Option<ShardId>,
+    /// The receipt of the key's claim.
+    pub(super) claim: Option<v1::Receipt>,
 }
 
 /// A step of a call that happens at most once per round and shard.
@@ -43,6 +54,8 @@ pub(super) enum Step {
     /// The verdict that a round stands. It excludes `Abort`.
     Commit,
     Abort,
+    /// The claim of a round after the first, which reserves the record of its verdict.
+    Begin,
 }
 
 impl Scope {
@@ -50,13 +63,13 @@ impl Scope {
     pub(super) fn private(random: &dyn Random, now: Stamp) -> Scope {
         let mut seed = [0; 32];
         random.fill(&mut seed);
-        Scope { seed, until: now.saturating_add(caps::STEP_RECORD_GRACE), home: None }
+        Scope { seed, until: now.saturating_add(caps::STEP_RECORD_GRACE), home: None, claim: None }
     }
 
     pub(super) fn record(&self, step: Step, round: u8, shard: ShardId) -> IdempotencyKey {
         // The steps that finish a round use the memory for handles, so that a flood of new keys cannot block them.
         let (slot, retention) = match step {
-            Step::Execute | Step::Peek => (step, Retention::KeyUntil(self.until)),
+            Step::Execute | Step::Peek | Step::Begin => (step, Retention::KeyUntil(self.until)),
             Step::Refund => (step, Retention::Handle(self.until)),
             Step::Commit | Step::Abort => (Step::Commit, Retention::Handle(self.until)),
         };
@@ -95,19 +108,32 @@ impl<C: Cluster> Call<C> {
         content: &[u8],
         until: Stamp,
     ) -> IdempotencyKey {
-        let id = self.mac(purpose, &self.state.cluster_id, &grant.receipt.unwrap_or_default().encode_to_vec());
-        IdempotencyKey::new(truncate(id), truncate(Sha256::digest(content).into()), Retention::Handle(until))
+        let id = grant_record_id(&self.state, purpose, &grant.receipt.unwrap_or_default());
+        IdempotencyKey::new(id, truncate(Sha256::digest(content).into()), Retention::Handle(until))
     }
 
-    /// Claims a key for its request. Fails if the key was used for another one.
-    pub(super) async fn claim(&self, key: IdempotencyKey) -> Result<Scope, Status> {
-        let home = self.home_of(&key)?;
-        let (receipt, _) = self.send(home, None, Guard::Record(key)).await.map_err(|status| charged(status, false))?;
+    /// Claims a key for its request. Fails if the key was used for another one. With `has_verdict`, the claim reserves
+    /// the record of a verdict.
+    pub(super) async fn claim(&self, key: IdempotencyKey, has_verdict: bool) -> Result<Scope, Status> {
+        let (home, claim) =
+            (self.home_of(&key)?, Outgoing::claim(key).reserving(has_verdict.then_some(KEYED_SCOPE_TTL)));
+        let receipt = self.send(home, claim).await.map_err(|status| charged(status, false))?.receipt;
         Ok(Scope {
             seed: self.mac("scope", &key.id, &receipt_to_wire(&receipt).encode_to_vec()),
-            until: receipt.stamp.saturating_add(IDEMPOTENCY_TTL).saturating_add(caps::STEP_RECORD_GRACE),
+            until: receipt.stamp.saturating_add(KEYED_SCOPE_TTL),
             home: Some(home),
+            claim: Some(receipt_to_wire(&receipt)),
         })
+    }
+
+    /// Returns whether `key` has been used for its request, without claiming it. Below cluster version 4 there is no
+    /// way to find out, and the answer is no.
+    pub(super) async fn is_claimed(&self, key: IdempotencyKey) -> Result<bool, Status> {
+        if self.state.cluster_version < ShardVersion::SHARES.get() {
+            return Ok(false);
+        }
+        let found = self.send(self.home_of(&key)?, Outgoing::look_up(key)).await;
+        Ok(found.map_err(|status| charged(status, false))?.replayed)
     }
 
     /// Returns the guard of a call that is a single command on `shard`. On its home shard, a key needs no claim.
@@ -115,7 +141,7 @@ impl<C: Cluster> Call<C> {
         Ok(match key {
             None => Guard::Unprotected,
             Some(key) if self.home_of(&key)? == shard => Guard::Record(key),
-            Some(key) => Guard::Record(self.claim(key).await?.record(Step::Execute, 0, shard)),
+            Some(key) => Guard::Record(self.claim(key, false).await?.record(Step::Execute, 0, shard)),
         })
     }
 
@@ -124,8 +150,22 @@ impl<C: Cluster> Call<C> {
     }
 
     fn mac(&self, purpose: &str, first: &[u8], second: &[u8]) -> [u8; 32] {
-        sign(&self.state, purpose, &[&(first.len() as u64).to_be_bytes(), first, second].concat())
+        mac(&self.state, purpose, first, second)
     }
+}
+
+/// Returns the ID under which the cluster in `state` stores the correction of the grant with this `receipt`, if the
+/// grant has reserved no record. A restore changes it.
+pub(crate) fn correction_id(state: &ControlState, receipt: &quorate_core::Receipt) -> [u8; 16] {
+    grant_record_id(state, CORRECTION, &receipt_to_wire(receipt))
+}
+
+fn grant_record_id(state: &ControlState, purpose: &str, receipt: &v1::Receipt) -> [u8; 16] {
+    truncate(mac(state, purpose, &state.cluster_id, &receipt.encode_to_vec()))
+}
+
+fn mac(state: &ControlState, purpose: &str, first: &[u8], second: &[u8]) -> [u8; 32] {
+    sign(state, purpose, &[&(first.len() as u64).to_be_bytes(), first, second].concat())
 }
 
 fn truncate(hash: [u8; 32]) -> [u8; 16] {

@@ -11,10 +11,12 @@ use super::plan::{Decided, Plan, PlannedLimit};
 /// failed, of which there can be some only if another part has denied.
 pub(super) fn merge(plan: &Plan, outcomes: &[Outcome]) -> v1::CheckResponse {
     let parts = || outcomes.iter().filter_map(Outcome::decided);
-    let allowed = parts().all(|part| part.decision.allowed);
+    let is_granted = parts().all(|part| part.answer.allowed);
+    // A stored grant must not admit work that its permit no longer covers. No wait changes that for this call.
+    let allowed = is_granted && parts().all(|part| part.lost_permits.is_empty());
     // A denial without `retry_after` is permanent, so it counts as the longest wait.
-    let wait = |part: &&Decided| (part.decision.retry_after.is_none(), part.decision.retry_after);
-    let deciding = parts().filter(|part| !part.decision.allowed).max_by_key(wait).or_else(|| parts().next());
+    let wait = |part: &&Decided| (part.answer.retry_after.is_none(), part.answer.retry_after);
+    let deciding = parts().filter(|part| !part.answer.allowed).max_by_key(wait).or_else(|| parts().next());
     let mut limits = Vec::new();
     for (part, outcome) in plan.parts.iter().zip(outcomes) {
         let Some(decided) = outcome.decided() else { continue };
@@ -22,6 +24,9 @@ pub(super) fn merge(plan: &Plan, outcomes: &[Outcome]) -> v1::CheckResponse {
             let mut wire = limit_to_wire(limit, answer, decided);
             if matches!(outcome, Outcome::Refunded(_)) && std::mem::take(&mut wire.charged) {
                 wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
+            }
+            if is_granted && decided.lost_permits.contains(&answer.ordinal.into()) {
+                (wire.allowed, wire.charged, wire.remaining) = (false, false, 0);
             }
             wire.delay_us = wire.delay_us.filter(|_| allowed);
             limits.push((limit.order, wire));
@@ -31,14 +36,19 @@ pub(super) fn merge(plan: &Plan, outcomes: &[Outcome]) -> v1::CheckResponse {
     let limits: Vec<v1::LimitAnswer> = limits.into_iter().map(|(_, limit)| limit).collect();
     v1::CheckResponse {
         allowed,
-        shadow_denied: outcomes.len() == 1 && parts().any(|part| part.decision.shadow_denied),
-        degraded: parts().any(|part| part.decision.degraded),
-        retry_after_us: deciding.and_then(|part| part.decision.retry_after).map(us),
+        shadow_denied: outcomes.len() == 1 && parts().any(|part| part.answer.shadow_denied),
+        degraded: parts().any(|part| part.answer.degraded),
+        retry_after_us: deciding.and_then(|part| part.answer.retry_after).map(us),
         delay_us: limits.iter().filter(|limit| !limit.shadow).filter_map(|limit| limit.delay_us).max(),
         limits,
-        policy_version: deciding.map_or(0, |part| part.decision.version.0),
+        policy_version: deciding.map_or(0, |part| part.answer.version.0),
         receipt: deciding.map(|part| receipt_to_wire(&part.receipt)),
     }
+}
+
+/// Returns whether the decision on every part was stored by an earlier call.
+pub(super) fn is_replayed(outcomes: &[Outcome]) -> bool {
+    outcomes.iter().filter_map(Outcome::decided).all(|part| part.replayed)
 }
 
 fn limit_to_wire(limit: &PlannedLimit, answer: &LimitAnswer, decided: &Decided) -> v1::LimitAnswer {

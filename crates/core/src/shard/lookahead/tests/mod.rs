@@ -142,7 +142,8 @@ fn only_a_waiting_frame_depends_on_its_session() {
 
 #[test]
 fn uncommitted_keys_count_against_the_table() {
-    let mut leader = leader(Bounds { keys: 2, ..Bounds::default() });
+    // One policy's share of three keys is two.
+    let mut leader = leader(Bounds { keys: 3, ..Bounds::default() });
     assert_eq!([leader.ask(hit(1)), leader.ask(hit(2)), leader.ask(hit(3))], [Ok(true), Ok(true), Err(Capacity)]);
     assert_eq!(leader.flush()[2].1[0].answer, Answer::Refused(Refusal::TableFull));
 }

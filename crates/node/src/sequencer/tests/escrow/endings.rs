@@ -10,11 +10,12 @@ const NO_LEADER: Failure = Failure::NotLeader { leader: None };
 
 impl Leader {
     /// Drops the entries in flight, and makes this node the leader of a later term.
-    async fn fail_over(&self) {
-        self.fake.lead(2, OTHER);
+    pub(super) async fn fail_over(&self) {
+        let term = self.fake.leadership().borrow().term.0;
+        self.fake.lead(term + 1, OTHER);
         self.settle().await;
         self.fake.inner().waiting.clear();
-        self.fake.lead(3, ME);
+        self.fake.lead(term + 2, ME);
         self.settle().await;
     }
 

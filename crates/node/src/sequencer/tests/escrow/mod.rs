@@ -3,6 +3,7 @@
 mod endings;
 mod grants;
 mod operations;
+mod policies;
 
 use std::time::Duration;
 
@@ -13,6 +14,8 @@ use crate::caps::{ESCROW_DEMAND_FRAMES, ESCROW_DEMAND_WINDOW, ESCROW_FLUSH_INTER
 const ESCROWED: PolicyId = PolicyId(1);
 /// The policy without escrow. It allows one unit per key and day.
 const EXACT: PolicyId = PolicyId(2);
+/// A second policy like [`ESCROWED`].
+const ALSO_ESCROWED: PolicyId = PolicyId(3);
 const LIMIT: u64 = 100;
 const ESCROW: u64 = 10;
 const QUEUE: QueueCaps = QueueCaps { commands: 4_096, ..LARGE_QUEUE };
@@ -22,10 +25,11 @@ fn catalog(version: u64) -> PolicyCatalog {
         let algorithm = Algorithm::FixedWindow { limit, window: Micros(86_400_000_000) };
         Policy { id, ..Policy::new(format!("policy-{}", id.0), algorithm) }
     };
-    let set = PolicySet { version: PolicyVersion(version), policies: vec![policy(ESCROWED, LIMIT), policy(EXACT, 1)] };
+    let policies = vec![policy(ESCROWED, LIMIT), policy(EXACT, 1), policy(ALSO_ESCROWED, LIMIT)];
+    let set = PolicySet { version: PolicyVersion(version), policies };
     let mut options = PolicyOptions::default();
     options.escrow = Some(Portion::Units(ESCROW));
-    PolicyCatalog::new(set, [(ESCROWED, options)])
+    PolicyCatalog::new(set, [(ESCROWED, options.clone()), (ALSO_ESCROWED, options)])
 }
 
 fn fingerprint(key: u64) -> Fingerprint {
@@ -137,7 +141,7 @@ impl Leader {
             LogEntry::Batch(..) => "batch",
             LogEntry::Upgrade(_) => "upgrade",
             LogEntry::Policies { .. } => "policies",
-            LogEntry::OpenEscrow { .. } => "open",
+            LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. } => "open",
             LogEntry::Escrowed { .. } => "steps",
             LogEntry::Steps { .. } => "operations",
             LogEntry::CloseEscrow { .. } => "close",

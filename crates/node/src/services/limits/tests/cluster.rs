@@ -8,8 +8,8 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use quorate_core::{
-    Bounds, Command, CommandResult, Fingerprint, GroupId, Index, LogEntry, Micros, NodeId, PolicyCatalog, PolicyChange,
-    Shard, ShardId, ShardVersion, Stamp, Term,
+    Batch, Bounds, Command, CommandGroup, Fingerprint, GroupId, Index, LogEntry, Micros, NodeId, PolicyCatalog,
+    PolicyChange, Shard, ShardId, ShardVersion, Stamp, Step, Term,
 };
 use quorate_proto::convert::unpack_items;
 use quorate_proto::v1::peer_request::Kind;
@@ -21,7 +21,7 @@ use crate::control::state::tests::genesis;
 use crate::control::{ControlAnswer, ControlCommand, ControlState, PutPolicies};
 use crate::raft::{Leadership, ProposeError};
 use crate::random::SeededRandom;
-use crate::services::{Cluster, Ingress, Keys, Limits, node_command};
+use crate::services::{Cluster, Ingress, Keys, Limits, correction_id, node_command};
 use crate::transport::{CallError, SnapshotOut};
 
 const POLICIES: &str = r#"policy = [
@@ -30,6 +30,7 @@ const POLICIES: &str = r#"policy = [
     { name = "bucket", algorithm = "token_bucket", capacity = 100, refill = "1/366d" },
     { name = "queue", algorithm = "leaky_bucket", queue = 1, rate = "1/1h" },
     { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1h" },
+    { name = "brief", algorithm = "concurrency", limit = 1, ttl = "3s" },
     { name = "off", algorithm = "sliding_log", limit = 1, window = "1h", mode = "disabled" },
 ]"#;
 
@@ -62,8 +63,13 @@ pub(super) struct MemoryCluster(Arc<Mutex<World>>);
 
 impl MemoryCluster {
     pub(super) fn new() -> MemoryCluster {
+        MemoryCluster::at(ShardVersion::NEWEST)
+    }
+
+    pub(super) fn at(version: ShardVersion) -> MemoryCluster {
         let mut state = ControlState::default();
         state.apply(ControlCommand::Genesis(genesis()));
+        state.cluster_version = version.get();
         let specs = quorate_core::policy::file::parse_specs(POLICIES, "policies").unwrap();
         let with_options = specs.iter().filter(|spec| !spec.options.is_empty());
         let options = with_options.map(|spec| (spec.policy.name.clone(), spec.options.clone())).collect();
@@ -74,7 +80,7 @@ impl MemoryCluster {
         let (now, change) = (Stamp(1 << 50), PolicyChange::between(&PolicyCatalog::default(), &state.catalog()));
         let mut shards: Vec<Shard> = state.shards.iter().map(|shard| Shard::new(shard.id, shard.arc)).collect();
         for shard in &mut shards {
-            shard.apply_entry(Term(1), Index(1), &LogEntry::Upgrade(ShardVersion::NEWEST), false).unwrap();
+            shard.apply_entry(Term(1), Index(1), &LogEntry::Upgrade(version), false).unwrap();
             let install = LogEntry::Policies { stamp: now, change: change.clone() };
             shard.apply_entry(Term(1), Index(2), &install, false).unwrap();
         }
@@ -95,17 +101,53 @@ impl MemoryCluster {
         self.world().network = Box::new(network);
     }
 
+    /// Moves the shards' logs on to `index`, which sets the size of the receipts that they store.
+    pub(super) fn age(&self, index: u64) {
+        self.world().index = index;
+    }
+
     pub(super) fn advance(&self, seconds: i64) {
         let mut world = self.world();
         world.now = world.now.saturating_add(Micros(seconds * 1_000_000));
     }
 
     pub(super) fn set_bounds(&self, bounds: Bounds) {
-        let World { shards, index, now, .. } = &mut *self.world();
+        let groups = vec![CommandGroup { frame: None, commands: vec![(0, Command::Bounds(bounds))] }];
+        let stamp = self.world().now;
+        self.apply_to_all(&LogEntry::Batch(ShardVersion::FIRST, Batch { stamp, groups }));
+    }
+
+    /// Raises the shards' version. The node has not heard of it yet.
+    pub(super) fn upgrade_shards(&self) {
+        self.apply_to_all(&LogEntry::Upgrade(ShardVersion::NEWEST));
+    }
+
+    pub(super) fn remove_policy(&self, name: &str) {
+        let mut world = self.world();
+        let (before, stamp) = (world.state.catalog(), world.now);
+        let put = PutPolicies { remove: vec![name.to_owned()], ..PutPolicies::default() };
+        let answer = Arc::make_mut(&mut world.state).apply(ControlCommand::PutPolicies(put));
+        assert!(matches!(answer, ControlAnswer::Policies { .. }), "{answer:?}");
+        let change = PolicyChange::between(&before, &world.state.catalog());
+        drop(world);
+        self.apply_to_all(&LogEntry::Policies { stamp, change });
+    }
+
+    fn apply_to_all(&self, entry: &LogEntry) {
+        let World { shards, index, .. } = &mut *self.world();
         *index += 1;
-        shards
-            .iter_mut()
-            .for_each(|shard| drop(shard.apply_one(Term(1), Index(*index), *now, &Command::Bounds(bounds))));
+        shards.iter_mut().for_each(|shard| drop(shard.apply_entry(Term(1), Index(*index), entry, false).unwrap()));
+    }
+
+    /// Turns the cluster into one that is restored from a backup of it.
+    pub(super) fn restore(&self) {
+        let World { state, shards, .. } = &mut *self.world();
+        let mut restored = ControlState::clone(state);
+        restored.cluster_id[0] = restored.cluster_id[0].wrapping_add(1);
+        for shard in shards {
+            shard.rename_corrections(|receipt| (correction_id(state, receipt), correction_id(&restored, receipt)));
+        }
+        *state = Arc::new(restored);
     }
 
     /// Returns a key of shard 1 and a key of shard 2.
@@ -133,21 +175,25 @@ impl World {
         Fingerprint::new(&self.state.ring_secret(), &self.state.table_secret(), policy, key)
     }
 
-    fn apply(&mut self, shard: ShardId, command: &v1::NodeCommand) -> CommandResult {
+    /// Executes a command as the shard's leader does.
+    fn apply(&mut self, shard: ShardId, command: &v1::NodeCommand) -> v1::KeysReply {
         let unpacked = match &command.command {
             Some(v1::node_command::Command::Frame(frame)) => {
                 unpack_items(frame, |policy, key| Ok::<_, ()>(self.fingerprint(policy, key))).unwrap()
             }
             other => node_command::unpack_correction(other.as_ref()).unwrap(),
         };
-        let record = command.record.as_ref().map(|record| node_command::record_from_wire(record).unwrap());
-        let unpacked = node_command::wrap(unpacked, record).unwrap();
         self.index += 1;
         let (shard, index) = (&mut self.shards[shard.0 as usize - 1], Index(self.index));
-        match unpacked.operations.first() {
-            Some((_, operation)) => shard.apply_operation(Term(1), index, self.now, operation),
-            None => shard.apply_one(Term(1), index, self.now, &unpacked.commands[0].1),
+        let unpacked = node_command::Record::of(command, shard.id(), shard.version()).unwrap().wrap(unpacked).unwrap();
+        let step = Step::new(self.now, CommandGroup { frame: None, commands: unpacked.commands }, false);
+        let entry = LogEntry::Steps { steps: vec![step.with_operations(unpacked.operations)] };
+        let results = shard.apply_entry(Term(1), index, &entry, true).unwrap().groups.remove(0);
+        let mut reply = node_command::reply(shard.id(), &results);
+        if reply.replayed {
+            reply.lost_permits = node_command::lost_permits(shard, &results[0], &command.permits);
         }
+        reply
     }
 }
 
@@ -178,8 +224,8 @@ impl Cluster for MemoryCluster {
                 }
                 Delivery::After(delay) => {
                     tokio::time::sleep(delay).await;
-                    let result = cluster.world().apply(shard, &command);
-                    Ok(node_command::reply(shard, &[result]).encode_to_vec().into())
+                    let reply = cluster.world().apply(shard, &command);
+                    Ok(reply.encode_to_vec().into())
                 }
             }
         }

@@ -2,30 +2,30 @@
 
 use super::*;
 
-fn with(handle: &str, idempotency_key: &str) -> Request<v1::HandleRequest> {
+pub(super) fn with(handle: &str, idempotency_key: &str) -> Request<v1::HandleRequest> {
     Request::new(v1::HandleRequest { handle: handle.into(), idempotency_key: idempotency_key.into() })
 }
 
 impl MemoryCluster {
-    async fn reserve(&self, limits: &[CallerLimit], ttl_us: Option<u64>) -> Result<String, Status> {
+    pub(super) async fn reserve(&self, limits: &[CallerLimit], ttl_us: Option<u64>) -> Result<String, Status> {
         let request = v1::ReserveRequest { limits: limits.to_vec(), ttl_us, idempotency_key: String::new() };
         Ok(self.service().reserve(Request::new(request)).await?.into_inner().handle.unwrap().text)
     }
 
-    async fn refund(&self, handle: &str) -> Result<u32, Status> {
+    pub(super) async fn refund(&self, handle: &str) -> Result<u32, Status> {
         Ok(self.service().refund(with(handle, "")).await?.get_ref().changed)
     }
 
-    async fn settle(&self, handle: &str, actual: &[u64]) -> Result<u32, Status> {
+    pub(super) async fn settle(&self, handle: &str, actual: &[u64]) -> Result<u32, Status> {
         let request = v1::SettleRequest { handle: handle.into(), actual: actual.to_vec(), ..Default::default() };
         Ok(self.service().settle(Request::new(request)).await?.get_ref().changed)
     }
 
-    async fn renew(&self, handle: &str, idempotency_key: &str) -> Result<v1::RenewResponse, Status> {
+    pub(super) async fn renew(&self, handle: &str, idempotency_key: &str) -> Result<v1::RenewResponse, Status> {
         self.service().renew(with(handle, idempotency_key)).await.map(Response::into_inner)
     }
 
-    async fn release(&self, handle: &str) -> bool {
+    pub(super) async fn release(&self, handle: &str) -> bool {
         self.service().release(with(handle, "")).await.unwrap().get_ref().released
     }
 }

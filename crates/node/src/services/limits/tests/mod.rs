@@ -3,7 +3,9 @@
 mod cluster;
 mod handles;
 mod keys;
+mod memory;
 mod multi_shard;
+mod replays;
 
 use quorate_proto::trailers;
 use quorate_proto::v1::limits_server::Limits as _;
