@@ -18,7 +18,7 @@ use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::identity::Parts;
 use crate::transport::wall;
-use crate::types::decision::Decision;
+use crate::types::decision::{DecidedBy, Decision};
 
 /// A denied request, as passed to [`RateLimitLayer::on_denied`](super::RateLimitLayer::on_denied).
 ///
@@ -118,14 +118,21 @@ pub(super) fn unavailable(request: &Parts, policies: Vec<&str>) -> Response<Byte
 
 pub(super) fn denial(decision: &Decision) -> Rejection<'_> {
     let deniers = decision.limits.iter().filter(|one| !one.allowed && !one.shadow);
+    // Only the replay of a permit that no longer counts is denied for good although its cost fits.
+    let fits = deniers.clone().all(|one| one.cost <= one.limit) && decision.decided_by == DecidedBy::Cluster;
     let policies: Vec<&str> = deniers.map(|one| &*one.policy).collect();
     let named = policies.join(" and ");
     let retry_after = wait(decision, decision.retry_after);
     let detail = match retry_after {
         Some(wait) => format!("the limit {named} is used up; try again in {} s", retry_seconds(wait)),
+        None if fits => {
+            format!(
+                "the permit of {named} that this request got has expired or was released; use a new idempotency key"
+            )
+        }
         None => format!("this request costs more than the limit {named} can ever grant; waiting does not help"),
     };
-    let denial = Some(if retry_after.is_some() { USED_UP } else { COST_TOO_HIGH });
+    let denial = Some(if retry_after.is_some() || fits { USED_UP } else { COST_TOO_HIGH });
     Rejection { status: StatusCode::TOO_MANY_REQUESTS, detail, policies, denial, retry_after }
 }
 

@@ -1,10 +1,12 @@
 //! Sends one call of the `Limits` service to whichever endpoint answers it.
 //!
-//! Every call is safe to repeat, through its idempotency key or its handle. So any failure that is not final leads to
-//! the next endpoint, in rounds, until the deadline.
+//! Any failure that is not final leads to the next endpoint, in rounds, until the deadline. A call that charges and has
+//! no idempotency key is not safe to repeat, so it also ends with the first attempt that may have been executed.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 
+use quorate_proto::trailers;
 use quorate_proto::v1::limits_client::LimitsClient;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
@@ -28,6 +30,15 @@ pub(super) enum Caller {
     Builder,
     Token(Token),
     Anonymous,
+}
+
+/// The condition under which a failed call is sent again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Repeat {
+    /// The call changes nothing, or its idempotency key or handle lets it take effect only once.
+    Always,
+    /// Only while no attempt can have charged anything.
+    IfUncharged,
 }
 
 /// The failed attempts of one call.
@@ -58,13 +69,16 @@ impl Failures<'_> {
         Ok(status_message(status))
     }
 
-    fn into_error(self) -> Error {
+    fn into_error(self, repeat: Repeat) -> Error {
         let unserved = if self.is_unsupported { ErrorKind::Unsupported } else { ErrorKind::Unavailable };
         let kind = self.transient.unwrap_or(unserved);
         let errors = group_by_error(self.errors.iter().map(|(address, error)| (*address, error)));
         let errors = if errors.is_empty() { "the deadline has passed" } else { &errors };
         let advice = match (kind, self.may_have_charged) {
             (ErrorKind::Unsupported, _) => "upgrade the nodes, which lack the service quorate.v1.Limits",
+            (_, true) if repeat == Repeat::IfUncharged => {
+                "it may have been executed, so a repeat may charge again; send an idempotency key to retry safely"
+            }
             (_, true) => "it may have been executed; repeat it with the same idempotency key or handle",
             (_, false) => "nothing was changed",
         };
@@ -73,9 +87,27 @@ impl Failures<'_> {
 }
 
 impl Limits {
-    /// Tries the endpoints until one succeeds, an error is final, or the deadline passes.
+    /// Sends a call that is safe to repeat.
     pub(super) async fn call<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
+        message: Q,
+        send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
+    ) -> Result<A, Error> {
+        self.call_with(Repeat::Always, message, send).await
+    }
+
+    /// Returns a response's message, and notes whether it was replayed.
+    fn take_answer<A>(&self, response: Response<A>) -> A {
+        if let Some(replayed) = &self.replayed {
+            replayed.store(response.metadata().contains_key(trailers::REPLAYED), Ordering::Relaxed);
+        }
+        response.into_inner()
+    }
+
+    /// Tries the endpoints until one succeeds, an error is final, `repeat` forbids it, or the deadline passes.
+    pub(super) async fn call_with<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
+        &self,
+        repeat: Repeat,
         message: Q,
         send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
     ) -> Result<A, Error> {
@@ -91,13 +123,16 @@ impl Limits {
                     Err(_) => "no response to the connection attempt".to_owned(),
                     Ok(Err(why)) => why.to_string(),
                     Ok(Ok(channel)) => {
-                        // A node that hangs must leave time for the others.
-                        let share = (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN);
+                        let share = match repeat {
+                            // A node that hangs must leave time for the others.
+                            Repeat::Always => (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN),
+                            Repeat::IfUncharged => self.deadline,
+                        };
                         let attempt_deadline = deadline.min(Instant::now() + share);
                         let request = request(message.clone(), authorization.clone(), attempt_deadline);
                         let status = match timeout_at(attempt_deadline, send(LimitsClient::new(channel), request)).await
                         {
-                            Ok(Ok(response)) => return Ok(response.into_inner()),
+                            Ok(Ok(response)) => return Ok(self.take_answer(response)),
                             Ok(Err(status)) => status,
                             Err(_) => Status::deadline_exceeded("no response in time"),
                         };
@@ -109,6 +144,9 @@ impl Limits {
                 };
                 failures.errors.insert(address, error);
                 self.pool.avoid(index);
+                if repeat == Repeat::IfUncharged && failures.may_have_charged {
+                    return Err(failures.into_error(repeat));
+                }
             }
             let jitter = jitter.get_or_insert_with(|| Jitter::seeded(SysRng.try_next_u64().unwrap_or_default()));
             let retry_at = Instant::now() + jitter.backoff(round + 3);
@@ -117,7 +155,7 @@ impl Limits {
             }
             sleep_until(retry_at).await;
         }
-        Err(failures.into_error())
+        Err(failures.into_error(repeat))
     }
 
     /// Returns the value of the `authorization` header, if the call needs one.

@@ -6,11 +6,12 @@
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_proto::v1;
 
-use self::call::Caller;
+use self::call::{Caller, Repeat};
 pub use self::principal::{Action, Principal};
 pub use self::results::{Checked, Handle, Renewed, Reserved};
 use self::results::{adjusted, decision};
@@ -30,7 +31,10 @@ mod status;
 /// A client of the `Limits` service, created by [`ClientBuilder::limits`](crate::ClientBuilder::limits).
 ///
 /// Cloning is cheap, and all clones share their connections. So clone it to change the token, the idempotency key or
-/// the deadline for one call. A call fails over between the endpoints until its deadline, and is executed only once.
+/// the deadline for one call.
+///
+/// A call fails over between the endpoints until its deadline, and is executed only once. For that, a check, reservation
+/// or adjustment without an idempotency key gets a generated one, unless you [opt out](Self::without_generated_keys).
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), quorate_client::Error> {
@@ -55,6 +59,9 @@ pub struct Limits {
     pool: Arc<Pool>,
     caller: Caller,
     idempotency_key: Option<Arc<str>>,
+    /// Whether the latest answer under that key was replayed.
+    replayed: Option<Arc<AtomicBool>>,
+    generates_keys: bool,
     deadline: Duration,
 }
 
@@ -62,7 +69,14 @@ pub struct Limits {
 impl Limits {
     pub(crate) fn new(pool: Pool) -> Limits {
         let deadline = caps::LIMITS_TIMEOUT;
-        Limits { pool: Arc::new(pool), caller: Caller::Builder, idempotency_key: None, deadline }
+        Limits {
+            pool: Arc::new(pool),
+            caller: Caller::Builder,
+            idempotency_key: None,
+            replayed: None,
+            generates_keys: true,
+            deadline,
+        }
     }
 
     /// Acts under `token`, instead of the builder's token and certificate.
@@ -81,7 +95,22 @@ impl Limits {
     /// of the request gets the first answer and changes nothing.
     #[must_use]
     pub fn idempotency_key(self, key: impl Into<String>) -> Self {
-        Limits { idempotency_key: Some(key.into().into()), ..self }
+        Limits { idempotency_key: Some(key.into().into()), replayed: Some(Arc::default()), ..self }
+    }
+
+    /// Sends no idempotency key unless one is set. A generated key takes ten minutes of the principal's memory for keys,
+    /// even if the call is denied, and often a second commit. In exchange, a call that charges now fails with
+    /// [`Error::may_have_charged`] if the outcome of an attempt is unknown.
+    #[must_use]
+    pub fn without_generated_keys(self) -> Self {
+        Limits { generates_keys: false, ..self }
+    }
+
+    /// Returns whether the latest answer under the [idempotency key](Self::idempotency_key) was a replay: the cluster
+    /// had stored it for an earlier call, or for an earlier attempt of this one. Clones made after the key was set share
+    /// the result. Nodes of release 0.2.0 never report a replay.
+    pub fn was_replayed(&self) -> bool {
+        self.replayed.as_ref().is_some_and(|replayed| replayed.load(Ordering::Relaxed))
     }
 
     /// Sets the time limit for each call, including its retries. The default is 5 s and the maximum is five minutes.
@@ -112,9 +141,10 @@ impl Limits {
         if spec.peek || spec.max_delay.is_some() {
             return Err(Error::invalid("a reservation cannot be a peek or have a max_delay"));
         }
-        let (limits, idempotency_key) = (limits_to_wire(&mut spec)?, self.key_or_random()?);
+        let (limits, (idempotency_key, repeat)) = (limits_to_wire(&mut spec)?, self.key_of_charge()?);
         let request = v1::ReserveRequest { limits, ttl_us: ttl.map(micros), idempotency_key };
-        let response = self.call(request, |mut node, request| async move { node.reserve(request).await }).await?;
+        let response =
+            self.call_with(repeat, request, |mut node, request| async move { node.reserve(request).await }).await?;
         Ok(Reserved { decision: decision(response.decision)?, handle: response.handle.map(Handle::from_wire) })
     }
 
@@ -137,9 +167,9 @@ impl Limits {
     /// Records `units` of usage without a check, or gives them back if negative.
     pub async fn adjust(&self, policy: &str, key: &str, units: i64) -> Result<Adjusted, Error> {
         CheckSpec::from(limit(policy, key)).validate()?;
-        let idempotency_key = self.key_or_random()?;
+        let (idempotency_key, repeat) = self.key_of_charge()?;
         let request = v1::LimitsAdjustRequest { policy: policy.into(), key: key.into(), units, idempotency_key };
-        adjusted(&self.call(request, |mut node, request| async move { node.adjust(request).await }).await?)
+        adjusted(&self.call_with(repeat, request, |mut node, request| async move { node.adjust(request).await }).await?)
     }
 
     /// Restarts the `ttl` of a handle's permits.
@@ -165,9 +195,10 @@ impl Limits {
 
     async fn run_check(&self, mut spec: CheckSpec<'_>, options: v1::LimitsCheckRequest) -> Result<Checked, Error> {
         let (limits, peek, max_delay_us) = (limits_to_wire(&mut spec)?, spec.peek, spec.max_delay.map(micros));
-        let idempotency_key = if peek { self.key()? } else { self.key_or_random()? };
+        let (idempotency_key, repeat) = if peek { (self.key()?, Repeat::Always) } else { self.key_of_charge()? };
         let request = v1::LimitsCheckRequest { limits, peek, max_delay_us, idempotency_key, ..options };
-        let response = self.call(request, |mut node, request| async move { node.check(request).await }).await;
+        let response =
+            self.call_with(repeat, request, |mut node, request| async move { node.check(request).await }).await;
         let response = response.map_err(|error| if peek { error.charged(false) } else { error })?;
         Ok(Checked {
             decision: decision(response.decision)?,
@@ -197,8 +228,13 @@ impl Limits {
         }
     }
 
-    fn key_or_random(&self) -> Result<String, Error> {
-        if self.idempotency_key.is_some() { self.key() } else { call::random_key() }
+    /// Returns the idempotency key of a call that charges, and when that call may be sent again.
+    fn key_of_charge(&self) -> Result<(String, Repeat), Error> {
+        Ok(match self.idempotency_key {
+            Some(_) => (self.key()?, Repeat::Always),
+            None if self.generates_keys => (call::random_key()?, Repeat::Always),
+            None => (String::new(), Repeat::IfUncharged),
+        })
     }
 }
 

@@ -4,9 +4,10 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use prost::Message as _;
 use quorate_client::limits::Limits;
-use quorate_client::{Client, ErrorKind, limit};
-use quorate_proto::trailers;
+use quorate_client::{CheckSpec, Client, ErrorKind, limit};
+use quorate_proto::{trailers, v1};
 use tokio::net::TcpListener;
 use tokio_stream::wrappers::TcpListenerStream;
 use tonic::Status;
@@ -41,20 +42,73 @@ fn with_trailer(mut status: Status, key: &'static str, value: &str) -> Status {
     status
 }
 
-#[tokio::test]
-async fn retries_share_one_generated_key_and_end_at_a_final_error() {
-    let (endpoints, received) = nodes(|number| match number {
+/// Fails the first request with an unknown outcome, the second without a charge, and the later ones for good.
+fn lost_then_refused(number: usize) -> Status {
+    match number {
         0 => with_trailer(Status::unavailable("no leader"), trailers::MAY_HAVE_CHARGED, "true"),
         1 => Status::resource_exhausted("too many calls"),
         _ => with_trailer(Status::resource_exhausted("full"), trailers::REASON, trailers::IDEMPOTENCY_FULL),
-    })
-    .await;
+    }
+}
+
+#[tokio::test]
+async fn retries_share_one_generated_key_and_end_at_a_final_error() {
+    let (endpoints, received) = nodes(lost_then_refused).await;
     for may_have_charged in [true, false] {
         let error = limits(&endpoints).check(limit("api", "alice")).await.unwrap_err();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::IdempotencyFull, may_have_charged));
     }
     let received = received.lock().unwrap();
     assert_eq!(received.iter().map(|request| *request == received[0]).collect::<Vec<_>>(), [true, true, true, false]);
+}
+
+#[tokio::test]
+async fn calls_without_generated_keys_send_none() {
+    let (endpoints, received) = nodes(|_| Status::not_found("")).await;
+    let (limits, alice) = (limits(&endpoints).without_generated_keys(), || limit("api", "alice"));
+    limits.check(alice()).await.unwrap_err();
+    limits.check_refundable(alice()).await.unwrap_err();
+    limits.permit(alice()).await.unwrap_err();
+    limits.reserve(alice(), None).await.unwrap_err();
+    limits.adjust("api", "alice", 1).await.unwrap_err();
+
+    // Each message follows gRPC's prefix of five bytes.
+    let messages: Vec<Bytes> = received.lock().unwrap().iter().map(|body| body.slice(5..)).collect();
+    let of_check = |message: &Bytes| v1::LimitsCheckRequest::decode(message.clone()).unwrap().idempotency_key;
+    let mut keys: Vec<String> = messages[..3].iter().map(of_check).collect();
+    keys.push(v1::ReserveRequest::decode(messages[3].clone()).unwrap().idempotency_key);
+    keys.push(v1::LimitsAdjustRequest::decode(messages[4].clone()).unwrap().idempotency_key);
+    assert_eq!(keys, [""; 5]);
+}
+
+#[tokio::test]
+async fn charge_without_a_key_is_retried_only_while_nothing_can_be_charged() {
+    for call in ["check", "reserve", "adjust"] {
+        let (endpoints, received) = nodes(lost_then_refused).await;
+        let limits = limits(&endpoints).without_generated_keys();
+        let run = async || {
+            let error = match call {
+                "check" => limits.check(limit("api", "alice")).await.unwrap_err(),
+                "reserve" => limits.reserve(limit("api", "alice"), None).await.unwrap_err(),
+                _ => limits.adjust("api", "alice", 1).await.unwrap_err(),
+            };
+            (error.kind(), error.may_have_charged(), received.lock().unwrap().len())
+        };
+        assert_eq!(run().await, (ErrorKind::Unavailable, true, 1), "{call}");
+        assert_eq!(run().await, (ErrorKind::IdempotencyFull, false, 3), "{call}");
+    }
+}
+
+#[tokio::test]
+async fn peeks_and_calls_with_a_handle_are_retried_without_a_key() {
+    for is_peek in [true, false] {
+        let (endpoints, received) = nodes(lost_then_refused).await;
+        let error = match is_peek {
+            true => limits(&endpoints).check(CheckSpec::from(limit("api", "alice")).peek()).await.unwrap_err(),
+            false => limits(&endpoints).refund("handle").await.unwrap_err(),
+        };
+        assert_eq!((error.kind(), received.lock().unwrap().len()), (ErrorKind::IdempotencyFull, 3));
+    }
 }
 
 #[tokio::test]

@@ -1,10 +1,10 @@
 //! [`Executor`]: sends a decoded call to the cluster as its caller, and turns the result into a response.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::response::Response;
-use http::StatusCode;
+use http::{HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
 use quorate_client::limits::{Action, Handle, Limits};
 use quorate_client::{Decision, Error, ErrorKind};
@@ -19,6 +19,9 @@ use super::options::Options;
 use super::problem::{Code, Problem};
 use super::request::Headers;
 use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, StateView};
+
+/// Marks an answer that the cluster had stored for an earlier request with the same `Idempotency-Key`.
+const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
 pub(super) struct Executor {
     cluster: Arc<dyn Cluster>,
@@ -52,9 +55,11 @@ impl Executor {
     }
 
     async fn dispatch(&self, headers: &Headers<'_>, call: Call) -> Result<Response, Problem> {
-        let limits = || self.limits(headers);
-        Ok(match call {
-            Call::Decide(check) => self.decide(headers, &check).await?,
+        // Plain checks need no `Limits`, so it is created on demand.
+        let cell = OnceLock::new();
+        let limits = || cell.get_or_init(|| self.limits(headers)).as_ref().map_err(Problem::clone);
+        let mut response = match call {
+            Call::Decide(check) => self.decide(headers, &check, limits).await?,
             Call::Refund(handle) => ok(&json!({ "changed": limits()?.refund(&handle).await? })),
             Call::Settle { handle, actual } => ok(&json!({ "changed": limits()?.settle(&handle, &actual).await? })),
             Call::Adjust { policy, key, units } => {
@@ -66,14 +71,25 @@ impl Executor {
                 ok(&RenewedView { held: renewed.held, handle: renewed.handle.as_ref().map(HandleView::new) })
             }
             Call::Release(handle) => ok(&json!({ "released": limits()?.release(&handle).await? })),
-        })
+        };
+        if cell.get().is_some_and(|limits| limits.as_ref().is_ok_and(Limits::was_replayed)) {
+            response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
+        }
+        Ok(response)
     }
 
     fn limits(&self, headers: &Headers<'_>) -> Result<Limits, Problem> {
-        Ok(headers.idempotency_key.iter().fold(self.cluster.limits(headers.token)?, Limits::idempotency_key))
+        // Generated keys would let a flood of denied requests fill the caller's memory for idempotency keys.
+        let limits = self.cluster.limits(headers.token)?.without_generated_keys();
+        Ok(headers.idempotency_key.iter().fold(limits, Limits::idempotency_key))
     }
 
-    async fn decide(&self, headers: &Headers<'_>, check: &Check) -> Result<Response, Problem> {
+    async fn decide<'a>(
+        &self,
+        headers: &Headers<'_>,
+        check: &Check,
+        limits: impl FnOnce() -> Result<&'a Limits, Problem>,
+    ) -> Result<Response, Problem> {
         let is_plain = check.kind == Kind::Peek || (check.kind == Kind::Check && headers.idempotency_key.is_none());
         let caller = if is_plain { self.callers.admit(headers.token).await? } else { self.callers.get(headers.token) };
         let batched = match &caller {
@@ -82,7 +98,7 @@ impl Executor {
         };
         let result = match batched {
             Some(result) => result.map(|decision| (decision, None)),
-            None => unary(&self.limits(headers)?, check).await,
+            None => unary(limits()?, check).await,
         };
         let responder = caller.as_ref().map_or(&self.responder, |caller| &caller.responder);
         match result {

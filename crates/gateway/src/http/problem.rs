@@ -76,7 +76,7 @@ impl Code {
 }
 
 /// The reason why a request has no result.
-#[derive(Debug, thiserror::Error)]
+#[derive(Clone, Debug, thiserror::Error)]
 #[error("{detail}")]
 pub(super) struct Problem {
     pub(super) code: Code,

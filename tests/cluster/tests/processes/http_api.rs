@@ -3,6 +3,7 @@
 use std::net::TcpListener;
 use std::process::{Child, Stdio};
 
+use futures::{StreamExt as _, stream};
 use quorate_client::Role;
 use quorate_client::admin::{Admin, NewToken};
 use quorate_tests::harness::dev::Dev;
@@ -13,6 +14,8 @@ use quorate_tests::wait::{until, until_ok};
 use serde_json::{Value, json};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+
+use crate::metrics;
 
 const EXPORTS: &str = "[[policy]]\nname = \"exports\"\nalgorithm = \"concurrency\"\nlimit = 1\nttl = \"1h\"\n";
 
@@ -58,6 +61,12 @@ impl Caller {
 
     /// Posts `body`, again after a 503 or while the port is closed. Returns the status and the response's body.
     async fn post_text(&self, path: &str, body: &str) -> (u16, String) {
+        let (head, body) = self.exchange(path, body).await;
+        (head[9..12].parse().expect("the head has a status"), body)
+    }
+
+    /// Like [`post_text`](Self::post_text), but returns the whole head.
+    async fn exchange(&self, path: &str, body: &str) -> (String, String) {
         let (length, headers) = (body.len(), &self.headers);
         let request = format!(
             "POST {path} HTTP/1.1\r\nHost: gateway\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
@@ -73,7 +82,7 @@ impl Caller {
         })
         .await;
         let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
-        (head[9..12].parse().expect("the head has a status"), body.to_owned())
+        (head.to_owned(), body.to_owned())
     }
 
     async fn post(&self, route: &str, body: &Value) -> (u16, Value) {
@@ -103,6 +112,24 @@ async fn create_token(admin: &Admin, name: &str, patterns: &[&str]) -> String {
     let mut new = NewToken::new(name, Role::Client);
     new.policies = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
     admin.token_create(new).await.expect("a token can be created").token
+}
+
+async fn replays_are_marked_and_need_their_permit(first: &Caller, second: &Caller) {
+    let take = async |caller: &Caller| {
+        let (head, body) =
+            caller.keyed("replay").exchange("/v1/permits/take", r#"{"policy":"exports","key":"replay"}"#).await;
+        let body: Value = serde_json::from_str(&body).expect("the body is JSON");
+        (head[9..12].to_owned(), head.contains("\r\nidempotent-replayed: true"), body)
+    };
+    let (status, _, granted) = take(first).await;
+    assert_eq!((status.as_str(), take(second).await), ("200", ("200".to_owned(), true, granted.clone())));
+    first.ok("permits/release", &json!({ "handle": granted["handle"] })).await;
+    let (status, is_replayed, denied) = take(second).await;
+    assert_eq!((status.as_str(), is_replayed, denied.get("handle")), ("429", true, None));
+    assert_eq!(
+        denied["detail"],
+        "the permit of exports that this request got has expired or was released; use a new idempotency key"
+    );
 }
 
 async fn handles_work_once(first: &Caller, second: &Caller, stranger: &Caller) {
@@ -164,6 +191,7 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
         let adjust = json!({ "policy": "api", "key": "dave", "units": 40 });
         assert_eq!(caller.keyed("usage-1").ok("adjust", &adjust).await["remaining"], 60);
     }
+    replays_are_marked_and_need_their_permit(&first, &second).await;
     handles_work_once(&first, &second, &gateways[0].caller(&create_token(&admin, "other", &[]).await)).await;
 
     let shop = json!({ "policy": "shop", "key": "alice" });
@@ -189,6 +217,39 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
     assert_eq!(second.keyed("\"order-17\"").ok("check", &alice).await, granted);
     assert_eq!(second.remaining("alice").await, 93);
     assert_eq!(second.keyed("order-17").refused("check", &shop).await, "409 idempotency_key_reused");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn calls_without_an_idempotency_key_leave_that_memory_empty() {
+    /// The number of tokens for which a gateway keeps a batching client.
+    const BATCHING_CLIENTS: usize = 128;
+    let (cluster, address) = metrics::planned();
+    let mut cluster = cluster.with_tls();
+    // Idempotency keys get 1 MiB, so that a hundred of them show in the gauge.
+    cluster.restart_with_flags(0, &["--memory-state-bytes=8388608".to_owned()]);
+    let admin = cluster.init(Some(1)).await;
+    apply(&admin, &yearly("api", 50)).await;
+    let (gateway, alice) = (Gateway::start(&cluster), json!({ "policy": "api", "key": "alice" }));
+    let admit = async |number| {
+        gateway.caller(&create_token(&admin, &format!("team-{number}"), &[]).await).ok("peek", &alice).await;
+    };
+    stream::iter(0..BATCHING_CLIENTS).for_each_concurrent(16, admit).await;
+    let used = async || {
+        let text = until("the node serves its metrics", || metrics::scrape(address)).await;
+        let ratio = text.lines().find_map(|line| line.strip_prefix("quorate_shard_idempotency_ratio{shard=\"1\"} "));
+        ratio.expect("the node reports the gauge").to_owned()
+    };
+
+    let late = gateway.caller(&create_token(&admin, "late", &[]).await);
+    for number in 0..150 {
+        assert_eq!(late.post("check", &alice).await.0, if number < 50 { 200 } else { 429 });
+        late.ok("adjust", &json!({ "policy": "api", "key": "bob", "units": 1 })).await;
+    }
+    assert_eq!(used().await, "0.0");
+    for number in 0..100 {
+        assert_eq!(late.keyed(&format!("call-{number}")).post("check", &alice).await.0, 429);
+    }
+    assert_ne!(used().await, "0.0", "fewer calls with a key are enough to move the gauge");
 }
 
 #[tokio::test]

@@ -12,6 +12,7 @@ use crate::formats::{unpacked, written};
 
 const ESCROW_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/escrow.tar.gz");
 const IDEMPOTENCY_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/idempotency.tar.gz");
+const SHARES_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/shares.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 
 fn encoded(entry: &LogEntry) -> Vec<u8> {
@@ -118,6 +119,76 @@ fn write_idempotency_fixture() {
     let policies = LogEntry::Policies { stamp: at, change: PolicyChange::Install(catalog) };
     write(
         IDEMPOTENCY_FIXTURE,
-        &[LogEntry::Upgrade(ShardVersion::NEWEST), policies, LogEntry::Steps { steps: vec![step] }],
+        &[LogEntry::Upgrade(ShardVersion::ESCROW), policies, LogEntry::Steps { steps: vec![step] }],
     );
+}
+
+#[test]
+fn snapshot_in_the_shares_fixture_has_its_owners_forfeits_and_reserved_records() {
+    let (_, mut restored) = verified(SHARES_FIXTURE);
+    let held = |share: MemoryShare| (share.budget, share.owner, share.held);
+    let (policy, principal) = (Owner::Policy(PolicyId(1)), Owner::Principal("token:shop".into()));
+    let shares: Vec<_> = restored.memory_shares().into_iter().map(held).collect();
+    let expected = [
+        (Budget::Keys, policy.clone(), 8),
+        (Budget::LogBytes, policy, 483),
+        (Budget::IdempotencyKeys, principal.clone(), 181),
+        (Budget::Handles, principal, 2 * 192),
+    ];
+    assert_eq!(shares, expected);
+
+    let stamp = restored.stamp();
+    restored.apply_entry(Term(2), Index(99), &LogEntry::Forfeit { stamp }, false).expect("the entry is valid");
+    let remaining = |(policy, key)| {
+        let policy = PolicyId(policy);
+        restored.key_status(stamp, policy, fingerprint(policy, key)).expect("the policy is installed").remaining
+    };
+    // An override, a refunded charge, and unused keys under the policy that has forfeited and the one that just has.
+    assert_eq!([(1, 0), (1, 1), (1, 99), (2, 99)].map(remaining), [900, 89, 90, 90]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/shares.tar.gz"]
+fn write_shares_fixture() {
+    let (policy, stamp, ttl) = (PolicyId(1), Stamp(1_000_000), Micros(60_000_000));
+    let window = |id| Policy { id, ..Policy::new(id.to_string(), Algorithm::FixedWindow { limit: 100, window: ttl }) };
+    let (ids, mut options) = ([policy, PolicyId(2)], PolicyOptions::default());
+    options.escrow = Some(Portion::Ppm(100_000));
+    let set = PolicySet { version: PolicyVersion(1), policies: ids.map(window).to_vec() };
+    let change = PolicyChange::Install(PolicyCatalog::new(set, ids.map(|id| (id, options.clone()))));
+    let check = |key| {
+        let limit = Limit { policy, key: fingerprint(policy, key), cost: Cost::ONE };
+        Command::Check(Check { limits: [limit].into(), ..Check::default() })
+    };
+    let owned = |number: u8, retention, command: &Command, edit: &dyn Fn(&mut RecordOptions)| {
+        let mut options = RecordOptions::new("token:shop");
+        edit(&mut options);
+        let operation = IdempotencyKey::new([number * 31; 16], [number; 16], retention).wrap(Item::Command(command));
+        operation.expect("the command can be wrapped").with_record_options(options)
+    };
+    let mut value = Override::new("big");
+    value.limit = Some(1_000);
+    let grant = Receipt { shard: ShardId(1), term: Term(1), index: Index(3), place: 2, stamp };
+    let charges = [Charge { policy, key: fingerprint(policy, 1), cost: Cost::ONE, mark: None }].into();
+    let refund = Command::Refund { receipt: grant.position(), at: stamp, charges };
+    let operations = [
+        Operation::SetOverride { policy, key: fingerprint(policy, 0), value: value.into(), top_up: false },
+        owned(1, Retention::Key, &check(1), &|options| options.reserve = Some(ttl)),
+        owned(2, Retention::Key, &check(1), &|options| (options.reserve, options.transient) = (Some(ttl), true)),
+        owned(3, Retention::Handle(stamp.saturating_add(ttl)), &refund, &|options| options.follow(&grant)),
+    ];
+    // The bound leaves the policy a share of 8 keys, which these checks exceed.
+    let commands = [Command::Bounds(Bounds { keys: 9, ..Bounds::default() })].into_iter().chain((2..12).map(check));
+    let group = CommandGroup { frame: None, commands: (4..).zip(commands).collect() };
+    let log = [
+        LogEntry::Upgrade(ShardVersion::SHARES),
+        LogEntry::Policies { stamp, change },
+        LogEntry::Steps {
+            steps: vec![Step::new(stamp, group, false).with_operations((0..).zip(operations).collect())],
+        },
+        LogEntry::OpenEscrowFor { stamp, policies: vec![policy] },
+        LogEntry::Forfeit { stamp },
+        LogEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
+    ];
+    write(SHARES_FIXTURE, &log);
 }
