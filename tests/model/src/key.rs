@@ -7,6 +7,7 @@ use num_bigint::BigInt;
 use quorate_core::{Mode, Override};
 
 use crate::charge::Charge;
+use crate::escrow::Escrow;
 use crate::limiter::Limiter;
 use crate::numbers::Time;
 use crate::rule::Rule;
@@ -146,11 +147,29 @@ impl Key {
         starts
     }
 
-    /// Charges a forfeit of at most `escrow` units, unless the key is unlimited.
-    pub fn forfeit(&mut self, escrow: u64) {
+    /// Charges a forfeit of at most the key's units of `escrow`, unless the key is unlimited.
+    pub fn forfeit(&mut self, escrow: Escrow) {
         if self.mode(Mode::Enforce) != Mode::Disabled {
-            self.usage.forfeit(self.now, escrow);
+            self.usage.forfeit(self.now, escrow.units(self.policy, self.rule()));
         }
+    }
+
+    /// Returns whether a leader may open `escrow`, if this is the state of the policy's unused keys: they must have
+    /// something left, and be short of at most two escrows.
+    pub fn allows_opening(&self, escrow: Escrow) -> bool {
+        let shortfall = self.limit() - self.remaining();
+        self.is_new() || (shortfall < self.limit() && shortfall <= (2 * escrow.units(self.policy, self.rule())).into())
+    }
+
+    /// Makes the key start again as `unused`, the state of its policy's unused keys. Unlike a reset, an eviction voids
+    /// no charge.
+    pub fn evict(&mut self, unused: &Key) {
+        *self = Key { epoch: self.epoch, ..unused.clone() };
+    }
+
+    /// Returns whether the key has the same usage as `other`.
+    pub fn has_usage_of(&self, other: &Key) -> bool {
+        self.usage == other.usage || (self.usage.is_new() && other.usage.is_new())
     }
 
     /// Returns whether refunding `charge` must do nothing, because of a reset or a change of the effective algorithm,

@@ -16,7 +16,8 @@
 //! assert!(!key.grants(1, None) && key.idle_until(120).grants(1, None));
 //! ```
 //!
-//! A [`Key`] adds what outlasts a rule: policy changes, an override, a block, and which charges are void.
+//! A [`Key`] adds what outlasts a rule: policy changes, an override, a block, and which charges are void. An
+//! [`Escrow`] gives the size of its forfeits.
 //!
 //! [`history`] runs random events through a shard and the model and compares them, with choices from [`random`] and the
 //! shard wrapped by [`subject`]. [`log_generator`] generates random shard logs for tests that need no model.
@@ -24,6 +25,7 @@
 mod buckets;
 mod calendar;
 mod charge;
+mod escrow;
 pub mod history;
 mod key;
 mod limiter;
@@ -37,6 +39,7 @@ mod windows;
 
 pub use calendar::{Calendar, ZONES};
 pub use charge::Charge;
+pub use escrow::Escrow;
 pub use key::Key;
 pub use limiter::Limiter;
 pub use numbers::Time;

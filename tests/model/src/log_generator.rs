@@ -228,6 +228,22 @@ impl LogGenerator {
         (term, index, entry)
     }
 
+    /// Like [`next_escrow_entry`](Self::next_escrow_entry), but upgrades the shard to [`ShardVersion::SHARES`] at a
+    /// random point. From then on, most openings name their policies, in any order and also unknown ones.
+    pub fn next_shares_entry(&mut self, shard: &Shard) -> (Term, Index, LogEntry) {
+        let (term, index, entry) = self.next_escrow_entry(shard);
+        let has_shares = shard.version() >= ShardVersion::SHARES;
+        let entry = match entry {
+            _ if !has_shares && self.rng.one_in(25) => LogEntry::Upgrade(ShardVersion::SHARES),
+            LogEntry::OpenEscrow { stamp } if has_shares && !self.rng.one_in(5) => {
+                let policies = (0..self.rng.below(12)).map(|_| PolicyId(1 + self.rng.below(11) as u32)).collect();
+                LogEntry::OpenEscrowFor { stamp, policies }
+            }
+            entry => entry,
+        };
+        (term, index, entry)
+    }
+
     fn policy_change(&mut self, old: &PolicyCatalog) -> PolicyChange {
         let (mut set, mut all_options) = (self.set(), Vec::new());
         for policy in &mut set.policies {

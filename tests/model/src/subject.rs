@@ -4,8 +4,8 @@
 
 use quorate_core::{
     Amendment, Answer, Charge, Check, Command, CommandGroup, Cost, Decision, Fingerprint, HashRange, Index, KeyStatus,
-    Limit, LogEntry, Micros, Operation, Policy, PolicyCatalog, PolicyChange, PolicyOptions, PolicySet, PolicyVersion,
-    Position, Shard, ShardId, ShardVersion, Stamp, Step, Term,
+    Limit, LogEntry, Micros, Operation, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicyOptions, PolicySet,
+    PolicyVersion, Position, Shard, ShardId, ShardVersion, Stamp, Step, Term,
 };
 
 /// One limit of a check: the policy index, the key index, the cost, and the limit that the caller brings.
@@ -80,16 +80,26 @@ impl Subject {
         self.shard.key_status(t, policies[policy].id, fingerprint(policy, key)).unwrap()
     }
 
-    /// Upgrades the shard to the version that has policy options and operations.
-    pub fn upgrade(&mut self) {
-        self.apply_entry(&LogEntry::Upgrade(ShardVersion::ESCROW));
+    /// Raises the shard to `version`, unless it is already there.
+    pub fn upgrade(&mut self, version: ShardVersion) {
+        self.apply_entry(&LogEntry::Upgrade(version));
     }
 
-    /// Opens the escrow and forfeits it at `stamp`.
+    /// Opens the escrow of `policies`, or of all, at `stamp`.
+    pub fn open_escrow(&mut self, stamp: Stamp, policies: Option<Vec<PolicyId>>) {
+        let entry =
+            policies.map_or(LogEntry::OpenEscrow { stamp }, |policies| LogEntry::OpenEscrowFor { stamp, policies });
+        assert_eq!(self.apply_entry(&entry), [Answer::Done]);
+    }
+
+    /// Returns whether the shard lets a leader open the escrow of `policy` at `stamp`.
+    pub fn may_open_escrow(&self, stamp: Stamp, policy: PolicyId) -> bool {
+        self.shard.may_open_escrow(stamp, policy)
+    }
+
+    /// Forfeits the open escrow at `stamp`.
     pub fn forfeit(&mut self, stamp: Stamp) {
-        for entry in [LogEntry::OpenEscrow { stamp }, LogEntry::Forfeit { stamp }] {
-            assert_eq!(self.apply_entry(&entry), [Answer::Done]);
-        }
+        assert_eq!(self.apply_entry(&LogEntry::Forfeit { stamp }), [Answer::Done]);
     }
 
     /// Installs `policies` at `t`, as an amendment if that is smaller than the full set. Once the shard is upgraded,
@@ -110,7 +120,7 @@ impl Subject {
     }
 
     /// Replaces the shard with one restored from its snapshot.
-    fn restart(&mut self) {
+    pub fn restart(&mut self) {
         let mut bytes = Vec::new();
         self.shard.capture().write(&mut bytes).unwrap();
         let restored = Shard::restore(&mut bytes.as_slice()).unwrap();

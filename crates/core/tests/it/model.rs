@@ -96,6 +96,8 @@ fn forfeits_under_each_algorithm() {
         let history = |seed| History::new(Random::new(seed), &[kind], false).with_escrow();
         let tally = run_histories("forfeits_under_each_algorithm", history);
         assert!(tally.forfeits * 20 > tally.events, "{kind:?}: {tally:?}");
+        let is_one_seed = std::env::var_os("QUORATE_SEED").is_some();
+        assert!(is_one_seed || (tally.spared > 50 && tally.forfeits_across_upgrade > 5), "{kind:?}: {tally:?}");
     }
 }
 

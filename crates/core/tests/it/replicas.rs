@@ -46,13 +46,13 @@ fn run(seed: u64, batches: u64, keys: u64) {
     assert!(snapshot(&restored) == snapshot(&leader), "snapshots differ at the end of seed {seed}");
 }
 
-/// The follower is replaced by its own snapshot every few entries.
+/// The follower is replaced by its own snapshot every few entries. The shards are upgraded on the way.
 fn run_with_escrow(seed: u64, keys: u64) {
     let mut generator = LogGenerator::new(seed, keys);
     let new = || Shard::new(ShardId(1), HashRange::WHOLE);
     let (mut leader, mut follower) = (new(), new());
     for at in 0..300 {
-        let (term, index, entry) = generator.next_escrow_entry(&leader);
+        let (term, index, entry) = generator.next_shares_entry(&leader);
         let mut bytes = vec![];
         entry.encode(&mut bytes);
         assert_eq!(LogEntry::decode(&bytes).as_ref(), Ok(&entry));

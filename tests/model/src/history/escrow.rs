@@ -3,14 +3,15 @@
 //! The model charges every key at the forfeit itself. The shard does so lazily, and keeps one default state for the
 //! keys that it does not store.
 
-use quorate_core::{Mode, Portion, caps};
+use quorate_core::{Mode, PolicyId, Portion, ShardVersion, caps};
 
 use super::{History, KEYS, Tally, max_burst};
+use crate::escrow::Escrow;
 
 impl History {
     /// Gives the policies an escrow, and adds forfeits to the history's events.
     pub fn with_escrow(mut self) -> Self {
-        self.subject.upgrade();
+        self.allow_options();
         self.has_escrow = true;
         for policy in 0..self.policies.len() {
             self.options[policy].escrow = self.random_escrow(policy);
@@ -47,20 +48,36 @@ impl History {
         self.install(policy);
     }
 
+    /// Opens the escrow, of random policies if the version allows that, and forfeits it. Sometimes upgrades or restarts
+    /// the shard in between.
     fn forfeit(&mut self, tally: &mut Tally) {
-        self.trace.push(format!("{} forfeit", self.now));
+        let is_per_key = self.version >= ShardVersion::SHARES;
+        let named: Option<Vec<PolicyId>> = (is_per_key && !self.random.one_in(4))
+            .then(|| self.policies.iter().map(|policy| policy.id).filter(|_| !self.random.one_in(4)).collect());
+        self.trace.push(format!("{} open and forfeit {named:?}", self.now));
+        self.subject.open_escrow(self.t(), named.clone());
+        if !is_per_key && self.random.one_in(30) {
+            tally.forfeits_across_upgrade += 1;
+            self.upgrade(ShardVersion::SHARES);
+        }
+        if self.random.one_in(8) {
+            self.subject.restart();
+        }
         tally.forfeits += 1;
         self.subject.forfeit(self.t());
         for at in 0..self.policies.len() {
-            let policy = &self.policies[at];
-            let escrow = match self.options[at].escrow.filter(|_| policy.mode != Mode::Disabled) {
-                Some(Portion::Units(units)) => units,
-                Some(Portion::Ppm(ppm)) => (max_burst(&policy.algorithm) * u64::from(ppm)).div_ceil(1_000_000),
-                _ => 0,
-            };
+            let (id, mode) = (self.policies[at].id, self.policies[at].mode);
+            let size = self.options[at].escrow.filter(|_| mode != Mode::Disabled);
+            let escrow = size.map(|size| Escrow { size, is_per_key });
+            let is_open = named.as_ref().is_none_or(|named| named.contains(&id));
+            tally.spared += u64::from(escrow.is_some() && !is_open);
             for key in 0..=KEYS {
-                self.keys[at][key].forfeit(escrow);
+                escrow.filter(|_| is_open).into_iter().for_each(|escrow| self.keys[at][key].forfeit(escrow));
                 self.compare_key(at, key);
+            }
+            if let Some(escrow) = escrow.filter(|_| is_per_key && max_burst(&self.policies[at].algorithm) > 0) {
+                let may_open = self.keys[at][KEYS].allows_opening(escrow);
+                assert_eq!(self.subject.may_open_escrow(self.t(), id), may_open, "the next opening of p{at}");
             }
         }
     }

@@ -12,7 +12,9 @@ mod escrow;
 mod operations;
 mod options;
 
-use quorate_core::{Algorithm, Cost, Micros, Mode, Policy, PolicyId, PolicyOptions, Position, Stamp, caps};
+use quorate_core::{
+    Algorithm, Cost, Micros, Mode, Policy, PolicyId, PolicyOptions, Position, ShardVersion, Stamp, caps,
+};
 
 use crate::charge::Charge;
 use crate::key::Key;
@@ -56,6 +58,10 @@ pub struct Tally {
     pub debts: u64,
     /// Forfeits.
     pub forfeits: u64,
+    /// Policies with an escrow that a forfeit spared, because the opening did not name them.
+    pub spared: u64,
+    /// Forfeits of an escrow that was opened before the shard's upgrade.
+    pub forfeits_across_upgrade: u64,
     /// Overrides set or removed.
     pub overrides: u64,
     /// Overrides that ended while their key had usage.
@@ -96,6 +102,8 @@ pub struct History {
     has_escrow: bool,
     /// Whether policies get the other options, and the events include overrides, adjustments and renewals.
     has_operations: bool,
+    /// The version to which the history has raised the shard.
+    version: ShardVersion,
     keys: Vec<Vec<Key>>,
     now: i64,
     /// The stamp for the next entry: equal to `now`, or earlier if the clock has stepped back.
@@ -161,6 +169,7 @@ impl History {
             policies,
             has_escrow: false,
             has_operations: false,
+            version: ShardVersion::FIRST,
             keys,
             now,
             stamp: now,
@@ -224,6 +233,20 @@ impl History {
             key.pass(self.now.into());
             tally.overrides_ended += u64::from(was_used && had_override && key.overridden().is_none());
             tally.calendar_resets += u64::from(was_used && key.is_new() && matches!(key.rule(), Rule::Calendar { .. }));
+        }
+    }
+
+    fn upgrade(&mut self, version: ShardVersion) {
+        self.trace.push(format!("{} upgrade to version {version}", self.now));
+        self.version = self.version.max(version);
+        self.subject.upgrade(version);
+    }
+
+    /// Raises the shard to a random version that has policy options, unless it already has one.
+    fn allow_options(&mut self) {
+        if self.version < ShardVersion::ESCROW {
+            let version = self.random.pick(&[ShardVersion::ESCROW, ShardVersion::SHARES]);
+            self.upgrade(version);
         }
     }
 

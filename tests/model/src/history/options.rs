@@ -12,7 +12,7 @@ impl History {
     /// Gives the policies calendars, callers' limits, blocks and concurrency at random, and adds overrides, adjustments
     /// and renewals to the history's events. Call it before [`with_escrow`](Self::with_escrow).
     pub fn with_operations(mut self) -> Self {
-        self.subject.upgrade();
+        self.allow_options();
         self.has_operations = true;
         self.now = self.now.min(LATEST_WITH_OPERATIONS);
         for policy in 0..self.policies.len() {

@@ -1,0 +1,42 @@
+//! The reference model of an escrow's size.
+
+use quorate_core::Portion;
+
+use crate::rule::Rule;
+
+/// A policy's escrow, as one opening fixes it.
+///
+/// ```
+/// use quorate_core::Portion;
+/// use quorate_law::{Escrow, Rule};
+/// let [policy, key] = [10_000, 90].map(|limit| Rule::FixedWindow { limit, window: 60 });
+/// let units = |is_per_key| Escrow { size: Portion::Ppm(50_000), is_per_key }.units(policy, key);
+/// assert_eq!([units(true), units(false)], [5, 500]);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Escrow {
+    /// The policy's `escrow`.
+    pub size: Portion,
+    /// Whether a percentage refers to each key's own limit or capacity, as in an escrow that was opened at version 4 or
+    /// later. Otherwise it refers to the policy's.
+    pub is_per_key: bool,
+}
+
+impl Escrow {
+    /// Returns the units of a key with the effective rule `key`, under a policy with the rule `policy`.
+    pub fn units(self, policy: Rule, key: Rule) -> u64 {
+        let whole = match if self.is_per_key { key } else { policy } {
+            Rule::FixedWindow { limit, .. }
+            | Rule::SlidingLog { limit, .. }
+            | Rule::SlidingCounter { limit, .. }
+            | Rule::Calendar { limit, .. } => limit,
+            Rule::TokenBucket { capacity, .. } => capacity,
+            Rule::LeakyBucket { .. } | Rule::Concurrency { .. } => return 0,
+        };
+        match self.size {
+            Portion::Units(units) => units,
+            Portion::Ppm(ppm) => (whole * u64::from(ppm)).div_ceil(1_000_000),
+            other => panic!("the model does not know the size {other:?}"),
+        }
+    }
+}
