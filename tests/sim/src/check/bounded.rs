@@ -12,10 +12,12 @@ use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
 use quorate_core::{Command, ShardId};
+use quorate_node::caps::{MEMORY_BYTES_PER_KEY, SESSION_MIN_BYTES};
 use quorate_proto::v1::ReplicaStatus;
 
 use super::whole::Whole;
 use super::{CheckResult, Entry, Logs};
+use crate::workload::flood::TABLE_KEYS;
 use crate::workload::history::{Op, Outcome};
 
 /// The number of polls, about ten seconds, within which an overdue purge or snapshot must happen.
@@ -60,6 +62,10 @@ const ENTRY_OVERHEAD_BYTES: u64 = 1 << 10;
 /// Upper bounds on the snapshot bytes per key and per session.
 const KEY_BYTES: u64 = 64;
 const SESSION_BYTES: u64 = 1 << 10;
+/// The snapshot bytes per percent in use of the smallest budgets for idempotency keys and handles, and of the budget
+/// for logs in a flood. No run uses a whole percent of the default budgets.
+const RECORD_BYTES_PER_PERCENT: u64 = 2 * SESSION_MIN_BYTES / 100;
+const LOG_BYTES_PER_PERCENT: u64 = TABLE_KEYS * MEMORY_BYTES_PER_KEY / 4 / 100;
 /// An upper bound on the unapplied entries of a replica that is keeping up.
 const MAX_UNAPPLIED: u64 = 32;
 
@@ -79,7 +85,11 @@ impl GrowthCheck {
         let (snapshot, size) = (replica.snapshot_index, replica.log_bytes + ENTRY_OVERHEAD_BYTES * entries);
         let least = self.since.filter(|(before, _)| *before == snapshot).map_or(size, |(_, least)| least.min(size));
         self.since = Some((snapshot, least));
-        let is_too_large = size - least > LOG_SLACK_BYTES + KEY_BYTES * replica.keys + SESSION_BYTES * replica.sessions;
+        let state_bytes = KEY_BYTES * replica.keys
+            + SESSION_BYTES * replica.sessions
+            + RECORD_BYTES_PER_PERCENT * u64::from(replica.idempotency_percent)
+            + LOG_BYTES_PER_PERCENT * u64::from(replica.sliding_logs_percent);
+        let is_too_large = size - least > LOG_SLACK_BYTES + state_bytes;
         // A snapshot can cover only committed entries, so the deadline does not run while many entries are unapplied.
         if is_too_large && replica.last_index > replica.applied_index + MAX_UNAPPLIED {
             return Ok(());

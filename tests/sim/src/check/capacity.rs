@@ -1,49 +1,147 @@
-//! Compares a shard's usage with its bounds, for the [`bounded`](super::bounded) checker.
+//! Compares a shard's usage with its bounds and each owner's with its share, for the [`bounded`](super::bounded)
+//! checker. It takes the usage from the shard, and the thresholds from the semantics.
 
-use quorate_core::{Algorithm, Command, Limit, Shard};
+use std::collections::{BTreeMap, BTreeSet};
 
-use super::{CheckResult, Step};
+use quorate_core::{Algorithm, Answer, Applied, Budget, Command, Operation, Owner, PolicyId, Shard, ShardVersion};
 
-/// A generous bound on the bytes by which one check may push the sliding logs over their memory budget.
-const SLIDING_LOG_SLACK_BYTES: u64 = 1 << 10;
+use super::whole::Full;
+use super::{CheckResult, Entry, named_keys};
+
+/// A generous bound on the bytes that one charge adds to a sliding log, or one operation to the idempotency records.
+/// A shard only estimates them beforehand, so it may exceed a bound or share by this much.
+const SLACK_BYTES: u64 = 1 << 10;
+/// The most that an owner may hold, as a multiple of what stays free.
+const HELD_PER_FREE: u64 = 8;
 
 /// Checks that the shard's usage is within its bounds.
 pub fn within_bounds(shard: &Shard) -> CheckResult {
-    let (usage, bounds) = (shard.usage(), shard.bounds());
+    let (usage, records, bounds) = (shard.usage(), shard.idempotency_usage(), shard.bounds());
     let is_within = usage.keys + usage.resets <= bounds.keys
-        && usage.log_bytes <= bounds.log_bytes + SLIDING_LOG_SLACK_BYTES
+        && usage.log_bytes <= bounds.log_bytes + SLACK_BYTES
         && usage.sessions <= bounds.sessions
-        && usage.session_bytes <= bounds.session_bytes;
-    if is_within { Ok(()) } else { Err(format!("the shard's usage {usage:?} exceeds its bounds {bounds:?}")) }
+        && usage.session_bytes <= bounds.session_bytes
+        && records.key_bytes.max(records.handle_bytes) <= bounds.session_bytes + SLACK_BYTES;
+    if is_within {
+        Ok(())
+    } else {
+        Err(format!("the shard's usage {usage:?}, {records:?} exceeds its bounds {bounds:?}"))
+    }
 }
 
-/// Returns whether the shard certainly has capacity for everything that `steps` can add, so that it must neither reject
-/// nor evict a key. Returns false if in doubt.
-pub fn fits(shard: &Shard, steps: &[Step<'_>]) -> bool {
-    let grows_log = |limit: &Limit| {
-        let policy = shard.policies().get(limit.policy);
-        policy.is_none_or(|policy| matches!(policy.algorithm, Algorithm::SlidingLog { .. }))
-    };
-    let usage = shard.usage();
-    let mut keys = usage.keys + usage.resets;
-    for (_, command, operation) in steps.iter().flat_map(Step::items) {
-        match command {
-            _ if operation.is_some() => return false,
-            Command::Check(check) if !check.limits.iter().any(grows_log) => keys += check.limits.len() as u64,
-            Command::Tick | Command::Refund { .. } | Command::Reset { .. } => {}
-            Command::OpenSession | Command::OpenNextSession | Command::CloseSession(_) => {}
-            // Other commands may grow sliding logs or change the bounds.
-            _ => return false,
+/// The use of a shard's budgets at one moment.
+pub struct Room {
+    has_shares: bool,
+    /// The use by all owners, and the bound, of each budget.
+    totals: BTreeMap<Budget, (u64, u64)>,
+    held: BTreeMap<(Budget, Owner), u64>,
+    /// The policies whose plain checks take no log bytes.
+    without_log: BTreeSet<PolicyId>,
+    evicted: u64,
+}
+
+impl Room {
+    /// Reads the usage of `shard`.
+    pub fn of(shard: &Shard) -> Room {
+        let (usage, records, bounds) = (shard.usage(), shard.idempotency_usage(), shard.bounds());
+        let totals = [
+            (Budget::Keys, (usage.keys + usage.resets, bounds.keys)),
+            (Budget::LogBytes, (usage.log_bytes, bounds.log_bytes)),
+            (Budget::IdempotencyKeys, (records.key_bytes, bounds.session_bytes)),
+            (Budget::Handles, (records.handle_bytes, bounds.session_bytes)),
+        ];
+        let without_log =
+            shard.policies().policies.iter().filter(|it| !matches!(it.algorithm, Algorithm::SlidingLog { .. }));
+        Room {
+            has_shares: shard.version() >= ShardVersion::SHARES,
+            totals: totals.into(),
+            held: shard.memory_shares().into_iter().map(|share| ((share.budget, share.owner), share.held)).collect(),
+            without_log: without_log.map(|policy| policy.id).collect(),
+            evicted: usage.evicted,
         }
     }
-    keys <= shard.bounds().keys
+
+    /// Returns whether the shard divides its budgets into shares.
+    pub fn has_shares(&self) -> bool {
+        self.has_shares
+    }
+
+    /// Returns whether an owner that holds `held` of `budget` may take `more`.
+    fn allows(&self, budget: Budget, held: u64, more: u64) -> bool {
+        let (used, bound) = self.totals[&budget];
+        bound.checked_sub(used + more).is_some_and(|free| !self.has_shares || held + more <= HELD_PER_FREE * free)
+    }
+
+    fn held_by(&self, budget: Budget, owner: Owner) -> u64 {
+        self.held.get(&(budget, owner)).copied().unwrap_or(0)
+    }
+
+    /// Returns whether `policy` certainly has the memory for a plain charge, if the shard gets `charges` in all.
+    pub fn admits(&self, policy: PolicyId, charges: u64) -> bool {
+        let allows = |budget, more| self.allows(budget, self.held_by(budget, Owner::Policy(policy)), more);
+        allows(Budget::Keys, charges)
+            && (self.without_log.contains(&policy) || allows(Budget::LogBytes, charges * SLACK_BYTES))
+    }
+
+    /// Returns whether the table certainly has the memory for everything that `entry` can add.
+    fn fits(&self, entry: &Entry) -> bool {
+        let mut policies = Vec::new();
+        for (command, operation) in entry.items() {
+            match command {
+                _ if operation.is_some() => return false,
+                Command::Check(check) => policies.extend(check.limits.iter().map(|limit| limit.policy)),
+                Command::Tick | Command::Refund { .. } | Command::Reset { .. } => {}
+                Command::OpenSession | Command::OpenNextSession | Command::CloseSession(_) => {}
+                // Other commands may take log bytes under any policy, or change the bounds.
+                _ => return false,
+            }
+        }
+        policies.iter().all(|policy| self.admits(*policy, policies.len() as u64))
+    }
+}
+
+/// Checks an entry that took a shard from `before` to `after`, gave the answers `applied`, and found `full` what it
+/// refused.
+pub fn check_entry(before: &Room, after: &Room, entry: &Entry, applied: &Applied, full: &[Full]) -> CheckResult {
+    if (full.contains(&Full::Table) || after.evicted > before.evicted) && before.fits(entry) {
+        return Err("a key was rejected or evicted although the table had capacity for the whole batch".to_owned());
+    }
+    let items = entry.items();
+    for (pool, budget) in [(Full::IdempotencyKeys, Budget::IdempotencyKeys), (Full::Handles, Budget::Handles)] {
+        let (used, _) = before.totals[&budget];
+        if full.contains(&pool) && before.allows(budget, used, items.len() as u64 * SLACK_BYTES) {
+            return Err(format!("a command was refused although the budget {budget:?} had only {used} bytes in use"));
+        }
+    }
+    let takes_free_space = |(command, operation): &(Command, Option<&Operation>)| {
+        matches!(command, Command::Reset { .. }) || matches!(operation, Some(Operation::SetOverride { .. }))
+    };
+    let is_degraded =
+        applied.groups.iter().flatten().any(|it| matches!(&it.answer, Answer::Decision(it) if it.degraded));
+    if !before.has_shares || is_degraded || items.iter().any(takes_free_space) {
+        return Ok(());
+    }
+    let policies: BTreeSet<PolicyId> = items.iter().flat_map(|(it, _)| named_keys(it)).map(|key| key.0).collect();
+    for ((budget, owner), held) in &after.held {
+        let (used, bound) = after.totals[budget];
+        // If several policies grew, each may have seen the space that the others took after it.
+        let is_alone = matches!(owner, Owner::Policy(policy) if policies.iter().eq([policy]));
+        let slack = if *budget == Budget::Keys { 0 } else { SLACK_BYTES };
+        let free = (bound + slack).saturating_sub(if is_alone { used } else { *held });
+        if *held > before.held_by(*budget, owner.clone()) && *held > HELD_PER_FREE * free {
+            return Err(format!(
+                "{owner:?} grew to {held} of the budget {budget:?}, of which {used} of {bound} is in use"
+            ));
+        }
+    }
+    Ok(())
 }
 
 #[cfg(test)]
 mod tests {
     use quorate_core::{
-        Bounds, Check, CommandGroup, Cost, Fingerprint, Index, Micros, Policy, PolicyId, PolicySet, PolicyVersion,
-        ShardId, Stamp, Term,
+        Batch, Bounds, Check, CommandGroup, Cost, Fingerprint, Index, Limit, LogEntry, Micros, Policy, PolicySet,
+        PolicyVersion, ShardId, Stamp, Term,
     };
 
     use super::*;
@@ -74,18 +172,37 @@ mod tests {
         assert!(within_bounds(&filled(1)).unwrap_err().contains("keys: 2"));
     }
 
+    fn entry(commands: &[Command]) -> Entry {
+        let groups = vec![CommandGroup { frame: None, commands: (0..).zip(commands.iter().cloned()).collect() }];
+        let proposal = Some(LogEntry::Batch(ShardVersion::FIRST, Batch { stamp: Stamp(1), groups }));
+        Entry { term: 1, proposal, observed_at: 0 }
+    }
+
     #[test]
     fn batch_fits_only_if_capacity_is_certain() {
-        let fits = |keys, commands: &[Command]| {
-            let commands = (0..).zip(commands.iter().cloned()).collect();
-            fits(
-                &filled(keys),
-                &[Step { stamp: 1, group: &CommandGroup { frame: None, commands }, operations: &[], early: false }],
-            )
-        };
+        let fits = |keys, commands: &[Command]| Room::of(&filled(keys)).fits(&entry(commands));
         assert!(fits(3, &[check(1, 3)]));
         assert!(!fits(2, &[check(1, 3)]) && !fits(3, &[check(1, 3), check(1, 4)]));
-        assert!(!fits(3, &[check(2, 3)]), "a sliding log may exceed the memory budget for logs");
         assert!(!fits(3, &[Command::Bounds(Bounds::default()), check(1, 3)]), "new bounds may lower the capacity");
+        let mut room = Room::of(&filled(3));
+        room.totals.insert(Budget::LogBytes, (0, SLACK_BYTES - 1));
+        assert!(room.fits(&entry(&[check(1, 3)])) && !room.fits(&entry(&[check(2, 3)])), "a log needs bytes too");
+    }
+
+    #[test]
+    fn policy_that_grows_past_its_share_is_a_violation() {
+        let room = |held, others| {
+            let mut room = Room { has_shares: true, ..Room::of(&filled(90)) };
+            room.totals.insert(Budget::Keys, (held + others, 90));
+            room.held.insert((Budget::Keys, Owner::Policy(PolicyId(1))), held);
+            room
+        };
+        let grows = |from, to, others| {
+            check_entry(&room(from, others), &room(to, others), &entry(&[check(1, 3)]), &Applied::default(), &[])
+                .is_ok()
+        };
+        assert!(grows(79, 80, 0) && !grows(80, 81, 0));
+        assert!(grows(7, 8, 81) && !grows(8, 9, 81));
+        assert!(grows(85, 85, 0), "state from before the upgrade stays");
     }
 }

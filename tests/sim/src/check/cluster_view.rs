@@ -18,9 +18,13 @@ use crate::workload::policies::LEASED;
 pub type Committed = HashMap<(ShardId, Position), Position>;
 
 /// Looks up each unlogged decision among the early steps of its shard's log. Adds those that are not there to the
-/// replay if they are grants or peeks, and points the log's refunds of the others to their place in the log.
-pub fn locate_early_answers(traffic: &Traffic, replays: &mut BTreeMap<ShardId, Replay>) -> Committed {
-    let mut committed = Committed::new();
+/// replay if they are grants or peeks, and points the log's refunds of the others to their place in the log. Returns
+/// those places together with the ones that are already `committed`.
+pub fn locate_early_answers(
+    traffic: &Traffic,
+    replays: &mut BTreeMap<ShardId, Replay>,
+    mut committed: Committed,
+) -> Committed {
     for ((shard, position), exchange) in &traffic.unlogged {
         let Some(replay) = replays.get_mut(shard) else { continue };
         let Receipt { term, stamp, .. } = exchange.receipt;

@@ -2,18 +2,20 @@
 //!
 //! It judges every early grant that a node sent, whether or not the grant reached its caller or the log:
 //!
-//! - The grant's term had a committed, open escrow, and the grant's time is within the committed horizon.
-//! - The key's uncommitted early grants, including this one, add up to at most its escrow.
+//! - The grant's term had a committed escrow that was open for the policy, and the grant's time is within the committed
+//!   horizon.
+//! - The key's uncommitted early grants, including this one, add up to at most its own escrow.
 //! - No uncommitted command gave allowance back to the key or changed its override.
 //! - The key has no override with an end.
 //! - The grant is committed before the escrow closes, or a forfeit follows it in time.
 //!
 //! [`never_over`](super::never_over) compares the committed grants and the forfeits' charges with the reference model,
-//! and checks that the lost grants exceed no limit.
+//! and checks that the lost grants exceed no limit. [`forfeits`](super::forfeits) bounds what unused keys lose.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use quorate_core::{Command, Fingerprint, Index, Limit, Operation, Position, ShardId};
+use quorate_core::{Command, Fingerprint, Index, Limit, Operation, Override, Position, ShardId};
+use quorate_law::Rule;
 
 use super::cluster_view::Committed;
 use super::periods::Period;
@@ -66,15 +68,20 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
         if let Some((position, _)) = before.find(|(at, (_, it))| gives_back(it, replay.operations.get(at), *key)) {
             return Err(format!("the uncommitted command at {position:?} gives allowance back to the key"));
         }
-        if let Some(until) = override_end(replay, uncommitted, *key).filter(|until| *until > at) {
-            return Err(format!("the key has an override that ends at {until}"));
+        let overridden = last_override(replay, uncommitted, *key).filter(|it| it.until.is_none_or(|end| end.0 > at));
+        if let Some(until) = overridden.and_then(|value| value.until) {
+            return Err(format!("the key has an override that ends at {}", until.0));
         }
         let grants = granted.entry((period.opened, *key)).or_default();
         grants.retain(|(index, _)| *index > applied);
         grants.push((end.index.0, cost.get()));
         let units: u64 = grants.iter().map(|(_, cost)| cost).sum();
         let catalog = replay.catalog_at(uncommitted);
-        let escrow = catalog.get(*policy).map_or(0, |it| catalog.options(*policy).escrow_units(&it.algorithm));
+        let Some((installed, escrow)) = catalog.get(*policy).zip(period.escrow(&catalog, *policy)) else {
+            return Err(format!("the escrow of {period:?} was not open for {policy:?}"));
+        };
+        let rule = Rule::of(&installed.algorithm, catalog.options(*policy));
+        let escrow = escrow.units(rule, overridden.map_or(rule, |value| rule.overridden(value)));
         if units > escrow {
             return Err(format!("{units} units of the key were uncommitted, but its escrow is {escrow}"));
         }
@@ -95,14 +102,14 @@ fn check_covered(period: &Period, logged: Option<Position>, at: i64) -> CheckRes
     }
 }
 
-/// Returns the end of the override that `key` was last given before `position`, if it has one.
-fn override_end(replay: &Replay, position: Position, key: Fingerprint) -> Option<i64> {
+/// Returns the override that `key` was last given before `position`, unless it was removed. It may have ended.
+fn last_override(replay: &Replay, position: Position, key: Fingerprint) -> Option<&Override> {
     let last = replay.operations.range(..position).rev().find_map(|(_, operation)| match operation {
-        Operation::SetOverride { key: of, value, .. } if *of == key => Some(value.until),
+        Operation::SetOverride { key: of, value, .. } if *of == key => Some(Some(&**value)),
         Operation::RemoveOverride { key: of, .. } if *of == key => Some(None),
         _ => None,
     });
-    last.flatten().map(|until| until.0)
+    last.flatten()
 }
 
 /// Returns whether `command`, or the `operation` that it stands in for, may give allowance back to `key`.
@@ -141,14 +148,22 @@ pub fn check_forfeits(logs: &Logs, replays: &BTreeMap<ShardId, Replay>, disturbe
 mod tests {
     use quorate_core::{
         Algorithm, Check, Cost, LogEntry, Micros, Policy, PolicyCatalog, PolicyId, PolicyOptions, PolicySet,
-        PolicyVersion, Portion, Receipt, Stamp, Term,
+        PolicyVersion, Portion, Receipt, ShardVersion, Stamp, Term,
     };
 
     use super::*;
     use crate::check::Entry;
 
     const SHARD: ShardId = ShardId(1);
-    const FORFEITED: Period = Period { term: 1, opened: 2, ended: 4, last_time: 10, forfeited_at: Some(600_000) };
+    const FORFEITED: Period = Period {
+        term: 1,
+        opened: 2,
+        ended: 4,
+        last_time: 10,
+        forfeited_at: Some(600_000),
+        policies: None,
+        version: ShardVersion::SHARES,
+    };
 
     /// Returns the replay of a log whose only policy has an escrow of 3 units.
     fn replays(period: Period) -> BTreeMap<ShardId, Replay> {
@@ -179,6 +194,8 @@ mod tests {
         assert!(check_lost(FORFEITED, &[(11, 2), (12, 2)]).unwrap_err().contains("its escrow is 3"));
         assert!(check_lost(FORFEITED, &[(500_011, 1)]).unwrap_err().contains("the committed horizon was 500010"));
         assert!(check_lost(FORFEITED, &[(10, 1)]).unwrap_err().contains("not between"));
+        let for_another = Period { policies: Some(vec![PolicyId(2)]), ..FORFEITED };
+        assert!(check_lost(for_another, &[(11, 1)]).unwrap_err().contains("was not open for"));
         let closed = Period { forfeited_at: None, ..FORFEITED };
         assert!(check_lost(closed, &[(11, 1)]).unwrap_err().contains("without a forfeit"));
         assert!(check_lost(Period { term: 2, ..FORFEITED }, &[(11, 1)]).unwrap_err().contains("no committed, open"));

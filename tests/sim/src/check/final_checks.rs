@@ -6,14 +6,15 @@ use quorate_client::{DecidedBy, ErrorKind};
 use quorate_core::{GroupId, LogEntry, Receipt, ShardId};
 use quorate_node::log::EntryKind;
 
+use super::cluster_view::Committed;
 use super::observations::Observations;
 use super::once::Once;
 use super::replay::Replay;
 use super::whole::{self, Whole};
 use super::{
     CheckResult, Entry, KeySpace, Logs, all_or_nothing, alone, bounded, cluster_view, corrected, digests, escrow,
-    it_comes_back, leases, never_forgotten, never_over, never_twice, one_policy, operations, periods, receipts,
-    remembered, replay, time_forward, traffic,
+    floods, forfeits, it_comes_back, leases, never_forgotten, never_over, never_twice, one_policy, operations, periods,
+    permits, receipts, remembered, replay, time_forward, traffic,
 };
 use crate::common::coverage::{Coverage, Fault};
 use crate::common::trace::Trace;
@@ -23,6 +24,7 @@ use crate::workload::mix::OptionMix;
 
 /// Runs all end-of-run checkers and records their violations in `trace`. Also counts the rare events that only the logs
 /// and the history reveal. `queue` is the capacity of a shard's command queue, and `mix` the options of the policies.
+/// Returns the places of the committed early grants.
 pub fn run(
     trace: &Trace,
     coverage: &Coverage,
@@ -31,21 +33,26 @@ pub fn run(
     messages: &Messages,
     key_space: Option<KeySpace>,
     (queue, mix): (usize, OptionMix),
-) {
+) -> Committed {
+    let give_up = |checker: &str, problem: String| {
+        trace.violation(checker, problem);
+        Committed::new()
+    };
     let Some(key_space) = key_space else {
-        return trace.violation("it comes back", "no running node has the control state");
+        return give_up("it comes back", "no running node has the control state".to_owned());
     };
     let logs = match decode_logs(seen) {
         Ok(logs) => logs,
-        Err(problem) => return trace.violation("never forgotten", problem),
+        Err(problem) => return give_up("never forgotten", problem),
     };
     let traffic = match traffic::decode(messages, &key_space) {
         Ok(traffic) => traffic,
-        Err(problem) => return trace.violation("receipts", problem),
+        Err(problem) => return give_up("receipts", problem),
     };
     let wholes = whole::all(&logs, &key_space);
-    let mut replays = replay::all(&logs, &wholes);
-    let committed = cluster_view::locate_early_answers(&traffic, &mut replays);
+    let mut replays = replay::all(&logs, &wholes, seen.origin.as_ref());
+    let inherited = seen.origin.as_ref().map(|origin| origin.committed.clone()).unwrap_or_default();
+    let committed = cluster_view::locate_early_answers(&traffic, &mut replays, inherited);
     let as_answered = &cluster_view::without_leases(history, &traffic);
     let ops = &cluster_view::with_logged_receipts(as_answered, &committed);
     count_escrow_events(coverage, as_answered, &replays);
@@ -73,6 +80,11 @@ pub fn run(
     report("never forgotten", never_forgotten::check_backups(as_answered, seen));
     report("escrow", escrow::check_grants(&traffic, &committed, &replays));
     report("escrow", escrow::check_forfeits(&logs, &replays, &seen.disturbed));
+    report("escrow", forfeits::check_unused_keys(history));
+    report("corrected", floods::check_corrections(&logs, &wholes, &seen.flood));
+    if mix.floods {
+        report("bounded", floods::check_others_are_served(&logs, &wholes, &key_space, coverage));
+    }
     report("alone", alone::check(history));
     let once = Once::new(&seen.idempotent, &replays, &key_space);
     report("never twice", once.check_answers(coverage));
@@ -80,10 +92,15 @@ pub fn run(
         Ok(results) => {
             report("never twice", never_twice::check(ops, &replays, &results.charged, &key_space));
             report("corrected", corrected::counts(ops, &results.changed_limits));
-            report("leases", leases::check(history, &traffic, &replays, &results.charged, &key_space, coverage));
-            report("corrected", operations::check(ops, &seen.overrides, &replays, &results, &key_space));
+            // These two need the calls behind every logged command, also behind those that a backup holds.
+            if seen.origin.is_none() {
+                report("leases", leases::check(history, &traffic, &replays, &results.charged, &key_space, coverage));
+                report("corrected", operations::check(ops, &seen.overrides, &replays, &results, &key_space));
+            }
+            report("never over", permits::check(&seen.idempotent, &once, &results, &logs, &replays, coverage));
             report("never twice", once.check_charges(&results, coverage));
             coverage.merge(&results.coverage);
+            report("escrow", results.wrong_opening.map_or(Ok(()), Err));
             report("true waits", results.wrong_wait.map_or(Ok(()), Err));
         }
         Err(problem) => trace.violation("never over", problem),
@@ -94,13 +111,16 @@ pub fn run(
     report("remembered", remembered::check(ops).map(|count| coverage.add(Fault::DenialCached, count)));
     report("bounded", bounded::check(ops, &wholes));
     report("bounded", bounded::queues(&logs, queue));
-    report("digests", digests::check(seen, &wholes));
+    if seen.origin.as_ref().is_none_or(|origin| !origin.is_rewritten) {
+        report("digests", digests::check(seen, &wholes));
+    }
     report("time forward", time_forward::check(ops, &logs, coverage));
     // An early grant is ordered by its receipt among all decisions, and by its place among those in the log.
     report("receipts", receipts::check(as_answered, |_| true).and_then(|()| receipts::check(ops, Receipt::is_logged)));
     report("receipts", receipts::leader_leases(as_answered, &logs));
     report("receipts", receipts::unlogged(ops, &logs, &key_space));
     report("it comes back", it_comes_back::served(ops));
+    committed
 }
 
 /// Counts the changes of options, and the early grants, their refunds and the ends of escrows.

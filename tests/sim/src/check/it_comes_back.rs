@@ -11,7 +11,7 @@ use quorate_proto::v1::ReplicaStatus;
 
 use super::observations::Observations;
 use super::{CheckResult, versions};
-use crate::common::layout::machine_of;
+use crate::common::layout::{MachineId, machine_of};
 use crate::workload::application::FINAL_KEY_PREFIX;
 use crate::workload::history::{Op, Outcome};
 
@@ -49,8 +49,9 @@ impl PolicyLagCheck {
 
 /// Describes how the cluster differs from its converged state, or returns `None` if it has converged. Converged means
 /// that every node is a full member, no shard is moving, all replicas have applied the same log and the newest
-/// policies, every shard is at the cluster version and has closed its escrow, and leaderships are balanced.
-pub fn unconverged(seen: &Observations, state: &ControlState) -> Option<String> {
+/// policies, every shard is at the cluster version and has closed its escrow, and leaderships are balanced. The
+/// nodes on the machines in `backing_off` may still lead too few shards.
+pub fn unconverged(seen: &Observations, state: &ControlState, backing_off: &[MachineId]) -> Option<String> {
     if let Some(node) = state.nodes.values().find(|node| node.standing != MembershipState::Member) {
         return Some(format!("{} is still {:?}", node.id, node.standing));
     }
@@ -92,7 +93,9 @@ pub fn unconverged(seen: &Observations, state: &ControlState) -> Option<String> 
             *leads.entry(NodeId(newest.1)).or_default() += 1;
         }
     }
-    let (most, fewest) = (leads.values().max()?, leads.values().min()?);
+    let machine = |node: &NodeId| machine_of(&state.nodes.get(node)?.address);
+    let is_due = |(node, _): &(&NodeId, &usize)| machine(node).is_none_or(|machine| !backing_off.contains(&machine));
+    let (most, fewest) = (leads.values().max()?, leads.iter().filter(is_due).map(|(_, count)| count).min()?);
     (most - fewest > 1).then(|| format!("the leaderships are not balanced: {leads:?}"))
 }
 
@@ -101,7 +104,7 @@ fn has_open_escrow(seen: &Observations, group: GroupId) -> bool {
     let mut newest_first = seen.logs.get(&group).into_iter().flat_map(|log| log.values().rev());
     let last = newest_first.find(|entry| entry.kind == EntryKind::Proposal as u8);
     let last = last.and_then(|entry| LogEntry::decode(&entry.payload).ok());
-    matches!(last, Some(LogEntry::OpenEscrow { .. } | LogEntry::Escrowed { .. }))
+    matches!(last, Some(LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. } | LogEntry::Escrowed { .. }))
 }
 
 /// Checks that the cluster decided all final calls, from new clients and from those that ran during the faults.

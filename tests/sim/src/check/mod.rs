@@ -4,7 +4,8 @@
 //! recorded about the nodes, but not the nodes' internals. The online checkers run during the simulation:
 //! [`one_cluster`], [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], [`versions`], and parts
 //! of [`bounded`], [`digests`] and [`it_comes_back`]. [`final_checks`] runs the others at the end. [`replay`],
-//! [`periods`], [`traffic`], [`cluster_view`], [`records`], [`whole`] and [`capacity`] are helpers, not checkers.
+//! [`periods`], [`traffic`], [`cluster_view`], [`records`], [`whole`], [`losses`] and [`capacity`] are helpers, not
+//! checkers.
 
 pub mod all_or_nothing;
 pub mod alone;
@@ -17,9 +18,12 @@ pub mod digests;
 pub mod durable;
 pub mod escrow;
 pub mod final_checks;
+pub mod floods;
+pub mod forfeits;
 pub mod it_comes_back;
 pub mod leases;
 pub mod log_matching;
+pub mod losses;
 pub mod members;
 pub mod never_forgotten;
 pub mod never_over;
@@ -32,6 +36,7 @@ pub mod one_leader;
 pub mod one_policy;
 pub mod operations;
 pub mod periods;
+pub mod permits;
 pub mod receipts;
 pub mod records;
 pub mod remembered;
@@ -108,13 +113,21 @@ impl Entry {
         }
     }
 
+    /// Returns the entry's commands and operations, as [`Step::items`] does, at the index of their place.
+    pub fn items(&self) -> Vec<(Command, Option<&Operation>)> {
+        self.steps().iter().flat_map(Step::items).map(|(_, command, operation)| (command, operation)).collect()
+    }
+
     /// Returns the entry's timestamps in order.
     pub fn stamps(&self) -> impl Iterator<Item = i64> {
         let (own, steps) = match &self.proposal {
             Some(LogEntry::Batch(_, batch)) => (Some(batch.stamp), &[][..]),
-            Some(LogEntry::Policies { stamp, .. } | LogEntry::OpenEscrow { stamp } | LogEntry::Forfeit { stamp }) => {
-                (Some(*stamp), &[][..])
-            }
+            Some(
+                LogEntry::Policies { stamp, .. }
+                | LogEntry::OpenEscrow { stamp }
+                | LogEntry::OpenEscrowFor { stamp, .. }
+                | LogEntry::Forfeit { stamp },
+            ) => (Some(*stamp), &[][..]),
             Some(LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps }) => (None, &steps[..]),
             _ => (None, &[][..]),
         };
@@ -166,6 +179,20 @@ pub fn stand_in(operation: &Operation) -> Command {
         }
         Operation::Reset { policy, key } => Command::Reset { policy: *policy, key: *key },
         _ => Command::Tick,
+    }
+}
+
+/// Returns the keys that `command` checks, corrects or resets.
+pub fn named_keys(command: &Command) -> Vec<(PolicyId, Fingerprint)> {
+    match command {
+        Command::Check(check) | Command::Reserve { check, .. } => {
+            check.limits.iter().map(|limit| (limit.policy, limit.key)).collect()
+        }
+        Command::Refund { charges, .. } | Command::Settle { charges, .. } => {
+            charges.iter().map(|charge| (charge.policy, charge.key)).collect()
+        }
+        Command::Reset { policy, key } => vec![(*policy, *key)],
+        _ => Vec::new(),
     }
 }
 

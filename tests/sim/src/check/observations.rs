@@ -4,11 +4,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use quorate_core::{Epoch, GroupId, NodeId, PolicyVersion};
+use quorate_core::{Epoch, GroupId, NodeId, PolicyVersion, ShardId};
 use quorate_node::control::ControlState;
 use quorate_node::identity::ClusterId;
 
+use super::cluster_view::Committed;
 use crate::common::layout::MachineId;
+use crate::workload::flood::HandleFlood;
 use crate::workload::idempotent::IdempotentCalls;
 use crate::workload::overrides::OverrideRequest;
 
@@ -44,6 +46,33 @@ pub struct DigestSample {
 /// The epoch, policy version, audit sequence number and command version of a control state.
 pub type ControlProgress = (Epoch, PolicyVersion, u64, u32);
 
+/// A backup that can be restored.
+pub struct Backup {
+    /// The simulated time at which it was requested.
+    pub requested_at: i64,
+    /// The last index that it covers in each group.
+    pub last_indexes: BTreeMap<GroupId, u64>,
+    /// The file.
+    pub bytes: Vec<u8>,
+}
+
+/// The facts about the first cluster that the checkers of a restored one need.
+pub struct Origin {
+    /// The last index that the backup covers in each group.
+    last_indexes: BTreeMap<GroupId, u64>,
+    /// The places of the early grants up to there.
+    pub committed: Committed,
+    /// Whether the restore may have changed the shards' states.
+    pub is_rewritten: bool,
+}
+
+impl Origin {
+    /// Returns the last index of `shard` that the first cluster wrote.
+    pub fn last_index(&self, shard: ShardId) -> u64 {
+        self.last_indexes.get(&shard.into()).copied().unwrap_or(0)
+    }
+}
+
 /// Everything that the observer has recorded about the nodes.
 #[derive(Default)]
 pub struct Observations {
@@ -73,10 +102,30 @@ pub struct Observations {
     pub agreed: BTreeMap<ControlProgress, (MachineId, Arc<ControlState>)>,
     /// For each backup, the time at which it was requested and the last index that it covers in each group.
     pub backups: Vec<(i64, BTreeMap<GroupId, u64>)>,
+    /// The backup that was completed last.
+    pub latest_backup: Option<Backup>,
+    /// Set if the cluster was restored from a backup.
+    pub origin: Option<Origin>,
+    /// The progress of the flood of reservations.
+    pub flood: HandleFlood,
     /// The overrides that a node reported as set.
     pub overrides: Vec<OverrideRequest>,
     /// The calls with idempotency keys and handles.
     pub idempotent: IdempotentCalls,
     /// The times at which a fault could end a leadership without a hand-over, or fail a proposal.
     pub disturbed: BTreeSet<i64>,
+}
+
+impl Observations {
+    /// Forgets what a cluster that is restored from `backup` does not inherit.
+    pub fn rewind(&mut self, backup: &Backup, mut committed: Committed, is_rewritten: bool) {
+        let Observations { mut logs, mut idempotent, disturbed, flood, .. } = std::mem::take(self);
+        let last_indexes = backup.last_indexes.clone();
+        let is_kept = |group: GroupId, index: u64| last_indexes.get(&group).is_some_and(|last| index <= *last);
+        logs.iter_mut().for_each(|(group, log)| log.retain(|index, _| is_kept(*group, *index)));
+        committed.retain(|(shard, _), logged| is_kept((*shard).into(), logged.index.0));
+        idempotent.rewind(backup.requested_at);
+        let origin = Some(Origin { last_indexes, committed, is_rewritten });
+        *self = Observations { logs, idempotent, disturbed, flood, origin, ..Observations::default() };
+    }
 }

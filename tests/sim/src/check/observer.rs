@@ -23,7 +23,7 @@ use quorate_node::services::Cluster;
 
 use super::bounded::{GrowthCheck, PurgeCheck};
 use super::it_comes_back::PolicyLagCheck;
-use super::observations::{AppliedEntry, DigestSample, Observations};
+use super::observations::{AppliedEntry, Backup, DigestSample, Observations};
 use super::{CheckResult, digests, log_matching, members, one_cluster, one_leader, versions};
 use crate::common::coverage::{Coverage, Fault};
 use crate::common::layout::MachineId;
@@ -118,7 +118,9 @@ impl Observer {
             return Err(format!("the control group allows version {allowed}, but a shard has version {newest}"));
         }
         self.trace.line(format_args!("a backup was taken, up to the indexes {last_indexes:?}"));
-        self.observations().backups.push((requested_at, last_indexes));
+        let mut seen = self.observations();
+        seen.backups.push((requested_at, last_indexes.clone()));
+        seen.latest_backup = Some(Backup { requested_at, last_indexes, bytes: bytes.to_vec() });
         Ok(())
     }
 

@@ -2,18 +2,20 @@
 //! is charged once, no other request succeeds with that key, and a handle works once, before it expires.
 //!
 //! A denial across shards is the same only in its verdict: it lists the shards that answered in time. A key counts as
-//! new after its lifetime, which only a jump of the clocks reaches within a run.
+//! new after its lifetime, which only a jump of the clocks reaches within a run. A restored cluster gives the same
+//! answers with other handles. [`permits`](super::permits) checks the repeats of a permit that no longer counts.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 
-use quorate_core::{Command, Fingerprint, Index, Operation, Position, ShardId};
+use quorate_core::{Command, Fingerprint, Index, Operation, Position, ShardId, ShardVersion};
 use quorate_proto::{trailers, v1};
+use tonic::Code;
 
 use super::never_over::ModelResults;
 use super::replay::Replay;
 use super::{CheckResult, KeySpace};
 use crate::common::coverage::{Coverage, Fault};
-use crate::workload::idempotent::{Call, Grant, IdempotentCalls, Reply, Request};
+use crate::workload::idempotent::{Attempt, Call, Grant, IdempotentCalls, Method, Reply, Request};
 use crate::workload::policies::TAGS;
 
 /// The time for which a key must be remembered, less a minute for its claim, which precedes its first execution.
@@ -32,8 +34,8 @@ struct Correction {
 pub struct Once<'a> {
     calls: &'a IdempotentCalls,
     key_space: &'a KeySpace,
-    /// The responses to each request, and the calls that used its handle with their responses.
-    attempts: Vec<Vec<(&'a Call, Option<&'a Reply>)>>,
+    /// The attempts to send each request and to use its handle.
+    attempts: Vec<Vec<&'a Attempt>>,
     /// The place and time of each command that checks, reserves or adjusts a key.
     executed: HashMap<Fingerprint, Vec<(Place, i64)>>,
     /// The corrections, by the place of the charge. [`never_twice`](super::never_twice) checks that it has only one.
@@ -55,10 +57,7 @@ impl<'a> Once<'a> {
     /// Indexes the calls and the logs.
     pub fn new(calls: &'a IdempotentCalls, replays: &BTreeMap<ShardId, Replay>, key_space: &'a KeySpace) -> Self {
         let mut attempts = vec![Vec::new(); calls.requests.len()];
-        calls
-            .attempts
-            .iter()
-            .for_each(|attempt| attempts[attempt.request].push((&attempt.call, attempt.reply.as_ref())));
+        calls.attempts.iter().for_each(|attempt| attempts[attempt.request].push(attempt));
         let (executed, corrections) = Default::default();
         let mut once = Once { calls, key_space, attempts, executed, corrections, end: 0 };
         for (shard, replay) in replays {
@@ -85,27 +84,67 @@ impl<'a> Once<'a> {
         once
     }
 
-    fn executions(&self, tag: &str) -> &[(Place, i64)] {
+    /// Returns the place and time of each execution of the request that has `tag`.
+    pub(super) fn executions(&self, tag: &str) -> &[(Place, i64)] {
         let found = self.key_space.fingerprint(TAGS, tag).and_then(|(_, key)| self.executed.get(&key));
         found.map(Vec::as_slice).unwrap_or_default()
     }
 
     /// Returns the requests whose keys cannot have expired, with their indexes.
-    fn requests(&self) -> impl Iterator<Item = (usize, &'a Request)> {
+    pub(super) fn requests(&self) -> impl Iterator<Item = (usize, &'a Request)> {
         self.calls.requests.iter().enumerate().filter(|(_, request)| {
             request.tags().flat_map(|tag| self.executions(tag)).all(|(_, at)| self.end - at < KEY_LIFETIME_US)
         })
     }
 
-    /// Returns the result of each attempt to send the request.
+    /// Returns the attempts to send the request.
+    fn sends(&self, request: usize) -> impl Iterator<Item = &'a Attempt> {
+        self.attempts[request].iter().copied().filter(|attempt| matches!(attempt.call, Call::Send(_)))
+    }
+
+    /// Returns the result of each attempt to send the request, apart from the replayed denials of a permit.
     fn replies(&self, request: usize) -> impl Iterator<Item = Option<&'a Reply>> {
-        self.attempts[request].iter().filter(|(call, _)| matches!(call, Call::Send(_))).map(|(_, reply)| *reply)
+        let is_permit = self.calls.requests[request].method == Method::Permit;
+        let may_have_lapsed = move |attempt: &&Attempt| {
+            let is_denial = matches!(&attempt.reply, Some(Reply::Decided(decision, _)) if !decision.allowed);
+            is_permit && is_denial && attempt.is_replayed
+        };
+        self.sends(request).filter(move |attempt| !may_have_lapsed(attempt)).map(|attempt| attempt.reply.as_ref())
+    }
+
+    /// Checks that no full shard hides an answer that is already stored, and from version 4 on no removed policy.
+    fn check_answer_stays(&self, request: usize) -> CheckResult {
+        let answered = self.sends(request).filter(|attempt| attempt.reply.as_ref().is_some_and(|it| is_success(&it)));
+        let stored_at = answered.map(|attempt| attempt.ended_at).min().unwrap_or(i64::MAX);
+        let is_refused = |attempt: &&Attempt| match &attempt.reply {
+            Some(Reply::Failed { code, reason, .. }) => {
+                (*code == Code::NotFound && attempt.cluster_version >= ShardVersion::SHARES.get())
+                    || [trailers::IDEMPOTENCY_FULL, trailers::TABLE_FULL].contains(&reason.as_str())
+            }
+            _ => false,
+        };
+        match self.sends(request).filter(|attempt| attempt.started_at > stored_at).find(is_refused) {
+            Some(repeat) => Err(format!("its answer was stored, but a repeat returned {:?}", repeat.reply)),
+            None => Ok(()),
+        }
+    }
+
+    /// Checks that at most one answer to a request of one shard is not marked as a replay.
+    fn check_replay_marks(&self, request: usize) -> CheckResult {
+        let answered = self.sends(request).filter(|attempt| attempt.reply.as_ref().is_some_and(|it| is_success(&it)));
+        let fresh = answered.filter(|attempt| !attempt.is_replayed).count();
+        if fresh > 1 && self.calls.requests[request].tags().count() == 1 {
+            return Err(format!("{fresh} answers are not marked as replays"));
+        }
+        Ok(())
     }
 
     /// Checks that the repeats of each request and of each use of a handle agree, and that a key serves one request.
     pub fn check_answers(&self, coverage: &Coverage) -> CheckResult {
-        let mut owners = HashMap::new();
+        let (mut owners, is_restored) = (HashMap::new(), self.calls.rewound.is_some());
         for (number, request) in self.requests() {
+            let found = self.check_replay_marks(number).and_then(|()| self.check_answer_stays(number));
+            found.map_err(|problem| format!("{request:?}: {problem}"))?;
             let mut replies = self.replies(number).flatten().filter(is_success);
             let first = replies.next();
             for repeat in replies {
@@ -113,6 +152,9 @@ impl<'a> Once<'a> {
                 let is_same = match (first, repeat) {
                     (Some(Reply::Decided(first, None)), Reply::Decided(repeat, None)) if request.tags().count() > 1 => {
                         first.allowed == repeat.allowed
+                    }
+                    (Some(Reply::Decided(first, Some(old))), Reply::Decided(repeat, Some(new))) if is_restored => {
+                        (first, old.expires_us) == (repeat, new.expires_us)
                     }
                     _ => first == Some(repeat),
                 };
@@ -125,11 +167,16 @@ impl<'a> Once<'a> {
                 return Err(format!("both {other:?} and {request:?} were executed"));
             }
         }
-        let mut spent = HashMap::new();
+        let (mut spent, mut executed) = (HashMap::new(), HashSet::new());
         for attempt in &self.calls.attempts {
             match (&attempt.call, &attempt.reply) {
                 (Call::Spend(grant, actual), Some(Reply::Corrected(changed))) => {
-                    let Some(first) = spent.insert(&grant.handle.text, (actual, changed)) else { continue };
+                    let charge = place(grant.decision.receipt);
+                    let has_one_shard = self.calls.requests[attempt.request].tags().count() == 1;
+                    if !attempt.is_replayed && has_one_shard && !executed.insert(charge) {
+                        return Err(format!("{grant:?} was spent twice, and neither answer is marked as a replay"));
+                    }
+                    let Some(first) = spent.insert(charge, (actual, changed)) else { continue };
                     coverage.count(Fault::HandleRepeated);
                     if first != (actual, changed) {
                         return Err(format!("{grant:?} was spent as {first:?}, and again as {:?}", (actual, changed)));
@@ -176,7 +223,7 @@ impl<'a> Once<'a> {
         let stands = |place: &&Place| !self.corrections.contains_key(place);
         let standing: Vec<&Place> = charged.iter().filter(stands).collect();
         coverage.add(Fault::RoundAborted, charged.len().saturating_sub(1) as u64);
-        let is_spent = self.attempts[request].iter().any(|(call, _)| matches!(call, Call::Spend(..)));
+        let is_spent = self.attempts[request].iter().any(|attempt| matches!(attempt.call, Call::Spend(..)));
         let is_the_charge = |reported: Place| {
             charged.contains(&reported) && (standing == [&reported] || (standing.is_empty() && is_spent))
         };

@@ -3,12 +3,13 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::LogEntry;
+use quorate_core::{LogEntry, PolicyCatalog, PolicyId, ShardVersion};
+use quorate_law::Escrow;
 
 use super::Entry;
 
 /// The entries from an opening of the escrow to its close or forfeit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Period {
     /// The term of the leader that opened the escrow.
     pub term: u64,
@@ -20,6 +21,19 @@ pub struct Period {
     pub last_time: i64,
     /// The time of the forfeit, if one ended the period.
     pub forfeited_at: Option<i64>,
+    /// The policies that the opening named, or `None` if it opened all.
+    pub policies: Option<Vec<PolicyId>>,
+    /// The shard's version at the opening.
+    pub version: ShardVersion,
+}
+
+impl Period {
+    /// Returns the escrow of `policy`, or `None` if it has none or the period does not cover it.
+    pub fn escrow(&self, catalog: &PolicyCatalog, policy: PolicyId) -> Option<Escrow> {
+        let is_covered = self.policies.as_ref().is_none_or(|policies| policies.contains(&policy));
+        let size = catalog.options(policy).escrow.filter(|_| is_covered)?;
+        Some(Escrow { size, is_per_key: self.version >= ShardVersion::SHARES })
+    }
 }
 
 /// Removes the proposals that must have no effect. While the escrow is open, only its own term's entries in unbroken
@@ -30,7 +44,9 @@ pub fn remove_ineffective(log: &mut BTreeMap<u64, Entry>) {
     for entry in log.values_mut() {
         let is_next = |sequence: &u64| expected == Some((entry.term, *sequence));
         match (&entry.proposal, expected) {
-            (Some(LogEntry::OpenEscrow { .. }), None) => expected = Some((entry.term, 1)),
+            (Some(LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. }), None) => {
+                expected = Some((entry.term, 1))
+            }
             (Some(LogEntry::Escrowed { sequence, .. }), _) if is_next(sequence) => {
                 expected = Some((entry.term, sequence + 1));
             }
@@ -45,17 +61,16 @@ pub fn remove_ineffective(log: &mut BTreeMap<u64, Entry>) {
 
 /// Returns the periods of a log whose ineffective proposals have been removed.
 pub fn find(log: &BTreeMap<u64, Entry>) -> Vec<Period> {
-    let (mut periods, mut now) = (Vec::<Period>::new(), 0);
+    let (mut periods, mut now, mut version) = (Vec::<Period>::new(), 0, ShardVersion::FIRST);
     for (index, entry) in log {
         now = entry.stamps().fold(now, i64::max);
+        let (term, opened, ended) = (entry.term, *index, u64::MAX);
+        let open =
+            move |policies| Period { term, opened, ended, last_time: now, forfeited_at: None, policies, version };
         match (&entry.proposal, periods.last_mut()) {
-            (Some(LogEntry::OpenEscrow { .. }), _) => periods.push(Period {
-                term: entry.term,
-                opened: *index,
-                ended: u64::MAX,
-                last_time: now,
-                forfeited_at: None,
-            }),
+            (Some(LogEntry::Upgrade(to)), _) => version = version.max(*to),
+            (Some(LogEntry::OpenEscrow { .. }), _) => periods.push(open(None)),
+            (Some(LogEntry::OpenEscrowFor { policies, .. }), _) => periods.push(open(Some(policies.clone()))),
             (Some(LogEntry::Escrowed { .. }), Some(period)) => period.last_time = now,
             (Some(LogEntry::CloseEscrow { .. }), Some(period)) => period.ended = *index,
             (Some(LogEntry::Forfeit { .. }), Some(period)) => (period.ended, period.forfeited_at) = (*index, Some(now)),
@@ -67,7 +82,7 @@ pub fn find(log: &BTreeMap<u64, Entry>) -> Vec<Period> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Batch, ShardVersion, Stamp};
+    use quorate_core::{Batch, Stamp};
 
     use super::*;
 
@@ -90,6 +105,24 @@ mod tests {
         remove_ineffective(&mut log);
         let effective = log.iter().filter(|(_, entry)| entry.proposal.is_some()).map(|(index, _)| *index);
         assert_eq!(effective.collect::<Vec<_>>(), [1, 2, 6, 8]);
-        assert_eq!(find(&log), [Period { term: 1, opened: 1, ended: 6, last_time: 10, forfeited_at: Some(15) }]);
+        let (policies, version) = (None, ShardVersion::FIRST);
+        let period = Period { term: 1, opened: 1, ended: 6, last_time: 10, forfeited_at: Some(15), policies, version };
+        assert_eq!(find(&log), [period]);
+    }
+
+    #[test]
+    fn period_keeps_the_version_and_policies_of_its_opening() {
+        let stamp = Stamp(10);
+        let proposals = [
+            LogEntry::Upgrade(ShardVersion::ESCROW),
+            LogEntry::OpenEscrow { stamp },
+            LogEntry::Upgrade(ShardVersion::SHARES),
+            LogEntry::Forfeit { stamp },
+            LogEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
+        ];
+        let entry = |proposal| Entry { term: 1, proposal: Some(proposal), observed_at: 0 };
+        let periods = find(&(1..).zip(proposals.map(entry)).collect());
+        let found: Vec<_> = periods.into_iter().map(|period| (period.version, period.policies)).collect();
+        assert_eq!(found, [(ShardVersion::ESCROW, None), (ShardVersion::SHARES, Some(vec![PolicyId(2)]))]);
     }
 }

@@ -1,9 +1,9 @@
 //! Determines which idempotent operations of a log are executed, for [`replay`](super::replay). Deliberately naive, and
 //! independent of the implementation.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
-use quorate_core::{Idempotent, Retention};
+use quorate_core::{Command, Idempotent, Item, Position, Retention};
 
 /// The time for which a shard keeps a caller's key, in microseconds.
 const KEY_TTL_US: i64 = 10 * 60 * 1_000_000;
@@ -16,22 +16,41 @@ struct Record {
 
 /// The IDs that one shard has seen.
 #[derive(Default)]
-pub struct Records(HashMap<[u8; 16], Record>);
+pub struct Records {
+    by_id: HashMap<[u8; 16], Record>,
+    /// The grants that were corrected.
+    spent: HashSet<Position>,
+    /// The grants that were corrected before a restore. They stay spent, whatever ID the new cluster derives for them.
+    spent_before_restore: HashSet<Position>,
+}
 
 impl Records {
-    /// Returns whether `operation` is executed at time `now`, and records it unless the shard `is_full` and refuses it.
-    pub fn admit(&mut self, operation: &Idempotent, now: i64, is_full: bool) -> bool {
+    /// Marks the point from which the log is that of a restored cluster.
+    pub fn restore(&mut self) {
+        self.spent_before_restore = self.spent.clone();
+    }
+
+    /// Returns whether `operation` is executed at time `now`, and records it unless it `is_refused`.
+    pub fn admit(&mut self, operation: &Idempotent, now: i64, is_refused: bool) -> bool {
         let (key, is_claim) = (operation.key(), operation.item().is_none());
         let until = match key.retention {
             Retention::KeyUntil(until) | Retention::Handle(until) => until.0,
             _ => now + KEY_TTL_US,
         };
-        let first = self.0.get(&key.id).filter(|first| now < first.until);
+        let first = self.by_id.get(&key.id).filter(|first| now < first.until);
         let is_new = first.is_none_or(|first| first.digest == key.digest && first.is_claim && !is_claim);
-        let is_executed = is_new && now < until && !is_full;
-        if is_executed {
-            self.0.insert(key.id, Record { digest: key.digest, until, is_claim });
+        let corrected = match operation.item() {
+            Some(Item::Command(Command::Refund { receipt, .. } | Command::Settle { receipt, .. })) => Some(*receipt),
+            _ => None,
+        };
+        let is_spent = corrected.is_some_and(|grant| self.spent_before_restore.contains(&grant));
+        if !is_new || is_spent || is_refused || until <= now {
+            return false;
         }
-        is_executed
+        self.spent.extend(corrected);
+        if !operation.options().is_some_and(|options| options.transient) {
+            self.by_id.insert(key.id, Record { digest: key.digest, until, is_claim });
+        }
+        true
     }
 }

@@ -5,10 +5,11 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{
-    Amendment, Answer, Command, Fingerprint, Index, Limit, LogEntry, Operation, Policy, PolicyCatalog, PolicyChange,
-    PolicyId, PolicySet, Position, Refusal, ShardId, caps,
+    Amendment, Command, Fingerprint, Index, Limit, LogEntry, Operation, Policy, PolicyCatalog, PolicyChange, PolicyId,
+    PolicySet, Position, ShardId, ShardVersion, caps,
 };
 
+use super::observations::Origin;
 use super::periods::{self, Period};
 use super::records::Records;
 use super::traffic::{CommandId, command_id};
@@ -28,7 +29,7 @@ pub struct LostGrant {
 #[derive(Default)]
 pub struct Replay {
     /// Every executed command with its logical time, in log order. A policy change that takes effect appears as an
-    /// `Install` of the resulting policy set, a forfeit as a `Tick`, and an operation as its
+    /// `Install` of the resulting policy set, an opening or a forfeit as a `Tick`, and an operation as its
     /// [`stand_in`](super::stand_in).
     pub executed: BTreeMap<Position, (i64, Command)>,
     /// The operations among the executed commands.
@@ -47,6 +48,8 @@ pub struct Replay {
     pub lost: BTreeMap<Position, LostGrant>,
     /// The positions in the receipts of unlogged peeks. [`cluster_view`](super::cluster_view) adds them.
     pub unlogged_peeks: HashSet<Position>,
+    /// The index of the upgrade to [`ShardVersion::SHARES`] or later, if there is one.
+    pub shares_since: Option<u64>,
     /// The number of amendments that took effect.
     pub amended: u64,
     /// The number of commands that appeared again after they had been executed.
@@ -67,6 +70,13 @@ impl Replay {
         self.catalogs.range(..position).next_back().map(|(_, catalog)| catalog.clone()).unwrap_or_default()
     }
 
+    /// Returns whether `command` checks a policy that is not in force at `position`.
+    fn lacks_policy(&self, position: Position, command: &Command) -> bool {
+        let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return false };
+        let catalog = self.catalog_at(position);
+        check.limits.iter().any(|limit| catalog.get(limit.policy).is_none())
+    }
+
     /// Returns the shard's time after entry `index`.
     pub fn time_after(&self, index: u64) -> i64 {
         self.times.range(..=index).next_back().map_or(0, |(_, time)| *time)
@@ -78,11 +88,21 @@ impl Replay {
         self.periods[..opened].last().filter(|period| index < period.ended)
     }
 
-    /// If a forfeit is at `position`, returns the early grants that its period lost.
-    pub fn lost_before_forfeit(&self, position: Position) -> Option<impl Iterator<Item = &LostGrant>> {
+    /// Returns the period that the entry at `position` opens.
+    pub fn opened_at(&self, position: Position) -> Option<&Period> {
+        self.period_after(position.index.0).filter(|period| period.opened == position.index.0)
+    }
+
+    /// Returns whether the shard had reached [`ShardVersion::SHARES`] at `position`.
+    pub fn has_shares_at(&self, position: Position) -> bool {
+        self.shares_since.is_some_and(|index| index < position.index.0)
+    }
+
+    /// If a forfeit is at `position`, returns its period and the early grants that it lost.
+    pub fn lost_before_forfeit(&self, position: Position) -> Option<(&Period, impl Iterator<Item = &LostGrant>)> {
         let period = self.period_after(position.index.0.checked_sub(1)?)?;
         let lost = self.lost.range(Position { index: Index(period.opened), place: 0 }..position);
-        (period.ended == position.index.0).then(|| lost.map(|(_, grant)| grant))
+        (period.ended == position.index.0).then(|| (period, lost.map(|(_, grant)| grant)))
     }
 
     fn change_policies(&mut self, at: Position, now: i64, change: &PolicyChange) {
@@ -129,25 +149,33 @@ struct Session {
     seen: HashSet<(u64, u32)>,
 }
 
-/// Deduplicates the log of every shard. `wholes` says only which commands a full table refused.
-pub fn all(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>) -> BTreeMap<ShardId, Replay> {
-    logs.iter().map(|(shard, log)| (*shard, deduplicate(log, wholes.get(shard)))).collect()
+/// Deduplicates the log of every shard. `wholes` says only which commands were refused for lack of memory.
+pub fn all(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, origin: Option<&Origin>) -> BTreeMap<ShardId, Replay> {
+    let restored_after = |shard| origin.map(|origin| origin.last_index(shard));
+    logs.iter().map(|(shard, log)| (*shard, deduplicate(log, wholes.get(shard), restored_after(*shard)))).collect()
 }
 
-fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>) -> Replay {
+fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after: Option<u64>) -> Replay {
     let mut replay = Replay { periods: periods::find(log), ..Replay::default() };
     let (mut sessions, mut next) = (HashMap::<u64, Session>::new(), 1);
     let (mut now, mut records) = (0, Records::default());
-    let is_full =
-        |at: Position| whole.is_some_and(|whole| whole.answers.get(&at) == Some(&Answer::Refused(Refusal::TableFull)));
+    let is_full = |at: Position| whole.is_some_and(|whole| whole.refusals.contains_key(&at));
     for (index, entry) in log {
+        if restored_after.is_some_and(|last| *index == last + 1) {
+            records.restore();
+        }
+        if matches!(entry.proposal, Some(LogEntry::Upgrade(version)) if version >= ShardVersion::SHARES) {
+            replay.shares_since.get_or_insert(*index);
+        }
         let Some(first) = entry.stamps().next() else { continue };
         now = now.max(first);
         sessions.retain(|_, session| session.used_at.saturating_add(caps::SESSION_IDLE.0) > now);
         let mut position = Position { index: Index(*index), place: 0 };
         match &entry.proposal {
             Some(LogEntry::Policies { change, .. }) => replay.change_policies(position, now, change),
-            Some(LogEntry::Forfeit { .. }) => _ = replay.executed.insert(position, (now, Command::Tick)),
+            Some(LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. } | LogEntry::Forfeit { .. }) => {
+                replay.executed.insert(position, (now, Command::Tick));
+            }
             _ => {}
         }
         for step @ Step { stamp, group, early, .. } in entry.steps() {
@@ -181,13 +209,14 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>) -> Replay {
                     continue;
                 }
                 if let Some(Operation::Idempotent(operation)) = operation {
-                    if !records.admit(operation, now, is_full(at)) {
+                    if !records.admit(operation, now, is_full(at) || replay.lacks_policy(at, command)) {
                         continue;
                     }
                     replay.wrapped.insert(at);
                 }
                 replay.executed.insert(at, (now, command.clone()));
-                replay.operations.extend(operation.and_then(unwrapped).map(|operation| (at, operation.clone())));
+                let operation = operation.and_then(unwrapped).filter(|_| !is_full(at));
+                replay.operations.extend(operation.map(|operation| (at, operation.clone())));
                 match command {
                     Command::OpenSession => {
                         // Each term has its own range of session IDs.
@@ -222,7 +251,7 @@ fn amended(set: &PolicySet, amendment: &Amendment) -> PolicySet {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Batch, CommandGroup, Micros, PolicyVersion, ShardVersion, Stamp};
+    use quorate_core::{Algorithm, Batch, CommandGroup, Micros, PolicyVersion, Stamp};
 
     use super::*;
 
@@ -246,7 +275,7 @@ mod tests {
         let commands = (0..).zip([Command::Install(old.clone()), amend.clone(), amend.clone()]).collect();
         let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: None, commands }] };
         let proposal = Some(LogEntry::Batch(ShardVersion::FIRST, batch));
-        let replay = deduplicate(&[(1, Entry { term: 1, proposal, observed_at: 0 })].into(), None);
+        let replay = deduplicate(&[(1, Entry { term: 1, proposal, observed_at: 0 })].into(), None, None);
         let executed: Vec<Command> = replay.executed.into_values().map(|(_, command)| command).collect();
         assert_eq!(executed, [Command::Install(old), Command::Install(new), amend]);
         assert_eq!(replay.amended, 1);

@@ -16,7 +16,7 @@ use crate::workload::history::Op;
 
 /// The allowed difference between a decision's timestamp and the true time, in microseconds. Nodes sample each other's
 /// clocks over the network, with delays of up to a quarter of a second.
-const SLACK_US: i64 = 700_000;
+pub(super) const SLACK_US: i64 = 700_000;
 /// The largest difference at which two clocks count as agreeing, in microseconds. A starting node may follow the wrong
 /// one of two such clocks.
 const AGREEMENT_US: i64 = caps::CLOCK_MAX_UNCERTAINTY.0;

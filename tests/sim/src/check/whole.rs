@@ -1,21 +1,36 @@
 //! Applies each shard's whole log to a fresh `Shard`, with no snapshot or restart. Every replica must have the same
 //! state at the same index.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{Answer, Digest, Index, Position, Refusal, Shard, ShardId, Term, caps};
+use quorate_core::{Answer, Applied, Digest, Index, Position, Refusal, Shard, ShardId, Term, caps, reasons};
 
-use super::{CheckResult, Entry, KeySpace, Logs, capacity};
+use super::capacity::{self, Room};
+use super::losses::{self, Loss};
+use super::{CheckResult, Entry, KeySpace, Logs};
+
+/// The memory that a command was refused for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Full {
+    /// Keys or log bytes.
+    Table,
+    /// The records of idempotency keys.
+    IdempotencyKeys,
+    /// The records of handles.
+    Handles,
+}
 
 /// The result of applying a shard's whole log.
 pub struct Whole {
     /// The digest of the state after each entry, by index.
     pub digests: BTreeMap<u64, Digest>,
-    /// The first violation of the `bounded` invariant: the shard exceeded its bounds, or rejected or evicted a key
-    /// although it had capacity.
+    /// The first violation of the `bounded` invariant: the shard exceeded its bounds or an owner its share, or the shard
+    /// refused a command or evicted a key although it had capacity.
     pub within: CheckResult,
-    /// The shard's answers, recorded only while its key limit is low enough for the table to fill up.
-    pub answers: BTreeMap<Position, Answer>,
+    /// The commands that were refused for lack of memory.
+    pub refusals: BTreeMap<Position, Full>,
+    /// The keys that commands evicted or skipped for lack of memory.
+    pub losses: BTreeMap<Position, Loss>,
     /// The number of keys that the shard evicted.
     pub evicted: u64,
 }
@@ -23,13 +38,7 @@ pub struct Whole {
 impl Whole {
     /// Returns the number of commands that were rejected because the table was full.
     pub fn refused(&self) -> u64 {
-        self.refused_from(0)
-    }
-
-    /// Returns the number of commands from entry `index` on that were rejected because the table was full.
-    fn refused_from(&self, index: u64) -> u64 {
-        let answers = self.answers.range(Position { index: Index(index), place: 0 }..);
-        answers.filter(|(_, answer)| **answer == Answer::Refused(Refusal::TableFull)).count() as u64
+        self.refusals.values().filter(|full| **full == Full::Table).count() as u64
     }
 }
 
@@ -40,27 +49,42 @@ pub fn all(logs: &Logs, key_space: &KeySpace) -> BTreeMap<ShardId, Whole> {
 }
 
 fn apply(mut shard: Shard, log: &BTreeMap<u64, Entry>) -> Whole {
-    let mut whole = Whole { digests: BTreeMap::new(), within: Ok(()), answers: BTreeMap::new(), evicted: 0 };
+    let (digests, refusals, losses) = Default::default();
+    let mut whole = Whole { digests, within: Ok(()), refusals, losses, evicted: 0 };
+    let mut keys = BTreeSet::new();
     for (index, entry) in log {
         if let Some(proposal) = &entry.proposal {
-            let may_be_full = shard.bounds().keys < caps::KEYS;
-            let (fits, evicted) = (may_be_full && capacity::fits(&shard, &entry.steps()), shard.usage().evicted);
-            let applied = shard.apply_entry(Term(entry.term), Index(*index), proposal, may_be_full);
-            let answers = applied.expect("a replica has applied the entry").groups.into_iter().flatten();
-            whole.answers.extend(answers.map(|answer| (answer.receipt.position(), answer.answer)));
-            if whole.within.is_ok() {
-                let found = match fits && (whole.refused_from(*index) > 0 || shard.usage().evicted > evicted) {
-                    true => {
-                        Err("a key was rejected or evicted although the table had capacity for the whole batch"
-                            .to_owned())
-                    }
-                    false => capacity::within_bounds(&shard),
-                };
-                whole.within = found.map_err(|problem| format!("{} at index {index}: {problem}", shard.id()));
+            let before = (shard.bounds().keys < caps::KEYS).then(|| Room::of(&shard));
+            let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys);
+            let applied = shard.apply_entry(Term(entry.term), Index(*index), proposal, before.is_some());
+            let applied = applied.expect("a replica has applied the entry");
+            let refusals = refusals_of(&applied, *index);
+            let mut found = capacity::within_bounds(&shard);
+            if let Some(before) = before {
+                let full: Vec<Full> = refusals.iter().map(|(_, full)| *full).collect();
+                found = found.and_then(|()| capacity::check_entry(&before, &Room::of(&shard), entry, &applied, &full));
             }
+            if let Some(tracer) = tracer {
+                found = found.and(tracer.find(&applied, &mut whole.losses));
+            }
+            whole.refusals.extend(refusals);
+            whole.within =
+                whole.within.and(found.map_err(|problem| format!("{} at index {index}: {problem}", shard.id())));
         }
         whole.digests.insert(*index, shard.digest());
     }
     whole.evicted = shard.usage().evicted;
     whole
+}
+
+/// Returns the commands of entry `index` that were refused for lack of memory, without a session's stored refusals.
+fn refusals_of(applied: &Applied, index: u64) -> Vec<(Position, Full)> {
+    let own = applied.groups.iter().flatten().filter(|result| result.receipt.index.0 == index);
+    let refusal = |answer: &Answer| match answer {
+        Answer::Refused(Refusal::TableFull) => Some(Full::Table),
+        Answer::Refused(Refusal::Invalid(reasons::KEYS_FULL)) => Some(Full::IdempotencyKeys),
+        Answer::Refused(Refusal::Invalid(reasons::HANDLES_FULL)) => Some(Full::Handles),
+        _ => None,
+    };
+    own.filter_map(|result| Some((result.receipt.position(), refusal(&result.answer)?))).collect()
 }

@@ -106,6 +106,17 @@ pub enum Fault {
     HandleRepeated,
     HandleSpent,
     HandleExpired,
+    PermitReplayed,
+    LapsedPermitDenied,
+    EscrowSuspended,
+    EvictedKeyCorrected,
+    OverrunSkipped,
+    FloodRefusedKeys,
+    FloodRefusedLogBytes,
+    IdempotencyKeysFull,
+    HandlesFull,
+    Restored,
+    RestoredFromOldVersion,
 }
 
 impl fmt::Display for Fault {

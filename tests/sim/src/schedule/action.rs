@@ -12,6 +12,8 @@ pub enum Action {
     Start(MachineId),
     /// Kills the machines for about the given duration. If the flag is set, they also lose power.
     Kill(Vec<MachineId>, i64, bool),
+    /// Moves every shard's leadership to the machine, and kills it for about the given duration once it grants early.
+    KillAsLeader(MachineId, i64),
     /// Pauses the machine for the given duration.
     Pause(MachineId, i64),
     /// Resumes a paused machine.

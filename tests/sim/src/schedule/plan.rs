@@ -15,6 +15,8 @@ use super::theme::{FaultKind, Theme};
 use crate::common::layout::{MachineId, SHARDS};
 use crate::environment::clock::STOPPED_DRIFT;
 use crate::environment::net::NetworkProfile;
+use crate::workload::flood;
+use crate::workload::idempotent::CallMix;
 use crate::workload::mix::{OptionMix, Workload};
 
 /// The number of keys that a shard can hold in a run with too little memory.
@@ -22,6 +24,10 @@ const SMALL_TABLE_KEYS: u64 = 20;
 /// The capacity of a shard's command queue in a run with short queues. It equals the number of checks that the final
 /// client sends at once.
 const SHORT_QUEUE: usize = 24;
+/// The number of crashes in a crash loop.
+const LOOP_CRASHES: i64 = 25;
+/// The interval between them, in microseconds.
+const LOOP_INTERVAL_US: i64 = 3_200_000;
 
 /// The configuration and fault mix of one run.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,7 +85,10 @@ impl Plan {
             let times = random.random_range(1..4);
             (raft.election_min, raft.election_max) = (raft.election_min * times, raft.election_max * times);
         }
-        if theme != Theme::Any {
+        if theme == Theme::CrashLoop {
+            // A single node needs no help to lead again.
+            nodes = if nodes < 3 { 1 } else { 3 };
+        } else if theme != Theme::Any {
             nodes = nodes.clamp(3, if matches!(theme, Theme::Usurpers | Theme::Absence) { 3 } else { 5 });
         }
         let nodes = options.nodes.unwrap_or(nodes);
@@ -94,11 +103,14 @@ impl Plan {
             Theme::Firewalls => (4_000_000, 14_000_000),
             // The first strike lasts until the end, so no second one is needed.
             Theme::Absence => (HOUR, 2 * HOUR),
+            Theme::CrashLoop => (LOOP_INTERVAL_US - 100_000, LOOP_INTERVAL_US),
             _ => (50_000, strike_interval),
         };
         let replicas = if theme == Theme::Any { [0, 0, 0, 0, 1, 5][random.random_range(0..6)] } else { 0 };
         let drawn = random.random_range(15_000_000..30_000_000) * theme.duration_factor();
-        let attack_new_leaders = random.random_range(0..4) == 0 && !matches!(theme, Theme::Absence | Theme::HandOvers);
+        let drawn = if theme == Theme::CrashLoop { LOOP_CRASHES * LOOP_INTERVAL_US } else { drawn };
+        let attack_new_leaders =
+            random.random_range(0..4) == 0 && !matches!(theme, Theme::Absence | Theme::HandOvers | Theme::CrashLoop);
         let strikes =
             |kind: FaultKind| FaultKind::ALL.iter().zip(weights).any(|(of, weight)| *of == kind && weight > 0);
         let may_lose_unsynced = attack_new_leaders || strikes(FaultKind::PowerLoss) || strikes(FaultKind::FailingDisk);
@@ -106,7 +118,11 @@ impl Plan {
         // A log that is never compacted only becomes noticeably large with many keys and a long run.
         let large_one_in = if theme == Theme::Peace { 2 } else { 10 };
         // One machine is down while the keys are loaded, so every shard must tolerate the loss of a node.
-        let large = random.random_range(0..large_one_in) == 0 && nodes >= 3 && replicas != 1 && theme != Theme::Crowds;
+        let large = random.random_range(0..large_one_in) == 0 && nodes >= 3 && replicas != 1;
+        let large = large && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop);
+        // Odd seeds start on one of the two previous releases, and their first rolling restart is an upgrade.
+        let release = COMMANDS_VERSION - [0, 2, 0, 1][(options.seed % 4) as usize];
+        let has_short_queue = random.random_range(0..3) == 0 && !large && theme != Theme::Floods;
         Plan {
             nodes,
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
@@ -114,13 +130,12 @@ impl Plan {
             rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
             workload: theme.workload(),
             mix: theme.draw_options(&mut SmallRng::seed_from_u64(!options.seed)),
-            // Odd seeds start on the previous release, and their first rolling restart is an upgrade.
-            release: COMMANDS_VERSION - u32::from(options.seed % 2 == 1 && !theme.needs_options()),
+            release: release.max(theme.oldest_version().get()),
             raft,
             sync: if at_intervals { settings::Sync::Interval } else { settings::Sync::Always },
             fault_duration: options.fault_duration.map_or(drawn, |lasts| lasts.as_micros() as i64),
             large,
-            queue: if random.random_range(0..3) == 0 && !large { SHORT_QUEUE } else { defaults.checks.queue },
+            queue: if has_short_queue { SHORT_QUEUE } else { defaults.checks.queue },
             attack_new_leaders,
             strike_interval,
             weights,
@@ -135,7 +150,19 @@ impl Plan {
 
     /// Returns the memory budget for a node's shard state, in bytes, or `None` for the default.
     pub fn state_bytes(&self) -> Option<u64> {
-        (self.workload == Workload::ManyKeys).then_some(u64::from(SHARDS) * SMALL_TABLE_KEYS * MEMORY_BYTES_PER_KEY)
+        let keys = match self.workload {
+            Workload::ManyKeys => SMALL_TABLE_KEYS,
+            Workload::Flood => flood::TABLE_KEYS,
+            _ => return None,
+        };
+        Some(u64::from(SHARDS) * keys * MEMORY_BYTES_PER_KEY)
+    }
+
+    /// Returns the mix of the idempotent calls, or `None` if the run makes none.
+    pub fn idempotent_calls(&self) -> Option<CallMix> {
+        let max_requests = if self.mix.floods { flood::MAX_OTHER_REQUESTS } else { usize::MAX };
+        let mix = CallMix { permits: self.mix.operations, max_requests };
+        (self.mix.operations || self.state_bytes().is_some()).then_some(mix)
     }
 
     /// Draws the interval until the next strike, in microseconds.
@@ -166,6 +193,7 @@ impl Plan {
         let long = random.random_range(500_000..6_000_000);
         let cut = if random.random_range(0..10) == 0 { long_outage(random) } else { short.max(long / 2) };
         match FaultKind::ALL[kind.unwrap_or(0)] {
+            FaultKind::Kill if self.theme == Theme::CrashLoop => Action::KillAsLeader(nodes[0], short / 4),
             FaultKind::Kill => Action::Kill(draw_victims(random, nodes), short, false),
             FaultKind::PowerLoss => Action::Kill(draw_victims(random, nodes), short, true),
             FaultKind::Pause => Action::Pause(machine_id, if random.random_range(0..3) == 0 { long } else { short }),

@@ -1,5 +1,6 @@
 //! The categories of fault, and the themes that weight them.
 
+use quorate_core::ShardVersion;
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
@@ -89,6 +90,12 @@ pub enum Theme {
     HandOvers,
     /// Keys are overridden, adjusted and blocked, and permits are renewed, while leaders and policies change
     Operations,
+    /// Three policies flood one shard's keys, logs, idempotency keys and handles, while the others must be served
+    Floods,
+    /// One node crashes 25 times while it leads, beside an idle and a busy quota
+    CrashLoop,
+    /// Backups are taken under idempotent load, and the calls are repeated in a restored cluster
+    Restores,
 }
 
 impl Theme {
@@ -108,6 +115,9 @@ impl Theme {
             25 => Theme::Leases,
             26 => Theme::HandOvers,
             27..29 => Theme::Operations,
+            29 => Theme::Floods,
+            30 => Theme::CrashLoop,
+            31 => Theme::Restores,
             38..40 => Theme::Forming,
             _ => Theme::Any,
         }
@@ -133,9 +143,22 @@ impl Theme {
                 &[(FaultKind::Kill, 1), (FaultKind::Placement, 1), (FaultKind::Policy, 1), (FaultKind::Backup, 1)]
             }
             Theme::Clocks | Theme::Absence => &[(FaultKind::Clock, 1)],
-            Theme::Crowds => {
-                &[(FaultKind::Kill, 2), (FaultKind::CutTwoWay, 2), (FaultKind::Policy, 2), (FaultKind::Placement, 1)]
-            }
+            Theme::Crowds | Theme::Floods => &[
+                (FaultKind::Kill, 2),
+                (FaultKind::CutTwoWay, 2),
+                (FaultKind::Policy, 2),
+                (FaultKind::Placement, 1),
+                (FaultKind::Nodes, 1),
+                (FaultKind::Backup, 1),
+            ],
+            Theme::CrashLoop => &[(FaultKind::Kill, 1)],
+            Theme::Restores => &[
+                (FaultKind::Backup, 5),
+                (FaultKind::Kill, 1),
+                (FaultKind::CutTwoWay, 1),
+                (FaultKind::Policy, 1),
+                (FaultKind::Nodes, 1),
+            ],
             Theme::Firewalls => &[(FaultKind::Firewall, 4), (FaultKind::Kill, 1), (FaultKind::Placement, 1)],
             Theme::Escrow => &[
                 (FaultKind::Kill, 3),
@@ -166,22 +189,29 @@ impl Theme {
         if matches!(self, Theme::Usurpers | Theme::Nodes | Theme::Peace | Theme::Firewalls) { 2 } else { 1 }
     }
 
-    /// Returns whether the theme is about policy options, so that its runs must start at a version that has them.
-    pub(super) fn needs_options(self) -> bool {
-        matches!(self, Theme::Escrow | Theme::Leases | Theme::HandOvers | Theme::Operations)
+    /// Returns the first cluster version that has what the theme is about.
+    pub(super) fn oldest_version(self) -> ShardVersion {
+        match self {
+            Theme::Floods | Theme::CrashLoop => ShardVersion::SHARES,
+            Theme::Escrow | Theme::Leases | Theme::HandOvers | Theme::Operations | Theme::Restores => {
+                ShardVersion::ESCROW
+            }
+            _ => ShardVersion::FIRST,
+        }
     }
 
     /// Draws the options that the policies get.
     pub(super) fn draw_options(self, random: &mut SmallRng) -> OptionMix {
         let (escrow, leases) = match self {
-            Theme::Escrow | Theme::HandOvers => (true, false),
+            Theme::Escrow | Theme::HandOvers | Theme::CrashLoop => (true, false),
             Theme::Leases => (random.random(), true),
             _ => [(false, false), (true, false), (true, false), (true, true), (false, true)][random.random_range(0..5)],
         };
         let workload = self.workload();
         let is_mixed = workload == Workload::Mixed;
-        let operations = (random.random() && is_mixed) || self == Theme::Operations;
-        OptionMix { escrow, leases: leases && is_mixed, operations, evicts: workload == Workload::ManyKeys }
+        let operations = (random.random() && is_mixed) || matches!(self, Theme::Operations | Theme::Restores);
+        let (floods, quotas) = (workload == Workload::Flood, workload == Workload::Steady);
+        OptionMix { escrow, leases: leases && is_mixed, operations, floods, quotas }
     }
 
     pub(super) fn workload(self) -> Workload {
@@ -189,6 +219,8 @@ impl Theme {
             Theme::Usurpers => Workload::Denials,
             Theme::LateFrames => Workload::Sparse,
             Theme::Crowds => Workload::ManyKeys,
+            Theme::Floods => Workload::Flood,
+            Theme::CrashLoop => Workload::Steady,
             _ => Workload::Mixed,
         }
     }

@@ -57,7 +57,7 @@ impl Application {
                 let cancel_after = cancel_after.map_or(Duration::MAX, Duration::from_millis);
                 self.check(client, charges, vec![one, other], tag, (deadline, cancel_after)).await;
             }
-            _ => self.check(client, charges, vec![one], None, (deadline, Duration::MAX)).await,
+            _ => _ = self.check(client, charges, vec![one], None, (deadline, Duration::MAX)).await,
         }
     }
 }

@@ -50,7 +50,10 @@ impl Application {
         match self.workload {
             Workload::Mixed => {}
             Workload::Denials | Workload::Sparse => return self.check_hot_key(client, charges, random).await,
-            Workload::ManyKeys => return self.check_many_keys(client, charges, random).await,
+            Workload::ManyKeys => return self.check_many_keys(client, random).await,
+            Workload::Flood if self.index == 0 => return self.fill_shard(client, random).await,
+            Workload::Flood => return self.use_few_keys(client, charges, random).await,
+            Workload::Steady => return self.check_busy_quota(client, random).await,
         }
         let deadline = Duration::from_millis(random.random_range(300..4_000));
         let first = Self::random_limit(random);
@@ -116,7 +119,7 @@ impl Application {
     }
 
     /// Draws one or two limits for a reservation, all with the key of `first`.
-    fn reservable_limits(first: LimitRequest, random: &mut SmallRng) -> Vec<LimitRequest> {
+    pub(super) fn reservable_limits(first: LimitRequest, random: &mut SmallRng) -> Vec<LimitRequest> {
         let other = LimitRequest { key: first.key.clone(), ..Self::random_limit(random) };
         let count = random.random_range(1..3);
         let mut limits: Vec<LimitRequest> = Vec::new();
@@ -130,6 +133,7 @@ impl Application {
         limits
     }
 
+    /// Makes a check, and returns its index in the history.
     pub(super) async fn check(
         &self,
         client: &Client,
@@ -137,7 +141,7 @@ impl Application {
         limits: Vec<LimitRequest>,
         tag: Option<String>,
         (deadline, cancel_after): (Duration, Duration),
-    ) {
+    ) -> usize {
         let mut requested = limits;
         requested.extend(tag.iter().map(|key| LimitRequest { policy: TAGS, key: key.clone(), cost: 1, limit: None }));
         let op = self.history.begin(self.index, Call::Check(requested.clone()), tag, self.now());
@@ -149,6 +153,7 @@ impl Application {
             }
             Err(_) => self.record_cancellation(op),
         }
+        op
     }
 
     pub(super) async fn peek(&self, client: &Client, one: LimitRequest, deadline: Duration) {
@@ -222,7 +227,7 @@ impl Application {
             match random.random_range(0..7) {
                 0 => self.reset(client, one.clone(), deadline).await,
                 1 | 2 => self.refund(client, &charges, random, deadline).await,
-                _ => self.check(client, &charges, vec![one.clone()], None, (deadline, Duration::MAX)).await,
+                _ => _ = self.check(client, &charges, vec![one.clone()], None, (deadline, Duration::MAX)).await,
             }
             tokio::time::sleep(Duration::from_millis(random.random_range(0..300))).await;
         }
@@ -240,9 +245,9 @@ impl Application {
         self.check(client, charges, vec![one], Some(tag), (Duration::from_millis(deadline), Duration::MAX)).await;
     }
 
-    /// Checks one of many keys under one or two policies. Never refunds: if the key was evicted since the charge, a
-    /// refund could give back units that other callers were charged.
-    async fn check_many_keys(&self, client: &Client, charges: &Mutex<Vec<SavedCharge>>, random: &mut SmallRng) {
+    /// Checks one of many keys under one or two policies, and sometimes refunds that a little later. The key may have
+    /// been evicted by then.
+    async fn check_many_keys(&self, client: &Client, random: &mut SmallRng) {
         let enforced = &POLICIES[..POLICIES.len() - 1];
         let (key, count) = (format!("{{c{}}}", random.random_range(0..MANY_KEYS)), random.random_range(1..3));
         let cost = random.random_range(1..4);
@@ -250,8 +255,12 @@ impl Application {
             .sample(random, count)
             .map(|policy| LimitRequest { policy, key: key.clone(), cost, limit: None })
             .collect();
-        let deadline = Duration::from_millis(random.random_range(300..4_000));
-        self.check(client, charges, limits, None, (deadline, Duration::MAX)).await;
+        let (charges, deadline) = (Mutex::default(), Duration::from_millis(random.random_range(300..4_000)));
+        self.check(client, &charges, limits, None, (deadline, Duration::MAX)).await;
+        if random.random_range(0..4) == 0 {
+            tokio::time::sleep(Duration::from_millis(random.random_range(0..1_000))).await;
+            self.refund(client, &charges, random, deadline).await;
+        }
     }
 
     /// Repeats one check regardless of the result. Half of the time, the check also names the shadow policy.

@@ -8,15 +8,19 @@ use quorate_proto::v1::limits_server::Limits;
 use quorate_proto::{trailers, v1};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use tonic::Status;
+use rand::seq::IndexedRandom as _;
+use tonic::{Code, Status};
 
 use super::application::Application;
-use super::policies::{LEAKY, TAGS, may_be_evicted};
+use super::history::LimitRequest;
+use super::policies::{LEAKY, LOCKS, TAGS, TRANSIENT};
 
 /// The number of latest requests from which repeats are drawn.
 const RECENT_REQUESTS: usize = 12;
 /// The number of latest grants whose handles are used.
 const RECENT_GRANTS: usize = 8;
+/// The lifetime of the reservations that outlast a run, in microseconds.
+const LONG_TTL_US: u64 = 300_000_000;
 
 /// A request with an idempotency key. A few keys are reused by later, different requests.
 #[derive(Clone, Debug)]
@@ -38,6 +42,8 @@ pub enum Method {
     Reserve(u64),
     /// An adjustment by one unit.
     Adjust,
+    /// A check that takes a permit of [`LOCKS`].
+    Permit,
 }
 
 /// The content of an [`Attempt`].
@@ -45,7 +51,7 @@ pub enum Method {
 pub enum Call {
     /// Sends the request.
     Send(Request),
-    /// Uses the handle of a grant: settles it at this cost, or refunds it.
+    /// Uses the handle of a grant: settles it at this cost, or refunds or releases it.
     Spend(Box<Grant>, Option<u64>),
 }
 
@@ -56,6 +62,8 @@ pub struct Grant {
     pub decision: v1::CheckResponse,
     /// The handle.
     pub handle: v1::Handle,
+    /// Whether the handle is that of a permit.
+    pub is_permit: bool,
 }
 
 /// The response to a call.
@@ -65,10 +73,12 @@ pub enum Reply {
     Decided(v1::CheckResponse, Option<v1::Handle>),
     /// The result of an adjustment.
     Adjusted(v1::LimitsAdjustResponse),
-    /// The number of limits that a refund or settlement changed.
+    /// The number of limits that a refund, settlement or release changed.
     Corrected(u32),
     /// An error.
     Failed {
+        /// The status code.
+        code: Code,
         /// The value of the reason trailer, or an empty string.
         reason: String,
         /// Whether the error says that the call may have changed something.
@@ -85,6 +95,33 @@ pub struct Attempt {
     pub call: Call,
     /// The response, or `None` if the node stopped first.
     pub reply: Option<Reply>,
+    /// Whether the response says that it is a stored one.
+    pub is_replayed: bool,
+    /// The cluster version that the node knew when the call started.
+    pub cluster_version: u32,
+    /// The simulated time at which the call started.
+    pub started_at: i64,
+    /// The simulated time at which the response arrived, or `i64::MAX`.
+    pub ended_at: i64,
+}
+
+/// The optional parts of the workload.
+#[derive(Clone, Copy, Debug)]
+pub struct CallMix {
+    /// Whether requests take permits.
+    pub permits: bool,
+    /// The number of requests after which only repeats are sent.
+    pub max_requests: usize,
+}
+
+/// The point from which the calls go to a restored cluster.
+#[derive(Debug)]
+pub struct Rewound {
+    /// The number of attempts that went to the first cluster.
+    attempts: usize,
+    /// The requests that had succeeded when the backup was requested. A backup takes each shard at another time, so it
+    /// may have only part of any other request.
+    repeatable: Vec<usize>,
 }
 
 /// All requests and attempts of a run.
@@ -94,6 +131,8 @@ pub struct IdempotentCalls {
     pub requests: Vec<Request>,
     /// The attempts, in order of their starts.
     pub attempts: Vec<Attempt>,
+    /// Set once the cluster has been restored from a backup.
+    pub rewound: Option<Rewound>,
 }
 
 impl Request {
@@ -102,18 +141,25 @@ impl Request {
         self.limits.iter().filter(|limit| limit.policy == TAGS).map(|limit| limit.key.as_str())
     }
 
-    fn draw(random: &mut SmallRng, number: usize, key: String) -> Request {
-        let method = match random.random_range(0..6) {
+    fn draw(random: &mut SmallRng, number: usize, key: String, permits: bool) -> Request {
+        let method = match random.random_range(0..6 + u32::from(permits)) {
             0 => Method::Adjust,
+            1 if random.random_range(0..3) == 0 => Method::Reserve(LONG_TTL_US),
             1 | 2 => Method::Reserve(random.random_range(300_000..6_000_000)),
-            _ => Method::Check,
+            3..6 => Method::Check,
+            _ => Method::Permit,
         };
         let mut limits = Vec::new();
         for part in 0..if method == Method::Check { random.random_range(1..=3) } else { 1 } {
             // These limits are shared with the clients, so they are often used up, and have early grants in flight.
             let shared = Application::random_limit(random);
+            // This policy comes and goes, so some repeats find it removed, or added again under another ID.
+            let shared =
+                if random.random_range(0..8) == 0 { LimitRequest { policy: TRANSIENT, ..shared } } else { shared };
             let tag = format!("{}/once-{number}-{part}", shared.key);
-            if method == Method::Check || (method != Method::Adjust && shared.policy != LEAKY) {
+            if method == Method::Permit {
+                limits.push(limit(LOCKS, shared.key, 1));
+            } else if method == Method::Check || (method != Method::Adjust && shared.policy != LEAKY) {
                 limits.push(limit(shared.policy, shared.key, shared.cost));
             }
             limits.push(limit(TAGS, tag, 1));
@@ -122,91 +168,139 @@ impl Request {
     }
 }
 
-fn limit(policy: &str, key: String, cost: u64) -> v1::CallerLimit {
+pub(super) fn limit(policy: &str, key: String, cost: u64) -> v1::CallerLimit {
     v1::CallerLimit { policy: policy.to_owned(), key, cost: Some(cost), limit: None }
 }
 
 impl IdempotentCalls {
     /// Draws and records the next attempt: a new request, a repeat, or the use of a handle. Returns its index and call.
-    ///
-    /// If the run `evicts`, no handle is used that charged a key which may be gone. The reference model learns of an
-    /// eviction only from the key's next decision, so it could not tell what the refund changed. Nor does a settlement
-    /// exceed its reservation, because a full shard skips such an overrun, and the model has no memory limit.
-    pub fn start(&mut self, random: &mut SmallRng, evicts: bool) -> (usize, Call) {
+    pub fn start(&mut self, random: &mut SmallRng, mix: CallMix, cluster_version: u32, now: i64) -> (usize, Call) {
         let count = self.requests.len();
-        let recent = count.checked_sub(1 + random.random_range(0..RECENT_REQUESTS) / random.random_range(1..8_usize));
-        let drawn = match random.random_range(0..4) {
+        let recent = match &self.rewound {
+            Some(rewound) => rewound.repeatable.choose(random).copied(),
+            None => count.checked_sub(1 + random.random_range(0..RECENT_REQUESTS) / random.random_range(1..8_usize)),
+        };
+        let drawn = match random.random_range(usize::from(count >= mix.max_requests)..4) {
             0 => None,
-            1 => self.draw_spend(random, evicts),
+            1 => self.draw_spend(random),
             _ => recent.map(|request| (request, Call::Send(self.requests[request].clone()))),
         };
         let (request, call) = drawn.unwrap_or_else(|| {
             let reused = recent.filter(|_| random.random_range(0..8) == 0);
             let key = reused.map_or_else(|| format!("key-{count}"), |other| self.requests[other].key.clone());
-            self.requests.push(Request::draw(random, count, key));
+            self.requests.push(Request::draw(random, count, key, mix.permits));
             (count, Call::Send(self.requests[count].clone()))
         });
-        self.attempts.push(Attempt { request, call: call.clone(), reply: None });
+        let (reply, is_replayed, started_at, ended_at) = (None, false, now, i64::MAX);
+        self.attempts.push(Attempt {
+            request,
+            call: call.clone(),
+            reply,
+            is_replayed,
+            cluster_version,
+            started_at,
+            ended_at,
+        });
         (self.attempts.len() - 1, call)
     }
 
-    fn draw_spend(&self, random: &mut SmallRng, evicts: bool) -> Option<(usize, Call)> {
-        let may_be_gone = |limit: &v1::LimitAnswer| evicts && may_be_evicted(&limit.policy);
-        let mut grants = self.attempts.iter().rev().filter_map(|attempt| match &attempt.reply {
-            Some(Reply::Decided(decision, Some(handle))) if !decision.limits.iter().any(may_be_gone) => {
-                Some((attempt.request, decision, handle))
+    /// Records the response to attempt `number`, and whether it is a stored one.
+    pub fn end(&mut self, number: usize, (reply, is_replayed): (Reply, bool), now: i64) {
+        let attempt = &mut self.attempts[number];
+        (attempt.reply, attempt.is_replayed, attempt.ended_at) = (Some(reply), is_replayed, now);
+    }
+
+    /// Prepares for a cluster that is restored from a backup requested at `requested_at`: forgets the later responses.
+    pub fn rewind(&mut self, requested_at: i64) {
+        let mut repeatable = Vec::new();
+        for attempt in &mut self.attempts {
+            match attempt.reply {
+                _ if attempt.ended_at >= requested_at => (attempt.reply, attempt.ended_at) = (None, i64::MAX),
+                None | Some(Reply::Failed { .. }) => {}
+                // A request is listed once per success, which favors those whose handle was spent.
+                Some(_) => repeatable.push(attempt.request),
             }
+        }
+        self.rewound = Some(Rewound { attempts: self.attempts.len(), repeatable });
+    }
+
+    fn draw_spend(&self, random: &mut SmallRng) -> Option<(usize, Call)> {
+        // A handle is valid only in the cluster that issued it.
+        let valid = &self.attempts[self.rewound.as_ref().map_or(0, |rewound| rewound.attempts)..];
+        let mut grants = valid.iter().rev().filter_map(|attempt| match &attempt.reply {
+            Some(Reply::Decided(decision, Some(handle))) => Some((attempt.request, decision, handle)),
             _ => None,
         });
         let (request, decision, handle) = grants.nth(random.random_range(0..RECENT_GRANTS))?;
-        let settles = self.requests[request].method != Method::Check && random.random_range(0..4) > 0;
+        let method = self.requests[request].method;
+        let settles = matches!(method, Method::Reserve(_)) && random.random_range(0..4) > 0;
         let actual = settles.then(|| request as u64 % 4 + u64::from(random.random_range(0..4) == 0));
-        let actual = actual.map(|units| if evicts { units.min(1) } else { units });
-        Some((request, Call::Spend(Box::new(Grant { decision: decision.clone(), handle: handle.clone() }), actual)))
+        let grant = Grant { decision: decision.clone(), handle: handle.clone(), is_permit: method == Method::Permit };
+        Some((request, Call::Spend(Box::new(grant), actual)))
     }
 }
 
 impl Call {
-    /// Makes the call through `service`.
-    pub async fn make(self, service: &impl Limits, timeout: Duration) -> Reply {
+    /// Makes the call through `service`. Returns the response, and whether it says that it is a stored one.
+    pub async fn make(self, service: &impl Limits, timeout: Duration) -> (Reply, bool) {
         self.try_make(service, timeout).await.unwrap_or_else(|status| {
-            let reason = status.metadata().get(trailers::REASON).and_then(|reason| reason.to_str().ok());
             let may_have_charged = status.metadata().contains_key(trailers::MAY_HAVE_CHARGED);
-            Reply::Failed { reason: reason.unwrap_or_default().to_owned(), may_have_charged }
+            (Reply::Failed { code: status.code(), reason: reason(&status).to_owned(), may_have_charged }, false)
         })
     }
 
-    async fn try_make(self, service: &impl Limits, timeout: Duration) -> Result<Reply, Status> {
+    async fn try_make(self, service: &impl Limits, timeout: Duration) -> Result<(Reply, bool), Status> {
         Ok(match self {
-            Call::Send(Request { key: idempotency_key, method: Method::Check, limits }) => {
-                let check = v1::LimitsCheckRequest { limits, idempotency_key, refundable: true, ..Default::default() };
-                let response = service.check(within(timeout, check)).await?.into_inner();
-                Reply::Decided(response.decision.unwrap_or_default(), response.refund_handle)
+            Call::Send(Request { key: idempotency_key, method: method @ (Method::Check | Method::Permit), limits }) => {
+                let refundable = method == Method::Check;
+                let check = v1::LimitsCheckRequest { limits, idempotency_key, refundable, ..Default::default() };
+                let (response, is_replayed) = open(service.check(within(timeout, check)).await?);
+                let handle = response.refund_handle.or(response.permit_handle);
+                (Reply::Decided(response.decision.unwrap_or_default(), handle), is_replayed)
             }
             Call::Send(Request { key: idempotency_key, method: Method::Reserve(ttl), limits }) => {
                 let reserve = v1::ReserveRequest { limits, idempotency_key, ttl_us: Some(ttl) };
-                let response = service.reserve(within(timeout, reserve)).await?.into_inner();
-                Reply::Decided(response.decision.unwrap_or_default(), response.handle)
+                let (response, is_replayed) = open(service.reserve(within(timeout, reserve)).await?);
+                (Reply::Decided(response.decision.unwrap_or_default(), response.handle), is_replayed)
             }
             Call::Send(Request { key: idempotency_key, method: Method::Adjust, mut limits }) => {
                 let v1::CallerLimit { policy, key, .. } = limits.remove(0);
                 let adjust = v1::LimitsAdjustRequest { policy, key, units: 1, idempotency_key };
-                Reply::Adjusted(service.adjust(within(timeout, adjust)).await?.into_inner())
+                let (response, is_replayed) = open(service.adjust(within(timeout, adjust)).await?);
+                (Reply::Adjusted(response), is_replayed)
+            }
+            Call::Spend(grant, None) if grant.is_permit => {
+                let release = v1::HandleRequest { handle: grant.handle.text, ..Default::default() };
+                let (response, is_replayed) = open(service.release(within(timeout, release)).await?);
+                (Reply::Corrected(response.released.into()), is_replayed)
             }
             Call::Spend(grant, None) => {
                 let refund = v1::HandleRequest { handle: grant.handle.text, ..Default::default() };
-                Reply::Corrected(service.refund(within(timeout, refund)).await?.into_inner().changed)
+                let (response, is_replayed) = open(service.refund(within(timeout, refund)).await?);
+                (Reply::Corrected(response.changed), is_replayed)
             }
             Call::Spend(grant, Some(actual)) => {
                 let settle =
                     v1::SettleRequest { handle: grant.handle.text, actual: vec![actual], ..Default::default() };
-                Reply::Corrected(service.settle(within(timeout, settle)).await?.into_inner().changed)
+                let (response, is_replayed) = open(service.settle(within(timeout, settle)).await?);
+                (Reply::Corrected(response.changed), is_replayed)
             }
         })
     }
 }
 
-fn within<T>(timeout: Duration, message: T) -> tonic::Request<T> {
+/// Returns the message of `response`, and whether it is marked as a stored one.
+fn open<T>(response: tonic::Response<T>) -> (T, bool) {
+    let is_replayed = response.metadata().contains_key(trailers::REPLAYED);
+    (response.into_inner(), is_replayed)
+}
+
+/// Returns the value of the reason trailer, or an empty string.
+pub(super) fn reason(status: &Status) -> &str {
+    status.metadata().get(trailers::REASON).and_then(|reason| reason.to_str().ok()).unwrap_or_default()
+}
+
+pub(super) fn within<T>(timeout: Duration, message: T) -> tonic::Request<T> {
     let mut request = tonic::Request::new(message);
     request.set_timeout(timeout);
     request

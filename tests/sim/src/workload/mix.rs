@@ -13,6 +13,10 @@ pub enum Workload {
     Sparse,
     /// Checks spread over more keys than the shards can hold.
     ManyKeys,
+    /// One client floods a shard with keys and log entries until it is refused, while the others use a few keys.
+    Flood,
+    /// Checks of one quota, often enough to keep its escrow open.
+    Steady,
 }
 
 /// The options that a run's policies get once the cluster version allows them.
@@ -25,14 +29,15 @@ pub struct OptionMix {
     /// Whether the run has additional policies with calendars, callers' limits, blocks and concurrency, clients that
     /// adjust keys and renew permits, and an operator who sets overrides.
     pub operations: bool,
-    /// Whether shards evict keys. Policies that allow eviction then get no escrow: the checkers recognize an evicted key
-    /// by its full allowance, which it does not have after a forfeit.
-    pub evicts: bool,
+    /// Whether the run has the additional policies of [`flood`](super::flood).
+    pub floods: bool,
+    /// Whether the run has the additional policies of [`quotas`](super::quotas).
+    pub quotas: bool,
 }
 
 impl OptionMix {
     /// Returns whether the run uses any option.
     pub fn is_any(self) -> bool {
-        self.escrow || self.leases || self.operations
+        self.escrow || self.leases || self.operations || self.floods || self.quotas
     }
 }

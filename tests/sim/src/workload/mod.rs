@@ -3,9 +3,11 @@
 pub mod application;
 mod bursts;
 mod calls;
+pub mod flood;
 pub mod history;
 pub mod idempotent;
 pub mod mix;
 mod operations;
 pub mod overrides;
 pub mod policies;
+pub mod quotas;

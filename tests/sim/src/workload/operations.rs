@@ -92,7 +92,7 @@ impl Application {
     }
 
     /// Holds a permit that renews itself, and then drops it.
-    async fn hold_permit(&self, client: &Client, one: LimitRequest, random: &mut SmallRng) {
+    pub(super) async fn hold_permit(&self, client: &Client, one: LimitRequest, random: &mut SmallRng) {
         let op = self.history.begin(self.index, Call::Check(vec![one.clone()]), None, self.now());
         let permit = client.permit(one.policy, &one.key).cost(one.cost).deadline(random_deadline(random)).await;
         let outcome = permit.as_ref().map_or_else(Outcome::from, |permit| Outcome::of(permit.decision()));

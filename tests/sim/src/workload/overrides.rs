@@ -23,6 +23,13 @@ pub struct OverrideRequest {
 }
 
 impl OverrideRequest {
+    /// Draws a short override of one of many keys, under a policy that evicts keys.
+    pub fn draw_among_many(random: &mut SmallRng) -> OverrideRequest {
+        let mut value = Override::new(format!("{{c{}}}", random.random_range(0..8)));
+        (value.limit, value.reason) = (Some(random.random_range(0..30)), format!("{:x}", random.random::<u64>()));
+        OverrideRequest { policy: POLICIES[2], value, lifetime: Some(Micros(random.random_range(100_000..2_000_000))) }
+    }
+
     /// Draws an override of a key that the clients use often.
     pub fn draw(random: &mut SmallRng, mix: OptionMix) -> OverrideRequest {
         let (hot, ordinary) = (random.random_range(0..2), random.random_range(0..OPERATION_KEYS));

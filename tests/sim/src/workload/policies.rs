@@ -40,6 +40,18 @@ pub(super) const PLANS: [&str; 2] = ["plan-log", "plan-counter"];
 pub(super) const LOGINS: [&str; 2] = ["login-window", "login-bucket"];
 /// The concurrency policy. Without its options, it is a sliding log.
 pub(super) const PERMITS: &str = "permits";
+/// The concurrency policy for permits with handles. It never changes.
+pub const LOCKS: &str = "locks";
+/// The time for which a permit of [`LOCKS`] counts.
+pub const LOCK_TTL: Micros = Micros(2_000_000);
+/// The policies that flood a shard: with keys, with log entries, and with reservations of one key.
+pub const FLOODING: [&str; 3] = ["flood-keys", "flood-logs", "flood-handles"];
+/// A quota with an escrow that is never checked.
+pub const IDLE_QUOTA: &str = "idle-quota";
+/// The same quota, but checked steadily.
+pub const BUSY_QUOTA: &str = "busy-quota";
+/// The escrow of both quotas, in percent.
+pub const QUOTA_ESCROW_PERCENT: u32 = 5;
 /// The successive calendars of [`QUOTA`]. Each but the last has a window that ends during a run.
 const CALENDARS: [(Period, &str); 4] = [
     (Period::Day, "UTC"),
@@ -74,11 +86,6 @@ pub(super) fn rate((units, seconds): (u64, i64)) -> Rate {
 pub fn share(capacity: u64) -> Option<Algorithm> {
     let (_, (units, seconds)) = *BUCKETS.iter().find(|(whole, _)| whole / 2 == capacity)?;
     Some(Algorithm::TokenBucket { capacity, refill: rate((units, 2 * seconds)) })
-}
-
-/// Returns whether a full shard may drop the keys of the policy `name`.
-pub fn may_be_evicted(name: &str) -> bool {
-    policies(0).iter().any(|policy| policy.name == name && (policy.on_full == OnFull::Evict || name == SHADOW))
 }
 
 /// Returns the policy set after `changes` changes. The policies take turns: each change alters one policy's parameters
@@ -149,15 +156,43 @@ fn operation_policies(changes: usize) -> [PolicySpec; 6] {
     ]
 }
 
+/// Returns the policies of `mix` that never change, with their options.
+fn constant_policies(mix: OptionMix) -> Vec<PolicySpec> {
+    let spec = |name, algorithm| PolicySpec::from(Policy::new(name, algorithm));
+    let yearly = |name, limit| spec(name, Algorithm::FixedWindow { limit, window: secs(366 * 24 * 3600) });
+    let mut specs = Vec::new();
+    if mix.operations || mix.floods {
+        let mut locks = spec(LOCKS, Algorithm::SlidingLog { limit: 2, window: LOCK_TTL });
+        locks.options.concurrency = true;
+        specs.push(locks);
+    }
+    if mix.floods {
+        let logs = spec(FLOODING[1], Algorithm::SlidingLog { limit: 100_000, window: secs(3600) });
+        specs.extend([yearly(FLOODING[0], 10), logs, yearly(FLOODING[2], 1_000_000)]);
+    }
+    if mix.quotas {
+        for mut quota in [IDLE_QUOTA, BUSY_QUOTA].map(|name| yearly(name, 10_000)) {
+            quota.options.escrow = Some(Portion::Ppm(QUOTA_ESCROW_PERCENT * 10_000));
+            specs.push(quota);
+        }
+    }
+    specs
+}
+
 /// Returns the policies after `changes` changes, with the options of `mix` if `with_options` is set. Each change adds,
-/// alters or removes the options of half of the policies, and one change in twelve removes all options.
+/// alters or removes the options of half of the policies, and one change in twelve removes all but the constant ones.
 pub fn specs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicySpec> {
     let leased = mix.leases.then(|| leased_policies(changes)).into_iter().flatten();
+    let constant = constant_policies(mix).into_iter();
+    let constant = constant.map(move |spec| if with_options { spec } else { PolicySpec::from(spec.policy) });
     let with_options = with_options && changes % 12 != 11;
-    let spec = |(policy, offset): (Policy, usize)| {
+    let spec = |(mut policy, offset): (Policy, usize)| {
+        if mix.floods {
+            // A flood would displace unenforced keys, and only the losses of small shards are traced.
+            policy.mode = Mode::Enforce;
+        }
         let (mut options, turn) = (PolicyOptions::default(), (changes + offset) / 2 % ESCROWS.len());
-        let is_evicted = mix.evicts && policy.on_full == OnFull::Evict;
-        if with_options && mix.escrow && policy.name != LEAKY && !is_evicted {
+        if with_options && mix.escrow && policy.name != LEAKY {
             options.escrow = if policy.name == TAGS { TAG_ESCROWS[turn] } else { ESCROWS[turn] };
         }
         if with_options && LEASED.contains(&policy.name.as_str()) {
@@ -170,7 +205,7 @@ pub fn specs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicySp
         PolicySpec::new(policy, if with_options { options } else { PolicyOptions::default() })
     };
     let others = mix.operations.then(|| operation_policies(changes)).into_iter().flatten().map(with_own_options);
-    leased.chain(policies(changes)).zip(0..).map(spec).chain(others).collect()
+    leased.chain(policies(changes)).zip(0..).map(spec).chain(others).chain(constant).collect()
 }
 
 /// Returns whether `catalog` equals one of the sets that [`specs`] returns for `mix`, ignoring policy IDs.
@@ -197,7 +232,7 @@ mod tests {
 
     #[test]
     fn policy_sets_are_valid_and_repeat() {
-        let mix = OptionMix { escrow: true, leases: true, operations: true, evicts: false };
+        let mix = OptionMix { escrow: true, leases: true, operations: true, floods: true, quotas: true };
         for changes in 0..PERIOD {
             assert!(specs(changes, mix, true).iter().all(|spec| spec.validate().is_ok()));
             assert_eq!(specs(changes, mix, true), specs(changes + PERIOD, mix, true));

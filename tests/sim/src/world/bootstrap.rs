@@ -75,7 +75,7 @@ impl World {
 
     /// Spawns `request` on each of the machines `targets`, and again after each restart, until one of the tasks sets
     /// its flag. Returns whether that happened in time.
-    fn request_until_done(
+    pub(super) fn request_until_done(
         &mut self,
         targets: &[MachineId],
         request: impl Fn(Arc<Node>, Arc<AtomicBool>) -> BoxFuture<'static, ()>,

@@ -49,17 +49,19 @@ impl World {
         }
     }
 
-    /// Starts `count` workload clients, and runs the bulk load if the plan has one.
-    pub(super) fn start_clients(&mut self, count: usize) {
-        for index in 0..count {
+    /// Starts the workload clients.
+    pub(super) fn start_clients(&mut self) {
+        for index in 0..self.options.clients.unwrap_or(CLIENT_COUNT) {
             let (app, seed) = (self.client(index), self.random.random());
             let lifetimes = self.plan.lifetimes(&mut self.random);
             let _inside = self.clients.enter();
             self.client_tasks.push(tokio::spawn(async move { app.run(seed, lifetimes).await }));
         }
-        if self.plan.large {
-            self.bulk_load();
-        }
+    }
+
+    /// Returns whether the workload has started, and has not been told to stop.
+    pub(super) fn is_under_load(&self) -> bool {
+        !self.client_tasks.is_empty() && !self.stop.load(Ordering::Relaxed)
     }
 
     /// Suspends all clients for `duration`: they run no tasks and receive no messages.
@@ -84,7 +86,7 @@ impl World {
 
     /// Loads many keys, so that snapshots are large. One machine is kept down until the others have compacted their
     /// logs, so that it needs a snapshot install to catch up.
-    fn bulk_load(&mut self) {
+    pub(super) fn bulk_load(&mut self) {
         let (app, seed) = (self.client(CLIENT_COUNT), self.random.random());
         let done: Arc<AtomicUsize> = Arc::default();
         let rounds = Arc::clone(&done);
@@ -133,6 +135,11 @@ impl World {
     /// Returns whether they finished in time.
     pub(super) fn serve_new_client_under_load(&mut self) -> bool {
         self.serve(CLIENT_COUNT + 2, |app, client| async move { app.final_calls(&client).await })
+    }
+
+    /// Starts a new client that peeks at the unused keys of the quotas. Returns whether it finished in time.
+    pub(super) fn peek_at_unused_keys(&mut self) -> bool {
+        self.serve(CLIENT_COUNT + 3, |app, client| async move { app.peek_at_unused_keys(&client).await })
     }
 
     fn serve<F>(&mut self, index: usize, calls: impl FnOnce(Application, Client) -> F + Send + 'static) -> bool

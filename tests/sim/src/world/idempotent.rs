@@ -1,14 +1,17 @@
-//! Makes the [idempotent calls](crate::workload::idempotent) through random nodes, which coordinate them as in
-//! production.
+//! Makes the [idempotent calls](crate::workload::idempotent) and the [flood](crate::workload::flood) of reservations
+//! through random nodes, which coordinate them as in production.
 
-use std::sync::atomic::Ordering;
+use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_node::node::Node;
+use quorate_node::services::Cluster as _;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::World;
+use crate::common::layout::MachineId;
 
 /// The number of calls that start at each of the operator's polls.
 const CALLS_PER_POLL: usize = 5;
@@ -16,27 +19,45 @@ const CALLS_PER_POLL: usize = 5;
 const TIMEOUTS_MS: [u64; 5] = [120, 250, 600, 2_000, 5_000];
 
 impl World {
-    /// Starts a few calls, if the plan has operations or full tables. They depend only on the seed, the time and
-    /// earlier responses.
+    /// Starts a few calls, if the plan has them. They depend only on the seed, the time and earlier responses.
     pub(super) fn start_idempotent_calls(&mut self) {
-        let is_planned = self.plan.mix.operations || self.plan.mix.evicts;
-        if !is_planned || self.client_tasks.is_empty() || self.stop.load(Ordering::Relaxed) {
-            return;
-        }
+        let Some(mix) = self.plan.idempotent_calls().filter(|_| self.is_under_load()) else { return };
         let random = &mut SmallRng::seed_from_u64(!(self.options.seed << 32 ^ self.now as u64));
-        let machines = self.node_machines();
         for _ in 0..CALLS_PER_POLL {
-            let Some(&machine_id) = machines.choose(random) else { return };
-            let Some(node) = self.shared.nodes.get(machine_id) else { continue };
+            let Some((machine_id, node)) = self.random_node(random) else { continue };
             let (observer, trace) = (self.shared.observer.clone(), self.shared.trace.clone());
-            let (number, call) = observer.observations().idempotent.start(random, self.plan.mix.evicts);
+            let version = node.state().map_or(0, |state| state.cluster_version);
+            let (number, call) = observer.observations().idempotent.start(random, mix, version, self.now);
             let timeout = Duration::from_millis(TIMEOUTS_MS[random.random_range(0..TIMEOUTS_MS.len())]);
             trace.line(format_args!("attempt {number} starts on machine {machine_id}: {call:?}"));
             self.machines[machine_id].spawn(async move {
                 let reply = call.make(&node.limits(), timeout).await;
                 trace.line(format_args!("attempt {number} returns {reply:?}"));
-                observer.observations().idempotent.attempts[number].reply = Some(reply);
+                observer.observations().idempotent.end(number, reply, trace.now());
             });
         }
+        if self.plan.mix.floods {
+            self.flood_handles(random);
+        }
+    }
+
+    /// Starts a round of flooding reservations. They have idempotency keys only in even seeds, because the simulator has
+    /// one principal, whose other keyed calls the shard then refuses for the rest of the run.
+    fn flood_handles(&mut self, random: &mut SmallRng) {
+        let Some((machine_id, node)) = self.random_node(random) else { return };
+        let round = self.shared.observer.observations().flood.next_round(random, self.options.seed.is_multiple_of(2));
+        for reservation in round {
+            let (observer, limits) = (self.shared.observer.clone(), node.limits());
+            self.machines[machine_id].spawn(async move {
+                let result = reservation.make(&limits).await;
+                observer.observations().flood.record(result);
+            });
+        }
+    }
+
+    /// Draws a machine that should run a node. Returns `None` if the node is down.
+    pub(super) fn random_node(&self, random: &mut SmallRng) -> Option<(MachineId, Arc<Node>)> {
+        let machine_id = *self.node_machines().choose(random)?;
+        Some((machine_id, self.shared.nodes.get(machine_id)?))
     }
 }

@@ -1,8 +1,8 @@
 //! A world is one simulated cluster with its clients. This module runs one world from start to end.
 //!
 //! ```text
-//!  boot ─► bootstrap ─► apply policies ─► workload and faults ─► heal ─► converge ─► final checks
-//!          bootstrap, forming             clients, nemesis,      recovery
+//!  boot ─► bootstrap ─► apply policies ─► workload and faults ─► heal ─► converge ─► final checks ─► restore
+//!          bootstrap, forming             clients, nemesis,      recovery                            restore
 //!                                         operator, supervisor
 //! ```
 //!
@@ -18,6 +18,7 @@ mod nemesis;
 mod operator;
 mod overrides;
 mod recovery;
+mod restore;
 mod result;
 mod supervisor;
 #[cfg(test)]
@@ -40,6 +41,7 @@ use tokio::time::Instant;
 pub use self::clients::CLIENT_COUNT;
 use self::operator::OperatorTask;
 pub use self::result::RunResult;
+use crate::check::cluster_view::Committed;
 use crate::check::observer::Observer;
 use crate::check::{KeySpace, final_checks};
 use crate::cluster::machine::{NodeMachine, Role, Shared};
@@ -80,6 +82,8 @@ pub struct World {
     tap: Tap,
     shared: Shared,
     history: History,
+    /// The number of decisions of the first cluster, once `history` is that of a restored one.
+    earlier_decisions: u64,
     stop: Arc<AtomicBool>,
     /// The tasks of the clients, which make calls until `stop` is set.
     client_tasks: Vec<JoinHandle<()>>,
@@ -158,6 +162,7 @@ impl World {
             clients_suspended: false,
             tap: if plan.mix.is_any() { Tap::recording(clients_started) } else { Tap::default() },
             history: History::new(trace),
+            earlier_decisions: 0,
             shared,
             stop: Arc::default(),
             client_tasks: Vec::new(),
@@ -193,7 +198,13 @@ impl World {
         if !self.apply_policies(0) {
             return self.violation("it comes back", "applying the initial policies timed out");
         }
-        self.start_clients(self.options.clients.unwrap_or(CLIENT_COUNT));
+        if self.plan.mix.quotas && !self.override_quotas() {
+            return self.violation("it comes back", "setting the initial overrides timed out");
+        }
+        self.start_clients();
+        if self.plan.large {
+            self.bulk_load();
+        }
         self.shared.trace.line(format_args!("fault injection starts"));
         let end = self.now + self.plan.fault_duration;
         let (mut next, mut number) = (self.now + 500_000, 0);
@@ -211,23 +222,32 @@ impl World {
         if self.shared.trace.has_violation() {
             return;
         }
+        let backup = self.shared.observer.observations().latest_backup.take();
         self.check_majority_suffices();
         self.converge();
         self.check_snapshots();
-        let seen = self.shared.observer.observations();
+        let committed = self.run_final_checks(&self.shared.coverage);
+        if self.shared.trace.has_violation() {
+            return;
+        }
+        if self.plan.forms_itself() {
+            self.lose_all_disks_but_one();
+        } else if let Some(backup) = backup {
+            self.restore(&backup, committed);
+        }
+    }
+
+    /// Runs the end-of-run checkers. Returns the places of the committed early grants.
+    fn run_final_checks(&self, coverage: &Coverage) -> Committed {
         final_checks::run(
             &self.shared.trace,
-            &self.shared.coverage,
+            coverage,
             &self.history.ops(),
-            &seen,
+            &self.shared.observer.observations(),
             &self.tap.messages(),
             self.key_space(),
             (self.plan.queue, self.plan.mix),
-        );
-        drop(seen);
-        if self.plan.forms_itself() && !self.shared.trace.has_violation() {
-            self.lose_all_disks_but_one();
-        }
+        )
     }
 
     /// Starts the node on machine `machine_id`.
@@ -239,7 +259,7 @@ impl World {
         let trace = &self.shared.trace;
         RunResult {
             seed,
-            decisions: self.history.decided(),
+            decisions: self.earlier_decisions + self.history.decided(),
             simulated: Duration::from_micros(self.now as u64),
             cpu: Duration::try_from(clock_gettime(ClockId::ProcessCPUTime)).unwrap_or_default(),
             violations: trace.violations(),

@@ -22,6 +22,8 @@ use crate::schedule::scenarios;
 
 /// The base of the strike numbers for attacks on new leaders.
 const LEADER_ATTACK_BASE: u32 = 1_000;
+/// The time in which a new leader under steady load opens the escrow, in microseconds.
+const LEADING_US: i64 = 900_000;
 
 impl World {
     /// Starts strike `number` and returns true, unless `--strikes` excludes it. Reseeds the generator from the number,
@@ -117,6 +119,10 @@ impl World {
                 }
             }
             Action::Kill(set, down, power_loss) => self.kill(set, down, power_loss),
+            Action::KillAsLeader(machine_id, down) => {
+                self.transfer_all_to(machine_id);
+                self.schedule(LEADING_US, Action::Kill(vec![machine_id], down, false));
+            }
             Action::StaleLeader(leader) => {
                 let (nodes, election_timeout) = (self.node_machines(), self.plan.raft.election_max.as_micros() as i64);
                 if let Some((now, after, then)) =

@@ -380,6 +380,17 @@ impl World {
         });
     }
 
+    /// Transfers the leadership of every shard to the node on `machine_id`.
+    pub(super) fn transfer_all_to(&mut self, machine_id: MachineId) {
+        let Some(state) = self.control_state() else { return };
+        let Some((_, to)) = self.members(&state).into_iter().find(|(machine, _)| *machine == machine_id) else {
+            return;
+        };
+        for shard in &state.shards {
+            self.send_request(Request::Transfer(v1::LeaderTransferRequest { shard: shard.id.0, to: to.0 }), None);
+        }
+    }
+
     /// Moves a random replica or transfers a random leadership, and sometimes injects a fault during the move.
     pub(super) fn change_placement(&mut self) {
         let Some(state) = self.control_state() else { return };

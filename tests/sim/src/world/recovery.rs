@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_node::caps::{LEADER_BACKOFF_MAX, LEADER_MIN_UPTIME};
 use quorate_node::node::Node;
 use quorate_node::services::Cluster as _;
 use rand::rngs::SmallRng;
@@ -78,19 +79,36 @@ impl World {
         if !self.serve_new_client() {
             return self.violation("it comes back", "a new client was not served after all faults were healed");
         }
+        if self.plan.mix.quotas && !self.peek_at_unused_keys() {
+            return self.violation("it comes back", "the peeks at unused keys were not answered");
+        }
         // Wait 500 ms after the last response, so that the observers have seen every applied entry.
         let is_quiet = |world: &World| {
             let since = world.now - 500_000;
             world.history.ops().iter().all(|op| op.ended_at.is_none_or(|at| at < since))
         };
-        if !self.run_until(PHASE_TIMEOUT_US, |world| world.unconverged().is_none() && is_quiet(world)) {
-            let unconverged = self.unconverged().unwrap_or_default();
-            self.violation("it comes back", &unconverged);
+        let backing_off = self.backing_off();
+        if !self.run_until(PHASE_TIMEOUT_US, |world| world.unconverged(&backing_off).is_none() && is_quiet(world)) {
+            return self.violation("it comes back", &self.unconverged(&backing_off).unwrap_or_default());
+        }
+        // Waiting out the longest backoff is slow, so only a crash loop does.
+        let timeout = LEADER_BACKOFF_MAX.as_micros() as i64 + PHASE_TIMEOUT_US;
+        if self.plan.mix.quotas && !self.run_until(timeout, |world| world.unconverged(&[]).is_none()) {
+            self.violation("it comes back", &self.unconverged(&[]).unwrap_or_default());
         }
     }
 
+    /// Returns the machines that have restarted so often that their nodes may get no leaderships within a phase.
+    fn backing_off(&self) -> Vec<MachineId> {
+        // Each crash after the first doubles the backoff.
+        let longest = |boots: u64| LEADER_MIN_UPTIME.as_secs() << boots.saturating_sub(2).min(16);
+        let is_late =
+            |machine_id: &MachineId| longest(self.machines[*machine_id].boots()) as i64 * 1_000_000 > PHASE_TIMEOUT_US;
+        self.node_machines().into_iter().filter(is_late).collect()
+    }
+
     /// Describes what has not converged yet, or returns `None` if everything has.
-    fn unconverged(&self) -> Option<String> {
+    fn unconverged(&self, backing_off: &[MachineId]) -> Option<String> {
         let state = self.control_state();
         if let Some(task) = &self.task {
             let nodes = state.iter().flat_map(|state| state.nodes.values());
@@ -100,7 +118,7 @@ impl World {
         if let Some(problem) = self.pending_upgrade() {
             return Some(problem);
         }
-        it_comes_back::unconverged(&self.shared.observer.observations(), &*state?)
+        it_comes_back::unconverged(&self.shared.observer.observations(), &*state?, backing_off)
     }
 
     /// Returns a description if all nodes support a newer cluster version than the cluster uses.

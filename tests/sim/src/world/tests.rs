@@ -13,6 +13,7 @@ use crate::cluster::machine::Role;
 use crate::environment::clock::EPOCH;
 use crate::environment::damage::Damage;
 use crate::schedule::options::Options;
+use crate::schedule::theme::Theme;
 
 /// Returns whether the simulator accepts `why` as a reason for the node on machine 0 to exit.
 fn may_fail(world: &mut World, why: &str) -> bool {
@@ -24,7 +25,7 @@ fn may_fail(world: &mut World, why: &str) -> bool {
 /// Calls `test` with a one-node world that has not started. The world is then leaked, as in a real run.
 fn with_world(test: impl FnOnce(&mut World)) {
     quorate_node::raft::runtime::seed_thread(Some(1));
-    let mut world = World::new(&Options { seed: 1, nodes: Some(1), ..Options::default() });
+    let mut world = World::new(&Options { seed: 1, theme: Some(Theme::Any), nodes: Some(1), ..Options::default() });
     world.machines[0].role = Role::Node;
     test(&mut world);
     std::mem::forget(world);

@@ -6,13 +6,13 @@ use std::process::{Command, Stdio};
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Runs `seed` in its own process, as a batch does. Returns the summary line and the whole output.
-fn seed(seed: u64) -> (String, String) {
+fn seed(seed: u64, theme: &str) -> (String, String) {
     let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
-    let output = sim.arg(seed.to_string()).args(["--lasts", "5000"]).output().unwrap();
+    let output = sim.arg(seed.to_string()).args(["--theme", theme, "--lasts", "5000"]).output().unwrap();
     let trace = String::from_utf8(output.stdout).unwrap();
     assert!(
         output.status.success(),
-        "seed {seed} failed; for its trace, run: just sim {seed} --lasts 5000\n{}",
+        "seed {seed} failed; for its trace, run: just sim {seed} --theme {theme} --lasts 5000\n{}",
         last(&trace)
     );
     let decisions = last(&trace).split_whitespace().nth(2).and_then(|number| number.parse::<u64>().ok()).unwrap();
@@ -26,7 +26,7 @@ fn last(trace: &str) -> &str {
 
 #[test]
 fn same_seed_produces_same_trace() {
-    let (first, second) = (seed(1), seed(1));
+    let (first, second) = (seed(1, "any"), seed(1, "any"));
     assert!(first.1.lines().count() > 1_000);
     assert_eq!(first, second);
 }
@@ -45,7 +45,14 @@ fn node_logs_appear_in_trace_without_changing_its_hash() {
 
 #[test]
 fn different_seeds_produce_different_traces() {
-    assert_ne!(seed(3).0, seed(4).0);
+    assert_ne!(seed(3, "late-frames").0, seed(4, "late-frames").0);
+}
+
+#[test]
+fn restored_cluster_passes_the_checkers() {
+    let (_, trace) = seed(4, "restores");
+    let (_, restored) = trace.split_once("the cluster is lost, and restored").expect("the run takes a backup");
+    assert!(restored.contains(" returns (Corrected("), "no handle was spent in the restored cluster");
 }
 
 #[test]

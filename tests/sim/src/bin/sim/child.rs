@@ -10,9 +10,9 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::interrupt::EXIT_INTERRUPTED;
 
-/// The CPU time limit of one run, in seconds, to which each second of `--lasts` adds one. Most runs take about one
-/// second; the limit ends a run that is stuck in a loop.
-const CPU_LIMIT_SECONDS: i64 = 60;
+/// The CPU time limit of one run, in seconds, to which each second of `--lasts` adds one. It ends a run that is
+/// stuck in a loop. Most runs take about one second, but the largest take two minutes in an unoptimized build.
+const CPU_LIMIT_SECONDS: i64 = 300;
 
 /// Runs one seed in a child process, so that other runs cannot affect it: tokio assigns task IDs per process, and the
 /// IDs determine the order in which a killed node's tasks are dropped. The child has its own process group, so Ctrl-C

@@ -86,6 +86,7 @@ impl Model {
             }
             let place = (expected.policy.id, expected.key);
             let charges = allowed && expected.granted && !check.peek && (expected.cost > Cost::ZERO || ttl.is_some());
+            let charges = charges && !self.skipped.contains(&place);
             if charges {
                 self.events += 1;
                 self.charged.insert(at);

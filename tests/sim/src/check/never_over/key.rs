@@ -1,6 +1,6 @@
 //! The reference model's state of one key.
 
-use quorate_law::{Key, Time};
+use quorate_law::{Escrow, Key, Time};
 
 /// The state of one key under one policy.
 #[derive(Clone)]
@@ -47,7 +47,7 @@ impl KeyState {
     }
 
     /// Charges a forfeit, which grants nothing to any caller.
-    pub(super) fn forfeit(&mut self, now: Time, escrow: u64) {
+    pub(super) fn forfeit(&mut self, now: Time, escrow: Escrow) {
         self.update(|key| key.pass(now));
         self.granted.get_or_insert_with(|| self.reference.clone());
         self.reference.forfeit(escrow);
@@ -64,7 +64,7 @@ mod tests {
     fn forfeit_that_is_too_small_leaves_no_room_for_later_grants() {
         let mut key = KeyState::new(Key::new(Rule::FixedWindow { limit: 5, window: 60 }));
         assert!(key.add_lost_grant(1, 3));
-        key.forfeit(2, 2);
+        key.forfeit(2, Escrow { size: quorate_core::Portion::Units(2), is_per_key: true });
         assert!(key.reference.grants(3, None) && !key.has_room_for(3, None) && key.has_room_for(2, None));
         assert!(!key.add_lost_grant(3, 3));
     }

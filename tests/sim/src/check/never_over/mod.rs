@@ -15,22 +15,22 @@
 //! The model also executes overrides, adjustments and renewals, so each decision is held to the numbers that its key had
 //! at that time. Units that an adjustment gives back may be granted again.
 //!
-//! If a table is full, the model skips the commands that were rejected and resets the keys that were evicted. It cannot
-//! predict which those are, so it takes them from the real shard's answers, but it accepts evictions only for policies
-//! with `on_full = "evict"`.
+//! If a table is full, the model skips the commands that were rejected, and follows the shard's
+//! [losses](super::losses). It cannot predict which those are, but it accepts only the ones that the semantics allow.
 
 mod decision;
 mod key;
+mod memory;
 mod model;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use quorate_core::{Answer, Index, Position, Receipt, Refusal, ShardId};
+use quorate_core::{Index, Position, Receipt, ShardId};
 use quorate_law::{Key, Time};
 
 use self::model::Model;
 use super::replay::Replay;
-use super::whole::Whole;
+use super::whole::{Full, Whole};
 use super::{CheckResult, KeySpace, true_waits};
 use crate::common::coverage::Coverage;
 use crate::workload::history::{LimitResult, Op, Verdict};
@@ -53,6 +53,8 @@ pub struct ModelResults {
     pub coverage: Coverage,
     /// The first incorrect wait time. It is stored instead of returned, so that it does not hide other violations.
     pub wrong_wait: Option<String>,
+    /// The first opening of an escrow that earlier forfeits forbid. It is stored for the same reason.
+    pub wrong_opening: Option<String>,
 }
 
 /// A call's index, the call, and one shard's part of its decision.
@@ -87,9 +89,7 @@ pub fn check(
         }
     }
     for (shard, replay) in replays {
-        let evicts = wholes.get(shard).is_some_and(|whole| whole.evicted > 0);
-        let mut model = Model::new(evicts);
-        let shard_answers = wholes.get(shard).map(|whole| &whole.answers);
+        let (mut model, whole) = (Model::default(), wholes.get(shard));
         let of_shard = answers.range((*shard, Position::default())..(*shard, END)).map(|(_, answer)| answer);
         // A logged receipt with no command at its position is reported by `never_forgotten`.
         let mut unlogged = of_shard.filter(|(.., part)| !part.receipt.is_logged()).peekable();
@@ -98,24 +98,28 @@ pub fn check(
             due.extend(std::iter::from_fn(|| unlogged.next_if(|(.., part)| part.receipt.position() < *position)));
             due = results.record_unlogged(due, &model, (*position, *now), replay, key_space)?;
             let (place, now) = ((*shard, *position), Time::from(*now));
-            if let Some(lost) = replay.lost_before_forfeit(*position) {
-                results.record(place, None, model.forfeit(now, lost).map(Ok))?;
+            if let Some((period, lost)) = replay.lost_before_forfeit(*position) {
+                results.record(place, None, model.forfeit(now, period, lost).map(Ok))?;
+            }
+            if let Some(Err(problem)) = replay.opened_at(*position).map(|period| model.check_opening(now, period)) {
+                results.wrong_opening.get_or_insert(format!("{shard} {position:?}: {problem}"));
             }
             if let Some(catalog) = replay.catalogs.get(position) {
                 model.install(catalog, now);
             }
             let answer = answers.get(&place);
-            let comparison = match shard_answers.and_then(|answers| answers.get(position)) {
-                Some(Answer::Refused(Refusal::TableFull)) if answer.is_none() => continue,
-                Some(Answer::Refused(Refusal::TableFull)) => {
+            let is_refused = whole.is_some_and(|whole| whole.refusals.get(position) == Some(&Full::Table));
+            let comparison = match (is_refused, answer) {
+                (true, None) => continue,
+                (true, Some(_)) => {
                     Err("the caller got a decision, but the shard rejected the command because its table was full"
                         .to_owned())
                 }
-                shard_answer => {
-                    if let Some(Answer::Decision(decision)) = shard_answer {
-                        model.reset_evicted(now, command, decision);
-                    }
-                    model.execute(place, now, (command, replay.operations.get(position)), answer, key_space)
+                (false, _) => {
+                    let loss = whole.and_then(|whole| whole.losses.get(position));
+                    model.follow_loss(now, command, loss, replay).and_then(|()| {
+                        model.execute(place, now, (command, replay.operations.get(position)), answer, key_space)
+                    })
                 }
             };
             results.record(place, answer, comparison)?;
@@ -216,11 +220,12 @@ impl Part<'_> {
 #[cfg(test)]
 mod tests {
     use quorate_core::{
-        Algorithm, Charge, Check, Command, Cost, Decision, Limit, LimitAnswer, Micros, OnFull, Policy, PolicyId,
-        PolicySet, PolicyVersion, RingSecret, Stamp, TableSecret,
+        Algorithm, Charge, Check, Command, Cost, Limit, Micros, OnFull, Policy, PolicyId, PolicySet, PolicyVersion,
+        RingSecret, Stamp, TableSecret,
     };
 
     use super::*;
+    use crate::check::losses::Loss;
     use crate::workload::history::{Call, LimitRequest, Outcome};
 
     const SHARD: ShardId = ShardId(1);
@@ -258,20 +263,20 @@ mod tests {
     }
 
     /// Runs the checker on a log of two one-unit checks. The history says that the second caller requested `cost` and
-    /// received `remaining` and `reset_after`.
+    /// received `remaining` and `reset_after`. With an `evicted` policy, the shard evicts the key in between.
     fn check_result_with_reset(
         reset_after: i64,
-        on_full: OnFull,
+        evicted: Option<OnFull>,
         cost: u64,
         remaining: u64,
     ) -> Result<ModelResults, String> {
-        let key_space = key_space(on_full);
+        let key_space = key_space(evicted.unwrap_or(OnFull::Evict));
         let limits = [unit(&key_space)].into_iter().collect();
         let replays = replay(&key_space, 0, Command::Check(Check { limits, ..Check::default() }));
-        let answer = LimitAnswer { policy: PolicyId(1), allowed: true, charged: true, remaining, ..Default::default() };
-        let decision = Decision { allowed: true, limits: [answer].into_iter().collect(), ..Decision::default() };
-        let answers = [(place(2), Answer::Decision(decision))].into();
-        let whole = Whole { digests: BTreeMap::new(), within: Ok(()), answers, evicted: 1 };
+        let Limit { policy, key, .. } = unit(&key_space);
+        let loss = evicted.map(|_| (place(2), Loss { evicted: vec![(policy, key)], skipped: Vec::new() }));
+        let (digests, refusals) = Default::default();
+        let whole = Whole { digests, within: Ok(()), refusals, losses: loss.into_iter().collect(), evicted: 1 };
 
         let receipt = Receipt { shard: SHARD, index: Index(1), place: 2, ..Receipt::default() };
         let result = LimitResult {
@@ -303,28 +308,29 @@ mod tests {
         check(&[op], &replays, &[(SHARD, whole)].into(), &key_space)
     }
 
-    fn check_result(on_full: OnFull, cost: u64, remaining: u64) -> Result<ModelResults, String> {
-        check_result_with_reset(WINDOW.0, on_full, cost, remaining)
+    fn check_result(evicted: Option<OnFull>, cost: u64, remaining: u64) -> Result<ModelResults, String> {
+        check_result_with_reset(WINDOW.0, evicted, cost, remaining)
     }
 
     #[test]
     fn wrong_wait_does_not_stop_other_comparisons() {
-        let results = check_result_with_reset(WINDOW.0 - 1, OnFull::Refuse, 1, 3).unwrap();
+        let results = check_result_with_reset(WINDOW.0 - 1, None, 1, 3).unwrap();
         assert!(results.wrong_wait.unwrap().contains("policy window: reset_after is too short"));
         assert_eq!(results.charged.len(), 2);
     }
 
     #[test]
     fn logged_command_must_match_request() {
-        assert_eq!(check_result(OnFull::Refuse, 1, 3).unwrap().charged.len(), 2);
-        assert!(check_result(OnFull::Refuse, 2, 3).unwrap_err().contains("the caller requested"));
+        assert_eq!(check_result(None, 1, 3).unwrap().charged.len(), 2);
+        assert!(check_result(None, 2, 3).unwrap_err().contains("the caller requested"));
     }
 
     #[test]
-    fn key_may_restart_only_if_its_policy_evicts() {
-        assert!(check_result(OnFull::Refuse, 1, 4).unwrap_err().contains("remaining of window"));
-        assert!(check_result(OnFull::Evict, 1, 3).is_ok() && check_result(OnFull::Evict, 1, 4).is_ok());
-        assert!(check_result(OnFull::Evict, 1, 5).unwrap_err().contains("remaining of window"));
+    fn key_restarts_only_if_it_was_evicted_and_its_policy_allows_that() {
+        assert!(check_result(None, 1, 4).unwrap_err().contains("remaining of window"));
+        assert!(check_result(Some(OnFull::Refuse), 1, 4).unwrap_err().contains("was evicted"));
+        assert!(check_result(Some(OnFull::Evict), 1, 4).is_ok());
+        assert!(check_result(Some(OnFull::Evict), 1, 3).unwrap_err().contains("remaining of window"));
     }
 
     #[test]

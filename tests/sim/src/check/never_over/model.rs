@@ -3,14 +3,15 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate_core::{
-    Charge, Check, Command, Cost, Decision, Fingerprint, Limit, Mode, OnFull, Operation, Policy, PolicyCatalog,
-    PolicyId, Position, ShardId,
+    Charge, Check, Command, Cost, Fingerprint, Limit, Mode, Operation, Policy, PolicyCatalog, PolicyId, Position,
+    ShardId, ShardVersion,
 };
 use quorate_law::{Key, Rule, Time};
 
 use super::decision::Request;
 use super::key::KeyState;
 use super::{CallPart, Comparison};
+use crate::check::periods::Period;
 use crate::check::replay::{LostGrant, Replay};
 use crate::check::{CheckResult, KeySpace};
 use crate::common::coverage::{Coverage, Fault};
@@ -38,16 +39,13 @@ pub(super) struct Model {
     pub(super) renewed: HashMap<Position, Vec<usize>>,
     pub(super) coverage: Coverage,
     pub(super) events: u64,
-    /// Whether the real shard evicted any key during the run.
-    evicts: bool,
+    /// The keys that have ever been evicted.
+    pub(super) evicted: HashSet<(PolicyId, Fingerprint)>,
+    /// The keys that the current command must not change, because the shard has no memory for them.
+    pub(super) skipped: Vec<(PolicyId, Fingerprint)>,
 }
 
 impl Model {
-    /// Creates the model of an empty shard. `evicts` says whether the real shard evicted any key during the run.
-    pub(super) fn new(evicts: bool) -> Model {
-        Model { evicts, ..Model::default() }
-    }
-
     pub(super) fn execute(
         &mut self,
         (shard, at): (ShardId, Position),
@@ -136,33 +134,6 @@ impl Model {
         true
     }
 
-    /// Resets the keys that the real shard evicted since their last use. An eviction shows in `decision` as the result
-    /// that a new key would give. A key with any charge never gives that result, because even a fraction of a unit
-    /// lowers `remaining` by one.
-    pub(super) fn reset_evicted(&mut self, now: Time, command: &Command, decision: &Decision) {
-        let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return };
-        for answer in &decision.limits {
-            let Some(limit) = check.limits.get(usize::from(answer.ordinal)) else { continue };
-            if self.evictable(limit.policy).is_none() {
-                continue;
-            }
-            let Some(key) = self.key(limit.policy, limit.key, now) else { continue };
-            let mut new = key.reference.clone();
-            new.reset();
-            if answer.charged {
-                new.charge(0, limit.cost.get(), None);
-            }
-            if new.remaining() == answer.remaining.into() {
-                key.give_back(Key::reset);
-            }
-        }
-    }
-
-    /// Returns the policy if its keys may have been evicted.
-    fn evictable(&self, id: PolicyId) -> Option<&Policy> {
-        self.policy(id).filter(|policy| self.evicts && policy.on_full == OnFull::Evict)
-    }
-
     /// Returns the limits of `op` that went to `shard`, resolved with the current policy set, and the callers' limits.
     fn requested_limits(&self, op: &Op, shard: ShardId, key_space: &KeySpace) -> (Vec<Limit>, Vec<Option<u64>>) {
         let limit = |one: &LimitRequest| {
@@ -222,10 +193,7 @@ impl Model {
         let (limits, callers) = self.requested_limits(op, part.receipt.shard, key_space);
         let check = Check { limits: limits.into(), peek: replay.is_peek(position), max_delay: None };
         let mut model = Model { set: self.set.clone(), ..Model::default() };
-        let is_reported_as_new = |policy: &Policy| {
-            part.limits.iter().any(|result| *result.policy == *policy.name && result.remaining == result.limit)
-        };
-        for limit in check.limits.iter().filter(|limit| !self.evictable(limit.policy).is_some_and(is_reported_as_new)) {
+        for limit in &check.limits {
             model.keys.extend(self.state(limit.policy, limit.key).map(|key| ((limit.policy, limit.key), key.clone())));
         }
         let request = Request { check: &check, callers: &callers, ttl: None };
@@ -238,7 +206,7 @@ impl Model {
             let Some((policy, key)) = key_space.fingerprint_in(&self.set, &result.policy, &result.key) else {
                 return Err("the decision used a policy that is not installed on the shard".to_owned());
             };
-            let Some(key) = self.state(policy, key).filter(|_| self.evictable(policy).is_none()) else { continue };
+            let Some(key) = self.state(policy, key) else { continue };
             let mut key = key.reference.clone();
             key.pass(Time::from(part.receipt.stamp.0));
             let remaining = key.remaining();
@@ -252,8 +220,14 @@ impl Model {
         Ok(())
     }
 
-    /// Adds the early grants that were `lost`, and then charges the forfeit to every key, with or without state.
-    pub(super) fn forfeit<'a>(&mut self, now: Time, lost: impl Iterator<Item = &'a LostGrant>) -> CheckResult {
+    /// Adds the early grants that were `lost`, and then charges the forfeit to every key of the period's
+    /// policies, with or without state.
+    pub(super) fn forfeit<'a>(
+        &mut self,
+        now: Time,
+        period: &Period,
+        lost: impl Iterator<Item = &'a LostGrant>,
+    ) -> CheckResult {
         for grant in lost {
             // `escrow` reports a grant whose time is outside this range.
             let at = Time::from(grant.at).clamp(self.now, now);
@@ -266,14 +240,40 @@ impl Model {
         }
         let set = self.set.clone();
         for policy in set.policies.iter().filter(|policy| policy.mode != Mode::Disabled) {
-            let escrow = set.options(policy.id).escrow_units(&policy.algorithm);
-            if escrow > 0 {
+            if let Some(escrow) = period.escrow(&set, policy.id) {
                 let new = || KeyState::new(Key::new(Rule::of(&policy.algorithm, set.options(policy.id))));
                 self.defaults.entry(policy.id).or_insert_with(new);
                 self.states_of(policy.id).for_each(|key| key.forfeit(now, escrow));
+                let is_suspended = self.unused(policy.id, now).is_some_and(|unused| !unused.allows_opening(escrow));
+                self.coverage.add(Fault::EscrowSuspended, (is_suspended && escrow.is_per_key).into());
             }
         }
         Ok(())
+    }
+
+    /// Checks that `period` opens no policy whose unused keys have forfeited too much.
+    pub(super) fn check_opening(&self, now: Time, period: &Period) -> CheckResult {
+        let policies = self.set.policies.iter().filter(|policy| policy.mode != Mode::Disabled);
+        for policy in policies.filter(|_| period.version >= ShardVersion::SHARES) {
+            let Some((escrow, unused)) = period.escrow(&self.set, policy.id).zip(self.unused(policy.id, now)) else {
+                continue;
+            };
+            if !unused.allows_opening(escrow) {
+                return Err(format!(
+                    "the escrow of {} is opened, although its unused keys are at {unused:?}",
+                    policy.name
+                ));
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the state of the unused keys of `policy` at `now`.
+    pub(super) fn unused(&self, policy: PolicyId, now: Time) -> Option<Key> {
+        let forfeited = self.defaults.get(&policy).map(|default| default.reference.clone());
+        let mut unused = forfeited.unwrap_or(Key::new(Model::rule(&self.set, policy)?));
+        unused.pass(now);
+        Some(unused)
     }
 
     /// Returns the state of a key, or `None` if nothing has ever charged it.
@@ -314,6 +314,9 @@ impl Model {
     /// Applies `correction` to the key that `charge` was made to, and counts whether the key changed.
     fn correct(&mut self, receipt: Position, charge: &Charge, correction: impl Fn(&mut Key, &quorate_law::Charge)) {
         let Some(open) = self.open.get(&(receipt, charge.policy, charge.key)).cloned() else { return };
+        if self.skipped.contains(&(charge.policy, charge.key)) {
+            return;
+        }
         let Some(key) = self.key(charge.policy, charge.key, self.now) else { return };
         let before = key.reference.clone();
         key.update(|key| correction(key, &open));

@@ -1,0 +1,69 @@
+//! The parts of the checkers `bounded` and `corrected` for a shard whose memory is used up: only the policies that
+//! flood it are refused, and no correction is.
+//!
+//! [`capacity`](super::capacity) checks that no owner takes more than its share, and none is refused below it.
+
+use std::collections::BTreeMap;
+
+use quorate_core::{Command, Item, Operation, Position, Retention, ShardId};
+
+use super::whole::{Full, Whole};
+use super::{CheckResult, KeySpace, Logs, named_keys};
+use crate::common::coverage::{Coverage, Fault};
+use crate::workload::flood::HandleFlood;
+use crate::workload::policies::FLOODING;
+
+/// A command that was refused for lack of memory.
+#[derive(Debug)]
+struct Refused<'a> {
+    at: (ShardId, Position),
+    full: Full,
+    command: Command,
+    operation: Option<&'a Operation>,
+}
+
+fn refused<'a>(logs: &'a Logs, wholes: &'a BTreeMap<ShardId, Whole>) -> impl Iterator<Item = Refused<'a>> {
+    let all = wholes.iter().flat_map(|(shard, whole)| whole.refusals.iter().map(|(at, full)| (*shard, *at, *full)));
+    all.map(|(shard, position, full)| {
+        let (command, operation) = logs[&shard][&position.index.0].items().swap_remove(position.place as usize);
+        Refused { at: (shard, position), full, command, operation }
+    })
+}
+
+/// Checks that no refund, settlement, rollback or verdict was refused for lack of a record.
+pub fn check_corrections(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, flood: &HandleFlood) -> CheckResult {
+    if flood.refused_settlements > 0 {
+        return Err(format!("{} settlements of the flood found no memory", flood.refused_settlements));
+    }
+    for refused in refused(logs, wholes).filter(|refused| refused.full != Full::Table) {
+        let Some(Operation::Idempotent(operation)) = refused.operation else { continue };
+        let is_correction = match operation.item() {
+            Some(item) => matches!(item, Item::Command(Command::Refund { .. } | Command::Settle { .. })),
+            None => matches!(operation.key().retention, Retention::Handle(_)),
+        };
+        if is_correction {
+            return Err(format!("the correction at {:?} found no memory: {operation:?}", refused.at));
+        }
+    }
+    Ok(())
+}
+
+/// Checks that a full table refused only the checks that flood it, and so neither another policy nor a ban.
+pub fn check_others_are_served(
+    logs: &Logs,
+    wholes: &BTreeMap<ShardId, Whole>,
+    key_space: &KeySpace,
+    coverage: &Coverage,
+) -> CheckResult {
+    for refused in refused(logs, wholes) {
+        let policy = named_keys(&refused.command).first().and_then(|(policy, _)| key_space.policies.get(*policy));
+        coverage.count(match (refused.full, policy.map(|policy| policy.name.as_str())) {
+            (Full::IdempotencyKeys, _) => Fault::IdempotencyKeysFull,
+            (Full::Handles, _) => Fault::HandlesFull,
+            (Full::Table, Some(name)) if name == FLOODING[0] => Fault::FloodRefusedKeys,
+            (Full::Table, Some(name)) if name == FLOODING[1] => Fault::FloodRefusedLogBytes,
+            (Full::Table, name) => return Err(format!("the flood left no memory for policy {name:?}: {refused:?}")),
+        });
+    }
+    Ok(())
+}

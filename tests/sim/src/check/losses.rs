@@ -1,0 +1,130 @@
+//! Finds what a small shard lost for lack of memory, and at which command: evicted keys, and skipped charges.
+//!
+//! The reference model has no memory limit and cannot predict these, and no answer names them. So a copy of the shard
+//! applies the entry up to just before and just after each command that may have lost something, and the keys' statuses
+//! are compared. This file checks that the shard lacked the memory, and [`never_over`](super::never_over) that the
+//! semantics allow the loss. Copying is too slow for larger shards, so on those every loss is a violation.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use quorate_core::{
+    Answer, Applied, Command, CommandGroup, Cost, Decision, Fingerprint, Index, LogEntry, Mode, PolicyId, Position,
+    Shard, Term,
+};
+
+use super::capacity::Room;
+use super::{CheckResult, Entry, named_keys};
+
+/// The largest bound on keys at which a shard's losses are traced.
+const MAX_TRACED_KEYS: u64 = 100;
+
+type KeyId = (PolicyId, Fingerprint);
+
+/// The losses of one command.
+#[derive(Debug, Default)]
+pub struct Loss {
+    /// The other keys that it changed.
+    pub evicted: Vec<KeyId>,
+    /// Its own keys that it left unchanged while their policy had no memory: the unenforced limits of a grant, and the
+    /// charges of a refund or settlement.
+    pub skipped: Vec<KeyId>,
+}
+
+/// One entry of a small shard, and the state before it.
+pub struct Tracer<'a> {
+    snapshot: Vec<u8>,
+    index: u64,
+    entry: &'a Entry,
+    /// Every key that the log has named so far.
+    keys: &'a BTreeSet<KeyId>,
+}
+
+impl<'a> Tracer<'a> {
+    /// Prepares to trace `entry`, which `shard` applies next, and adds its keys to `keys`. Returns `None` if the shard is
+    /// too large or the entry names no key.
+    pub fn new(shard: &Shard, index: u64, entry: &'a Entry, keys: &'a mut BTreeSet<KeyId>) -> Option<Tracer<'a>> {
+        let items = (shard.bounds().keys <= MAX_TRACED_KEYS).then(|| entry.items())?;
+        let named: Vec<KeyId> = items.iter().flat_map(|(command, _)| named_keys(command)).collect();
+        keys.extend(&named);
+        (!named.is_empty()).then(|| Tracer {
+            snapshot: quorate_law::log_generator::snapshot(shard),
+            index,
+            entry,
+            keys,
+        })
+    }
+
+    /// Adds the losses of the entry, whose answers are `applied`, to `losses`.
+    pub fn find(&self, applied: &Applied, losses: &mut BTreeMap<Position, Loss>) -> CheckResult {
+        let items = self.entry.items();
+        for result in applied.groups.iter().flatten().filter(|result| result.receipt.index.0 == self.index) {
+            let place = result.receipt.place as usize;
+            let loss = match &result.answer {
+                Answer::Decision(decision) if decision.degraded => self.of_check(place, &items[place].0, decision)?,
+                Answer::Undone(_) => self.of_correction(place, &items[place].0),
+                _ => continue,
+            };
+            losses.insert(result.receipt.position(), loss);
+        }
+        Ok(())
+    }
+
+    fn of_check(&self, place: usize, command: &Command, decision: &Decision) -> Result<Loss, String> {
+        let (before, after, named) = (self.up_to(place, 0), self.up_to(place, 1), named_keys(command));
+        let others = self.keys.iter().filter(|key| !named.contains(key));
+        let evicted: Vec<KeyId> = others.filter(|key| has_changed(&before, &after, **key)).copied().collect();
+        let is_enforced = |policy| before.policies().get(policy).is_some_and(|policy| policy.mode == Mode::Enforce);
+        let room = Room::of(&before);
+        let is_protected = |(policy, _): &&KeyId| {
+            let is_own = named.iter().any(|(own, _)| own == policy);
+            room.has_shares() && !is_own && is_enforced(*policy) && room.admits(*policy, named.len() as u64)
+        };
+        if let Some(key) = evicted.iter().find(is_protected) {
+            return Err(format!("another policy evicted {key:?}, although the key's policy was within its share"));
+        }
+        let uncharged =
+            decision.limits.iter().filter(|limit| limit.allowed && !limit.charged && limit.cost > Cost::ZERO);
+        let skipped =
+            uncharged.filter(|limit| !is_enforced(limit.policy)).map(|limit| named[usize::from(limit.ordinal)]);
+        Ok(Loss { evicted, skipped: skipped.collect() })
+    }
+
+    fn of_correction(&self, place: usize, command: &Command) -> Loss {
+        let (before, after, mut skipped) = (self.up_to(place, 0), self.up_to(place, 1), named_keys(command));
+        let (room, count) = (Room::of(&before), skipped.len() as u64);
+        skipped.retain(|key| !room.admits(key.0, count) && !has_changed(&before, &after, *key));
+        Loss { evicted: Vec::new(), skipped }
+    }
+
+    /// Returns the shard at the time of the command at `place`, after the commands before it and `more` others.
+    fn up_to(&self, place: usize, more: usize) -> Shard {
+        let mut proposal = self.entry.proposal.clone().expect("an entry with commands is a proposal");
+        let (mut left, mut step) = (place, 0);
+        let steps = self.entry.steps();
+        while left >= steps[step].items().len() {
+            (left, step) = (left - steps[step].items().len(), step + 1);
+        }
+        let kept = &steps[step].items()[..left + more];
+        let operations = kept.iter().filter(|(.., operation)| operation.is_some()).count();
+        let truncate = |group: &mut CommandGroup| group.commands.truncate(kept.len() - operations);
+        match &mut proposal {
+            LogEntry::Batch(_, batch) => {
+                batch.groups.truncate(step + 1);
+                truncate(&mut batch.groups[step]);
+            }
+            LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps } => {
+                steps.truncate(step + 1);
+                steps[step].operations.truncate(operations);
+                truncate(&mut steps[step].group);
+            }
+            _ => unreachable!("no other entry has commands"),
+        }
+        let mut shard = Shard::restore(&mut self.snapshot.as_slice()).expect("a shard's own snapshot restores");
+        shard.apply_entry(Term(self.entry.term), Index(self.index), &proposal, false).expect("the whole entry applies");
+        shard
+    }
+}
+
+fn has_changed(before: &Shard, after: &Shard, (policy, key): KeyId) -> bool {
+    before.key_status(before.stamp(), policy, key) != after.key_status(after.stamp(), policy, key)
+}

@@ -1,0 +1,173 @@
+//! The calls of a run that takes all four memory budgets of one shard to their thresholds: keys, log bytes, idempotency
+//! keys and handles.
+//!
+//! The policies of [`FLOODING`] take what they can get. All others together need far less than the ninth of each budget
+//! that is left, so they must always be served.
+
+use std::sync::Mutex;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+
+use quorate_client::{Client, ErrorKind};
+use quorate_core::Override;
+use quorate_proto::v1::limits_server::Limits;
+use quorate_proto::{trailers, v1};
+use rand::RngExt as _;
+use rand::rngs::SmallRng;
+use tonic::Status;
+
+use super::application::{Application, SavedCharge};
+use super::history::{LimitRequest, Op, Outcome};
+use super::idempotent::{limit, reason, within};
+use super::overrides::OverrideRequest;
+use super::policies::{FLOODING, LOCKS};
+
+/// The number of keys that each shard can hold.
+pub const TABLE_KEYS: u64 = 4_500;
+/// The maximum number of idempotent requests beside the flood. Each keeps up to three keys until the end of the run.
+pub const MAX_OTHER_REQUESTS: usize = 200;
+/// The hash tag of the flooding keys. The other calls use it too.
+const ROUTE: &str = "{k0}";
+/// The number of keys that the flood of logs draws from. Their logs take more than the budget.
+const LOG_KEYS: u64 = 1_000;
+/// The maximum number of flooding checks in one call of the application.
+const CHECKS_PER_CALL: usize = 12;
+/// The number of reservations that outlast the run. It leaves about 150 of the handles that one principal gets of the
+/// smallest budget, so that short reservations keep crossing the threshold.
+const LASTING_RESERVATIONS: usize = 4_700;
+/// The number of reservations per round until the first refusal, and after it.
+const RESERVATIONS_PER_ROUND: [usize; 2] = [200, 16];
+/// The timeout of a flooding reservation or settlement.
+const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The progress of the flood of reservations.
+#[derive(Debug, Default)]
+pub struct HandleFlood {
+    started: usize,
+    granted: usize,
+    /// Whether a reservation with an idempotency key was refused for lack of memory.
+    is_keyed_refused: bool,
+    /// Whether one without a key was.
+    is_refused: bool,
+    /// The number of settlements that were refused for lack of memory.
+    pub refused_settlements: usize,
+}
+
+/// One reservation of the flood.
+#[derive(Debug)]
+pub struct Reservation {
+    request: v1::ReserveRequest,
+    /// The idempotency key of its settlement, or an empty string.
+    settlement_key: String,
+}
+
+/// The result of a [`Reservation`].
+#[derive(Clone, Copy, Debug)]
+pub enum Reserved {
+    /// It was granted.
+    Granted {
+        /// Whether its settlement was refused for lack of memory.
+        is_settlement_refused: bool,
+    },
+    /// It was refused for lack of memory, and had an idempotency key or not.
+    Refused {
+        /// Whether it had a key.
+        is_keyed: bool,
+    },
+    /// It failed for another reason.
+    Failed,
+}
+
+impl HandleFlood {
+    /// Draws the next round of reservations. If `with_keys` is set, they have idempotency keys until one is refused.
+    /// From then on their settlements do, which must go ahead without them.
+    pub fn next_round(&mut self, random: &mut SmallRng, with_keys: bool) -> Vec<Reservation> {
+        let (first, count) = (self.started, RESERVATIONS_PER_ROUND[usize::from(self.is_refused)]);
+        self.started += count;
+        let draw = |nth| {
+            let lasts = self.granted + nth < LASTING_RESERVATIONS;
+            let is_keyed = with_keys && !self.is_keyed_refused;
+            let key = |is_used| if is_used { format!("flood-{}", first + nth) } else { String::new() };
+            let request = v1::ReserveRequest {
+                limits: vec![limit(FLOODING[2], ROUTE.to_owned(), 2)],
+                ttl_us: Some(if lasts { 3_600_000_000 } else { random.random_range(2_000_000..5_000_000) }),
+                idempotency_key: key(is_keyed),
+            };
+            Reservation { request, settlement_key: key(self.is_keyed_refused) }
+        };
+        (0..count).map(draw).collect()
+    }
+
+    /// Records the result of a reservation.
+    pub fn record(&mut self, result: Reserved) {
+        match result {
+            Reserved::Granted { is_settlement_refused } => {
+                self.granted += 1;
+                self.refused_settlements += usize::from(is_settlement_refused);
+            }
+            Reserved::Refused { is_keyed: true } => self.is_keyed_refused = true,
+            Reserved::Refused { is_keyed: false } => self.is_refused = true,
+            Reserved::Failed => {}
+        }
+    }
+}
+
+impl Reservation {
+    /// Reserves through `service`, and settles a grant.
+    pub async fn make(self, service: &impl Limits) -> Reserved {
+        let is_keyed = !self.request.idempotency_key.is_empty();
+        match service.reserve(within(TIMEOUT, self.request)).await.map(|response| response.into_inner().handle) {
+            Ok(Some(handle)) => {
+                let settle =
+                    v1::SettleRequest { handle: handle.text, actual: vec![1], idempotency_key: self.settlement_key };
+                let settled = service.settle(within(TIMEOUT, settle)).await;
+                Reserved::Granted { is_settlement_refused: settled.is_err_and(|status| is_full(&status)) }
+            }
+            Err(status) if is_full(&status) => Reserved::Refused { is_keyed },
+            _ => Reserved::Failed,
+        }
+    }
+}
+
+fn is_full(status: &Status) -> bool {
+    reason(status) == trailers::IDEMPOTENCY_FULL
+}
+
+/// Draws an operator's ban of a key of a flooding policy.
+pub fn draw_ban(random: &mut SmallRng) -> OverrideRequest {
+    let mut ban = Override::new(format!("{ROUTE}/banned-{}", random.random_range(0..2)));
+    (ban.limit, ban.reason) = (Some(0), format!("{:x}", random.random::<u64>()));
+    OverrideRequest { policy: FLOODING[random.random_range(0..2)], value: ban, lifetime: None }
+}
+
+impl Application {
+    /// Adds keys or log entries until a check fails.
+    pub(super) async fn fill_shard(&self, client: &Client, random: &mut SmallRng) {
+        // The logs come first, because they need keys too.
+        let is_refused = |op: &Op| matches!(op.outcome, Outcome::Failed { kind: ErrorKind::TableFull, .. });
+        let has_filled_logs = self.history.ops().iter().any(is_refused);
+        let policy = if has_filled_logs && random.random_range(0..4) > 0 { FLOODING[0] } else { FLOODING[1] };
+        for _ in 0..CHECKS_PER_CALL {
+            // Small checks take the last space, for which a large one is refused.
+            let count = if random.random_range(0..4) == 0 { random.random_range(1..4) } else { 16 };
+            let first = u64::from(random.random::<u32>());
+            let keys = (first..first + count).map(|nth| if policy == FLOODING[1] { nth % LOG_KEYS } else { nth });
+            let limits = keys.map(|nth| LimitRequest { policy, key: format!("{ROUTE}/{nth}"), cost: 1, limit: None });
+            let op = self.check(client, &Mutex::default(), limits.collect(), None, (TIMEOUT, Duration::MAX)).await;
+            if self.stop.load(Ordering::Relaxed) || !matches!(self.history.ops()[op].outcome, Outcome::Decided(_)) {
+                return;
+            }
+        }
+    }
+
+    /// Checks, refunds, reserves or takes a permit on one of a few keys. It uses no tag, which would outlast the run.
+    pub(super) async fn use_few_keys(&self, client: &Client, charges: &Mutex<Vec<SavedCharge>>, random: &mut SmallRng) {
+        let (one, deadline) = (Self::random_limit(random), Duration::from_millis(random.random_range(300..4_000)));
+        match random.random_range(0..10) {
+            0 => self.hold_permit(client, LimitRequest { policy: LOCKS, key: ROUTE.to_owned(), ..one }, random).await,
+            1 | 2 => self.refund(client, charges, random, deadline).await,
+            3 => self.reserve(client, Self::reservable_limits(one, random), random, deadline).await,
+            _ => _ = self.check(client, charges, vec![one], None, (deadline, Duration::MAX)).await,
+        }
+    }
+}
