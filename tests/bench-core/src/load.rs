@@ -8,8 +8,8 @@ use std::collections::HashMap;
 
 use quorate_core::{
     Algorithm, Batch, Bounds, Check, Command, CommandGroup, Cost, Fingerprint, FrameId, HashRange, Index, Limit,
-    Micros, Policy, PolicyId, PolicySet, PolicyVersion, Rate, RingSecret, Sequence, SessionId, Shard, ShardId, Stamp,
-    TableSecret, Term,
+    LogEntry, Micros, Policy, PolicyId, PolicySet, PolicyVersion, Rate, RingSecret, Sequence, SessionId, Shard,
+    ShardId, ShardVersion, Stamp, TableSecret, Term,
 };
 
 use crate::keys::text;
@@ -90,6 +90,8 @@ impl Load {
             stamp: 1_700_000_000_000_000,
             session: None,
         };
+        let upgrade = LogEntry::Upgrade(ShardVersion::NEWEST);
+        load.shard.apply_entry(Term(1), Index(0), &upgrade, false).expect("every shard accepts an upgrade");
         load.apply(vec![(0, Command::Install(set))]);
         load.apply(vec![(0, Command::Bounds(Bounds { log_bytes: 64 << 30, ..Bounds::default() }))]);
         for (first, policy) in (0..keys).step_by(1024).zip(policies.iter().cycle()) {

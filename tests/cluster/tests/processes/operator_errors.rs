@@ -7,9 +7,10 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown, lchown, s
 use std::path::Path;
 use std::process::Stdio;
 
-use quorate_client::admin::{Admin, NewCluster, NodeRemoval, NodeStatus, UnreachableCause};
+use quorate_client::admin::{Admin, AuditQuery, NewCluster, NodeRemoval, NodeStatus, UnreachableCause};
 use quorate_client::{ErrorKind, NodeId};
 use quorate_node::transport::{JoinTransport as _, TonicJoinTransport};
+use quorate_tests::harness::health::agree;
 use quorate_tests::harness::operator::{apply, init_as, init_cluster, yearly};
 use quorate_tests::harness::tool::run;
 use quorate_tests::harness::{Cluster, command};
@@ -113,6 +114,9 @@ async fn node_with_a_wrong_advertised_address_cannot_join() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn wiped_member_refuses_to_start_a_second_cluster() {
     let (mut cluster, admin) = made(3, 3, "quorate").await;
+    // A node that is still applying the first entries would fail on a write instead.
+    until("the initialization is audited", || async { admin.audit(AuditQuery::default()).await.ok()?.pop() }).await;
+    agree(&admin).await;
     // A node whose data directory is deleted while it runs exits and says why.
     fs::remove_dir_all(cluster.data_directory(2)).expect("the data directory can be removed");
     assert_eq!(cluster.ended(2).await, Some(1));

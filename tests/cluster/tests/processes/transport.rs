@@ -283,8 +283,8 @@ async fn full_key_table_rejects_new_keys_and_keeps_existing_ones() {
     canary.wait_for_checks(10).await;
     let client = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
     let client = client.connect().await.expect("the cluster can be reached");
-    // The budget allows one key per 100 bytes, and the canary uses one of them.
-    let keys: Vec<String> = (1..10_485).map(|key| format!("key-{key}")).collect();
+    // The budget allows one key per 100 bytes. One policy gets 8/9 of those 10,485, and the canary uses one of them.
+    let keys: Vec<String> = (1..9_320).map(|key| format!("key-{key}")).collect();
     for keys in keys.chunks(500) {
         for decision in client.check_many(keys.iter().map(|key| limit(canary::POLICY, key.as_str()))).await {
             assert!(decision.expect("a decision").allowed);
