@@ -75,10 +75,10 @@ tests:
   - name: full shards and evictions, but not a replica that catches up
     interval: 1m
     input_series:
-      - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="1"}', values: 0.95x10}
+      - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="1"}', values: 0.88x10}
       - {series: 'quorate_shard_full_ratio{job="quorate", instance="a", shard="2"}', values: 0.5x10}
-      - {series: 'quorate_shard_idempotency_ratio{job="quorate", instance="a", shard="1"}', values: 0.9x10}
-      - {series: 'quorate_shard_idempotency_ratio{job="quorate", instance="a", shard="2"}', values: 0.2x3 0.95x6}
+      - {series: 'quorate_shard_idempotency_ratio{job="quorate", instance="a", shard="1"}', values: 0.8x10}
+      - {series: 'quorate_shard_idempotency_ratio{job="quorate", instance="a", shard="2"}', values: 0.2x3 0.88x6}
       - {series: 'quorate_shard_evictions_total{job="quorate", instance="a", shard="1"}', values: 0x3 7x6}
       - {series: 'quorate_shard_evictions_total{job="quorate", instance="a", shard="2"}', values: 9x10}
       - {series: 'quorate_shard_evictions_total{job="quorate", instance="b", shard="2"}', values: 0x3 9x6}
@@ -87,17 +87,42 @@ tests:
         eval_time: 6m
         exp_alerts:
           - exp_labels: {job: quorate, shard: "1", severity: warning}
-            exp_annotations: {summary: Shard 1 is over 90% full}
+            exp_annotations: {summary: Shard 1 is over 80% full}
       - alertname: QuorateIdempotencyNearlyFull
         eval_time: 6m
         exp_alerts:
           - exp_labels: {job: quorate, shard: "2", severity: warning}
-            exp_annotations: {summary: Shard 2 has used over 90% of its memory for idempotency keys or handles}
+            exp_annotations: {summary: Shard 2 has used over 80% of its memory for idempotency keys or handles}
       - alertname: QuorateEvicts
         eval_time: 6m
         exp_alerts:
           - exp_labels: {job: quorate, shard: "1", severity: warning}
             exp_annotations: {summary: Shard 1 has evicted keys within the last hour}
+
+  - name: a policy or principal is named once, first near its share and then when it is refused
+    interval: 1m
+    input_series:
+      - {series: 'quorate_memory_share_ratio{job="quorate", instance="a", budget="keys", policy="api"}', values: 0.8x3 1x9}
+      - {series: 'quorate_memory_share_ratio{job="quorate", instance="b", budget="keys", policy="api"}', values: 0.8x3 1x9}
+      - {series: 'quorate_memory_share_ratio{job="quorate", instance="a", budget="keys", policy="low"}', values: 0.79x12}
+      - {series: 'quorate_memory_refused{job="quorate", instance="a", budget="keys", policy="api"}', values: _x4 1x4 stale}
+      - series: quorate_memory_refused{job="quorate", instance="b", budget="handles", principal="token:shop"}
+        values: _x4 1x4 stale
+    alert_rule_test:
+      - alertname: QuorateShareNearlyFull
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: quorate, budget: keys, policy: api, severity: warning}
+            exp_annotations: {summary: api has used 80% or more of its share (keys)}
+      - {alertname: QuorateShareNearlyFull, eval_time: 5m, exp_alerts: []}
+      - alertname: QuorateMemoryRefused
+        eval_time: 5m
+        exp_alerts:
+          - exp_labels: {job: quorate, budget: keys, policy: api, severity: warning}
+            exp_annotations: {summary: api was refused memory (keys)}
+          - exp_labels: {job: quorate, budget: handles, principal: "token:shop", severity: warning}
+            exp_annotations: {summary: "token:shop was refused memory (handles)"}
+      - {alertname: QuorateMemoryRefused, eval_time: 10m, exp_alerts: []}
 
   - name: warnings, certificates and rejected files
     interval: 1m

@@ -5,7 +5,7 @@ use std::path::Path;
 
 use quorate_core::policy::file::{self as policy_file, PolicyFile, Problem};
 use quorate_core::text::{diagnostics, escape};
-use quorate_core::{Algorithm, Cost, Policy, PolicySpec};
+use quorate_core::{Algorithm, Cost, Micros, Policy, PolicySpec};
 
 use crate::caps::POLICY_FILE_BYTES;
 use crate::human::count;
@@ -105,6 +105,31 @@ pub(crate) fn raised_capacity_warning(before: u64, new: &Policy) -> Option<Strin
     })
 }
 
+/// The most escrows that forfeits take from an unused key.
+const FORFEITED_ESCROWS: u64 = 3;
+/// The time to recover a whole limit from which an escrow gets a warning.
+const SLOW_RECOVERY: Micros = Micros(86_400 * 1_000_000);
+
+/// Describes the window or refill of a policy whose keys need [`SLOW_RECOVERY`] or more to recover their whole limit.
+fn slow_recovery(spec: &PolicySpec) -> Option<String> {
+    if let Some(calendar) = &spec.options.calendar {
+        return Some(format!("a window of one {}", calendar.period().name()));
+    }
+    match spec.algorithm {
+        Algorithm::FixedWindow { window, .. }
+        | Algorithm::SlidingLog { window, .. }
+        | Algorithm::SlidingCounter { window, .. } => {
+            (window >= SLOW_RECOVERY).then(|| format!("a window of {window}"))
+        }
+        Algorithm::TokenBucket { capacity, refill } => {
+            let times = |units: u64, span: Micros| i128::from(units) * i128::from(span.0);
+            let is_slow = times(capacity, refill.period) >= times(refill.units, SLOW_RECOVERY);
+            is_slow.then(|| format!("takes a day or more to refill at {refill}"))
+        }
+        Algorithm::LeakyBucket { .. } => None,
+    }
+}
+
 /// Returns warnings about an `escrow` or `lease` that is valid but probably a mistake.
 pub(crate) fn option_warnings(spec: &PolicySpec) -> Vec<String> {
     let (field, limit) = match spec.algorithm {
@@ -127,6 +152,16 @@ pub(crate) fn option_warnings(spec: &PolicySpec) -> Vec<String> {
             spec.name,
             count(escrow),
             count(limit)
+        ));
+    } else if let Some(recovery) = slow_recovery(spec).filter(|_| escrow > 0) {
+        warnings.push(format!(
+            "policy {} has an escrow and {recovery}, so a crash has a lasting cost: a leader's crash takes {} of {} \
+             from every key of its shard, and repeated crashes take up to {} from an unused key (more below cluster \
+             version 4); remove the escrow if every key must get its whole {field}",
+            spec.name,
+            count(escrow),
+            count(limit),
+            count(escrow.saturating_mul(FORFEITED_ESCROWS).min(limit))
         ));
     }
     let lease = spec.options.lease_units(&spec.algorithm);

@@ -11,6 +11,7 @@
 //! | [`log`], [`disk`], [`backup`] | the write-ahead log, file access, restore and salvage |
 //! | [`clock`], [`random`], [`identity`] | time, randomness and IDs |
 //! | [`settings`], [`caps`], [`memory`] | settings, fixed limits and the memory budget |
+//! | `shares` | the memory that each policy and principal holds |
 //! | [`platform`] | calls that differ between Linux and other systems |
 //! | [`testing`] | test doubles |
 
@@ -35,6 +36,7 @@ pub mod sequencer;
 pub mod server;
 pub mod services;
 pub mod settings;
+mod shares;
 pub mod testing;
 pub mod tls;
 pub mod transport;

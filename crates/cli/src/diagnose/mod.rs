@@ -12,6 +12,7 @@ mod quorum;
 mod removal;
 mod reports;
 mod security;
+mod shares;
 #[cfg(test)]
 mod tests;
 mod wording;
@@ -19,4 +20,4 @@ mod wording;
 pub(crate) use self::node_messages::first_warning;
 pub(crate) use self::quorum::groups_needing;
 pub(crate) use self::removal::removal_blocker;
-pub(crate) use self::wording::{group_names, replica_count};
+pub(crate) use self::wording::{group_names, replica_count, shard_names};

@@ -6,6 +6,9 @@ use quorate_client::admin::{NodeProblem, UnreachableCause};
 
 use crate::views::cluster::NodeView;
 
+/// The code of a node's summary of its `memory_pressure`.
+const MEMORY_PRESSURE: &str = "memory_pressure";
+
 /// A warning or a piece of advice from a node.
 pub(super) struct Reported<'a> {
     pub(super) code: &'a str,
@@ -28,9 +31,11 @@ pub(super) fn warnings(node: &NodeView) -> Vec<Reported<'_>> {
     read(&node.warning_details, &node.warnings)
 }
 
-/// Returns the node's advice.
+/// Returns the node's advice. Its summary of the memory pressure is left out if the details have arrived.
 pub(super) fn advice(node: &NodeView) -> Vec<Reported<'_>> {
-    read(&node.advice_details, &node.advice)
+    let mut advice = read(&node.advice_details, &node.advice);
+    advice.retain(|one| one.code != MEMORY_PRESSURE || node.memory_pressure.is_empty());
+    advice
 }
 
 /// Returns the node's first warning without its remedy. The cluster moves no replicas to a node that has a warning.

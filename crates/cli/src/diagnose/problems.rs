@@ -1,10 +1,10 @@
 //! Collects all problems of a cluster, in the order in which they are shown.
 
-use super::{groups, nodes, security};
+use super::{groups, nodes, security, shares};
 use crate::views::cluster::StatusView;
 use crate::views::health::Problem;
 
-/// Returns every problem that makes the cluster unhealthy: first those of nodes, then those of groups.
+/// Returns every problem that makes the cluster unhealthy: those of nodes, then of groups, then of memory.
 pub(super) fn problems(status: &StatusView) -> Vec<Problem> {
     if !status.in_cluster {
         return status.nodes.iter().map(nodes::outside_cluster).collect();
@@ -17,5 +17,6 @@ pub(super) fn problems(status: &StatusView) -> Vec<Problem> {
         .chain(status.groups().flat_map(|group| groups::faulty_replicas(group, &down)))
         .chain(groups::under_replicated(status, &down))
         .chain(groups::lagging(status, &down))
+        .chain(shares::problems(status))
         .collect()
 }

@@ -7,8 +7,8 @@ use super::node_messages::advice;
 use super::nodes::reported_problems;
 use super::problems::problems;
 use super::removal::removal_blocker;
-use super::security;
 use super::wording::group_names;
+use super::{security, shares};
 use crate::views::cluster::{NodeView, ShardView, StatusView};
 use crate::views::health::{HealthView, ProbeView, Problem};
 use crate::views::hex;
@@ -45,7 +45,8 @@ impl From<&StatusView> for HealthView {
     fn from(status: &StatusView) -> Self {
         let problems = problems(status);
         let node_advice = status.nodes.iter().flat_map(|node| reported_problems(node, advice(node)));
-        let advice = node_advice.chain(nearly_full_shards(status)).chain(security::advice(status)).collect();
+        let memory_advice = shares::advice(status).into_iter().chain(nearly_full_shards(status));
+        let advice = node_advice.chain(memory_advice).chain(security::advice(status)).collect();
         HealthView { healthy: problems.is_empty(), problems, advice, probes: Vec::new() }
     }
 }

@@ -163,8 +163,8 @@ fn nearly_full_shard_is_reported_as_advice() {
             (replica.keys_percent, replica.sliding_logs_percent, replica.evicted) = (keys, logs, evicted);
         }
     };
-    fill(0, 89, 0, 7);
-    fill(1, 93, 90, 0);
+    fill(0, 79, 0, 7);
+    fill(1, 93, 80, 0);
     fill(2, 100, 0, 1200);
     let health = HealthView::from(&view(status));
     assert!(health.healthy);
@@ -173,7 +173,7 @@ fn nearly_full_shard_is_reported_as_advice() {
         [
             "shards 2, 3: up to 100 % of the key capacity used; keys evicted so far, which may have had their \
              usage reset: 1,200",
-            "shard 2: 90 % of the memory for sliding logs and reservations used",
+            "shard 2: 80 % of the memory for sliding logs and reservations used",
         ]
     );
     assert!(health.advice.iter().all(|advice| advice.what_to_do.contains("`memory.state_bytes`")));

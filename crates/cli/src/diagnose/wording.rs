@@ -1,5 +1,6 @@
 //! Formats counts and lists of nodes and groups for messages.
 
+use crate::human::count;
 use crate::views::cluster::ShardView;
 
 /// Formats a number of replicas: `1 replica` or `12 replicas`.
@@ -16,14 +17,26 @@ pub(super) fn node_names<'a>(nodes: impl IntoIterator<Item = &'a u64>) -> String
 pub(crate) fn group_names(groups: &[&ShardView]) -> String {
     let control = groups.iter().find(|group| group.id == 0).map(|group| group.title());
     let shards: Vec<u32> = groups.iter().map(|group| group.id).filter(|id| *id != 0).collect();
+    control.into_iter().chain(shard_names(&shards)).collect::<Vec<_>>().join(" and ")
+}
+
+/// Formats sorted shard IDs as a list such as `shards 1, 2, 5-9`. Returns `None` if there are none.
+pub(crate) fn shard_names(shards: &[u32]) -> Option<String> {
     let runs = shards.chunk_by(|a, b| a + 1 == *b).map(|run| match run {
         [first, _, .., last] => format!("{first}-{last}"),
         short => short.iter().map(u32::to_string).collect::<Vec<_>>().join(", "),
     });
-    let shards = match shards.as_slice() {
+    match shards {
         [] => None,
         [one] => Some(format!("shard {one}")),
         _ => Some(format!("shards {}", runs.collect::<Vec<_>>().join(", "))),
-    };
-    control.into_iter().chain(shards).collect::<Vec<_>>().join(" and ")
+    }
+}
+
+/// Formats the number of keys that `shards` have evicted as a further clause, or returns nothing if it is 0.
+pub(super) fn evictions<'a>(shards: impl IntoIterator<Item = &'a ShardView>) -> String {
+    match shards.into_iter().map(|shard| shard.evicted).sum::<u64>() {
+        0 => String::new(),
+        keys => format!("; keys evicted so far, which may have had their usage reset: {}", count(keys)),
+    }
 }

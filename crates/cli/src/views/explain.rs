@@ -1,6 +1,6 @@
 //! The output of `quorate explain`.
 
-use quorate_client::admin::{Explanation, KeyReport, RecentDenial};
+use quorate_client::admin::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 use quorate_core::Mode;
 use quorate_core::text::escape;
 use serde::Serialize;
@@ -44,6 +44,8 @@ struct ReportView {
     reset_after_us: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_us: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    forfeit: Option<ForfeitView>,
     denials: u64,
     recent_denials: Vec<DenialView>,
     /// Remarks on how the policy's settings affect the figures, for the table.
@@ -54,6 +56,15 @@ struct ReportView {
     takes_caller_limit: bool,
     #[serde(skip)]
     is_concurrency: bool,
+}
+
+/// The effect of forfeits on the policy's keys in the key's shard.
+#[derive(Clone, Debug, Serialize)]
+struct ForfeitView {
+    /// The units that an unused key without an override is short of.
+    units: u64,
+    recovers_after_us: u64,
+    suspends_escrow: bool,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -120,6 +131,7 @@ impl From<&KeyReport> for ReportView {
             debt: report.debt,
             reset_after_us: micros(report.reset_after),
             retry_after_us: report.retry_after.map(micros),
+            forfeit: report.forfeit.map(ForfeitView::from),
             denials: report.denials,
             recent_denials: report.recent_denials.iter().map(DenialView::from).collect(),
             remarks: remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)).collect(),
@@ -140,6 +152,7 @@ impl ReportView {
             (true, ..) => return format!("would be allowed{assuming}{}", self.cost_caveat()),
             (false, Some(_), _) => "the key is blocked",
             (false, None, Some(0)) => "the limit is 0",
+            (false, None, _) if self.forfeit.is_some() && !self.has_state => "forfeits took its allowance",
             (false, None, _) if self.is_concurrency => "all permits are in use",
             (false, None, _) => "the limit is used up",
         };
@@ -176,6 +189,15 @@ impl ReportView {
             let at = to_the_second(now_us.saturating_add_unsigned(self.reset_after_us));
             lines.push(("resets", format!("in {}, at {at}", duration(self.reset_after_us))));
         }
+        if let Some(forfeit) = &self.forfeit {
+            let (units, time) = (count(forfeit.units), duration(forfeit.recovers_after_us));
+            let keys = if self.key_override.is_some() { "keys without an override" } else { "keys" };
+            lines.push(("forfeit", format!("after a leader's crash, unused {keys} of this shard are {units} short")));
+            lines.push(("", format!("they recover in {time}; a key that is reset recovers at once")));
+            if forfeit.suspends_escrow {
+                lines.push(("", "the escrow is suspended, so checks wait for their commit".to_owned()));
+            }
+        }
         if self.denials > 0 {
             lines.push(("denials", format!("{} recently; the latest:", count(self.denials))));
             lines.extend(self.recent_denials.iter().map(|denial| ("", denial.line())));
@@ -184,6 +206,12 @@ impl ReportView {
         let lines: String =
             lines.iter().map(|(label, text)| format!("  {label:<9}  {}\n", escape::line(text))).collect();
         format!("{} {key}: {}\n{lines}", escape::line(&self.policy.name), self.verdict(now_us))
+    }
+}
+
+impl From<ForfeitReport> for ForfeitView {
+    fn from(ForfeitReport { units, recovers_after, suspends_escrow, .. }: ForfeitReport) -> Self {
+        ForfeitView { units, recovers_after_us: micros(recovers_after), suspends_escrow }
     }
 }
 

@@ -45,11 +45,30 @@ pub struct Problem {
     pub what_to_do: String,
     /// A stable identifier for programs, such as `no_leader`. `docs/cli.md` lists the codes.
     pub code: String,
+    /// For a problem with a share of memory: the share.
+    #[serde(flatten)]
+    pub share: Option<ShareView>,
+}
+
+/// The share of a memory budget that a problem is about. It belongs to a policy or to a principal.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ShareView {
+    /// The policy's name.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub policy: Option<String>,
+    /// The principal's name. It is empty for records that were stored without one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub principal: Option<String>,
+    /// `keys`, `bytes`, `idempotency_keys` or `handles`.
+    pub budget: &'static str,
+    /// The shards that are affected.
+    pub shards: Vec<u32>,
 }
 
 impl Problem {
     pub(crate) fn new(code: &str, problem: impl Into<String>, what_to_do: impl Into<String>) -> Problem {
-        Problem { problem: problem.into(), what_to_do: what_to_do.into(), code: code.to_owned() }
+        Problem { problem: problem.into(), what_to_do: what_to_do.into(), code: code.to_owned(), share: None }
     }
 }
 

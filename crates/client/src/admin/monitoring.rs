@@ -147,7 +147,7 @@ impl Admin {
     }
 }
 
-fn monitoring_client(channel: Channel) -> MonitoringClient<Channel> {
+pub(super) fn monitoring_client(channel: Channel) -> MonitoringClient<Channel> {
     MonitoringClient::new(channel).max_decoding_message_size(caps::ADMIN_BYTES)
 }
 

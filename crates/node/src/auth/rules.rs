@@ -67,6 +67,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Keys/Explain"), VIEWERS),
     (Call("/quorate.v1.Monitoring/Activity"), VIEWERS),
     (Call("/quorate.v1.Monitoring/Diagnostics"), VIEWERS),
+    (Call("/quorate.v1.Monitoring/Memory"), VIEWERS),
     (Call("/quorate.v1.Admin/ClusterStatus"), VIEWERS),
     (Call("/quorate.v1.Admin/PolicyList"), VIEWERS),
     (Call("/quorate.v1.Admin/PolicyGet"), VIEWERS),

@@ -1,6 +1,9 @@
-//! Factors that derive a shard's capacity from its memory budget, and a node's memory needs from its settings.
+//! Factors that derive a shard's capacity from its memory budget, and a node's memory needs from its settings;
+//! and the limits of the reports on memory use.
 
 use std::time::Duration;
+
+use quorate_core::Micros;
 
 /// Bytes of a shard's memory budget per key of capacity. The key itself takes 53; the rest covers logs, cached
 /// responses and the copies made while a snapshot is written.
@@ -19,3 +22,11 @@ pub const MEMORY_BYTES_PER_QUEUED_COMMAND: usize = 128;
 pub const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(2);
 /// A size for which the allocator takes a block of its own from the system's memory, and gives it back when freed.
 pub const MEMORY_LARGE_BLOCK_BYTES: usize = 8 << 20;
+/// Percentage of its share at or above which a policy or principal is reported as nearly full.
+pub(crate) const SHARE_NEARLY_FULL_PERCENT: u64 = 80;
+/// Time for which a node reports that a policy or principal got no more memory.
+pub(crate) const MEMORY_REFUSAL_TTL: Micros = Micros(300 * 1_000_000);
+/// Maximum number of policies or principals that a node's status names for each memory budget.
+pub(crate) const STATUS_OWNERS_PER_BUDGET: usize = 8;
+/// Maximum number of principals that have their own series in the metrics of each memory budget.
+pub(crate) const METRIC_PRINCIPALS_PER_BUDGET: usize = 64;

@@ -7,14 +7,15 @@
 //!
 //! `quorate top` reads the verdicts and the decision latencies through the `Monitoring` service instead.
 //!
-//! Invariant: callers cannot create series. Label values are current policies, shards on this node and protocol
-//! constants, so the number of series is bounded. A removed policy or shard has no series.
+//! Invariant: the number of series is bounded. Label values are current policies, shards on this node, protocol
+//! constants and a fixed number of principals. A removed policy or shard has no series.
 
 mod activity;
 mod counters;
 mod escrow;
 mod format;
 mod latency;
+mod memory;
 mod per_policy;
 mod process;
 mod render;

@@ -1,5 +1,5 @@
-//! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here, in `process` or in
-//! `security`.
+//! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here, or in `memory`,
+//! `process` or `security`.
 
 use std::fmt;
 use std::sync::Arc;
@@ -17,10 +17,12 @@ use quorate_proto::v1::{self, ErrorCode};
 use super::counters::{DurationHistogram, OPERATIONS, OUTCOMES, SLICE_OUTCOMES, ShardMetrics};
 use super::escrow::EscrowMetrics;
 use super::latency::TotalLatency;
+use super::memory;
 use super::process::ProcessReading;
 use super::security::{self, SecurityReading};
 use crate::clock::Wall;
 use crate::disk::Space;
+use crate::shares::Totals;
 
 /// The values of a node's metrics at the time of a scrape.
 #[derive(Debug)]
@@ -62,14 +64,16 @@ pub fn text(started_at: Wall, node: Option<&Reading>) -> String {
 ///
 /// Never, because writing to a `String` cannot fail.
 pub fn text_with(started_at: Wall, node: Option<&Reading>, security: &SecurityReading) -> String {
-    page(started_at, node, security, TotalLatency::default(), ProcessReading::now(crate::memory::available_bytes()))
+    let process = ProcessReading::now(crate::memory::available_bytes());
+    page(started_at, node, security, &Totals::default(), TotalLatency::default(), process)
 }
 
-/// Like [`text_with`], with the node's decision latencies and its resource use.
+/// Like [`text_with`], with the memory of each owner, the node's decision latencies and its resource use.
 pub(crate) fn page(
     started_at: Wall,
     node: Option<&Reading>,
     security: &SecurityReading,
+    totals: &Totals,
     latency: TotalLatency,
     process: ProcessReading,
 ) -> String {
@@ -102,6 +106,7 @@ pub(crate) fn page(
         registry.register_with_unit("decision", help, Unit::Seconds, latency);
         register_escrow_metrics(&mut registry, &member.tally.escrow);
         register_shard_metrics(&mut registry, &member.status);
+        memory::register(&mut registry, &member.policies, totals, &member.status.memory_pressure);
     }
     let mut text = String::new();
     encode(&mut text, &registry).expect("writing to a String cannot fail");
@@ -206,7 +211,7 @@ fn register_escrow_metrics(registry: &mut Registry, escrow: &EscrowMetrics) {
     );
     registry.register(
         "escrow_forfeits",
-        "Forfeits that this node committed as leader; each charged the escrow to every key of one shard",
+        "Forfeits that this node committed as leader; each charged the open escrows to their keys in one shard",
         ConstCounter::new(escrow.forfeits()),
     );
 }
@@ -245,7 +250,7 @@ fn register_shard_metrics(registry: &mut Registry, status: &v1::NodeStatus) {
     );
     registry.register(
         "shard_idempotency_ratio",
-        "Fraction of the shard's memory in use for idempotency keys or for spent handles, whichever is higher",
+        "Fraction of the shard's memory in use for idempotency keys or for handles, whichever is higher",
         by_shard(status, |replica| ConstGauge::new(f64::from(replica.idempotency_percent) / 100.0)),
     );
     registry.register(
@@ -300,7 +305,7 @@ fn reason(code: ErrorCode) -> String {
 
 /// A metric family with a fixed list of series, each a set of labels and a value.
 #[derive(Debug)]
-pub(super) struct Series<M>(Vec<(Vec<(&'static str, String)>, M)>);
+pub(super) struct Series<M>(pub(super) Vec<(Vec<(&'static str, String)>, M)>);
 
 impl<M> Series<M> {
     /// Creates one series for each value of a single label.

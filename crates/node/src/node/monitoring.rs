@@ -1,4 +1,4 @@
-//! The node's reports on itself: its metrics page, its counters for `quorate top`, and its settings.
+//! The node's reports on itself: its metrics page, its counters for `quorate top`, its memory use and its settings.
 
 use quorate_proto::v1;
 
@@ -7,12 +7,18 @@ use crate::clock::Wall;
 use crate::metrics::{self, ProcessReading};
 use crate::services::monitoring::Monitored;
 use crate::settings::{Given, Kind, SETTINGS, Setting};
+use crate::shares::Totals;
 
 impl Node {
     /// Renders all metrics as OpenMetrics text. `started_at` is the process's start time.
     pub(super) fn metrics_page(&self, started_at: Wall) -> String {
         let (latency, process) = (self.ingress.latency().total(), ProcessReading::now(self.env.memory));
-        metrics::page(started_at, Some(&self.reading()), &self.security_reading(), latency, process)
+        let (reading, security) = (self.reading(), self.security_reading());
+        metrics::page(started_at, Some(&reading), &security, &self.memory_totals(), latency, process)
+    }
+
+    fn memory_totals(&self) -> Totals {
+        self.member().map(|member| member.memory_totals()).unwrap_or_default()
     }
 
     /// Records the settings that were `given` to the process, for its diagnostics. Only the first call has an effect.
@@ -42,6 +48,10 @@ impl Monitored for Node {
         let shards = self.member().map(|member| member.shard_metrics()).unwrap_or_default();
         let counters = metrics::activity(&shards, self.ingress.latency(), ProcessReading::now(self.env.memory));
         v1::NodeActivity { process: self.process, uptime_us: self.uptime_us().unsigned_abs(), ..counters }
+    }
+
+    fn memory(&self) -> v1::MemoryReport {
+        self.memory_totals().report()
     }
 
     fn diagnostics(&self) -> v1::NodeDiagnostics {

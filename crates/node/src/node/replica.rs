@@ -20,6 +20,7 @@ use crate::log::RoundMember;
 use crate::metrics::ShardMetrics;
 use crate::raft::{self, Group, GroupStatus, Handover, Leadership, ProposeError, ShardMachine, SharedShard};
 use crate::sequencer::{DenialCandidate, Proposer};
+use crate::shares::ReplicaShares;
 
 /// A handle to a shard's local replica. Clones refer to the same replica.
 #[derive(Clone)]
@@ -75,6 +76,12 @@ impl Replica {
     /// Returns the number of open sessions: those of live clients, and of clients that crashed within the last hour.
     pub(super) fn sessions(&self) -> u64 {
         self.state.lock().usage().sessions
+    }
+
+    /// Returns the memory that each policy and principal holds at the cluster time `now`.
+    pub(super) fn shares(&self, now: Stamp) -> ReplicaShares {
+        let is_leader = self.group.leadership().borrow().is_self;
+        ReplicaShares::read(&self.state.lock(), is_leader, now)
     }
 
     /// Returns the replica's status.

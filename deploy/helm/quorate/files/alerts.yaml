@@ -29,19 +29,34 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Nodes refuse checks: {{ $labels.reason }}"
+      - alert: QuorateMemoryRefused
+        # A node reports a refusal for 5 minutes.
+        expr: max by (job, budget, policy, principal) (quorate_memory_refused) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ or $labels.policy $labels.principal }} was refused memory ({{ $labels.budget }})"
+      - alert: QuorateShareNearlyFull
+        expr: >
+          max by (job, budget, policy, principal) (quorate_memory_share_ratio) >= 0.8
+          unless max by (job, budget, policy, principal) (quorate_memory_refused)
+        for: 1m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ or $labels.policy $labels.principal }} has used 80% or more of its share ({{ $labels.budget }})"
       - alert: QuorateShardNearlyFull
-        expr: max by (job, shard) (quorate_shard_full_ratio) > 0.9
+        # Many small policies can fill a shard while none is near its share. A single one stops at 8/9.
+        expr: max by (job, shard) (quorate_shard_full_ratio) > 0.8
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "Shard {{ $labels.shard }} is over 90% full"
+          summary: "Shard {{ $labels.shard }} is over 80% full"
       - alert: QuorateIdempotencyNearlyFull
-        expr: max by (job, shard) (quorate_shard_idempotency_ratio) > 0.9
+        expr: max by (job, shard) (quorate_shard_idempotency_ratio) > 0.8
         # Keys are kept for 10 minutes, so this memory fills quickly.
         for: 1m
         labels: {severity: warning}
         annotations:
-          summary: "Shard {{ $labels.shard }} has used over 90% of its memory for idempotency keys or handles"
+          summary: "Shard {{ $labels.shard }} has used over 80% of its memory for idempotency keys or handles"
       - alert: QuorateEvicts
         # Stays for an hour, because a single eviction may have let a key exceed its limit.
         expr: increase((max by (job, shard) (quorate_shard_evictions_total))[1h:1m]) > 0

@@ -239,8 +239,20 @@ async fn restoring_a_backup_with_an_open_escrow_forfeits() {
         before.losses(&client).await;
         if forfeited(&client).await == forfeited(&original).await + ESCROW {
             load.end().await;
+            assert_explains_forfeit(&restored, forfeited(&client).await);
             return;
         }
     }
     panic!("no restored cluster forfeited its escrow");
+}
+
+/// Asserts that `explain` names the forfeit for a key that has no state, without being told the policy.
+fn assert_explains_forfeit(cluster: &Cluster, units: u64) {
+    let json = backup::quorate(cluster, &["explain", "unused", "-o", "json"]).json();
+    let (report, forfeit) = (&json["policies"][0], &json["policies"][0]["forfeit"]);
+    assert_eq!((forfeit["units"].as_u64(), report["remaining"].as_u64()), (Some(units), Some(LIMIT - units)), "{json}");
+    assert!(forfeit["recovers_after_us"].as_u64() > Some(0) && forfeit["suspends_escrow"].is_boolean(), "{json}");
+    let text = backup::quorate(cluster, &["explain", "unused"]).stdout;
+    let line = format!("forfeit    after a leader's crash, unused keys of this shard are {units} short");
+    assert!(text.contains(&line), "{text}");
 }

@@ -1,18 +1,36 @@
-//! `policy get`, `policy log` and `policy diff`: reads the policies and their history, and changes nothing.
+//! `policy ls`, `get`, `log` and `diff`: reads the policies and their history, and changes nothing.
 
 use std::path::Path;
 
-use quorate_client::admin::PolicyRevision;
+use quorate_client::admin::{MemoryUse, PolicyRevision};
 use quorate_core::policy::file as policy_file;
 use quorate_core::{PolicyCatalog, PolicySpec, PolicyVersion};
 
 use super::overrides::OverridePlan;
+use super::warnings::{option_warnings, warn};
 use super::{DiffArgs, GetArgs};
+use crate::diagnose::shard_names;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, print, show};
-use crate::views::policy::{DiffView, EditView, HistoryView, PolicySetView};
+use crate::views::policy::{DiffView, EditView, HistoryView, ListView, PolicySetView};
 use crate::{connect, human, policies};
+
+/// Lists the policies. Their keys and bytes are optional, so a failure to count them is only a note.
+pub(super) async fn list(global: &Global) -> Outcome {
+    let admin = connect::admin(global)?;
+    let (set, memory) =
+        tokio::try_join!(Box::pin(admin.policy_catalog()), async { Ok(Box::pin(admin.memory_use()).await) })?;
+    let set = PolicySetView::of_specs(set.version.0, &specs(&set));
+    let view = ListView::new(set, memory.as_ref().unwrap_or(&MemoryUse::default()));
+    show(global.output, &view)?;
+    if let Err(error) = memory {
+        note(&format!("quorate: keys and bytes are not shown: {error}"));
+    } else if let Some(shards) = shard_names(&view.uncounted_shards) {
+        note(&format!("quorate: keys and bytes leave out {shards}: the leader is missing, or runs an older release"));
+    }
+    Ok(Code::Ok)
+}
 
 pub(super) async fn get(global: &Global, args: GetArgs) -> Outcome {
     let admin = connect::admin(global)?;
@@ -106,6 +124,7 @@ async fn diff_file(global: &Global, path: &Path, prune: bool) -> Result<DiffView
     changes.retain(|edit| prune || edit.change != "removed");
     let mut overrides = OverridePlan::new(global, &name, &file, prune).await?.edits;
     overrides.retain(|edit| edit.is_change());
+    warn(&option_warnings(&file.policies));
     Ok(DiffView { from: active.version.0, to: None, file: Some(name), changes, overrides })
 }
 

@@ -19,15 +19,15 @@ use crate::consent::Consent;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::output::show;
-use crate::views::policy::{CheckedView, PolicySetView};
-use crate::{connect, policies};
+use crate::policies;
+use crate::views::policy::CheckedView;
 
 /// The subcommands of `policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
     /// Apply the policies and overrides in a file; returns once every shard enforces them
     Apply(ApplyArgs),
-    /// List the active policies
+    /// List the active policies, with the keys and bytes that each holds
     Ls,
     /// Print policies in the file format that `policy apply` reads
     Get(GetArgs),
@@ -152,11 +152,7 @@ pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
             warn(&option_warnings(&file.policies));
             Ok(Code::Ok)
         }
-        PolicyCommand::Ls => block_on(async {
-            let set = connect::admin(global)?.policy_catalog().await?;
-            show(global.output, &PolicySetView::of_specs(set.version.0, &Vec::from_iter(set.specs())))?;
-            Ok(Code::Ok)
-        }),
+        PolicyCommand::Ls => block_on(inspect::list(global)),
         PolicyCommand::Get(args) => block_on(inspect::get(global, args)),
         PolicyCommand::History(args) => block_on(inspect::log(global, &args.names)),
         PolicyCommand::Log => block_on(inspect::log(global, &[])),

@@ -63,6 +63,35 @@ fn warns_of_an_escrow_that_empties_keys_and_of_a_lease_that_is_never_taken() {
 }
 
 #[test]
+fn warns_of_an_escrow_on_a_limit_that_takes_a_day_or_more_to_recover() {
+    let warnings = |algorithm: &str, rest: &str| {
+        let text = format!("[[policy]]\nname = 'p'\nalgorithm = '{algorithm}'\n{}", rest.replace(", ", "\n"));
+        option_warnings(&policy_file::parse_specs(&text, "file").unwrap())
+    };
+    let monthly = "policy p has an escrow and a window of one month, so a crash has a lasting cost: a leader's crash \
+                   takes 500 of 10,000 from every key of its shard, and repeated crashes take up to 1,500 from an \
+                   unused key (more below cluster version 4); remove the escrow if every key must get its whole limit";
+    assert_eq!(warnings("fixed_window", "limit = 10000, calendar = 'month', escrow = '5%'"), [monthly]);
+    for (algorithm, rest, part) in [
+        ("fixed_window", "limit = 100, calendar = 'day', escrow = 1", "a window of one day"),
+        ("sliding_counter", "limit = 100, window = '24h', escrow = 40", "take up to 100 from an unused key"),
+        ("token_bucket", "capacity = 24, refill = '1/h', escrow = 1", "a day or more to refill at 1/h"),
+        ("fixed_window", "limit = 100, window = '1d', escrow = 100", "one forfeit would empty"),
+    ] {
+        let warnings = warnings(algorithm, rest);
+        assert!(matches!(&warnings[..], [only] if only.contains(part)), "{rest}: {warnings:?}");
+    }
+    for (algorithm, rest) in [
+        ("fixed_window", "limit = 100, calendar = 'year'"),
+        ("fixed_window", "limit = 100, window = '30d', escrow = 0"),
+        ("fixed_window", "limit = 100, window = '23h', escrow = 1"),
+        ("token_bucket", "capacity = 23, refill = '24/d', escrow = 1"),
+    ] {
+        assert_eq!(warnings(algorithm, rest), [""; 0], "{rest}");
+    }
+}
+
+#[test]
 fn removal_warns_that_checks_will_be_rejected() {
     let change = |name: &str, change| ChangeView::new(name.into(), change, None);
     let changes = vec![change("login", "removed"), change("gate", "added")];

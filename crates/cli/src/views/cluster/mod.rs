@@ -56,8 +56,8 @@ impl From<CreatedCluster> for InitView {
 /// The status of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct StatusView {
-    /// True if every node is reachable and has no warnings, and every shard has a leader and a full set of working
-    /// replicas.
+    /// True if every node is reachable and has no warnings, every shard has a leader and a full set of working
+    /// replicas, and no policy or principal was recently refused memory.
     pub healthy: bool,
     /// True if the contacted node belongs to a cluster and has heard from it. If false, `nodes` lists only that node.
     pub in_cluster: bool,
@@ -157,7 +157,7 @@ control  n2         1          4        4  2 KiB      -  n1 n2
     fn nearly_full_shard_shows_its_usage() {
         let mut status = status(2, &[&[1, 2], &[1, 2]]);
         status.shards[0].replicas.iter_mut().for_each(|replica| replica.sliding_logs_percent = 93);
-        status.shards[1].replicas.iter_mut().for_each(|replica| replica.keys_percent = 89);
+        status.shards[1].replicas.iter_mut().for_each(|replica| replica.keys_percent = 79);
         let table = view(status).table();
         let keys: Vec<&str> = table.lines().rev().take(2).collect();
         assert!(keys[1].ends_with("1,200 (93 % full)  n1 n2") && keys[0].ends_with("  1,200  n1 n2"), "{table}");

@@ -1,6 +1,6 @@
 //! The status of a node, and the table of nodes.
 
-use quorate_client::admin::{MembershipState, NodeProblem, NodeStatus, UnreachableCause};
+use quorate_client::admin::{MembershipState, MemoryPressure, NodeProblem, NodeStatus, UnreachableCause};
 use serde::{Serialize, Serializer};
 
 use crate::human::{bytes, duration};
@@ -51,6 +51,12 @@ pub struct NodeView {
     /// The state of TLS and authentication, if the node has a certificate.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub security: Option<SecurityView>,
+    /// The policies and principals that are at or near their share of a memory budget on this node.
+    #[serde(skip)]
+    pub memory_pressure: Vec<MemoryPressure>,
+    /// The number of entries that `memory_pressure` omits.
+    #[serde(skip)]
+    pub memory_pressure_unlisted: u32,
 }
 
 fn serialize_membership<S: Serializer>(standing: &MembershipState, to: S) -> Result<S::Ok, S::Error> {
@@ -81,6 +87,8 @@ impl From<&NodeStatus> for NodeView {
             advice_details: node.advice_details.clone(),
             old_clients: node.old_clients,
             security: node.security.as_ref().map(SecurityView::from),
+            memory_pressure: node.memory_pressure.clone(),
+            memory_pressure_unlisted: node.memory_pressure_unlisted,
         }
     }
 }

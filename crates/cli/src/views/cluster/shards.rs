@@ -7,8 +7,9 @@ use crate::human::{bytes, count};
 use crate::output::columns;
 use crate::views::hex;
 
-/// Percentage of a shard's capacity at or above which the shard is reported as nearly full.
-pub(crate) const NEARLY_FULL: u32 = 90;
+/// Percentage of a shard's capacity at or above which the shard is reported as nearly full. It is below 8/9, where a
+/// single policy stops.
+pub(crate) const NEARLY_FULL: u32 = 80;
 
 /// The status of a shard as reported by its leader or, if it has none, by its most up-to-date replica.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

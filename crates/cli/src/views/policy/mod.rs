@@ -1,6 +1,7 @@
 //! The output of the `quorate policy` commands.
 
 mod history;
+mod list;
 mod options;
 mod outcome;
 
@@ -12,6 +13,7 @@ use quorate_core::{Algorithm, Micros, Mode, OnFull, OnUnavailable, Policy, Polic
 use serde::{Serialize, Serializer};
 
 pub(crate) use self::history::{DiffView, EditView, HistoryView};
+pub(crate) use self::list::ListView;
 pub use self::options::OptionsView;
 pub(crate) use self::outcome::{AppliedView, CheckedView, OverrideEditView, ResetView};
 use crate::human::{count, time};
@@ -172,22 +174,28 @@ impl From<&Policy> for PolicyView {
     }
 }
 
+/// The columns of a table of policies. The description is last, because it has any length.
+const COLUMNS: [&str; 8] =
+    ["NAME", "ALGORITHM", "ALLOWS", "MODE", "MAX COST", "IF UNAVAILABLE", "IF FULL", "DESCRIPTION"];
+
+impl PolicyView {
+    fn row(&self) -> [String; 8] {
+        [
+            self.name.clone(),
+            self.algorithm.into(),
+            self.summary.clone(),
+            self.mode.into(),
+            or_dash(self.max_cost.map(count)),
+            self.on_unavailable.into(),
+            self.on_full.into(),
+            self.description.clone(),
+        ]
+    }
+}
+
 impl View for PolicySetView {
     fn table(&self) -> String {
-        let header = ["NAME", "ALGORITHM", "ALLOWS", "MODE", "MAX COST", "IF UNAVAILABLE", "IF FULL", "DESCRIPTION"];
-        let rows = self.policies.iter().map(|policy| {
-            [
-                policy.name.clone(),
-                policy.algorithm.into(),
-                policy.summary.clone(),
-                policy.mode.into(),
-                or_dash(policy.max_cost.map(count)),
-                policy.on_unavailable.into(),
-                policy.on_full.into(),
-                policy.description.clone(),
-            ]
-        });
-        columns(header, &["MAX COST"], rows.collect())
+        columns(COLUMNS, &["MAX COST"], self.policies.iter().map(PolicyView::row).collect())
     }
 }
 

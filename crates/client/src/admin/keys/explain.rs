@@ -56,6 +56,21 @@ pub struct KeyReport {
     pub recent_denials: Vec<RecentDenial>,
     /// The number of denials that the nodes remember, including those that `recent_denials` omits.
     pub denials: u64,
+    /// The effect of forfeits on the policy's keys in this shard, while it lasts. Nodes of releases before 0.3.0 do not
+    /// report it.
+    pub forfeit: Option<ForfeitReport>,
+}
+
+/// The allowance that a policy's keys in one shard are short of, because leaders crashed while its escrow was open.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ForfeitReport {
+    /// The units that an unused key without an override is short of. A key that was reset since has them back.
+    pub units: u64,
+    /// The time until such a key has fully recovered.
+    pub recovers_after: Duration,
+    /// Whether the leader keeps the policy's escrow closed, so that checks wait for their commit.
+    pub suspends_escrow: bool,
 }
 
 /// One denial of a key.
@@ -77,8 +92,8 @@ pub struct RecentDenial {
 }
 
 impl Admin {
-    /// Reports `key` under each policy for which it has usage, a block, an override or recent denials. If `policy` is
-    /// set, reports the key under that policy alone, even if it has none of these. Nothing is charged.
+    /// Reports `key` under each policy for which it has usage, a block, an override, a forfeit or recent denials. If
+    /// `policy` is set, reports the key under that policy alone, even if it has none of these. Nothing is charged.
     ///
     /// ```no_run
     /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -133,5 +148,10 @@ fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
         retry_after: wire.retry_after_us.map(Duration::from_micros),
         recent_denials: wire.recent_denials.iter().map(denial).collect(),
         denials: wire.denials,
+        forfeit: wire.forfeit.map(|forfeit| ForfeitReport {
+            units: forfeit.units,
+            recovers_after: Duration::from_micros(forfeit.recovers_after_us),
+            suspends_escrow: forfeit.suspends_escrow,
+        }),
     })
 }

@@ -9,7 +9,7 @@ mod top;
 use quorate_proto::v1::keys_client::KeysClient;
 use tonic::transport::Channel;
 
-pub use self::explain::{Explanation, KeyReport, RecentDenial};
+pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
 pub use self::top::{TopKey, TopKeys, TopQuery};
 use crate::caps;

@@ -15,6 +15,7 @@ use tonic::{Request, Response, Status};
 pub use self::security::{AuthMode, InsecureCaller, SecurityStatus};
 use super::Admin;
 use super::call::{Idempotency, hedge_delay};
+use super::memory::MemoryPressure;
 use super::problem::{NodeProblem, UnreachableCause};
 use crate::error::Error;
 
@@ -109,6 +110,11 @@ pub struct NodeStatus {
     /// The state of TLS and authentication. `None` if the node has no certificate or is unreachable, or if a node of
     /// release 0.1.0 relayed its status.
     pub security: Option<SecurityStatus>,
+    /// The policies and principals that are at or near their share of a memory budget in the node's replicas: for each
+    /// budget, up to 8 of the most urgent. Empty if a node of a release before 0.3.0 sent or relayed the status.
+    pub memory_pressure: Vec<MemoryPressure>,
+    /// The number of entries that `memory_pressure` omits.
+    pub memory_pressure_unlisted: u32,
 }
 
 /// A node's membership state in its cluster.
@@ -212,7 +218,7 @@ pub struct ReplicaStatus {
     pub lagging: Vec<NodeId>,
     /// The reason why the replica is not working, or empty if it is healthy.
     pub problem: String,
-    /// The used share of the key capacity, in percent. At 100, a new key is rejected or evicts another.
+    /// The used share of the key capacity, in percent. A policy reaches [its share](MemoryPressure) below 100.
     pub keys_percent: u32,
     /// The used share of the memory budget for sliding logs and reservations, in percent.
     pub sliding_logs_percent: u32,
@@ -354,6 +360,8 @@ impl NodeStatus {
             stops: status.stops,
             old_clients: status.old_clients,
             security: status.security.and_then(SecurityStatus::from_proto),
+            memory_pressure: status.memory_pressure.into_iter().filter_map(MemoryPressure::from_proto).collect(),
+            memory_pressure_unlisted: status.memory_pressure_unlisted,
             unreachable_cause: UnreachableCause::from_code(&status.problem_code),
             warning_details: status.warning_details.into_iter().map(NodeProblem::from_proto).collect(),
             advice_details: status.advice_details.into_iter().map(NodeProblem::from_proto).collect(),

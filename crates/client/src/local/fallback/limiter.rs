@@ -219,7 +219,8 @@ impl Table {
             zero_share: HashSet::new(),
         };
         let bounds = Bounds { keys: caps::LOCAL_KEYS, log_bytes: caps::LOCAL_LOG_BYTES, ..Bounds::default() };
-        table.apply_entry(&LogEntry::Upgrade(ShardVersion::NEWEST));
+        // The table serves one application, so a single policy may fill it. Later versions would divide it into shares.
+        table.apply_entry(&LogEntry::Upgrade(ShardVersion::ESCROW));
         table.apply(origin, &Command::Bounds(bounds));
         table
     }

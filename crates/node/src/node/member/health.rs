@@ -19,6 +19,7 @@ use crate::node::member_file::MemberFile;
 use crate::node::replica::{Replica, status_to_wire};
 use crate::raft::snapshots;
 use crate::sequencer::Proposer as _;
+use crate::shares::{Pressure, ReplicaShares, Totals};
 use crate::{caps, memory};
 
 impl Member {
@@ -30,7 +31,9 @@ impl Member {
         let led = replicas.iter().filter(|replica| replica.leader == me);
         let time = led.map(|replica| Stamp(replica.stamp_us)).max();
         let warnings = self.warnings();
-        let advice: Vec<_> = self.advice().chain(time.and_then(|time| self.clock().time_ahead_problem(time))).collect();
+        let time_ahead = time.and_then(|time| self.clock().time_ahead_problem(time));
+        let pressure = Pressure::of(self.shares());
+        let advice: Vec<_> = self.advice().chain(time_ahead).chain(pressure.advice()).collect();
         v1::NodeStatus {
             id: me,
             clock_offset_us: self.clock().status().own_offset_us,
@@ -40,6 +43,8 @@ impl Member {
             advice: advice.iter().map(ToString::to_string).collect(),
             warning_details: warnings,
             advice_details: advice,
+            memory_pressure: pressure.listed,
+            memory_pressure_unlisted: pressure.unlisted,
             stops: self.is_stopping.load(Ordering::Relaxed),
             ..v1::NodeStatus::default()
         }
@@ -54,6 +59,17 @@ impl Member {
             tally: Arc::clone(&self.metrics),
             log_syncs: self.log.sync_times(),
         }
+    }
+
+    /// Returns the memory that each policy and principal holds on this node.
+    pub(in crate::node) fn memory_totals(&self) -> Totals {
+        Totals::of(self.shares())
+    }
+
+    /// Reads the shares of one replica after the other.
+    fn shares(&self) -> impl Iterator<Item = ReplicaShares> {
+        let (now, replicas) = (self.clock().now(), Vec::from_iter(self.replicas().values().cloned()));
+        replicas.into_iter().map(move |replica| replica.shares(now))
     }
 
     /// Returns the counters of this node's shards.

@@ -97,18 +97,24 @@ impl<C: Cluster> Keys<C> {
         if !handle.sequencer.accepts_operations() {
             return Err(upgrading(shard));
         }
-        let record = command.record.as_ref().map(node_command::record_from_wire).transpose()?;
+        let record = node_command::Record::of(&command, shard, handle.sequencer.reader().version())?;
         let (to, replies) = mpsc::unbounded_channel();
         match command.command {
             Some(v1::node_command::Command::Frame(frame)) => {
                 self.ingress.submit_once(&v1::Frame { budget_us: budget.0 as u64, ..frame }, record, &to)?;
             }
             other => {
-                let unpacked = node_command::wrap(node_command::unpack_correction(other.as_ref())?, record)?;
+                let unpacked = record.wrap(node_command::unpack_correction(other.as_ref())?)?;
                 self.ingress.submit_own(handle, unpacked.commands, unpacked.operations, budget, to);
             }
         }
-        Ok(node_command::reply(shard, &self.answers(shard, replies, budget).await?))
+        let results = self.answers(shard, replies, budget).await?;
+        let mut reply = node_command::reply(shard, &results);
+        if reply.replayed && !command.permits.is_empty() {
+            reply.lost_permits =
+                read(handle, |shard| node_command::lost_permits(shard, &results[0], &command.permits))?;
+        }
+        Ok(reply)
     }
 
     /// Waits for the reply to a frame.
@@ -205,7 +211,8 @@ fn list(shard: &Shard, now: Stamp, request: &v1::OverrideListRequest) -> v1::Ove
     v1::OverrideListResponse { overrides: overrides.collect(), next_page_token }
 }
 
-/// Reports a key under the requested policy, or else under those that have state for it and those in `also`.
+/// Reports a key under the requested policy, or else under those that have state for it, those whose keys are short
+/// after a forfeit, and those in `also`.
 fn explain(
     shard: &Shard,
     state: &ControlState,
@@ -217,7 +224,9 @@ fn explain(
     let key = |policy| fingerprint(state, policy, &request.key);
     let status = |policy| shard.key_status(now, policy, key(policy));
     let mut statuses: Vec<KeyStatus> = if request.policy.is_empty() {
-        shard.explain(now, key).into_iter().chain(also.iter().copied().map(PolicyId).filter_map(status)).collect()
+        let all = shard.policies().policies.iter().filter_map(|policy| status(policy.id));
+        let notable = all.filter(|status| status.has_state || status.overridden.is_some() || status.forfeit.is_some());
+        notable.chain(also.iter().copied().map(PolicyId).filter_map(status)).collect()
     } else {
         policy_id(shard.policies(), &request.policy).and_then(status).into_iter().collect()
     };
@@ -243,6 +252,11 @@ fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Op
         (report.limit, report.remaining, report.reset_after_us) =
             (status.limit, status.remaining, us(status.reset_after));
         report.debt = status.debt;
+        report.forfeit = status.forfeit.map(|forfeit| v1::ForfeitReport {
+            units: forfeit.units,
+            recovers_after_us: us(forfeit.recovers_after),
+            suspends_escrow: forfeit.suspends_escrow,
+        });
         let limits = [Limit { policy: policy.id, key, cost: Cost::ONE }].into_iter().collect();
         if let Answer::Decision(decision) = shard.evaluate(now, &Check { limits, peek: true, max_delay: None }) {
             report.retry_after_us = decision.limits.first().and_then(|limit| limit.retry_after).map(us);

@@ -82,7 +82,7 @@ fn roles_for_call(path: &str) -> &'static str {
         | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
         | ("PolicyHistory", "List" | "Get")
-        | ("Monitoring", "Activity" | "Diagnostics")
+        | ("Monitoring", "Activity" | "Diagnostics" | "Memory")
         | ("Keys", "OverrideList" | "Top" | "Explain") => READS,
         ("Admin", "PolicyApply" | "PolicyRemove")
         | ("PolicyHistory", "Commit")

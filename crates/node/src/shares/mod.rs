@@ -1,0 +1,63 @@
+//! Summarizes the memory that policies and principals hold in this node's replicas.
+//!
+//! `pressure` finds the owners that need an operator, for the node's status. `totals` adds up each owner's use, for the
+//! metrics and `quorate policy ls`. Both are pure functions of [`ReplicaShares`], and take one replica at a time.
+
+mod pressure;
+#[cfg(test)]
+pub(crate) mod tests;
+mod totals;
+
+use std::sync::Arc;
+
+use quorate_core::{Budget, Owner, PolicySet, Shard, ShardId, Stamp};
+use quorate_proto::v1::memory_pressure::Budget as WireBudget;
+
+pub(crate) use self::pressure::Pressure;
+pub(crate) use self::totals::{Total, Totals};
+
+/// The shares of one replica.
+#[derive(Clone, Debug)]
+pub(crate) struct ReplicaShares {
+    shard: ShardId,
+    is_leader: bool,
+    /// The cluster's time, or the shard's if that is later.
+    now: Stamp,
+    policies: Arc<PolicySet>,
+    shares: Vec<Share>,
+}
+
+/// A [`quorate_core::MemoryShare`] of a budget that the protocol knows.
+#[derive(Clone, Debug)]
+struct Share {
+    budget: WireBudget,
+    owner: Owner,
+    held: u64,
+    most: u64,
+    refused_at: Option<Stamp>,
+}
+
+impl ReplicaShares {
+    /// Reads the shares of `shard` at the cluster time `now`.
+    pub(crate) fn read(shard: &Shard, is_leader: bool, now: Stamp) -> ReplicaShares {
+        let shares = shard.memory_shares().into_iter().filter_map(|share| {
+            let budget = match share.budget {
+                Budget::Keys => WireBudget::Keys,
+                Budget::LogBytes => WireBudget::Bytes,
+                Budget::IdempotencyKeys => WireBudget::IdempotencyKeys,
+                Budget::Handles => WireBudget::Handles,
+                _ => return None,
+            };
+            Some(Share { budget, owner: share.owner, held: share.held, most: share.most, refused_at: share.refused_at })
+        });
+        let (now, policies) = (now.max(shard.stamp()), Arc::clone(shard.policies()));
+        ReplicaShares { shard: shard.id(), is_leader, now, policies, shares: shares.collect() }
+    }
+}
+
+impl Share {
+    /// Returns the part of its share that the owner holds, in whole percent and at most 100.
+    fn percent(&self) -> u64 {
+        self.held.saturating_mul(100).checked_div(self.most).map_or(100, |percent| percent.min(100))
+    }
+}
