@@ -1,7 +1,7 @@
 //! The guarantees where features meet on real processes: restores, full memory, crash loops and replays.
 
 use std::future::ready;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures::StreamExt as _;
 use quorate_client::limits::Limits;
@@ -10,6 +10,7 @@ use quorate_proto::v1::{self, limits_client::LimitsClient};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply, yearly};
 use quorate_tests::wait::until;
+use tokio::time::Instant;
 
 use crate::backup;
 
