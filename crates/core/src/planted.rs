@@ -283,6 +283,18 @@ faults! {
     OwnerTakesAllMemory,
     /// A stored grant is replayed although its permit no longer counts. Breaks "Never over".
     ReplayedPermitNotChecked,
+    /// A forfeit takes its percentage of the policy's limit instead of the key's overridden one. Breaks "Never over".
+    ForfeitIgnoresOverride,
+    /// A check is granted early under a policy that the open escrow does not cover. Breaks "Never over".
+    EarlyGrantOutsideOpening,
+    /// A snapshot omits the policies that the open escrow covers. Breaks "It comes back".
+    SnapshotOmitsEscrowPolicies,
+    /// A policy's share of keys omits those not yet migrated after a forfeit or policy change. Breaks "Bounded".
+    ShareOmitsOldGenerations,
+    /// The log bytes of a removed key are freed in the shard's total but still count against its policy's share.
+    RemovedLogStaysInShare,
+    /// A grant reserves its follow-up record whenever anything is free, whatever its principal holds. Breaks "Bounded".
+    FollowUpIgnoresShare,
 }
 
 impl Planted {

@@ -241,6 +241,12 @@ impl InstalledPolicies {
         let successors = missed.clone().skip(1).map(PastGeneration::rule).chain([self.rule(at)]);
         for (past, newer) in missed.zip(successors) {
             state.end_override(past.rule(), past.until);
+            if crate::planted!(ForfeitIgnoresOverride) && !past.forfeited.is_zero() && !state.is_unlimited() {
+                let units = Portion::Units(past.forfeited.of(past.rule().size()));
+                state.rule(past.rule()).forfeit(state.usage_mut(), past.until, units);
+                state = state.change_policy(past.rule(), newer, past.until);
+                continue;
+            }
             if !past.forfeited.is_zero() && !state.is_unlimited() {
                 state.rule(past.rule()).forfeit(state.usage_mut(), past.until, past.forfeited);
             }

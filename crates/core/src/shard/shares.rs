@@ -158,6 +158,9 @@ impl Shard {
     pub(super) fn policy_share(&self, budget: Budget, at: usize) -> Share {
         let (used, bound) = self.table_use(budget);
         let history = &self.installed.histories()[at];
+        if crate::planted!(ShareOmitsOldGenerations) && budget == Budget::Keys {
+            return Share { held: history.keys, used, bound };
+        }
         let held = if budget == Budget::Keys { history.all_keys() } else { self.table.policy_log_bytes(history.id) };
         Share { held, used, bound }
     }

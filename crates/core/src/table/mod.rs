@@ -102,6 +102,10 @@ impl Table {
 
     /// Records that a key of `policy` has gone from `before` to `after` accounted bytes.
     fn resize_log(&mut self, policy: PolicyId, before: u64, after: u64) {
+        if crate::planted!(RemovedLogStaysInShare) && after == 0 {
+            self.log_bytes -= before;
+            return;
+        }
         self.log_bytes = self.log_bytes + after - before;
         match self.policy_log_bytes.binary_search_by_key(&policy, |(policy, _)| *policy) {
             Ok(at) => match self.policy_log_bytes[at].1 + after - before {

@@ -127,6 +127,9 @@ impl Shard {
     fn secure_record(&mut self, pool: Pool, owner: Option<&Arc<str>>, bytes: u64) -> bool {
         loop {
             let share = self.records.share(pool, owner.map_or("", |owner| owner), self.bounds.session_bytes);
+            if crate::planted!(FollowUpIgnoresShare) && pool == Pool::Handles && share.has_free_space() {
+                return true;
+            }
             let fits = if owner.is_some() { share.admits(bytes) } else { share.has_free_space() };
             if fits {
                 return true;

@@ -59,6 +59,9 @@ impl ResolvedCheck {
     pub(super) fn new(shard: &Shard, check: &Check, t: Stamp) -> Option<Self> {
         let limits = shard.resolve(check, t).ok()?;
         let is_open = |limit: &ResolvedLimit| {
+            if crate::planted!(EarlyGrantOutsideOpening) {
+                return shard.installed.escrow_units(limit.policy_index) > 0;
+            }
             shard.installed.escrow_units(limit.policy_index) > 0 && shard.escrow.covers(limit.key.policy)
         };
         let has_escrow = limits.iter().all(|limit| is_open(limit) || shard.is_disabled(limit));

@@ -54,6 +54,9 @@ pub(super) fn write_per_policy(blocks: &mut BlockWriter<'_>, shard: &Shard) -> i
         }
     }
     blocks.flush(FORFEITED_FRACTIONS)?;
+    if crate::planted!(SnapshotOmitsEscrowPolicies) {
+        return Ok(());
+    }
     if let Some(policies) = &shard.escrow.policies {
         put_policy_ids(&mut blocks.payload, policies);
     }
