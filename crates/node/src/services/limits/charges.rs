@@ -143,7 +143,7 @@ impl<C: Cluster> Call<C> {
             kind: kind.into(),
             issued_us: parts().map(|(_, decided)| decided.receipt.stamp.0).max().unwrap_or_default(),
             lifetime_us: lifetime.0,
-            grants: parts().filter_map(|(part, decided)| part.grant(decided, select)).collect(),
+            grants: parts().filter_map(|(part, decided)| part.grant(&self.state, decided, select)).collect(),
             limits: parts().map(|(_, decided)| decided.answer.limits.len() as u32).sum(),
             ..v1::HandleContents::default()
         };

@@ -206,7 +206,7 @@ impl<C: Cluster> Round<C> {
     /// Refunds a part if it was granted, and returns its new outcome.
     async fn refund(&self, part: &Part, outcome: Outcome) -> Outcome {
         let Outcome::Decided(decided) = outcome else { return outcome };
-        let Some(grant) = part.grant(&decided, |_| true) else { return Outcome::Decided(decided) };
+        let Some(grant) = part.grant(&self.call.state, &decided, |_| true) else { return Outcome::Decided(decided) };
         let (receipt, guard) = (grant.receipt, self.guard(Step::Refund, part));
         match self.call.correct(part.shard, Outgoing::new(Command::Refund(grant), guard).following(receipt)).await {
             Ok(_) => Outcome::Refunded(decided),

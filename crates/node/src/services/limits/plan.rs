@@ -74,13 +74,18 @@ impl Part {
     }
 
     /// Returns the charges of the limits that `select` accepts, or `None` if there are none.
-    pub(super) fn grant(&self, decided: &Decided, select: impl Fn(&PlannedLimit) -> bool) -> Option<v1::Grant> {
+    pub(super) fn grant(
+        &self,
+        state: &ControlState,
+        decided: &Decided,
+        select: impl Fn(&PlannedLimit) -> bool,
+    ) -> Option<v1::Grant> {
         let charged = (0..).zip(self.answers(decided)).filter(|(_, (limit, answer))| answer.charged && select(limit));
         let charges = charged.map(|(index, (limit, answer))| v1::HashedCharge {
-            // A repeat must not name a policy that has taken the name since.
+            // A repeat names the policy that was charged, even if that is gone or another one has taken its name.
             policy: answer.policy.0,
             ring_hash: limit.fingerprint.ring,
-            table_hash: limit.fingerprint.table,
+            table_hash: state.table_secret().hash(answer.policy, limit.request.key.as_bytes()),
             cost: limit.cost(),
             mark: mark_to_wire(answer.mark),
             index,

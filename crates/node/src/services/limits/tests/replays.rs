@@ -122,7 +122,7 @@ async fn repeat_gets_its_answer_after_its_policy_is_removed() {
         cluster.remove_policy("api");
 
         let again = (cluster.check(&one, &key).await.unwrap(), cluster.check(&two, &second).await.unwrap());
-        assert_eq!((again.0.decision, again.1.decision), (checked.0.decision, checked.1.decision));
+        assert_eq!(again, checked);
         assert_eq!(adjust(&third).await.unwrap(), adjusted);
         for refused in [cluster.check(&two, "new").await.map(drop), adjust("new").await.map(drop)] {
             assert!(refused.unwrap_err().message().starts_with("no policy is named \"api\""));
