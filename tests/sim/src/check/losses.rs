@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    Answer, Applied, Command, CommandGroup, Cost, Decision, Fingerprint, Index, LogEntry, Mode, PolicyId, Position,
-    Shard, Term,
+    Answer, Applied, Check, Command, CommandGroup, Cost, Decision, Fingerprint, Index, Limit, LogEntry, Mode, PolicyId,
+    Position, Shard, Term,
 };
 
 use super::capacity::Room;
@@ -126,5 +126,12 @@ impl<'a> Tracer<'a> {
 }
 
 fn has_changed(before: &Shard, after: &Shard, (policy, key): KeyId) -> bool {
-    before.key_status(before.stamp(), policy, key) != after.key_status(after.stamp(), policy, key)
+    let observe = |shard: &Shard| {
+        let status = shard.key_status(shard.stamp(), policy, key)?;
+        // A status rounds `remaining` down, which can hide a fraction of a unit. The wait for one more unit shows it.
+        let limit = Limit { policy, key, cost: Cost::new(status.remaining + 1)? };
+        let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
+        Some((status, shard.evaluate(shard.stamp(), &check)))
+    };
+    observe(before) != observe(after)
 }
