@@ -1,5 +1,5 @@
 //! The gRPC implementation of [`Wire`], with one connection per node for frames and one for the topology. The
-//! frames move to [a framed connection](super::upgrade) if the node offers one.
+//! frames move to [a framed connection](super::handover) if the node offers one.
 
 use std::time::Duration;
 
@@ -20,10 +20,8 @@ use tonic::{Code, Request, Status};
 use super::connection::Connection;
 use super::credentials::{Credentials, Version};
 use super::dial::Dialed;
-use super::rotate::RotatingStream;
-use super::upgrade::UpgradingStream;
 use super::wire::{ChannelStream, FrameStream, Incoming, Refusal, ReportError, Wire, WireError};
-use super::{resolve, wall};
+use super::{handover, resolve, wall};
 use crate::caps;
 
 /// The interval and the timeout of keepalive pings, which detect a dead peer.
@@ -83,7 +81,7 @@ impl Grpc {
         let grpc = ChannelStream { frames, answers };
         let Some(metadata) = offer.filter(|_| !self.grpc_only) else { return Ok((Box::new(grpc), version)) };
         let framed = dial_framed(address.to_owned(), self.credentials.clone(), metadata).boxed();
-        Ok((Box::new(UpgradingStream::new(grpc, framed)), version))
+        Ok((Box::new(handover::upgrading(grpc, framed)), version))
     }
 
     /// Waits until the credentials differ from `known` and the node accepts them, and returns a stream that uses them.
@@ -187,7 +185,7 @@ impl Wire for Grpc {
                 let (stream, version) = grpc.reopen(&address, &cluster, known).await;
                 Some((stream, (grpc, address, cluster, version)))
             });
-            Ok(Box::new(RotatingStream::new(first, successors.boxed())) as _)
+            Ok(Box::new(handover::rotating(first, successors.boxed())) as _)
         }
         .boxed()
     }
