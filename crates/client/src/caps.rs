@@ -165,8 +165,8 @@ pub(crate) const ADMIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a read-only admin call waits for one node before it also asks another, unless the deadline is too close. It
 /// is longer than a partitioned node takes to notice the partition.
 pub(crate) const ADMIN_HEDGE_DELAY: Duration = Duration::from_millis(1500);
-/// Rounds over all endpoints after which an admin call gives up if no node has responded.
-pub(crate) const ADMIN_ROUNDS: u32 = 3;
+/// Rounds over all endpoints after which a call of `Admin` or `Limits` gives up if no node has responded.
+pub(crate) const UNANSWERED_ROUNDS: u32 = 3;
 /// Default deadline of a call of `Limits`. It covers a failover.
 pub(crate) const LIMITS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Upper bound on the deadline of a call of `Limits`, so that no retry outlives its idempotency key.
@@ -175,8 +175,6 @@ pub(crate) const LIMITS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 pub(crate) const LIMITS_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The time that a call of `Limits` waits for a connection before it tries the next endpoint. The dial goes on.
 pub(crate) const LIMITS_DIAL_TIMEOUT: Duration = Duration::from_millis(500);
-/// Rounds over all endpoints after which a call of `Limits` gives up if it has reached no node.
-pub(crate) const LIMITS_ROUNDS: u32 = 3;
 /// Maximum overrides in one admin call. More are split into several calls.
 pub(crate) const OVERRIDES_PER_CALL: usize = 1_000;
 /// Maximum bytes of an admin message.

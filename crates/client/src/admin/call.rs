@@ -14,7 +14,6 @@ use std::time::Duration;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_proto::CLUSTER;
 use quorate_proto::v1::admin_client::AdminClient;
-use rand::TryRng as _;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -22,12 +21,11 @@ use tonic::{Code, Response, Status};
 use super::Admin;
 use super::dials::Dials;
 use super::failures::Failures;
-pub(super) use super::failures::Idempotency;
-use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::transport::dial;
 use crate::transport::grpc::{self, connection_error, responsive_channel, status_message};
+pub(super) use crate::transport::unary::Idempotency;
 use crate::transport::wire::WireError;
 
 impl Admin {
@@ -69,16 +67,15 @@ impl Admin {
         client: fn(Channel) -> C,
         call: impl AsyncFn(C, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<(&str, A), Error> {
-        let deadline = Instant::now() + self.deadline;
+        let mut failures = Failures::new(idempotency, self.deadline);
+        let deadline = failures.failover.deadline;
         // If a token's provider hangs, the call fails at its deadline below.
         let _ = timeout_at(deadline, self.credentials.refresh()).await;
         self.credentials.validate()?;
-        let mut jitter = Jitter::seeded(rand::rngs::SysRng.try_next_u64().unwrap_or_default());
-        let mut failures = Failures::new(idempotency, self.deadline);
         let (request, call) = (&request, &call);
         let mut dials =
             Dials::new(&self.cluster, &self.credentials, dial::stagger(self.deadline, self.endpoints.len()));
-        for round in 1_u32.. {
+        loop {
             // Another node may succeed where this one cannot: it may have left the cluster, or run an older release.
             let mut node_specific_error = None;
             let (mut asked, mut hedge_at) = (FuturesUnordered::new(), Instant::now());
@@ -131,18 +128,14 @@ impl Admin {
                     Err(AttemptError::Status(status)) => return Err(failures.refused(address, status)),
                 }
             }
-            if let Some(error) = node_specific_error.filter(|_| !failures.any_node_responded()) {
+            let any_node_responded = failures.any_node_responded();
+            if let Some(error) = node_specific_error.filter(|_| !any_node_responded) {
                 return Err(error);
             }
-            let retry_at = Instant::now() + jitter.backoff(round + 3);
-            // If no node is reachable, fail after a few rounds instead of at the deadline, so that the caller learns it
-            // quickly.
-            if retry_at >= deadline || (!failures.any_node_responded() && round >= caps::ADMIN_ROUNDS) {
-                break;
+            if !failures.failover.next_round(any_node_responded).await {
+                return Err(failures.into_error());
             }
-            sleep_until(retry_at).await;
         }
-        Err(failures.into_error())
     }
 
     /// Returns the endpoints in the order in which to try them: those that did not respond earlier come last.

@@ -11,33 +11,22 @@ use tonic::{Code, Status};
 
 use crate::error::{Error, ErrorKind, group_by_error};
 use crate::transport::grpc::{Grpc, STILL_RESOLVING, status_message};
+use crate::transport::unary::{Failover, Idempotency};
 use crate::transport::wire::{Wire as _, WireError};
-
-/// The effect of executing a call twice, which determines whether it may be hedged or retried.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Idempotency {
-    /// The call changes nothing.
-    ReadOnly,
-    /// Executing the call twice has the same effect as executing it once.
-    Idempotent,
-    /// A second execution fails or has a different effect.
-    NonIdempotent,
-}
 
 /// The last failure of each node, collected for the call's final error.
 pub(super) struct Failures {
-    idempotency: Idempotency,
+    pub(super) failover: Failover,
     deadline: Duration,
     last: BTreeMap<String, (ErrorKind, String)>,
-    /// An earlier attempt may have taken effect even though it failed.
-    maybe_applied: bool,
     /// The nodes whose last failure was a failed TLS handshake, and the reasons.
     refusals: BTreeMap<String, WireError>,
 }
 
 impl Failures {
     pub(super) fn new(idempotency: Idempotency, deadline: Duration) -> Failures {
-        Failures { idempotency, deadline, last: BTreeMap::new(), maybe_applied: false, refusals: BTreeMap::new() }
+        let failover = Failover::new(idempotency, deadline);
+        Failures { failover, deadline, last: BTreeMap::new(), refusals: BTreeMap::new() }
     }
 
     pub(super) fn record(&mut self, address: &str, kind: ErrorKind, why: String) {
@@ -67,11 +56,11 @@ impl Failures {
     /// Records a connection that broke during the call. Returns an error if the call is not safe to retry.
     pub(super) fn record_lost_connection(&mut self, address: &str, status: Status) -> Result<(), Error> {
         let reason = format!("connection lost during the call ({})", status_message(&status));
-        if self.idempotency == Idempotency::NonIdempotent {
+        self.failover.record_unknown_outcome();
+        if !self.failover.may_retry() {
             let text = format!("{address}: {reason}; it may have been done: check the result before you retry");
             return Err(Error::new(ErrorKind::Unavailable, text).charged(true).caused_by(status));
         }
-        self.maybe_applied |= self.idempotency == Idempotency::Idempotent;
         self.record(address, ErrorKind::Unavailable, reason);
         Ok(())
     }
@@ -79,10 +68,10 @@ impl Failures {
     /// Records that the node does not know whether the call took effect. Returns an error unless the call is an
     /// idempotent write.
     pub(super) fn record_unknown(&mut self, address: &str, status: Status) -> Result<(), Error> {
-        if self.idempotency != Idempotency::Idempotent {
+        if self.failover.idempotency != Idempotency::Idempotent {
             return Err(self.refused(address, status));
         }
-        self.maybe_applied = true;
+        self.failover.record_unknown_outcome();
         self.record(address, ErrorKind::NoLeader, status_message(&status));
         Ok(())
     }
@@ -90,7 +79,7 @@ impl Failures {
     /// Builds the error for a node's rejection, taking into account that an earlier attempt may have taken effect.
     pub(super) fn refused(&self, address: &str, status: Status) -> Error {
         let error = refused(status, address);
-        let maybe_applied = self.maybe_applied || error.may_have_charged();
+        let maybe_applied = self.failover.may_have_run || error.may_have_charged();
         error.charged(maybe_applied)
     }
 
@@ -102,16 +91,18 @@ impl Failures {
     /// over the timeout.
     pub(super) fn into_timeout_error(mut self, address: &str, sent: bool) -> Error {
         let deadline = self.deadline;
-        self.maybe_applied |= sent && self.idempotency != Idempotency::ReadOnly;
+        if sent {
+            self.failover.record_unknown_outcome();
+        }
         if !self.any_node_responded() && sent {
             let others = if self.last.is_empty() { String::new() } else { format!(" ({})", self.text()) };
-            let hint = if self.idempotency == Idempotency::ReadOnly {
+            let hint = if self.failover.idempotency == Idempotency::ReadOnly {
                 "retry with a longer deadline"
             } else {
                 "the change may still take effect: check the result, then retry with a longer deadline"
             };
             let text = format!("{address} did not finish within {deadline:?}{others}; {hint}");
-            return Error::new(ErrorKind::Deadline, text).charged(self.maybe_applied);
+            return Error::new(ErrorKind::Deadline, text).charged(self.failover.may_have_run);
         }
         self.record_silence(address);
         self.into_error()
@@ -120,11 +111,13 @@ impl Failures {
     /// Builds the error for a call that no node could complete before the deadline.
     pub(super) fn into_error(self) -> Error {
         let (deadline, tried) = (self.deadline, self.text());
-        let done = if self.maybe_applied { "; it may have been done" } else { "" };
+        let done = if self.failover.may_have_run { "; it may have been done" } else { "" };
         if let Some(refusal) = self.refusals.values().next().filter(|_| !self.any_node_responded()) {
             let tried = group_by_error(self.last.iter().map(|(address, (_, why))| (address, why)));
             let text = format!("cannot connect to the cluster: {tried}{done}");
-            return Error::new(ErrorKind::Forbidden, text).charged(self.maybe_applied).caused_by(refusal.clone());
+            return Error::new(ErrorKind::Forbidden, text)
+                .charged(self.failover.may_have_run)
+                .caused_by(refusal.clone());
         }
         let (kind, text) = if self.any_node_responded() {
             let remedy = "try again, or check the cluster status";
@@ -138,7 +131,7 @@ impl Failures {
             let remedy = "check the endpoints, and that the nodes run";
             (ErrorKind::Unavailable, format!("no node can be reached ({tried}){done}; {remedy}"))
         };
-        Error::new(kind, text).charged(self.maybe_applied)
+        Error::new(kind, text).charged(self.failover.may_have_run)
     }
 }
 

@@ -10,18 +10,18 @@ use quorate_proto::trailers;
 use quorate_proto::v1::limits_client::LimitsClient;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::{Instant, timeout_at};
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::Limits;
 use super::status::{classify, is_unsent};
-use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
 use crate::transport::grpc::{self, connection_error, status_message};
 use crate::transport::token::Token;
+use crate::transport::unary::{Failover, Idempotency};
 
 /// The credentials under which a call acts.
 #[derive(Clone)]
@@ -32,35 +32,27 @@ pub(super) enum Caller {
     Anonymous,
 }
 
-/// The condition under which a failed call is sent again.
-#[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Repeat {
-    /// The call changes nothing, or its idempotency key or handle lets it take effect only once.
-    Always,
-    /// Only while no attempt can have charged anything.
-    IfUncharged,
-}
-
 /// The failed attempts of one call.
-#[derive(Default)]
 struct Failures<'a> {
+    failover: Failover,
     /// The latest error of each endpoint.
     errors: BTreeMap<&'a String, String>,
     /// The kind of the latest error of a node that could serve the call.
     transient: Option<ErrorKind>,
     /// Whether a node lacks the service.
     is_unsupported: bool,
-    may_have_charged: bool,
 }
 
 impl Failures<'_> {
     /// Records the status of an attempt, and returns its text. Fails if the status is final.
     fn record(&mut self, status: &Status) -> Result<String, Error> {
         let failure = classify(status);
-        self.may_have_charged |= failure.may_have_charged;
+        if failure.may_have_charged {
+            self.failover.record_unknown_outcome();
+        }
         match failure.kind {
             kind if failure.is_final => {
-                return Err(Error::new(kind, status_message(status)).charged(self.may_have_charged));
+                return Err(Error::new(kind, status_message(status)).charged(self.failover.may_have_run));
             }
             ErrorKind::Unsupported => self.is_unsupported = true,
             _ if is_unsent(status) => {}
@@ -69,20 +61,21 @@ impl Failures<'_> {
         Ok(status_message(status))
     }
 
-    fn into_error(self, repeat: Repeat) -> Error {
+    fn into_error(self) -> Error {
         let unserved = if self.is_unsupported { ErrorKind::Unsupported } else { ErrorKind::Unavailable };
         let kind = self.transient.unwrap_or(unserved);
         let errors = group_by_error(self.errors.iter().map(|(address, error)| (*address, error)));
         let errors = if errors.is_empty() { "the deadline has passed" } else { &errors };
-        let advice = match (kind, self.may_have_charged) {
+        let may_have_run = self.failover.may_have_run;
+        let advice = match (kind, may_have_run) {
             (ErrorKind::Unsupported, _) => "upgrade the nodes, which lack the service quorate.v1.Limits",
-            (_, true) if repeat == Repeat::IfUncharged => {
+            (_, true) if !self.failover.may_retry() => {
                 "it may have been executed, so a repeat may charge again; send an idempotency key to retry safely"
             }
             (_, true) => "it may have been executed; repeat it with the same idempotency key or handle",
             (_, false) => "nothing was changed",
         };
-        Error::new(kind, format!("no node completed the call ({errors}); {advice}")).charged(self.may_have_charged)
+        Error::new(kind, format!("no node completed the call ({errors}); {advice}")).charged(may_have_run)
     }
 }
 
@@ -93,7 +86,7 @@ impl Limits {
         message: Q,
         send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
     ) -> Result<A, Error> {
-        self.call_with(Repeat::Always, message, send).await
+        self.call_with(Idempotency::Idempotent, message, send).await
     }
 
     /// Returns a response's message, and notes whether it was replayed.
@@ -104,18 +97,24 @@ impl Limits {
         response.into_inner()
     }
 
-    /// Tries the endpoints until one succeeds, an error is final, `repeat` forbids it, or the deadline passes.
+    /// Tries the endpoints until one succeeds, an error is final, `idempotency` forbids it, or the deadline passes.
     pub(super) async fn call_with<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
-        repeat: Repeat,
+        idempotency: Idempotency,
         message: Q,
         send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
     ) -> Result<A, Error> {
-        let deadline = Instant::now() + self.deadline;
+        let failover = Failover::new(idempotency, self.deadline);
+        let deadline = failover.deadline;
         let late = |_| Error::new(ErrorKind::Deadline, "the token could not be read in time; nothing was changed");
         let authorization = timeout_at(deadline, self.authorization()).await.map_err(late)??;
-        let (mut failures, mut jitter) = (Failures::default(), None);
-        for round in 1_u32.. {
+        let share = match idempotency {
+            Idempotency::NonIdempotent => self.deadline,
+            // A node that hangs must leave time for the others.
+            _ => (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN),
+        };
+        let mut failures = Failures { failover, errors: BTreeMap::new(), transient: None, is_unsupported: false };
+        loop {
             for (index, address) in self.pool.round().take_while(|_| Instant::now() < deadline) {
                 let dial = self.pool.connect(index);
                 let dial_deadline = deadline.min(Instant::now() + caps::LIMITS_DIAL_TIMEOUT);
@@ -123,11 +122,6 @@ impl Limits {
                     Err(_) => "no response to the connection attempt".to_owned(),
                     Ok(Err(why)) => why.to_string(),
                     Ok(Ok(channel)) => {
-                        let share = match repeat {
-                            // A node that hangs must leave time for the others.
-                            Repeat::Always => (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN),
-                            Repeat::IfUncharged => self.deadline,
-                        };
                         let attempt_deadline = deadline.min(Instant::now() + share);
                         let request = request(message.clone(), authorization.clone(), attempt_deadline);
                         let status = match timeout_at(attempt_deadline, send(LimitsClient::new(channel), request)).await
@@ -144,18 +138,14 @@ impl Limits {
                 };
                 failures.errors.insert(address, error);
                 self.pool.avoid(index);
-                if repeat == Repeat::IfUncharged && failures.may_have_charged {
-                    return Err(failures.into_error(repeat));
+                if !failures.failover.may_retry() {
+                    return Err(failures.into_error());
                 }
             }
-            let jitter = jitter.get_or_insert_with(|| Jitter::seeded(SysRng.try_next_u64().unwrap_or_default()));
-            let retry_at = Instant::now() + jitter.backoff(round + 3);
-            if retry_at >= deadline || (failures.transient.is_none() && round >= caps::LIMITS_ROUNDS) {
-                break;
+            if !failures.failover.next_round(failures.transient.is_some()).await {
+                return Err(failures.into_error());
             }
-            sleep_until(retry_at).await;
         }
-        Err(failures.into_error(repeat))
     }
 
     /// Returns the value of the `authorization` header, if the call needs one.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use quorate_proto::v1;
 
-use self::call::{Caller, Repeat};
+use self::call::Caller;
 pub use self::principal::{Action, Principal};
 pub use self::results::{Checked, Handle, Renewed, Reserved};
 use self::results::{adjusted, decision};
@@ -21,6 +21,7 @@ use crate::error::{Error, ErrorKind};
 use crate::time::to_micros;
 use crate::transport::pool::Pool;
 use crate::transport::token::Token;
+use crate::transport::unary::Idempotency;
 use crate::types::check_spec::{CheckSpec, limit};
 
 mod call;
@@ -195,7 +196,8 @@ impl Limits {
 
     async fn run_check(&self, mut spec: CheckSpec<'_>, options: v1::LimitsCheckRequest) -> Result<Checked, Error> {
         let (limits, peek, max_delay_us) = (limits_to_wire(&mut spec)?, spec.peek, spec.max_delay.map(micros));
-        let (idempotency_key, repeat) = if peek { (self.key()?, Repeat::Always) } else { self.key_of_charge()? };
+        let (idempotency_key, repeat) =
+            if peek { (self.key()?, Idempotency::Idempotent) } else { self.key_of_charge()? };
         let request = v1::LimitsCheckRequest { limits, peek, max_delay_us, idempotency_key, ..options };
         let response =
             self.call_with(repeat, request, |mut node, request| async move { node.check(request).await }).await;
@@ -228,12 +230,12 @@ impl Limits {
         }
     }
 
-    /// Returns the idempotency key of a call that charges, and when that call may be sent again.
-    fn key_of_charge(&self) -> Result<(String, Repeat), Error> {
+    /// Returns the idempotency key of a call that charges, and whether that call is safe to repeat.
+    fn key_of_charge(&self) -> Result<(String, Idempotency), Error> {
         Ok(match self.idempotency_key {
-            Some(_) => (self.key()?, Repeat::Always),
-            None if self.generates_keys => (call::random_key()?, Repeat::Always),
-            None => (String::new(), Repeat::IfUncharged),
+            Some(_) => (self.key()?, Idempotency::Idempotent),
+            None if self.generates_keys => (call::random_key()?, Idempotency::Idempotent),
+            None => (String::new(), Idempotency::NonIdempotent),
         })
     }
 }

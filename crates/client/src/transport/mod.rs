@@ -9,5 +9,6 @@ mod handover;
 pub(crate) mod pool;
 mod resolve;
 pub(crate) mod token;
+pub(crate) mod unary;
 pub(crate) mod wall;
 pub mod wire;
