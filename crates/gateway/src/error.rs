@@ -12,8 +12,6 @@ pub(crate) enum Error {
     Setting { name: &'static str, problem: String },
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
-    #[error("{} {problem}", path.display())]
-    Pem { path: PathBuf, problem: String },
     #[error("{}", lines(.0))]
     Rules(Vec<Problem>),
     #[error(transparent)]

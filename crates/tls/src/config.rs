@@ -2,6 +2,7 @@
 //!
 //! Sessions are never resumed, so every connection is verified against the CA bundle that is in use.
 
+use std::path::Path;
 use std::sync::{Arc, LazyLock};
 
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
@@ -76,27 +77,19 @@ impl Config {
         let unusable = |why: &dyn std::fmt::Display| files.ca.error(&format!("cannot be used: {why}; replace it"));
         let client_verifier = WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&PROVIDER));
         let client_verifier = client_verifier.allow_unauthenticated().build().map_err(|why| unusable(&why))?;
-        let resolver = own.as_ref().map(|own| Arc::new(SingleCertAndKey::from(Arc::clone(&own.key))));
 
         let client = ClientConfig::builder_with_provider(Arc::clone(&PROVIDER)).with_safe_default_protocol_versions();
         let client = client.map_err(|why| unusable(&why))?.with_root_certificates(Arc::clone(&roots));
-        let mut client = match resolver.clone() {
-            Some(resolver) => client.with_client_cert_resolver(resolver),
+        let mut client = match &own {
+            Some(own) => client.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(Arc::clone(&own.key)))),
             None => client.with_no_client_auth(),
         };
         client.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
         client.resumption = Resumption::disabled();
 
-        let mut server = None;
-        if let (Usage::Node(_), Some(resolver)) = (usage, resolver) {
-            let new = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER)).with_safe_default_protocol_versions();
-            let new = new.map_err(|why| unusable(&why))?.with_client_cert_verifier(Arc::clone(&client_verifier));
-            let mut new = new.with_cert_resolver(resolver);
-            new.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
-            new.session_storage = Arc::new(NoServerSessionStorage {});
-            new.send_tls13_tickets = 0;
-            server = Some(Arc::new(new));
-        }
+        let server = own.as_ref().filter(|_| matches!(usage, Usage::Node(_)));
+        let server = server.map(|own| own.server_config(Arc::clone(&client_verifier)).map(Arc::new));
+        let server = server.transpose().map_err(|why| unusable(&why))?;
 
         let issued_own = |ca: &&CertificateInfo| own.as_ref().is_some_and(|own| own.issuers.contains(&ca.subject));
         let ca_expires_at = authorities.iter().filter(issued_own).map(|ca| ca.not_after).max();
@@ -175,6 +168,28 @@ impl Config {
     }
 }
 
+/// Builds the configuration of a server outside the cluster, whose certificates may come from any CA and need no role.
+/// Each argument is a PEM file's path, for errors, and its contents. With `client_ca`, clients need a certificate.
+///
+/// # Errors
+/// Fails if a file cannot be used, or if the key does not match the first certificate.
+pub fn server_config(
+    chain: (&Path, &[u8]),
+    key: (&Path, &[u8]),
+    client_ca: Option<(&Path, &[u8])>,
+) -> Result<ServerConfig, Error> {
+    let chain = Pem::of_file("certificate", chain);
+    let own = OwnCertificate::load(&chain, &Pem::of_file("key", key))?;
+    let mut verifier = WebPkiClientVerifier::no_client_auth();
+    if let Some(ca) = client_ca.map(|ca| Pem::of_file("CA", ca)) {
+        let mut roots = RootCertStore::empty();
+        roots.add_parsable_certificates(ca.certificates()?);
+        let built = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&PROVIDER)).build();
+        verifier = built.map_err(|why| ca.error(&format!("holds no usable CA ({why}); replace the file")))?;
+    }
+    own.server_config(verifier).map_err(|why| chain.error(&format!("cannot be used: {why}; replace it")))
+}
+
 fn load_roots(file: &Pem) -> Result<(Arc<RootCertStore>, Vec<CertificateInfo>), Error> {
     let (mut roots, mut authorities, mut first_error) = (RootCertStore::empty(), Vec::new(), None);
     // A system's bundle may hold an old certificate that cannot be parsed, so one usable certificate is enough.
@@ -217,6 +232,16 @@ impl OwnCertificate {
             issuers: infos.iter().map(|info| info.issuer.clone()).collect(),
             leaf: infos.into_iter().next().ok_or_else(|| chain_file.error("holds no certificate; check the path"))?,
         })
+    }
+
+    fn server_config(&self, verifier: Arc<dyn ClientCertVerifier>) -> Result<ServerConfig, rustls::Error> {
+        let builder = ServerConfig::builder_with_provider(Arc::clone(&PROVIDER)).with_safe_default_protocol_versions();
+        let resolver = Arc::new(SingleCertAndKey::from(Arc::clone(&self.key)));
+        let mut config = builder?.with_client_cert_verifier(verifier).with_cert_resolver(resolver);
+        config.alpn_protocols = vec![ALPN_HTTP2.to_vec()];
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
+        Ok(config)
     }
 
     pub(crate) fn is_valid_for(&self, host: &str) -> bool {

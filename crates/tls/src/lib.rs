@@ -2,6 +2,7 @@
 //! command-line tool share this crate, so they accept the same files and report the same errors.
 //!
 //! - [`Tls`] loads PEM files, builds rustls configurations from them, and reloads them when they change.
+//! - [`server_config`] builds the configuration of a server outside the cluster, such as the gateway.
 //! - [`Identity`] is the name and the [`Role`] that a certificate states.
 //! - [`HandshakeError`] names the cause of a failed handshake.
 //! - [`Socket`] is the TCP stream under a TLS stream.
@@ -23,6 +24,7 @@ mod socket;
 mod time;
 
 pub use certificate::{CertificateInfo, inspect};
+pub use config::server_config;
 pub use error::Error;
 pub use handshake::{Cause, HandshakeError};
 pub use identity::{Identity, IdentityError, Role, UnknownRole};

@@ -2,7 +2,7 @@
 
 use std::fs::File;
 use std::io::Read as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustls::pki_types::pem::{self, PemObject};
@@ -53,6 +53,11 @@ impl Source {
 }
 
 impl Pem {
+    /// Wraps the contents of a file that the caller has read. `what` names its purpose.
+    pub(crate) fn of_file(what: &str, (path, bytes): (&Path, &[u8])) -> Pem {
+        Pem { label: format!("the {what} file {}", path.display()), bytes: bytes.into() }
+    }
+
     /// Returns the certificates, of which there is at least one.
     pub(crate) fn certificates(&self) -> Result<Vec<CertificateDer<'static>>, Error> {
         let text = self.text();

@@ -3,15 +3,14 @@
 //! Sessions are never resumed, so every connection is verified against the files that are in use.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_tls::Tls;
+use rustls::ServerConfig;
 use rustls::client::verify_server_name;
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
-use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
-use rustls::{RootCertStore, ServerConfig};
+use rustls::pki_types::ServerName;
+use rustls::server::ParsedCertificate;
 use tokio_rustls::TlsAcceptor;
 
 use super::listener::Stream;
@@ -74,45 +73,9 @@ impl Acceptor {
 impl TlsFiles {
     /// Builds a configuration from the contents of the chain, the key and, if there is one, the clients' CA.
     fn build(&self, contents: &[Vec<u8>]) -> Result<ServerConfig, Error> {
-        #[allow(deprecated, reason = "ring has no post-quantum key exchange, but it builds with only a C compiler")]
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let chain = certificates(&self.chain, &contents[0])?;
-        // The parser's errors may quote the key.
-        let key = PrivateKeyDer::from_pem_slice(&contents[1])
-            .map_err(|_| unusable(&self.key, "holds no unencrypted private key in PEM format"))?;
-        let verifier = match &self.client_ca {
-            Some(path) => {
-                let mut roots = RootCertStore::empty();
-                roots.add_parsable_certificates(certificates(path, &contents[2])?);
-                let verifier = WebPkiClientVerifier::builder_with_provider(roots.into(), Arc::clone(&provider)).build();
-                verifier.map_err(|why| unusable(path, format!("holds no usable CA ({why})")))?
-            }
-            None => WebPkiClientVerifier::no_client_auth(),
-        };
-        let mut config = ServerConfig::builder_with_provider(provider)
-            .with_safe_default_protocol_versions()
-            .and_then(|builder| builder.with_client_cert_verifier(verifier).with_single_cert(chain, key))
-            .map_err(|why| match why {
-                rustls::Error::InconsistentKeys(_) => {
-                    unusable(&self.key, format!("does not match the first certificate in {}", self.chain.display()))
-                }
-                why => unusable(&self.chain, format!("cannot be used with {} ({why})", self.key.display())),
-            })?;
+        let client_ca = self.client_ca.as_deref().map(|path| (path, &contents[2][..]));
+        let mut config = quorate_tls::server_config((&self.chain, &contents[0]), (&self.key, &contents[1]), client_ca)?;
         config.alpn_protocols = PROTOCOLS.map(Vec::from).into();
-        config.session_storage = Arc::new(NoServerSessionStorage {});
-        config.send_tls13_tickets = 0;
         Ok(config)
     }
-}
-
-fn certificates(path: &Path, pem: &[u8]) -> Result<Vec<CertificateDer<'static>>, Error> {
-    match CertificateDer::pem_slice_iter(pem).collect::<Result<Vec<_>, _>>() {
-        Ok(found) if found.is_empty() => Err(unusable(path, "holds no certificate in PEM format")),
-        Ok(found) => Ok(found),
-        Err(_) => Err(unusable(path, "is not valid PEM: a block is damaged or incomplete")),
-    }
-}
-
-fn unusable(path: &Path, problem: impl Into<String>) -> Error {
-    Error::Pem { path: path.to_owned(), problem: problem.into() }
 }
