@@ -10,7 +10,8 @@
 //   settings                             flags and environment variables
 //   envoy, http, forward_auth            the three interfaces
 //   server, health, connect              listeners; health checks; the wait for the cluster
-//   reload, metrics, throttle, caps      files that are followed; small shared helpers
+//   reload, metrics                      files that are followed; metrics
+//   header, throttle, caps               small shared helpers
 //
 // `error` wraps the errors of all of them.
 
@@ -21,6 +22,7 @@ pub mod envoy;
 mod error;
 mod forward_auth;
 mod gateway;
+mod header;
 mod health;
 pub mod http;
 mod listen;

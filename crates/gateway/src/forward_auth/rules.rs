@@ -10,7 +10,7 @@ use wildmatch::WildMatch;
 
 use super::key::Key;
 use super::path::normalize;
-use super::target::{BadHeader, Needs, Target, single};
+use super::target::{BadHeader, Needs, Target, header_text};
 
 /// The contents of a rules file.
 pub(crate) struct Rules {
@@ -103,7 +103,7 @@ impl Rule {
             && any_or_empty(&self.addresses, |network| address.is_some_and(|address| network.contains(&address)));
         for (name, patterns) in &self.headers {
             is_match = is_match
-                && single(&request.headers, name.as_str())?
+                && header_text(&request.headers, name.as_str())?
                     .is_some_and(|value| patterns.iter().any(|pattern| pattern.matches(&value)));
         }
         Ok(is_match)

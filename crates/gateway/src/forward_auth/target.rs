@@ -6,6 +6,7 @@ use http::HeaderMap;
 
 use super::path::Readings;
 use crate::caps;
+use crate::header::single;
 
 const METHOD: &str = "x-forwarded-method";
 const HOST: &str = "x-forwarded-host";
@@ -44,7 +45,7 @@ pub(super) enum BadHeader {
 impl Target {
     pub(super) fn read(headers: &HeaderMap, needs: Needs) -> Result<Target, BadHeader> {
         let text = |is_needed: bool, name| {
-            if is_needed { single(headers, name)?.ok_or(BadHeader::Missing(name)) } else { Ok(Cow::Borrowed("")) }
+            if is_needed { header_text(headers, name)?.ok_or(BadHeader::Missing(name)) } else { Ok(Cow::Borrowed("")) }
         };
         let (method, host, uri) = (text(needs.method, METHOD)?, text(needs.host, HOST)?, text(needs.path, URI)?);
         let path = path_of(&uri);
@@ -59,13 +60,10 @@ impl Target {
     }
 }
 
-/// Returns the only value of a header, or `None` if it is absent.
-pub(super) fn single<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<Cow<'a, str>>, BadHeader> {
-    let mut values = headers.get_all(name).iter();
-    match (values.next(), values.next()) {
-        (value, None) => Ok(value.map(|value| String::from_utf8_lossy(value.as_bytes().trim_ascii()))),
-        _ => Err(BadHeader::Repeated(name.to_owned())),
-    }
+/// Returns the trimmed text of a header, or `None` if it is absent.
+pub(super) fn header_text<'a>(headers: &'a HeaderMap, name: &str) -> Result<Option<Cow<'a, str>>, BadHeader> {
+    let value = single(headers, name).map_err(|name| BadHeader::Repeated(name.to_owned()))?;
+    Ok(value.map(|value| String::from_utf8_lossy(value.as_bytes().trim_ascii())))
 }
 
 /// Returns the path of a request target, which may be a whole URL.

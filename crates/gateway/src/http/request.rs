@@ -2,15 +2,14 @@
 
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
-use http::header::{AUTHORIZATION, CONTENT_TYPE, HeaderName, ORIGIN};
+use http::header::{CONTENT_TYPE, ORIGIN};
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 
 use super::caps;
 use super::problem::{Code, Problem};
-
-const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
+use crate::header::single;
 
 /// The headers that affect a call. It has no `Debug`, which would show the token.
 pub(super) struct Headers<'a> {
@@ -24,8 +23,10 @@ impl Headers<'_> {
             return Err(Problem::malformed("the API has no query parameters; send the values in the JSON body"));
         }
         refuse_forms_of_web_pages(&request.headers)?;
-        let token = single(&request.headers, AUTHORIZATION)?.map(bearer_token).transpose()?;
-        let idempotency_key = single(&request.headers, IDEMPOTENCY_KEY)?.map(idempotency_key).transpose()?;
+        let repeated = |name| Problem::malformed(format!("the header {name} appears twice"));
+        let value = |name| single(&request.headers, name).map_err(repeated);
+        let token = value("authorization")?.map(bearer_token).transpose()?;
+        let idempotency_key = value("idempotency-key")?.map(idempotency_key).transpose()?;
         Ok(Headers { token, idempotency_key })
     }
 }
@@ -54,14 +55,6 @@ fn refuse_forms_of_web_pages(headers: &HeaderMap) -> Result<(), Problem> {
         return Err(Problem::new(Code::UnsupportedMediaType, text));
     }
     Ok(())
-}
-
-fn single(headers: &HeaderMap, name: HeaderName) -> Result<Option<&HeaderValue>, Problem> {
-    let mut values = headers.get_all(&name).into_iter();
-    match (values.next(), values.next()) {
-        (first, None) => Ok(first),
-        _ => Err(Problem::malformed(format!("the header {name} appears twice"))),
-    }
 }
 
 fn bearer_token(value: &HeaderValue) -> Result<&str, Problem> {
