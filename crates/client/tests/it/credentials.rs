@@ -7,28 +7,24 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use futures::StreamExt as _;
-use futures::future::BoxFuture;
 use quorate_client::admin::Admin;
-use quorate_client::wire::{Connector, Incoming, ReportError, Wire, WireError};
+use quorate_client::wire::Connector;
 use quorate_client::{Client, ClientBuilder, Error, ErrorKind, OnUnavailable, Role, Tls, Token};
-use quorate_proto::v1;
 use quorate_tls::issue::{self, Authority};
 use quorate_tls::tokio_rustls::TlsAcceptor;
 use tokio::io::{AsyncWriteExt as _, copy, copy_bidirectional, sink};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{oneshot, watch};
 use tokio::time::sleep;
 use tonic::transport::Endpoint;
 use tonic::{Request, Status};
 
 use crate::fake::Fake;
 use crate::grpc::serve_behind;
+use crate::wire::{Faults, FaultyWire};
 
 const HOUR: Duration = Duration::from_secs(3_600);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
-
-type Opening<T> = BoxFuture<'static, Result<Incoming<T>, WireError>>;
 
 struct Pki(Authority, tempfile::TempDir);
 
@@ -238,36 +234,14 @@ async fn revoked_client_never_falls_back_and_recovers_with_a_new_token() {
     tokio::join!(until_accepted(&client), until_accepted(&lazy));
 }
 
-/// Fake nodes whose frame streams end with a denial on request, and which then never open another.
-struct Revoking(Fake, watch::Receiver<bool>);
-
-impl Wire for Revoking {
-    fn watch(&self, address: &str, request: v1::WatchTopologyRequest) -> Opening<v1::TopologyUpdate> {
-        self.0.watch(address, request)
-    }
-
-    fn frames(&self, address: &str, cluster: &[u8], frames: mpsc::Receiver<v1::Frame>) -> Opening<v1::FrameAnswer> {
-        let (opening, mut revoked) = (Wire::frames(&*self.0, address, cluster, frames), self.1.clone());
-        if *revoked.borrow() {
-            return Box::pin(std::future::pending());
-        }
-        let denial = futures::stream::iter([Err(WireError("access refused: revoked".into()))]);
-        let revocation = async move { drop(revoked.changed().await) };
-        Box::pin(async move { Ok(opening.await?.take_until(revocation).chain(denial).boxed()) })
-    }
-
-    fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
-        self.0.report(address, report)
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn check_that_times_out_right_after_a_revocation_does_not_fall_back() {
-    let (fake, (revoke, revoked)) = (Fake::new(1), watch::channel(false));
+    let fake = Fake::new(1);
+    let wire = FaultyWire::new(&fake, Faults::default());
     let builder = fake.builder().deadline(Duration::from_millis(50)).on_unavailable("plenty", OnUnavailable::FailOpen);
-    let client = builder.connect_over(Arc::new(Revoking(fake.clone(), revoked)), 1).await.unwrap();
+    let client = builder.connect_over(wire.clone(), 1).await.unwrap();
     check(&client).await.unwrap();
-    revoke.send_replace(true);
+    wire.revoke();
     for _ in 0..15 {
         assert_refused(check(&client).await, "revoked");
     }

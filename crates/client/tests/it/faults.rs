@@ -2,20 +2,16 @@
 //! as such.
 
 use std::future::IntoFuture;
-use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use futures::FutureExt as _;
-use futures::future::BoxFuture;
-use quorate_client::wire::{Incoming, ReportError, Wire, WireError};
 use quorate_client::{Client, DecidedBy, Error, ErrorKind, Fallback, limit};
 use quorate_core::{Algorithm, Micros, Policy};
 use quorate_proto::v1::{self, ErrorCode};
-use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
 use crate::fake::{self, Fake, FrameOutcome, Nodes, check_one};
+use crate::wire::{Faults, FaultyWire};
 
 /// Returns a cluster with one shard, and a client that has a session on it.
 async fn start() -> (Fake, Client) {
@@ -161,17 +157,16 @@ async fn new_policy_is_found_if_the_watched_node_is_stale() {
 
 #[tokio::test(start_paused = true)]
 async fn topology_refreshes_for_an_unknown_policy_back_off() {
-    let (fake, asked) = (Fake::new(1), Arc::<AtomicU64>::default());
-    let (known, other) = (Nodes::clone(&fake), Nodes::clone(&fake));
-    let wire = TwoClusters { known, other, others: Arc::default(), last_request: Arc::default(), asked: asked.clone() };
-    let client = fake.builder().connect_over(Arc::new(wire), 1).await.unwrap();
+    let fake = Fake::new(1);
+    let wire = FaultyWire::new(&fake, Faults::default());
+    let client = fake.builder().connect_over(wire.clone(), 1).await.unwrap();
     let asked_within = async |seconds| {
-        let (before, until) = (asked.load(Ordering::Relaxed), Instant::now() + Duration::from_secs(seconds));
+        let (before, until) = (wire.watch_requests().len(), Instant::now() + Duration::from_secs(seconds));
         while Instant::now() < until {
             assert!(client.check("unknown", "a").await.is_err());
             sleep(Duration::from_secs(1)).await;
         }
-        asked.load(Ordering::Relaxed) - before
+        wire.watch_requests().len() - before
     };
     let times = asked_within(600).await;
     assert!(times < 20, "{times} times in ten minutes");
@@ -415,53 +410,9 @@ async fn shard_queue_is_bounded() {
     assert!(fake.frames().len() < 10);
 }
 
-/// A transport over two clusters that share their addresses. The first `others` addresses lead to `other`, and the rest
-/// to `known`.
-struct TwoClusters {
-    known: Nodes,
-    other: Nodes,
-    others: Arc<AtomicU64>,
-    /// The client's most recent topology request.
-    last_request: Arc<Mutex<v1::WatchTopologyRequest>>,
-    /// The number of topology requests.
-    asked: Arc<AtomicU64>,
-}
-
-impl TwoClusters {
-    fn at(&self, address: &str) -> &Nodes {
-        let is_other = (1..=self.others.load(Ordering::Relaxed)).any(|node| fake::address(node) == address);
-        if is_other { &self.other } else { &self.known }
-    }
-}
-
-impl Wire for TwoClusters {
-    fn watch(
-        &self,
-        address: &str,
-        request: v1::WatchTopologyRequest,
-    ) -> BoxFuture<'static, Result<Incoming<v1::TopologyUpdate>, WireError>> {
-        *self.last_request.lock().unwrap() = request.clone();
-        self.asked.fetch_add(1, Ordering::Relaxed);
-        self.at(address).watch(address, request)
-    }
-
-    fn frames(
-        &self,
-        address: &str,
-        cluster: &[u8],
-        frames: mpsc::Receiver<v1::Frame>,
-    ) -> BoxFuture<'static, Result<Incoming<v1::FrameAnswer>, WireError>> {
-        Wire::frames(self.at(address), address, cluster, frames)
-    }
-
-    fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
-        self.at(address).report(address, report)
-    }
-}
-
 #[tokio::test(start_paused = true)]
 async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
-    let (fake, other, others) = (Fake::new(1), Fake::new(1), Arc::new(AtomicU64::new(0)));
+    let (fake, other) = (Fake::new(1), Fake::new(1));
     other.set_cluster(7);
     // Both clusters have the policy `differs` at the same policy version, but with different limits.
     for (cluster, limit) in [(&fake, 100), (&other, 4)] {
@@ -479,20 +430,12 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
     // Make node 3 the leader, because node 1 is the first to be replaced by the other cluster.
     fake.elect(1, 3);
     fake.publish();
-    let last_request = Arc::<Mutex<v1::WatchTopologyRequest>>::default();
-    let (known, another) = (Nodes::clone(&fake), Nodes::clone(&other));
-    let wire = TwoClusters {
-        known,
-        other: another,
-        others: others.clone(),
-        last_request: last_request.clone(),
-        asked: Arc::default(),
-    };
-    let client = fake.builder().connect_over(Arc::new(wire), 1).await.unwrap();
+    let wire = FaultyWire::new(&fake, Faults::default());
+    let client = fake.builder().connect_over(wire.clone(), 1).await.unwrap();
     check_one(&client, "a").await.unwrap();
     let known = client.topology();
     assert_eq!(
-        *last_request.lock().unwrap(),
+        wire.watch_requests().pop().unwrap(),
         v1::WatchTopologyRequest::default(),
         "the first request names no cluster"
     );
@@ -505,19 +448,19 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
             sleep(Duration::from_secs(3)).await;
         }
     };
-    others.store(1, Ordering::Relaxed);
+    wire.faults().other_cluster = Some((Nodes::clone(&other), 1));
     reconnect().await;
     assert_eq!(client.topology().cluster_id, known.cluster_id);
     let knows = v1::WatchTopologyRequest {
         counted_by: known.cluster_id.clone().into(),
         policy_version: client.policies().version.0,
     };
-    assert_eq!(*last_request.lock().unwrap(), knows);
+    assert_eq!(wire.watch_requests().pop().unwrap(), knows);
     assert!(check_one(&client, "a").await.unwrap());
     assert_eq!(other.used("plenty", "a"), 0);
 
     let charged = client.check("plenty", "a").await.unwrap();
-    others.store(3, Ordering::Relaxed);
+    wire.faults().other_cluster = Some((Nodes::clone(&other), 3));
     reconnect().await;
     assert_eq!(client.topology().cluster_id, vec![7; 16], "no node of the old cluster is left");
     assert!(check_one(&client, "a").await.unwrap());
@@ -533,31 +476,24 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
 
 #[tokio::test(start_paused = true)]
 async fn client_switches_to_a_smaller_restored_cluster_once_the_old_one_is_gone() {
-    let (fake, other, others) = (Fake::new(1), Fake::new(1), Arc::new(AtomicU64::new(0)));
+    let (fake, other) = (Fake::new(1), Fake::new(1));
     other.set_cluster(7);
-    let (known, restored, asked) = (Nodes::clone(&fake), Nodes::clone(&other), Arc::<AtomicU64>::default());
-    let wire = TwoClusters {
-        known,
-        other: restored,
-        others: others.clone(),
-        last_request: Arc::default(),
-        asked: asked.clone(),
-    };
-    let client = fake.builder().connect_over(Arc::new(wire), 1).await.unwrap();
+    let wire = FaultyWire::new(&fake, Faults::default());
+    let client = fake.builder().connect_over(wire.clone(), 1).await.unwrap();
     check_one(&client, "a").await.unwrap();
     let cluster = || client.topology().cluster_id.clone();
 
     // Node 1 belongs to the restored cluster, node 2 is down, and node 3 still belongs to the old cluster.
-    others.store(1, Ordering::Relaxed);
+    wire.faults().other_cluster = Some((Nodes::clone(&other), 1));
     fake.set_all_down(true);
     fake.set_down(3, false);
     sleep(Duration::from_secs(120)).await;
     assert_eq!(cluster(), [9; 16]);
     fake.set_down(3, true);
-    let before = asked.load(Ordering::Relaxed);
+    let before = wire.watch_requests().len();
     sleep(Duration::from_secs(20)).await;
     assert_eq!(cluster(), [9; 16], "a short outage of the old cluster causes no switch");
-    let asked = asked.load(Ordering::Relaxed) - before;
+    let asked = wire.watch_requests().len() - before;
     assert!(asked < 500, "{asked} topology requests");
     sleep(Duration::from_secs(20)).await;
     assert_eq!(cluster(), [7; 16]);

@@ -1,18 +1,15 @@
 //! The leases of one client: when they start, what they grant, and how they end.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use futures::future::BoxFuture;
 use quorate_client::testing::FakeCluster;
 use quorate_client::testing::nodes::{Nodes, Setup};
-use quorate_client::wire::{Incoming, ReportError, Wire, WireError};
 use quorate_client::{Client, DecidedBy, Decision, ErrorKind, limit};
 use quorate_core::policy::file::parse_specs;
-use quorate_proto::v1;
-use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
+
+use crate::wire::{Faults, FaultyWire};
 
 const LIMIT: u64 = 100_000;
 const LEASE: u64 = 100;
@@ -413,40 +410,10 @@ async fn refused_lease_leaves_ordinary_checks_working() {
     assert_eq!(check(&client, "bucket").await.decided_by, DecidedBy::Lease);
 }
 
-/// Fake nodes, as seen from a machine that has been suspended for this many milliseconds.
-struct Suspended(Nodes, AtomicU64);
-
-impl Wire for Suspended {
-    fn watch(
-        &self,
-        address: &str,
-        request: v1::WatchTopologyRequest,
-    ) -> BoxFuture<'static, Result<Incoming<v1::TopologyUpdate>, WireError>> {
-        self.0.watch(address, request)
-    }
-
-    fn frames(
-        &self,
-        address: &str,
-        cluster: &[u8],
-        frames: mpsc::Receiver<v1::Frame>,
-    ) -> BoxFuture<'static, Result<Incoming<v1::FrameAnswer>, WireError>> {
-        Wire::frames(&self.0, address, cluster, frames)
-    }
-
-    fn report(&self, address: &str, report: v1::FalsePositiveReport) -> BoxFuture<'static, Result<(), ReportError>> {
-        self.0.report(address, report)
-    }
-
-    fn boot_time(&self) -> Option<Duration> {
-        Some(Duration::from_millis(self.1.load(Ordering::Relaxed)))
-    }
-}
-
-async fn suspendable() -> (Arc<Suspended>, Client) {
+async fn suspendable() -> (Arc<FaultyWire>, Client) {
     let nodes = Nodes::new(Setup { shards: 1, follows_tokio: false, audited: false });
     nodes.apply_specs(parse_specs(POLICIES, "policies").unwrap());
-    let wire = Arc::new(Suspended(nodes, AtomicU64::new(0)));
+    let wire = FaultyWire::new(&nodes, Faults { boot_time: Some(Duration::ZERO), ..Faults::default() });
     let client = Client::builder().endpoints(Nodes::endpoints()).connect_over(wire.clone(), 1).await.unwrap();
     (wire, client)
 }
@@ -455,7 +422,7 @@ async fn suspendable() -> (Arc<Suspended>, Client) {
 async fn suspension_ends_the_lease() {
     let (wire, client) = suspendable().await;
     let _ = heat(&client, "bucket").await;
-    wire.1.store(1_000, Ordering::Relaxed);
+    wire.faults().boot_time = Some(Duration::from_secs(1));
     assert_eq!(client.check("bucket", "all").await.unwrap().decided_by, DecidedBy::Cluster);
 }
 
@@ -463,9 +430,9 @@ async fn suspension_ends_the_lease() {
 async fn lease_of_a_replaced_cluster_is_neither_spent_nor_settled() {
     let (wire, client) = suspendable().await;
     let (_, old) = heat(&client, "window").await;
-    let remaining = || wire.0.peek("window", "all").unwrap().limits[0].remaining;
-    wire.0.set_cluster(10);
-    (1..=3).for_each(|node| wire.0.cut(node));
+    let remaining = || wire.nodes.peek("window", "all").unwrap().limits[0].remaining;
+    wire.nodes.set_cluster(10);
+    (1..=3).for_each(|node| wire.nodes.cut(node));
     while client.topology().cluster_id[0] != 10 {
         // Keep the key hot without using up the slice.
         let decision = client.check("window", "all").await.unwrap();

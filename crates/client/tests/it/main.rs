@@ -1,4 +1,4 @@
-//! The integration tests of the client, in one binary. `fake` is their shared fixture.
+//! The integration tests of the client, in one binary. `fake` and `wire` are their shared fixtures.
 
 #![allow(clippy::unwrap_used, reason = "test code")]
 
@@ -33,3 +33,4 @@ mod multi_shard;
 mod permits;
 mod plans;
 mod share;
+mod wire;
