@@ -78,8 +78,9 @@ impl v1::checks_server::Checks for Node {
 
     async fn report_false_positive(
         &self,
-        _: Request<v1::FalsePositiveReport>,
+        request: Request<v1::FalsePositiveReport>,
     ) -> Result<Response<v1::FalsePositiveReported>, Status> {
+        self.fake.report(&fake::address(self.id), request.into_inner()).await.unwrap();
         Ok(Response::new(v1::FalsePositiveReported::default()))
     }
 
@@ -475,10 +476,14 @@ async fn report_passes_a_hung_node() {
     let client = Client::builder().endpoints([leader]).deadline(Duration::from_secs(20)).connect().await.unwrap();
     let denied = client.check("ten", "a").cost(11).await.unwrap();
     fake.set_address(1, hung.clone());
-    while client.topology().nodes[0].address != hung {
-        tokio::task::yield_now().await;
-    }
+    let moved = async {
+        while client.topology().nodes[0].address != hung {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), moved).await.expect("the client learns the leader's new address");
     client.report_false_positive(&denied, "").await.unwrap();
+    assert_eq!(fake.false_positives("ten"), 1);
 }
 
 #[tokio::test]
