@@ -196,10 +196,10 @@ impl Error {
 
     /// Sets whether the failed call may have been executed.
     pub(crate) fn charged(mut self, may_have_charged: bool) -> Self {
-        self.0.may_have_charged = may_have_charged;
-        if quorate_core::planted!(ErrorHidesCharge) {
-            self.0.may_have_charged = false;
+        if quorate_core::planted!(ErrorHidesCharge) && may_have_charged {
+            return self.charged(false);
         }
+        self.0.may_have_charged = may_have_charged;
         self
     }
 

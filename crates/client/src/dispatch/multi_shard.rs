@@ -232,12 +232,8 @@ impl<'a> ShardResults<'a> {
     ) -> Result<(), Error> {
         self.apply_fallback(dispatcher, options)?;
         for (mut part, peeked) in std::mem::take(&mut self.deferred) {
-            let mut is_denied = self.is_denied();
-            if quorate_core::planted!(PlaceTakenThoughDenied) {
-                is_denied = false;
-            }
             let outcome = match peeked {
-                _ if part.peek_spec.is_some() && !is_denied => part.charge_after_peek(dispatcher, deadline).await,
+                _ if self.takes_slot(&part) => part.charge_after_peek(dispatcher, deadline).await,
                 Some(peeked) => Ok(peeked),
                 None => part.outcome().await,
             };
@@ -247,13 +243,23 @@ impl<'a> ShardResults<'a> {
         Ok(())
     }
 
+    fn takes_slot(&self, part: &ShardCheck<'_>) -> bool {
+        if quorate_core::planted!(PlaceTakenThoughDenied) {
+            return part.peek_spec.is_some();
+        }
+        part.peek_spec.is_some() && !self.is_denied()
+    }
+
+    fn needs_fallback(&self) -> bool {
+        if quorate_core::planted!(DenialOverruled) {
+            return true;
+        }
+        !self.is_denied()
+    }
+
     /// Applies the fallback to the failed parts, unless another part is denied, which makes them irrelevant.
     fn apply_fallback(&mut self, dispatcher: &Dispatcher, options: FallbackOptions) -> Result<(), Error> {
-        let mut is_denied = self.is_denied();
-        if quorate_core::planted!(DenialOverruled) {
-            is_denied = false;
-        }
-        if is_denied {
+        if !self.needs_fallback() {
             return Ok(());
         }
         for (mut part, failure) in std::mem::take(&mut self.failed) {
@@ -275,10 +281,7 @@ async fn refund_charges(guard: RefundGuard, deadline: Instant) -> Vec<Receipt> {
 
 /// Merges the decisions of the parts into one, with the limits in the order of `spec`.
 pub(super) fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision {
-    let mut allowed = parts.iter().all(|part| part.allowed);
-    if quorate_core::planted!(DenialOverruled) && parts.iter().any(|part| part.allowed && part.cause.is_some()) {
-        allowed = true;
-    }
+    let allowed = is_allowed(&parts);
     // If the check is denied, a part that the fallback allowed had no effect, so it does not make the decision
     // degraded.
     let decided = |part: &&Decision| allowed || !part.allowed || part.cause.is_none();
@@ -289,15 +292,9 @@ pub(super) fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision 
     let leased_part = parts.first().filter(|_| parts.iter().all(|part| part.decided_by == DecidedBy::Lease));
     let decided_by = fallback_part.or(leased_part).map(|part| part.decided_by).unwrap_or_default();
     let cause = parts.iter_mut().filter_map(|part| part.cause.take()).max_by_key(Error::may_have_charged);
-    let denials = || parts.iter().filter(|part| !part.allowed);
-    // A denial without `retry_after` is permanent, so it counts as the longest wait.
-    let wait = |part: &&Decision| (part.retry_after.is_none(), part.retry_after);
     let decides =
         |wanted: &Limit<'_>| parts.iter().find(|part| part.limits.iter().any(|decided| decided.is_for(wanted)));
-    let mut deciding = denials().max_by_key(wait).or(spec.limits.iter().find_map(decides)).or(parts.first());
-    if quorate_core::planted!(FirstWaitTold) {
-        deciding = denials().next().or(deciding);
-    }
+    let deciding = longest_denial(&parts).or(spec.limits.iter().find_map(decides)).or(parts.first());
     let mut whole = Decision {
         allowed,
         retry_after: deciding.filter(|_| !allowed).and_then(|part| part.retry_after),
@@ -317,6 +314,21 @@ pub(super) fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision 
     }
     whole.summarize_limits();
     whole
+}
+
+fn is_allowed(parts: &[Decision]) -> bool {
+    if quorate_core::planted!(DenialOverruled) && parts.iter().any(|part| part.allowed && part.cause.is_some()) {
+        return true;
+    }
+    parts.iter().all(|part| part.allowed)
+}
+
+/// Returns the denial with the longest wait. One without `retry_after` is permanent, so it counts as the longest.
+fn longest_denial(parts: &[Decision]) -> Option<&Decision> {
+    if quorate_core::planted!(FirstWaitTold) {
+        return parts.iter().find(|part| !part.allowed);
+    }
+    parts.iter().filter(|part| !part.allowed).max_by_key(|part| (part.retry_after.is_none(), part.retry_after))
 }
 
 impl Decision {

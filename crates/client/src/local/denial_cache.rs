@@ -122,14 +122,7 @@ impl DenialCache {
             && decision.limits.len() == spec.limits.len()
             && decision.limits.iter().all(|limit| !limit.shadow)
             && bytes <= caps::DENIAL_CACHE_KEY_BYTES;
-        // The entry expires as soon as any denying limit could allow the check, so that every limit's result stays
-        // true.
-        let waits = decision.limits.iter().filter(|limit| !limit.allowed).filter_map(|limit| limit.retry_after);
-        let mut wait = waits.min();
-        if quorate_core::planted!(DenialOutlived) {
-            wait = None;
-        }
-        let wait = wait.map_or(self.ttl, |wait| wait.min(self.ttl)).min(longest);
+        let wait = shortest_wait(decision).map_or(self.ttl, |wait| wait.min(self.ttl)).min(longest);
         let (received, until) = (self.wire.at(Instant::now()), miss.sent + wait);
         if !is_cacheable || until <= received {
             return;
@@ -216,10 +209,10 @@ impl CachedDenial {
     /// Returns a copy of the denial, with its wait times reduced by the time since it was received.
     #[inline]
     fn to_decision(&self, spec: &mut CheckSpec<'_>, now: Instant) -> Decision {
-        let mut passed = now.saturating_duration_since(self.received);
-        if quorate_core::planted!(RememberedWaitStands) {
-            passed = Duration::ZERO;
+        if quorate_core::planted!(RememberedWaitStands) && now > self.received {
+            return self.to_decision(spec, self.received);
         }
+        let passed = now.saturating_duration_since(self.received);
         let age = |wait: Duration| wait.saturating_sub(passed);
         let limit = |(cached, wanted): (&LimitDecision, &mut Limit<'_>)| LimitDecision {
             policy: Arc::clone(&cached.policy),
@@ -256,6 +249,14 @@ impl Drop for InvalidateOnDrop<'_> {
             self.keys.iter().for_each(|key| denial_cache.invalidate(key));
         }
     }
+}
+
+/// Returns the time until any denying limit could allow the check. Until then, every limit's result stays true.
+fn shortest_wait(denial: &Decision) -> Option<Duration> {
+    if quorate_core::planted!(DenialOutlived) {
+        return None;
+    }
+    denial.limits.iter().filter(|limit| !limit.allowed).filter_map(|limit| limit.retry_after).min()
 }
 
 /// Adds a limit's cost to the hash of its check: a denial says nothing about the same key at another cost.

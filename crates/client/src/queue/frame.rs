@@ -279,6 +279,9 @@ fn caller_limits(spec: &CheckSpec<'_>) -> SmallVec<[Option<u64>; 1]> {
 /// Returns a copy of `frame` with only the commands whose position passes `keep`. The positions are listed explicitly,
 /// so they stay the same.
 fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
+    if quorate_core::planted!(CostsLeftOut) && !frame.costs.is_empty() {
+        return select(&v1::Frame { costs: Vec::new(), ..frame.clone() }, keep);
+    }
     let mut out = v1::Frame { policy_version: frame.policy_version, ..Default::default() };
     let mut keys = Vec::new();
     let (mut limit, mut key) = (0, 0);
@@ -300,9 +303,6 @@ fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
             keys.extend_from_slice(frame.keys.get(key..key + bytes).unwrap_or_default());
         }
         (limit, key) = (limits.end, key + bytes);
-    }
-    if quorate_core::planted!(CostsLeftOut) {
-        out.costs.clear();
     }
     out.keys = keys.into();
     out.operations = frame.operations.iter().filter(|operation| keep(operation.place)).cloned().collect();

@@ -160,15 +160,15 @@ impl ShardSender {
                     let Some(frame) = self.frames.get_mut(at) else { return };
                     // A denial that was not written to the log is not binding. If the frame has been resent since, the
                     // newer attempt may allow and charge the check, so wait for that response instead.
-                    let mut is_superseded = !result.receipt.is_logged() && !frame.is_last(answer.tag);
+                    let is_superseded = !result.receipt.is_logged() && !frame.is_last(answer.tag);
+                    let answer = CommandResult { place: result.place, receipt: result.receipt, answer: decided };
                     if quorate_core::planted!(OvertakenDenialTaken) {
-                        is_superseded = false;
-                    }
-                    if is_superseded {
+                        frame.sealed.answer(result.place, Ok(Box::new(answer)));
                         continue;
                     }
-                    let answer = CommandResult { place: result.place, receipt: result.receipt, answer: decided };
-                    frame.sealed.answer(result.place, Ok(Box::new(answer)));
+                    if !is_superseded {
+                        frame.sealed.answer(result.place, Ok(Box::new(answer)));
+                    }
                 }
                 Outcome::Error(error) => {
                     let is_session_rejected = self.on_command_error(at, node, answer.tag, result.place, &error, ctx);

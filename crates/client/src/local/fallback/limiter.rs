@@ -120,10 +120,7 @@ impl LocalLimiter {
         };
         let is_denied = |at: &usize| table.is_denied(&limits[*at]) || is_locked_out(&spec.limits[ordinals[*at]]);
         let denied: SmallVec<[usize; 1]> = (0..limits.len()).filter(is_denied).collect();
-        let mut peek = spec.peek || !denied.is_empty();
-        if quorate_core::planted!(ShareNotCharged) {
-            peek = true;
-        }
+        let peek = charges_nothing(spec, &denied);
         let check = Check { limits, peek, max_delay: spec.max_delay.map(to_micros) };
         let ttl = reserve.filter(|_| !peek);
         let wanted = || ordinals.iter().map(|at| &spec.limits[*at]);
@@ -311,6 +308,13 @@ impl BucketShare {
             _ => (live_clients, self.no_growth_until),
         }
     }
+}
+
+fn charges_nothing(spec: &CheckSpec<'_>, denied: &[usize]) -> bool {
+    if quorate_core::planted!(ShareNotCharged) {
+        return true;
+    }
+    spec.peek || !denied.is_empty()
 }
 
 /// Turns `decision` into a denial by the limits at the ordinals `denied`, whose share is zero or whose key is locked

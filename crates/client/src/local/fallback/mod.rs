@@ -139,10 +139,10 @@ impl Fallbacks {
             };
             let setting = self.fallback(policy, options);
             if policy.mode == Mode::Enforce {
-                strictest = strictest.max(setting);
                 if quorate_core::planted!(LastWishCounts) {
                     strictest = setting;
                 }
+                strictest = strictest.max(setting);
             }
             if setting == Fallback::Local {
                 local.push(ordinal);
