@@ -104,7 +104,7 @@ impl LeasedLimits<'_> {
     ) -> Result<Decision, Error> {
         // The metrics name only resolved policies. An unknown one is reported below.
         if let Some(routes) = dispatcher.engine.routes.load().as_ref() {
-            drop(spec.resolve(&routes.policies));
+            let _ = spec.resolve(&routes.policies);
         }
         let is_leased = |limit: &Limit<'_>| self.granted.iter().any(|(granted, _)| granted.is_for(limit));
         let limits = spec.limits.iter().filter(|limit| !is_leased(limit)).cloned().collect();

@@ -153,7 +153,7 @@ pub(crate) fn queue_for<'r>(routes: &'r Routes, spec: &mut CheckSpec<'_>) -> Res
 }
 
 fn resolve(routes: &Routes, spec: &mut CheckSpec<'_>) -> Result<(), Failure> {
-    spec.resolve(&routes.policies).map_err(|name| Failure::StaleRoute(unknown_policy(routes, &name)))
+    spec.resolve(&routes.policies).map_err(|name| Failure::StaleRoute(unknown_policy(routes, name)))
 }
 
 fn unknown_policy(routes: &Routes, name: &str) -> Error {

@@ -36,7 +36,7 @@ use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::Error;
 use crate::queue::breaker::SlowCallThreshold;
-use crate::queue::routes::Routes;
+use crate::queue::routes::{Routes, TopologyError};
 use crate::queue::{CloseReason, Queue};
 use crate::time::ClusterTime;
 use crate::transport::dial;
@@ -249,7 +249,7 @@ impl Engine {
         };
         let applied =
             if is_replaced { self.switch_cluster(&address, update) } else { self.apply_update(known, update) };
-        if let Err(problem) = applied {
+        if let Err(problem) = applied.map_err(|problem| problem.to_string()) {
             // The watch keeps returning to this node, so log each problem only once.
             if self.endpoint_errors.record(&address, &problem) {
                 tracing::warn!(address, problem, "ignoring an unusable topology from this node");
@@ -260,7 +260,7 @@ impl Engine {
     }
 
     /// Switches to the cluster that `update` describes, and closes the senders of the previous one.
-    fn switch_cluster(&mut self, address: &str, update: v1::TopologyUpdate) -> Result<(), String> {
+    fn switch_cluster(&mut self, address: &str, update: v1::TopologyUpdate) -> Result<(), TopologyError> {
         tracing::warn!(
             address,
             "another cluster has replaced the known one, for example after a restore from backup; switching to the new cluster"
@@ -280,7 +280,7 @@ impl Engine {
     }
 
     /// Merges `update` into the routes `before`, creates senders for new shards, and publishes the result.
-    fn apply_update(&mut self, before: Option<Arc<Routes>>, update: v1::TopologyUpdate) -> Result<(), String> {
+    fn apply_update(&mut self, before: Option<Arc<Routes>>, update: v1::TopologyUpdate) -> Result<(), TopologyError> {
         let (wakeup_tx, senders) = (&self.wakeup_tx, &mut self.senders);
         let after = Routes::updated(before.as_ref(), update, |shard| {
             let queue = Arc::new(Queue::new(shard, wakeup_tx.clone()));

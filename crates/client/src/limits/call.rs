@@ -166,7 +166,7 @@ impl Limits {
                         token out, configure TLS, or allow plaintext tokens";
             return Err(Error::new(ErrorKind::Unauthenticated, text));
         }
-        token.header().map_err(|problem| Error::new(ErrorKind::Unauthenticated, problem))
+        token.header().map_err(|problem| Error::new(ErrorKind::Unauthenticated, problem.to_string()))
     }
 }
 

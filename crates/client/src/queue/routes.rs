@@ -6,7 +6,7 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use quorate_core::{Epoch, HashRange, NodeId, Ring, RingSecret, ShardId, Term};
+use quorate_core::{Epoch, HashRange, NodeId, Ring, RingError, RingSecret, ShardId, Term};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::{convert, v1};
 
@@ -14,6 +14,28 @@ use super::Queue;
 use crate::caps;
 use crate::types::policies::{ClusterTag, Policies};
 use crate::types::topology::{NodeInfo, ShardInfo, Topology};
+
+/// The reason why a topology update is unusable.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum TopologyError {
+    #[error("the topology's ring secret is not 16 bytes long")]
+    RingSecret,
+    #[error(
+        "the node belongs to another cluster ({other}) than the one this client is connected to ({known}); if the \
+         latter is still running, correct the endpoints"
+    )]
+    OtherCluster { other: String, known: String },
+    #[error("the topology contains an invalid policy: {0}")]
+    Policy(#[from] convert::Malformed),
+    #[error("the first topology has no policy set")]
+    NoPolicies,
+    #[error("the topology's shards do not cover the ring exactly: {0}")]
+    Ring(#[from] RingError),
+    #[error("the topology's size is out of range: {shards} shards and {nodes} nodes")]
+    Size { shards: usize, nodes: usize },
+    #[error("the topology lists a shard twice")]
+    DuplicateShard,
+}
 
 pub(crate) struct Routes {
     pub(crate) topology: Arc<Topology>,
@@ -41,23 +63,19 @@ impl Routes {
     }
 
     /// Returns the routes that result from merging a node's `update` into `before`. `queue` creates the queue of each
-    /// new shard. If the update has no policies, the current ones are kept. Fails with a description of the problem if
-    /// the update is unusable.
+    /// new shard. If the update has no policies, the current ones are kept.
     pub(crate) fn updated(
         before: Option<&Arc<Routes>>,
         mut update: v1::TopologyUpdate,
         mut queue: impl FnMut(ShardId) -> Arc<Queue>,
-    ) -> Result<Arc<Routes>, String> {
-        let secret: [u8; 16] =
-            update.ring_secret.as_ref().try_into().map_err(|_| "the topology's ring secret is not 16 bytes long")?;
+    ) -> Result<Arc<Routes>, TopologyError> {
+        let secret: [u8; 16] = update.ring_secret.as_ref().try_into().map_err(|_| TopologyError::RingSecret)?;
         let policies = update.policies.take();
         let mut topology = to_topology(update)?;
         if let Some(before) = before {
             if before.topology.cluster_id != topology.cluster_id {
-                return Err(format!(
-                    "the node belongs to another cluster ({}) than the one this client is connected to ({}); if the latter is still running, correct the endpoints",
-                    topology.cluster_name, before.topology.cluster_name
-                ));
+                let known = before.topology.cluster_name.clone();
+                return Err(TopologyError::OtherCluster { other: topology.cluster_name, known });
             }
             topology = merge(&before.topology, topology);
         }
@@ -65,16 +83,14 @@ impl Routes {
         let newer = policies.filter(|set| known.is_none_or(|known| set.version > known.set.version.0));
         let policies = match (newer, known) {
             (Some(newer), _) => {
-                let set = convert::catalog_from_wire(&with_stand_ins(newer));
-                let set = set.map_err(|e| format!("the topology contains an invalid policy: {e}"))?;
+                let set = convert::catalog_from_wire(&with_stand_ins(newer))?;
                 Arc::new(Policies::new(ClusterTag::of(&topology.cluster_id), set))
             }
             (None, Some(known)) => known.clone(),
-            (None, None) => return Err("the first topology has no policy set".to_owned()),
+            (None, None) => return Err(TopologyError::NoPolicies),
         };
         let ranges = topology.shards.iter().map(|s| (HashRange { start: s.first, end_inclusive: s.last }, s.id));
-        let ring =
-            Ring::new(ranges).map_err(|e| format!("the topology's shards do not cover the ring exactly: {e}"))?;
+        let ring = Ring::new(ranges)?;
         let mut queues: Vec<_> = topology
             .shards
             .iter()
@@ -102,17 +118,13 @@ fn with_stand_ins(set: v1::PolicySet) -> v1::PolicySet {
 }
 
 /// Validates the size of `update` and converts it to the public type.
-fn to_topology(update: v1::TopologyUpdate) -> Result<Topology, String> {
+fn to_topology(update: v1::TopologyUpdate) -> Result<Topology, TopologyError> {
     if update.shards.is_empty() || update.shards.len() > caps::SHARDS || update.nodes.len() > caps::NODES {
-        return Err(format!(
-            "the topology's size is out of range: {} shards and {} nodes",
-            update.shards.len(),
-            update.nodes.len()
-        ));
+        return Err(TopologyError::Size { shards: update.shards.len(), nodes: update.nodes.len() });
     }
     let ids: BTreeSet<u32> = update.shards.iter().map(|shard| shard.id).collect();
     if ids.len() < update.shards.len() {
-        return Err("the topology lists a shard twice".to_owned());
+        return Err(TopologyError::DuplicateShard);
     }
     let node = |n: v1::Node| NodeInfo { id: NodeId(n.id), address: n.address, zone: n.zone };
     let shard = |s: v1::Shard| ShardInfo {
@@ -174,11 +186,14 @@ mod tests {
         (after.epoch.0, after.shards[0].term.0, after.shards[0].leader.map(|n| n.0))
     }
 
-    fn reported(before: Option<&Arc<Routes>>, policies: Option<PolicySet>) -> Result<Arc<Routes>, String> {
+    fn reported(before: Option<&Arc<Routes>>, policies: Option<PolicySet>) -> Result<Arc<Routes>, TopologyError> {
         reported_wire(before, policies.as_ref().map(convert::policy_set_to_wire))
     }
 
-    fn reported_wire(before: Option<&Arc<Routes>>, policies: Option<v1::PolicySet>) -> Result<Arc<Routes>, String> {
+    fn reported_wire(
+        before: Option<&Arc<Routes>>,
+        policies: Option<v1::PolicySet>,
+    ) -> Result<Arc<Routes>, TopologyError> {
         let update = v1::TopologyUpdate {
             shards: vec![v1::Shard { id: 1, last: u64::MAX, ..Default::default() }],
             ring_secret: vec![0; 16].into(),
@@ -199,7 +214,7 @@ mod tests {
         let third = reported(Some(&second), set(4, vec![])).unwrap();
         assert!(third.policies.find("ten").is_none(), "an empty policy set replaces the current one");
         assert!(reported(None, set(0, vec![])).is_ok(), "a new cluster's empty policy set is accepted");
-        let refused = reported(None, None).err().unwrap();
+        let refused = reported(None, None).err().unwrap().to_string();
         assert_eq!(refused, "the first topology has no policy set", "a missing set must not be taken as empty");
     }
 

@@ -22,7 +22,7 @@ impl TopologyView {
     /// Returns the reason if the update is invalid. The view is then unchanged.
     pub fn apply(&mut self, report: v1::TopologyUpdate) -> Result<(), String> {
         let queue = |shard| Arc::new(Queue::new(shard, mpsc::unbounded_channel().0));
-        self.0 = Some(Routes::updated(self.0.as_ref(), report, queue)?);
+        self.0 = Some(Routes::updated(self.0.as_ref(), report, queue).map_err(|problem| problem.to_string())?);
         Ok(())
     }
 

@@ -41,7 +41,7 @@ impl Credentials {
                  `allow_plaintext_token`",
             ));
         }
-        token.header().map(drop).map_err(Error::invalid)
+        token.header().map(drop).map_err(|problem| Error::invalid(problem.to_string()))
     }
 
     /// Returns whether every connection is encrypted, or tokens may be sent in plaintext.

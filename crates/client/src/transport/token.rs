@@ -26,7 +26,30 @@ use crate::error::Error;
 #[derive(Clone)]
 pub struct Token(Arc<Shared>);
 
-type Provider = dyn Fn() -> Result<String, String> + Send + Sync;
+/// The reason why a token has no new value.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum TokenError {
+    #[error("cannot read the token file {}: {why}; check the path and its permissions", path.display())]
+    Unreadable { path: PathBuf, why: String },
+    #[error("the token {0}; use exactly what `quorate token create` printed")]
+    Malformed(Defect),
+    #[error("the token in {} {defect}; use exactly what `quorate token create` printed", path.display())]
+    MalformedFile { path: PathBuf, defect: Defect },
+    #[error("the token's provider panicked; fix it")]
+    ProviderPanicked,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Defect {
+    #[error("is empty")]
+    Empty,
+    #[error("is longer than {} bytes", caps::TOKEN_BYTES)]
+    TooLong,
+    #[error("has spaces, line breaks or other characters that no token has")]
+    BadCharacters,
+}
+
+type Provider = dyn Fn() -> Result<String, TokenError> + Send + Sync;
 
 struct Shared {
     provider: Option<Box<Provider>>,
@@ -38,7 +61,7 @@ struct State {
     /// The `authorization` header of the latest good value.
     header: Option<AsciiMetadataValue>,
     /// The problem with the latest value.
-    problem: Option<String>,
+    problem: Option<TokenError>,
     generation: u64,
 }
 
@@ -56,7 +79,7 @@ impl Token {
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the file cannot be read or holds no token.
     pub fn from_file(path: impl Into<PathBuf>) -> Result<Token, Error> {
         let path = path.into();
-        let first = read(&path).map_err(Error::invalid)?;
+        let first = read(&path).map_err(|problem| Error::invalid(problem.to_string()))?;
         // A pipe can be read only once.
         let token = Token::with_provider(path.is_file().then(|| Box::new(move || read(&path)) as _));
         token.set(first);
@@ -78,15 +101,16 @@ impl Token {
         self.update(Ok(value.into()));
     }
 
-    fn update(&self, value: Result<String, String>) {
+    fn update(&self, value: Result<String, TokenError>) {
         let mut state = self.lock();
-        match value.and_then(|value| header(&value).map_err(|problem| format!("the token {problem}"))) {
+        match value.and_then(|value| header(&value).map_err(TokenError::Malformed)) {
             Ok(header) => {
                 state.generation += u64::from(state.header.as_ref() != Some(&header));
                 (state.header, state.problem) = (Some(header), None);
             }
             Err(problem) => {
                 if state.header.is_some() && state.problem.as_ref() != Some(&problem) {
+                    let problem = problem.to_string();
                     tracing::warn!(problem, "cannot update the token, so the previous one stays in use");
                 }
                 state.problem = Some(problem);
@@ -103,12 +127,12 @@ impl Token {
         #[expect(clippy::disallowed_methods, reason = "a token's source may block, and is not simulated")]
         let reading = tokio::task::spawn_blocking(move || token.0.provider.as_ref().map(|read| token.update(read())));
         if reading.await.is_err() {
-            self.update(Err("the token's provider panicked; fix it".to_owned()));
+            self.update(Err(TokenError::ProviderPanicked));
         }
     }
 
     /// Returns the `authorization` header, `None` before a provider's first call, or the reason why there is no value.
-    pub(crate) fn header(&self) -> Result<Option<AsciiMetadataValue>, String> {
+    pub(crate) fn header(&self) -> Result<Option<AsciiMetadataValue>, TokenError> {
         match &*self.lock() {
             State { header: None, problem: Some(problem), .. } => Err(problem.clone()),
             State { header, .. } => Ok(header.clone()),
@@ -125,27 +149,26 @@ impl Token {
     }
 }
 
-fn read(path: &Path) -> Result<String, String> {
-    let (shown, mut bytes) = (path.display(), Vec::new());
+fn read(path: &Path) -> Result<String, TokenError> {
+    let mut bytes = Vec::new();
     // Twice the maximum leaves room for whitespace, and anything longer is rejected as too long.
     let read = File::open(path).and_then(|file| file.take(2 * caps::TOKEN_BYTES as u64).read_to_end(&mut bytes));
-    read.map_err(|why| format!("cannot read the token file {shown}: {why}; check the path and its permissions"))?;
+    read.map_err(|why| TokenError::Unreadable { path: path.to_owned(), why: why.to_string() })?;
     let value = String::from_utf8_lossy(&bytes).into_owned();
-    header(&value).map(|_| value).map_err(|problem| format!("the token in {shown} {problem}"))
+    header(&value).map(|_| value).map_err(|defect| TokenError::MalformedFile { path: path.to_owned(), defect })
 }
 
-fn header(value: &str) -> Result<AsciiMetadataValue, String> {
+fn header(value: &str) -> Result<AsciiMetadataValue, Defect> {
     let value = value.trim_start_matches('\u{feff}').trim();
-    let problem = match format!("Bearer {value}").parse::<AsciiMetadataValue>() {
-        _ if value.is_empty() => "is empty".to_owned(),
-        _ if value.len() > caps::TOKEN_BYTES => format!("is longer than {} bytes", caps::TOKEN_BYTES),
+    match format!("Bearer {value}").parse::<AsciiMetadataValue>() {
+        _ if value.is_empty() => Err(Defect::Empty),
+        _ if value.len() > caps::TOKEN_BYTES => Err(Defect::TooLong),
         Ok(mut header) if value.bytes().all(|byte| byte.is_ascii_graphic()) => {
             header.set_sensitive(true);
-            return Ok(header);
+            Ok(header)
         }
-        _ => "has spaces, line breaks or other characters that no token has".to_owned(),
-    };
-    Err(format!("{problem}; use exactly what `quorate token create` printed"))
+        _ => Err(Defect::BadCharacters),
+    }
 }
 
 impl From<String> for Token {
@@ -190,7 +213,7 @@ mod tests {
         assert_eq!(sent(&token), "Bearer s3cret");
         assert!(!format!("{token:?} {:?}", token.header()).contains("s3cret"));
         for (bad, problem) in [("\n", "is empty"), ("s3cret s3cret", "has spaces"), (&"s3cret".repeat(999), "longer")] {
-            let error = Token::new(bad).header().unwrap_err();
+            let error = Token::new(bad).header().unwrap_err().to_string();
             assert!(error.contains(problem) && !error.contains("s3cret"), "{error}");
         }
     }

@@ -119,7 +119,7 @@ impl<'a> FromIterator<Limit<'a>> for CheckSpec<'a> {
     }
 }
 
-impl CheckSpec<'_> {
+impl<'a> CheckSpec<'a> {
     /// Makes the check return its decision without charging anything.
     #[inline]
     pub fn peek(mut self) -> Self {
@@ -192,11 +192,11 @@ impl CheckSpec<'_> {
 
     /// Looks up each policy that is unresolved or whose ID has changed. Fails with the first name that is not in
     /// `policies`.
-    pub(crate) fn resolve(&mut self, policies: &Policies) -> Result<(), String> {
+    pub(crate) fn resolve(&mut self, policies: &Policies) -> Result<(), &'a str> {
         for limit in
             self.limits.iter_mut().filter(|limit| !limit.resolved.as_ref().is_some_and(|one| policies.has(one)))
         {
-            limit.resolved = Some(policies.find(limit.policy).ok_or_else(|| limit.policy.to_owned())?);
+            limit.resolved = Some(policies.find(limit.policy).ok_or(limit.policy)?);
         }
         Ok(())
     }
