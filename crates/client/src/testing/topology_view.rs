@@ -47,11 +47,3 @@ impl TopologyView {
 #[doc(hidden)]
 #[deprecated(note = "renamed to `TopologyView`")]
 pub use self::TopologyView as Picture;
-
-impl TopologyView {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `apply`")]
-    pub fn hear(&mut self, report: v1::TopologyUpdate) -> Result<(), String> {
-        self.apply(report)
-    }
-}

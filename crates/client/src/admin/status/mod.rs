@@ -409,12 +409,3 @@ impl ReplicaStatus {
         }
     }
 }
-
-// Names from release 0.1.0.
-impl ClusterStatus {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `from_proto`")]
-    pub fn of(status: v1::ClusterStatusResponse) -> Self {
-        Self::from_proto(status)
-    }
-}

@@ -323,23 +323,3 @@ impl Nodes {
 #[doc(hidden)]
 #[deprecated(note = "renamed to `FrameOutcome`")]
 pub use self::FrameOutcome as Fate;
-
-impl Nodes {
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `peek`")]
-    pub fn look(&self, policy: &str, key: &str) -> Option<Decision> {
-        self.peek(policy, key)
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `stall_connections`")]
-    pub fn set_deaf(&self, node: u64) {
-        self.stall_connections(node);
-    }
-
-    #[doc(hidden)]
-    #[deprecated(note = "renamed to `advance_sessions`")]
-    pub fn outrun_sessions(&self, shard: u32) {
-        self.advance_sessions(shard);
-    }
-}
