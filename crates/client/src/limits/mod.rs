@@ -1,8 +1,6 @@
 //! Calls with idempotency keys and handles, for services that limit on behalf of others.
 //!
-//! [`Limits`] wraps the `quorate.v1.Limits` gRPC service. Unlike a [`Client`](crate::Client), it keeps no state about a
-//! call: another process can repeat the call with its idempotency key, or correct its grant with a [`Handle`]. In
-//! exchange, each call is a round trip of its own, and there are no leases, cached denials or fallbacks.
+//! [`Limits`] wraps the `quorate.v1.Limits` gRPC service, and says when to prefer it to a [`Client`](crate::Client).
 
 use std::fmt;
 use std::sync::Arc;
@@ -29,10 +27,14 @@ mod principal;
 mod results;
 mod status;
 
-/// A client of the `Limits` service, created by [`ClientBuilder::limits`](crate::ClientBuilder::limits).
+/// A client for calls that another process may repeat, with an idempotency key, or correct, with a [`Handle`].
 ///
-/// Cloning is cheap, and all clones share their connections. So clone it to change the token, the idempotency key or
-/// the deadline for one call.
+/// Prefer it to a [`Client`](crate::Client) if a retried job must be charged only once, if one process reserves and
+/// another settles, or if each call acts under its own caller's token. Otherwise use a `Client`: here each call is a
+/// round trip of its own, and there are no leases, cached denials or fallbacks.
+///
+/// [`ClientBuilder::limits`](crate::ClientBuilder::limits) creates one. Clones are cheap and share their connections,
+/// so clone it to change the token, the idempotency key or the deadline for one call.
 ///
 /// A call fails over between the endpoints until its deadline, and is executed only once. For that, a check, reservation
 /// or adjustment without an idempotency key gets a generated one, unless you [opt out](Self::without_generated_keys).
