@@ -76,7 +76,7 @@ impl<'a> Acquire<'a> {
         self
     }
 
-    /// Brings the size of the limit. See [`Limit::limit`](crate::Limit::limit).
+    /// Sets a caller-supplied limit. See [`Limit::limit`](crate::Limit::limit).
     pub fn limit(mut self, units: u64) -> Self {
         self.spec.set_caller_limit(units);
         self

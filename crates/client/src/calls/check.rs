@@ -78,7 +78,7 @@ impl<'a> Check<'a> {
         self
     }
 
-    /// Brings the size of every limit in this check. See [`Limit::limit`](crate::Limit::limit).
+    /// Sets a caller-supplied limit for every key in this check. See [`Limit::limit`](crate::Limit::limit).
     #[inline]
     pub fn limit(mut self, units: u64) -> Self {
         self.spec.set_caller_limit(units);

@@ -62,7 +62,7 @@ impl<'a> Reserve<'a> {
         self
     }
 
-    /// Brings the size of every limit in this reservation. See [`Limit::limit`](crate::Limit::limit).
+    /// Sets a caller-supplied limit for every key in this reservation. See [`Limit::limit`](crate::Limit::limit).
     pub fn limit(mut self, units: u64) -> Self {
         self.spec.set_caller_limit(units);
         self

@@ -61,7 +61,7 @@ impl Dispatcher {
         decision.limits.iter().any(|limit| !limit.allowed && is_leased(&limit.policy))
     }
 
-    /// Returns the table of leases, unless the limit's policy certainly has no lease, or the caller brings a limit.
+    /// Returns the table of leases, unless the limit's policy certainly has no lease, or the limit is caller-supplied.
     #[inline]
     fn leases_for(&self, limit: &Limit<'_>) -> Option<&Arc<Leases>> {
         let may_have_lease = self.engine.policy_version.may_have_lease(limit.policy) && limit.caller_limit.is_none();

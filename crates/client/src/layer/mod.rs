@@ -163,7 +163,7 @@ impl RateLimitLayer {
         self.with(|rules| rules.choose_policy = Some(Arc::new(move |request: &Parts| choose(request).map(Into::into))))
     }
 
-    /// Brings the size of the layer's first limit for each request: see [`Limit::limit`](crate::Limit::limit). If
+    /// Supplies the size of the layer's first limit for each request: see [`Limit::limit`](crate::Limit::limit). If
     /// `limit` returns `None`, the policy's own limit applies. The policy needs `caller_limit = true`.
     ///
     /// ```
@@ -216,7 +216,7 @@ impl RateLimitLayer {
         self.with(|rules| rules.others.push(Rule { cost: Some(cost), ..Rule::new(policy, key) }))
     }
 
-    /// Like [`also`](Self::also), but each request brings the size of that limit, as with [`limit`](Self::limit).
+    /// Like [`also`](Self::also), but with a caller-supplied limit for each request, as with [`limit`](Self::limit).
     #[must_use]
     pub fn also_limited(
         self,

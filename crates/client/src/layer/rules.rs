@@ -43,7 +43,7 @@ pub(super) struct Rule {
     pub(super) key: Arc<dyn Identify>,
     /// If `None`, the layer's cost applies.
     pub(super) cost: Option<Arc<dyn RequestCost>>,
-    /// Returns the size of the limit for a request, if the service brings it.
+    /// Returns the caller-supplied limit for a request, if any.
     pub(super) limit: Option<Arc<ChooseLimit>>,
 }
 

@@ -57,7 +57,7 @@ struct Slot {
 struct CachedDenial {
     decision: Decision,
     max_delay: Option<Duration>,
-    /// The size that the caller brought for each limit, if any.
+    /// The caller-supplied limit of each key, if any.
     caller_limits: SmallVec<[Option<u64>; 1]>,
     invalidations: Counters,
     received: Instant,

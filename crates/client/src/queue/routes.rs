@@ -83,7 +83,7 @@ impl Routes {
         let newer = policies.filter(|set| known.is_none_or(|known| set.version > known.set.version.0));
         let policies = match (newer, known) {
             (Some(newer), _) => {
-                let set = convert::catalog_from_wire(&with_stand_ins(newer))?;
+                let set = convert::catalog_from_wire(&with_placeholders(newer))?;
                 Arc::new(Policies::new(ClusterTag::of(&topology.cluster_id), set))
             }
             (None, Some(known)) => known.clone(),
@@ -101,8 +101,8 @@ impl Routes {
     }
 }
 
-/// Replaces each policy that this client cannot read with a stand-in, so that it does not make the others unusable.
-fn with_stand_ins(set: v1::PolicySet) -> v1::PolicySet {
+/// Replaces each policy that this client cannot read with a placeholder policy, so that the others stay usable.
+fn with_placeholders(set: v1::PolicySet) -> v1::PolicySet {
     let own = Capabilities::current();
     let mut unknown = set.policies.iter().filter_map(|policy| Some((policy.name.as_str(), own.missing_for(policy)?)));
     if let Some((policy, feature)) = unknown.next() {

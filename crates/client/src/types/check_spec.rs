@@ -28,7 +28,7 @@ pub struct Limit<'a> {
     pub(crate) policy: &'a str,
     pub(crate) key: String,
     pub(crate) cost: u64,
-    /// The size of the limit, if the caller brings it.
+    /// The caller-supplied limit, if any.
     pub(crate) caller_limit: Option<u64>,
     /// The policy's ID in the cluster, once it has been looked up. Building a decision moves it out.
     pub(crate) resolved: Option<ResolvedPolicy>,
@@ -58,7 +58,7 @@ impl Limit<'_> {
     }
 
     /// Evaluates this limit with a size of `units` instead of the policy's `limit`, for example the quota of the
-    /// customer's plan. The key's usage is the same whichever size a check brings, and an override's `limit` wins.
+    /// customer's plan. The key's usage is the same for every caller-supplied limit, and an override's `limit` wins.
     ///
     /// The check fails as [invalid](crate::ErrorKind::Invalid) unless the policy has `caller_limit = true`.
     #[inline]
@@ -168,7 +168,7 @@ impl<'a> CheckSpec<'a> {
             match joined.iter_mut().find(|one| one.policy == limit.policy && one.key == limit.key) {
                 Some(one) if one.caller_limit != limit.caller_limit => {
                     return Err(Error::invalid(format!(
-                        "the check names a key of policy {} twice, with different limits; bring the same one",
+                        "the check names a key of policy {} twice, with different limits; supply the same one",
                         limit.policy
                     )));
                 }

@@ -145,7 +145,7 @@ pub struct Decision {
     pub(crate) charge_taken: bool,
     /// One bit for each of `limits` whose charge belongs to a [`Permit`](crate::Permit), and not to the decision.
     pub(crate) held: u16,
-    /// For a remembered denial, the time that has been subtracted from its waits.
+    /// For a cached denial, the time that has been subtracted from its waits.
     #[cfg_attr(not(feature = "tower"), allow(dead_code, reason = "only the layer's headers need it"))]
     pub(crate) aged_by: Duration,
     pub(crate) cause: Option<Error>,

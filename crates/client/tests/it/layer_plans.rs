@@ -80,7 +80,7 @@ async fn policy_is_chosen_per_request_and_a_calendar_reports_its_current_window(
 }
 
 #[tokio::test(start_paused = true)]
-async fn limit_is_brought_per_request() {
+async fn limit_is_supplied_per_request() {
     let seats = |request: &Parts| request.headers["x-user"].to_str().ok()?.parse().ok();
     let (_fake, layer) = by_user("free").await;
     let layer = layer.limit(seats);

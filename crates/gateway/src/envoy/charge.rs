@@ -177,7 +177,7 @@ fn is_peek(hit: &Hit) -> bool {
     matches!(hit.action, Action::Ask | Action::GiveBack)
 }
 
-/// Returns the limit that the check of `hit` brings. A peek asks whether one more unit fits a limit that is one higher,
+/// Returns the caller-supplied limit for `hit`. A peek asks whether one more unit fits a limit that is one higher,
 /// which tells a counter past its limit from one exactly at it.
 fn asked_size(hit: &Hit) -> Option<u64> {
     hit.limit.size().map(|size| u64::from(size) + u64::from(is_peek(hit)))
@@ -208,7 +208,7 @@ fn record(hit: &mut Hit, result: &Result<Decision, Error>, names_policy: bool) {
         }
     };
     let Some(decided) = decision.limits.iter().find(|one| (&*one.policy, &*one.key) == hit.counter()) else { return };
-    // An override or a local share replaces the limit that the check brought.
+    // An override or a local share replaces the caller-supplied limit.
     let extra = u64::from(is_peek(hit) && asked_size(hit) == Some(decided.limit));
     hit.outcome = Some(Outcome {
         is_over: !decided.allowed && hit.action != Action::GiveBack,

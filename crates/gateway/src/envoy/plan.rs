@@ -30,7 +30,7 @@ pub(super) struct Hit {
     pub(super) key: String,
     pub(super) cost: u64,
     pub(super) action: Action,
-    /// `None` if the descriptor brought its own limit.
+    /// `None` if the descriptor has its own limit.
     pub(super) rule: Option<Arc<Rule>>,
     pub(super) is_quota: bool,
     pub(super) stats: Arc<RuleStats>,

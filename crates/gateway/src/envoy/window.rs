@@ -1,4 +1,4 @@
-//! The fixed windows that Envoy's units stand for. Each is one policy, and a check brings its own limit, so a counter
+//! The fixed windows that Envoy's units stand for. Each is one policy, with caller-supplied limits, so a counter
 //! does not depend on the rule that matched it.
 
 use std::sync::LazyLock;

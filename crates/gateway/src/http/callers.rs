@@ -1,7 +1,7 @@
 //! [`Callers`]: one batching client for each token in use, in a bounded cache.
 //!
 //! - A token gets a client only after a node has accepted it, so a bad token costs no connection and no memory.
-//! - A task verifies each cached token again and again, and evicts it on a refusal. The client's leases and remembered
+//! - A task verifies each cached token again and again, and evicts it on a refusal. The client's leases and cached
 //!   denials go with it. An outage evicts nobody, so that `on_unavailable` can apply.
 //! - A full cache evicts nobody either: it would reconnect all the time if more tokens than [`caps::CLIENTS`] took
 //!   turns.

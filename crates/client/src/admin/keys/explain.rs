@@ -42,7 +42,7 @@ pub struct KeyReport {
     pub blocked_until: Option<Stamp>,
     /// Whether the policy is disabled or the key is unlimited. The next four fields are then zero.
     pub unlimited: bool,
-    /// The size of the limit, for a check that brings none.
+    /// The size of the limit, for a check without a caller-supplied limit.
     pub limit: u64,
     /// The units that the key has left.
     pub remaining: u64,

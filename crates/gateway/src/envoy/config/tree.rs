@@ -75,7 +75,7 @@ pub(super) enum Metric {
 pub(in crate::envoy) enum Limit {
     /// A number of units per fixed window.
     Window(Window, u32),
-    /// A Quorate policy by name, and the limit to bring if the rule has one.
+    /// A Quorate policy by name, and the caller-supplied limit if the rule has one.
     Policy(Arc<str>, Option<u32>),
 }
 
