@@ -36,17 +36,7 @@ impl Admin {
         request: Q,
         call: impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, Error> {
-        self.call_with_address(idempotency, request, call).await.map(|(_, answer)| answer)
-    }
-
-    /// Like [`call`](Self::call), but also returns the address of the node that responded.
-    pub(super) async fn call_with_address<Q: Clone, A>(
-        &self,
-        idempotency: Idempotency,
-        request: Q,
-        call: impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
-    ) -> Result<(&str, A), Error> {
-        self.run_rounds(idempotency, request, admin_client, call).await
+        self.run_rounds(idempotency, request, admin_client, call).await.map(|(_, answer)| answer)
     }
 
     /// Like [`call`](Self::call), for a service other than `Admin`.
@@ -59,8 +49,8 @@ impl Admin {
         self.run_rounds(idempotency, request, std::convert::identity, call).await.map(|(_, answer)| answer)
     }
 
-    /// Runs a call. `client` wraps each connection in the service's client.
-    async fn run_rounds<C, Q: Clone, A>(
+    /// Runs a call, and also returns the address that responded. `client` wraps a connection in the service's client.
+    pub(super) async fn run_rounds<C, Q: Clone, A>(
         &self,
         idempotency: Idempotency,
         request: Q,
@@ -113,7 +103,7 @@ impl Admin {
                     Ok(answer) => return Ok((address, answer)),
                     Err(AttemptError::Unreachable(why)) => failures.record_unreachable(address, why),
                     Err(AttemptError::ConnectionLost(status)) => failures.record_lost_connection(address, status)?,
-                    Err(AttemptError::Timeout { sent }) => return Err(failures.into_timeout_error(address, sent)),
+                    Err(AttemptError::Timeout) => return Err(failures.into_timeout_error(address)),
                     Err(AttemptError::Status(status)) if status.code() == Code::Unavailable => {
                         failures.record(address, ErrorKind::NoLeader, status_message(&status));
                     }
@@ -146,20 +136,17 @@ impl Admin {
         first.into_iter().chain(last).collect()
     }
 
-    /// Makes a single attempt against one node.
+    /// Makes a single attempt against one node. Returns `None` if it fails.
     pub(super) async fn attempt<Q: Clone, A>(
         &self,
         address: &str,
         deadline: Instant,
         request: &Q,
         call: &impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
-    ) -> Result<A, AttemptError> {
+    ) -> Option<A> {
         self.cluster.unresponsive().insert(address.to_owned());
-        let channel = match timeout_at(deadline, responsive_channel(address, &self.credentials)).await {
-            Ok(connected) => connected.map_err(AttemptError::Unreachable)?,
-            Err(_) => return Err(AttemptError::Timeout { sent: false }),
-        };
-        self.send(address, admin_client(channel), deadline, request, call).await
+        let channel = timeout_at(deadline, responsive_channel(address, &self.credentials)).await.ok()?.ok()?;
+        self.send(address, admin_client(channel), deadline, request, call).await.ok()
     }
 
     /// Sends the request to the node at `address`, through its connected `client`.
@@ -179,10 +166,10 @@ impl Admin {
         }
         let answer = match timeout_at(deadline, call(client, request)).await {
             Ok(Ok(answer)) => Ok(answer),
-            Ok(Err(status)) if timed_out(&status) => return Err(AttemptError::Timeout { sent: true }),
+            Ok(Err(status)) if timed_out(&status) => return Err(AttemptError::Timeout),
             Ok(Err(status)) if connection_error(&status).is_some() => return Err(AttemptError::ConnectionLost(status)),
             Ok(Err(status)) => Err(AttemptError::Status(status)),
-            Err(_) => return Err(AttemptError::Timeout { sent: true }),
+            Err(_) => return Err(AttemptError::Timeout),
         };
         self.cluster.unresponsive().remove(address);
         let answer = answer?;
@@ -193,7 +180,7 @@ impl Admin {
     }
 }
 
-fn admin_client(channel: Channel) -> AdminClient<Channel> {
+pub(super) fn admin_client(channel: Channel) -> AdminClient<Channel> {
     AdminClient::new(channel).max_decoding_message_size(caps::ADMIN_BYTES).max_encoding_message_size(caps::ADMIN_BYTES)
 }
 
@@ -204,13 +191,13 @@ pub(super) fn hedge_delay(deadline: Instant, more: usize) -> Duration {
 }
 
 /// The reason why a single attempt failed.
-pub(super) enum AttemptError {
+enum AttemptError {
     /// The connection failed, so the request was not sent.
     Unreachable(WireError),
     /// The connection broke after the request was sent.
     ConnectionLost(Status),
-    /// The deadline expired.
-    Timeout { sent: bool },
+    /// The deadline expired after the request was sent.
+    Timeout,
     /// The node returned an error status.
     Status(Status),
 }

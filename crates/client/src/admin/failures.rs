@@ -89,12 +89,10 @@ impl Failures {
 
     /// Builds the error for a deadline that expired during an attempt at `address`. Earlier failures take precedence
     /// over the timeout.
-    pub(super) fn into_timeout_error(mut self, address: &str, sent: bool) -> Error {
+    pub(super) fn into_timeout_error(mut self, address: &str) -> Error {
         let deadline = self.deadline;
-        if sent {
-            self.failover.record_unknown_outcome();
-        }
-        if !self.any_node_responded() && sent {
+        self.failover.record_unknown_outcome();
+        if !self.any_node_responded() {
             let others = if self.last.is_empty() { String::new() } else { format!(" ({})", self.text()) };
             let hint = if self.failover.idempotency == Idempotency::ReadOnly {
                 "retry with a longer deadline"
@@ -175,28 +173,37 @@ mod tests {
         failures
     }
 
+    /// Returns the error for a deadline that expires after the request was `sent` to `address`, or during the dial.
+    fn timed_out(mut failures: Failures, address: &str, sent: bool) -> Error {
+        if sent {
+            return failures.into_timeout_error(address);
+        }
+        failures.record_silence(address);
+        failures.into_error()
+    }
+
     const NO_MAJORITY: (&str, ErrorKind, &str) = ("a:1", ErrorKind::NoLeader, "no majority");
     const CONNECTION_REFUSED: (&str, ErrorKind, &str) = ("a:1", ErrorKind::Unavailable, "connection refused");
 
     #[test]
     fn earlier_failure_takes_precedence_over_the_timeout() {
         for sent in [true, false] {
-            let error = failures(Idempotency::NonIdempotent, &[NO_MAJORITY]).into_timeout_error("a:1", sent);
+            let error = timed_out(failures(Idempotency::NonIdempotent, &[NO_MAJORITY]), "a:1", sent);
             assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::NoLeader, sent));
             let text = error.to_string();
             assert!(text.contains("a:1: no majority") && text.contains("deadline of 2s"), "{text}");
         }
-        let error = failures(Idempotency::ReadOnly, &[CONNECTION_REFUSED]).into_timeout_error("b:1", false);
+        let error = timed_out(failures(Idempotency::ReadOnly, &[CONNECTION_REFUSED]), "b:1", false);
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(error.to_string().contains("a:1: connection refused; b:1: no answer in time"), "{error}");
     }
 
     #[test]
     fn timeout_is_reported_if_no_node_responded() {
-        let error = failures(Idempotency::NonIdempotent, &[CONNECTION_REFUSED]).into_timeout_error("b:1", true);
+        let error = failures(Idempotency::NonIdempotent, &[CONNECTION_REFUSED]).into_timeout_error("b:1");
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true));
         assert!(error.to_string().starts_with("b:1 did not finish within 2s (a:1: connection refused)"), "{error}");
-        let error = failures(Idempotency::ReadOnly, &[]).into_timeout_error("b:1", true);
+        let error = failures(Idempotency::ReadOnly, &[]).into_timeout_error("b:1");
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, false));
     }
 

@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 
 pub use self::security::{AuthMode, InsecureCaller, SecurityStatus};
 use super::Admin;
-use super::call::{Idempotency, hedge_delay};
+use super::call::{Idempotency, admin_client, hedge_delay};
 use super::memory::MemoryPressure;
 use super::problem::{NodeProblem, UnreachableCause};
 use crate::error::Error;
@@ -244,7 +244,7 @@ impl Admin {
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         let deadline = Instant::now() + self.deadline;
         let (answered, first) =
-            self.call_with_address(Idempotency::ReadOnly, v1::ClusterStatusRequest {}, fetch_status).await?;
+            self.run_rounds(Idempotency::ReadOnly, v1::ClusterStatusRequest {}, admin_client, fetch_status).await?;
         let mut first = ClusterStatus::from_proto(first);
         if first.has_control_leader() {
             return Ok(first);
@@ -254,7 +254,7 @@ impl Admin {
         while let Some(address) = others.pop_front() {
             // Limit each attempt, so that a hanging node leaves time for the rest.
             let until = Instant::now() + hedge_delay(deadline, others.len());
-            let Ok(other) = self.attempt(address, until, &v1::ClusterStatusRequest {}, &fetch_status).await else {
+            let Some(other) = self.attempt(address, until, &v1::ClusterStatusRequest {}, &fetch_status).await else {
                 continue;
             };
             let other = ClusterStatus::from_proto(other);
