@@ -38,3 +38,4 @@ mod slow_disks;
 mod snapshots;
 mod tls;
 mod transport;
+mod tutorial;

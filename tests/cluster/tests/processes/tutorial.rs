@@ -1,0 +1,175 @@
+//! Follows `docs/tutorial.md`, taking the files, the commands and their output from the page. Needs `sh` and `curl`.
+//!
+//! | block | what the test does |
+//! |---|---|
+//! | `sh` | starts the cluster or the service, on free ports |
+//! | `toml` | writes the file that the first line names |
+//! | `console` | runs each `$ ` line, and compares its output with the lines below it, in which `…` is any text |
+//! | `text` | nothing: these blocks show output that differs from run to run |
+
+use std::fs;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+use quorate_tests::harness::binaries::binary;
+use quorate_tests::harness::command;
+use quorate_tests::harness::dev::Dev;
+use quorate_tests::harness::ports::three_ports;
+use quorate_tests::harness::tool::end;
+use quorate_tests::wait::{until, until_ok};
+use tempfile::TempDir;
+use tokio::net::TcpStream;
+
+/// The addresses that the page gives the service and the HTTP API.
+const SERVICE: &str = "127.0.0.1:3000";
+const HTTP_API: &str = "127.0.0.1:8080";
+/// The deadline of the service's checks and of the CLI, generous enough for a heavily loaded test machine.
+const DEADLINE_MS: &str = "60000";
+/// Maximum number of tries to provoke a forfeit.
+const FORFEIT_ATTEMPTS: usize = 5;
+
+/// The reader's working directory, and the programs in their other terminals.
+struct Reader {
+    dev: Option<Dev>,
+    service: Option<tokio::process::Child>,
+    service_address: String,
+    directory: TempDir,
+}
+
+impl Reader {
+    fn dev(&self) -> &Dev {
+        self.dev.as_ref().expect("the page starts the cluster first")
+    }
+
+    /// Follows the code blocks of `section`. Fails at the first output that differs from the page.
+    async fn follow(&mut self, section: &str) -> Result<(), String> {
+        for block in section.split("```").skip(1).step_by(2) {
+            match block.split_once('\n').expect("a block has lines") {
+                ("sh", lines) => {
+                    for line in lines.lines() {
+                        self.start(line).await;
+                    }
+                }
+                ("toml", text) => {
+                    let name = text.lines().next().and_then(|line| line.strip_prefix("# "));
+                    let file = self.directory.path().join(name.expect("the first line names the file"));
+                    fs::write(file, text).expect("a file can be written");
+                }
+                ("console", transcript) => {
+                    for step in format!("\n{transcript}").split("\n$ ").skip(1) {
+                        let (line, shown) = step.split_once('\n').unwrap_or((step, ""));
+                        self.compare(line, shown).await?;
+                    }
+                }
+                ("rust", excerpt) => {
+                    let example = read("examples/axum-api/main.rs");
+                    assert!(excerpt.lines().all(|line| example.contains(line.trim())), "not in the example: {excerpt}");
+                }
+                ("text", _) => {}
+                (language, _) => panic!("the test cannot follow a `{language}` block"),
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the program that `line` leaves running in a terminal, and waits until it serves.
+    async fn start(&mut self, line: &str) {
+        if line == "target/release/quorated dev" {
+            let dev = self.dev.insert(Dev::start(self.directory.path(), three_ports()));
+            until("dev prints its banner", || async { dev.printed().contains("Ctrl-C").then_some(()) }).await;
+        } else if line == format!("LISTEN={SERVICE} target/release/axum-api") {
+            let mut service = tokio::process::Command::from(command("axum-api"));
+            service.env("QUORATE_ENDPOINTS", self.dev().endpoints()).env("DEADLINE_MS", DEADLINE_MS);
+            service.env("LISTEN", &self.service_address).stdout(Stdio::null()).kill_on_drop(true);
+            self.service = Some(service.spawn().expect("the example can be started"));
+            until("the service listens", || async { TcpStream::connect(&self.service_address).await.ok() }).await;
+        } else {
+            // The harness builds and finds the programs itself.
+            assert!(line.starts_with("cargo build ") || line.starts_with("export PATH="), "cannot follow `{line}`");
+        }
+    }
+
+    /// Runs `line`, and compares its output with `shown`.
+    async fn compare(&self, line: &str, shown: &str) -> Result<(), String> {
+        let pid = if line.contains("PID") { self.leader_pid().await } else { String::new() };
+        let script = line.replace("PID", &pid);
+        let differs = |printed: &str| format!("`{line}` printed:\n{printed}\nbut the page shows:\n{shown}");
+        // The service may repeat a cached denial for a moment after a policy change, and the HTTP API times out on a busy
+        // machine. The page calls that API only for a denial, so neither answer has charged an export.
+        let printed = until_ok("the answer is current", || async {
+            let printed = self.shell(&script);
+            let is_unexpected = |status| printed.starts_with(status) && !shown.starts_with(status);
+            if is_unexpected("HTTP/1.1 429") || is_unexpected("HTTP/1.1 503") {
+                Err(differs(&printed))
+            } else {
+                Ok(printed)
+            }
+        })
+        .await;
+        if matches(shown.trim(), printed.trim()) { Ok(()) } else { Err(differs(&printed)) }
+    }
+
+    /// Runs `script` against the test's ports, and returns what a terminal would show.
+    fn shell(&self, script: &str) -> String {
+        let banner = self.dev().printed();
+        let http_api = banner.split_once("/v1/check").and_then(|(before, _)| before.rsplit_once("http://"));
+        let script = script.replace(SERVICE, &self.service_address);
+        let script = script.replace(HTTP_API, http_api.expect("the banner shows the HTTP API").1);
+        let programs = binary("quorate").with_file_name("");
+        let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
+        let mut shell = Command::new("sh");
+        shell.args(["-c", &format!("exec 2>&1; {script}")]).current_dir(self.directory.path()).env_clear();
+        shell.env("PATH", path).env("HOME", self.directory.path()).env("QUORATE_ENDPOINTS", self.dev().endpoints());
+        shell.env("QUORATE_TIMEOUT", format!("{DEADLINE_MS}ms"));
+        end(&mut shell).stdout.replace('\r', "")
+    }
+
+    /// Returns the process ID of the node that leads the shard of `{acme}`, once the cluster is healthy.
+    async fn leader_pid(&self) -> String {
+        let dev = self.dev();
+        until("the shard has a leader", || async {
+            let ask = |arguments: &[&str]| Some(dev.quorate(arguments)).filter(|output| output.code == 0);
+            let status = ask(&["cluster", "status", "-o", "json"])?.json();
+            let shard = ask(&["peek", "api-address", "{acme}", "-o", "json"])?.json()["receipt"]["shard"].take();
+            let leader = &status["shards"].as_array()?.iter().find(|group| group["id"] == shard)?["leader"];
+            let node = format!("n{} ", leader.as_u64()?);
+            let printed = dev.printed();
+            let (_, pid) =
+                printed.lines().rev().filter(|line| line.contains(&node)).find_map(|line| line.split_once("pid "))?;
+            Some(pid.chars().take_while(char::is_ascii_digit).collect())
+        })
+        .await
+    }
+}
+
+fn read(path: &str) -> String {
+    let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
+    fs::read_to_string(root.join(path)).expect("the file can be read")
+}
+
+/// Returns true if `text` equals `pattern`, in which `…` stands for any text.
+fn matches(pattern: &str, text: &str) -> bool {
+    let Some((start, rest)) = pattern.split_once('…') else { return pattern == text };
+    let Some(text) = text.strip_prefix(start) else { return false };
+    (0..=text.len()).any(|skipped| text.get(skipped..).is_some_and(|text| matches(rest, text)))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn tutorial_commands_print_what_the_page_shows() {
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let service_address = format!("127.0.0.1:{}", three_ports());
+    let mut reader = Reader { dev: None, service: None, service_address, directory };
+    let page = read("docs/tutorial.md");
+    let (basics, forfeit) = page.split_once("See what a forfeit costs\n").expect("the page has this heading");
+    reader.follow(basics).await.unwrap_or_else(|difference| panic!("{difference}"));
+
+    // A forfeit needs the leader to die within a second of a grant, and a busy machine can miss that. Removing the policy
+    // forgets its charges, so each attempt starts fresh.
+    let mut differences = Vec::new();
+    while let Err(difference) = reader.follow(forfeit).await {
+        differences.push(difference);
+        assert!(differences.len() < FORFEIT_ATTEMPTS, "{}", differences.join("\n"));
+        let removed = reader.dev().quorate(&["policy", "rm", "search", "--yes"]);
+        assert_eq!(removed.code, 0, "{removed:?}");
+    }
+}
