@@ -21,6 +21,10 @@ fix:
     cargo clippy --workspace --all-targets --fix --allow-dirty
     cargo fmt --all
 
+# Builds the manual in target/book; `just book --open` shows it. Needs mdbook 0.5 and Python 3.
+book *args:
+    mdbook build {{args}}
+
 # Builds release archives with checksums, completions and man pages in target/archives.
 dist *args:
     deploy/dist {{args}}

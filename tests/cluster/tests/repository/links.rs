@@ -1,4 +1,5 @@
 //! Every relative link in the docs leads to an existing file and heading, so a guarantee cannot lose its test.
+//! Every page is in the book.
 
 use std::fs;
 use std::path::Path;
@@ -37,4 +38,16 @@ fn relative_links_in_the_docs_resolve() {
     }
     assert!(checked > 0, "no links were found");
     assert!(broken.is_empty(), "broken links:\n{}", broken.join("\n"));
+}
+
+/// mdBook leaves out a page that its summary does not list, and links to that page then break.
+#[test]
+fn summary_links_to_every_page() {
+    let docs = files::root().join("docs");
+    let summary = docs.join("SUMMARY.md");
+    let markdown = fs::read_to_string(&summary).expect("the summary can be read");
+    let listed: Vec<_> = link_targets(&markdown).map(|target| docs.join(target)).collect();
+    let mut missing = files::with_extension(&docs, "md");
+    missing.retain(|page| *page != summary && !listed.contains(page));
+    assert!(missing.is_empty(), "add these pages to docs/SUMMARY.md: {missing:?}");
 }
