@@ -94,8 +94,8 @@ impl Reader {
         let pid = if line.contains("PID") { self.leader_pid().await } else { String::new() };
         let script = line.replace("PID", &pid);
         let differs = |printed: &str| format!("`{line}` printed:\n{printed}\nbut the page shows:\n{shown}");
-        // The service may repeat a cached denial for a moment after a policy change, and the HTTP API times out on a busy
-        // machine. The page calls that API only for a denial, so neither answer has charged an export.
+        // The service may repeat a cached denial for a moment after a policy change, and the HTTP API times out on a
+        // busy machine. The page calls that API only for a denial, so neither answer has charged an export.
         let printed = until_ok("the answer is current", || async {
             let printed = self.shell(&script);
             let is_unexpected = |status| printed.starts_with(status) && !shown.starts_with(status);
@@ -163,8 +163,8 @@ async fn tutorial_commands_print_what_the_page_shows() {
     let (basics, forfeit) = page.split_once("See what a forfeit costs\n").expect("the page has this heading");
     reader.follow(basics).await.unwrap_or_else(|difference| panic!("{difference}"));
 
-    // A forfeit needs the leader to die within a second of a grant, and a busy machine can miss that. Removing the policy
-    // forgets its charges, so each attempt starts fresh.
+    // A forfeit needs the leader to die within a second of a grant, and a busy machine can miss that. Removing the
+    // policy forgets its charges, so each attempt starts fresh.
     let mut differences = Vec::new();
     while let Err(difference) = reader.follow(forfeit).await {
         differences.push(difference);
