@@ -6,6 +6,7 @@ pub mod admin;
 pub mod checks;
 mod client_count;
 mod errors;
+mod forward;
 pub mod frames;
 #[cfg(test)]
 mod framing_tests;

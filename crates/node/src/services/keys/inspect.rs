@@ -7,11 +7,12 @@ use quorate_proto::capabilities::Capabilities;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use super::route::{Repeat, mismatch};
-use super::{Call, check_key, optional_policy};
+use super::{check_key, optional_policy};
 use crate::caps;
 use crate::hot_keys::{Counts, Summary};
 use crate::services::admin::Cluster;
+use crate::services::forward::errors::mismatch;
+use crate::services::forward::{Call, Repeat};
 
 impl<C: Cluster> Call<C> {
     pub(super) async fn top(mut self, mut request: v1::TopRequest) -> Result<v1::TopResponse, Status> {

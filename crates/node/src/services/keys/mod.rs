@@ -1,179 +1,52 @@
 //! The `Keys` gRPC service: adjustments, resets, permits, overrides, hot keys and explanations.
 //!
-//! ```text
-//!  caller ─► any node: authorize, validate ─► route ─► the shard's leader, or every node: local ─► sequencer, state
-//!                      audit ◄────────────────────────────────────────────────────────────────┘
-//! ```
-//!
-//! Invariants: the node that receives a call checks the caller's rights before it forwards anything, and writes the
-//! audit entry. An audited change runs in a task of its own, so a caller cannot avoid the entry by hanging up.
+//! Its calls reach the shards through `forward`.
 
 mod inspect;
-mod local;
 mod operations;
 mod overrides;
-pub(super) mod route;
 
-use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
-use prost::Message;
-use quorate_core::{Cost, Policy, PolicyOptions, ShardVersion, Stamp};
+use prost::Message as _;
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::v1::{self, keys_server};
-use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use self::operations::PermitChange;
-pub(super) use self::operations::UNCONFIRMED;
 use super::admin::Cluster;
-use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
+use super::forward::{Call, Forwarder, policy_named};
 use super::ingress::Ingress;
-use super::timeout::handler_timeout;
-use crate::auth::Access;
-use crate::caps;
-use crate::control::{ControlState, ShardInfo};
-use crate::server::memory_budget;
-use crate::server::per_address::Share;
+use crate::control::ControlState;
 
 /// The `Keys` gRPC service.
 #[derive(Debug)]
 pub struct Keys<C> {
-    cluster: Arc<C>,
-    ingress: Arc<Ingress>,
-}
-
-/// One call of this service or of `Limits`, on the node that received it.
-pub(super) struct Call<C> {
-    keys: Keys<C>,
-    pub(super) state: Arc<ControlState>,
-    pub(super) access: Access,
-    pub(super) deadline: Instant,
-    /// The call's part of its caller's memory budget, which the last clone releases.
-    share: Option<Arc<Share>>,
-}
-
-impl<C> Clone for Call<C> {
-    fn clone(&self) -> Self {
-        let Call { keys, state, access, deadline, share } = self;
-        Call {
-            keys: keys.clone(),
-            state: Arc::clone(state),
-            access: access.clone(),
-            deadline: *deadline,
-            share: share.clone(),
-        }
-    }
+    pub(super) forwarder: Arc<Forwarder<C>>,
 }
 
 impl<C> Clone for Keys<C> {
     fn clone(&self) -> Self {
-        Keys { cluster: Arc::clone(&self.cluster), ingress: Arc::clone(&self.ingress) }
+        Keys { forwarder: Arc::clone(&self.forwarder) }
     }
 }
 
 impl<C: Cluster> Keys<C> {
     /// Creates the service for the node behind `cluster`, whose shards `ingress` serves.
     pub fn new(cluster: Arc<C>, ingress: Arc<Ingress>) -> Keys<C> {
-        Keys { cluster, ingress }
+        Keys { forwarder: Arc::new(Forwarder { cluster, ingress }) }
     }
 
     /// Handles a call that another node has forwarded. The future resolves to the response body or an error message.
     pub fn answer(self, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
         async move {
             let call = v1::KeysCall::decode(body).map_err(|error| error.to_string())?;
-            Ok(self.serve(call).await.encode_to_vec().into())
+            Ok(self.forwarder.serve(call).await.encode_to_vec().into())
         }
         .boxed()
     }
-
-    /// Runs `handler` to its end, even if the caller goes away. Until then the request counts against the caller's
-    /// memory budget.
-    pub(super) async fn handle<
-        Q: Message,
-        A: Send + 'static,
-        F: Future<Output = Result<A, Status>> + Send + 'static,
-    >(
-        &self,
-        request: Request<Q>,
-        handler: impl FnOnce(Call<C>, Q) -> F,
-    ) -> Result<Response<A>, Status> {
-        let state = match (self.cluster.state(), self.cluster.me()) {
-            (Some(state), _) => state,
-            (None, None) => return Err(Status::failed_precondition(NO_CLUSTER)),
-            (None, Some(_)) => return Err(Status::unavailable(JOINING)),
-        };
-        let cluster = state.cluster();
-        check_cluster_id(&state.name, cluster, request.metadata())?;
-        let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        let mut share = memory_budget::share(request.extensions());
-        if !share.as_mut().is_none_or(|share| share.resize(caps::CALL_BYTES + request.get_ref().encoded_len())) {
-            let problem = "too many calls from your address are in progress; nothing was changed: retry with backoff";
-            return Err(Status::resource_exhausted(problem));
-        }
-        let (access, share) = (Access::of(request.extensions()), share.map(Arc::new));
-        let call = Call { keys: self.clone(), state, access, deadline, share };
-        let ended = tokio::spawn(handler(call, request.into_inner())).await;
-        let mut response = Response::new(ended.map_err(|_| Status::unknown("the node stopped during the call"))??);
-        if let Ok(cluster) = cluster.to_string().parse() {
-            response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
-        }
-        Ok(response)
-    }
-}
-
-impl<C: Cluster> Call<C> {
-    /// Returns what `validate` makes of the control state. Before it fails, it waits briefly for a newer state: the
-    /// caller may just have applied a policy or upgraded the cluster through another node.
-    pub(super) async fn validated<T>(
-        &mut self,
-        validate: impl Fn(&ControlState) -> Result<T, Status>,
-    ) -> Result<T, Status> {
-        let now = Instant::now();
-        let give_up = now + caps::KEYS_CATCH_UP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);
-        let mut problem = match validate(&self.state) {
-            Ok(valid) => return Ok(valid),
-            Err(problem) => problem,
-        };
-        while Instant::now() + caps::ADMIN_RETRY_DELAY <= give_up {
-            tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
-            if let Some(newer) = self.keys.cluster.state().filter(|newer| !Arc::ptr_eq(newer, &self.state)) {
-                self.state = newer;
-                problem = match validate(&self.state) {
-                    Ok(valid) => return Ok(valid),
-                    Err(problem) => problem,
-                };
-            }
-        }
-        Err(problem)
-    }
-
-    /// Returns the shard that owns `key`.
-    pub(super) fn shard_of(&self, key: &str) -> Result<&ShardInfo, Status> {
-        self.shard_at(self.state.ring_secret().hash(key.as_bytes()))
-    }
-
-    /// Returns the shard that owns `hash` on the ring.
-    pub(super) fn shard_at(&self, hash: u64) -> Result<&ShardInfo, Status> {
-        let owner = self.state.shards.iter().find(|shard| shard.arc.contains(hash));
-        owner.ok_or_else(|| Status::internal("no shard owns the key"))
-    }
-
-    /// Returns the cluster's time.
-    pub(super) fn now(&self) -> Stamp {
-        self.keys.cluster.now()
-    }
-}
-
-/// Returns the policy with this name, and its options.
-pub(super) fn policy_named<'s>(state: &'s ControlState, name: &str) -> Result<(&'s Policy, &'s PolicyOptions), Status> {
-    let policy = state.policies.policies.iter().find(|policy| policy.name == name).ok_or_else(|| {
-        let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
-        Status::not_found(format!("no policy is named {shown:?}; list the policies to see their names"))
-    })?;
-    Ok((policy, state.options.get(&policy.id).unwrap_or(PolicyOptions::NONE)))
 }
 
 /// Returns the policy with this name, or `None` for an empty name.
@@ -189,72 +62,51 @@ fn check_key(key: &str) -> Result<(), Status> {
     Ok(())
 }
 
-/// Fails if an adjustment is too large.
-pub(super) fn check_units(units: i64) -> Result<(), Status> {
-    if units.unsigned_abs() > Cost::MAX.get() {
-        let problem = format!("cannot adjust by {units} units; the most is {} either way", Cost::MAX);
-        return Err(Status::invalid_argument(problem));
-    }
-    Ok(())
-}
-
-/// Fails if the cluster's version is too low for `feature`, a plural noun.
-pub(super) fn require_upgrade(state: &ControlState, feature: &str) -> Result<(), Status> {
-    let (needed, actual) = (ShardVersion::ESCROW.get(), state.cluster_version);
-    if actual < needed {
-        return Err(Status::aborted(format!(
-            "{feature} need cluster version {needed}, but this cluster is at version {actual}; upgrade all nodes, then \
-             run `quorate cluster upgrade`"
-        )));
-    }
-    Ok(())
-}
-
 #[tonic::async_trait]
 impl<C: Cluster> keys_server::Keys for Keys<C> {
     async fn adjust(&self, request: Request<v1::AdjustRequest>) -> Result<Response<v1::AdjustResponse>, Status> {
-        self.handle(request, Call::adjust).await
+        self.forwarder.handle(request, Call::adjust).await
     }
 
     async fn reset(&self, request: Request<v1::ResetRequest>) -> Result<Response<v1::ResetResponse>, Status> {
-        self.handle(request, Call::reset).await
+        self.forwarder.handle(request, Call::reset).await
     }
 
     async fn renew(&self, request: Request<v1::PermitsRequest>) -> Result<Response<v1::PermitsResponse>, Status> {
-        self.handle(request, |call, request| call.change_permits(request, PermitChange::Renew)).await
+        self.forwarder.handle(request, |call, request| call.change_permits(request, PermitChange::Renew)).await
     }
 
     async fn release(&self, request: Request<v1::PermitsRequest>) -> Result<Response<v1::PermitsResponse>, Status> {
-        self.handle(request, |call, request| call.change_permits(request, PermitChange::Release)).await
+        self.forwarder.handle(request, |call, request| call.change_permits(request, PermitChange::Release)).await
     }
 
     async fn override_set(
         &self,
         request: Request<v1::OverrideSetRequest>,
     ) -> Result<Response<v1::OverrideSetResponse>, Status> {
-        self.handle(request, Call::set_overrides).await
+        self.forwarder.handle(request, Call::set_overrides).await
     }
 
     async fn override_remove(
         &self,
         request: Request<v1::OverrideRemoveRequest>,
     ) -> Result<Response<v1::OverrideRemoveResponse>, Status> {
-        self.handle(request, Call::remove_overrides).await
+        self.forwarder.handle(request, Call::remove_overrides).await
     }
 
     async fn override_list(
         &self,
         request: Request<v1::OverrideListRequest>,
     ) -> Result<Response<v1::OverrideListResponse>, Status> {
-        self.handle(request, Call::list_overrides).await
+        self.forwarder.handle(request, Call::list_overrides).await
     }
 
     async fn top(&self, request: Request<v1::TopRequest>) -> Result<Response<v1::TopResponse>, Status> {
-        self.handle(request, Call::top).await
+        self.forwarder.handle(request, Call::top).await
     }
 
     async fn explain(&self, request: Request<v1::ExplainRequest>) -> Result<Response<v1::ExplainResponse>, Status> {
         let caller = Capabilities::of(request.metadata());
-        self.handle(request, |call, request| call.explain(request, caller)).await
+        self.forwarder.handle(request, |call, request| call.explain(request, caller)).await
     }
 }

@@ -1,19 +1,19 @@
 //! The calls that become one command of a frame: adjustments, resets, and the renewal and release of permits.
+//!
+//! All but the reset are deprecated adapters over the code of `Limits`. They keep their own validation, because their
+//! messages are released, and their errors have no trailers.
 
 use futures::future::join_all;
 use quorate_core::{Answer, Cost, PolicyId, Receipt};
-use quorate_proto::convert::{ChargeRef, FrameHead, FramePacker, Outcome, receipt_from_wire, unpack_answer};
-use quorate_proto::v1::{self, keys_call};
+use quorate_proto::convert::{ChargeRef, FramePacker, receipt_from_wire};
+use quorate_proto::v1;
 use tonic::Status;
 
-use super::route::{Repeat, Routed, mismatch, refusal};
-use super::{Call, check_key, check_units, policy_named, require_upgrade};
-use crate::auth::{Action, Operation, give_back_detail};
+use super::check_key;
+use crate::auth::{Action, Operation};
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
-
-/// The audit log's note on a change that was sent but not confirmed.
-pub(in crate::services) const UNCONFIRMED: &str = "not confirmed, but possibly applied";
+use crate::services::forward::{Call, Outgoing, RetrySafety, check_units, policy_named, require_upgrade};
 
 /// An action on permits.
 #[derive(Clone, Copy)]
@@ -22,33 +22,17 @@ pub(super) enum PermitChange {
     Release,
 }
 
-/// The answer to a command, and whether the command may have been executed.
-struct Executed {
-    answer: Result<Answer, Status>,
-    may_have_run: bool,
-}
-
 impl<C: Cluster> Call<C> {
     pub(super) async fn adjust(mut self, request: v1::AdjustRequest) -> Result<v1::AdjustResponse, Status> {
         let v1::AdjustRequest { policy: name, key, units } = request;
         self.access.permit(if units < 0 { Operation::GiveBack } else { Operation::Charge }, &name)?;
         check_key(&key)?;
         check_units(units)?;
-        let find = |state: &ControlState| {
-            require_upgrade(state, "adjustments")?;
-            Ok(policy_named(state, &name)?.0.id)
-        };
-        let policy = self.validated(find).await?;
-        let mut packer = FramePacker::default();
-        packer.adjust(0, policy, key.as_bytes(), units);
-        let executed = self.execute(&key, packer, Repeat::Never).await;
-        if units < 0 {
-            self.audit(&executed, Action::KeyGiveBack, &name, &key, &give_back_detail(units));
-        }
-        let Answer::Decision(decision) = executed.answer? else { return Err(mismatch()) };
-        let limit = decision.limits.first().ok_or_else(mismatch)?;
-        let reset_after_us = limit.reset_after.0.max(0) as u64;
-        Ok(v1::AdjustResponse { limit: limit.limit, remaining: limit.remaining, reset_after_us })
+        self.validated(|state| require_upgrade(state, "adjustments").and(policy_named(state, &name).map(drop))).await?;
+        let request = v1::LimitsAdjustRequest { policy: name, key, units, ..Default::default() };
+        let adjusted = self.send_adjustment(&request, RetrySafety::AtMostOnce, Outgoing::bare, None).await;
+        let (after, _) = adjusted.map_err(without_trailers)?;
+        Ok(v1::AdjustResponse { limit: after.limit, remaining: after.remaining, reset_after_us: after.reset_after_us })
     }
 
     pub(super) async fn reset(mut self, request: v1::ResetRequest) -> Result<v1::ResetResponse, Status> {
@@ -58,10 +42,11 @@ impl<C: Cluster> Call<C> {
         let policy = self.validated(|state| Ok(policy_named(state, &name)?.0.id)).await?;
         let mut packer = FramePacker::default();
         packer.reset_and_report(0, policy, key.as_bytes());
+        let shard = self.shard_of(&key)?.id;
         // A second attempt would find no state, whether or not the key had any.
-        let executed = self.execute(&key, packer, Repeat::Never).await;
-        self.audit(&executed, Action::KeyReset, &name, &key, "");
-        let had_state = match executed.answer? {
+        let result = self.send(shard, Outgoing::bare(self.frame(shard, packer), RetrySafety::AtMostOnce)).await;
+        self.audit(&result, Action::KeyReset, &name, &key, "");
+        let had_state = match result.map_err(without_trailers)?.answer {
             Answer::Undone(count) => Some(count > 0),
             _ => None,
         };
@@ -92,17 +77,13 @@ impl<C: Cluster> Call<C> {
                 PermitChange::Renew => packer.renew(0, &receipt, &charges),
                 PermitChange::Release => packer.refund(0, &receipt, &charges),
             }
-            packed.push((permit.key.as_str(), packer));
+            packed.push((receipt.shard, packer));
         }
-        let mut calls = Vec::new();
-        for (key, packer) in packed {
-            calls.push(self.execute(key, packer, Repeat::Allowed));
-        }
-        let held = join_all(calls).await.into_iter().map(|executed| match executed.answer? {
-            Answer::Undone(count) => Ok(count > 0),
-            _ => Err(mismatch()),
+        let calls = packed.into_iter().map(|(shard, packer)| {
+            self.correct(shard, Outgoing::bare(self.frame(shard, packer), RetrySafety::Idempotent))
         });
-        Ok(v1::PermitsResponse { held: held.collect::<Result<_, _>>()? })
+        let held = join_all(calls).await.into_iter().map(|result| result.map(|changed| changed.answer > 0));
+        Ok(v1::PermitsResponse { held: held.collect::<Result<_, _>>().map_err(without_trailers)? })
     }
 
     fn read_permit(&self, permit: &v1::Permit) -> Result<(Receipt, Cost), Status> {
@@ -113,34 +94,10 @@ impl<C: Cluster> Call<C> {
             Status::invalid_argument("the permit's receipt or cost is invalid; send `LimitAnswer.permit` unchanged")
         })
     }
+}
 
-    /// Sends the only command of `packer` to the shard of `key`.
-    async fn execute(&self, key: &str, packer: FramePacker, repeat: Repeat) -> Executed {
-        let shard = match self.shard_of(key) {
-            Ok(shard) => shard,
-            Err(status) => return Executed { answer: Err(status), may_have_run: false },
-        };
-        let (epoch, policy_version) = (self.state.epoch, self.state.policies.version);
-        let frame = packer.pack(&FrameHead { shard: shard.id, epoch, policy_version, ..FrameHead::default() });
-        let request = self.request(keys_call::Call::Frame(frame));
-        let Routed { reply, had_lost_attempt } = self.ask_leader(shard, request, repeat).await;
-        let answer = reply.and_then(|reply| {
-            let outcomes = reply.answers.first().and_then(|answer| unpack_answer(answer).ok());
-            match outcomes.and_then(|mut outcomes| outcomes.pop()).ok_or_else(mismatch)?.outcome {
-                Outcome::Answer(answer) => Ok(answer),
-                Outcome::Error(error) => Err(refusal(&error)),
-            }
-        });
-        Executed { may_have_run: had_lost_attempt || answer.is_ok(), answer }
-    }
-
-    fn audit(&self, executed: &Executed, action: Action, policy: &str, key: &str, detail: &str) {
-        if executed.may_have_run {
-            let notes = [detail, if executed.answer.is_ok() { "" } else { UNCONFIRMED }];
-            let notes: Vec<&str> = notes.into_iter().filter(|note| !note.is_empty()).collect();
-            self.access.audit(action, policy, key.as_bytes(), &notes.join("; "));
-        }
-    }
+fn without_trailers(status: Status) -> Status {
+    Status::new(status.code(), status.message())
 }
 
 /// Returns the ID of a concurrency policy. Under any other, a repeated release would refund twice.

@@ -9,13 +9,13 @@ use quorate_proto::convert::override_from_wire;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use super::operations::UNCONFIRMED;
-use super::route::{Repeat, mismatch, refusal};
-use super::{Call, check_key, optional_policy, policy_named, require_upgrade};
+use super::{check_key, optional_policy};
 use crate::auth::{Action, Operation};
 use crate::caps;
 use crate::control::{ControlState, ShardInfo};
 use crate::services::admin::Cluster;
+use crate::services::forward::errors::{mismatch, refusal};
+use crate::services::forward::{Call, Repeat, UNCONFIRMED, policy_named, require_upgrade};
 
 /// The outcome of one override of a request.
 #[derive(Clone)]
@@ -31,7 +31,7 @@ impl<C: Cluster> Call<C> {
         mut request: v1::OverrideSetRequest,
     ) -> Result<v1::OverrideSetResponse, Status> {
         self.check_keys(&request.overrides)?;
-        let now = self.keys.cluster.now();
+        let now = self.now();
         request.overrides.iter_mut().try_for_each(|wire| resolve_end(wire, now))?;
         let validate = |state: &ControlState| {
             require_upgrade(state, "overrides")?;
@@ -132,12 +132,7 @@ impl<C: Cluster> Call<C> {
                 continue;
             }
             for (wire, is_confirmed) in changed {
-                self.access.audit(
-                    action,
-                    policy,
-                    wire.key.as_bytes(),
-                    &note(describe(wire, self.keys.cluster.now()), is_confirmed),
-                );
+                self.access.audit(action, policy, wire.key.as_bytes(), &note(describe(wire, self.now()), is_confirmed));
             }
         }
     }

@@ -9,20 +9,19 @@ use quorate_core::caps::{LONGEST_US, RESERVATION};
 use quorate_proto::convert::{FramePacker, receipt_to_wire};
 use quorate_proto::v1;
 use quorate_proto::v1::handle_contents::Kind;
+use quorate_proto::v1::node_command::Command;
 use tonic::Status;
 
-use super::errors::may_have_charged;
 use super::multi_shard::Outcome;
 use super::plan::{NO_POLICY, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize};
 use super::records::{KEYED_SCOPE_TTL, Scope};
 use super::response::{is_replayed, merge, us};
-use super::send::{Executed, Guard, Outgoing};
 use super::{Answered, handle};
 use crate::auth::{Action, Operation, give_back_detail};
 use crate::caps;
 use crate::random::Random;
 use crate::services::admin::Cluster;
-use crate::services::keys::{Call, UNCONFIRMED, check_units, policy_named};
+use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, check_units, policy_named};
 
 impl<C: Cluster> Call<C> {
     pub(super) async fn check(
@@ -49,11 +48,13 @@ impl<C: Cluster> Call<C> {
         }
         let outcomes = match (&plan.parts[..], key) {
             (parts, _) if request.peek => {
-                let peeks = parts.iter().map(|part| self.decide(&plan, part, true, Guard::Harmless));
+                let peeks = parts.iter().map(|part| self.decide(&plan, part, true, RetrySafety::Idempotent));
                 try_join_all(peeks).await?.into_iter().map(Outcome::Peeked).collect()
             }
             ([part], key) => {
-                vec![Outcome::Decided(self.decide(&plan, part, false, self.guard(key, part.shard).await?).await?)]
+                vec![Outcome::Decided(
+                    self.decide(&plan, part, false, self.retry_safety(key, part.shard).await?).await?,
+                )]
             }
             (_, Some(key)) => self.check_shards(&plan, self.claim(key, true).await?).await?,
             (_, None) => self.check_shards(&plan, Scope::private(&*random, self.now())).await?,
@@ -88,7 +89,8 @@ impl<C: Cluster> Call<C> {
                  in braces, as in {acme} and {acme}/7",
             ));
         };
-        let outcomes = [Outcome::Decided(self.decide(&plan, part, false, self.guard(key, part.shard).await?).await?)];
+        let outcomes =
+            [Outcome::Decided(self.decide(&plan, part, false, self.retry_safety(key, part.shard).await?).await?)];
         let decision = merge(&plan, &outcomes);
         let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &plan, &outcomes));
         Ok((v1::ReserveResponse { decision: Some(decision), handle }, is_replayed(&outcomes)))
@@ -99,29 +101,38 @@ impl<C: Cluster> Call<C> {
         mut request: v1::LimitsAdjustRequest,
     ) -> Answered<v1::LimitsAdjustResponse> {
         let record = self.key_record(&take(&mut request.idempotency_key), "Adjust", &request)?;
-        let v1::LimitsAdjustRequest { policy: name, key, units, .. } = request;
-        self.access.permit(if units < 0 { Operation::GiveBack } else { Operation::Charge }, &name)?;
+        let v1::LimitsAdjustRequest { policy: name, key, units, .. } = &request;
+        self.access.permit(if *units < 0 { Operation::GiveBack } else { Operation::Charge }, name)?;
         normalize(vec![v1::CallerLimit { policy: name.clone(), key: key.clone(), cost: None, limit: None }])?;
-        check_units(units)?;
+        check_units(*units)?;
         let missing_policy = self.find_policies([name.as_str()].into_iter(), record).await?;
-        let policy = policy_named(&self.state, &name).map_or(NO_POLICY, |(policy, _)| policy.id);
+        let safety = self.retry_safety(record, self.shard_of(key)?.id).await?;
+        self.send_adjustment(&request, safety, Outgoing::new, missing_policy).await
+    }
+
+    /// Executes and audits an adjustment that is authorized and valid. `wrap` is a constructor of [`Outgoing`].
+    pub(crate) async fn send_adjustment(
+        &self,
+        request: &v1::LimitsAdjustRequest,
+        safety: RetrySafety,
+        wrap: fn(Command, RetrySafety) -> Outgoing,
+        missing_policy: Option<Status>,
+    ) -> Answered<v1::LimitsAdjustResponse> {
+        let v1::LimitsAdjustRequest { policy: name, key, units, .. } = request;
+        let policy = policy_named(&self.state, name).map_or(NO_POLICY, |(policy, _)| policy.id);
         let mut packer = FramePacker::default();
-        packer.adjust(0, policy, key.as_bytes(), units);
-        let shard = self.shard_of(&key)?.id;
-        let result = self.send(shard, Outgoing::new(self.frame(shard, packer), self.guard(record, shard).await?)).await;
+        packer.adjust(0, policy, key.as_bytes(), *units);
+        let shard = self.shard_of(key)?.id;
+        let result = self.send(shard, wrap(self.frame(shard, packer), safety)).await;
         let result = result.map_err(|status| name_missing_policy(status, missing_policy.as_ref()));
-        // The first attempt may have ended before its entry, so a repeat is audited too. The position tells them apart
-        // from separate adjustments.
-        let note = match &result {
-            Ok(Executed { receipt, .. }) if record.is_some() => {
-                Some(format!("; once, at {} index {} place {}", receipt.shard, receipt.index.0, receipt.place))
+        if *units < 0 {
+            let mut detail = give_back_detail(*units);
+            // The first attempt may have ended before its entry, so a repeat is audited too. The position tells them
+            // apart from separate adjustments.
+            if let (Ok(Executed { receipt, .. }), RetrySafety::Deduplicated(_)) = (&result, safety) {
+                detail += &format!("; once, at {} index {} place {}", receipt.shard, receipt.index.0, receipt.place);
             }
-            Ok(_) => Some(String::new()),
-            Err(status) => may_have_charged(status).then(|| format!("; {UNCONFIRMED}")),
-        };
-        if let Some(note) = note.filter(|_| units < 0) {
-            let detail = give_back_detail(units) + &note;
-            self.access.audit(Action::KeyGiveBack, &name, key.as_bytes(), &detail);
+            self.audit(&result, Action::KeyGiveBack, name, key, &detail);
         }
         let Executed { receipt, answer: decision, replayed, .. } = decided(result?)?;
         let after = decision.limits.first();

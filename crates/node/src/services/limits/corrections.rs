@@ -10,15 +10,14 @@ use quorate_proto::v1::node_command::Command;
 use quorate_proto::{trailers, v1};
 use tonic::Status;
 
-use super::errors::{charged, has_reason, may_have_charged};
 use super::records::{CORRECTION, Scope, Step};
-use super::send::{Executed, Guard, Outgoing};
 use super::{Answered, handle, require_service};
 use crate::auth::Operation;
 use crate::caps;
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
-use crate::services::keys::Call;
+use crate::services::forward::errors::{charged, has_reason, may_have_charged};
+use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
 
 const RELEASE: &str = "release";
 
@@ -32,7 +31,10 @@ impl<C: Cluster> Call<C> {
                 _ => Command::Refund(grant.clone()),
             };
             let record = self.grant_record(CORRECTION, grant, b"refund", handle::expiry(&contents));
-            self.correct(shard(grant), Outgoing::new(command, Guard::Record(record)).following(grant.receipt))
+            self.correct(
+                shard(grant),
+                Outgoing::new(command, RetrySafety::Deduplicated(record)).following(grant.receipt),
+            )
         });
         all(refunds.collect()).await.map(|results| corrected(&results))
     }
@@ -59,10 +61,13 @@ impl<C: Cluster> Call<C> {
             let command = settlement(&contents, grant, |charge| actual(charge).unwrap_or(charge.cost));
             if quorate_core::planted!(HandleRefundsAndSettles) {
                 let record = self.grant_record("settlement", grant, &content, handle::expiry(&contents));
-                return self.correct(shard(grant), Outgoing::new(command, Guard::Record(record)));
+                return self.correct(shard(grant), Outgoing::new(command, RetrySafety::Deduplicated(record)));
             }
             let record = self.grant_record(CORRECTION, grant, &content, handle::expiry(&contents));
-            self.correct(shard(grant), Outgoing::new(command, Guard::Record(record)).following(grant.receipt))
+            self.correct(
+                shard(grant),
+                Outgoing::new(command, RetrySafety::Deduplicated(record)).following(grant.receipt),
+            )
         });
         all(settlements.collect()).await.map(|results| corrected(&results))
     }
@@ -107,9 +112,9 @@ impl<C: Cluster> Call<C> {
         command: Command,
         record: Option<IdempotencyKey>,
     ) -> Result<Executed<u32>, Status> {
-        let change = |guard| self.correct(shard, Outgoing::new(command.clone(), guard));
-        match change(record.map_or(Guard::Harmless, Guard::Record)).await {
-            Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => change(Guard::Harmless).await,
+        let change = |safety| self.correct(shard, Outgoing::new(command.clone(), safety));
+        match change(record.map_or(RetrySafety::Idempotent, RetrySafety::Deduplicated)).await {
+            Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => change(RetrySafety::Idempotent).await,
             result => result,
         }
     }

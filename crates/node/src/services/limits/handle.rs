@@ -18,9 +18,9 @@ use quorate_proto::{HANDLE_BYTES, trailers, v1};
 use subtle::ConstantTimeEq as _;
 use tonic::Status;
 
-use super::errors::refused;
 use crate::auth::secret::sign;
 use crate::control::ControlState;
+use crate::services::forward::errors::refused;
 
 const TAG_BYTES: usize = 16;
 const OWNER_BYTES: usize = 16;

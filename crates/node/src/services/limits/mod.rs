@@ -9,13 +9,11 @@
 
 mod charges;
 mod corrections;
-mod errors;
 mod handle;
 mod multi_shard;
 mod plan;
 mod records;
 mod response;
-mod send;
 #[cfg(test)]
 mod tests;
 
@@ -28,7 +26,8 @@ use tonic::{Request, Response, Status};
 
 pub(crate) use self::records::correction_id;
 use super::admin::Cluster;
-use super::keys::{Call, Keys, require_upgrade};
+use super::forward::{Call, Forwarder, errors, require_upgrade};
+use super::keys::Keys;
 use crate::auth::{Access, Operation};
 use crate::control::ControlState;
 use crate::random::Random;
@@ -36,14 +35,14 @@ use crate::random::Random;
 /// The `Limits` gRPC service.
 #[derive(Debug)]
 pub struct Limits<C> {
-    keys: Keys<C>,
+    forwarder: Arc<Forwarder<C>>,
     random: Arc<dyn Random>,
 }
 
 impl<C: Cluster> Limits<C> {
     /// Creates the service, which reaches the shards through `keys`.
     pub fn new(keys: Keys<C>, random: Arc<dyn Random>) -> Limits<C> {
-        Limits { keys, random }
+        Limits { forwarder: keys.forwarder, random }
     }
 }
 
@@ -70,31 +69,32 @@ fn mark_replay<T>(response: Response<(T, bool)>) -> Response<T> {
 #[tonic::async_trait]
 impl<C: Cluster> limits_server::Limits for Limits<C> {
     async fn check(&self, request: Request<v1::LimitsCheckRequest>) -> Reply<v1::LimitsCheckResponse> {
-        self.keys.handle(request, |call, request| call.check(request, Arc::clone(&self.random))).await.map(mark_replay)
+        let random = Arc::clone(&self.random);
+        self.forwarder.handle(request, |call, request| call.check(request, random)).await.map(mark_replay)
     }
 
     async fn reserve(&self, request: Request<v1::ReserveRequest>) -> Reply<v1::ReserveResponse> {
-        self.keys.handle(request, Call::reserve).await.map(mark_replay)
+        self.forwarder.handle(request, Call::reserve).await.map(mark_replay)
     }
 
     async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
-        self.keys.handle(request, Call::refund).await.map(mark_replay)
+        self.forwarder.handle(request, Call::refund).await.map(mark_replay)
     }
 
     async fn settle(&self, request: Request<v1::SettleRequest>) -> Reply<v1::CorrectionResponse> {
-        self.keys.handle(request, Call::settle).await.map(mark_replay)
+        self.forwarder.handle(request, Call::settle).await.map(mark_replay)
     }
 
     async fn adjust(&self, request: Request<v1::LimitsAdjustRequest>) -> Reply<v1::LimitsAdjustResponse> {
-        self.keys.handle(request, Call::adjust_once).await.map(mark_replay)
+        self.forwarder.handle(request, Call::adjust_once).await.map(mark_replay)
     }
 
     async fn renew(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {
-        self.keys.handle(request, Call::renew).await.map(mark_replay)
+        self.forwarder.handle(request, Call::renew).await.map(mark_replay)
     }
 
     async fn release(&self, request: Request<v1::HandleRequest>) -> Reply<v1::ReleaseResponse> {
-        self.keys.handle(request, Call::release).await.map(mark_replay)
+        self.forwarder.handle(request, Call::release).await.map(mark_replay)
     }
 
     async fn authenticate(&self, request: Request<v1::AuthenticateRequest>) -> Reply<v1::AuthenticateResponse> {

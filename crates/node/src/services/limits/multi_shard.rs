@@ -28,13 +28,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
-use super::errors::{charged, has_reason, may_have_charged};
 use super::plan::{Decided, Part, Plan};
 use super::records::{KEYED_SCOPE_TTL, Scope, Step};
-use super::send::{Guard, Outgoing};
 use crate::caps;
 use crate::services::admin::Cluster;
-use crate::services::keys::Call;
+use crate::services::forward::errors::{charged, has_reason, may_have_charged};
+use crate::services::forward::{Call, Outgoing, RetrySafety};
 
 /// The state of one part in a round.
 #[derive(Clone)]
@@ -134,8 +133,8 @@ impl<C: Cluster> Round<C> {
         Round { call, plan: Arc::clone(&self.plan), ..*self }
     }
 
-    fn guard(&self, step: Step, part: &Part) -> Guard {
-        Guard::Record(self.scope.record(step, self.number, part.shard))
+    fn retry_safety(&self, step: Step, part: &Part) -> RetrySafety {
+        RetrySafety::Deduplicated(self.scope.record(step, self.number, part.shard))
     }
 
     async fn execute_all(&self) -> Vec<Outcome> {
@@ -143,7 +142,7 @@ impl<C: Cluster> Round<C> {
             if !part.limits.iter().any(|limit| limit.takes_slot) {
                 return self.execute(part).await;
             }
-            let peeked = self.call.decide(&self.plan, part, true, self.guard(Step::Peek, part)).await;
+            let peeked = self.call.decide(&self.plan, part, true, self.retry_safety(Step::Peek, part)).await;
             peeked.map_or_else(Outcome::Failed, Outcome::Peeked)
         });
         let mut outcomes = join_all(first_steps).await;
@@ -160,7 +159,7 @@ impl<C: Cluster> Round<C> {
     }
 
     async fn execute(&self, part: &Part) -> Outcome {
-        let decided = self.call.decide(&self.plan, part, false, self.guard(Step::Execute, part)).await;
+        let decided = self.call.decide(&self.plan, part, false, self.retry_safety(Step::Execute, part)).await;
         decided.map_or_else(Outcome::Failed, Outcome::Decided)
     }
 
@@ -207,8 +206,8 @@ impl<C: Cluster> Round<C> {
     async fn refund(&self, part: &Part, outcome: Outcome) -> Outcome {
         let Outcome::Decided(decided) = outcome else { return outcome };
         let Some(grant) = part.grant(&self.call.state, &decided, |_| true) else { return Outcome::Decided(decided) };
-        let (receipt, guard) = (grant.receipt, self.guard(Step::Refund, part));
-        match self.call.correct(part.shard, Outgoing::new(Command::Refund(grant), guard).following(receipt)).await {
+        let (receipt, safety) = (grant.receipt, self.retry_safety(Step::Refund, part));
+        match self.call.correct(part.shard, Outgoing::new(Command::Refund(grant), safety).following(receipt)).await {
             Ok(_) => Outcome::Refunded(decided),
             Err(_) => Outcome::Decided(decided),
         }

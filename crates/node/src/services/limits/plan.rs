@@ -9,13 +9,12 @@ use quorate_proto::convert::{FramePacker, LimitRef, mark_to_wire, receipt_to_wir
 use quorate_proto::v1;
 use tonic::{Code, Status};
 
-use super::errors::charged;
 use super::require_service;
-use super::send::{Executed, Guard, Outgoing};
 use crate::auth::Operation;
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
-use crate::services::keys::{Call, policy_named};
+use crate::services::forward::errors::charged;
+use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, policy_named};
 
 /// A valid check or reservation.
 pub(super) struct Plan {
@@ -159,7 +158,13 @@ impl<C: Cluster> Call<C> {
     }
 
     /// Has the shard of `part` decide it.
-    pub(super) async fn decide(&self, plan: &Plan, part: &Part, peek: bool, guard: Guard) -> Result<Decided, Status> {
+    pub(super) async fn decide(
+        &self,
+        plan: &Plan,
+        part: &Part,
+        peek: bool,
+        safety: RetrySafety,
+    ) -> Result<Decided, Status> {
         let limits = part.limits.iter().map(|limit| LimitRef {
             policy: if plan.missing_policy.is_some() { NO_POLICY } else { limit.policy },
             key: limit.request.key.as_bytes(),
@@ -176,7 +181,7 @@ impl<C: Cluster> Call<C> {
             let Fingerprint { ring: ring_hash, table: table_hash } = limit.fingerprint;
             v1::HashedCharge { ring_hash, table_hash, index, ..v1::HashedCharge::default() }
         });
-        let outgoing = Outgoing::new(self.frame(part.shard, packer), guard).with_permits(permits.collect());
+        let outgoing = Outgoing::new(self.frame(part.shard, packer), safety).with_permits(permits.collect());
         let result = self.send(part.shard, outgoing.reserving(plan.correctable_for.filter(|_| !peek))).await;
         let result = result.map_err(|status| name_missing_policy(status, plan.missing_policy.as_ref()));
         result.and_then(decided).map_err(|status| if peek { charged(status, false) } else { status })

@@ -20,14 +20,13 @@ use quorate_proto::{IDEMPOTENCY_KEY_BYTES, v1};
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
-use super::errors::charged;
-use super::send::{Guard, Outgoing};
 use crate::auth::secret::sign;
 use crate::caps;
 use crate::control::ControlState;
 use crate::random::Random;
 use crate::services::admin::Cluster;
-use crate::services::keys::Call;
+use crate::services::forward::errors::charged;
+use crate::services::forward::{Call, Outgoing, RetrySafety};
 
 /// The purpose of the record that a refund and a settlement of one grant share.
 pub(super) const CORRECTION: &str = "correction";
@@ -136,12 +135,16 @@ impl<C: Cluster> Call<C> {
         Ok(found.map_err(|status| charged(status, false))?.replayed)
     }
 
-    /// Returns the guard of a call that is a single command on `shard`. On its home shard, a key needs no claim.
-    pub(super) async fn guard(&self, key: Option<IdempotencyKey>, shard: ShardId) -> Result<Guard, Status> {
+    /// Returns the retry safety of a call that is a single command on `shard`. On its home shard, a key needs no claim.
+    pub(super) async fn retry_safety(
+        &self,
+        key: Option<IdempotencyKey>,
+        shard: ShardId,
+    ) -> Result<RetrySafety, Status> {
         Ok(match key {
-            None => Guard::Unprotected,
-            Some(key) if self.home_of(&key)? == shard => Guard::Record(key),
-            Some(key) => Guard::Record(self.claim(key, false).await?.record(Step::Execute, 0, shard)),
+            None => RetrySafety::AtMostOnce,
+            Some(key) if self.home_of(&key)? == shard => RetrySafety::Deduplicated(key),
+            Some(key) => RetrySafety::Deduplicated(self.claim(key, false).await?.record(Step::Execute, 0, shard)),
         })
     }
 

@@ -6,7 +6,7 @@ use quorate_core::Bounds;
 
 use super::cluster::{Delivery, PROMPT};
 use super::*;
-use crate::services::limits::errors::may_have_charged;
+use crate::services::forward::errors::may_have_charged;
 
 /// Returns keys of which some have each shard as their home.
 fn idempotency_keys() -> impl Iterator<Item = String> {

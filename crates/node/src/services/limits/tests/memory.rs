@@ -5,7 +5,7 @@ use quorate_core::Bounds;
 use super::cluster::{Delivery, PROMPT};
 use super::handles::with;
 use super::*;
-use crate::services::limits::errors::may_have_charged;
+use crate::services::forward::errors::may_have_charged;
 
 const HOUR_US: u64 = 3_600_000_000;
 

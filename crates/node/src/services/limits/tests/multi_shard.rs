@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use super::cluster::{Delivery, PROMPT};
 use super::*;
 use crate::random::{Random as _, SeededRandom};
-use crate::services::limits::errors::may_have_charged;
+use crate::services::forward::errors::may_have_charged;
 
 /// Longer than any call and its rollback.
 const QUIET: Duration = Duration::from_secs(60);

@@ -15,7 +15,7 @@ use quorate_proto::v1::keys_call::Call;
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
-use super::Keys;
+use super::Forwarder;
 use crate::caps;
 use crate::control::ControlState;
 use crate::sequencer::{Failure, Reply};
@@ -24,9 +24,9 @@ use crate::services::errors::JOINING;
 use crate::services::ingress::{ShardHandle, error, upgrading};
 use crate::services::node_command;
 
-impl<C: Cluster> Keys<C> {
+impl<C: Cluster> Forwarder<C> {
     /// Answers a request from this node or another.
-    pub(super) async fn serve(&self, request: v1::KeysCall) -> v1::KeysReply {
+    pub(crate) async fn serve(&self, request: v1::KeysCall) -> v1::KeysReply {
         let failed = |error| v1::KeysReply { error: Some(error), ..v1::KeysReply::default() };
         self.try_serve(request).await.unwrap_or_else(failed)
     }

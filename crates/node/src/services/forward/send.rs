@@ -6,80 +6,91 @@ use quorate_proto::v1::node_command::Command;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use super::errors::{charged, refused};
+use super::Call;
+use super::errors::{charged, may_have_charged, mismatch, refusal, refused};
+use super::route::{Repeat, Routed};
+use crate::auth::Action;
 use crate::services::admin::Cluster;
-use crate::services::keys::Call;
-use crate::services::keys::route::{Repeat, Routed, mismatch, refusal};
 use crate::services::node_command::record_to_wire;
+
+/// The audit log's note on a change that was sent but not confirmed.
+pub(crate) const UNCONFIRMED: &str = "not confirmed, but possibly applied";
 
 /// The protection of a command against being executed twice.
 #[derive(Clone, Copy)]
-pub(super) enum Guard {
+pub(crate) enum RetrySafety {
     /// The shard stores the answer under this record.
-    Record(IdempotencyKey),
+    Deduplicated(IdempotencyKey),
     /// Executing the command twice does no harm.
-    Harmless,
+    Idempotent,
     /// The command is not sent again if its outcome is unknown.
-    Unprotected,
+    AtMostOnce,
 }
 
 /// One command for a shard.
-pub(super) struct Outgoing {
-    /// If `None`, the guard's record is only claimed.
+pub(crate) struct Outgoing {
+    /// If `None`, the record in `safety` is only claimed.
     command: Option<Command>,
-    guard: Guard,
+    safety: RetrySafety,
     options: v1::RecordOptions,
     permits: Vec<v1::HashedCharge>,
+    is_bare: bool,
 }
 
 /// A shard's answer to one command.
 #[derive(Clone, Debug)]
-pub(super) struct Executed<A = Answer> {
-    pub(super) receipt: Receipt,
-    pub(super) answer: A,
+pub(crate) struct Executed<A = Answer> {
+    pub(crate) receipt: Receipt,
+    pub(crate) answer: A,
     /// Whether the answer was stored by an earlier execution.
-    pub(super) replayed: bool,
+    pub(crate) replayed: bool,
     /// The indexes of the limits whose permits a replayed grant no longer holds.
-    pub(super) lost_permits: Vec<u32>,
+    pub(crate) lost_permits: Vec<u32>,
 }
 
 impl Outgoing {
-    pub(super) fn new(command: Command, guard: Guard) -> Outgoing {
-        Outgoing { command: Some(command), guard, options: v1::RecordOptions::default(), permits: Vec::new() }
+    pub(crate) fn new(command: Command, safety: RetrySafety) -> Outgoing {
+        Outgoing { command: Some(command), safety, options: Default::default(), permits: Vec::new(), is_bare: false }
+    }
+
+    /// Sends a frame as a client would, which works at every cluster version. It cannot have a record, and a refusal
+    /// has no reason.
+    pub(crate) fn bare(frame: Command, safety: RetrySafety) -> Outgoing {
+        Outgoing { is_bare: true, ..Outgoing::new(frame, safety) }
     }
 
     /// Binds the record's ID to its digest, and executes nothing.
-    pub(super) fn claim(record: IdempotencyKey) -> Outgoing {
+    pub(crate) fn claim(record: IdempotencyKey) -> Outgoing {
         let (options, permits) = Default::default();
-        Outgoing { command: None, guard: Guard::Record(record), options, permits }
+        Outgoing { command: None, safety: RetrySafety::Deduplicated(record), options, permits, is_bare: false }
     }
 
     /// Only finds out whether the record exists: if it does, the answer is replayed. Needs cluster version 4.
-    pub(super) fn look_up(record: IdempotencyKey) -> Outgoing {
+    pub(crate) fn look_up(record: IdempotencyKey) -> Outgoing {
         Outgoing { options: v1::RecordOptions { transient: true, ..Default::default() }, ..Outgoing::claim(record) }
     }
 
     /// Makes a grant or a claim reserve the record of its correction, if that may come within a `lifetime`.
-    pub(super) fn reserving(mut self, lifetime: Option<Micros>) -> Outgoing {
+    pub(crate) fn reserving(mut self, lifetime: Option<Micros>) -> Outgoing {
         self.options.reserve_us = lifetime.map(|lifetime| lifetime.0);
         self
     }
 
     /// Makes the command the one correction of the grant or claim with this `receipt`.
-    pub(super) fn following(mut self, receipt: Option<v1::Receipt>) -> Outgoing {
+    pub(crate) fn following(mut self, receipt: Option<v1::Receipt>) -> Outgoing {
         self.options.follows = receipt;
         self
     }
 
     /// Names the keys whose permits must still count if a grant is replayed.
-    pub(super) fn with_permits(self, permits: Vec<v1::HashedCharge>) -> Outgoing {
+    pub(crate) fn with_permits(self, permits: Vec<v1::HashedCharge>) -> Outgoing {
         Outgoing { permits, ..self }
     }
 }
 
 impl Executed {
     /// Replaces the answer by what `select` finds in it. Fails if the answer is of another kind.
-    pub(super) fn narrow<A>(self, select: impl FnOnce(Answer) -> Option<A>) -> Result<Executed<A>, Status> {
+    pub(crate) fn narrow<A>(self, select: impl FnOnce(Answer) -> Option<A>) -> Result<Executed<A>, Status> {
         let Executed { receipt, answer, replayed, lost_permits } = self;
         Ok(Executed {
             receipt,
@@ -92,25 +103,29 @@ impl Executed {
 
 impl<C: Cluster> Call<C> {
     /// Returns the only command of `packer`, as a frame for `shard`.
-    pub(super) fn frame(&self, shard: ShardId, packer: FramePacker) -> Command {
+    pub(crate) fn frame(&self, shard: ShardId, packer: FramePacker) -> Command {
         let (epoch, policy_version) = (self.state.epoch, self.state.policies.version);
         Command::Frame(packer.pack(&FrameHead { shard, epoch, policy_version, ..FrameHead::default() }))
     }
 
     /// Executes a command on `shard`. An error is marked if the command may have been executed.
-    pub(super) async fn send(&self, shard: ShardId, outgoing: Outgoing) -> Result<Executed, Status> {
-        let Outgoing { command, guard, options, permits } = outgoing;
+    pub(crate) async fn send(&self, shard: ShardId, outgoing: Outgoing) -> Result<Executed, Status> {
+        let Outgoing { command, safety, options, permits, is_bare } = outgoing;
         let options = Some(v1::RecordOptions { owner: self.access.name().to_owned(), ..options });
-        let (record, repeat) = match guard {
-            Guard::Record(record) => (Some(record_to_wire(record)), Repeat::Allowed),
-            Guard::Harmless => (None, Repeat::Allowed),
-            Guard::Unprotected => (None, Repeat::Never),
+        let (record, repeat) = match safety {
+            RetrySafety::Deduplicated(record) => (Some(record_to_wire(record)), Repeat::Allowed),
+            RetrySafety::Idempotent => (None, Repeat::Allowed),
+            RetrySafety::AtMostOnce => (None, Repeat::Never),
         };
         let shard = self.state.shard(shard).ok_or_else(|| Status::internal(format!("there is no shard {shard}")))?;
-        let request = self.request(keys_call::Call::Command(v1::NodeCommand { record, command, options, permits }));
-        let Routed { reply, had_lost_attempt } = self.ask_leader(shard, request, repeat).await;
-        let had_lost_attempt =
-            had_lost_attempt && !(quorate_core::planted!(KeyedTimeoutHidesCharge) && matches!(guard, Guard::Record(_)));
+        let call = match command {
+            Some(Command::Frame(frame)) if is_bare && record.is_none() => keys_call::Call::Frame(frame),
+            command => keys_call::Call::Command(v1::NodeCommand { record, command, options, permits }),
+        };
+        let Routed { reply, mut had_lost_attempt } = self.ask_leader(shard, self.request(call), repeat).await;
+        if quorate_core::planted!(KeyedTimeoutHidesCharge) && matches!(safety, RetrySafety::Deduplicated(_)) {
+            had_lost_attempt = false;
+        }
         let reply = reply.map_err(|status| charged(status, had_lost_attempt))?;
         let outcomes = reply.answers.first().and_then(|answer| unpack_answer(answer).ok());
         let result = outcomes.and_then(|mut outcomes| outcomes.pop()).ok_or_else(|| charged(mismatch(), true))?;
@@ -127,10 +142,28 @@ impl<C: Cluster> Call<C> {
     }
 
     /// Executes a refund, a settlement or a renewal. Its answer is the number of limits that it changed.
-    pub(super) async fn correct(&self, shard: ShardId, outgoing: Outgoing) -> Result<Executed<u32>, Status> {
+    pub(crate) async fn correct(&self, shard: ShardId, outgoing: Outgoing) -> Result<Executed<u32>, Status> {
         self.send(shard, outgoing).await?.narrow(|answer| match answer {
             Answer::Undone(changed) => Some(changed.into()),
             _ => None,
         })
+    }
+
+    /// Audits a command on `key`, unless its `result` shows that it was not executed.
+    pub(crate) fn audit(
+        &self,
+        result: &Result<Executed, Status>,
+        action: Action,
+        policy: &str,
+        key: &str,
+        detail: &str,
+    ) {
+        let note = match result {
+            Ok(_) => "",
+            Err(status) if may_have_charged(status) => UNCONFIRMED,
+            Err(_) => return,
+        };
+        let notes: Vec<&str> = [detail, note].into_iter().filter(|note| !note.is_empty()).collect();
+        self.access.audit(action, policy, key.as_bytes(), &notes.join("; "));
     }
 }

@@ -8,9 +8,10 @@ use quorate_core::NodeId;
 use quorate_proto::v1::peer_request::Kind;
 use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tokio::time::Instant;
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::Call;
+use super::errors::refusal;
 use crate::caps;
 use crate::control::ShardInfo;
 use crate::services::admin::Cluster;
@@ -18,38 +19,33 @@ use crate::transport::CallError;
 
 /// Whether a request may be sent again if the outcome of an attempt is unknown.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(in crate::services) enum Repeat {
+pub(crate) enum Repeat {
     Allowed,
     Never,
 }
 
 /// The outcome of a request to a shard's leader.
-pub(in crate::services) struct Routed {
-    pub(in crate::services) reply: Result<v1::KeysReply, Status>,
+pub(crate) struct Routed {
+    pub(crate) reply: Result<v1::KeysReply, Status>,
     /// True if an attempt that got no answer may have taken effect.
-    pub(in crate::services) had_lost_attempt: bool,
+    pub(crate) had_lost_attempt: bool,
 }
 
 impl<C: Cluster> Call<C> {
     /// Returns the request for `call`, without a shard and a budget.
-    pub(in crate::services) fn request(&self, call: keys_call::Call) -> v1::KeysCall {
+    pub(crate) fn request(&self, call: keys_call::Call) -> v1::KeysCall {
         v1::KeysCall { policy_version: self.state.policies.version.0, call: Some(call), ..v1::KeysCall::default() }
     }
 
-    pub(in crate::services) fn time_left(&self) -> Duration {
+    pub(crate) fn time_left(&self) -> Duration {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
     /// Sends `request` to the leader of `shard`, and follows redirects until the call's deadline.
-    pub(in crate::services) async fn ask_leader(
-        &self,
-        shard: &ShardInfo,
-        mut request: v1::KeysCall,
-        repeat: Repeat,
-    ) -> Routed {
+    pub(crate) async fn ask_leader(&self, shard: &ShardInfo, mut request: v1::KeysCall, repeat: Repeat) -> Routed {
         let mut nodes: Vec<NodeId> = shard.holders().collect();
         // A local replica knows the leader, and costs no round trip.
-        nodes.sort_by_key(|node| Some(*node) != self.keys.cluster.me());
+        nodes.sort_by_key(|node| Some(*node) != self.forwarder.cluster.me());
         let (mut nodes, mut leader, mut had_lost_attempt) = (nodes.into_iter().cycle(), None, false);
         let mut problem = "the deadline has passed".to_owned();
         request.shard = shard.id.0;
@@ -89,7 +85,7 @@ impl<C: Cluster> Call<C> {
     }
 
     /// Sends `request` to each of `nodes` at once. Returns the replies, and the addresses of the nodes that gave none.
-    pub(super) async fn ask_each(
+    pub(crate) async fn ask_each(
         &self,
         nodes: Vec<NodeId>,
         request: v1::KeysCall,
@@ -114,10 +110,10 @@ impl<C: Cluster> Call<C> {
     ) -> Result<v1::KeysReply, CallError> {
         // Leave time for the reply to arrive.
         request.budget_us = (timeout - timeout / 8).as_micros() as u64;
-        if Some(node) == self.keys.cluster.me() {
-            return Ok(self.keys.serve(request).await);
+        if Some(node) == self.forwarder.cluster.me() {
+            return Ok(self.forwarder.serve(request).await);
         }
-        let body = self.keys.cluster.call(node, Kind::Keys, request.encode_to_vec().into(), timeout).await?;
+        let body = self.forwarder.cluster.call(node, Kind::Keys, request.encode_to_vec().into(), timeout).await?;
         v1::KeysReply::decode(body).map_err(|error| CallError::Lost { node, problem: error.to_string() })
     }
 }
@@ -125,20 +121,4 @@ impl<C: Cluster> Call<C> {
 fn is_temporary(code: ErrorCode) -> bool {
     use ErrorCode::{Deadline, NotLeader, Overloaded, PoliciesBehind, Unavailable, Unknown, WrongShard};
     matches!(code, NotLeader | WrongShard | PoliciesBehind | Overloaded | Deadline | Unknown | Unavailable)
-}
-
-/// Converts a shard's final refusal to a status.
-pub(in crate::services) fn refusal(error: &v1::Error) -> Status {
-    let code = match error.code() {
-        ErrorCode::Invalid | ErrorCode::CostAboveMax => Code::InvalidArgument,
-        ErrorCode::UnknownPolicy => Code::NotFound,
-        ErrorCode::TableFull => Code::ResourceExhausted,
-        _ => Code::Unknown,
-    };
-    Status::new(code, error.message.clone())
-}
-
-/// Returns the status for a reply that lacks what its request asked for.
-pub(in crate::services) fn mismatch() -> Status {
-    Status::internal("the reply of the shard's leader does not match the request")
 }

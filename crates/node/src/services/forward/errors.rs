@@ -1,6 +1,7 @@
-//! Writes and reads the trailers of the service's errors.
+//! The statuses of forwarded calls, and their trailers.
 
 use quorate_proto::trailers;
+use quorate_proto::v1::{self, ErrorCode};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
@@ -17,7 +18,7 @@ const CODES: [(&str, Code); 8] = [
 ];
 
 /// Returns the error with `reason`, which is one of the constants in [`trailers`].
-pub(super) fn refused(reason: &str, message: impl Into<String>) -> Status {
+pub(crate) fn refused(reason: &str, message: impl Into<String>) -> Status {
     let Some(&(reason, code)) = CODES.iter().find(|(known, _)| *known == reason) else {
         return Status::unknown(message);
     };
@@ -26,12 +27,12 @@ pub(super) fn refused(reason: &str, message: impl Into<String>) -> Status {
     status
 }
 
-pub(super) fn has_reason(status: &Status, reason: &str) -> bool {
+pub(crate) fn has_reason(status: &Status, reason: &str) -> bool {
     status.metadata().get(trailers::REASON).is_some_and(|value| value == reason)
 }
 
 /// Sets whether the failed call may have changed something.
-pub(super) fn charged(mut status: Status, may_have_charged: bool) -> Status {
+pub(crate) fn charged(mut status: Status, may_have_charged: bool) -> Status {
     if may_have_charged {
         status.metadata_mut().insert(trailers::MAY_HAVE_CHARGED, MetadataValue::from_static("true"));
     } else {
@@ -40,6 +41,22 @@ pub(super) fn charged(mut status: Status, may_have_charged: bool) -> Status {
     status
 }
 
-pub(super) fn may_have_charged(status: &Status) -> bool {
+pub(crate) fn may_have_charged(status: &Status) -> bool {
     status.metadata().contains_key(trailers::MAY_HAVE_CHARGED)
+}
+
+/// Converts a shard's final refusal to a status.
+pub(crate) fn refusal(error: &v1::Error) -> Status {
+    let code = match error.code() {
+        ErrorCode::Invalid | ErrorCode::CostAboveMax => Code::InvalidArgument,
+        ErrorCode::UnknownPolicy => Code::NotFound,
+        ErrorCode::TableFull => Code::ResourceExhausted,
+        _ => Code::Unknown,
+    };
+    Status::new(code, error.message.clone())
+}
+
+/// Returns the status for a reply that lacks what its request asked for.
+pub(crate) fn mismatch() -> Status {
+    Status::internal("the reply of the shard's leader does not match the request")
 }

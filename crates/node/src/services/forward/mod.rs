@@ -1,0 +1,165 @@
+//! Takes the calls of `Keys` and `Limits` from the node that receives them to the nodes that can answer them.
+//!
+//! ```text
+//!  caller ─► any node: authorize, validate ─► send, route ─► the shard's leader, or every node: local ─► sequencer
+//!                      audit ◄──────────────────────────────────────────────────────────────────────┘
+//! ```
+//!
+//! Invariants: the node that receives a call checks the caller's rights before it forwards anything, and writes the
+//! audit entry. An audited change runs in a task of its own, so a caller cannot avoid the entry by hanging up.
+
+pub(super) mod errors;
+mod local;
+mod route;
+mod send;
+
+use std::sync::Arc;
+
+use prost::Message;
+use quorate_core::{Cost, Policy, PolicyOptions, ShardVersion, Stamp};
+use tokio::time::Instant;
+use tonic::{Request, Response, Status};
+
+pub(super) use self::route::Repeat;
+pub(super) use self::send::{Executed, Outgoing, RetrySafety, UNCONFIRMED};
+use super::admin::Cluster;
+use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
+use super::ingress::Ingress;
+use super::timeout::handler_timeout;
+use crate::auth::Access;
+use crate::caps;
+use crate::control::{ControlState, ShardInfo};
+use crate::server::memory_budget;
+use crate::server::per_address::Share;
+
+/// One node's part in forwarding: it starts calls, and answers those that reach it.
+#[derive(Debug)]
+pub(super) struct Forwarder<C> {
+    pub(super) cluster: Arc<C>,
+    pub(super) ingress: Arc<Ingress>,
+}
+
+/// One call of `Keys` or `Limits`, on the node that received it.
+pub(super) struct Call<C> {
+    forwarder: Arc<Forwarder<C>>,
+    pub(super) state: Arc<ControlState>,
+    pub(super) access: Access,
+    pub(super) deadline: Instant,
+    /// The call's part of its caller's memory budget, which the last clone releases.
+    share: Option<Arc<Share>>,
+}
+
+impl<C> Clone for Call<C> {
+    fn clone(&self) -> Self {
+        let (forwarder, state) = (Arc::clone(&self.forwarder), Arc::clone(&self.state));
+        Call { forwarder, state, access: self.access.clone(), deadline: self.deadline, share: self.share.clone() }
+    }
+}
+
+impl<C: Cluster> Forwarder<C> {
+    /// Runs `handler` to its end, even if the caller goes away. Until then the request counts against the caller's
+    /// memory budget.
+    pub(super) async fn handle<Q: Message, A: Send + 'static, F>(
+        self: &Arc<Self>,
+        request: Request<Q>,
+        handler: impl FnOnce(Call<C>, Q) -> F,
+    ) -> Result<Response<A>, Status>
+    where
+        F: Future<Output = Result<A, Status>> + Send + 'static,
+    {
+        let state = match (self.cluster.state(), self.cluster.me()) {
+            (Some(state), _) => state,
+            (None, None) => return Err(Status::failed_precondition(NO_CLUSTER)),
+            (None, Some(_)) => return Err(Status::unavailable(JOINING)),
+        };
+        let cluster = state.cluster();
+        check_cluster_id(&state.name, cluster, request.metadata())?;
+        let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
+        let mut share = memory_budget::share(request.extensions());
+        if !share.as_mut().is_none_or(|share| share.resize(caps::CALL_BYTES + request.get_ref().encoded_len())) {
+            let problem = "too many calls from your address are in progress; nothing was changed: retry with backoff";
+            return Err(Status::resource_exhausted(problem));
+        }
+        let (access, share) = (Access::of(request.extensions()), share.map(Arc::new));
+        let call = Call { forwarder: Arc::clone(self), state, access, deadline, share };
+        let ended = tokio::spawn(handler(call, request.into_inner())).await;
+        let mut response = Response::new(ended.map_err(|_| Status::unknown("the node stopped during the call"))??);
+        if let Ok(cluster) = cluster.to_string().parse() {
+            response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
+        }
+        Ok(response)
+    }
+}
+
+impl<C: Cluster> Call<C> {
+    /// Returns what `validate` makes of the control state. Before it fails, it waits briefly for a newer state: the
+    /// caller may just have applied a policy or upgraded the cluster through another node.
+    pub(super) async fn validated<T>(
+        &mut self,
+        validate: impl Fn(&ControlState) -> Result<T, Status>,
+    ) -> Result<T, Status> {
+        let now = Instant::now();
+        let give_up = now + caps::KEYS_CATCH_UP_TIMEOUT.min(self.deadline.saturating_duration_since(now) / 2);
+        let mut problem = match validate(&self.state) {
+            Ok(valid) => return Ok(valid),
+            Err(problem) => problem,
+        };
+        while Instant::now() + caps::ADMIN_RETRY_DELAY <= give_up {
+            tokio::time::sleep(caps::ADMIN_RETRY_DELAY).await;
+            if let Some(newer) = self.forwarder.cluster.state().filter(|newer| !Arc::ptr_eq(newer, &self.state)) {
+                self.state = newer;
+                problem = match validate(&self.state) {
+                    Ok(valid) => return Ok(valid),
+                    Err(problem) => problem,
+                };
+            }
+        }
+        Err(problem)
+    }
+
+    /// Returns the shard that owns `key`.
+    pub(super) fn shard_of(&self, key: &str) -> Result<&ShardInfo, Status> {
+        self.shard_at(self.state.ring_secret().hash(key.as_bytes()))
+    }
+
+    /// Returns the shard that owns `hash` on the ring.
+    pub(super) fn shard_at(&self, hash: u64) -> Result<&ShardInfo, Status> {
+        let owner = self.state.shards.iter().find(|shard| shard.arc.contains(hash));
+        owner.ok_or_else(|| Status::internal("no shard owns the key"))
+    }
+
+    /// Returns the cluster's time.
+    pub(super) fn now(&self) -> Stamp {
+        self.forwarder.cluster.now()
+    }
+}
+
+/// Returns the policy with this name, and its options.
+pub(super) fn policy_named<'s>(state: &'s ControlState, name: &str) -> Result<(&'s Policy, &'s PolicyOptions), Status> {
+    let policy = state.policies.policies.iter().find(|policy| policy.name == name).ok_or_else(|| {
+        let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
+        Status::not_found(format!("no policy is named {shown:?}; list the policies to see their names"))
+    })?;
+    Ok((policy, state.options.get(&policy.id).unwrap_or(PolicyOptions::NONE)))
+}
+
+/// Fails if an adjustment is too large.
+pub(super) fn check_units(units: i64) -> Result<(), Status> {
+    if units.unsigned_abs() > Cost::MAX.get() {
+        let problem = format!("cannot adjust by {units} units; the most is {} either way", Cost::MAX);
+        return Err(Status::invalid_argument(problem));
+    }
+    Ok(())
+}
+
+/// Fails if the cluster's version is too low for `feature`, a plural noun.
+pub(super) fn require_upgrade(state: &ControlState, feature: &str) -> Result<(), Status> {
+    let (needed, actual) = (ShardVersion::ESCROW.get(), state.cluster_version);
+    if actual < needed {
+        return Err(Status::aborted(format!(
+            "{feature} need cluster version {needed}, but this cluster is at version {actual}; upgrade all nodes, then \
+             run `quorate cluster upgrade`"
+        )));
+    }
+    Ok(())
+}
