@@ -13,7 +13,7 @@ use tonic::Status;
 use super::audit::Action;
 use super::context::Context;
 use super::principal::Principal;
-use super::rules::Operation;
+use super::rules::Permission;
 use super::sessions::SessionCipher;
 use crate::caps;
 use crate::control::ControlState;
@@ -57,9 +57,9 @@ impl Access {
         self.principal().is_some()
     }
 
-    /// Returns whether the caller's role allows `operation`.
-    pub(crate) fn may(&self, operation: Operation) -> bool {
-        self.principal().is_none_or(|principal| principal.may(operation))
+    /// Returns whether the caller has `permission`.
+    pub(crate) fn may(&self, permission: Permission) -> bool {
+        self.principal().is_none_or(|principal| principal.may(permission))
     }
 
     /// Returns whether the caller may use only some policies.
@@ -72,14 +72,14 @@ impl Access {
         self.principal().map(Principal::patterns).unwrap_or_default()
     }
 
-    /// Checks that the caller may perform `operation` under `policy`.
-    pub(crate) fn permit(&self, operation: Operation, policy: &str) -> Result<(), Status> {
-        self.permit_operation(operation).and_then(|()| self.permit_policy(policy))
+    /// Checks that the caller has `permission` under `policy`.
+    pub(crate) fn permit(&self, permission: Permission, policy: &str) -> Result<(), Status> {
+        self.require(permission).and_then(|()| self.permit_policy(policy))
     }
 
-    /// Checks that the caller's role allows `operation`.
-    pub(crate) fn permit_operation(&self, operation: Operation) -> Result<(), Status> {
-        self.principal().map_or(Ok(()), |principal| principal.permit_operation(operation))
+    /// Checks that the caller has `permission`.
+    pub(crate) fn require(&self, permission: Permission) -> Result<(), Status> {
+        self.principal().map_or(Ok(()), |principal| principal.require(permission))
     }
 
     /// Checks that the caller's patterns allow `policy`.

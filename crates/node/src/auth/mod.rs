@@ -29,5 +29,5 @@ mod tests;
 pub(crate) use access::Access;
 pub(crate) use audit::{Action, give_back_detail, log_entry};
 pub(crate) use gate::{AuthMode, Gate};
-pub(crate) use rules::Operation;
+pub(crate) use rules::Permission;
 pub(crate) use sessions::SessionCipher;

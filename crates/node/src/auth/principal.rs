@@ -5,7 +5,7 @@ use quorate_tls::{Identity, Role};
 use tonic::Status;
 use wildmatch::WildMatch;
 
-use super::rules::{Operation, Operations, roles_for, roles_for_call};
+use super::rules::{Permission, Permissions, roles_for, roles_for_call};
 
 /// The holder of a client certificate or of a token.
 #[derive(Clone, Debug)]
@@ -15,7 +15,7 @@ pub(super) struct Principal {
     pub(super) role: Role,
     /// The ID of the token, if the principal presented one.
     pub(super) token: Option<u64>,
-    operations: Operations,
+    permissions: Permissions,
     /// The patterns of the policies that the principal may use. If empty: all policies.
     patterns: Vec<WildMatch>,
 }
@@ -23,7 +23,7 @@ pub(super) struct Principal {
 impl Principal {
     fn new(name: String, role: Role, patterns: &[String]) -> Principal {
         let patterns = patterns.iter().map(|pattern| WildMatch::new(pattern)).collect();
-        Principal { name, role, token: None, operations: Operations::of(role), patterns }
+        Principal { name, role, token: None, permissions: Permissions::of(role), patterns }
     }
 
     pub(super) fn of_certificate(identity: &Identity) -> Principal {
@@ -42,7 +42,7 @@ impl Principal {
         let mut principal = Principal::new(format!("token:{}", info.name), role, &info.policies);
         principal.token = Some(info.id);
         if info.may_give_back {
-            principal.operations = principal.operations.with(Operation::GiveBack);
+            principal.permissions = principal.permissions.with(Permission::GiveBack);
         }
         Some(principal)
     }
@@ -60,8 +60,8 @@ impl Principal {
         self.patterns.iter().map(WildMatch::to_string).collect()
     }
 
-    pub(super) fn may(&self, operation: Operation) -> bool {
-        self.operations.contains(operation)
+    pub(super) fn may(&self, permission: Permission) -> bool {
+        self.permissions.contains(permission)
     }
 
     /// Checks that the principal's role allows the call at `path`.
@@ -73,14 +73,14 @@ impl Principal {
         }
     }
 
-    /// Checks that the principal's role allows `operation`.
-    pub(super) fn permit_operation(&self, operation: Operation) -> Result<(), Status> {
-        if self.may(operation) {
+    /// Checks that the principal has `permission`.
+    pub(super) fn require(&self, permission: Permission) -> Result<(), Status> {
+        if self.may(permission) {
             return Ok(());
         }
-        let refusal = self.missing_role(operation.subject(), roles_for(operation));
-        Err(match operation {
-            Operation::GiveBack => Status::permission_denied(format!(
+        let refusal = self.missing_role(permission.subject(), roles_for(permission));
+        Err(match permission {
+            Permission::GiveBack => Status::permission_denied(format!(
                 "{}, such as a client token that was created with --allow-give-back",
                 refusal.message()
             )),

@@ -5,9 +5,9 @@ use quorate_tls::Role::{self, Admin, Client, Node, Operator, Viewer};
 
 use self::Subject::{Call, OnKeys};
 
-/// An operation on keys, in a frame or in a plain call.
+/// The right to one kind of operation on keys, in a frame or in a plain call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Operation {
+pub(crate) enum Permission {
     /// Opening or closing a session.
     Session,
     Peek,
@@ -31,7 +31,7 @@ pub(crate) enum Operation {
 enum Subject {
     /// A gRPC method, by its path.
     Call(&'static str),
-    OnKeys(Operation),
+    OnKeys(Permission),
 }
 
 // A node has every right, because it can propose any control command anyway.
@@ -98,18 +98,18 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/grpc.health.v1.Health/Watch"), ALL),
     (Call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"), ALL),
     (Call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"), ALL),
-    (OnKeys(Operation::Session), ALL),
-    (OnKeys(Operation::Peek), ALL),
-    (OnKeys(Operation::Check), CLIENTS),
-    (OnKeys(Operation::Reserve), CLIENTS),
-    (OnKeys(Operation::Refund), CLIENTS),
-    (OnKeys(Operation::Settle), CLIENTS),
-    (OnKeys(Operation::Renew), CLIENTS),
-    (OnKeys(Operation::Charge), CLIENTS),
-    (OnKeys(Operation::Report), CLIENTS),
-    (OnKeys(Operation::GiveBack), OPERATORS),
-    (OnKeys(Operation::Reset), OPERATORS),
-    (OnKeys(Operation::Override), OPERATORS),
+    (OnKeys(Permission::Session), ALL),
+    (OnKeys(Permission::Peek), ALL),
+    (OnKeys(Permission::Check), CLIENTS),
+    (OnKeys(Permission::Reserve), CLIENTS),
+    (OnKeys(Permission::Refund), CLIENTS),
+    (OnKeys(Permission::Settle), CLIENTS),
+    (OnKeys(Permission::Renew), CLIENTS),
+    (OnKeys(Permission::Charge), CLIENTS),
+    (OnKeys(Permission::Report), CLIENTS),
+    (OnKeys(Permission::GiveBack), OPERATORS),
+    (OnKeys(Permission::Reset), OPERATORS),
+    (OnKeys(Permission::Override), OPERATORS),
 ];
 
 /// Returns the roles that may call the method at `path`.
@@ -118,67 +118,67 @@ pub(super) fn roles_for_call(path: &str) -> &'static [Role] {
     rule.map_or(&[], |(_, roles)| roles)
 }
 
-/// Returns the roles that may perform `operation`.
-pub(super) fn roles_for(operation: Operation) -> &'static [Role] {
-    let rule = RULES.iter().find(|(subject, _)| matches!(subject, OnKeys(listed) if *listed == operation));
+/// Returns the roles that have `permission`.
+pub(super) fn roles_for(permission: Permission) -> &'static [Role] {
+    let rule = RULES.iter().find(|(subject, _)| matches!(subject, OnKeys(listed) if *listed == permission));
     rule.map_or(&[], |(_, roles)| roles)
 }
 
-/// A set of operations, for testing each command of a frame without a search of the table.
+/// A set of permissions, for testing each command of a frame without a search of the table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Operations(u32);
+pub(super) struct Permissions(u32);
 
-impl Operations {
-    /// Returns the operations that `role` may perform.
-    pub(super) fn of(role: Role) -> Operations {
-        RULES.iter().fold(Operations(0), |set, rule| match rule {
-            (OnKeys(operation), roles) if roles.contains(&role) => set.with(*operation),
+impl Permissions {
+    /// Returns the permissions of `role`.
+    pub(super) fn of(role: Role) -> Permissions {
+        RULES.iter().fold(Permissions(0), |set, rule| match rule {
+            (OnKeys(permission), roles) if roles.contains(&role) => set.with(*permission),
             _ => set,
         })
     }
 
-    pub(super) fn with(self, operation: Operation) -> Operations {
-        Operations(self.0 | 1 << operation as u32)
+    pub(super) fn with(self, permission: Permission) -> Permissions {
+        Permissions(self.0 | 1 << permission as u32)
     }
 
-    pub(super) fn contains(self, operation: Operation) -> bool {
-        self.with(operation) == self
+    pub(super) fn contains(self, permission: Permission) -> bool {
+        self.with(permission) == self
     }
 }
 
-impl Operation {
-    /// Returns the operation of a frame's command, or `None` if the command is of an unknown kind.
-    pub(crate) fn of(kind: CommandKind) -> Option<Operation> {
+impl Permission {
+    /// Returns the permission that a frame's command needs, or `None` if the command is of an unknown kind.
+    pub(crate) fn of(kind: CommandKind) -> Option<Permission> {
         Some(match kind {
-            CommandKind::OpenSession | CommandKind::CloseSession => Operation::Session,
-            CommandKind::Peek => Operation::Peek,
-            CommandKind::Check => Operation::Check,
-            CommandKind::Reserve => Operation::Reserve,
-            CommandKind::Refund => Operation::Refund,
-            CommandKind::Settle => Operation::Settle,
-            CommandKind::Renew => Operation::Renew,
-            CommandKind::Charge => Operation::Charge,
-            CommandKind::GiveBack => Operation::GiveBack,
-            CommandKind::Reset => Operation::Reset,
+            CommandKind::OpenSession | CommandKind::CloseSession => Permission::Session,
+            CommandKind::Peek => Permission::Peek,
+            CommandKind::Check => Permission::Check,
+            CommandKind::Reserve => Permission::Reserve,
+            CommandKind::Refund => Permission::Refund,
+            CommandKind::Settle => Permission::Settle,
+            CommandKind::Renew => Permission::Renew,
+            CommandKind::Charge => Permission::Charge,
+            CommandKind::GiveBack => Permission::GiveBack,
+            CommandKind::Reset => Permission::Reset,
             _ => return None,
         })
     }
 
-    /// Returns the operation as the subject of a message.
+    /// Returns the permitted operation as the subject of a message.
     pub(super) fn subject(self) -> &'static str {
         match self {
-            Operation::Session => "a session",
-            Operation::Peek => "a peek",
-            Operation::Check => "a check",
-            Operation::Reserve => "a reservation",
-            Operation::Refund => "a refund",
-            Operation::Settle => "a settlement",
-            Operation::Renew => "renewing a permit",
-            Operation::Charge => "an adjustment",
-            Operation::GiveBack => "giving units back",
-            Operation::Reset => "a reset",
-            Operation::Override => "an override",
-            Operation::Report => "a report",
+            Permission::Session => "a session",
+            Permission::Peek => "a peek",
+            Permission::Check => "a check",
+            Permission::Reserve => "a reservation",
+            Permission::Refund => "a refund",
+            Permission::Settle => "a settlement",
+            Permission::Renew => "renewing a permit",
+            Permission::Charge => "an adjustment",
+            Permission::GiveBack => "giving units back",
+            Permission::Reset => "a reset",
+            Permission::Override => "an override",
+            Permission::Report => "a report",
         }
     }
 }

@@ -167,7 +167,7 @@ fn check(contents: &Contents, plan: &Plan) -> Result<(NodeId, ControlState), Pla
     let zone = |at: usize| plan.zones.get(at).cloned().unwrap_or_default();
     let nodes = members.iter().enumerate();
     let nodes = nodes.map(|(at, address)| NodeInfo::new(NodeId(at as u64 + 1), address.clone(), zone(at)));
-    let mut state = contents.control().moved(name, nodes.collect(), replicas);
+    let mut state = contents.control().for_restore(name, nodes.collect(), replicas);
     state.cluster_id = cluster_id(contents, &state, &plan.token);
     Ok((me, state))
 }

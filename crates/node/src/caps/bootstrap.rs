@@ -26,9 +26,9 @@ pub const JOIN_RETRY_DELAY: Duration = Duration::from_secs(1);
 pub const JOIN_REFUSED_RETRY_DELAY: Duration = Duration::from_secs(5);
 /// Delay between the rounds in which a node with `initial_members` asks the others who they are.
 pub const FORM_SURVEY_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for which all initial members must answer, without a sign of an existing cluster, before they found one.
+/// Time for which all initial members must answer, without a sign of an existing cluster, before they bootstrap one.
 pub const FORM_QUIET_PERIOD: Duration = Duration::from_secs(4);
-/// Time that an initial member leaves to the founder before it helps to initialize the cluster.
+/// Time that an initial member leaves to the coordinator before it helps to initialize the cluster.
 pub const FORM_TAKEOVER_DELAY: Duration = Duration::from_secs(2);
 /// Delay between a later member's checks of whether it must announce its cluster to the initial members.
 pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);

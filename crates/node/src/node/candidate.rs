@@ -1,4 +1,4 @@
-//! Asks a node who it is, by its address. Founding and joining a cluster both begin with this.
+//! Asks a node who it is, by its address. Bootstrapping and joining a cluster both begin with this.
 
 use quorate_proto::v1;
 use tonic::Status;
@@ -33,7 +33,7 @@ pub(super) struct Candidate {
 }
 
 impl Candidate {
-    /// Returns the node's cluster, unless it is only reserved for one that may never be founded.
+    /// Returns the node's cluster, unless it is only reserved for one that may never be bootstrapped.
     pub(super) fn held_cluster(&self) -> Option<ClusterId> {
         self.cluster.filter(|_| self.began || self.joined)
     }

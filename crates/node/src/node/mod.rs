@@ -14,7 +14,7 @@
 //! | `member_file` | the file that records the node's identity |
 //! | `spec`, `bootstrap` | validating the parameters of a new cluster, and creating it |
 //! | `join`, `admission` | joining a cluster: the new node's side and the members' side |
-//! | `form`, `replacement` | founding or joining a cluster without an operator; replacing a member that lost its data |
+//! | `form`, `replacement` | bootstrapping or joining without an operator; replacing a member that lost its data |
 //! | `candidate` | asking a node who it is |
 //! | `readiness` | whether the node serves, and the reason if it does not |
 //! | `assignment` | reserving and activating a node's membership |

@@ -21,7 +21,7 @@
 //! While the shard's escrow is open, checks of policies with escrow are also granted at once, and logged within 100 ms.
 //! See `early::escrow`.
 //!
-//! A frame with operations, such as an adjustment or a check that brings its own limit, always waits for its commit.
+//! A frame with operations, such as an adjustment or a check with a caller-supplied limit, always waits for its commit.
 //!
 //! `term` decides what to propose and never waits; `leader` is the task that drives it.
 //!

@@ -79,11 +79,11 @@ struct Port {
 impl Port {
     fn new(connection_limit: usize, routes: Routes, tls: NodeTls, authorizer: Option<Arc<dyn Authorizer>>) -> Port {
         let common = caps::CALL_BUDGET_BYTES.max(connection_limit * caps::CALL_BUDGET_BYTES_PER_CONNECTION);
-        let (common, reserved) = (PerAddressBudget::new(common), PerAddressBudget::new(caps::CALL_BUDGET_BYTES));
+        let (common, privileged) = (PerAddressBudget::new(common), PerAddressBudget::new(caps::CALL_BUDGET_BYTES));
         let is_tls_required = tls.is_auth_required();
         let privileges = authorizer.clone().filter(|_| is_tls_required);
         let services = Authorized { services: routes.prepare(), authorizer, is_tls_required };
-        let services = MemoryBudget::new(services, common, reserved).with_privileges_from(privileges);
+        let services = MemoryBudget::new(services, common, privileged).with_privileges_from(privileges);
         Port { handshakes: Handshakes::new(tls.clone()), tls, services }
     }
 

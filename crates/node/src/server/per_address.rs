@@ -51,7 +51,7 @@ impl PerAddressBudget {
 }
 
 impl Share {
-    /// Returns the address that the share is charged to; for IPv6, its /64 network.
+    /// Returns the address that the share belongs to; for IPv6, its /64 network.
     pub(crate) fn address(&self) -> IpAddr {
         self.address
     }
@@ -86,7 +86,7 @@ impl Drop for Share {
     }
 }
 
-/// Returns the address to charge: an IPv4 address itself, or the /64 network of an IPv6 address, because one host
+/// Returns the owner of a share: an IPv4 address itself, or the /64 network of an IPv6 address, because one host
 /// usually controls a whole /64.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {

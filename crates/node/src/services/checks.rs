@@ -19,7 +19,7 @@ use super::ingress::Ingress;
 use super::reports::Reports;
 use super::timeout::caller_timeout;
 use super::topology::{TopologyReceiver, TopologySnapshot};
-use crate::auth::{Access, Operation};
+use crate::auth::{Access, Permission};
 use crate::caps;
 use crate::identity::ClusterId;
 use crate::server::framed::Upgrade;
@@ -117,7 +117,7 @@ impl v1::checks_server::Checks for Checks {
         let limits = take_limits(&mut request)?;
         // The internal client has the node's rights, so the caller's must be checked here.
         for one in &limits {
-            access.permit(if request.peek { Operation::Peek } else { Operation::Check }, &one.policy)?;
+            access.permit(if request.peek { Permission::Peek } else { Permission::Check }, &one.policy)?;
         }
         let client = self.client()?;
         let limits = limits.iter().map(|one| {
@@ -150,7 +150,7 @@ impl v1::checks_server::Checks for Checks {
         request: Request<v1::FalsePositiveReport>,
     ) -> Result<Response<v1::FalsePositiveReported>, Status> {
         let access = Access::of(request.extensions());
-        request.get_ref().policies.iter().try_for_each(|policy| access.permit(Operation::Report, policy))?;
+        request.get_ref().policies.iter().try_for_each(|policy| access.permit(Permission::Report, policy))?;
         self.reports.record(&request.into_inner(), &self.snapshot()?.policies)?;
         Ok(Response::new(v1::FalsePositiveReported {}))
     }

@@ -8,9 +8,10 @@
 //! - Every frame is answered, either with one error or per command.
 //! - At most [`caps::FRAMES_IN_FLIGHT`] frames are unanswered. Beyond that no more are read, which applies backpressure
 //!   to a client that does not read its answers.
-//! - If the stream has a share of the memory budget, answers are charged to it until they are read. A frame whose
+//! - If the stream has a share of the memory budget, it reserves bytes for answers until they are read. A frame whose
 //!   answers would exceed the budget is rejected.
-//! - Every frame passes the caller's `Screen` before ingress. Once the caller's token has ended, no frame is read.
+//! - Every frame passes the caller's `FrameAuthorizer` before ingress. Once the caller's token has ended, no frame is
+//!   read.
 
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -26,8 +27,8 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 use tonic::Status;
 
+use super::frame_authorizer::{Findings, FrameAuthorizer};
 use super::ingress::Ingress;
-use super::screen::{Findings, Screen};
 use crate::auth::Access;
 use crate::caps;
 use crate::sequencer::{Failure, Reply};
@@ -51,12 +52,12 @@ pub(super) struct Pipeline {
     /// The number of frames submitted so far.
     submitted: u64,
     answers: VecDeque<v1::FrameAnswer>,
-    /// The bytes still charged for answers that are ready but that the consumer may not have encoded yet.
+    /// The bytes still reserved for answers that are ready but that the consumer may not have encoded yet.
     unread: usize,
-    /// The total bytes charged to `share`: for frames in flight, plus `unread`.
+    /// The total bytes reserved in `share`: for frames in flight, plus `unread`.
     bytes: usize,
     share: Option<Share>,
-    screen: Screen,
+    authorizer: FrameAuthorizer,
     credentials: Credentials,
 }
 
@@ -89,7 +90,7 @@ struct Unanswered {
     /// The client's tag.
     tag: u64,
     commands: usize,
-    /// The bytes charged for the frame's answers.
+    /// The bytes reserved for the frame's answers.
     bytes: usize,
     findings: Option<Box<Findings>>,
 }
@@ -100,7 +101,7 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
         Frames { input: Some(input), pipeline: Pipeline::new(ingress, None) }
     }
 
-    /// Charges answers to `share` until they are read.
+    /// Reserves bytes for answers in `share` until they are read.
     pub(super) fn with_share(mut self, share: Option<Share>) -> Frames<S> {
         self.pipeline.share = share;
         self
@@ -113,11 +114,11 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
 }
 
 impl Pipeline {
-    /// Creates an empty pipeline, which charges answers to `share` until they are read.
+    /// Creates an empty pipeline, which reserves bytes for answers in `share` until they are read.
     pub(super) fn new(ingress: Arc<Ingress>, share: Option<Share>) -> Pipeline {
         let (to, replies) = mpsc::unbounded_channel();
         let (in_flight, answers) = (Vec::new(), VecDeque::new());
-        let (screen, credentials) = (Screen::default(), Credentials::Lasting);
+        let (authorizer, credentials) = (FrameAuthorizer::default(), Credentials::Lasting);
         Pipeline {
             ingress,
             to,
@@ -128,7 +129,7 @@ impl Pipeline {
             unread: 0,
             bytes: 0,
             share,
-            screen,
+            authorizer,
             credentials,
         }
     }
@@ -136,7 +137,7 @@ impl Pipeline {
     /// Applies the caller's rights to the frames.
     pub(super) fn with_access(self, access: Access) -> Pipeline {
         let credentials = access.ended().map_or(Credentials::Lasting, |ended| Credentials::Valid(Box::pin(ended)));
-        Pipeline { screen: Screen::new(access), credentials, ..self }
+        Pipeline { authorizer: FrameAuthorizer::new(access), credentials, ..self }
     }
 
     fn answer(&mut self, reply: Reply) {
@@ -165,11 +166,11 @@ impl Pipeline {
                 self.ingress.refusals().add(error, 1);
             }
         }
-        self.screen.encrypt_sessions(&mut answer);
+        self.authorizer.encrypt_sessions(&mut answer);
         self.answers.push_back(answer);
     }
 
-    /// Answers the commands that the screen has refused, if there are any.
+    /// Answers the commands that the authorizer has refused, if there are any.
     fn refuse(&mut self, tag: u64, shard: u32, others: Vec<v1::PlaceAnswer>) {
         if !others.is_empty() {
             self.queue(v1::FrameAnswer { tag, shard, others, ..v1::FrameAnswer::default() });
@@ -182,8 +183,8 @@ impl Pipeline {
         self.answers.push_back(v1::FrameAnswer { tag, shard, error: Some(error), ..v1::FrameAnswer::default() });
     }
 
-    /// Sets the total charge to `bytes`. Returns false, and changes nothing, if that exceeds the budget.
-    fn set_charge(&mut self, bytes: usize) -> bool {
+    /// Sets the reserved total to `bytes`. Returns false, and changes nothing, if that exceeds the budget.
+    fn set_reserved(&mut self, bytes: usize) -> bool {
         let fits = self.share.as_mut().is_none_or(|share| share.resize(bytes));
         if fits {
             self.bytes = bytes;
@@ -202,14 +203,14 @@ impl FrameHandler for Pipeline {
         self.submitted += 1;
         let (tag, shard) = (std::mem::replace(&mut frame.tag, self.submitted), frame.shard);
         let commands = checks(frame) + frame.operations.len();
-        let findings = match self.screen.inspect(frame) {
+        let findings = match self.authorizer.inspect(frame) {
             Ok(findings) => findings,
             Err(error) => return self.reject(tag, shard, error, commands),
         };
         let refused: Vec<u32> = findings.iter().flat_map(|found| &found.refused).map(|answer| answer.place).collect();
         let bytes = (frame.policies.len() + frame.operations.len() * LIMITS_PER_CHECK) * caps::ANSWER_BYTES
             + findings.as_ref().map_or(0, |findings| findings.bytes());
-        let submitted = if !self.set_charge(self.bytes + bytes) {
+        let submitted = if !self.set_reserved(self.bytes + bytes) {
             Err(self.ingress.failure_to_wire(ShardId(shard), Failure::Overloaded))
         } else if refused.len() >= commands
             && let Some(findings) = findings
@@ -220,7 +221,7 @@ impl FrameHandler for Pipeline {
         } else {
             let from = self.share.as_ref().map(Share::address);
             self.ingress.submit_except(frame, from, &self.to, &refused).inspect_err(|_| {
-                self.set_charge(self.bytes - bytes);
+                self.set_reserved(self.bytes - bytes);
             })
         };
         match submitted {
@@ -251,10 +252,10 @@ impl FrameHandler for Pipeline {
             if let Some(answer) = self.answers.pop_front() {
                 return Poll::Ready(Some(answer));
             }
-            // The consumer is polling again, so it has encoded the previous answers. The server charges the encoded
-            // bytes from here on, so release this stream's charge.
+            // The consumer is polling again, so it has encoded the previous answers. The server reserves the encoded
+            // bytes from here on, so release this stream's bytes.
             let unread = std::mem::take(&mut self.unread);
-            self.set_charge(self.bytes - unread);
+            self.set_reserved(self.bytes - unread);
             if self.in_flight.is_empty() {
                 return Poll::Ready(None);
             }

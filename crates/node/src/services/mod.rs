@@ -7,6 +7,7 @@ pub mod checks;
 mod client_count;
 mod errors;
 mod forward;
+mod frame_authorizer;
 pub mod frames;
 #[cfg(test)]
 mod framing_tests;
@@ -20,7 +21,6 @@ pub mod peer_calls;
 pub mod registry;
 pub mod reports;
 mod routes;
-mod screen;
 #[cfg(test)]
 mod tests;
 mod timeout;

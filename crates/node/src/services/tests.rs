@@ -289,7 +289,7 @@ async fn reading_stops_at_the_limit_of_frames_in_flight() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn answers_are_charged_to_the_memory_budget_until_read() {
+async fn answers_are_reserved_in_the_memory_budget_until_read() {
     let harness = harness().await;
     harness.paused.send_replace(true);
     let key = keys(true).next().unwrap();

@@ -3,7 +3,7 @@
 //! One task builds a snapshot for all streams. Changes in quick succession, such as elections in several shards, are
 //! merged into one update, and a slow stream skips to the latest. A client is sent the policies only if they are newer
 //! than its own: they can make up nearly all of an update, and a failover updates every client and makes many of them
-//! reconnect to another node. A client gets a stand-in for each policy that needs a capability which it lacks.
+//! reconnect to another node. A client gets a placeholder for each policy that needs a capability which it lacks.
 
 use std::collections::BTreeMap;
 use std::pin::Pin;

@@ -173,7 +173,7 @@ impl ControlState {
 
     /// Returns the initial state of a cluster restored from this one: the same policies, shards and secrets on
     /// different nodes, with `replicas` as the target replica count. The caller must set the new cluster ID.
-    pub(crate) fn moved(&self, name: String, nodes: Vec<NodeInfo>, replicas: u32) -> ControlState {
+    pub(crate) fn for_restore(&self, name: String, nodes: Vec<NodeInfo>, replicas: u32) -> ControlState {
         let place = |shard: &ShardInfo| ShardInfo::place(shard.id, shard.arc, &nodes, replicas as usize);
         let shards = self.shards.iter().map(place).collect();
         ControlState {

@@ -113,7 +113,7 @@ fn initial_placement_is_round_robin_and_zone_aware() {
 #[test]
 fn restore_onto_fewer_nodes_keeps_the_target_replica_count() {
     let single_node =
-        sample_state().moved("other".into(), vec![NodeInfo::new(NodeId(1), "a:1".into(), String::new())], 3);
+        sample_state().for_restore("other".into(), vec![NodeInfo::new(NodeId(1), "a:1".into(), String::new())], 3);
     assert_eq!((single_node.replicas, single_node.shards[0].replicas.clone()), (3, vec![NodeId(1)]));
 }
 

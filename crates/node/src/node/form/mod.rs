@@ -4,23 +4,23 @@
 //!             ┌─ a member answers ─────────────────────────────► join it (`rejoin`: in place of the former self)
 //!  survey ────┤
 //!  contacts   └─ all answer, none is a member ─► quiet period ─► agree ─► all initial members agree: the one with
-//!                                                                         the lowest address founds the cluster
+//!                                                                         the lowest address bootstraps it
 //! ```
 //!
 //! A node's *contacts* are its `initial_members`, its `join`, and every member of a cluster that it has ever heard of.
-//! It agrees to found a cluster only while it has accounted for all of them. A member that is on nobody's list makes
-//! itself known by an *announcement*, for which the quiet period leaves time.
+//! It agrees to bootstrap a cluster only while it has accounted for all of them. A member that is on nobody's list
+//! makes itself known by an *announcement*, for which the quiet period leaves time.
 //!
 //! | Module | Purpose |
 //! |---|---|
 //! | `contacts` | the addresses that the node has heard of, and their file |
 //! | `survey` | the conclusion from one round of answers |
-//! | `found` | founding the cluster, with the steps of [`bootstrap`](super::bootstrap) |
+//! | `bootstrap` | creating the cluster, with the steps of [`node::bootstrap`](super::bootstrap) |
 //! | `announce` | the members' announcements |
 
 mod announce;
+mod bootstrap;
 mod contacts;
-mod found;
 mod survey;
 #[cfg(test)]
 mod tests;
@@ -47,7 +47,7 @@ use crate::mutex::locked;
 use crate::settings::FormingSettings;
 use crate::transport::JoinError;
 
-/// The settings and the state with which a node finds or founds its cluster.
+/// The settings and the state with which a node finds or bootstraps its cluster.
 pub(super) struct Forming {
     pub(super) settings: FormingSettings,
     state: Mutex<State>,
@@ -116,7 +116,7 @@ pub(super) async fn run(node: Arc<Node>) {
         return node.fail(failure);
     }
     tokio::spawn(announce::run(Arc::downgrade(&node)));
-    found::finish(&node).await;
+    bootstrap::finish(&node).await;
 }
 
 /// Surveys the contacts and acts on the result until the node is a member, by this or any other means.
@@ -157,7 +157,7 @@ fn report(node: &Node, reason: &Wait) {
     }
 }
 
-/// Surveys the contacts once, and joins or founds a cluster if the answers allow it.
+/// Surveys the contacts once, and joins or bootstraps a cluster if the answers allow it.
 async fn step(node: &Node) -> Result<(), Wait> {
     let (forming, started) = (&node.forming, Instant::now());
     let asked = contacts_of(node);
@@ -174,13 +174,13 @@ async fn step(node: &Node) -> Result<(), Wait> {
     match finding.inspect_err(|_| forming.withdraw_agreement())? {
         Finding::Cluster { id, members } => join(node, id, &members).await,
         Finding::Empty(all) if forming.note_quiet(started, all.iter().map(|one| one.process).collect()) => {
-            found::begin(node, all).await
+            bootstrap::begin(node, all).await
         }
         Finding::Empty(_) => Err(Wait::Quiet),
     }
 }
 
-/// Returns the addresses that the node must account for before it agrees to found a cluster.
+/// Returns the addresses that the node must account for before it agrees to bootstrap a cluster.
 fn contacts_of(node: &Node) -> BTreeSet<String> {
     let mut all: BTreeSet<String> = locked(&node.forming.state).heard.iter().cloned().collect();
     if quorate_core::planted!(HeardMembersIgnored) {
@@ -211,7 +211,7 @@ fn ensure_nothing_heard(node: &Node, asked: &BTreeSet<String>) -> Result<(), Wai
 /// Makes one attempt to join `cluster` through each of its running `members`.
 async fn join(node: &Node, cluster: ClusterId, members: &[Candidate]) -> Result<(), Wait> {
     // Read this after the survey. A node is reserved before any member of its cluster is activated, so a node that is
-    // still unreserved now is not one of the founders.
+    // still unreserved now is not one of the first members.
     match node.member_file() {
         Some(file) if file.identity.cluster != cluster => return Err(Wait::ReservedElsewhere(file.identity.cluster)),
         Some(file) if !file.joined() => return Err(Wait::Activation),

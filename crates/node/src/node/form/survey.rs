@@ -37,11 +37,11 @@ pub(super) enum Wait {
     #[error("waiting for {0} to agree to found the cluster; if this lasts, its log has the reason")]
     Agreement(String),
     #[error("waiting for {0} to found the cluster; if this lasts, its log has the reason")]
-    Founder(String),
+    Coordinator(String),
     #[error("the cluster is being founded; waiting for its first members to activate this node")]
     Activation,
     #[error("cannot found the cluster yet: {0}")]
-    Founding(String),
+    Bootstrap(String),
     #[error("cannot join the cluster yet: {0}")]
     Join(JoinError),
     #[error("{address} is joining cluster {cluster}, but no member of that cluster answers; start them")]
@@ -84,8 +84,8 @@ fn count(problems: &[String]) -> String {
 impl Wait {
     /// Returns whether the wait is unlikely to end unless an operator acts.
     pub(super) fn needs_operator(&self) -> bool {
-        use Wait::{Activation, Agreement, Founder, NotListed, Quiet, Unanswered};
-        !matches!(self, Unanswered(_) | NotListed | Quiet | Agreement(_) | Founder(_) | Activation)
+        use Wait::{Activation, Agreement, Coordinator, NotListed, Quiet, Unanswered};
+        !matches!(self, Unanswered(_) | NotListed | Quiet | Agreement(_) | Coordinator(_) | Activation)
     }
 
     /// Returns the delay before the next survey.

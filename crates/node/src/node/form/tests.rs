@@ -40,13 +40,13 @@ fn has_no_id(net: &Net, machine: &Machine) -> bool {
 }
 
 #[tokio::test(start_paused = true)]
-async fn listed_nodes_found_the_cluster_and_another_joins() {
+async fn listed_nodes_bootstrap_the_cluster_and_another_joins() {
     let (net, machines) = formed(4).await;
     let node = net.node(&machines[3]);
     let state = node.state().unwrap();
     assert_eq!((node.me(), state.members().count()), (Some(NodeId(4)), 4));
     assert_eq!((state.cluster_version, state.shards.len()), (COMMANDS_VERSION, 3));
-    until("the founding is audited", || node.state().unwrap().audit.last_sequence() == 1).await;
+    until("the bootstrap is audited", || node.state().unwrap().audit.last_sequence() == 1).await;
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,7 +137,7 @@ async fn nothing_is_replaced_or_founded_after_a_majority_lost_its_data() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn later_member_must_be_accounted_for_before_a_new_cluster_is_founded() {
+async fn later_member_must_be_accounted_for_before_a_new_cluster_is_bootstrapped() {
     let (net, machines) = formed(4).await;
     let (first, empty) = (net.node(&machines[0]).identity(), [1, 2, 3].map(|number| machine(number, true)));
     for old in &machines[..3] {

@@ -8,7 +8,7 @@
 //! - One task reads the frames, submits them and writes the answers. Answers that are ready together share a write.
 //! - No frame is read while [`caps::FRAMED_UNSENT_BYTES`] of answers are unsent. A client that stays in that state
 //!   fails the keepalive.
-//! - The buffers are charged to the caller's memory budget.
+//! - The buffers are reserved in the caller's memory budget.
 
 #[cfg(test)]
 mod tests;
@@ -78,7 +78,7 @@ where
     };
     tracing::debug!(%from, %reason, "closing a framed connection");
     framed.send_close(&reason.to_string());
-    // The buffers are no longer charged, so do not wait for a client that is not reading.
+    // The buffers are no longer reserved, so do not wait for a client that is not reading.
     let _ = poll_fn(|cx| Poll::Ready(framed.poll_flush(cx))).await;
 }
 
@@ -129,7 +129,7 @@ where
 /// The state of a connection after its handshake.
 struct OpenConnection {
     handler: Box<dyn FrameHandler>,
-    /// The charge for the connection's buffers.
+    /// The bytes reserved for the connection's buffers.
     buffers: Share,
     /// Resolves when the connection's certificate is no longer accepted.
     ended: BoxFuture<'static, Status>,
@@ -137,7 +137,7 @@ struct OpenConnection {
     refusals_woken: WakeFlag,
     /// The reason why no more frames are read, once there is one. Those accepted before are still answered.
     input_end: Option<Result<(), CloseReason>>,
-    /// The body of the handshake's response, which holds the charge for an open call.
+    /// The body of the handshake's response, which holds the bytes reserved for an open call.
     _call: Body,
 }
 
@@ -151,7 +151,7 @@ impl OpenConnection {
             let input = self.poll_frames(framed, cx);
             let answers = self.poll_answers(framed, cx);
             self.poll_refusals(cx);
-            memory_budget::charge(&mut self.buffers, framed.buffer_bytes())?;
+            memory_budget::reserve(&mut self.buffers, framed.buffer_bytes())?;
             ready!(framed.poll_flush(cx))?;
             if answers == Poll::Ready(Answers::AllQueued)
                 && let Some(end) = self.input_end.take()

@@ -150,7 +150,7 @@ async fn client_that_reads_late_gets_backpressure_and_then_every_answer() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn silent_client_is_disconnected_and_its_charge_released() {
+async fn silent_client_is_disconnected_and_its_bytes_released() {
     let ((mut server, mut client), start) = (Server::connected().await, Instant::now());
     assert!(timeout(10 * caps::KEEPALIVE_INTERVAL, next_tag(&mut client)).await.is_err(), "pongs keep it open");
     let silent_since = start.elapsed();

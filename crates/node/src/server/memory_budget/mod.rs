@@ -1,19 +1,19 @@
 //! A memory budget for remote callers. It covers open calls, partially received messages, and unsent responses.
 //!
 //! A request is buffered until it is complete, and a response until it has been sent. In both cases the remote side
-//! controls how long that takes. These bytes, and a fixed amount per open call, are therefore charged to a budget that
-//! is [limited per address](PerAddressBudget). Calls from nodes and operators use a [reserved
+//! controls how long that takes. These bytes, and a fixed amount per open call, are therefore reserved in a budget that
+//! is [limited per address](PerAddressBudget). Calls from nodes and operators use a [privileged
 //! budget](caps::CALL_BUDGET_BYTES), which clients cannot exhaust.
 //!
 //! A unary request is held here until its body ends, so that a slow sender cannot keep a decoded message in memory. In
-//! a streaming call, tonic keeps a buffer the size of the longest message in each direction, so that size stays charged
-//! until the call ends. For a topology stream, that is the size of all policies. One address thus has budget for about
-//! 500 clients of a cluster with 200 policies of the maximum size.
+//! a streaming call, tonic keeps a buffer the size of the longest message in each direction, so that size stays
+//! reserved until the call ends. For a topology stream, that is the size of all policies. One address thus has budget
+//! for about 500 clients of a cluster with 200 policies of the maximum size.
 //!
 //! ```text
 //!  HTTP/2 ─► request bytes ─► this layer: complete? ─► tonic decodes ─► the service
-//!    ▲                          └─ not yet: charged to the sender's share    │
-//!    └─ response bytes ◄── this layer: charged to the same share until sent ◄┘
+//!    ▲                          └─ not yet: reserved in the sender's share   │
+//!    └─ response bytes ◄── this layer: reserved in that share until sent ◄───┘
 //! ```
 
 use std::collections::VecDeque;
@@ -48,11 +48,11 @@ const STREAMING_PATHS: [&str; 5] = [
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
-/// The methods between nodes that queue extra response data inside the node, and so have a higher base charge.
+/// The methods between nodes that queue extra response data inside the node, and so reserve more bytes.
 const PEER_PATHS: [&str; 2] = ["/quorate.v1.Peer/Exchange", "/quorate.v1.Peer/FetchSnapshot"];
-/// Path prefixes of the calls from nodes, operators and health checkers, which use the reserved budget. So do client
+/// Path prefixes of the calls from nodes, operators and health checkers, which use the privileged budget. So do client
 /// calls that a node makes, marked with [`NODE`].
-const RESERVED_PATHS: [&str; 6] = [
+const PRIVILEGED_PATHS: [&str; 6] = [
     "/quorate.v1.Peer/",
     "/quorate.v1.Admin/",
     "/quorate.v1.Versions/",
@@ -66,23 +66,23 @@ const PREFIX_BYTES: usize = 5;
 /// size.
 const CHUNK_BYTES: usize = 16 << 10;
 
-/// A tower service that charges the requests and responses of the inner service to a memory budget.
+/// A tower service that reserves bytes for the requests and responses of the inner service in a memory budget.
 #[derive(Clone)]
 pub(super) struct MemoryBudget<S> {
     services: S,
     common: PerAddressBudget,
-    reserved: PerAddressBudget,
-    /// Decides who may use the reserved budget and slots. If `None`, anyone who claims them may.
+    privileged: PerAddressBudget,
+    /// Decides who may use the privileged budget and the reserved slots. If `None`, anyone who claims them may.
     privileges: Option<Arc<dyn Authorizer>>,
 }
 
 impl<S> MemoryBudget<S> {
-    /// Wraps `services`. Calls from nodes and operators are charged to `reserved`, and all others to `common`.
-    pub(super) fn new(services: S, common: PerAddressBudget, reserved: PerAddressBudget) -> MemoryBudget<S> {
-        MemoryBudget { services, common, reserved, privileges: None }
+    /// Wraps `services`. Calls from nodes and operators use `privileged`, and all others `common`.
+    pub(super) fn new(services: S, common: PerAddressBudget, privileged: PerAddressBudget) -> MemoryBudget<S> {
+        MemoryBudget { services, common, privileged, privileges: None }
     }
 
-    /// Grants reserved capacity only to the callers that `authorizer` finds privileged.
+    /// Grants the privileged budget only to the callers that `authorizer` finds privileged.
     pub(super) fn with_privileges_from(self, authorizer: Option<Arc<dyn Authorizer>>) -> MemoryBudget<S> {
         MemoryBudget { privileges: authorizer, ..self }
     }
@@ -103,16 +103,17 @@ where
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
         let path = request.uri().path();
-        let min_charge = if PEER_PATHS.contains(&path) { caps::PEER_CALL_BYTES } else { caps::CALL_BYTES };
+        let min_bytes = if PEER_PATHS.contains(&path) { caps::PEER_CALL_BYTES } else { caps::CALL_BYTES };
         let is_stream = STREAMING_PATHS.contains(&path);
-        let claims_reserved =
-            RESERVED_PATHS.iter().any(|reserved| path.starts_with(reserved)) || request.headers().contains_key(NODE);
-        let is_reserved = claims_reserved && self.privileges.as_ref().is_none_or(|only| only.is_privileged(&request));
+        let claims_privilege =
+            PRIVILEGED_PATHS.iter().any(|prefix| path.starts_with(prefix)) || request.headers().contains_key(NODE);
+        let is_privileged =
+            claims_privilege && self.privileges.as_ref().is_none_or(|only| only.is_privileged(&request));
         let (from, budget) =
-            (remote_address(request.extensions()), if is_reserved { &self.reserved } else { &self.common });
+            (remote_address(request.extensions()), if is_privileged { &self.privileged } else { &self.common });
         let mut share = budget.empty_share(from);
-        let slot_permits = request.extensions().get::<Caller>().is_none_or(|caller| caller.may_call(is_reserved));
-        let taken = if slot_permits { charge(&mut share, min_charge) } else { Err(connection_limit_reached()) };
+        let slot_permits = request.extensions().get::<Caller>().is_none_or(|caller| caller.may_call(is_privileged));
+        let taken = if slot_permits { reserve(&mut share, min_bytes) } else { Err(connection_limit_reached()) };
         if let Err(refused) = taken {
             let caller = request.extensions().get::<Caller>().cloned();
             return async move {
@@ -126,7 +127,7 @@ where
             .boxed();
         }
         request.extensions_mut().insert(budget.clone());
-        let call = Arc::new(Mutex::new(CallCharge { share, min_charge, unsent: 0 }));
+        let call = Arc::new(Mutex::new(CallBytes { share, min_bytes, unsent: 0 }));
         let share = budget.empty_share(from);
         let response = self.services.call(request.map(|body| match is_stream {
             true => Body::new(StreamingBody { body, message: MessageProgress::default(), longest: 0, share }),
@@ -136,8 +137,8 @@ where
     }
 }
 
-/// Returns an empty share of the caller's memory budget, to which a handler can charge pending responses. Returns
-/// `None` if the request did not pass through [`MemoryBudget`].
+/// Returns an empty share of the caller's memory budget, in which a handler can reserve bytes for its responses.
+/// Returns `None` if the request did not pass through [`MemoryBudget`].
 pub(crate) fn share(call: &Extensions) -> Option<Share> {
     call.get::<PerAddressBudget>().map(|budget| budget.empty_share(remote_address(call)))
 }
@@ -155,7 +156,7 @@ fn connection_limit_reached() -> Status {
 }
 
 /// Resizes `share` to `bytes`, or fails if that exceeds the budget.
-pub(super) fn charge(share: &mut Share, bytes: usize) -> Result<(), Status> {
+pub(super) fn reserve(share: &mut Share, bytes: usize) -> Result<(), Status> {
     let refused = || {
         Status::resource_exhausted(
             "call refused: open calls, partial requests and unread responses have exhausted the per-address memory \
@@ -165,22 +166,22 @@ pub(super) fn charge(share: &mut Share, bytes: usize) -> Result<(), Status> {
     share.resize(bytes).then_some(()).ok_or_else(refused)
 }
 
-/// The memory charged for one call, until its whole response has been sent.
+/// The bytes reserved for one call, until its whole response has been sent.
 #[derive(Debug)]
-struct CallCharge {
+struct CallBytes {
     share: Share,
-    /// The minimum charge: the base charge, or the size of the longest response message if that is larger, because
-    /// tonic keeps its buffer until the response ends.
-    min_charge: usize,
+    /// The fewest bytes to reserve: the base size, or the size of the longest response message if that is larger,
+    /// because tonic keeps its buffer until the response ends.
+    min_bytes: usize,
     /// The number of response bytes that have not been sent yet.
     unsent: usize,
 }
 
-impl CallCharge {
-    /// Charges `bytes` more bytes of response, or fails if they exceed the budget.
-    fn charge_response(&mut self, bytes: usize) -> Result<(), Status> {
-        self.min_charge = self.min_charge.max(bytes);
-        charge(&mut self.share, self.min_charge.max(self.unsent + bytes))?;
+impl CallBytes {
+    /// Reserves `bytes` more bytes of response, or fails if they exceed the budget.
+    fn reserve_response(&mut self, bytes: usize) -> Result<(), Status> {
+        self.min_bytes = self.min_bytes.max(bytes);
+        reserve(&mut self.share, self.min_bytes.max(self.unsent + bytes))?;
         self.unsent += bytes;
         Ok(())
     }
@@ -188,14 +189,14 @@ impl CallCharge {
     /// Releases `bytes` bytes of response that have been sent.
     fn release_sent(&mut self, bytes: usize) {
         self.unsent -= bytes;
-        self.share.resize(self.min_charge.max(self.unsent));
+        self.share.resize(self.min_bytes.max(self.unsent));
     }
 }
 
-/// Response bytes that stay charged until they are dropped: after they are sent, or when the connection closes.
+/// Response bytes that stay reserved until they are dropped: after they are sent, or when the connection closes.
 struct UnsentBytes {
     bytes: Bytes,
-    call: Arc<Mutex<CallCharge>>,
+    call: Arc<Mutex<CallBytes>>,
 }
 
 impl AsRef<[u8]> for UnsentBytes {
@@ -210,11 +211,11 @@ impl Drop for UnsentBytes {
     }
 }
 
-/// Returns `bytes` as a charged data frame. If they exceed the budget, returns trailers that end the response with an
-/// error.
-fn charge_response(call: &Arc<Mutex<CallCharge>>, bytes: Bytes) -> Result<Frame<Bytes>, Status> {
-    let charged = locked(call).charge_response(bytes.len());
-    if let Err(refused) = charged {
+/// Returns `bytes` as a data frame, and reserves them. If they exceed the budget, returns trailers that end the
+/// response with an error.
+fn reserve_response(call: &Arc<Mutex<CallBytes>>, bytes: Bytes) -> Result<Frame<Bytes>, Status> {
+    let reserved = locked(call).reserve_response(bytes.len());
+    if let Err(refused) = reserved {
         let mut end = HeaderMap::new();
         refused.add_header(&mut end)?;
         return Ok(Frame::trailers(end));
@@ -222,10 +223,10 @@ fn charge_response(call: &Arc<Mutex<CallCharge>>, bytes: Bytes) -> Result<Frame<
     Ok(Frame::data(Bytes::from_owner(UnsentBytes { bytes, call: Arc::clone(call) })))
 }
 
-/// A response body that charges its frames to the call. Dropping it ends the call.
+/// A response body that reserves bytes for its frames. Dropping it ends the call.
 struct ResponseBody {
     body: Body,
-    call: Arc<Mutex<CallCharge>>,
+    call: Arc<Mutex<CallBytes>>,
 }
 
 impl HttpBody for ResponseBody {
@@ -236,7 +237,7 @@ impl HttpBody for ResponseBody {
         let this = &mut *self;
         let frame = task::ready!(Pin::new(&mut this.body).poll_frame(context)?);
         Poll::Ready(frame.map(|frame| match frame.into_data() {
-            Ok(bytes) => charge_response(&this.call, bytes),
+            Ok(bytes) => reserve_response(&this.call, bytes),
             Err(end) => Ok(end),
         }))
     }
@@ -250,7 +251,7 @@ impl HttpBody for ResponseBody {
     }
 }
 
-/// The body of a unary request. It is buffered in full, and charged, before any of it is passed on.
+/// The body of a unary request. It is buffered in full, with its bytes reserved, before any of it is passed on.
 struct UnaryBody {
     body: Body,
     chunks: VecDeque<Vec<u8>>,
@@ -261,7 +262,7 @@ struct UnaryBody {
 
 impl UnaryBody {
     /// Buffers `data`, merging small frames. Stored separately, they could take a hundred times the memory that is
-    /// charged for them.
+    /// reserved for them.
     fn buffer(&mut self, data: &[u8]) {
         match self.chunks.back_mut() {
             Some(last) if last.len() + data.len() <= CHUNK_BYTES => last.extend_from_slice(data),
@@ -287,7 +288,7 @@ impl HttpBody for UnaryBody {
                             format!("the request is too long: the limit is {} bytes", caps::MAX_MESSAGE_BYTES);
                         return Poll::Ready(Some(Err(Status::out_of_range(message))));
                     }
-                    charge(&mut this.share, this.received)?;
+                    reserve(&mut this.share, this.received)?;
                     this.buffer(data);
                 }
                 None => this.is_complete = true,
@@ -297,7 +298,7 @@ impl HttpBody for UnaryBody {
     }
 }
 
-/// The body of a streaming request. Frames are passed on at once, and the longest partial message is charged.
+/// The body of a streaming request. Frames are passed on at once, and the longest partial message is reserved.
 struct StreamingBody {
     body: Body,
     message: MessageProgress,
@@ -316,7 +317,7 @@ impl HttpBody for StreamingBody {
         if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
             this.message.advance(data);
             this.longest = this.longest.max(this.message.received);
-            charge(&mut this.share, this.longest)?;
+            reserve(&mut this.share, this.longest)?;
         }
         Poll::Ready(frame.map(Ok))
     }

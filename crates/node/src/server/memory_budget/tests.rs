@@ -1,4 +1,4 @@
-//! Tests of the charges for calls and for partially received messages.
+//! Tests of the bytes reserved for calls and for partially received messages.
 
 use std::convert::Infallible;
 use std::future::{poll_fn, ready};
@@ -18,7 +18,7 @@ impl HttpBody for Trickle {
 }
 
 #[tokio::test]
-async fn open_calls_are_charged_their_base_size() {
+async fn open_calls_reserve_their_base_size() {
     let open_at_once = async |path: &str| {
         // The body must not be empty, or the response would be complete at once.
         let response = |_: Request<Body>| ready(Ok::<_, Infallible>(Response::new(Body::new(Trickle(vec![0])))));
@@ -40,8 +40,8 @@ async fn open_calls_are_charged_their_base_size() {
 #[tokio::test]
 async fn nodes_and_operators_are_served_when_the_client_budget_is_exhausted() {
     let response = |_: Request<Body>| ready(Ok::<_, Infallible>(Response::new(Body::empty())));
-    let (taken, reserved) = (PerAddressBudget::new(0), PerAddressBudget::new(4 * caps::PEER_CALL_BYTES));
-    let mut service = MemoryBudget::new(tower::service_fn(response), taken, reserved);
+    let (taken, privileged) = (PerAddressBudget::new(0), PerAddressBudget::new(4 * caps::PEER_CALL_BYTES));
+    let mut service = MemoryBudget::new(tower::service_fn(response), taken, privileged);
     let mut is_served = async |call: http::request::Builder| {
         let response = service.call(call.body(Body::empty()).unwrap()).await.unwrap();
         !response.headers().contains_key("grpc-status")

@@ -5,12 +5,12 @@
 //! timeout, and responses name the nodes that were unreachable.
 
 pub(crate) mod audit;
+mod backup;
 pub(crate) mod change;
 mod cluster;
 mod history;
 pub(crate) mod members;
 pub(super) mod replies;
-mod save;
 mod security;
 #[cfg(test)]
 mod security_tests;
@@ -281,7 +281,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         Ok(self.respond(v1::LeaderTransferResponse {}))
     }
 
-    type SnapshotSaveStream = save::BackupStream;
+    type SnapshotSaveStream = backup::BackupStream;
 
     async fn snapshot_save(
         &self,
@@ -298,6 +298,6 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         })?;
         // The entry comes first, so that no part of a backup leaves unrecorded, and the backup includes it.
         audit::record(&self.cluster, self.entry(&request, Action::BackupSave, String::new(), String::new())).await;
-        Ok(self.respond(save::save(Arc::clone(&self.cluster), timeout, slot)))
+        Ok(self.respond(backup::save(Arc::clone(&self.cluster), timeout, slot)))
     }
 }

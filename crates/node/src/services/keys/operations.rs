@@ -10,7 +10,7 @@ use quorate_proto::v1;
 use tonic::Status;
 
 use super::check_key;
-use crate::auth::{Action, Operation};
+use crate::auth::{Action, Permission};
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
 use crate::services::forward::{Call, Outgoing, RetrySafety, check_units, policy_named, require_upgrade};
@@ -25,7 +25,7 @@ pub(super) enum PermitChange {
 impl<C: Cluster> Call<C> {
     pub(super) async fn adjust(mut self, request: v1::AdjustRequest) -> Result<v1::AdjustResponse, Status> {
         let v1::AdjustRequest { policy: name, key, units } = request;
-        self.access.permit(if units < 0 { Operation::GiveBack } else { Operation::Charge }, &name)?;
+        self.access.permit(if units < 0 { Permission::GiveBack } else { Permission::Charge }, &name)?;
         check_key(&key)?;
         check_units(units)?;
         self.validated(|state| require_upgrade(state, "adjustments").and(policy_named(state, &name).map(drop))).await?;
@@ -37,7 +37,7 @@ impl<C: Cluster> Call<C> {
 
     pub(super) async fn reset(mut self, request: v1::ResetRequest) -> Result<v1::ResetResponse, Status> {
         let v1::ResetRequest { policy: name, key } = request;
-        self.access.permit(Operation::Reset, &name)?;
+        self.access.permit(Permission::Reset, &name)?;
         check_key(&key)?;
         let policy = self.validated(|state| Ok(policy_named(state, &name)?.0.id)).await?;
         let mut packer = FramePacker::default();
@@ -62,13 +62,13 @@ impl<C: Cluster> Call<C> {
         if !(1..=max).contains(&count) {
             return Err(Status::invalid_argument(format!("the request has {count} permits; send 1 to {max}")));
         }
-        let operation = match change {
-            PermitChange::Renew => Operation::Renew,
-            PermitChange::Release => Operation::Refund,
+        let permission = match change {
+            PermitChange::Renew => Permission::Renew,
+            PermitChange::Release => Permission::Refund,
         };
         let mut packed = Vec::new();
         for permit in &request.permits {
-            self.access.permit(operation, &permit.policy)?;
+            self.access.permit(permission, &permit.policy)?;
             let policy = self.validated(|state| concurrency_policy(state, &permit.policy)).await?;
             let (receipt, cost) = self.read_permit(permit)?;
             let charges = [ChargeRef { policy, key: permit.key.as_bytes(), cost, mark: None }];

@@ -10,7 +10,7 @@ use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
 use super::{check_key, optional_policy};
-use crate::auth::{Action, Operation};
+use crate::auth::{Action, Permission};
 use crate::caps;
 use crate::control::{ControlState, ShardInfo};
 use crate::services::admin::Cluster;
@@ -66,7 +66,7 @@ impl<C: Cluster> Call<C> {
         }
         let mut seen = BTreeSet::new();
         for wire in overrides {
-            self.access.permit(Operation::Override, &wire.policy)?;
+            self.access.permit(Permission::Override, &wire.policy)?;
             check_key(&wire.key)?;
             if !seen.insert((&wire.policy, &wire.key)) {
                 return Err(invalid(wire, "it appears twice in the request; keep one"));

@@ -17,7 +17,7 @@ use super::plan::{NO_POLICY, Plan, PlanKind, PlannedLimit, decided, name_missing
 use super::records::{KEYED_SCOPE_TTL, Scope};
 use super::response::{is_replayed, merge, us};
 use super::{Answered, handle};
-use crate::auth::{Action, Operation, give_back_detail};
+use crate::auth::{Action, Permission, give_back_detail};
 use crate::caps;
 use crate::random::Random;
 use crate::services::admin::Cluster;
@@ -29,12 +29,12 @@ impl<C: Cluster> Call<C> {
         mut request: v1::LimitsCheckRequest,
         random: Arc<dyn Random>,
     ) -> Answered<v1::LimitsCheckResponse> {
-        let operation = if request.peek { Operation::Peek } else { Operation::Check };
+        let permission = if request.peek { Permission::Peek } else { Permission::Check };
         request.limits = normalize(take(&mut request.limits))?;
         let key = self.key_record(&take(&mut request.idempotency_key), "Check", &request)?;
         let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
         let key = key.filter(|_| !request.peek);
-        let mut plan = self.plan(operation, &request.limits, PlanKind::Check { max_delay }, key).await?;
+        let mut plan = self.plan(permission, &request.limits, PlanKind::Check { max_delay }, key).await?;
         // A part of a check on several shards can be rolled back while its scope lasts, and its handle may be issued
         // that late.
         let scope_ttl = (plan.parts.len() > 1).then(|| key.map_or(caps::STEP_RECORD_GRACE, |_| KEYED_SCOPE_TTL));
@@ -81,7 +81,7 @@ impl<C: Cluster> Call<C> {
         }
         let (key, ttl) =
             (self.key_record(&take(&mut request.idempotency_key), "Reserve", &request)?, Micros(ttl_us as i64));
-        let plan = self.plan(Operation::Reserve, &request.limits, PlanKind::Reserve { ttl }, key).await?;
+        let plan = self.plan(Permission::Reserve, &request.limits, PlanKind::Reserve { ttl }, key).await?;
         let plan = Plan { correctable_for: Some(ttl), ..plan };
         let [part] = &plan.parts[..] else {
             return Err(Status::invalid_argument(
@@ -102,7 +102,7 @@ impl<C: Cluster> Call<C> {
     ) -> Answered<v1::LimitsAdjustResponse> {
         let record = self.key_record(&take(&mut request.idempotency_key), "Adjust", &request)?;
         let v1::LimitsAdjustRequest { policy: name, key, units, .. } = &request;
-        self.access.permit(if *units < 0 { Operation::GiveBack } else { Operation::Charge }, name)?;
+        self.access.permit(if *units < 0 { Permission::GiveBack } else { Permission::Charge }, name)?;
         normalize(vec![v1::CallerLimit { policy: name.clone(), key: key.clone(), cost: None, limit: None }])?;
         check_units(*units)?;
         let missing_policy = self.find_policies([name.as_str()].into_iter(), record).await?;

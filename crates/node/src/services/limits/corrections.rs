@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::records::{CORRECTION, Scope, Step};
 use super::{Answered, handle, require_service};
-use crate::auth::Operation;
+use crate::auth::Permission;
 use crate::caps;
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
@@ -23,7 +23,7 @@ const RELEASE: &str = "release";
 
 impl<C: Cluster> Call<C> {
     pub(super) async fn refund(mut self, mut request: v1::HandleRequest) -> Answered<v1::CorrectionResponse> {
-        let contents = self.open(&request.handle, &[Kind::Check, Kind::Reservation], Operation::Refund).await?;
+        let contents = self.open(&request.handle, &[Kind::Check, Kind::Reservation], Permission::Refund).await?;
         self.claim_key(&take(&mut request.idempotency_key), "Refund", &request).await?;
         let refunds = contents.grants.iter().map(|grant| {
             let command = match contents.kind() {
@@ -40,7 +40,7 @@ impl<C: Cluster> Call<C> {
     }
 
     pub(super) async fn settle(mut self, mut request: v1::SettleRequest) -> Answered<v1::CorrectionResponse> {
-        let contents = self.open(&request.handle, &[Kind::Reservation], Operation::Settle).await?;
+        let contents = self.open(&request.handle, &[Kind::Reservation], Permission::Settle).await?;
         let (amounts, limits) = (request.actual.len(), contents.limits as usize);
         if amounts != 1 && amounts != limits {
             let problem =
@@ -73,7 +73,7 @@ impl<C: Cluster> Call<C> {
     }
 
     pub(super) async fn renew(mut self, mut request: v1::HandleRequest) -> Answered<v1::RenewResponse> {
-        let contents = self.open(&request.handle, &[Kind::Permit], Operation::Renew).await?;
+        let contents = self.open(&request.handle, &[Kind::Permit], Permission::Renew).await?;
         let scope = self.claim_key(&take(&mut request.idempotency_key), "Renew", &request).await?;
         let renewals = contents.grants.iter().map(|grant| {
             let record = scope.map(|scope| scope.record(Step::Execute, 0, shard(grant)));
@@ -88,7 +88,7 @@ impl<C: Cluster> Call<C> {
     }
 
     pub(super) async fn release(mut self, mut request: v1::HandleRequest) -> Answered<v1::ReleaseResponse> {
-        let mut contents = self.open(&request.handle, &[Kind::Permit], Operation::Refund).await?;
+        let mut contents = self.open(&request.handle, &[Kind::Permit], Permission::Refund).await?;
         self.claim_key(&take(&mut request.idempotency_key), "Release", &request).await?;
         // A permit is found by its receipt, so releasing it twice is harmless. Under another algorithm it would not be.
         let is_permit = |charge: &v1::HashedCharge| {
@@ -119,9 +119,9 @@ impl<C: Cluster> Call<C> {
         }
     }
 
-    /// Opens a handle of one of `kinds`, and authorizes `operation` under its policies.
-    async fn open(&mut self, text: &str, kinds: &[Kind], operation: Operation) -> Result<v1::HandleContents, Status> {
-        self.access.permit_operation(operation)?;
+    /// Opens a handle of one of `kinds`, and requires `permission` under its policies.
+    async fn open(&mut self, text: &str, kinds: &[Kind], permission: Permission) -> Result<v1::HandleContents, Status> {
+        self.access.require(permission)?;
         self.validated(require_service).await?;
         let contents = handle::open(&self.state, self.access.name(), text, kinds, self.now())?;
         let charges = contents.grants.iter().flat_map(|grant| &grant.charges);

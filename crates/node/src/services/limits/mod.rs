@@ -28,7 +28,7 @@ pub(crate) use self::records::correction_id;
 use super::admin::Cluster;
 use super::forward::{Call, Forwarder, errors, require_upgrade};
 use super::keys::Keys;
-use crate::auth::{Access, Operation};
+use crate::auth::{Access, Permission};
 use crate::control::ControlState;
 use crate::random::Random;
 
@@ -101,8 +101,8 @@ impl<C: Cluster> limits_server::Limits for Limits<C> {
         let access = Access::of(request.extensions());
         Ok(Response::new(v1::AuthenticateResponse {
             principal: if access.is_authenticated() { access.name().to_owned() } else { String::new() },
-            may_check: access.may(Operation::Check),
-            may_peek: access.may(Operation::Peek),
+            may_check: access.may(Permission::Check),
+            may_peek: access.may(Permission::Peek),
             policies: access.patterns(),
         }))
     }

@@ -10,7 +10,7 @@ use quorate_proto::v1;
 use tonic::{Code, Status};
 
 use super::require_service;
-use crate::auth::Operation;
+use crate::auth::Permission;
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
 use crate::services::forward::errors::charged;
@@ -113,16 +113,16 @@ pub(super) fn normalize(limits: Vec<v1::CallerLimit>) -> Result<Vec<v1::CallerLi
 }
 
 impl<C: Cluster> Call<C> {
-    /// Authorizes `operation` on `limits`, which [`normalize`] has returned, and finds their policies and shards. `key`
+    /// Requires `permission` for `limits`, which [`normalize`] has returned, and finds their policies and shards. `key`
     /// is the call's idempotency key.
     pub(super) async fn plan(
         &mut self,
-        operation: Operation,
+        permission: Permission,
         limits: &[v1::CallerLimit],
         kind: PlanKind,
         key: Option<IdempotencyKey>,
     ) -> Result<Plan, Status> {
-        limits.iter().try_for_each(|limit| self.access.permit(operation, &limit.policy))?;
+        limits.iter().try_for_each(|limit| self.access.permit(permission, &limit.policy))?;
         let missing_policy = self.find_policies(limits.iter().map(|limit| limit.policy.as_str()), key).await?;
         let mut parts: Vec<Part> = Vec::new();
         for (order, limit) in limits.iter().enumerate() {

@@ -1,8 +1,8 @@
-//! Founds the cluster of the initial members, in two parts.
+//! Bootstraps the cluster of the initial members, in two parts.
 //!
 //! The initial member with the lowest address reserves all of them, and activates itself. From then on the cluster
 //! exists, and any active member can finish the work: activate the others and commit the genesis command. So the
-//! cluster forms even if its founder, or another minority, loses its data directory in between.
+//! cluster forms even if that coordinator, or another minority, loses its data directory in between.
 
 use std::sync::Arc;
 
@@ -27,7 +27,7 @@ use crate::services::admin::audit::record;
 use crate::services::admin::change::propose;
 
 fn not_yet(problem: impl ToString) -> Wait {
-    Wait::Founding(problem.to_string())
+    Wait::Bootstrap(problem.to_string())
 }
 
 fn spec_of(node: &Node) -> Result<ClusterSpec, Wait> {
@@ -41,12 +41,12 @@ fn spec_of(node: &Node) -> Result<ClusterSpec, Wait> {
     parse_spec(request).map_err(not_yet)
 }
 
-/// Reserves all initial members and activates this node, if it is the founder and all of them agree. `contacts` are the
-/// answers of the survey that ended this node's quiet period.
+/// Reserves all initial members and activates this node, if it is the coordinator and all of them agree. `contacts` are
+/// the answers of the survey that ended this node's quiet period.
 pub(super) async fn begin(node: &Node, mut contacts: Vec<Candidate>) -> Result<(), Wait> {
     let spec = spec_of(node)?;
-    if let Some(founder) = spec.nodes.iter().min().filter(|founder| **founder != node.advertise()) {
-        return Err(Wait::Founder(founder.clone()));
+    if let Some(coordinator) = spec.nodes.iter().min().filter(|coordinator| **coordinator != node.advertise()) {
+        return Err(Wait::Coordinator(coordinator.clone()));
     }
     contacts.retain(|one| spec.nodes.contains(&one.address));
     let agrees = |one: &&Candidate| one.address == node.advertise() || one.forming.as_ref().is_some_and(|it| it.agrees);
@@ -60,7 +60,7 @@ pub(super) async fn begin(node: &Node, mut contacts: Vec<Candidate>) -> Result<(
 }
 
 /// Repeats the remaining steps until this member has the cluster's state. Returns at once unless the node is one of the
-/// founders that its settings name.
+/// initial members that its settings name.
 pub(super) async fn finish(node: &Arc<Node>) {
     let (Some(member), Ok(spec)) = (node.member(), spec_of(node)) else { return };
     let file = member.member_file();
@@ -68,9 +68,9 @@ pub(super) async fn finish(node: &Arc<Node>) {
         return;
     }
     let (mut states, mut proposed) = (member.watch_state(), None);
-    // The founder goes first. The others step in only if it fails.
-    let is_founder = spec.nodes.iter().min() == Some(&node.advertise());
-    let mut delay = if is_founder { caps::ADMIN_RETRY_DELAY } else { caps::FORM_TAKEOVER_DELAY };
+    // The coordinator goes first. The others step in only if it fails.
+    let is_coordinator = spec.nodes.iter().min() == Some(&node.advertise());
+    let mut delay = if is_coordinator { caps::ADMIN_RETRY_DELAY } else { caps::FORM_TAKEOVER_DELAY };
     while timeout(delay, states.wait_for(|state| state.is_initialized())).await.is_err() {
         delay = caps::FORM_SURVEY_INTERVAL;
         if let Err(reason) = initialize(node, &spec, file, &mut proposed).await {
@@ -86,26 +86,26 @@ pub(super) async fn finish(node: &Arc<Node>) {
     }
 }
 
-/// Activates the founders that are only reserved, and proposes the genesis command, which it keeps in `proposed`.
+/// Activates the members that are only reserved, and proposes the genesis command, which it keeps in `proposed`.
 async fn initialize(
     node: &Node,
     spec: &ClusterSpec,
     own: &MemberFile,
     proposed: &mut Option<Genesis>,
 ) -> Result<(), Wait> {
-    let (cluster, founders) = (own.identity.cluster, all_answered(ask(node, &own.members).await)?);
-    if let Some(other) = founders.iter().find(|one| one.began && one.cluster != Some(cluster)) {
+    let (cluster, members) = (own.identity.cluster, all_answered(ask(node, &own.members).await)?);
+    if let Some(other) = members.iter().find(|one| one.began && one.cluster != Some(cluster)) {
         return Err(Wait::TwoClusters(node.advertise(), other.address.clone()));
     }
-    // A founder without a reservation has lost its data. Its ID stays in the cluster until the node is replaced.
-    let reserved = (1..).zip(&founders).filter(|(_, one)| one.cluster.is_some() && !one.began && !one.joined);
-    let activations = reserved.map(|(id, founder)| async move {
+    // A member without a reservation has lost its data. Its ID stays in the cluster until the node is replaced.
+    let reserved = (1..).zip(&members).filter(|(_, one)| one.cluster.is_some() && !one.began && !one.joined);
+    let activations = reserved.map(|(id, member)| async move {
         let file = MemberFile { identity: Identity { cluster, node: NodeId(id) }, began: false, ..own.clone() };
-        assign(node, &file, founder, true).await
+        assign(node, &file, member, true).await
     });
     join_all(activations).await.into_iter().collect::<Result<(), _>>().map_err(not_yet)?;
     let genesis =
-        proposed.get_or_insert_with(|| genesis(node, spec, cluster, own.cluster_name.clone(), &own.members, &founders));
+        proposed.get_or_insert_with(|| genesis(node, spec, cluster, own.cluster_name.clone(), &own.members, &members));
     // The caller retries until the state arrives, and the readiness probe says that it is missing.
     let reply = propose(node, &ControlCommand::Genesis(genesis.clone())).await;
     tracing::debug!(?reply, "proposed the genesis command");

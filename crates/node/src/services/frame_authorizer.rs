@@ -13,13 +13,13 @@ use quorate_proto::v1::operation::Operation as WireOperation;
 use quorate_proto::v1::{self, ErrorCode, place_answer};
 use tonic::Status;
 
-use crate::auth::{Access, Action, Operation, SessionCipher, give_back_detail};
+use crate::auth::{Access, Action, Permission, SessionCipher, give_back_detail};
 use crate::control::ControlState;
 use crate::sequencer::Failure;
 
 /// The rights of one stream's caller.
 #[derive(Debug, Default)]
-pub(super) struct Screen {
+pub(super) struct FrameAuthorizer {
     access: Access,
     /// `None` until the first frame, and for callers whose session IDs are not encrypted.
     cipher: Option<SessionCipher>,
@@ -52,9 +52,9 @@ struct AuditedCommand {
     detail: String,
 }
 
-impl Screen {
-    pub(super) fn new(access: Access) -> Screen {
-        Screen { access, ..Screen::default() }
+impl FrameAuthorizer {
+    pub(super) fn new(access: Access) -> FrameAuthorizer {
+        FrameAuthorizer { access, ..FrameAuthorizer::default() }
     }
 
     /// Replaces the caller's session IDs in `frame` by the shard's, and returns the commands that need attention, if
@@ -103,8 +103,8 @@ impl Screen {
     /// Returns whether the caller is already known to be allowed any check or peek under `policies`.
     fn may_check_all(&self, policies: &[u32]) -> bool {
         let is_matching = |run: &[u32]| self.matching.contains(&PolicyId(run[0]));
-        self.access.may(Operation::Check)
-            && self.access.may(Operation::Peek)
+        self.access.may(Permission::Check)
+            && self.access.may(Permission::Peek)
             && (!self.access.has_patterns() || policies.chunk_by(u32::eq).all(is_matching))
     }
 
@@ -127,7 +127,7 @@ impl Screen {
 
     fn permit(&mut self, command: &FrameCommand, policy_version: u64) -> Result<(), v1::Error> {
         let unknown = || error(ErrorCode::Invalid, "operation: missing, or of an unknown kind".to_owned());
-        self.access.permit_operation(Operation::of(command.kind).ok_or_else(unknown)?).map_err(forbidden)?;
+        self.access.require(Permission::of(command.kind).ok_or_else(unknown)?).map_err(forbidden)?;
         for policy in &command.policies {
             if self.access.has_patterns() && !self.matching.contains(policy) {
                 self.match_policy(*policy, policy_version)?;
@@ -136,7 +136,7 @@ impl Screen {
         Ok(())
     }
 
-    /// Checks a policy against the caller's patterns, and remembers a match.
+    /// Checks a policy against the caller's patterns, and caches a match.
     fn match_policy(&mut self, policy: PolicyId, policy_version: u64) -> Result<(), v1::Error> {
         let state = self.access.state().ok_or_else(starting)?;
         match policy_name(&state, policy) {
