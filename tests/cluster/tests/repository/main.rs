@@ -1,5 +1,5 @@
-//! Tests over the files in the repository: stored data of earlier versions, the fuzz corpus, the docs, the imports
-//! and the packages.
+//! Tests over the files in the repository: stored data of earlier versions, the fuzz corpus, the docs, the imports,
+//! the planted faults and the packages.
 
 mod chart;
 mod corpus;
@@ -8,5 +8,6 @@ mod formats;
 mod imports;
 mod links;
 mod packages;
+mod planted;
 mod shard_logs;
 mod shipped_files;

@@ -132,8 +132,11 @@ async fn become_member(node: &Node) -> Result<(), Failure> {
             }
             return Ok(());
         }
-        let heard = locked(&node.forming.state).heard.clone();
-        if heard != saved && !quorate_core::planted!(ContactsNotSaved) {
+        let mut heard = locked(&node.forming.state).heard.clone();
+        if quorate_core::planted!(ContactsNotSaved) {
+            heard = saved.clone();
+        }
+        if heard != saved {
             heard.save(&node.env.disk).await.map_err(disk_failure)?;
             saved = heard;
         }

@@ -195,9 +195,10 @@ impl Escrow {
         let sequence = self.steps.as_mut().map_or(1, |steps| steps.flush(context, pipeline));
         pipeline.push(LogEntry::CloseEscrow { sequence }, Contents::default(), context.now());
         self.phase = Phase::Closing;
-        if !quorate_core::planted!(EarlyGrantAfterClose) {
-            self.steps = None;
+        if quorate_core::planted!(EarlyGrantAfterClose) {
+            return;
         }
+        self.steps = None;
     }
 
     /// Proposes the forfeit if the leader's time has passed the horizon, and otherwise schedules the next attempt.

@@ -92,8 +92,10 @@ impl Steps {
         let had_lease = context.shard.has_lease(term);
         let mut foreseen = std::mem::take(&mut self.foreseen);
         let index = context.shard.read(|shard, index| {
-            let is_covered = shard.escrow().is_some_and(|open| open.term == term && stamp <= open.horizon)
-                || quorate_core::planted!(EarlyGrantBeyondHorizon);
+            let mut is_covered = shard.escrow().is_some_and(|open| open.term == term && stamp <= open.horizon);
+            if quorate_core::planted!(EarlyGrantBeyondHorizon) {
+                is_covered = true;
+            }
             foreseen.extend(frames.iter_mut().map(|QueuedFrame { group, operations, first, .. }| {
                 let conditions = [(*first, Wait::Retry), (had_lease, Wait::LeaderLease), (is_covered, Wait::Horizon)];
                 let obstacle = conditions.into_iter().find(|(holds, _)| !holds).map(|(_, wait)| wait);

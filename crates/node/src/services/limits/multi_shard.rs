@@ -183,13 +183,11 @@ impl<C: Cluster> Round<C> {
         let (round, before) = (self.until(self.call.deadline + caps::ROLLBACK_TIMEOUT), outcomes.clone());
         let (report, refunded) = oneshot::channel();
         tokio::spawn(async move {
-            if needs_abort && quorate_core::planted!(CommittedRoundRefunded) {
-                if round.record_verdict(Step::Abort).await.is_err() {
-                    return;
-                }
-            } else if needs_abort && !matches!(round.record_verdict(Step::Abort).await, Ok(true)) {
-                return;
+            let mut may_refund = if needs_abort { round.record_verdict(Step::Abort).await } else { Ok(true) };
+            if quorate_core::planted!(CommittedRoundRefunded) {
+                may_refund = may_refund.map(|_| true);
             }
+            let Ok(true) = may_refund else { return };
             let (round, parts) = (&round, || round.plan.parts.iter().zip(&before));
             let known = join_all(parts().map(|(part, outcome)| round.refund(part, outcome.clone())));
             let unknown = parts().filter(|(_, outcome)| outcome.decided().is_none() && outcome.may_be_charged());
