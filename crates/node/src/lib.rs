@@ -15,11 +15,13 @@
 //! | [`platform`] | calls that differ between Linux and other systems |
 //! | [`testing`] | test doubles |
 
+#[macro_use]
+mod compat;
+
 mod auth;
 pub mod backup;
 pub mod caps;
 pub mod clock;
-mod compat;
 pub mod control;
 pub mod disk;
 mod hot_keys;

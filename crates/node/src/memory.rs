@@ -148,16 +148,8 @@ pub fn bounds(state_bytes: u64, shards: usize) -> Bounds {
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `available_bytes`")]
-pub use self::available_bytes as of_machine;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `default_state_bytes`")]
-pub use self::default_state_bytes as usual;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `lacks_headroom`")]
-pub use self::lacks_headroom as is_short;
+mod compat;
+pub use compat::*;
 
 #[cfg(test)]
 mod tests {

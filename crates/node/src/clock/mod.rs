@@ -9,6 +9,7 @@
 //! spent suspended, so that a machine that slept does not treat an expired leader lease as valid.
 
 mod cluster;
+mod compat;
 mod estimate;
 mod manual;
 mod stamper;
@@ -19,6 +20,7 @@ use std::fmt::Debug;
 use quorate_core::Micros;
 
 pub use cluster::{ClockQuery, ClockStatus, ClusterClock, clock_from_wire, clock_to_wire, run_sampler};
+pub use compat::*;
 pub use estimate::{Estimate, Estimator, Sample};
 pub use manual::ManualClock;
 pub use stamper::Stamper;
@@ -47,14 +49,3 @@ pub trait Clock: Debug + Send + Sync + 'static {
     /// Reads the wall clock.
     fn wall(&self) -> Wall;
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ClockQuery`")]
-pub use cluster::ClockQuery as AskClock;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `run_sampler`")]
-pub use cluster::run_sampler as keep_sampling;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ManualClock`")]
-pub use manual::ManualClock as HandClock;

@@ -1,6 +1,7 @@
 //! Paths and methods from release 0.1.0, kept so that existing callers compile. No code in this crate uses them.
 //!
-//! An alias whose old path is inside a module that still exists is at the end of that module instead.
+//! An alias whose old path is inside a module that still exists is in that module's own `compat`, so that no other
+//! module imports this one.
 
 mod services;
 mod storage;
@@ -15,6 +16,16 @@ use crate::node::Node;
 #[doc(hidden)]
 #[deprecated(note = "moved to `node::process`")]
 pub use crate::node::process;
+
+/// Re-exports each item under its released name, hidden from the docs. A hidden item counts as public API only if it
+/// is also deprecated.
+macro_rules! renamed {
+    ($($($new:ident)::+ as $old:ident;)+) => {$(
+        #[doc(hidden)]
+        #[deprecated(note = "renamed or moved; use the item that this re-exports")]
+        pub use $($new)::+ as $old;
+    )+};
+}
 
 impl ControlCommand {
     #[doc(hidden)]

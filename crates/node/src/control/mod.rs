@@ -10,6 +10,7 @@
 
 pub(crate) mod audit;
 pub mod command;
+mod compat;
 mod membership;
 pub mod parts;
 pub mod placement;
@@ -24,14 +25,10 @@ mod version;
 mod voters;
 
 pub use command::{COMMANDS_VERSION, ControlCommand, Genesis, PutPolicies};
+pub use compat::*;
 pub use policies::{Change, ChangeKind, PolicyRecord};
 pub use state::{ControlAnswer, ControlRefusal, ControlState, MembershipState, NodeInfo, ShardInfo};
 pub use store::{CONTROL_DIR, ControlStore, MemoryControlStore, SledControlStore, StoreError};
 pub use tokens::Token;
 pub(crate) use version::MAX_AUTOMATIC_VERSION;
 pub use version::{Feature, FeatureDisabled};
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `MembershipState`")]
-pub use self::state::MembershipState as Standing;

@@ -311,13 +311,7 @@ fn explain_missing_lock(error: io::Error, root: &Path, lock: &Path) -> io::Error
     io::Error::new(error.kind(), format!("{} {what}; specify a node's data directory", root.display()))
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `acquire_lock`")]
-pub use self::acquire_lock as hold;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `lock_holder`")]
-pub use self::lock_holder as holder;
+pub use super::compat::*;
 
 #[cfg(test)]
 mod tests {

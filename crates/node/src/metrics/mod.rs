@@ -11,6 +11,7 @@
 //! constants and a fixed number of principals. A removed policy or shard has no series.
 
 mod activity;
+mod compat;
 mod counters;
 mod escrow;
 mod format;
@@ -24,6 +25,7 @@ mod security;
 mod tests;
 
 pub(crate) use activity::activity;
+pub use compat::*;
 pub use counters::{DurationHistogram, Refusals, ShardMetrics};
 pub(crate) use escrow::Wait;
 pub(crate) use format::{Format, to_prometheus};
@@ -32,11 +34,3 @@ pub(crate) use process::ProcessReading;
 pub(crate) use render::page;
 pub use render::{MemberReading, Reading, text, text_with};
 pub use security::{AccessCounts, SecurityReading};
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `DurationHistogram`")]
-pub use counters::DurationHistogram as Durations;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ShardMetrics`")]
-pub use counters::ShardMetrics as Tally;

@@ -32,6 +32,7 @@ mod admission;
 mod assignment;
 mod bootstrap;
 mod candidate;
+mod compat;
 mod disk_guard;
 mod environment;
 mod failure;
@@ -78,6 +79,7 @@ use crate::tls::NodeTls;
 use crate::transport::Handler;
 
 pub use self::assignment::AssignError;
+pub use self::compat::*;
 pub use self::environment::{Environment, MakeTransport, OpenStore};
 pub use self::failure::Failure;
 pub use self::member_file::MemberFile;
@@ -277,11 +279,3 @@ impl Node {
 mod tests;
 #[cfg(test)]
 mod version_tests;
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Environment`")]
-pub use self::environment::Environment as Parts;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `MemberFile`")]
-pub use self::member_file::MemberFile as Record;

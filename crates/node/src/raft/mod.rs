@@ -3,6 +3,7 @@
 
 pub mod applied;
 pub mod codec;
+mod compat;
 pub mod config;
 pub mod control_machine;
 pub mod dispatch;
@@ -20,6 +21,7 @@ pub mod types;
 mod workarounds;
 
 pub use applied::Applied;
+pub use compat::*;
 pub use control_machine::ControlMachine;
 pub use dispatch::Dispatch;
 pub use group::{Group, GroupStatus, Leadership, ProposeError};
@@ -27,10 +29,3 @@ pub use handover::Handover;
 pub(crate) use handover::HandoverDelay;
 pub use shard_machine::{ShardMachine, SharedShard};
 pub use types::{Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id};
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-pub mod lease {
-    #[deprecated(note = "renamed to `leader_lease::LeaderLease`")]
-    pub use super::leader_lease::LeaderLease as Lease;
-}

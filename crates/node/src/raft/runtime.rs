@@ -157,10 +157,7 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `align_timers`")]
-pub use self::align_timers as wake_together;
+pub use super::compat::for_runtime::*;
 
 #[cfg(test)]
 mod tests {

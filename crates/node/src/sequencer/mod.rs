@@ -35,6 +35,7 @@
 //! - No entry has a version above the cluster version, and no batch has a version above the shard's.
 
 mod admission;
+mod compat;
 mod context;
 mod early;
 mod in_flight;
@@ -59,6 +60,7 @@ use quorate_core::{
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+pub use compat::*;
 pub use early::denials::DenialCandidate;
 pub use proposer::Proposer;
 pub use queue::{QueueCaps, Submission};
@@ -165,8 +167,3 @@ impl Sequencer {
         self.queue.is_open()
     }
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `DenialCandidate`")]
-pub use early::denials::DenialCandidate as Suspect;

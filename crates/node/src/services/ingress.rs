@@ -337,7 +337,4 @@ fn not_leader(shard: ShardId, leader: Option<NodeId>) -> v1::Error {
     v1::Error { leader: leader.map_or(0, |leader| leader.0), ..error(ErrorCode::NotLeader, message) }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `ShardHandle`")]
-pub use self::ShardHandle as Door;
+pub use super::compat::for_ingress::*;

@@ -218,19 +218,7 @@ pub async fn publish_topology(
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `Subscribers`")]
-pub use self::Subscribers as Followers;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `TopologyReceiver`")]
-pub use self::TopologyReceiver as Newest;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `TopologySnapshot`")]
-pub use self::TopologySnapshot as News;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `publish_topology`")]
-pub use self::publish_topology as keep_telling;
+pub use super::compat::for_topology::*;
 
 #[cfg(test)]
 mod tests {

@@ -9,6 +9,7 @@
 //! Invariants: while the stream to a node stays up, calls reach that node's handler in the order of the
 //! [`Transport::call`] invocations. If the stream breaks, every call on it fails. The transport never retries a call.
 
+mod compat;
 mod directory;
 pub mod tonic;
 
@@ -23,6 +24,7 @@ use quorate_core::{GroupId, Index, NodeId};
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::OwnedSemaphorePermit;
 
+pub use self::compat::*;
 pub use self::tonic::{Probe, TlsJoinTransport, TonicJoinTransport, TonicPeers};
 pub use directory::Directory;
 
@@ -191,11 +193,3 @@ pub trait Handler: Send + Sync + 'static {
     /// `None`.
     fn snapshot(&self, group: GroupId, at_least: Index) -> BoxFuture<'static, Result<Option<SnapshotOut>, String>>;
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `JoinTransport`")]
-pub use self::JoinTransport as Newcomers;
-#[doc(hidden)]
-#[deprecated(note = "renamed to `TonicJoinTransport`")]
-pub use self::tonic::TonicJoinTransport as TonicNewcomers;

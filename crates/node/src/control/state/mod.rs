@@ -312,10 +312,7 @@ pub(crate) fn check_ring(shards: &[ShardInfo]) -> Result<(), LayoutError> {
     Ok(())
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `MembershipState`")]
-pub use self::MembershipState as Standing;
+pub use super::compat::*;
 
 #[cfg(test)]
 pub(crate) mod tests;

@@ -153,10 +153,7 @@ impl Transport for TonicPeers {
     }
 }
 
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `TonicJoinTransport`")]
-pub use join::TonicJoinTransport as TonicNewcomers;
+pub use super::compat::for_tonic::*;
 
 #[cfg(test)]
 mod tests {
