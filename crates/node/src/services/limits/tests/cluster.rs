@@ -92,9 +92,12 @@ impl MemoryCluster {
         self.0.lock().unwrap()
     }
 
+    pub(super) fn keys_service(&self) -> Keys<MemoryCluster> {
+        Keys::new(Arc::new(self.clone()), Arc::new(Ingress::new(Arc::new(SystemClock))))
+    }
+
     pub(super) fn service(&self) -> Limits<MemoryCluster> {
-        let keys = Keys::new(Arc::new(self.clone()), Arc::new(Ingress::new(Arc::new(SystemClock))));
-        Limits::new(keys, Arc::new(SeededRandom::new(self.world().index)))
+        Limits::new(self.keys_service(), Arc::new(SeededRandom::new(self.world().index)))
     }
 
     pub(super) fn set_network(&self, network: impl FnMut(ShardId, &v1::NodeCommand) -> Delivery + Send + 'static) {
@@ -213,7 +216,14 @@ impl Cluster for MemoryCluster {
 
     fn call(&self, node: NodeId, _: Kind, body: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let (cluster, call) = (self.clone(), v1::KeysCall::decode(body).unwrap());
-        let (shard, Some(keys_call::Call::Command(command))) = (ShardId(call.shard), call.call) else { unreachable!() };
+        let shard = ShardId(call.shard);
+        let command = match call.call {
+            Some(keys_call::Call::Command(command)) => command,
+            Some(keys_call::Call::Frame(frame)) => {
+                v1::NodeCommand { command: Some(v1::node_command::Command::Frame(frame)), ..Default::default() }
+            }
+            _ => unreachable!(),
+        };
         let delivery = (self.world().network)(shard, &command);
         async move {
             match delivery {

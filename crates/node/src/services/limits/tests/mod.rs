@@ -1,5 +1,6 @@
 //! Tests of the service against shards in memory.
 
+mod adapters;
 mod cluster;
 mod handles;
 mod keys;
