@@ -5,9 +5,11 @@ use std::path::Path;
 
 use quorate_core::policy::file::{self as policy_file, PolicyFile, Problem};
 use quorate_core::text::{diagnostics, escape};
-use quorate_core::{Algorithm, Cost, Micros, Policy, PolicySpec};
+use quorate_core::{AlgorithmDef, Cost, Micros, PolicyDef};
 
 use crate::caps::POLICY_FILE_BYTES;
+#[allow(deprecated)]
+pub use crate::compat::{read, read_specs};
 use crate::human::count;
 
 /// The smallest slice that a client leases: four checks of cost 1.
@@ -16,7 +18,7 @@ const SMALLEST_SLICE: u64 = 4;
 /// An error from reading or parsing a policy file.
 ///
 /// ```
-/// let error = quorate_cli::policies::read("/nowhere/policies.toml".as_ref()).unwrap_err();
+/// let error = quorate_cli::policies::read_file("/nowhere/policies.toml".as_ref()).unwrap_err();
 /// assert!(error.to_string().starts_with("/nowhere/policies.toml cannot be read: "));
 /// ```
 #[derive(Debug, thiserror::Error)]
@@ -45,22 +47,6 @@ pub fn name(file: &Path) -> String {
     if file.as_os_str() == "-" { "standard input".into() } else { file.display().to_string() }
 }
 
-/// Like [`read_specs`], for a file whose policies have no options, such as `escrow` or `calendar`.
-///
-/// # Errors
-/// Also fails if a policy has an option.
-pub fn read(file: &Path) -> Result<Vec<Policy>, PolicyFileError> {
-    read_with(policy_file::parse, file)
-}
-
-/// Like [`read_file`], for a file without overrides.
-///
-/// # Errors
-/// Also fails if the file has an override.
-pub fn read_specs(file: &Path) -> Result<Vec<PolicySpec>, PolicyFileError> {
-    read_with(policy_file::parse_specs, file)
-}
-
 /// Reads and parses a policy file. The path `-` means standard input.
 ///
 /// # Errors
@@ -69,7 +55,10 @@ pub fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
     read_with(policy_file::parse_file, file)
 }
 
-fn read_with<T>(parse: fn(&str, &str) -> Result<T, Vec<Problem>>, file: &Path) -> Result<T, PolicyFileError> {
+pub(crate) fn read_with<T>(
+    parse: fn(&str, &str) -> Result<T, Vec<Problem>>,
+    file: &Path,
+) -> Result<T, PolicyFileError> {
     // Escape the name so that it cannot break an error message across lines.
     let name = escape::line(&name(file)).into_owned();
     let bytes = match bytes(file) {
@@ -92,8 +81,8 @@ fn bytes(file: &Path) -> io::Result<Vec<u8>> {
 }
 
 /// Returns a warning if `new` raises a token bucket's capacity from `before`, which adds no tokens to any bucket.
-pub(crate) fn raised_capacity_warning(before: u64, new: &Policy) -> Option<String> {
-    let Algorithm::TokenBucket { capacity, refill } = new.algorithm else { return None };
+pub(crate) fn raised_capacity_warning(before: u64, new: &PolicyDef) -> Option<String> {
+    let AlgorithmDef::TokenBucket { capacity, refill } = new.algorithm else { return None };
     (capacity > before).then(|| {
         format!(
             "the capacity of policy {} rises from {} to {}, but existing buckets keep their level and fill up at the \
@@ -111,66 +100,50 @@ const FORFEITED_ESCROWS: u64 = 3;
 const SLOW_RECOVERY: Micros = Micros(86_400 * 1_000_000);
 
 /// Describes the window or refill of a policy whose keys need [`SLOW_RECOVERY`] or more to recover their whole limit.
-fn slow_recovery(spec: &PolicySpec) -> Option<String> {
-    if let Some(calendar) = &spec.options.calendar {
-        return Some(format!("a window of one {}", calendar.period().name()));
-    }
-    match spec.algorithm {
-        Algorithm::FixedWindow { window, .. }
-        | Algorithm::SlidingLog { window, .. }
-        | Algorithm::SlidingCounter { window, .. } => {
-            (window >= SLOW_RECOVERY).then(|| format!("a window of {window}"))
-        }
-        Algorithm::TokenBucket { capacity, refill } => {
-            let times = |units: u64, span: Micros| i128::from(units) * i128::from(span.0);
-            let is_slow = times(capacity, refill.period) >= times(refill.units, SLOW_RECOVERY);
-            is_slow.then(|| format!("takes a day or more to refill at {refill}"))
-        }
-        Algorithm::LeakyBucket { .. } => None,
+fn slow_recovery(algorithm: &AlgorithmDef) -> Option<String> {
+    match (algorithm.calendar(), algorithm.rate()) {
+        (Some(calendar), _) => Some(format!("a window of one {}", calendar.period().name())),
+        _ if algorithm.recovery_time() < SLOW_RECOVERY => None,
+        (_, Some(refill)) => Some(format!("takes a day or more to refill at {refill}")),
+        _ => Some(format!("a window of {}", algorithm.recovery_time())),
     }
 }
 
 /// Returns warnings about an `escrow` or `lease` that is valid but probably a mistake.
-pub(crate) fn option_warnings(spec: &PolicySpec) -> Vec<String> {
-    let (field, limit) = match spec.algorithm {
-        Algorithm::FixedWindow { limit, .. }
-        | Algorithm::SlidingLog { limit, .. }
-        | Algorithm::SlidingCounter { limit, .. } => ("limit", limit),
-        Algorithm::TokenBucket { capacity, .. } => ("capacity", capacity),
-        Algorithm::LeakyBucket { .. } => return Vec::new(),
-    };
+pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
+    let (field, limit) = policy.algorithm.units();
     let mut warnings = Vec::new();
     // A limit of 0 blocks every key on purpose, so neither option matters.
     if limit == 0 {
         return warnings;
     }
-    let escrow = spec.options.escrow_units(&spec.algorithm);
+    let escrow = policy.escrow_units();
     if escrow >= limit {
         warnings.push(format!(
             "the escrow of policy {} ({}) is at least its {field} ({}), so one forfeit would empty every key of a \
              shard; lower the escrow",
-            spec.name,
+            policy.name,
             count(escrow),
             count(limit)
         ));
-    } else if let Some(recovery) = slow_recovery(spec).filter(|_| escrow > 0) {
+    } else if let Some(recovery) = slow_recovery(&policy.algorithm).filter(|_| escrow > 0) {
         warnings.push(format!(
             "policy {} has an escrow and {recovery}, so a crash has a lasting cost: a leader's crash takes {} of {} \
              from every key of its shard, and repeated crashes take up to {} from an unused key (more below cluster \
              version 4); remove the escrow if every key must get its whole {field}",
-            spec.name,
+            policy.name,
             count(escrow),
             count(limit),
             count(escrow.saturating_mul(FORFEITED_ESCROWS).min(limit))
         ));
     }
-    let lease = spec.options.lease_units(&spec.algorithm);
-    for (field, units) in [("lease", lease), ("max_cost", spec.max_cost.unwrap_or(Cost::MAX).get())] {
+    let lease = policy.lease_units();
+    for (field, units) in [("lease", lease), ("max_cost", policy.max_cost.unwrap_or(Cost::MAX).get())] {
         if lease > 0 && units < SMALLEST_SLICE {
             warnings.push(format!(
                 "the {field} of policy {} ({units}) is below {SMALLEST_SLICE} units, so no client will take a lease; \
                  raise it, or remove the lease",
-                spec.name
+                policy.name
             ));
         }
     }

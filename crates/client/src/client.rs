@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{PolicySet, ShardId};
+use quorate_core::{PolicyDefs, ShardId};
 
 use crate::calls::acquire::Acquire;
 use crate::calls::adjust::Adjust;
@@ -270,13 +270,13 @@ impl Client {
     ///
     /// ```
     /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-    /// for policy in client.policies().policies {
+    /// for policy in &client.policy_defs() {
     ///     println!("{}: {}", policy.name, policy.algorithm.name());
     /// }
     /// # Ok(()) }
     /// # quorate_client::testing::example(f);
     /// ```
-    pub fn policies(&self) -> PolicySet {
+    pub fn policy_defs(&self) -> PolicyDefs {
         self.dispatcher.engine.routes.load().as_ref().map(|routes| routes.policies.set.clone()).unwrap_or_default()
     }
 

@@ -82,7 +82,7 @@ impl ErrorKind {
     }
 
     /// Returns whether the cluster failed to decide in time, the case that a policy's
-    /// [`on_unavailable`](quorate_core::Policy::on_unavailable) setting covers.
+    /// [`on_unavailable`](quorate_core::PolicyDef::on_unavailable) setting covers.
     ///
     /// A check returns such an error if its fallback is `fail_closed`. Reject the request as temporarily unavailable
     /// (HTTP 503), not as rate limited (HTTP 429).

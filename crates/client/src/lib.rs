@@ -58,7 +58,7 @@
 //! # If the cluster is unavailable
 //!
 //! A check waits for 50 ms [by default](ClientBuilder::deadline). If the cluster has not responded by then, the
-//! policy's [`on_unavailable`](Policy::on_unavailable) setting decides the outcome. You can override it [per
+//! policy's [`on_unavailable`](PolicyDef::on_unavailable) setting decides the outcome. You can override it [per
 //! client](ClientBuilder::on_unavailable) or [per check](Check::on_unavailable).
 //!
 //! | `on_unavailable` | Outcome |
@@ -131,6 +131,7 @@
 //! [Waiting for a limit]: https://github.com/quorate/quorate/blob/main/docs/client/waiting.md
 //! [Outages and fallbacks]: https://github.com/quorate/quorate/blob/main/docs/client/failure.md
 
+#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 // The modules form layers, and each imports only from later lines:
@@ -183,14 +184,16 @@ pub use calls::operations::{Refund, Reset};
 pub use calls::permit::{Permit, Release, Renew, TakePermit};
 pub use calls::reservation::{Reservation, Reserve, Settle};
 pub use client::Client;
+#[allow(deprecated)]
 pub use compat::*;
 pub use error::{Error, ErrorKind};
 pub use local::fallback::Fallback;
 pub use local::in_flight::{InFlightGuard, InFlightLimit};
+pub use quorate_core::policy::file as policy_file;
 pub use quorate_core::{
-    Algorithm, Calendar, Cost, Epoch, FieldProblem, Index, Micros, Mode, NodeId, OnFull, OnUnavailable, Override,
-    Period, Policy, PolicyId, PolicyOptions, PolicyProblems, PolicySet, PolicySpec, PolicyVersion, Portion, Position,
-    Rate, Receipt, ShardId, Stamp, Term, UnitsError,
+    AlgorithmDef, Calendar, Cost, Epoch, FieldProblem, Index, Micros, Mode, NodeId, OnFull, OnUnavailable, Override,
+    Period, PolicyDef, PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Position, Rate, Receipt,
+    SettingValue, ShardId, Stamp, Term, UnitsError,
 };
 pub use quorate_tls::{Error as TlsError, Role, Tls};
 pub use transport::token::Token;

@@ -1,5 +1,5 @@
 //! Measures the memory and speed of one shard's key table: bytes per key (from the growth of the process's RSS),
-//! nanoseconds per check through [`Shard::apply`], and the time that capturing the state takes.
+//! nanoseconds per check through [`Shard::apply_log_entry`], and the time that capturing the state takes.
 //!
 //! Run with `cargo run --release -p quorate-core --example footprint -- [keys] [checks per batch] [checks]`. The
 //! defaults are 10,000,000, 1 and 1,000,000. Linux only.
@@ -26,26 +26,26 @@ fn mix(i: u64) -> u64 {
     z ^ z >> 31
 }
 
-fn policies() -> PolicySet {
+fn policies() -> PolicyDefs {
     let rate = Rate { units: 100, period: Micros(60_000_000) };
     let algorithms = [
-        Algorithm::TokenBucket { capacity: 200, refill: rate },
-        Algorithm::FixedWindow { limit: 100, window: Micros(3_600_000_000) },
-        Algorithm::SlidingCounter { limit: 100, window: Micros(3_600_000_000) },
+        AlgorithmDef::TokenBucket { capacity: 200, refill: rate },
+        AlgorithmDef::FixedWindow { limit: 100, window: Micros(3_600_000_000) },
+        AlgorithmDef::SlidingCounter { limit: 100, window: Micros(3_600_000_000) },
     ];
-    let policies = (1..).zip(algorithms).map(|(id, algorithm)| {
-        let mut policy = Policy::new(format!("p{id}"), algorithm);
-        policy.id = PolicyId(id);
-        policy
-    });
-    PolicySet { version: PolicyVersion(1), policies: policies.collect() }
+    let policy = |(id, algorithm)| PolicyDef::new(format!("p{id}"), algorithm).with_id(PolicyId(id));
+    PolicyDefs::new(PolicyVersion(1), (1..).zip(algorithms).map(policy))
 }
 
-fn check(i: u64, policies: u64) -> Command {
+fn check(i: u64, policies: u64) -> ShardCommand {
     let policy = PolicyId((i % policies) as u32 + 1);
     let key = Fingerprint { table: mix(i), ring: mix(!i) };
     let limits = [Limit { policy, key, cost: Cost::ONE }].into_iter().collect();
-    Command::Check(Check { limits, ..Check::default() })
+    ShardCommand::Check(Check { limits, ..Check::default() })
+}
+
+fn batch(stamp: i64, commands: Vec<(u32, ShardCommand)>) -> ShardEntry {
+    ShardEntry::batch(ShardVersion::FIRST, Stamp(stamp), [CommandList::new(None, commands)])
 }
 
 struct Load {
@@ -55,32 +55,31 @@ struct Load {
 }
 
 impl Load {
-    fn apply(&mut self, commands: Vec<(u32, Command)>) {
+    fn apply(&mut self, commands: Vec<(u32, ShardCommand)>) {
         self.index += 1;
         self.stamp += 10;
-        let batch = Batch { stamp: Stamp(self.stamp), groups: vec![CommandGroup { frame: None, commands }] };
-        self.shard.apply(Term(1), Index(self.index), &batch, false);
+        self.shard.apply_log_entry(Term(1), Index(self.index), &batch(self.stamp, commands), false).unwrap();
     }
 }
 
 /// Returns the mean nanoseconds per check over `count` checks, applied in batches of `per`. `key` builds each check;
 /// the time spent building batches is excluded.
-fn time(load: &mut Load, count: u64, per: u64, key: impl Fn(u64) -> Command) -> f64 {
+fn time(load: &mut Load, count: u64, per: u64, key: impl Fn(u64) -> ShardCommand) -> f64 {
     let mut spent = 0;
     let mut done = 0;
     while done < count {
-        let batches: Vec<Batch> = (0..1024_u64.div_ceil(per))
+        let batches: Vec<ShardEntry> = (0..1024_u64.div_ceil(per))
             .map(|_| {
                 let commands = (0..per).map(|place| (place as u32, key(done + place))).collect();
                 done += per;
                 load.stamp += 10;
-                Batch { stamp: Stamp(load.stamp), groups: vec![CommandGroup { frame: None, commands }] }
+                batch(load.stamp, commands)
             })
             .collect();
         let start = Instant::now();
         for batch in &batches {
             load.index += 1;
-            load.shard.apply(Term(1), Index(load.index), batch, false);
+            load.shard.apply_log_entry(Term(1), Index(load.index), batch, false).unwrap();
         }
         spent += start.elapsed().as_nanos() as u64;
     }
@@ -92,7 +91,7 @@ fn main() {
     let (keys, per) = (args.next().unwrap_or(10_000_000), args.next().unwrap_or(1));
     let checks = args.next().unwrap_or(1_000_000);
     let mut load = Load { shard: Shard::new(ShardId(1), HashRange::WHOLE), index: 0, stamp: 1_700_000_000_000_000 };
-    load.apply(vec![(0, Command::Install(policies()))]);
+    load.apply(vec![(0, ShardCommand::ChangePolicies(PolicyChange::new(&PolicyDefs::default(), &policies())))]);
     let before = rss();
     let start = Instant::now();
     for at in (0..keys).step_by(1000) {
@@ -124,7 +123,7 @@ fn main() {
     load.stamp += 7_200_000_000;
     while load.shard.keys() > 0 && ticks < 10_000 {
         load.stamp += 100_000;
-        load.apply(vec![(0, Command::Tick)]);
+        load.apply(vec![(0, ShardCommand::Tick)]);
         ticks += 1;
     }
     let seconds = start.elapsed().as_secs_f64();

@@ -145,7 +145,7 @@ pub enum Refusal {
 pub enum Answer {
     /// The result of a check, a peek or a reservation.
     Decision(Decision),
-    /// The result of a refund or a settlement, and of some [operations](crate::Operation): the number of limits that it
+    /// The result of a refund or a settlement, and of some other [commands](crate::ShardCommand): the number of limits that it
     /// changed.
     Undone(u16),
     /// The ID of a newly opened session.

@@ -11,6 +11,8 @@
 //! - A rate is R units per period of P microseconds. Buckets measure time in *1/R microseconds*, which keeps their
 //!   arithmetic in whole numbers.
 
+#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
+
 pub mod answer;
 pub mod caps;
 mod codec;
@@ -21,7 +23,6 @@ mod entry;
 pub mod ids;
 pub mod key;
 mod limit;
-mod operation;
 #[cfg(feature = "planted")]
 #[doc(hidden)]
 pub mod planted;
@@ -33,29 +34,32 @@ mod table;
 pub mod text;
 pub mod units;
 mod varint;
+mod version;
 
 pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Receipt, Refusal};
 pub use codec::DecodeError;
 pub use codec::entry::EntryError;
-pub use command::{Batch, Bounds, Charge, Check, Command, CommandGroup, FrameId, Limit};
-pub use compat::*;
+pub use command::{Bounds, Charge, Check, CommandList, FrameId, Limit, ShardCommand};
+pub use command::{IdempotencyKey, Idempotent, RecordOptions, Retention};
+#[allow(deprecated)]
+pub use compat::names::*;
 pub use digest::Digest;
-pub use entry::{LogEntry, ShardVersion, Step};
+pub use entry::{ShardEntry, ShardStep, StepList};
 pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, Sequence, SessionId, ShardId, Term};
 pub use key::{Fingerprint, RingSecret, TableSecret};
-pub use operation::{IdempotencyKey, Idempotent, Item, Operation, RecordOptions, Retention};
-pub use policy::amendment::{Amendment, PolicyChange};
-pub use policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy, PolicyProblems, PolicySet};
-pub use policy::{Calendar, Override, Period, PolicyCatalog, PolicyOptions, PolicySpec, Portion};
+pub use policy::amendment::PolicyChange;
+pub use policy::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, Override, Period};
+pub use policy::{PolicyDef, PolicyDefs, PolicyProblems, Portion, SettingValue};
 pub use ring::{HashRange, Ring, RingError};
 pub use shard::escrow::OpenEscrow;
 pub use shard::idempotency::IdempotencyUsage;
 pub use shard::inspect::{ForfeitStatus, KeyStatus, OverrideCursor, OverridePage};
-pub use shard::lookahead::{Foresight, Lookahead, WaitReason};
+pub use shard::lookahead::{EarlyDecision, Lookahead, WaitReason};
 pub use shard::shares::{Budget, MemoryShare, Owner};
 pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backup};
 pub use shard::{Shard, Usage};
 pub use units::{Cost, Micros, Rate, Stamp, UnitsError};
+pub use version::ShardVersion;
 
 /// Evaluates to whether the named fault from the `planted` module is enabled on this thread.
 #[cfg(feature = "planted")]

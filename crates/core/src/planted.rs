@@ -46,44 +46,44 @@ faults! {
     /// A restarted node resumes leadership of the terms that it led before.
     LeaderRestored,
     /// A leader stamps batches with its own wall clock instead of the time that a majority agrees on.
-    OwnClock,
+    LeaderUsesOwnClock,
     /// The client reports that nothing was charged when the outcome is unknown.
     ErrorHidesCharge,
     /// A policy set that Raft rejected is not proposed again in the same term.
-    PoliciesGivenUp,
+    RejectedPoliciesNotRetried,
     /// A starting node trusts its own wall clock although the cluster's clocks disagree.
     FreshClockTrusted,
     /// A leader lease never expires once the leader has been acknowledged.
     LeaseNeverEnds,
     /// A starting node grants votes immediately, without waiting for an earlier leader lease to expire.
-    VotesAtOnce,
+    RestartedNodeVotesEarly,
     /// A retried frame that may already have been executed is denied without going through the log.
-    DeniesWhatMayHaveRun,
+    RetryDeniedWithoutLog,
     /// The client does not refund the shards that granted their part of a denied multi-shard check.
     DenialKeepsCharge,
     /// The client answers from a cached denial whose wait has elapsed.
-    DenialOutlived,
+    ExpiredCachedDenialUsed,
     /// A denial reports a `retry_after` that is one microsecond too short.
     WaitTooShort,
     /// A decision reports the policy version before the one that made it.
-    OldVersionTold,
+    StalePolicyVersionReported,
     /// Log entries that a snapshot covers are never purged.
-    LogKept,
+    LogNeverPurged,
     /// A corrupt log is truncated at the corruption, as if the rest had never been acknowledged.
-    RotCutOff,
+    CorruptLogTruncated,
     /// A new node reuses the ID of the newest node if that node was removed.
-    NumberGivenAgain,
+    NodeIdReused,
     /// A shard move counts as complete as soon as the shard's leader is asked to perform it.
-    MovedTooSoon,
+    MoveCompletedEarly,
     /// New command kinds are enabled when one node supports them instead of all nodes.
-    RaisedTooSoon,
+    VersionRaisedEarly,
     /// A retried settlement reports an actual cost of zero.
     RetrySettlesNothing,
     /// No snapshot is ever taken, however long the log grows.
     NeverCompacted,
     /// The client's circuit breaker stays open after the shard responds again, so calls with short deadlines keep
     /// failing locally.
-    GateStaysShut,
+    BreakerStaysOpen,
     /// A new leader ignores its shard's last stamp while the cluster's clocks disagree.
     LastStampForgotten,
     /// A leader keeps the clock offset from its election and ignores later corrections.
@@ -92,29 +92,29 @@ faults! {
     PoliciesSavedFirst,
     /// A token bucket keeps its time of being full across a policy change, ignoring the new capacity. Breaks "Never
     /// over".
-    BucketKeepsMoment,
+    BucketIgnoresNewCapacity,
     /// A retried frame's answers carry the retry's receipt, under which nothing was charged. Breaks "Never twice".
     RetryNewReceipt,
     /// If some nodes report no clock reading, the median of the others is used as the median of all. Breaks "Time only
     /// moves forward".
-    SilentClocksPassedOver,
+    MedianIgnoresMissingClocks,
     /// A backup uses each shard's latest existing snapshot, however stale it is. Breaks "Never forgotten".
     BackupOfOldState,
     /// No node ever counts as up for long enough to receive a leadership transfer. Breaks "It comes back".
-    NeverSettled,
+    NodeNeverStable,
     /// After one caller abandons its part of a frame, the frame's remaining checks are sent with cost 1. Breaks "Never
     /// over".
-    CostsLeftOut,
+    CostsOmittedAfterCancel,
     /// The client keeps a cached denial after its own refund has freed the allowance. Breaks "True waits".
     OwnRefundMissed,
     /// If several shards deny a check, the first shard's wait is reported instead of the longest. Breaks "True waits".
-    FirstWaitTold,
+    FirstShardWaitReported,
     /// A multi-shard check that one shard denied is granted if another part was decided by the fallback.
-    DenialOverruled,
+    FallbackOverridesDenial,
     /// Grants from the client's local fallback share are not charged to that share.
     ShareNotCharged,
     /// A refund or settlement that changed nothing is reported as having changed a limit.
-    RefundOvertold,
+    EmptyRefundReportsChange,
     /// A new key is inserted into a full table.
     TableOverfilled,
     /// A full table evicts keys of policies with `on_full = "refuse"`.
@@ -131,16 +131,16 @@ faults! {
     /// A token bucket refunds units that it has already refilled. Breaks "Never over".
     RefundIgnoresRefill,
     /// A leaky bucket refunds a charge that is not the last in its queue. Breaks "Never over".
-    AnyPlaceTakenBack,
+    LeakyRefundOutOfOrder,
     /// A sliding log reports the wait for one unit, regardless of the check's cost. Breaks "True waits".
     LogWaitsForOne,
     /// A token bucket computes its wait as if reservations did not cap its refill. Breaks "True waits".
-    WaitPassesOverHolds,
+    WaitIgnoresHolds,
     /// The sweep drops a reset record while a charge from before the reset could still be refunded. Breaks "Never
     /// over".
     ResetSweptEarly,
     /// A charge remains refundable after its policy's algorithm, window or rate changed. Breaks "Never over".
-    OldPaceRefunded,
+    RefundSurvivesRateChange,
     /// A shadow-mode limit is charged although another limit denies the check. Breaks "All or nothing".
     ShadowChargedAlone,
     /// A session also discards the answers of its lowest unanswered frame when a later frame arrives. Breaks "Never
@@ -150,14 +150,14 @@ faults! {
     /// time".
     AmendmentMissesMode,
     /// All new keys of one check are counted against the same last free slot of the table. Breaks "Bounded".
-    LastRoomGivenTwice,
+    LastSlotCountedTwice,
     /// A snapshot omits the shard's reset records. Breaks "It comes back".
     SnapshotOmitsResets,
     /// A check is denied without the log while a refund, settlement or reset is in flight. Breaks "Never forgotten".
     DeniesPastRefund,
     /// A leader keeps denying checks under its leader lease after starting a leadership transfer. Breaks "Never
     /// forgotten".
-    LeaseOutlivesOffer,
+    LeaseOutlivesTransfer,
     /// The log appends to a new segment before the segment's directory entry is fsynced. Breaks "Never forgotten".
     SegmentNameNotSynced,
     /// With interval fsync, the control group's entries are also fsynced only at intervals. Breaks "Never forgotten".
@@ -165,32 +165,32 @@ faults! {
     /// A snapshot fetched from another node is used before its contents are fsynced. Breaks "Never forgotten".
     FetchedSnapshotNotSynced,
     /// A log that ends before its recorded synced position is accepted. Breaks "Corruption is found, never served".
-    SyncedNoteIgnored,
+    SyncedMarkIgnored,
     /// If the reported clocks disagree, the previously agreed time is discarded. Breaks "Time only moves forward".
     AgreedTimeDropped,
     /// A reloaded control state takes its highest member's ID as the last ID assigned. Breaks "Nodes come and go
     /// unnoticed".
-    LastNumberNotLoaded,
+    LastNodeIdNotLoaded,
     /// A shard move keeps waiting for a dead node that has since been removed. Breaks "It comes back".
-    MoveNeverOverruled,
+    MoveWaitsForRemovedNode,
     /// The client treats a frame whose outcome is unknown to the leader as not executed. Breaks "Never twice".
-    UnknownTakenForRefused,
+    UnknownOutcomeAssumedRefused,
     /// The error of a multi-shard check describes one shard and hides charges left on the others. Breaks "Never twice".
-    SplitErrorHidesPart,
+    MultiShardErrorHidesCharge,
     /// A leaky bucket is charged after another shard has denied the check. Breaks "All or nothing".
-    PlaceTakenThoughDenied,
+    LeakyChargedAfterDenial,
     /// A cached denial reports its original wait instead of the remaining wait. Breaks "True waits".
-    RememberedWaitStands,
+    CachedDenialKeepsWait,
     /// A client's local share of a token bucket refills at the rate of the whole bucket. Breaks "Never over".
     ShareRefillsInFull,
     /// With the cluster unavailable, a check follows its last limit's `on_unavailable` instead of the strictest. Breaks
     /// "Never over".
-    LastWishCounts,
+    FallbackUsesLastLimit,
     /// A token bucket reservation that expires unsettled counts as unused. Breaks "Never over".
-    ExpiredHoldForgiven,
+    ExpiredHoldRefunded,
     /// A sliding counter whose window length changes keeps its current count but drops the previous window's. Breaks
     /// "Never over".
-    NewWindowDropsFading,
+    NewWindowDropsPrevious,
     /// A log truncation is applied in memory but not recorded on disk. Breaks "It comes back".
     TruncationNotWritten,
     /// After a snapshot install, a replica writes its previous voter set into its own snapshots. Breaks "It comes
@@ -205,14 +205,14 @@ faults! {
     ChangedPolicyRenumbered,
     /// A node that starts while clocks disagree adds its monotonic clock to the last stamp. Breaks "Time only moves
     /// forward".
-    StampTakenForOffset,
+    StampUsedAsOffset,
     /// A cached denial answers checks of the same keys regardless of their cost. Breaks "True waits".
-    RememberedForAnyCost,
+    CachedDenialIgnoresCost,
     /// The client accepts an unlogged denial although it has since retried the check. Breaks "Never twice".
-    OvertakenDenialTaken,
+    StaleDenialAccepted,
     /// A client forgets the usage of its local share when the policies or the number of clients change. Breaks "Never
     /// over".
-    ShareBegunAnew,
+    LocalShareReset,
     /// A leader upgrades its shard to the newest version that its node supports, whatever the cluster version is.
     ShardUpgradedEarly,
     /// A leader closes an escrow that it finds open without charging the forfeit. Breaks "Never over".
@@ -255,7 +255,7 @@ faults! {
     KeyReuseAccepted,
     /// A snapshot omits the idempotency records. Breaks "Never twice".
     SnapshotOmitsRecords,
-    /// An empty node agrees to found a cluster without the answers of the members that it has heard of.
+    /// An empty node agrees to bootstrap a cluster without the answers of the members that it has heard of.
     HeardMembersIgnored,
     /// An empty node forgets the members that it has heard of when it restarts.
     ContactsNotSaved,
@@ -267,8 +267,8 @@ faults! {
     RepeatExtendsHandle,
     /// A refund and a settlement of one handle use separate records, so both are applied.
     HandleRefundsAndSettles,
-    /// Empty nodes found a cluster once a majority of their contacts answer, instead of all of them.
-    MajorityFoundsCluster,
+    /// Empty nodes bootstrap a cluster once a majority of their contacts answer, instead of all of them.
+    MajorityBootstrapsCluster,
     /// A node that rejoins with an empty data directory gets its old ID back instead of a new one.
     RejoinKeepsId,
     /// A correction's record is named after the cluster's ID, so a restored cluster accepts a spent handle again.

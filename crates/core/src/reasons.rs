@@ -1,4 +1,4 @@
-//! The texts of [`Refusal::Invalid`](crate::Refusal::Invalid) for [operations](crate::Operation). Compare a refusal
+//! The texts of [`Refusal::Invalid`](crate::Refusal::Invalid) for [commands](crate::ShardCommand). Compare a refusal
 //! with these constants, because their wording may change.
 
 /// A check brings a limit for a policy without `caller_limit`.

@@ -1,7 +1,9 @@
 //! Quorate's wire protocol: the messages, services and descriptors generated from `proto/quorate/v1/*.proto`, and
 //! conversions to and from the types of `quorate_core`. The only other logic is the validation of decoded messages,
-//! the stand-ins for policies that a caller cannot read, and the framing that replaces gRPC for the Rust client's
+//! the placeholders for policies that a caller cannot read, and the framing that replaces gRPC for the Rust client's
 //! frames.
+
+#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
 
 pub mod capabilities;
 pub mod codec;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::{Algorithm, Micros, Policy, PolicySpec, Portion, Rate};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef, Portion, Rate};
 
 use crate::measure::Timing;
 
@@ -50,7 +50,7 @@ pub(crate) enum Load {
 }
 
 impl Load {
-    pub(crate) fn policy(self) -> PolicySpec {
+    pub(crate) fn policy(self) -> PolicyDef {
         let (name, capacity, units, seconds) = match self {
             Load::Granted => ("plenty", CAPACITY, REFILL_PER_MINUTE, 60),
             Load::Escrowed => ("escrowed", CAPACITY, REFILL_PER_MINUTE, 60),
@@ -61,11 +61,11 @@ impl Load {
             Load::LeasedScarce => ("scarce", SCARCE_LIMIT.into(), SCARCE_LIMIT.into(), 1),
         };
         let refill = Rate { units, period: Micros(seconds * 1_000_000) };
-        let mut spec = PolicySpec::from(Policy::new(name, Algorithm::TokenBucket { capacity, refill }));
-        spec.options.escrow = (self == Load::Escrowed).then_some(Portion::Ppm(10_000));
-        spec.options.lease = matches!(self, Load::Leased | Load::LeasedScarce).then_some(Portion::Ppm(50_000));
-        spec.options.untracked = self == Load::Untracked;
-        spec
+        let mut policy = PolicyDef::new(name, AlgorithmDef::TokenBucket { capacity, refill });
+        policy.escrow = (self == Load::Escrowed).then_some(Portion::Ppm(10_000));
+        policy.lease = matches!(self, Load::Leased | Load::LeasedScarce).then_some(Portion::Ppm(50_000));
+        policy.track_keys = self != Load::Untracked;
+        policy
     }
 
     pub(crate) fn has_one_key(self) -> bool {
@@ -155,7 +155,7 @@ pub(crate) const ESCROW_1000_PER_S: Case = escrowed("quorate escrow, 50 clients,
 pub(crate) const ESCROW_10000_PER_S: Case = escrowed("quorate escrow, 50 clients, 10,000/s", CHECK_10000_PER_S);
 pub(crate) const ESCROW_64: Case = escrowed("quorate escrow, 64 callers", CHECK_64);
 pub(crate) const ESCROW_1: Case = escrowed("quorate escrow, one caller", CHECK_1);
-pub(crate) const REMEMBERED_DENIAL: Case = local("quorate remembered denial, 128 in a row", Load::Denied);
+pub(crate) const CACHED_DENIAL: Case = local("quorate cached denial, 128 in a row", Load::Denied);
 pub(crate) const LEASED_KEY: Case = local("quorate leased key, 128 in a row", Load::Leased);
 pub(crate) const LEASED_SCARCE_KEY: Case =
     Case { load: Load::LeasedScarce, ..paced("quorate leased key, 16 clients, twice the limit", 16, 2 * SCARCE_LIMIT) };

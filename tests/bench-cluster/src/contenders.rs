@@ -90,7 +90,7 @@ impl Contender {
             Contender::QuorateEscrow => {
                 &[ESCROW_50_CLIENTS, ESCROW_64, ESCROW_1, ESCROW_1000_PER_S, ESCROW_10000_PER_S]
             }
-            Contender::QuorateLease => &[REMEMBERED_DENIAL, LEASED_KEY, LEASED_SCARCE_KEY],
+            Contender::QuorateLease => &[CACHED_DENIAL, LEASED_KEY, LEASED_SCARCE_KEY],
             Contender::QuorateTmpfs => &[CHECK_1_TMPFS],
             Contender::QuorateGateway => &[RLS_UNIT, RLS_UNIT_HALF, RLS_ESCROW, RLS_ESCROW_HALF],
             Contender::Redis => &[REDIS, REDIS_PIPELINED],

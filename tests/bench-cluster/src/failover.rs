@@ -15,9 +15,9 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use futures::future::try_join_all;
-use quorate_client::admin::{Admin, Apply, ClusterStatus};
+use quorate_client::admin::{Admin, ClusterStatus};
 use quorate_client::{Client, limit};
-use quorate_core::{Algorithm, Micros, NodeId, Policy, Rate, ShardId};
+use quorate_core::{AlgorithmDef, Micros, NodeId, PolicyDef, Rate, ShardId};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
@@ -75,8 +75,8 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let nodes = Nodes { count: args.nodes as usize, shards: Some(args.shards), ..Nodes::with_defaults(&quorated) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
         let refill = Rate { units: 1_000_000, period: Micros(1_000_000) };
-        let policies = vec![Policy::new(POLICY, Algorithm::TokenBucket { capacity: 1_000_000, refill })];
-        admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(client_error)?;
+        let policies = vec![PolicyDef::new(POLICY, AlgorithmDef::TokenBucket { capacity: 1_000_000, refill })];
+        admin.policies().apply(policies).await.map_err(client_error)?;
         let probe_client = connect(Client::builder().deadline(FAILOVER_TIMEOUT), &addresses).await?;
         wait_until_ready(&probe_client, POLICY).await?;
         let keys = key_of_each_shard(&probe_client).await?;

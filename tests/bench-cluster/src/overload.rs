@@ -13,8 +13,7 @@ use std::time::Duration;
 
 use hdrhistogram::Histogram;
 use quorate_client::Client;
-use quorate_client::admin::Apply;
-use quorate_core::{Algorithm, Micros, Policy, Rate};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef, Rate};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
@@ -110,8 +109,8 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let nodes = Nodes { arguments: &arguments, shards: Some(12), ..Nodes::with_defaults(&program) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
         let refill = Rate { units: 100, period: Micros(60_000_000) };
-        let policies = vec![Policy::new(POLICY, Algorithm::TokenBucket { capacity: 1_000_000_000, refill })];
-        admin.policy_apply(Apply { policies, ..Apply::default() }).await.map_err(client_error)?;
+        let policies = vec![PolicyDef::new(POLICY, AlgorithmDef::TokenBucket { capacity: 1_000_000_000, refill })];
+        admin.policies().apply(policies).await.map_err(client_error)?;
         let mut clients = Vec::new();
         for _ in 0..CLIENTS {
             let deadline = Duration::from_millis(args.deadline_ms);

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_client::admin::{Admin, ApplySpecs, NewCluster, NewToken};
+use quorate_client::admin::{Admin, NewCluster, NewToken};
 use quorate_client::{Client, ClientBuilder, Role, Tls, limit};
 use quorate_tls::issue;
 use tokio::time::Instant;
@@ -89,9 +89,9 @@ pub(crate) async fn start(
         let created = admin.token_create(NewToken::new("bench", Role::Client)).await.map_err(client_error)?;
         builder = builder.tls(certificates.anonymous).token(created.token);
     }
-    let policies = loads.map(Load::policy).map(|spec| (spec.name.clone(), spec));
+    let policies = loads.map(Load::policy).map(|policy| (policy.name.clone(), policy));
     let policies: BTreeMap<_, _> = policies.collect();
-    admin.policy_apply_specs(ApplySpecs::new(policies.values().cloned().collect())).await.map_err(client_error)?;
+    admin.policies().apply(policies.values()).await.map_err(client_error)?;
     let client = connect(builder.clone(), &addresses).await?;
     for name in policies.keys() {
         wait_until_ready(&client, name).await?;

@@ -80,7 +80,7 @@ pub(crate) const RATIOS: &[Ratio] = &[
         .at_least(1.3),
     ratio("CPU per decision, check() at 1,024 callers / redis lua pipelined by 16", CPU, CHECK_1024, REDIS_PIPELINED)
         .at_most(0.6),
-    ratio("CPU per decision, leased key / remembered denial", CPU, LEASED_KEY, REMEMBERED_DENIAL).at_most(1.5),
+    ratio("CPU per decision, leased key / cached denial", CPU, LEASED_KEY, CACHED_DENIAL).at_most(1.5),
     figure("share of the limit granted to 16 clients that ask for twice as much", SHARE_OF_LIMIT, LEASED_SCARCE_KEY)
         .at_least(0.95),
     ratio("CPU per call, RLS with a unit / bare tonic unary echo", CPU, RLS_UNIT, ECHO_50).at_most(2.0),

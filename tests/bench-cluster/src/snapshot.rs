@@ -8,9 +8,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
-use quorate_client::admin::{Admin, Apply};
+use quorate_client::admin::Admin;
 use quorate_client::{Client, limit};
-use quorate_core::{Algorithm, Micros, Policy, Rate};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef, Rate};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
@@ -69,7 +69,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let mut servers = Servers::under(&std::env::temp_dir())?;
         let nodes = Nodes { count: args.nodes as usize, shards: Some(1), ..Nodes::with_defaults(&quorated) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
-        admin.policy_apply(Apply { policies: policies(), ..Apply::default() }).await.map_err(client_error)?;
+        admin.policies().apply(policies()).await.map_err(client_error)?;
         let client = connect(Client::builder().deadline(DEADLINE), &addresses).await?;
         wait_until_ready(&client, POLICY_NAMES[0]).await?;
         eprintln!("filling {} keys", args.keys);
@@ -89,14 +89,14 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
 const POLICY_NAMES: [&str; 3] = ["bucket", "window", "counter"];
 
 /// Returns policies that deny nothing and whose keys do not expire during the run.
-fn policies() -> Vec<Policy> {
+fn policies() -> Vec<PolicyDef> {
     let (limit, window) = (100_000, Micros(366 * 86_400 * 1_000_000));
     let algorithms = [
-        Algorithm::TokenBucket { capacity: limit, refill: Rate { units: 1, period: window } },
-        Algorithm::FixedWindow { limit, window },
-        Algorithm::SlidingCounter { limit, window },
+        AlgorithmDef::TokenBucket { capacity: limit, refill: Rate { units: 1, period: window } },
+        AlgorithmDef::FixedWindow { limit, window },
+        AlgorithmDef::SlidingCounter { limit, window },
     ];
-    POLICY_NAMES.iter().zip(algorithms).map(|(name, algorithm)| Policy::new(*name, algorithm)).collect()
+    POLICY_NAMES.iter().zip(algorithms).map(|(name, algorithm)| PolicyDef::new(*name, algorithm)).collect()
 }
 
 fn policy_of(number: u64) -> &'static str {

@@ -7,9 +7,9 @@
 use std::collections::HashMap;
 
 use quorate_core::{
-    Algorithm, Batch, Bounds, Check, Command, CommandGroup, Cost, Fingerprint, FrameId, HashRange, Index, Limit,
-    LogEntry, Micros, Policy, PolicyId, PolicySet, PolicyVersion, Rate, RingSecret, Sequence, SessionId, Shard,
-    ShardId, ShardVersion, Stamp, TableSecret, Term,
+    AlgorithmDef, Bounds, Check, CommandList, Cost, Fingerprint, FrameId, HashRange, Index, Limit, Micros,
+    PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Rate, RingSecret, Sequence, SessionId, Shard,
+    ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term,
 };
 
 use crate::keys::text;
@@ -22,27 +22,24 @@ const BATCH_INTERVAL_US: i64 = 100;
 
 /// Returns one policy per algorithm, named after it. None denies a check in these benchmarks, and their keys outlive
 /// the measurement. The exception is the sliding log, whose entries expire after a second to keep its memory small.
-pub fn policies() -> PolicySet {
+pub fn policies() -> PolicyDefs {
     let (limit, window) = (100_000_000, Micros(3_600_000_000));
     let rate = Rate { units: 100, period: window };
     let algorithms = [
-        Algorithm::TokenBucket { capacity: limit, refill: rate },
-        Algorithm::FixedWindow { limit, window },
-        Algorithm::SlidingCounter { limit, window },
-        Algorithm::LeakyBucket { queue: limit, rate },
-        Algorithm::SlidingLog { limit: 100_000, window: Micros(1_000_000) },
+        AlgorithmDef::TokenBucket { capacity: limit, refill: rate },
+        AlgorithmDef::FixedWindow { limit, window },
+        AlgorithmDef::SlidingCounter { limit, window },
+        AlgorithmDef::LeakyBucket { queue: limit, rate },
+        AlgorithmDef::SlidingLog { limit: 100_000, window: Micros(1_000_000) },
     ];
-    let policies = (1..).zip(algorithms).map(|(id, algorithm)| {
-        let mut policy = Policy::new(algorithm.name(), algorithm);
-        policy.id = PolicyId(id);
-        policy
-    });
-    PolicySet { version: PolicyVersion(1), policies: policies.collect() }
+    let policy =
+        |(id, algorithm): (u32, AlgorithmDef)| PolicyDef::new(algorithm.name(), algorithm).with_id(PolicyId(id));
+    PolicyDefs::new(PolicyVersion(1), (1..).zip(algorithms).map(policy))
 }
 
 /// Returns the names of the [`policies`].
 pub fn algorithms() -> Vec<String> {
-    policies().policies.into_iter().map(|policy| policy.name).collect()
+    policies().iter().map(|policy| policy.name.clone()).collect()
 }
 
 /// A shard, with the state needed to send batches to it.
@@ -79,7 +76,7 @@ impl Load {
     /// Panics if a policy name is unknown.
     pub fn with_policies(policies: &[&str], keys: u64) -> Load {
         let set = self::policies();
-        let ids = set.policies.iter().map(|policy| (policy.name.clone(), policy.id)).collect();
+        let ids = set.iter().map(|policy| (policy.name.clone(), policy.id)).collect();
         let mut load = Load {
             shard: Shard::new(ShardId(1), HashRange::WHOLE),
             ids,
@@ -90,10 +87,10 @@ impl Load {
             stamp: 1_700_000_000_000_000,
             session: None,
         };
-        let upgrade = LogEntry::Upgrade(ShardVersion::NEWEST);
-        load.shard.apply_entry(Term(1), Index(0), &upgrade, false).expect("every shard accepts an upgrade");
-        load.apply(vec![(0, Command::Install(set))]);
-        load.apply(vec![(0, Command::Bounds(Bounds { log_bytes: 64 << 30, ..Bounds::default() }))]);
+        let upgrade = ShardEntry::Upgrade(ShardVersion::NEWEST);
+        load.shard.apply_log_entry(Term(1), Index(0), &upgrade, false).expect("every shard accepts an upgrade");
+        load.apply(vec![(0, ShardCommand::ChangePolicies(PolicyChange::new(&PolicyDefs::default(), &set)))]);
+        load.apply(vec![(0, ShardCommand::Bounds(Bounds { log_bytes: 64 << 30, ..Bounds::default() }))]);
         for (first, policy) in (0..keys).step_by(1024).zip(policies.iter().cycle()) {
             let texts: Vec<String> = (first..keys.min(first + 1024)).map(text).collect();
             load.check(policy, &texts);
@@ -105,7 +102,7 @@ impl Load {
     /// Opens a session and sends all later batches as its frames. The shard stores a frame's responses until two frames
     /// later.
     pub fn with_session(mut self) -> Load {
-        self.apply(vec![(0, Command::OpenSession)]);
+        self.apply(vec![(0, ShardCommand::OpenSession)]);
         // The first session that a shard opens has ID 1.
         self.session = Some((SessionId(1), 0));
         self
@@ -119,7 +116,7 @@ impl Load {
     /// Advances logical time by `micros` microseconds in a single tick.
     pub fn advance(&mut self, micros: i64) {
         self.stamp += micros - BATCH_INTERVAL_US;
-        self.apply(vec![(0, Command::Tick)]);
+        self.apply(vec![(0, ShardCommand::Tick)]);
     }
 
     /// Checks all keys in `texts` in one batch and returns the number granted.
@@ -134,13 +131,13 @@ impl Load {
             assert!(self.range.contains(ring), "the only shard holds every key");
             let key = Fingerprint { ring, table: self.table.hash(policy, key) };
             let limits = [Limit { policy, key, cost: Cost::ONE }].into_iter().collect();
-            (place, Command::Check(Check { limits, ..Check::default() }))
+            (place, ShardCommand::Check(Check { limits, ..Check::default() }))
         };
         let commands = (0..).zip(texts).map(check).collect();
         self.apply(commands)
     }
 
-    fn apply(&mut self, commands: Vec<(u32, Command)>) -> usize {
+    fn apply(&mut self, commands: Vec<(u32, ShardCommand)>) -> usize {
         self.index += 1;
         self.stamp += BATCH_INTERVAL_US;
         let frame = self.session.as_mut().map(|(session, sent)| {
@@ -148,8 +145,9 @@ impl Load {
             let (sequence, lowest) = (Sequence(*sent), Sequence(sent.saturating_sub(1).max(1)));
             FrameId { session: *session, sequence, lowest_unanswered: lowest }
         });
-        let batch = Batch { stamp: Stamp(self.stamp), groups: vec![CommandGroup { frame, commands }] };
-        let applied = self.shard.apply(Term(1), Index(self.index), &batch, true);
+        let entry = ShardEntry::batch(ShardVersion::NEWEST, Stamp(self.stamp), [CommandList::new(frame, commands)]);
+        let applied =
+            self.shard.apply_log_entry(Term(1), Index(self.index), &entry, true).expect("the shard is upgraded");
         let granted = |answer: &quorate_core::PlaceAnswer| match &answer.answer {
             quorate_core::Answer::Decision(decision) => decision.allowed,
             _ => false,

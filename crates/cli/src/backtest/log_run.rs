@@ -5,7 +5,7 @@
 use std::io::Write;
 use std::path::PathBuf;
 
-use quorate_core::{Algorithm, Mode, PolicySpec, Stamp};
+use quorate_core::{Mode, PolicyDef, Stamp};
 
 use super::error::RunError;
 use super::jsonl;
@@ -33,8 +33,8 @@ pub(super) fn run(
     progress: &mut Progress,
 ) -> Result<Results, RunError> {
     let Logs { requests, skipped, formats } = log::read(files, selection, progress)?;
-    let specs = replay.specs();
-    let enabled: Vec<usize> = (0..specs.len()).filter(|index| specs[*index].mode != Mode::Disabled).collect();
+    let policies = replay.policies().to_vec();
+    let enabled: Vec<usize> = (0..policies.len()).filter(|index| policies[*index].mode != Mode::Disabled).collect();
     let (mut tally, mut timeline, mut precisions) = (Tally::default(), Timeline::default(), &PRECISIONS[..]);
     progress.start("replaying", Some(requests.records()));
     let mut reader = requests.reader()?;
@@ -53,7 +53,7 @@ pub(super) fn run(
             };
             tally.add(policy, request.key, request.order, verdict)?;
             if let Some(out) = &mut out {
-                let line = jsonl::request(&specs[policy].name, &request, decision.as_ref());
+                let line = jsonl::request(&policies[policy].name, &request, decision.as_ref());
                 line.map_err(Into::into).and_then(|line| writeln!(out, "{line}")).map_err(RunError::write)?;
             }
         }
@@ -62,32 +62,25 @@ pub(super) fn run(
     let precision = precisions.first().filter(|_| requests.records() >= PRECISION_MIN_REQUESTS);
     let mut warnings = match requests.records() {
         0 => vec!["the log has no requests, so every total is 0".to_owned()],
-        _ => specs.iter().filter_map(|spec| warning(spec, precision)).take(LISTED_ITEMS).collect(),
+        _ => policies.iter().filter_map(|policy| warning(policy, precision)).take(LISTED_ITEMS).collect(),
     };
     warnings.extend(selection.time_unit.and_then(|_| timeline.time_unit_warning()));
     let files = files.iter().map(|file| policies::name(file)).collect();
     let span = timeline.description("request");
-    Ok(Results { files, formats, span, skipped, warnings, requests, ..tally.finish(specs)? })
+    Ok(Results { files, formats, span, skipped, warnings, requests, ..tally.finish(policies)? })
 }
 
 /// Returns a warning if a log whose times have the given precision cannot show what the policy would do.
-fn warning(spec: &PolicySpec, precision: Option<&(u64, &str)>) -> Option<String> {
-    let name = &spec.name;
-    if spec.mode == Mode::Disabled {
+fn warning(policy: &PolicyDef, precision: Option<&(u64, &str)>) -> Option<String> {
+    let name = &policy.name;
+    if policy.mode == Mode::Disabled {
         return Some(format!("policy {name} is disabled, so it checks nothing; set its mode to shadow to backtest it"));
     }
-    if spec.options.concurrency {
+    if policy.algorithm.is_concurrency() {
         return Some(format!("a log does not say when requests end, so policy {name} holds each permit for its ttl"));
     }
-    // The time in which a key regains all of its allowance.
-    let recovery_us = match spec.algorithm {
-        Algorithm::FixedWindow { window, .. }
-        | Algorithm::SlidingLog { window, .. }
-        | Algorithm::SlidingCounter { window, .. } => window.0 as f64,
-        Algorithm::TokenBucket { capacity, refill } => capacity as f64 * refill.period.0 as f64 / refill.units as f64,
-        Algorithm::LeakyBucket { queue, rate } => (queue + 1) as f64 * rate.period.0 as f64 / rate.units as f64,
-    };
-    let (_, unit) = precision.filter(|(us, _)| recovery_us > 0.0 && recovery_us < *us as f64)?;
+    let recovery_us = policy.algorithm.recovery_time().0.unsigned_abs();
+    let (_, unit) = precision.filter(|(us, _)| (1..*us).contains(&recovery_us))?;
     Some(format!(
         "the log's times are whole {unit}, which is too coarse for policy {name}: requests that were spread out count \
          as simultaneous, so it may deny too many"

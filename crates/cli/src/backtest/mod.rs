@@ -160,18 +160,18 @@ impl Job {
     fn read_policies(&self) -> Result<PolicyFile, RunError> {
         let mut file = policies::read_file(&self.policies).map_err(BacktestError::from)?;
         let Input::Logs { policies: names, .. } = &self.input else { return Ok(file) };
-        if file.policies.is_empty() {
+        if file.defs.is_empty() {
             return Err(RunError::Log {
                 place: policies::name(&self.policies),
                 message: "there are no policies".into(),
             });
         }
-        if let Some(name) = names.iter().find(|name| !file.policies.iter().any(|policy| policy.name == **name)) {
-            let known = file.policies.iter().map(|spec| &spec.policy);
+        if let Some(name) = names.iter().find(|name| !file.defs.iter().any(|policy| policy.name == **name)) {
+            let known = file.defs.iter();
             return Err(RunError::UnknownPolicy(replay::unknown_policy(name, known)));
         }
         if !names.is_empty() {
-            file.policies.retain(|policy| names.contains(&policy.name));
+            file.defs.retain(|policy| names.contains(&policy.name));
             file.overrides.retain(|spec| names.contains(&spec.policy));
         }
         Ok(file)
@@ -179,7 +179,7 @@ impl Job {
 
     fn install(&self, file: &PolicyFile) -> Result<Replay, BacktestError> {
         let rejected = |line, message| BacktestError::Trace { file: self.policies.clone(), line, message };
-        let mut replay = Replay::new(file.policies.clone()).map_err(|message| rejected(1, message))?;
+        let mut replay = Replay::new(file.defs.clone()).map_err(|message| rejected(1, message))?;
         for spec in &file.overrides {
             replay.set_override(Stamp(0), spec).map_err(|message| rejected(spec.line, message))?;
         }

@@ -8,9 +8,9 @@ use std::sync::Arc;
 
 use quorate_core::policy::file::OverrideSpec;
 use quorate_core::{
-    Answer, Bounds, Charge, Check, Command, Cost, Decision, Fingerprint, HashRange, Index, Limit, LimitAnswer,
-    LogEntry, Micros, Mode, Operation, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicyOptions, PolicySet,
-    PolicySpec, Position, Receipt, Refusal, RingSecret, Shard, ShardId, ShardVersion, Stamp, TableSecret, Term,
+    Answer, Bounds, Charge, Check, Cost, Decision, Fingerprint, HashRange, Index, Limit, LimitAnswer, Micros, Mode,
+    PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard,
+    ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term,
 };
 
 use super::caps::LISTED_NAMES;
@@ -25,9 +25,7 @@ const TABLE: TableSecret = TableSecret(*b"a backtest: keys");
 pub(super) struct Replay {
     shard: Shard,
     last_index: u64,
-    set: PolicySet,
-    options: HashMap<PolicyId, PolicyOptions>,
-    /// The index of each policy in `set.policies`, by name.
+    /// The index of each policy in the shard's set, by name.
     index_by_name: HashMap<String, usize>,
 }
 
@@ -67,31 +65,21 @@ pub(super) struct CheckOutcome {
 
 impl Replay {
     /// Creates a shard with `policies` installed.
-    pub(super) fn new(policies: Vec<PolicySpec>) -> Result<Replay, String> {
-        let (mut shard, set, index_by_name) =
-            (Shard::new(ShardId(1), HashRange::WHOLE), PolicySet::default(), HashMap::new());
+    pub(super) fn new(policies: Vec<PolicyDef>) -> Result<Replay, String> {
+        let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         shard.sweep_by_commands_only();
-        let mut replay = Replay { shard, last_index: 0, set, options: HashMap::new(), index_by_name };
-        replay.apply_entry(&LogEntry::Upgrade(ShardVersion::NEWEST))?;
+        let mut replay = Replay { shard, last_index: 0, index_by_name: HashMap::new() };
+        replay.apply_entry(&ShardEntry::Upgrade(ShardVersion::NEWEST))?;
         // Lift the shard's capacity limits: only the machine's memory bounds a backtest.
         let bounds = Bounds { keys: u64::MAX, log_bytes: u64::MAX, ..Bounds::default() };
-        replay.apply(Stamp(0), &Command::Bounds(bounds))?;
+        replay.apply(Stamp(0), &ShardCommand::Bounds(bounds))?;
         replay.install(Stamp(0), policies)?;
         Ok(replay)
     }
 
     /// Returns the installed policies.
-    pub(super) fn policies(&self) -> &[Policy] {
-        &self.set.policies
-    }
-
-    /// Returns the installed policies with their options.
-    pub(super) fn specs(&self) -> Vec<PolicySpec> {
-        self.set.policies.iter().map(|policy| PolicySpec::new(policy.clone(), self.options(policy).clone())).collect()
-    }
-
-    fn options(&self, policy: &Policy) -> &PolicyOptions {
-        self.options.get(&policy.id).unwrap_or(PolicyOptions::NONE)
+    pub(super) fn policies(&self) -> &[PolicyDef] {
+        self.shard.policy_defs().as_slice()
     }
 
     /// Returns the index of the policy `name` in [`policies`](Self::policies).
@@ -99,13 +87,13 @@ impl Replay {
         self.index_by_name.get(name).copied()
     }
 
-    pub(super) fn find(&self, name: &str) -> Option<&Policy> {
-        self.index_of(name).map(|index| &self.set.policies[index])
+    pub(super) fn find(&self, name: &str) -> Option<&PolicyDef> {
+        self.index_of(name).map(|index| &self.policies()[index])
     }
 
     /// Like [`find`](Self::find), with an error that lists the policies.
-    fn get(&self, name: &str) -> Result<&Policy, String> {
-        self.find(name).ok_or_else(|| unknown_policy(name, self.set.policies.iter()))
+    fn get(&self, name: &str) -> Result<&PolicyDef, String> {
+        self.find(name).ok_or_else(|| unknown_policy(name, self.policies().iter()))
     }
 
     /// Returns the time of the latest event, in microseconds.
@@ -114,39 +102,24 @@ impl Replay {
     }
 
     /// Applies `command` as the shard's next log entry.
-    fn submit(&mut self, at: Stamp, command: &Command) -> (Receipt, Answer) {
+    fn submit(&mut self, at: Stamp, command: &ShardCommand) -> (Receipt, Answer) {
         self.last_index += 1;
-        let result = self.shard.apply_one(Term(1), Index(self.last_index), at, command);
+        let result = self.shard.apply_command(Term(1), Index(self.last_index), at, command);
         (result.receipt, result.answer)
     }
 
-    /// Like [`submit`](Self::submit), for an operation.
-    fn submit_operation(&mut self, at: Stamp, operation: &Operation) -> (Receipt, Answer) {
-        self.last_index += 1;
-        let result = self.shard.apply_operation(Term(1), Index(self.last_index), at, operation);
-        (result.receipt, result.answer)
-    }
-
-    /// Applies an operation. A rejection becomes an error message.
-    fn operate(&mut self, at: Stamp, operation: &Operation) -> Result<Answer, String> {
-        match self.submit_operation(at, operation) {
+    /// Applies a command. A rejection becomes an error message.
+    fn apply(&mut self, at: Stamp, command: &ShardCommand) -> Result<Answer, String> {
+        match self.submit(at, command) {
             (_, Answer::Refused(refusal)) => Err(refusal.to_string()),
             (_, answer) => Ok(answer),
         }
     }
 
-    /// Applies a command that has no result. A rejection becomes an error message.
-    fn apply(&mut self, at: Stamp, command: &Command) -> Result<(), String> {
-        match self.submit(at, command) {
-            (_, Answer::Refused(refusal)) => Err(refusal.to_string()),
-            _ => Ok(()),
-        }
-    }
-
     /// Like [`apply`](Self::apply), for an entry that is not a batch of commands.
-    fn apply_entry(&mut self, entry: &LogEntry) -> Result<(), String> {
+    fn apply_entry(&mut self, entry: &ShardEntry) -> Result<(), String> {
         self.last_index += 1;
-        let applied = self.shard.apply_entry(Term(1), Index(self.last_index), entry, true);
+        let applied = self.shard.apply_log_entry(Term(1), Index(self.last_index), entry, true);
         let applied = applied.map_err(|error| error.to_string())?;
         match applied.groups.iter().flatten().next().map(|result| &result.answer) {
             Some(Answer::Refused(refusal)) => Err(refusal.to_string()),
@@ -156,42 +129,27 @@ impl Replay {
 
     /// Forfeits the escrow, as a leader does that finds it open.
     pub(super) fn forfeit(&mut self, stamp: Stamp) -> Result<(), String> {
-        self.apply_entry(&LogEntry::OpenEscrow { stamp })?;
-        self.apply_entry(&LogEntry::Forfeit { stamp })
+        self.apply_entry(&ShardEntry::OpenEscrow { stamp })?;
+        self.apply_entry(&ShardEntry::Forfeit { stamp })
     }
 
     /// Installs `policies`, replacing those with the same names. Returns warnings about key state that is discarded.
-    pub(super) fn install(&mut self, at: Stamp, policies: Vec<PolicySpec>) -> Result<Vec<String>, String> {
-        self.set.version.0 += 1;
-        let mut warnings = Vec::new();
-        for PolicySpec { mut policy, options, .. } in policies {
-            match self.index_by_name.get(&policy.name) {
-                Some(position) => {
-                    let old = &mut self.set.policies[*position];
-                    policy.id = old.id;
-                    let was_concurrency = self.options.get(&old.id).is_some_and(|options| options.concurrency);
-                    warnings.extend(policy.change_warning(old).or_else(|| {
-                        (was_concurrency != options.concurrency)
-                            .then(|| format!("policy {} changes its algorithm: all of its keys are reset", old.name))
-                    }));
-                    self.options.insert(policy.id, options);
+    pub(super) fn install(&mut self, at: Stamp, policies: Vec<PolicyDef>) -> Result<Vec<String>, String> {
+        let (mut all, mut warnings) = (self.policies().to_vec(), Vec::new());
+        for policy in policies {
+            let index = *self.index_by_name.entry(policy.name.clone()).or_insert(all.len());
+            let policy = policy.with_id(PolicyId(index as u32 + 1));
+            match all.get_mut(index) {
+                Some(old) => {
+                    warnings.extend(policy.change_warning(old));
                     *old = policy;
                 }
-                None => {
-                    self.index_by_name.insert(policy.name.clone(), self.set.policies.len());
-                    policy.id = PolicyId(self.set.policies.len() as u32 + 1);
-                    self.options.insert(policy.id, options);
-                    self.set.policies.push(policy);
-                }
+                None => all.push(policy),
             }
         }
-        let catalog = PolicyCatalog::new(self.set.clone(), self.options.clone());
-        if catalog.has_options() || self.shard.catalog().has_options() {
-            let change = PolicyChange::between(self.shard.catalog(), &catalog);
-            self.apply_entry(&LogEntry::Policies { stamp: at, change })?;
-        } else {
-            self.apply(at, &Command::Install(self.set.clone()))?;
-        }
+        let old = self.shard.policy_defs();
+        let change = PolicyChange::new(old, &PolicyDefs::new(PolicyVersion(old.version().0 + 1), all));
+        self.apply_entry(&ShardEntry::Policies { stamp: at, change })?;
         Ok(warnings)
     }
 
@@ -200,17 +158,17 @@ impl Replay {
         let target = self.get(&spec.policy)?;
         let (policy, key) = (target.id, fingerprint(target.id, &spec.value.key));
         if spec.value.is_empty() {
-            return self.operate(at, &Operation::RemoveOverride { policy, key }).map(drop);
+            return self.apply(at, &ShardCommand::RemoveOverride { policy, key }).map(drop);
         }
-        spec.value.validate(target, self.options(target)).map_err(|problems| problems.to_string())?;
+        target.validate_override(&spec.value).map_err(|problems| problems.to_string())?;
         let value = Arc::new(spec.value.clone());
-        self.operate(at, &Operation::SetOverride { policy, key, value, top_up: false }).map(drop)
+        self.apply(at, &ShardCommand::SetOverride { policy, key, value, top_up: false }).map(drop)
     }
 
     /// Records `units` of usage, or gives them back if negative. Returns the key's state afterwards.
     pub(super) fn adjust(&mut self, at: Stamp, policy: &str, key: &str, units: i64) -> Result<LimitAnswer, String> {
         let policy = self.get(policy)?.id;
-        match self.operate(at, &Operation::Adjust { policy, key: fingerprint(policy, key), units })? {
+        match self.apply(at, &ShardCommand::Adjust { policy, key: fingerprint(policy, key), units })? {
             Answer::Decision(decision) => decision.limits.into_iter().next(),
             _ => None,
         }
@@ -220,17 +178,17 @@ impl Replay {
     /// Renews the permits of a check. Returns false if none of them still counts.
     pub(super) fn renew(&mut self, at: Stamp, granted: Option<Granted>) -> Result<bool, String> {
         let Some(Granted { receipt, charges, .. }) = granted else {
-            return self.apply(at, &Command::Tick).map(|()| false);
+            return self.apply(at, &ShardCommand::Tick).map(|_| false);
         };
-        Ok(matches!(self.operate(at, &Operation::Renew { receipt, charges })?, Answer::Undone(1..)))
+        Ok(matches!(self.apply(at, &ShardCommand::Renew { receipt, charges })?, Answer::Undone(1..)))
     }
 
     /// Checks one request against the policy with the index `policy`, without allocating. Returns `None` if the cost is
     /// above the policy's `max_cost`.
     pub(super) fn check_request(&mut self, policy: usize, request: &Record<'_>) -> Result<Option<Decision>, String> {
-        let (policy, cost) = (self.set.policies[policy].id, Cost::exact(request.value).unwrap_or(Cost::MAX));
+        let (policy, cost) = (self.policies()[policy].id, Cost::exact(request.value).unwrap_or(Cost::MAX));
         let limits = [Limit { policy, key: fingerprint(policy, request.key), cost }].into();
-        let command = Command::Check(Check { limits, peek: false, max_delay: None });
+        let command = ShardCommand::Check(Check { limits, peek: false, max_delay: None });
         decision(self.submit(Stamp(request.order as i64), &command).1)
     }
 
@@ -247,8 +205,8 @@ impl Replay {
         let limits = named.iter().map(|limit| self.limit(limit)).collect::<Result<_, _>>()?;
         let check = Check { limits, peek, max_delay };
         let (receipt, answer) = match caller_limits.is_empty() {
-            true => self.submit(at, &Command::Check(check)),
-            false => self.submit_operation(at, &Operation::Check { check, limits: caller_limits, ttl: None }),
+            true => self.submit(at, &ShardCommand::Check(check)),
+            false => self.submit(at, &ShardCommand::CheckWithLimits { check, limits: caller_limits, ttl: None }),
         };
         let limits = merge_duplicates(named);
         let Some(decision) = decision(answer)? else { return Ok(CheckResult::Refused(self.refused(limits))) };
@@ -282,12 +240,12 @@ impl Replay {
 
     /// Refunds the part of a charge that has not expired. If `granted` is `None`, only advances time to `at`.
     pub(super) fn refund(&mut self, at: Stamp, granted: Option<Granted>) -> Result<(), String> {
-        let command = granted.map_or(Command::Tick, |Granted { receipt, at, charges }| Command::Refund {
+        let command = granted.map_or(ShardCommand::Tick, |Granted { receipt, at, charges }| ShardCommand::Refund {
             receipt,
             at,
             charges: charges.into(),
         });
-        self.apply(at, &command)
+        self.apply(at, &command).map(drop)
     }
 }
 
@@ -306,7 +264,7 @@ fn decision(answer: Answer) -> Result<Option<Decision>, String> {
 }
 
 /// Returns the message for a policy `name` that is not among `known`.
-pub(super) fn unknown_policy<'a>(name: &str, known: impl Iterator<Item = &'a Policy>) -> String {
+pub(super) fn unknown_policy<'a>(name: &str, known: impl Iterator<Item = &'a PolicyDef>) -> String {
     let names: Vec<&str> = known.map(|policy| policy.name.as_str()).take(LISTED_NAMES).collect();
     let name: String = name.chars().take(128).collect();
     format!("unknown policy {name:?}; known policies: {}", names.join(", "))

@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
 use quorate_core::policy::file::OverrideSpec;
-use quorate_core::{Algorithm, Mode, PolicySpec, caps};
+use quorate_core::{AlgorithmDef, Mode, PolicyDef, caps};
 
 use super::caps::PEAK_SLOTS;
 use super::error::RunError;
@@ -50,9 +50,8 @@ pub(super) fn measure(
     for (index, policy) in results.policies.iter().enumerate() {
         let own = overrides.iter().filter(|spec| spec.policy == policy.spec.name);
         let overridden: HashSet<&str> = own.map(|spec| spec.value.key.as_str()).collect();
-        let mut algorithm = policy.spec.algorithm;
-        let (name, value) = field(&mut algorithm);
-        let mut sizes = Sizes { field: (name, *value), has_overrides: !overridden.is_empty(), ..Sizes::default() };
+        let mut sizes =
+            Sizes { field: policy.spec.algorithm.units(), has_overrides: !overridden.is_empty(), ..Sizes::default() };
         if policy.counts.asked() > 0 {
             let slots = vec![Slot::default(); (results.requests.records() as usize).clamp(1, PEAK_SLOTS)];
             let (spec, hasher) = (&policy.spec, RandomState::new());
@@ -81,17 +80,6 @@ fn count_top_keys(results: &Results, all: &mut [Sizes]) -> Result<(), RunError> 
     Ok(())
 }
 
-/// Returns the name and the value of the field that sets how much an algorithm allows at once.
-fn field(algorithm: &mut Algorithm) -> (&'static str, &mut u64) {
-    match algorithm {
-        Algorithm::FixedWindow { limit, .. }
-        | Algorithm::SlidingLog { limit, .. }
-        | Algorithm::SlidingCounter { limit, .. } => ("limit", limit),
-        Algorithm::TokenBucket { capacity, .. } => ("capacity", capacity),
-        Algorithm::LeakyBucket { queue, .. } => ("queue", queue),
-    }
-}
-
 /// The keys that share a hash. Sharing only makes a replay include more keys than it must.
 #[derive(Clone, Copy, Default)]
 struct Slot {
@@ -101,7 +89,7 @@ struct Slot {
 }
 
 struct Search<'a> {
-    spec: &'a PolicySpec,
+    spec: &'a PolicyDef,
     index: usize,
     overridden: HashSet<&'a str>,
     slots: Vec<Slot>,
@@ -142,10 +130,10 @@ impl Search<'_> {
     }
 
     /// Returns the policy with `value` in its field, as it would be enforced.
-    fn spec_with(&self, value: u64) -> PolicySpec {
+    fn spec_with(&self, value: u64) -> PolicyDef {
         let mut spec = self.spec.clone();
-        *field(&mut spec.policy.algorithm).1 = value;
-        (spec.policy.mode, spec.options.escrow, spec.options.lease) = (Mode::Enforce, None, None);
+        spec.algorithm = spec.algorithm.with_units(value);
+        (spec.mode, spec.escrow, spec.lease) = (Mode::Enforce, None, None);
         spec
     }
 
@@ -161,9 +149,9 @@ impl Search<'_> {
 
     /// Fills the slots. Returns the number of requests, and the smallest value that denies as few as any valid one.
     fn measure_needs(&mut self, all: &Sorted) -> Result<(u64, Candidate), RunError> {
-        let is_log = matches!(self.spec.algorithm, Algorithm::SlidingLog { .. });
+        let is_log = matches!(self.spec.algorithm, AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. });
         let mut largest = if is_log { caps::SLIDING_LOG_LIMIT } else { caps::UNITS };
-        while largest > 0 && self.spec_with(largest).policy.validate_up_to(caps::EXACT_UNITS).is_err() {
+        while largest > 0 && self.spec_with(largest).validate_up_to(caps::EXACT_UNITS).is_err() {
             largest /= 2;
         }
         let mut replay = Replay::new(vec![self.spec_with(largest)]).map_err(RunError::Replay)?;

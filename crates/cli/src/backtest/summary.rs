@@ -3,8 +3,8 @@
 use std::io::{self, Write};
 
 use comfy_table::{Cell, CellAlignment, Table, presets};
+use quorate_core::PolicyDef;
 use quorate_core::text::escape;
-use quorate_core::{Mode, PolicySpec};
 use serde::Serialize;
 
 use super::denials::{Denials, DeniedKeys};
@@ -76,7 +76,7 @@ impl Tally {
     }
 
     /// Returns the results with the totals of `specs`. The caller describes the input.
-    pub(super) fn finish(mut self, specs: Vec<PolicySpec>) -> Result<Results, SpoolError> {
+    pub(super) fn finish(mut self, specs: Vec<PolicyDef>) -> Result<Results, SpoolError> {
         self.counts.resize(specs.len(), Counts::default());
         let totals = self.counts.into_iter().zip(self.denials.finish(specs.len())?);
         let policies = specs.into_iter().zip(totals).map(|(spec, (counts, keys))| PolicyResult { spec, counts, keys });
@@ -106,7 +106,7 @@ pub(super) struct Results {
 #[derive(Debug)]
 pub(super) struct PolicyResult {
     /// The policy as it was at the end.
-    pub(super) spec: PolicySpec,
+    pub(super) spec: PolicyDef,
     pub(super) counts: Counts,
     pub(super) keys: DeniedKeys,
 }
@@ -138,11 +138,7 @@ impl PolicyResult {
         let most_denied = self.keys.top.iter().take(KEYS_SHOWN).map(|(key, denied)| Denied { key, denied: *denied });
         Row {
             policy: &self.spec.name,
-            mode: match self.spec.mode {
-                Mode::Enforce => "enforce",
-                Mode::Shadow => "shadow",
-                Mode::Disabled => "disabled",
-            },
+            mode: self.spec.mode.name(),
             asked: self.counts.asked(),
             granted,
             denied,

@@ -6,7 +6,7 @@
 use std::io::{BufReader, Write};
 use std::path::{Path, PathBuf};
 
-use quorate_core::{Algorithm, Micros, Mode, PolicySpec, Stamp};
+use quorate_core::{AlgorithmDef, Micros, Mode, PolicyDef, Stamp};
 
 use super::error::{BacktestError, RunError};
 use super::jsonl;
@@ -78,7 +78,7 @@ pub(super) fn run(
         forfeits: run.forfeits,
         warnings: timeline.warnings().chain(run.policy_warnings).collect(),
         requests: run.requests.unwrap_or_default().finish()?,
-        ..run.tally.finish(run.replay.specs())?
+        ..run.tally.finish(run.replay.policies().to_vec())?
     })
 }
 
@@ -162,7 +162,7 @@ impl Run {
                 Ok(jsonl::applied(None)?)
             }
             EventKind::Apply(policy) => self.apply(line, at, (*policy).into()),
-            EventKind::ApplySpec(spec) => self.apply(line, at, *spec),
+            EventKind::ApplySpec(spec) => self.apply(line, at, (*spec).into()),
             EventKind::Forfeit => {
                 self.replay.forfeit(at)?;
                 self.forfeits += 1;
@@ -171,8 +171,9 @@ impl Run {
         }
     }
 
-    fn apply(&mut self, line: usize, at: Stamp, policy: PolicySpec) -> Result<String, StepError> {
-        if let Some(Algorithm::TokenBucket { capacity, .. }) = self.replay.find(&policy.name).map(|old| old.algorithm)
+    fn apply(&mut self, line: usize, at: Stamp, policy: PolicyDef) -> Result<String, StepError> {
+        if let Some(&AlgorithmDef::TokenBucket { capacity, .. }) =
+            self.replay.find(&policy.name).map(|old| &old.algorithm)
             && let Some(warning) = policies::raised_capacity_warning(capacity, &policy)
             && self.policy_warnings.len() < LISTED_ITEMS
         {

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use jiff::Timestamp;
 use quorate_client::admin::{Admin, NodeDiagnostics, NodeReport, NodeSetting};
 use quorate_client::{Error, address};
-use quorate_core::policy::file::specs_to_toml;
+use quorate_core::policy::file as policy_file;
 use quorate_core::text::escape;
 use serde::Serialize;
 use tokio::task::{JoinSet, LocalSet};
@@ -90,12 +90,14 @@ pub(crate) async fn collect(global: &Global, time: Timestamp) -> Result<Bundle, 
 }
 
 async fn add_policies_and_ask_nodes(admin: &Admin, bundle: &mut Bundle) -> Vec<Report> {
-    let (policies, reports) = tokio::join!(admin.policy_catalog(), admin.diagnostics());
+    let (policies, reports) = tokio::join!(admin.policies().list(), admin.diagnostics());
     match policies {
-        Ok(catalog) => {
-            let specs = specs_to_toml(&catalog.specs().collect::<Vec<_>>());
-            bundle
-                .add("policies.toml", format!("# Policy set {}, without its overrides.\n\n{specs}", catalog.version.0));
+        Ok(policies) => {
+            let text = policy_file::write(policies.as_slice());
+            bundle.add(
+                "policies.toml",
+                format!("# Policy set {}, without its overrides.\n\n{text}", policies.version().0),
+            );
         }
         Err(error) => bundle.miss("the policies", error.to_string()),
     }

@@ -142,7 +142,7 @@ fn inspect(file: &Path) -> Result<VersionedSnapshotView, Failure> {
             shard_version = shard_version.max(shard.version());
             shown.keys = Some(shard.keys());
             shown.stamp_us = Some(shard.stamp().0);
-            shown.policy_version = Some(shard.policies().version.0);
+            shown.policy_version = Some(shard.policy_defs().version().0);
             shown.digest = Some(hex(&shard.digest().0.to_be_bytes()));
         }
         view.groups.push(shown);

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use quorate_client::admin::{Applied, ApplySpecs, Change, CreatedCluster, NewCluster};
-use quorate_core::{PolicySpec, PolicyVersion};
+use quorate_client::admin::{Applied, ApplyPolicies, Change, CreatedCluster, NewCluster, RemovePolicies};
+use quorate_core::{PolicyDef, PolicyVersion};
 
 use super::clients::{admin, admin_at};
 use crate::exit::{Code, Failure};
@@ -24,10 +24,21 @@ pub(crate) async fn cluster(global: &Global) -> Result<StatusView, Failure> {
     if view.in_cluster { Ok(view) } else { Err(Failure::new(Code::Conflict, view.problems.join("\n"))) }
 }
 
+/// A change of the policies, which can be previewed and sent several times.
+#[derive(Clone, Default)]
+pub(crate) struct PolicyUpdate {
+    pub(crate) policies: Vec<PolicyDef>,
+    pub(crate) prune: bool,
+    pub(crate) dry_run: bool,
+    pub(crate) expected_version: Option<PolicyVersion>,
+    pub(crate) message: Option<String>,
+}
+
 /// Applies policies, or performs a dry run.
-pub(crate) async fn policy_apply(global: &Global, apply: ApplySpecs) -> Result<ChangesView, Failure> {
-    let (dry_run, policies) = (apply.dry_run, apply.policies.clone());
-    Ok(changes(admin(global)?.policy_apply_specs(apply).await?, &policies, dry_run))
+pub(crate) async fn policy_apply(global: &Global, update: PolicyUpdate) -> Result<ChangesView, Failure> {
+    let (admin, PolicyUpdate { policies, prune, dry_run, expected_version, message }) = (admin(global)?, update);
+    let apply = admin.policies().apply(&policies).prune(prune).dry_run(dry_run).expect_version(expected_version);
+    Ok(changes(message.into_iter().fold(apply, ApplyPolicies::message).await?, &policies, dry_run))
 }
 
 /// Removes the named policies if the active policy set has the version `expected`.
@@ -37,16 +48,17 @@ pub(crate) async fn policy_remove(
     expected: PolicyVersion,
     message: Option<&str>,
 ) -> Result<ChangesView, Failure> {
-    let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    Ok(changes(admin(global)?.policy_remove_with_message(&names, Some(expected), message).await?, &[], false))
+    let admin = admin(global)?;
+    let remove = admin.policies().remove(names).expect_version(expected);
+    Ok(changes(message.into_iter().fold(remove, RemovePolicies::message).await?, &[], false))
 }
 
 /// Describes the change to each policy. `policies` holds the new definitions that were sent.
-fn changes(applied: Applied, policies: &[PolicySpec], dry_run: bool) -> ChangesView {
-    let (old_by_name, new_by_name) = (by_name(&applied.specs_before), by_name(policies));
+fn changes(applied: Applied, policies: &[PolicyDef], dry_run: bool) -> ChangesView {
+    let (old_by_name, new_by_name) = (by_name(&applied.previous), by_name(policies));
     let change = |(name, change): (String, Change)| {
         let old_and_new = old_by_name.get(&*name).copied().zip(new_by_name.get(&*name).copied());
-        ChangeView::of_specs(name, change.as_str(), old_and_new)
+        ChangeView::of(name, change.as_str(), old_and_new)
     };
     ChangesView {
         version: applied.version.0,
@@ -56,6 +68,6 @@ fn changes(applied: Applied, policies: &[PolicySpec], dry_run: bool) -> ChangesV
     }
 }
 
-fn by_name(policies: &[PolicySpec]) -> BTreeMap<&str, &PolicySpec> {
+fn by_name(policies: &[PolicyDef]) -> BTreeMap<&str, &PolicyDef> {
     policies.iter().map(|policy| (policy.name.as_str(), policy)).collect()
 }

@@ -26,7 +26,7 @@ pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<Pr
     // Use the nodes in `status`: the configured endpoints may span several clusters, and a client could pick any.
     let own = status.nodes.iter().filter(|node| node.reachable).map(|node| node.address.clone()).collect();
     let client = client(&Global { endpoints: Some(Endpoints(own)), ..global.clone() }).await?;
-    let Some(policy) = client.policies().policies.into_iter().find(|policy| policy.mode != Mode::Disabled) else {
+    let Some(policy) = client.policy_defs().iter().find(|policy| policy.mode != Mode::Disabled).cloned() else {
         client.close().await;
         return Ok(Vec::new());
     };

@@ -111,18 +111,18 @@ impl View for ExplainView {
 
 impl From<&KeyReport> for ReportView {
     fn from(report: &KeyReport) -> Self {
-        let (spec, is_limited) = (&report.policy, !report.unlimited);
+        let (policy, is_limited) = (&report.def, !report.unlimited);
         let has_own_limit = report.key_override.as_ref().is_some_and(|value| value.limit.is_some());
-        let takes_caller_limit = spec.options.caller_limit && is_limited && !has_own_limit;
+        let takes_caller_limit = policy.caller_limit && is_limited && !has_own_limit;
         let remarks = [
-            (spec.mode == Mode::Shadow, "the policy is in shadow mode, so it denies no request"),
-            (spec.mode == Mode::Disabled, "the policy is disabled"),
+            (policy.mode == Mode::Shadow, "the policy is in shadow mode, so it denies no request"),
+            (policy.mode == Mode::Disabled, "the policy is disabled"),
             (takes_caller_limit, "these figures use the policy's limit; a service may bring another with each check"),
-            (spec.options.untracked, "denials are not recorded because of track_keys = false"),
+            (!policy.track_keys, "denials are not recorded because of track_keys = false"),
         ];
         ReportView {
-            policy: PolicyView::from(spec),
-            key_override: report.key_override.as_ref().map(|value| OverrideView::new(&spec.name, value)),
+            policy: PolicyView::from(policy),
+            key_override: report.key_override.as_ref().map(|value| OverrideView::new(&policy.name, value)),
             has_state: report.has_state,
             allowed: report.unlimited || report.remaining > 0,
             blocked_until_us: report.blocked_until.map(|until| until.0),
@@ -136,7 +136,7 @@ impl From<&KeyReport> for ReportView {
             recent_denials: report.recent_denials.iter().map(DenialView::from).collect(),
             remarks: remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)).collect(),
             takes_caller_limit,
-            is_concurrency: spec.options.concurrency,
+            is_concurrency: policy.algorithm.is_concurrency(),
         }
     }
 }

@@ -1,7 +1,6 @@
 //! The output of `quorate keys top` and `quorate adjust`, and the hints of the commands that change a key.
 
 use quorate_client::admin::{KeyReport, TopKeys};
-use quorate_core::Algorithm;
 use quorate_core::text::escape;
 use serde::Serialize;
 
@@ -157,12 +156,7 @@ pub(crate) fn debt_warning(report: &KeyReport) -> Option<String> {
 
 /// Returns the warning for a key with usage whose override has a shorter window than its policy.
 pub(crate) fn window_warning(report: &KeyReport) -> Option<String> {
-    let (Algorithm::FixedWindow { window: usual, .. }
-    | Algorithm::SlidingLog { window: usual, .. }
-    | Algorithm::SlidingCounter { window: usual, .. }) = report.policy.algorithm
-    else {
-        return None;
-    };
+    let usual = report.def.algorithm.window()?;
     let window = report.key_override.as_ref()?.window.filter(|window| *window < usual && report.has_state)?;
     Some(format!(
         "quorate: warning: with a window of {window}, the key's usage so far is forgotten sooner than under the \

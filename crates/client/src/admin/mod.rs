@@ -1,6 +1,6 @@
 //! Operator calls: create a cluster, inspect it, and manage its nodes and policies.
 //!
-//! This is a thin wrapper around the `Admin` gRPC service. It finds a responsive node, retries through an election
+//! This module wraps the nodes' gRPC services for operators. It finds a responsive node, retries through an election
 //! until the deadline, and returns the same error kinds as the rest of this crate.
 
 use std::time::Duration;
@@ -17,7 +17,6 @@ mod backup;
 mod call;
 mod dials;
 mod failures;
-mod history;
 mod init;
 mod keys;
 mod memory;
@@ -26,28 +25,29 @@ mod nodes;
 mod pin;
 mod policies;
 mod problem;
-mod specs;
 mod status;
 mod tokens;
 mod upgrade;
 
 pub use audit::{AuditEntry, AuditQuery};
 pub use backup::Backup;
-pub use history::{PolicyEdit, PolicyRevision};
 pub use init::{CreatedCluster, NewCluster};
 pub use keys::*;
 pub use memory::{MemoryBudget, MemoryOwner, MemoryPressure, MemoryUse, PolicyMemory, PressureState};
 pub use monitoring::{Activity, NodeActivity, NodeDiagnostics, NodeReport, NodeSetting, PolicyActivity, PolicyLabel};
 pub use nodes::NodeRemoval;
 pub use pin::ClusterPin;
-pub use policies::{Applied, Apply, Change, PolicyRecord, PolicyReports};
+pub use policies::{Applied, ApplyPolicies, Change, ListPolicies, Policies, RemovePolicies};
+pub use policies::{PolicyEdit, PolicyRecord, PolicyReports, PolicyRevision};
 pub use problem::{NodeProblem, UnreachableCause};
-pub use specs::ApplySpecs;
 pub use status::{
     AuthMode, ClusterStatus, InsecureCaller, MembershipState, NodeStatus, ReplicaStatus, SecurityStatus, ShardStatus,
 };
 pub use tokens::{CreatedToken, NewToken, TokenInfo};
 pub use upgrade::ClusterUpgrade;
+
+#[allow(deprecated)]
+pub use crate::compat::admin::{Apply, ApplySpecs};
 
 /// A client for creating and operating a cluster.
 ///

@@ -13,7 +13,7 @@ use crate::dispatch::Dispatcher;
 use crate::dispatch::adjust::undone;
 use crate::error::Error;
 use crate::local::fallback::{Fallback, FallbackOptions};
-use crate::queue::frame::Operation;
+use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
 use crate::time::to_micros;
 use crate::types::charge::Charge;
@@ -268,7 +268,7 @@ impl Settle {
         let (deadline, ttl) = (dispatcher.operation_deadline(self.deadline), to_micros(lifetime));
         let (mut changed, mut is_expired) = (0, false);
         for part in &charge.parts {
-            let settle = Operation::Settle { part, ttl, actual: &actual };
+            let settle = KeyCommand::Settle { part, ttl, actual: &actual };
             let settled = dispatcher.adjust_charge(part, deadline, settle).await?;
             is_expired |= settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl);
             changed += undone(settled.answer)?;

@@ -12,7 +12,7 @@ use super::Dispatcher;
 use super::retry::{RetryState, retry_until_final};
 use crate::error::{Error, unexpected_response};
 use crate::local::denial_cache::InvalidateOnDrop;
-use crate::queue::frame::Operation;
+use crate::queue::frame::KeyCommand;
 use crate::queue::outcome::Failure;
 use crate::queue::reply::ReplySlot;
 use crate::types::charge::{Charge, ShardCharge};
@@ -33,7 +33,7 @@ impl Dispatcher {
         let result = retry_until_final(RetryState::for_operation(self, deadline), || {
             self.with_queue(spec, |spec, version, queue| {
                 let (slot, outcome) = ReplySlot::single(deadline);
-                let operation = units.map_or(Operation::Reset(spec), |units| Operation::Adjust { spec, units });
+                let operation = units.map_or(KeyCommand::Reset(spec), |units| KeyCommand::Adjust { spec, units });
                 queue.operation(&operation, version, slot);
                 Ok(outcome)
             })
@@ -56,7 +56,7 @@ impl Dispatcher {
     /// Refunds `charge`, and returns the number of limits that changed. All shards are asked concurrently, so that an
     /// unavailable one does not block the others.
     pub(crate) async fn refund(&self, charge: &Charge, deadline: Instant) -> Result<usize, Error> {
-        let refunds = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, Operation::Refund(part)));
+        let refunds = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, KeyCommand::Refund(part)));
         total_changed(join_all(refunds).await)
     }
 
@@ -66,12 +66,12 @@ impl Dispatcher {
         &self,
         part: &ShardCharge,
         deadline: Instant,
-        operation: Operation<'_, '_>,
+        operation: KeyCommand<'_, '_>,
     ) -> Result<CommandResult, Error> {
         if let Some(answer) = self.fallbacks.undo(&operation, &self.engine.time) {
             return Ok(answer);
         }
-        let returns_units = !matches!(operation, Operation::Renew(_));
+        let returns_units = !matches!(operation, KeyCommand::Renew(_));
         let _invalidate = returns_units.then(|| self.invalidate_on_drop(part.items.iter().map(|item| &*item.key)));
         if part.items.iter().any(|item| item.leased) {
             let is_refunded = returns_units && self.leases.as_ref().is_some_and(|leases| leases.refund(part));
@@ -87,7 +87,7 @@ impl Dispatcher {
                 return Ok(outcome);
             }
             let queue = routes.queue(routes.shard_of(key)).ok_or_else(|| Failure::Final(Error::closed()))?;
-            queue.operation(&operation, routes.policies.set.version.0, slot);
+            queue.operation(&operation, routes.policies.set.version().0, slot);
             Ok(outcome)
         })
         .await
@@ -123,7 +123,7 @@ pub(super) fn total_changed(results: Vec<Result<CommandResult, Error>>) -> Resul
 
 /// Returns the number of limits that a refund, settlement or renewal changed, according to its response.
 pub(crate) fn undone(answer: Answer) -> Result<usize, Error> {
-    if quorate_core::planted!(RefundOvertold) && matches!(answer, Answer::Undone(0)) {
+    if quorate_core::planted!(EmptyRefundReportsChange) && matches!(answer, Answer::Undone(0)) {
         return Ok(1);
     }
     match answer {

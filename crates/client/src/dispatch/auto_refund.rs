@@ -29,7 +29,7 @@ use tokio::time::{Instant, timeout_at};
 use super::Dispatcher;
 use crate::caps;
 use crate::error::Error;
-use crate::queue::frame::Operation;
+use crate::queue::frame::KeyCommand;
 use crate::queue::outcome::{Failure, Outcome};
 use crate::queue::reply::{Cancellation, OutcomeReceiver, ReplySlot};
 use crate::telemetry::log_sampler::LogSampler;
@@ -287,7 +287,7 @@ impl Dispatcher {
     async fn refund_all(&self, parts: Vec<ShardCharge>) -> Vec<Receipt> {
         let deadline = Instant::now() + caps::BACKGROUND_REFUND_TIMEOUT;
         // `join_all` queues every refund before it waits for the first.
-        let refunds = parts.iter().map(|part| self.adjust_charge(part, deadline, Operation::Refund(part)));
+        let refunds = parts.iter().map(|part| self.adjust_charge(part, deadline, KeyCommand::Refund(part)));
         let results = join_all(refunds).await;
         let unrefunded = parts.iter().zip(results).filter(|(part, result)| match result {
             Ok(answer) => !part.is_undone(answer),

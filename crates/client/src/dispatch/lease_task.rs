@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Dispatcher;
 use crate::local::leases::{LeaseHandle, Now, Step};
-use crate::queue::frame::Operation;
+use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
 use crate::time::to_micros;
 use crate::types::charge::{LimitCharge, ShardCharge};
@@ -70,7 +70,7 @@ async fn settle(dispatcher: &Dispatcher, lease: &LeaseHandle, receipt: Receipt, 
         leased: false,
     };
     let part = ShardCharge { cluster: policy.cluster, receipt, items: vec![item] };
-    let operation = Operation::Settle { part: &part, ttl: to_micros(ttl), actual: &[cost(used)] };
+    let operation = KeyCommand::Settle { part: &part, ttl: to_micros(ttl), actual: &[cost(used)] };
     match dispatcher.adjust_charge(&part, Instant::now() + ttl, operation).await {
         Ok(settled) if settled.answer == Answer::Undone(0) => {}
         Ok(_) => observe::lease_units(&policy.name, "returned", reserved - used),

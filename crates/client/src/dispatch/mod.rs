@@ -215,7 +215,7 @@ impl Dispatcher {
             let span = match limit.retry_after {
                 Some(wait) if self.has_property(&limit.policy, Property::Blocking) => {
                     let routes = self.engine.routes.load();
-                    let block_for = routes.as_ref().and_then(|routes| routes.policies.options(limit.id).block_for);
+                    let block_for = routes.as_ref().and_then(|routes| routes.policies.set.get(limit.id)?.block_for);
                     wait.min(block_for.map(to_duration).unwrap_or_default())
                 }
                 None if limit.limit == 0 && spec.limits.iter().all(|limit| limit.caller_limit != Some(0)) => {

@@ -207,7 +207,7 @@ impl<'a> ShardResults<'a> {
     ) -> Result<Decision, Error> {
         if let Err(error) = self.finish_parts(dispatcher, deadline, options).await {
             let clean = refund_charges(self.guard, deadline).await.is_empty() && !self.may_have_charged;
-            if quorate_core::planted!(SplitErrorHidesPart) {
+            if quorate_core::planted!(MultiShardErrorHidesCharge) {
                 return Err(error);
             }
             return Err(if clean { error } else { error.charged(true) });
@@ -244,14 +244,14 @@ impl<'a> ShardResults<'a> {
     }
 
     fn takes_slot(&self, part: &ShardCheck<'_>) -> bool {
-        if quorate_core::planted!(PlaceTakenThoughDenied) {
+        if quorate_core::planted!(LeakyChargedAfterDenial) {
             return part.peek_spec.is_some();
         }
         part.peek_spec.is_some() && !self.is_denied()
     }
 
     fn needs_fallback(&self) -> bool {
-        if quorate_core::planted!(DenialOverruled) {
+        if quorate_core::planted!(FallbackOverridesDenial) {
             return true;
         }
         !self.is_denied()
@@ -317,7 +317,8 @@ pub(super) fn merge(spec: &CheckSpec<'_>, mut parts: Vec<Decision>) -> Decision 
 }
 
 fn is_allowed(parts: &[Decision]) -> bool {
-    if quorate_core::planted!(DenialOverruled) && parts.iter().any(|part| part.allowed && part.cause.is_some()) {
+    if quorate_core::planted!(FallbackOverridesDenial) && parts.iter().any(|part| part.allowed && part.cause.is_some())
+    {
         return true;
     }
     parts.iter().all(|part| part.allowed)
@@ -325,7 +326,7 @@ fn is_allowed(parts: &[Decision]) -> bool {
 
 /// Returns the denial with the longest wait. One without `retry_after` is permanent, so it counts as the longest.
 fn longest_denial(parts: &[Decision]) -> Option<&Decision> {
-    if quorate_core::planted!(FirstWaitTold) {
+    if quorate_core::planted!(FirstShardWaitReported) {
         return parts.iter().find(|part| !part.allowed);
     }
     parts.iter().filter(|part| !part.allowed).max_by_key(|part| (part.retry_after.is_none(), part.retry_after))

@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_core::Algorithm;
+use quorate_core::AlgorithmDef;
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep};
 
@@ -22,7 +22,7 @@ use super::Dispatcher;
 use super::auto_refund::RefundPermit;
 use crate::caps;
 use crate::error::Error;
-use crate::queue::frame::Operation;
+use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
 use crate::time::to_duration;
 use crate::types::charge::{Charge, LimitCharge};
@@ -220,7 +220,7 @@ impl Task {
         let routes = self.dispatcher.engine.routes.load();
         let policies = &routes.as_ref()?.policies.set;
         let ttl = |item: &LimitCharge| match policies.get(item.policy)?.algorithm {
-            Algorithm::SlidingLog { window, .. } => Some(to_duration(window)),
+            AlgorithmDef::Concurrency { ttl, .. } => Some(to_duration(ttl)),
             _ => None,
         };
         self.charge.parts.iter().flat_map(|part| &part.items).filter_map(ttl).min()
@@ -230,7 +230,7 @@ impl Task {
 impl Dispatcher {
     /// Renews the permits in `charge` on all their shards. Returns the number of them that still counted.
     pub(crate) async fn renew(&self, charge: &Charge, deadline: Instant) -> Result<usize, Error> {
-        let renewals = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, Operation::Renew(part)));
+        let renewals = charge.parts.iter().map(|part| self.adjust_charge(part, deadline, KeyCommand::Renew(part)));
         super::adjust::total_changed(join_all(renewals).await)
     }
 }

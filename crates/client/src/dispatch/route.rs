@@ -1,6 +1,6 @@
 //! Routes a check: resolves its policies and finds the shards that own its keys.
 
-use quorate_core::{Algorithm, Mode, PolicyId, ShardId};
+use quorate_core::{AlgorithmDef, Mode, PolicyId, ShardId};
 
 use super::Dispatcher;
 use crate::error::{Error, ErrorKind};
@@ -49,7 +49,7 @@ impl Dispatcher {
         let routes = self.engine.routes.load();
         let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(policy));
         let policy = policy.filter(|policy| policy.mode != Mode::Disabled);
-        policy.is_some_and(|policy| matches!(policy.algorithm, Algorithm::LeakyBucket { .. }))
+        policy.is_some_and(|policy| matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. }))
     }
 
     /// Returns whether the policy called `name` has `property`. For most policies that takes one atomic load.
@@ -85,20 +85,8 @@ impl Dispatcher {
 
     /// Calls `f` with the policy called `name` in the latest policy set, if there is one.
     #[cfg(feature = "tower")]
-    pub(crate) fn with_policy<T>(&self, name: &str, f: impl FnOnce(&quorate_core::Policy) -> T) -> Option<T> {
+    pub(crate) fn with_policy<T>(&self, name: &str, f: impl FnOnce(&quorate_core::PolicyDef) -> T) -> Option<T> {
         self.engine.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(f)
-    }
-
-    /// Like [`with_policy`](Self::with_policy), with the policy's options.
-    #[cfg(feature = "tower")]
-    pub(crate) fn with_options<T>(
-        &self,
-        name: &str,
-        f: impl FnOnce(&quorate_core::Policy, &quorate_core::PolicyOptions) -> T,
-    ) -> Option<T> {
-        let routes = self.engine.routes.load();
-        let policies = &routes.as_ref()?.policies;
-        policies.named(name).map(|policy| f(policy, policies.options(policy.id)))
     }
 
     /// Logs a warning if the client has a policy set and `policy` is not in it.
@@ -157,13 +145,13 @@ fn resolve(routes: &Routes, spec: &mut CheckSpec<'_>) -> Result<(), Failure> {
 }
 
 fn unknown_policy(routes: &Routes, name: &str) -> Error {
-    let names = || routes.policies.set.policies.iter().map(|policy| policy.name.as_str());
+    let names = || routes.policies.set.iter().map(|policy| policy.name.as_str());
     let near = names().min_by_key(|other| distance(name, other)).filter(|other| distance(name, other) <= 2);
     let hint = match near {
         Some(near) => format!("did you mean {near:?}?"),
         None => "list the existing policies, or apply this one first".to_owned(),
     };
-    let text = format!("policy {name:?} does not exist in policy set {}; {hint}", routes.policies.set.version);
+    let text = format!("policy {name:?} does not exist in policy set {}; {hint}", routes.policies.set.version());
     Error::new(ErrorKind::UnknownPolicy, text)
 }
 

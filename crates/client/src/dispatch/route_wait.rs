@@ -102,6 +102,6 @@ impl Dispatcher {
     }
 
     fn policy_version(&self) -> u64 {
-        self.engine.routes.load().as_ref().map_or(0, |routes| routes.policies.set.version.0)
+        self.engine.routes.load().as_ref().map_or(0, |routes| routes.policies.set.version().0)
     }
 }

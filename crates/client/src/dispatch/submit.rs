@@ -9,7 +9,7 @@ use super::Dispatcher;
 use super::route::queue_for;
 use crate::error::Error;
 use crate::queue::Queue;
-use crate::queue::frame::Operation;
+use crate::queue::frame::KeyCommand;
 use crate::queue::gather::ResultSlot;
 use crate::queue::outcome::Failure;
 use crate::queue::reply::{OutcomeReceiver, ReplySlot};
@@ -36,7 +36,7 @@ impl Dispatcher {
             let (slot, outcome) = slot(deadline);
             match ttl {
                 None => queue.check(spec, version, slot),
-                Some(ttl) => queue.operation(&Operation::Reserve { spec, ttl }, version, slot),
+                Some(ttl) => queue.operation(&KeyCommand::Reserve { spec, ttl }, version, slot),
             }
             Ok(outcome)
         })
@@ -95,6 +95,6 @@ impl Dispatcher {
     ) -> Result<T, Failure> {
         let Some(routes) = routes else { return Err(self.no_topology()) };
         let queue = queue_for(routes, spec)?;
-        go(spec, routes.policies.set.version.0, queue)
+        go(spec, routes.policies.set.version().0, queue)
     }
 }

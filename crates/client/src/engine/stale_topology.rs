@@ -31,7 +31,7 @@ pub(super) struct StaleTopologyDetector {
 impl StaleTopologyDetector {
     /// Records the routes from the latest topology update.
     pub(super) fn on_routes(&mut self, routes: &Routes) {
-        let known = (routes.topology.epoch, routes.policies.set.version);
+        let known = (routes.topology.epoch, routes.policies.set.version());
         if std::mem::replace(&mut self.known, known) != known {
             (self.stale_at, self.misses) = (None, 0);
         }

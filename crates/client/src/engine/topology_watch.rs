@@ -180,7 +180,7 @@ impl TopologyWatch {
         let routes = self.routes.load_full().filter(|routes| routes.topology.live_clients > 0);
         let request = routes.map(|routes| v1::WatchTopologyRequest {
             counted_by: routes.topology.cluster_id.clone().into(),
-            policy_version: routes.policies.set.version.0,
+            policy_version: routes.policies.set.version().0,
         });
         let watch = self.wire.watch(&address, request.unwrap_or_default());
         let (wire, endpoint_errors, dial_timeout) =

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
-use quorate_core::{Mode, Policy, PolicyVersion};
+use quorate_core::{Mode, PolicyDef, PolicyVersion};
 use tokio::time::Instant;
 
 use super::cost::RequestCost;
@@ -187,7 +187,7 @@ impl Rules {
 
     /// Returns whether the policy is enforced and `cost` exceeds its `max_cost`.
     fn is_above_max(&self, policy: &str, cost: u64) -> bool {
-        let enforced = |policy: &Policy| policy.max_cost.filter(|_| policy.mode == Mode::Enforce);
+        let enforced = |policy: &PolicyDef| policy.max_cost.filter(|_| policy.mode == Mode::Enforce);
         self.client.dispatcher.with_policy(policy, enforced).flatten().is_some_and(|max| cost > max.get())
     }
 

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use quorate_core::{Algorithm, Calendar, Micros, Policy, PolicyOptions, Rate};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef, Rate};
 
 use crate::client::Client;
 use crate::time::to_micros;
@@ -33,65 +33,47 @@ impl Window {
 
 /// Returns the window of `limit`, whose waits have been reduced by `aged_by`, from the policies that `client` knows.
 pub(super) fn look_up(client: &Client, limit: &LimitDecision, aged_by: Duration) -> Window {
-    let of_policy = |policy: &Policy, options: &PolicyOptions| of_limit(policy, options, limit, aged_by);
-    client.dispatcher.with_options(&limit.policy, of_policy).unwrap_or(Window::Unknown)
+    client.dispatcher.with_policy(&limit.policy, |policy| of_limit(policy, limit, aged_by)).unwrap_or(Window::Unknown)
 }
 
-fn of_limit(policy: &Policy, options: &PolicyOptions, limit: &LimitDecision, aged_by: Duration) -> Window {
-    if options.concurrency {
+fn of_limit(policy: &PolicyDef, limit: &LimitDecision, aged_by: Duration) -> Window {
+    let (algorithm, is_local) = (&policy.algorithm, limit.receipt.shard == LOCAL_SHARD);
+    if algorithm.is_concurrency() {
         return Window::Concurrent;
     }
-    let stamp = limit.receipt.stamp;
-    let (algorithm, is_local) = (policy.algorithm, limit.receipt.shard == LOCAL_SHARD);
     // A block lengthens `reset_after`, and a lease or the local share has its own.
     let is_comparable =
-        !(is_local || limit.leased || limit.reset_after.is_zero()) && (limit.allowed || options.block_for.is_none());
-    if is_comparable && !fits(algorithm, options.calendar.as_ref(), limit, to_micros(limit.reset_after + aged_by)) {
+        !(is_local || limit.leased || limit.reset_after.is_zero()) && (limit.allowed || policy.block_for.is_none());
+    if is_comparable && !fits(algorithm, limit, to_micros(limit.reset_after + aged_by)) {
         return Window::Unknown;
     }
-    Window::Seconds(match (algorithm, &options.calendar) {
-        (_, Some(calendar)) => {
-            let (start, end) = calendar.window_at(stamp);
-            seconds(end.0.abs_diff(start.0).into())
-        }
-        // The `reset_after` of a nearly full bucket says too little about its rate.
-        (Algorithm::TokenBucket { capacity, .. }, _) if !is_local && limit.limit != capacity => return Window::Unknown,
-        (Algorithm::LeakyBucket { queue, .. }, _) if !is_local && limit.limit != queue + 1 => return Window::Unknown,
-        _ => window(policy),
-    })
+    if let Some(calendar) = algorithm.calendar() {
+        let (start, end) = calendar.window_at(limit.receipt.stamp);
+        return Window::Seconds(seconds(Micros(end.0 - start.0)));
+    }
+    // The `reset_after` of a nearly full bucket says too little about its rate.
+    if algorithm.rate().is_some() && !is_local && limit.limit != algorithm.size() {
+        return Window::Unknown;
+    }
+    Window::Seconds(seconds(algorithm.recovery_time()))
 }
 
 /// Returns whether a key with the window or rate of `algorithm` can have the `reset_after` of `limit`.
-fn fits(algorithm: Algorithm, calendar: Option<&Calendar>, limit: &LimitDecision, reset_after: Micros) -> bool {
+fn fits(algorithm: &AlgorithmDef, limit: &LimitDecision, reset_after: Micros) -> bool {
     let stamp = limit.receipt.stamp;
-    let left_of = |window: Micros| window.0 - stamp.0.rem_euclid(window.0.max(1));
-    match (algorithm, calendar) {
-        (_, Some(calendar)) => calendar.next_reset(stamp) == stamp.saturating_add(reset_after),
-        (Algorithm::FixedWindow { window, .. }, None) => reset_after.0 == left_of(window),
-        (Algorithm::SlidingCounter { window, .. }, None) => {
-            reset_after.0 == left_of(window) + window.0 || (reset_after.0 == left_of(window) && !limit.charged)
+    match *algorithm {
+        AlgorithmDef::SlidingCounter { window, .. } => {
+            let left = window.0 - stamp.0.rem_euclid(window.0.max(1));
+            reset_after.0 == left + window.0 || (reset_after.0 == left && !limit.charged)
         }
-        (Algorithm::SlidingLog { window, .. }, None) => {
-            reset_after == window || (reset_after < window && !limit.charged)
-        }
+        AlgorithmDef::SlidingLog { window, .. } => reset_after == window || (reset_after < window && !limit.charged),
         // Debts and reservations lengthen the wait too, so only a short one proves another rate.
-        (Algorithm::TokenBucket { refill: rate, .. } | Algorithm::LeakyBucket { rate, .. }, None) => {
+        AlgorithmDef::TokenBucket { refill: rate, .. } | AlgorithmDef::LeakyBucket { rate, .. } => {
             let used = limit.limit.saturating_sub(limit.remaining);
             span(used.saturating_sub(1), rate) <= u128::from(reset_after.0.unsigned_abs())
         }
+        _ => algorithm.next_reset(stamp) == Some(stamp.saturating_add(reset_after)),
     }
-}
-
-/// Returns the seconds, rounded up, until an exhausted limit is fully restored: the window length, or the time for a
-/// bucket to fill or a queue to drain.
-fn window(policy: &Policy) -> u64 {
-    seconds(match policy.algorithm {
-        Algorithm::FixedWindow { window, .. }
-        | Algorithm::SlidingLog { window, .. }
-        | Algorithm::SlidingCounter { window, .. } => u128::from(window.0.unsigned_abs()),
-        Algorithm::TokenBucket { capacity, refill } => span(capacity, refill),
-        Algorithm::LeakyBucket { queue, rate } => span(queue.saturating_add(1), rate),
-    })
 }
 
 /// Returns the microseconds, rounded up, that `units` take at `rate`.
@@ -99,8 +81,9 @@ fn span(units: u64, rate: Rate) -> u128 {
     (u128::from(units) * u128::from(rate.period.0.unsigned_abs())).div_ceil(u128::from(rate.units.max(1)))
 }
 
-fn seconds(micros: u128) -> u64 {
-    u64::try_from(micros.div_ceil(1_000_000)).unwrap_or(u64::MAX).max(1)
+/// Returns a time in seconds, rounded up to at least 1.
+fn seconds(time: Micros) -> u64 {
+    time.0.unsigned_abs().div_ceil(1_000_000).max(1)
 }
 
 #[cfg(test)]
@@ -110,18 +93,20 @@ mod tests {
     #[test]
     fn window_is_the_time_to_restore_the_full_limit() {
         let second = Micros(1_000_000);
-        let seconds = |algorithm| window(&Policy::new("p", algorithm));
-        assert_eq!(seconds(Algorithm::FixedWindow { limit: 9, window: Micros(60 * 1_000_000) }), 60);
+        let seconds = |algorithm: AlgorithmDef| seconds(algorithm.recovery_time());
+        assert_eq!(seconds(AlgorithmDef::FixedWindow { limit: 9, window: Micros(60 * 1_000_000) }), 60);
         assert_eq!(
-            seconds(Algorithm::SlidingLog { limit: 9, window: Micros(1_000) }),
+            seconds(AlgorithmDef::SlidingLog { limit: 9, window: Micros(1_000) }),
             1,
             "the window is at least one second"
         );
-        assert_eq!(seconds(Algorithm::SlidingCounter { limit: 9, window: Micros(1_000_001) }), 2, "rounded up");
+        assert_eq!(seconds(AlgorithmDef::SlidingCounter { limit: 9, window: Micros(1_000_001) }), 2, "rounded up");
         let rate = |units| Rate { units, period: second };
-        assert_eq!(seconds(Algorithm::TokenBucket { capacity: 200, refill: rate(3) }), 67);
-        assert_eq!(seconds(Algorithm::LeakyBucket { queue: 20, rate: rate(5) }), 5);
+        assert_eq!(seconds(AlgorithmDef::TokenBucket { capacity: 200, refill: rate(3) }), 67);
+        assert_eq!(seconds(AlgorithmDef::LeakyBucket { queue: 20, rate: rate(5) }), 5);
         let year = Rate { units: 1, period: Micros(366 * 86_400 * 1_000_000) };
-        assert!(seconds(Algorithm::TokenBucket { capacity: 1_000_000_000_000, refill: year }) > 1 << 60);
+        // No valid bucket takes longer than 2^62 microseconds to fill.
+        assert_eq!(seconds(AlgorithmDef::TokenBucket { capacity: 100_000, refill: year }), 3_162_240_000_000);
+        assert_eq!(seconds(AlgorithmDef::TokenBucket { capacity: 1_000_000_000_000, refill: year }), 9_223_372_036_855);
     }
 }

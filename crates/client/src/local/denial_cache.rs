@@ -209,7 +209,7 @@ impl CachedDenial {
     /// Returns a copy of the denial, with its wait times reduced by the time since it was received.
     #[inline]
     fn to_decision(&self, spec: &mut CheckSpec<'_>, now: Instant) -> Decision {
-        if quorate_core::planted!(RememberedWaitStands) && now > self.received {
+        if quorate_core::planted!(CachedDenialKeepsWait) && now > self.received {
             return self.to_decision(spec, self.received);
         }
         let passed = now.saturating_duration_since(self.received);
@@ -253,7 +253,7 @@ impl Drop for InvalidateOnDrop<'_> {
 
 /// Returns the time until any denying limit could allow the check. Until then, every limit's result stays true.
 fn shortest_wait(denial: &Decision) -> Option<Duration> {
-    if quorate_core::planted!(DenialOutlived) {
+    if quorate_core::planted!(ExpiredCachedDenialUsed) {
         return None;
     }
     denial.limits.iter().filter(|limit| !limit.allowed).filter_map(|limit| limit.retry_after).min()
@@ -262,7 +262,7 @@ fn shortest_wait(denial: &Decision) -> Option<Duration> {
 /// Adds a limit's cost to the hash of its check: a denial says nothing about the same key at another cost.
 #[inline]
 fn hash_cost(hasher: &mut FoldHasher<'_>, cost: u64) {
-    if quorate_core::planted!(RememberedForAnyCost) {
+    if quorate_core::planted!(CachedDenialIgnoresCost) {
         return;
     }
     hasher.write_u64(cost);
@@ -271,7 +271,7 @@ fn hash_cost(hasher: &mut FoldHasher<'_>, cost: u64) {
 /// Returns whether a denial at the cost `cached` applies to a check at the cost `wanted`.
 #[inline]
 fn is_same_cost(cached: u64, wanted: u64) -> bool {
-    if quorate_core::planted!(RememberedForAnyCost) {
+    if quorate_core::planted!(CachedDenialIgnoresCost) {
         return true;
     }
     cached == wanted

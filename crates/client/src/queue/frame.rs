@@ -22,7 +22,7 @@ use crate::types::check_spec::{CheckSpec, Limit};
 
 /// A command other than a check.
 #[derive(Debug)]
-pub(crate) enum Operation<'a, 'q> {
+pub(crate) enum KeyCommand<'a, 'q> {
     Refund(&'a ShardCharge),
     Settle { part: &'a ShardCharge, ttl: Micros, actual: &'a [Cost] },
     Reserve { spec: &'a CheckSpec<'q>, ttl: Micros },
@@ -31,12 +31,14 @@ pub(crate) enum Operation<'a, 'q> {
     Renew(&'a ShardCharge),
 }
 
-impl Operation<'_, '_> {
+impl KeyCommand<'_, '_> {
     /// Returns the total length of the command's keys in bytes.
     pub(crate) fn bytes(&self) -> usize {
         match self {
-            Operation::Refund(part) | Operation::Renew(part) | Operation::Settle { part, .. } => part.bytes(),
-            Operation::Reserve { spec, .. } | Operation::Reset(spec) | Operation::Adjust { spec, .. } => spec.bytes(),
+            KeyCommand::Refund(part) | KeyCommand::Renew(part) | KeyCommand::Settle { part, .. } => part.bytes(),
+            KeyCommand::Reserve { spec, .. } | KeyCommand::Reset(spec) | KeyCommand::Adjust { spec, .. } => {
+                spec.bytes()
+            }
         }
     }
 }
@@ -103,26 +105,26 @@ impl FrameBuilder {
         }
     }
 
-    pub(crate) fn operation(&mut self, operation: &Operation<'_, '_>, version: u64, slot: ReplySlot) {
+    pub(crate) fn operation(&mut self, operation: &KeyCommand<'_, '_>, version: u64, slot: ReplySlot) {
         self.bytes += operation.bytes();
         let position = self.push_slot(version, slot);
         match operation {
-            Operation::Refund(part) => self.packer.refund(position, &part.receipt, &part.charges()),
-            Operation::Settle { part, ttl, actual } => {
+            KeyCommand::Refund(part) => self.packer.refund(position, &part.receipt, &part.charges()),
+            KeyCommand::Settle { part, ttl, actual } => {
                 let settled: Vec<_> = part.charges().into_iter().zip(actual.iter().copied()).collect();
                 self.packer.settle(position, &part.receipt, *ttl, &settled);
             }
-            Operation::Renew(part) => self.packer.renew(position, &part.receipt, &part.charges()),
-            Operation::Reserve { spec, ttl } if spec.is_lease => self.packer.lease(position, &limit_refs(spec), *ttl),
-            Operation::Reserve { spec, ttl } => {
+            KeyCommand::Renew(part) => self.packer.renew(position, &part.receipt, &part.charges()),
+            KeyCommand::Reserve { spec, ttl } if spec.is_lease => self.packer.lease(position, &limit_refs(spec), *ttl),
+            KeyCommand::Reserve { spec, ttl } => {
                 self.packer.reserve_with_limits(position, &limit_refs(spec), &caller_limits(spec), *ttl);
             }
-            Operation::Adjust { spec, units } => {
+            KeyCommand::Adjust { spec, units } => {
                 for limit in &spec.limits {
                     self.packer.adjust(position, limit.policy_id(), limit.key.as_bytes(), *units);
                 }
             }
-            Operation::Reset(spec) => {
+            KeyCommand::Reset(spec) => {
                 for limit in &spec.limits {
                     self.packer.reset_and_report(position, limit.policy_id(), limit.key.as_bytes());
                 }
@@ -279,7 +281,7 @@ fn caller_limits(spec: &CheckSpec<'_>) -> SmallVec<[Option<u64>; 1]> {
 /// Returns a copy of `frame` with only the commands whose position passes `keep`. The positions are listed explicitly,
 /// so they stay the same.
 fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
-    if quorate_core::planted!(CostsLeftOut) && !frame.costs.is_empty() {
+    if quorate_core::planted!(CostsOmittedAfterCancel) && !frame.costs.is_empty() {
         return select(&v1::Frame { costs: Vec::new(), ..frame.clone() }, keep);
     }
     let mut out = v1::Frame { policy_version: frame.policy_version, ..Default::default() };

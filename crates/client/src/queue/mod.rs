@@ -20,7 +20,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use self::breaker::BreakerGate;
-use self::frame::{ExpiryHooks, FrameBuilder, Operation};
+use self::frame::{ExpiryHooks, FrameBuilder, KeyCommand};
 use self::outcome::Failure;
 use self::reply::ReplySlot;
 use self::window::Window;
@@ -96,9 +96,9 @@ impl Queue {
     }
 
     /// Queues a command other than a check.
-    pub(crate) fn operation(&self, operation: &Operation<'_, '_>, version: u64, slot: ReplySlot) {
+    pub(crate) fn operation(&self, operation: &KeyCommand<'_, '_>, version: u64, slot: ReplySlot) {
         // Only reservations ask for something new. The other operations free capacity, or record what has happened.
-        let windowed = matches!(operation, Operation::Reserve { .. });
+        let windowed = matches!(operation, KeyCommand::Reserve { .. });
         self.push(operation.bytes(), windowed, slot, |frame, slot| frame.operation(operation, version, slot))
     }
 

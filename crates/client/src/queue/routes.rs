@@ -80,10 +80,10 @@ impl Routes {
             topology = merge(&before.topology, topology);
         }
         let known = before.map(|before| &before.policies);
-        let newer = policies.filter(|set| known.is_none_or(|known| set.version > known.set.version.0));
+        let newer = policies.filter(|set| known.is_none_or(|known| set.version > known.set.version().0));
         let policies = match (newer, known) {
             (Some(newer), _) => {
-                let set = convert::catalog_from_wire(&with_placeholders(newer))?;
+                let set = convert::defs_from_wire(&with_placeholders(newer))?;
                 Arc::new(Policies::new(ClusterTag::of(&topology.cluster_id), set))
             }
             (None, Some(known)) => known.clone(),
@@ -229,7 +229,7 @@ mod tests {
         let running = reported(None, Some(PolicySet::default())).unwrap();
         for before in [None, Some(&running)] {
             let routes = reported_wire(before, Some(set.clone())).unwrap();
-            assert_eq!(routes.policies.named("known"), Some(&known));
+            assert_eq!(routes.policies.named("known"), Some(&known.clone().into()));
             let newer = routes.policies.named("newer").unwrap();
             assert_eq!((newer.id, newer.on_unavailable), (PolicyId(2), OnUnavailable::FailClosed));
         }

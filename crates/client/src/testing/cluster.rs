@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::PolicyDef;
 use quorate_core::policy::file as policy_file;
-use quorate_core::{Policy, PolicySpec};
 
 use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
@@ -46,34 +46,24 @@ impl std::fmt::Debug for FakeCluster {
 #[derive(Clone, Debug)]
 #[must_use = "a builder does nothing until `build` is called"]
 pub struct FakeClusterBuilder {
-    policies: Result<Vec<PolicySpec>, String>,
+    policies: Result<Vec<PolicyDef>, String>,
     shards: u32,
     follows_tokio: bool,
 }
 
 impl FakeClusterBuilder {
     /// Adds policies from text in the policy file format.
-    pub fn toml(mut self, text: &str) -> Self {
-        match (policy_file::parse_specs(text, "policies"), &mut self.policies) {
-            (Ok(more), Ok(policies)) => policies.extend(more),
-            (Err(problems), _) => self.policies = Err(lines(problems)),
-            (Ok(_), Err(_)) => {}
-        }
-        self
+    pub fn toml(self, text: &str) -> Self {
+        self.add(parse(text))
     }
 
-    /// Adds policies. The cluster assigns their IDs.
-    pub fn policies(self, policies: impl IntoIterator<Item = Policy>) -> Self {
-        self.specs(policies.into_iter().map(PolicySpec::from))
+    /// Adds policies. The cluster assigns their IDs. `escrow` has no effect, because the fake cluster never loses a grant.
+    pub fn policy_defs(self, policies: impl IntoIterator<Item = PolicyDef>) -> Self {
+        self.add(Ok(policies.into_iter().collect()))
     }
 
-    /// Like [`policies`](Self::policies), for policies with options. `lease` works as in a real cluster. `escrow` has
-    /// no effect, because the fake cluster never loses a grant.
-    pub fn specs(mut self, policies: impl IntoIterator<Item = PolicySpec>) -> Self {
-        if let Ok(all) = &mut self.policies {
-            all.extend(policies);
-        }
-        self
+    pub(crate) fn add(self, more: Result<Vec<PolicyDef>, String>) -> Self {
+        FakeClusterBuilder { policies: more.and_then(|more| Ok([self.policies?, more].concat())), ..self }
     }
 
     /// Sets the number of shards, from 1 to 4096. The default is 12.
@@ -101,16 +91,20 @@ impl FakeClusterBuilder {
         validate(&policies)?;
         let setup = Setup { shards: self.shards, follows_tokio: self.follows_tokio, audited: false };
         let cluster = FakeCluster { nodes: Nodes::new(setup) };
-        cluster.nodes.apply_specs(policies);
+        cluster.nodes.apply_defs(policies);
         Ok(cluster)
     }
 }
 
-fn lines(problems: impl IntoIterator<Item = policy_file::Problem>) -> String {
-    problems.into_iter().map(|problem| problem.to_string()).collect::<Vec<_>>().join("\n")
+fn parse(text: &str) -> Result<Vec<PolicyDef>, String> {
+    let lines = |problems: Vec<policy_file::Problem>| problems.iter().map(ToString::to_string).collect::<Vec<_>>();
+    match policy_file::parse_file(text, "policies").map_err(|problems| lines(problems).join("\n"))? {
+        file if file.overrides.is_empty() => Ok(file.defs),
+        file => Err(format!("policies:{}: overrides would be lost here; call `set_override`", file.overrides[0].line)),
+    }
 }
 
-fn validate(policies: &[PolicySpec]) -> Result<(), Error> {
+fn validate(policies: &[PolicyDef]) -> Result<(), Error> {
     for (at, policy) in policies.iter().enumerate() {
         policy.validate().map_err(|problem| Error::invalid(format!("policy {:?}: {problem}", policy.name)))?;
         if policies.iter().take(at).any(|other| other.name == policy.name) {
@@ -182,29 +176,20 @@ impl FakeCluster {
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a policy is invalid. The message locates the problem, and
     /// nothing is changed.
     pub fn apply_toml(&self, text: &str) -> Result<(), Error> {
-        let new = policy_file::parse_specs(text, "policies").map_err(|problems| Error::invalid(lines(problems)))?;
-        self.apply_specs(new)
+        self.apply_defs(parse(text).map_err(Error::invalid)?)
     }
 
-    /// Like [`apply_toml`](Self::apply_toml), but takes [`Policy`] values.
+    /// Like [`apply_toml`](Self::apply_toml), but takes [`PolicyDef`] values.
     ///
     /// # Errors
     /// Same as [`apply_toml`](Self::apply_toml).
-    pub fn apply(&self, policies: impl IntoIterator<Item = Policy>) -> Result<(), Error> {
-        self.apply_specs(policies.into_iter().map(PolicySpec::from))
-    }
-
-    /// Like [`apply`](Self::apply), for policies with options.
-    ///
-    /// # Errors
-    /// Same as [`apply_toml`](Self::apply_toml).
-    pub fn apply_specs(&self, policies: impl IntoIterator<Item = PolicySpec>) -> Result<(), Error> {
+    pub fn apply_defs(&self, policies: impl IntoIterator<Item = PolicyDef>) -> Result<(), Error> {
         let new: Vec<_> = policies.into_iter().collect();
         validate(&new)?;
-        let mut all = self.nodes.specs();
+        let mut all = self.nodes.policy_defs().as_slice().to_vec();
         all.retain(|old| new.iter().all(|new| new.name != old.name));
         all.extend(new);
-        self.nodes.apply_specs(all);
+        self.nodes.apply_defs(all);
         Ok(())
     }
 

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, HashMap};
 
 use quorate_core::{
-    Answer, Check, Command, CommandGroup, CommandResult, Decision, Fingerprint, FrameId, Index, Limit, LogEntry,
-    Micros, Operation, PolicyCatalog, PolicyChange, PolicyId, Receipt, Refusal, Sequence, SessionId, Shard, ShardId,
-    ShardVersion, Stamp, Step, Term,
+    Answer, CommandList, CommandResult, Decision, Fingerprint, FrameId, Index, Limit, Micros, PolicyChange, PolicyDefs,
+    PolicyId, Receipt, Refusal, Sequence, SessionId, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp,
+    Term,
 };
 
 /// The counters for one key under one policy. The `FakeCluster` methods with the same names describe them.
@@ -33,7 +33,7 @@ pub(super) struct Audit {
     /// The first answer for each log index and position in the entry.
     pub(super) decided: HashMap<(u64, u32), Answer>,
     /// The first command received for each session, sequence number and position in the frame.
-    numbered: HashMap<(u64, u64, u32), Request>,
+    numbered: HashMap<(u64, u64, u32), ShardCommand>,
     /// Descriptions of the protocol violations found.
     pub(super) violations: Vec<String>,
 }
@@ -48,31 +48,13 @@ pub(super) struct FakeShard {
     pub(super) audit: Option<Audit>,
 }
 
-/// A command or an operation.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Request {
-    Command(Command),
-    Operation(Operation),
-}
-
-impl Request {
-    /// Returns the check of a request that asks for a decision.
-    fn check(&self) -> Option<&Check> {
-        match self {
-            Request::Command(Command::Check(check) | Command::Reserve { check, .. })
-            | Request::Operation(Operation::Check { check, .. } | Operation::Lease { check, .. }) => Some(check),
-            _ => None,
-        }
-    }
-}
-
-/// The requests of a frame, each with its position in the frame, in that order.
-pub(super) type Commands = Vec<(u32, Request)>;
+/// The commands of a frame, each with its position in the frame, in that order.
+pub(super) type Commands = Vec<(u32, ShardCommand)>;
 
 impl FakeShard {
     pub(super) fn new(id: ShardId, range: quorate_core::HashRange, leader: u64, audited: bool) -> FakeShard {
         let mut shard = Shard::new(id, range);
-        let upgraded = shard.apply_entry(Term(1), Index(0), &LogEntry::Upgrade(ShardVersion::NEWEST), false);
+        let upgraded = shard.apply_log_entry(Term(1), Index(0), &ShardEntry::Upgrade(ShardVersion::NEWEST), false);
         debug_assert!(upgraded.is_ok(), "every shard accepts an upgrade");
         FakeShard {
             shard,
@@ -92,7 +74,7 @@ impl FakeShard {
     /// Closes every session without notifying its client.
     pub(super) fn expire_sessions(&mut self, stamp: Stamp) {
         for session in std::mem::take(&mut self.sessions) {
-            self.apply(stamp, None, vec![(0, Request::Command(Command::CloseSession(session)))]);
+            self.apply(stamp, None, vec![(0, ShardCommand::CloseSession(session))]);
         }
     }
 
@@ -101,7 +83,7 @@ impl FakeShard {
         let ahead = Sequence(1 << 20);
         for session in self.sessions.clone() {
             let frame = FrameId { session, sequence: ahead, lowest_unanswered: ahead };
-            self.apply(stamp, Some(frame), vec![(0, Request::Command(Command::Tick))]);
+            self.apply(stamp, Some(frame), vec![(0, ShardCommand::Tick)]);
         }
     }
 
@@ -130,12 +112,13 @@ impl FakeShard {
         if forced.is_empty() {
             return self.apply(stamp, frame, commands);
         }
-        let force = |command: &Request| limits(command).iter().find_map(|limit| forced.get(&limit.policy)).copied();
+        let force =
+            |command: &ShardCommand| limits(command).iter().find_map(|limit| forced.get(&limit.policy)).copied();
         let (overridden, free): (Commands, Commands) = commands.into_iter().partition(|(_, one)| force(one).is_some());
         let mut answers = if free.is_empty() { Vec::new() } else { self.apply(stamp, frame, free) };
         for (place, command) in overridden {
             // Apply a no-op, so that the forced answer has a unique receipt.
-            let Some(ticked) = self.apply(stamp, None, vec![(place, Request::Command(Command::Tick))]).pop() else {
+            let Some(ticked) = self.apply(stamp, None, vec![(place, ShardCommand::Tick)]).pop() else {
                 continue;
             };
             let answer = match force(&command) {
@@ -149,7 +132,7 @@ impl FakeShard {
     }
 
     /// Builds the forced denial for a check. A limit in shadow mode reports the denial without denying the check.
-    fn deny(&self, stamp: Stamp, command: &Request, forced: &BTreeMap<PolicyId, Forced>) -> Answer {
+    fn deny(&self, stamp: Stamp, command: &ShardCommand, forced: &BTreeMap<PolicyId, Forced>) -> Answer {
         let Some(check) = command.check() else { return Answer::Done };
         let mut answer = self.shard.evaluate(stamp, check);
         let Answer::Decision(decision) = &mut answer else { return answer };
@@ -166,7 +149,7 @@ impl FakeShard {
     /// Denies the checks without writing a log entry.
     pub(super) fn deny_unlogged(&self, stamp: Stamp, commands: &Commands) -> Vec<CommandResult> {
         let (shard, term, index) = (self.shard.id(), Term(self.term), Index(self.index));
-        let deny = |(place, command): &(u32, Request)| {
+        let deny = |(place, command): &(u32, ShardCommand)| {
             let denial = Forced::Denial(Some(Micros(1_000)));
             let forced = limits(command).iter().map(|limit| (limit.policy, denial)).collect();
             let receipt = Receipt { shard, term, index, place: Receipt::UNLOGGED, stamp };
@@ -176,15 +159,11 @@ impl FakeShard {
     }
 
     pub(super) fn apply(&mut self, stamp: Stamp, frame: Option<FrameId>, commands: Commands) -> Vec<CommandResult> {
-        let (mut group, mut operations) = (CommandGroup { frame, commands: Vec::new() }, Vec::new());
-        for (place, request) in commands.iter().cloned() {
-            match request {
-                Request::Command(command) => group.commands.push((place, command)),
-                Request::Operation(operation) => operations.push((place, operation)),
-            }
-        }
-        let step = Step::new(stamp, group, false).with_operations(operations);
-        let answers = self.apply_entry(&LogEntry::Steps { steps: vec![step] });
+        let answers = self.apply_entry(&ShardEntry::batch(
+            self.shard.version(),
+            stamp,
+            [CommandList::new(frame, commands.clone())],
+        ));
         for (answer, (_, command)) in answers.iter().zip(&commands) {
             if let Answer::SessionOpened(session) = answer.answer {
                 self.sessions.push(session);
@@ -199,13 +178,16 @@ impl FakeShard {
     }
 
     /// Replaces the shard's policies.
-    pub(super) fn install(&mut self, stamp: Stamp, catalog: PolicyCatalog) {
-        self.apply_entry(&LogEntry::Policies { stamp, change: PolicyChange::Install(catalog) });
+    pub(super) fn install(&mut self, stamp: Stamp, policies: &PolicyDefs) {
+        self.apply_entry(&ShardEntry::Policies {
+            stamp,
+            change: PolicyChange::new(self.shard.policy_defs(), policies),
+        });
     }
 
-    fn apply_entry(&mut self, entry: &LogEntry) -> Vec<CommandResult> {
+    fn apply_entry(&mut self, entry: &ShardEntry) -> Vec<CommandResult> {
         self.index += 1;
-        let applied = self.shard.apply_entry(Term(self.term), Index(self.index), entry, true);
+        let applied = self.shard.apply_log_entry(Term(self.term), Index(self.index), entry, true);
         applied.ok().and_then(|mut applied| applied.groups.pop()).unwrap_or_default()
     }
 
@@ -222,7 +204,7 @@ impl FakeShard {
         }
     }
 
-    fn count(&mut self, receipt: &Receipt, command: &Request, answer: &Answer) {
+    fn count(&mut self, receipt: &Receipt, command: &ShardCommand, answer: &Answer) {
         if let (Some(audit), Answer::Decision(_)) = (&mut self.audit, answer) {
             audit.decided.insert((receipt.index.0, receipt.place), answer.clone());
         }
@@ -236,11 +218,7 @@ impl FakeShard {
                     counters.granted += if result.charged { result.cost.get() } else { 0 };
                 }
             }
-            (
-                Request::Command(Command::Refund { charges, .. } | Command::Settle { charges, .. }),
-                _,
-                Answer::Undone(_),
-            ) => {
+            (ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. }, _, Answer::Undone(_)) => {
                 for charge in charges {
                     self.key_counters.entry(charge.key).or_default().corrected += 1;
                 }
@@ -250,7 +228,7 @@ impl FakeShard {
     }
 }
 
-fn limits(command: &Request) -> &[Limit] {
+fn limits(command: &ShardCommand) -> &[Limit] {
     command.check().map_or(&[], |check| &check.limits)
 }
 

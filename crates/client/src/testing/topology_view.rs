@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{PolicySet, ShardId};
+use quorate_core::{PolicyDefs, ShardId};
 use quorate_proto::v1;
 use tokio::sync::mpsc;
 
@@ -32,7 +32,7 @@ impl TopologyView {
     }
 
     /// Returns the current policies.
-    pub fn policies(&self) -> PolicySet {
+    pub fn policy_defs(&self) -> PolicyDefs {
         self.0.as_ref().map(|routes| routes.policies.set.clone()).unwrap_or_default()
     }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use foldhash::HashMap;
-use quorate_core::{Mode, Policy, PolicyCatalog, PolicyId, PolicyOptions, PolicySet, PolicyVersion};
+use quorate_core::{Mode, PolicyDef, PolicyDefs, PolicyId, PolicyVersion};
 
 /// A compact identifier of a cluster: the first half of its random ID.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,10 +38,10 @@ pub(crate) enum Property {
 impl Property {
     const ALL: [Property; 2] = [Property::Concurrency, Property::Blocking];
 
-    fn is_in(self, options: &PolicyOptions) -> bool {
+    fn is_in(self, policy: &PolicyDef) -> bool {
         match self {
-            Property::Concurrency => options.concurrency,
-            Property::Blocking => options.block_for.is_some(),
+            Property::Concurrency => policy.algorithm.is_concurrency(),
+            Property::Blocking => policy.block_for.is_some(),
         }
     }
 }
@@ -50,39 +50,24 @@ impl Property {
 #[derive(Debug, Default)]
 pub(crate) struct Policies {
     pub(crate) cluster: ClusterTag,
-    pub(crate) set: PolicySet,
-    catalog: PolicyCatalog,
+    pub(crate) set: PolicyDefs,
     by_name: HashMap<Arc<str>, PolicyId>,
-    /// The largest lease in units, for each enforced policy that has one.
-    leases: HashMap<PolicyId, u64>,
 }
 
 impl Policies {
-    pub(crate) fn new(cluster: ClusterTag, catalog: impl Into<PolicyCatalog>) -> Self {
-        let catalog = catalog.into();
-        let set = PolicySet::clone(&catalog);
-        let by_name = set.policies.iter().map(|policy| (policy.name.as_str().into(), policy.id)).collect();
-        let enforced = set.policies.iter().filter(|policy| policy.mode == Mode::Enforce);
-        let leases = enforced.map(|policy| (policy.id, catalog.options(policy.id).lease_units(&policy.algorithm)));
-        let leases = leases.filter(|(_, units)| *units > 0).collect();
-        Policies { cluster, set, catalog, by_name, leases }
-    }
-
-    /// Returns the options of a policy. An unknown policy has none.
-    pub(crate) fn options(&self, id: PolicyId) -> &PolicyOptions {
-        self.catalog.options(id)
+    pub(crate) fn new(cluster: ClusterTag, set: PolicyDefs) -> Self {
+        let by_name = set.iter().map(|policy| (policy.name.as_str().into(), policy.id)).collect();
+        Policies { cluster, set, by_name }
     }
 
     /// Returns whether the policy called `name` has `property`.
     pub(crate) fn has_property(&self, name: &str, property: Property) -> bool {
-        self.by_name.get(name).is_some_and(|id| property.is_in(self.options(*id)))
+        self.named(name).is_some_and(|policy| property.is_in(policy))
     }
 
-    /// Returns the policy called `name` and its largest lease in units, if it is enforced and has a lease.
-    pub(crate) fn leased(&self, name: &str) -> Option<(&Policy, u64)> {
-        let id = self.by_name.get(name)?;
-        let units = *self.leases.get(id)?;
-        Some((self.set.get(*id)?, units))
+    /// Returns the policy called `name`, if it is enforced and has a lease.
+    pub(crate) fn leased(&self, name: &str) -> Option<&PolicyDef> {
+        self.named(name).filter(|policy| is_leased(policy))
     }
 
     /// Returns whether `resolved` is still valid: the cluster is the same, and its ID still belongs to its name.
@@ -96,9 +81,13 @@ impl Policies {
         Some(ResolvedPolicy { cluster: self.cluster, id: *id, name: name.clone() })
     }
 
-    pub(crate) fn named(&self, name: &str) -> Option<&Policy> {
+    pub(crate) fn named(&self, name: &str) -> Option<&PolicyDef> {
         self.set.get(*self.by_name.get(name)?)
     }
+}
+
+fn is_leased(policy: &PolicyDef) -> bool {
+    policy.mode == Mode::Enforce && policy.lease_units() > 0
 }
 
 /// A summary of the current policy set, which the denial cache and the leases read without loading the routes.
@@ -116,13 +105,13 @@ impl CurrentPolicyVersion {
     /// Records `policies` as current. Call this before publishing new routes, so that a caller that sees the new
     /// policies never gets a denial cached under the old ones.
     pub(crate) fn set(&self, policies: &Policies) {
-        self.number.store(CurrentPolicyVersion::number(policies.cluster, policies.set.version), Ordering::Relaxed);
-        let leased = policies.leases.keys().filter_map(|id| policies.set.get(*id));
-        self.leased_names.store(leased.fold(0, |bits, policy| bits | name_bit(&policy.name)), Ordering::Relaxed);
+        self.number.store(CurrentPolicyVersion::number(policies.cluster, policies.set.version()), Ordering::Relaxed);
+        let filter = |has: &dyn Fn(&PolicyDef) -> bool| {
+            policies.set.iter().filter(|policy| has(policy)).fold(0, |bits, policy| bits | name_bit(&policy.name))
+        };
+        self.leased_names.store(filter(&is_leased), Ordering::Relaxed);
         for property in Property::ALL {
-            let with = policies.catalog.all_options().filter(|(_, options)| property.is_in(options));
-            let bits = with.filter_map(|(id, _)| policies.set.get(id)).map(|policy| name_bit(&policy.name));
-            self.names_with[property as usize].store(bits.fold(0, |all, bit| all | bit), Ordering::Relaxed);
+            self.names_with[property as usize].store(filter(&|policy| property.is_in(policy)), Ordering::Relaxed);
         }
     }
 
@@ -166,7 +155,7 @@ mod tests {
     #[test]
     fn current_policy_version_distinguishes_clusters_and_versions() {
         let (one, other) = (ClusterTag::of(&[1; 16]), ClusterTag::of(&[2; 16]));
-        let set = PolicySet { version: PolicyVersion(7), ..PolicySet::default() };
+        let set = PolicyDefs::new(PolicyVersion(7), []);
         let policy_version = CurrentPolicyVersion::default();
         policy_version.set(&Policies::new(one, set));
         assert!(policy_version.is(one, PolicyVersion(7)));

@@ -1,4 +1,4 @@
-//! The encoding of a [`LogEntry`].
+//! The encoding of a [`ShardEntry`].
 //!
 //! ```text
 //! entry = 1  batch                            version 2
@@ -11,23 +11,27 @@
 //!       | version:uint  kind=6  stamp:int                       forfeit
 //!       | version:uint  kind=7  steps:uint  step*               steps outside the escrow
 //!       | version:uint  kind=8  stamp:int  count:uint  policy:uint*   open the escrow of some policies; version 4
-//! step  = (stamp - the previous step's):int  flags:byte  group  [operations]
+//! batch = stamp:int  groups:uint  group*
+//! step  = (stamp - the previous step's):int  flags:byte  group  [commands of later versions]
 //! ```
 //!
 //! Release 0.1.0 refuses every entry that does not start with 1. From version 3 on, an entry is decoded strictly: an
 //! unknown kind, flag or trailing field is an error. A later build can therefore add any of these, and a replica that
 //! does not know them stops instead of diverging.
 
-use super::batch::{FIRST_FORMAT, get_batch, get_group, get_policy_id, put_batch, put_group};
-use super::operation::{get_operations, put_operations};
+use super::extended_command::{get_extended, put_extended};
+use super::group::{get_group, get_policy_id, put_group};
 use super::options::{get_change, put_change};
 use super::{DecodeError, Reader};
 use crate::caps;
-use crate::command::Batch;
-use crate::entry::{LogEntry, ShardVersion, Step};
+use crate::entry::{Form, ShardEntry, ShardStep, StepList};
 use crate::ids::PolicyId;
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
+use crate::version::ShardVersion;
+
+/// The header of an entry of [`ShardVersion::FIRST`].
+const FIRST_FORMAT: u8 = 1;
 
 const BATCH: u64 = 0;
 const UPGRADE: u64 = 1;
@@ -41,15 +45,16 @@ const OPEN_ESCROW_FOR: u64 = 8;
 
 /// The flags of a step.
 const EARLY: u8 = 1;
-const OPERATIONS: u8 = 2;
+const EXTENDED: u8 = 2;
 
+const MIN_GROUP_BYTES: usize = 2;
 const MIN_STEP_BYTES: usize = 4;
 
 /// The reason why a log entry cannot be decoded or applied. A replica cannot continue past such an entry.
 ///
 /// ```
-/// use quorate_core::{EntryError, LogEntry};
-/// assert_eq!(LogEntry::decode(&[99]), Err(EntryError::Version(99)));
+/// use quorate_core::{EntryError, ShardEntry};
+/// assert_eq!(ShardEntry::decode(&[99]), Err(EntryError::Version(99)));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
@@ -76,47 +81,56 @@ pub enum EntryError {
     },
 }
 
-impl LogEntry {
-    /// Appends the entry's encoding to `out`. A batch of [`ShardVersion::FIRST`] is encoded as by [`Batch::encode`]. An
-    /// upgrade to that version is meaningless, and cannot be decoded.
+impl ShardEntry {
+    /// Appends the entry's encoding to `out`. An upgrade to [`ShardVersion::FIRST`] is meaningless, and cannot be
+    /// decoded.
     ///
     /// ```
-    /// use quorate_core::{LogEntry, ShardVersion};
-    /// let (entry, mut bytes) = (LogEntry::Upgrade(ShardVersion::NEWEST), vec![]);
+    /// use quorate_core::{ShardEntry, ShardVersion};
+    /// let (entry, mut bytes) = (ShardEntry::Upgrade(ShardVersion::NEWEST), vec![]);
     /// entry.encode(&mut bytes);
-    /// assert_eq!(LogEntry::decode(&bytes), Ok(entry));
+    /// assert_eq!(ShardEntry::decode(&bytes), Ok(entry));
     /// ```
     pub fn encode(&self, out: &mut Vec<u8>) {
         match self {
-            LogEntry::Batch(version, batch) => batch.encode_as(*version, out),
-            LogEntry::Upgrade(version) => put_header(out, *version, UPGRADE),
-            LogEntry::Policies { stamp, change } => {
+            ShardEntry::Steps(StepList { steps, form: Form::Batch(version, stamp) }) => {
+                if *version == ShardVersion::FIRST {
+                    out.push(FIRST_FORMAT)
+                } else {
+                    put_header(out, *version, BATCH)
+                }
+                put_int(out, stamp.0);
+                put_uint(out, steps.len() as u64);
+                steps.iter().for_each(|step| put_group(out, &step.group, step.group.commands.len()));
+            }
+            ShardEntry::Upgrade(version) => put_header(out, *version, UPGRADE),
+            ShardEntry::Policies { stamp, change } => {
                 put_header(out, self.version(), POLICIES);
                 put_int(out, stamp.0);
                 put_change(out, change);
             }
-            LogEntry::OpenEscrow { stamp } => {
+            ShardEntry::OpenEscrow { stamp } => {
                 put_header(out, self.version(), OPEN_ESCROW);
                 put_int(out, stamp.0);
             }
-            LogEntry::Escrowed { sequence, steps } => {
+            ShardEntry::Steps(StepList { steps, form: Form::Escrowed(sequence) }) => {
                 put_header(out, self.version(), ESCROWED);
                 put_uint(out, *sequence);
                 put_steps(out, steps);
             }
-            LogEntry::CloseEscrow { sequence } => {
+            ShardEntry::CloseEscrow { sequence } => {
                 put_header(out, self.version(), CLOSE_ESCROW);
                 put_uint(out, *sequence);
             }
-            LogEntry::Forfeit { stamp } => {
+            ShardEntry::Forfeit { stamp } => {
                 put_header(out, self.version(), FORFEIT);
                 put_int(out, stamp.0);
             }
-            LogEntry::Steps { steps } => {
+            ShardEntry::Steps(StepList { steps, form: Form::Unnumbered }) => {
                 put_header(out, self.version(), STEPS);
                 put_steps(out, steps);
             }
-            LogEntry::OpenEscrowFor { stamp, policies } => {
+            ShardEntry::OpenEscrowFor { stamp, policies } => {
                 put_header(out, self.version(), OPEN_ESCROW_FOR);
                 put_int(out, stamp.0);
                 put_policy_ids(out, policies);
@@ -128,27 +142,30 @@ impl LogEntry {
     ///
     /// # Errors
     /// Fails if the bytes are corrupt, or hold anything that this build does not know.
-    pub fn decode(bytes: &[u8]) -> Result<LogEntry, EntryError> {
-        if bytes.first() == Some(&FIRST_FORMAT) {
-            return Ok(LogEntry::Batch(ShardVersion::FIRST, Batch::decode(bytes)?));
+    pub fn decode(bytes: &[u8]) -> Result<ShardEntry, EntryError> {
+        if let [FIRST_FORMAT, batch @ ..] = bytes {
+            let mut reader = Reader::new(batch);
+            let entry = get_batch(&mut reader, ShardVersion::FIRST)?;
+            reader.end()?;
+            return Ok(entry);
         }
         let mut reader = Reader::strict(bytes);
         let number = reader.uint()?;
         let version = ShardVersion::from_stored(number).ok_or(EntryError::Version(number))?;
         let entry = match reader.uint()? {
-            BATCH => LogEntry::Batch(version, get_batch(&mut reader).map_err(unknown)?),
-            UPGRADE => LogEntry::Upgrade(version),
+            BATCH => get_batch(&mut reader, version).map_err(unknown)?,
+            UPGRADE => ShardEntry::Upgrade(version),
             POLICIES => {
-                LogEntry::Policies { stamp: Stamp(reader.int()?), change: get_change(&mut reader).map_err(unknown)? }
+                ShardEntry::Policies { stamp: Stamp(reader.int()?), change: get_change(&mut reader).map_err(unknown)? }
             }
-            OPEN_ESCROW => LogEntry::OpenEscrow { stamp: Stamp(reader.int()?) },
-            ESCROWED => {
-                LogEntry::Escrowed { sequence: reader.uint()?, steps: get_steps(&mut reader).map_err(unknown)? }
+            OPEN_ESCROW => ShardEntry::OpenEscrow { stamp: Stamp(reader.int()?) },
+            ESCROWED => ShardEntry::escrowed(reader.uint()?, get_steps(&mut reader).map_err(unknown)?),
+            CLOSE_ESCROW => ShardEntry::CloseEscrow { sequence: reader.uint()? },
+            FORFEIT => ShardEntry::Forfeit { stamp: Stamp(reader.int()?) },
+            STEPS => {
+                ShardEntry::Steps(StepList { steps: get_steps(&mut reader).map_err(unknown)?, form: Form::Unnumbered })
             }
-            CLOSE_ESCROW => LogEntry::CloseEscrow { sequence: reader.uint()? },
-            FORFEIT => LogEntry::Forfeit { stamp: Stamp(reader.int()?) },
-            STEPS => LogEntry::Steps { steps: get_steps(&mut reader).map_err(unknown)? },
-            OPEN_ESCROW_FOR if version >= ShardVersion::SHARES => LogEntry::OpenEscrowFor {
+            OPEN_ESCROW_FOR if version >= ShardVersion::SHARES => ShardEntry::OpenEscrowFor {
                 stamp: Stamp(reader.int()?),
                 policies: get_policy_ids(&mut reader).map_err(unknown)?,
             },
@@ -162,15 +179,18 @@ impl LogEntry {
     }
 }
 
-impl Batch {
-    /// Appends the encoding of [`LogEntry::Batch`] with this batch and `version` to `out`.
-    pub fn encode_as(&self, version: ShardVersion, out: &mut Vec<u8>) {
-        if version == ShardVersion::FIRST {
-            return self.encode(out);
-        }
-        put_header(out, version, BATCH);
-        put_batch(out, self);
+fn get_batch(reader: &mut Reader<'_>, version: ShardVersion) -> Result<ShardEntry, DecodeError> {
+    let stamp = Stamp(reader.int()?);
+    let count = reader.count(MIN_GROUP_BYTES)?;
+    if count > caps::COMMANDS_PER_DECODED_BATCH {
+        return Err(DecodeError::OutOfBounds("the number of groups"));
     }
+    let mut steps = Vec::with_capacity(count);
+    let mut commands_left = caps::COMMANDS_PER_DECODED_BATCH;
+    for _ in 0..count {
+        steps.push(ShardStep::new(stamp, get_group(reader, &mut commands_left)?, false));
+    }
+    Ok(ShardEntry::Steps(StepList { steps, form: Form::Batch(version, stamp) }))
 }
 
 fn put_header(out: &mut Vec<u8>, version: ShardVersion, kind: u64) {
@@ -190,22 +210,23 @@ pub(crate) fn get_policy_ids(from: &mut Reader<'_>) -> Result<Vec<PolicyId>, Dec
     }
 }
 
-fn put_steps(out: &mut Vec<u8>, steps: &[Step]) {
+fn put_steps(out: &mut Vec<u8>, steps: &[ShardStep]) {
     put_uint(out, steps.len() as u64);
     let mut before = 0;
     for step in steps {
         put_int(out, step.stamp.0.wrapping_sub(before));
         before = step.stamp.0;
-        let has_operations = !step.operations.is_empty();
-        out.push(if step.early { EARLY } else { 0 } | if has_operations { OPERATIONS } else { 0 });
-        put_group(out, &step.group);
-        if has_operations {
-            put_operations(out, &step.operations);
+        let commands = &step.group.commands;
+        let extended = commands.iter().filter(|(_, command)| command.min_version() > ShardVersion::FIRST).count();
+        out.push(if step.early { EARLY } else { 0 } | if extended > 0 { EXTENDED } else { 0 });
+        put_group(out, &step.group, commands.len() - extended);
+        if extended > 0 {
+            put_extended(out, commands, extended);
         }
     }
 }
 
-fn get_steps(reader: &mut Reader<'_>) -> Result<Vec<Step>, DecodeError> {
+fn get_steps(reader: &mut Reader<'_>) -> Result<Vec<ShardStep>, DecodeError> {
     let count = reader.count(MIN_STEP_BYTES)?;
     if count > caps::COMMANDS_PER_DECODED_BATCH {
         return Err(DecodeError::OutOfBounds("the number of steps"));
@@ -214,10 +235,10 @@ fn get_steps(reader: &mut Reader<'_>) -> Result<Vec<Step>, DecodeError> {
     let (mut stamp, mut commands_left) = (0_i64, caps::COMMANDS_PER_DECODED_BATCH);
     for _ in 0..count {
         stamp = stamp.wrapping_add(reader.int()?);
-        let flags = reader.flags(EARLY | OPERATIONS, "a step's flags")?;
-        let mut step = Step::new(Stamp(stamp), get_group(reader, &mut commands_left)?, flags & EARLY != 0);
-        if flags & OPERATIONS != 0 {
-            step.operations = get_operations(reader, &mut commands_left)?;
+        let flags = reader.flags(EARLY | EXTENDED, "a step's flags")?;
+        let mut step = ShardStep::new(Stamp(stamp), get_group(reader, &mut commands_left)?, flags & EARLY != 0);
+        if flags & EXTENDED != 0 {
+            step.group.commands = get_extended(reader, step.group.commands, &mut commands_left)?;
         }
         steps.push(step);
     }

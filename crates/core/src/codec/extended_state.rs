@@ -9,11 +9,11 @@
 
 use std::sync::Arc;
 
-use super::operation::{get_override, put_override};
+use super::extended_command::{get_override, put_override};
 use super::state::{ANNOTATED, get_position, get_state, put_position, put_state};
 use super::{DecodeError, Reader, put_optional};
 use crate::caps;
-use crate::limit::{Annotated, HashedOverride, Permits, State, VoidBefore};
+use crate::limit::{HashedOverride, Permits, State, StateWithMetadata, VoidBefore};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 
@@ -49,7 +49,12 @@ pub(super) fn get_permits(from: &mut Reader<'_>) -> Result<Permits, DecodeError>
     Ok(permits)
 }
 
-pub(super) fn put_annotated(out: &mut Vec<u8>, annotated: &Annotated) {
+pub(super) fn put_annotated(out: &mut Vec<u8>, annotated: &StateWithMetadata) {
+    if crate::planted!(SnapshotOmitsBlocks) && annotated.blocked_until != Stamp(0) {
+        let mut unblocked = annotated.clone();
+        unblocked.blocked_until = Stamp(0);
+        return put_annotated(out, &unblocked);
+    }
     put_state(out, &annotated.usage);
     put_optional(out, annotated.value(), put_override);
     put_optional(out, annotated.void, |out, void| {
@@ -57,12 +62,12 @@ pub(super) fn put_annotated(out: &mut Vec<u8>, annotated: &Annotated) {
         put_int(out, void.stamp.0);
         put_int(out, void.keep_until.0);
     });
-    put_int(out, if crate::planted!(SnapshotOmitsBlocks) { 0 } else { annotated.blocked_until.0 });
+    put_int(out, annotated.blocked_until.0);
     put_int(out, annotated.refundable_until.0);
     put_int(out, annotated.due.0);
 }
 
-pub(super) fn get_annotated(from: &mut Reader<'_>) -> Result<Annotated, DecodeError> {
+pub(super) fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError> {
     if from.peek() == Some(&[ANNOTATED]) {
         return Err(DecodeError::OutOfBounds("the nesting of a key's state"));
     }
@@ -70,7 +75,7 @@ pub(super) fn get_annotated(from: &mut Reader<'_>) -> Result<Annotated, DecodeEr
     if value.as_ref().is_some_and(|value| !value.is_within_bounds()) {
         return Err(DecodeError::OutOfBounds("an override"));
     }
-    Ok(Annotated {
+    Ok(StateWithMetadata {
         usage,
         overridden: value.map(|value| HashedOverride::new(Arc::new(value))),
         void: from.optional(|from| {

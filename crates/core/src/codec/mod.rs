@@ -7,11 +7,12 @@
 //! Invariant: decoding malicious input never panics, and allocates at most a small multiple of the input size.
 
 pub(crate) mod answer;
-pub(crate) mod batch;
 pub(crate) mod entry;
+pub(crate) mod extended_command;
 mod extended_state;
-pub(crate) mod operation;
+mod group;
 pub(crate) mod options;
+pub(crate) mod policy;
 pub(crate) mod state;
 
 use crate::varint::put_uint;
@@ -19,8 +20,8 @@ use crate::varint::put_uint;
 /// An error from decoding a log entry or other encoded state.
 ///
 /// ```
-/// use quorate_core::{Batch, DecodeError};
-/// assert_eq!(Batch::decode(&[]), Err(DecodeError::Truncated));
+/// use quorate_core::{DecodeError, ShardEntry};
+/// assert_eq!(ShardEntry::decode(&[]), Err(DecodeError::Truncated.into()));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {

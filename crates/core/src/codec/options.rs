@@ -8,13 +8,14 @@
 //! calendar = period:byte  starts on:byte  timezone:text  part(rules)
 //! ```
 
-use super::batch::{get_amendment, put_amendment};
-use super::state::{get_policy_set, put_policy_set};
-use super::{DecodeError, Reader, put_part, put_text};
+#![allow(deprecated, reason = "policies are encoded in their stored form")]
+
+use super::policy::{AMEND, INSTALL, change_kind, get_plain_change, put_plain_change};
+use super::{DecodeError, Reader, put_optional, put_part, put_text};
 use crate::caps;
 use crate::ids::PolicyId;
 use crate::policy::amendment::PolicyChange;
-use crate::policy::{Calendar, Period, PolicyCatalog, PolicyOptions, Portion};
+use crate::policy::{Calendar, Period, PolicyCatalog, PolicyDef, PolicyDefs, PolicyOptions, PolicySpec, Portion};
 use crate::units::Micros;
 use crate::varint::{put_int, put_uint};
 
@@ -27,32 +28,50 @@ const CONCURRENCY: u8 = 32;
 const UNTRACKED: u8 = 64;
 
 pub(super) fn put_change(out: &mut Vec<u8>, change: &PolicyChange) {
+    out.push((change_kind(change) == AMEND).into());
+    put_plain_change(out, change);
     match change {
-        PolicyChange::Install(catalog) => {
-            out.push(0);
-            put_policy_set(out, catalog);
-            put_options_list(out, catalog.all_options());
-        }
-        PolicyChange::Amend { amendment, options } => {
-            out.push(1);
-            put_amendment(out, amendment);
-            put_options_list(out, options.iter().map(|(id, options)| (*id, options)));
+        PolicyChange::Install(catalog) => put_options_list(out, catalog.all_options()),
+        PolicyChange::Amend { options, .. } => {
+            put_options_list(out, options.iter().map(|(id, options)| (*id, options)))
         }
     }
 }
 
 pub(super) fn get_change(from: &mut Reader<'_>) -> Result<PolicyChange, DecodeError> {
-    match from.byte()? {
-        0 => Ok(PolicyChange::Install(PolicyCatalog::new(get_policy_set(from)?, get_options_list(from)?))),
-        1 => Ok(PolicyChange::Amend { amendment: get_amendment(from)?, options: get_options_list(from)? }),
-        _ => Err(DecodeError::OutOfBounds("the kind of a policy change")),
-    }
+    let kind = [INSTALL, AMEND].get(usize::from(from.byte()?)).copied();
+    let plain = get_plain_change(kind.ok_or(DecodeError::OutOfBounds("the kind of a policy change"))?, from)?;
+    Ok(match (plain, get_options_list(from)?) {
+        (PolicyChange::Install(set), options) => PolicyChange::Install(PolicyCatalog::new(set.set().clone(), options)),
+        (PolicyChange::Amend { amendment, .. }, options) => PolicyChange::Amend { amendment, options },
+    })
 }
 
-pub(crate) fn put_options_list<'a>(
-    out: &mut Vec<u8>,
-    list: impl ExactSizeIterator<Item = (PolicyId, &'a PolicyOptions)>,
-) {
+pub(crate) fn put_all_options(out: &mut Vec<u8>, policies: &PolicyDefs) {
+    put_options_list(out, policies.stored().all_options());
+}
+
+/// Returns `policies` with the options that follow, or `None` if some are empty or belong to another policy.
+pub(crate) fn get_all_options(from: &mut Reader<'_>, policies: &PolicyDefs) -> Result<Option<PolicyDefs>, DecodeError> {
+    let options = get_options_list(from)?;
+    let count = options.len();
+    let catalog = PolicyCatalog::new(policies.stored().set().clone(), options);
+    let fits = catalog.all_options().len() == count;
+    Ok(fits.then(|| catalog.into()))
+}
+
+/// Appends the options of a past generation, if it has any.
+pub(crate) fn put_past_options(out: &mut Vec<u8>, policy: &PolicyDef) {
+    put_optional(out, Some(&PolicySpec::from(policy).options).filter(|options| !options.is_empty()), put_options);
+}
+
+/// Returns `policy` with the options that follow, or `None` if they do not suit it.
+pub(crate) fn get_past_options(from: &mut Reader<'_>, policy: &PolicyDef) -> Result<Option<PolicyDef>, DecodeError> {
+    let spec = PolicySpec::new(PolicySpec::from(policy).policy, from.optional(get_options)?.unwrap_or_default());
+    Ok(spec.validate_up_to(caps::EXACT_UNITS).is_ok().then(|| spec.into()))
+}
+
+fn put_options_list<'a>(out: &mut Vec<u8>, list: impl ExactSizeIterator<Item = (PolicyId, &'a PolicyOptions)>) {
     put_uint(out, list.len() as u64);
     for (id, options) in list {
         put_uint(out, id.0.into());
@@ -60,7 +79,7 @@ pub(crate) fn put_options_list<'a>(
     }
 }
 
-pub(crate) fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, PolicyOptions)>, DecodeError> {
+fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, PolicyOptions)>, DecodeError> {
     let count = from.count(3)?;
     if count > caps::POLICIES {
         return Err(DecodeError::OutOfBounds("the number of policies with options"));
@@ -68,7 +87,7 @@ pub(crate) fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, P
     (0..count).map(|_| Ok((PolicyId(from.uint32("a policy ID")?), from.record(get_options)?))).collect()
 }
 
-pub(crate) fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
+fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
     let PolicyOptions { escrow, lease, ref calendar, caller_limit, block_for, concurrency, untracked } = *options;
     let flags = [
         (ESCROW, escrow.is_some()),
@@ -96,7 +115,7 @@ pub(crate) fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
     }
 }
 
-pub(crate) fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
+fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
     let known = ESCROW | LEASE | CALENDAR | CALLER_LIMIT | BLOCK_FOR | CONCURRENCY | UNTRACKED;
     let flags = from.flags(known, "a policy's options")?;
     let has = |flag: u8| flags & flag != 0;

@@ -1,17 +1,16 @@
-//! The encodings of the parts of a shard's state: bounds, policies, and keys with their limiter states.
+//! The encodings of the parts of a shard's state: bounds, and keys with their limiter states.
 
 use std::borrow::Cow;
 
 use super::extended_state::{get_annotated, get_calendar, get_permits, put_annotated, put_permits};
-use super::{DecodeError, Reader, put_fixed, put_part, put_text};
+use super::{DecodeError, Reader, put_fixed};
 use crate::caps;
 use crate::command::Bounds;
-use crate::ids::{Index, PolicyId, PolicyVersion, Position};
+use crate::ids::{Index, PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::limit::{HeldBucket, Hold, SlidingLog, State};
-use crate::policy::{Algorithm, Mode, OnFull, OnUnavailable, Policy, PolicySet};
 use crate::table::{Entry, Key};
-use crate::units::{Cost, Micros, Rate, Stamp};
+use crate::units::{Cost, Stamp};
 use crate::varint::{put_int, put_uint, put_wide_int};
 
 /// The kinds of the states that need shard version 3.
@@ -27,117 +26,6 @@ pub(crate) fn put_bounds(out: &mut Vec<u8>, bounds: &Bounds) {
 
 pub(crate) fn get_bounds(from: &mut Reader<'_>) -> Result<Bounds, DecodeError> {
     Ok(Bounds { keys: from.uint()?, log_bytes: from.uint()?, sessions: from.uint()?, session_bytes: from.uint()? })
-}
-
-pub(crate) fn put_policy_set(out: &mut Vec<u8>, set: &PolicySet) {
-    put_uint(out, set.version.0);
-    put_policies(out, &set.policies);
-}
-
-pub(crate) fn get_policy_set(from: &mut Reader<'_>) -> Result<PolicySet, DecodeError> {
-    Ok(PolicySet { version: PolicyVersion(from.uint()?), policies: get_policies(from)? })
-}
-
-/// Encodes each policy as a length-prefixed record.
-pub(super) fn put_policies(out: &mut Vec<u8>, policies: &[Policy]) {
-    put_uint(out, policies.len() as u64);
-    for policy in policies {
-        put_part(out, |out| put_policy(out, policy));
-    }
-}
-
-pub(super) fn get_policies(from: &mut Reader<'_>) -> Result<Vec<Policy>, DecodeError> {
-    let count = from.count(8)?;
-    if count > caps::POLICIES {
-        return Err(DecodeError::OutOfBounds("the number of policies"));
-    }
-    (0..count).map(|_| from.record(get_policy)).collect()
-}
-
-pub(crate) fn put_policy(out: &mut Vec<u8>, policy: &Policy) {
-    put_uint(out, policy.id.0.into());
-    put_text(out, &policy.name);
-    put_algorithm(out, &policy.algorithm);
-    out.push(match policy.mode {
-        Mode::Enforce => 0,
-        Mode::Shadow => 1,
-        Mode::Disabled => 2,
-    });
-    put_uint(out, policy.max_cost.map_or(0, |cost| cost.get() + 1));
-    match policy.on_unavailable {
-        OnUnavailable::FailOpen => out.push(0),
-        OnUnavailable::FailClosed => out.push(1),
-        OnUnavailable::Local { share_ppm: None } => out.push(2),
-        OnUnavailable::Local { share_ppm: Some(share) } => {
-            out.push(3);
-            put_uint(out, share.into());
-        }
-    }
-    out.push(match policy.on_full {
-        OnFull::Refuse => 0,
-        OnFull::Evict => 1,
-    });
-    put_text(out, &policy.description);
-}
-
-pub(crate) fn get_policy(from: &mut Reader<'_>) -> Result<Policy, DecodeError> {
-    let id = PolicyId(from.uint32("a policy ID")?);
-    let name = from.text("a policy's name")?.to_owned();
-    let algorithm = get_algorithm(from)?;
-    let mode = match from.byte()? {
-        0 => Mode::Enforce,
-        1 => Mode::Shadow,
-        2 => Mode::Disabled,
-        _ => return Err(DecodeError::OutOfBounds("a policy's mode")),
-    };
-    let max_cost = match from.uint()? {
-        0 => None,
-        plus_one => Some(Cost::new(plus_one - 1).ok_or(DecodeError::OutOfBounds("a policy's max_cost"))?),
-    };
-    let on_unavailable = match from.byte()? {
-        0 => OnUnavailable::FailOpen,
-        1 => OnUnavailable::FailClosed,
-        2 => OnUnavailable::Local { share_ppm: None },
-        3 => OnUnavailable::Local { share_ppm: Some(from.uint32("a policy's share")?) },
-        _ => return Err(DecodeError::OutOfBounds("a policy's on_unavailable")),
-    };
-    let on_full = match from.byte()? {
-        0 => OnFull::Refuse,
-        1 => OnFull::Evict,
-        _ => return Err(DecodeError::OutOfBounds("a policy's on_full")),
-    };
-    let description = from.text("a policy's description")?.to_owned();
-    Ok(Policy { id, name, algorithm, mode, max_cost, on_unavailable, on_full, description })
-}
-
-pub(crate) fn put_algorithm(out: &mut Vec<u8>, algorithm: &Algorithm) {
-    let (kind, max, duration, units) = match *algorithm {
-        Algorithm::FixedWindow { limit, window } => (0, limit, window, None),
-        Algorithm::SlidingLog { limit, window } => (1, limit, window, None),
-        Algorithm::SlidingCounter { limit, window } => (2, limit, window, None),
-        Algorithm::TokenBucket { capacity, refill } => (3, capacity, refill.period, Some(refill.units)),
-        Algorithm::LeakyBucket { queue, rate } => (4, queue, rate.period, Some(rate.units)),
-    };
-    out.push(kind);
-    put_uint(out, max);
-    put_int(out, duration.0);
-    if let Some(units) = units {
-        put_uint(out, units);
-    }
-}
-
-pub(crate) fn get_algorithm(from: &mut Reader<'_>) -> Result<Algorithm, DecodeError> {
-    let kind = from.byte()?;
-    let max = from.uint()?;
-    let window = Micros(from.int()?);
-    Ok(match kind {
-        0 => Algorithm::FixedWindow { limit: max, window },
-        1 => Algorithm::SlidingLog { limit: max, window },
-        2 => Algorithm::SlidingCounter { limit: max, window },
-        3 => Algorithm::TokenBucket { capacity: max, refill: Rate { units: from.uint()?, period: window } },
-        4 => Algorithm::LeakyBucket { queue: max, rate: Rate { units: from.uint()?, period: window } },
-        other => return Err(DecodeError::Version(other.into())),
-    })
 }
 
 pub(crate) fn put_key(out: &mut Vec<u8>, key: Key) {
@@ -210,7 +98,7 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
             out.push(PERMITS);
             put_permits(out, permits);
         }
-        State::Annotated(annotated) => {
+        State::WithMetadata(annotated) => {
             out.push(ANNOTATED);
             put_annotated(out, annotated);
         }
@@ -233,7 +121,7 @@ pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
         5 => State::HeldBucket(Box::new(get_held(from)?)),
         CALENDAR => get_calendar(from)?,
         PERMITS => State::Permits(Box::new(get_permits(from)?)),
-        ANNOTATED => State::Annotated(Box::new(get_annotated(from)?)),
+        ANNOTATED => State::WithMetadata(Box::new(get_annotated(from)?)),
         other => return Err(DecodeError::Version(other.into())),
     })
 }

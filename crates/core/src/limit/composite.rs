@@ -8,8 +8,8 @@
 
 use smallvec::SmallVec;
 
+use super::effective::EffectiveLimit;
 use super::state::State;
-use super::terms::Terms;
 use super::verdict::Verdict;
 use crate::answer::{Decision, LimitAnswer};
 use crate::ids::Position;
@@ -19,7 +19,7 @@ use crate::units::{Cost, Micros, Stamp};
 /// One limit of a check that may be charged. The caller has merged duplicates (same policy and key).
 #[derive(Debug)]
 pub(crate) struct LimitToCharge<'a> {
-    pub(crate) terms: Terms<'a>,
+    pub(crate) effective: EffectiveLimit<'a>,
     /// The key's state under the policy.
     pub(crate) state: &'a mut State,
     pub(crate) cost: Cost,
@@ -32,7 +32,7 @@ pub(crate) struct LimitToCharge<'a> {
 /// One limit of a read-only check.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct LimitToPeek<'a> {
-    pub(crate) terms: Terms<'a>,
+    pub(crate) effective: EffectiveLimit<'a>,
     /// The key's state under the policy.
     pub(crate) state: &'a State,
     pub(crate) cost: Cost,
@@ -54,11 +54,11 @@ pub(crate) fn decide(
 ) -> Decision {
     let mut decision = Decision::default();
     for limit in limits.iter() {
-        push_verdict(&mut decision.limits, &limit.terms, limit.state, limit.cost, limit.ordinal, t, max_delay);
+        push_verdict(&mut decision.limits, &limit.effective, limit.state, limit.cost, limit.ordinal, t, max_delay);
     }
     combine_verdicts(&mut decision, limits.len());
     let mut answers = decision.limits.iter_mut();
-    for limit in limits.iter_mut().filter(|limit| !limit.terms.is_disabled(limit.state)) {
+    for limit in limits.iter_mut().filter(|limit| !limit.effective.is_disabled(limit.state)) {
         let Some(answer) = answers.next() else { break };
         let is_chargeable = !limit.is_skipped && (limit.cost > Cost::ZERO || expires.is_some());
         answer.charged = decision.allowed && answer.allowed && is_chargeable;
@@ -66,9 +66,9 @@ pub(crate) fn decide(
             answer.charged = answer.allowed && is_chargeable;
         }
         if answer.charged {
-            answer.mark = limit.terms.charge(limit.state, t, limit.cost, position, expires);
+            answer.mark = limit.effective.charge(limit.state, t, limit.cost, position, expires);
         }
-        fill_status(answer, &limit.terms, limit.state, t);
+        fill_status(answer, &limit.effective, limit.state, t);
     }
     decision
 }
@@ -77,12 +77,12 @@ pub(crate) fn decide(
 pub(crate) fn peek(limits: &[LimitToPeek<'_>], t: Stamp, max_delay: Option<Micros>) -> Decision {
     let mut decision = Decision::default();
     for limit in limits {
-        push_verdict(&mut decision.limits, &limit.terms, limit.state, limit.cost, limit.ordinal, t, max_delay);
+        push_verdict(&mut decision.limits, &limit.effective, limit.state, limit.cost, limit.ordinal, t, max_delay);
     }
     combine_verdicts(&mut decision, limits.len());
-    let asked = limits.iter().filter(|limit| !limit.terms.is_disabled(limit.state));
+    let asked = limits.iter().filter(|limit| !limit.effective.is_disabled(limit.state));
     for (answer, limit) in decision.limits.iter_mut().zip(asked) {
-        fill_status(answer, &limit.terms, limit.state, t);
+        fill_status(answer, &limit.effective, limit.state, t);
     }
     decision
 }
@@ -90,22 +90,22 @@ pub(crate) fn peek(limits: &[LimitToPeek<'_>], t: Stamp, max_delay: Option<Micro
 /// Appends the limit's verdict to `answers`, unless its policy is disabled.
 fn push_verdict(
     answers: &mut SmallVec<[LimitAnswer; 1]>,
-    terms: &Terms<'_>,
+    effective: &EffectiveLimit<'_>,
     state: &State,
     cost: Cost,
     ordinal: u16,
     t: Stamp,
     max_delay: Option<Micros>,
 ) {
-    if terms.is_disabled(state) {
+    if effective.is_disabled(state) {
         return;
     }
-    let policy = terms.policy;
+    let policy = effective.policy;
     let Verdict { allowed, retry_after, delay } = match policy.max_cost {
         // Only shadow-mode policies get here, and they report "never granted". For an enforced policy the shard has
         // already refused the whole check.
         Some(max) if cost > max => Verdict { allowed: false, retry_after: None, delay: None },
-        _ => terms.verdict(state, t, cost, max_delay),
+        _ => effective.verdict(state, t, cost, max_delay),
     };
     let shadow = policy.mode == Mode::Shadow;
     answers.push(LimitAnswer {
@@ -146,8 +146,8 @@ pub(crate) fn longest_wait(answers: &[LimitAnswer]) -> Option<Micros> {
 }
 
 /// Copies the limit's status after the decision (limit, remaining, reset time) into `answer`.
-fn fill_status(answer: &mut LimitAnswer, terms: &Terms<'_>, state: &State, t: Stamp) {
-    let status = terms.status(state, t);
+fn fill_status(answer: &mut LimitAnswer, effective: &EffectiveLimit<'_>, state: &State, t: Stamp) {
+    let status = effective.status(state, t);
     answer.limit = status.limit;
     answer.remaining = status.remaining;
     answer.reset_after = status.reset_after;

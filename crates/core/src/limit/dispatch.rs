@@ -1,14 +1,15 @@
 //! Evaluates and charges a key's state with its policy's algorithm.
 
+use super::calendar_window::CalendarWindow;
 use super::fixed_window::FixedWindow;
-use super::log::SlidingLog;
+use super::permits::Permits;
 use super::sliding_counter::SlidingCounter;
 use super::sliding_log;
 use super::state::{State, leaky_bucket, token_bucket};
 use super::token_bucket::{BucketView, HeldBucket, Hold};
 use super::verdict::{LimitStatus, Verdict};
 use crate::ids::Position;
-use crate::policy::Algorithm;
+use crate::policy::AlgorithmDef;
 use crate::units::{Cost, Micros, Stamp};
 
 /// The result of evaluating and charging a single limit in one step.
@@ -25,88 +26,117 @@ pub(crate) struct SingleOutcome {
 
 impl State {
     /// Evaluates whether this limit alone would grant `cost` at `t`.
-    pub(crate) fn verdict(&self, algorithm: &Algorithm, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
+    pub(crate) fn verdict(&self, algorithm: &AlgorithmDef, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
         match *algorithm {
-            Algorithm::FixedWindow { limit, window } => {
+            AlgorithmDef::FixedWindow { limit, window } => {
                 FixedWindow { limit, window: window.0 }.verdict(self.used(), t, cost)
             }
-            Algorithm::SlidingCounter { limit, window } => {
+            AlgorithmDef::SlidingCounter { limit, window } => {
                 SlidingCounter { limit, window: window.0 }.verdict(self.counts(), t, cost)
             }
-            Algorithm::SlidingLog { limit, window } => {
-                let rule = sliding_log::Rule { limit, window: window.0 };
-                if let State::SlidingLog(log) = self {
-                    return rule.verdict(log, t, cost);
-                }
-                rule.verdict(&SlidingLog::default(), t, cost)
+            AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
+                CalendarWindow { limit, calendar }.verdict(self, t, cost)
             }
-            Algorithm::TokenBucket { capacity, refill } => {
+            AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => {
+                self.read_log(|log| sliding_log::Rule { limit, window: window.0 }.verdict(log, t, cost))
+            }
+            AlgorithmDef::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
                 rule.verdict(self.view(rule, t), t, cost)
             }
-            Algorithm::LeakyBucket { queue, rate } => {
+            AlgorithmDef::LeakyBucket { queue, rate } => {
                 leaky_bucket(queue, rate).verdict(self.next(), t, cost, max_delay)
             }
         }
     }
 
     /// Returns the limit's size, remaining units and recovery time at `t`.
-    pub(crate) fn status(&self, algorithm: &Algorithm, t: Stamp) -> LimitStatus {
+    pub(crate) fn status(&self, algorithm: &AlgorithmDef, t: Stamp) -> LimitStatus {
         match *algorithm {
-            Algorithm::FixedWindow { limit, window } => FixedWindow { limit, window: window.0 }.status(self.used(), t),
-            Algorithm::SlidingCounter { limit, window } => {
+            AlgorithmDef::FixedWindow { limit, window } => {
+                FixedWindow { limit, window: window.0 }.status(self.used(), t)
+            }
+            AlgorithmDef::SlidingCounter { limit, window } => {
                 SlidingCounter { limit, window: window.0 }.status(self.counts(), t)
             }
-            Algorithm::SlidingLog { limit, window } => {
-                let rule = sliding_log::Rule { limit, window: window.0 };
-                if let State::SlidingLog(log) = self {
-                    return rule.status(log, t);
-                }
-                rule.status(&SlidingLog::default(), t)
+            AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
+                CalendarWindow { limit, calendar }.status(self, t)
             }
-            Algorithm::TokenBucket { capacity, refill } => {
+            AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => {
+                self.read_log(|log| sliding_log::Rule { limit, window: window.0 }.status(log, t))
+            }
+            AlgorithmDef::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
                 rule.status(self.view(rule, t), t)
             }
-            Algorithm::LeakyBucket { queue, rate } => leaky_bucket(queue, rate).status(self.next(), t),
+            AlgorithmDef::LeakyBucket { queue, rate } => leaky_bucket(queue, rate).status(self.next(), t),
         }
     }
 
-    /// Charges `cost` at `t` unconditionally. If `hold` gives a reservation's receipt and expiry, a token bucket holds
-    /// the units until they are settled. Returns the mark that a refund of a leaky bucket charge must present.
+    /// Returns the units by which the usage exceeds the limit at `t`.
+    pub(crate) fn debt(&self, algorithm: &AlgorithmDef, t: Stamp) -> u64 {
+        match *algorithm {
+            AlgorithmDef::TokenBucket { capacity, refill } => {
+                let rule = token_bucket(capacity, refill);
+                rule.debt(self.view(rule, t), t)
+            }
+            AlgorithmDef::LeakyBucket { .. } => 0,
+            _ => {
+                let used = u64::MAX - self.status(&algorithm.clone().with_units(u64::MAX), t).remaining;
+                used.saturating_sub(algorithm.size())
+            }
+        }
+    }
+
+    /// Charges `cost` at `t` unconditionally, for the command at `position`. If that is a reservation that `expires`, a
+    /// token bucket holds the units until they are settled. Returns the mark that a refund of a leaky bucket charge
+    /// must present.
     pub(crate) fn charge(
         &mut self,
-        algorithm: &Algorithm,
+        algorithm: &AlgorithmDef,
         t: Stamp,
         cost: Cost,
-        hold: Option<(Position, Stamp)>,
+        position: Position,
+        expires: Option<Stamp>,
     ) -> Option<i128> {
         if cost == Cost::ZERO {
             return None;
         }
         match *algorithm {
-            Algorithm::FixedWindow { limit, window } => {
+            AlgorithmDef::FixedWindow { limit, window } => {
                 *self = FixedWindow { limit, window: window.0 }.charge(self.used(), t, cost.get()).into();
             }
-            Algorithm::SlidingCounter { limit, window } => {
+            AlgorithmDef::SlidingCounter { limit, window } => {
                 *self = SlidingCounter { limit, window: window.0 }.charge(self.counts(), t, cost.get()).into();
             }
-            Algorithm::SlidingLog { limit, window } => {
+            AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
+                CalendarWindow { limit, calendar }.add(self, t, cost.get().into());
+            }
+            AlgorithmDef::SlidingLog { limit, window } => {
                 sliding_log::Rule { limit, window: window.0 }.charge(self.log(), t, cost.get());
             }
-            Algorithm::TokenBucket { capacity, refill } => {
+            AlgorithmDef::Concurrency { limit, ttl } => {
+                let mut permits = match std::mem::replace(self, State::NEW) {
+                    State::Permits(permits) => permits,
+                    _ => Box::<Permits>::default(),
+                };
+                permits.prune(sliding_log::Rule { limit, window: ttl.0 }.cutoff(t));
+                permits.add(position, t, cost.get());
+                *self = State::Permits(permits);
+            }
+            AlgorithmDef::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
                 let view = self.view(rule, t);
-                let Some((id, expires)) = hold else {
+                let Some(expires) = expires else {
                     let full_at = rule.0.charged(view.full_at(), t, cost.get());
                     self.set_bucket(full_at, view.live().len());
                     return None;
                 };
                 let mut bucket = HeldBucket { full_at: view.full_at(), holds: view.live().to_vec() };
-                bucket.hold(Hold { id, cost, expires });
+                bucket.hold(Hold { id: position, cost, expires });
                 *self = State::HeldBucket(Box::new(bucket));
             }
-            Algorithm::LeakyBucket { queue, rate } => {
+            AlgorithmDef::LeakyBucket { queue, rate } => {
                 let next = leaky_bucket(queue, rate).0.charged(self.next(), t, cost.get());
                 *self = State::LeakyBucket { next };
                 return Some(next);
@@ -116,32 +146,32 @@ impl State {
     }
 
     /// Evaluates one limit and charges it if granted: [`verdict`](State::verdict), [`charge`](State::charge) and
-    /// [`status`](State::status) in one step. Returns `None` for a sliding log, and for a token bucket with
-    /// reservations, whose states do not fit in a table slot.
+    /// [`status`](State::status) in one step. Returns `None` for a calendar window, and for the states that do
+    /// not fit in a table slot.
     #[inline]
     pub(crate) fn check_and_charge(
         &self,
-        algorithm: &Algorithm,
+        algorithm: &AlgorithmDef,
         t: Stamp,
         cost: Cost,
         max_delay: Option<Micros>,
     ) -> Option<SingleOutcome> {
         Some(match *algorithm {
-            Algorithm::FixedWindow { limit, window } => {
+            AlgorithmDef::FixedWindow { limit, window } => {
                 let rule = FixedWindow { limit, window: window.0 };
                 let used = self.used();
                 let verdict = rule.verdict(used, t, cost);
                 let used = if verdict.allowed { rule.charge(used, t, cost.get()) } else { used };
                 SingleOutcome { verdict, state: used.into(), mark: None, status: rule.status(used, t) }
             }
-            Algorithm::SlidingCounter { limit, window } => {
+            AlgorithmDef::SlidingCounter { limit, window } => {
                 let rule = SlidingCounter { limit, window: window.0 };
                 let counts = self.counts();
                 let verdict = rule.verdict(counts, t, cost);
                 let counts = if verdict.allowed { rule.charge(counts, t, cost.get()) } else { counts };
                 SingleOutcome { verdict, state: counts.into(), mark: None, status: rule.status(counts, t) }
             }
-            Algorithm::TokenBucket { capacity, refill } => {
+            AlgorithmDef::TokenBucket { capacity, refill } => {
                 let rule = token_bucket(capacity, refill);
                 let full_at = match self {
                     State::TokenBucket { full_at } => *full_at,
@@ -156,7 +186,7 @@ impl State {
                 let status = rule.status(BucketView::plain(full_at), t);
                 SingleOutcome { verdict, state: State::TokenBucket { full_at }, mark: None, status }
             }
-            Algorithm::LeakyBucket { queue, rate } => {
+            AlgorithmDef::LeakyBucket { queue, rate } => {
                 let rule = leaky_bucket(queue, rate);
                 let next = self.next();
                 let verdict = rule.verdict(next, t, cost, max_delay);
@@ -164,7 +194,7 @@ impl State {
                 let mark = verdict.allowed.then_some(next);
                 SingleOutcome { verdict, state: State::LeakyBucket { next }, mark, status: rule.status(next, t) }
             }
-            Algorithm::SlidingLog { .. } => return None,
+            _ => return None,
         })
     }
 }

@@ -59,11 +59,10 @@ impl FixedWindow {
 
     /// Refunds `units` of a charge made at `at`, if the charge's window is still the current one.
     pub(super) fn refund(self, state: WindowUsage, t: Stamp, at: Stamp, units: u64) -> WindowUsage {
-        let mut charged_window = self.window_of(at);
-        if crate::planted!(RefundCrossesWindow) {
-            charged_window = self.window_of(t);
+        if crate::planted!(RefundCrossesWindow) && at != t {
+            return self.refund(state, t, t, units);
         }
-        if charged_window != self.window_of(t) || state.window != self.window_of(t) {
+        if self.window_of(at) != self.window_of(t) || state.window != self.window_of(t) {
             return state;
         }
         WindowUsage { used: state.used.saturating_sub(units), ..state }
@@ -72,10 +71,5 @@ impl FixedWindow {
     /// Returns the time in microseconds at which the key has fully recovered, or 0 if nothing is used.
     pub(super) fn recovered_at_us(self, state: WindowUsage) -> i128 {
         if state.used == 0 { 0 } else { (i128::from(state.window) + 1) * i128::from(self.window) }
-    }
-
-    /// Converts the state to the parameters `new`: the current window's usage counts as charged at `t`.
-    pub(super) fn migrate(self, new: FixedWindow, state: WindowUsage, t: Stamp) -> WindowUsage {
-        WindowUsage { window: new.window_of(t), used: self.at(state, t).used }
     }
 }

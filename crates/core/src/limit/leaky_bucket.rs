@@ -42,7 +42,7 @@ impl LeakyBucket {
     pub(super) fn refund(self, next: i128, t: Stamp, units: u64, mark: Option<i128>) -> i128 {
         let now = self.0.moment(t);
         let mut is_last = mark == Some(next);
-        if crate::planted!(AnyPlaceTakenBack) {
+        if crate::planted!(LeakyRefundOutOfOrder) {
             is_last = true;
         }
         if !is_last || next <= now {

@@ -10,43 +10,41 @@
 //!   a change of algorithm.
 //! - Queries change nothing. Only a charge, a refund, a settlement, a forfeit or a migration changes a state.
 //!
-//! Each algorithm has its own file. `state` holds a key's state, and `dispatch`, `recovery` and `migrate` pass it to
-//! its algorithm. `composite` decides a check of several limits, and `undo` refunds and settles. `pace` is the
-//! arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
-//!
-//! Three layers add the policy options on top. `rule` dispatches to calendar windows and permits, `annotated` wraps a
-//! key's usage with its override and block, and `terms` combines both with the caller's limit for one check.
+//! Each algorithm has its own file. `state` holds a key's state, and these modules pass it to its algorithm: `dispatch`
+//! for checks, `undo` for refunds, settlements and renewals, `adjust` for adjustments and forfeits, `migrate` for policy
+//! changes, and `recovery` for the sweep. They take a key's usage, which `metadata` wraps with its override and block.
+//! `effective` combines those with a caller-supplied limit, and `composite` decides a check of several limits. `pace` is
+//! the arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
 
-mod annotated;
+mod adjust;
 mod calendar_window;
 pub(crate) mod composite;
 mod dispatch;
+mod effective;
 mod exact;
 mod fixed_window;
-mod forfeit;
 mod leaky_bucket;
 mod log;
+mod metadata;
 mod migrate;
 mod pace;
 mod permits;
 mod recovery;
-mod rule;
 mod sliding_counter;
 mod sliding_log;
 mod state;
-mod terms;
 #[cfg(test)]
 mod tests;
 mod token_bucket;
 mod undo;
 mod verdict;
 
-pub(crate) use annotated::{Annotated, HashedOverride, VoidBefore};
+pub(crate) use adjust::AdjustError;
 pub(crate) use dispatch::SingleOutcome;
+pub(crate) use effective::EffectiveLimit;
 pub(crate) use log::SlidingLog;
+pub(crate) use metadata::{HashedOverride, StateWithMetadata, VoidBefore};
 pub(crate) use permits::Permits;
-pub(crate) use rule::{AdjustError, Reservation, Rule};
 pub(crate) use state::State;
-pub(crate) use terms::Terms;
 pub(crate) use token_bucket::{HeldBucket, Hold};
-pub(crate) use undo::is_held;
+pub(crate) use undo::Reservation;

@@ -81,10 +81,11 @@ impl Permits {
     }
 
     /// Moves a permit that is later than `cutoff` to `t`. Returns whether there is one.
-    pub(super) fn renew(&mut self, receipt: Position, cutoff: Stamp, t: Stamp) -> bool {
-        if !crate::planted!(RenewRevivesPermit) {
-            self.prune(cutoff);
+    pub(super) fn renew(&mut self, receipt: Position, mut cutoff: Stamp, t: Stamp) -> bool {
+        if crate::planted!(RenewRevivesPermit) {
+            cutoff = Stamp(0);
         }
+        self.prune(cutoff);
         let Some((_, units)) = self.remove(receipt) else { return false };
         self.add(receipt, t, units);
         true

@@ -114,7 +114,10 @@ impl SlidingCounter {
     /// Takes up to `units` from the current window's count, and the rest from the previous window's.
     pub(super) fn give_back(self, state: Counts, t: Stamp, units: u64) -> Counts {
         let Counts { window, prev, curr } = self.at(state, t);
-        let rest = if crate::planted!(GiveBackCountedTwice) { units } else { units.saturating_sub(curr) };
+        if crate::planted!(GiveBackCountedTwice) {
+            return Counts { window, prev: prev.saturating_sub(units), curr: curr.saturating_sub(units) };
+        }
+        let rest = units.saturating_sub(curr);
         Counts { window, prev: prev.saturating_sub(rest), curr: curr.saturating_sub(units) }
     }
 
@@ -139,7 +142,7 @@ impl SlidingCounter {
             return state;
         }
         let mut curr = self.estimate_up(state, t);
-        if crate::planted!(NewWindowDropsFading) {
+        if crate::planted!(NewWindowDropsPrevious) {
             curr = state.curr;
         }
         Counts { window: new.window_of(t), prev: 0, curr }

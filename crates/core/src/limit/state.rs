@@ -1,14 +1,14 @@
 //! The state of one key under one policy, and the view that each algorithm has of it.
 
-use super::annotated::Annotated;
 use super::fixed_window::WindowUsage;
 use super::leaky_bucket::LeakyBucket;
 use super::log::SlidingLog;
+use super::metadata::StateWithMetadata;
 use super::pace::Pace;
 use super::permits::Permits;
 use super::sliding_counter::Counts;
 use super::token_bucket::{BucketView, HeldBucket, TokenBucket};
-use crate::policy::Algorithm;
+use crate::policy::AlgorithmDef;
 use crate::units::{Rate, Stamp};
 
 /// The stored state of one key under one policy.
@@ -55,7 +55,7 @@ pub(crate) enum State {
     Permits(Box<Permits>),
     /// One of the other states, with an override or a block. The methods that evaluate or charge take its
     /// [`usage`](State::usage) instead.
-    Annotated(Box<Annotated>),
+    WithMetadata(Box<StateWithMetadata>),
 }
 
 pub(super) fn token_bucket(capacity: u64, rate: Rate) -> TokenBucket {
@@ -71,38 +71,46 @@ impl State {
     pub(crate) const NEW: State = State::TokenBucket { full_at: 0 };
 
     /// Returns the state of a key that was never charged under `algorithm`.
-    pub(crate) fn new(algorithm: &Algorithm) -> State {
+    pub(crate) fn new(algorithm: &AlgorithmDef) -> State {
         match algorithm {
-            Algorithm::FixedWindow { .. } => State::FixedWindow { window: 0, used: 0 },
-            Algorithm::SlidingLog { .. } => State::SlidingLog(Box::default()),
-            Algorithm::SlidingCounter { .. } => State::SlidingCounter { window: 0, prev: 0, curr: 0 },
-            Algorithm::TokenBucket { .. } => State::TokenBucket { full_at: 0 },
-            Algorithm::LeakyBucket { .. } => State::LeakyBucket { next: 0 },
+            AlgorithmDef::FixedWindow { .. } | AlgorithmDef::CalendarWindow { .. } => {
+                State::FixedWindow { window: 0, used: 0 }
+            }
+            AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. } => State::SlidingLog(Box::default()),
+            AlgorithmDef::SlidingCounter { .. } => State::SlidingCounter { window: 0, prev: 0, curr: 0 },
+            AlgorithmDef::TokenBucket { .. } => State::TokenBucket { full_at: 0 },
+            AlgorithmDef::LeakyBucket { .. } => State::LeakyBucket { next: 0 },
         }
     }
 
     /// Returns whether the state is too large for a table slot.
     #[inline]
     pub(crate) fn is_boxed(&self) -> bool {
-        matches!(self, State::SlidingLog(_) | State::HeldBucket(_) | State::Permits(_) | State::Annotated(_))
+        matches!(self, State::SlidingLog(_) | State::HeldBucket(_) | State::Permits(_) | State::WithMetadata(_))
     }
 
     /// Returns whether the state needs shard version 3.
     pub(crate) fn is_extended(&self) -> bool {
-        matches!(self, State::Calendar { .. } | State::Permits(_) | State::Annotated(_))
+        matches!(self, State::Calendar { .. } | State::Permits(_) | State::WithMetadata(_))
     }
 
     /// Returns whether this state could have been written by time `t`: it must not refer to a future window or log
     /// entry.
-    pub(crate) fn is_possible(&self, algorithm: &Algorithm, t: Stamp) -> bool {
+    pub(crate) fn is_possible(&self, algorithm: &AlgorithmDef, t: Stamp) -> bool {
         match (algorithm, self) {
-            (Algorithm::FixedWindow { window, .. }, State::FixedWindow { window: number, .. })
-            | (Algorithm::SlidingCounter { window, .. }, State::SlidingCounter { window: number, .. }) => {
+            (AlgorithmDef::FixedWindow { window, .. }, State::FixedWindow { window: number, .. })
+            | (
+                AlgorithmDef::CalendarWindow { nominal_window: window, .. },
+                State::FixedWindow { window: number, .. },
+            )
+            | (AlgorithmDef::SlidingCounter { window, .. }, State::SlidingCounter { window: number, .. }) => {
                 *number <= t.0 / window.0
             }
-            (Algorithm::SlidingLog { .. }, State::SlidingLog(log)) => log.newest() <= t,
+            (AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. }, State::SlidingLog(log)) => {
+                log.newest() <= t
+            }
             (_, State::Permits(permits)) => permits.log().newest() <= t,
-            (_, State::Annotated(annotated)) => annotated.usage.is_possible(&annotated.algorithm(algorithm), t),
+            (_, State::WithMetadata(annotated)) => annotated.usage.is_possible(&annotated.algorithm(algorithm), t),
             _ => true,
         }
     }
@@ -133,6 +141,16 @@ impl State {
         match *self {
             State::LeakyBucket { next } => next,
             _ => 0,
+        }
+    }
+
+    /// Calls `read` with the entries of a sliding log or of permits.
+    #[inline]
+    pub(super) fn read_log<T>(&self, read: impl FnOnce(&SlidingLog) -> T) -> T {
+        match self {
+            State::SlidingLog(log) => read(log),
+            State::Permits(permits) => read(permits.log()),
+            _ => read(&SlidingLog::default()),
         }
     }
 

@@ -1,19 +1,18 @@
 //! Example-based tests of reservations: holding units, settlement, expiry and debt.
 
 use super::composite::{LimitToCharge, decide};
-use super::migrate::migrate;
-use super::undo::{refund, settle};
-use super::{State, Terms};
+use super::{EffectiveLimit, Reservation, State};
 use crate::answer::{Decision, LimitAnswer};
-use crate::ids::{Index, Position};
-use crate::policy::{Algorithm, Policy};
+use crate::command::Charge;
+use crate::ids::{Index, PolicyId, Position};
+use crate::policy::{AlgorithmDef, PolicyDef};
 use crate::units::{Cost, Micros, Rate, Stamp};
 
 const SECOND: i64 = 1_000_000;
 const HOUR: i64 = 3_600 * SECOND;
 
 struct Key {
-    policy: Policy,
+    policy: PolicyDef,
     state: State,
     receipts: u64,
 }
@@ -26,13 +25,13 @@ fn units(units: u64) -> Cost {
 }
 
 impl Key {
-    fn new(algorithm: Algorithm) -> Key {
-        Key { policy: Policy::new("p", algorithm), state: State::new(&algorithm), receipts: 0 }
+    fn new(algorithm: AlgorithmDef) -> Key {
+        Key { state: State::new(&algorithm), policy: PolicyDef::new("p", algorithm), receipts: 0 }
     }
 
     fn ask(&mut self, t: i64, cost: u64, hold: Option<(Position, Stamp)>) -> LimitAnswer {
         let asked = LimitToCharge {
-            terms: Terms { policy: &self.policy, options: None, caller_limit: None },
+            effective: EffectiveLimit { policy: &self.policy, caller_limit: None },
             state: &mut self.state,
             cost: units(cost),
             ordinal: 0,
@@ -55,12 +54,13 @@ impl Key {
     }
 
     fn settle(&mut self, t: i64, (receipt, at, expires, cost): Reserved, actual: u64) -> bool {
-        settle(&self.policy.algorithm, &mut self.state, Stamp(t), receipt, at, expires, cost, units(actual))
+        let reservation = Reservation { receipt, at, expires, cost };
+        self.state.settle(&self.policy.algorithm, Stamp(t), reservation, units(actual), Position::default())
     }
 }
 
 fn bucket() -> Key {
-    Key::new(Algorithm::TokenBucket { capacity: 10, refill: Rate { units: 1, period: Micros(SECOND) } })
+    Key::new(AlgorithmDef::TokenBucket { capacity: 10, refill: Rate { units: 1, period: Micros(SECOND) } })
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn bucket_refills_only_to_capacity_minus_held_units() {
 #[test]
 fn settling_reservations_releases_their_memory() {
     let refill = Rate { units: 1, period: Micros(SECOND) };
-    let mut key = Key::new(Algorithm::TokenBucket { capacity: 1_000, refill });
+    let mut key = Key::new(AlgorithmDef::TokenBucket { capacity: 1_000, refill });
     let reserved: Vec<Reserved> = (0..100).map(|_| key.reserve(0, 1, HOUR)).collect();
     for settled in &reserved[1..] {
         assert!(key.settle(0, *settled, 1));
@@ -116,7 +116,8 @@ fn expired_reservation_is_charged_in_full_at_its_expiry() {
 fn refunding_a_reservation_settles_it_at_zero() {
     let mut key = bucket();
     let (receipt, at, _, cost) = key.reserve(0, 6, HOUR);
-    assert!(refund(&key.policy.algorithm, &mut key.state, Stamp(SECOND), receipt, at, cost, None));
+    let charge = Charge { policy: PolicyId(0), key: Default::default(), cost, mark: None };
+    assert!(key.state.refund(&key.policy.algorithm, Stamp(SECOND), receipt, at, &charge));
     assert_eq!(key.check(SECOND, 0).remaining, 10);
 }
 
@@ -141,11 +142,11 @@ fn debt_is_charged_unconditionally_down_to_the_minimum_level() {
 fn window_settlement_refunds_unused_units_and_charges_the_overrun() {
     let window = Micros(10 * SECOND);
     for algorithm in [
-        Algorithm::FixedWindow { limit: 10, window },
-        Algorithm::SlidingLog { limit: 10, window },
-        Algorithm::SlidingCounter { limit: 10, window },
+        AlgorithmDef::FixedWindow { limit: 10, window },
+        AlgorithmDef::SlidingLog { limit: 10, window },
+        AlgorithmDef::SlidingCounter { limit: 10, window },
     ] {
-        let mut key = Key::new(algorithm);
+        let mut key = Key::new(algorithm.clone());
         let (less, more) = (key.reserve(0, 4, HOUR), key.reserve(0, 4, HOUR));
         assert!(key.settle(SECOND, less, 1));
         assert_eq!(key.check(SECOND, 0).remaining, 5, "{algorithm:?}");
@@ -169,8 +170,9 @@ fn reservations_survive_a_policy_change() {
     let mut key = bucket();
     let reserved = key.reserve(0, 6, HOUR);
     let mut smaller = key.policy.clone();
-    smaller.algorithm = Algorithm::TokenBucket { capacity: 5, refill: Rate { units: 1, period: Micros(2 * SECOND) } };
-    key.state = migrate(&key.policy.algorithm, &smaller.algorithm, key.state, Stamp(SECOND));
+    smaller.algorithm =
+        AlgorithmDef::TokenBucket { capacity: 5, refill: Rate { units: 1, period: Micros(2 * SECOND) } };
+    key.state = key.state.migrate(&key.policy.algorithm, &smaller.algorithm, Stamp(SECOND));
     key.policy = smaller;
     // Six units are held of a capacity of five, so the bucket's maximum level is negative until they are settled.
     let answer = key.check(SECOND, 1);

@@ -79,7 +79,7 @@ impl TokenBucket {
         let (mut full_at, mut live) = (bucket.full_at, bucket.holds.as_slice());
         while let Some((hold, rest)) = live.split_first().filter(|(hold, _)| hold.expires <= t) {
             live = rest;
-            if crate::planted!(ExpiredHoldForgiven) {
+            if crate::planted!(ExpiredHoldRefunded) {
                 continue;
             }
             full_at = self.0.charged(full_at, hold.expires, hold.cost.get());
@@ -135,7 +135,7 @@ impl TokenBucket {
         let mut from = t;
         while let Some((next, rest)) = view.live.split_first() {
             let mut can_refill_to_cost = i128::from(cost.get()) <= self.max_level(view);
-            if crate::planted!(WaitPassesOverHolds) {
+            if crate::planted!(WaitIgnoresHolds) {
                 can_refill_to_cost = true;
             }
             if can_refill_to_cost {
@@ -196,7 +196,7 @@ impl TokenBucket {
     /// Returns `full_at` under the parameters `new`. The level is carried over, rounded down to a multiple of 1/P units
     /// of the new rate and capped at the new maximum level.
     pub(super) fn migrate(self, new: TokenBucket, view: BucketView<'_>, t: Stamp) -> i128 {
-        if crate::planted!(BucketKeepsMoment) {
+        if crate::planted!(BucketIgnoresNewCapacity) {
             return self.0.same_moment(new.0, view.full_at);
         }
         let (old_period, new_period) = (i128::from(self.0.rate.period.0), i128::from(new.0.rate.period.0));

@@ -4,25 +4,16 @@
 //! difference. Applying it yields a complete set, which is validated and installed exactly as if the whole set had been
 //! in the log.
 
+#![allow(deprecated, missing_docs, reason = "a change is logged in the stored form of its policies")]
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{PolicyId, PolicyVersion};
-use crate::policy::{Policy, PolicyCatalog, PolicyOptions, PolicySet};
+use crate::policy::{Policy, PolicyCatalog, PolicyDefs, PolicyOptions, PolicySet};
 
-/// The changes that turn one policy set into a newer one.
-///
-/// ```
-/// use quorate_core::{Algorithm, Amendment, Policy, PolicyId, PolicySet, PolicyVersion, Micros};
-/// let policy = |id, limit| {
-///     let algorithm = Algorithm::FixedWindow { limit, window: Micros(1_000_000) };
-///     Policy { id: PolicyId(id), ..Policy::new(format!("policy-{id}"), algorithm) }
-/// };
-/// let old = PolicySet { version: PolicyVersion(1), policies: vec![policy(1, 5), policy(2, 5), policy(3, 5)] };
-/// let new = PolicySet { version: PolicyVersion(2), policies: vec![policy(1, 5), policy(3, 9)] };
-/// let amendment = Amendment::between(&old, &new).unwrap();
-/// assert_eq!(amendment.gone, [PolicyId(2)]);
-/// assert_eq!(amendment.policies, [policy(3, 9)]);
-/// ```
+/// The changes that turn one policy set into a newer one, apart from the options.
+#[doc(hidden)]
+#[deprecated(note = "use `PolicyChange`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Amendment {
     /// The version of the base set. The amendment is ignored if a different version is installed.
@@ -39,17 +30,20 @@ impl Amendment {
     /// Returns the amendment that turns `old` into `new`, or `None` if its encoding might not be smaller than that of
     /// `new`.
     pub fn between(old: &PolicySet, new: &PolicySet) -> Option<Amendment> {
-        let changed: Vec<&Policy> = new.policies.iter().filter(|policy| old.get(policy.id) != Some(*policy)).collect();
+        let mut changed: Vec<&Policy> =
+            new.policies.iter().filter(|policy| old.get(policy.id) != Some(*policy)).collect();
         let gone: Vec<PolicyId> =
             old.policies.iter().map(|policy| policy.id).filter(|id| new.get(*id).is_none()).collect();
         // An encoded policy is more than twice as long as an encoded ID.
         let is_smaller = gone.len() < 2 * (new.policies.len() - changed.len());
-        is_smaller.then(|| {
-            let mut policies: Vec<Policy> = changed.into_iter().cloned().collect();
-            if crate::planted!(AmendmentMissesMode) {
-                policies.retain(|policy| old.get(policy.id).is_none_or(|before| before.algorithm != policy.algorithm));
-            }
-            Amendment { after: old.version, version: new.version, gone, policies }
+        if crate::planted!(AmendmentMissesMode) {
+            changed.retain(|policy| old.get(policy.id).is_none_or(|before| before.algorithm != policy.algorithm));
+        }
+        is_smaller.then(|| Amendment {
+            after: old.version,
+            version: new.version,
+            gone,
+            policies: changed.into_iter().cloned().collect(),
         })
     }
 
@@ -64,13 +58,12 @@ impl Amendment {
     }
 }
 
-/// A change of a shard's policies together with their options.
+/// A change of a shard's policies.
 ///
 /// ```
-/// use quorate_core::{PolicyCatalog, PolicyChange, PolicySet, PolicyVersion};
-/// let new = PolicyCatalog::from(PolicySet { version: PolicyVersion(1), policies: vec![] });
-/// let change = PolicyChange::between(&PolicyCatalog::default(), &new);
-/// assert_eq!(change.apply_to(&PolicyCatalog::default()), Some(new));
+/// use quorate_core::{PolicyChange, PolicyDefs, PolicyVersion};
+/// let (old, new) = (PolicyDefs::default(), PolicyDefs::new(PolicyVersion(1), []));
+/// assert_eq!(PolicyChange::new(&old, &new).result(&old), Some(new));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -88,6 +81,22 @@ pub enum PolicyChange {
 
 impl PolicyChange {
     /// Returns the change that turns `old` into `new`: an amendment if that is smaller, otherwise all of `new`.
+    pub fn new(old: &PolicyDefs, new: &PolicyDefs) -> PolicyChange {
+        PolicyChange::between(old.stored(), new.stored())
+    }
+
+    /// Returns the result of the change, or `None` if it amends another version than that of `base`.
+    pub fn result(&self, base: &PolicyDefs) -> Option<PolicyDefs> {
+        self.apply_to(base.stored()).map(PolicyDefs::from)
+    }
+
+    /// Like [`result`](Self::result), but without any options, as a command of release 0.1.0 has it.
+    pub(crate) fn plain_result(&self, base: &PolicyDefs) -> Option<PolicyDefs> {
+        Some(PolicyCatalog::new(self.apply_to(base.stored())?.set().clone(), []).into())
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `new`")]
     pub fn between(old: &PolicyCatalog, new: &PolicyCatalog) -> PolicyChange {
         let Some(amendment) = Amendment::between(old, new) else { return PolicyChange::Install(new.clone()) };
         let changed = new.policies.iter().map(|policy| policy.id).filter(|id| old.options(*id) != new.options(*id));
@@ -102,7 +111,8 @@ impl PolicyChange {
         }
     }
 
-    /// Returns the result of the change, or `None` if it amends another version than that of `base`.
+    #[doc(hidden)]
+    #[deprecated(note = "use `result`")]
     pub fn apply_to(&self, base: &PolicyCatalog) -> Option<PolicyCatalog> {
         match self {
             PolicyChange::Install(catalog) => Some(catalog.clone()),

@@ -1,18 +1,20 @@
 //! Builds a policy from untyped name-value fields, as found in a policy file or a trace, and reports all errors at
 //! once.
 //!
-//! This module knows the field names and which algorithm takes which. The caller parses the source format (TOML or
-//! JSON), passes a boolean as the text `true` or `false`, and tracks line numbers. Range checks are left to
-//! [`Policy::validate`], so that files and the wire protocol reject the same values.
+//! The caller parses the source format (TOML or JSON), passes a boolean as the text `true` or `false`, and tracks line
+//! numbers. Range checks are left to [`PolicyDef::validate`], so that files and the wire protocol reject the same values.
 
+use super::def::{ALGORITHMS, FIELDS, Role};
+pub use super::override_fields::read_override;
+use super::validate::unsupported;
+pub use super::values::FieldValue;
+use super::values::{Given, Rejection};
+use super::{AlgorithmDef, FieldProblem, OnUnavailable, PolicyDef, SettingValue, suggest};
 use crate::caps::{POLICY_FIELDS, SPAN_MIN_US, UNITS};
-use crate::policy::option_fields::{OPTIONS, expected};
-pub use crate::policy::override_fields::read_override;
-pub use crate::policy::values::FieldValue;
-use crate::policy::values::{Given, Rejection};
-use crate::policy::{Algorithm, FieldProblem, Mode, OnFull, OnUnavailable, Policy, PolicySpec, suggest};
+#[allow(deprecated)]
+pub use crate::compat::policy::{read, read_spec};
 use crate::text::word;
-use crate::units::{Cost, Micros, Rate};
+use crate::units::{Micros, Rate};
 
 /// One name-value pair of a policy definition.
 ///
@@ -31,9 +33,9 @@ pub struct Field<'a> {
 /// An error in the fields of one policy.
 ///
 /// ```
-/// use quorate_core::policy::fields::{read, Field, FieldValue};
+/// use quorate_core::policy::fields::{Field, FieldValue, read_def};
 /// let fields = [Field { name: "nane", value: FieldValue::Text("p") }];
-/// let mistakes = read(&fields, 1_000_000_000_000).unwrap_err();
+/// let mistakes = read_def(&fields, 1_000_000_000_000).unwrap_err();
 /// assert_eq!(mistakes[0].field, Some(0));
 /// assert!(mistakes[0].message.contains("did you mean name?"));
 /// ```
@@ -47,22 +49,19 @@ pub struct Mistake {
     pub message: String,
 }
 
-const ALGORITHMS: [&str; 6] =
-    ["fixed_window", "sliding_log", "sliding_counter", "token_bucket", "leaky_bucket", "concurrency"];
 /// Other common names of the algorithms.
 const ALIASES: [(&str, &str); 3] = [
     ("fixed_window_counter", "fixed_window"),
     ("sliding_window_log", "sliding_log"),
     ("sliding_window_counter", "sliding_counter"),
 ];
-const COMMON: [&str; 8] =
-    ["name", "algorithm", "mode", "max_cost", "on_unavailable", "share", "on_full", "description"];
+const CALENDAR_FIELDS: [&str; 3] = ["calendar", "timezone", "starts_on"];
 
 /// The type that a caller reads policies into.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Target {
-    Spec,
-    /// A [`Policy`] cannot hold options, so they are errors that name the function to call `instead`.
+pub(crate) enum Target {
+    Def,
+    /// The policy of release 0.1.0 cannot hold options, so they are errors that name the function to call `instead`.
     Policy {
         instead: &'static str,
     },
@@ -71,7 +70,7 @@ pub(super) enum Target {
 impl Target {
     /// Returns the algorithms that error messages offer.
     fn algorithms(self) -> &'static [&'static str] {
-        if self == Target::Spec { &ALGORITHMS } else { &ALGORITHMS[..5] }
+        if self == Target::Def { &ALGORITHMS } else { &ALGORITHMS[..5] }
     }
 }
 
@@ -85,58 +84,69 @@ fn required_fields(algorithm: &str) -> [&'static str; 2] {
     }
 }
 
-/// Builds a policy from `fields` and validates it with [`Policy::validate_up_to`] and `units`. Returns all errors on
-/// failure. The policy's ID is 0, because the cluster assigns IDs. Options are errors: use [`read_spec`].
+/// Returns whether `name` is a field of a policy that is either `true` or `false`.
+pub fn is_flag(name: &str) -> bool {
+    let plain = PolicyDef::new("", PLACEHOLDER);
+    plain.settings().any(|(field, value)| field == name && matches!(value, Some(SettingValue::Flag(_))))
+}
+
+/// Builds a policy from `fields` and validates it with [`PolicyDef::validate_up_to`] and `units`. The policy's ID is 0,
+/// because the cluster assigns IDs.
 ///
 /// ```
-/// use quorate_core::policy::fields::{read, Field, FieldValue};
+/// use quorate_core::policy::fields::{Field, FieldValue, read_def};
 /// let fields = [
 ///     Field { name: "name", value: FieldValue::Text("p") },
 ///     Field { name: "algorithm", value: FieldValue::Text("fixed_window") },
 ///     Field { name: "limit", value: FieldValue::Integer(5) },
 ///     Field { name: "window", value: FieldValue::Text("1m") },
 /// ];
-/// assert_eq!(read(&fields, 1_000_000_000_000).unwrap().name, "p");
+/// assert_eq!(read_def(&fields, 1_000_000_000_000).unwrap().name, "p");
 /// ```
-pub fn read(fields: &[Field<'_>], units: u64) -> Result<Policy, Vec<Mistake>> {
-    read_with_literals(fields, &[], units, Target::Policy { instead: "policy::fields::read_spec" })
-        .map(|spec| spec.policy)
+///
+/// # Errors
+/// Returns all errors.
+pub fn read_def(fields: &[Field<'_>], units: u64) -> Result<PolicyDef, Vec<Mistake>> {
+    read_with_literals(fields, &[], units, Target::Def)
 }
 
-/// Like [`read`], and also reads the policy's options.
-pub fn read_spec(fields: &[Field<'_>], units: u64) -> Result<PolicySpec, Vec<Mistake>> {
-    read_with_literals(fields, &[], units, Target::Spec)
-}
-
-/// Like [`read_spec`], given also the source text of each field's value. Numbers are then read exactly, and errors
+/// Like [`read_def`], given also the source text of each field's value. Numbers are then read exactly, and errors
 /// quote them as typed.
-pub(super) fn read_with_literals(
+pub(crate) fn read_with_literals(
     fields: &[Field<'_>],
     literals: &[&str],
     units: u64,
     target: Target,
-) -> Result<PolicySpec, Vec<Mistake>> {
+) -> Result<PolicyDef, Vec<Mistake>> {
     let mut reader = Reader::new("policy", fields, literals, target)?;
     reader.reject_unknown_fields();
-    let mut policy = PolicySpec::new(reader.policy(), reader.options());
-    if let (Some(calendar), Algorithm::FixedWindow { window, .. }) =
-        (&policy.options.calendar, &mut policy.policy.algorithm)
-    {
-        *window = calendar.period().nominal_window();
-    }
-    if let Err(problems) = policy.validate_up_to(units) {
-        for FieldProblem { field, message } in problems.0 {
-            reader.add(field, message);
+    let mut policy = reader.policy();
+    if let Target::Policy { instead } = target {
+        let options = policy.options().map(|(name, _)| (name, name));
+        let calendar = policy.algorithm.calendar().map(|_| ("calendar", "calendar"));
+        let permits = policy.algorithm.is_concurrency().then_some(("algorithm", "concurrency"));
+        for (field, lost) in calendar.into_iter().chain(options).chain(permits) {
+            reader.add(
+                field,
+                format!("{lost} would be lost, because a `Policy` cannot hold it; call `{instead}` instead"),
+            );
         }
+        policy = policy.without_options();
+    }
+    for FieldProblem { field, message } in policy.validate_up_to(units).err().into_iter().flat_map(|found| found.0) {
+        reader.add(field, message);
     }
     if reader.mistakes.is_empty() { Ok(policy) } else { Err(reader.mistakes) }
 }
+
+/// A valid algorithm that takes the place of one that cannot be read.
+const PLACEHOLDER: AlgorithmDef = AlgorithmDef::FixedWindow { limit: 0, window: Micros(1_000_000) };
 
 /// Converts the fields of one policy or override, and collects the errors.
 pub(super) struct Reader<'a> {
     fields: &'a [Field<'a>],
     literals: &'a [&'a str],
-    pub(super) target: Target,
+    target: Target,
     /// The fields that were probably given under a wrong name. Their absence is not a second error.
     pub(super) misnamed: Vec<&'static str>,
     pub(super) mistakes: Vec<Mistake>,
@@ -200,12 +210,15 @@ impl<'a> Reader<'a> {
             Some(algorithm) => &required_fields(algorithm),
             None => &["limit", "window", "capacity", "refill", "queue", "rate"],
         };
-        let options = OPTIONS.iter().filter(|_| self.target == Target::Spec);
-        let known: Vec<&'static str> = COMMON.iter().chain(own).chain(options).copied().collect();
+        let basic = FIELDS.iter().filter(|row| matches!(row.role, Role::Basic(_))).map(|row| row.name);
+        let options = FIELDS.iter().filter(|row| row.is_option()).map(|row| row.name);
+        let later: Vec<&str> = CALENDAR_FIELDS.into_iter().chain(options).collect();
+        let offered = own.iter().chain(later.iter().filter(|_| self.target == Target::Def)).copied();
+        let known: Vec<&'static str> = ["name", "algorithm"].into_iter().chain(basic).chain(offered).collect();
         for (i, field) in self.fields.iter().enumerate() {
             self.reject_repetition(i);
             let may_be_own = self.algorithm().is_none() && field.name == "ttl";
-            if known.contains(&field.name) || OPTIONS.contains(&field.name) || may_be_own {
+            if known.contains(&field.name) || later.contains(&field.name) || may_be_own {
                 continue;
             }
             let owners: Vec<&str> =
@@ -232,26 +245,28 @@ impl<'a> Reader<'a> {
 
     /// Builds the policy. Unreadable fields get valid placeholders, so that the remaining fields can still be
     /// validated.
-    fn policy(&mut self) -> Policy {
+    fn policy(&mut self) -> PolicyDef {
         let name = self.text("name", true).unwrap_or("unnamed");
-        let placeholder = Algorithm::FixedWindow { limit: 0, window: Micros(1_000_000) };
-        let mut policy = Policy::new(name, self.read_algorithm().unwrap_or(placeholder));
-        let modes = [("enforce", Mode::Enforce), ("shadow", Mode::Shadow), ("disabled", Mode::Disabled)];
-        policy.mode = self.choice("mode", &modes).unwrap_or_default();
-        if let Some(units) = self.count("max_cost", false) {
-            policy.max_cost = Cost::new(units);
-            if policy.max_cost.is_none() {
-                self.add("max_cost", format!("max_cost is {units}; it must be 1 to {}", Cost::MAX));
+        let mut policy = PolicyDef::new(name, self.read_algorithm().unwrap_or(PLACEHOLDER));
+        match (self.calendar(), &policy.algorithm) {
+            (Some(calendar), &AlgorithmDef::FixedWindow { limit, .. }) => {
+                policy.algorithm = AlgorithmDef::calendar_window(limit, calendar);
+            }
+            (Some(_), algorithm) => self.add("calendar", unsupported("calendar", algorithm, &["fixed_window"]).message),
+            (None, _) => {}
+        }
+        for row in FIELDS {
+            if row.name == "share" {
+                self.require_local_for_share(&policy);
+            }
+            if let Role::Basic(read) | Role::Option { read, .. } = row.role {
+                self.field(row.name, false, |given| read(given, &mut policy));
             }
         }
-        policy.on_unavailable = self.read_on_unavailable();
-        policy.on_full =
-            self.choice("on_full", &[("refuse", OnFull::Refuse), ("evict", OnFull::Evict)]).unwrap_or_default();
-        policy.description = self.text("description", false).unwrap_or_default().to_owned();
         policy
     }
 
-    fn read_algorithm(&mut self) -> Option<Algorithm> {
+    fn read_algorithm(&mut self) -> Option<AlgorithmDef> {
         let text = self.text("algorithm", true);
         let Some(known) = self.algorithm() else {
             match text {
@@ -272,11 +287,12 @@ impl<'a> Reader<'a> {
         let [first, second] = required_fields(known);
         let count = self.count(first, true).unwrap_or(0);
         Some(match known {
-            "token_bucket" => Algorithm::TokenBucket { capacity: count, refill: self.rate(second) },
-            "leaky_bucket" => Algorithm::LeakyBucket { queue: count, rate: self.rate(second) },
-            "sliding_log" | "concurrency" => Algorithm::SlidingLog { limit: count, window: self.span(second) },
-            "sliding_counter" => Algorithm::SlidingCounter { limit: count, window: self.span(second) },
-            _ => Algorithm::FixedWindow { limit: count, window: self.span(second) },
+            "token_bucket" => AlgorithmDef::TokenBucket { capacity: count, refill: self.rate(second) },
+            "leaky_bucket" => AlgorithmDef::LeakyBucket { queue: count, rate: self.rate(second) },
+            "concurrency" => AlgorithmDef::Concurrency { limit: count, ttl: self.span(second) },
+            "sliding_log" => AlgorithmDef::SlidingLog { limit: count, window: self.span(second) },
+            "sliding_counter" => AlgorithmDef::SlidingCounter { limit: count, window: self.span(second) },
+            _ => AlgorithmDef::FixedWindow { limit: count, window: self.span(second) },
         })
     }
 
@@ -295,24 +311,13 @@ impl<'a> Reader<'a> {
         }
     }
 
-    fn read_on_unavailable(&mut self) -> OnUnavailable {
-        let choices = [
-            ("fail_open", OnUnavailable::FailOpen),
-            ("fail_closed", OnUnavailable::FailClosed),
-            ("local", OnUnavailable::Local { share_ppm: None }),
-        ];
-        let errors = self.mistakes.len();
-        let choice = self.choice("on_unavailable", &choices).unwrap_or_default();
-        if self.value("share").is_none() {
-            return choice;
+    fn require_local_for_share(&mut self, policy: &PolicyDef) {
+        let is_about_it = |mistake: &Mistake| mistake.field.is_some_and(|at| self.fields[at].name == "on_unavailable");
+        let is_reported = self.mistakes.iter().any(is_about_it) || self.misnamed.contains(&"on_unavailable");
+        let is_local = matches!(policy.on_unavailable, OnUnavailable::Local { .. });
+        if self.value("share").is_some() && !is_local && !is_reported {
+            self.add("share", "share requires on_unavailable = \"local\"; set that, or remove share".into());
         }
-        let is_reported = self.mistakes.len() > errors || self.misnamed.contains(&"on_unavailable");
-        if choice != choices[2].1 && !is_reported {
-            let message = "share requires on_unavailable = \"local\"; set that, or remove share";
-            self.add("share", message.into());
-        }
-        let share_ppm = self.field("share", false, Given::share_ppm);
-        OnUnavailable::Local { share_ppm }
     }
 
     fn missing(&mut self, name: &str) {
@@ -339,7 +344,7 @@ impl<'a> Reader<'a> {
         &mut self,
         name: &str,
         needed: bool,
-        read: impl Fn(Given<'a>) -> Result<T, Rejection>,
+        read: impl FnOnce(Given<'a>) -> Result<T, Rejection>,
     ) -> Option<T> {
         let Some(at) = self.fields.iter().position(|field| field.name == name) else {
             if needed {
@@ -368,14 +373,5 @@ impl<'a> Reader<'a> {
     fn rate(&mut self, name: &str) -> Rate {
         // The placeholder rate is fast enough to be valid with any capacity, so it causes no follow-up error.
         self.field(name, true, Given::rate).unwrap_or(Rate { units: UNITS, period: Micros(SPAN_MIN_US) })
-    }
-
-    fn choice<T: Copy>(&mut self, name: &str, choices: &[(&str, T)]) -> Option<T> {
-        self.field(name, false, |given| {
-            let text = given.text().unwrap_or_default();
-            let choice = choices.iter().find(|choice| word::matches(text, choice.0));
-            let names = || choices.iter().map(|choice| choice.0).collect::<Vec<_>>();
-            choice.map(|choice| choice.1).ok_or_else(|| expected(text, &names()))
-        })
     }
 }

@@ -9,18 +9,24 @@ use toml::Spanned;
 use toml::de::{DeArray, DeTable, DeValue};
 
 use crate::caps;
+#[allow(deprecated)]
+pub use crate::compat::policy::{parse, parse_specs, specs_to_toml, to_toml};
 use crate::policy::fields::{self, Field, FieldValue, Mistake, Target};
 pub use crate::policy::override_fields::OverrideSpec;
-pub use crate::policy::write::{specs_to_toml, to_toml};
-use crate::policy::{Policy, PolicySpec, override_fields};
+pub use crate::policy::write::write;
+use crate::policy::{PolicyDef, override_fields};
 use crate::text::diagnostics::{Diagnostics, Lines, syntax_advice};
 
 /// The contents of a policy file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(deprecated)]
 pub struct PolicyFile {
     /// The policies, in the order of the file.
-    pub policies: Vec<PolicySpec>,
+    pub defs: Vec<PolicyDef>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `defs`")]
+    pub policies: Vec<super::PolicySpec>,
     /// The overrides, in the order of the file. Their policies need not be in the same file.
     pub overrides: Vec<OverrideSpec>,
 }
@@ -28,7 +34,7 @@ pub struct PolicyFile {
 /// One error in a policy file.
 ///
 /// ```
-/// let problems = quorate_core::policy::file::parse("[[policy]]\nname = \"p\"\n", "policies.toml").unwrap_err();
+/// let problems = quorate_core::policy::file::parse_file("[[policy]]\nname = \"p\"\n", "policies.toml").unwrap_err();
 /// assert_eq!(problems[0].line, 1);
 /// assert!(problems[0].to_string().starts_with("policies.toml:1: policy \"p\": the policy has no algorithm"));
 /// ```
@@ -43,46 +49,27 @@ pub struct Problem {
     pub message: String,
 }
 
-/// Parses a policy file. On failure, returns the distinct errors sorted by line: at most [`caps::REPORTED_ERRORS`],
-/// followed by one that counts the rest. `file_name` is used only in the errors.
-///
-/// A [`Policy`] cannot hold options or overrides, so they are errors here. [`parse_file`] reads them.
+/// Parses a policy file. `file_name` is used only in the errors. Overrides of the file's own policies are validated
+/// against them.
 ///
 /// ```
 /// let text = "[[policy]]\nname = \"per-user\"\nalgorithm = \"token_bucket\"\ncapacity = 200\nrefill = \"100/m\"\n";
-/// let policies = quorate_core::policy::file::parse(text, "policies.toml").unwrap();
-/// assert_eq!(policies[0].name, "per-user");
+/// let file = quorate_core::policy::file::parse_file(text, "policies.toml").unwrap();
+/// assert_eq!(file.defs[0].name, "per-user");
 /// ```
-pub fn parse(text: &str, file_name: &str) -> Result<Vec<Policy>, Vec<Problem>> {
-    let file = parse_into(Target::Policy { instead: "policy::file::parse_specs" }, false, text, file_name)?;
-    Ok(file.policies.into_iter().map(|spec| spec.policy).collect())
-}
-
-/// Like [`parse`], and also reads each policy's options.
 ///
-/// ```
-/// use quorate_core::{Portion, policy};
-/// let text = "[[policy]]\nname = \"p\"\nalgorithm = \"fixed_window\"\nlimit = 500\nwindow = \"1s\"\nescrow = \"2%\"\n";
-/// let specs = policy::file::parse_specs(text, "policies.toml").unwrap();
-/// assert_eq!(specs[0].options.escrow, Some(Portion::Ppm(20_000)));
-/// assert_eq!(policy::file::specs_to_toml(&specs), text);
-/// ```
-pub fn parse_specs(text: &str, file_name: &str) -> Result<Vec<PolicySpec>, Vec<Problem>> {
-    Ok(parse_into(Target::Spec, false, text, file_name)?.policies)
-}
-
-/// Like [`parse_specs`], and also reads overrides. Those of the file's own policies are validated against them.
-///
-/// ```
-/// let text = "[[override]]\npolicy = \"api\"\nkey = \"acme\"\nlimit = 1000\n";
-/// let file = quorate_core::policy::file::parse_file(text, "overrides.toml").unwrap();
-/// assert_eq!(file.overrides[0].value.limit, Some(1_000));
-/// ```
+/// # Errors
+/// Returns the distinct errors sorted by line: at most [`caps::REPORTED_ERRORS`], followed by one that counts the rest.
 pub fn parse_file(text: &str, file_name: &str) -> Result<PolicyFile, Vec<Problem>> {
-    parse_into(Target::Spec, true, text, file_name)
+    parse_into(Target::Def, true, text, file_name)
 }
 
-fn parse_into(target: Target, takes_overrides: bool, text: &str, file_name: &str) -> Result<PolicyFile, Vec<Problem>> {
+pub(crate) fn parse_into(
+    target: Target,
+    takes_overrides: bool,
+    text: &str,
+    file_name: &str,
+) -> Result<PolicyFile, Vec<Problem>> {
     let (table, syntax) = DeTable::parse_recoverable(text);
     let mut file = File {
         target,
@@ -105,7 +92,8 @@ fn parse_into(target: Target, takes_overrides: bool, text: &str, file_name: &str
     let policies = file.policies(table.get_ref());
     let overrides = file.overrides(table.get_ref(), takes_overrides, &policies);
     if file.problems.is_empty() {
-        return Ok(PolicyFile { policies, overrides });
+        #[allow(deprecated)]
+        return Ok(PolicyFile { policies: policies.iter().map(Into::into).collect(), defs: policies, overrides });
     }
     let more = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     let mut problems = file.problems.finish(more);
@@ -132,7 +120,7 @@ impl File<'_> {
         }
     }
 
-    fn policies(&mut self, table: &DeTable<'_>) -> Vec<PolicySpec> {
+    fn policies(&mut self, table: &DeTable<'_>) -> Vec<PolicyDef> {
         let mut policies = Vec::new();
         for (key, value) in table {
             match value.get_ref() {
@@ -166,14 +154,14 @@ impl File<'_> {
         policies
     }
 
-    fn policy(&mut self, value: &Spanned<DeValue<'_>>) -> Option<PolicySpec> {
+    fn policy(&mut self, value: &Spanned<DeValue<'_>>) -> Option<PolicyDef> {
         let target = self.target;
         self.read_table(value, "policy", "name", |fields, literals| {
             fields::read_with_literals(fields, literals, caps::UNITS, target)
         })
     }
 
-    fn overrides(&mut self, table: &DeTable<'_>, is_allowed: bool, policies: &[PolicySpec]) -> Vec<OverrideSpec> {
+    fn overrides(&mut self, table: &DeTable<'_>, is_allowed: bool, policies: &[PolicyDef]) -> Vec<OverrideSpec> {
         let Some((key, value)) = table.iter().find(|(key, _)| key.get_ref() == "override") else { return Vec::new() };
         let problem = match value.get_ref() {
             _ if !is_allowed => {
@@ -197,7 +185,7 @@ impl File<'_> {
     fn one_override(
         &mut self,
         value: &Spanned<DeValue<'_>>,
-        policies: &HashMap<&str, &PolicySpec>,
+        policies: &HashMap<&str, &PolicyDef>,
     ) -> Option<OverrideSpec> {
         let line = self.lines.at(value.span().start);
         self.read_table(value, "override", "key", |fields, literals| {
@@ -207,7 +195,7 @@ impl File<'_> {
                 missing: false,
                 message,
             };
-            match policies.get(spec.policy.as_str()).map(|policy| spec.value.validate(policy, &policy.options)) {
+            match policies.get(spec.policy.as_str()).map(|policy| policy.validate_override(&spec.value)) {
                 Some(Err(problems)) => Err(problems.0.into_iter().map(|it| mistake(it.field, it.message)).collect()),
                 None if spec.value.is_empty() => {
                     Err(vec![mistake("key", "the override sets nothing; give it a number, or unlimited = true".into())])
@@ -298,7 +286,7 @@ fn field<'a>(name: &'a str, value: &'a DeValue<'_>, literal: &'a str) -> Field<'
             Ok(number) => FieldValue::Float(number),
             Err(_) => FieldValue::Other("an unparsable number"),
         },
-        DeValue::Boolean(_) if ["caller_limit", "track_keys", "unlimited"].contains(&name) => FieldValue::Text(literal),
+        DeValue::Boolean(_) if name == "unlimited" || fields::is_flag(name) => FieldValue::Text(literal),
         DeValue::Boolean(_) => FieldValue::Other("a boolean"),
         // TOML reads an unquoted 00:01:00 as a time of day.
         DeValue::Datetime(time) if ["window", "ttl", "block_for"].contains(&name) && time.date.is_none() => {

@@ -20,7 +20,7 @@ pub struct OverrideSpec {
 }
 
 /// Builds an override from `fields`. Checks their types, but not whether they suit the policy: that is left to
-/// [`Override::validate`].
+/// [`PolicyDef::validate_override`](crate::PolicyDef::validate_override).
 ///
 /// ```
 /// use quorate_core::policy::fields::{Field, FieldValue, read_override};
@@ -37,7 +37,7 @@ pub fn read_override(fields: &[Field<'_>]) -> Result<OverrideSpec, Vec<Mistake>>
 
 /// Like [`read_override`], given also the source text of each field's value.
 pub(super) fn read_with_literals(fields: &[Field<'_>], literals: &[&str]) -> Result<OverrideSpec, Vec<Mistake>> {
-    let mut reader = Reader::new("override", fields, literals, Target::Spec)?;
+    let mut reader = Reader::new("override", fields, literals, Target::Def)?;
     for (at, field) in fields.iter().enumerate() {
         reader.reject_repetition(at);
         if !FIELDS.contains(&field.name) {

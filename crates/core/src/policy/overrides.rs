@@ -1,18 +1,18 @@
 //! Overrides, which give one key of one policy other numbers.
 
-use super::{Algorithm, FieldProblem, Policy, PolicyOptions, PolicyProblems};
+use super::FieldProblem;
 use crate::caps;
 use crate::units::{Micros, Rate, Stamp};
 
 /// Other numbers for one key of one policy. The numbers that it does not set follow the policy.
 ///
 /// ```
-/// use quorate_core::{Algorithm, Micros, Override};
+/// use quorate_core::{AlgorithmDef, Micros, Override};
 /// let mut value = Override::new("acme");
 /// value.limit = Some(1_000);
 /// let window = Micros(60_000_000);
-/// let algorithm = Algorithm::FixedWindow { limit: 100, window };
-/// assert_eq!(value.apply_to(&algorithm), Algorithm::FixedWindow { limit: 1_000, window });
+/// let algorithm = AlgorithmDef::FixedWindow { limit: 100, window };
+/// assert_eq!(algorithm.overridden(&value), AlgorithmDef::FixedWindow { limit: 1_000, window });
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -62,65 +62,6 @@ impl Override {
             ("unlimited", self.unlimited.then(|| "true".to_owned())),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
-    }
-
-    /// Returns `algorithm` with this override's numbers.
-    pub fn apply_to(&self, algorithm: &Algorithm) -> Algorithm {
-        let mut algorithm = *algorithm;
-        match &mut algorithm {
-            Algorithm::FixedWindow { limit, window }
-            | Algorithm::SlidingLog { limit, window }
-            | Algorithm::SlidingCounter { limit, window } => {
-                (*limit, *window) = (self.limit.unwrap_or(*limit), self.window.unwrap_or(*window));
-            }
-            Algorithm::TokenBucket { capacity, refill } => {
-                (*capacity, *refill) = (self.capacity.unwrap_or(*capacity), self.refill.unwrap_or(*refill));
-            }
-            Algorithm::LeakyBucket { queue, rate } => {
-                (*queue, *rate) = (self.queue.unwrap_or(*queue), self.rate.unwrap_or(*rate));
-            }
-        }
-        algorithm
-    }
-
-    /// Checks that the override suits the policy, and that the resulting numbers are within the bounds of a policy's.
-    ///
-    /// # Errors
-    /// Returns all violations.
-    pub fn validate(&self, policy: &Policy, options: &PolicyOptions) -> Result<(), PolicyProblems> {
-        self.validate_up_to(policy, options, caps::UNITS)
-    }
-
-    /// Like [`validate`](Self::validate), with the bound of [`Policy::validate_up_to`].
-    pub(crate) fn validate_up_to(
-        &self,
-        policy: &Policy,
-        options: &PolicyOptions,
-        units: u64,
-    ) -> Result<(), PolicyProblems> {
-        let mut found = self.text_problems();
-        let mut add = |field, message| found.push(FieldProblem { field, message });
-        let own: &[&str] = match policy.algorithm {
-            _ if options.concurrency => &["limit"],
-            Algorithm::TokenBucket { .. } => &["capacity", "refill"],
-            Algorithm::LeakyBucket { .. } => &["queue", "rate"],
-            _ => &["limit", "window"],
-        };
-        let (algorithm, allowed) = (options.algorithm_name(&policy.algorithm), own.join(", "));
-        if self.is_empty() {
-            add("key", format!("the override sets nothing; give {allowed} or unlimited"));
-        }
-        for (field, _) in self.settings().into_iter().filter(|(field, _)| *field != "unlimited") {
-            if self.unlimited {
-                add(field, format!("an unlimited key has no {field}; remove one of the two"));
-            } else if !own.contains(&field) {
-                add(field, format!("a {algorithm} policy has no {field} to override; give {allowed} or unlimited"));
-            }
-        }
-        if let Err(problems) = Policy::new("override", self.apply_to(&policy.algorithm)).validate_up_to(units) {
-            found.extend(problems.0);
-        }
-        if found.is_empty() { Ok(()) } else { Err(PolicyProblems(found)) }
     }
 
     /// Returns the problems with the fields that do not depend on the policy.

@@ -1,123 +1,39 @@
-//! Validation of a policy's values, and warnings about policy changes that discard usage.
+//! Validation of a policy's values, and a warning about policy changes that discard usage.
 
-use std::fmt;
-use std::ops::RangeInclusive;
-
-use super::{Algorithm, OnUnavailable, Policy, PolicyOptions, PolicySpec, Portion};
+use super::def::{Role, Row};
+use super::portion::PORTION_PPM;
+use super::{AlgorithmDef, FieldProblem, OnUnavailable, Override, PolicyDef, PolicyProblems, Portion, SettingValue};
 use crate::caps;
 use crate::units::{Cost, Micros, Rate};
 
-/// The range of an option that is given as a percentage, in parts per million.
-pub(super) const PORTION_PPM: RangeInclusive<u32> = 10_000..=1_000_000;
-
-/// A validation error in one field of a policy.
-///
-/// ```
-/// use quorate_core::{Algorithm, Policy, Micros};
-/// let policy = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(1) });
-/// let problems = policy.validate().unwrap_err();
-/// assert_eq!(problems.0[0].to_string(), "window is 0.001ms; it must be 1ms to 366d");
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct FieldProblem {
-    /// The name of the field, as written in a policy file.
-    pub field: &'static str,
-    /// The problem and the allowed values.
-    pub message: String,
-}
-
-/// All validation errors of a policy. The list is never empty.
-///
-/// ```
-/// use quorate_core::{Algorithm, Policy, Micros};
-/// let policy = Policy::new("a b", Algorithm::FixedWindow { limit: 5, window: Micros(1) });
-/// assert_eq!(policy.validate().unwrap_err().0.len(), 2);
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct PolicyProblems(pub Vec<FieldProblem>);
-
-impl fmt::Display for FieldProblem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.message)
-    }
-}
-
-impl fmt::Display for PolicyProblems {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (i, problem) in self.0.iter().enumerate() {
-            write!(f, "{}{problem}", if i == 0 { "" } else { "; " })?;
-        }
-        Ok(())
-    }
-}
-
-impl std::error::Error for PolicyProblems {}
-
-impl Policy {
-    /// Checks that every field is within the bounds in `docs/semantics.md`, which rule out overflow. Returns all
-    /// violations.
+impl PolicyDef {
+    /// Checks that every field is within the bounds in `docs/semantics.md`, which rule out overflow, and that the
+    /// options suit the algorithm.
     ///
     /// ```
-    /// use quorate_core::{Algorithm, Policy, Rate, Micros};
-    /// let slow = Rate { units: 1, period: Micros(366 * 86_400_000_000) };
-    /// assert!(Policy::new("p", Algorithm::TokenBucket { capacity: 100_000, refill: slow }).validate().is_ok());
-    /// assert!(Policy::new("p", Algorithm::TokenBucket { capacity: 200_000, refill: slow }).validate().is_err());
+    /// use quorate_core::{AlgorithmDef, Micros, PolicyDef, Portion};
+    /// let mut policy = PolicyDef::new("p", AlgorithmDef::SlidingLog { limit: 5, window: Micros(1_000) });
+    /// policy.escrow = Some(Portion::Units(2));
+    /// assert!(policy.validate().is_ok());
+    /// policy.lease = Some(Portion::Units(2));
+    /// assert_eq!(policy.validate().unwrap_err().0[0].field, "lease");
     /// ```
+    ///
+    /// # Errors
+    /// Returns all violations.
     pub fn validate(&self) -> Result<(), PolicyProblems> {
         self.validate_up_to(caps::UNITS)
     }
 
-    /// Returns a warning for the operator if replacing `old` with this policy discards recorded usage.
-    ///
-    /// ```
-    /// use quorate_core::{Algorithm, Policy, Micros};
-    /// let old = Policy::new("p", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
-    /// let new = Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Micros(1_000_000) });
-    /// assert!(new.change_warning(&old).is_some());
-    /// assert_eq!(new.change_warning(&new), None);
-    /// let short = Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Micros(1_000) });
-    /// assert!(short.change_warning(&new).is_some() && new.change_warning(&short).is_none());
-    /// ```
-    pub fn change_warning(&self, old: &Policy) -> Option<String> {
-        let (name, from, to) = (&self.name, old.algorithm.name(), self.algorithm.name());
-        if from != to {
-            return Some(algorithm_warning(name, from, to));
-        }
-        match (old.algorithm, self.algorithm) {
-            (Algorithm::SlidingLog { window: long, .. }, Algorithm::SlidingLog { window, .. }) if window < long => {
-                Some(format!(
-                    "policy {name:?} shortens its window from {long} to {window}: older charges are discarded, even if the window is lengthened again"
-                ))
-            }
-            _ => None,
-        }
-    }
-
-    /// Like [`Policy::validate`], but allows limits, capacities, queues and rates up to `units` (at most
+    /// Like [`validate`](Self::validate), but allows limits, capacities, queues and rates up to `units` (at most
     /// [`caps::EXACT_UNITS`]) instead of 10^12. Used for traces, which may exceed what a cluster accepts.
+    ///
+    /// # Errors
+    /// Returns all violations.
     pub fn validate_up_to(&self, units: u64) -> Result<(), PolicyProblems> {
-        let mut problems = Validator { units: units.min(caps::EXACT_UNITS), found: Vec::new() };
+        let mut problems = Validator::new(units);
         problems.name(&self.name);
-        match self.algorithm {
-            Algorithm::FixedWindow { limit, window } | Algorithm::SlidingCounter { limit, window } => {
-                problems.count("limit", limit, problems.units);
-                problems.span("window", window);
-            }
-            Algorithm::SlidingLog { limit, window } => {
-                problems.count("limit", limit, caps::SLIDING_LOG_LIMIT);
-                problems.span("window", window);
-            }
-            Algorithm::TokenBucket { capacity, refill } => {
-                problems.count("capacity", capacity, problems.units);
-                problems.rate("refill", refill);
-                problems.drain_time("capacity", capacity, refill, "fill the bucket");
-            }
-            Algorithm::LeakyBucket { queue, rate } => {
-                problems.count("queue", queue, problems.units);
-                problems.rate("rate", rate);
-                problems.drain_time("queue", queue.saturating_add(1), rate, "drain the queue");
-            }
-        }
+        problems.algorithm(&self.algorithm);
         if self.max_cost == Some(Cost::ZERO) {
             problems.add("max_cost", format!("max_cost is 0; it must be 1 to {}", caps::UNITS));
         }
@@ -130,124 +46,87 @@ impl Policy {
             let (value, max) = (self.description.len(), caps::DESCRIPTION_BYTES);
             problems.add("description", format!("description has {value} bytes; the maximum is {max}"));
         }
-        if problems.found.is_empty() { Ok(()) } else { Err(PolicyProblems(problems.found)) }
+        problems.options(self);
+        PolicyProblems::check(problems.found)
     }
-}
 
-fn algorithm_warning(name: &str, from: &str, to: &str) -> String {
-    format!("policy {name:?} changes from {from} to {to}: all of its keys are reset, and earlier charges are discarded")
-}
-
-impl PolicySpec {
-    /// Returns warnings for the operator about the effects of replacing `old` with this policy that may surprise them.
-    /// They include that of [`Policy::change_warning`].
+    /// Checks that an override suits the policy, and that the resulting numbers are within the bounds of a policy's.
     ///
-    /// ```
-    /// use quorate_core::{Algorithm, Micros, Policy, PolicySpec, Rate};
-    /// let refill = Rate { units: 1, period: Micros(1_000_000) };
-    /// let bucket = |capacity| PolicySpec::from(Policy::new("p", Algorithm::TokenBucket { capacity, refill }));
-    /// assert!(bucket(1_000).change_warnings(&bucket(100))[0].contains("fill up at the refill rate"));
-    /// assert!(bucket(100).change_warnings(&bucket(1_000)).is_empty());
-    /// ```
-    pub fn change_warnings(&self, old: &PolicySpec) -> Vec<String> {
-        let (name, from, to) = (&self.name, old.algorithm_name(), self.algorithm_name());
-        if from != to {
-            return vec![format!("{}; so are its overrides", algorithm_warning(name, from, to))];
-        }
-        let warning = match (old.algorithm, self.algorithm) {
-            (Algorithm::TokenBucket { capacity: small, .. }, Algorithm::TokenBucket { capacity, refill })
-                if small < capacity =>
-            {
-                Some(format!(
-                    "policy {name:?} raises its capacity from {small} to {capacity}, which adds no tokens: buckets \
-                     that are not full keep their level, and fill up at the refill rate ({refill})"
-                ))
-            }
-            (Algorithm::SlidingLog { window: before, .. }, Algorithm::SlidingLog { window, .. })
-                if self.options.concurrency && before != window =>
-            {
-                Some(format!(
-                    "policy {name:?} changes its ttl from {before} to {window}: releasing a permit that was taken \
-                     before does nothing, so it counts until it expires"
-                ))
-            }
-            _ => self.change_warning(old),
+    /// # Errors
+    /// Returns all violations.
+    pub fn validate_override(&self, value: &Override) -> Result<(), PolicyProblems> {
+        self.validate_override_up_to(value, caps::UNITS)
+    }
+
+    pub(crate) fn validate_override_up_to(&self, value: &Override, units: u64) -> Result<(), PolicyProblems> {
+        let own: &[&str] = match self.algorithm {
+            AlgorithmDef::Concurrency { .. } => &["limit"],
+            AlgorithmDef::TokenBucket { .. } => &["capacity", "refill"],
+            AlgorithmDef::LeakyBucket { .. } => &["queue", "rate"],
+            _ => &["limit", "window"],
         };
-        warning.into_iter().collect()
+        let (algorithm, allowed) = (self.algorithm.name(), own.join(", "));
+        let mut found = value.text_problems();
+        let mut add = |field, message| found.push(FieldProblem { field, message });
+        if value.is_empty() {
+            add("key", format!("the override sets nothing; give {allowed} or unlimited"));
+        }
+        for (field, _) in value.settings().into_iter().filter(|(field, _)| *field != "unlimited") {
+            if value.unlimited {
+                add(field, format!("an unlimited key has no {field}; remove one of the two"));
+            } else if !own.contains(&field) {
+                add(field, format!("a {algorithm} policy has no {field} to override; give {allowed} or unlimited"));
+            }
+        }
+        let mut problems = Validator::new(units);
+        problems.algorithm(&self.algorithm.overridden(value));
+        PolicyProblems::check([found, problems.found].concat())
     }
 
-    /// Like [`Policy::validate`], and also checks that the options are in range and suit the algorithm.
+    /// Returns a warning for the operator if replacing `old` with this policy discards recorded usage or permits.
     ///
     /// ```
-    /// use quorate_core::{Algorithm, Micros, Policy, PolicySpec, Portion};
-    /// let mut spec = PolicySpec::from(Policy::new("p", Algorithm::SlidingLog { limit: 5, window: Micros(1_000) }));
-    /// spec.options.escrow = Some(Portion::Units(2));
-    /// assert!(spec.validate().is_ok());
-    /// spec.options.lease = Some(Portion::Units(2));
-    /// assert_eq!(spec.validate().unwrap_err().0[0].field, "lease");
+    /// use quorate_core::{AlgorithmDef, Micros, PolicyDef};
+    /// let log = |window| PolicyDef::new("p", AlgorithmDef::SlidingLog { limit: 5, window: Micros(window) });
+    /// assert!(log(1_000).change_warning(&log(2_000)).is_some());
+    /// assert_eq!(log(2_000).change_warning(&log(1_000)), None);
     /// ```
-    pub fn validate(&self) -> Result<(), PolicyProblems> {
-        self.validate_up_to(caps::UNITS)
-    }
-
-    /// Like [`Policy::validate_up_to`], and also checks the options.
-    pub fn validate_up_to(&self, units: u64) -> Result<(), PolicyProblems> {
-        let mut found = self.policy.validate_up_to(units).err().map_or_else(Vec::new, |problems| problems.0);
-        for problem in found.iter_mut().filter(|problem| self.options.concurrency && problem.field == "window") {
-            *problem = FieldProblem { field: "ttl", message: problem.message.replacen("window", "ttl", 1) };
-        }
-        found.extend(self.options.problems(&self.algorithm));
-        if found.is_empty() { Ok(()) } else { Err(PolicyProblems(found)) }
+    pub fn change_warning(&self, old: &PolicyDef) -> Option<String> {
+        let (name, from, to) = (&self.name, old.algorithm.name(), self.algorithm.name());
+        Some(match (&old.algorithm, &self.algorithm) {
+            (old, new) if from != to => format!(
+                "policy {name:?} changes from {from} to {to}: all of its keys are reset, and earlier charges are \
+                 discarded{}",
+                if old.is_concurrency() || new.is_concurrency() { "; so are its overrides" } else { "" }
+            ),
+            (AlgorithmDef::SlidingLog { window: long, .. }, AlgorithmDef::SlidingLog { window, .. })
+                if window < long =>
+            {
+                format!(
+                    "policy {name:?} shortens its window from {long} to {window}: older charges are discarded, even if \
+                     the window is lengthened again"
+                )
+            }
+            (AlgorithmDef::Concurrency { ttl: before, .. }, AlgorithmDef::Concurrency { ttl, .. }) if before != ttl => {
+                format!(
+                    "policy {name:?} changes its ttl from {before} to {ttl}: releasing a permit that was taken before \
+                     does nothing, so it counts until it expires"
+                )
+            }
+            _ => return None,
+        })
     }
 }
 
-impl PolicyOptions {
-    /// Returns whether every option is in range and allowed for `algorithm`.
-    pub fn is_valid_for(&self, algorithm: &Algorithm) -> bool {
-        self.problems(algorithm).is_empty()
-    }
-
-    fn problems(&self, algorithm: &Algorithm) -> Vec<FieldProblem> {
-        const WINDOWS: [&str; 3] = ["fixed_window", "sliding_counter", "sliding_log"];
-        const WINDOWS_AND_BUCKET: [&str; 4] = ["token_bucket", "fixed_window", "sliding_counter", "sliding_log"];
-        let mut problems = Validator { units: caps::UNITS, found: Vec::new() };
-        if self.concurrency && !matches!(algorithm, Algorithm::SlidingLog { .. }) {
-            problems.add("algorithm", format!("concurrency is based on a sliding_log, not a {}", algorithm.name()));
-        }
-        let name = self.algorithm_name(algorithm);
-        for (field, _) in self.settings() {
-            let allowed: &[&str] = match field {
-                "escrow" | "block_for" => &WINDOWS_AND_BUCKET,
-                "lease" => &WINDOWS_AND_BUCKET[..3],
-                "caller_limit" => &WINDOWS,
-                "calendar" => &WINDOWS[..1],
-                _ => continue,
-            };
-            if let Some((last, others)) = allowed.split_last().filter(|_| !allowed.contains(&name)) {
-                let others = if others.is_empty() { String::new() } else { format!("{} or ", others.join(", ")) };
-                let noun = if self.concurrency { " limit" } else { "" };
-                let remedy = format!("remove it, or use a {others}{last}");
-                problems.add(field, format!("{field} does not work with a {name}{noun}; {remedy}"));
-                continue;
-            }
-            match (field, self.fields().find(|(name, _)| *name == field)) {
-                (_, Some((_, Portion::Units(units)))) => problems.count(field, units, caps::UNITS),
-                (_, Some((_, portion @ Portion::Ppm(ppm)))) if !PORTION_PPM.contains(&ppm) => {
-                    problems.add(field, format!("{field} is {portion}; a percentage must be 1% to 100%"));
-                }
-                ("caller_limit" | "block_for", _) => {
-                    for (other, _) in self.fields() {
-                        problems.add(field, format!("{field} does not work together with {other}; remove one of them"));
-                    }
-                }
-                _ => {}
-            }
-        }
-        if let Some(span) = self.block_for {
-            problems.span("block_for", span);
-        }
-        problems.found
-    }
+/// Returns the error for a `field` that works only with the `allowed` algorithms.
+pub(super) fn unsupported(field: &'static str, algorithm: &AlgorithmDef, allowed: &[&str]) -> FieldProblem {
+    let noun = if algorithm.is_concurrency() { " limit" } else { "" };
+    let allowed = match allowed {
+        [others @ .., last] if !others.is_empty() => format!("{} or {last}", others.join(", ")),
+        _ => allowed.concat(),
+    };
+    let message = format!("{field} does not work with a {}{noun}; remove it, or use a {allowed}", algorithm.name());
+    FieldProblem { field, message }
 }
 
 /// Collects the validation errors of one policy.
@@ -257,6 +136,51 @@ struct Validator {
 }
 
 impl Validator {
+    fn new(units: u64) -> Self {
+        Validator { units: units.min(caps::EXACT_UNITS), found: Vec::new() }
+    }
+
+    fn algorithm(&mut self, algorithm: &AlgorithmDef) {
+        let (field, units) = algorithm.units();
+        let keeps_entries = matches!(algorithm, AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. });
+        self.count(field, units, if keeps_entries { caps::SLIDING_LOG_LIMIT } else { self.units });
+        match *algorithm {
+            AlgorithmDef::TokenBucket { capacity, refill } => {
+                self.rate("refill", refill);
+                self.drain_time(field, capacity, refill, "fill the bucket");
+            }
+            AlgorithmDef::LeakyBucket { rate, .. } => {
+                self.rate("rate", rate);
+                self.drain_time(field, algorithm.size(), rate, "drain the queue");
+            }
+            AlgorithmDef::Concurrency { ttl, .. } => self.span("ttl", ttl),
+            _ => self.span("window", algorithm.window().unwrap_or_default()),
+        }
+    }
+
+    fn options(&mut self, policy: &PolicyDef) {
+        for (row, value) in policy.written(Row::is_option) {
+            let (field, Role::Option { algorithms, excludes, .. }) = (row.name, &row.role) else { continue };
+            if !algorithms.contains(&policy.algorithm.name()) {
+                self.found.push(unsupported(field, &policy.algorithm, algorithms));
+                continue;
+            }
+            for (other, _) in policy.options().filter(|(other, _)| excludes.contains(other)) {
+                self.add(field, format!("{field} does not work together with {other}; remove one of them"));
+            }
+            match value {
+                SettingValue::Count(units) | SettingValue::Portion(Portion::Units(units)) => {
+                    self.count(field, units, caps::UNITS);
+                }
+                SettingValue::Portion(Portion::Ppm(ppm)) if !PORTION_PPM.contains(&ppm) => {
+                    self.add(field, format!("{field} is {value}; a percentage must be 1% to 100%"));
+                }
+                SettingValue::Duration(span) => self.span(field, span),
+                _ => {}
+            }
+        }
+    }
+
     fn add(&mut self, field: &'static str, message: String) {
         self.found.push(FieldProblem { field, message });
     }

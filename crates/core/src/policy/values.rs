@@ -2,11 +2,11 @@
 
 use std::fmt;
 
-use crate::policy::Portion;
-use crate::policy::validate::PORTION_PPM;
+use super::portion::PORTION_PPM;
+use super::{Portion, suggest};
 use crate::text::decimal::Cause;
 use crate::text::{number, rate, time, word};
-use crate::units::{Micros, Rate, Stamp};
+use crate::units::{Cost, Micros, Rate, Stamp};
 
 /// Maximum number of characters of a value that an error quotes.
 const QUOTED_CHARS: usize = 64;
@@ -65,6 +65,17 @@ impl<'a> Given<'a> {
             Cause::Malformed | Cause::Negative => Rejection("expected a non-negative integer".into()),
             cause => Rejection(number::WHOLE.reason(cause)),
         })
+    }
+
+    pub(super) fn cost(self) -> Result<Cost, Rejection> {
+        Cost::new(self.count()?).ok_or_else(|| Rejection(format!("it must be 1 to {}", Cost::MAX)))
+    }
+
+    /// Converts a keyword to the one of `choices` that has this `name`.
+    pub(super) fn choice<T: Copy>(self, choices: &[T], name: fn(T) -> &'static str) -> Result<T, Rejection> {
+        let text = self.text().unwrap_or_default();
+        let found = choices.iter().copied().find(|choice| word::matches(text, name(*choice)));
+        found.ok_or_else(|| expected(text, &choices.iter().copied().map(name).collect::<Vec<_>>()))
     }
 
     pub(super) fn boolean(self) -> Result<bool, Rejection> {
@@ -189,6 +200,12 @@ impl fmt::Display for Given<'_> {
             (FieldValue::Float(number), None) => write!(f, "{number:?}"),
         }
     }
+}
+
+/// Returns the rejection of a `text` that is none of `names`.
+pub(super) fn expected(text: &str, names: &[&str]) -> Rejection {
+    let suggestion = suggest::keyword(text, names).map(|name| format!("; did you mean {name}?"));
+    Rejection(format!("expected one of {}{}", names.join(", "), suggestion.unwrap_or_default()))
 }
 
 /// Formats a share in parts per million as the decimal fraction used in policy files.

@@ -1,7 +1,7 @@
 //! The application of log entries and their commands to a shard.
 //!
 //! ```text
-//! entry ─► advance time ─► expire idle sessions ─► apply each group in order ─► sweep
+//! entry ─► advance time ─► expire idle sessions ─► apply each step in order  ─► sweep
 //!                                                   │
 //!                     command already decided? ◄────┤ return its stored answer
 //!                     otherwise execute it     ◄────┘ check, refund, reset, install, … ─► session stores the answer
@@ -9,19 +9,19 @@
 
 use std::sync;
 
+use super::Shard;
+use super::check::answer;
 use super::session::{Admitted, find_in_run};
-use super::{Shard, installed};
 use crate::answer::{Answer, Applied, CommandResult, Decision, Receipt, Refusal};
-use crate::caps;
 use crate::codec::answer::{RunWriter, invalid};
 use crate::codec::entry::EntryError;
-use crate::command::{Batch, Command, CommandGroup, FrameId};
-use crate::entry::{LogEntry, ShardVersion};
+use crate::command::{CommandList, FrameId, ShardCommand};
+use crate::entry::{Form, ShardEntry, ShardStep, StepList};
 use crate::ids::{Index, Term};
-use crate::operation::{Item, Operation};
-use crate::policy::PolicyCatalog;
-use crate::reasons;
+use crate::policy::PolicyDefs;
 use crate::units::Stamp;
+use crate::version::ShardVersion;
+use crate::{caps, reasons};
 
 /// The result of an entry that has no effect, and of an upgrade.
 const NO_ANSWERS: Applied = Applied { groups: Vec::new() };
@@ -29,51 +29,49 @@ const NO_ANSWERS: Applied = Applied { groups: Vec::new() };
 impl Shard {
     /// Applies the next entry of the shard's log.
     ///
-    /// If `want_answers` is set, a batch has one list of answers per group, an entry of steps one per step, and any
-    /// other entry a single answer. An upgrade has none, and neither has an entry that the escrow makes the shard
-    /// ignore (see [`LogEntry`]).
+    /// If `want_answers` is set, an entry of steps has one list of answers per step, and any other entry a single
+    /// answer. An upgrade has none, and neither has an entry that the escrow makes the shard
+    /// ignore (see [`ShardEntry`]).
     ///
     /// # Errors
     /// Fails, changing nothing, if the entry has a later version than the shard's. No leader proposes one.
-    pub fn apply_entry(
+    pub fn apply_log_entry(
         &mut self,
         term: Term,
         index: Index,
-        entry: &LogEntry,
+        entry: &ShardEntry,
         want_answers: bool,
     ) -> Result<Applied, EntryError> {
         let (is_open, expected) = (self.escrow.is_open(), self.escrow.expected);
         let result = match entry {
-            LogEntry::Upgrade(version) => {
+            ShardEntry::Upgrade(version) => {
                 self.version = self.version.max(*version);
                 return Ok(NO_ANSWERS);
             }
             _ if entry.version() > self.version => {
                 return Err(EntryError::BeforeUpgrade { batch: entry.version(), shard: self.version });
             }
-            LogEntry::Batch(_, batch) => return Ok(self.apply(term, index, batch, want_answers)),
-            LogEntry::Escrowed { sequence, steps } if expected == Some((term, *sequence)) => {
-                return Ok(self.apply_steps(term, index, steps, want_answers));
+            ShardEntry::Steps(list) if entry.sequence().map(|sequence| (term, sequence)) == expected => {
+                return Ok(self.apply_steps(term, index, list, want_answers));
             }
-            LogEntry::Steps { steps } if !is_open => return Ok(self.apply_steps(term, index, steps, want_answers)),
-            LogEntry::Policies { stamp, change } if !is_open => {
+            ShardEntry::Policies { stamp, change } if !is_open => {
                 self.apply_single(term, index, *stamp, |shard, receipt, _| {
-                    change.apply_to(shard.catalog()).map_or(Answer::Done, |catalog| shard.install(catalog, receipt))
+                    shard.install(change.result(shard.policy_defs()), receipt)
                 })
             }
-            LogEntry::OpenEscrow { stamp } if !is_open => {
+            ShardEntry::OpenEscrow { stamp } if !is_open => {
                 self.apply_single(term, index, *stamp, |shard, _, _| shard.open_escrow(term, None))
             }
-            LogEntry::OpenEscrowFor { stamp, policies } if !is_open => {
+            ShardEntry::OpenEscrowFor { stamp, policies } if !is_open => {
                 self.apply_single(term, index, *stamp, |shard, _, _| shard.open_escrow(term, Some(policies)))
             }
-            LogEntry::CloseEscrow { sequence } if expected == Some((term, *sequence)) => {
+            ShardEntry::CloseEscrow { sequence } if expected == Some((term, *sequence)) => {
                 self.apply_single(term, index, self.stamp, |shard, _, _| {
                     shard.escrow.close();
                     Answer::Done
                 })
             }
-            LogEntry::Forfeit { stamp } if is_open => self.apply_single(term, index, *stamp, |shard, _, before| {
+            ShardEntry::Forfeit { stamp } if is_open => self.apply_single(term, index, *stamp, |shard, _, before| {
                 shard.forfeit(before);
                 Answer::Done
             }),
@@ -82,53 +80,50 @@ impl Shard {
         Ok(if want_answers { Applied { groups: vec![vec![result]] } } else { NO_ANSWERS })
     }
 
-    /// Applies the next batch of the shard's log. If `want_answers` is set, returns the answers for each group in
-    /// command order; otherwise, as on a follower, no answers are collected. While the escrow is open, a batch has no
-    /// effect and no answers.
-    pub fn apply(&mut self, term: Term, index: Index, batch: &Batch, want_answers: bool) -> Applied {
-        if self.escrow.is_open() {
-            return NO_ANSWERS;
-        }
-        let (before, mut receipt) = self.begin(term, index, batch.stamp);
-        self.table.prefetch(batch.groups.iter());
-        let mut groups = Vec::with_capacity(if want_answers { batch.groups.len() } else { 0 });
-        for group in &batch.groups {
-            let mut answers = want_answers.then(|| Vec::with_capacity(group.commands.len()));
-            self.apply_group(group, &mut receipt, &mut answers);
-            groups.extend(answers);
-        }
-        self.sweep(batch.commands() as u64, before);
-        Applied { groups }
-    }
-
-    /// Applies an entry that holds one command outside any session. Equivalent to [`apply`](Self::apply), without
-    /// building a batch. While the escrow is open, the command is refused.
-    pub fn apply_one(&mut self, term: Term, index: Index, stamp: Stamp, command: &Command) -> CommandResult {
-        self.apply_item(term, index, stamp, Item::Command(command))
-    }
-
-    /// Like [`apply_one`](Self::apply_one), for an operation. Below shard version 3, the operation is refused.
-    pub fn apply_operation(&mut self, term: Term, index: Index, stamp: Stamp, operation: &Operation) -> CommandResult {
-        self.apply_item(term, index, stamp, Item::Operation(operation))
-    }
-
+    /// Applies an entry that holds one command outside any session, without building that entry. The command is refused
+    /// while the escrow is open, or if it needs a later version.
     #[inline]
-    fn apply_item(&mut self, term: Term, index: Index, stamp: Stamp, item: Item<'_>) -> CommandResult {
-        let reason = match item {
+    pub fn apply_command(&mut self, term: Term, index: Index, stamp: Stamp, command: &ShardCommand) -> CommandResult {
+        let reason = match command.min_version() {
             _ if self.escrow.is_open() => "the escrow is open; close or forfeit it first",
-            Item::Operation(_) if self.version < ShardVersion::ESCROW => reasons::NEEDS_UPGRADE,
-            Item::Operation(operation) if self.version < ShardVersion::for_operation(operation) => {
-                reasons::NEEDS_SHARES
-            }
-            _ => {
+            needed if needed <= self.version => {
                 let (before, receipt) = self.begin(term, index, stamp);
-                let (receipt, answer) = self.execute_item(item, &receipt);
+                let (receipt, answer) = self.execute(command, &receipt);
                 self.sweep(1, before);
                 return CommandResult { place: 0, receipt, answer };
             }
+            _ if self.version < ShardVersion::ESCROW => reasons::NEEDS_UPGRADE,
+            _ => reasons::NEEDS_SHARES,
         };
         let receipt = Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp };
         CommandResult { place: 0, receipt, answer: Answer::Refused(Refusal::Invalid(reason)) }
+    }
+
+    /// Applies the steps of an entry, each at its own stamp. An open escrow must expect the entry.
+    fn apply_steps(&mut self, term: Term, index: Index, list: &StepList, want_answers: bool) -> Applied {
+        if let Some((_, sequence)) = &mut self.escrow.expected {
+            *sequence += 1;
+        }
+        let first_stamp = match list.form {
+            Form::Batch(_, stamp) => stamp,
+            _ => list.steps.first().map_or(self.stamp, |step| step.stamp),
+        };
+        let (before, mut receipt) = self.begin(term, index, first_stamp);
+        self.table.prefetch(list.steps.iter().map(|step| &step.group));
+        let mut groups = Vec::with_capacity(if want_answers { list.steps.len() } else { 0 });
+        for ShardStep { stamp, group, early } in &list.steps {
+            self.advance(*stamp);
+            receipt.stamp = self.stamp;
+            let mut answers = want_answers.then(|| Vec::with_capacity(group.commands.len()));
+            match group.frame {
+                _ if *early && group.is_basic() => self.apply_early(group, &mut receipt, &mut answers),
+                None => self.apply_without_session(group, &mut receipt, &mut answers),
+                Some(frame) => self.apply_frame(frame, group, &mut receipt, &mut answers),
+            }
+            groups.extend(answers);
+        }
+        self.sweep(receipt.place.into(), before);
+        Applied { groups }
     }
 
     /// Applies an entry that consists of one `action`, which gets the entry's receipt and the shard's previous time.
@@ -146,7 +141,7 @@ impl Shard {
     }
 
     /// Advances the shard to an entry's time. Returns the previous time and the receipt of the entry's first command.
-    pub(super) fn begin(&mut self, term: Term, index: Index, stamp: Stamp) -> (Stamp, Receipt) {
+    fn begin(&mut self, term: Term, index: Index, stamp: Stamp) -> (Stamp, Receipt) {
         let before = self.stamp;
         self.advance(stamp);
         self.sessions.expire(self.stamp);
@@ -155,46 +150,19 @@ impl Shard {
     }
 
     /// Sets the shard's time to `stamp`, unless it is later already.
-    pub(super) fn advance(&mut self, stamp: Stamp) {
+    fn advance(&mut self, stamp: Stamp) {
         self.stamp = self.stamp.max(Stamp(stamp.0.clamp(0, caps::LONGEST_US)));
     }
 
-    /// Applies a group's commands, counting their places on from that of `receipt`.
-    #[inline]
-    pub(super) fn apply_group(
-        &mut self,
-        group: &CommandGroup,
-        receipt: &mut Receipt,
-        answers: &mut Option<Vec<CommandResult>>,
-    ) {
-        let items = group.commands.iter().map(|(place, command)| (*place, Item::Command(command)));
-        self.apply_items(group.frame, items, receipt, answers);
-    }
-
-    /// Applies the commands and operations of one frame, or of a group outside any session.
-    #[inline]
-    pub(super) fn apply_items<'a>(
-        &mut self,
-        frame: Option<FrameId>,
-        items: impl Iterator<Item = (u32, Item<'a>)>,
-        receipt: &mut Receipt,
-        answers: &mut Option<Vec<CommandResult>>,
-    ) {
-        match frame {
-            None => self.apply_without_session(items, receipt, answers),
-            Some(frame) => self.apply_frame(frame, items, receipt, answers),
-        }
-    }
-
     /// Applies a group of commands that belongs to no session.
-    fn apply_without_session<'a>(
+    fn apply_without_session(
         &mut self,
-        items: impl Iterator<Item = (u32, Item<'a>)>,
+        group: &CommandList,
         receipt: &mut Receipt,
         answers: &mut Option<Vec<CommandResult>>,
     ) {
-        for (place, item) in items {
-            let (decided, answer) = self.execute_item(item, receipt);
+        for &(place, ref command) in &group.commands {
+            let (decided, answer) = self.execute(command, receipt);
             if let Some(answers) = answers {
                 answers.push(CommandResult { place, receipt: decided, answer });
             }
@@ -204,10 +172,10 @@ impl Shard {
 
     /// Applies a session's frame. Commands decided earlier get their stored answers; the others are decided and
     /// recorded.
-    fn apply_frame<'a>(
+    fn apply_frame(
         &mut self,
         frame: FrameId,
-        items: impl Iterator<Item = (u32, Item<'a>)>,
+        group: &CommandList,
         receipt: &mut Receipt,
         answers: &mut Option<Vec<CommandResult>>,
     ) {
@@ -218,13 +186,13 @@ impl Shard {
         let empty = bytes.len();
         // Command indexes normally ascend. A lower index may repeat a command that this same group has just decided.
         let mut fresh_from = 0;
-        for (place, item) in items {
+        for &(place, ref command) in &group.commands {
             let seen = place < fresh_from;
             fresh_from = fresh_from.max(place.saturating_add(1));
-            if let (Item::Command(Command::Check(check)), Admitted::Fresh, false) = (item, &admitted, seen)
+            if let (ShardCommand::Check(check), Admitted::Fresh, false) = (command, &admitted, seen)
                 && let Some(limit) = self.check_fast_path(check)
             {
-                let version = self.policies().version;
+                let version = self.policy_version();
                 run.add_single(&mut bytes, place, receipt.place, &limit, version);
                 if let Some(answers) = answers {
                     let answer = Answer::Decision(Decision::single(limit, version));
@@ -250,9 +218,9 @@ impl Shard {
             let answer = match known {
                 Ok(Some(known)) => known,
                 Ok(None) => {
-                    let (decided, answer) = self.execute_item(item, receipt);
-                    // An idempotent operation keeps its own answer, whose receipt may be that of an earlier entry.
-                    if !matches!(item, Item::Operation(Operation::Idempotent(_))) {
+                    let (decided, answer) = self.execute(command, receipt);
+                    // An idempotent command keeps its own answer, whose receipt may be that of an earlier entry.
+                    if !matches!(command, ShardCommand::Idempotent(_)) {
                         run.add(&mut bytes, place, receipt.place, &answer);
                     }
                     CommandResult { place, receipt: decided, answer }
@@ -270,56 +238,69 @@ impl Shard {
         self.run = bytes;
     }
 
-    /// Executes an item at `receipt`. Returns its answer, and the receipt of the decision.
+    /// Executes a command at `receipt`. Returns its answer, with `receipt` or, for a repeat, the original receipt.
     #[inline]
-    pub(super) fn execute_item(&mut self, item: Item<'_>, receipt: &Receipt) -> (Receipt, Answer) {
-        match item {
-            Item::Command(command) => (*receipt, self.execute(command, receipt)),
-            Item::Operation(operation) => self.operate(operation, receipt),
+    pub(super) fn execute(&mut self, command: &ShardCommand, receipt: &Receipt) -> (Receipt, Answer) {
+        match command {
+            ShardCommand::Check(check) => (*receipt, self.check(check, receipt.position())),
+            _ => self.execute_any(command, receipt),
         }
     }
 
-    pub(super) fn execute(&mut self, command: &Command, receipt: &Receipt) -> Answer {
-        match command {
-            Command::Tick => Answer::Done,
-            Command::Check(check) => self.check(check, receipt.position()),
-            Command::Reserve { check, ttl } => self.reserve(check, *ttl, receipt.position()),
-            Command::Refund { receipt: of, at, charges } => self.refund(*of, *at, charges),
-            Command::Settle { receipt: of, at, ttl, charges, actual } => {
-                self.settle(*of, *at, *ttl, charges, actual, receipt.position())
+    fn execute_any(&mut self, command: &ShardCommand, receipt: &Receipt) -> (Receipt, Answer) {
+        let position = receipt.position();
+        let count = |changed: Result<bool, _>| changed.map_or_else(Answer::Refused, |it| Answer::Undone(it.into()));
+        let answer = match command {
+            ShardCommand::Idempotent(command) => return self.execute_once(command, receipt),
+            ShardCommand::Tick => Answer::Done,
+            ShardCommand::Check(check) => self.check(check, position),
+            ShardCommand::CheckWithLimits { check, limits, ttl } => {
+                answer(self.check_with_limits(check, limits, *ttl, position))
             }
-            Command::Reset { policy, key } => {
-                self.reset(*policy, *key, receipt.position()).map_or_else(Answer::Refused, |_| Answer::Done)
+            ShardCommand::Reserve { check, ttl } => self.reserve(check, *ttl, position),
+            ShardCommand::Lease { check, ttl } => self.lease(check, *ttl, position),
+            ShardCommand::Refund { receipt: of, at, charges } => self.refund(*of, *at, charges),
+            ShardCommand::Settle { receipt: of, at, ttl, charges, actual } => {
+                self.settle(*of, *at, *ttl, charges, actual, position)
             }
-            Command::Install(set) => self.install(set.clone().into(), receipt),
-            Command::Amend(amendment) if amendment.after != self.policies().version => Answer::Done,
-            Command::Amend(amendment) => self.install(amendment.amend(self.policies()).into(), receipt),
-            Command::OpenSession | Command::OpenNextSession => {
-                if *command == Command::OpenSession {
+            ShardCommand::Renew { receipt: of, charges } => {
+                Answer::Undone(charges.iter().fold(0, |sum, charge| sum.saturating_add(self.renew(*of, charge).into())))
+            }
+            ShardCommand::Adjust { policy, key, units } => answer(self.adjust(*policy, *key, *units)),
+            ShardCommand::Reset { policy, key } => {
+                self.reset(*policy, *key, position).map_or_else(Answer::Refused, |_| Answer::Done)
+            }
+            ShardCommand::ResetAndCount { policy, key } => count(self.reset(*policy, *key, position)),
+            ShardCommand::SetOverride { policy, key, value, top_up } => {
+                answer(self.set_override(*policy, *key, value, *top_up, position))
+            }
+            ShardCommand::RemoveOverride { policy, key } => count(self.remove_override(*policy, *key, position)),
+            ShardCommand::ChangePolicies(change) => self.install(change.plain_result(self.policy_defs()), receipt),
+            ShardCommand::OpenSession | ShardCommand::OpenNextSession => {
+                if *command == ShardCommand::OpenSession {
                     self.sessions.use_ids_of_term(receipt.term);
                 }
                 Answer::SessionOpened(self.sessions.open(receipt.index, receipt.stamp, &self.bounds))
             }
-            Command::CloseSession(session) => {
+            ShardCommand::CloseSession(session) => {
                 self.sessions.close(*session);
                 Answer::Done
             }
-            Command::Bounds(bounds) => {
+            ShardCommand::Bounds(bounds) => {
                 self.bounds = *bounds;
                 self.config_hash = sync::OnceLock::new();
                 self.sessions.enforce_bounds(bounds, None);
                 Answer::Done
             }
-        }
+        };
+        (*receipt, answer)
     }
 
-    /// Installs a policy set for all keys at once. States are migrated lazily, with the same result, when they are next
+    /// Installs a newer policy set for all keys at once. States are migrated lazily, with the same result, when they are next
     /// accessed or swept, so the cost depends on the size of the set and not on the number of keys.
-    fn install(&mut self, set: PolicyCatalog, receipt: &Receipt) -> Answer {
-        if set.version <= self.policies().version {
-            return Answer::Done;
-        }
-        if !installed::is_valid(&set) {
+    fn install(&mut self, set: Option<PolicyDefs>, receipt: &Receipt) -> Answer {
+        let Some(set) = set.filter(|set| set.version() > self.policy_version()) else { return Answer::Done };
+        if !set.is_installable() {
             return Answer::Refused(Refusal::Invalid(invalid::POLICIES));
         }
         if self.installed.needs_sweep(&set) {

@@ -2,7 +2,7 @@
 
 use super::Shard;
 use super::check::Loaded;
-use super::operations::Space;
+use super::key_commands::Space;
 use super::resolved::ResolvedLimit;
 use crate::answer::{Decision, LimitAnswer};
 use crate::limit::composite::longest_wait;
@@ -18,7 +18,7 @@ impl Shard {
         t: Stamp,
     ) -> Option<Micros> {
         let resolved = &resolved[usize::from(answer.ordinal)];
-        let span = self.terms(resolved).block_after(answer)?;
+        let span = self.effective(resolved).block_after(answer)?;
         if crate::planted!(DenialExtendsBlock) {
             return Some(span);
         }

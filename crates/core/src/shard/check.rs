@@ -13,8 +13,8 @@ use crate::codec::answer::invalid;
 use crate::command::Check;
 use crate::ids::Position;
 use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
-use crate::limit::{State, Terms};
-use crate::policy::{Algorithm, Mode};
+use crate::limit::{EffectiveLimit, State};
+use crate::policy::{AlgorithmDef, Mode};
 use crate::table::{Key, Origin};
 use crate::units::{Cost, Micros, Stamp};
 use crate::{caps, reasons};
@@ -37,7 +37,7 @@ enum Purpose {
 impl Shard {
     pub(super) fn check(&mut self, check: &Check, position: Position) -> Answer {
         match self.check_fast_path(check) {
-            Some(limit) => Answer::Decision(Decision::single(limit, self.policies().version)),
+            Some(limit) => Answer::Decision(Decision::single(limit, self.policy_version())),
             None => answer(self.try_check(check, &[], position, Purpose::Check)),
         }
     }
@@ -46,7 +46,7 @@ impl Shard {
     /// foresee, and the grant cannot be taken back, so the shard's bounds do not apply.
     pub(super) fn check_granted_early(&mut self, check: &Check, position: Position) -> Answer {
         match self.check_fast_path(check) {
-            Some(limit) => Answer::Decision(Decision::single(limit, self.policies().version)),
+            Some(limit) => Answer::Decision(Decision::single(limit, self.policy_version())),
             None => answer(self.try_check(check, &[], position, Purpose::EarlyGrant)),
         }
     }
@@ -55,7 +55,7 @@ impl Shard {
         answer(self.try_reserve(check, &[], ttl, position))
     }
 
-    /// Decides a check, or a reservation if it has a `ttl`, with the limits that its caller brought.
+    /// Decides a check, or a reservation if it has a `ttl`, with caller-supplied limits.
     pub(super) fn check_with_limits(
         &mut self,
         check: &Check,
@@ -136,7 +136,7 @@ impl Shard {
         let mut asked: SmallVec<[LimitToCharge<'_>; 2]> = SmallVec::new();
         for (ordinal, (resolved, loaded)) in resolved.iter().zip(&mut loaded).enumerate() {
             asked.push(LimitToCharge {
-                terms: self.terms(resolved),
+                effective: self.effective(resolved),
                 state: &mut loaded.state,
                 cost: resolved.cost,
                 ordinal: ordinal as u16,
@@ -145,8 +145,8 @@ impl Shard {
         }
         let mut decision = decide(&mut asked, self.stamp, check.max_delay, position, expires);
         drop(asked);
-        decision.version = self.policies().version;
-        if crate::planted!(OldVersionTold) {
+        decision.version = self.policy_version();
+        if crate::planted!(StalePolicyVersionReported) {
             decision.version.0 -= 1;
         }
         let mut answers = decision.limits.iter().peekable();
@@ -195,7 +195,7 @@ impl Shard {
         Ok(resolved)
     }
 
-    /// Validates the limits that a caller brought, one for each of the check's, and adds them to the resolved limits.
+    /// Validates the caller-supplied limits, one for each of the check's, and adds them to the resolved limits.
     fn add_caller_limits(
         &self,
         resolved: &mut [ResolvedLimit],
@@ -207,10 +207,11 @@ impl Shard {
             let own = own.filter(|(limit, _)| Key { fingerprint: limit.key, policy: limit.policy } == resolved.key);
             let given = own.filter_map(|(_, given)| *given);
             let Some(largest) = given.clone().max() else { continue };
-            if !self.catalog().options(resolved.key.policy).caller_limit {
+            let policy = self.installed.policy(resolved.policy_index);
+            if !policy.caller_limit {
                 return Err(Refusal::Invalid(reasons::NO_CALLER_LIMIT));
             }
-            let is_log = matches!(self.installed.policy(resolved.policy_index).algorithm, Algorithm::SlidingLog { .. });
+            let is_log = matches!(policy.algorithm, AlgorithmDef::SlidingLog { .. });
             if largest > if is_log { caps::SLIDING_LOG_LIMIT } else { caps::UNITS } {
                 return Err(Refusal::Invalid(reasons::CALLER_LIMIT_RANGE));
             }
@@ -227,8 +228,8 @@ impl Shard {
         for (ordinal, resolved) in resolved.iter().enumerate().filter(|(_, resolved)| !self.is_disabled(resolved)) {
             let policy = self.installed.policy(resolved.policy_index);
             let refusal = match policy.algorithm {
-                Algorithm::LeakyBucket { .. } => Refusal::NotReservable,
-                Algorithm::TokenBucket { .. } if held(resolved.key) >= caps::HOLDS_PER_KEY => {
+                AlgorithmDef::LeakyBucket { .. } => Refusal::NotReservable,
+                AlgorithmDef::TokenBucket { .. } if held(resolved.key) >= caps::HOLDS_PER_KEY => {
                     Refusal::Invalid(invalid::HOLDS)
                 }
                 _ => continue,
@@ -254,9 +255,9 @@ impl Shard {
     }
 
     #[inline]
-    pub(super) fn terms(&self, resolved: &ResolvedLimit) -> Terms<'_> {
+    pub(super) fn effective(&self, resolved: &ResolvedLimit) -> EffectiveLimit<'_> {
         let ResolvedLimit { policy_index: at, caller_limit, .. } = *resolved;
-        Terms { policy: self.installed.policy(at), options: self.installed.options(at), caller_limit }
+        EffectiveLimit { policy: self.installed.policy(at), caller_limit }
     }
 
     /// Evaluates the limits at `t` without charging them.
@@ -266,13 +267,13 @@ impl Shard {
         let peeked: SmallVec<[LimitToPeek<'_>; 1]> = (0..)
             .zip(resolved.iter().zip(&states))
             .map(|(ordinal, (resolved, state))| LimitToPeek {
-                terms: self.terms(resolved),
+                effective: self.effective(resolved),
                 state,
                 cost: resolved.cost,
                 ordinal,
             })
             .collect();
-        Decision { version: self.policies().version, ..peek(&peeked, t, max_delay) }
+        Decision { version: self.policy_version(), ..peek(&peeked, t, max_delay) }
     }
 
     /// Returns a read-only view of the state that decides a limit at `t`.

@@ -1,7 +1,7 @@
 //! The state that a policy's keys have while the table holds none for them.
 
 use crate::limit::State;
-use crate::policy::Algorithm;
+use crate::policy::AlgorithmDef;
 use crate::units::Stamp;
 
 /// The state of a key that no check has ever charged: only forfeits and policy changes affect it.
@@ -16,7 +16,7 @@ impl DefaultState {
     /// The default of a policy that has had no forfeit.
     pub(crate) const NEW: DefaultState = DefaultState { state: State::NEW, recovered_at: Stamp(0) };
 
-    pub(crate) fn new(state: State, algorithm: &Algorithm) -> Self {
+    pub(crate) fn new(state: State, algorithm: &AlgorithmDef) -> Self {
         match state.recovered_at(algorithm) {
             Stamp(0) => DefaultState::NEW,
             recovered_at => DefaultState { state, recovered_at },
@@ -38,7 +38,7 @@ impl DefaultState {
     /// fully recovered. With `drops_equal`, a state that equals the default can be dropped at once, although a refund
     /// may then need memory to store it again.
     #[inline]
-    pub(crate) fn droppable_at(&self, state: &State, algorithm: &Algorithm, drops_equal: bool) -> Stamp {
+    pub(crate) fn droppable_at(&self, state: &State, algorithm: &AlgorithmDef, drops_equal: bool) -> Stamp {
         let recovered_at = state.recovered_at(algorithm);
         if recovered_at == self.recovered_at && drops_equal && *state == self.state {
             return Stamp(0);

@@ -20,13 +20,12 @@
 
 use super::Shard;
 use super::session::Admitted;
-use crate::answer::{Answer, Applied, CommandResult, Receipt};
+use crate::answer::{Answer, CommandResult, Receipt};
 use crate::caps;
 use crate::codec::answer::RunWriter;
-use crate::command::{Command, CommandGroup};
+use crate::command::{CommandList, ShardCommand};
 use crate::digest::Hash;
-use crate::entry::Step;
-use crate::ids::{Index, PolicyId, Position, Term};
+use crate::ids::{PolicyId, Position, Term};
 use crate::limit::State;
 use crate::units::Stamp;
 
@@ -36,10 +35,10 @@ const MAX_OPEN_SHORTFALL: u64 = 2;
 /// A shard's open escrow.
 ///
 /// ```
-/// use quorate_core::{HashRange, Index, LogEntry, Shard, ShardId, ShardVersion, Stamp, Term};
+/// use quorate_core::{HashRange, Index, Shard, ShardEntry, ShardId, ShardVersion, Stamp, Term};
 /// let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-/// shard.apply_entry(Term(4), Index(1), &LogEntry::Upgrade(ShardVersion::NEWEST), false)?;
-/// shard.apply_entry(Term(4), Index(2), &LogEntry::OpenEscrow { stamp: Stamp(7) }, false)?;
+/// shard.apply_log_entry(Term(4), Index(1), &ShardEntry::Upgrade(ShardVersion::NEWEST), false)?;
+/// shard.apply_log_entry(Term(4), Index(2), &ShardEntry::OpenEscrow { stamp: Stamp(7) }, false)?;
 /// let escrow = shard.escrow().unwrap();
 /// assert_eq!((escrow.term, escrow.next_sequence, escrow.horizon), (Term(4), 1, Stamp(500_007)));
 /// # Ok::<(), quorate_core::EntryError>(())
@@ -123,7 +122,7 @@ impl Shard {
     /// than two escrows, or with nothing. So they are never short of more than three.
     pub fn may_open_escrow(&self, stamp: Stamp, policy: PolicyId) -> bool {
         let Some(at) = self.installed.find(policy) else { return false };
-        self.installed.escrow_units(at) > 0 && !self.is_escrow_suspended(at, self.time_at(stamp))
+        self.installed.policy(at).escrow_units() > 0 && !self.is_escrow_suspended(at, self.time_at(stamp))
     }
 
     pub(super) fn is_escrow_suspended(&self, at: usize, t: Stamp) -> bool {
@@ -134,8 +133,8 @@ impl Shard {
         if !self.has_shares() || *default == State::NEW {
             return false;
         }
-        let status = self.installed.rule(at).status(default, t);
-        let most = self.installed.escrow_units(at).saturating_mul(MAX_OPEN_SHORTFALL);
+        let status = default.status(&self.installed.policy(at).algorithm, t);
+        let most = self.installed.policy(at).escrow_units().saturating_mul(MAX_OPEN_SHORTFALL);
         status.remaining == 0 || status.limit - status.remaining > most
     }
 
@@ -143,9 +142,9 @@ impl Shard {
     pub(super) fn open_escrow(&mut self, term: Term, policies: Option<&[PolicyId]>) -> Answer {
         let mut covered: Vec<PolicyId> = match policies {
             Some(policies) => policies.to_vec(),
-            None => self.catalog().all_options().map(|(policy, _)| policy).collect(),
+            None => self.policy_defs().iter().map(|policy| policy.id).collect(),
         };
-        covered.retain(|policy| self.catalog().options(*policy).escrow.is_some());
+        covered.retain(|id| self.policy_defs().get(*id).is_some_and(|policy| policy.escrow.is_some()));
         covered.sort_unstable();
         covered.dedup();
         self.escrow.policies = self.has_shares().then_some(covered);
@@ -153,31 +152,13 @@ impl Shard {
         Answer::Done
     }
 
-    /// Applies the steps of an entry, each at its own stamp. An open escrow must expect the entry.
-    pub(super) fn apply_steps(&mut self, term: Term, index: Index, steps: &[Step], want_answers: bool) -> Applied {
-        if let Some((_, sequence)) = &mut self.escrow.expected {
-            *sequence += 1;
-        }
-        let (before, mut receipt) = self.begin(term, index, steps.first().map_or(self.stamp, |step| step.stamp));
-        self.table.prefetch(steps.iter().map(|step| &step.group));
-        let mut groups = Vec::with_capacity(if want_answers { steps.len() } else { 0 });
-        for step @ Step { stamp, group, early, operations } in steps {
-            self.advance(*stamp);
-            receipt.stamp = self.stamp;
-            let mut answers = want_answers.then(|| Vec::with_capacity(group.commands.len()));
-            match early {
-                _ if !operations.is_empty() => self.apply_items(group.frame, step.items(), &mut receipt, &mut answers),
-                true => self.apply_early(group, &mut receipt, &mut answers),
-                false => self.apply_group(group, &mut receipt, &mut answers),
-            }
-            groups.extend(answers);
-        }
-        self.sweep(receipt.place.into(), before);
-        Applied { groups }
-    }
-
     /// Applies a group that its caller already has the answers to. Neither its session nor a full table can refuse it.
-    fn apply_early(&mut self, group: &CommandGroup, receipt: &mut Receipt, answers: &mut Option<Vec<CommandResult>>) {
+    pub(super) fn apply_early(
+        &mut self,
+        group: &CommandList,
+        receipt: &mut Receipt,
+        answers: &mut Option<Vec<CommandResult>>,
+    ) {
         let is_fresh = |frame: &_| matches!(self.sessions.admit(*frame, receipt.index, receipt.stamp), Admitted::Fresh);
         let fresh_frame = group.frame.filter(is_fresh);
         let mut bytes = std::mem::take(&mut self.run);
@@ -185,8 +166,8 @@ impl Shard {
         let mut run = RunWriter::begin(&mut bytes, receipt);
         for (place, command) in &group.commands {
             let answer = match command {
-                Command::Check(check) => self.check_granted_early(check, receipt.position()),
-                command => self.execute(command, receipt),
+                ShardCommand::Check(check) => self.check_granted_early(check, receipt.position()),
+                command => self.execute(command, receipt).1,
             };
             run.add(&mut bytes, *place, receipt.place, &answer);
             if let Some(answers) = answers {

@@ -27,7 +27,7 @@ use crate::answer::{Decision, Refusal};
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::policy::{Algorithm, Mode, OnFull, Policy};
+use crate::policy::{AlgorithmDef, Mode, OnFull, PolicyDef};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
 
@@ -85,7 +85,7 @@ struct EvictionPlan {
 }
 
 /// Returns whether the policy is enforced and prefers evicting keys, which may exceed limits, to refusing new ones.
-fn evicts(policy: &Policy) -> bool {
+fn evicts(policy: &PolicyDef) -> bool {
     if crate::planted!(AnyKeyEvicted) {
         return policy.mode == Mode::Enforce;
     }
@@ -120,22 +120,23 @@ impl Shard {
     pub(super) fn may_evict(&self, pending: u64) -> bool {
         let fits =
             self.admits_all(Budget::Keys, pending) && self.admits_all(Budget::LogBytes, pending * MAX_LOG_GROWTH_BYTES);
-        !fits && self.policies().policies.iter().any(evicts)
+        !fits && self.policy_defs().iter().any(evicts)
     }
 
     /// Returns the log bytes that a charge must find space for, or 0 if it adds none. Without shares, any free byte
     /// will do.
     pub(super) fn log_growth(&self, resolved: &ResolvedLimit, reserve: bool) -> u64 {
-        let grows = match self.installed.policy(resolved.policy_index).algorithm {
-            Algorithm::SlidingLog { .. } => true,
-            Algorithm::TokenBucket { .. } => reserve,
+        let algorithm = &self.installed.policy(resolved.policy_index).algorithm;
+        let grows = match algorithm {
+            AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. } => true,
+            AlgorithmDef::TokenBucket { .. } => reserve,
             _ => false,
         };
         if !grows || !self.has_shares() {
             grows.into()
         } else if self.table.log_bytes_of(resolved.key) > 0 {
             ENTRY_BYTES
-        } else if self.installed.options(resolved.policy_index).is_some_and(|options| options.concurrency) {
+        } else if algorithm.is_concurrency() {
             FIRST_PERMIT_BYTES
         } else {
             FIRST_ENTRY_BYTES
@@ -218,7 +219,7 @@ impl Shard {
             let needs = needs.into_iter().filter(|(_, more)| *more > 0);
             let before = plan.victims.len();
             if needs.clone().all(|need| self.plan_evictions(&mut plan, resolved, at, need, position)) {
-                if crate::planted!(LastRoomGivenTwice) {
+                if crate::planted!(LastSlotCountedTwice) {
                     continue;
                 }
                 // Without shares, one check's charges may overshoot the budget of log bytes.
@@ -323,7 +324,7 @@ impl Shard {
 
     /// Ranks `key` as a victim for a new key of the policy `incoming`, or returns `None` if it may not be evicted. The
     /// rank is whether its policy is enforced, then its time of full recovery; the lowest rank is evicted.
-    fn eviction_rank(&self, key: Key, entry: Entry<'_>, incoming: &Policy) -> Option<(bool, Stamp)> {
+    fn eviction_rank(&self, key: Key, entry: Entry<'_>, incoming: &PolicyDef) -> Option<(bool, Stamp)> {
         let Some(at) = self.installed.find(key.policy) else { return Some((false, Stamp(0))) };
         let policy = self.installed.policy(at);
         let is_enforced = policy.mode == Mode::Enforce;

@@ -18,7 +18,7 @@ impl Shard {
     /// Decides the check if it qualifies for the fast path. Otherwise returns `None` and changes nothing.
     #[inline]
     pub(super) fn check_fast_path(&mut self, check: &Check) -> Option<LimitAnswer> {
-        if crate::planted!(OldVersionTold) {
+        if crate::planted!(StalePolicyVersionReported) {
             return None;
         }
         let [limit] = check.limits.as_slice() else { return None };
@@ -27,10 +27,10 @@ impl Shard {
         }
         let at = self.installed.find(limit.policy)?;
         let (policy, generation) = (self.installed.policy(at), self.installed.generation(at));
-        if policy.mode != Mode::Enforce || policy.max_cost.is_some_and(|max| limit.cost > max) {
-            return None;
-        }
-        if self.installed.options(at).is_some() {
+        if policy.mode != Mode::Enforce
+            || policy.block_for.is_some()
+            || policy.max_cost.is_some_and(|max| limit.cost > max)
+        {
             return None;
         }
         let key = Key { fingerprint: limit.key, policy: limit.policy };

@@ -1,27 +1,16 @@
 //! The generations of one installed policy. [`installed`](super::installed) explains how keys use them.
 
 use std::collections::VecDeque;
-use std::sync::Arc;
 
 use super::default_state::DefaultState;
 use crate::caps;
-use crate::codec::options::put_options;
-use crate::codec::put_optional;
+use crate::codec::options::put_past_options;
 use crate::codec::state::put_state;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
-use crate::limit::{Rule, State};
-use crate::policy::{Policy, PolicyOptions, Portion};
+use crate::limit::State;
+use crate::policy::{PolicyDef, Portion};
 use crate::units::Stamp;
-
-/// The options of a policy that affect its keys' states, or `None` if it has no such option.
-pub(crate) type StateOptions = Option<Arc<PolicyOptions>>;
-
-pub(super) fn state_options(options: &PolicyOptions) -> StateOptions {
-    let PolicyOptions { ref calendar, block_for, concurrency, .. } = *options;
-    let options = PolicyOptions { calendar: calendar.clone(), block_for, concurrency, ..PolicyOptions::default() };
-    (!options.is_empty()).then(|| Arc::new(options))
-}
 
 /// The forfeit of a generation that a policy change has ended.
 pub(crate) const NO_FORFEIT: Portion = Portion::Units(0);
@@ -29,8 +18,8 @@ pub(crate) const NO_FORFEIT: Portion = Portion::Units(0);
 /// A replaced generation of a policy, kept until its keys have been migrated.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PastGeneration {
-    pub(crate) policy: Policy,
-    pub(crate) options: StateOptions,
+    /// The policy without its description, and without the options that affect no state.
+    pub(crate) policy: PolicyDef,
     /// The time at which this generation was replaced.
     pub(crate) until: Stamp,
     /// The escrow that was forfeited at `until`, or [`NO_FORFEIT`]. A fraction refers to each key's own limit.
@@ -44,8 +33,17 @@ impl PastGeneration {
         self.policy.validate_up_to(caps::EXACT_UNITS).is_ok() && (0..=caps::LONGEST_US).contains(&self.until.0)
     }
 
-    pub(super) fn rule(&self) -> Rule<'_> {
-        Rule::new(&self.policy.algorithm, self.options.as_deref())
+    /// Charges the forfeit that ended this generation, if any, to a key's `state`.
+    pub(super) fn forfeit(&self, state: &mut State) {
+        if self.forfeited.is_zero() || state.is_unlimited() {
+            return;
+        }
+        let algorithm = state.algorithm(&self.policy.algorithm);
+        if crate::planted!(ForfeitIgnoresOverride) {
+            let units = Portion::Units(self.forfeited.of(self.policy.algorithm.size()));
+            return state.usage_mut().forfeit(&algorithm, self.until, units);
+        }
+        state.usage_mut().forfeit(&algorithm, self.until, self.forfeited);
     }
 
     /// Returns the forfeit as a number of units and as parts per million, at least one of which is 0.
@@ -61,8 +59,6 @@ impl PastGeneration {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PolicyHistory {
     pub(crate) id: PolicyId,
-    /// The current options, kept here so that a check need not search the catalog.
-    pub(crate) options: StateOptions,
     /// The current generation: the number of forfeits and of changes to the algorithm or its parameters.
     pub(crate) generation: u64,
     /// The number of keys whose state belongs to the current generation.
@@ -79,7 +75,7 @@ impl PolicyHistory {
     /// Creates the history of a policy that is installed at `position`.
     pub(crate) fn new(id: PolicyId, position: Position) -> Self {
         let (past, default) = (VecDeque::new(), DefaultState::NEW);
-        PolicyHistory { id, options: None, generation: 0, keys: 0, past, void_before: position, default }
+        PolicyHistory { id, generation: 0, keys: 0, past, void_before: position, default }
     }
 
     /// Returns whether any generation has keys.
@@ -93,7 +89,7 @@ impl PolicyHistory {
     }
 
     pub(crate) fn has_past_options(&self) -> bool {
-        self.past.iter().any(|past| past.options.is_some())
+        self.past.iter().any(|past| past.policy != past.policy.without_options())
     }
 
     /// Returns the past generations that a key of `generation` has missed, oldest first.
@@ -116,34 +112,27 @@ impl PolicyHistory {
         });
         let options = self.has_past_options().then(|| {
             let mut bytes = Vec::new();
-            self.past.iter().for_each(|past| put_optional(&mut bytes, past.options.as_deref(), put_options));
+            self.past.iter().for_each(|past| put_past_options(&mut bytes, &past.policy));
             Hash::of(Part::PastOptions).word(self.id.0.into()).bytes(&bytes).end()
         });
         forfeits.into_iter().chain(options)
     }
 
-    /// Replaces the policy `before` by `after` with these `options`, at `position` and time `t`. Returns whether any
-    /// key needs migrating.
-    pub(super) fn change(
-        &mut self,
-        before: &Policy,
-        after: &Policy,
-        options: StateOptions,
-        position: Position,
-        t: Stamp,
-    ) -> bool {
-        let old_options = self.options.clone();
-        let old = Rule::new(&before.algorithm, old_options.as_deref());
-        let new = Rule::new(&after.algorithm, options.as_deref());
-        let affects_keys = old != new && self.has_keys();
-        if old != new {
-            self.end_generation(before, t, NO_FORFEIT);
-            self.default = DefaultState::new(old.migrate(&new, self.default.at(t).clone(), t), &after.algorithm);
-            if !old.has_same_pace(&new) && !crate::planted!(OldPaceRefunded) {
-                self.void_before = position;
-            }
+    /// Replaces the policy `before` by `after`, at `position` and time `t`. Returns whether any key needs migrating.
+    pub(super) fn change(&mut self, before: &PolicyDef, after: &PolicyDef, position: Position, t: Stamp) -> bool {
+        let (old, new) = (&before.algorithm, &after.algorithm);
+        if old == new {
+            return false;
         }
-        self.options = options;
+        let affects_keys = self.has_keys();
+        self.end_generation(before, t, NO_FORFEIT);
+        self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
+        if crate::planted!(RefundSurvivesRateChange) {
+            return affects_keys;
+        }
+        if !old.has_same_pace(new) {
+            self.void_before = position;
+        }
         affects_keys
     }
 
@@ -153,12 +142,12 @@ impl PolicyHistory {
     }
 
     /// Ends the current generation, that of `policy`, at `t`.
-    pub(super) fn end_generation(&mut self, policy: &Policy, t: Stamp, forfeited: Portion) {
+    pub(super) fn end_generation(&mut self, policy: &PolicyDef, t: Stamp, forfeited: Portion) {
         // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
         if self.has_keys() {
-            let policy = Policy { description: String::new(), ..policy.clone() };
-            let options = self.options.clone();
-            self.past.push_back(PastGeneration { policy, options, until: t, forfeited, keys: self.keys });
+            let (algorithm, block_for) = (policy.algorithm.clone(), policy.block_for);
+            let policy = PolicyDef { algorithm, block_for, description: String::new(), ..policy.without_options() };
+            self.past.push_back(PastGeneration { policy, until: t, forfeited, keys: self.keys });
         }
         self.generation += 1;
         self.keys = 0;

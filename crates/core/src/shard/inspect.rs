@@ -6,18 +6,22 @@ use super::Shard;
 use crate::caps;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::policy::{Algorithm, Override};
+use crate::policy::{AlgorithmDef, Override};
 use crate::table::Key;
 use crate::units::{Micros, Stamp};
 
 /// The status of one key under one policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(deprecated)]
 pub struct KeyStatus {
     /// The policy.
     pub policy: PolicyId,
     /// The key's effective numbers: the policy's, changed by the override.
-    pub algorithm: Algorithm,
+    pub effective: AlgorithmDef,
+    #[doc(hidden)]
+    #[deprecated(note = "use `effective`")]
+    pub algorithm: crate::policy::Algorithm,
     /// Whether the key has usage that still counts, or is blocked.
     pub has_state: bool,
     /// The maximum number of unit-cost requests that the key could be granted at once if it were idle.
@@ -92,15 +96,17 @@ impl Shard {
     /// `None` if the policy is not installed.
     pub fn key_status(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint) -> Option<KeyStatus> {
         let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
-        let (terms, state) = (self.terms(&resolved), self.stored_state(&resolved, t));
-        let status = terms.status(&state, t);
+        let (effective, state) = (self.effective(&resolved), self.stored_state(&resolved, t));
+        let (status, algorithm) = (effective.status(&state, t), effective.algorithm(&state));
+        #[allow(deprecated)]
         Some(KeyStatus {
             policy,
-            algorithm: terms.rule(&state).algorithm,
-            has_state: !state.is_recovered(&terms.policy.algorithm, t),
+            algorithm: (&algorithm).into(),
+            has_state: !state.is_recovered(&effective.policy.algorithm, t),
             limit: status.limit,
             remaining: status.remaining,
-            debt: terms.rule(&state).debt(state.usage(), t),
+            debt: state.usage().debt(&algorithm, t),
+            effective: algorithm,
             reset_after: status.reset_after,
             blocked_until: state.blocked_until(t),
             overridden: state.overridden().cloned(),
@@ -109,11 +115,11 @@ impl Shard {
     }
 
     fn forfeit_status(&self, at: usize, t: Stamp) -> Option<ForfeitStatus> {
-        let status = self.installed.rule(at).status(self.installed.default_state(at).at(t), t);
+        let status = self.installed.default_state(at).at(t).status(&self.installed.policy(at).algorithm, t);
         (status.remaining < status.limit).then(|| ForfeitStatus {
             units: status.limit - status.remaining,
             recovers_after: status.reset_after,
-            suspends_escrow: self.installed.escrow_units(at) > 0 && self.is_escrow_suspended(at, t),
+            suspends_escrow: self.installed.policy(at).escrow_units() > 0 && self.is_escrow_suspended(at, t),
         })
     }
 
@@ -122,13 +128,13 @@ impl Shard {
     pub fn permit_counts(&self, stamp: Stamp, receipt: Position, policy: PolicyId, key: Fingerprint) -> Option<bool> {
         let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
         let state = self.stored_state(&resolved, t);
-        self.terms(&resolved).rule(&state).permit_counts(state.usage(), t, receipt)
+        state.usage().permit_counts(&self.effective(&resolved).algorithm(&state), t, receipt)
     }
 
     /// Returns the [status](Self::key_status) of one key under each policy for which it has state or an override.
     /// `fingerprint` gives the key's fingerprint under a policy.
     pub fn explain(&self, stamp: Stamp, fingerprint: impl Fn(PolicyId) -> Fingerprint) -> Vec<KeyStatus> {
-        let policies = self.policies().policies.iter();
+        let policies = self.policy_defs().iter();
         let statuses = policies.filter_map(|policy| self.key_status(stamp, policy.id, fingerprint(policy.id)));
         statuses.filter(|status| status.has_state || status.overridden.is_some()).collect()
     }

@@ -14,15 +14,16 @@
 //!   mode, description or other option affects no state.
 
 use std::borrow::Cow;
+use std::collections::VecDeque;
 use std::sync;
 
 use super::default_state::DefaultState;
-use super::history::{PastGeneration, PolicyHistory, StateOptions, state_options};
+use super::history::{PastGeneration, PolicyHistory};
 use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
-use crate::limit::{Rule, State};
-use crate::policy::{Algorithm, Mode, Override, Policy, PolicyCatalog, PolicyOptions, PolicySet, Portion};
+use crate::limit::State;
+use crate::policy::{AlgorithmDef, Mode, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
 
 /// The maximum number of generations of one policy that can have keys. A key stores only 8 bits of its generation.
@@ -34,8 +35,8 @@ pub(crate) const MAX_PAST_GENERATIONS: usize = 16 * caps::POLICIES;
 /// The installed policy set, with the generation history of each policy.
 #[derive(Clone, Debug)]
 pub(crate) struct InstalledPolicies {
-    catalog: PolicyCatalog,
-    /// One entry for each of `catalog.policies`, in the same order.
+    policies: PolicyDefs,
+    /// One entry for each of `policies`, in the same order.
     histories: Vec<PolicyHistory>,
     /// The highest policy ID ever installed.
     highest: PolicyId,
@@ -43,46 +44,29 @@ pub(crate) struct InstalledPolicies {
 
 impl InstalledPolicies {
     pub(crate) fn new() -> Self {
-        InstalledPolicies { catalog: PolicyCatalog::default(), histories: Vec::new(), highest: PolicyId(0) }
+        InstalledPolicies { policies: PolicyDefs::default(), histories: Vec::new(), highest: PolicyId(0) }
     }
 
     /// Rebuilds the installed policies from a snapshot. Returns `None` if the parts are inconsistent.
-    pub(crate) fn restored(set: PolicySet, histories: Vec<PolicyHistory>, highest: PolicyId) -> Option<Self> {
-        let catalog = PolicyCatalog::from(set);
-        let set = catalog.set();
-        let fits = is_valid(&catalog)
-            && set.policies.len() == histories.len()
-            && set
-                .policies
-                .iter()
-                .zip(&histories)
-                .all(|(policy, history)| policy.id == history.id && history.id <= highest)
+    pub(crate) fn restored(policies: PolicyDefs, histories: Vec<PolicyHistory>, highest: PolicyId) -> Option<Self> {
+        let fits = policies.is_installable()
+            && policies.iter().map(|policy| policy.id).eq(histories.iter().map(|history| history.id))
+            && histories.iter().all(|history| history.id <= highest)
             && histories
                 .iter()
                 .all(|history| history.past.len() < MAX_GENERATIONS && history.past.len() as u64 <= history.generation)
             && histories.iter().flat_map(|history| &history.past).all(PastGeneration::is_valid);
-        fits.then_some(InstalledPolicies { catalog, histories, highest })
+        fits.then_some(InstalledPolicies { policies, histories, highest })
     }
 
-    /// Adds the options from a snapshot. Returns `false` if they do not fit the policies.
-    pub(crate) fn restore_options(&mut self, options: Vec<(PolicyId, PolicyOptions)>) -> bool {
-        let count = options.len();
-        self.catalog = PolicyCatalog::new(self.set().clone(), options);
-        for history in &mut self.histories {
-            history.options = state_options(self.catalog.options(history.id));
-        }
-        self.catalog.all_options().len() == count && is_valid(&self.catalog)
+    /// Replaces the policies by the same ones with their options from a snapshot. Returns `false` if those do not fit.
+    pub(crate) fn restore_options(&mut self, policies: Option<PolicyDefs>) -> bool {
+        policies.filter(PolicyDefs::is_installable).map(|policies| self.policies = policies).is_some()
     }
 
-    /// Adds the options of each of a policy's past generations from a snapshot. Returns `false` if they do not fit.
-    pub(crate) fn restore_past_options(&mut self, id: PolicyId, options: Vec<StateOptions>) -> bool {
-        let Some(at) = self.find(id) else { return false };
-        let past = &mut self.histories[at].past;
-        past.len() == options.len()
-            && past.iter_mut().zip(options).all(|(past, options)| {
-                past.options = options;
-                past.options.as_ref().is_none_or(|options| options.is_valid_for(&past.policy.algorithm))
-            })
+    /// Returns the past generations of a policy, so that a snapshot can add their options.
+    pub(crate) fn past_mut(&mut self, id: PolicyId) -> Option<&mut VecDeque<PastGeneration>> {
+        self.find(id).map(|at| &mut self.histories[at].past)
     }
 
     /// Adds a policy's default state, and the units forfeited at the end of each past generation, from a snapshot taken
@@ -95,9 +79,9 @@ impl InstalledPolicies {
         t: Stamp,
     ) -> bool {
         let Some(at) = self.find(id) else { return false };
-        let (algorithm, default) = (self.policy(at).algorithm, default.unwrap_or(State::NEW));
+        let (algorithm, default) = (self.policy(at).algorithm.clone(), default.unwrap_or(State::NEW));
         let is_possible = default.is_possible(&algorithm, t)
-            && !matches!(default, State::HeldBucket(_) | State::Permits(_) | State::Annotated(_));
+            && !matches!(default, State::HeldBucket(_) | State::Permits(_) | State::WithMetadata(_));
         let history = &mut self.histories[at];
         history.default = DefaultState::new(default, &algorithm);
         history.past.iter_mut().zip(forfeited).for_each(|(past, units)| past.forfeited = Portion::Units(*units));
@@ -116,12 +100,9 @@ impl InstalledPolicies {
         past.len() == fractions.len()
     }
 
-    pub(crate) fn catalog(&self) -> &PolicyCatalog {
-        &self.catalog
-    }
-
-    pub(crate) fn set(&self) -> &sync::Arc<PolicySet> {
-        self.catalog.set()
+    #[inline]
+    pub(crate) fn policies(&self) -> &PolicyDefs {
+        &self.policies
     }
 
     pub(crate) fn histories(&self) -> &[PolicyHistory] {
@@ -138,24 +119,8 @@ impl InstalledPolicies {
         }
     }
 
-    pub(crate) fn policy(&self, at: usize) -> &Policy {
-        &self.catalog.policies[at]
-    }
-
-    /// Returns the policy's options, or `None` if it has no calendar, permits or `block_for`.
-    #[inline]
-    pub(crate) fn options(&self, at: usize) -> Option<&PolicyOptions> {
-        self.histories[at].options.as_deref()
-    }
-
-    pub(crate) fn rule(&self, at: usize) -> Rule<'_> {
-        Rule::new(&self.policy(at).algorithm, self.options(at))
-    }
-
-    /// Returns the escrow of a key without an override in units, or 0 if the policy has none.
-    pub(crate) fn escrow_units(&self, at: usize) -> u64 {
-        let policy = self.policy(at);
-        self.catalog.options(policy.id).escrow_units(&policy.algorithm)
+    pub(crate) fn policy(&self, at: usize) -> &PolicyDef {
+        &self.policies.as_slice()[at]
     }
 
     /// Returns the state of the policy's keys that are not in the table.
@@ -180,7 +145,7 @@ impl InstalledPolicies {
     }
 
     /// Returns the policy's algorithm as of `generation`, or `None` if that generation is not kept.
-    pub(crate) fn algorithm(&self, at: usize, generation: u8) -> Option<&Algorithm> {
+    pub(crate) fn algorithm(&self, at: usize, generation: u8) -> Option<&AlgorithmDef> {
         let past = &self.histories[at].past;
         match self.generation(at).wrapping_sub(generation) {
             0 => Some(&self.policy(at).algorithm),
@@ -190,7 +155,7 @@ impl InstalledPolicies {
 
     /// Returns whether the policy has had its current algorithm ever since `generation`.
     pub(crate) fn keeps_algorithm_since(&self, at: usize, generation: u8) -> bool {
-        self.histories[at].since(generation).all(|past| past.rule().has_same_algorithm(&self.rule(at)))
+        self.histories[at].since(generation).all(|past| past.policy.algorithm.is_same_kind(&self.policy(at).algorithm))
     }
 
     /// Returns whether a charge to the key with `state` is void, because the key's algorithm, window or rate changed
@@ -211,7 +176,7 @@ impl InstalledPolicies {
         t: Stamp,
         position: Position,
     ) {
-        state.set_override(self.rule(at), value, t, position, self.histories[at].void_before);
+        state.set_override(&self.policy(at).algorithm, value, t, position, self.histories[at].void_before);
     }
 
     /// Returns a read-only view of `state` migrated to the current policy and to time `t`. Copies the state only if it
@@ -238,21 +203,15 @@ impl InstalledPolicies {
     /// Applies what a state has missed by `t`, in order: forfeits, policy changes, and the end of its override.
     fn catch_up(&self, at: usize, generation: u8, mut state: State, t: Stamp) -> State {
         let missed = self.histories[at].since(generation);
-        let successors = missed.clone().skip(1).map(PastGeneration::rule).chain([self.rule(at)]);
-        for (past, newer) in missed.zip(successors) {
-            state.end_override(past.rule(), past.until);
-            if crate::planted!(ForfeitIgnoresOverride) && !past.forfeited.is_zero() && !state.is_unlimited() {
-                let units = Portion::Units(past.forfeited.of(past.rule().size()));
-                state.rule(past.rule()).forfeit(state.usage_mut(), past.until, units);
-                state = state.change_policy(past.rule(), newer, past.until);
-                continue;
-            }
-            if !past.forfeited.is_zero() && !state.is_unlimited() {
-                state.rule(past.rule()).forfeit(state.usage_mut(), past.until, past.forfeited);
-            }
-            state = state.change_policy(past.rule(), newer, past.until);
+        let current = &self.policy(at).algorithm;
+        let successors = missed.clone().skip(1).map(|past| &past.policy.algorithm).chain([current]);
+        for (past, new) in missed.zip(successors) {
+            let old = &past.policy.algorithm;
+            state.end_override(old, past.until);
+            past.forfeit(&mut state);
+            state = state.change_policy(old, new, past.until);
         }
-        state.end_override(self.rule(at), t);
+        state.end_override(current, t);
         state
     }
 
@@ -304,9 +263,9 @@ impl InstalledPolicies {
 
     /// Returns whether all keys must be swept before `set` can be installed. That is the case if generations have run
     /// out, or if `set` reuses a deleted ID (which the control group never does).
-    pub(crate) fn needs_sweep(&self, set: &PolicySet) -> bool {
-        let reuses_deleted_id = |policy: &Policy| policy.id <= self.highest && self.find(policy.id).is_none();
-        self.is_out_of_generations() || set.policies.iter().any(reuses_deleted_id)
+    pub(crate) fn needs_sweep(&self, set: &PolicyDefs) -> bool {
+        let reuses_deleted_id = |policy: &PolicyDef| policy.id <= self.highest && self.find(policy.id).is_none();
+        self.is_out_of_generations() || set.iter().any(reuses_deleted_id)
     }
 
     /// Returns whether one policy, or all together, have too many past generations to add another.
@@ -322,20 +281,19 @@ impl InstalledPolicies {
 
     /// Installs `set` at log position `position` and time `t`. Returns whether any existing key needs migrating or
     /// dropping.
-    pub(crate) fn install(&mut self, set: PolicyCatalog, position: Position, t: Stamp) -> bool {
+    pub(crate) fn install(&mut self, set: PolicyDefs, position: Position, t: Stamp) -> bool {
         let mut affects_keys = false;
-        let mut histories = Vec::with_capacity(set.policies.len());
-        let mut old = std::mem::take(&mut self.histories).into_iter().zip(&self.catalog.policies).peekable();
-        for policy in &set.policies {
+        let mut histories = Vec::with_capacity(set.as_slice().len());
+        let mut old = std::mem::take(&mut self.histories).into_iter().zip(&self.policies).peekable();
+        for policy in &set {
             while let Some((history, _)) = old.next_if(|(history, _)| history.id < policy.id) {
                 affects_keys |= history.has_keys();
             }
             let kept = old.next_if(|(history, _)| history.id == policy.id);
-            let options = state_options(set.options(policy.id));
             histories.push(match kept {
-                None => PolicyHistory { options, ..PolicyHistory::new(policy.id, position) },
+                None => PolicyHistory::new(policy.id, position),
                 Some((mut history, before)) => {
-                    affects_keys |= history.change(before, policy, options, position, t);
+                    affects_keys |= history.change(before, policy, position, t);
                     history
                 }
             });
@@ -344,34 +302,36 @@ impl InstalledPolicies {
             affects_keys |= history.has_keys();
         }
         self.histories = histories;
-        self.highest = self.highest.max(set.policies.last().map_or(PolicyId(0), |policy| policy.id));
-        self.catalog = set;
+        self.highest = self.highest.max(set.iter().last().map_or(PolicyId(0), |policy| policy.id));
+        self.policies = set;
         affects_keys
     }
 
     /// Charges the escrow of each of `policies` to all of its keys at `t`. With `None`, charges every policy, and the
     /// same units to all of its keys. Returns whether any existing key needs migrating.
     pub(crate) fn forfeit(&mut self, t: Stamp, policies: Option<&[PolicyId]>) -> bool {
+        if crate::planted!(ForfeitChargesAllPolicies) && policies.is_some_and(|some| some.len() < self.histories.len())
+        {
+            let all: Vec<PolicyId> = self.policies.iter().map(|policy| policy.id).collect();
+            return self.forfeit(t, Some(&all));
+        }
         let mut affects_keys = false;
-        for at in 0..self.histories.len() {
-            let policy = &self.catalog.policies[at];
-            let escrow = match (policies, self.catalog.options(policy.id).escrow) {
-                (Some(_), Some(escrow)) if crate::planted!(ForfeitChargesAllPolicies) => escrow,
+        for (policy, history) in self.policies.iter().zip(&mut self.histories) {
+            let escrow = match (policies, policy.escrow) {
                 (Some(policies), Some(escrow)) if policies.binary_search(&policy.id).is_ok() => escrow,
                 (Some(_), _) => continue,
-                (None, _) => Portion::Units(self.escrow_units(at)),
+                (None, _) => Portion::Units(policy.escrow_units()),
             };
             if escrow.is_zero() || policy.mode == Mode::Disabled {
                 continue;
             }
-            let history = &mut self.histories[at];
             affects_keys |= history.has_keys();
             history.end_generation(policy, t, escrow);
             if crate::planted!(ForfeitSkipsNewKeys) {
                 continue;
             }
             let mut default = history.default.at(t).clone();
-            Rule::new(&policy.algorithm, history.options.as_deref()).forfeit(&mut default, t, escrow);
+            default.forfeit(&policy.algorithm, t, escrow);
             history.default = DefaultState::new(default, &policy.algorithm);
         }
         affects_keys
@@ -392,15 +352,6 @@ impl InstalledPolicies {
     }
 }
 
-/// Returns whether `set` can be installed: it is within the policy cap, its IDs ascend, and every policy is within the
-/// bounds of exact arithmetic and suits its options.
-pub(crate) fn is_valid(set: &PolicyCatalog) -> bool {
-    set.policies.len() <= caps::POLICIES
-        && set.policies.is_sorted_by(|a, b| a.id < b.id)
-        && set.policies.iter().all(|policy| policy.validate_up_to(caps::EXACT_UNITS).is_ok())
-        && set.policies.iter().all(|policy| set.options(policy.id).is_valid_for(&policy.algorithm))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -410,13 +361,13 @@ mod tests {
     #[test]
     fn past_generations_never_exceed_what_a_snapshot_can_hold() {
         let set = |version: u64| {
-            let algorithm = Algorithm::FixedWindow { limit: version, window: Micros(1_000) };
-            let policy = |id| Policy { id: PolicyId(id), ..Policy::new("p", algorithm) };
-            PolicySet { version: PolicyVersion(version), policies: (1..=caps::POLICIES as u32).map(policy).collect() }
+            let algorithm = AlgorithmDef::FixedWindow { limit: version, window: Micros(1_000) };
+            let policy = |id| PolicyDef::new("p", algorithm.clone()).with_id(PolicyId(id));
+            PolicyDefs::new(PolicyVersion(version), (1..=caps::POLICIES as u32).map(policy))
         };
         let (mut installed, mut version) = (InstalledPolicies::new(), 1);
         while !installed.needs_sweep(&set(version)) {
-            installed.install(set(version).into(), Position::default(), Stamp(1));
+            installed.install(set(version), Position::default(), Stamp(1));
             for at in 0..caps::POLICIES {
                 installed.count_key(at, installed.generation(at));
             }

@@ -1,13 +1,13 @@
 //! The complete state of one shard, and the application of commands to it.
 //!
-//! [`Shard::apply`] takes log entries in order and cannot fail: every replica reaches the same state for any entry, and
+//! [`Shard::apply_log_entry`] takes log entries in order and cannot fail: every replica reaches the same state for any entry, and
 //! an invalid command is answered with a [`Refusal`](crate::Refusal). Time comes from the entry's stamp, never from a
 //! clock, and never goes backward.
 //!
 //! `apply` runs the commands of an entry, and `escrow` orders the entries with early grants and forfeits lost ones.
 //! `check` evaluates and charges checks, and `fast_path` does so for the common single-limit case. `undo` handles
 //! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
-//! `operations` executes the commands of version 3, `blocking` locks keys out, and `inspect` describes keys.
+//! `key_commands` adjusts and overrides keys, `blocking` locks keys out, and `inspect` describes keys.
 //! `idempotency` answers repeats, and `shares` divides the memory among policies and principals. `installed`, `resets`
 //! and `session` hold parts of the state, and `snapshot` saves and restores it.
 
@@ -24,8 +24,8 @@ mod history;
 pub(crate) mod idempotency;
 pub(crate) mod inspect;
 mod installed;
+mod key_commands;
 pub(crate) mod lookahead;
-mod operations;
 mod resets;
 mod resolved;
 mod session;
@@ -48,31 +48,32 @@ use self::shares::Refusals;
 use self::sweep::Sweep;
 use crate::answer::Decision;
 use crate::caps;
-use crate::codec::options::put_options_list;
-use crate::codec::state::{put_bounds, put_policy_set};
+use crate::codec::options::put_all_options;
+use crate::codec::policy::put_defs;
+use crate::codec::state::put_bounds;
 use crate::command::{Bounds, Check, FrameId};
 use crate::digest::{Digest, Hash, Part, Sum};
-use crate::entry::ShardVersion;
-use crate::ids::ShardId;
-use crate::policy::{PolicyCatalog, PolicySet};
+use crate::ids::{PolicyVersion, ShardId};
+use crate::policy::PolicyDefs;
 use crate::ring::HashRange;
 use crate::table::Table;
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// The complete state of one shard.
 ///
 /// ```
 /// use quorate_core::*;
 /// let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-/// let mut policy = Policy::new("per-user", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
-/// policy.id = PolicyId(1);
-/// let set = PolicySet { version: PolicyVersion(1), policies: vec![policy] };
+/// let policy = PolicyDef::new("per-user", AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
+/// let policies = PolicyDefs::new(PolicyVersion(1), [policy.with_id(PolicyId(1))]);
+/// let install = ShardCommand::ChangePolicies(PolicyChange::new(shard.policy_defs(), &policies));
 /// let limit = Limit { policy: PolicyId(1), key: Fingerprint { table: 7, ring: 7 }, cost: Cost::ONE };
-/// let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
-/// let commands = vec![(0, Command::Install(set)), (1, Command::Check(check.clone())), (2, Command::Check(check))];
-/// let batch = Batch { stamp: Stamp(5_000_000), groups: vec![CommandGroup { frame: None, commands }] };
+/// let check = ShardCommand::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() });
+/// let commands = CommandList::of([install, check.clone(), check]);
+/// let entry = ShardEntry::batch(shard.version(), Stamp(5_000_000), [commands]);
 ///
-/// let applied = shard.apply(Term(1), Index(1), &batch, true);
+/// let applied = shard.apply_log_entry(Term(1), Index(1), &entry, true).unwrap();
 /// let allowed = |at: usize| matches!(&applied.groups[0][at].answer, Answer::Decision(decision) if decision.allowed);
 /// assert!(allowed(1) && !allowed(2));
 /// assert_eq!(shard.keys(), 1);
@@ -197,14 +198,14 @@ impl Shard {
         self.sweeps_by_time = false;
     }
 
-    /// Returns the installed policy set.
-    pub fn policies(&self) -> &sync::Arc<PolicySet> {
-        self.installed.set()
+    /// Returns the installed policies.
+    pub fn policy_defs(&self) -> &PolicyDefs {
+        self.installed.policies()
     }
 
-    /// Returns the installed policies with their options.
-    pub fn catalog(&self) -> &PolicyCatalog {
-        self.installed.catalog()
+    #[inline]
+    fn policy_version(&self) -> PolicyVersion {
+        self.policy_defs().version()
     }
 
     /// Returns the shard's capacity bounds.
@@ -235,9 +236,9 @@ impl Shard {
         if self.version > ShardVersion::FIRST {
             sum.add(Hash::of(Part::Version).word(self.version.get().into()).end());
         }
-        if self.catalog().has_options() {
+        if self.policy_defs().has_options() {
             let mut bytes = Vec::new();
-            put_options_list(&mut bytes, self.catalog().all_options());
+            put_all_options(&mut bytes, self.policy_defs());
             sum.add(Hash::of(Part::Options).bytes(&bytes).end());
         }
         self.installed.histories().iter().flat_map(PolicyHistory::extra_hashes).for_each(|hash| sum.add(hash));
@@ -264,7 +265,7 @@ impl Shard {
         let config = self.config_hash.get_or_init(|| {
             let mut bytes = Vec::new();
             put_bounds(&mut bytes, &self.bounds);
-            put_policy_set(&mut bytes, self.policies());
+            put_defs(&mut bytes, self.policy_defs());
             Hash::of(Part::Head).bytes(&bytes)
         });
         let hash = config.word(self.stamp.0 as u64);
@@ -297,15 +298,17 @@ impl Shard {
         let resolved = self.resolve(check, stamp).ok()?;
         let decision = self.peek(&resolved, stamp, check.max_delay);
         let starts_block = |answer| self.block_started_by(&resolved, answer, stamp).is_some();
-        let is_final = !decision.allowed
-            && (check.peek || crate::planted!(BlockNotLogged) || !decision.limits.iter().any(starts_block));
+        if crate::planted!(BlockNotLogged) && !decision.allowed {
+            return Some(decision);
+        }
+        let is_final = !decision.allowed && (check.peek || !decision.limits.iter().any(starts_block));
         is_final.then_some(decision)
     }
 
     /// Returns a lower bound on the next logical time at which a key, session, or reset or idempotency record expires,
     /// or `None` if nothing will.
     ///
-    /// From then on, the leader of an idle shard should propose a [`Command::Tick`](crate::Command::Tick) periodically.
+    /// From then on, the leader of an idle shard should propose a [`Tick`](crate::ShardCommand::Tick) periodically.
     /// A tick every 100 ms frees all expired state within a minute.
     pub fn expires_at(&self) -> Option<Stamp> {
         let sessions = self.sessions.expires_at();

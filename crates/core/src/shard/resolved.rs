@@ -12,7 +12,7 @@ pub(super) struct ResolvedLimit {
     pub(super) policy_index: usize,
     pub(super) key: Key,
     pub(super) cost: Cost,
-    /// The limit that the caller brought.
+    /// The caller-supplied limit.
     pub(super) caller_limit: Option<u64>,
 }
 

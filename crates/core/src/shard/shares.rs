@@ -12,9 +12,9 @@ use std::sync::Arc;
 
 use super::Shard;
 use super::idempotency::Pool;
-use crate::entry::ShardVersion;
 use crate::ids::PolicyId;
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// The most that an owner may hold, as a multiple of the free space. It is part of how commands decide.
 const HELD_PER_FREE: u64 = 8;
@@ -119,7 +119,7 @@ impl Shard {
             }
         };
         for budget in [Budget::Keys, Budget::LogBytes] {
-            for (at, policy) in self.policies().policies.iter().enumerate() {
+            for (at, policy) in self.policy_defs().iter().enumerate() {
                 add(budget, Owner::Policy(policy.id), self.policy_share(budget, at));
             }
         }

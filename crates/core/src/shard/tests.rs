@@ -6,7 +6,7 @@ use crate::codec::answer::{DECODED_ANSWERS, RunWriter};
 use crate::command::{Batch, Charge, Command, CommandGroup, Limit};
 use crate::ids::{Index, PolicyId, PolicyVersion, Position, Sequence, SessionId, Term};
 use crate::key::Fingerprint;
-use crate::policy::{Algorithm, Policy};
+use crate::policy::{Algorithm, Policy, PolicySet};
 use crate::units::{Cost, Micros, Rate};
 
 #[test]

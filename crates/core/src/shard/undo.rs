@@ -16,7 +16,8 @@ use crate::codec::answer::invalid;
 use crate::command::Charge;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::limit::{self, Annotated, Reservation, Rule, State};
+use crate::limit::{Reservation, State, StateWithMetadata};
+use crate::policy::AlgorithmDef;
 use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
 
@@ -31,8 +32,8 @@ impl Shard {
             if !self.can_return_units(charge) {
                 continue;
             }
-            let changed = self.correct(charge, receipt, at, |rule, state, is_void| {
-                !is_void && rule.refund(state, t, receipt, at, charge)
+            let changed = self.correct(charge, receipt, at, |algorithm, state, is_void| {
+                !is_void && state.refund(algorithm, t, receipt, at, charge)
             });
             undone += u16::from(changed);
         }
@@ -65,9 +66,10 @@ impl Shard {
             if actual < charge.cost && !self.can_return_units(charge) {
                 continue;
             }
-            let changed = self.correct(charge, receipt, at, |rule, state, is_void| match is_void {
-                false => rule.settle(state, t, Reservation { receipt, at, expires }, charge, actual, position),
-                true => rule.charge_overrun(state, t, expires, charge.cost, actual, position),
+            let reservation = Reservation { receipt, at, expires, cost: charge.cost };
+            let changed = self.correct(charge, receipt, at, |algorithm, state, is_void| match is_void {
+                false => state.settle(algorithm, t, reservation, actual, position),
+                true => state.charge_overrun(algorithm, t, reservation, actual, position),
             });
             undone += u16::from(changed);
         }
@@ -89,7 +91,7 @@ impl Shard {
         let recovered_at = state.recovered_at(&self.installed.policy(at).algorithm);
         let mut until = recovered_at;
         *state.usage_mut() = State::NEW;
-        if let State::Annotated(annotated) = &mut state {
+        if let State::WithMetadata(annotated) = &mut state {
             until = until.max(std::mem::take(&mut annotated.refundable_until));
             annotated.blocked_until = Stamp(0);
         }
@@ -104,7 +106,7 @@ impl Shard {
     /// Returns whether a reset fits in the table. Its record normally takes the place of the key. But the key must be
     /// stored too if it keeps an annotation, or until the policy's default has recovered from a forfeit.
     fn has_capacity_for_reset(&mut self, at: usize, key: Key) -> bool {
-        let stays = |annotated: &Annotated| annotated.overridden.is_some() || annotated.void.is_some();
+        let stays = |annotated: &StateWithMetadata| annotated.overridden.is_some() || annotated.void.is_some();
         let keeps_annotation = self.table.get(key).is_some_and(|entry| entry.state.annotations().is_some_and(stays));
         if !keeps_annotation && self.installed.droppable_at(at, &State::NEW, true) <= self.stamp {
             return true;
@@ -141,27 +143,27 @@ impl Shard {
         Some(ResolvedLimit::new(self.installed.find(charge.policy)?, Key::of(charge), charge.cost))
     }
 
-    /// Applies `correction` to the usage that `charge` was made to at `charged_at`, passing it the key's rule and
+    /// Applies `correction` to the usage that `charge` was made to at `charged_at`, passing it the key's algorithm and
     /// whether the charge is void. Returns whether the state changed.
     fn correct(
         &mut self,
         charge: &Charge,
         receipt: Position,
         charged_at: Stamp,
-        correction: impl FnOnce(Rule<'_>, &mut State, bool) -> bool,
+        correction: impl FnOnce(&AlgorithmDef, &mut State, bool) -> bool,
     ) -> bool {
         let Some(resolved) = self.charged_limit(charge) else { return false };
         let ResolvedLimit { policy_index: at, key, .. } = resolved;
         let Loaded { mut state, origin } = self.load(&resolved);
         let is_void = self.installed.is_void(at, &state, receipt, charged_at) || self.resets.is_void(key, receipt);
-        let rule = self.terms(&resolved).rule(&state);
+        let algorithm = self.effective(&resolved).algorithm(&state);
         let usage = state.usage_mut();
         if *usage == State::NEW {
             // A correction reports a change if the state's kind changes, so give it the algorithm's kind first.
-            *usage = State::new(&rule.algorithm);
+            *usage = State::new(&algorithm);
         }
-        let is_void = is_void && !limit::is_held(usage, self.stamp, receipt);
-        let changed = correction(rule, usage, is_void);
+        let is_void = is_void && !usage.is_held(self.stamp, receipt);
+        let changed = correction(&algorithm, usage, is_void);
         if changed {
             self.store(&resolved, state, origin);
         } else {

@@ -19,7 +19,7 @@ use std::sync::Arc;
 pub(crate) use self::key::Key;
 use self::pages::{Pages, Slot};
 use self::slot::Packed;
-use crate::command::{Command, CommandGroup};
+use crate::command::{CommandList, ShardCommand};
 use crate::digest::Sum;
 use crate::ids::PolicyId;
 use crate::limit::State;
@@ -144,9 +144,9 @@ impl Table {
     }
 
     /// Prefetches the slots that the groups' checks will look up, so that their cache misses overlap. Changes nothing.
-    pub(crate) fn prefetch<'a>(&self, groups: impl Iterator<Item = &'a CommandGroup>) {
+    pub(crate) fn prefetch<'a>(&self, groups: impl Iterator<Item = &'a CommandList>) {
         let checks = groups.flat_map(|group| &group.commands).filter_map(|(_, command)| match command {
-            Command::Check(check) => Some(&check.limits),
+            ShardCommand::Check(check) => Some(&check.limits),
             _ => None,
         });
         self.slots.prefetch(checks.flatten().map(|limit| Key { fingerprint: limit.key, policy: limit.policy }));

@@ -19,7 +19,7 @@ use super::pages::Slot;
 use crate::digest::{Hash, Part, hash_slot};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::limit::{Annotated, HeldBucket, State};
+use crate::limit::{HeldBucket, State, StateWithMetadata};
 use crate::units::Stamp;
 
 /// The width of the `number` field, which takes the low bits of `head`.
@@ -134,7 +134,7 @@ fn words(state: &State) -> (u64, u64, (u64, u64)) {
         State::Permits(permits) => {
             (PERMITS_OR_ANNOTATED, 896 + 128 * permits.len() as u64, (permits.digest() as u64, 0))
         }
-        State::Annotated(annotated) => {
+        State::WithMetadata(annotated) => {
             let (bytes, digest) = annotated_size_and_digest(annotated);
             (PERMITS_OR_ANNOTATED, bytes, (digest, annotated.due.0 as u64))
         }
@@ -146,8 +146,8 @@ fn halves(wide: u128) -> (u64, u64) {
 }
 
 #[inline(never)]
-fn annotated_size_and_digest(annotated: &Annotated) -> (u64, u64) {
-    let Annotated { usage, overridden, blocked_until, void, refundable_until, due: _ } = annotated;
+fn annotated_size_and_digest(annotated: &StateWithMetadata) -> (u64, u64) {
+    let StateWithMetadata { usage, overridden, blocked_until, void, refundable_until, due: _ } = annotated;
     let (kind, number, (low, high)) = words(usage);
     let (override_low, override_high) = halves(overridden.as_ref().map_or(0, |overridden| overridden.hash));
     let void = void.map_or([u64::MAX; 4], |void| {

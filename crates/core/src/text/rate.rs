@@ -54,7 +54,7 @@ const CONNECTORS: [&str; 10] = ["/", "-per-", "per-", "per", "every", "each", "w
 
 impl Rate {
     /// Parses a rate such as `100/s`, `5 per 10 seconds`, `100 requests per minute`, `6000r/m`, `10 rps` or `0.5/s`.
-    /// [`Policy::validate`](crate::Policy::validate) enforces the maximum of 10^12 units and the bounds of the period.
+    /// [`PolicyDef::validate`](crate::PolicyDef::validate) enforces the maximum of 10^12 units and the bounds of the period.
     ///
     /// # Errors
     /// Fails if the rate is zero, or if [`Micros::parse`] rejects its period.

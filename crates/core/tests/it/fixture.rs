@@ -80,11 +80,15 @@ impl Fixture {
     }
 
     pub(crate) fn apply(&mut self, entry: LogEntry) -> Vec<CommandResult> {
+        self.apply_log_entry(&(&entry).into())
+    }
+
+    pub(crate) fn apply_log_entry(&mut self, entry: &ShardEntry) -> Vec<CommandResult> {
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
-        assert_eq!(LogEntry::decode(&bytes).as_ref(), Ok(&entry));
+        assert_eq!(ShardEntry::decode(&bytes).as_ref(), Ok(entry));
         self.index += 1;
-        let results = self.shard.apply_entry(Term(1), Index(self.index), &entry, true).unwrap().groups.concat();
+        let results = self.shard.apply_log_entry(Term(1), Index(self.index), entry, true).unwrap().groups.concat();
         let restored = Shard::restore(&mut snapshot(&self.shard).as_slice()).unwrap();
         assert_eq!((restored.digest(), restored.usage()), (self.shard.digest(), self.shard.usage()));
         assert_eq!(restored.idempotency_usage(), self.shard.idempotency_usage());

@@ -17,39 +17,39 @@ fn with_budget(session_bytes: u64) -> Fixture {
     fixture
 }
 
-fn send(fixture: &mut Fixture, operation: Operation) -> CommandResult {
-    let step = Step::new(Stamp(fixture.now), group([]), false).with_operations(vec![(0, operation)]);
-    fixture.apply(LogEntry::Steps { steps: vec![step] }).remove(0)
+fn send(fixture: &mut Fixture, command: ShardCommand) -> CommandResult {
+    let entry = ShardEntry::batch(ShardVersion::NEWEST, Stamp(fixture.now), [CommandList::of([command])]);
+    fixture.apply_log_entry(&entry).remove(0)
 }
 
 /// Returns a check without an idempotency key that can be refunded for a minute.
-fn refundable(owner: &str, cost: u64) -> Operation {
+fn refundable(owner: &str, cost: u64) -> ShardCommand {
     let mut options = RecordOptions::new(owner);
     (options.transient, options.reserve) = (true, Some(Micros(MINUTE)));
     let key = IdempotencyKey::new([0; 16], [0; 16], Retention::Key);
-    key.wrap(Item::Command(&Command::Check(check(1, cost)))).unwrap().with_record_options(options)
+    ShardCommand::Check(check(1, cost)).once(key).unwrap().with_record_options(options)
 }
 
 /// Returns the refund of the grant `of`, under the ID `number`.
-fn refund(of: Receipt, cost: u64, number: u64, content: u8) -> Operation {
-    let refund = Command::Refund { receipt: of.position(), at: of.stamp, charges: [charge(1, cost)].into() };
+fn refund(of: Receipt, cost: u64, number: u64, content: u8) -> ShardCommand {
+    let refund = ShardCommand::Refund { receipt: of.position(), at: of.stamp, charges: [charge(1, cost)].into() };
     let mut options = RecordOptions::new("a");
     options.follow(&of);
     let key = IdempotencyKey::new(id(number), [content; 16], Retention::Handle(Stamp(of.stamp.0 + MINUTE)));
-    key.wrap(Item::Command(&refund)).unwrap().with_record_options(options)
+    refund.once(key).unwrap().with_record_options(options)
 }
 
 #[test]
 fn grant_is_refused_uncharged_unless_its_refund_has_space() {
     let mut fixture = with_budget(18 * RECORD);
     let receipts: Vec<Receipt> = (0..16).map(|_| send(&mut fixture, refundable("a", 2)).receipt).collect();
-    assert_eq!(fixture.operate(refundable("a", 2)), invalid(reasons::HANDLES_FULL));
+    assert_eq!(send(&mut fixture, refundable("a", 2)).answer, invalid(reasons::HANDLES_FULL));
     assert_eq!(fixture.numbers(1), (1_000, 968));
-    assert!(decision(fixture.operate(refundable("b", 1))).allowed, "another principal has its own share");
+    assert!(decision(send(&mut fixture, refundable("b", 1)).answer).allowed, "another principal has its own share");
 
     fixture.run(Command::Bounds(Bounds { session_bytes: 0, ..Bounds::default() }));
     for (number, receipt) in (1..).zip(receipts) {
-        assert_eq!(fixture.operate(refund(receipt, 2, number, 0)), Answer::Undone(1));
+        assert_eq!(send(&mut fixture, refund(receipt, 2, number, 0)).answer, Answer::Undone(1));
     }
     let usage = fixture.shard.idempotency_usage();
     assert_eq!((fixture.numbers(1), usage.keys, usage.handle_bytes), ((1_000, 999), 0, 17 * RECORD));
@@ -65,7 +65,7 @@ fn grant_is_refused_uncharged_unless_its_refund_has_space() {
 #[test]
 fn denial_reserves_nothing() {
     let mut fixture = with_budget(1 << 20);
-    assert!(!decision(fixture.operate(refundable("a", 1_001))).allowed);
+    assert!(!decision(send(&mut fixture, refundable("a", 1_001)).answer).allowed);
     assert_eq!(fixture.shard.idempotency_usage(), IdempotencyUsage::default());
 }
 
@@ -75,7 +75,7 @@ fn grant_is_corrected_once_whatever_id_the_correction_has() {
     let [grant, _] = [5, 7].map(|cost| send(&mut fixture, refundable("a", cost)).receipt);
     let first = send(&mut fixture, refund(grant, 5, 1, 0));
     assert_eq!(send(&mut fixture, refund(grant, 5, 2, 0)), first);
-    assert_eq!(fixture.operate(refund(grant, 5, 3, 1)), invalid(reasons::HANDLE_SPENT));
+    assert_eq!(send(&mut fixture, refund(grant, 5, 3, 1)).answer, invalid(reasons::HANDLE_SPENT));
     assert_eq!(fixture.numbers(1), (1_000, 993));
 }
 
@@ -85,15 +85,15 @@ fn grant_from_before_the_upgrade_is_corrected_once_and_may_use_all_free_space() 
     let [grant, other] = [5, 7].map(|cost| fixture.take(1, cost));
     let first = send(&mut fixture, refund(grant, 5, 1, 0));
     assert_eq!((send(&mut fixture, refund(grant, 5, 1, 0)), fixture.numbers(1)), (first, (1_000, 993)));
-    assert_eq!(fixture.operate(refund(other, 7, 2, 0)), invalid(reasons::HANDLES_FULL));
+    assert_eq!(send(&mut fixture, refund(other, 7, 2, 0)).answer, invalid(reasons::HANDLES_FULL));
 }
 
 #[test]
 fn principal_stops_at_its_share_of_idempotency_keys() {
     let mut fixture = with_budget(9_000);
     let mut claim = |owner, number| {
-        let claim = IdempotencyKey::new(id(number), [0; 16], Retention::Key).claim();
-        fixture.operate(claim.with_record_options(RecordOptions::new(owner)))
+        let claim = ShardCommand::claim(IdempotencyKey::new(id(number), [0; 16], Retention::Key));
+        send(&mut fixture, claim.with_record_options(RecordOptions::new(owner))).answer
     };
     let claimed = (1..100).take_while(|number| claim("a", *number) == Answer::Done).count();
     assert_eq!(

@@ -17,8 +17,8 @@ fn crash(fixture: &mut Fixture) {
 }
 
 fn is_early(fixture: &Fixture, check: Check) -> bool {
-    let foresight = Lookahead::default().step(&fixture.shard, 1, Stamp(1), &mut group([Command::Check(check)]), true);
-    matches!(foresight, Foresight::Early { .. })
+    let decision = Lookahead::default().step(&fixture.shard, 1, Stamp(1), &mut group([Command::Check(check)]), true);
+    matches!(decision, EarlyDecision::Early { .. })
 }
 
 #[test]

@@ -96,9 +96,9 @@ fn only_the_denial_that_starts_a_block_needs_the_log() {
         let from_state = fixture.shard.deny_from_state(Stamp(0), None, &check(1, 1), 0).is_some();
         fixture.apply(LogEntry::OpenEscrow { stamp: Stamp(0) });
         let group = &mut group([Command::Check(check(1, 1))]);
-        let foresight = Lookahead::default().step(&fixture.shard, 1, Stamp(0), group, true);
+        let decision = Lookahead::default().step(&fixture.shard, 1, Stamp(0), group, true);
         fixture.apply(LogEntry::CloseEscrow { sequence: 1 });
-        [from_state, matches!(foresight, Foresight::Early { .. })]
+        [from_state, matches!(decision, EarlyDecision::Early { .. })]
     };
     assert_eq!(is_unlogged(&mut fixture), [false; 2]);
     fixture.check(1, 1);

@@ -112,7 +112,7 @@ fn flood_of_one_policy_does_not_stop_early_grants_of_another() {
     fixture.apply(LogEntry::OpenEscrow { stamp: Stamp(0) });
     let is_early = |policy| {
         let mut group = group([Command::Check(check_under(policy, 500, 1))]);
-        matches!(Lookahead::default().step(&fixture.shard, 1, Stamp(1), &mut group, true), Foresight::Early { .. })
+        matches!(Lookahead::default().step(&fixture.shard, 1, Stamp(1), &mut group, true), EarlyDecision::Early { .. })
     };
     assert_eq!([POLICY, SECOND_POLICY, THIRD_POLICY].map(is_early), [false, true, false]);
 }

@@ -6,7 +6,7 @@
 use std::collections::HashSet;
 use std::sync::atomic::Ordering;
 
-use quorate_client::admin::{Admin, ApplySpecs};
+use quorate_client::admin::Admin;
 use quorate_client::{Error, ErrorKind};
 use tokio::time::{Instant, sleep};
 
@@ -57,14 +57,14 @@ impl Rls {
         if self.0.client.topology().shards.is_empty() {
             return None;
         }
-        let set = self.0.client.policies();
-        let present: HashSet<&str> = set.policies.iter().map(|policy| &*policy.name).collect();
-        let is_window = |name: &&str| Window::specs().iter().any(|spec| spec.name == *name);
+        let set = self.0.client.policy_defs();
+        let present: HashSet<&str> = set.iter().map(|policy| &*policy.name).collect();
+        let is_window = |name: &&str| Window::policies().iter().any(|policy| policy.name == *name);
         let (windows, unknown): (Vec<&str>, Vec<&str>) =
             config.policies().into_iter().filter(|name| !present.contains(name)).partition(is_window);
         self.0.has_windows.fetch_or(windows.is_empty(), Ordering::Relaxed);
         // A descriptor's own limit can have any unit, so all windows are wanted.
-        let lacks_windows = Window::specs().iter().any(|spec| !present.contains(&*spec.name));
+        let lacks_windows = Window::policies().iter().any(|policy| !present.contains(&*policy.name));
         Some(Survey { lacks_windows, unknown: unknown.into_iter().map(str::to_owned).collect() })
     }
 }
@@ -84,17 +84,15 @@ struct Warned {
 }
 
 async fn create_missing(admin: &Admin) -> Result<(), Error> {
-    let catalog = admin.policy_catalog().await?;
-    let missing = Window::specs().iter().filter(|spec| catalog.policies.iter().all(|policy| policy.name != spec.name));
-    let mut apply = ApplySpecs::new(missing.cloned().collect());
-    if apply.policies.is_empty() {
+    let (policies, current) = (admin.policies(), admin.policies().list().await?);
+    let missing: Vec<_> = Window::policies().iter().filter(|policy| current.named(&policy.name).is_none()).collect();
+    if missing.is_empty() {
         return Ok(());
     }
-    apply.expected_version = Some(catalog.version);
-    match admin.policy_apply_specs(apply).await {
+    match policies.apply(missing).expect_version(current.version()).await {
         Ok(applied) => tracing::info!(version = %applied.version, "created the policies envoy/*"),
         // Another gateway or an operator was faster. The next survey shows what is still missing.
-        Err(error) if error.kind() == ErrorKind::Conflict && admin.policy_list().await?.version != catalog.version => {}
+        Err(error) if error.kind() == ErrorKind::Conflict && policies.list().await?.version() != current.version() => {}
         Err(error) => return Err(error),
     }
     Ok(())

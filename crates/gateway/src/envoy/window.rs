@@ -4,15 +4,15 @@
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use quorate_core::{PolicySpec, Stamp};
+use quorate_core::{PolicyDef, Stamp};
 
 use super::proto::Unit;
 
 /// The policy file with the policies that the rate limit service counts in.
 pub const POLICIES: &str = include_str!("policies.toml");
 
-static SPECS: LazyLock<Vec<PolicySpec>> = LazyLock::new(|| {
-    quorate_core::policy::file::parse_specs(POLICIES, "policies.toml").expect("the built-in policies are valid")
+static DEFS: LazyLock<Vec<PolicyDef>> = LazyLock::new(|| {
+    quorate_core::policy::file::parse_file(POLICIES, "policies.toml").expect("the built-in policies are valid").defs
 });
 
 /// A fixed window. The variants are in the order of [`POLICIES`].
@@ -57,17 +57,17 @@ impl Window {
     }
 
     /// Returns the policies of all windows.
-    pub(super) fn specs() -> &'static [PolicySpec] {
-        &SPECS
+    pub(super) fn policies() -> &'static [PolicyDef] {
+        &DEFS
     }
 
     pub(super) fn policy(self) -> &'static str {
-        &SPECS[self as usize].name
+        &DEFS[self as usize].name
     }
 
     /// Returns the time from `now` to the end of the window that contains it.
     pub(super) fn rest(self, now: Stamp) -> Duration {
-        let end = SPECS[self as usize].next_reset(now).unwrap_or(now);
+        let end = DEFS[self as usize].algorithm.next_reset(now).unwrap_or(now);
         Duration::from_micros(end.0.abs_diff(now.0))
     }
 }

@@ -91,7 +91,7 @@ impl ForwardAuth {
                 continue;
             }
             let mut unknown: BTreeSet<_> = rules.load().policies().map(str::to_owned).collect();
-            self.client.policies().policies.iter().for_each(|policy| _ = unknown.remove(&policy.name));
+            self.client.policy_defs().iter().for_each(|policy| _ = unknown.remove(&policy.name));
             for policy in unknown.difference(&reported) {
                 tracing::warn!(policy, "a rule names a policy that the cluster does not have, so its requests get 500");
             }
@@ -151,7 +151,7 @@ impl ForwardAuth {
 
     /// Returns false if the policy is in shadow mode or disabled, and so must not reject any request.
     fn is_enforced(&self, name: &str) -> bool {
-        !self.client.policies().policies.iter().any(|policy| policy.name == name && policy.mode != Mode::Enforce)
+        !self.client.policy_defs().iter().any(|policy| policy.name == name && policy.mode != Mode::Enforce)
     }
 
     fn refuse(&self, refusal: &Refusal) -> Response<Bytes> {

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_backup::{BackupError, Group, Head, ReadPosition, Reader};
-use quorate_core::{GroupId, PolicyCatalog, PolicyVersion, ShardId, ShardVersion, Stamp};
+use quorate_core::{GroupId, PolicyDefs, PolicyVersion, ShardId, ShardVersion, Stamp};
 
 use crate::control::state::{LayoutError, check_ring};
 use crate::control::{COMMANDS_VERSION, ControlRefusal, ControlState, PutPolicies};
@@ -64,7 +64,7 @@ impl Contents {
         let mut head: Option<Head> = None;
         let mut control: Option<(Group, ControlState)> = None;
         let mut groups: BTreeMap<GroupId, GroupLocation> = BTreeMap::new();
-        let mut installed: BTreeMap<PolicyVersion, PolicyCatalog> = BTreeMap::new();
+        let mut installed: BTreeMap<PolicyVersion, PolicyDefs> = BTreeMap::new();
         for path in paths {
             let describe = |problem: &dyn fmt::Display| format!("{}: {problem}", path.display());
             let file = Arc::new(File::open(path).map_err(|error| describe(&error))?);
@@ -100,7 +100,7 @@ impl Contents {
                     }
                     (arc, version) = (Some(shard.arc()), Some(shard.version()));
                     has_spent_handles = shard.idempotency_usage().handles > 0;
-                    installed.entry(shard.policies().version).or_insert_with(|| shard.catalog().clone());
+                    installed.entry(shard.policy_defs().version()).or_insert_with(|| shard.policy_defs().clone());
                 }
                 if groups.get(&group.id).is_none_or(|known| is_more_recent(&group, &known.group)) {
                     let file = Arc::clone(&file);
@@ -164,12 +164,12 @@ impl Contents {
 ///
 /// A shard's policies are always committed. A salvaged control group may end before them, or with an uncommitted change
 /// that has the same version. The shard's set must win, because a shard ignores a set whose version it already has.
-fn adopt_policies(control: &mut ControlState, policies: &PolicyCatalog) {
-    let ids = policies.policies.iter().map(|policy| policy.id);
+fn adopt_policies(control: &mut ControlState, policies: &PolicyDefs) {
+    let ids = policies.iter().map(|policy| policy.id);
     control.last_policy = ids.fold(control.last_policy, Ord::max);
-    if policies.version >= control.policies.version && *policies != control.catalog() {
-        control.history.retain(|record| record.version < policies.version);
-        control.set_catalog(policies);
+    if policies.version() >= control.policy_defs().version() && policies != control.policy_defs() {
+        control.history.retain(|record| record.version < policies.version());
+        control.replace_policies(policies.clone());
     }
 }
 
@@ -187,7 +187,7 @@ fn adopt_version(control: &mut ControlState, version: ShardVersion) {
 /// unchanged.
 fn check_consistency(control: &ControlState, groups: &BTreeMap<GroupId, GroupLocation>) -> Result<(), Inconsistency> {
     let ends = groups.values().flat_map(|found| [found.group.term.0, found.group.index.0]);
-    if ends.chain([control.epoch.0, control.policies.version.0]).any(|count| count > MAX_COUNTER) {
+    if ends.chain([control.epoch.0, control.policy_defs().version().0]).any(|count| count > MAX_COUNTER) {
         return Err(Inconsistency::CounterTooHigh);
     }
     check_ring(&control.shards)?;
@@ -196,7 +196,7 @@ fn check_consistency(control: &ControlState, groups: &BTreeMap<GroupId, GroupLoc
             return Err(Inconsistency::RangeMismatch(shard.id));
         }
     }
-    control.preview(&PutPolicies::of(control.catalog().specs()))?;
+    control.preview(&PutPolicies::new(control.policy_defs()))?;
     Ok(())
 }
 

@@ -6,7 +6,7 @@ use std::io;
 
 use prost::Message as _;
 use quorate_core::{GroupId, NodeId, Shard, ShardId, Term};
-use quorate_proto::convert::spec_to_wire;
+use quorate_proto::convert::def_to_wire;
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
 
 use super::contents::Contents;
@@ -190,8 +190,8 @@ fn cluster_id(contents: &Contents, initial: &ControlState, token: &str) -> [u8; 
     }
     put(initial.name.as_bytes());
     put(&initial.replicas.to_le_bytes());
-    put(&initial.policies.version.0.to_le_bytes());
-    initial.catalog().specs().for_each(|spec| put(&spec_to_wire(&spec).encode_to_vec()));
+    put(&initial.policy_defs().version().0.to_le_bytes());
+    initial.policy_defs().iter().for_each(|policy| put(&def_to_wire(policy).encode_to_vec()));
     put(&initial.last_policy.0.to_le_bytes());
     initial.nodes.values().for_each(|node| put(&node.to_wire().encode_to_vec()));
     initial.shards.iter().for_each(|shard| put(&shard.to_wire().encode_to_vec()));

@@ -190,7 +190,7 @@ impl Salvage {
         }
         let reached = replay(&self.log, group, last, |(term, index), payload| {
             if let Payload::Shard(entry) = payload {
-                shard.apply_entry(term, index, &entry, false)?;
+                shard.apply_log_entry(term, index, &(&entry).into(), false)?;
             }
             Ok(())
         });

@@ -1,5 +1,7 @@
 //! Method names from release 0.1.0 in `services` and `transport`, kept so that existing code compiles.
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::net::IpAddr;
 
 use quorate_core::{PolicySet, PolicyVersion, ShardId};

@@ -73,7 +73,7 @@ impl ControlState {
         }
         let exhausted = || ControlRefusal::Conflict("node IDs are exhausted: create a new cluster".to_owned());
         let mut last = self.last_node;
-        if quorate_core::planted!(NumberGivenAgain) {
+        if quorate_core::planted!(NodeIdReused) {
             last = self.nodes.keys().next_back().copied().unwrap_or_default();
         }
         let id = NodeId(last.0.checked_add(1).ok_or_else(exhausted)?);

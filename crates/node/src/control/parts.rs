@@ -4,13 +4,15 @@
 //! Part names are an on-disk format and must not change. The `head` part records how many parts of each kind exist, so
 //! that a missing part is detected.
 
+#![allow(deprecated, reason = "the control state and its commands hold policies in their stored form")]
+
 use std::collections::BTreeMap;
 use std::sync;
 
 use bytes::Bytes;
 use prost::Message;
-use quorate_core::{Epoch, NodeId, PolicyId, PolicySet, PolicyVersion, Stamp};
-use quorate_proto::convert::{catalog_to_wire, spec_from_wire};
+use quorate_core::{Epoch, NodeId, PolicyDefs, PolicyId, PolicyVersion, Stamp};
+use quorate_proto::convert::{def_from_wire, defs_to_wire};
 use quorate_proto::v1;
 
 use super::audit::AuditLog;
@@ -73,7 +75,7 @@ impl ControlState {
         for shard in &self.shards {
             put(&mut parts, SHARD, shard.id.0.into(), &shard.to_wire());
         }
-        for policy in catalog_to_wire(&self.catalog()).policies {
+        for policy in defs_to_wire(&self.edited_policies()).policies {
             put(&mut parts, POLICY, policy.id.into(), &policy);
         }
         for record in &self.history {
@@ -140,16 +142,14 @@ impl ControlState {
         }
         let mut shards: Vec<ShardInfo> = shards.into_iter().map(ShardInfo::from_wire).collect();
         shards.sort_by_key(|shard| shard.arc.start);
-        let specs: Result<Vec<_>, _> = policies.iter().map(spec_from_wire).collect();
-        let specs = specs.map_err(|error| format!("invalid policy: {error}"))?;
-        let with_options = specs.iter().filter(|spec| !spec.options.is_empty());
-        let options = sync::Arc::new(with_options.map(|spec| (spec.id, spec.options.clone())).collect());
-        let policies = specs.into_iter().map(|spec| spec.policy).collect();
+        let defs: Result<Vec<_>, _> = policies.iter().map(def_from_wire).collect();
+        let defs = defs.map_err(|error| format!("invalid policy: {error}"))?;
+        let defs = PolicyDefs::new(PolicyVersion(head.policy_version), defs);
         // Older heads lack `last_node` and `replicas`, which then decode as 0. Such a cluster has had no joins or
         // moves, so both values can be derived from the other parts.
         let newest = nodes.iter().map(|node| node.id).max().unwrap_or_default();
         let mut last_node = newest.max(head.last_node);
-        if quorate_core::planted!(LastNumberNotLoaded) {
+        if quorate_core::planted!(LastNodeIdNotLoaded) {
             last_node = newest;
         }
         let replicas = match head.replicas {
@@ -162,8 +162,8 @@ impl ControlState {
             epoch: Epoch(head.epoch),
             nodes: nodes.into_iter().map(NodeInfo::from_wire).map(|node| (node.id, node)).collect(),
             shards,
-            policies: sync::Arc::new(PolicySet { version: PolicyVersion(head.policy_version), policies }),
-            options,
+            policies: sync::Arc::clone(defs.stored().set()),
+            defs,
             last_policy: PolicyId(head.last_policy),
             history: history.into_iter().map(record_from_wire).collect(),
             revisions: Revisions::restore(chunks),

@@ -3,14 +3,17 @@
 //! The computation is pure, so every node gets the same result. Policy IDs are assigned here, in request order, and are
 //! never reused.
 
+#![allow(deprecated, reason = "the control state and its commands hold policies in their stored form")]
+
 use std::collections::{BTreeSet, HashMap};
 
-use quorate_core::{Policy, PolicyCatalog, PolicyId, PolicyOptions, PolicySet, PolicySpec, PolicyVersion, Stamp, caps};
+use quorate_core::{Policy, PolicyDef, PolicyDefs, PolicyId, PolicyOptions, PolicySpec, PolicyVersion, Stamp, caps};
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::convert::spec_to_wire;
+use quorate_proto::convert::def_to_wire;
 use quorate_proto::v1::AuditEntry;
 
 use super::command::PutPolicies;
+pub use super::compat::for_policies::*;
 use super::refusal::ControlRefusal;
 use crate::caps::POLICY_RECORD_NAMES;
 
@@ -59,36 +62,20 @@ pub struct PolicyRecord {
     pub unlisted: u32,
 }
 
-/// Like [`next_catalog`], for policies without options.
-///
-/// # Errors
-/// Also fails if `put` has options.
-pub fn next_set(
-    set: &PolicySet,
-    last_id: PolicyId,
-    put: &PutPolicies,
-) -> Result<(PolicySet, PolicyId, Vec<Change>), ControlRefusal> {
-    let (next, last_id, changes) = next_catalog(&set.clone().into(), last_id, put)?;
-    if next.has_options() {
-        return Err(ControlRefusal::Invalid("a `PolicySet` cannot hold options; call `next_catalog` instead".into()));
-    }
-    Ok((PolicySet::clone(&next), last_id, changes))
-}
-
 /// Applies `put` to `set`. Returns the new set, the last assigned policy ID and the outcome for each affected policy.
 /// If nothing changes, the set keeps its version.
 ///
 /// # Errors
 /// Fails if the change is invalid or conflicts with the current set.
-pub fn next_catalog(
-    set: &PolicyCatalog,
+pub(super) fn next_policies(
+    set: &PolicyDefs,
     last_id: PolicyId,
     put: &PutPolicies,
-) -> Result<(PolicyCatalog, PolicyId, Vec<Change>), ControlRefusal> {
-    if let Some(expected) = put.expected_version.filter(|expected| *expected != set.version) {
+) -> Result<(PolicyDefs, PolicyId, Vec<Change>), ControlRefusal> {
+    if let Some(expected) = put.expected_version.filter(|expected| *expected != set.version()) {
         return Err(ControlRefusal::Conflict(format!(
             "the policies are at {}, but the request expected {expected}: list them again and reapply the change",
-            set.version
+            set.version()
         )));
     }
     validate(put)?;
@@ -99,13 +86,13 @@ pub fn next_catalog(
     let caller = Capabilities::named(put.capabilities.iter().map(String::as_str));
     for spec in put.specs() {
         next.ensure_replaceable(&spec.name, &caller)?;
-        next.place(spec)?;
+        next.place(spec.into())?;
     }
     if put.prune {
         let named: BTreeSet<&str> = put.policies.iter().map(|policy| policy.name.as_str()).collect();
         next.prune(&named);
     }
-    next.finish(set.version)
+    next.finish(set.version())
 }
 
 fn validate(put: &PutPolicies) -> Result<(), ControlRefusal> {
@@ -129,16 +116,6 @@ fn validate(put: &PutPolicies) -> Result<(), ControlRefusal> {
     Ok(())
 }
 
-/// Returns a warning if replacing `old` with `new` discards the state of keys.
-fn loss_warning(new: &PolicySpec, old: &PolicySpec) -> Option<String> {
-    // Only the options tell a concurrency limit from a sliding log.
-    if old.options.concurrency || new.options.concurrency {
-        new.change_warnings(old).pop()
-    } else {
-        new.change_warning(old)
-    }
-}
-
 /// Truncates and escapes an untrusted name for use in a message.
 fn shown(name: &str) -> String {
     format!("{:?}", name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>())
@@ -147,14 +124,14 @@ fn shown(name: &str) -> String {
 /// A policy set under construction.
 struct SetBuilder {
     /// The policies by name.
-    policies: HashMap<String, PolicySpec>,
+    policies: HashMap<String, PolicyDef>,
     last_id: PolicyId,
     changes: Vec<Change>,
 }
 
 impl SetBuilder {
-    fn new(set: &PolicyCatalog, last_id: PolicyId) -> SetBuilder {
-        let policies = set.specs().map(|spec| (spec.name.clone(), spec)).collect();
+    fn new(set: &PolicyDefs, last_id: PolicyId) -> SetBuilder {
+        let policies = set.iter().map(|policy| (policy.name.clone(), policy.clone())).collect();
         SetBuilder { policies, last_id, changes: Vec::new() }
     }
 
@@ -176,24 +153,24 @@ impl SetBuilder {
     /// Fails if the policy `name` uses a feature that `caller` lacks, because replacing it would lose the feature
     /// unnoticed. Removing such a policy is allowed: the result is what the caller asks for.
     fn ensure_replaceable(&self, name: &str, caller: &Capabilities) -> Result<(), ControlRefusal> {
-        match self.policies.get(name).and_then(|old| caller.missing_for(&spec_to_wire(old))) {
+        match self.policies.get(name).and_then(|old| caller.missing_for(&def_to_wire(old))) {
             None => Ok(()),
             Some(feature) => Err(ControlRefusal::Conflict(format!(
                 "policy {name:?} uses {}, which this client or tool does not know and would remove; nothing was applied: \
-                 upgrade the client or tool (in Rust, call `Admin::policy_apply_specs`), or leave this policy out",
+                 upgrade the client or tool (in Rust, call `Admin::policies`), or leave this policy out",
                 feature.name
             ))),
         }
     }
 
     /// Adds or replaces a policy. A replaced policy keeps its ID, and a new one gets the next ID.
-    fn place(&mut self, mut new: PolicySpec) -> Result<(), ControlRefusal> {
+    fn place(&mut self, mut new: PolicyDef) -> Result<(), ControlRefusal> {
         let old = self.policies.get(&new.name);
         let mut kept = old;
         if quorate_core::planted!(ChangedPolicyRenumbered) && old.is_some_and(|old| old.algorithm != new.algorithm) {
             kept = None;
         }
-        new.policy.id = match kept {
+        new.id = match kept {
             Some(old) => old.id,
             None => {
                 let exhausted = || ControlRefusal::Invalid("policy IDs are exhausted: create a new cluster".to_owned());
@@ -201,16 +178,15 @@ impl SetBuilder {
                 self.last_id
             }
         };
-        let warning = old.and_then(|old| loss_warning(&new, old));
+        let warning = old.and_then(|old| new.change_warning(old));
         match self.policies.insert(new.name.clone(), new.clone()) {
             None => self.note(&new.name, ChangeKind::Added),
             Some(old) if old == new => self.note(&new.name, ChangeKind::Unchanged),
-            Some(old) => self.changes.push(Change {
-                warning,
-                before: Some(old.policy),
-                options_before: old.options,
-                ..Change::new(new.policy.name, ChangeKind::Changed)
-            }),
+            Some(old) => {
+                let PolicySpec { policy, options: options_before, .. } = (&old).into();
+                let (name, kind) = (new.name, ChangeKind::Changed);
+                self.changes.push(Change { name, kind, warning, before: Some(policy), options_before });
+            }
         }
         Ok(())
     }
@@ -224,7 +200,7 @@ impl SetBuilder {
         }
     }
 
-    fn finish(self, version: PolicyVersion) -> Result<(PolicyCatalog, PolicyId, Vec<Change>), ControlRefusal> {
+    fn finish(self, version: PolicyVersion) -> Result<(PolicyDefs, PolicyId, Vec<Change>), ControlRefusal> {
         if self.policies.len() > caps::POLICIES {
             return Err(ControlRefusal::Invalid(format!(
                 "the change would result in {} policies, but a cluster has at most {}: remove some first",
@@ -232,16 +208,18 @@ impl SetBuilder {
                 caps::POLICIES
             )));
         }
-        let (options, mut policies): (Vec<_>, Vec<Policy>) =
-            self.policies.into_values().map(|spec| ((spec.id, spec.options), spec.policy)).unzip();
-        policies.sort_by_key(|policy| policy.id);
         let changed = self.changes.iter().any(|change| change.kind != ChangeKind::Unchanged);
         let version = PolicyVersion(version.0 + u64::from(changed));
-        Ok((PolicyCatalog::new(PolicySet { version, policies }, options), self.last_id, self.changes))
+        Ok((PolicyDefs::new(version, self.policies.into_values()), self.last_id, self.changes))
     }
 }
 
 impl Change {
+    /// Returns the previous definition, if the policy was changed.
+    pub fn previous(&self) -> Option<PolicyDef> {
+        Some(PolicySpec::new(self.before.clone()?, self.options_before.clone()).into())
+    }
+
     fn new(name: String, kind: ChangeKind) -> Change {
         Change { name, kind, warning: None, before: None, options_before: PolicyOptions::default() }
     }
@@ -280,7 +258,7 @@ pub(super) fn audit_entry(entry: AuditEntry, version: PolicyVersion, changes: &[
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Micros};
+    use quorate_core::{Algorithm, Micros, PolicySet};
 
     use super::*;
 
@@ -358,10 +336,10 @@ mod tests {
 
     #[test]
     fn turning_a_sliding_log_into_a_concurrency_limit_gives_a_warning() {
-        let log = PolicySpec::from(Policy::new("a", Algorithm::SlidingLog { limit: 1, window: Micros(1_000_000) }));
-        let mut permits = log.clone();
-        permits.options.concurrency = true;
-        assert!(loss_warning(&permits, &log).unwrap().contains("all of its keys are reset"));
+        use quorate_core::AlgorithmDef::{Concurrency, SlidingLog};
+        let log = PolicyDef::new("a", SlidingLog { limit: 1, window: Micros(1_000_000) });
+        let permits = PolicyDef::new("a", Concurrency { limit: 1, ttl: Micros(1_000_000) });
+        assert!(permits.change_warning(&log).unwrap().contains("all of its keys are reset"));
     }
 
     #[test]

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message as _;
-use quorate_core::{PolicyCatalog, PolicyVersion};
-use quorate_proto::convert::{catalog_to_wire, spec_to_wire};
+use quorate_core::{PolicyDefs, PolicyVersion};
+use quorate_proto::convert::{def_to_wire, defs_to_wire};
 use quorate_proto::v1;
 
 use super::policies::{Change, ChangeKind};
@@ -42,7 +42,7 @@ impl Revisions {
     pub(super) fn record(
         &mut self,
         version: PolicyVersion,
-        before: &PolicyCatalog,
+        before: &PolicyDefs,
         changes: &[Change],
         audit: &v1::AuditEntry,
     ) {
@@ -54,7 +54,7 @@ impl Revisions {
             address: audit.address.clone(),
             message: audit.detail.clone(),
             added: added.map(|change| change.name.clone()).collect(),
-            previous: before.specs().filter(|spec| is_replaced(&spec.name)).map(|spec| spec_to_wire(&spec)).collect(),
+            previous: before.iter().filter(|policy| is_replaced(&policy.name)).map(def_to_wire).collect(),
         };
         let revisions = Arc::make_mut(&mut self.0);
         revisions.insert(version.0, revision.encode_to_vec().into());
@@ -68,9 +68,9 @@ impl Revisions {
     }
 
     /// Starts to walk back from `current`, which must be the set that the newest revision produced.
-    pub(crate) fn rewind(&self, current: &PolicyCatalog) -> Rewind<'_> {
-        let policies = catalog_to_wire(current).policies.into_iter().map(|policy| (policy.name.clone(), policy));
-        Rewind { revisions: self, version: current.version.0, policies: policies.collect() }
+    pub(crate) fn rewind(&self, current: &PolicyDefs) -> Rewind<'_> {
+        let policies = defs_to_wire(current).policies.into_iter().map(|policy| (policy.name.clone(), policy));
+        Rewind { revisions: self, version: current.version().0, policies: policies.collect() }
     }
 }
 
@@ -131,7 +131,7 @@ mod tests {
     }
 
     fn oldest(state: &ControlState) -> u64 {
-        let mut rewind = state.revisions.rewind(&state.catalog());
+        let mut rewind = state.revisions.rewind(state.policy_defs());
         while rewind.undo().is_some() {}
         rewind.version().0
     }
@@ -140,14 +140,14 @@ mod tests {
     fn every_kept_version_is_rebuilt_exactly_from_the_stored_state() {
         let mut state = ControlState::default();
         state.apply(ControlCommand::Genesis(genesis()));
-        let mut sets = vec![catalog_to_wire(&state.catalog())];
+        let mut sets = vec![defs_to_wire(state.policy_defs())];
         for (names, limit, prune) in [(0..40, 1, false), (30..50, 2, false), (45..47, 2, true), (0..46, 3, false)] {
             put(&mut state, names, limit, prune);
-            sets.push(catalog_to_wire(&state.catalog()));
+            sets.push(defs_to_wire(state.policy_defs()));
         }
         let state = ControlState::decode(&state.encode(), COMMANDS_VERSION).unwrap();
         for (steps, expected) in sets.iter().rev().enumerate() {
-            let mut rewind = state.revisions.rewind(&state.catalog());
+            let mut rewind = state.revisions.rewind(state.policy_defs());
             (0..steps).for_each(|_| assert!(rewind.undo().is_some()));
             assert_eq!(rewind.into_set(), *expected);
         }

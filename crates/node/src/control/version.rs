@@ -3,8 +3,8 @@
 //! Invariant: every node supports the cluster version, and no node writes anything that needs a higher one. A node can
 //! therefore be rolled back to any build that supports the cluster version.
 
-use quorate_core::{NodeId, PolicySpec};
-use quorate_proto::convert::spec_to_wire;
+use quorate_core::{NodeId, PolicyDef};
+use quorate_proto::convert::def_to_wire;
 use quorate_proto::{capabilities, v1};
 
 use super::state::ControlState;
@@ -58,15 +58,15 @@ impl Feature {
     }
 
     /// Returns the newest feature that any of `policies` uses.
-    pub(super) fn of_policies(policies: impl IntoIterator<Item = PolicySpec>) -> Feature {
+    pub(super) fn of_policies(policies: impl IntoIterator<Item = PolicyDef>) -> Feature {
         newest_used(capabilities::FEATURES, policies)
     }
 }
 
-fn newest_used(table: &[capabilities::Feature], policies: impl IntoIterator<Item = PolicySpec>) -> Feature {
+fn newest_used(table: &[capabilities::Feature], policies: impl IntoIterator<Item = PolicyDef>) -> Feature {
     let used_by = |policy: v1::Policy| table.iter().filter(move |row| row.is_used_by(&policy));
     let newest =
-        policies.into_iter().flat_map(|spec| used_by(spec_to_wire(&spec))).max_by_key(|row| row.cluster_version);
+        policies.into_iter().flat_map(|policy| used_by(def_to_wire(&policy))).max_by_key(|row| row.cluster_version);
     newest.map_or(Feature::BASIC, |row| Feature { version: row.cluster_version, name: row.name })
 }
 
@@ -129,9 +129,9 @@ impl ControlState {
     ///
     /// # Errors
     /// Fails with a message that names the command that raises the version.
-    pub fn ensure_policies_allowed(
+    pub(crate) fn ensure_defs_allowed(
         &self,
-        policies: impl IntoIterator<Item = PolicySpec>,
+        policies: impl IntoIterator<Item = PolicyDef>,
     ) -> Result<(), FeatureDisabled> {
         Feature::of_policies(policies).ensure_allowed(self.cluster_version)
     }
@@ -139,7 +139,9 @@ impl ControlState {
     /// Checks that every node has reported in `statuses` that it supports `version`. Joining and leaving nodes count
     /// too: both may still have to apply log entries.
     pub(crate) fn ensure_nodes_support(&self, version: u32, statuses: &[v1::NodeStatus]) -> Result<(), NodesNotReady> {
-        if quorate_core::planted!(RaisedTooSoon) && statuses.iter().any(|status| status.commands_version >= version) {
+        if quorate_core::planted!(VersionRaisedEarly)
+            && statuses.iter().any(|status| status.commands_version >= version)
+        {
             return Ok(());
         }
         let describe = |node: &NodeInfo| {
@@ -181,7 +183,7 @@ mod tests {
     #[test]
     fn policies_need_the_newest_feature_that_any_of_them_uses() {
         let policy = |name: &str| {
-            PolicySpec::from(Policy::new(name, Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) }))
+            PolicyDef::from(Policy::new(name, Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) }))
         };
         let (b, c) = (Feature { version: 4, name: "b" }, Feature { version: 3, name: "c" });
         let table = [

@@ -29,7 +29,7 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
 use quorate_core::text::escape;
-use quorate_core::{LimitAnswer, Micros, PolicyCatalog, PolicyId, PolicyVersion, Stamp};
+use quorate_core::{LimitAnswer, Micros, PolicyDefs, PolicyId, PolicyVersion, Stamp};
 use quorate_proto::v1;
 
 pub(crate) use self::frame::{FrameKeys, KeyCollector};
@@ -45,7 +45,7 @@ use crate::mutex::locked;
 #[derive(Default)]
 pub(crate) struct HotKeys {
     state: Mutex<State>,
-    /// The version of the state's catalog, readable without the lock.
+    /// The version of the state's policies, readable without the lock.
     policy_version: AtomicU64,
     /// The bytes of long keys in all [`FrameKeys`].
     pending_bytes: AtomicUsize,
@@ -54,7 +54,7 @@ pub(crate) struct HotKeys {
 
 #[derive(Default)]
 struct State {
-    catalog: PolicyCatalog,
+    policies: PolicyDefs,
     /// The latest time seen. Frames are answered in a different order than they arrive.
     now: Monotonic,
     current: Option<Slice>,
@@ -80,19 +80,19 @@ impl HotKeys {
         self.logs_keys.store(enabled, Ordering::Relaxed);
     }
 
-    /// Adopts the policies that `catalog` returns if their `version` is newer than the known one.
-    pub(crate) fn follow_policies(&self, version: PolicyVersion, catalog: impl FnOnce() -> PolicyCatalog) {
+    /// Adopts the policies that `policies` returns if their `version` is newer than the known one.
+    pub(crate) fn follow_policies(&self, version: PolicyVersion, policies: impl FnOnce() -> PolicyDefs) {
         if version.0 <= self.policy_version.load(Ordering::Relaxed) {
             return;
         }
-        let catalog = catalog();
+        let policies = policies();
         let state = &mut *locked(&self.state);
-        if catalog.version > state.catalog.version {
+        if policies.version() > state.policies.version() {
             state.close_slice();
-            state.history.retain(|policy| is_tracked(&catalog, policy));
-            state.recent.retain(|policy| is_tracked(&catalog, policy));
-            self.policy_version.store(catalog.version.0, Ordering::Relaxed);
-            state.catalog = catalog;
+            state.history.retain(|policy| is_tracked(&policies, policy));
+            state.recent.retain(|policy| is_tracked(&policies, policy));
+            self.policy_version.store(policies.version().0, Ordering::Relaxed);
+            state.policies = policies;
         }
     }
 
@@ -100,10 +100,10 @@ impl HotKeys {
     fn count(&self, arrived: Monotonic, sightings: impl FnOnce(&mut Counter<'_>)) {
         let state = &mut *locked(&self.state);
         state.advance(arrived);
-        let State { catalog, now, current, recent, logged, .. } = state;
+        let State { policies, now, current, recent, logged, .. } = state;
         let slice = current.get_or_insert_with(|| Slice::new(*now));
         let logs_keys = self.logs_keys.load(Ordering::Relaxed);
-        sightings(&mut Counter { catalog, now: *now, slice, recent, logged, logs_keys });
+        sightings(&mut Counter { policies, now: *now, slice, recent, logged, logs_keys });
     }
 
     /// Returns the counts of the last `window` before `now`, of one policy or of all.
@@ -121,8 +121,8 @@ impl HotKeys {
 
     /// Returns the remembered denials of a key under each policy. `hash` returns its table hash under a policy.
     pub(crate) fn denials(&self, hash: impl Fn(PolicyId) -> u64) -> Vec<v1::KeyDenials> {
-        let catalog = locked(&self.state).catalog.clone();
-        let hashes: Vec<u64> = catalog.policies.iter().map(|policy| hash(policy.id)).collect();
+        let policies = locked(&self.state).policies.clone();
+        let hashes: Vec<u64> = policies.iter().map(|policy| hash(policy.id)).collect();
         let state = locked(&self.state);
         hashes.into_iter().filter_map(|hash| state.recent.get(hash)).collect()
     }
@@ -154,7 +154,7 @@ impl State {
 
 /// Counts the limits of one frame, under the lock.
 struct Counter<'a> {
-    catalog: &'a PolicyCatalog,
+    policies: &'a PolicyDefs,
     now: Monotonic,
     slice: &'a mut Slice,
     recent: &'a mut RecentDenials,
@@ -166,7 +166,7 @@ impl Counter<'_> {
     #[inline]
     fn add(&mut self, sighting: &Sighting<'_>) {
         let policy = sighting.answer.policy;
-        let was_counted = self.slice.add(sighting, self.now, || is_tracked(self.catalog, policy));
+        let was_counted = self.slice.add(sighting, self.now, || is_tracked(self.policies, policy));
         if sighting.answer.allowed {
             return;
         }
@@ -182,7 +182,7 @@ impl Counter<'_> {
     #[cold]
     fn log(&self, sighting: &Sighting<'_>, with_key: bool) {
         let answer = sighting.answer;
-        let Some(policy) = self.catalog.get(answer.policy) else { return };
+        let Some(policy) = self.policies.get(answer.policy) else { return };
         let key = sighting.key.filter(|_| with_key).map(String::from_utf8_lossy);
         tracing::info!(
             policy = policy.name.as_str(),
@@ -198,6 +198,6 @@ impl Counter<'_> {
 }
 
 /// Returns whether the policy exists and allows tracking.
-fn is_tracked(catalog: &PolicyCatalog, policy: PolicyId) -> bool {
-    catalog.get(policy).is_some() && !catalog.options(policy).untracked
+fn is_tracked(policies: &PolicyDefs, policy: PolicyId) -> bool {
+    policies.get(policy).is_some_and(|policy| policy.track_keys)
 }

@@ -3,10 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use quorate_core::{
-    Algorithm, Answer, CommandResult, Cost, Decision, Fingerprint, Policy, PolicyOptions, PolicySet, Receipt,
-    TableSecret,
-};
+use quorate_core::{AlgorithmDef, Answer, CommandResult, Cost, Decision, Fingerprint, PolicyDef, Receipt, TableSecret};
 use quorate_proto::convert::{FrameHead, FramePacker, LimitRef, unpack_items};
 
 use super::*;
@@ -16,13 +13,13 @@ const SECRET: TableSecret = TableSecret([3; 16]);
 const SECOND: i64 = 1_000_000;
 const MINUTE: Micros = Micros(60 * SECOND);
 
-fn catalog(version: u64, policies: u32, untracked: &[u32]) -> PolicyCatalog {
-    let algorithm = Algorithm::FixedWindow { limit: 1, window: MINUTE };
-    let policies = (1..=policies).map(|id| Policy { id: PolicyId(id), ..Policy::new(format!("p{id}"), algorithm) });
-    let mut options = PolicyOptions::default();
-    options.untracked = true;
-    let set = PolicySet { version: PolicyVersion(version), policies: policies.collect() };
-    PolicyCatalog::new(set, untracked.iter().map(|id| (PolicyId(*id), options.clone())))
+fn catalog(version: u64, policies: u32, untracked: &[u32]) -> PolicyDefs {
+    let policy = |id| {
+        let mut policy = PolicyDef::new(format!("p{id}"), AlgorithmDef::FixedWindow { limit: 1, window: MINUTE });
+        policy.track_keys = !untracked.contains(&id);
+        policy.with_id(PolicyId(id))
+    };
+    PolicyDefs::new(PolicyVersion(version), (1..=policies).map(policy))
 }
 
 fn tracker(policies: u32) -> Arc<HotKeys> {

@@ -1,5 +1,7 @@
 //! Read-only access to the log of a stopped node.
 
+#![allow(deprecated, reason = "the released `Payload` and `Dumped` hold a `LogEntry`")]
+
 use bytes::Bytes;
 use quorate_core::{Batch, GroupId, LogEntry};
 

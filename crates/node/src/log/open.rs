@@ -80,7 +80,7 @@ fn read(files: &dyn Files, log: &mut Loaded) -> Result<(), LogError> {
     let synced = read_checkpoint(files, *newest);
     log.is_checkpoint_corrupt = matches!(synced, Ok(None));
     let mut known_synced = synced.as_ref().ok().copied().flatten().unwrap_or(0);
-    if quorate_core::planted!(SyncedNoteIgnored) {
+    if quorate_core::planted!(SyncedMarkIgnored) {
         known_synced = 0;
     }
     for (position, (id, file)) in segments.iter().enumerate() {
@@ -134,7 +134,7 @@ pub(crate) fn check_newest_present(files: &dyn Files) -> Result<(), LogError> {
 /// Returns the offset up to which the newest segment was synced, according to its checkpoint file. Returns `None` if
 /// the checkpoint is corrupt.
 fn read_checkpoint(files: &dyn Files, newest: SegmentId) -> Result<Option<u32>, LogError> {
-    if quorate_core::planted!(RotCutOff) {
+    if quorate_core::planted!(CorruptLogTruncated) {
         return Ok(Some(0));
     }
     let (path, disk_error) = (newest.newest_path(), LogError::disk("reading the sync checkpoint"));

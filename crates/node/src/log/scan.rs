@@ -76,7 +76,7 @@ impl<'a> Records<'a> {
     /// Returns true if a later valid record shows that the log was synced past the current offset. The bad record's
     /// length cannot be trusted, so this tries every aligned offset.
     fn is_proven_synced(&self) -> bool {
-        if quorate_core::planted!(RotCutOff) {
+        if quorate_core::planted!(CorruptLogTruncated) {
             return false;
         }
         let mut at = self.at + ALIGN;

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::histogram::Histogram;
-use quorate_core::{Answer, Applied, Batch, Command, CommandResult, Index, Item, Operation, PolicyId, PolicySet, Step};
+use quorate_core::{Answer, Applied, CommandResult, Index, PolicyDefs, PolicyId, ShardCommand, ShardStep};
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::escrow::EscrowMetrics;
@@ -63,42 +63,21 @@ impl ShardMetrics {
     ///
     /// Resent commands get their original answers and are not counted again. Allowed peeks are not counted, because
     /// they grant nothing. Denied peeks are counted, because that is how a leaky bucket denies a check that spans
-    /// several shards.
-    pub fn count_applied(&self, index: Index, batch: &Batch, applied: &Applied, in_force: &PolicySet) {
-        let commands = batch.groups.iter().flat_map(|group| &group.commands).map(|(_, command)| Item::Command(command));
-        self.count_decided(index, commands.zip(applied.groups.iter().flatten()), in_force);
-    }
-
-    /// Like [`count_applied`](Self::count_applied), for an entry of steps. Early steps were counted when they were
-    /// answered.
-    pub(crate) fn count_steps(&self, index: Index, steps: &[Step], applied: &Applied, in_force: &PolicySet) {
-        if steps.is_empty() {
-            return;
-        }
+    /// several shards. Early steps were counted when they were answered.
+    pub(crate) fn count_steps(&self, index: Index, steps: &[ShardStep], applied: &Applied, in_force: &PolicyDefs) {
         let waited = steps.iter().zip(&applied.groups).filter(|(step, _)| !step.early);
-        let answered = waited.flat_map(|(step, answers)| step.items().map(|(_, item)| item).zip(answers));
-        self.count_decided(index, answered, in_force);
-    }
-
-    fn count_decided<'a>(
-        &self,
-        index: Index,
-        answered: impl Iterator<Item = (Item<'a>, &'a CommandResult)>,
-        in_force: &PolicySet,
-    ) {
-        let decided = answered.filter(|(_, answer)| answer.receipt.index == index).filter(|&(item, answer)| {
-            if let Some(kind) = operation_index(item) {
+        let answered = waited.flat_map(|(step, answers)| step.group.commands.iter().map(|(_, it)| it).zip(answers));
+        let decided = answered.filter(|(_, answer)| answer.receipt.index == index).filter(|&(command, answer)| {
+            if let Some(kind) = operation_index(command) {
                 let was_applied = !matches!(answer.answer, Answer::Refused(_));
                 self.operations[kind].fetch_add(was_applied.into(), Ordering::Relaxed);
                 return false;
             }
-            match item {
-                Item::Command(Command::Check(check)) | Item::Operation(Operation::Check { check, .. })
-                    if check.peek =>
-                {
+            match command {
+                ShardCommand::Check(check) | ShardCommand::CheckWithLimits { check, .. } if check.peek => {
                     matches!(&answer.answer, Answer::Decision(decision) if !decision.allowed)
                 }
-                Item::Operation(Operation::Lease { .. }) => {
+                ShardCommand::Lease { .. } => {
                     let is_granted = matches!(&answer.answer, Answer::Decision(decision) if decision.allowed);
                     self.lease_slices[usize::from(!is_granted)].fetch_add(1, Ordering::Relaxed);
                     true
@@ -106,7 +85,7 @@ impl ShardMetrics {
                 _ => true,
             }
         });
-        self.count(decided.map(|(_, answer)| answer), in_force);
+        self.count_verdicts(decided.map(|(_, answer)| answer), in_force);
     }
 
     /// Returns the count for each of the [`OPERATIONS`].
@@ -120,7 +99,7 @@ impl ShardMetrics {
     }
 
     /// Counts each policy's own verdict in these answers, regardless of the check's overall decision.
-    pub fn count<'a>(&self, answers: impl Iterator<Item = &'a CommandResult>, in_force: &PolicySet) {
+    pub(crate) fn count_verdicts<'a>(&self, answers: impl Iterator<Item = &'a CommandResult>, in_force: &PolicyDefs) {
         let decisions = answers.filter_map(|answer| match &answer.answer {
             Answer::Decision(decision) => Some(decision),
             _ => None,
@@ -128,7 +107,7 @@ impl ShardMetrics {
         let mut verdicts = locked(&self.verdicts);
         for limit in decisions.flat_map(|decision| &decision.limits) {
             let outcome = if limit.allowed { 0 } else { 1 + usize::from(limit.shadow) };
-            verdicts.entry(limit.policy, in_force)[outcome] += 1;
+            verdicts.entry(limit.policy, |id| in_force.get(id).is_some())[outcome] += 1;
         }
     }
 
@@ -138,14 +117,14 @@ impl ShardMetrics {
     }
 }
 
-/// Returns the index in [`OPERATIONS`] of the item's kind, if it has one.
-fn operation_index(item: Item<'_>) -> Option<usize> {
-    match item {
-        Item::Operation(Operation::Adjust { units, .. }) => Some(usize::from(*units < 0)),
-        Item::Command(Command::Reset { .. }) | Item::Operation(Operation::Reset { .. }) => Some(2),
-        Item::Operation(Operation::Renew { .. }) => Some(3),
-        Item::Operation(Operation::SetOverride { .. }) => Some(4),
-        Item::Operation(Operation::RemoveOverride { .. }) => Some(5),
+/// Returns the index in [`OPERATIONS`] of the command's kind, if it has one.
+fn operation_index(command: &ShardCommand) -> Option<usize> {
+    match command {
+        ShardCommand::Adjust { units, .. } => Some(usize::from(*units < 0)),
+        ShardCommand::Reset { .. } | ShardCommand::ResetAndCount { .. } => Some(2),
+        ShardCommand::Renew { .. } => Some(3),
+        ShardCommand::SetOverride { .. } => Some(4),
+        ShardCommand::RemoveOverride { .. } => Some(5),
         _ => None,
     }
 }

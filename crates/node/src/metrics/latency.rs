@@ -2,6 +2,8 @@
 //!
 //! All decisions of a frame have the same latency, so a frame costs one reading of the clock and one short lock.
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::fmt;
 use std::sync::{Arc, Mutex};
 
@@ -89,7 +91,7 @@ impl DecisionTimer {
             total.buckets.0[bucket] += 1;
             total.sum_us = total.sum_us.wrapping_add(elapsed_us);
             for limit in &decision.limits {
-                by_policy.entry(limit.policy, &self.in_force).0[bucket] += 1;
+                by_policy.entry(limit.policy, |id| self.in_force.get(id).is_some()).0[bucket] += 1;
             }
         }
     }

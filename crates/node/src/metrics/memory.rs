@@ -3,6 +3,8 @@
 //! They have no `shard` label, because policies times shards would be millions of series. Only the principals that are
 //! closest to their share have their own series.
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::cmp::Reverse;
 
 use prometheus_client::metrics::gauge::ConstGauge;
@@ -118,7 +120,7 @@ mod tests {
 
     fn samples(totals: &Totals, pressure: &[MemoryPressure]) -> Vec<String> {
         let (mut registry, mut text) = (Registry::default(), String::new());
-        register(&mut registry, &policies(2), totals, pressure);
+        register(&mut registry, policies(2).stored(), totals, pressure);
         encode(&mut text, &registry).unwrap();
         text.lines().filter(|line| !line.starts_with('#')).map(str::to_owned).collect()
     }

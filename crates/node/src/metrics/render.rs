@@ -1,6 +1,8 @@
 //! Renders a [`Reading`] as OpenMetrics text. Every metric's name and help text is defined here, or in `memory`,
 //! `process` or `security`.
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::fmt;
 use std::sync::Arc;
 

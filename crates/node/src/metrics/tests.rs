@@ -121,7 +121,12 @@ fn steps_are_counted_unless_they_were_answered_early() {
     apply(2, LogEntry::Upgrade(ShardVersion::ESCROW));
     apply(3, LogEntry::OpenEscrow { stamp: Stamp(1) });
     let applied = apply(4, LogEntry::Escrowed { sequence: 1, steps: steps.clone() });
-    leader.tally.count_steps(Index(4), &steps, &applied, leader.shard.policies());
+    leader.tally.count_steps(
+        Index(4),
+        &steps.iter().map(Into::into).collect::<Vec<_>>(),
+        &applied,
+        leader.shard.policy_defs(),
+    );
     assert_eq!(leader.tally.verdicts(), [(PolicyId(2), [1, 0, 0])]);
 }
 
@@ -137,7 +142,12 @@ fn operations_are_counted_by_kind_and_only_checks_as_decisions() {
     let entry = LogEntry::Steps { steps: vec![Step::new(Stamp(2), group, false).with_operations(operations)] };
     leader.shard.apply_entry(Term(1), Index(2), &LogEntry::Upgrade(ShardVersion::ESCROW), true).unwrap();
     let applied = leader.shard.apply_entry(Term(1), Index(3), &entry, true).unwrap();
-    leader.tally.count_steps(Index(3), entry.steps(), &applied, leader.shard.policies());
+    leader.tally.count_steps(
+        Index(3),
+        quorate_core::ShardEntry::from(&entry).steps(),
+        &applied,
+        leader.shard.policy_defs(),
+    );
     let expected = [
         "quorate_decisions_total{policy=\"api\",outcome=\"allowed\"} 1",
         "quorate_lease_slices_total{outcome=\"granted\"} 0",

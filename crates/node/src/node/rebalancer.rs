@@ -116,7 +116,7 @@ async fn execute(node: &Arc<Node>, step: &Step) -> Result<(), StepError> {
         Step::Agree(command) => commit(node, command.clone()).await,
         Step::GoOver { shard, leader, replicas } => {
             let mut is_complete = change_membership(&**node, *shard, *leader, replicas).await?;
-            if quorate_core::planted!(MovedTooSoon) {
+            if quorate_core::planted!(MoveCompletedEarly) {
                 is_complete = true;
             }
             if is_complete {

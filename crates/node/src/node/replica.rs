@@ -1,5 +1,7 @@
 //! A shard's local replica: the sequencer's [`Proposer`], and the source of the replica's status.
 
+#![allow(deprecated, reason = "released methods of `Proposer` pass policies in their stored form")]
+
 use std::collections::BTreeSet;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -8,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use quorate_core::{
-    Answer, Applied, Bounds, CommandResult, Index, NodeId, PolicyCatalog, PolicySet, Receipt, Shard, ShardId,
+    Answer, Applied, Bounds, CommandResult, Index, NodeId, PolicyDefs, PolicySet, Receipt, Shard, ShardId,
     ShardVersion, Stamp, Term,
 };
 use quorate_proto::v1;
@@ -96,7 +98,7 @@ impl Replica {
             evicted: usage.evicted,
             overrides: state.override_count(),
             sessions: usage.sessions,
-            policy_version: state.policies().version.0,
+            policy_version: state.policy_defs().version().0,
             stamp_us: state.stamp().0,
             digest: state.digest().0.to_be_bytes().to_vec().into(),
             // Read under the same lock as the digest, so that the two correspond.
@@ -162,14 +164,14 @@ impl Proposer for Replica {
             Some(CommandResult { place: candidate.place, receipt, answer: Answer::Decision(decision) })
         };
         let answers: Vec<_> = candidates.iter().map(try_deny).collect();
-        let policies = Arc::clone(state.policies());
+        let policies = state.policy_defs().clone();
         drop(state);
         // Check the leader lease after reading the state: a newer leader could have made decisions that this state
         // lacks.
         if !self.group.has_lease(term) {
             return vec![None; candidates.len()];
         }
-        self.metrics.count(answers.iter().flatten(), &policies);
+        self.metrics.count_verdicts(answers.iter().flatten(), &policies);
         answers
     }
 
@@ -185,8 +187,8 @@ impl Proposer for Replica {
         self.allowed_version.clone()
     }
 
-    fn catalog(&self) -> PolicyCatalog {
-        self.state.lock().catalog().clone()
+    fn policy_defs(&self) -> PolicyDefs {
+        self.state.lock().policy_defs().clone()
     }
 
     fn read<R>(&self, read: impl FnOnce(&Shard, Index) -> R) -> Option<R> {

@@ -20,7 +20,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use futures::{Stream, StreamExt};
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend};
-use quorate_core::{CapturedState, EntryError, Index, LogEntry, Shard, ShardId, ShardVersion, SnapshotError, Term};
+use quorate_core::{CapturedState, EntryError, Index, Shard, ShardEntry, ShardId, ShardVersion, SnapshotError, Term};
 use tokio::time::Instant;
 
 use super::applied::Applied;
@@ -140,11 +140,12 @@ impl ShardMachine {
     }
 
     #[cfg(feature = "planted")]
-    fn planted_clock(&self, mut entry: LogEntry) -> LogEntry {
+    fn planted_clock(&self, entry: ShardEntry) -> ShardEntry {
         if quorate_core::planted!(ApplyReadsClock)
-            && let LogEntry::Batch(_, batch) = &mut entry
+            && let ([first, ..], None) = (entry.steps(), entry.sequence())
         {
-            batch.stamp.0 += self.opened.elapsed().as_micros() as i64 % 50_000;
+            let stamp = quorate_core::Stamp(first.stamp.0 + self.opened.elapsed().as_micros() as i64 % 50_000);
+            return ShardEntry::batch(entry.version(), stamp, entry.steps().iter().map(|step| step.group.clone()));
         }
         entry
     }
@@ -157,7 +158,7 @@ impl ShardMachine {
 
     /// Decodes and applies one proposed entry.
     fn apply_entry(&self, id: LogId, bytes: &[u8], want_answers: bool) -> Result<quorate_core::Applied, EntryError> {
-        let entry = LogEntry::decode(bytes)?;
+        let entry = ShardEntry::decode(bytes)?;
         if entry.version() > self.supported {
             return Err(EntryError::Version(entry.version().get().into()));
         }
@@ -165,15 +166,12 @@ impl ShardMachine {
         let entry = self.planted_clock(entry);
         let (term, index) = (Term(id.committed_leader_id().term), Index(id.index()));
         let mut state = self.shard.lock();
-        let applied = state.shard.apply_entry(term, index, &entry, want_answers)?;
+        let applied = state.shard.apply_log_entry(term, index, &entry, want_answers)?;
         state.applied = index;
         if want_answers {
-            let in_force = Arc::clone(state.policies());
+            let in_force = state.policy_defs().clone();
             drop(state);
-            match &entry {
-                LogEntry::Batch(_, batch) => self.metrics.count_applied(index, batch, &applied, &in_force),
-                entry => self.metrics.count_steps(index, entry.steps(), &applied, &in_force),
-            }
+            self.metrics.count_steps(index, entry.steps(), &applied, &in_force);
         }
         Ok(applied)
     }
@@ -309,7 +307,7 @@ mod tests {
     async fn upgrade_reaches_a_replica_by_log_or_snapshot_only_if_its_node_supports_it() {
         let (old, new, leader_files) = (ShardVersion::FIRST, ShardVersion::NEWEST, files());
         let mut upgrade = Vec::new();
-        LogEntry::Upgrade(new).encode(&mut upgrade);
+        ShardEntry::Upgrade(new).encode(&mut upgrade);
         let mut leader = open(new, leader_files.clone()).await.unwrap();
         leader.apply_entry(log_id(1, 5), &upgrade, true).unwrap();
         leader.covered.last_log_id = Some(log_id(1, 5));

@@ -13,7 +13,7 @@ use quorate_core::NodeId;
 use crate::raft::applied::Applied;
 use crate::raft::runtime::Runtime;
 
-/// The payload of a normal log entry: an encoded [`Batch`](quorate_core::Batch) in a shard's log, or an encoded control
+/// The payload of a normal log entry: an encoded [`ShardEntry`](quorate_core::ShardEntry) in a shard's log, or an encoded control
 /// command in the control group's log. It is opaque to Raft and to the log.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proposal(pub Bytes);

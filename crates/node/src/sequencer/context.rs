@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use quorate_core::{PolicyCatalog, Receipt, Stamp, Term};
+use quorate_core::{PolicyDefs, Receipt, Stamp, Term};
 
 use super::proposer::Proposer;
 use super::queue::Queue;
@@ -15,7 +15,7 @@ pub(super) struct Context<S> {
     pub(super) queue: Arc<Queue>,
     pub(super) term: Term,
     /// The shard's applied policies, as of the last completed policy change.
-    pub(super) catalog: PolicyCatalog,
+    pub(super) policies: PolicyDefs,
     stamper: Stamper,
     /// The latest stamp that was handed out.
     last_stamp: Stamp,
@@ -31,8 +31,8 @@ impl<S: Proposer> Context<S> {
         let last_stamp = shard.stamp();
         clock.observe_stamp(last_stamp);
         let (now, estimate) = clock.read();
-        let (stamper, catalog) = (Stamper::new(&estimate, now, last_stamp), shard.catalog());
-        Context { shard, clock, queue, term, catalog, stamper, last_stamp, min_stamp: last_stamp, unlogged_answers: 0 }
+        let (stamper, policies) = (Stamper::new(&estimate, now, last_stamp), shard.policy_defs());
+        Context { shard, clock, queue, term, policies, stamper, last_stamp, min_stamp: last_stamp, unlogged_answers: 0 }
     }
 
     /// Returns the node's monotonic time.

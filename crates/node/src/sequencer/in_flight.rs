@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 
 use bytes::Bytes;
-use quorate_core::{Applied, Command, CommandGroup, LogEntry, Micros, Stamp, Step};
+use quorate_core::{Applied, CommandList, Micros, ShardCommand, ShardEntry, ShardStep, Stamp};
 
 use super::admission::TimeoutUsage;
 use super::queue::QueuedFrame;
@@ -45,31 +45,26 @@ struct Waiter {
 
 impl Contents {
     /// Adds the entry's next group.
-    pub(super) fn add(&mut self, group: &CommandGroup) {
+    pub(super) fn add(&mut self, group: &CommandList) {
         self.groups += 1;
         self.commands += group.commands.len();
         for (_, command) in &group.commands {
-            self.limits += limits(command);
+            self.limits += command.check().map_or(1, |check| check.limits.len() as u64);
             self.may_restore_allowance |= may_restore_allowance(command);
-            self.changes_policies |= matches!(command, Command::Install(_) | Command::Amend(_));
+            self.changes_policies |= matches!(command, ShardCommand::ChangePolicies(_));
         }
     }
 
     /// Adds a frame that waits for the entry as its next group. Returns the step for it.
-    pub(super) fn add_waiting(&mut self, frame: QueuedFrame, stamp: Stamp) -> Step {
+    pub(super) fn add_waiting(&mut self, frame: QueuedFrame, stamp: Stamp) -> ShardStep {
         let commands = frame.commands();
-        let QueuedFrame { group, operations, arrived, deadline, mut reply, .. } = frame;
+        let QueuedFrame { group, arrived, deadline, mut reply, .. } = frame;
         reply.mark_proposed();
         self.waiters.push(Waiter { group: self.groups, deadline, reply });
         self.waiting_commands += commands;
         self.timeout_usage.add(commands, arrived, deadline);
         self.add(&group);
-        for (_, operation) in &operations {
-            self.commands += 1;
-            self.limits += operation.keys().count() as u64;
-            self.may_restore_allowance |= operation.may_restore_allowance();
-        }
-        Step::new(stamp, group, false).with_operations(operations)
+        ShardStep::new(stamp, group, false)
     }
 
     /// Fails the waiting frames whose deadline has passed. Their commands stay in the entry.
@@ -89,7 +84,7 @@ impl Contents {
 
 /// An entry that has been proposed but not yet applied.
 pub(super) struct InFlight {
-    pub(super) entry: LogEntry,
+    pub(super) entry: ShardEntry,
     pub(super) contents: Contents,
     /// Few commands were in flight, so this entry's latency is a sample of the log's baseline latency.
     is_baseline_sample: bool,
@@ -97,18 +92,17 @@ pub(super) struct InFlight {
 
 impl InFlight {
     /// Returns the index and the commands of each group that a frame waits for.
-    pub(super) fn awaited_groups(&self) -> impl Iterator<Item = (usize, &CommandGroup)> {
-        let group = |at: usize| match self.entry.batch() {
-            Some(batch) => batch.groups.get(at),
-            None => self.entry.steps().get(at).map(|step| &step.group),
-        };
-        self.contents.waiters.iter().filter_map(move |waiter| Some((waiter.group, group(waiter.group)?)))
+    pub(super) fn awaited_groups(&self) -> impl Iterator<Item = (usize, &CommandList)> {
+        self.contents
+            .waiters
+            .iter()
+            .filter_map(|waiter| Some((waiter.group, &self.entry.steps().get(waiter.group)?.group)))
     }
 
     /// Returns whether the shard ignored the entry, because the escrow was not in the state that the entry
     /// assumed.
     pub(super) fn was_ignored(&self, applied: &Applied) -> bool {
-        applied.groups.is_empty() && !matches!(self.entry, LogEntry::Upgrade(_) | LogEntry::Forfeit { .. })
+        applied.groups.is_empty() && !matches!(self.entry, ShardEntry::Upgrade(_) | ShardEntry::Forfeit { .. })
     }
 
     /// Sends each waiting frame its part of the outcome.
@@ -136,7 +130,7 @@ pub(super) struct Pipeline {
 
 impl Pipeline {
     /// Adds an entry. Only the entries that open and close the escrow may ignore [`is_full`](Self::is_full).
-    pub(super) fn push(&mut self, entry: LogEntry, mut contents: Contents, now: Monotonic) {
+    pub(super) fn push(&mut self, entry: ShardEntry, mut contents: Contents, now: Monotonic) {
         let Contents { groups, commands, .. } = contents;
         debug_assert!(
             commands <= quorate_core::caps::COMMANDS_PER_BATCH,
@@ -206,26 +200,13 @@ impl Pipeline {
 }
 
 /// Returns whether a command may restore allowance, or otherwise turn a denial into a grant.
-fn may_restore_allowance(command: &Command) -> bool {
+fn may_restore_allowance(command: &ShardCommand) -> bool {
     if quorate_core::planted!(DeniesPastRefund)
-        && matches!(command, Command::Refund { .. } | Command::Settle { .. } | Command::Reset { .. })
+        && matches!(command, ShardCommand::Refund { .. } | ShardCommand::Settle { .. } | ShardCommand::Reset { .. })
     {
         return false;
     }
-    match command {
-        Command::Check(_) | Command::Reserve { .. } | Command::Tick => false,
-        Command::OpenNextSession | Command::OpenSession | Command::CloseSession(_) => false,
-        Command::Refund { .. } | Command::Settle { .. } | Command::Reset { .. } => true,
-        Command::Install(_) | Command::Amend(_) | Command::Bounds(_) => true,
-    }
-}
-
-/// Returns the number of limits that a command may charge.
-fn limits(command: &Command) -> u64 {
-    match command {
-        Command::Check(check) | Command::Reserve { check, .. } => check.limits.len() as u64,
-        _ => 1,
-    }
+    command.may_restore_allowance()
 }
 
 /// Returns the failure that a frame gets if its proposal fails with `error`.

@@ -75,15 +75,11 @@ async fn lead<S: Proposer>(
     leadership: &watch::Receiver<Leadership>,
 ) {
     let (shard, queue, term) = (Arc::clone(&context.shard), Arc::clone(&context.queue), context.term);
-    let policy_changes = match policies.clone() {
-        PolicyFeed::Sets(sets) => changes(sets),
-        PolicyFeed::Catalogs(catalogs) => changes(catalogs),
-    };
     let (versions, handovers) = (shard.allowed_version(), shard.handover().subscribe());
     let mut events = Events {
         changes: stream::select_all([
             changes(leadership.clone()),
-            policy_changes,
+            changes(policies.clone()),
             changes(versions),
             changes(handovers),
         ]),

@@ -21,7 +21,7 @@
 //! While the shard's escrow is open, checks of policies with escrow are also granted at once, and logged within 100 ms.
 //! See `early::escrow`.
 //!
-//! A frame with operations, such as an adjustment or a check with a caller-supplied limit, always waits for its commit.
+//! A frame with a command of a later version, such as an adjustment or a check with a caller-supplied limit, always waits for its commit.
 //!
 //! `term` decides what to propose and never waits; `leader` is the task that drives it.
 //!
@@ -54,21 +54,21 @@ mod tests;
 use std::sync::Arc;
 
 use quorate_core::{
-    Answer, Bounds, CommandResult, NodeId, Operation, PolicyCatalog, PolicySet, Receipt, Refusal, ShardId,
-    ShardVersion, reasons,
+    Answer, Bounds, CommandResult, NodeId, PolicyDefs, Receipt, Refusal, ShardId, ShardVersion, reasons,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
+#[allow(deprecated)]
 pub use compat::*;
 pub use early::denials::DenialCandidate;
 pub use proposer::Proposer;
-pub use queue::{QueueCaps, Submission};
+pub use queue::QueueCaps;
 pub use reply::{Failure, Reply, ReplySlot};
 
 use crate::clock::ClusterClock;
-use own_entries::PolicyFeed;
-use queue::{Queue, QueuedFrame};
+use queue::Queue;
+pub(crate) use queue::QueuedFrame;
 pub(crate) use reader::ShardReader;
 
 /// A handle for submitting frames to one shard. Clones share the same queue.
@@ -83,31 +83,10 @@ impl Sequencer {
     /// Spawns the task that proposes the shard's frames whenever this node leads it. The task also proposes each newer
     /// set of `policies`, and `bounds` if they differ from the shard's. It ends when the shard's leadership channel
     /// closes.
-    pub fn start(
+    pub(crate) fn spawn(
         shard: impl Proposer,
         clock: ClusterClock,
-        policies: watch::Receiver<Arc<PolicySet>>,
-        bounds: Bounds,
-        caps: QueueCaps,
-    ) -> (Sequencer, JoinHandle<()>) {
-        Self::spawn(shard, clock, PolicyFeed::Sets(policies), bounds, caps)
-    }
-
-    /// Like [`start`](Self::start), for policies that may have options.
-    pub fn start_with_catalog(
-        shard: impl Proposer,
-        clock: ClusterClock,
-        catalog: watch::Receiver<PolicyCatalog>,
-        bounds: Bounds,
-        caps: QueueCaps,
-    ) -> (Sequencer, JoinHandle<()>) {
-        Self::spawn(shard, clock, PolicyFeed::Catalogs(catalog), bounds, caps)
-    }
-
-    fn spawn(
-        shard: impl Proposer,
-        clock: ClusterClock,
-        policies: PolicyFeed,
+        policies: watch::Receiver<PolicyDefs>,
         bounds: Bounds,
         caps: QueueCaps,
     ) -> (Sequencer, JoinHandle<()>) {
@@ -122,19 +101,13 @@ impl Sequencer {
         self.shard
     }
 
-    /// Submits a frame. The reply arrives through the submission's [`ReplySlot`]. If the frame is rejected or answered
-    /// early, that can happen before this call returns.
-    pub fn submit(&self, submission: Submission) {
-        self.queue.push(QueuedFrame::new(submission, Vec::new()));
-    }
-
-    /// Like [`submit`](Self::submit), for a frame that also has `operations`, sorted by their position in it. Below
-    /// shard version 3, each operation is refused and the commands are decided as usual.
-    pub fn submit_with_operations(&self, submission: Submission, operations: Vec<(u32, Operation)>) {
-        let mut frame = QueuedFrame::new(submission, operations);
-        if !frame.operations.is_empty() && !self.accepts_operations() {
+    /// Submits a frame. The reply arrives through its [`ReplySlot`]. If the frame is rejected or answered early, that can
+    /// happen before this call returns. Below shard version 3, each command that needs it is refused and the others are
+    /// decided as usual.
+    pub(crate) fn enqueue(&self, mut frame: QueuedFrame) {
+        if !frame.group.is_basic() && !self.has_version_3() {
             let receipt = Receipt { shard: self.shard, place: Receipt::UNLOGGED, ..Receipt::default() };
-            for (place, _) in frame.operations.drain(..) {
+            for (place, _) in frame.group.commands.extract_if(.., |(_, it)| it.min_version() > ShardVersion::FIRST) {
                 let answer = Answer::Refused(Refusal::Invalid(reasons::NEEDS_UPGRADE));
                 frame.reply.add_early_answer(CommandResult { place, receipt, answer });
             }
@@ -145,8 +118,8 @@ impl Sequencer {
         self.queue.push(frame);
     }
 
-    /// Returns whether the shard has applied the version that operations need. A version never decreases.
-    pub(crate) fn accepts_operations(&self) -> bool {
+    /// Returns whether the shard has applied version 3. A version never decreases.
+    pub(crate) fn has_version_3(&self) -> bool {
         self.reader.version() >= ShardVersion::ESCROW
     }
 

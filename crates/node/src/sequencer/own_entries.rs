@@ -1,10 +1,7 @@
 //! The entries that a leader proposes by itself: upgrades, its capacity bounds, and policy changes.
 
-use std::sync::Arc;
-
 use quorate_core::{
-    Amendment, Batch, Bounds, Command, CommandGroup, LogEntry, PolicyCatalog, PolicyChange, PolicySet, PolicyVersion,
-    ShardVersion,
+    Bounds, CommandList, PolicyChange, PolicyDefs, PolicyVersion, ShardCommand, ShardEntry, ShardVersion,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -16,27 +13,7 @@ use super::version::VersionGate;
 use crate::caps;
 
 /// A channel with the cluster's newest policies.
-#[derive(Clone)]
-pub(super) enum PolicyFeed {
-    Sets(watch::Receiver<Arc<PolicySet>>),
-    Catalogs(watch::Receiver<PolicyCatalog>),
-}
-
-impl PolicyFeed {
-    /// Returns the newest policies if their version is above `known`.
-    fn newer_than(&self, known: PolicyVersion) -> Option<PolicyCatalog> {
-        match self {
-            PolicyFeed::Sets(sets) => {
-                let set = sets.borrow();
-                (set.version > known).then(|| PolicyCatalog::new(Arc::clone(&set), []))
-            }
-            PolicyFeed::Catalogs(catalogs) => {
-                let catalog = catalogs.borrow();
-                (catalog.version > known).then(|| catalog.clone())
-            }
-        }
-    }
-}
+pub(super) type PolicyFeed = watch::Receiver<PolicyDefs>;
 
 /// Tracks which of its own entries a leader still has to propose in its term.
 pub(super) struct OwnEntries {
@@ -85,7 +62,7 @@ impl OwnEntries {
 
     /// Arranges for an upgrade, the bounds and the policies to be proposed again after a delay, in case they failed.
     pub(super) fn schedule_retry(&mut self) {
-        if quorate_core::planted!(PoliciesGivenUp) {
+        if quorate_core::planted!(RejectedPoliciesNotRetried) {
             return;
         }
         (self.proposed_policies, self.proposed_bounds, self.may_be_due) = (None, false, true);
@@ -98,7 +75,7 @@ impl OwnEntries {
         &mut self,
         context: &mut Context<S>,
         pipeline: &Pipeline,
-    ) -> Option<(LogEntry, Contents)> {
+    ) -> Option<(ShardEntry, Contents)> {
         if !self.may_be_due || self.retry_at.is_some_and(|retry_at| Instant::now() < retry_at) {
             return None;
         }
@@ -108,25 +85,24 @@ impl OwnEntries {
             tracing::info!(shard = %context.shard.id(), %version, "upgrading the shard to the cluster version");
             // A new version may decide differently.
             contents.may_restore_allowance = true;
-            return Some((LogEntry::Upgrade(version), contents));
+            return Some((ShardEntry::Upgrade(version), contents));
         }
         let mut commands = Vec::new();
         if !std::mem::replace(&mut self.proposed_bounds, true) && context.shard.bounds() != self.bounds {
             let (shard, keys) = (context.shard.id(), self.bounds.keys);
             tracing::info!(%shard, keys, "setting the shard's capacity from this node's memory budget");
-            commands.push(Command::Bounds(self.bounds));
+            commands.push(ShardCommand::Bounds(self.bounds));
         }
         if let Some(newest) = self.due_policies(context, pipeline) {
-            let step = Some((context.catalog.version, newest.version));
-            if !context.catalog.has_options() && !newest.has_options() {
+            let step = Some((context.policies.version(), newest.version()));
+            let change = PolicyChange::new(&context.policies, &newest);
+            if !context.policies.has_options() && !newest.has_options() {
                 self.proposed_policies = step;
-                let amendment = Amendment::between(&context.catalog, &newest);
-                commands.push(amendment.map_or_else(|| Command::Install(PolicySet::clone(&newest)), Command::Amend));
+                commands.push(ShardCommand::ChangePolicies(change));
             } else if commands.is_empty() && self.version() >= ShardVersion::ESCROW {
                 self.proposed_policies = step;
                 (contents.changes_policies, contents.may_restore_allowance) = (true, true);
-                let change = PolicyChange::between(&context.catalog, &newest);
-                return Some((LogEntry::Policies { stamp: context.stamp().1, change }, contents));
+                return Some((ShardEntry::Policies { stamp: context.stamp().1, change }, contents));
             }
         }
         self.may_be_due = !commands.is_empty();
@@ -135,22 +111,29 @@ impl OwnEntries {
     }
 
     /// Returns a batch of the leader's own commands.
-    pub(super) fn batch<S: Proposer>(&self, context: &mut Context<S>, commands: Vec<Command>) -> (LogEntry, Contents) {
-        let group = CommandGroup { frame: None, commands: (0..).zip(commands).collect() };
+    pub(super) fn batch<S: Proposer>(
+        &self,
+        context: &mut Context<S>,
+        commands: Vec<ShardCommand>,
+    ) -> (ShardEntry, Contents) {
+        let group = CommandList::of(commands);
         let mut contents = Contents::default();
         contents.add(&group);
-        (LogEntry::Batch(self.version(), Batch { stamp: context.stamp().1, groups: vec![group] }), contents)
+        (ShardEntry::batch(self.version(), context.stamp().1, [group]), contents)
     }
 
-    /// Returns the newest policies, if a change from the context's catalog to them is due.
+    /// Returns the newest policies, if a change from the context's policies to them is due.
     ///
     /// Only one policy change is in flight at a time, because each is computed from the result of the previous one. If
     /// an entry from an earlier term installs a different set first, an amendment has no effect, and a new one is
     /// computed from that set. A change that the shard rejected is not proposed again.
-    fn due_policies<S: Proposer>(&self, context: &mut Context<S>, pipeline: &Pipeline) -> Option<PolicyCatalog> {
-        let newest = self.policies.newer_than(context.catalog.version).filter(|_| !pipeline.changes_policies())?;
-        context.catalog = context.shard.catalog();
-        let step = (context.catalog.version, newest.version);
+    fn due_policies<S: Proposer>(&self, context: &mut Context<S>, pipeline: &Pipeline) -> Option<PolicyDefs> {
+        let newest = self.policies.borrow().clone();
+        if newest.version() <= context.policies.version() || pipeline.changes_policies() {
+            return None;
+        }
+        context.policies = context.shard.policy_defs();
+        let step = (context.policies.version(), newest.version());
         (step.0 < step.1 && self.proposed_policies != Some(step)).then_some(newest)
     }
 }

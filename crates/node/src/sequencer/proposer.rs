@@ -1,11 +1,14 @@
 //! The sequencer's interface to a shard, which tests implement with a fake.
 
+#![allow(deprecated, reason = "released methods of the trait pass policies in their stored form")]
+
 use std::future::Future;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use quorate_core::{
-    Applied, Bounds, CommandResult, Index, PolicyCatalog, PolicySet, Shard, ShardId, ShardVersion, Stamp, Term,
+    Applied, Bounds, CommandResult, Index, PolicyCatalog, PolicyDefs, PolicySet, Shard, ShardId, ShardVersion, Stamp,
+    Term,
 };
 use tokio::sync::watch;
 
@@ -60,7 +63,12 @@ pub trait Proposer: Send + Sync + 'static {
     fn allowed_version(&self) -> watch::Receiver<ShardVersion> {
         watch::channel(ShardVersion::FIRST).1
     }
-    /// Returns the applied policies with their options.
+    /// Returns the applied policies with all their settings.
+    fn policy_defs(&self) -> PolicyDefs {
+        self.catalog().into()
+    }
+    #[doc(hidden)]
+    #[deprecated(note = "implement and call `policy_defs`")]
     fn catalog(&self) -> PolicyCatalog {
         PolicyCatalog::new(self.policies(), [])
     }

@@ -17,7 +17,7 @@ use std::panic::RefUnwindSafe;
 use std::sync::{Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 
-use quorate_core::{Command, CommandGroup, NodeId, Operation};
+use quorate_core::{CommandList, NodeId};
 
 use super::admission::{AdmissionLimit, fits_share};
 use super::reply::{Failure, ReplySlot};
@@ -36,47 +36,26 @@ pub struct QueueCaps {
 
 /// A frame to be proposed.
 #[derive(Debug)]
-pub struct Submission {
-    /// The frame's commands.
-    pub group: CommandGroup,
+pub(crate) struct QueuedFrame {
+    pub(crate) group: CommandList,
     /// The sender's address, if known.
-    pub from: Option<IpAddr>,
-    /// The time at which the frame arrived.
-    pub arrived: Monotonic,
+    pub(crate) from: Option<IpAddr>,
+    pub(crate) arrived: Monotonic,
     /// The time after which the frame is no longer proposed.
-    pub deadline: Monotonic,
+    pub(crate) deadline: Monotonic,
     /// True if no part of the frame has been sent before, so that no other copy of it can still be granted.
-    pub first: bool,
-    /// The destination of the reply.
-    pub reply: ReplySlot,
-}
-
-/// A [`Submission`] together with its frame's operations.
-#[derive(Debug)]
-pub(super) struct QueuedFrame {
-    pub(super) group: CommandGroup,
-    /// A frame that has any is never answered early.
-    pub(super) operations: Vec<(u32, Operation)>,
-    pub(super) from: Option<IpAddr>,
-    pub(super) arrived: Monotonic,
-    pub(super) deadline: Monotonic,
-    pub(super) first: bool,
-    pub(super) reply: ReplySlot,
+    pub(crate) first: bool,
+    pub(crate) reply: ReplySlot,
 }
 
 impl QueuedFrame {
-    pub(super) fn new(submission: Submission, operations: Vec<(u32, Operation)>) -> QueuedFrame {
-        let Submission { group, from, arrived, deadline, first, reply } = submission;
-        QueuedFrame { group, operations, from, arrived, deadline, first, reply }
-    }
-
-    /// Returns the number of commands and operations.
+    /// Returns the number of commands.
     pub(super) fn commands(&self) -> usize {
-        self.group.commands.len() + self.operations.len()
+        self.group.commands.len()
     }
 
     pub(super) fn size(&self) -> Size {
-        Size::of(&self.group, &self.operations)
+        Size::of(&self.group)
     }
 }
 
@@ -186,10 +165,9 @@ impl Waiting {
 }
 
 impl Size {
-    pub(super) fn of(group: &CommandGroup, operations: &[(u32, Operation)]) -> Size {
-        let bytes: usize = group.commands.iter().map(|(_, command)| command_bytes(command)).sum();
-        let more: usize = operations.iter().map(|(_, operation)| 8 + operation.max_encoded_bytes()).sum();
-        Size { commands: group.commands.len() + operations.len(), bytes: bytes + more + 32 }
+    pub(super) fn of(group: &CommandList) -> Size {
+        let bytes: usize = group.commands.iter().map(|(_, command)| command.max_encoded_bytes()).sum();
+        Size { commands: group.commands.len(), bytes: bytes + 32 }
     }
 
     pub(super) fn add(&mut self, other: Size) {
@@ -207,16 +185,6 @@ impl Size {
         self.bytes == 0
             || (self.commands + more.commands <= quorate_core::caps::COMMANDS_PER_BATCH
                 && self.bytes + more.bytes <= caps::BATCH_BYTES)
-    }
-}
-
-/// Returns an upper bound on the command's encoded size in a log entry.
-fn command_bytes(command: &Command) -> usize {
-    match command {
-        Command::Check(check) | Command::Reserve { check, .. } => 32 + 32 * check.limits.len(),
-        Command::Refund { charges, .. } => 48 + 56 * charges.len(),
-        Command::Settle { charges, .. } => 64 + 64 * charges.len(),
-        _ => 48,
     }
 }
 

@@ -4,7 +4,7 @@ use std::fmt;
 use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
-use quorate_core::{PolicyCatalog, Shard, ShardVersion};
+use quorate_core::{PolicyDefs, Shard, ShardVersion};
 
 use super::proposer::Proposer;
 
@@ -16,7 +16,7 @@ trait Replica: Send + Sync {
     fn visit(&self, visit: &mut dyn FnMut(&Shard));
     fn newest_allowed(&self) -> ShardVersion;
     fn applied_version(&self) -> ShardVersion;
-    fn applied_catalog(&self) -> PolicyCatalog;
+    fn applied_policies(&self) -> PolicyDefs;
     fn is_sole_leader(&self) -> bool;
 }
 
@@ -33,8 +33,8 @@ impl<S: Proposer> Replica for S {
         self.version()
     }
 
-    fn applied_catalog(&self) -> PolicyCatalog {
-        self.catalog()
+    fn applied_policies(&self) -> PolicyDefs {
+        self.policy_defs()
     }
 
     fn is_sole_leader(&self) -> bool {
@@ -66,8 +66,8 @@ impl ShardReader {
     }
 
     /// Returns the applied policies.
-    pub(crate) fn catalog(&self) -> PolicyCatalog {
-        self.0.applied_catalog()
+    pub(crate) fn policies(&self) -> PolicyDefs {
+        self.0.applied_policies()
     }
 
     /// Returns whether this node holds the leader lease, so that what it has read before this call is current.

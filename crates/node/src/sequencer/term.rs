@@ -7,7 +7,7 @@ use std::sync::Mutex;
 use std::time::Duration;
 
 use bytes::Bytes;
-use quorate_core::{Applied, Batch, Command, LogEntry, NodeId};
+use quorate_core::{Applied, NodeId, ShardCommand, ShardEntry};
 use tokio::time::Instant;
 
 use super::context::Context;
@@ -171,13 +171,8 @@ impl<S: Proposer> LeaderTerm<S> {
         let mut contents = Contents::default();
         contents.seat = seat;
         contents.timeout_usage.advance(now, self.pipeline.baseline_latency());
-        let has_operations = self.frames.iter().any(|frame| !frame.operations.is_empty());
-        let steps = self.frames.drain(..).map(|frame| contents.add_waiting(frame, stamp));
-        let entry = if has_operations {
-            LogEntry::Steps { steps: steps.collect() }
-        } else {
-            LogEntry::Batch(self.own.version(), Batch { stamp, groups: steps.map(|step| step.group).collect() })
-        };
+        let groups = self.frames.drain(..).map(|frame| contents.add_waiting(frame, stamp).group);
+        let entry = ShardEntry::batch(self.own.version(), stamp, groups);
         self.context.queue.add_in_flight(contents.waiting_commands);
         self.pipeline.push(entry, contents, now);
         if wants_escrow {
@@ -200,7 +195,7 @@ impl<S: Proposer> LeaderTerm<S> {
         if now < at {
             return Some(at);
         }
-        let (entry, contents) = self.own.batch(&mut self.context, vec![Command::Tick]);
+        let (entry, contents) = self.own.batch(&mut self.context, vec![ShardCommand::Tick]);
         self.pipeline.push(entry, contents, self.context.now());
         None
     }
@@ -239,7 +234,7 @@ impl<S: Proposer> LeaderTerm<S> {
         (self.overdue_at, self.tick) = (None, Tick::Unknown);
         self.own.recheck();
         if completed.contents.changes_policies {
-            self.context.catalog = self.context.shard.catalog();
+            self.context.policies = self.context.shard.policy_defs();
         }
         let (now, mut timeout_used) = (self.context.now(), None);
         match &outcome {
@@ -256,7 +251,7 @@ impl<S: Proposer> LeaderTerm<S> {
             }
         }
         self.context.queue.batch_completed(self.waiting_commands(), timeout_used, now);
-        if let LogEntry::Forfeit { .. } = completed.entry {
+        if let ShardEntry::Forfeit { .. } = completed.entry {
             // A leader that cannot commit the forfeit has probably been replaced, so send its clients elsewhere.
             if outcome.is_ok() { self.context.queue.open(self.me) } else { self.context.queue.close(None) }
         }

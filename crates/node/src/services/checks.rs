@@ -171,9 +171,7 @@ fn take_limits(request: &mut v1::CheckRequest) -> Result<Vec<v1::CallerLimit>, S
 
 /// Returns the permit that a limit has granted, if it is a concurrency limit.
 fn permit(limit: &LimitDecision, snapshot: &TopologySnapshot) -> Option<v1::Permit> {
-    let mut concurrent = snapshot.options.iter().filter(|(_, options)| options.concurrency);
-    let is_named = |id| snapshot.policies.get(id).is_some_and(|policy| *policy.name == *limit.policy);
-    (limit.charged && concurrent.any(|(id, _)| is_named(*id))).then(|| v1::Permit {
+    (limit.charged && snapshot.is_concurrency_limit(&limit.policy)).then(|| v1::Permit {
         policy: limit.policy.to_string(),
         key: limit.key.clone(),
         cost: limit.cost,

@@ -141,7 +141,7 @@ impl FrameAuthorizer {
         let state = self.access.state().ok_or_else(starting)?;
         match policy_name(&state, policy) {
             Some(name) => self.access.permit_policy(name).map_err(forbidden)?,
-            None if policy > state.last_policy && policy_version > state.policies.version.0 => {
+            None if policy > state.last_policy && policy_version > state.policy_defs().version().0 => {
                 let text = "this node has not received the frame's policy set yet; retry shortly";
                 return Err(error(ErrorCode::PoliciesBehind, text.to_owned()));
             }
@@ -160,7 +160,7 @@ impl FrameAuthorizer {
 }
 
 fn policy_name(state: &ControlState, id: PolicyId) -> Option<&str> {
-    state.policies.get(id).map(|policy| &*policy.name)
+    state.policy_defs().get(id).map(|policy| &*policy.name)
 }
 
 fn error(code: ErrorCode, message: String) -> v1::Error {

@@ -2,6 +2,8 @@
 //!
 //! The code behind ingress sees no protobuf. The text of keys goes only to key tracking. Nothing is logged per frame.
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
@@ -9,19 +11,18 @@ use std::sync::Arc;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{
-    Command, CommandGroup, Epoch, Fingerprint, Micros, NodeId, Operation, PolicyId, PolicySet, RingSecret, ShardId,
-    TableSecret,
+    CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
 };
-use quorate_proto::convert::{UnpackError, Unpacked, unpack_head, unpack_items};
+use quorate_proto::convert::{UnpackError, unpack_commands, unpack_head};
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
-use super::node_command;
+use super::node_command::{self, Commands};
 use crate::caps;
 use crate::clock::{Clock, Monotonic};
 use crate::hot_keys::{HotKeys, KeyCollector};
 use crate::metrics::{DecisionLatency, Refusals};
-use crate::sequencer::{Failure, Reply, ReplySlot, Sequencer, Submission};
+use crate::sequencer::{Failure, QueuedFrame, Reply, ReplySlot, Sequencer};
 
 /// The part of the control state that ingress needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -169,13 +170,12 @@ impl Ingress {
         to: &mpsc::UnboundedSender<Reply>,
         refused: &[u32],
     ) -> Result<(), v1::Error> {
-        self.submit_edited(frame, from, to, |mut unpacked| {
+        self.submit_edited(frame, from, to, |mut commands| {
             if !refused.is_empty() {
                 let refused: BTreeSet<u32> = refused.iter().copied().collect();
-                unpacked.commands.retain(|(place, _)| !refused.contains(place));
-                unpacked.operations.retain(|(place, _)| !refused.contains(place));
+                commands.retain(|(place, _)| !refused.contains(place));
             }
-            Ok(unpacked)
+            Ok(commands)
         })
     }
 
@@ -186,7 +186,7 @@ impl Ingress {
         record: node_command::Record,
         to: &mpsc::UnboundedSender<Reply>,
     ) -> Result<(), v1::Error> {
-        self.submit_edited(frame, None, to, |unpacked| record.wrap(unpacked))
+        self.submit_edited(frame, None, to, |commands| record.wrap(commands))
     }
 
     /// Validates a frame, and submits what `edit` makes of its commands.
@@ -195,7 +195,7 @@ impl Ingress {
         frame: &v1::Frame,
         from: Option<IpAddr>,
         to: &mpsc::UnboundedSender<Reply>,
-        edit: impl FnOnce(Unpacked) -> Result<Unpacked, v1::Error>,
+        edit: impl FnOnce(Commands) -> Result<Commands, v1::Error>,
     ) -> Result<(), v1::Error> {
         let view = self.view.load();
         let Some(view) = &*view else {
@@ -223,7 +223,7 @@ impl Ingress {
         let newest = applied.policies.last().map(|policy| policy.id);
         let is_behind = head.policy_version > applied.version;
         let mut keys = KeyCollector::new(frame);
-        let unpacked = unpack_items(frame, |policy: PolicyId, key| {
+        let commands = unpack_commands(frame, |policy: PolicyId, key| {
             if is_behind && Some(policy) > newest {
                 return Err(KeyRejection::PolicyNotReceived);
             }
@@ -235,7 +235,7 @@ impl Ingress {
             keys.push(table, key);
             Ok(Fingerprint { ring, table })
         });
-        let unpacked = unpacked.map_err(|problem| {
+        let commands = commands.map_err(|problem| {
             with_epoch(match problem {
                 UnpackError::Malformed(problem) => error(ErrorCode::Invalid, problem.to_string()),
                 UnpackError::Key { place, error: KeyRejection::WrongShard } => {
@@ -253,45 +253,41 @@ impl Ingress {
                 }
             })
         })?;
-        let mut unpacked = edit(unpacked)?;
-        if !unpacked.operations.is_empty() && !handle.sequencer.accepts_operations() {
-            unpacked.downgrade();
-            if !unpacked.operations.is_empty() && handle.sequencer.reader().is_upgrading() {
+        let mut group = CommandList::new(head.frame, edit(commands)?);
+        if !group.is_basic() && !handle.sequencer.has_version_3() {
+            group.commands.iter_mut().for_each(|(_, command)| command.downgrade());
+            if !group.is_basic() && handle.sequencer.reader().is_upgrading() {
                 return Err(with_epoch(upgrading(head.shard)));
             }
         }
-        self.hot_keys.follow_policies(applied.version, || handle.sequencer.reader().catalog());
+        self.hot_keys.follow_policies(applied.version, || handle.sequencer.reader().policies());
         let timeout = head.budget.map_or(caps::FRAME_TIMEOUT, |budget| budget.min(caps::FRAME_TIMEOUT));
         let arrived = self.clock.monotonic();
         let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
         let reply = ReplySlot::new(head.tag, head.shard, to.clone());
-        if unpacked.commands.is_empty() && unpacked.operations.is_empty() {
+        if group.commands.is_empty() {
             reply.reply(Ok(Vec::new()));
             return Ok(());
         }
         let reply = reply.counting(keys.finish(frame, &self.hot_keys, arrived));
         let reply = reply.timed(self.latency.start(arrived, applied));
         let first = head.first || head.frame.is_none();
-        let group = CommandGroup { frame: head.frame, commands: unpacked.commands };
-        let submission = Submission { group, from, arrived, deadline, first, reply };
-        handle.sequencer.submit_with_operations(submission, unpacked.operations);
+        handle.sequencer.enqueue(QueuedFrame { group, from, arrived, deadline, first, reply });
         Ok(())
     }
 
-    /// Submits commands and operations of the node's own, outside any session. Exactly one reply is sent to `to`.
+    /// Submits commands of the node's own, outside any session. Exactly one reply is sent to `to`.
     pub(super) fn submit_own(
         &self,
         handle: &ShardHandle,
-        commands: Vec<(u32, Command)>,
-        operations: Vec<(u32, Operation)>,
+        commands: Commands,
         timeout: Micros,
         to: mpsc::UnboundedSender<Reply>,
     ) {
-        let (arrived, group) = (self.now(), CommandGroup { frame: None, commands });
+        let (arrived, group) = (self.now(), CommandList::new(None, commands));
         let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
         let reply = ReplySlot::new(0, handle.sequencer.shard(), to);
-        let submission = Submission { group, from: None, arrived, deadline, first: true, reply };
-        handle.sequencer.submit_with_operations(submission, operations);
+        handle.sequencer.enqueue(QueuedFrame { group, from: None, arrived, deadline, first: true, reply });
     }
 
     /// Converts the failure of a whole frame to its protobuf error.

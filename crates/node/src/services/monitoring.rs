@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message as _;
-use quorate_core::{Mode, NodeId, Policy};
+use quorate_core::{Mode, NodeId, PolicyDef};
 use quorate_proto::v1::node_report::Report;
 use quorate_proto::v1::peer_request::Kind;
 use quorate_proto::v1::{self, monitoring_server};
@@ -119,7 +119,7 @@ fn sum_memory(all: impl IntoIterator<Item = u32>, nodes: Vec<v1::NodeReport>) ->
     }
 }
 
-fn label(policy: &Policy) -> v1::PolicyLabel {
+fn label(policy: &PolicyDef) -> v1::PolicyLabel {
     let mode = match policy.mode {
         Mode::Enforce => v1::Mode::Enforce,
         Mode::Shadow => v1::Mode::Shadow,
@@ -133,7 +133,7 @@ impl<N: Monitored> monitoring_server::Monitoring for Monitoring<N> {
     async fn activity(&self, request: Request<v1::ActivityRequest>) -> Result<Response<v1::ActivityResponse>, Status> {
         let state = self.state(request.metadata())?;
         let nodes = self.collect(&state, v1::MonitoringCall::default()).await;
-        let policies = state.policies.policies.iter().map(label).collect();
+        let policies = state.policy_defs().iter().map(label).collect();
         Ok(response(&state, v1::ActivityResponse { policies, nodes }))
     }
 

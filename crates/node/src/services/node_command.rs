@@ -4,16 +4,19 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    Answer, Charge, Command, CommandResult, Cost, Fingerprint, IdempotencyKey, Item, Micros, Operation, PolicyId,
-    Receipt, RecordOptions, Refusal, Retention, Shard, ShardId, ShardVersion, Stamp, reasons,
+    Answer, Charge, CommandResult, Cost, Fingerprint, IdempotencyKey, Micros, PolicyId, Receipt, RecordOptions,
+    Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp, reasons,
 };
-use quorate_proto::convert::{Unpacked, mark_from_wire, pack_answers, receipt_from_wire};
+use quorate_proto::convert::{mark_from_wire, pack_answers, receipt_from_wire};
 use quorate_proto::trailers;
 use quorate_proto::v1::idempotency_record::Retention as WireRetention;
 use quorate_proto::v1::node_command::Command as WireCommand;
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::ingress::{error, upgrading};
+
+/// Commands, each with its position in its frame.
+pub(super) type Commands = Vec<(u32, ShardCommand)>;
 
 pub(super) fn record_to_wire(record: IdempotencyKey) -> v1::IdempotencyRecord {
     let retention = match record.retention {
@@ -37,34 +40,31 @@ fn record_from_wire(wire: &v1::IdempotencyRecord) -> Result<IdempotencyKey, v1::
 }
 
 /// Decodes a refund, a renewal or a settlement. The result is empty for a claim.
-pub(super) fn unpack_correction(command: Option<&WireCommand>) -> Result<Unpacked, v1::Error> {
-    let mut unpacked = Unpacked::default();
-    match command {
-        None => {}
+pub(super) fn unpack_correction(command: Option<&WireCommand>) -> Result<Commands, v1::Error> {
+    let command = match command {
+        None => return Ok(Vec::new()),
         Some(WireCommand::Frame(_)) => return Err(malformed("correction")),
         Some(WireCommand::Refund(grant)) => {
             let (receipt, charges) = unpack_grant(grant)?;
-            let refund = Command::Refund { receipt: receipt.position(), at: receipt.stamp, charges: charges.into() };
-            unpacked.commands.push((0, refund));
+            ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges: charges.into() }
         }
         Some(WireCommand::Renew(grant)) => {
             let (receipt, charges) = unpack_grant(grant)?;
-            unpacked.operations.push((0, Operation::Renew { receipt: receipt.position(), charges }));
+            ShardCommand::Renew { receipt: receipt.position(), charges }
         }
         Some(WireCommand::Settle(v1::Settlement { grant, ttl_us, actual })) => {
             let (receipt, charges) = unpack_grant(grant.as_ref().ok_or_else(|| malformed("settlement"))?)?;
             let actual = (actual.len() == charges.len()).then(|| actual.iter().copied().map(Cost::new).collect());
-            let settle = Command::Settle {
+            ShardCommand::Settle {
                 receipt: receipt.position(),
                 at: receipt.stamp,
                 ttl: Micros((*ttl_us).clamp(0, quorate_core::caps::RESERVATION.0)),
                 charges: charges.into(),
                 actual: actual.flatten().ok_or_else(|| malformed("settlement"))?,
-            };
-            unpacked.commands.push((0, settle));
+            }
         }
-    }
-    Ok(unpacked)
+    };
+    Ok(vec![(0, command)])
 }
 
 fn unpack_grant(grant: &v1::Grant) -> Result<(Receipt, Vec<Charge>), v1::Error> {
@@ -100,24 +100,22 @@ impl Record {
         Ok(Record { key, options: options.filter(|options| key.is_some() || options.reserve.is_some()) })
     }
 
-    /// Puts the only command of `unpacked` under the record. Without a command, the result claims the record.
-    pub(super) fn wrap(self, unpacked: Unpacked) -> Result<Unpacked, v1::Error> {
+    /// Puts the only one of `commands` under the record. Without a command, the result claims the record.
+    pub(super) fn wrap(self, mut commands: Commands) -> Result<Commands, v1::Error> {
         if self.key.is_none() && self.options.is_none() {
-            return Ok(unpacked);
+            return Ok(commands);
         }
         let key = self.key.unwrap_or(IdempotencyKey::new([0; 16], [0; 16], Retention::Key));
-        let operation = match (&unpacked.commands[..], &unpacked.operations[..]) {
-            ([], []) => Some(key.claim()),
-            ([(0, command)], []) => key.wrap(Item::Command(command)),
-            ([], [(0, operation)]) => key.wrap(Item::Operation(operation)),
+        let command = match (commands.pop(), commands.is_empty()) {
+            (None, _) => Some(ShardCommand::claim(key)),
+            (Some((0, command)), true) => command.once(key),
             _ => None,
         };
-        let operation = operation.ok_or_else(|| malformed("command"))?;
-        let mut wrapped = Unpacked::default();
-        wrapped.operations.push((0, self.options.into_iter().fold(operation, Operation::with_record_options)));
+        let command = command.ok_or_else(|| malformed("command"))?;
+        commands.push((0, self.options.into_iter().fold(command, ShardCommand::with_record_options)));
         // A stored answer comes with its first receipt. That of a tick beside it shows whether this is the first time.
-        wrapped.commands.extend(self.key.map(|_| (1, Command::Tick)));
-        Ok(wrapped)
+        commands.extend(self.key.map(|_| (1, ShardCommand::Tick)));
+        Ok(commands)
     }
 }
 

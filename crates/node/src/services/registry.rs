@@ -10,11 +10,13 @@
 //! Invariant: a single task watches the control state and distributes its parts. It updates ingress before it signals
 //! the topology publisher, so that no client learns of a topology before its node's ingress does.
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
-use quorate_core::{Bounds, NodeId, PolicyCatalog, ShardId};
+use quorate_core::{Bounds, NodeId, PolicyDefs, ShardId};
 use quorate_proto::v1;
 use tokio::sync::watch;
 
@@ -35,7 +37,7 @@ type Leaders = Arc<Mutex<BTreeMap<ShardId, watch::Receiver<Leadership>>>>;
 pub struct ShardRegistry {
     ingress: Arc<Ingress>,
     clock: ClusterClock,
-    catalog: watch::Receiver<PolicyCatalog>,
+    policy_defs: watch::Receiver<PolicyDefs>,
     leaders: Leaders,
     client_count: Arc<ClientCount>,
     changes: watch::Sender<u64>,
@@ -54,7 +56,7 @@ impl ShardRegistry {
         clients: TopologySender,
         queue_commands: usize,
     ) -> ShardRegistry {
-        let (catalog, catalog_seen) = watch::channel(PolicyCatalog::default());
+        let (policy_defs, policy_defs_seen) = watch::channel(PolicyDefs::default());
         let (incoming_voters, incoming_voters_seen) = watch::channel(BTreeSet::new());
         let (changes, changes_seen) = watch::channel(0);
         let (leaders, client_count) = (Leaders::default(), Arc::<ClientCount>::default());
@@ -72,7 +74,7 @@ impl ShardRegistry {
         tokio::spawn(distribute_control_state(
             control,
             Arc::clone(&ingress),
-            catalog,
+            policy_defs,
             incoming_voters,
             changes.clone(),
         ));
@@ -80,7 +82,7 @@ impl ShardRegistry {
         tokio::spawn(publish_topology(changes_seen, build, clients));
         tokio::spawn(recount_periodically(Arc::downgrade(&client_count), changes.clone()));
         let queue = QueueCaps { commands: queue_commands, bytes: caps::QUEUE_BYTES };
-        ShardRegistry { ingress, clock, catalog: catalog_seen, leaders, client_count, changes, queue }
+        ShardRegistry { ingress, clock, policy_defs: policy_defs_seen, leaders, client_count, changes, queue }
     }
 
     /// Starts accepting frames for a shard that has a replica on this node. `bounds` is the shard's capacity while this
@@ -95,8 +97,8 @@ impl ShardRegistry {
         let (id, leadership) = (shard.id(), shard.leadership());
         locked(&self.leaders).insert(id, leadership.clone());
         self.client_count.add(id, sessions);
-        let (clock, catalog) = (self.clock.clone(), self.catalog.clone());
-        let (sequencer, _) = Sequencer::start_with_catalog(shard.clone(), clock, catalog, bounds, self.queue);
+        let (clock, policy_defs) = (self.clock.clone(), self.policy_defs.clone());
+        let (sequencer, _) = Sequencer::spawn(shard.clone(), clock, policy_defs, bounds, self.queue);
         let policies = Box::new(move || shard.policies());
         self.ingress.add_shard(ShardHandle { sequencer, arc, policies });
         tokio::spawn(signal_leader_changes(leadership, self.changes.clone()));
@@ -124,7 +126,7 @@ impl ShardRegistry {
 async fn distribute_control_state(
     mut control: watch::Receiver<Arc<ControlState>>,
     ingress: Arc<Ingress>,
-    catalog: watch::Sender<PolicyCatalog>,
+    policy_defs: watch::Sender<PolicyDefs>,
     incoming_voters: watch::Sender<BTreeSet<NodeId>>,
     changes: watch::Sender<u64>,
 ) {
@@ -137,7 +139,7 @@ async fn distribute_control_state(
                 table_secret: state.table_secret(),
                 shards: state.shards.iter().map(|shard| shard.id).collect(),
             });
-            catalog.send_if_modified(|known| set_if_changed(known, state.catalog()));
+            policy_defs.send_if_modified(|known| set_if_changed(known, state.policy_defs().clone()));
             incoming_voters.send_if_modified(|known| set_if_changed(known, state.control_voters()));
             changes.send_modify(|change| *change += 1);
         }
@@ -181,5 +183,7 @@ fn build_snapshot(state: &ControlState, leaders: &Leaders, live_clients: u64) ->
         policies: None,
         live_clients,
     };
-    TopologySnapshot { topology, policies: Arc::clone(&state.policies), options: Arc::clone(&state.options) }
+    let stored = state.policy_defs().stored();
+    let options = stored.all_options().map(|(id, options)| (id, options.clone())).collect();
+    TopologySnapshot { topology, policies: Arc::clone(stored.set()), options: Arc::new(options) }
 }

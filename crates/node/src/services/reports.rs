@@ -5,6 +5,8 @@
 //! pruned only if the policy version has changed since the last report, which keeps reports cheap: anyone can send any
 //! number of them.
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 

@@ -5,6 +5,8 @@
 //! than its own: they can make up nearly all of an update, and a failover updates every client and makes many of them
 //! reconnect to another node. A client gets a placeholder for each policy that needs a capability which it lacks.
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -39,6 +41,11 @@ impl TopologySnapshot {
     pub fn client_policy_version(&self, client: &v1::WatchTopologyRequest) -> Option<PolicyVersion> {
         let has_some = client.counted_by == self.topology.cluster_id && client.policy_version > 0;
         has_some.then_some(PolicyVersion(client.policy_version))
+    }
+
+    pub(crate) fn is_concurrency_limit(&self, name: &str) -> bool {
+        let mut concurrent = self.options.iter().filter(|(_, options)| options.concurrency);
+        concurrent.any(|(id, _)| self.policies.get(*id).is_some_and(|policy| policy.name == name))
     }
 
     /// Returns the next update for a client that has the policy version `known`. The update includes the policies only

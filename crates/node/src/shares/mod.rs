@@ -8,9 +8,7 @@ mod pressure;
 pub(crate) mod tests;
 mod totals;
 
-use std::sync::Arc;
-
-use quorate_core::{Budget, Owner, PolicySet, Shard, ShardId, Stamp};
+use quorate_core::{Budget, Owner, PolicyDefs, Shard, ShardId, Stamp};
 use quorate_proto::v1::memory_pressure::Budget as WireBudget;
 
 pub(crate) use self::pressure::Pressure;
@@ -23,7 +21,7 @@ pub(crate) struct ReplicaShares {
     is_leader: bool,
     /// The cluster's time, or the shard's if that is later.
     now: Stamp,
-    policies: Arc<PolicySet>,
+    policies: PolicyDefs,
     shares: Vec<Share>,
 }
 
@@ -50,7 +48,7 @@ impl ReplicaShares {
             };
             Some(Share { budget, owner: share.owner, held: share.held, most: share.most, refused_at: share.refused_at })
         });
-        let (now, policies) = (now.max(shard.stamp()), Arc::clone(shard.policies()));
+        let (now, policies) = (now.max(shard.stamp()), shard.policy_defs().clone());
         ReplicaShares { shard: shard.id(), is_leader, now, policies, shares: shares.collect() }
     }
 }

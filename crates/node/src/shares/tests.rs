@@ -1,9 +1,7 @@
 //! Tests of the summaries, on imaginary replicas.
 
-use std::sync::Arc;
-
 use prost::Message as _;
-use quorate_core::{Algorithm, Micros, Mode, OnFull, Owner, Policy, PolicyId, PolicySet, ShardId, Stamp};
+use quorate_core::{AlgorithmDef, Micros, Mode, OnFull, Owner, PolicyDef, PolicyDefs, PolicyId, ShardId, Stamp};
 use quorate_proto::v1;
 use quorate_proto::v1::memory_pressure::{Budget, Owner as WireOwner, State};
 
@@ -13,14 +11,15 @@ use crate::caps;
 const NOW: Stamp = Stamp(1_000_000_000);
 
 /// Returns `count` policies named `p1`, `p2` and so on. The second evicts, and the third is in shadow mode.
-pub(crate) fn policies(count: u32) -> Arc<PolicySet> {
-    let policy = |id| Policy {
-        id: PolicyId(id),
-        on_full: if id == 2 { OnFull::Evict } else { OnFull::Refuse },
-        mode: if id == 3 { Mode::Shadow } else { Mode::Enforce },
-        ..Policy::new(format!("p{id}"), Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) })
+pub(crate) fn policies(count: u32) -> PolicyDefs {
+    let policy = |id| {
+        let mut policy =
+            PolicyDef::new(format!("p{id}"), AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
+        policy.on_full = if id == 2 { OnFull::Evict } else { OnFull::Refuse };
+        policy.mode = if id == 3 { Mode::Shadow } else { Mode::Enforce };
+        policy.with_id(PolicyId(id))
     };
-    Arc::new(PolicySet { policies: (1..=count).map(policy).collect(), ..PolicySet::default() })
+    PolicyDefs::new(Default::default(), (1..=count).map(policy))
 }
 
 /// Returns a replica with three policies, in which each owner may hold 1,000 of each budget.

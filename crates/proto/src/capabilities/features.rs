@@ -6,6 +6,12 @@ use crate::convert::options::{plain_algorithm, remove_option, wire_options};
 use crate::v1;
 use crate::v1::policy::Algorithm;
 
+/// The capabilities of this build, as the value of [`HEADER`](super::HEADER).
+///
+/// - `stand-ins`: if the caller cannot read a policy, it keeps using the others and leaves that one to the leader.
+/// - Each of the others: the caller reads this option of a policy, and sends it back when it changes the policy.
+pub const CURRENT: &str = "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency";
+
 /// An algorithm, field or enum value of a policy that release 0.1.0 does not have.
 #[derive(Debug)]
 #[non_exhaustive]
@@ -16,8 +22,8 @@ pub struct Feature {
     pub capability: Option<&'static str>,
     /// The lowest cluster version at which a policy may use the feature.
     pub cluster_version: u32,
-    /// Whether the policy means something else without the feature, so that it must be marked as a stand-in.
-    pub(super) needs_stand_in: bool,
+    /// Whether the policy means something else without the feature, so that it must be marked as a placeholder.
+    pub(super) needs_placeholder: bool,
     used_by: fn(&v1::Policy) -> bool,
     pub(super) remove: fn(&mut v1::Policy),
 }
@@ -57,7 +63,7 @@ pub const FEATURES: &[Feature] = &[
         |policy| wire_options(policy).is_some_and(|options| options.block_for_us != 0),
         allow_nothing_per_window,
     ),
-    // A caller that cannot bring a limit is held to the policy's.
+    // A caller that cannot supply a limit is held to the policy's.
     Feature::new(
         "caller_limit",
         "caller_limit",
@@ -101,7 +107,7 @@ impl Feature {
         used_by: fn(&v1::Policy) -> bool,
         remove: fn(&mut v1::Policy),
     ) -> Feature {
-        Feature { name, capability: Some(capability), cluster_version, needs_stand_in: true, used_by, remove }
+        Feature { name, capability: Some(capability), cluster_version, needs_placeholder: true, used_by, remove }
     }
 
     /// Describes a feature that leaves the limit as it is. A caller that lacks the capability
@@ -112,11 +118,11 @@ impl Feature {
         used_by: fn(&v1::Policy) -> bool,
         remove: fn(&mut v1::Policy),
     ) -> Feature {
-        Feature { needs_stand_in: false, ..Feature::new(name, name, cluster_version, used_by, remove) }
+        Feature { needs_placeholder: false, ..Feature::new(name, name, cluster_version, used_by, remove) }
     }
 
     const fn unknown(name: &'static str, used_by: fn(&v1::Policy) -> bool, remove: fn(&mut v1::Policy)) -> Feature {
-        Feature { name, capability: None, cluster_version: u32::MAX, needs_stand_in: true, used_by, remove }
+        Feature { name, capability: None, cluster_version: u32::MAX, needs_placeholder: true, used_by, remove }
     }
 
     /// Returns whether `policy` uses this feature.

@@ -2,7 +2,7 @@
 //!
 //! A caller lists its capabilities in the request metadata [`HEADER`]. A caller that lists none is release 0.1.0, which
 //! rejects a whole policy set if it cannot read one policy. So a policy that uses a [`Feature`] which the caller lacks
-//! is replaced by a *stand-in*: it has the same ID and name, uses only what 0.1.0 knows, and never allows more than the
+//! is replaced by a *placeholder policy*: it has the same ID and name, uses only what 0.1.0 knows, and never allows more than the
 //! real policy. The shard's leader still decides every check by the real policy. An option such as `escrow` does not
 //! change the limit, so it is only left out.
 //!
@@ -17,23 +17,17 @@ mod tests;
 use quorate_core::caps;
 use tonic::metadata::MetadataMap;
 
-pub use self::features::{FEATURES, Feature};
+pub use self::features::{CURRENT, FEATURES, Feature};
 use crate::v1;
 
 /// Metadata key whose value is a comma-separated list of the caller's capabilities. It may be repeated.
 pub const HEADER: &str = "quorate-capabilities";
 
-/// The capabilities of this build, as the value of [`HEADER`].
-///
-/// - `stand-ins`: if the caller cannot read a policy, it keeps using the others and leaves that one to the leader.
-/// - Each of the others: the caller reads this option of a policy, and sends it back when it changes the policy.
-pub const CURRENT: &str = "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency";
-
 /// A name that one call adds to [`HEADER`] if its types cannot hold a policy's options. It withdraws the capabilities
 /// for all options.
 pub const WITHOUT_OPTIONS: &str = "without-options";
 
-/// The start of a stand-in's description, which tells an operator that the parameters are not the real ones.
+/// The start of a placeholder policy's description, which tells an operator that the parameters are not the real ones.
 pub const STAND_IN_PREFIX: &str = "[stand-in: upgrade this client or tool to see the real policy] ";
 
 /// Maximum number of names that are read from one request. Further names are ignored, as unknown ones are.
@@ -97,23 +91,23 @@ impl Capabilities {
         self.lacked().find(|feature| feature.is_used_by(policy))
     }
 
-    /// Returns `policy` without the options that the caller lacks, or its stand-in if the caller cannot read it.
+    /// Returns `policy` without the options that the caller lacks, or its placeholder if the caller cannot read it.
     pub fn adapt(&self, mut policy: v1::Policy) -> v1::Policy {
-        let mut is_stand_in = false;
+        let mut is_placeholder = false;
         for feature in self.lacked() {
             if feature.is_used_by(&policy) {
                 (feature.remove)(&mut policy);
-                is_stand_in |= feature.needs_stand_in;
+                is_placeholder |= feature.needs_placeholder;
                 // Nothing is known about a feature without a capability, so no fallback is safe.
                 if feature.capability.is_none() {
                     fail_closed(&mut policy);
                 }
             }
         }
-        if !is_stand_in {
+        if !is_placeholder {
             return policy;
         }
-        // A local decision would follow the stand-in's parameters instead of the real ones.
+        // A local decision would follow the placeholder's parameters instead of the real ones.
         if policy.on_unavailable() == v1::OnUnavailable::Local {
             fail_closed(&mut policy);
         }

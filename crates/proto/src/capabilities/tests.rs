@@ -1,4 +1,4 @@
-//! Tests of announced capabilities and stand-ins, and of the parts of the protocol that release 0.1.0 relies on.
+//! Tests of announced capabilities and placeholder policies, and of the parts of the protocol that release 0.1.0 relies on.
 
 use prost::Message as _;
 use quorate_core::{
@@ -57,7 +57,7 @@ fn policies_of_the_release_reach_every_caller_unchanged() {
 }
 
 #[test]
-fn unknown_kinds_get_valid_stand_ins_that_fail_closed() {
+fn unknown_kinds_get_valid_placeholders_that_fail_closed() {
     let rateless = v1::policy::Algorithm::TokenBucket(v1::TokenBucket { capacity: 9, refill: None });
     let policies = vec![
         local(1),
@@ -73,20 +73,23 @@ fn unknown_kinds_get_valid_stand_ins_that_fail_closed() {
         let adapted = policy_set_from_wire(&caller.adapt_set(set.clone())).unwrap();
         assert_eq!((adapted.version.0, &adapted.policies[0]), (7, &policy_from_wire(&local(1)).unwrap()));
         assert_eq!(adapted.policies.len(), 6);
-        for (stand_in, id) in adapted.policies[1..].iter().zip(2..) {
+        for (placeholder, id) in adapted.policies[1..].iter().zip(2..) {
             let algorithm = match id {
                 2 | 3 => Algorithm::FixedWindow { limit: 0, window: Micros(caps::SPAN_MAX_US) },
                 _ => adapted.policies[0].algorithm,
             };
-            let description = stand_in.description.clone();
-            assert!(description.starts_with(STAND_IN_PREFIX) && stand_in.validate().is_ok(), "{stand_in:?}");
-            assert_eq!(*stand_in, Policy { id: PolicyId(id), description, ..Policy::new(format!("p{id}"), algorithm) });
+            let description = placeholder.description.clone();
+            assert!(description.starts_with(STAND_IN_PREFIX) && placeholder.validate().is_ok(), "{placeholder:?}");
+            assert_eq!(
+                *placeholder,
+                Policy { id: PolicyId(id), description, ..Policy::new(format!("p{id}"), algorithm) }
+            );
         }
     }
 }
 
 #[test]
-fn only_callers_without_the_capability_get_the_stand_in() {
+fn only_callers_without_the_capability_get_the_placeholder() {
     let [old, new] =
         [announcing(&[]), announcing(&[CURRENT])].map(|caller| Capabilities { features: MAX_COST_IS_NEW, ..caller });
     let open = policy(1, OnUnavailable::FailOpen);
@@ -165,12 +168,12 @@ fn monthly(timezone: &str) -> PolicySpec {
 }
 
 #[test]
-fn options_that_change_the_limit_get_stand_ins_that_allow_no_more() {
+fn options_that_change_the_limit_get_placeholders_that_allow_no_more() {
     let (second, month) = (Micros(1_000_000), Period::Month { starts_on: 1 }.nominal_window());
     let nothing = |window| Algorithm::FixedWindow { limit: 0, window };
     let log = Algorithm::SlidingLog { limit: 5, window: second };
     let bucket = Algorithm::TokenBucket { capacity: 6, refill: Rate { units: 2, period: second } };
-    for (name, real, stand_in) in [
+    for (name, real, placeholder) in [
         ("calendar", monthly("Europe/Paris"), nothing(month)),
         ("block_for", spec(log, |options| options.block_for = Some(second)), nothing(second)),
         ("block_for", spec(bucket, |options| options.block_for = Some(second)), nothing(Micros(3_000_000))),
@@ -182,7 +185,7 @@ fn options_that_change_the_limit_get_stand_ins_that_allow_no_more() {
         for caller in [announcing(&[]), announcing(&[CURRENT, WITHOUT_OPTIONS])] {
             assert_eq!(caller.missing_for(&wire).map(|feature| feature.name), Some(name));
             let expected =
-                Policy { id: PolicyId(1), description: STAND_IN_PREFIX.into(), ..Policy::new("p", stand_in) };
+                Policy { id: PolicyId(1), description: STAND_IN_PREFIX.into(), ..Policy::new("p", placeholder) };
             assert_eq!(caller.adapt(wire.clone()), policy_to_wire(&expected), "{name}");
         }
     }

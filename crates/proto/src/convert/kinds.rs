@@ -64,8 +64,8 @@ pub fn operation_kind(operation: &v1::Operation) -> CommandKind {
     }
 }
 
-/// Returns a frame's checks and then its other commands: the order in which [`unpack_items`](super::unpack_items)
-/// hashes their keys. The result is incomplete only for a frame that `unpack_items` rejects.
+/// Returns a frame's checks and then its other commands: the order in which [`unpack_commands`](super::unpack_commands)
+/// hashes their keys. The result is incomplete only for a frame that `unpack_commands` rejects.
 ///
 /// ```
 /// use quorate_core::PolicyId;

@@ -1,7 +1,7 @@
 //! Conversions between protobuf messages and the types of `quorate_core`, used by both the node and the client.
 //!
 //! The wire format is columnar: a [`Frame`](crate::v1::Frame) has one packed array per property of its checks, and one
-//! byte string for all keys. [`FramePacker`] encodes a frame and [`unpack_items`] decodes it; [`pack_answers`] and
+//! byte string for all keys. [`FramePacker`] encodes a frame and [`unpack_commands`] decodes it; [`pack_answers`] and
 //! [`unpack_answer`] do the same for its answers.
 //!
 //! Invariants: decoding yields either a valid core value or a [`Malformed`] that names the field and index. It never
@@ -29,16 +29,22 @@ pub use common::{mark_from_wire, mark_to_wire, receipt_from_wire, receipt_to_wir
 pub use control::stored_cluster_version;
 pub use frame::{ChargeRef, FrameHead, FramePacker, LimitRef, checks};
 pub use kinds::{CommandKind, FrameCommand, frame_commands, operation_kind};
+#[allow(deprecated)]
 pub use options::{catalog_from_wire, catalog_to_wire, spec_from_wire, spec_to_wire};
+pub use options::{def_from_wire, def_to_wire, defs_from_wire, defs_to_wire};
 pub use overrides::{override_from_wire, override_to_wire};
+#[allow(deprecated)]
 pub use policy::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, policy_to_wire};
-pub use unpack::{UnpackError, Unpacked, unpack_frame, unpack_head, unpack_items};
+pub use unpack::{UnpackError, unpack_commands, unpack_head};
+
+#[allow(deprecated)]
+pub use crate::compat::{Unpacked, unpack_frame, unpack_items};
 
 /// An invalid message: the field, the index within it, and what was expected. Resending the same message fails again.
 ///
 /// ```
 /// use quorate_proto::{convert, v1};
-/// let error = convert::policy_from_wire(&v1::Policy::default()).unwrap_err();
+/// let error = convert::def_from_wire(&v1::Policy::default()).unwrap_err();
 /// assert_eq!(error.to_string(), "algorithm: missing; set one field of the `algorithm` oneof");
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -61,7 +67,7 @@ impl std::fmt::Display for Malformed {
 }
 
 impl Malformed {
-    fn new(field: &'static str, problem: impl Into<String>) -> Malformed {
+    pub(crate) fn new(field: &'static str, problem: impl Into<String>) -> Malformed {
         Malformed { field, at: None, problem: problem.into() }
     }
 

@@ -1,9 +1,12 @@
-//! Conversions for policies with options.
+//! Conversions for policies and their sets. Decoding checks that each field fits its type, and
+//! [`PolicyDef::validate`] that the values are in range.
 //!
 //! Options travel inside the `algorithm` oneof, as [`v1::AlgorithmWithOptions`]. A policy without options never uses
 //! that form, so it has the bytes of release 0.1.0.
 
-use quorate_core::{Micros, PolicyCatalog, PolicyOptions, PolicySpec, Portion};
+#![allow(deprecated, reason = "the protocol has the stored form of a policy")]
+
+use quorate_core::{Micros, PolicyCatalog, PolicyDef, PolicyDefs, PolicyOptions, PolicySpec, Portion};
 
 use super::Malformed;
 use super::calendar::{calendar_from_wire, calendar_to_wire, time_zone_to_wire};
@@ -13,38 +16,72 @@ use crate::v1::algorithm_with_options::Algorithm as Inner;
 use crate::v1::policy::Algorithm as Outer;
 use crate::v1::portion::Amount;
 
-/// Converts a policy with its options to protobuf.
+/// Converts a policy to protobuf.
 ///
 /// ```
-/// use quorate_core::{Algorithm, Micros, Policy, PolicySpec, Portion};
-/// use quorate_proto::convert::{spec_from_wire, spec_to_wire};
-/// let mut spec = PolicySpec::from(Policy::new("api", Algorithm::FixedWindow { limit: 5, window: Micros(1_000) }));
-/// spec.options.escrow = Some(Portion::Units(2));
-/// assert_eq!(spec_from_wire(&spec_to_wire(&spec)), Ok(spec));
+/// use quorate_core::{AlgorithmDef, Micros, PolicyDef, Portion};
+/// use quorate_proto::convert::{def_from_wire, def_to_wire};
+/// let mut policy = PolicyDef::new("api", AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000) });
+/// policy.escrow = Some(Portion::Units(2));
+/// assert_eq!(def_from_wire(&def_to_wire(&policy)), Ok(policy));
 /// ```
+pub fn def_to_wire(policy: &PolicyDef) -> v1::Policy {
+    spec_to_wire(&policy.into())
+}
+
+/// Converts a policy from protobuf.
+///
+/// # Errors
+/// Fails if a required field is missing, an enum value is unknown, `max_cost` is too large, or the algorithm cannot have
+/// the calendar or the permits that come with it.
+pub fn def_from_wire(policy: &v1::Policy) -> Result<PolicyDef, Malformed> {
+    let spec = spec_from_wire(policy)?;
+    let policy = PolicyDef::from(spec.clone());
+    if PolicySpec::from(&policy) != spec {
+        return Err(Malformed::new(
+            "with_options",
+            spec.validate().err().map(|found| found.to_string()).unwrap_or_default(),
+        ));
+    }
+    Ok(policy)
+}
+
+/// Converts a policy set to protobuf.
+pub fn defs_to_wire(policies: &PolicyDefs) -> v1::PolicySet {
+    catalog_to_wire(policies.stored())
+}
+
+/// Converts a policy set from protobuf. If a policy is malformed, the error's `at` is that policy's index.
+///
+/// # Errors
+/// Fails if a policy is malformed or has ID 0, if an ID or a name is duplicated, or if there are more than
+/// [`caps::POLICIES`](quorate_core::caps::POLICIES) policies.
+pub fn defs_from_wire(set: &v1::PolicySet) -> Result<PolicyDefs, Malformed> {
+    catalog_from_wire(set).map(PolicyDefs::from)
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `def_to_wire`")]
 pub fn spec_to_wire(spec: &PolicySpec) -> v1::Policy {
     with_options(policy_to_wire(&spec.policy), &spec.options)
 }
 
-/// Converts a policy with its options from protobuf. The values are not validated against the supported ranges.
-///
-/// # Errors
-/// Fails like [`policy_from_wire`], and if an option is incomplete.
+#[doc(hidden)]
+#[deprecated(note = "use `def_from_wire`")]
 pub fn spec_from_wire(policy: &v1::Policy) -> Result<PolicySpec, Malformed> {
     Ok(PolicySpec::new(policy_from_wire(&without_options(policy))?, options_from_wire(policy)?))
 }
 
-/// Converts a policy set with its options to protobuf.
+#[doc(hidden)]
+#[deprecated(note = "use `defs_to_wire`")]
 pub fn catalog_to_wire(catalog: &PolicyCatalog) -> v1::PolicySet {
     let policies =
         catalog.policies.iter().map(|policy| with_options(policy_to_wire(policy), catalog.options(policy.id)));
     v1::PolicySet { version: catalog.version.0, policies: policies.collect() }
 }
 
-/// Converts a policy set with its options from protobuf.
-///
-/// # Errors
-/// Fails like [`policy_set_from_wire`], and if an option is incomplete.
+#[doc(hidden)]
+#[deprecated(note = "use `defs_from_wire`")]
 pub fn catalog_from_wire(set: &v1::PolicySet) -> Result<PolicyCatalog, Malformed> {
     let plain = v1::PolicySet { version: set.version, policies: set.policies.iter().map(without_options).collect() };
     let plain = policy_set_from_wire(&plain)?;

@@ -1,7 +1,6 @@
-//! Conversions for policies and policy sets.
-//!
-//! Decoding only checks that each field fits its type. [`Policy::validate`](quorate_core::Policy::validate) checks that
-//! the values are within the supported ranges.
+//! Conversions for the part of a policy that release 0.1.0 knows.
+
+#![allow(deprecated, reason = "the protocol has the stored form of a policy")]
 
 use quorate_core::{
     Algorithm, Cost, Micros, Mode, OnFull, OnUnavailable, Policy, PolicyId, PolicySet, PolicyVersion, Rate, caps,
@@ -10,14 +9,8 @@ use quorate_core::{
 use super::{Malformed, common};
 use crate::v1::{self, policy::Algorithm as Wire};
 
-/// Converts a policy to its protobuf form.
-///
-/// ```
-/// use quorate_core::{Algorithm, Policy, Micros};
-/// use quorate_proto::convert::{policy_from_wire, policy_to_wire};
-/// let policy = Policy::new("per-user", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
-/// assert_eq!(policy_from_wire(&policy_to_wire(&policy)), Ok(policy));
-/// ```
+#[doc(hidden)]
+#[deprecated(note = "use `def_to_wire`")]
 pub fn policy_to_wire(policy: &Policy) -> v1::Policy {
     let window = |limit: u64, window: Micros| v1::Window { limit, window_us: window.0 };
     let rate = |rate: Rate| Some(v1::Rate { units: rate.units, period_us: rate.period.0 });
@@ -58,11 +51,8 @@ pub fn policy_to_wire(policy: &Policy) -> v1::Policy {
     }
 }
 
-/// Converts a policy from its protobuf form. The values are not validated against the supported ranges.
-///
-/// # Errors
-/// Fails if a required field is missing, an enum value is unknown, or `max_cost` is too large. Also fails if the
-/// policy has options, which only [`spec_from_wire`](super::spec_from_wire) can return.
+#[doc(hidden)]
+#[deprecated(note = "use `def_from_wire`")]
 pub fn policy_from_wire(policy: &v1::Policy) -> Result<Policy, Malformed> {
     let algorithm = match &policy.algorithm {
         None => {
@@ -123,23 +113,14 @@ fn unknown(field: &'static str, value: i32) -> Malformed {
     Malformed::new(field, format!("unknown enum value {value}; use a value from protocol version 1, or upgrade"))
 }
 
-/// Converts a policy set to its protobuf form.
-///
-/// ```
-/// use quorate_core::PolicySet;
-/// use quorate_proto::convert::{policy_set_from_wire, policy_set_to_wire};
-/// let set = PolicySet::default();
-/// assert_eq!(policy_set_from_wire(&policy_set_to_wire(&set)), Ok(set));
-/// ```
+#[doc(hidden)]
+#[deprecated(note = "use `defs_to_wire`")]
 pub fn policy_set_to_wire(set: &PolicySet) -> v1::PolicySet {
     v1::PolicySet { version: set.version.0, policies: set.policies.iter().map(policy_to_wire).collect() }
 }
 
-/// Converts a policy set from its protobuf form. If a policy is malformed, the error's `at` is that policy's index.
-///
-/// # Errors
-/// Fails if a policy is malformed or has ID 0, if an ID or a name is duplicated, or if there are more than
-/// [`caps::POLICIES`](quorate_core::caps::POLICIES) policies.
+#[doc(hidden)]
+#[deprecated(note = "use `defs_from_wire`")]
 pub fn policy_set_from_wire(set: &v1::PolicySet) -> Result<PolicySet, Malformed> {
     if set.policies.len() > caps::POLICIES {
         let (count, max) = (set.policies.len(), caps::POLICIES);

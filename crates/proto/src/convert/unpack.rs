@@ -4,8 +4,8 @@
 //! not kept.
 
 use quorate_core::{
-    Charge, Check, Command, Cost, Epoch, Fingerprint, FrameId, Limit, Micros, Operation, PolicyId, PolicyVersion,
-    Position, Sequence, SessionId, ShardId, Stamp, caps,
+    Charge, Check, Cost, Epoch, Fingerprint, FrameId, Limit, Micros, PolicyId, PolicyVersion, Position, Sequence,
+    SessionId, ShardCommand, ShardId, Stamp, caps,
 };
 use smallvec::SmallVec;
 
@@ -17,8 +17,8 @@ use crate::v1::{self, operation::Operation as Wire};
 /// The reason why a frame could not be unpacked.
 ///
 /// ```
-/// use quorate_proto::{convert::{UnpackError, unpack_frame}, v1};
-/// let error = unpack_frame(&v1::Frame::default(), |_, _| Err("no key was expected")).unwrap_err();
+/// use quorate_proto::{convert::{UnpackError, unpack_commands}, v1};
+/// let error = unpack_commands(&v1::Frame::default(), |_, _| Err("no key was expected")).unwrap_err();
 /// assert!(matches!(error, UnpackError::Malformed(problem) if problem.field == "frame"));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -37,42 +37,6 @@ pub enum UnpackError<E> {
 impl<E> From<Malformed> for UnpackError<E> {
     fn from(problem: Malformed) -> Self {
         UnpackError::Malformed(problem)
-    }
-}
-
-/// The contents of a frame. Each element has its position in the frame, by which both lists are sorted.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Unpacked {
-    /// The commands that every shard version knows.
-    pub commands: Vec<(u32, Command)>,
-    /// The commands that need shard version 3.
-    pub operations: Vec<(u32, Operation)>,
-}
-
-impl Unpacked {
-    /// Turns leases and reporting resets into the plain commands that serve for them below shard version 3.
-    pub fn downgrade(&mut self) {
-        for (place, operation) in std::mem::take(&mut self.operations) {
-            match operation {
-                Operation::Lease { check, ttl } => self.commands.push((place, Command::Reserve { check, ttl })),
-                Operation::Reset { policy, key } => self.commands.push((place, Command::Reset { policy, key })),
-                other => self.operations.push((place, other)),
-            }
-        }
-        sort_by_place(&mut self.commands);
-    }
-}
-
-/// One element of [`Unpacked`].
-enum Item {
-    Command(Command),
-    Operation(Operation),
-}
-
-fn sort_by_place<T>(items: &mut [(u32, T)]) {
-    if !items.is_sorted_by_key(|(place, _)| *place) {
-        items.sort_unstable_by_key(|(place, _)| *place);
     }
 }
 
@@ -113,40 +77,23 @@ pub fn unpack_head(frame: &v1::Frame) -> Result<FrameHead, Malformed> {
     })
 }
 
-/// Like [`unpack_items`], for a reader that knows only [`Command`]s. See [`Unpacked::downgrade`].
-///
-/// # Errors
-/// Fails like `unpack_items`, and if the frame has a caller's limit, an adjustment or a renewal.
-pub fn unpack_frame<E>(
-    frame: &v1::Frame,
-    hash: impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, E>,
-) -> Result<Vec<(u32, Command)>, UnpackError<E>> {
-    let mut unpacked = unpack_items(frame, hash)?;
-    unpacked.downgrade();
-    if let Some((place, _)) = unpacked.operations.first() {
-        let problem = format!("a `Command` cannot hold what is at position {place}; call `unpack_items` instead");
-        return Err(Malformed::new("frame", problem).into());
-    }
-    Ok(unpacked.commands)
-}
-
-/// Returns a frame's commands and operations. `hash` returns the fingerprint of a key under a policy, or an error to
+/// Returns a frame's commands, sorted by their positions. `hash` returns the fingerprint of a key under a policy, or an error to
 /// reject the key.
 ///
 /// # Errors
 /// Fails if the column lengths are inconsistent, a value is out of range, a position is duplicated, the frame has no
 /// commands or too many, or `hash` rejects a key.
-pub fn unpack_items<E>(
+pub fn unpack_commands<E>(
     frame: &v1::Frame,
     mut hash: impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, E>,
-) -> Result<Unpacked, UnpackError<E>> {
+) -> Result<Vec<(u32, ShardCommand)>, UnpackError<E>> {
     let checks = count_checks(frame)?;
     let commands = checks + frame.operations.len();
     if !(1..=caps::COMMANDS_PER_FRAME).contains(&commands) {
         let max = caps::COMMANDS_PER_FRAME;
         return Err(Malformed::new("frame", format!("{commands} commands; expected 1 to {max}")).into());
     }
-    let mut out = Unpacked { commands: Vec::with_capacity(commands), operations: Vec::new() };
+    let mut out = Vec::with_capacity(commands);
     let mut places = SeenPositions::default();
     unpack_checks(frame, checks, &mut hash, &mut places, &mut out)?;
     for (at, operation) in frame.operations.iter().enumerate() {
@@ -155,17 +102,15 @@ pub fn unpack_items<E>(
             key_bytes("key", at, key.len())?;
             hash(policy, key).map_err(|error| UnpackError::Key { place: operation.place, error })
         };
-        let item = unpack_operation(operation, frame.session != 0, hash).map_err(|error| match error {
+        let command = unpack_operation(operation, frame.session != 0, hash).map_err(|error| match error {
             UnpackError::Malformed(problem) => UnpackError::Malformed(Malformed { at: Some(at), ..problem }),
             other => other,
         })?;
-        match item {
-            Item::Command(command) => out.commands.push((operation.place, command)),
-            Item::Operation(item) => out.operations.push((operation.place, item)),
-        }
+        out.push((operation.place, command));
     }
-    sort_by_place(&mut out.commands);
-    sort_by_place(&mut out.operations);
+    if !out.is_sorted_by_key(|(place, _)| *place) {
+        out.sort_unstable_by_key(|(place, _)| *place);
+    }
     Ok(out)
 }
 
@@ -252,7 +197,7 @@ fn unpack_checks<E>(
     checks: usize,
     hash: &mut impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, E>,
     places: &mut SeenPositions,
-    out: &mut Unpacked,
+    out: &mut Vec<(u32, ShardCommand)>,
 ) -> Result<(), UnpackError<E>> {
     let (mut keys, mut limit_at) = (&frame.keys[..], 0);
     for at in 0..checks {
@@ -280,17 +225,17 @@ fn unpack_checks<E>(
             limit_at += 1;
         }
         let check = Check { limits, peek: flags & PEEK != 0, max_delay };
-        let brought = frame.caller_limits.get(limit_at - count as usize..limit_at).unwrap_or_default();
-        let has_limits = brought.iter().any(|plus_one| *plus_one != 0);
+        let supplied = frame.caller_limits.get(limit_at - count as usize..limit_at).unwrap_or_default();
+        let has_limits = supplied.iter().any(|plus_one| *plus_one != 0);
         if has_limits != (flags & HAS_CALLER_LIMITS != 0) {
             return Err(Malformed::at("flags", at, "flag 2 must be set exactly if the check has caller_limits").into());
         }
         if has_limits {
-            let limits: Vec<_> = brought.iter().map(|plus_one| plus_one.checked_sub(1)).collect();
+            let limits: Vec<_> = supplied.iter().map(|plus_one| plus_one.checked_sub(1)).collect();
             limits.iter().flatten().try_for_each(|units| cost("caller_limits", at, *units).map(drop))?;
-            out.operations.push((place, Operation::Check { check, limits, ttl: None }));
+            out.push((place, ShardCommand::CheckWithLimits { check, limits, ttl: None }));
         } else {
-            out.commands.push((place, Command::Check(check)));
+            out.push((place, ShardCommand::Check(check)));
         }
     }
     Ok(())
@@ -300,7 +245,7 @@ fn unpack_operation<E>(
     operation: &v1::Operation,
     in_session: bool,
     mut hash: impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, UnpackError<E>>,
-) -> Result<Item, UnpackError<E>> {
+) -> Result<ShardCommand, UnpackError<E>> {
     let outside_session = |field| {
         if in_session {
             return Err(Malformed::new(field, "not allowed inside a session; send it in a frame with session 0"));
@@ -311,11 +256,11 @@ fn unpack_operation<E>(
         None => return Err(Malformed::new("operation", "missing, or of an unknown kind").into()),
         Some(Wire::Refund(refund)) => {
             let (receipt, at) = receipt(refund.receipt.as_ref())?;
-            Item::Command(Command::Refund { receipt, at, charges: unpack_charges(&refund.charges, hash)? })
+            ShardCommand::Refund { receipt, at, charges: unpack_charges(&refund.charges, hash)? }
         }
         Some(Wire::Renew(renew)) => {
             let (receipt, _) = receipt(renew.receipt.as_ref())?;
-            Item::Operation(Operation::Renew { receipt, charges: unpack_charges(&renew.charges, hash)?.into_vec() })
+            ShardCommand::Renew { receipt, charges: unpack_charges(&renew.charges, hash)?.into_vec() }
         }
         Some(Wire::Reserve(reserve)) => unpack_reserve(reserve, false, hash)?,
         Some(Wire::ReserveWithLimits(reserve)) => unpack_reserve(reserve, true, hash)?,
@@ -324,29 +269,25 @@ fn unpack_operation<E>(
             check_length("actual", settle.actual.len(), settle.charges.len())?;
             let charges = unpack_charges(&settle.charges, hash)?;
             let actual = settle.actual.iter().map(|&units| cost("actual", 0, units)).collect::<Result<_, _>>()?;
-            Item::Command(Command::Settle { receipt, at, ttl: ttl(settle.ttl_us)?, charges, actual })
+            ShardCommand::Settle { receipt, at, ttl: ttl(settle.ttl_us)?, charges, actual }
         }
         Some(Wire::Reset(reset)) => {
             let policy = PolicyId(reset.policy);
             let key = hash(policy, &reset.key)?;
-            if reset.report {
-                Item::Operation(Operation::Reset { policy, key })
-            } else {
-                Item::Command(Command::Reset { policy, key })
-            }
+            if reset.report { ShardCommand::ResetAndCount { policy, key } } else { ShardCommand::Reset { policy, key } }
         }
         Some(Wire::Adjust(adjust)) => {
             let (policy, units) = (PolicyId(adjust.policy), adjust.units);
             cost("adjust.units", 0, units.unsigned_abs())?;
-            Item::Operation(Operation::Adjust { policy, key: hash(policy, &adjust.key)?, units })
+            ShardCommand::Adjust { policy, key: hash(policy, &adjust.key)?, units }
         }
         Some(Wire::OpenSession(_)) => {
             outside_session("open_session")?;
-            Item::Command(Command::OpenSession)
+            ShardCommand::OpenSession
         }
         Some(Wire::CloseSession(close)) => {
             outside_session("close_session")?;
-            Item::Command(Command::CloseSession(SessionId(close.session)))
+            ShardCommand::CloseSession(SessionId(close.session))
         }
     })
 }
@@ -355,7 +296,7 @@ fn unpack_reserve<E>(
     reserve: &v1::Reserve,
     allows_limits: bool,
     mut hash: impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, UnpackError<E>>,
-) -> Result<Item, UnpackError<E>> {
+) -> Result<ShardCommand, UnpackError<E>> {
     limit_count("limits", reserve.limits.len())?;
     let mut limits = SmallVec::with_capacity(reserve.limits.len());
     for limit in &reserve.limits {
@@ -363,12 +304,12 @@ fn unpack_reserve<E>(
         limits.push(Limit { policy, key: hash(policy, &limit.key)?, cost });
     }
     let (check, ttl) = (Check { limits, peek: false, max_delay: None }, ttl(reserve.ttl_us)?);
-    let brought = reserve.limits.iter().map(|limit| limit.caller_limit);
-    if brought.clone().flatten().next().is_none() {
+    let supplied = reserve.limits.iter().map(|limit| limit.caller_limit);
+    if supplied.clone().flatten().next().is_none() {
         return Ok(if reserve.lease {
-            Item::Operation(Operation::Lease { check, ttl })
+            ShardCommand::Lease { check, ttl }
         } else {
-            Item::Command(Command::Reserve { check, ttl })
+            ShardCommand::Reserve { check, ttl }
         });
     }
     if !allows_limits || reserve.lease {
@@ -376,8 +317,8 @@ fn unpack_reserve<E>(
         return Err(Malformed::new("limits.caller_limit", problem).into());
     }
     let limits =
-        brought.map(|limit| limit.map(|units| cost("limits.caller_limit", 0, units).map(Cost::get)).transpose());
-    Ok(Item::Operation(Operation::Check { check, limits: limits.collect::<Result<_, _>>()?, ttl: Some(ttl) }))
+        supplied.map(|limit| limit.map(|units| cost("limits.caller_limit", 0, units).map(Cost::get)).transpose());
+    Ok(ShardCommand::CheckWithLimits { check, limits: limits.collect::<Result<_, _>>()?, ttl: Some(ttl) })
 }
 
 fn receipt(receipt: Option<&v1::Receipt>) -> Result<(Position, Stamp), Malformed> {

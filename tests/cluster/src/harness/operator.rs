@@ -2,9 +2,8 @@
 
 use std::time::Duration;
 
-use quorate_client::Client;
-use quorate_client::Policy;
-use quorate_client::admin::{Admin, ApplySpecs, NewCluster};
+use quorate_client::admin::{Admin, NewCluster};
+use quorate_client::{Client, PolicyDef, policy_file};
 
 use crate::harness::{Cluster, Pki};
 use crate::wait::until;
@@ -76,7 +75,7 @@ async fn retry_init(admin: &Admin, new: &NewCluster) {
 
 /// Waits until `client` has a policy. [`apply`] waits only for the shards' leaders, and a client may follow any node.
 pub async fn wait_for_policies(client: &Client) {
-    until("the client has a policy", || async { (!client.policies().policies.is_empty()).then_some(()) }).await;
+    until("the client has a policy", || async { (client.policy_defs().iter().len() > 0).then_some(()) }).await;
 }
 
 /// Returns the TOML of a policy that grants each key `limit` units per year, so that a window practically never ends
@@ -90,8 +89,8 @@ pub fn yearly(name: &str, limit: u64) -> String {
 /// # Panics
 ///
 /// Panics if the file is invalid or the cluster rejects the policies.
-pub async fn apply(admin: &Admin, file: &str) -> Vec<Policy> {
-    let policies = quorate_core::policy::file::parse_specs(file, "policies.toml").expect("the policy file is valid");
-    admin.policy_apply_specs(ApplySpecs::new(policies.clone())).await.expect("policies are applied");
-    policies.into_iter().map(|spec| spec.policy).collect()
+pub async fn apply(admin: &Admin, file: &str) -> Vec<PolicyDef> {
+    let policies = policy_file::parse_file(file, "policies.toml").expect("the policy file is valid").defs;
+    admin.policies().apply(&policies).await.expect("policies are applied");
+    policies
 }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use quorate_client::admin::Admin;
-use quorate_client::{Client, ErrorKind, Policy};
+use quorate_client::{Client, ErrorKind, PolicyDef};
 use tokio::time::Instant;
 
 use crate::faults::netns::Partition;
@@ -135,7 +135,7 @@ pub struct Run {
     /// Admin client for status queries.
     pub admin: Admin,
     /// The policies that were checked.
-    pub policies: Vec<Policy>,
+    pub policies: Vec<PolicyDef>,
     /// The phases, indexed by [`Answer::phase`]. A request in flight when an outage began belongs to the outage phase.
     pub phases: Vec<Phase>,
     /// The result of every request.
@@ -160,7 +160,7 @@ impl Run {
         let client = Client::builder().endpoints(cluster.endpoints()).deadline(config.deadline);
         let client = client.connect().await.expect("the cluster can be reached");
         until("the client knows the policies", || async {
-            (client.policies().policies.len() == POLICIES.len()).then_some(())
+            (client.policy_defs().iter().len() == POLICIES.len()).then_some(())
         })
         .await;
 

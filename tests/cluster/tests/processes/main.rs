@@ -2,6 +2,8 @@
 //!
 //! The `outage` test has a binary of its own, because it counts the metrics of every client in its process.
 
+#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
+
 mod access;
 mod backup;
 mod bootstrap;
@@ -29,6 +31,7 @@ mod membership;
 mod metrics;
 mod monitoring;
 mod operator_errors;
+mod policies;
 mod power_loss;
 mod quick_start;
 mod reports;

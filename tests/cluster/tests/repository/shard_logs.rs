@@ -163,29 +163,28 @@ fn write_shares_fixture() {
     let owned = |number: u8, retention, command: &Command, edit: &dyn Fn(&mut RecordOptions)| {
         let mut options = RecordOptions::new("token:shop");
         edit(&mut options);
-        let operation = IdempotencyKey::new([number * 31; 16], [number; 16], retention).wrap(Item::Command(command));
-        operation.expect("the command can be wrapped").with_record_options(options)
+        let key = IdempotencyKey::new([number * 31; 16], [number; 16], retention);
+        let once = ShardCommand::from(command.clone()).once(key);
+        once.expect("the command can be wrapped").with_record_options(options)
     };
     let mut value = Override::new("big");
     value.limit = Some(1_000);
     let grant = Receipt { shard: ShardId(1), term: Term(1), index: Index(3), place: 2, stamp };
     let charges = [Charge { policy, key: fingerprint(policy, 1), cost: Cost::ONE, mark: None }].into();
     let refund = Command::Refund { receipt: grant.position(), at: stamp, charges };
-    let operations = [
-        Operation::SetOverride { policy, key: fingerprint(policy, 0), value: value.into(), top_up: false },
+    let keyed = [
+        ShardCommand::SetOverride { policy, key: fingerprint(policy, 0), value: value.into(), top_up: false },
         owned(1, Retention::Key, &check(1), &|options| options.reserve = Some(ttl)),
         owned(2, Retention::Key, &check(1), &|options| (options.reserve, options.transient) = (Some(ttl), true)),
         owned(3, Retention::Handle(stamp.saturating_add(ttl)), &refund, &|options| options.follow(&grant)),
     ];
     // The bound leaves the policy a share of 8 keys, which these checks exceed.
     let commands = [Command::Bounds(Bounds { keys: 9, ..Bounds::default() })].into_iter().chain((2..12).map(check));
-    let group = CommandGroup { frame: None, commands: (4..).zip(commands).collect() };
+    let commands = CommandList::of(keyed.into_iter().chain(commands.map(ShardCommand::from)));
     let log = [
         LogEntry::Upgrade(ShardVersion::SHARES),
         LogEntry::Policies { stamp, change },
-        LogEntry::Steps {
-            steps: vec![Step::new(stamp, group, false).with_operations((0..).zip(operations).collect())],
-        },
+        ShardEntry::batch(ShardVersion::SHARES, stamp, [commands]).into(),
         LogEntry::OpenEscrowFor { stamp, policies: vec![policy] },
         LogEntry::Forfeit { stamp },
         LogEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },

@@ -7,6 +7,8 @@
 //! Exports from databases and data frames write integers as whole floats or as strings, absent fields as `null`,
 //! booleans as strings or as 0 and 1, and numeric IDs as numbers. All of these are accepted.
 
+#![allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
+
 mod json;
 mod values;
 
@@ -63,7 +65,7 @@ pub enum EventKind {
     ApplySpec(Box<PolicySpec>),
     /// Charges every key its policy's escrow, as a new leader does after a crash.
     Forfeit,
-    /// Like `Check`, for a check in which the caller brings a limit.
+    /// Like `Check`, for a check in which the caller supplies a limit.
     CheckWithLimits {
         /// The limits, in the order given.
         limits: Vec<NamedLimit>,

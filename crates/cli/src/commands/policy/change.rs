@@ -1,12 +1,12 @@
 //! `policy apply`, `policy rollback` and `policy rm`: previews a change, has any loss confirmed, and makes it.
 
-use quorate_client::admin::ApplySpecs;
 use quorate_core::PolicyVersion;
 
 use super::compare_and_swap::{Preview, RetryOn, update};
 use super::overrides::{self, OverridePlan};
 use super::warnings::{option_warnings, raised_capacities, removal_warning, warn, with_removal_warning};
 use super::{ApplyArgs, ChangeArgs, RmArgs, RollbackArgs, now};
+use crate::connect::PolicyUpdate;
 use crate::consent::Consent;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
@@ -16,14 +16,13 @@ use crate::{connect, policies};
 
 pub(super) async fn apply(global: &Global, args: ApplyArgs) -> Outcome {
     let (name, file) = (policies::name(&args.file.file), policies::read_file(&args.file.file)?);
-    if file.policies.is_empty() && (file.overrides.is_empty() || args.prune) {
+    if file.defs.is_empty() && (file.overrides.is_empty() || args.prune) {
         return Err(Failure::failed(format!(
             "{name} contains no policies; to remove policies, use `quorate policy rm`"
         )));
     }
     let overrides = OverridePlan::new(global, &name, &file, args.prune).await?;
-    let mut apply = ApplySpecs::new(file.policies);
-    (apply.prune, apply.dry_run) = (args.prune, args.dry_run);
+    let apply = PolicyUpdate { policies: file.defs, prune: args.prune, dry_run: args.dry_run, ..Default::default() };
     if apply.policies.is_empty() && args.change.message.is_some() {
         warn(&[format!("--message is not recorded, because {name} has no policies; give each override a `reason`")]);
     }
@@ -47,7 +46,7 @@ pub(super) async fn rollback(global: &Global, args: RollbackArgs) -> Outcome {
     let target = match to {
         Some(target) => target,
         // The change to undo must still be the last one when the rollback is written.
-        None => change.expect_version.get_or_insert(admin.policy_list().await?.version.0).saturating_sub(1),
+        None => change.expect_version.get_or_insert(admin.policies().list().await?.version().0).saturating_sub(1),
     };
     if target == 0 {
         return Err(Failure::new(
@@ -55,8 +54,8 @@ pub(super) async fn rollback(global: &Global, args: RollbackArgs) -> Outcome {
             "there is no earlier policy set; to remove policies, use `quorate policy rm`",
         ));
     }
-    let mut apply = ApplySpecs::new(admin.policy_catalog_at(PolicyVersion(target)).await?.specs().collect());
-    (apply.prune, apply.dry_run) = (true, dry_run);
+    let policies = admin.policies().list().at_version(PolicyVersion(target)).await?.as_slice().to_vec();
+    let apply = PolicyUpdate { policies, prune: true, dry_run, ..Default::default() };
     let reason = change.message.map(|message| format!(": {message}"));
     change.message = Some(format!("rollback to set {target}{}", reason.unwrap_or_default()));
     note(&format!("quorate: rollback to policy set {target}"));
@@ -74,10 +73,10 @@ pub(super) async fn remove(global: &Global, args: RmArgs) -> Outcome {
     let write = async |version| connect::policy_remove(global, &args.names, version, message.as_deref()).await;
     let retry_on = if expect_version.is_some() { RetryOn::Never } else { RetryOn::Conflict };
     let changes = update(global, retry_on, preview, confirm, write).await?;
-    show_changes(global, changes, OverridePlan::default(), &ApplySpecs::default())
+    show_changes(global, changes, OverridePlan::default(), &PolicyUpdate::default())
 }
 
-async fn apply_policies(global: &Global, apply: &ApplySpecs, args: ChangeArgs) -> Result<ChangesView, Failure> {
+async fn apply_policies(global: &Global, apply: &PolicyUpdate, args: ChangeArgs) -> Result<ChangesView, Failure> {
     let mut apply = apply.clone();
     (apply.expected_version, apply.message) = (args.expect_version.map(PolicyVersion), args.message);
     if apply.dry_run {
@@ -89,9 +88,7 @@ async fn apply_policies(global: &Global, apply: &ApplySpecs, args: ChangeArgs) -
         // Version 0 means that no policy has ever been applied. There is nothing to prune then, and 0 cannot be sent as
         // an expected version, so pruning could remove policies that were applied concurrently.
         let prune = apply.prune && version != PolicyVersion::default();
-        let mut apply = apply.clone();
-        (apply.prune, apply.expected_version) = (prune, Some(version));
-        connect::policy_apply(global, apply).await
+        connect::policy_apply(global, PolicyUpdate { prune, expected_version: Some(version), ..apply.clone() }).await
     };
     let retry_on = if args.expect_version.is_some() { RetryOn::Never } else { RetryOn::ConflictOrUnknown };
     update(global, retry_on, preview, confirm, write).await
@@ -107,19 +104,18 @@ fn no_changes(version: u64, dry_run: bool, expected: Option<u64>) -> Result<Chan
     }
 }
 
-async fn preview_apply(global: &Global, apply: &ApplySpecs) -> Result<Preview, Failure> {
+async fn preview_apply(global: &Global, apply: &PolicyUpdate) -> Result<Preview, Failure> {
     let planned = plan_changes(global, apply).await?;
     let differs = planned.changes.iter().any(|change| change.change != "unchanged");
     Ok(Preview { version: PolicyVersion(planned.version), differs, lost: planned.warnings })
 }
 
 /// Performs a dry run, and returns the changes with warnings about all state that would be discarded.
-async fn plan_changes(global: &Global, apply: &ApplySpecs) -> Result<ChangesView, Failure> {
-    let mut apply = apply.clone();
-    apply.dry_run = true;
-    let mut planned = with_removal_warning(connect::policy_apply(global, apply.clone()).await?);
+async fn plan_changes(global: &Global, apply: &PolicyUpdate) -> Result<ChangesView, Failure> {
+    let dry_run = PolicyUpdate { dry_run: true, ..apply.clone() };
+    let mut planned = with_removal_warning(connect::policy_apply(global, dry_run).await?);
     let loses_overrides = |change: &&ChangeView| match &change.before {
-        Some(old) => apply.policies.iter().any(|new| new.name == old.name && new.algorithm_name() != old.algorithm),
+        Some(old) => apply.policies.iter().any(|new| new.name == old.name && new.algorithm.name() != old.algorithm),
         None => change.change == "removed",
     };
     let names: Vec<&str> = planned.changes.iter().filter(loses_overrides).map(|change| &*change.name).collect();
@@ -128,13 +124,13 @@ async fn plan_changes(global: &Global, apply: &ApplySpecs) -> Result<ChangesView
 }
 
 async fn preview_remove(global: &Global, args: &RmArgs) -> Result<Preview, Failure> {
-    let set = connect::admin(global)?.policy_list().await?;
-    let version = args.change.expect_version.map_or(set.version, PolicyVersion);
-    let exists = |name: &String| set.policies.iter().any(|policy| policy.name == *name);
+    let set = connect::admin(global)?.policies().list().await?;
+    let version = args.change.expect_version.map_or(set.version(), PolicyVersion);
+    let exists = |name: &String| set.named(name).is_some();
     // Skip the confirmation if the cluster is certain to reject an unknown name. That is certain only if the write is
     // conditional on the version just read, which is impossible for version 0 (no policy was ever applied).
     let will_be_rejected =
-        !args.names.iter().all(exists) && version == set.version && version != PolicyVersion::default();
+        !args.names.iter().all(exists) && version == set.version() && version != PolicyVersion::default();
     let names: Vec<&str> = args.names.iter().map(String::as_str).collect();
     let mut lost = Vec::new();
     if !will_be_rejected {
@@ -151,7 +147,7 @@ async fn confirm_loss(global: &Global, consent: Consent, what: &str) -> Result<(
 }
 
 /// Prints the changes, and the warnings about them. `apply` holds the new definitions.
-fn show_changes(global: &Global, policies: ChangesView, overrides: OverridePlan, apply: &ApplySpecs) -> Outcome {
+fn show_changes(global: &Global, policies: ChangesView, overrides: OverridePlan, apply: &PolicyUpdate) -> Outcome {
     let view = AppliedView { policies, overrides: overrides.edits, resets: ResetView::of_all(&apply.policies, now()) };
     show(global.output, &view)?;
     warn(&view.policies.warnings);

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use quorate_client::admin::{MemoryUse, PolicyRevision};
 use quorate_core::policy::file as policy_file;
-use quorate_core::{PolicyCatalog, PolicySpec, PolicyVersion};
+use quorate_core::{PolicyDef, PolicyVersion};
 
 use super::overrides::OverridePlan;
 use super::warnings::{option_warnings, warn};
@@ -19,9 +19,8 @@ use crate::{connect, human, policies};
 /// Lists the policies. Their keys and bytes are optional, so a failure to count them is only a note.
 pub(super) async fn list(global: &Global) -> Outcome {
     let admin = connect::admin(global)?;
-    let (set, memory) =
-        tokio::try_join!(Box::pin(admin.policy_catalog()), async { Ok(Box::pin(admin.memory_use()).await) })?;
-    let set = PolicySetView::of_specs(set.version.0, &specs(&set));
+    let (set, memory) = tokio::try_join!(admin.policies().list(), async { Ok(Box::pin(admin.memory_use()).await) })?;
+    let set = PolicySetView::of(set.version().0, set.as_slice());
     let view = ListView::new(set, memory.as_ref().unwrap_or(&MemoryUse::default()));
     show(global.output, &view)?;
     if let Err(error) = memory {
@@ -35,11 +34,10 @@ pub(super) async fn list(global: &Global) -> Outcome {
 pub(super) async fn get(global: &Global, args: GetArgs) -> Outcome {
     let admin = connect::admin(global)?;
     let (set, reports) = match args.version {
-        Some(version) => (admin.policy_catalog_at(PolicyVersion(version)).await?, None),
-        None => admin.policy_reports().await.map(|reports| (reports.catalog.clone(), Some(reports)))?,
+        Some(version) => (admin.policies().list().at_version(PolicyVersion(version)).await?, None),
+        None => admin.policies().reports().await.map(|reports| (reports.defs.clone(), Some(reports)))?,
     };
-    let missing: Vec<String> =
-        args.names.iter().filter(|name| !set.policies.iter().any(|policy| policy.name == **name)).cloned().collect();
+    let missing: Vec<String> = args.names.iter().filter(|name| set.named(name).is_none()).cloned().collect();
     if !missing.is_empty() {
         let missing = missing.join(" or ");
         let message = match args.version {
@@ -48,12 +46,12 @@ pub(super) async fn get(global: &Global, args: GetArgs) -> Outcome {
         };
         return Err(Failure::new(Code::NotFound, message));
     }
-    let mut wanted: Vec<PolicySpec> = set.specs().collect();
+    let mut wanted: Vec<PolicyDef> = set.as_slice().to_vec();
     wanted.retain(|policy| args.names.is_empty() || args.names.contains(&policy.name));
     wanted.sort_by(|a, b| a.name.cmp(&b.name));
-    let view = PolicySetView::of_specs(set.version.0, &wanted);
+    let view = PolicySetView::of(set.version().0, &wanted);
     match (global.output, &reports) {
-        (Format::Table, _) => print(&policy_file::specs_to_toml(&wanted))?,
+        (Format::Table, _) => print(&policy_file::write(&wanted))?,
         (format, Some(reports)) => show(format, &view.reported(&reports.false_positives))?,
         (format, None) => show(format, &view)?,
     }
@@ -74,7 +72,7 @@ pub(super) async fn get(global: &Global, args: GetArgs) -> Outcome {
 
 /// Shows the changes to the policies `names`, or to all if it is empty.
 pub(super) async fn log(global: &Global, names: &[String]) -> Outcome {
-    let mut revisions = connect::admin(global)?.policy_history().await?;
+    let mut revisions = connect::admin(global)?.policies().history().await?;
     if !names.is_empty() {
         revisions.retain_mut(|revision| narrow(revision, names));
         if revisions.is_empty() {
@@ -104,12 +102,13 @@ pub(super) async fn diff(global: &Global, args: DiffArgs) -> Outcome {
         None => {
             let admin = connect::admin(global)?;
             let to = match args.to {
-                Some(to) => admin.policy_catalog_at(PolicyVersion(to)).await?,
-                None => admin.policy_catalog().await?,
+                Some(to) => admin.policies().list().at_version(PolicyVersion(to)).await?,
+                None => admin.policies().list().await?,
             };
-            let from = args.from.unwrap_or(to.version.0.saturating_sub(1));
-            let changes = EditView::between(&specs(&admin.policy_catalog_at(PolicyVersion(from)).await?), &specs(&to));
-            DiffView { from, to: Some(to.version.0), file: None, changes, overrides: Vec::new() }
+            let from = args.from.unwrap_or(to.version().0.saturating_sub(1));
+            let before = admin.policies().list().at_version(PolicyVersion(from)).await?;
+            let changes = EditView::between(before.as_slice(), to.as_slice());
+            DiffView { from, to: Some(to.version().0), file: None, changes, overrides: Vec::new() }
         }
     };
     show(global.output, &view)?;
@@ -119,15 +118,11 @@ pub(super) async fn diff(global: &Global, args: DiffArgs) -> Outcome {
 /// Returns what applying the file would change. Unlike a dry run, this needs only the right to read.
 async fn diff_file(global: &Global, path: &Path, prune: bool) -> Result<DiffView, Failure> {
     let (name, file) = (policies::name(path), policies::read_file(path)?);
-    let active = connect::admin(global)?.policy_catalog().await?;
-    let mut changes = EditView::between(&specs(&active), &file.policies);
+    let active = connect::admin(global)?.policies().list().await?;
+    let mut changes = EditView::between(active.as_slice(), &file.defs);
     changes.retain(|edit| prune || edit.change != "removed");
     let mut overrides = OverridePlan::new(global, &name, &file, prune).await?.edits;
     overrides.retain(|edit| edit.is_change());
-    warn(&option_warnings(&file.policies));
-    Ok(DiffView { from: active.version.0, to: None, file: Some(name), changes, overrides })
-}
-
-fn specs(catalog: &PolicyCatalog) -> Vec<PolicySpec> {
-    catalog.specs().collect()
+    warn(&option_warnings(&file.defs));
+    Ok(DiffView { from: active.version().0, to: None, file: Some(name), changes, overrides })
 }

@@ -149,7 +149,7 @@ pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
         PolicyCommand::Validate(args) => {
             let file = policies::read_file(&args.file)?;
             show(global.output, &CheckedView::new(policies::name(&args.file), &file, now()))?;
-            warn(&option_warnings(&file.policies));
+            warn(&option_warnings(&file.defs));
             Ok(Code::Ok)
         }
         PolicyCommand::Ls => block_on(inspect::list(global)),

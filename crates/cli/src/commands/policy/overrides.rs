@@ -7,7 +7,7 @@ use std::collections::HashMap;
 use quorate_client::admin::NewOverride;
 use quorate_core::policy::file::{OverrideSpec, PolicyFile, Problem};
 use quorate_core::text::escape;
-use quorate_core::{Override, PolicySpec, caps};
+use quorate_core::{Override, PolicyDef, caps};
 
 use super::now;
 use crate::connect;
@@ -34,13 +34,12 @@ impl OverridePlan {
             return Ok(OverridePlan::default());
         }
         let admin = connect::admin(global)?;
-        let catalog = admin.policy_catalog().await?;
-        let active: Vec<PolicySpec> = catalog.specs().collect();
-        let kept = if prune { &[] } else { &active[..] };
-        let (before, after) = (by_name(&active), by_name(kept.iter().chain(&file.policies)));
+        let active = admin.policies().list().await?;
+        let kept = if prune { &[] } else { active.as_slice() };
+        let (before, after) = (by_name(&active), by_name(kept.iter().chain(&file.defs)));
         let problem = |spec: &OverrideSpec| {
             let message = match after.get(&*spec.policy) {
-                Some(policy) => spec.value.validate(policy, &policy.options).err()?.to_string(),
+                Some(policy) => policy.validate_override(&spec.value).err()?.to_string(),
                 None if before.contains_key(&*spec.policy) => format!("--prune would remove policy {}", spec.policy),
                 None => format!("there is no policy {:?} in the file or in the cluster", spec.policy),
             };
@@ -52,11 +51,11 @@ impl OverridePlan {
         }
         let listed = admin.override_list(None).await?;
         // A change of algorithm removes a policy's overrides.
-        let algorithm = |all: &HashMap<&str, &PolicySpec>, name: &str| all.get(name).map(|spec| spec.algorithm_name());
+        let algorithm = |all: &HashMap<&str, &PolicyDef>, name: &str| all.get(name).map(|spec| spec.algorithm.name());
         let staying = listed.iter().filter(|one| algorithm(&before, &one.policy) == algorithm(&after, &one.policy));
         let existing: HashMap<(&str, &str), &Override> =
             staying.map(|one| ((&*one.policy, &*one.value.key), &one.value)).collect();
-        let (mut plan, now) = (OverridePlan { version: catalog.version.0, ..OverridePlan::default() }, now());
+        let (mut plan, now) = (OverridePlan { version: active.version().0, ..OverridePlan::default() }, now());
         for spec in &file.overrides {
             let edit = OverrideEditView::new(spec, existing.get(&(&*spec.policy, &*spec.value.key)).copied(), now);
             plan.to_set.extend(edit.is_change().then(|| NewOverride::of(&spec.policy, spec.value.clone())));
@@ -90,6 +89,6 @@ pub(super) async fn loss_warning(global: &Global, names: &[&str]) -> Option<Stri
 }
 
 /// Returns the policies by name. Of two with the same name, the later one counts.
-fn by_name<'a>(policies: impl IntoIterator<Item = &'a PolicySpec>) -> HashMap<&'a str, &'a PolicySpec> {
+fn by_name<'a>(policies: impl IntoIterator<Item = &'a PolicyDef>) -> HashMap<&'a str, &'a PolicyDef> {
     policies.into_iter().map(|spec| (spec.name.as_str(), spec)).collect()
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_client::admin::ClusterPin;
 use quorate_core::policy::file as policy_file;
-use quorate_core::{Algorithm, Micros, Policy, PolicySpec, PolicyVersion, Rate};
+use quorate_core::{Algorithm, Micros, Policy, PolicyDef, PolicyVersion, Rate};
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
@@ -39,9 +39,9 @@ async fn decline(lost: &str) -> Result<(), Failure> {
     Err(Failure::usage(lost))
 }
 
-fn window_of_100(options: &str) -> Vec<PolicySpec> {
+fn window_of_100(options: &str) -> Vec<PolicyDef> {
     let text = format!("[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 100\nwindow = '1s'\n{options}");
-    policy_file::parse_specs(&text, "file").unwrap()
+    policy_file::parse_file(&text, "file").unwrap().defs
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn warns_of_an_escrow_that_empties_keys_and_of_a_lease_that_is_never_taken() {
 fn warns_of_an_escrow_on_a_limit_that_takes_a_day_or_more_to_recover() {
     let warnings = |algorithm: &str, rest: &str| {
         let text = format!("[[policy]]\nname = 'p'\nalgorithm = '{algorithm}'\n{}", rest.replace(", ", "\n"));
-        option_warnings(&policy_file::parse_specs(&text, "file").unwrap())
+        option_warnings(&policy_file::parse_file(&text, "file").unwrap().defs)
     };
     let monthly = "policy p has an escrow and a window of one month, so a crash has a lasting cost: a leader's crash \
                    takes 500 of 10,000 from every key of its shard, and repeated crashes take up to 1,500 from an \

@@ -1,6 +1,6 @@
 //! The warnings about a policy file and about the changes that it makes.
 
-use quorate_core::PolicySpec;
+use quorate_core::PolicyDef;
 
 use super::compare_and_swap::join_capped;
 use crate::caps::LISTED_ITEMS;
@@ -34,9 +34,9 @@ pub(super) fn warn(warnings: &[String]) {
     }
 }
 
-/// Returns the first few warnings about the `escrow` and `lease` of `specs`, and a count of the rest.
-pub(super) fn option_warnings(specs: &[PolicySpec]) -> Vec<String> {
-    let mut all = specs.iter().flat_map(policies::option_warnings);
+/// Returns the first few warnings about the `escrow` and `lease` of `defs`, and a count of the rest.
+pub(super) fn option_warnings(defs: &[PolicyDef]) -> Vec<String> {
+    let mut all = defs.iter().flat_map(policies::option_warnings);
     let mut listed: Vec<String> = all.by_ref().take(LISTED_ITEMS).collect();
     let rest = all.count();
     if rest > 0 {
@@ -47,7 +47,7 @@ pub(super) fn option_warnings(specs: &[PolicySpec]) -> Vec<String> {
 
 /// Returns warnings about the first few token buckets whose capacity rises. They are kept apart from the view's
 /// warnings, which describe a loss of state and need confirmation.
-pub(super) fn raised_capacities(view: &ChangesView, applied: &[PolicySpec]) -> Vec<String> {
+pub(super) fn raised_capacities(view: &ChangesView, applied: &[PolicyDef]) -> Vec<String> {
     let warning = |before: &PolicyView| {
         policies::raised_capacity_warning(before.capacity?, applied.iter().find(|new| new.name == before.name)?)
     };

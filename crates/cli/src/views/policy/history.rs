@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::admin::PolicyRevision;
-use quorate_core::PolicySpec;
+use quorate_core::PolicyDef;
 use quorate_core::text::escape;
 use serde::Serialize;
 
@@ -21,23 +21,33 @@ pub(crate) struct EditView {
     before: Option<PolicyView>,
     #[serde(skip_serializing_if = "Option::is_none")]
     after: Option<PolicyView>,
+    /// The values that differ, if the policy was changed.
+    #[serde(skip)]
+    differences: String,
 }
 
 impl EditView {
-    fn new(name: &str, before: Option<&PolicySpec>, after: Option<&PolicySpec>) -> EditView {
+    fn new(name: &str, before: Option<&PolicyDef>, after: Option<&PolicyDef>) -> EditView {
         let change = match (before, after) {
             (None, _) => "added",
             (_, None) => "removed",
             _ => "changed",
         };
-        EditView { name: name.into(), change, before: before.map(Into::into), after: after.map(Into::into) }
+        let differences = before.zip(after).map(|(before, after)| differences(before, after)).unwrap_or_default();
+        EditView {
+            name: name.into(),
+            change,
+            differences,
+            before: before.map(Into::into),
+            after: after.map(Into::into),
+        }
     }
 
     /// Returns the changes that lead from the policies `before` to those `after`, sorted by name.
-    pub(crate) fn between(before: &[PolicySpec], after: &[PolicySpec]) -> Vec<EditView> {
-        let mut pairs: BTreeMap<&str, (Option<&PolicySpec>, Option<&PolicySpec>)> = BTreeMap::new();
-        before.iter().for_each(|spec| pairs.entry(&spec.name).or_default().0 = Some(spec));
-        after.iter().for_each(|spec| pairs.entry(&spec.name).or_default().1 = Some(spec));
+    pub(crate) fn between(before: &[PolicyDef], after: &[PolicyDef]) -> Vec<EditView> {
+        let mut pairs: BTreeMap<&str, (Option<&PolicyDef>, Option<&PolicyDef>)> = BTreeMap::new();
+        before.iter().for_each(|policy| pairs.entry(&policy.name).or_default().0 = Some(policy));
+        after.iter().for_each(|policy| pairs.entry(&policy.name).or_default().1 = Some(policy));
         let edits = pairs.into_iter().map(|(name, (before, after))| EditView::new(name, before, after));
         edits.filter(|edit| !edit.details().is_empty()).collect()
     }
@@ -45,12 +55,11 @@ impl EditView {
     /// Returns the values that differ, or the definition of a policy that was added or removed.
     fn details(&self) -> String {
         match (&self.before, &self.after) {
-            (Some(before), Some(after)) => differences(before, after),
             (Some(only), None) | (None, Some(only)) => {
                 let mode = if only.mode == "enforce" { String::new() } else { format!(", {}", only.mode) };
                 format!("{}, {}{mode}", only.algorithm, only.summary)
             }
-            (None, None) => String::new(),
+            _ => self.differences.clone(),
         }
     }
 
@@ -113,7 +122,7 @@ impl HistoryView {
     pub(crate) fn new(revisions: Vec<PolicyRevision>) -> HistoryView {
         let view = |PolicyRevision { record, author, from, message, edits, .. }| {
             let edits = edits.map(|edits| {
-                edits.iter().map(|edit| EditView::new(&edit.name, edit.before.as_ref(), edit.after.as_ref())).collect()
+                edits.iter().map(|edit| EditView::new(&edit.name, edit.old.as_ref(), edit.new.as_ref())).collect()
             });
             RevisionView { record: record.into(), author, from, message, edits }
         };

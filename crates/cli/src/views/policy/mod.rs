@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use quorate_client::admin::PolicyRecord;
 use quorate_core::text::escape;
-use quorate_core::{Algorithm, Micros, Mode, OnFull, OnUnavailable, Policy, PolicySpec, Portion, Rate};
+use quorate_core::{AlgorithmDef, OnUnavailable, PolicyDef, Portion, SettingValue};
 use serde::{Serialize, Serializer};
 
 pub(crate) use self::history::{DiffView, EditView, HistoryView};
@@ -79,25 +79,10 @@ fn as_in_a_file<S: Serializer>(portion: &Option<Portion>, serializer: S) -> Resu
     }
 }
 
-fn portion_text(portion: Portion) -> String {
-    match portion {
-        Portion::Units(units) => count(units),
-        percentage => percentage.to_string(),
-    }
-}
-
 impl PolicySetView {
     /// Creates a view of `policies`, sorted by name.
-    pub fn new<'a>(version: u64, policies: impl IntoIterator<Item = &'a Policy>) -> PolicySetView {
-        PolicySetView::sorted(version, policies.into_iter().map(PolicyView::from).collect())
-    }
-
-    /// Like [`new`](Self::new), with each policy's options.
-    pub fn of_specs(version: u64, specs: &[PolicySpec]) -> PolicySetView {
-        PolicySetView::sorted(version, specs.iter().map(PolicyView::from).collect())
-    }
-
-    fn sorted(version: u64, mut policies: Vec<PolicyView>) -> PolicySetView {
+    pub fn of(version: u64, policies: &[PolicyDef]) -> PolicySetView {
+        let mut policies: Vec<PolicyView> = policies.iter().map(PolicyView::from).collect();
         policies.sort_by(|a, b| a.name.cmp(&b.name));
         PolicySetView { version, policies }
     }
@@ -111,66 +96,59 @@ impl PolicySetView {
     }
 }
 
-impl From<&PolicySpec> for PolicyView {
-    fn from(spec: &PolicySpec) -> Self {
-        let mut view = PolicyView { escrow: spec.options.escrow, lease: spec.options.lease, ..(&spec.policy).into() };
-        (view.algorithm, view.options) = (spec.algorithm_name(), spec.into());
-        if let Some(period) = view.options.period_text() {
-            view.summary = format!("{} {period}", count(view.limit.unwrap_or_default()));
-            view.window_us = None;
+impl From<&PolicyDef> for PolicyView {
+    fn from(policy: &PolicyDef) -> Self {
+        let (algorithm, options) = (&policy.algorithm, OptionsView::from(policy));
+        let ((units_name, units), rate) = (algorithm.units(), algorithm.rate());
+        let named = |name| (units_name == name).then_some(units);
+        let window = algorithm.window().filter(|_| options.period_text().is_none());
+        let allows = match algorithm {
+            AlgorithmDef::TokenBucket { refill, .. } => format!("{}, refill {refill}", count(units)),
+            AlgorithmDef::LeakyBucket { rate, .. } => format!("{rate}, queue {}", count(units)),
+            _ => {
+                let period = window.map(|window| format!("in {window}")).or_else(|| options.period_text());
+                format!("{} {}", count(units), period.unwrap_or_default())
+            }
+        };
+        PolicyView {
+            name: policy.name.clone(),
+            id: policy.id.0,
+            algorithm: algorithm.name(),
+            limit: named("limit"),
+            window_us: window.map(|window| window.0),
+            capacity: named("capacity"),
+            queue: named("queue"),
+            rate_units: rate.map(|rate| rate.units),
+            rate_period_us: rate.map(|rate| rate.period.0),
+            escrow: policy.escrow,
+            lease: policy.lease,
+            options,
+            mode: policy.mode.name(),
+            max_cost: policy.max_cost.map(|cost| cost.get()),
+            on_unavailable: policy.on_unavailable.name(),
+            share_ppm: if let OnUnavailable::Local { share_ppm } = policy.on_unavailable { share_ppm } else { None },
+            on_full: policy.on_full.name(),
+            false_positives: None,
+            description: policy.description.clone(),
+            summary: policy.options().fold(allows, |summary, (name, value)| summary + &option_text(name, &value)),
         }
-        for (name, portion) in spec.options.fields() {
-            view.summary += &format!(", {name} {}", portion_text(portion));
-        }
-        view.summary += &view.options.suffix();
-        view
     }
 }
 
-impl From<&Policy> for PolicyView {
-    fn from(policy: &Policy) -> Self {
-        let mut view = PolicyView {
-            name: policy.name.clone(),
-            id: policy.id.0,
-            algorithm: policy.algorithm.name(),
-            mode: match policy.mode {
-                Mode::Enforce => "enforce",
-                Mode::Shadow => "shadow",
-                Mode::Disabled => "disabled",
-            },
-            max_cost: policy.max_cost.map(|cost| cost.get()),
-            on_unavailable: match policy.on_unavailable {
-                OnUnavailable::FailOpen => "fail_open",
-                OnUnavailable::FailClosed => "fail_closed",
-                OnUnavailable::Local { .. } => "local",
-            },
-            share_ppm: if let OnUnavailable::Local { share_ppm } = policy.on_unavailable { share_ppm } else { None },
-            on_full: match policy.on_full {
-                OnFull::Refuse => "refuse",
-                OnFull::Evict => "evict",
-            },
-            description: policy.description.clone(),
-            ..PolicyView::default()
-        };
-        match policy.algorithm {
-            Algorithm::FixedWindow { limit, window }
-            | Algorithm::SlidingLog { limit, window }
-            | Algorithm::SlidingCounter { limit, window } => {
-                (view.limit, view.window_us) = (Some(limit), Some(window.0));
-                view.summary = format!("{} in {window}", count(limit));
-            }
-            Algorithm::TokenBucket { capacity, refill } => {
-                (view.capacity, view.rate_units, view.rate_period_us) =
-                    (Some(capacity), Some(refill.units), Some(refill.period.0));
-                view.summary = format!("{}, refill {refill}", count(capacity));
-            }
-            Algorithm::LeakyBucket { queue, rate } => {
-                (view.queue, view.rate_units, view.rate_period_us) =
-                    (Some(queue), Some(rate.units), Some(rate.period.0));
-                view.summary = format!("{rate}, queue {}", count(queue));
-            }
-        }
-        view
+/// Returns the end of a summary for one option.
+fn option_text(name: &str, value: &SettingValue) -> String {
+    match name {
+        "caller_limit" => ", or the caller's limit".to_owned(),
+        "track_keys" => ", keys not tracked".to_owned(),
+        _ => format!(", {} {}", name.replace('_', " "), value_text(value)),
+    }
+}
+
+fn value_text(value: &SettingValue) -> String {
+    match *value {
+        SettingValue::Count(units) | SettingValue::Portion(Portion::Units(units)) => count(units),
+        SettingValue::Share(ppm) => (f64::from(ppm) / 1e6).to_string(),
+        _ => value.to_string(),
     }
 }
 
@@ -229,60 +207,18 @@ pub struct ChangeView {
 
 impl ChangeView {
     /// Creates the view. For a changed policy, `old_and_new` holds its previous and its new definition.
-    pub fn new(name: String, change: &'static str, old_and_new: Option<(&Policy, &Policy)>) -> ChangeView {
-        ChangeView::of_views(name, change, old_and_new.map(|(old, updated)| (old.into(), updated.into())))
-    }
-
-    /// Like [`new`](Self::new), with each policy's options.
-    pub fn of_specs(name: String, change: &'static str, old_and_new: Option<(&PolicySpec, &PolicySpec)>) -> ChangeView {
-        ChangeView::of_views(name, change, old_and_new.map(|(old, updated)| (old.into(), updated.into())))
-    }
-
-    fn of_views(name: String, change: &'static str, old_and_new: Option<(PolicyView, PolicyView)>) -> ChangeView {
-        let differences = old_and_new.as_ref().map(|(old, updated)| differences(old, updated)).unwrap_or_default();
-        ChangeView { name, change, before: old_and_new.map(|(old, _)| old), differences }
+    pub fn of(name: String, change: &'static str, old_and_new: Option<(&PolicyDef, &PolicyDef)>) -> ChangeView {
+        let differences = old_and_new.map(|(old, updated)| differences(old, updated)).unwrap_or_default();
+        ChangeView { name, change, before: old_and_new.map(|(old, _)| old.into()), differences }
     }
 }
 
 /// Lists the settings that differ, as in `capacity 200 → 20, mode shadow → enforce`.
-fn differences(old: &PolicyView, updated: &PolicyView) -> String {
-    let both = settings(old).into_iter().zip(settings(updated));
-    let differ = both.filter(|((_, old), (_, updated))| old != updated);
-    let texts = differ.map(|((old_name, old), (name, updated))| {
-        format!("{} {} → {}", if updated.is_some() { name } else { old_name }, or_dash(old), or_dash(updated))
-    });
+fn differences(old: &PolicyDef, updated: &PolicyDef) -> String {
+    let differ = old.settings().zip(updated.settings()).filter(|(old, updated)| old != updated);
+    let text = |value: Option<SettingValue>| or_dash(value.as_ref().map(value_text));
+    let texts = differ.map(|((name, old), (_, updated))| format!("{name} {} → {}", text(old), text(updated)));
     texts.collect::<Vec<_>>().join(", ")
-}
-
-/// Returns a policy's settings under their names in the policy file. A setting that does not apply is `None`.
-fn settings(view: &PolicyView) -> [(&'static str, Option<String>); 21] {
-    let rate = view.rate_units.zip(view.rate_period_us);
-    [
-        ("algorithm", Some(view.algorithm.into())),
-        ("limit", view.limit.map(count)),
-        ("window", view.window_us.map(|us| Micros(us).to_string())),
-        ("calendar", view.options.calendar.map(Into::into)),
-        ("timezone", view.options.timezone.clone()),
-        ("starts_on", view.options.starts_on.clone()),
-        ("ttl", view.options.ttl_us.map(|us| Micros(us).to_string())),
-        ("capacity", view.capacity.map(count)),
-        ("queue", view.queue.map(count)),
-        (
-            if view.capacity.is_some() { "refill" } else { "rate" },
-            rate.map(|(units, period)| Rate { units, period: Micros(period) }.to_string()),
-        ),
-        ("escrow", view.escrow.map(portion_text)),
-        ("lease", view.lease.map(portion_text)),
-        ("caller_limit", Some(view.options.caller_limit.unwrap_or(false).to_string())),
-        ("block_for", view.options.block_for_us.map(|us| Micros(us).to_string())),
-        ("track_keys", Some(view.options.track_keys.unwrap_or(true).to_string())),
-        ("mode", Some(view.mode.into())),
-        ("max_cost", view.max_cost.map(count)),
-        ("on_unavailable", Some(view.on_unavailable.into())),
-        ("share", view.share_ppm.map(|ppm| (f64::from(ppm) / 1e6).to_string())),
-        ("on_full", Some(view.on_full.into())),
-        ("description", (!view.description.is_empty()).then(|| view.description.clone())),
-    ]
 }
 
 impl ChangesView {

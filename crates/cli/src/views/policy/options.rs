@@ -1,7 +1,7 @@
 //! The view of a policy's calendar, concurrency and other options.
 
-use quorate_core::{Algorithm, Micros, PolicySpec};
-use serde::Serialize;
+use quorate_core::{Micros, PolicyDef, SettingValue};
+use serde::{Serialize, Serializer};
 
 /// A policy's options other than `escrow` and `lease`, named as in a policy file. One that is not set is `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
@@ -16,28 +16,40 @@ pub struct OptionsView {
     pub starts_on: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_us: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip)]
     pub caller_limit: Option<bool>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip)]
     pub block_for_us: Option<i64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
+    #[serde(skip)]
     pub track_keys: Option<bool>,
+    /// The last three, and every later option.
+    #[serde(flatten, serialize_with = "as_fields")]
+    others: Vec<(&'static str, SettingValue)>,
 }
 
-impl From<&PolicySpec> for OptionsView {
-    fn from(spec: &PolicySpec) -> Self {
-        let (options, calendar) = (&spec.options, spec.options.calendar.as_ref());
+/// Writes each option under its name. A duration is in microseconds, and its name ends in `_us`.
+fn as_fields<S: Serializer>(options: &[(&'static str, SettingValue)], serializer: S) -> Result<S::Ok, S::Error> {
+    serializer.collect_map(options.iter().map(|(name, value)| match *value {
+        SettingValue::Duration(duration) => (format!("{name}_us"), duration.0.into()),
+        SettingValue::Count(count) => (name.to_string(), count.into()),
+        SettingValue::Flag(flag) => (name.to_string(), flag.into()),
+        _ => (name.to_string(), serde_json::Value::from(value.to_string())),
+    }))
+}
+
+impl From<&PolicyDef> for OptionsView {
+    fn from(policy: &PolicyDef) -> Self {
+        let (algorithm, calendar) = (&policy.algorithm, policy.algorithm.calendar());
+        let starts_on = policy.settings().find(|(name, _)| *name == "starts_on").and_then(|(_, day)| day);
         OptionsView {
             calendar: calendar.map(|calendar| calendar.period().name()),
             timezone: calendar.map(|calendar| calendar.timezone().to_owned()),
-            starts_on: options.settings().into_iter().find(|(name, _)| *name == "starts_on").map(|(_, day)| day),
-            ttl_us: match spec.algorithm {
-                Algorithm::SlidingLog { window, .. } if options.concurrency => Some(window.0),
-                _ => None,
-            },
-            caller_limit: options.caller_limit.then_some(true),
-            block_for_us: options.block_for.map(|span| span.0),
-            track_keys: options.untracked.then_some(false),
+            starts_on: starts_on.map(|day| day.to_string()),
+            ttl_us: algorithm.window().filter(|_| algorithm.is_concurrency()).map(|ttl| ttl.0),
+            caller_limit: policy.caller_limit.then_some(true),
+            block_for_us: policy.block_for.map(|span| span.0),
+            track_keys: (!policy.track_keys).then_some(false),
+            others: policy.options().filter(|(name, _)| !["escrow", "lease"].contains(name)).collect(),
         }
     }
 }
@@ -54,15 +66,5 @@ impl OptionsView {
             Some(weekday) => format!(" from {weekday}"),
         };
         Some(format!("per {}{start} ({})", self.calendar?, self.timezone.as_ref()?))
-    }
-
-    /// Returns the remaining options, each after a comma.
-    pub(super) fn suffix(&self) -> String {
-        let parts = [
-            self.caller_limit.map(|_| ", or the caller's limit".to_owned()),
-            self.block_for_us.map(|us| format!(", block for {}", Micros(us))),
-            self.track_keys.map(|_| ", keys not tracked".to_owned()),
-        ];
-        parts.into_iter().flatten().collect()
     }
 }

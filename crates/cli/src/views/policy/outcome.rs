@@ -2,7 +2,7 @@
 
 use quorate_core::policy::file::{OverrideSpec, PolicyFile};
 use quorate_core::text::escape;
-use quorate_core::{Algorithm, Override, PolicySpec, Stamp};
+use quorate_core::{Override, PolicyDef, Stamp};
 use serde::Serialize;
 
 use super::{ChangesView, PolicyView, Row, ValidView, lines};
@@ -27,15 +27,15 @@ pub(crate) struct ResetView {
 
 impl ResetView {
     /// Returns the next reset after `now` of each calendar window, and of each window of a day or more.
-    pub(crate) fn of_all(specs: &[PolicySpec], now: Stamp) -> Vec<ResetView> {
+    pub(crate) fn of_all(specs: &[PolicyDef], now: Stamp) -> Vec<ResetView> {
         specs.iter().filter_map(|spec| ResetView::new(spec, now)).collect()
     }
 
-    fn new(spec: &PolicySpec, now: Stamp) -> Option<ResetView> {
-        let Algorithm::FixedWindow { window, .. } = spec.algorithm else { return None };
-        let at = spec.next_reset(now).filter(|_| window.0 >= DAY_US)?;
+    fn new(spec: &PolicyDef, now: Stamp) -> Option<ResetView> {
+        let window = spec.algorithm.window()?;
+        let at = spec.algorithm.next_reset(now).filter(|_| window.0 >= DAY_US)?;
         let (utc, wait) = (time(at.0), duration(at.0.abs_diff(now.0)));
-        let text = match &spec.options.calendar {
+        let text = match spec.algorithm.calendar() {
             Some(calendar) if calendar.timezone() != "UTC" => {
                 let local = time(at.0 + i64::from(calendar.utc_offset(at)) * 1_000_000);
                 format!("{} ({utc}), in {wait}", local.replace("UTC", calendar.timezone()))
@@ -155,8 +155,8 @@ impl CheckedView {
         if overrides.len() > LISTED_OVERRIDES {
             override_lines += &format!("and {} more\n", count((overrides.len() - LISTED_OVERRIDES) as u64));
         }
-        let valid = ValidView { file: name, policies: file.policies.iter().map(PolicyView::from).collect() };
-        CheckedView { valid, overrides, resets: ResetView::of_all(&file.policies, now), override_lines }
+        let valid = ValidView { file: name, policies: file.defs.iter().map(PolicyView::from).collect() };
+        CheckedView { valid, overrides, resets: ResetView::of_all(&file.defs, now), override_lines }
     }
 }
 

@@ -1,6 +1,6 @@
 //! Tests of the tables and the JSON of the `quorate policy` commands.
 
-use quorate_core::Cost;
+use quorate_core::{Algorithm, Cost, Micros, Mode, Policy, PolicySpec, Rate};
 
 use super::*;
 
@@ -71,7 +71,7 @@ fn changed_policy_shows_old_and_new_values() {
     let json = serde_json::to_string(&view.changes[0]).unwrap();
     assert!(json.starts_with(r#"{"name":"per-user","change":"changed","before":{"name":"per-user","id":0,"#), "{json}");
     assert_eq!(
-        differences(&(&updated).into(), &(&Policy { mode: Mode::Shadow, ..gate }).into()),
+        differences(&updated.into(), &Policy { mode: Mode::Shadow, ..gate }.into()),
         "algorithm token_bucket → leaky_bucket, capacity 20 → -, queue - → 20, rate 100/s → 5/s, on_unavailable fail_open → \
          fail_closed, description - → One each 200 ms"
     );
@@ -127,8 +127,8 @@ fn file(text: &str) -> quorate_core::policy::file::PolicyFile {
     quorate_core::policy::file::parse_file(text, "file").unwrap()
 }
 
-fn window(fields: &str) -> Vec<PolicySpec> {
-    file(&format!("[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 10\n{fields}")).policies
+fn window(fields: &str) -> Vec<PolicyDef> {
+    file(&format!("[[policy]]\nname = 'p'\nalgorithm = 'fixed_window'\nlimit = 10\n{fields}")).defs
 }
 
 #[test]

@@ -2,14 +2,13 @@
 
 use std::time::Duration;
 
-use quorate_core::{Algorithm, Override, PolicySpec, ShardId, Stamp};
-use quorate_proto::capabilities::Capabilities;
-use quorate_proto::{convert, v1};
+use quorate_core::{AlgorithmDef, Override, PolicyDef, ShardId, Stamp};
+use quorate_proto::v1;
 
 use super::{keys_client, on_old_nodes, overrides};
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
-use crate::admin::policies::malformed;
+use crate::admin::policies::policy_from_wire;
 use crate::error::Error;
 
 /// The state and the recent denials of one key. Returned by [`Admin::explain`].
@@ -29,11 +28,18 @@ pub struct Explanation {
 /// A key under one policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
+#[allow(deprecated)]
 pub struct KeyReport {
     /// The policy, with its own numbers.
-    pub policy: PolicySpec,
+    pub def: PolicyDef,
     /// The numbers that apply to the key: the policy's, changed by any override.
-    pub algorithm: Algorithm,
+    pub effective: AlgorithmDef,
+    #[doc(hidden)]
+    #[deprecated(note = "use `def`")]
+    pub policy: quorate_core::PolicySpec,
+    #[doc(hidden)]
+    #[deprecated(note = "use `effective`")]
+    pub algorithm: quorate_core::Algorithm,
     /// Whether the key has usage or a block.
     pub has_state: bool,
     /// The key's override, if it has one.
@@ -98,7 +104,7 @@ impl Admin {
     /// ```no_run
     /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
     /// for report in admin.explain("acme", None).await?.policies {
-    ///     println!("{}: {} of {} left", report.policy.name, report.remaining, report.limit);
+    ///     println!("{}: {} of {} left", report.def.name, report.remaining, report.limit);
     /// }
     /// # Ok(()) }
     /// ```
@@ -123,8 +129,7 @@ impl Admin {
 }
 
 fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
-    let policy = wire.policy.map(|policy| Capabilities::current().adapt(policy)).unwrap_or_default();
-    let policy = convert::spec_from_wire(&policy).map_err(|problem| malformed(&problem))?;
+    let def = policy_from_wire(wire.policy.unwrap_or_default())?;
     let key_override = wire.key_override.as_ref().map(overrides::from_wire).transpose()?;
     let denial = |denial: &v1::Denial| RecentDenial {
         stamp: Stamp(denial.stamp_us),
@@ -134,9 +139,14 @@ fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
         retry_after: denial.retry_after_us.map(Duration::from_micros),
         shadow: denial.shadow,
     };
+    let effective =
+        key_override.as_ref().map_or_else(|| def.algorithm.clone(), |value| def.algorithm.overridden(value));
+    #[allow(deprecated)]
     Ok(KeyReport {
-        algorithm: key_override.as_ref().map_or(policy.algorithm, |value| value.apply_to(&policy.algorithm)),
-        policy,
+        policy: (&def).into(),
+        algorithm: (&effective).into(),
+        def,
+        effective,
         has_state: wire.has_state,
         key_override,
         blocked_until: wire.blocked_until_us.map(Stamp),

@@ -145,7 +145,7 @@ mod tests {
     use quorate_core::Receipt;
 
     use super::*;
-    use crate::queue::frame::{FrameBuilder, Operation};
+    use crate::queue::frame::{FrameBuilder, KeyCommand};
     use crate::queue::reply::ReplySlot;
     use crate::types::charge::ShardCharge;
     use crate::types::policies::ClusterTag;
@@ -157,7 +157,7 @@ mod tests {
         let mut builder = FrameBuilder::default();
         for _ in 0..caps::COMMANDS_PER_FRAME {
             let (slot, _) = ReplySlot::single(now + Duration::from_secs(1));
-            builder.operation(&Operation::Refund(&part), 1, slot);
+            builder.operation(&KeyCommand::Refund(&part), 1, slot);
         }
         let (mut frame, session) = (InFlightFrame::new(builder.seal()), SessionId(7));
         frame.number = Some((session, Sequence(1)));

@@ -365,7 +365,7 @@ impl ShardSender {
     fn record_response(&mut self, attempt: Attempt, ctx: &mut SendContext<'_>) {
         let latency = ctx.now.saturating_duration_since(attempt.at);
         if self.breaker.record_response(latency, ctx.slow_call_threshold, ctx.now) {
-            if quorate_core::planted!(GateStaysShut) {
+            if quorate_core::planted!(BreakerStaysOpen) {
                 return self.record_success();
             }
             self.queue.gate.set_closed();

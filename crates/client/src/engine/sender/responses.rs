@@ -115,7 +115,7 @@ impl ShardSender {
         }
         let number = self.frames.get(at).and_then(|frame| frame.number);
         let Some(frame) = self.frames.get_mut(at) else { return };
-        if quorate_core::planted!(UnknownTakenForRefused) && matches!(action, Action::ResendMayHaveRun) {
+        if quorate_core::planted!(UnknownOutcomeAssumedRefused) && matches!(action, Action::ResendMayHaveRun) {
             return frame.mark_rejected();
         }
         match action {
@@ -162,7 +162,7 @@ impl ShardSender {
                     // newer attempt may allow and charge the check, so wait for that response instead.
                     let is_superseded = !result.receipt.is_logged() && !frame.is_last(answer.tag);
                     let answer = CommandResult { place: result.place, receipt: result.receipt, answer: decided };
-                    if quorate_core::planted!(OvertakenDenialTaken) {
+                    if quorate_core::planted!(StaleDenialAccepted) {
                         frame.sealed.answer(result.place, Ok(Box::new(answer)));
                         continue;
                     }

@@ -20,19 +20,19 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_core::{
-    Answer, Bounds, Check, Command, CommandResult, Cost, Decision, Fingerprint, HashRange, Index, Limit, LogEntry,
-    Micros, Mode, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicySet, PolicyVersion, Receipt, Refusal,
-    RingSecret, Shard, ShardVersion, Stamp, TableSecret, Term,
+    AlgorithmDef, Answer, Bounds, Check, CommandResult, Cost, Decision, Fingerprint, HashRange, Index, Limit, Micros,
+    Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Receipt, Refusal, RingSecret, Shard,
+    ShardCommand, ShardEntry, ShardVersion, Stamp, TableSecret, Term,
 };
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::lockouts::Lockouts;
-use super::share::{Share, refill_time, scale_policy};
+use super::share::{Share, scale_policy};
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::{Error, ErrorKind, unexpected_response};
-use crate::queue::frame::Operation;
+use crate::queue::frame::KeyCommand;
 use crate::time::{ClusterTime, to_micros};
 use crate::types::charge::LimitCharge;
 use crate::types::check_spec::{self, CheckSpec};
@@ -97,7 +97,7 @@ impl LocalLimiter {
     pub(super) fn decide(
         &self,
         (policies, topology): (&Policies, &Topology),
-        share_of: impl Fn(&Policy, u64) -> Share,
+        share_of: impl Fn(&PolicyDef, u64) -> Share,
         time: &ClusterTime,
         now: Instant,
         (spec, ordinals): (&CheckSpec<'_>, &[usize]),
@@ -130,10 +130,10 @@ impl LocalLimiter {
         let CommandResult { receipt, answer, .. } = match ttl {
             _ if wanted().any(|limit| limit.caller_limit.is_some()) => {
                 let limits = wanted().map(caller_share).collect();
-                table.apply_operation(stamp, &quorate_core::Operation::Check { check, limits, ttl })
+                table.apply(stamp, &ShardCommand::CheckWithLimits { check, limits, ttl })
             }
-            Some(ttl) => table.apply(stamp, &Command::Reserve { check, ttl }),
-            None => table.apply(stamp, &Command::Check(check)),
+            Some(ttl) => table.apply(stamp, &ShardCommand::Reserve { check, ttl }),
+            None => table.apply(stamp, &ShardCommand::Check(check)),
         };
         match answer {
             Answer::Decision(mut decision) => {
@@ -153,11 +153,11 @@ impl LocalLimiter {
     /// charge from another client's table is left unchanged.
     pub(super) fn undo(
         &self,
-        operation: &Operation<'_, '_>,
+        operation: &KeyCommand<'_, '_>,
         time: &ClusterTime,
         now: Instant,
     ) -> Option<CommandResult> {
-        let (Operation::Refund(part) | Operation::Renew(part) | Operation::Settle { part, .. }) = operation else {
+        let (KeyCommand::Refund(part) | KeyCommand::Renew(part) | KeyCommand::Settle { part, .. }) = operation else {
             return None;
         };
         if part.receipt.shard != LOCAL_SHARD {
@@ -178,14 +178,12 @@ impl LocalLimiter {
         let Some(table) = table.as_mut() else { return Some(part.not_undone()) };
         let stamp = table.stamp(time, now);
         let answer = match operation {
-            Operation::Settle { ttl, actual, .. } => {
+            KeyCommand::Settle { ttl, actual, .. } => {
                 let (charges, actual) = (charges.collect(), actual.iter().copied().collect());
-                table.apply(stamp, &Command::Settle { receipt, at, ttl: *ttl, charges, actual })
+                table.apply(stamp, &ShardCommand::Settle { receipt, at, ttl: *ttl, charges, actual })
             }
-            Operation::Renew(_) => {
-                table.apply_operation(stamp, &quorate_core::Operation::Renew { receipt, charges: charges.collect() })
-            }
-            _ => table.apply(stamp, &Command::Refund { receipt, at, charges: charges.collect() }),
+            KeyCommand::Renew(_) => table.apply(stamp, &ShardCommand::Renew { receipt, charges: charges.collect() }),
+            _ => table.apply(stamp, &ShardCommand::Refund { receipt, at, charges: charges.collect() }),
         };
         // If the policy was deleted, so was the charge.
         let policy_deleted = matches!(answer.answer, Answer::Refused(Refusal::UnknownPolicy(_)));
@@ -217,8 +215,8 @@ impl Table {
         };
         let bounds = Bounds { keys: caps::LOCAL_KEYS, log_bytes: caps::LOCAL_LOG_BYTES, ..Bounds::default() };
         // The table serves one application, so a single policy may fill it. Later versions would divide it into shares.
-        table.apply_entry(&LogEntry::Upgrade(ShardVersion::ESCROW));
-        table.apply(origin, &Command::Bounds(bounds));
+        table.apply_entry(&ShardEntry::Upgrade(ShardVersion::ESCROW));
+        table.apply(origin, &ShardCommand::Bounds(bounds));
         table
     }
 
@@ -231,26 +229,26 @@ impl Table {
         &mut self,
         whole: &Policies,
         topology: &Topology,
-        share_of: impl Fn(&Policy, u64) -> Share,
+        share_of: impl Fn(&PolicyDef, u64) -> Share,
         stamp: Stamp,
     ) {
         let (set, live_clients) = (&whole.set, topology.live_clients);
         let is_same = self.derived_from.as_ref().is_some_and(|(cluster, version, clients)| {
-            (cluster, version, clients) == (&topology.cluster_id, &set.version, &live_clients)
+            (cluster, version, clients) == (&topology.cluster_id, &set.version(), &live_clients)
         });
         if is_same && self.next_growth.is_none_or(|next_growth| stamp < next_growth) {
             return;
         }
-        if quorate_core::planted!(ShareBegunAnew) && !is_same {
+        if quorate_core::planted!(LocalShareReset) && !is_same {
             *self = Table { index: self.index, ..Table::new(self.id, self.origin) };
         }
-        self.derived_from = Some((topology.cluster_id.clone(), set.version, live_clients));
+        self.derived_from = Some((topology.cluster_id.clone(), set.version(), live_clients));
         self.installs += 1;
         self.zero_share.clear();
         self.next_growth = None;
         let before = std::mem::take(&mut self.buckets);
-        let mut policies = Vec::with_capacity(set.policies.len());
-        for policy in &set.policies {
+        let mut policies = Vec::with_capacity(set.as_slice().len());
+        for policy in set {
             let (clients, no_growth_until) = match before.get(&policy.id) {
                 None => (live_clients, stamp),
                 Some(bucket) => bucket.update(live_clients, stamp),
@@ -259,7 +257,8 @@ impl Table {
             if scaled.zero_share && policy.mode == Mode::Enforce {
                 self.zero_share.insert(policy.id);
             }
-            if let Some(refill_time) = refill_time(&scaled.policy.algorithm) {
+            if let AlgorithmDef::TokenBucket { .. } = scaled.policy.algorithm {
+                let refill_time = scaled.policy.algorithm.recovery_time();
                 self.buckets.insert(policy.id, BucketShare { clients, refill_time, no_growth_until });
                 if clients != live_clients {
                     self.next_growth =
@@ -268,32 +267,23 @@ impl Table {
             }
             policies.push(scaled.policy);
         }
-        let options = set.policies.iter().map(|policy| {
-            let mut options = whole.options(policy.id).clone();
-            (options.escrow, options.lease) = (None, None);
-            (policy.id, options)
-        });
-        let catalog = PolicyCatalog::new(PolicySet { version: PolicyVersion(self.installs), policies }, options);
-        self.apply_entry(&LogEntry::Policies { stamp, change: PolicyChange::Install(catalog) });
+        let change =
+            PolicyChange::new(self.shard.policy_defs(), &PolicyDefs::new(PolicyVersion(self.installs), policies));
+        self.apply_entry(&ShardEntry::Policies { stamp, change });
     }
 
     fn is_denied(&self, limit: &Limit) -> bool {
         limit.cost > Cost::ZERO && self.zero_share.contains(&limit.policy)
     }
 
-    fn apply(&mut self, stamp: Stamp, command: &Command) -> CommandResult {
+    fn apply(&mut self, stamp: Stamp, command: &ShardCommand) -> CommandResult {
         self.index += 1;
-        self.shard.apply_one(self.id, Index(self.index), stamp, command)
+        self.shard.apply_command(self.id, Index(self.index), stamp, command)
     }
 
-    fn apply_operation(&mut self, stamp: Stamp, operation: &quorate_core::Operation) -> CommandResult {
+    fn apply_entry(&mut self, entry: &ShardEntry) {
         self.index += 1;
-        self.shard.apply_operation(self.id, Index(self.index), stamp, operation)
-    }
-
-    fn apply_entry(&mut self, entry: &LogEntry) {
-        self.index += 1;
-        let applied = self.shard.apply_entry(self.id, Index(self.index), entry, false);
+        let applied = self.shard.apply_log_entry(self.id, Index(self.index), entry, false);
         debug_assert!(applied.is_ok(), "the local shard has the newest version");
     }
 }

@@ -19,7 +19,7 @@ mod share;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quorate_core::{CommandResult, Micros, Mode, OnUnavailable, Policy, PolicyId, PolicyVersion, Receipt};
+use quorate_core::{CommandResult, Micros, Mode, OnUnavailable, PolicyDef, PolicyId, PolicyVersion, Receipt};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -28,7 +28,7 @@ use self::lockouts::Lockouts;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::Error;
-use crate::queue::frame::Operation;
+use crate::queue::frame::KeyCommand;
 use crate::queue::routes::Routes;
 use crate::telemetry::log_sampler::PolicyLogSamplers;
 use crate::telemetry::observe;
@@ -139,7 +139,7 @@ impl Fallbacks {
             };
             let setting = self.fallback(policy, options);
             if policy.mode == Mode::Enforce {
-                if quorate_core::planted!(LastWishCounts) {
+                if quorate_core::planted!(FallbackUsesLastLimit) {
                     strictest = setting;
                 }
                 strictest = strictest.max(setting);
@@ -151,9 +151,9 @@ impl Fallbacks {
         let now = Instant::now();
         let decided = match strictest {
             Fallback::FailClosed => return Err(error),
-            Fallback::FailOpen => fail_open_decision(set.version),
+            Fallback::FailOpen => fail_open_decision(set.version()),
             Fallback::Local => {
-                let share_of = |policy: &Policy, clients| share::Share::of(self.on_unavailable(policy), clients);
+                let share_of = |policy: &PolicyDef, clients| share::Share::of(self.on_unavailable(policy), clients);
                 let table = (&*routes.policies, &*routes.topology);
                 let local_part = self.local.decide(table, share_of, time, now, (spec, &local), options.reserve);
                 let (receipt, core) = match local_part {
@@ -162,7 +162,7 @@ impl Fallbacks {
                 };
                 let mut decision = Decision::new(receipt, &core, spec);
                 decision.cap_retry_after(caps::LOCAL_RETRY_AFTER_MAX);
-                Decision { decided_by: DecidedBy::Local, policy_version: set.version, ..decision }
+                Decision { decided_by: DecidedBy::Local, policy_version: set.version(), ..decision }
             }
         };
         let local_part = decided.limits.iter().map(|limit| (limit.id, &limit.policy, decided.decided_by));
@@ -211,17 +211,17 @@ impl Fallbacks {
     }
 
     /// Applies a refund, settlement or renewal of a local charge. Returns `None` if the cluster made the charge.
-    pub(crate) fn undo(&self, operation: &Operation<'_, '_>, time: &ClusterTime) -> Option<CommandResult> {
+    pub(crate) fn undo(&self, operation: &KeyCommand<'_, '_>, time: &ClusterTime) -> Option<CommandResult> {
         self.local.undo(operation, time, Instant::now())
     }
 
     /// Returns the effective fallback of `policy` for a call with `options`.
-    fn fallback(&self, policy: &Policy, options: FallbackOptions) -> Fallback {
+    fn fallback(&self, policy: &PolicyDef, options: FallbackOptions) -> Fallback {
         options.fallback.unwrap_or_else(|| self.on_unavailable(policy).into())
     }
 
     /// Returns the builder's override for `policy`, or else the policy's own setting.
-    fn on_unavailable(&self, policy: &Policy) -> OnUnavailable {
+    fn on_unavailable(&self, policy: &PolicyDef) -> OnUnavailable {
         self.overrides.get(&policy.name).copied().unwrap_or(policy.on_unavailable)
     }
 }

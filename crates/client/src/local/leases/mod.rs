@@ -117,7 +117,7 @@ impl Leases {
     /// Counts a check of a key that has no lease. If that makes the key hot and there is space, adds a lease. The
     /// caller must then start its task.
     pub(crate) fn count(self: &Arc<Self>, limit: &Limit<'_>, policies: &Policies, now: Instant) -> Option<LeaseHandle> {
-        let (policy, _) = policies.leased(limit.policy)?;
+        let policy = policies.leased(limit.policy)?;
         let hash = self.hash(limit.key.as_bytes());
         let mut bucket = self.bucket(hash);
         let is_new = bucket.hot_keys.count(hash ^ u64::from(policy.id.0), now)

@@ -3,7 +3,7 @@
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
-use quorate_core::{Algorithm, Calendar, PolicyVersion, Stamp};
+use quorate_core::{AlgorithmDef, Calendar, PolicyVersion, Stamp};
 
 use crate::caps;
 use crate::time::to_duration;
@@ -35,16 +35,16 @@ pub(super) struct Demand {
 impl Terms {
     /// Returns the terms for the policy called `name`, or `None` if its keys cannot be leased.
     pub(super) fn of(policies: &Policies, name: &str, lifetime: Duration) -> Option<Terms> {
-        let (policy, units) = policies.leased(name)?;
+        let policy = policies.leased(name)?;
         let window = match policy.algorithm {
-            Algorithm::FixedWindow { window, .. } | Algorithm::SlidingCounter { window, .. } => {
-                Some(to_duration(window))
+            AlgorithmDef::SlidingLog { .. } | AlgorithmDef::LeakyBucket { .. } | AlgorithmDef::Concurrency { .. } => {
+                return None;
             }
-            Algorithm::TokenBucket { .. } => None,
-            Algorithm::SlidingLog { .. } | Algorithm::LeakyBucket { .. } => return None,
+            _ => policy.algorithm.window().map(to_duration),
         };
         let max_cost = policy.max_cost.unwrap_or(quorate_core::Cost::MAX).get();
-        let (version, calendar) = (policies.set.version, policies.options(policy.id).calendar.clone());
+        let (version, units, calendar) =
+            (policies.set.version(), policy.lease_units(), policy.algorithm.calendar().cloned());
         Some(Terms { policy: policies.find(name)?, version, units, max_cost, window, calendar, lifetime })
     }
 

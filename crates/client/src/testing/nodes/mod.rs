@@ -17,7 +17,7 @@ mod wire;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use quorate_core::{Answer, Check, Cost, Decision, Limit, Policy, PolicyId, PolicySpec, Receipt, Stamp};
+use quorate_core::{Answer, Check, Cost, Decision, Limit, PolicyDef, PolicyDefs, PolicyId, Receipt, Stamp};
 use quorate_proto::v1;
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
@@ -69,14 +69,9 @@ impl Nodes {
 
     /// Replaces the policy set on all shards and notifies the clients. IDs are assigned as in a real cluster: an
     /// existing name keeps its ID, and IDs are never reused.
-    pub fn apply(&self, policies: Vec<Policy>) {
-        self.apply_specs(policies.into_iter().map(PolicySpec::from).collect());
-    }
-
-    /// Like [`apply`](Self::apply), for policies with options.
-    pub fn apply_specs(&self, mut policies: Vec<PolicySpec>) {
+    pub fn apply_defs(&self, mut policies: Vec<PolicyDef>) {
         let mut state = self.lock();
-        for PolicySpec { policy, .. } in &mut policies {
+        for policy in &mut policies {
             policy.id = match state.policy(&policy.name) {
                 Some(known) => known.id,
                 None => {
@@ -91,13 +86,8 @@ impl Nodes {
     }
 
     /// Returns the current policies.
-    pub fn policies(&self) -> Vec<Policy> {
-        self.lock().policies.policies.clone()
-    }
-
-    /// Returns the current policies with their options.
-    pub fn specs(&self) -> Vec<PolicySpec> {
-        self.lock().policies.specs().collect()
+    pub fn policy_defs(&self) -> PolicyDefs {
+        self.lock().policies.clone()
     }
 
     /// Sends the current topology to the clients.

@@ -4,15 +4,15 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::time::Duration;
 
 use quorate_core::{
-    Fingerprint, FrameId, HashRange, Policy, PolicyCatalog, PolicyId, PolicySet, PolicySpec, PolicyVersion, Ring,
-    RingSecret, ShardId, TableSecret,
+    Fingerprint, FrameId, HashRange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Ring, RingSecret, ShardId,
+    TableSecret,
 };
 use quorate_proto::{convert, v1};
 use rand::rngs::SmallRng;
 use tokio::sync::{mpsc, watch};
 
 use crate::testing::clock::Clock;
-use crate::testing::fake_shard::{Commands, FakeShard, Forced, Request};
+use crate::testing::fake_shard::{Commands, FakeShard, Forced};
 use crate::testing::outcome::FrameOutcome;
 use crate::transport::wire::{ReportError, WireError};
 
@@ -27,7 +27,7 @@ pub(super) type Responder = mpsc::Sender<Result<v1::FrameAnswer, WireError>>;
 pub(super) struct ClusterState {
     pub(super) shards: BTreeMap<u32, FakeShard>,
     pub(super) ring: Ring,
-    pub(super) policies: PolicyCatalog,
+    pub(super) policies: PolicyDefs,
     pub(super) last_id: PolicyId,
     pub(super) clock: Clock,
     pub(super) down: HashSet<u64>,
@@ -85,7 +85,7 @@ impl ClusterState {
         ClusterState {
             shards: ring.arcs().iter().map(fake_shard).collect(),
             ring,
-            policies: PolicyCatalog::default(),
+            policies: PolicyDefs::default(),
             last_id: PolicyId(0),
             clock,
             down: HashSet::new(),
@@ -110,8 +110,8 @@ impl ClusterState {
         }
     }
 
-    pub(super) fn policy(&self, name: &str) -> Option<&Policy> {
-        self.policies.policies.iter().find(|one| one.name == name)
+    pub(super) fn policy(&self, name: &str) -> Option<&PolicyDef> {
+        self.policies.named(name)
     }
 
     pub(super) fn fingerprint(&self, policy: &str, key: &str) -> Option<(PolicyId, Fingerprint)> {
@@ -124,14 +124,11 @@ impl ClusterState {
     }
 
     /// Installs `policies` on every shard as the next version of the policy set. The escrow is never opened.
-    pub(super) fn install(&mut self, mut specs: Vec<PolicySpec>) {
-        specs.sort_by_key(|spec| spec.id);
-        let policies = specs.iter().map(|spec| spec.policy.clone()).collect();
-        let set = PolicySet { version: PolicyVersion(self.policies.version.0 + 1), policies };
-        self.policies = PolicyCatalog::new(set, specs.into_iter().map(|spec| (spec.id, spec.options)));
+    pub(super) fn install(&mut self, policies: Vec<PolicyDef>) {
+        self.policies = PolicyDefs::new(PolicyVersion(self.policies.version().0 + 1), policies);
         let stamp = self.clock.stamp();
         for fake_shard in self.shards.values_mut() {
-            fake_shard.install(stamp, self.policies.clone());
+            fake_shard.install(stamp, &self.policies);
         }
     }
 
@@ -152,7 +149,7 @@ impl ClusterState {
             nodes: (1..=self.members).map(node).collect(),
             shards: self.ring.arcs().iter().map(shard).collect(),
             ring_secret: RING.0.to_vec().into(),
-            policies: Some(convert::catalog_to_wire(&self.policies)),
+            policies: Some(convert::defs_to_wire(&self.policies)),
             live_clients: self.live_clients,
         }
     }
@@ -184,11 +181,7 @@ impl ClusterState {
     pub(super) fn unpack(&mut self, frame: &v1::Frame) -> Result<(Option<FrameId>, Commands), String> {
         let head = convert::unpack_head(frame).map_err(|problem| problem.to_string())?;
         let hash = |policy, key: &[u8]| Ok::<_, String>(Fingerprint::new(&RING, &TABLE, policy, key));
-        let items = convert::unpack_items(frame, hash).map_err(|problem| format!("{problem:?}"))?;
-        let commands = items.commands.into_iter().map(|(place, command)| (place, Request::Command(command)));
-        let operations = items.operations.into_iter().map(|(place, operation)| (place, Request::Operation(operation)));
-        let mut commands: Commands = commands.chain(operations).collect();
-        commands.sort_by_key(|(place, _)| *place);
+        let commands = convert::unpack_commands(frame, hash).map_err(|problem| format!("{problem:?}"))?;
         let Some(fake_shard) = self.shards.get_mut(&frame.shard) else {
             return Err(format!("there is no shard {}", frame.shard));
         };
@@ -198,7 +191,7 @@ impl ClusterState {
         if frame.budget_us == 0 {
             self.violations.push("a frame has no time budget".to_owned());
         }
-        if frame.policy_version > self.policies.version.0 {
+        if frame.policy_version > self.policies.version().0 {
             self.violations
                 .push(format!("a frame names policy version {}, which does not exist yet", frame.policy_version));
         }

@@ -57,8 +57,7 @@ impl Period {
         }
     }
 
-    /// Returns the most days that the period has. A calendar policy's [`Algorithm`](crate::Algorithm) has this window,
-    /// which affects no decision.
+    /// Returns the most days that the period has. It affects no decision.
     pub fn nominal_window(self) -> Micros {
         let days = match self {
             Period::Day => 1,

@@ -1,4 +1,4 @@
-//! The execution of [idempotent](Idempotent) operations.
+//! The execution of [idempotent](Idempotent) commands.
 //!
 //! ```text
 //! past its expiry? ─ yes ─► refuse
@@ -29,8 +29,7 @@ pub(crate) use self::store::Records;
 use super::Shard;
 use super::shares::Owner;
 use crate::answer::{Answer, Receipt, Refusal};
-use crate::command::Command;
-use crate::operation::{Idempotent, Item, Operation, RecordOptions, Retention, follow_up_id};
+use crate::command::{Idempotent, RecordOptions, Retention, ShardCommand, follow_up_id};
 use crate::{caps, reasons};
 
 impl Shard {
@@ -57,10 +56,10 @@ impl Shard {
         }
     }
 
-    /// Executes an operation at `receipt` unless it is a repeat. Returns the receipt and answer of its first execution.
-    pub(super) fn execute_once(&mut self, operation: &Idempotent, receipt: &Receipt) -> (Receipt, Answer) {
+    /// Executes a command at `receipt` unless it is a repeat. Returns the receipt and answer of its first execution.
+    pub(super) fn execute_once(&mut self, idempotent: &Idempotent, receipt: &Receipt) -> (Receipt, Answer) {
         let refuse = |reason| (*receipt, Answer::Refused(Refusal::Invalid(reason)));
-        let (key, item, now) = (operation.key(), operation.item(), self.stamp);
+        let (key, command, now) = (idempotent.key(), idempotent.command(), self.stamp);
         let (pool, until) = match key.retention {
             Retention::Key => (Pool::Keys, now.saturating_add(caps::IDEMPOTENCY_TTL)),
             Retention::KeyUntil(until) => (Pool::Keys, until),
@@ -73,9 +72,16 @@ impl Shard {
         if until <= now && key.retention != Retention::Key {
             return refuse(expired);
         }
-        let options = operation.options();
+        let options = idempotent.options();
         let follow_up = options.and_then(|options| options.follow_up);
-        let known = [key.id].into_iter().chain(follow_up).find_map(|id| self.records.get(id, now));
+        let mut known = [key.id].into_iter().chain(follow_up).find_map(|id| self.records.get(id, now));
+        let mut digest = key.digest;
+        if crate::planted!(KeyReuseAccepted) {
+            digest = known.map_or(digest, |known| known.digest);
+        }
+        if crate::planted!(RepeatExecutedAgain) && command.is_some() {
+            known = known.filter(|known| known.digest != digest || known.answer(self.shard).is_none());
+        }
         let mut record = Record::empty(key.id, pool, until, options.map(|options| &options.owner));
         let has_space = match known.map(|known| (known, known.answer(self.shard))) {
             Some((reserved, None)) => {
@@ -85,12 +91,9 @@ impl Shard {
                 }
                 reserved.pool == pool
             }
-            Some((known, _)) if known.digest != key.digest && !crate::planted!(KeyReuseAccepted) => {
-                return refuse(reused);
-            }
-            Some((known, Some(stored))) => match (item, stored) {
+            Some((known, _)) if known.digest != digest => return refuse(reused),
+            Some((known, Some(stored))) => match (command, stored) {
                 (Some(_), (_, Answer::Done)) => known.pool == pool,
-                (Some(_), _) if crate::planted!(RepeatExecutedAgain) => true,
                 (Some(_), stored) => return stored,
                 (None, (first, _)) => return (first, Answer::Done),
             },
@@ -99,7 +102,7 @@ impl Shard {
         let is_stored = !options.is_some_and(|options| options.transient);
         // The correction of a grant that reserved nothing may use all that is free.
         let owner = options.filter(|_| follow_up.is_none()).map(|options| &options.owner);
-        if is_stored && !has_space && !self.secure_record(pool, owner, expected_bytes(item)) {
+        if is_stored && !has_space && !self.secure_record(pool, owner, expected_bytes(command)) {
             return refuse(full);
         }
         let reserve = options.and_then(|RecordOptions { owner, reserve, .. }| {
@@ -111,7 +114,7 @@ impl Shard {
         if reserve.is_some_and(|(owner, _)| !self.secure_record(Pool::Handles, Some(owner), SMALL_RECORD_BYTES)) {
             return refuse(reasons::HANDLES_FULL);
         }
-        let answer = item.map_or(Answer::Done, |item| self.execute_item(item, receipt).1);
+        let answer = command.map_or(Answer::Done, |command| self.execute(command, receipt).1);
         if is_stored && !matches!(answer, Answer::Refused(_)) {
             self.records.put(record.with_answer(key.digest, receipt, &answer));
         }
@@ -142,15 +145,9 @@ impl Shard {
     }
 }
 
-/// Returns the size that the record of `item` is taken to have, before its answer is known.
-fn expected_bytes(item: Option<Item<'_>>) -> u64 {
-    let limits = match item {
-        Some(
-            Item::Command(Command::Check(check) | Command::Reserve { check, .. })
-            | Item::Operation(Operation::Check { check, .. }),
-        ) => check.limits.len() as u64,
-        _ => 0,
-    };
+/// Returns the size that the record of `command` is taken to have, before its answer is known.
+fn expected_bytes(command: Option<&ShardCommand>) -> u64 {
+    let limits = command.and_then(ShardCommand::check).map_or(0, |check| check.limits.len() as u64);
     SMALL_RECORD_BYTES + BYTES_PER_LIMIT * limits
 }
 

@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use crate::answer::{Answer, Receipt};
 use crate::codec::answer::{RunReader, RunWriter};
-use crate::codec::operation::get_principal;
+use crate::codec::extended_command::get_principal;
 use crate::codec::{DecodeError, Reader, put_part, put_text};
 use crate::digest::{Hash, Part};
 use crate::ids::ShardId;

@@ -39,7 +39,7 @@ pub(super) fn heap_bytes(state: &State) -> usize {
         State::SlidingLog(log) => size_of_val(&**log) + 2 * log.coded_len(),
         State::HeldBucket(bucket) => size_of_val(&**bucket) + bucket.holds.len() * size_of::<Hold>(),
         State::Permits(permits) => size_of_val(&**permits) + 128 * permits.len(),
-        State::Annotated(annotated) => size_of_val(&**annotated) + heap_bytes(&annotated.usage),
+        State::WithMetadata(annotated) => size_of_val(&**annotated) + heap_bytes(&annotated.usage),
         _ => 0,
     }
 }
@@ -47,11 +47,11 @@ pub(super) fn heap_bytes(state: &State) -> usize {
 /// Returns the escrow of a limit's key in units. With `per_key`, a fraction refers to the key's own limit.
 pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64 {
     let may_differ = per_key && shard.override_count() > 0;
-    let Some(value) = may_differ.then(|| shard.override_at(limit.key, shard.stamp)).flatten() else {
-        return shard.installed.escrow_units(limit.policy_index);
-    };
-    let algorithm = value.apply_to(&shard.installed.policy(limit.policy_index).algorithm);
-    shard.catalog().options(limit.key.policy).escrow_units(&algorithm)
+    let policy = shard.installed.policy(limit.policy_index);
+    match (policy.escrow, may_differ.then(|| shard.override_at(limit.key, shard.stamp)).flatten()) {
+        (Some(escrow), Some(value)) => escrow.of(policy.algorithm.overridden(&value).size()),
+        _ => policy.escrow_units(),
+    }
 }
 
 impl ResolvedCheck {
@@ -60,9 +60,9 @@ impl ResolvedCheck {
         let limits = shard.resolve(check, t).ok()?;
         let is_open = |limit: &ResolvedLimit| {
             if crate::planted!(EarlyGrantOutsideOpening) {
-                return shard.installed.escrow_units(limit.policy_index) > 0;
+                return shard.installed.policy(limit.policy_index).escrow_units() > 0;
             }
-            shard.installed.escrow_units(limit.policy_index) > 0 && shard.escrow.covers(limit.key.policy)
+            shard.installed.policy(limit.policy_index).escrow_units() > 0 && shard.escrow.covers(limit.key.policy)
         };
         let has_escrow = limits.iter().all(|limit| is_open(limit) || shard.is_disabled(limit));
         Some(ResolvedCheck { limits, is_peek: check.peek, has_escrow, max_delay: check.max_delay, t })
@@ -91,7 +91,7 @@ impl ResolvedCheck {
             let peeked: SmallVec<[LimitToPeek<'_>; 4]> = (0..)
                 .zip(self.limits.iter().zip(&*loaded))
                 .map(|(ordinal, (limit, loaded))| LimitToPeek {
-                    terms: shard.terms(limit),
+                    effective: shard.effective(limit),
                     state: &loaded.state,
                     cost: limit.cost,
                     ordinal,
@@ -99,7 +99,7 @@ impl ResolvedCheck {
                 .collect();
             let starts_block = |answer: &LimitAnswer| {
                 let limit = &peeked[usize::from(answer.ordinal)];
-                limit.terms.block_after(answer).is_some() && limit.state.blocked_until(self.t).is_none()
+                limit.effective.block_after(answer).is_some() && limit.state.blocked_until(self.t).is_none()
             };
             match peek(&peeked, self.t, self.max_delay) {
                 decision if !self.is_peek && decision.limits.iter().any(starts_block) => {
@@ -115,7 +115,7 @@ impl ResolvedCheck {
         let mut asked: SmallVec<[LimitToCharge<'_>; 4]> = (0..)
             .zip(self.limits.iter().zip(loaded))
             .map(|(ordinal, (limit, loaded))| LimitToCharge {
-                terms: shard.terms(limit),
+                effective: shard.effective(limit),
                 state: loaded.state.to_mut(),
                 cost: limit.cost,
                 ordinal,

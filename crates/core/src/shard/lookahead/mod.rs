@@ -16,22 +16,21 @@
 //! - The uncommitted early grants of a key add up to at most its escrow.
 //! - No early answer depends on an uncommitted command that returns allowance, or on an override with an end.
 
+mod early_decision;
 mod evaluate;
-mod foresight;
 mod overlay;
 mod pending;
 #[cfg(test)]
 mod tests;
 
+pub use self::early_decision::{EarlyDecision, WaitReason};
 use self::evaluate::{ResolvedCheck, escrow};
-pub use self::foresight::{Foresight, WaitReason};
 use self::overlay::Overlay;
 use self::pending::{Growth, Pending};
 use super::Shard;
 use crate::answer::{Answer, Decision};
 use crate::caps;
-use crate::command::{Command, CommandGroup};
-use crate::entry::Step;
+use crate::command::{CommandList, ShardCommand};
 use crate::table::Key;
 use crate::units::Stamp;
 
@@ -66,52 +65,38 @@ impl Lookahead {
     ///
     /// The leader must pass every group from the proposal of `OpenEscrow` on, in log order. It may set `may_answer`
     /// only if `shard` has applied that entry, no close was proposed, `stamp` is within the horizon, the leader lease
-    /// is valid, and the frame was never sent before.
-    pub fn step(
+    /// is valid, and the frame was never sent before. A group that is not [basic](CommandList::is_basic) always waits, and
+    /// its keys are unknown until it is applied.
+    pub fn decide(
         &mut self,
         shard: &Shard,
         sequence: u64,
         stamp: Stamp,
-        group: &mut CommandGroup,
+        group: &mut CommandList,
         may_answer: bool,
-    ) -> Foresight {
-        self.is_open |= may_answer;
+    ) -> EarlyDecision {
+        let is_basic = group.is_basic();
+        self.is_open |= may_answer && is_basic;
         let at @ At { t, is_current, .. } = self.locate(shard, sequence, stamp);
         let growth = Growth::of(shard, group, is_current);
         if !self.can_follow(growth) {
             self.all_unknown_through = sequence;
             self.pending.grow(sequence, growth);
             self.stamp = t;
-            return Foresight::Wait(WaitReason::Capacity);
+            return EarlyDecision::Wait(WaitReason::Capacity);
         }
-        let foresight = self.foresee(at, group, growth, may_answer);
-        if matches!(foresight, Foresight::Wait(_)) || !group.commands.is_empty() {
+        let decision = if is_basic {
+            self.foresee(at, group, growth, may_answer)
+        } else {
+            group.commands.iter().for_each(|(_, command)| self.mark_unknown(at, command));
+            EarlyDecision::Wait(WaitReason::NoEscrow)
+        };
+        if matches!(decision, EarlyDecision::Wait(_)) || !group.commands.is_empty() {
             self.pending.grow(sequence, growth);
             self.pending.use_sessions(sequence, group);
             self.stamp = t;
         }
-        foresight
-    }
-
-    /// Looks at the next step of the log in place of [`step`](Self::step), if it has operations. Such a step always
-    /// waits for its commit, and its keys are unknown until then. Returns the reason to report.
-    pub fn step_with_operations(&mut self, shard: &Shard, sequence: u64, step: &Step) -> WaitReason {
-        let at = self.locate(shard, sequence, step.stamp);
-        let growth = Growth::of(shard, &step.group, at.is_current).with_operations(&step.operations);
-        self.pending.grow(sequence, growth);
-        self.stamp = at.t;
-        if !self.can_follow(growth) {
-            self.all_unknown_through = sequence;
-            return WaitReason::Capacity;
-        }
-        self.pending.use_sessions(sequence, &step.group);
-        step.group.commands.iter().for_each(|(_, command)| self.mark_unknown(at, command));
-        if !crate::planted!(EarlyGrantPastOverride) {
-            for (policy, fingerprint) in step.operations.iter().flat_map(|(_, operation)| operation.keys()) {
-                self.overlay.mark_unknown(sequence, Key { fingerprint, policy });
-            }
-        }
-        WaitReason::NoEscrow
+        decision
     }
 
     /// Catches up with `shard`, and returns the place of a group with `stamp` in the entry `sequence`.
@@ -135,20 +120,20 @@ impl Lookahead {
     }
 
     /// Returns whether the group may charge a key, and could be answered early if the escrow of its policies were open.
-    pub fn wants_escrow(shard: &Shard, group: &CommandGroup) -> bool {
+    pub fn could_answer(shard: &Shard, group: &CommandList) -> bool {
         let mut may_charge = false;
-        let is_covered = |(_, command): &(u32, Command)| {
-            let Command::Check(check) = command else { return false };
+        let is_covered = |(_, command): &(u32, ShardCommand)| {
+            let ShardCommand::Check(check) = command else { return false };
             let Ok(limits) = shard.resolve(check, shard.stamp) else { return false };
             let mut enabled = limits.iter().filter(|limit| !shard.is_disabled(limit));
             may_charge |= !check.peek && enabled.clone().any(|limit| limit.cost.get() > 0);
             let has_end = |key| shard.override_at(key, shard.stamp).is_some_and(|value| value.until.is_some());
             enabled.all(|limit| {
-                shard.installed.escrow_units(limit.policy_index) > 0
+                shard.installed.policy(limit.policy_index).escrow_units() > 0
                     && (check.peek || limit.cost.get() <= escrow(shard, limit, shard.has_shares()))
             }) && (shard.override_count() == 0 || !limits.iter().any(|limit| has_end(limit.key)))
         };
-        shard.catalog().has_options() && group.commands.iter().all(is_covered) && may_charge
+        shard.policy_defs().has_options() && group.commands.iter().all(is_covered) && may_charge
     }
 
     /// Forgets the entries that `shard` has applied. Returns whether it is known to have this escrow open.
@@ -159,7 +144,7 @@ impl Lookahead {
         true
     }
 
-    fn foresee(&mut self, at: At<'_>, group: &mut CommandGroup, growth: Growth, may_answer: bool) -> Foresight {
+    fn foresee(&mut self, at: At<'_>, group: &mut CommandList, growth: Growth, may_answer: bool) -> EarlyDecision {
         let growth = self.pending.with(growth);
         let uncertain = if !at.is_current {
             Some(if may_answer { WaitReason::UnknownKey } else { WaitReason::NotAllowed })
@@ -170,17 +155,17 @@ impl Lookahead {
         } else {
             None
         };
-        let foresight = uncertain.map_or_else(|| self.follow(at, group, may_answer), Foresight::Wait);
+        let decision = uncertain.map_or_else(|| self.follow(at, group, may_answer), EarlyDecision::Wait);
         // An early step is charged even if its session has expired by then, but a normal step is not.
         let may_lose_session = || group.frame.is_some() && !growth.fits_sessions(at.shard);
-        if uncertain.is_some() || (matches!(foresight, Foresight::Wait(_)) && may_lose_session()) {
+        if uncertain.is_some() || (matches!(decision, EarlyDecision::Wait(_)) && may_lose_session()) {
             group.commands.iter().for_each(|(_, command)| self.mark_unknown(at, command));
         }
-        foresight
+        decision
     }
 
     /// Follows a group whose commands will all be executed with enough capacity.
-    fn follow(&mut self, at: At<'_>, group: &mut CommandGroup, may_answer: bool) -> Foresight {
+    fn follow(&mut self, at: At<'_>, group: &mut CommandList, may_answer: bool) -> EarlyDecision {
         let first_touch = self.overlay.len();
         let mut wait = (!may_answer).then_some(WaitReason::NotAllowed);
         let mut answers = Vec::with_capacity(if may_answer { group.commands.len() } else { 0 });
@@ -196,23 +181,23 @@ impl Lookahead {
         }
         if let Some(reason) = wait {
             self.overlay.cancel_early_grants(first_touch);
-            return Foresight::Wait(reason);
+            return EarlyDecision::Wait(reason);
         }
         let mut allowed = answers.iter().map(|(_, answer)| matches!(answer, Answer::Decision(check) if check.allowed));
         group.commands.retain(|(_, command)| {
-            allowed.next() == Some(true) && matches!(command, Command::Check(check) if !check.peek)
+            allowed.next() == Some(true) && matches!(command, ShardCommand::Check(check) if !check.peek)
         });
-        Foresight::Early { answers, running_low }
+        EarlyDecision::Early { answers, running_low }
     }
 
     /// Records a command's effect, with its charges as early grants. Returns its decision if that may be given early.
     fn follow_command(
         &mut self,
         at: At<'_>,
-        command: &Command,
+        command: &ShardCommand,
         running_low: &mut bool,
     ) -> Result<Decision, WaitReason> {
-        let Command::Check(check) = command else {
+        let ShardCommand::Check(check) = command else {
             self.mark_unknown(at, command);
             return Err(WaitReason::NoEscrow);
         };
@@ -236,31 +221,34 @@ impl Lookahead {
             let limit = &check.limits[usize::from(answer.ordinal)];
             let escrow = escrow(at.shard, limit, at.shard.escrow.policies.is_some());
             let (uncommitted, in_entry) = self.overlay.touch(at.sequence, limit.key, limit.cost.get());
-            is_within_escrow &= uncommitted <= escrow || crate::planted!(EscrowExceeded);
             *running_low |= in_entry >= escrow.div_ceil(2);
+            if crate::planted!(EscrowExceeded) {
+                continue;
+            }
+            is_within_escrow &= uncommitted <= escrow;
         }
         if is_within_escrow { Ok(decision) } else { Err(WaitReason::EscrowUsed) }
     }
 
     /// Makes the keys that `command` may change unknown until its entry is applied.
-    fn mark_unknown(&mut self, at: At<'_>, command: &Command) {
-        let mut mark = |key| self.overlay.mark_unknown(at.sequence, key);
+    fn mark_unknown(&mut self, at: At<'_>, command: &ShardCommand) {
+        if crate::planted!(EarlyGrantPastOverride) && command.min_version() > crate::ShardVersion::FIRST {
+            return;
+        }
+        if crate::planted!(EarlyGrantPastRefund)
+            && let ShardCommand::Refund { receipt, at: charged_at, charges } = command
+        {
+            for charge in charges {
+                self.overlay.trust_refund(at.shard, at.sequence, at.t, (*receipt, *charged_at), charge);
+            }
+            return;
+        }
         match command {
-            Command::Refund { receipt, at: charged_at, charges } if crate::planted!(EarlyGrantPastRefund) => {
-                for charge in charges {
-                    self.overlay.trust_refund(at.shard, at.sequence, at.t, (*receipt, *charged_at), charge);
-                }
-            }
-            Command::Check(check) if check.peek => {}
-            Command::Check(check) | Command::Reserve { check, .. } => {
-                check.limits.iter().for_each(|limit| mark(Key { fingerprint: limit.key, policy: limit.policy }));
-            }
-            Command::Refund { charges, .. } | Command::Settle { charges, .. } => {
-                charges.iter().map(Key::of).for_each(mark);
-            }
-            Command::Reset { policy, key } => mark(Key { fingerprint: *key, policy: *policy }),
-            Command::Install(_) | Command::Amend(_) | Command::Bounds(_) => self.all_unknown_through = at.sequence,
-            Command::Tick | Command::OpenSession | Command::OpenNextSession | Command::CloseSession(_) => {}
+            ShardCommand::Check(check) if check.peek => {}
+            ShardCommand::ChangePolicies(_) | ShardCommand::Bounds(_) => self.all_unknown_through = at.sequence,
+            _ => command
+                .keys()
+                .for_each(|(policy, fingerprint)| self.overlay.mark_unknown(at.sequence, Key { fingerprint, policy })),
         }
     }
 }

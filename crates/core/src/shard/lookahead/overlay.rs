@@ -115,7 +115,7 @@ impl Overlay {
             }
         }
         if let Ok(decision) = &mut decided {
-            decision.version = shard.policies().version;
+            decision.version = shard.policy_version();
         }
         decided
     }
@@ -230,7 +230,8 @@ impl Overlay {
         let key = Key::of(charge);
         let limit = ResolvedLimit::new(policy_index, key, charge.cost);
         let mut state = self.load(shard, &limit).state.into_owned();
-        shard.terms(&limit).rule(&state).refund(state.usage_mut(), t, receipt, at.min(t), charge);
+        let algorithm = shard.effective(&limit).algorithm(&state);
+        state.usage_mut().refund(&algorithm, t, receipt, at.min(t), charge);
         self.store(key, state);
         self.touch(sequence, key, 0);
     }

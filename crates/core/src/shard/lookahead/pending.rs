@@ -4,14 +4,14 @@ use std::collections::{HashMap, VecDeque};
 
 use foldhash::fast::FixedState;
 
-use crate::command::{Command, CommandGroup, FrameId, Limit};
+use crate::command::{CommandList, FrameId, Limit, ShardCommand};
 use crate::ids::{Sequence, SessionId};
-use crate::operation::Operation;
-use crate::policy::{Algorithm, Mode};
+use crate::policy::{AlgorithmDef, Mode, PolicyDef};
 use crate::shard::Shard;
 use crate::shard::eviction::MAX_LOG_GROWTH_BYTES;
 use crate::shard::shares::Budget;
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// An upper bound on the bytes that a session accounts for one frame, one command, or one limit of a check. Opening a
 /// session takes less than two of these.
@@ -29,38 +29,39 @@ pub(super) struct Growth {
 impl Growth {
     /// Returns the growth of `group`. Unless `knows_policies` is set, any limit may be a sliding log or start a
     /// block.
-    pub(super) fn of(shard: &Shard, group: &CommandGroup, knows_policies: bool) -> Growth {
+    pub(super) fn of(shard: &Shard, group: &CommandList, knows_policies: bool) -> Growth {
         let may_be_log = |limit: &&Limit| {
             let is_log = |at| {
-                matches!(shard.installed.policy(at).algorithm, Algorithm::SlidingLog { .. })
-                    || shard.installed.options(at).is_some()
+                let PolicyDef { algorithm, block_for, .. } = shard.installed.policy(at);
+                matches!(
+                    algorithm,
+                    AlgorithmDef::SlidingLog { .. }
+                        | AlgorithmDef::Concurrency { .. }
+                        | AlgorithmDef::CalendarWindow { .. }
+                ) || block_for.is_some()
             };
             !knows_policies || shard.installed.find(limit.policy).is_some_and(is_log)
         };
         let (mut keys, mut logs, mut sessions) = (0, 0, 0);
         for (_, command) in &group.commands {
             let (more_keys, more_logs) = match command {
-                Command::Check(check) => (check.limits.len(), check.limits.iter().filter(may_be_log).count()),
-                Command::Reserve { check, .. } => (check.limits.len(), check.limits.len()),
-                Command::Refund { charges, .. } | Command::Settle { charges, .. } => (charges.len(), charges.len()),
+                ShardCommand::Check(check) => (check.limits.len(), check.limits.iter().filter(may_be_log).count()),
+                ShardCommand::Reserve { check, .. } => (check.limits.len(), check.limits.len()),
+                ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. } => {
+                    (charges.len(), charges.len())
+                }
                 // After a forfeit, a reset stores a state beside its record.
-                Command::Reset { .. } => (2, 1),
-                _ => (0, 0),
+                ShardCommand::Reset { .. } => (2, 1),
+                _ if command.min_version() == ShardVersion::FIRST => (0, 0),
+                // A reset may store a state beside its record, and an override with its text is larger than a charge.
+                _ => (2 * command.keys().count(), 2 * command.keys().count()),
             };
             keys += more_keys as u64;
             logs += more_logs as u64;
-            sessions += u64::from(matches!(command, Command::OpenSession | Command::OpenNextSession));
+            sessions += u64::from(matches!(command, ShardCommand::OpenSession | ShardCommand::OpenNextSession));
         }
         let stored = 1 + group.commands.len() as u64 + keys + 2 * sessions;
         Growth { keys, log_bytes: logs * MAX_LOG_GROWTH_BYTES, sessions, session_bytes: stored * MAX_STORED_BYTES }
-    }
-
-    /// Adds the growth of `operations`. Each of their keys counts twice: a reset may store a state beside its record,
-    /// and an override with its text is larger than a charge.
-    pub(super) fn with_operations(self, operations: &[(u32, Operation)]) -> Growth {
-        let keys = 2 * operations.iter().map(|(_, operation)| operation.keys().count() as u64).sum::<u64>();
-        let session_bytes = (operations.len() as u64 + keys) * MAX_STORED_BYTES;
-        self.plus(Growth { keys, log_bytes: keys * MAX_LOG_GROWTH_BYTES, sessions: 0, session_bytes })
     }
 
     fn plus(self, other: Growth) -> Growth {
@@ -73,7 +74,7 @@ impl Growth {
     }
 
     /// Returns whether the table certainly takes this growth without refusing or evicting a key of `group`.
-    pub(super) fn fits_table(self, shard: &Shard, group: &CommandGroup) -> bool {
+    pub(super) fn fits_table(self, shard: &Shard, group: &CommandList) -> bool {
         let fits = |admits: &dyn Fn(Budget, u64) -> bool| {
             admits(Budget::Keys, self.keys) && (self.log_bytes == 0 || admits(Budget::LogBytes, self.log_bytes))
         };
@@ -85,7 +86,7 @@ impl Growth {
             })
         };
         let mut checks = group.commands.iter().filter_map(|(_, command)| match command {
-            Command::Check(check) => Some(check),
+            ShardCommand::Check(check) => Some(check),
             _ => None,
         });
         fits(&|budget, more| shard.admits_all(budget, more))
@@ -136,7 +137,7 @@ impl Pending {
     }
 
     /// Returns whether the group's session, unless it expires first, executes each of its commands.
-    pub(super) fn is_fresh(&self, shard: &Shard, group: &CommandGroup, t: Stamp) -> bool {
+    pub(super) fn is_fresh(&self, shard: &Shard, group: &CommandList, t: Stamp) -> bool {
         group.frame.is_none_or(|frame| {
             shard.sessions.can_skip_log(frame, t)
                 && self.sessions.get(&frame.session).is_none_or(|used| used.through < frame.sequence)
@@ -145,12 +146,12 @@ impl Pending {
     }
 
     /// Records the frame of `group`, and the sessions that it closes, as part of the entry `sequence`.
-    pub(super) fn use_sessions(&mut self, sequence: u64, group: &CommandGroup) {
+    pub(super) fn use_sessions(&mut self, sequence: u64, group: &CommandList) {
         if let Some(FrameId { session, sequence: frame, lowest_unanswered }) = group.frame {
             self.use_session(sequence, session, frame.max(lowest_unanswered));
         }
         for (_, command) in &group.commands {
-            if let Command::CloseSession(session) = command {
+            if let ShardCommand::CloseSession(session) = command {
                 self.use_session(sequence, *session, Sequence(u64::MAX));
             }
         }

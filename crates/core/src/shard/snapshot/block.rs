@@ -4,8 +4,8 @@ use std::io::{self, Read, Write};
 
 use super::error::SnapshotError;
 use crate::caps;
-use crate::entry::ShardVersion;
 use crate::shard::installed::MAX_PAST_GENERATIONS;
+use crate::version::ShardVersion;
 
 pub(super) const MAGIC: [u8; 4] = *b"QSNP";
 

@@ -11,10 +11,10 @@ use super::sections::{
 use super::{escrow, idempotency};
 use crate::codec::state::{put_entry, put_key, put_position};
 use crate::digest::{Digest, Sum};
-use crate::entry::ShardVersion;
 use crate::shard::Shard;
 use crate::table::{Key, Table};
 use crate::varint::{put_int, put_uint};
+use crate::version::ShardVersion;
 
 /// A point-in-time copy of a shard's state, which can be written as a snapshot while the shard keeps applying entries.
 ///

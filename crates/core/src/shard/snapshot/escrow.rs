@@ -15,20 +15,20 @@ use super::block::BlockWriter;
 use super::sections::{ESCROW, ESCROW_POLICIES, FORFEITED_FRACTIONS, FORFEITS, OPTIONS, get_count};
 use crate::caps;
 use crate::codec::entry::{get_policy_ids, put_policy_ids};
-use crate::codec::options::{get_options_list, put_options_list};
+use crate::codec::options::{get_all_options, put_all_options};
 use crate::codec::state::{get_state, put_state};
 use crate::codec::{DecodeError, Reader};
-use crate::entry::ShardVersion;
 use crate::ids::{PolicyId, Term};
 use crate::shard::Shard;
 use crate::shard::escrow::Escrow;
 use crate::shard::history::PolicyHistory;
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
+use crate::version::ShardVersion;
 
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    if shard.catalog().has_options() {
-        put_options_list(&mut blocks.payload, shard.catalog().all_options());
+    if shard.policy_defs().has_options() {
+        put_all_options(&mut blocks.payload, shard.policy_defs());
         blocks.flush(OPTIONS)?;
     }
     for history in shard.installed.histories().iter().filter(|history| history.has_forfeits()) {
@@ -69,7 +69,10 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
     let from = &mut Reader::strict(payload);
     let mut is_valid = shard.version >= ShardVersion::ESCROW;
     match section {
-        OPTIONS => is_valid &= shard.installed.restore_options(get_options_list(from)?),
+        OPTIONS => {
+            let policies = get_all_options(from, shard.policy_defs())?;
+            is_valid &= shard.installed.restore_options(policies);
+        }
         FORFEITS => {
             while from.left() > 0 {
                 is_valid &= read_forfeits(shard, from)?;

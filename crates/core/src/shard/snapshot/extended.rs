@@ -10,13 +10,12 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::Arc;
 
 use super::block::BlockWriter;
 use super::sections::{EXTENDED_KEYS, PAST_OPTIONS};
-use crate::codec::options::{get_options, put_options};
+use crate::codec::options::{get_past_options, put_past_options};
 use crate::codec::state::put_entry;
-use crate::codec::{DecodeError, Reader, put_optional};
+use crate::codec::{DecodeError, Reader};
 use crate::digest::{Digest, Sum};
 use crate::ids::PolicyId;
 use crate::shard::Shard;
@@ -59,7 +58,7 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard, keys: &Extended
         put_uint(&mut blocks.payload, history.id.0.into());
         put_uint(&mut blocks.payload, history.past.len() as u64);
         for past in &history.past {
-            put_optional(&mut blocks.payload, past.options.as_deref(), put_options);
+            put_past_options(&mut blocks.payload, &past.policy);
         }
         blocks.flush_if_full(PAST_OPTIONS)?;
     }
@@ -76,6 +75,14 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard, keys: &Extended
 /// Loads the options of one policy's past generations. Returns `false` if they do not fit the policy.
 pub(super) fn read_past_options(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeError> {
     let policy = PolicyId(from.uint32("a policy ID")?);
-    let options = (0..from.count(1)?).map(|_| Ok(from.optional(get_options)?.map(Arc::new)));
-    Ok(shard.installed.restore_past_options(policy, options.collect::<Result<_, DecodeError>>()?))
+    let count = from.count(1)?;
+    let Some(generations) = shard.installed.past_mut(policy).filter(|past| past.len() == count) else {
+        from.take(from.left())?;
+        return Ok(false);
+    };
+    let mut fits = true;
+    for past in generations {
+        fits &= get_past_options(from, &past.policy)?.map(|policy| past.policy = policy).is_some();
+    }
+    Ok(fits)
 }

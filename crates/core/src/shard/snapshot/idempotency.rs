@@ -6,9 +6,9 @@ use std::io;
 use super::block::BlockWriter;
 use super::sections::{IDEMPOTENCY, OWNED_RECORDS};
 use crate::codec::{DecodeError, Reader};
-use crate::entry::ShardVersion;
 use crate::shard::Shard;
 use crate::shard::idempotency::Record;
+use crate::version::ShardVersion;
 
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     if !shard.records.is_intact() {

@@ -14,11 +14,11 @@ use super::{escrow, idempotency};
 use crate::codec::state::{get_entry, get_key, get_position};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::Digest;
-use crate::entry::ShardVersion;
 use crate::shard::Shard;
 use crate::shard::resets::Reset;
 use crate::shard::session::Session;
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 impl Shard {
     /// Restores a shard from a snapshot written by [`CapturedState::write`](super::CapturedState::write). Reads nothing

@@ -5,10 +5,8 @@ use std::sync;
 use smallvec::SmallVec;
 
 use crate::caps;
-use crate::codec::state::{
-    get_bounds, get_key, get_policy, get_policy_set, get_position, put_bounds, put_key, put_policy, put_policy_set,
-    put_position,
-};
+use crate::codec::policy::{get_def, get_defs, put_def, put_defs};
+use crate::codec::state::{get_bounds, get_key, get_position, put_bounds, put_key, put_position};
 use crate::codec::{DecodeError, Reader, put_fixed, put_part};
 use crate::ids::{Index, PolicyId, Sequence, SessionId, ShardId};
 use crate::ring::HashRange;
@@ -74,7 +72,7 @@ pub(super) fn get_head(from: &mut Reader<'_>) -> Result<Shard, DecodeError> {
 
 pub(super) fn put_policies(out: &mut Vec<u8>, installed: &InstalledPolicies) {
     put_uint(out, installed.highest().0.into());
-    put_part(out, |out| put_policy_set(out, installed.set()));
+    put_part(out, |out| put_defs(out, installed.policies()));
     for history in installed.histories() {
         put_part(out, |out| {
             put_uint(out, history.generation);
@@ -83,7 +81,7 @@ pub(super) fn put_policies(out: &mut Vec<u8>, installed: &InstalledPolicies) {
             for past in &history.past {
                 put_part(out, |out| {
                     put_int(out, past.until.0);
-                    put_part(out, |out| put_policy(out, &past.policy));
+                    put_part(out, |out| put_def(out, &past.policy));
                 });
             }
         });
@@ -93,15 +91,15 @@ pub(super) fn put_policies(out: &mut Vec<u8>, installed: &InstalledPolicies) {
 /// Decodes the installed policies. Key counts start at 0 and are rebuilt as the keys are loaded.
 pub(super) fn get_policies(from: &mut Reader<'_>) -> Result<Option<InstalledPolicies>, DecodeError> {
     let highest = PolicyId(from.uint32("a policy ID")?);
-    let set = from.record(get_policy_set)?;
-    let mut histories = Vec::with_capacity(set.policies.len());
-    for policy in &set.policies {
+    let set = from.record(get_defs)?;
+    let mut histories = Vec::with_capacity(set.as_slice().len());
+    for policy in &set {
         let part = &mut from.part()?;
         let (generation, void_before) = (get_count(part)?, get_position(part)?);
         let mut past = std::collections::VecDeque::new();
         for _ in 0..part.count(4)? {
-            let (until, policy) = part.record(|part| Ok((Stamp(part.int()?), part.record(get_policy)?)))?;
-            past.push_back(PastGeneration { until, policy, options: None, forfeited: NO_FORFEIT, keys: 0 });
+            let (until, policy) = part.record(|part| Ok((Stamp(part.int()?), part.record(get_def)?)))?;
+            past.push_back(PastGeneration { until, policy, forfeited: NO_FORFEIT, keys: 0 });
         }
         part.end_record()?;
         histories.push(PolicyHistory { generation, past, ..PolicyHistory::new(policy.id, void_before) });

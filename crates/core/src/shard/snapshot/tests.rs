@@ -65,9 +65,8 @@ fn key_of_a_deleted_policy_is_accepted_but_not_of_a_future_one() {
 #[test]
 fn policy_id_above_the_recorded_highest_is_rejected() {
     let installed = with_key_of(2).installed;
-    let restored = |id| {
-        InstalledPolicies::restored(PolicySet::clone(installed.set()), installed.histories().to_vec(), PolicyId(id))
-    };
+    let restored =
+        |id| InstalledPolicies::restored(installed.policies().clone(), installed.histories().to_vec(), PolicyId(id));
     assert!(restored(2).is_some());
     assert!(restored(1).is_none());
 }

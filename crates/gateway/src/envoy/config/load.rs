@@ -5,7 +5,7 @@ use std::collections::hash_map::Entry;
 use std::sync::Arc;
 
 use quorate_core::text::diagnostics;
-use quorate_core::{Algorithm, Micros, Policy};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef};
 
 use super::Summary;
 use super::fields::{self, Fields, Reader};
@@ -191,5 +191,5 @@ impl Loader<'_> {
 }
 
 fn is_policy_name(name: &str) -> bool {
-    Policy::new(name, Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) }).validate().is_ok()
+    PolicyDef::new(name, AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) }).validate().is_ok()
 }

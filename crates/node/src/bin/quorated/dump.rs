@@ -1,5 +1,7 @@
 //! `quorated log dump`: prints a stopped node's log as text or JSON Lines, without modifying it.
 
+#![allow(deprecated, reason = "the released output format shows commands and operations apart")]
+
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::PathBuf;

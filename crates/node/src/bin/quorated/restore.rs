@@ -113,8 +113,8 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         plan.me,
         shards.len(),
         of.shards.len(),
-        of.policies.policies.len(),
-        of.policies.version.0
+        of.policy_defs().as_slice().len(),
+        of.policy_defs().version().0
     );
     // A closed standard output is not an error.
     let _ = std::io::stdout().lock().write_all(text.as_bytes());

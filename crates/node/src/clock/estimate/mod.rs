@@ -161,7 +161,7 @@ impl Estimator {
             return;
         }
         let mut offset = stamp.0.saturating_sub(now.0);
-        if quorate_core::planted!(StampTakenForOffset) {
+        if quorate_core::planted!(StampUsedAsOffset) {
             offset = stamp.0;
         }
         self.stamp_offset = self.stamp_offset.max(offset);
@@ -207,12 +207,12 @@ impl Estimator {
                 previous = self.stamp_offset;
             }
             self.estimate.offset = previous.clamp(low, high);
-            if quorate_core::planted!(SilentClocksPassedOver) {
+            if quorate_core::planted!(MedianIgnoresMissingClocks) {
                 self.estimate.offset = offsets[heard / 2];
             }
             self.estimate.trusted = true;
         }
-        if quorate_core::planted!(OwnClock) {
+        if quorate_core::planted!(LeaderUsesOwnClock) {
             self.estimate.offset = own.0.saturating_sub(now.0);
         }
         self.estimate

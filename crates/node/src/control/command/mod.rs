@@ -3,11 +3,15 @@
 //! Each command records the cluster version that it requires. A node that does not support that version must not guess:
 //! it stops applying entries with an error until it is upgraded.
 
+#![allow(deprecated, reason = "the control state and its commands hold policies in their stored form")]
+
 use std::collections::BTreeMap;
 use std::fmt;
 
 use prost::Message;
-use quorate_core::{Epoch, HashRange, NodeId, Policy, PolicyOptions, PolicySpec, PolicyVersion, ShardId, Stamp};
+use quorate_core::{
+    Epoch, HashRange, NodeId, Policy, PolicyDef, PolicyOptions, PolicySpec, PolicyVersion, ShardId, Stamp,
+};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::convert::{spec_from_wire, spec_to_wire};
 use quorate_proto::v1::{self, control_command::Command};
@@ -155,7 +159,7 @@ impl ControlCommand {
     fn feature(&self) -> Option<Feature> {
         match self {
             ControlCommand::Genesis(_) | ControlCommand::RaiseVersion(_) => None,
-            ControlCommand::PutPolicies(put) => Some(Feature::of_policies(put.specs())),
+            ControlCommand::PutPolicies(put) => Some(Feature::of_policies(put.defs())),
             ControlCommand::AddNode { .. }
             | ControlCommand::NodeArrived(_)
             | ControlCommand::RemoveNode { .. }
@@ -310,7 +314,13 @@ impl Genesis {
 }
 
 impl PutPolicies {
-    /// Returns the change that adds or replaces `specs`, for a caller that knows every feature of this build.
+    /// Returns the change that adds or replaces `policies`, for a caller that knows every feature of this build.
+    pub fn new<'a>(policies: impl IntoIterator<Item = &'a PolicyDef>) -> PutPolicies {
+        PutPolicies::of(policies.into_iter().map(PolicySpec::from))
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "use `new`")]
     pub fn of(specs: impl IntoIterator<Item = PolicySpec>) -> PutPolicies {
         let mut put = PutPolicies::default().by(&Capabilities::current(), COMMANDS_VERSION);
         for PolicySpec { policy, options, .. } in specs {
@@ -328,7 +338,13 @@ impl PutPolicies {
         PutPolicies { capabilities: caller.usable_at(cluster_version).map(str::to_owned).collect(), ..self }
     }
 
-    /// Returns a copy of each policy with its options.
+    /// Returns the policies to add or replace.
+    pub(crate) fn defs(&self) -> impl Iterator<Item = PolicyDef> {
+        self.specs().map(PolicyDef::from)
+    }
+
+    #[doc(hidden)]
+    #[deprecated(note = "the stored form of the policies")]
     pub fn specs(&self) -> impl Iterator<Item = PolicySpec> {
         let options = |policy: &Policy| self.options.get(&policy.name).cloned().unwrap_or_default();
         self.policies.iter().map(move |policy| PolicySpec::new(policy.clone(), options(policy)))

@@ -101,7 +101,7 @@ impl Planner<'_> {
             let leader = self.leader(shard.id)?;
             // A leaving node may be dead and never receive the replica, so redirect the move.
             let mut redirect = self.replace_leaving(shard);
-            if quorate_core::planted!(MoveNeverOverruled) {
+            if quorate_core::planted!(MoveWaitsForRemovedNode) {
                 redirect = None;
             }
             if let Some((shard, replicas)) = redirect {
@@ -248,7 +248,7 @@ impl Planner<'_> {
 
     /// Returns whether the node is healthy, is not leaving, and has been up long enough to receive leaderships.
     fn is_eligible_leader(&self, node: NodeId) -> bool {
-        if quorate_core::planted!(NeverSettled) {
+        if quorate_core::planted!(NodeNeverStable) {
             return false;
         }
         let min_uptime_us = self.backoff.min_uptime(node).as_micros() as u64;

@@ -3,19 +3,21 @@
 //! It uses no I/O, clock or randomness, so every node reaches the same state from the same commands. The proposer
 //! generates any secrets and cluster IDs, and passes them in the command.
 
+#![allow(deprecated, reason = "the control state and its commands hold policies in their stored form")]
+
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::fmt;
 use std::sync;
 
 use quorate_core::{
-    Epoch, NodeId, PolicyCatalog, PolicyId, PolicyOptions, PolicySet, PolicyVersion, Ring, RingError, RingSecret,
-    ShardId, TableSecret,
+    Epoch, NodeId, PolicyCatalog, PolicyDefs, PolicyId, PolicySet, PolicyVersion, Ring, RingError, RingSecret, ShardId,
+    TableSecret,
 };
 use quorate_proto::v1::AuditEntry;
 
 use super::audit::{AuditLog, truncate};
 use super::command::{ControlCommand, FIRST_EPOCH, Genesis, PutPolicies};
-use super::policies::{Change, PolicyRecord, audit_entry, next_catalog};
+use super::policies::{Change, PolicyRecord, audit_entry, next_policies};
 use super::revisions::Revisions;
 use super::tokens::Tokens;
 use super::version::Feature;
@@ -38,7 +40,8 @@ pub struct ControlState {
     pub nodes: BTreeMap<NodeId, NodeInfo>,
     /// The shards, sorted by hash range.
     pub shards: Vec<ShardInfo>,
-    /// The current policy set, without its options. [`catalog`](Self::catalog) returns both.
+    #[doc(hidden)]
+    #[deprecated(note = "use `policy_defs`")]
     pub policies: sync::Arc<PolicySet>,
     /// The last assigned policy ID.
     pub last_policy: PolicyId,
@@ -50,8 +53,7 @@ pub struct ControlState {
     pub last_node: NodeId,
     /// The target number of replicas per shard, reached once there are enough nodes.
     pub replicas: u32,
-    /// The options of the policies that have any.
-    pub(crate) options: sync::Arc<BTreeMap<PolicyId, PolicyOptions>>,
+    pub(super) defs: PolicyDefs,
     /// The authors of the most recent policy changes, and the definitions that they replaced.
     pub(crate) revisions: Revisions,
     pub(crate) tokens: Tokens,
@@ -120,20 +122,29 @@ impl ControlState {
         ClusterId(u128::from_be_bytes(self.cluster_id))
     }
 
-    /// Returns the current policies with their options.
-    pub fn catalog(&self) -> PolicyCatalog {
-        PolicyCatalog::new(sync::Arc::clone(&self.policies), BTreeMap::clone(&self.options))
+    /// Returns the current policies.
+    pub fn policy_defs(&self) -> &PolicyDefs {
+        &self.defs
     }
 
-    /// Replaces the policies and their options. Earlier versions can no longer be rebuilt afterward.
-    pub fn set_catalog(&mut self, catalog: &PolicyCatalog) {
+    /// Replaces the policies. Earlier versions can no longer be rebuilt afterward.
+    pub(crate) fn replace_policies(&mut self, policies: PolicyDefs) {
         self.revisions = Revisions::default();
-        self.install(catalog);
+        self.install(policies);
     }
 
-    fn install(&mut self, catalog: &PolicyCatalog) {
-        self.policies = sync::Arc::clone(catalog.set());
-        self.options = sync::Arc::new(catalog.all_options().map(|(id, options)| (id, options.clone())).collect());
+    fn install(&mut self, policies: PolicyDefs) {
+        (self.policies, self.defs) = (sync::Arc::clone(policies.stored().set()), policies);
+    }
+
+    /// Returns the policies to store or to change, which include any edit of the released public field.
+    pub(super) fn edited_policies(&self) -> PolicyDefs {
+        let stored = self.defs.stored();
+        if sync::Arc::ptr_eq(&self.policies, stored.set()) {
+            return self.defs.clone();
+        }
+        let options = stored.all_options().map(|(id, options)| (id, options.clone()));
+        PolicyCatalog::new(sync::Arc::clone(&self.policies), options).into()
     }
 
     /// Returns the sequence number of the newest audit entry, or 0 if there is none.
@@ -255,12 +266,12 @@ impl ControlState {
     }
 
     fn put_policies(&mut self, put: &PutPolicies, audit: Option<AuditEntry>) -> ControlAnswer {
-        let before = self.catalog();
-        let (set, last_policy, changes) = match next_catalog(&before, self.last_policy, put) {
+        let before = self.edited_policies();
+        let (set, last_policy, changes) = match next_policies(&before, self.last_policy, put) {
             Ok(next) => next,
             Err(refusal) => return ControlAnswer::Refused(refusal),
         };
-        let version = set.version;
+        let version = set.version();
         if version > self.policies.version {
             self.history.push_back(PolicyRecord::new(version, put.at, &changes));
             while self.history.len() > caps::POLICY_HISTORY {
@@ -271,7 +282,7 @@ impl ControlState {
             }
             let entries = audit.into_iter().map(|entry| audit_entry(entry, version, &changes)).collect();
             self.audit.append(entries, self.cluster_version);
-            self.install(&set);
+            self.install(set);
             self.last_policy = last_policy;
         }
         ControlAnswer::Policies { version, changes }
@@ -282,7 +293,7 @@ impl ControlState {
     /// # Errors
     /// Returns the reason why the change would be rejected.
     pub fn preview(&self, put: &PutPolicies) -> Result<Vec<Change>, ControlRefusal> {
-        next_catalog(&self.catalog(), self.last_policy, put).map(|(_, _, changes)| changes)
+        next_policies(&self.edited_policies(), self.last_policy, put).map(|(_, _, changes)| changes)
     }
 }
 

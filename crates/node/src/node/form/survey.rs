@@ -101,7 +101,7 @@ impl Wait {
 /// Returns the answers if there is one from every node.
 pub(super) fn all_answered(answers: Vec<Result<Candidate, Status>>) -> Result<Vec<Candidate>, Wait> {
     let problems: Vec<String> = answers.iter().filter_map(|one| Some(one.as_ref().err()?.message().into())).collect();
-    if quorate_core::planted!(MajorityFoundsCluster) && problems.len() * 2 < answers.len() {
+    if quorate_core::planted!(MajorityBootstrapsCluster) && problems.len() * 2 < answers.len() {
         return Ok(answers.into_iter().flatten().collect());
     }
     if problems.is_empty() { Ok(answers.into_iter().flatten().collect()) } else { Err(Wait::Unanswered(problems)) }

@@ -3,6 +3,8 @@
 //! Warnings and advice have a code and a remedy, and are also sent as text for released tools. `docs/cli.md` lists the
 //! codes. The disk's warnings are built by [`DiskGuard`](crate::node::disk_guard::DiskGuard).
 
+#![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 

@@ -41,7 +41,7 @@ where
             let blocks_reclamation = self.log.blocks_reclamation();
             let covered = if blocks_reclamation { last } else { previous };
             let mut due = covered.filter(|upto| purged < Some(*upto));
-            if quorate_core::planted!(LogKept) {
+            if quorate_core::planted!(LogNeverPurged) {
                 due = None;
             }
             if let Some(upto) = due {

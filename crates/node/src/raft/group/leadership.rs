@@ -141,7 +141,7 @@ where
 
     /// Revokes the leader lease, because voters grant the target of a leadership transfer their votes immediately.
     fn revoke_lease_for_transfer(&self) {
-        if quorate_core::planted!(LeaseOutlivesOffer) {
+        if quorate_core::planted!(LeaseOutlivesTransfer) {
             return;
         }
         self.lease.revoke(self.leadership.borrow().term);

@@ -128,7 +128,7 @@ where
         let (me, id) = (log.log().identity().node, log.id());
         let marks = log.marks();
         let mut has_history = marks.vote.is_some() || marks.last.is_some();
-        if quorate_core::planted!(VotesAtOnce) {
+        if quorate_core::planted!(RestartedNodeVotesEarly) {
             has_history = false;
         }
         if quorate_core::planted!(VoteNotSynced) {

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{Command, CommandGroup, Lookahead, Mode, PolicyId, Shard, Stamp};
+use quorate_core::{CommandList, Lookahead, Mode, PolicyId, Shard, ShardCommand, Stamp};
 use tokio::time::Instant;
 
 use crate::caps;
@@ -18,10 +18,11 @@ pub(super) struct Demand {
 
 impl Demand {
     /// Counts a frame that has to wait for its commit, if opening the escrow of its policies would change that.
-    pub(super) fn record(&mut self, shard: &Shard, (now, stamp): (Monotonic, Stamp), group: &CommandGroup) {
-        let is_enabled = |id: &PolicyId| shard.policies().get(*id).is_some_and(|policy| policy.mode != Mode::Disabled);
+    pub(super) fn record(&mut self, shard: &Shard, (now, stamp): (Monotonic, Stamp), group: &CommandList) {
+        let is_enabled =
+            |id: &PolicyId| shard.policy_defs().get(*id).is_some_and(|policy| policy.mode != Mode::Disabled);
         let policies = || checked_policies(group).filter(is_enabled);
-        if !policies().all(|policy| shard.may_open_escrow(stamp, policy)) || !Lookahead::wants_escrow(shard, group) {
+        if !policies().all(|policy| shard.may_open_escrow(stamp, policy)) || !Lookahead::could_answer(shard, group) {
             return;
         }
         if self.frames == 0 || now.since(self.window_start) > caps::ESCROW_DEMAND_WINDOW {
@@ -71,9 +72,9 @@ impl ActivePolicies {
 }
 
 /// Returns the policy of each limit that the group's checks name.
-pub(super) fn checked_policies(group: &CommandGroup) -> impl Iterator<Item = PolicyId> {
+pub(super) fn checked_policies(group: &CommandList) -> impl Iterator<Item = PolicyId> {
     let limits = group.commands.iter().flat_map(|(_, command)| match command {
-        Command::Check(check) => &check.limits[..],
+        ShardCommand::Check(check) => &check.limits[..],
         _ => &[],
     });
     limits.map(|limit| limit.policy)

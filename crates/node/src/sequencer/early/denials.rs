@@ -7,7 +7,7 @@
 //! A check is a candidate only if one of its keys was denied recently, so checks that will be granted cost almost
 //! nothing here.
 
-use quorate_core::{Answer, Check, Command, CommandGroup, CommandResult, Fingerprint, FrameId, Stamp};
+use quorate_core::{Answer, Check, CommandList, CommandResult, Fingerprint, FrameId, ShardCommand, Stamp};
 
 use super::uses_escrow;
 use crate::sequencer::context::Context;
@@ -35,13 +35,9 @@ impl DeniedKeys {
     }
 
     /// Records the keys of the denied checks in an applied frame.
-    pub(in crate::sequencer) fn record_denials(&mut self, group: &CommandGroup, answers: &[CommandResult]) {
-        if answers.len() != group.commands.len() {
-            // The answers to operations are in between.
-            return;
-        }
+    pub(in crate::sequencer) fn record_denials(&mut self, group: &CommandList, answers: &[CommandResult]) {
         for ((_, command), answer) in group.commands.iter().zip(answers) {
-            if let (Command::Check(check), Answer::Decision(decision)) = (command, &answer.answer)
+            if let (ShardCommand::Check(check), Answer::Decision(decision)) = (command, &answer.answer)
                 && !decision.allowed
             {
                 check.limits.iter().for_each(|limit| self.0[Self::slot(limit.key)] = limit.key.table);
@@ -67,7 +63,7 @@ impl DeniedKeys {
         let mut candidates = self.candidates(batch);
         if uncommitted.clone().any(|contents| contents.has_early_grants) {
             // The applied state lacks grants that callers have seen, so its `remaining` and `retry_after` may be stale.
-            candidates.retain(|candidate| !uses_escrow(&context.catalog, candidate.check));
+            candidates.retain(|candidate| !uses_escrow(&context.policies, candidate.check));
         }
         if candidates.is_empty() {
             return;
@@ -89,7 +85,7 @@ impl DeniedKeys {
         let mut candidates = Vec::new();
         for (at, submission) in batch.iter().enumerate().filter(|(_, submission)| is_eligible(submission)) {
             for (nth, (place, command)) in submission.group.commands.iter().enumerate() {
-                if let Command::Check(check) = command
+                if let ShardCommand::Check(check) = command
                     && self.contains_key_of(check)
                 {
                     candidates.push(DenialCandidate {
@@ -114,12 +110,12 @@ fn denial_stamp<S: Proposer>(context: &mut Context<S>) -> Stamp {
 }
 
 /// Returns whether the checks of a submission may be denied early: only on its first transmission, and only if no
-/// operation of its own could change them.
+/// adjustment or override of its own could change them.
 fn is_eligible(submission: &QueuedFrame) -> bool {
-    if !submission.operations.is_empty() {
+    if !submission.group.is_basic() {
         return false;
     }
-    if quorate_core::planted!(DeniesWhatMayHaveRun) {
+    if quorate_core::planted!(RetryDeniedWithoutLog) {
         return true;
     }
     submission.first

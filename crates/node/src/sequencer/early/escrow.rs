@@ -16,7 +16,7 @@
 
 use std::time::Duration;
 
-use quorate_core::{Applied, LogEntry, Mode, PolicyId, ShardVersion, Stamp};
+use quorate_core::{Applied, Mode, PolicyId, ShardEntry, ShardVersion, Stamp};
 use tokio::time::Instant;
 
 use super::demand::{ActivePolicies, Demand};
@@ -136,10 +136,10 @@ impl Escrow {
         context: &mut Context<S>,
         batch: &[QueuedFrame],
     ) -> bool {
-        if !context.catalog.has_options() {
+        if !context.policies.has_options() {
             return false;
         }
-        let checks = batch.iter().map(|frame| escrow_checks(&context.catalog, &frame.group)).sum();
+        let checks = batch.iter().map(|frame| escrow_checks(&context.policies, &frame.group)).sum();
         if checks == 0 {
             return false;
         }
@@ -148,7 +148,7 @@ impl Escrow {
         }
         let time @ (now, _) = context.stamp();
         context.shard.read(|shard, _| {
-            let plain = batch.iter().filter(|frame| frame.first && frame.operations.is_empty());
+            let plain = batch.iter().filter(|frame| frame.first && frame.group.is_basic());
             plain.for_each(|frame| self.demand.record(shard, time, &frame.group));
         });
         self.demand.is_high(now)
@@ -174,8 +174,8 @@ impl Escrow {
         let Some(delay) = (!active.is_empty()).then(|| self.handover.delay()).flatten() else { return };
         self.opened = (version >= ShardVersion::SHARES).then(|| active.ids().collect());
         let entry = match self.opened.clone() {
-            Some(policies) => LogEntry::OpenEscrowFor { stamp, policies },
-            None => LogEntry::OpenEscrow { stamp },
+            Some(policies) => ShardEntry::OpenEscrowFor { stamp, policies },
+            None => ShardEntry::OpenEscrow { stamp },
         };
         pipeline.push(entry, Contents::default(), now);
         context.separate_stamps();
@@ -193,7 +193,7 @@ impl Escrow {
 
     fn propose_close<S: Proposer>(&mut self, context: &mut Context<S>, pipeline: &mut Pipeline) {
         let sequence = self.steps.as_mut().map_or(1, |steps| steps.flush(context, pipeline));
-        pipeline.push(LogEntry::CloseEscrow { sequence }, Contents::default(), context.now());
+        pipeline.push(ShardEntry::CloseEscrow { sequence }, Contents::default(), context.now());
         self.phase = Phase::Closing;
         if quorate_core::planted!(EarlyGrantAfterClose) {
             return;
@@ -209,7 +209,7 @@ impl Escrow {
         let left = horizon.map_or(0, |horizon| horizon.0 - stamp.0 + 1).max(0);
         self.phase = Phase::Forfeiting { due_at: now + Duration::from_micros(left as u64) };
         if left == 0 {
-            pipeline.push(LogEntry::Forfeit { stamp }, Contents::default(), monotonic);
+            pipeline.push(ShardEntry::Forfeit { stamp }, Contents::default(), monotonic);
         }
     }
 
@@ -217,20 +217,20 @@ impl Escrow {
     pub(in crate::sequencer) fn applied<S: Proposer>(
         &mut self,
         context: &Context<S>,
-        entry: &LogEntry,
+        entry: &ShardEntry,
         applied: &Applied,
     ) {
         match (entry, self.phase) {
-            (LogEntry::OpenEscrow { stamp } | LogEntry::OpenEscrowFor { stamp, .. }, Phase::Opening) => {
+            (ShardEntry::OpenEscrow { stamp } | ShardEntry::OpenEscrowFor { stamp, .. }, Phase::Opening) => {
                 self.active.advance(Instant::now());
                 (self.phase, self.steps) =
                     (Phase::Open { flush_at: next_flush(context.now()) }, Some(Steps::new(*stamp)));
             }
-            (LogEntry::Escrowed { sequence, .. }, _) => {
-                self.steps.iter_mut().for_each(|steps| steps.applied(*sequence))
+            (ShardEntry::Steps(_), _) => {
+                self.steps.iter_mut().zip(entry.sequence()).for_each(|(steps, sequence)| steps.applied(sequence));
             }
-            (LogEntry::CloseEscrow { .. }, Phase::Closing) => self.stop(context, Phase::Closed),
-            (LogEntry::Forfeit { .. }, Phase::Forfeiting { .. }) => {
+            (ShardEntry::CloseEscrow { .. }, Phase::Closing) => self.stop(context, Phase::Closed),
+            (ShardEntry::Forfeit { .. }, Phase::Forfeiting { .. }) => {
                 self.phase = Phase::Closed;
                 if !applied.groups.is_empty() {
                     report_forfeit(context);
@@ -244,14 +244,13 @@ impl Escrow {
     pub(in crate::sequencer) fn failed<S: Proposer>(
         &mut self,
         context: &Context<S>,
-        entry: &LogEntry,
+        entry: &ShardEntry,
         was_ignored: bool,
     ) {
         let delay = match entry {
-            LogEntry::Forfeit { .. } => caps::TICK_MIN_INTERVAL,
-            LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. } => Duration::ZERO,
-            LogEntry::Escrowed { .. } | LogEntry::CloseEscrow { .. } => Duration::ZERO,
-            _ if was_ignored => Duration::ZERO,
+            ShardEntry::Forfeit { .. } => caps::TICK_MIN_INTERVAL,
+            ShardEntry::OpenEscrow { .. } | ShardEntry::OpenEscrowFor { .. } => Duration::ZERO,
+            _ if was_ignored || entry.sequence().is_some() => Duration::ZERO,
             _ => return,
         };
         self.active = ActivePolicies::default();
@@ -274,8 +273,7 @@ impl Escrow {
 
 /// Returns whether `policy` is enabled and has an escrow. An early grant can also name disabled policies.
 fn has_escrow<S>(context: &Context<S>, policy: PolicyId) -> bool {
-    let is_enabled = context.catalog.get(policy).is_some_and(|policy| policy.mode != Mode::Disabled);
-    is_enabled && context.catalog.options(policy).escrow.is_some()
+    context.policies.get(policy).is_some_and(|policy| policy.mode != Mode::Disabled && policy.escrow.is_some())
 }
 
 /// Returns the horizon if the escrow is open in the applied state.

@@ -10,8 +10,8 @@
 use std::collections::BTreeSet;
 
 use quorate_core::{
-    Answer, Command, CommandGroup, CommandResult, Foresight, LogEntry, Lookahead, Micros, PolicyId, Receipt, Stamp,
-    Step, WaitReason,
+    Answer, CommandList, CommandResult, EarlyDecision, Lookahead, Micros, PolicyId, Receipt, ShardCommand, ShardEntry,
+    ShardStep, Stamp, WaitReason,
 };
 
 use super::demand::{Demand, checked_policies};
@@ -43,7 +43,7 @@ pub(in crate::sequencer) struct Steps {
 /// The steps that have not been proposed yet.
 #[derive(Default)]
 struct Pending {
-    steps: Vec<Step>,
+    steps: Vec<ShardStep>,
     contents: Contents,
     size: Size,
     /// True if the entry is old or full.
@@ -56,7 +56,7 @@ struct Pending {
 
 /// The lookahead's result for one frame.
 struct Foreseen {
-    foresight: Foresight,
+    decision: EarlyDecision,
     /// The reason why the frame could not be answered early whatever its keys, if any.
     obstacle: Option<Wait>,
     /// The places of the frame's peeks.
@@ -96,20 +96,15 @@ impl Steps {
             if quorate_core::planted!(EarlyGrantBeyondHorizon) {
                 is_covered = true;
             }
-            foreseen.extend(frames.iter_mut().map(|QueuedFrame { group, operations, first, .. }| {
+            foreseen.extend(frames.iter_mut().map(|QueuedFrame { group, first, .. }| {
                 let conditions = [(*first, Wait::Retry), (had_lease, Wait::LeaderLease), (is_covered, Wait::Horizon)];
                 let obstacle = conditions.into_iter().find(|(holds, _)| !holds).map(|(_, wait)| wait);
                 let peeks = peeks(group);
-                let foresight = if operations.is_empty() {
-                    self.lookahead.step(shard, self.sequence, stamp, group, obstacle.is_none())
-                } else {
-                    let step = Step::new(stamp, group.clone(), false).with_operations(operations.clone());
-                    Foresight::Wait(self.lookahead.step_with_operations(shard, self.sequence, &step))
-                };
-                if *first && operations.is_empty() && foresight == Foresight::Wait(WaitReason::NoEscrow) {
+                let decision = self.lookahead.decide(shard, self.sequence, stamp, group, obstacle.is_none());
+                if *first && decision == EarlyDecision::Wait(WaitReason::NoEscrow) && group.is_basic() {
                     self.demand.record(shard, (now, stamp), group);
                 }
-                Foreseen { foresight, obstacle, peeks }
+                Foreseen { decision, obstacle, peeks }
             }));
             index
         });
@@ -117,13 +112,13 @@ impl Steps {
         let has_lease = had_lease && context.shard.has_lease(term);
         let receipt = Receipt { shard: context.shard.id(), term, index: index.unwrap_or_default(), place: 0, stamp };
         self.pending.contents.timeout_usage.advance(now, baseline_latency);
-        for (frame, Foreseen { foresight, obstacle, peeks }) in frames.drain(..).zip(foreseen.drain(..)) {
-            match foresight {
-                Foresight::Early { answers, running_low } => {
+        for (frame, Foreseen { decision, obstacle, peeks }) in frames.drain(..).zip(foreseen.drain(..)) {
+            match decision {
+                EarlyDecision::Early { answers, running_low } => {
                     self.pending.is_running_low |= running_low && !frame.group.commands.is_empty();
                     self.answer(context, frame, receipt, answers, &peeks, has_lease);
                 }
-                Foresight::Wait(reason) => self.wait(context, frame, stamp, obstacle.unwrap_or(Wait::Key(reason))),
+                EarlyDecision::Wait(reason) => self.wait(context, frame, stamp, obstacle.unwrap_or(Wait::Key(reason))),
                 _ => self.wait(context, frame, stamp, Wait::Closed),
             }
         }
@@ -152,7 +147,7 @@ impl Steps {
                 Answer::Decision(decision) if decision.allowed => !peeks.contains(&result.place),
                 _ => has_lease,
             };
-            metrics.count(answers.iter().filter(counts), &context.catalog);
+            metrics.count_verdicts(answers.iter().filter(counts), &context.policies);
             metrics.escrow.count_early_grants(if has_lease { group.commands.len() } else { 0 });
         }
         self.pending.contents.timeout_usage.add_answered(answers.len(), arrived, deadline);
@@ -161,23 +156,23 @@ impl Steps {
             self.granted.extend(checked_policies(&group));
             self.pending.contents.has_early_grants = true;
             self.pending.contents.add(&group);
-            self.push(Step::new(receipt.stamp, group, true));
+            self.push(ShardStep::new(receipt.stamp, group, true));
         }
     }
 
     /// Adds a frame to the pending entry, to be answered when that is applied.
     fn wait<S: Proposer>(&mut self, context: &Context<S>, frame: QueuedFrame, stamp: Stamp, reason: Wait) {
         if let Some(metrics) = context.shard.metrics() {
-            metrics.escrow.count_waits(reason, escrow_checks(&context.catalog, &frame.group));
+            metrics.escrow.count_waits(reason, escrow_checks(&context.policies, &frame.group));
         }
         context.queue.stage(frame.from, frame.commands());
         let step = self.pending.contents.add_waiting(frame, stamp);
         self.push(step);
     }
 
-    fn push(&mut self, step: Step) {
+    fn push(&mut self, step: ShardStep) {
         self.last_stamp = step.stamp;
-        self.pending.size.add(Size::of(&step.group, &step.operations));
+        self.pending.size.add(Size::of(&step.group));
         self.pending.steps.push(step);
     }
 
@@ -188,10 +183,10 @@ impl Steps {
             if stamp.0 - self.last_stamp.0 < max_age.0 {
                 return;
             }
-            let mut group = CommandGroup { frame: None, commands: vec![(0, Command::Tick)] };
-            context.shard.read(|shard, _| self.lookahead.step(shard, self.sequence, stamp, &mut group, false));
+            let mut group = CommandList::of([ShardCommand::Tick]);
+            context.shard.read(|shard, _| self.lookahead.decide(shard, self.sequence, stamp, &mut group, false));
             self.pending.contents.add(&group);
-            self.push(Step::new(stamp, group, false));
+            self.push(ShardStep::new(stamp, group, false));
         }
         self.pending.is_urgent = true;
     }
@@ -205,7 +200,7 @@ impl Steps {
         if !self.pending.steps.is_empty() {
             let Pending { steps, contents, .. } = std::mem::take(&mut self.pending);
             self.pending.steps.reserve(steps.len());
-            pipeline.push(LogEntry::Escrowed { sequence: self.sequence, steps }, contents, context.now());
+            pipeline.push(ShardEntry::escrowed(self.sequence, steps), contents, context.now());
             self.sequence += 1;
             context.separate_stamps();
             context.queue.clear_staged();
@@ -261,7 +256,7 @@ impl Steps {
     }
 }
 
-fn peeks(group: &CommandGroup) -> Vec<u32> {
-    let is_peek = |command: &Command| matches!(command, Command::Check(check) if check.peek);
+fn peeks(group: &CommandList) -> Vec<u32> {
+    let is_peek = |command: &ShardCommand| matches!(command, ShardCommand::Check(check) if check.peek);
     group.commands.iter().filter(|(_, command)| is_peek(command)).map(|(place, _)| *place).collect()
 }

@@ -5,15 +5,15 @@ pub(super) mod denials;
 pub(super) mod escrow;
 pub(super) mod grants;
 
-use quorate_core::{Check, Command, CommandGroup, PolicyCatalog};
+use quorate_core::{Check, CommandList, PolicyDefs, ShardCommand};
 
 /// Returns whether a check names a policy with escrow.
-fn uses_escrow(catalog: &PolicyCatalog, check: &Check) -> bool {
-    check.limits.iter().any(|limit| catalog.options(limit.policy).escrow.is_some())
+fn uses_escrow(policies: &PolicyDefs, check: &Check) -> bool {
+    check.limits.iter().any(|limit| policies.get(limit.policy).is_some_and(|policy| policy.escrow.is_some()))
 }
 
 /// Returns the number of checks in `group` that name a policy with escrow.
-fn escrow_checks(catalog: &PolicyCatalog, group: &CommandGroup) -> usize {
-    let counts = |command: &Command| matches!(command, Command::Check(check) if uses_escrow(catalog, check));
+fn escrow_checks(policies: &PolicyDefs, group: &CommandList) -> usize {
+    let counts = |command: &ShardCommand| matches!(command, ShardCommand::Check(check) if uses_escrow(policies, check));
     group.commands.iter().filter(|(_, command)| counts(command)).count()
 }

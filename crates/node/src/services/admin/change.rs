@@ -12,7 +12,7 @@ use std::time::Duration;
 use prost::Message;
 use quorate_core::{NodeId, PolicyVersion, ShardId, Stamp};
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::convert::{resolve_time_zone, spec_from_wire};
+use quorate_proto::convert::{def_from_wire, resolve_time_zone};
 use quorate_proto::v1::control_refusal::Kind as RefusalKind;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::{self, peer_request::Kind};
@@ -44,7 +44,7 @@ pub(super) async fn apply(
 ) -> Result<v1::PolicyApplyResponse, Status> {
     let dry_run = request.dry_run;
     let put = apply_from_wire(request, cluster.now())?.by(caller, state.cluster_version);
-    state.ensure_policies_allowed(put.specs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
+    state.ensure_defs_allowed(put.defs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
     let mut done = if dry_run { preview(state, &put)? } else { put_policies(cluster, put, entry, timeout).await? };
     done.before = done.before.into_iter().map(|policy| caller.adapt(policy)).collect();
     Ok(done)
@@ -68,7 +68,7 @@ fn apply_from_wire(request: v1::PolicyApplyRequest, at: Stamp) -> Result<PutPoli
     for (at, mut wire) in request.policies.into_iter().enumerate() {
         let shown: String = wire.name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
         let read =
-            resolve_time_zone(&mut wire).and_then(|()| spec_from_wire(&wire)).map_err(|problem| problem.to_string());
+            resolve_time_zone(&mut wire).and_then(|()| def_from_wire(&wire)).map_err(|problem| problem.to_string());
         match read.and_then(|policy| policy.validate().map(|()| policy).map_err(|problem| problem.to_string())) {
             Ok(policy) => policies.push(policy),
             Err(problem) => problems.push(format!("policies[{at}] {shown:?}: {problem}")),
@@ -76,7 +76,7 @@ fn apply_from_wire(request: v1::PolicyApplyRequest, at: Stamp) -> Result<PutPoli
     }
     if problems.is_empty() {
         let expected_version = expected(request.expected_version);
-        return Ok(PutPolicies { prune: request.prune, expected_version, at, ..PutPolicies::of(policies) });
+        return Ok(PutPolicies { prune: request.prune, expected_version, at, ..PutPolicies::new(&policies) });
     }
     let more = problems.len().saturating_sub(caps::MAX_REPORTED_PROBLEMS);
     problems.truncate(caps::MAX_REPORTED_PROBLEMS);
@@ -102,7 +102,7 @@ fn preview(state: &ControlState, put: &PutPolicies) -> Result<v1::PolicyApplyRes
         let (kind, message) = refusal_to_wire(&refusal);
         refused(kind, message)
     })?;
-    Ok(change_to_wire(state.policies.version, &changes))
+    Ok(change_to_wire(state.policy_defs().version(), &changes))
 }
 
 fn refused(kind: RefusalKind, message: String) -> Status {

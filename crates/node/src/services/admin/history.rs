@@ -54,7 +54,7 @@ impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
 
 /// Returns the history, newest first. A change whose edits do not fit into the response is listed without them.
 fn revisions(state: &ControlState, caller: &Capabilities) -> Vec<v1::PolicyRevision> {
-    let mut rewind = state.revisions.rewind(&state.catalog());
+    let mut rewind = state.revisions.rewind(state.policy_defs());
     let (mut bytes_left, mut edits_left) = (caps::POLICY_EDITS_BYTES, caps::POLICY_EDITS);
     let mut revisions = Vec::new();
     for record in state.history.iter().rev() {
@@ -74,14 +74,14 @@ fn revisions(state: &ControlState, caller: &Capabilities) -> Vec<v1::PolicyRevis
 
 /// Rebuilds the policy set at `version`.
 fn set_at(state: &ControlState, version: PolicyVersion) -> Result<v1::PolicySet, Status> {
-    let current = state.policies.version;
+    let current = state.policy_defs().version();
     if version > current {
         return Err(Status::not_found(format!(
             "there is no version {} of the policies; the current one is {}",
             version.0, current.0
         )));
     }
-    let mut rewind = state.revisions.rewind(&state.catalog());
+    let mut rewind = state.revisions.rewind(state.policy_defs());
     while rewind.version() > version {
         if rewind.undo().is_none() {
             ensure_allowed(state)?;

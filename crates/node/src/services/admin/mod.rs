@@ -23,7 +23,7 @@ use std::sync::Arc;
 
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::capabilities::Capabilities;
-use quorate_proto::convert::{catalog_to_wire, spec_to_wire};
+use quorate_proto::convert::{def_to_wire, defs_to_wire};
 use quorate_proto::v1::policy_history_server::PolicyHistoryServer;
 use quorate_proto::v1::security_server::SecurityServer;
 use quorate_proto::v1::{self, admin_server};
@@ -189,7 +189,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyListRequest>,
     ) -> Result<Response<v1::PolicyListResponse>, Status> {
         let state = self.current_state(&request).await?;
-        let policies = Capabilities::of(request.metadata()).adapt_set(catalog_to_wire(&state.catalog()));
+        let policies = Capabilities::of(request.metadata()).adapt_set(defs_to_wire(state.policy_defs()));
         let mut list = v1::PolicyListResponse { policies: Some(policies), ..Default::default() };
         if request.into_inner().false_positives {
             (list.false_positives, list.unheard) = status::false_positives(&state, self.query_status().await);
@@ -203,14 +203,14 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
     ) -> Result<Response<v1::PolicyGetResponse>, Status> {
         let caller = Capabilities::of(request.metadata());
         let (state, name) = (self.current_state(&request).await?, request.into_inner().name);
-        let Some(policy) = state.catalog().specs().find(|policy| policy.name == name) else {
+        let Some(policy) = state.policy_defs().named(&name) else {
             let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
             return Err(Status::not_found(format!(
                 "no policy is named {shown:?}; list the policies to see their names"
             )));
         };
-        let policy = Some(caller.adapt(spec_to_wire(&policy)));
-        Ok(self.respond(v1::PolicyGetResponse { policy, version: state.policies.version.0 }))
+        let policy = Some(caller.adapt(def_to_wire(policy)));
+        Ok(self.respond(v1::PolicyGetResponse { policy, version: state.policy_defs().version().0 }))
     }
 
     async fn policy_remove(

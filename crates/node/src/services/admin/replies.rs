@@ -1,7 +1,7 @@
 //! Converts the results of control commands to protobuf replies.
 
-use quorate_core::{PolicySpec, PolicyVersion};
-use quorate_proto::convert::spec_to_wire;
+use quorate_core::PolicyVersion;
+use quorate_proto::convert::def_to_wire;
 use quorate_proto::v1;
 use quorate_proto::v1::control_refusal::Kind as RefusalKind;
 use quorate_proto::v1::control_reply::Reply;
@@ -21,8 +21,7 @@ pub(super) fn change_to_wire(version: PolicyVersion, changes: &[Change]) -> v1::
         };
         v1::PolicyChange { name: change.name.clone(), kind: kind.into() }
     };
-    let before =
-        |change: &Change| Some(spec_to_wire(&PolicySpec::new(change.before.clone()?, change.options_before.clone())));
+    let before = |change: &Change| change.previous().as_ref().map(def_to_wire);
     v1::PolicyApplyResponse {
         version: version.0,
         changes: changes.iter().map(change).collect(),

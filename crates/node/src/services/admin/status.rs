@@ -105,7 +105,7 @@ pub(super) fn false_positives(
             *sum = sum.saturating_add(count);
         }
     }
-    counts.retain(|name, _| state.policies.policies.iter().any(|policy| policy.name == *name));
+    counts.retain(|name, _| state.policy_defs().iter().any(|policy| policy.name == *name));
     (counts, unreachable)
 }
 
@@ -157,7 +157,7 @@ fn combine<E: ToString>(
         cluster_id: Bytes::copy_from_slice(&state.cluster_id),
         name: state.name.clone(),
         epoch: state.epoch.0,
-        policy_version: state.policies.version.0,
+        policy_version: state.policy_defs().version().0,
         shards,
         control: Some(control),
         nodes,

@@ -470,7 +470,7 @@ async fn policies_can_be_listed_and_fetched_by_name() {
 fn escrowed() -> v1::Policy {
     let mut spec = PolicySpec::from(Policy::new("a", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) }));
     spec.options.escrow = Some(Portion::Units(2));
-    v1::Policy { id: 1, ..spec_to_wire(&spec) }
+    v1::Policy { id: 1, ..quorate_proto::convert::def_to_wire(&spec.into()) }
 }
 
 fn announcing<T>(capabilities: &str, message: T) -> Request<T> {

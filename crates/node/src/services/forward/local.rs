@@ -7,10 +7,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::{
-    Answer, Check, CommandResult, Cost, Fingerprint, KeyStatus, Limit, Micros, Mode, Operation, OverrideCursor,
-    PolicyId, Shard, ShardId, Stamp,
+    Answer, Check, CommandResult, Cost, Fingerprint, KeyStatus, Limit, Micros, Mode, OverrideCursor, PolicyId, Shard,
+    ShardCommand, ShardId, Stamp,
 };
-use quorate_proto::convert::{override_from_wire, override_to_wire, pack_answers, refusal_to_wire, spec_to_wire};
+use quorate_proto::convert::{def_to_wire, override_from_wire, override_to_wire, pack_answers, refusal_to_wire};
 use quorate_proto::v1::keys_call::Call;
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
@@ -37,7 +37,7 @@ impl<C: Cluster> Forwarder<C> {
         let (shard, budget) = (ShardId(shard), Micros(budget_us.clamp(1, caps::FRAME_TIMEOUT.0 as u64) as i64));
         let led = || {
             let handle = self.ingress.led_shard(shard)?;
-            if (handle.policies)().version.0 < policy_version {
+            if handle.sequencer.reader().policies().version().0 < policy_version {
                 return Err(error(
                     ErrorCode::PoliciesBehind,
                     format!("{shard} lacks the newest policies; retry shortly"),
@@ -46,7 +46,7 @@ impl<C: Cluster> Forwarder<C> {
             Ok(handle)
         };
         let hot_keys = || {
-            self.ingress.hot_keys().follow_policies(state.policies.version, || state.catalog());
+            self.ingress.hot_keys().follow_policies(state.policy_defs().version(), || state.policy_defs().clone());
             self.ingress.hot_keys()
         };
         let mut reply = v1::KeysReply::default();
@@ -69,7 +69,7 @@ impl<C: Cluster> Forwarder<C> {
                 reply.explanation = Some(read(&*led()?, explain)?);
             }
             Call::HotKeys(request) => {
-                let policy = state.policies.policies.iter().find(|policy| policy.name == request.policy);
+                let policy = state.policy_defs().named(&request.policy);
                 if policy.is_none() && !request.policy.is_empty() {
                     return Err(error(ErrorCode::PoliciesBehind, "this node lacks the newest policies; retry shortly"));
                 }
@@ -94,7 +94,7 @@ impl<C: Cluster> Forwarder<C> {
         budget: Micros,
     ) -> Result<v1::KeysReply, v1::Error> {
         let shard = handle.sequencer.shard();
-        if !handle.sequencer.accepts_operations() {
+        if !handle.sequencer.has_version_3() {
             return Err(upgrading(shard));
         }
         let record = node_command::Record::of(&command, shard, handle.sequencer.reader().version())?;
@@ -104,8 +104,8 @@ impl<C: Cluster> Forwarder<C> {
                 self.ingress.submit_once(&v1::Frame { budget_us: budget.0 as u64, ..frame }, record, &to)?;
             }
             other => {
-                let unpacked = record.wrap(node_command::unpack_correction(other.as_ref())?)?;
-                self.ingress.submit_own(handle, unpacked.commands, unpacked.operations, budget, to);
+                let commands = record.wrap(node_command::unpack_correction(other.as_ref())?)?;
+                self.ingress.submit_own(handle, commands, budget, to);
             }
         }
         let results = self.answers(shard, replies, budget).await?;
@@ -138,38 +138,38 @@ impl<C: Cluster> Forwarder<C> {
         budget: Micros,
     ) -> Result<Vec<v1::OverrideOutcome>, v1::Error> {
         let (shard, now, reader) = (handle.sequencer.shard(), self.cluster.now(), handle.sequencer.reader());
-        if !handle.sequencer.accepts_operations() {
+        if !handle.sequencer.has_version_3() {
             return Err(upgrading(shard));
         }
-        let catalog = reader.catalog();
-        let (mut outcomes, mut operations) = (Vec::new(), Vec::new());
+        let policies = reader.policies();
+        let (mut outcomes, mut commands) = (Vec::new(), Vec::new());
         for (place, wire) in (0..).zip(request.overrides) {
-            let policy = policy_id(&catalog, &wire.policy).ok_or_else(|| {
+            let policy = policy_id(&policies, &wire.policy).ok_or_else(|| {
                 error(ErrorCode::UnknownPolicy, format!("policy {:?} has just been removed", wire.policy))
             })?;
             let key = fingerprint(state, policy, &wire.key);
-            let operation = if wire.numbers.is_some() {
+            let command = if wire.numbers.is_some() {
                 let value =
                     override_from_wire(&wire).map_err(|problem| error(ErrorCode::Invalid, problem.to_string()))?;
-                Operation::SetOverride { policy, key, value: Arc::new(value), top_up: request.top_up }
+                ShardCommand::SetOverride { policy, key, value: Arc::new(value), top_up: request.top_up }
             } else {
-                Operation::RemoveOverride { policy, key }
+                ShardCommand::RemoveOverride { policy, key }
             };
             let previous = read(&handle, |shard| shard.key_status(now, policy, key)?.overridden)?;
             let previous = previous.map(|value| override_to_wire(&wire.policy, &value));
             let current = wire.numbers.is_some().then_some(wire);
             // Only the leader lease shows that the override is still what was read.
             if !request.dry_run && (current != previous || !reader.has_lease()) {
-                operations.push((place, operation));
+                commands.push((place, command));
             }
             let change = v1::OverrideChange { current, previous, given_back: 0 };
             outcomes.push(v1::OverrideOutcome { change: Some(change), error: None });
         }
-        if operations.is_empty() {
+        if commands.is_empty() {
             return Ok(outcomes);
         }
         let (to, replies) = mpsc::unbounded_channel();
-        self.ingress.submit_own(&handle, Vec::new(), operations, budget, to);
+        self.ingress.submit_own(&handle, commands, budget, to);
         for result in self.answers(shard, replies, budget).await? {
             let Some(outcome) = outcomes.get_mut(result.place as usize) else { continue };
             match (result.answer, &mut outcome.change) {
@@ -189,8 +189,8 @@ fn read<R>(handle: &ShardHandle, read: impl FnOnce(&Shard) -> R) -> Result<R, v1
     handle.sequencer.reader().read(read).ok_or_else(|| error(ErrorCode::Unavailable, "the replica cannot be read"))
 }
 
-fn policy_id(policies: &quorate_core::PolicySet, name: &str) -> Option<PolicyId> {
-    policies.policies.iter().find(|policy| policy.name == name).map(|policy| policy.id)
+fn policy_id(policies: &quorate_core::PolicyDefs, name: &str) -> Option<PolicyId> {
+    policies.named(name).map(|policy| policy.id)
 }
 
 fn fingerprint(state: &ControlState, policy: PolicyId, key: &str) -> Fingerprint {
@@ -199,14 +199,15 @@ fn fingerprint(state: &ControlState, policy: PolicyId, key: &str) -> Fingerprint
 
 /// Returns one page of a shard's overrides. Its tokens are the shard's cursors.
 fn list(shard: &Shard, now: Stamp, request: &v1::OverrideListRequest) -> v1::OverrideListResponse {
-    let policy = policy_id(shard.policies(), &request.policy);
+    let policy = policy_id(shard.policy_defs(), &request.policy);
     if policy.is_none() && !request.policy.is_empty() {
         return v1::OverrideListResponse::default();
     }
     let from = OverrideCursor::from_bytes(&request.page_token).unwrap_or_default();
     let page = shard.overrides(now, policy, from, (request.page_size as usize).min(caps::OVERRIDES_PER_CALL));
     let overrides = page.overrides.iter();
-    let overrides = overrides.filter_map(|(id, value)| Some(override_to_wire(&shard.policies().get(*id)?.name, value)));
+    let overrides =
+        overrides.filter_map(|(id, value)| Some(override_to_wire(&shard.policy_defs().get(*id)?.name, value)));
     let next_page_token = page.next.map_or_else(Bytes::new, |next| Bytes::copy_from_slice(&next.to_bytes()));
     v1::OverrideListResponse { overrides: overrides.collect(), next_page_token }
 }
@@ -224,11 +225,11 @@ fn explain(
     let key = |policy| fingerprint(state, policy, &request.key);
     let status = |policy| shard.key_status(now, policy, key(policy));
     let mut statuses: Vec<KeyStatus> = if request.policy.is_empty() {
-        let all = shard.policies().policies.iter().filter_map(|policy| status(policy.id));
+        let all = shard.policy_defs().iter().filter_map(|policy| status(policy.id));
         let notable = all.filter(|status| status.has_state || status.overridden.is_some() || status.forfeit.is_some());
         notable.chain(also.iter().copied().map(PolicyId).filter_map(status)).collect()
     } else {
-        policy_id(shard.policies(), &request.policy).and_then(status).into_iter().collect()
+        policy_id(shard.policy_defs(), &request.policy).and_then(status).into_iter().collect()
     };
     statuses.sort_by_key(|status| status.policy);
     statuses.dedup_by_key(|status| status.policy);
@@ -237,10 +238,9 @@ fn explain(
 }
 
 fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Option<v1::KeyReport> {
-    let policy = shard.policies().get(status.policy)?;
-    let spec = quorate_core::PolicySpec::new(policy.clone(), shard.catalog().options(policy.id).clone());
+    let policy = shard.policy_defs().get(status.policy)?;
     let mut report = v1::KeyReport {
-        policy: Some(spec_to_wire(&spec)),
+        policy: Some(def_to_wire(policy)),
         has_state: status.has_state,
         key_override: status.overridden.as_ref().map(|value| override_to_wire(&policy.name, value)),
         blocked_until_us: status.blocked_until.map(|until| until.0),

@@ -16,7 +16,7 @@ mod send;
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_core::{Cost, Policy, PolicyOptions, ShardVersion, Stamp};
+use quorate_core::{Cost, PolicyDef, ShardVersion, Stamp};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
@@ -134,13 +134,12 @@ impl<C: Cluster> Call<C> {
     }
 }
 
-/// Returns the policy with this name, and its options.
-pub(super) fn policy_named<'s>(state: &'s ControlState, name: &str) -> Result<(&'s Policy, &'s PolicyOptions), Status> {
-    let policy = state.policies.policies.iter().find(|policy| policy.name == name).ok_or_else(|| {
+/// Returns the policy with this name.
+pub(super) fn policy_named<'s>(state: &'s ControlState, name: &str) -> Result<&'s PolicyDef, Status> {
+    state.policy_defs().named(name).ok_or_else(|| {
         let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
         Status::not_found(format!("no policy is named {shown:?}; list the policies to see their names"))
-    })?;
-    Ok((policy, state.options.get(&policy.id).unwrap_or(PolicyOptions::NONE)))
+    })
 }
 
 /// Fails if an adjustment is too large.

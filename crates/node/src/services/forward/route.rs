@@ -34,7 +34,11 @@ pub(crate) struct Routed {
 impl<C: Cluster> Call<C> {
     /// Returns the request for `call`, without a shard and a budget.
     pub(crate) fn request(&self, call: keys_call::Call) -> v1::KeysCall {
-        v1::KeysCall { policy_version: self.state.policies.version.0, call: Some(call), ..v1::KeysCall::default() }
+        v1::KeysCall {
+            policy_version: self.state.policy_defs().version().0,
+            call: Some(call),
+            ..v1::KeysCall::default()
+        }
     }
 
     pub(crate) fn time_left(&self) -> Duration {

@@ -104,7 +104,7 @@ impl Executed {
 impl<C: Cluster> Call<C> {
     /// Returns the only command of `packer`, as a frame for `shard`.
     pub(crate) fn frame(&self, shard: ShardId, packer: FramePacker) -> Command {
-        let (epoch, policy_version) = (self.state.epoch, self.state.policies.version);
+        let (epoch, policy_version) = (self.state.epoch, self.state.policy_defs().version());
         Command::Frame(packer.pack(&FrameHead { shard, epoch, policy_version, ..FrameHead::default() }))
     }
 

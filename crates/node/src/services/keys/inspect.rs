@@ -37,14 +37,14 @@ impl<C: Cluster> Call<C> {
 
         let parts: Vec<Summary> =
             replies.iter().filter_map(|reply| reply.hot_keys.as_ref()).map(Summary::from_wire).collect();
-        let (mut summary, catalog) = (Summary::merge(&parts, only), self.state.catalog());
+        let (mut summary, policies) = (Summary::merge(&parts, only), self.state.policy_defs());
         // Other nodes may not have received the newest policies yet.
-        summary.retain(|policy| catalog.get(policy).is_some() && !catalog.options(policy).untracked);
+        summary.retain(|policy| policies.get(policy).is_some_and(|policy| policy.track_keys));
         let rank =
             |counts: Counts| if by_denials { (counts.denials, counts.checks) } else { (counts.checks, counts.denials) };
         let mut keys: Vec<_> = summary.keys.iter().filter(|(_, key)| rank(key.counts).0 > 0).collect();
         keys.sort_by_key(|&((policy, _), key)| (Reverse(rank(key.counts)), *policy, &key.key));
-        let name = |policy: PolicyId| catalog.get(policy).map(|policy| policy.name.clone()).unwrap_or_default();
+        let name = |policy: PolicyId| policies.get(policy).map(|policy| policy.name.clone()).unwrap_or_default();
         let keys = keys.into_iter().take(count).map(|((policy, _), key)| v1::TopKey {
             policy: name(*policy),
             key: String::from_utf8_lossy(&key.key).into_owned(),
@@ -55,14 +55,14 @@ impl<C: Cluster> Call<C> {
         });
         let total = summary.policies.values().fold(Counts::default(), |sum, policy| sum + policy.total);
         let untracked =
-            catalog.all_options().filter(|(id, options)| options.untracked && only.is_none_or(|only| only == *id));
+            policies.iter().filter(|policy| !policy.track_keys && only.is_none_or(|only| only == policy.id));
         Ok(v1::TopResponse {
             keys: keys.collect(),
             window_us: summary.window.0,
             checks: total.checks,
             denials: total.denials,
             unreachable,
-            untracked: untracked.map(|(id, _)| name(id)).collect(),
+            untracked: untracked.map(|policy| policy.name.clone()).collect(),
             unnoticed: summary.policies.values().map(|policy| rank(policy.unlisted).0).max().unwrap_or(0),
         })
     }

@@ -51,7 +51,7 @@ impl<C: Cluster> Keys<C> {
 
 /// Returns the policy with this name, or `None` for an empty name.
 fn optional_policy(state: &ControlState, name: &str) -> Result<Option<quorate_core::PolicyId>, Status> {
-    (!name.is_empty()).then(|| policy_named(state, name).map(|(policy, _)| policy.id)).transpose()
+    (!name.is_empty()).then(|| policy_named(state, name).map(|policy| policy.id)).transpose()
 }
 
 fn check_key(key: &str) -> Result<(), Status> {

@@ -39,7 +39,7 @@ impl<C: Cluster> Call<C> {
         let v1::ResetRequest { policy: name, key } = request;
         self.access.permit(Permission::Reset, &name)?;
         check_key(&key)?;
-        let policy = self.validated(|state| Ok(policy_named(state, &name)?.0.id)).await?;
+        let policy = self.validated(|state| Ok(policy_named(state, &name)?.id)).await?;
         let mut packer = FramePacker::default();
         packer.reset_and_report(0, policy, key.as_bytes());
         let shard = self.shard_of(&key)?.id;
@@ -103,7 +103,7 @@ fn without_trailers(status: Status) -> Status {
 /// Returns the ID of a concurrency policy. Under any other, a repeated release would refund twice.
 fn concurrency_policy(state: &ControlState, name: &str) -> Result<PolicyId, Status> {
     match policy_named(state, name)? {
-        (policy, options) if options.concurrency => Ok(policy.id),
+        policy if policy.algorithm.is_concurrency() => Ok(policy.id),
         _ => Err(Status::invalid_argument(format!("policy {name:?} is not a concurrency limit, so it has no permits"))),
     }
 }

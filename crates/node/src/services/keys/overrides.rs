@@ -192,9 +192,9 @@ fn resolve_end(wire: &mut v1::KeyOverride, now: Stamp) -> Result<(), Status> {
 }
 
 fn validate(state: &ControlState, wire: &v1::KeyOverride) -> Result<(), Status> {
-    let (policy, options) = policy_named(state, &wire.policy)?;
+    let policy = policy_named(state, &wire.policy)?;
     let value = override_from_wire(wire).map_err(|problem| invalid(wire, &problem.to_string()))?;
-    value.validate(policy, options).map_err(|problems| invalid(wire, &problems.to_string()))
+    policy.validate_override(&value).map_err(|problems| invalid(wire, &problems.to_string()))
 }
 
 fn invalid(wire: &v1::KeyOverride, problem: &str) -> Status {

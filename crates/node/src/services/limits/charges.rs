@@ -119,7 +119,7 @@ impl<C: Cluster> Call<C> {
         missing_policy: Option<Status>,
     ) -> Answered<v1::LimitsAdjustResponse> {
         let v1::LimitsAdjustRequest { policy: name, key, units, .. } = request;
-        let policy = policy_named(&self.state, name).map_or(NO_POLICY, |(policy, _)| policy.id);
+        let policy = policy_named(&self.state, name).map_or(NO_POLICY, |policy| policy.id);
         let mut packer = FramePacker::default();
         packer.adjust(0, policy, key.as_bytes(), *units);
         let shard = self.shard_of(key)?.id;

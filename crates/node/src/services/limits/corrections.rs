@@ -92,7 +92,10 @@ impl<C: Cluster> Call<C> {
         self.claim_key(&take(&mut request.idempotency_key), "Release", &request).await?;
         // A permit is found by its receipt, so releasing it twice is harmless. Under another algorithm it would not be.
         let is_permit = |charge: &v1::HashedCharge| {
-            self.state.options.get(&PolicyId(charge.policy)).is_some_and(|options| options.concurrency)
+            self.state
+                .policy_defs()
+                .get(PolicyId(charge.policy))
+                .is_some_and(|policy| policy.algorithm.is_concurrency())
         };
         contents.grants.iter_mut().for_each(|grant| grant.charges.retain(is_permit));
         let releases = contents.grants.iter().filter(|grant| !grant.charges.is_empty());
@@ -132,7 +135,7 @@ impl<C: Cluster> Call<C> {
         };
         self.validated(has_policies).await?;
         // A policy that has been removed has no state to correct.
-        let mut existing = policies.iter().filter_map(|policy| self.state.policies.get(*policy));
+        let mut existing = policies.iter().filter_map(|policy| self.state.policy_defs().get(*policy));
         existing.try_for_each(|policy| self.access.permit_policy(&policy.name))?;
         Ok(contents)
     }

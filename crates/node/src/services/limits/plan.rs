@@ -2,7 +2,7 @@
 
 use quorate_client::{CheckSpec, limit};
 use quorate_core::{
-    Algorithm, Answer, Cost, Decision, Fingerprint, IdempotencyKey, LimitAnswer, Micros, Mode, Policy, PolicyId,
+    AlgorithmDef, Answer, Cost, Decision, Fingerprint, IdempotencyKey, LimitAnswer, Micros, Mode, PolicyDef, PolicyId,
     ShardId,
 };
 use quorate_proto::convert::{FramePacker, LimitRef, mark_to_wire, receipt_to_wire};
@@ -203,14 +203,13 @@ pub(super) fn name_missing_policy(status: Status, missing_policy: Option<&Status
 /// Resolves a limit. If its policy does not exist, only the ring hash has a meaning.
 fn resolve(state: &ControlState, order: usize, limit: &v1::CallerLimit) -> PlannedLimit {
     let found = policy_named(state, &limit.policy).ok();
-    let policy = found.map_or(NO_POLICY, |(policy, _)| policy.id);
-    let is_leaky = |policy: &Policy| matches!(policy.algorithm, Algorithm::LeakyBucket { .. });
+    let policy = found.map_or(NO_POLICY, |policy| policy.id);
+    let is_leaky = |policy: &PolicyDef| matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. });
     PlannedLimit {
         order,
         request: limit.clone(),
-        is_concurrency: found.is_some_and(|(_, options)| options.concurrency),
-        takes_slot: found.is_some_and(|(policy, _)| is_leaky(policy) && policy.mode != Mode::Disabled)
-            && limit.cost() > 0,
+        is_concurrency: found.is_some_and(|policy| policy.algorithm.is_concurrency()),
+        takes_slot: found.is_some_and(|policy| is_leaky(policy) && policy.mode != Mode::Disabled) && limit.cost() > 0,
         policy,
         fingerprint: Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy, limit.key.as_bytes()),
     }

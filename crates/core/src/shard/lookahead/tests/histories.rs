@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::leader::{Leader, catalog, check, group, limit};
 use crate::digest::{Hash, Part};
-use crate::shard::lookahead::{Foresight, WaitReason};
+use crate::shard::lookahead::{EarlyDecision, WaitReason};
 use crate::*;
 
 const SEEDS: u64 = 1_000;
@@ -135,15 +135,15 @@ impl History {
         }
     }
 
-    fn submit(&mut self, group: CommandGroup, may_answer: bool) -> Foresight {
-        let foresight = self.leader.submit(group.clone(), may_answer);
-        if let Foresight::Early { answers, .. } = &foresight {
+    fn submit(&mut self, group: CommandGroup, may_answer: bool) -> EarlyDecision {
+        let decision = self.leader.submit(group.clone(), may_answer);
+        if let EarlyDecision::Early { answers, .. } = &decision {
             for ((_, command), (_, answer)) in group.commands.iter().zip(answers) {
                 self.note(command, answer, self.leader.early_receipt());
             }
             self.assert_within_escrow();
         }
-        foresight
+        decision
     }
 
     fn assert_within_escrow(&self) {
@@ -172,7 +172,7 @@ impl History {
     }
 
     /// Sends a new frame, of which a copy may follow: as its retry, or as the first transmission that was overtaken.
-    fn send_frame(&mut self) -> Foresight {
+    fn send_frame(&mut self) -> EarlyDecision {
         let commands: Vec<_> = (0..=self.below(3)).map(|_| self.any_command()).collect();
         let mut frame = group(self.next_frame(), commands);
         if self.below(30) == 0 {
@@ -228,8 +228,8 @@ fn early_answers_equal_applied_answers() {
                 }
                 _ => {
                     let outcome = match history.send_frame() {
-                        Foresight::Early { .. } => "early",
-                        Foresight::Wait(reason) => reason.as_str(),
+                        EarlyDecision::Early { .. } => "early",
+                        EarlyDecision::Wait(reason) => reason.as_str(),
                     };
                     *outcomes.entry(outcome).or_insert(0) += 1;
                 }

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use crate::shard::lookahead::{Foresight, Lookahead, WaitReason};
+use crate::shard::lookahead::{EarlyDecision, Lookahead, WaitReason};
 use crate::*;
 
 /// A step that is not applied yet, with its early answers if it has any.
@@ -83,16 +83,16 @@ impl Leader {
     /// Looks ahead at a group one microsecond later, and adds it to the next entry.
     ///
     /// Unlike a real leader this one logs early denials and peeks too, so that [`apply`](Self::apply) verifies them.
-    pub(super) fn submit(&mut self, mut original: CommandGroup, may_answer: bool) -> Foresight {
+    pub(super) fn submit(&mut self, mut original: CommandGroup, may_answer: bool) -> EarlyDecision {
         self.now.0 += 1;
         let mut left = original.clone();
-        let foresight = self.lookahead.step(&self.shard, self.sequence, self.now, &mut left, may_answer);
-        let early = match &foresight {
-            Foresight::Wait(_) => {
+        let decision = self.lookahead.step(&self.shard, self.sequence, self.now, &mut left, may_answer);
+        let early = match &decision {
+            EarlyDecision::Wait(_) => {
                 assert_eq!(left, original);
                 None
             }
-            Foresight::Early { answers, .. } => {
+            EarlyDecision::Early { answers, .. } => {
                 assert!(may_answer);
                 let granted = original.commands.iter().zip(answers).filter(|((_, command), (_, answer))| {
                     matches!((command, answer), (Command::Check(check), Answer::Decision(decision))
@@ -104,7 +104,7 @@ impl Leader {
             }
         };
         self.steps.push((Step::new(self.now, original, early.is_some()), early));
-        foresight
+        decision
     }
 
     /// Adds one operation outside any session to the next entry, one microsecond later.
@@ -122,8 +122,10 @@ impl Leader {
 
     pub(super) fn ask_in(&mut self, frame: Option<FrameId>, command: Command) -> Result<bool, WaitReason> {
         match self.submit(group(frame, [command]), true) {
-            Foresight::Early { answers, .. } => Ok(matches!(&answers[0].1, Answer::Decision(check) if check.allowed)),
-            Foresight::Wait(reason) => Err(reason),
+            EarlyDecision::Early { answers, .. } => {
+                Ok(matches!(&answers[0].1, Answer::Decision(check) if check.allowed))
+            }
+            EarlyDecision::Wait(reason) => Err(reason),
         }
     }
 

@@ -5,7 +5,7 @@ mod leader;
 
 use self::leader::{Leader, catalog, check, group, limit};
 use super::WaitReason::{Capacity, EscrowUsed, NoEscrow, Session, UnknownKey};
-use super::{Foresight, Lookahead};
+use super::{EarlyDecision, Lookahead};
 use crate::*;
 
 const HOUR: Micros = Micros(3_600_000_000);
@@ -45,10 +45,10 @@ fn first_frame(leader: &mut Leader) -> Option<FrameId> {
 fn key_is_granted_its_escrow_until_the_commit() {
     let mut leader = leader(Bounds::default());
     let mut is_low =
-        || matches!(leader.submit(group(None, [hit(1)]), true), Foresight::Early { running_low: true, .. });
+        || matches!(leader.submit(group(None, [hit(1)]), true), EarlyDecision::Early { running_low: true, .. });
     assert_eq!([is_low(), is_low()], [false, true]);
     leader.propose();
-    assert!(matches!(leader.submit(group(None, [hit(1)]), true), Foresight::Early { running_low: false, .. }));
+    assert!(matches!(leader.submit(group(None, [hit(1)]), true), EarlyDecision::Early { running_low: false, .. }));
     assert_eq!([leader.ask(hit(1)), leader.ask(hit(1)), leader.ask(hit(2))], [Ok(true), Err(EscrowUsed), Ok(true)]);
     // The first entry frees two units. The check that waits uses none.
     leader.apply(false);
@@ -59,7 +59,7 @@ fn key_is_granted_its_escrow_until_the_commit() {
 #[test]
 fn frame_that_waits_uses_no_escrow() {
     let mut leader = leader(Bounds::default());
-    assert_eq!(leader.submit(group(None, vec![hit(1); 5]), true), Foresight::Wait(EscrowUsed));
+    assert_eq!(leader.submit(group(None, vec![hit(1); 5]), true), EarlyDecision::Wait(EscrowUsed));
     assert_eq!(leader.ask(check([limit(1, 1, 4)])), Ok(true));
     leader.flush();
 }
@@ -163,7 +163,7 @@ fn number_of_followed_changes_is_bounded() {
     let frame =
         |first: u64| group(None, (first..first + 64).map(|key| check((0..16).map(|n| limit(1, key * 16 + n, 1)))));
     let mut firsts = (0..).step_by(64).take(caps::LOOKAHEAD_CHANGES / 1_024 + 1);
-    let full = firsts.find(|first| leader.submit(frame(*first), true) == Foresight::Wait(Capacity)).unwrap();
+    let full = firsts.find(|first| leader.submit(frame(*first), true) == EarlyDecision::Wait(Capacity)).unwrap();
     assert!(leader.lookahead.overlay.len() <= caps::LOOKAHEAD_CHANGES);
     // The last frame was not recorded, so its keys must not be answered early.
     assert_eq!(leader.ask(hit(full * 16)), Err(UnknownKey));

@@ -7,10 +7,10 @@
 
 use std::time::Duration;
 
-use quorate_client::admin::{Admin, ApplySpecs, NewCluster};
+use quorate_client::admin::{Admin, NewCluster};
 use quorate_client::{Error, ErrorKind};
 use quorate_core::policy::file as policy_file;
-use quorate_core::{PolicySpec, PolicyVersion, ShardVersion};
+use quorate_core::{PolicyDef, PolicyVersion, ShardVersion};
 use quorate_tls::Tls;
 use tokio::time::Instant;
 
@@ -81,30 +81,30 @@ async fn has_leaders(admin: &Admin) -> Result<bool, DevError> {
 /// Applies the starter policies to a new cluster, unless an interrupted start already did. Returns the names of the
 /// current policies.
 async fn policies(admin: &Admin, is_resumed: bool) -> Result<Vec<String>, DevError> {
-    let set = with_retries(async || admin.policy_list().await).await;
-    let mut set = set.map_err(|source| DevError::Admin { action: "list the policies", source })?;
+    let set = with_retries(async || admin.policies().list().await).await;
+    let set = set.map_err(|source| DevError::Admin { action: "list the policies", source })?;
+    let mut policies = set.as_slice().to_vec();
     // An existing cluster already has its policies, even if the responding node has just joined and reports none.
-    if !is_resumed && set.version == PolicyVersion::default() {
+    if !is_resumed && set.version() == PolicyVersion::default() {
         let status = with_retries(async || admin.status().await).await;
         let status = status.map_err(|source| DevError::Admin { action: "read the cluster's status", source })?;
-        let apply = ApplySpecs::new(starter_policies(status.cluster_version));
-        set.policies = apply.policies.iter().map(|spec| spec.policy.clone()).collect();
-        let applied = with_retries(async || admin.policy_apply_specs(apply.clone()).await).await;
+        policies = starter_policies(status.cluster_version);
+        let applied = with_retries(async || admin.policies().apply(&policies).await).await;
         applied.map_err(|source| DevError::Admin { action: "apply the starter policies", source })?;
     }
-    let mut names: Vec<String> = set.policies.into_iter().map(|policy| policy.name).collect();
+    let mut names: Vec<String> = policies.into_iter().map(|policy| policy.name).collect();
     names.sort();
     Ok(names)
 }
 
 /// Returns the starter policies. A cluster whose first start was interrupted under an older release gets no options.
-fn starter_policies(cluster_version: u32) -> Vec<PolicySpec> {
-    let specs = policy_file::parse_specs(STARTER, "starter-policies.toml");
-    let specs = specs.expect("a unit test checks that the starter policies parse");
+fn starter_policies(cluster_version: u32) -> Vec<PolicyDef> {
+    let file = policy_file::parse_file(STARTER, "starter-policies.toml");
+    let mut policies = file.expect("a unit test checks that the starter policies parse").defs;
     if ShardVersion::for_cluster(cluster_version) < ShardVersion::ESCROW {
-        return specs.into_iter().map(|spec| spec.policy.into()).collect();
+        policies.iter_mut().for_each(|policy| policy.escrow = None);
     }
-    specs
+    policies
 }
 
 /// Retries `call` on transient errors: the node may not be listening yet, or may be killed during the call.
@@ -148,8 +148,8 @@ mod tests {
     #[test]
     fn per_user_has_an_escrow_if_the_cluster_version_allows_it() {
         let with_escrow = |version| -> Vec<String> {
-            let specs = starter_policies(version).into_iter();
-            specs.filter(|spec| spec.options.escrow.is_some()).map(|spec| spec.policy.name).collect()
+            let policies = starter_policies(version).into_iter();
+            policies.filter(|policy| policy.escrow.is_some()).map(|policy| policy.name).collect()
         };
         assert_eq!(with_escrow(3), ["per-user"]);
         assert_eq!(with_escrow(2), [""; 0]);

@@ -8,10 +8,10 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use quorate_core::{
-    Batch, Bounds, Command, CommandGroup, Fingerprint, GroupId, Index, LogEntry, Micros, NodeId, PolicyCatalog,
-    PolicyChange, Shard, ShardId, ShardVersion, Stamp, Step, Term,
+    Batch, Bounds, Command, CommandGroup, CommandList, Fingerprint, GroupId, Index, LogEntry, Micros, NodeId,
+    PolicyCatalog, PolicyChange, Shard, ShardEntry, ShardId, ShardVersion, Stamp, Term,
 };
-use quorate_proto::convert::unpack_items;
+use quorate_proto::convert::unpack_commands;
 use quorate_proto::v1::peer_request::Kind;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
@@ -182,16 +182,15 @@ impl World {
     fn apply(&mut self, shard: ShardId, command: &v1::NodeCommand) -> v1::KeysReply {
         let unpacked = match &command.command {
             Some(v1::node_command::Command::Frame(frame)) => {
-                unpack_items(frame, |policy, key| Ok::<_, ()>(self.fingerprint(policy, key))).unwrap()
+                unpack_commands(frame, |policy, key| Ok::<_, ()>(self.fingerprint(policy, key))).unwrap()
             }
             other => node_command::unpack_correction(other.as_ref()).unwrap(),
         };
         self.index += 1;
         let (shard, index) = (&mut self.shards[shard.0 as usize - 1], Index(self.index));
         let unpacked = node_command::Record::of(command, shard.id(), shard.version()).unwrap().wrap(unpacked).unwrap();
-        let step = Step::new(self.now, CommandGroup { frame: None, commands: unpacked.commands }, false);
-        let entry = LogEntry::Steps { steps: vec![step.with_operations(unpacked.operations)] };
-        let results = shard.apply_entry(Term(1), index, &entry, true).unwrap().groups.remove(0);
+        let entry = ShardEntry::batch(shard.version(), self.now, [CommandList::new(None, unpacked)]);
+        let results = shard.apply_log_entry(Term(1), index, &entry, true).unwrap().groups.remove(0);
         let mut reply = node_command::reply(shard.id(), &results);
         if reply.replayed {
             reply.lost_permits = node_command::lost_permits(shard, &results[0], &command.permits);

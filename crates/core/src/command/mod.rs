@@ -1,16 +1,20 @@
-//! The commands that a shard's log carries.
-//!
-//! One [`Batch`] is one log entry and has one stamp. The kind number of each command is part of the log format and
-//! never changes.
+//! The commands that a shard's log carries, and their parts.
+
+mod idempotency;
+mod shard_command;
 
 use smallvec::SmallVec;
 
+pub(crate) use self::idempotency::follow_up_id;
+pub use self::idempotency::{IdempotencyKey, Idempotent, RecordOptions, Retention};
+pub use self::shard_command::ShardCommand;
 use crate::caps;
-use crate::ids::{PolicyId, Position, Sequence, SessionId};
+#[allow(deprecated)]
+pub use crate::compat::command::{Batch, Command, CommandGroup, Group};
+use crate::ids::{PolicyId, Sequence, SessionId};
 use crate::key::Fingerprint;
-use crate::policy::PolicySet;
-use crate::policy::amendment::Amendment;
-use crate::units::{Cost, Micros, Stamp};
+use crate::units::{Cost, Micros};
+use crate::version::ShardVersion;
 
 /// One limit of a check: a policy, a key and a cost.
 ///
@@ -62,70 +66,6 @@ pub struct Charge {
     pub cost: Cost,
     /// The [`LimitAnswer::mark`](crate::LimitAnswer::mark) returned with the charge.
     pub mark: Option<i128>,
-}
-
-/// A command to a shard.
-///
-/// ```
-/// use quorate_core::{Command, Check};
-/// assert_ne!(Command::Tick, Command::Check(Check::default()));
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Command {
-    /// Advances logical time, so that keys are swept and sessions expire. Kind 0.
-    Tick,
-    /// Evaluates a check and charges it if granted. Kind 1.
-    Check(Check),
-    /// Undoes a granted check. Kind 2.
-    Refund {
-        /// The log position from the check's receipt.
-        receipt: Position,
-        /// The stamp from the check's receipt.
-        at: Stamp,
-        /// The charges to undo.
-        charges: SmallVec<[Charge; 1]>,
-    },
-    /// A check whose charges can be settled until the reservation expires. Kind 3.
-    Reserve {
-        /// The check to evaluate and charge.
-        check: Check,
-        /// The time until the unsettled reservation expires; at most [`caps::RESERVATION`].
-        ttl: Micros,
-    },
-    /// Corrects a reservation to the cost that was actually used. Kind 4.
-    Settle {
-        /// The log position from the reservation's receipt.
-        receipt: Position,
-        /// The stamp from the reservation's receipt.
-        at: Stamp,
-        /// The time to live that the reservation was made with.
-        ttl: Micros,
-        /// The reservation's charges.
-        charges: SmallVec<[Charge; 1]>,
-        /// The actual cost of each charge, in the same order.
-        actual: SmallVec<[Cost; 1]>,
-    },
-    /// Discards a key's state, restoring its full allowance. Kind 5.
-    Reset {
-        /// The policy whose state is discarded.
-        policy: PolicyId,
-        /// The key to reset.
-        key: Fingerprint,
-    },
-    /// Installs a policy set. Ignored unless its version is newer than the installed one. Kind 6.
-    Install(PolicySet),
-    /// Opens a session with the next ID, regardless of the Raft term. Appears only in logs written by older builds.
-    /// Kind 7.
-    OpenNextSession,
-    /// Closes a session when its client shuts down cleanly. Kind 8.
-    CloseSession(SessionId),
-    /// Sets the shard's capacity bounds. Kind 9.
-    Bounds(Bounds),
-    // Kinds 10 to 13 are reserved for lease commands: take, renew, return and end.
-    /// Opens a session with an ID from a range that belongs to the current Raft term. Kind 14.
-    OpenSession,
-    /// Changes the installed policy set. Ignored unless the installed version is the amendment's base version. Kind 15.
-    Amend(Amendment),
 }
 
 /// A shard's capacity limits. They are replicated state, so that all replicas refuse keys and expire sessions
@@ -184,41 +124,39 @@ pub struct FrameId {
 /// Commands that arrived together: the commands of one frame, or commands sent outside any session.
 ///
 /// ```
-/// use quorate_core::{Command, CommandGroup};
-/// let group = CommandGroup { frame: None, commands: vec![(0, Command::Tick)] };
-/// assert_eq!(group.commands.len(), 1);
+/// use quorate_core::{CommandList, ShardCommand};
+/// assert_eq!(CommandList::of([ShardCommand::Tick]), CommandList::new(None, vec![(0, ShardCommand::Tick)]));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CommandGroup {
+#[non_exhaustive]
+pub struct CommandList {
     /// The frame's ID, or `None` outside a session, in which case a retry is charged again.
     pub frame: Option<FrameId>,
-    /// Each command with its index in the frame.
-    pub commands: Vec<(u32, Command)>,
+    /// Each command with its index in the frame. They are executed and answered in this order. If any needs more than
+    /// [`ShardVersion::FIRST`], the indexes must ascend, because a log entry then stores the order by them.
+    pub commands: Vec<(u32, ShardCommand)>,
 }
 
-/// The commands of one [`LogEntry`](crate::LogEntry).
-///
-/// ```
-/// use quorate_core::{Batch, Stamp};
-/// let batch = Batch { stamp: Stamp(1), groups: vec![] };
-/// assert!(batch.groups.is_empty());
-/// ```
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Batch {
-    /// The time that the leader assigned to the entry. All replicas decide by it.
-    pub stamp: Stamp,
-    /// The command groups, in the order in which they are applied.
-    pub groups: Vec<CommandGroup>,
-}
+impl CommandList {
+    /// Creates a list.
+    pub fn new(frame: Option<FrameId>, commands: Vec<(u32, ShardCommand)>) -> Self {
+        CommandList { frame, commands }
+    }
 
-impl Batch {
-    /// Returns the total number of commands in all groups.
-    pub fn commands(&self) -> usize {
-        self.groups.iter().map(|group| group.commands.len()).sum()
+    /// Creates a list outside any session, whose commands are numbered from 0.
+    pub fn of(commands: impl IntoIterator<Item = ShardCommand>) -> Self {
+        CommandList::new(None, (0..).zip(commands).collect())
+    }
+
+    /// Returns the lowest shard version that accepts all commands.
+    #[inline]
+    pub fn min_version(&self) -> ShardVersion {
+        self.commands.iter().map(|(_, command)| command.min_version()).fold(ShardVersion::FIRST, Ord::max)
+    }
+
+    /// Returns whether every shard version accepts the commands. No other list is answered before its commit.
+    #[inline]
+    pub fn is_basic(&self) -> bool {
+        self.min_version() == ShardVersion::FIRST
     }
 }
-
-// Names from release 0.1.0.
-#[doc(hidden)]
-#[deprecated(note = "renamed to `CommandGroup`")]
-pub use self::CommandGroup as Group;

@@ -1,14 +1,14 @@
-//! Operations that take effect at most once, however often and through whichever node they are sent.
+//! Commands that take effect at most once, however often and through whichever node they are sent.
 //!
 //! A session protects the retries of one client. An [`IdempotencyKey`] needs no session: the shard stores the answer
 //! under the key's ID, and gives it to every repeat.
 
 use std::sync::Arc;
 
-use super::{Item, Operation};
+use super::ShardCommand;
 use crate::answer::Receipt;
 use crate::caps;
-use crate::command::Command;
+use crate::compat::command::ReleasedItem;
 use crate::digest::{Hash, Part};
 use crate::units::{Micros, Stamp};
 
@@ -18,10 +18,10 @@ use crate::units::{Micros, Stamp};
 /// refused. A refusal is never stored, so the same request can be tried again.
 ///
 /// ```
-/// use quorate_core::{Check, Command, IdempotencyKey, Item, Retention};
+/// use quorate_core::{Check, IdempotencyKey, Retention, ShardCommand};
 /// let key = IdempotencyKey::new([1; 16], [2; 16], Retention::Key);
-/// assert!(key.wrap(Item::Command(&Command::Check(Check::default()))).is_some());
-/// assert!(key.wrap(Item::Command(&Command::Tick)).is_none());
+/// assert!(ShardCommand::Check(Check::default()).once(key).is_some());
+/// assert!(ShardCommand::Tick.once(key).is_none());
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -56,11 +56,12 @@ pub enum Retention {
 /// correction cannot fail for lack of memory, and happens once whatever ID its sender derives for it.
 ///
 /// ```
-/// use quorate_core::{IdempotencyKey, Micros, Operation, RecordOptions, Retention};
+/// use quorate_core::{IdempotencyKey, Micros, RecordOptions, Retention, ShardCommand};
 /// let mut options = RecordOptions::new("token:billing");
 /// options.reserve = Some(Micros(60_000_000));
-/// let claim = IdempotencyKey::new([1; 16], [2; 16], Retention::Key).claim().with_record_options(options.clone());
-/// assert!(matches!(claim, Operation::Idempotent(claim) if claim.options() == Some(&options)));
+/// let key = IdempotencyKey::new([1; 16], [2; 16], Retention::Key);
+/// let claim = ShardCommand::claim(key).with_record_options(options.clone());
+/// assert!(matches!(claim, ShardCommand::Idempotent(claim) if claim.options() == Some(&options)));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -69,9 +70,9 @@ pub struct RecordOptions {
     /// If set, the shard stores no record under the key's ID. A record that is already there still counts.
     pub transient: bool,
     /// If set, a claim, or a grant that charges something, reserves its follow-up for this long. Without memory for
-    /// that, the operation is refused before it is executed.
+    /// that, the command is refused before it is executed.
     pub reserve: Option<Micros>,
-    /// The ID of the follow-up that this operation fills. If the shard has none, the key's own ID applies.
+    /// The ID of the follow-up that this command fills. If the shard has none, the key's own ID applies.
     pub(crate) follow_up: Option<[u8; 16]>,
 }
 
@@ -88,7 +89,7 @@ impl RecordOptions {
         &self.owner
     }
 
-    /// Makes the operation the follow-up of the grant or claim with this `receipt`.
+    /// Makes the command the follow-up of the grant or claim with this `receipt`.
     pub fn follow(&mut self, receipt: &Receipt) {
         self.follow_up = Some(follow_up_id(receipt));
     }
@@ -100,19 +101,13 @@ pub(crate) fn follow_up_id(Receipt { shard, term, index, place, stamp }: &Receip
     words.into_iter().fold(Hash::of(Part::FollowUp), Hash::word).end().to_le_bytes()
 }
 
-/// The body of [`Operation::Idempotent`]. [`IdempotencyKey::wrap`] and [`IdempotencyKey::claim`] create it.
+/// The body of [`ShardCommand::Idempotent`]. [`ShardCommand::once`] and [`ShardCommand::claim`] create it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Idempotent {
     key: IdempotencyKey,
-    wrapped: Wrapped,
-    options: Option<RecordOptions>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Wrapped {
-    Nothing,
-    Command(Command),
-    Operation(Operation),
+    command: Option<ShardCommand>,
+    pub(super) options: Option<RecordOptions>,
+    pub(crate) released: ReleasedItem,
 }
 
 impl IdempotencyKey {
@@ -120,47 +115,13 @@ impl IdempotencyKey {
     pub fn new(id: [u8; 16], digest: [u8; 16], retention: Retention) -> Self {
         IdempotencyKey { id, digest, retention }
     }
-
-    /// Returns an operation that binds the ID to the digest, executes nothing, and answers
-    /// [`Answer::Done`](crate::Answer::Done). A later item with the same ID and digest is executed and replaces it.
-    pub fn claim(self) -> Operation {
-        self.with(Wrapped::Nothing)
-    }
-
-    /// Returns an operation that executes `item` at most once, or `None` unless `item` is a check, reservation,
-    /// refund, settlement, adjustment or renewal.
-    pub fn wrap(self, item: Item<'_>) -> Option<Operation> {
-        let wrapped = match item {
-            Item::Command(
-                command @ (Command::Check(_)
-                | Command::Reserve { .. }
-                | Command::Refund { .. }
-                | Command::Settle { .. }),
-            ) => Wrapped::Command(command.clone()),
-            Item::Operation(
-                operation @ (Operation::Check { .. } | Operation::Adjust { .. } | Operation::Renew { .. }),
-            ) => Wrapped::Operation(operation.clone()),
-            _ => return None,
-        };
-        Some(self.with(wrapped))
-    }
-
-    fn with(self, wrapped: Wrapped) -> Operation {
-        Operation::Idempotent(Box::new(Idempotent { key: self, wrapped, options: None }))
-    }
-}
-
-impl Operation {
-    /// Returns an [idempotent](Operation::Idempotent) operation with these `options`, and any other unchanged.
-    pub fn with_record_options(mut self, options: RecordOptions) -> Operation {
-        if let Operation::Idempotent(operation) = &mut self {
-            operation.options = Some(options);
-        }
-        self
-    }
 }
 
 impl Idempotent {
+    pub(super) fn new(key: IdempotencyKey, command: Option<ShardCommand>) -> Self {
+        Idempotent { key, command, options: None, released: ReleasedItem::default() }
+    }
+
     /// Returns the options of the record, if it has any.
     pub fn options(&self) -> Option<&RecordOptions> {
         self.options.as_ref()
@@ -171,12 +132,8 @@ impl Idempotent {
         self.key
     }
 
-    /// Returns the wrapped command or operation, or `None` for a claim.
-    pub fn item(&self) -> Option<Item<'_>> {
-        match &self.wrapped {
-            Wrapped::Nothing => None,
-            Wrapped::Command(command) => Some(Item::Command(command)),
-            Wrapped::Operation(operation) => Some(Item::Operation(operation)),
-        }
+    /// Returns the wrapped command, or `None` for a claim.
+    pub fn command(&self) -> Option<&ShardCommand> {
+        self.command.as_ref()
     }
 }

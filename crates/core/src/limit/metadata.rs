@@ -7,17 +7,16 @@
 
 use std::sync::Arc;
 
-use super::rule::Rule;
 use super::state::State;
 use crate::caps;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
-use crate::policy::{Algorithm, Override};
+use crate::policy::{AlgorithmDef, Override};
 use crate::units::Stamp;
 
 /// A key's usage with its annotations.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Annotated {
+pub(crate) struct StateWithMetadata {
     /// The usage under the key's effective numbers. Never annotated itself.
     pub(crate) usage: State,
     pub(crate) overridden: Option<HashedOverride>,
@@ -64,33 +63,37 @@ impl HashedOverride {
     }
 }
 
-impl Annotated {
+impl StateWithMetadata {
     pub(crate) fn value(&self) -> Option<&Override> {
         self.overridden.as_ref().map(|overridden| &*overridden.value)
     }
 
     /// Returns the key's effective numbers under a policy with `algorithm`.
-    pub(super) fn algorithm(&self, algorithm: &Algorithm) -> Algorithm {
-        self.value().map_or(*algorithm, |value| value.apply_to(algorithm))
+    pub(super) fn algorithm(&self, algorithm: &AlgorithmDef) -> AlgorithmDef {
+        self.value().map_or_else(|| algorithm.clone(), |value| algorithm.overridden(value))
     }
 
-    /// Replaces the override at `t` under the policy's rule `base`, and migrates the usage. If the key's window or rate
+    /// Replaces the override at `t` under the policy's algorithm `base`, and migrates the usage. If the key's window or rate
     /// changes, the charges before `void` become void.
-    fn change_override(&mut self, base: Rule<'_>, value: Option<HashedOverride>, t: Stamp, void: VoidBefore) {
-        let old = base.overridden(self.value());
+    fn change_override(&mut self, base: &AlgorithmDef, value: Option<HashedOverride>, t: Stamp, void: VoidBefore) {
+        let old = self.algorithm(base);
         self.overridden = value;
-        let new = base.overridden(self.value());
-        if old.has_same_pace(&new) || crate::planted!(OverrideKeepsRefunds) {
+        let new = self.algorithm(base);
+        let mut void = Some(void);
+        if crate::planted!(OverrideKeepsRefunds) {
+            void = self.void;
+        }
+        if old.has_same_pace(&new) {
             // A lower capacity makes a bucket forget charges.
-            if new.size() < old.size() && matches!(new.algorithm, Algorithm::TokenBucket { .. }) {
-                self.refundable_until = self.refundable_until.max(self.usage.recovered_at(&old.algorithm));
+            if new.size() < old.size() && matches!(new, AlgorithmDef::TokenBucket { .. }) {
+                self.refundable_until = self.refundable_until.max(self.usage.recovered_at(&old));
             }
         } else {
-            self.void = Some(void);
+            self.void = void;
         }
-        self.usage = old.migrate(&new, std::mem::replace(&mut self.usage, State::NEW), t);
-        // A leaky bucket's queue keeps its time, which can be longer than any charge under the new rule.
-        let recovered_at = self.usage.recovered_at(&new.algorithm);
+        self.usage = std::mem::replace(&mut self.usage, State::NEW).migrate(&old, &new, t);
+        // A leaky bucket's queue keeps its time, which can be longer than any charge under the new numbers.
+        let recovered_at = self.usage.recovered_at(&new);
         if let Some(void) = &mut self.void {
             let span = new.refundable_for(old.size().max(new.size())).max(caps::RESERVATION);
             let unrefundable_at = Stamp(t.0.saturating_add(span.0).min(caps::LONGEST_US + 1));
@@ -101,18 +104,18 @@ impl Annotated {
 
 impl State {
     #[inline]
-    pub(crate) fn annotations(&self) -> Option<&Annotated> {
+    pub(crate) fn annotations(&self) -> Option<&StateWithMetadata> {
         match self {
-            State::Annotated(annotated) => Some(annotated),
+            State::WithMetadata(annotated) => Some(annotated),
             _ => None,
         }
     }
 
     /// Returns the annotations, adding empty ones if there are none.
-    pub(crate) fn annotate(&mut self) -> &mut Annotated {
+    pub(crate) fn annotate(&mut self) -> &mut StateWithMetadata {
         if self.annotations().is_none() {
             let (usage, none) = (std::mem::replace(self, State::NEW), Stamp(0));
-            *self = State::Annotated(Box::new(Annotated {
+            *self = State::WithMetadata(Box::new(StateWithMetadata {
                 usage,
                 overridden: None,
                 blocked_until: none,
@@ -122,7 +125,7 @@ impl State {
             }));
         }
         match self {
-            State::Annotated(annotated) => annotated,
+            State::WithMetadata(annotated) => annotated,
             _ => unreachable!("the state was just annotated"),
         }
     }
@@ -136,7 +139,7 @@ impl State {
     #[inline]
     pub(crate) fn usage_mut(&mut self) -> &mut State {
         match self {
-            State::Annotated(annotated) => &mut annotated.usage,
+            State::WithMetadata(annotated) => &mut annotated.usage,
             state => state,
         }
     }
@@ -162,16 +165,16 @@ impl State {
         self.annotations().map(|annotated| annotated.blocked_until).filter(|until| *until > t)
     }
 
-    /// Returns the key's rule under the policy's rule `base`.
-    pub(crate) fn rule<'a>(&self, base: Rule<'a>) -> Rule<'a> {
-        base.overridden(self.annotations().and_then(Annotated::value))
+    /// Returns the key's effective numbers under a policy with the algorithm `base`.
+    pub(crate) fn algorithm(&self, base: &AlgorithmDef) -> AlgorithmDef {
+        self.annotations().map_or_else(|| base.clone(), |annotated| annotated.algorithm(base))
     }
 
     /// Sets, replaces or removes the key's override, for the command at `position`. `policy_void` is the policy's
     /// boundary of void charges.
     pub(crate) fn set_override(
         &mut self,
-        base: Rule<'_>,
+        base: &AlgorithmDef,
         value: Option<Arc<Override>>,
         t: Stamp,
         position: Position,
@@ -191,30 +194,33 @@ impl State {
     }
 
     /// Removes the key's override if it has ended by `t`.
-    pub(crate) fn end_override(&mut self, base: Rule<'_>, t: Stamp) {
-        if let Some(end) = self.override_end().filter(|end| *end <= t && !crate::planted!(OverrideOutlivesEnd)) {
+    pub(crate) fn end_override(&mut self, base: &AlgorithmDef, t: Stamp) {
+        if crate::planted!(OverrideOutlivesEnd) {
+            return;
+        }
+        if let Some(end) = self.override_end().filter(|end| *end <= t) {
             self.annotate().change_override(base, None, end, VoidBefore { stamp: end, ..VoidBefore::default() });
         }
     }
 
-    /// Converts the state from a policy's rule `old` to its rule `new`, which takes effect at `t`.
-    pub(crate) fn change_policy(self, old: Rule<'_>, new: Rule<'_>, t: Stamp) -> State {
-        let State::Annotated(mut annotated) = self else { return old.migrate(&new, self, t) };
-        if !old.has_same_algorithm(&new) {
+    /// Converts the state from a policy's algorithm `old` to `new`, which takes effect at `t`.
+    pub(crate) fn change_policy(self, old: &AlgorithmDef, new: &AlgorithmDef, t: Stamp) -> State {
+        let State::WithMetadata(mut annotated) = self else { return self.migrate(old, new, t) };
+        if !old.is_same_kind(new) {
             return State::NEW;
         }
-        let (old, new) = (old.overridden(annotated.value()), new.overridden(annotated.value()));
+        let (old, new) = (annotated.algorithm(old), annotated.algorithm(new));
         if !old.has_same_pace(&new) {
             annotated.void = None;
         }
-        annotated.usage = old.migrate(&new, annotated.usage, t);
-        State::Annotated(annotated)
+        annotated.usage = annotated.usage.migrate(&old, &new, t);
+        State::WithMetadata(annotated)
     }
 
     /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override that has
     /// ended must already be removed.
-    pub(crate) fn tidy(self, algorithm: &Algorithm, t: Stamp) -> State {
-        let State::Annotated(mut annotated) = self else { return self };
+    pub(crate) fn tidy(self, algorithm: &AlgorithmDef, t: Stamp) -> State {
+        let State::WithMetadata(mut annotated) = self else { return self };
         let has_override = annotated.overridden.is_some();
         annotated.void.take_if(|void| !has_override && void.keep_until <= t);
         let void_until = annotated.void.filter(|_| !has_override).map(|void| void.keep_until);
@@ -235,6 +241,6 @@ impl State {
             recovered_at if annotated.usage.is_boxed() => annotated.due = annotated.due.min(recovered_at),
             _ => {}
         }
-        State::Annotated(annotated)
+        State::WithMetadata(annotated)
     }
 }

@@ -1,27 +1,28 @@
-//! The encoding of the operations of a step.
+//! The encoding of the commands that need shard version 3 or later. A step stores them after its other commands.
 //!
 //! ```text
-//! operations = count:uint  (place:uint  kind:uint  part(body))*
+//! commands   = count:uint  (place:uint  kind:uint  part(body))*
 //! override   = key:text  reason:text  unlimited:byte  limit?  window?  capacity?  refill?  queue?  rate?  until?
-//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | 1 command | 2 operation)  [options]
+//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | 1 basic command | 2 other)  [options]
 //! options    = owner:text  is transient:byte  (reserve:int)?  (follow-up:16)?        version 4
 //! value?     = 0  |  1 value
 //! ```
 
 use std::sync::Arc;
 
-use super::batch::{
+use super::group::{
     get_charges, get_check, get_command, get_key, get_policy_id, put_charges, put_check, put_command, put_key,
 };
 use super::state::{get_position, put_position};
 use super::{DecodeError, Reader, put_optional, put_part, put_text};
 use crate::caps;
+use crate::command::{IdempotencyKey, Idempotent, RecordOptions, Retention, ShardCommand};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::operation::{IdempotencyKey, Idempotent, Item, Operation, RecordOptions, Retention};
 use crate::policy::Override;
 use crate::units::{Micros, Rate, Stamp};
 use crate::varint::{put_int, put_uint};
+use crate::version::ShardVersion;
 
 const CHECK: u64 = 0;
 const LEASE: u64 = 1;
@@ -32,98 +33,108 @@ const SET_OVERRIDE: u64 = 5;
 const REMOVE_OVERRIDE: u64 = 6;
 const IDEMPOTENT: u64 = 7;
 
-const MIN_OPERATION_BYTES: usize = 6;
+const MIN_COMMAND_BYTES: usize = 6;
 
-pub(super) fn put_operations(out: &mut Vec<u8>, operations: &[(u32, Operation)]) {
-    put_uint(out, operations.len() as u64);
-    for (place, operation) in operations {
+/// Appends those of `commands` that are not basic, of which there are `count`.
+pub(super) fn put_extended(out: &mut Vec<u8>, commands: &[(u32, ShardCommand)], count: usize) {
+    put_uint(out, count as u64);
+    for (place, command) in commands.iter().filter(|(_, command)| command.min_version() > ShardVersion::FIRST) {
         put_uint(out, (*place).into());
-        put_uint(out, kind(operation));
-        put_part(out, |out| put_operation(out, operation));
+        put_one(out, command);
     }
 }
 
-pub(super) fn get_operations(
+/// Decodes the output of [`put_extended`], and merges it by index with the `basic` commands.
+pub(super) fn get_extended(
     from: &mut Reader<'_>,
+    basic: Vec<(u32, ShardCommand)>,
     commands_left: &mut usize,
-) -> Result<Vec<(u32, Operation)>, DecodeError> {
-    let count = from.count(MIN_OPERATION_BYTES)?;
+) -> Result<Vec<(u32, ShardCommand)>, DecodeError> {
+    let count = from.count(MIN_COMMAND_BYTES)?;
     *commands_left = commands_left.checked_sub(count).ok_or(DecodeError::OutOfBounds("the number of commands"))?;
-    let operation = |_| {
+    let mut commands = Vec::with_capacity(basic.len() + count);
+    let mut basic = basic.into_iter().peekable();
+    for _ in 0..count {
         let (place, kind) = (from.uint32("a command index")?, from.uint()?);
-        Ok((place, from.record(|body| get_operation(kind, body))?))
-    };
-    (0..count).map(operation).collect()
-}
-
-fn kind(operation: &Operation) -> u64 {
-    match operation {
-        Operation::Check { .. } => CHECK,
-        Operation::Lease { .. } => LEASE,
-        Operation::Adjust { .. } => ADJUST,
-        Operation::Renew { .. } => RENEW,
-        Operation::Reset { .. } => RESET,
-        Operation::SetOverride { .. } => SET_OVERRIDE,
-        Operation::RemoveOverride { .. } => REMOVE_OVERRIDE,
-        Operation::Idempotent(_) => IDEMPOTENT,
+        commands.extend(std::iter::from_fn(|| basic.next_if(|(earlier, _)| *earlier <= place)));
+        commands.push((place, from.record(|body| get_one(kind, body))?));
     }
+    commands.extend(basic);
+    Ok(commands)
 }
 
-fn put_operation(out: &mut Vec<u8>, operation: &Operation) {
-    match operation {
-        Operation::Check { check, limits, ttl } => {
+fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
+    put_uint(
+        out,
+        match command {
+            ShardCommand::CheckWithLimits { .. } => CHECK,
+            ShardCommand::Lease { .. } => LEASE,
+            ShardCommand::Adjust { .. } => ADJUST,
+            ShardCommand::Renew { .. } => RENEW,
+            ShardCommand::ResetAndCount { .. } => RESET,
+            ShardCommand::SetOverride { .. } => SET_OVERRIDE,
+            ShardCommand::RemoveOverride { .. } => REMOVE_OVERRIDE,
+            ShardCommand::Idempotent(_) => IDEMPOTENT,
+            _ => unreachable!("`group` encodes the basic commands"),
+        },
+    );
+    put_part(out, |out| match command {
+        ShardCommand::CheckWithLimits { check, limits, ttl } => {
             put_check(out, check);
             put_uint(out, limits.len() as u64);
             limits.iter().for_each(|limit| put_optional(out, *limit, put_uint));
             put_optional(out, ttl.map(|ttl| ttl.0), put_int);
         }
-        Operation::Lease { check, ttl } => {
+        ShardCommand::Lease { check, ttl } => {
             put_check(out, check);
             put_int(out, ttl.0);
         }
-        Operation::Adjust { policy, key, units } => {
+        ShardCommand::Adjust { policy, key, units } => {
             put_target(out, *policy, *key);
             put_int(out, *units);
         }
-        Operation::Renew { receipt, charges } => {
+        ShardCommand::Renew { receipt, charges } => {
             put_position(out, *receipt);
             put_charges(out, charges);
         }
-        Operation::Reset { policy, key } | Operation::RemoveOverride { policy, key } => put_target(out, *policy, *key),
-        Operation::SetOverride { policy, key, value, top_up } => {
+        ShardCommand::ResetAndCount { policy, key } | ShardCommand::RemoveOverride { policy, key } => {
+            put_target(out, *policy, *key)
+        }
+        ShardCommand::SetOverride { policy, key, value, top_up } => {
             put_target(out, *policy, *key);
             put_override(out, value);
             out.push((*top_up).into());
         }
-        Operation::Idempotent(operation) => put_idempotent(out, operation),
-    }
+        ShardCommand::Idempotent(command) => put_idempotent(out, command),
+        _ => {}
+    });
 }
 
-fn get_operation(kind: u64, body: &mut Reader<'_>) -> Result<Operation, DecodeError> {
+fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     Ok(match kind {
-        CHECK => Operation::Check {
+        CHECK => ShardCommand::CheckWithLimits {
             check: get_check(body)?,
             limits: (0..body.count(1)?).map(|_| body.optional(Reader::uint)).collect::<Result<_, _>>()?,
             ttl: body.optional(Reader::int)?.map(Micros),
         },
-        LEASE => Operation::Lease { check: get_check(body)?, ttl: Micros(body.int()?) },
-        ADJUST => Operation::Adjust { policy: get_policy_id(body)?, key: get_key(body)?, units: body.int()? },
-        RENEW => Operation::Renew { receipt: get_position(body)?, charges: get_charges(body)?.into_vec() },
-        RESET => Operation::Reset { policy: get_policy_id(body)?, key: get_key(body)? },
-        SET_OVERRIDE => Operation::SetOverride {
+        LEASE => ShardCommand::Lease { check: get_check(body)?, ttl: Micros(body.int()?) },
+        ADJUST => ShardCommand::Adjust { policy: get_policy_id(body)?, key: get_key(body)?, units: body.int()? },
+        RENEW => ShardCommand::Renew { receipt: get_position(body)?, charges: get_charges(body)?.into_vec() },
+        RESET => ShardCommand::ResetAndCount { policy: get_policy_id(body)?, key: get_key(body)? },
+        SET_OVERRIDE => ShardCommand::SetOverride {
             policy: get_policy_id(body)?,
             key: get_key(body)?,
             value: Arc::new(get_override(body)?),
             top_up: body.flags(1, "an override's flags")? == 1,
         },
-        REMOVE_OVERRIDE => Operation::RemoveOverride { policy: get_policy_id(body)?, key: get_key(body)? },
+        REMOVE_OVERRIDE => ShardCommand::RemoveOverride { policy: get_policy_id(body)?, key: get_key(body)? },
         IDEMPOTENT => get_idempotent(body)?,
         _ => return Err(DecodeError::OutOfBounds("an operation's kind")),
     })
 }
 
-fn put_idempotent(out: &mut Vec<u8>, operation: &Idempotent) {
-    let IdempotencyKey { id, digest, retention } = operation.key();
+fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
+    let IdempotencyKey { id, digest, retention } = command.key();
     out.extend_from_slice(&id);
     out.extend_from_slice(&digest);
     match retention {
@@ -133,19 +144,18 @@ fn put_idempotent(out: &mut Vec<u8>, operation: &Idempotent) {
             put_int(out, until.0);
         }
     }
-    match operation.item() {
+    match command.command() {
         None => out.push(0),
-        Some(Item::Command(command)) => {
+        Some(command) if command.min_version() == ShardVersion::FIRST => {
             out.push(1);
             put_command(out, command);
         }
-        Some(Item::Operation(operation)) => {
+        Some(command) => {
             out.push(2);
-            put_uint(out, kind(operation));
-            put_part(out, |out| put_operation(out, operation));
+            put_one(out, command);
         }
     }
-    if let Some(RecordOptions { owner, transient, reserve, follow_up }) = operation.options() {
+    if let Some(RecordOptions { owner, transient, reserve, follow_up }) = command.options() {
         put_text(out, owner);
         out.push((*transient).into());
         put_optional(out, reserve.map(|lifetime| lifetime.0), put_int);
@@ -153,7 +163,7 @@ fn put_idempotent(out: &mut Vec<u8>, operation: &Idempotent) {
     }
 }
 
-fn get_idempotent(body: &mut Reader<'_>) -> Result<Operation, DecodeError> {
+fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     let (id, digest) = (body.array()?, body.array()?);
     let retention = match body.byte()? {
         0 => Retention::Key,
@@ -162,24 +172,24 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<Operation, DecodeError> {
         _ => return Err(DecodeError::OutOfBounds("an idempotency key's retention")),
     };
     let key = IdempotencyKey { id, digest, retention };
-    let operation = match body.byte()? {
-        0 => Some(key.claim()),
+    let command = match body.byte()? {
+        0 => Some(ShardCommand::claim(key)),
         1 => {
             let kind = body.uint()?;
-            key.wrap(Item::Command(&body.record(|body| get_command(kind, body))?))
+            body.record(|body| get_command(kind, body))?.once(key)
         }
         2 => match body.uint()? {
             // Refused before it is decoded, which bounds the recursion.
             IDEMPOTENT => None,
-            kind => key.wrap(Item::Operation(&body.record(|body| get_operation(kind, body))?)),
+            kind => body.record(|body| get_one(kind, body))?.once(key),
         },
         _ => None,
     };
-    let operation = operation.ok_or(DecodeError::OutOfBounds("the kind of an idempotent operation's item"))?;
+    let command = command.ok_or(DecodeError::OutOfBounds("the kind of an idempotent operation's item"))?;
     if body.left() == 0 {
-        return Ok(operation);
+        return Ok(command);
     }
-    Ok(operation.with_record_options(RecordOptions {
+    Ok(command.with_record_options(RecordOptions {
         owner: get_principal(body)?,
         transient: body.flags(1, "a record's flags")? == 1,
         reserve: body.optional(Reader::int)?.map(Micros),

@@ -5,7 +5,7 @@ use crate::answer::Answer;
 /// Whether a command group is answered before its commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Foresight {
+pub enum EarlyDecision {
     /// The whole group is answered now. Denials and peeks were removed from it. If any command is left,
     /// the leader must log the group as an early step.
     Early {

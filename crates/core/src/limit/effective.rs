@@ -1,30 +1,25 @@
-//! Everything that decides one limit of a check: the policy, its options, the caller's limit, and the key's
-//! annotations.
+//! Everything that decides one limit of a check: the policy, a caller-supplied limit, and the key's override and block.
 //!
 //! Most limits have only a policy. Each method tests for that first, and then calls the algorithm directly.
 
-use super::rule::Rule;
 use super::state::State;
 use super::verdict::{LimitStatus, Verdict};
 use crate::answer::LimitAnswer;
 use crate::ids::Position;
-use crate::policy::{Algorithm, Mode, Policy, PolicyOptions};
+use crate::policy::{AlgorithmDef, Mode, PolicyDef};
 use crate::units::{Cost, Micros, Stamp};
 
 /// The policy of one limit, with what the check adds to it.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Terms<'a> {
-    pub(crate) policy: &'a Policy,
-    /// The policy's options, or `None` if it has no calendar, permits or `block_for`.
-    pub(crate) options: Option<&'a PolicyOptions>,
-    /// The limit that the caller brought.
+pub(crate) struct EffectiveLimit<'a> {
+    pub(crate) policy: &'a PolicyDef,
     pub(crate) caller_limit: Option<u64>,
 }
 
-impl<'a> Terms<'a> {
+impl EffectiveLimit<'_> {
     #[inline]
     fn is_plain(&self, state: &State) -> bool {
-        self.options.is_none() && self.caller_limit.is_none() && state.annotations().is_none()
+        self.caller_limit.is_none() && state.annotations().is_none()
     }
 
     /// Returns whether the limit is neither evaluated nor reported for the key.
@@ -33,16 +28,10 @@ impl<'a> Terms<'a> {
         self.policy.mode == Mode::Disabled || state.is_unlimited()
     }
 
-    /// Returns the key's effective rule. An override's limit wins over the caller's.
-    pub(crate) fn rule(&self, state: &State) -> Rule<'a> {
-        let mut algorithm = self.policy.algorithm;
-        if let Algorithm::FixedWindow { limit, .. }
-        | Algorithm::SlidingLog { limit, .. }
-        | Algorithm::SlidingCounter { limit, .. } = &mut algorithm
-        {
-            *limit = self.caller_limit.unwrap_or(*limit);
-        }
-        state.rule(Rule::new(&algorithm, self.options))
+    /// Returns the key's effective algorithm. An override's limit wins over the caller's.
+    pub(crate) fn algorithm(&self, state: &State) -> AlgorithmDef {
+        let Some(limit) = self.caller_limit else { return state.algorithm(&self.policy.algorithm) };
+        state.algorithm(&self.policy.algorithm.clone().with_units(limit))
     }
 
     #[inline]
@@ -55,7 +44,7 @@ impl<'a> Terms<'a> {
 
     #[inline(never)]
     fn general_verdict(&self, state: &State, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
-        let usual = self.rule(state).verdict(state.usage(), t, cost, max_delay);
+        let usual = state.usage().verdict(&self.algorithm(state), t, cost, max_delay);
         let Some(until) = state.blocked_until(t).filter(|_| cost > Cost::ZERO) else { return usual };
         let usual_wait = if usual.allowed { Some(Micros(0)) } else { usual.retry_after };
         Verdict::denied(usual_wait.map(|wait| wait.max(Micros(until.0 - t.0))))
@@ -71,7 +60,7 @@ impl<'a> Terms<'a> {
 
     #[inline(never)]
     fn general_status(&self, state: &State, t: Stamp) -> LimitStatus {
-        let usual = self.rule(state).status(state.usage(), t);
+        let usual = state.usage().status(&self.algorithm(state), t);
         let Some(until) = state.blocked_until(t) else { return usual };
         LimitStatus { remaining: 0, reset_after: usual.reset_after.max(Micros(until.0 - t.0)), ..usual }
     }
@@ -88,14 +77,15 @@ impl<'a> Terms<'a> {
         expires: Option<Stamp>,
     ) -> Option<i128> {
         if self.is_plain(state) {
-            return state.charge(&self.policy.algorithm, t, cost, expires.map(|expires| (position, expires)));
+            return state.charge(&self.policy.algorithm, t, cost, position, expires);
         }
-        self.rule(state).charge(state.usage_mut(), t, cost, position, expires)
+        let algorithm = self.algorithm(state);
+        state.usage_mut().charge(&algorithm, t, cost, position, expires)
     }
 
     /// Returns the length of the block that `answer` starts, unless it answers a peek or the key is already blocked.
     #[inline]
     pub(crate) fn block_after(&self, answer: &LimitAnswer) -> Option<Micros> {
-        self.options?.block_for.filter(|_| !answer.allowed && !answer.shadow && answer.retry_after.is_some())
+        self.policy.block_for.filter(|_| !answer.allowed && !answer.shadow && answer.retry_after.is_some())
     }
 }

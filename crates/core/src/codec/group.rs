@@ -1,7 +1,6 @@
-//! The encoding of a [`Batch`], which follows the header of a log entry.
+//! The encoding of a [`CommandList`]'s frame, and of its commands that every shard version has.
 //!
 //! ```text
-//! batch   = stamp:int  groups:uint  group*
 //! group   = framed:byte  [session:uint  sequence:uint  (sequence - lowest unanswered):int]  commands:uint  command*
 //! command = (place - the one expected):int  kind:uint  part(body)
 //! ```
@@ -11,21 +10,15 @@
 
 use smallvec::SmallVec;
 
-use super::state::{
-    get_bounds, get_cost, get_policies, get_policy_set, get_position, put_bounds, put_policies, put_policy_set,
-    put_position,
-};
+use super::policy::{AMEND, INSTALL, change_kind, get_plain_change, put_plain_change};
+use super::state::{get_bounds, get_cost, get_position, put_bounds, put_position};
 use super::{DecodeError, Reader, put_fixed, put_part};
-use crate::caps;
-use crate::command::{Batch, Charge, Check, Command, CommandGroup, FrameId, Limit};
-use crate::ids::{PolicyId, PolicyVersion, Position, Sequence, SessionId};
+use crate::command::{Charge, Check, CommandList, FrameId, Limit, ShardCommand};
+use crate::ids::{PolicyId, Position, Sequence, SessionId};
 use crate::key::Fingerprint;
-use crate::policy::amendment::Amendment;
 use crate::units::{Cost, Micros, Stamp};
 use crate::varint::{put_int, put_uint, put_wide_int};
-
-/// The header of an entry of [`ShardVersion::FIRST`](crate::ShardVersion::FIRST).
-pub(super) const FIRST_FORMAT: u8 = 1;
+use crate::version::ShardVersion;
 
 const PEEK: u8 = 1;
 const MAX_DELAY: u8 = 2;
@@ -40,65 +33,9 @@ const COMPACT_HEADER: [u8; 4] = [0, 1, COMPACT_BYTES as u8 - 3, SINGLE];
 
 const MIN_LIMIT_BYTES: usize = 18;
 const MIN_COMMAND_BYTES: usize = 3;
-const MIN_GROUP_BYTES: usize = 2;
 
-impl Batch {
-    /// Appends the batch to `out` as a log entry of [`ShardVersion::FIRST`](crate::ShardVersion::FIRST).
-    ///
-    /// ```
-    /// use quorate_core::{Batch, Command, CommandGroup, Stamp};
-    /// let group = CommandGroup { frame: None, commands: vec![(0, Command::Tick)] };
-    /// let batch = Batch { stamp: Stamp(5), groups: vec![group] };
-    /// let mut bytes = vec![];
-    /// batch.encode(&mut bytes);
-    /// assert_eq!(Batch::decode(&bytes), Ok(batch));
-    /// ```
-    pub fn encode(&self, out: &mut Vec<u8>) {
-        out.push(FIRST_FORMAT);
-        put_batch(out, self);
-    }
-
-    /// Decodes a batch written by [`Batch::encode`] in this or another version of Quorate. Use
-    /// [`LogEntry::decode`](crate::LogEntry::decode) for a log, which may also hold entries of later shard versions.
-    ///
-    /// # Errors
-    /// Fails if the bytes are truncated or corrupt, or use an encoding that this build does not know. A shard cannot
-    /// continue past such an entry; each [`DecodeError`] message gives the remedy.
-    pub fn decode(bytes: &[u8]) -> Result<Batch, DecodeError> {
-        let mut reader = Reader::new(bytes);
-        match reader.byte()? {
-            FIRST_FORMAT => {}
-            other => return Err(DecodeError::Version(other.into())),
-        }
-        let batch = get_batch(&mut reader)?;
-        reader.end()?;
-        Ok(batch)
-    }
-}
-
-pub(super) fn put_batch(out: &mut Vec<u8>, batch: &Batch) {
-    put_int(out, batch.stamp.0);
-    put_uint(out, batch.groups.len() as u64);
-    for group in &batch.groups {
-        put_group(out, group);
-    }
-}
-
-pub(super) fn get_batch(reader: &mut Reader<'_>) -> Result<Batch, DecodeError> {
-    let stamp = Stamp(reader.int()?);
-    let count = reader.count(MIN_GROUP_BYTES)?;
-    if count > caps::COMMANDS_PER_DECODED_BATCH {
-        return Err(DecodeError::OutOfBounds("the number of groups"));
-    }
-    let mut groups = Vec::with_capacity(count);
-    let mut commands_left = caps::COMMANDS_PER_DECODED_BATCH;
-    for _ in 0..count {
-        groups.push(get_group(reader, &mut commands_left)?);
-    }
-    Ok(Batch { stamp, groups })
-}
-
-pub(super) fn put_group(out: &mut Vec<u8>, group: &CommandGroup) {
+/// Appends the frame and the basic commands of `group`, of which there are `count`.
+pub(super) fn put_group(out: &mut Vec<u8>, group: &CommandList, count: usize) {
     match group.frame {
         None => out.push(0),
         Some(frame) => {
@@ -108,7 +45,7 @@ pub(super) fn put_group(out: &mut Vec<u8>, group: &CommandGroup) {
             put_int(out, frame.sequence.0.wrapping_sub(frame.lowest_unanswered.0) as i64);
         }
     }
-    put_uint(out, group.commands.len() as u64);
+    put_uint(out, count as u64);
     let mut expected = 0_u32;
     for (place, command) in &group.commands {
         if *place == expected
@@ -118,13 +55,15 @@ pub(super) fn put_group(out: &mut Vec<u8>, group: &CommandGroup) {
             expected = place.wrapping_add(1);
             continue;
         }
-        put_int(out, i64::from(*place) - i64::from(expected));
-        expected = place.wrapping_add(1);
-        put_command(out, command);
+        if command.min_version() == ShardVersion::FIRST {
+            put_int(out, i64::from(*place) - i64::from(expected));
+            expected = place.wrapping_add(1);
+            put_command(out, command);
+        }
     }
 }
 
-pub(super) fn get_group(reader: &mut Reader<'_>, commands_left: &mut usize) -> Result<CommandGroup, DecodeError> {
+pub(super) fn get_group(reader: &mut Reader<'_>, commands_left: &mut usize) -> Result<CommandList, DecodeError> {
     let frame = match reader.byte()? {
         0 => None,
         1 => {
@@ -143,7 +82,7 @@ pub(super) fn get_group(reader: &mut Reader<'_>, commands_left: &mut usize) -> R
         if let Some(limit) = reader.peek::<COMPACT_BYTES>().and_then(decode_compact) {
             reader.take(COMPACT_BYTES)?;
             let check = Check { limits: SmallVec::from_buf([limit]), ..Check::default() };
-            commands.push((expected, Command::Check(check)));
+            commands.push((expected, ShardCommand::Check(check)));
             expected = expected.wrapping_add(1);
             continue;
         }
@@ -153,11 +92,11 @@ pub(super) fn get_group(reader: &mut Reader<'_>, commands_left: &mut usize) -> R
         let kind = reader.uint()?;
         commands.push((place, reader.record(|body| get_command(kind, body))?));
     }
-    Ok(CommandGroup { frame, commands })
+    Ok(CommandList { frame, commands })
 }
 
-fn encode_compact(command: &Command) -> Option<[u8; COMPACT_BYTES]> {
-    let Command::Check(Check { limits, peek: false, max_delay: None }) = command else { return None };
+fn encode_compact(command: &ShardCommand) -> Option<[u8; COMPACT_BYTES]> {
+    let ShardCommand::Check(Check { limits, peek: false, max_delay: None }) = command else { return None };
     let [limit] = limits.as_slice() else { return None };
     let small = |number: u64| u8::try_from(number).ok().filter(|byte| *byte < 0x80);
     let mut bytes = [0; COMPACT_BYTES];
@@ -179,62 +118,61 @@ fn decode_compact(bytes: &[u8; COMPACT_BYTES]) -> Option<Limit> {
     Some(Limit { policy: PolicyId(policy.into()), key, cost: Cost::new(cost.into())? })
 }
 
-pub(super) fn put_command(out: &mut Vec<u8>, command: &Command) {
-    let kind = match command {
-        Command::Tick => 0,
-        Command::Check(_) => 1,
-        Command::Refund { .. } => 2,
-        Command::Reserve { .. } => 3,
-        Command::Settle { .. } => 4,
-        Command::Reset { .. } => 5,
-        Command::Install(_) => 6,
-        Command::OpenNextSession => 7,
-        Command::CloseSession(_) => 8,
-        Command::Bounds(_) => 9,
-        Command::OpenSession => 14,
-        Command::Amend(_) => 15,
-    };
-    out.push(kind);
+/// Appends a command that every shard version has. Kinds never change, and 10 to 13 are unused.
+pub(super) fn put_command(out: &mut Vec<u8>, command: &ShardCommand) {
+    out.push(match command {
+        ShardCommand::Tick => 0,
+        ShardCommand::Check(_) => 1,
+        ShardCommand::Refund { .. } => 2,
+        ShardCommand::Reserve { .. } => 3,
+        ShardCommand::Settle { .. } => 4,
+        ShardCommand::Reset { .. } => 5,
+        ShardCommand::ChangePolicies(change) => change_kind(change) as u8,
+        ShardCommand::OpenNextSession => 7,
+        ShardCommand::CloseSession(_) => 8,
+        ShardCommand::Bounds(_) => 9,
+        ShardCommand::OpenSession => 14,
+        _ => unreachable!("`extended_command` encodes the commands of later versions"),
+    });
     put_part(out, |out| match command {
-        Command::Tick | Command::OpenNextSession | Command::OpenSession => {}
-        Command::Check(check) => put_check(out, check),
-        Command::Refund { receipt, at, charges } => {
+        ShardCommand::Check(check) => put_check(out, check),
+        ShardCommand::Refund { receipt, at, charges } => {
             put_receipt(out, *receipt, *at);
             put_charges(out, charges);
         }
-        Command::Reserve { check, ttl } => {
+        ShardCommand::Reserve { check, ttl } => {
             put_int(out, ttl.0);
             put_check(out, check);
         }
-        Command::Settle { receipt, at, ttl, charges, actual } => {
+        ShardCommand::Settle { receipt, at, ttl, charges, actual } => {
             put_receipt(out, *receipt, *at);
             put_int(out, ttl.0);
             put_charges(out, charges);
             put_uint(out, actual.len() as u64);
             actual.iter().for_each(|cost| put_uint(out, cost.get()));
         }
-        Command::Reset { policy, key } => {
+        ShardCommand::Reset { policy, key } => {
             put_uint(out, policy.0.into());
             put_key(out, *key);
         }
-        Command::Install(set) => put_policy_set(out, set),
-        Command::CloseSession(session) => put_uint(out, session.0),
-        Command::Bounds(bounds) => put_bounds(out, bounds),
-        Command::Amend(amendment) => put_amendment(out, amendment),
+        ShardCommand::ChangePolicies(change) => put_plain_change(out, change),
+        ShardCommand::CloseSession(session) => put_uint(out, session.0),
+        ShardCommand::Bounds(bounds) => put_bounds(out, bounds),
+        _ => {}
     });
 }
 
-pub(super) fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<Command, DecodeError> {
+pub(super) fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     Ok(match kind {
-        0 => Command::Tick,
-        1 => Command::Check(get_check(body)?),
+        0 => ShardCommand::Tick,
+        1 => ShardCommand::Check(get_check(body)?),
         2 => {
             let (receipt, at) = get_receipt(body)?;
-            Command::Refund { receipt, at, charges: get_charges(body)? }
+            ShardCommand::Refund { receipt, at, charges: get_charges(body)? }
         }
         3 => {
             let ttl = Micros(body.int()?);
-            Command::Reserve { check: get_check(body)?, ttl }
+            ShardCommand::Reserve { check: get_check(body)?, ttl }
         }
         4 => {
             let (receipt, at) = get_receipt(body)?;
@@ -242,15 +180,14 @@ pub(super) fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<Command, D
             let charges = get_charges(body)?;
             let count = body.count(1)?;
             let actual = (0..count).map(|_| get_cost(body)).collect::<Result<_, _>>()?;
-            Command::Settle { receipt, at, ttl, charges, actual }
+            ShardCommand::Settle { receipt, at, ttl, charges, actual }
         }
-        5 => Command::Reset { policy: get_policy_id(body)?, key: get_key(body)? },
-        6 => Command::Install(get_policy_set(body)?),
-        7 => Command::OpenNextSession,
-        8 => Command::CloseSession(SessionId(body.uint()?)),
-        9 => Command::Bounds(get_bounds(body)?),
-        14 => Command::OpenSession,
-        15 => Command::Amend(get_amendment(body)?),
+        5 => ShardCommand::Reset { policy: get_policy_id(body)?, key: get_key(body)? },
+        INSTALL | AMEND => ShardCommand::ChangePolicies(get_plain_change(kind, body)?),
+        7 => ShardCommand::OpenNextSession,
+        8 => ShardCommand::CloseSession(SessionId(body.uint()?)),
+        9 => ShardCommand::Bounds(get_bounds(body)?),
+        14 => ShardCommand::OpenSession,
         other => return Err(DecodeError::UnknownKind(other)),
     })
 }
@@ -313,24 +250,6 @@ pub(super) fn get_charges(body: &mut Reader<'_>) -> Result<SmallVec<[Charge; 1]>
     Ok(charges)
 }
 
-pub(super) fn put_amendment(out: &mut Vec<u8>, amendment: &Amendment) {
-    put_uint(out, amendment.after.0);
-    put_uint(out, amendment.version.0);
-    put_uint(out, amendment.gone.len() as u64);
-    amendment.gone.iter().for_each(|policy| put_uint(out, policy.0.into()));
-    put_policies(out, &amendment.policies);
-}
-
-pub(super) fn get_amendment(body: &mut Reader<'_>) -> Result<Amendment, DecodeError> {
-    let (after, version) = (PolicyVersion(body.uint()?), PolicyVersion(body.uint()?));
-    let count = body.count(1)?;
-    if count > caps::POLICIES {
-        return Err(DecodeError::OutOfBounds("the number of removed policies"));
-    }
-    let gone = (0..count).map(|_| get_policy_id(body)).collect::<Result<_, _>>()?;
-    Ok(Amendment { after, version, gone, policies: get_policies(body)? })
-}
-
 fn put_receipt(out: &mut Vec<u8>, receipt: Position, at: Stamp) {
     put_position(out, receipt);
     put_int(out, at.0);
@@ -356,6 +275,8 @@ pub(super) fn get_policy_id(body: &mut Reader<'_>) -> Result<PolicyId, DecodeErr
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::caps;
+    use crate::entry::ShardEntry;
 
     fn check(policy: u32, cost: u64) -> Check {
         let key = Fingerprint { table: 0x0123_4567_89ab_cdef, ring: u64::MAX - 9 };
@@ -364,7 +285,7 @@ mod tests {
     }
 
     /// Encodes a command at the next index through the general, field-by-field path.
-    fn encode_general(command: &Command) -> Vec<u8> {
+    fn encode_general(command: &ShardCommand) -> Vec<u8> {
         let mut bytes = vec![0];
         put_command(&mut bytes, command);
         bytes
@@ -373,7 +294,7 @@ mod tests {
     #[test]
     fn compact_encoding_matches_the_general_encoding() {
         for (policy, cost) in [(0, 0), (1, 1), (127, 127)] {
-            let command = Command::Check(check(policy, cost));
+            let command = ShardCommand::Check(check(policy, cost));
             let bytes = encode_compact(&command).expect("the check qualifies for the compact encoding");
             assert_eq!(bytes.as_slice(), encode_general(&command));
             assert_eq!(decode_compact(&bytes), Some(check(policy, cost).limits[0]));
@@ -383,14 +304,14 @@ mod tests {
     #[test]
     fn decoder_accepts_a_full_batch_plus_one_frame() {
         let ticks = |count: usize| {
-            let commands = (0..count as u32).map(|place| (place, Command::Tick)).collect();
-            CommandGroup { frame: None, commands }
+            let commands = (0..count as u32).map(|place| (place, ShardCommand::Tick)).collect();
+            CommandList { frame: None, commands }
         };
         for (more, fits) in [(2, true), (caps::COMMANDS_PER_FRAME, true), (caps::COMMANDS_PER_FRAME + 1, false)] {
             let groups = vec![ticks(more), ticks(caps::COMMANDS_PER_BATCH)];
             let mut bytes = Vec::new();
-            Batch { stamp: Stamp(1), groups }.encode(&mut bytes);
-            assert_eq!(Batch::decode(&bytes).is_ok(), fits, "{more} commands on top of a full batch");
+            ShardEntry::batch(ShardVersion::FIRST, Stamp(1), groups).encode(&mut bytes);
+            assert_eq!(ShardEntry::decode(&bytes).is_ok(), fits, "{more} commands on top of a full batch");
         }
     }
 
@@ -404,7 +325,7 @@ mod tests {
             Check { max_delay: Some(Micros(0)), ..check(1, 1) },
             two,
         ];
-        for command in others.map(Command::Check).into_iter().chain([Command::Tick]) {
+        for command in others.map(ShardCommand::Check).into_iter().chain([ShardCommand::Tick]) {
             assert_eq!(encode_compact(&command), None, "{command:?}");
             let mut bytes = encode_general(&command);
             bytes.resize(COMPACT_BYTES, 0);

@@ -1,41 +1,13 @@
-//! Reads the fields of a policy that become its [`PolicyOptions`].
+//! Reads the fields of a policy that become its [`Calendar`].
 
 use super::calendar::WEEKDAYS;
-use super::fields::{Reader, Target};
-use super::values::{Given, Rejection};
-use super::{Calendar, Period, PolicyOptions, suggest};
+use super::fields::Reader;
+use super::values::{Given, Rejection, expected};
+use super::{Calendar, Period};
 use crate::text::word;
 
-/// The names of the fields.
-pub(super) const OPTIONS: [&str; 8] =
-    ["escrow", "lease", "calendar", "timezone", "starts_on", "caller_limit", "block_for", "track_keys"];
-
 impl Reader<'_> {
-    /// Reads the options. Whether they suit the algorithm is left to validation.
-    pub(super) fn options(&mut self) -> PolicyOptions {
-        let [escrow, lease] = ["escrow", "lease"]
-            .map(|name| self.field(name, false, Given::portion).filter(|portion| !portion.is_zero()));
-        let options = PolicyOptions {
-            escrow,
-            lease,
-            calendar: self.calendar(),
-            caller_limit: self.field("caller_limit", false, Given::boolean).unwrap_or(false),
-            block_for: self.field("block_for", false, Given::duration).filter(|span| span.0 != 0),
-            concurrency: self.algorithm() == Some("concurrency"),
-            untracked: self.field("track_keys", false, Given::boolean) == Some(false),
-        };
-        let Target::Policy { instead } = self.target else { return options };
-        let lost = format!("would be lost, because a `Policy` cannot hold it; call `{instead}` instead");
-        for (name, _) in options.settings().into_iter().filter(|(name, _)| !["timezone", "starts_on"].contains(name)) {
-            self.add(name, format!("{name} {lost}"));
-        }
-        if options.concurrency {
-            self.add("algorithm", format!("concurrency {lost}"));
-        }
-        PolicyOptions::default()
-    }
-
-    fn calendar(&mut self) -> Option<Calendar> {
+    pub(super) fn calendar(&mut self) -> Option<Calendar> {
         if self.value("calendar").is_none() {
             for name in ["timezone", "starts_on"] {
                 if self.value(name).is_some() && !self.misnamed.contains(&"calendar") {
@@ -88,10 +60,4 @@ fn weekday(given: Given<'_>) -> Result<u8, Rejection> {
 fn month_day(given: Given<'_>) -> Result<u8, Rejection> {
     let day = given.count().ok().filter(|day| (1..=31).contains(day));
     day.map(|day| day as u8).ok_or_else(|| Rejection("expected a day of the month, 1 to 31 (31 is the last)".into()))
-}
-
-/// Returns the rejection of a `text` that is none of `names`.
-pub(super) fn expected(text: &str, names: &[&str]) -> Rejection {
-    let suggestion = suggest::keyword(text, names).map(|name| format!("; did you mean {name}?"));
-    Rejection(format!("expected one of {}{}", names.join(", "), suggestion.unwrap_or_default()))
 }

@@ -1,0 +1,176 @@
+//! Operator calls for the history of the policies: who changed what and why, and the set at an earlier version.
+
+use quorate_core::{PolicyDef, PolicyVersion, Stamp};
+use quorate_proto::v1;
+use quorate_proto::v1::policy_commit_request::Change;
+use quorate_proto::v1::policy_history_client::PolicyHistoryClient;
+use tonic::transport::Channel;
+
+use super::{Policies, policy_from_wire};
+use crate::admin::call::Idempotency;
+use crate::caps;
+use crate::error::{Error, ErrorKind};
+
+/// One change of the policies, returned by [`Policies::history`].
+///
+/// ```no_run
+/// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
+/// for revision in admin.policies().history().await? {
+///     println!("{} by {:?}: {:?}", revision.record.version, revision.author, revision.message);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PolicyRevision {
+    /// The version, the time and the names of the affected policies.
+    pub record: PolicyRecord,
+    /// The principal that made the change: `cert:NAME`, `token:NAME` or `anonymous`.
+    pub author: Option<String>,
+    /// The author's IP address.
+    pub from: Option<String>,
+    /// The author's reason. It may contain control characters.
+    pub message: Option<String>,
+    /// The definitions before and after. `None` if the change was made below cluster version 3, is no longer kept, or
+    /// is too large for the response.
+    pub edits: Option<Vec<PolicyEdit>>,
+}
+
+/// The summary of one change of the policies.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PolicyRecord {
+    /// The version of the policy set that the change produced.
+    pub version: PolicyVersion,
+    /// The time at which the change was requested.
+    pub at: Stamp,
+    /// The names of the added policies.
+    pub added: Vec<String>,
+    /// The names of the changed policies.
+    pub changed: Vec<String>,
+    /// The names of the removed policies.
+    pub removed: Vec<String>,
+    /// The number of affected policies that the three lists omit.
+    pub unlisted: u32,
+}
+
+/// The effect of a change on one policy.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+#[allow(deprecated)]
+pub struct PolicyEdit {
+    /// The policy's name.
+    pub name: String,
+    /// The previous definition, or `None` if the policy was added.
+    pub old: Option<PolicyDef>,
+    /// The new definition, or `None` if the policy was removed.
+    pub new: Option<PolicyDef>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `old`")]
+    pub before: Option<quorate_core::PolicySpec>,
+    #[doc(hidden)]
+    #[deprecated(note = "use `new`")]
+    pub after: Option<quorate_core::PolicySpec>,
+}
+
+impl Policies<'_> {
+    /// Returns the most recent changes, newest first. The cluster keeps the last 100.
+    ///
+    /// # Errors
+    /// Same as [`Admin::status`](crate::admin::Admin::status).
+    pub async fn history(self) -> Result<Vec<PolicyRevision>, Error> {
+        let history =
+            self.admin.call_on_channel(Idempotency::ReadOnly, v1::PolicyHistoryRequest {}, async |channel, request| {
+                client(channel).list(request).await
+            });
+        match history.await {
+            Ok(history) => history.revisions.into_iter().map(revision).collect(),
+            // Release 0.1.0 keeps only the names.
+            Err(error) if error.kind() == ErrorKind::Protocol => {
+                let bare = |record| PolicyRevision { record, author: None, from: None, message: None, edits: None };
+                Ok(self.records().await?.into_iter().map(bare).collect())
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Returns the summaries of the most recent changes, newest first.
+    pub(crate) async fn records(self) -> Result<Vec<PolicyRecord>, Error> {
+        let request = v1::PolicyLogRequest {};
+        let log =
+            self.admin.call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_log(request).await);
+        Ok(log.await?.records.into_iter().rev().map(record).collect())
+    }
+
+    pub(super) async fn fetch_version(self, version: PolicyVersion) -> Result<v1::PolicySet, Error> {
+        let request = v1::PolicyVersionRequest { version: version.0 };
+        let set = self.admin.call_on_channel(Idempotency::ReadOnly, request, async |channel, request| {
+            client(channel).get(request).await
+        });
+        set.await.map_err(name_the_upgrade)
+    }
+
+    /// Makes a change that has a message.
+    pub(super) async fn commit(
+        self,
+        idempotency: Idempotency,
+        change: Change,
+        message: String,
+    ) -> Result<v1::PolicyApplyResponse, Error> {
+        let request = v1::PolicyCommitRequest { change: Some(change), message };
+        let done = self
+            .admin
+            .call_on_channel(idempotency, request, async |channel, request| client(channel).commit(request).await);
+        done.await.map_err(name_the_upgrade)
+    }
+}
+
+fn client(channel: Channel) -> PolicyHistoryClient<Channel> {
+    let client = PolicyHistoryClient::new(channel);
+    client.max_decoding_message_size(caps::ADMIN_BYTES).max_encoding_message_size(caps::ADMIN_BYTES)
+}
+
+/// Explains the error from a node that lacks the `PolicyHistory` service.
+fn name_the_upgrade(error: Error) -> Error {
+    if error.kind() != ErrorKind::Protocol || error.may_have_charged() {
+        return error;
+    }
+    needs_upgrade("keeping messages and earlier versions of policies")
+}
+
+pub(super) fn needs_upgrade(feature: &str) -> Error {
+    let text = format!(
+        "{feature} needs cluster version 3, but the node runs an older release; upgrade every node, then run `quorate \
+         cluster upgrade`"
+    );
+    Error::new(ErrorKind::Conflict, text)
+}
+
+fn record(wire: v1::PolicyRecord) -> PolicyRecord {
+    let v1::PolicyRecord { version, at_us, added, changed, removed, unlisted } = wire;
+    PolicyRecord { version: PolicyVersion(version), at: Stamp(at_us), added, changed, removed, unlisted }
+}
+
+fn edit(wire: v1::PolicyEdit) -> Result<PolicyEdit, Error> {
+    let (old, new) = (wire.before.map(policy_from_wire).transpose()?, wire.after.map(policy_from_wire).transpose()?);
+    #[allow(deprecated)]
+    Ok(PolicyEdit {
+        name: wire.name,
+        before: old.as_ref().map(Into::into),
+        after: new.as_ref().map(Into::into),
+        old,
+        new,
+    })
+}
+
+fn revision(wire: v1::PolicyRevision) -> Result<PolicyRevision, Error> {
+    let edits: Vec<PolicyEdit> = wire.edits.into_iter().map(edit).collect::<Result<_, Error>>()?;
+    let text = |text: String| (!text.is_empty()).then_some(text);
+    Ok(PolicyRevision {
+        record: record(wire.record.unwrap_or_default()),
+        author: text(wire.author),
+        from: text(wire.address),
+        message: text(wire.message),
+        edits: (!edits.is_empty()).then_some(edits),
+    })
+}

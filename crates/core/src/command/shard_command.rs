@@ -1,0 +1,273 @@
+//! The one list of commands that a shard executes.
+
+use std::sync::Arc;
+
+use smallvec::SmallVec;
+
+use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
+use super::{Bounds, Charge, Check};
+use crate::ids::{PolicyId, Position, SessionId};
+use crate::key::Fingerprint;
+use crate::policy::Override;
+use crate::policy::amendment::PolicyChange;
+use crate::units::{Cost, Micros, Stamp};
+use crate::version::ShardVersion;
+
+/// A command to a shard. A shard accepts it from its [`min_version`](Self::min_version) on.
+///
+/// ```
+/// use quorate_core::{Fingerprint, PolicyId, ShardCommand, ShardVersion};
+/// let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -5 };
+/// assert!(adjust.may_restore_allowance());
+/// assert_eq!((ShardCommand::Tick.min_version(), adjust.min_version()), (ShardVersion::FIRST, ShardVersion::ESCROW));
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum ShardCommand {
+    /// Advances logical time, so that keys are swept and sessions expire.
+    Tick,
+    /// Evaluates a check and charges it if granted.
+    Check(Check),
+    /// Undoes a granted check.
+    Refund {
+        /// The log position from the check's receipt.
+        receipt: Position,
+        /// The stamp from the check's receipt.
+        at: Stamp,
+        /// The charges to undo.
+        charges: SmallVec<[Charge; 1]>,
+    },
+    /// A check whose charges can be settled until the reservation expires.
+    Reserve {
+        /// The check to evaluate and charge.
+        check: Check,
+        /// The time until the unsettled reservation expires; at most [`caps::RESERVATION`](crate::caps::RESERVATION).
+        ttl: Micros,
+    },
+    /// Corrects a reservation to the cost that was actually used.
+    Settle {
+        /// The log position from the reservation's receipt.
+        receipt: Position,
+        /// The stamp from the reservation's receipt.
+        at: Stamp,
+        /// The time to live that the reservation was made with.
+        ttl: Micros,
+        /// The reservation's charges.
+        charges: SmallVec<[Charge; 1]>,
+        /// The actual cost of each charge, in the same order.
+        actual: SmallVec<[Cost; 1]>,
+    },
+    /// Discards a key's state, restoring its full allowance.
+    Reset {
+        /// The policy whose state is discarded.
+        policy: PolicyId,
+        /// The key to reset.
+        key: Fingerprint,
+    },
+    /// Changes the policies, unless the result is no newer than the installed set. It removes all options, so a change
+    /// that involves any needs [`ShardEntry::Policies`](crate::ShardEntry::Policies).
+    ChangePolicies(PolicyChange),
+    /// Opens a session with the next ID, regardless of the Raft term. Appears only in logs written by older builds.
+    OpenNextSession,
+    /// Closes a session when its client shuts down cleanly.
+    CloseSession(SessionId),
+    /// Sets the shard's capacity bounds.
+    Bounds(Bounds),
+    /// Opens a session with an ID from a range that belongs to the current Raft term.
+    OpenSession,
+    /// A check, a peek or a reservation with caller-supplied limits. Answers with a decision.
+    CheckWithLimits {
+        /// The check to evaluate.
+        check: Check,
+        /// The caller's limit, if any, for each of the check's limits. Of several for one key, the smallest counts.
+        limits: Vec<Option<u64>>,
+        /// The time to live if the check is a reservation.
+        ttl: Option<Micros>,
+    },
+    /// A reservation that a client spends locally. Refused for a key with an override.
+    Lease {
+        /// The check to evaluate and charge.
+        check: Check,
+        /// The time until the unsettled reservation expires.
+        ttl: Micros,
+    },
+    /// Records usage after the fact, or gives it back. Answers with a granted decision that holds the key's status
+    /// afterwards.
+    Adjust {
+        /// The policy to adjust.
+        policy: PolicyId,
+        /// The key to adjust.
+        key: Fingerprint,
+        /// The units to record, or to give back if negative: at most 10^12 either way.
+        units: i64,
+    },
+    /// Moves the permits of a granted check to the current time. Answers with the number that still counted.
+    Renew {
+        /// The log position from the receipt of the check that took the permits.
+        receipt: Position,
+        /// The check's charges. Those of other algorithms are ignored.
+        charges: Vec<Charge>,
+    },
+    /// Like [`Reset`](Self::Reset), but answers with the number of keys that had usage or a block: 0 or 1.
+    ResetAndCount {
+        /// The policy whose state is discarded.
+        policy: PolicyId,
+        /// The key to reset.
+        key: Fingerprint,
+    },
+    /// Sets or replaces a key's override. Answers like [`Adjust`](Self::Adjust), with the units topped up as the cost, and
+    /// without a limit if the key is unlimited.
+    SetOverride {
+        /// The policy to override.
+        policy: PolicyId,
+        /// The fingerprint of the override's key.
+        key: Fingerprint,
+        /// The override. One that has already ended only removes the key's current override.
+        value: Arc<Override>,
+        /// Whether a token bucket whose capacity grows gets the difference at once. A repeat finds no difference.
+        top_up: bool,
+    },
+    /// Removes a key's override. Answers with the number removed: 0 or 1.
+    RemoveOverride {
+        /// The overridden policy.
+        policy: PolicyId,
+        /// The overridden key.
+        key: Fingerprint,
+    },
+    /// Executes a command at most once per [`IdempotencyKey`]. A repeat gets the
+    /// first answer and its receipt.
+    Idempotent(Box<Idempotent>),
+}
+
+impl ShardCommand {
+    /// Returns a command that binds the ID of `key` to its digest, executes nothing, and answers
+    /// [`Answer::Done`](crate::Answer::Done). A later command with the same ID and digest is executed and replaces it.
+    pub fn claim(key: IdempotencyKey) -> ShardCommand {
+        Self::Idempotent(Box::new(Idempotent::new(key, None)))
+    }
+
+    /// Returns a command that executes this one at most once, or `None` unless this is a check, reservation, refund,
+    /// settlement, adjustment or renewal.
+    pub fn once(self, key: IdempotencyKey) -> Option<ShardCommand> {
+        let is_allowed = matches!(
+            self,
+            Self::Check(_)
+                | Self::CheckWithLimits { .. }
+                | Self::Reserve { .. }
+                | Self::Refund { .. }
+                | Self::Settle { .. }
+                | Self::Adjust { .. }
+                | Self::Renew { .. }
+        );
+        is_allowed.then(|| Self::Idempotent(Box::new(Idempotent::new(key, Some(self)))))
+    }
+
+    /// Returns an [idempotent](Self::Idempotent) command with these `options`, and any other unchanged.
+    #[must_use]
+    pub fn with_record_options(mut self, options: RecordOptions) -> ShardCommand {
+        if let Self::Idempotent(command) = &mut self {
+            command.options = Some(options);
+        }
+        self
+    }
+
+    /// Returns the command that an idempotent one wraps. Returns a claim, and any other command, unchanged.
+    pub fn unwrapped(&self) -> &ShardCommand {
+        match self {
+            Self::Idempotent(command) => command.command().unwrap_or(self),
+            _ => self,
+        }
+    }
+
+    /// Returns the lowest shard version that accepts the command.
+    #[inline]
+    pub fn min_version(&self) -> ShardVersion {
+        match self {
+            Self::Tick | Self::Check(_) | Self::Refund { .. } | Self::Reserve { .. } | Self::Settle { .. } => {
+                ShardVersion::FIRST
+            }
+            Self::Reset { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => ShardVersion::FIRST,
+            Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
+            Self::Idempotent(command) if command.options.is_some() => ShardVersion::SHARES,
+            Self::CheckWithLimits { .. } | Self::Lease { .. } | Self::Adjust { .. } | Self::Renew { .. } => {
+                ShardVersion::ESCROW
+            }
+            Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::ESCROW,
+            Self::Idempotent(_) => ShardVersion::ESCROW,
+        }
+    }
+
+    /// Replaces a lease or a counting reset by the command that serves for it at [`ShardVersion::FIRST`].
+    pub fn downgrade(&mut self) {
+        match self {
+            Self::Lease { check, ttl } => *self = Self::Reserve { check: std::mem::take(check), ttl: *ttl },
+            Self::ResetAndCount { policy, key } => *self = Self::Reset { policy: *policy, key: *key },
+            _ => {}
+        }
+    }
+
+    /// Returns the check that the command evaluates, if any.
+    pub fn check(&self) -> Option<&Check> {
+        match self.unwrapped() {
+            Self::Check(check)
+            | Self::Reserve { check, .. }
+            | Self::CheckWithLimits { check, .. }
+            | Self::Lease { check, .. } => Some(check),
+            _ => None,
+        }
+    }
+
+    /// Returns the policies and keys that the command names.
+    pub fn keys(&self) -> impl Iterator<Item = (PolicyId, Fingerprint)> + '_ {
+        let (single, charges) = match self.unwrapped() {
+            Self::Refund { charges, .. } | Self::Settle { charges, .. } => (None, &charges[..]),
+            Self::Renew { charges, .. } => (None, &charges[..]),
+            Self::Reset { policy, key }
+            | Self::ResetAndCount { policy, key }
+            | Self::Adjust { policy, key, .. }
+            | Self::SetOverride { policy, key, .. }
+            | Self::RemoveOverride { policy, key } => (Some((*policy, *key)), &[][..]),
+            _ => (None, &[][..]),
+        };
+        let limits = self.check().map_or(&[][..], |check| &check.limits).iter().map(|limit| (limit.policy, limit.key));
+        single.into_iter().chain(limits).chain(charges.iter().map(|charge| (charge.policy, charge.key)))
+    }
+
+    /// Returns whether the command may turn a denial into a grant.
+    pub fn may_restore_allowance(&self) -> bool {
+        match self.unwrapped() {
+            Self::Check(_) | Self::CheckWithLimits { .. } | Self::Reserve { .. } | Self::Lease { .. } => false,
+            Self::Tick | Self::Renew { .. } | Self::Idempotent(_) => false,
+            Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
+            Self::Adjust { units, .. } => *units < 0,
+            Self::Refund { .. } | Self::Settle { .. } | Self::Reset { .. } | Self::ResetAndCount { .. } => true,
+            Self::SetOverride { .. } | Self::RemoveOverride { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => true,
+        }
+    }
+
+    /// Returns an upper bound on the size in a log entry of a client's command.
+    #[inline]
+    pub fn max_encoded_bytes(&self) -> usize {
+        match self {
+            Self::Check(check) | Self::Reserve { check, .. } => 32 + 32 * check.limits.len(),
+            Self::Refund { charges, .. } => 48 + 56 * charges.len(),
+            Self::Settle { charges, .. } => 64 + 64 * charges.len(),
+            _ if self.min_version() == ShardVersion::FIRST => 48,
+            _ => self.max_extended_bytes(),
+        }
+    }
+
+    fn max_extended_bytes(&self) -> usize {
+        let wrapper = match self {
+            Self::Idempotent(command) => 80 + command.options().map_or(0, |options| 32 + options.owner.len()),
+            _ => 0,
+        };
+        let more = match self.unwrapped() {
+            Self::Settle { actual, .. } => 10 * actual.len(),
+            Self::CheckWithLimits { limits, .. } => 11 * limits.len(),
+            Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
+            _ => 0,
+        };
+        wrapper + 56 + 56 * self.keys().count() + more
+    }
+}

@@ -1,0 +1,262 @@
+//! A policy, and the table of its fields. The table drives parsing, writing, listings and the validation of options.
+
+use super::SettingValue::{self, Count, Duration, Flag, Share, Text};
+use super::calendar::WEEKDAYS;
+use super::values::{Given, Rejection};
+use super::{AlgorithmDef, Calendar, Mode, OnFull, OnUnavailable, Period, Portion};
+use crate::ids::PolicyId;
+use crate::units::{Cost, Micros};
+
+/// A named rate limiting rule, with all its settings. `docs/policies.md` describes them.
+///
+/// ```
+/// use quorate_core::{AlgorithmDef, Micros, PolicyDef, Portion};
+/// let mut policy = PolicyDef::new("api", AlgorithmDef::FixedWindow { limit: 1_000, window: Micros(1_000_000) });
+/// policy.escrow = Some(Portion::Ppm(10_000));
+/// assert_eq!(policy.escrow_units(), 10);
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PolicyDef {
+    /// The ID assigned by the control group, or 0 before one is assigned.
+    pub id: PolicyId,
+    /// The name: 1 to 128 bytes of ASCII letters, digits and `- _ . /`.
+    pub name: String,
+    /// The algorithm and its parameters.
+    pub algorithm: AlgorithmDef,
+    /// Whether the policy is enforced, only reported, or disabled.
+    pub mode: Mode,
+    /// The highest cost of one check. A more expensive check is rejected as invalid.
+    pub max_cost: Option<Cost>,
+    /// The client's fallback if the cluster is unavailable.
+    pub on_unavailable: OnUnavailable,
+    /// The handling of a new key if the table is full.
+    pub on_full: OnFull,
+    /// Free text for operators. It has no effect on decisions.
+    pub description: String,
+    /// The most units of one key that a leader may grant before they are committed.
+    pub escrow: Option<Portion>,
+    /// The most units of one key that one client may hold and spend locally.
+    pub lease: Option<Portion>,
+    /// Whether a check may have a caller-supplied limit.
+    pub caller_limit: bool,
+    /// The time for which a key is locked out after a denial.
+    pub block_for: Option<Micros>,
+    /// Whether nodes include the policy's keys in their tracking of the busiest keys.
+    pub track_keys: bool,
+}
+
+impl PolicyDef {
+    /// Creates an enforced policy with all other settings at their defaults.
+    pub fn new(name: impl Into<String>, algorithm: AlgorithmDef) -> Self {
+        PolicyDef {
+            id: PolicyId(0),
+            name: name.into(),
+            algorithm,
+            mode: Mode::default(),
+            max_cost: None,
+            on_unavailable: OnUnavailable::default(),
+            on_full: OnFull::default(),
+            description: String::new(),
+            escrow: None,
+            lease: None,
+            caller_limit: false,
+            block_for: None,
+            track_keys: true,
+        }
+    }
+
+    /// Returns the policy with this ID.
+    #[must_use]
+    pub fn with_id(self, id: PolicyId) -> Self {
+        PolicyDef { id, ..self }
+    }
+
+    /// Returns the escrow of a key without an override in units, or 0 if there is none.
+    pub fn escrow_units(&self) -> u64 {
+        self.escrow.map_or(0, |escrow| escrow.of(self.algorithm.size()))
+    }
+
+    /// Returns the largest lease in units, or 0 if leases are off.
+    pub fn lease_units(&self) -> u64 {
+        self.lease.map_or(0, |lease| lease.of(self.algorithm.size()))
+    }
+
+    /// Returns every field of a policy file but `name`, in the order in which they are written. A field that is not
+    /// set, or that belongs to another algorithm, has no value.
+    pub fn settings(&self) -> impl Iterator<Item = (&'static str, Option<SettingValue>)> {
+        FIELDS.iter().map(|row| (row.name, (row.show)(self)))
+    }
+
+    /// Returns the options that differ from their defaults. Options are the fields that need cluster version 3, apart
+    /// from the parameters of an algorithm.
+    pub fn options(&self) -> impl Iterator<Item = (&'static str, SettingValue)> {
+        self.written(Row::is_option).map(|(row, value)| (row.name, value))
+    }
+
+    /// Returns those of the `selected` fields that a policy file must have to define this policy.
+    pub(super) fn written(&self, selected: fn(&Row) -> bool) -> impl Iterator<Item = (&'static Row, SettingValue)> {
+        let plain = PolicyDef::new("", self.algorithm.clone());
+        FIELDS.iter().filter(move |row| selected(row)).filter_map(move |row| {
+            let value = (row.show)(self)?;
+            (matches!(row.role, Role::Parameter) || (row.show)(&plain).as_ref() != Some(&value)).then_some((row, value))
+        })
+    }
+}
+
+type Show = fn(&PolicyDef) -> Option<SettingValue>;
+pub(super) type Read = fn(Given<'_>, &mut PolicyDef) -> Result<(), Rejection>;
+
+/// One field of a policy file.
+pub(super) struct Row {
+    pub(super) name: &'static str,
+    pub(super) show: Show,
+    pub(super) role: Role,
+}
+
+/// The kind of a field, with the function that sets it.
+pub(super) enum Role {
+    /// The algorithm or one of its parameters, which are read together.
+    Parameter,
+    /// A setting that every release has.
+    Basic(Read),
+    /// A setting that needs cluster version 3. It works only with `algorithms`, and not with the options `excludes`.
+    Option { read: Read, algorithms: &'static [&'static str], excludes: &'static [&'static str] },
+}
+
+impl Row {
+    pub(super) fn is_option(&self) -> bool {
+        matches!(self.role, Role::Option { .. })
+    }
+
+    const fn parameter(name: &'static str, show: Show) -> Row {
+        Row { name, show, role: Role::Parameter }
+    }
+}
+
+/// The algorithms' names. The first five are those of release 0.1.0.
+pub(super) const ALGORITHMS: [&str; 6] =
+    ["fixed_window", "sliding_log", "sliding_counter", "token_bucket", "leaky_bucket", "concurrency"];
+const WINDOWS_AND_BUCKET: &[&str] = &["token_bucket", "fixed_window", "sliding_counter", "sliding_log"];
+
+pub(super) const FIELDS: &[Row] = &[
+    Row::parameter("algorithm", |policy| text(policy.algorithm.name())),
+    Row::parameter("limit", |policy| units(policy, "limit")),
+    Row::parameter("window", |policy| match &policy.algorithm {
+        AlgorithmDef::CalendarWindow { .. } | AlgorithmDef::Concurrency { .. } => None,
+        algorithm => algorithm.window().map(Duration),
+    }),
+    Row::parameter("calendar", |policy| text(policy.algorithm.calendar()?.period().name())),
+    Row::parameter("timezone", |policy| text(policy.algorithm.calendar()?.timezone())),
+    Row::parameter("starts_on", |policy| policy.algorithm.calendar().and_then(starts_on)),
+    Row::parameter("ttl", |policy| {
+        policy.algorithm.window().filter(|_| policy.algorithm.is_concurrency()).map(Duration)
+    }),
+    Row::parameter("capacity", |policy| units(policy, "capacity")),
+    Row::parameter("queue", |policy| units(policy, "queue")),
+    Row::parameter("refill", |policy| units(policy, "capacity").and(policy.algorithm.rate()).map(SettingValue::Rate)),
+    Row::parameter("rate", |policy| units(policy, "queue").and(policy.algorithm.rate()).map(SettingValue::Rate)),
+    Row {
+        name: "escrow",
+        show: |policy| portion(policy.escrow),
+        role: Role::Option {
+            read: |given, policy| given.portion().map(|it| policy.escrow = (!it.is_zero()).then_some(it)),
+            algorithms: WINDOWS_AND_BUCKET,
+            excludes: &[],
+        },
+    },
+    Row {
+        name: "lease",
+        show: |policy| portion(policy.lease),
+        role: Role::Option {
+            read: |given, policy| given.portion().map(|it| policy.lease = (!it.is_zero()).then_some(it)),
+            algorithms: &["token_bucket", "fixed_window", "sliding_counter"],
+            excludes: &[],
+        },
+    },
+    Row {
+        name: "caller_limit",
+        show: |policy| Some(Flag(policy.caller_limit)),
+        role: Role::Option {
+            read: |given, policy| given.boolean().map(|it| policy.caller_limit = it),
+            algorithms: &["fixed_window", "sliding_counter", "sliding_log"],
+            excludes: &["escrow", "lease"],
+        },
+    },
+    Row {
+        name: "block_for",
+        show: |policy| policy.block_for.map(Duration),
+        role: Role::Option {
+            read: |given, policy| given.duration().map(|it| policy.block_for = (it.0 != 0).then_some(it)),
+            algorithms: WINDOWS_AND_BUCKET,
+            excludes: &["escrow", "lease"],
+        },
+    },
+    Row {
+        name: "track_keys",
+        show: |policy| Some(Flag(policy.track_keys)),
+        role: Role::Option {
+            read: |given, policy| given.boolean().map(|it| policy.track_keys = it),
+            algorithms: &ALGORITHMS,
+            excludes: &[],
+        },
+    },
+    Row {
+        name: "mode",
+        show: |policy| text(policy.mode.name()),
+        role: Role::Basic(|given, policy| given.choice(Mode::ALL, Mode::name).map(|it| policy.mode = it)),
+    },
+    Row {
+        name: "max_cost",
+        show: |policy| Some(Count(policy.max_cost?.get())),
+        role: Role::Basic(|given, policy| given.cost().map(|it| policy.max_cost = Some(it))),
+    },
+    Row {
+        name: "on_unavailable",
+        show: |policy| text(policy.on_unavailable.name()),
+        role: Role::Basic(|given, policy| {
+            given.choice(OnUnavailable::ALL, OnUnavailable::name).map(|it| policy.on_unavailable = it)
+        }),
+    },
+    Row {
+        name: "share",
+        show: |policy| match policy.on_unavailable {
+            OnUnavailable::Local { share_ppm } => share_ppm.map(Share),
+            _ => None,
+        },
+        role: Role::Basic(|given, policy| {
+            given.share_ppm().map(|it| policy.on_unavailable = OnUnavailable::Local { share_ppm: Some(it) })
+        }),
+    },
+    Row {
+        name: "on_full",
+        show: |policy| text(policy.on_full.name()),
+        role: Role::Basic(|given, policy| given.choice(OnFull::ALL, OnFull::name).map(|it| policy.on_full = it)),
+    },
+    Row {
+        name: "description",
+        show: |policy| text(&policy.description).filter(|_| !policy.description.is_empty()),
+        role: Role::Basic(|given, policy| given.text().map(|it| policy.description = it.to_owned())),
+    },
+];
+
+fn text(text: &str) -> Option<SettingValue> {
+    Some(Text(text.to_owned()))
+}
+
+fn units(policy: &PolicyDef, name: &str) -> Option<SettingValue> {
+    let (own_name, units) = policy.algorithm.units();
+    (own_name == name).then_some(Count(units))
+}
+
+fn portion(portion: Option<Portion>) -> Option<SettingValue> {
+    portion.filter(|portion| !portion.is_zero()).map(SettingValue::Portion)
+}
+
+fn starts_on(calendar: &Calendar) -> Option<SettingValue> {
+    match calendar.period() {
+        Period::Week { starts_on } => text(WEEKDAYS[usize::from(starts_on) - 1]),
+        Period::Month { starts_on } => Some(Count(starts_on.into())),
+        Period::Day | Period::Year => None,
+    }
+}

@@ -1,0 +1,270 @@
+//! The stored form of a policy: the fields of release 0.1.0, and options beside them.
+//!
+//! Logs, snapshots and the wire protocol have this shape, and earlier releases offer these types in their API. Only
+//! encodings and released signatures use them. The conversions from and to [`PolicyDef`] lose nothing of a valid policy.
+
+#![allow(deprecated, missing_docs)]
+
+use std::collections::BTreeMap;
+use std::ops::Deref;
+use std::sync::Arc;
+
+use super::validate::unsupported;
+use super::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, PolicyDef, PolicyProblems, Portion};
+use crate::ids::{PolicyId, PolicyVersion};
+use crate::units::{Cost, Micros, Rate};
+
+#[doc(hidden)]
+#[deprecated(note = "use `AlgorithmDef`, which includes calendars and concurrency limits")]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Algorithm {
+    FixedWindow { limit: u64, window: Micros },
+    SlidingLog { limit: u64, window: Micros },
+    SlidingCounter { limit: u64, window: Micros },
+    TokenBucket { capacity: u64, refill: Rate },
+    LeakyBucket { queue: u64, rate: Rate },
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `PolicyDef`, which has all settings")]
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Policy {
+    pub id: PolicyId,
+    pub name: String,
+    pub algorithm: Algorithm,
+    pub mode: Mode,
+    pub max_cost: Option<Cost>,
+    pub on_unavailable: OnUnavailable,
+    pub on_full: OnFull,
+    pub description: String,
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use the fields of `PolicyDef`")]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PolicyOptions {
+    pub escrow: Option<Portion>,
+    pub lease: Option<Portion>,
+    /// Turns a fixed window into a calendar window.
+    pub calendar: Option<Calendar>,
+    pub caller_limit: bool,
+    pub block_for: Option<Micros>,
+    /// Turns a sliding log into a concurrency limit, whose time to live is the window.
+    pub concurrency: bool,
+    pub untracked: bool,
+}
+
+impl PolicyOptions {
+    pub const NONE: &'static PolicyOptions = &PolicyOptions {
+        escrow: None,
+        lease: None,
+        calendar: None,
+        caller_limit: false,
+        block_for: None,
+        concurrency: false,
+        untracked: false,
+    };
+
+    pub fn is_empty(&self) -> bool {
+        self == Self::NONE
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `PolicyDef`")]
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct PolicySpec {
+    pub policy: Policy,
+    pub options: PolicyOptions,
+}
+
+impl From<&PolicyDef> for PolicySpec {
+    fn from(policy: &PolicyDef) -> Self {
+        let PolicyDef { id, ref algorithm, mode, max_cost, on_unavailable, on_full, .. } = *policy;
+        let options = PolicyOptions {
+            escrow: policy.escrow,
+            lease: policy.lease,
+            calendar: algorithm.calendar().cloned(),
+            caller_limit: policy.caller_limit,
+            block_for: policy.block_for,
+            concurrency: algorithm.is_concurrency(),
+            untracked: !policy.track_keys,
+        };
+        let (name, algorithm, description) = (policy.name.clone(), algorithm.into(), policy.description.clone());
+        let policy = Policy { id, name, algorithm, mode, max_cost, on_unavailable, on_full, description };
+        PolicySpec { policy, options }
+    }
+}
+
+/// Ignores a calendar or permits that do not suit the algorithm. [`PolicySpec::validate`] reports them.
+impl From<PolicySpec> for PolicyDef {
+    fn from(PolicySpec { policy, options }: PolicySpec) -> Self {
+        let Policy { id, name, algorithm, mode, max_cost, on_unavailable, on_full, description } = policy;
+        let algorithm = match (algorithm, options.calendar) {
+            (Algorithm::FixedWindow { limit, window }, Some(calendar)) => {
+                AlgorithmDef::CalendarWindow { limit, calendar, nominal_window: window }
+            }
+            (Algorithm::SlidingLog { limit, window }, _) if options.concurrency => {
+                AlgorithmDef::Concurrency { limit, ttl: window }
+            }
+            (algorithm, _) => algorithm.into(),
+        };
+        PolicyDef {
+            id,
+            name,
+            algorithm,
+            mode,
+            max_cost,
+            on_unavailable,
+            on_full,
+            description,
+            escrow: options.escrow,
+            lease: options.lease,
+            caller_limit: options.caller_limit,
+            block_for: options.block_for,
+            track_keys: !options.untracked,
+        }
+    }
+}
+
+impl From<&AlgorithmDef> for Algorithm {
+    fn from(algorithm: &AlgorithmDef) -> Self {
+        match *algorithm {
+            AlgorithmDef::FixedWindow { limit, window }
+            | AlgorithmDef::CalendarWindow { limit, nominal_window: window, .. } => Self::FixedWindow { limit, window },
+            AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => {
+                Self::SlidingLog { limit, window }
+            }
+            AlgorithmDef::SlidingCounter { limit, window } => Self::SlidingCounter { limit, window },
+            AlgorithmDef::TokenBucket { capacity, refill } => Self::TokenBucket { capacity, refill },
+            AlgorithmDef::LeakyBucket { queue, rate } => Self::LeakyBucket { queue, rate },
+        }
+    }
+}
+
+impl From<Algorithm> for AlgorithmDef {
+    fn from(algorithm: Algorithm) -> Self {
+        match algorithm {
+            Algorithm::FixedWindow { limit, window } => Self::FixedWindow { limit, window },
+            Algorithm::SlidingLog { limit, window } => Self::SlidingLog { limit, window },
+            Algorithm::SlidingCounter { limit, window } => Self::SlidingCounter { limit, window },
+            Algorithm::TokenBucket { capacity, refill } => Self::TokenBucket { capacity, refill },
+            Algorithm::LeakyBucket { queue, rate } => Self::LeakyBucket { queue, rate },
+        }
+    }
+}
+
+impl From<Policy> for PolicySpec {
+    fn from(policy: Policy) -> Self {
+        PolicySpec::new(policy, PolicyOptions::default())
+    }
+}
+
+impl From<Policy> for PolicyDef {
+    fn from(policy: Policy) -> Self {
+        PolicySpec::from(policy).into()
+    }
+}
+
+impl PolicySpec {
+    pub fn new(policy: Policy, options: PolicyOptions) -> Self {
+        PolicySpec { policy, options }
+    }
+
+    /// Like [`PolicyDef::validate_up_to`], and also refuses a calendar or permits that do not suit the algorithm.
+    pub fn validate_up_to(&self, units: u64) -> Result<(), PolicyProblems> {
+        let policy = PolicyDef::from(self.clone());
+        let mut found = policy.validate_up_to(units).err().map_or_else(Vec::new, |problems| problems.0);
+        if self.options.concurrency && !policy.algorithm.is_concurrency() {
+            let message = format!("concurrency is based on a sliding_log, not a {}", policy.algorithm.name());
+            found.push(FieldProblem { field: "algorithm", message });
+        }
+        if self.options.calendar.is_some() && policy.algorithm.calendar().is_none() {
+            found.push(unsupported("calendar", &policy.algorithm, &["fixed_window"]));
+        }
+        PolicyProblems::check(found)
+    }
+}
+
+impl Deref for PolicySpec {
+    type Target = Policy;
+
+    fn deref(&self) -> &Policy {
+        &self.policy
+    }
+}
+
+impl PolicyDef {
+    /// Returns the policy as release 0.1.0 would store it.
+    pub(crate) fn without_options(&self) -> PolicyDef {
+        PolicySpec::from(self).policy.into()
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `PolicyDefs`")]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PolicySet {
+    pub version: PolicyVersion,
+    /// The policies, sorted by ID.
+    pub policies: Vec<Policy>,
+}
+
+impl PolicySet {
+    pub fn get(&self, id: PolicyId) -> Option<&Policy> {
+        self.policies.get(self.policies.binary_search_by_key(&id, |policy| policy.id).ok()?)
+    }
+}
+
+#[doc(hidden)]
+#[deprecated(note = "use `PolicyDefs`")]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct PolicyCatalog {
+    set: Arc<PolicySet>,
+    /// Has no empty options, and no ID that is not in `set`.
+    options: Arc<BTreeMap<PolicyId, PolicyOptions>>,
+}
+
+impl PolicyCatalog {
+    pub fn new(set: impl Into<Arc<PolicySet>>, options: impl IntoIterator<Item = (PolicyId, PolicyOptions)>) -> Self {
+        let set = set.into();
+        let options = options.into_iter().filter(|(id, options)| !options.is_empty() && set.get(*id).is_some());
+        PolicyCatalog { options: Arc::new(options.collect()), set }
+    }
+
+    pub fn set(&self) -> &Arc<PolicySet> {
+        &self.set
+    }
+
+    pub fn options(&self, id: PolicyId) -> &PolicyOptions {
+        self.options.get(&id).unwrap_or(PolicyOptions::NONE)
+    }
+
+    pub fn all_options(&self) -> impl ExactSizeIterator<Item = (PolicyId, &PolicyOptions)> {
+        self.options.iter().map(|(id, options)| (*id, options))
+    }
+
+    pub fn has_options(&self) -> bool {
+        !self.options.is_empty()
+    }
+
+    pub fn specs(&self) -> impl Iterator<Item = PolicySpec> {
+        self.set.policies.iter().map(|policy| PolicySpec::new(policy.clone(), self.options(policy.id).clone()))
+    }
+}
+
+impl From<PolicySet> for PolicyCatalog {
+    fn from(set: PolicySet) -> Self {
+        PolicyCatalog::new(set, [])
+    }
+}
+
+impl Deref for PolicyCatalog {
+    type Target = PolicySet;
+
+    fn deref(&self) -> &PolicySet {
+        &self.set
+    }
+}

@@ -1,0 +1,48 @@
+//! The shard version, which decides which entries and commands are valid.
+
+use std::fmt;
+
+/// The version of a shard: the commands that it accepts, and the formats in which it is stored. It is replicated state,
+/// is numbered like the cluster version, and follows that version through [`ShardEntry::Upgrade`](crate::ShardEntry::Upgrade).
+///
+/// ```
+/// use quorate_core::{HashRange, Shard, ShardId, ShardVersion};
+/// assert_eq!(Shard::new(ShardId(1), HashRange::WHOLE).version(), ShardVersion::FIRST);
+/// assert_eq!(ShardVersion::for_cluster(3).get(), 3);
+/// ```
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ShardVersion(u32);
+
+impl ShardVersion {
+    /// The version of release 0.1.0, at which every shard starts.
+    pub const FIRST: ShardVersion = ShardVersion(2);
+    /// The first version with policy options, the escrow, overrides, adjustments and idempotency keys.
+    pub const ESCROW: ShardVersion = ShardVersion(3);
+    /// The first version in which owners get [shares](crate::MemoryShare) of the memory, corrections have reserved
+    /// space, and the escrow opens per policy.
+    pub const SHARES: ShardVersion = ShardVersion(4);
+    /// The newest version that this build supports.
+    pub const NEWEST: ShardVersion = ShardVersion(4);
+
+    /// Returns the newest version that this build may give a shard in a cluster at `cluster_version`.
+    pub fn for_cluster(cluster_version: u32) -> ShardVersion {
+        ShardVersion(cluster_version.clamp(Self::FIRST.0, Self::NEWEST.0))
+    }
+
+    /// Returns the version with this number if it is supported and above [`FIRST`](Self::FIRST), which is never stored.
+    pub(crate) fn from_stored(number: u64) -> Option<ShardVersion> {
+        let version = ShardVersion(u32::try_from(number).ok()?);
+        (Self::FIRST < version && version <= Self::NEWEST).then_some(version)
+    }
+
+    /// Returns the version's number.
+    pub const fn get(self) -> u32 {
+        self.0
+    }
+}
+
+impl fmt::Display for ShardVersion {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
