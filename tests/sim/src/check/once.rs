@@ -227,8 +227,12 @@ impl<'a> Once<'a> {
         let is_the_charge = |reported: Place| {
             charged.contains(&reported) && (standing == [&reported] || (standing.is_empty() && is_spent))
         };
-        let charged_nothing = |reply| matches!(reply, Some(&Reply::Failed { may_have_charged: false, .. }));
-        if standing.len() > 1 || (!standing.is_empty() && self.replies(request).all(charged_nothing)) {
+        let charged_nothing = |attempt: &Attempt| match &attempt.reply {
+            Some(Reply::Failed { may_have_charged, .. }) => !may_have_charged,
+            Some(Reply::Decided(decision, _)) => decision.limits.iter().any(|limit| limit.key == tag && !limit.charged),
+            _ => false,
+        };
+        if standing.len() > 1 || (!standing.is_empty() && self.sends(request).all(charged_nothing)) {
             return Err(format!("{tag} is still charged at {standing:?}"));
         }
         for reply in self.replies(request).flatten() {
