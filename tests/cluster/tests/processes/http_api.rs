@@ -249,7 +249,8 @@ async fn calls_without_an_idempotency_key_leave_that_memory_empty() {
     for number in 0..100 {
         assert_eq!(late.keyed(&format!("call-{number}")).post("check", &alice).await.0, 429);
     }
-    assert_ne!(used().await, "0.0", "fewer calls with a key are enough to move the gauge");
+    // The node caches the page for a second.
+    until("fewer calls with a key move the gauge", async || (used().await != "0.0").then_some(())).await;
 }
 
 #[tokio::test]
