@@ -237,7 +237,7 @@ async fn policy_options_survive_a_plain_apply_a_backup_and_a_salvage() {
     apply(&admin, &policy).await;
     let policies = admin.policy_list().await.expect("the node answers").policies;
     let refused = admin.policy_apply(Apply { policies, ..Apply::default() }).await.expect_err("options would be lost");
-    assert!(refused.kind() == ErrorKind::Conflict && refused.to_string().contains("policy_apply_specs"), "{refused}");
+    assert!(refused.kind() == ErrorKind::Conflict && refused.to_string().contains("`Admin::policies`"), "{refused}");
 
     let directory = tempfile::tempdir().expect("a directory can be made");
     let [saved, salvaged] = ["saved", "salvaged"].map(|name| directory.path().join(name));

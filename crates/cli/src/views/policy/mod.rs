@@ -213,11 +213,19 @@ impl ChangeView {
     }
 }
 
+/// Returns the settings, with a bucket's `refill` or `rate` as one.
+fn comparable(policy: &PolicyDef) -> impl Iterator<Item = (&'static str, Option<SettingValue>)> {
+    let other = if matches!(policy.algorithm, AlgorithmDef::TokenBucket { .. }) { "rate" } else { "refill" };
+    policy.settings().filter(move |(name, _)| *name != other)
+}
+
 /// Lists the settings that differ, as in `capacity 200 → 20, mode shadow → enforce`.
 fn differences(old: &PolicyDef, updated: &PolicyDef) -> String {
-    let differ = old.settings().zip(updated.settings()).filter(|(old, updated)| old != updated);
+    let differ = comparable(old).zip(comparable(updated)).filter(|(old, updated)| old.1 != updated.1);
     let text = |value: Option<SettingValue>| or_dash(value.as_ref().map(value_text));
-    let texts = differ.map(|((name, old), (_, updated))| format!("{name} {} → {}", text(old), text(updated)));
+    let texts = differ.map(|((old_name, old), (name, updated))| {
+        format!("{} {} → {}", if updated.is_some() { name } else { old_name }, text(old), text(updated))
+    });
     texts.collect::<Vec<_>>().join(", ")
 }
 
