@@ -91,9 +91,7 @@ impl Limits {
 
     /// Returns a response's message, and notes whether it was replayed.
     fn take_answer<A>(&self, response: Response<A>) -> A {
-        if let Some(replayed) = &self.replayed {
-            replayed.store(response.metadata().contains_key(trailers::REPLAYED), Ordering::Relaxed);
-        }
+        self.replayed.store(response.metadata().contains_key(trailers::REPLAYED), Ordering::Relaxed);
         response.into_inner()
     }
 

@@ -62,8 +62,8 @@ pub struct Limits {
     pool: Arc<Pool>,
     caller: Caller,
     idempotency_key: Option<Arc<str>>,
-    /// Whether the latest answer under that key was replayed.
-    replayed: Option<Arc<AtomicBool>>,
+    /// Whether the latest answer was replayed.
+    replayed: Arc<AtomicBool>,
     generates_keys: bool,
     deadline: Duration,
 }
@@ -76,7 +76,7 @@ impl Limits {
             pool: Arc::new(pool),
             caller: Caller::Builder,
             idempotency_key: None,
-            replayed: None,
+            replayed: Arc::default(),
             generates_keys: true,
             deadline,
         }
@@ -98,7 +98,7 @@ impl Limits {
     /// of the request gets the first answer and changes nothing.
     #[must_use]
     pub fn idempotency_key(self, key: impl Into<String>) -> Self {
-        Limits { idempotency_key: Some(key.into().into()), replayed: Some(Arc::default()), ..self }
+        Limits { idempotency_key: Some(key.into().into()), replayed: Arc::default(), ..self }
     }
 
     /// Sends no idempotency key unless one is set. A generated key takes ten minutes of the principal's memory for keys,
@@ -106,14 +106,16 @@ impl Limits {
     /// [`Error::may_have_charged`] if the outcome of an attempt is unknown.
     #[must_use]
     pub fn without_generated_keys(self) -> Self {
-        Limits { generates_keys: false, ..self }
+        Limits { generates_keys: false, replayed: Arc::default(), ..self }
     }
 
-    /// Returns whether the latest answer under the [idempotency key](Self::idempotency_key) was a replay: the cluster
-    /// had stored it for an earlier call, or for an earlier attempt of this one. Clones made after the key was set share
-    /// the result. Nodes of release 0.2.0 never report a replay.
+    /// Returns whether the latest answer was a replay: the cluster had stored it, under the idempotency key or the
+    /// handle, for an earlier call or an earlier attempt of this one. Nodes of release 0.2.0 never report a replay.
+    ///
+    /// Clones share the result. [`idempotency_key`](Self::idempotency_key) and
+    /// [`without_generated_keys`](Self::without_generated_keys) return a value that has its own.
     pub fn was_replayed(&self) -> bool {
-        self.replayed.as_ref().is_some_and(|replayed| replayed.load(Ordering::Relaxed))
+        self.replayed.load(Ordering::Relaxed)
     }
 
     /// Sets the time limit for each call, including its retries. The default is 5 s and the maximum is five minutes.

@@ -123,7 +123,11 @@ async fn replays_are_marked_and_need_their_permit(first: &Caller, second: &Calle
     };
     let (status, _, granted) = take(first).await;
     assert_eq!((status.as_str(), take(second).await), ("200", ("200".to_owned(), true, granted.clone())));
-    first.ok("permits/release", &json!({ "handle": granted["handle"] })).await;
+    let release = json!({ "handle": granted["handle"] }).to_string();
+    for (caller, is_replayed) in [(first, false), (second, true)] {
+        let (head, _) = caller.exchange("/v1/permits/release", &release).await;
+        assert_eq!((&head[9..12], head.contains("\r\nidempotent-replayed: true")), ("200", is_replayed));
+    }
     let (status, is_replayed, denied) = take(second).await;
     assert_eq!((status.as_str(), is_replayed, denied.get("handle")), ("429", true, None));
     assert_eq!(
