@@ -1,5 +1,7 @@
 //! `quorate explain`: shows why a key is allowed or denied.
 
+use std::collections::BTreeSet;
+
 use clap::Args;
 use quorate_core::caps::KEY_BYTES;
 
@@ -30,11 +32,19 @@ pub async fn run(global: &Global, args: ExplainArgs) -> Outcome {
         return Err(Failure::usage(format!("the key has {} bytes; it must have 1 to {KEY_BYTES}", key.len())));
     }
     let explanation = connect::admin(global)?.explain(&key, policy).await?;
+    let (shard, mut full) = (explanation.shard, BTreeSet::new());
     let mut view = ExplainView::new(key, explanation);
     if view.is_unknown() {
-        view.similar_keys = connect::similar_keys(global, policy, &view.key).await;
+        (view.similar_keys, full) =
+            tokio::join!(connect::similar_keys(global, policy, &view.key), connect::full_policies(global, shard));
     }
     show(global.output, &view)?;
+    for name in full.iter().filter(|name| policy.is_none_or(|policy| policy == *name)) {
+        note(&format!(
+            "quorate: warning: policy {name} has used its share of the memory of this key's shard, so a new key may be \
+             refused; run `quorate cluster health`"
+        ));
+    }
     for address in &view.unreachable {
         note(&format!("quorate: warning: the node at {address} did not answer, so recent denials may be missing"));
     }

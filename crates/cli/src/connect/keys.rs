@@ -4,8 +4,8 @@ use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 use std::time::Duration;
 
-use quorate_client::admin::{KeyReport, TopQuery};
-use quorate_client::{Client, Fallback, Permit, limit};
+use quorate_client::admin::{KeyReport, MemoryOwner, PressureState, TopQuery};
+use quorate_client::{Client, Fallback, Permit, ShardId, limit};
 
 use super::checks::{check_view, micros, validated};
 use super::clients::{admin, client};
@@ -91,6 +91,14 @@ pub(crate) async fn similar_keys(global: &Global, policy: Option<&str>, key: &st
     let mut seen = BTreeSet::new();
     let active = denied.into_iter().chain(checked).map(|active| active.key);
     active.filter(|active| is_similar(active, key) && seen.insert(active.clone())).take(SIMILAR_KEYS).collect()
+}
+
+/// Returns the policies that `shard` has recently refused memory. Returns none if the cluster does not tell.
+pub(crate) async fn full_policies(global: &Global, shard: ShardId) -> BTreeSet<String> {
+    let status = async { admin(global).ok()?.deadline(global.timeout.min(HINT_TIMEOUT)).status().await.ok() };
+    let pressure = status.await.into_iter().flat_map(|status| status.nodes).flat_map(|node| node.memory_pressure);
+    let refused = pressure.filter(|entry| entry.state == PressureState::Refused && entry.shards.contains(&shard));
+    refused.filter_map(|entry| if let MemoryOwner::Policy(name) = entry.owner { Some(name) } else { None }).collect()
 }
 
 /// Returns whether `active` is another key that contains each word of `typed`, or the network of that IPv6 address.

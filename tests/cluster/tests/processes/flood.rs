@@ -11,7 +11,7 @@ use quorate_core::caps::LIMITS_PER_CHECK;
 use quorate_tests::harness::operator::{apply, yearly};
 use quorate_tests::harness::tool::{ProgramOutput, end};
 use quorate_tests::harness::{Cluster, command};
-use quorate_tests::wait::until_ok;
+use quorate_tests::wait::{until, until_ok};
 use quorate_tls::Role;
 use serde_json::Value;
 use tokio::task::JoinSet;
@@ -150,6 +150,13 @@ async fn flood_stops_only_its_own_policies_and_principal() {
     refused.sort_unstable();
     let expected = [["a-keys", "keys"], ["a-logs", "bytes"], ["token:a", "handles"], ["token:a", "idempotency_keys"]];
     assert_eq!((health.code, refused), (9, expected.map(|names| names.map(Some)).into()), "{health:?}");
+
+    let warns = |policy: &str| {
+        let explained = quorate(&cluster, &format!("explain unused --policy {policy}"));
+        explained.stderr.contains(&format!("policy {policy} has used its share"))
+    };
+    until("explain warns of the full policy", || async { warns("a-keys").then_some(()) }).await;
+    assert!(!warns("b-api"));
 
     let listed = until_ok("the shard's leader reports its memory", || async {
         let listed = quorate(&cluster, "policy ls -o json").json();
