@@ -91,7 +91,13 @@ pub struct TableSecret(pub [u8; 16]);
 impl TableSecret {
     /// Returns the table hash of `key` under `policy`.
     pub fn hash(&self, policy: PolicyId, key: &[u8]) -> u64 {
-        let mut hasher = SipHasher13::new_with_key(&self.0);
+        let (mut hasher, mut joined) = (SipHasher13::new_with_key(&self.0), [0; 64]);
+        // Hashing in one piece gives the same result, and is faster.
+        if let Some(joined) = joined.get_mut(..4 + key.len()) {
+            joined[..4].copy_from_slice(&policy.0.to_le_bytes());
+            joined[4..].copy_from_slice(key);
+            return hasher.hash(joined);
+        }
         hasher.write(&policy.0.to_le_bytes());
         hasher.write(key);
         hasher.finish()
@@ -127,6 +133,15 @@ mod tests {
             ("a{b", "a{b"),
         ] {
             assert_eq!(route(key.as_bytes()), expected.as_bytes(), "{key}");
+        }
+    }
+
+    #[test]
+    fn table_hash_covers_the_policy_and_then_the_key_at_any_length() {
+        let bytes: Vec<u8> = (1..=200).collect();
+        for length in 4..bytes.len() {
+            let expected = SipHasher13::new_with_key(&[7; 16]).hash(&bytes[..length]);
+            assert_eq!(TableSecret([7; 16]).hash(PolicyId(0x0403_0201), &bytes[4..length]), expected, "{length}");
         }
     }
 

@@ -12,6 +12,7 @@ use crate::units::{Cost, Micros, Stamp};
 pub(super) struct LeakyBucket(pub(super) Pace);
 
 impl LeakyBucket {
+    #[inline(always)]
     pub(super) fn verdict(self, next: i128, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
         let pace = self.0;
         if cost == Cost::ZERO {
@@ -28,6 +29,7 @@ impl LeakyBucket {
         Verdict::denied((cost.get() <= pace.capacity).then(|| pace.span(over.max(late))))
     }
 
+    #[inline(always)]
     pub(super) fn status(self, next: i128, t: Stamp) -> LimitStatus {
         let wait = self.0.backlog(next, t);
         LimitStatus {

@@ -165,6 +165,7 @@ impl Shard {
     }
 
     /// Validates a check at `t` and resolves its limits, merging duplicates by adding their costs.
+    #[inline(always)]
     pub(super) fn resolve(&self, check: &Check, t: Stamp) -> Result<ResolvedLimits, Refusal> {
         if check.limits.is_empty() {
             return Err(Refusal::Invalid(invalid::NO_LIMITS));

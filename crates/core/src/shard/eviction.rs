@@ -103,6 +103,7 @@ impl Shard {
     }
 
     /// Returns whether a check's charges might exceed a share. The test is cheap and may give false positives.
+    #[inline(always)]
     pub(super) fn may_exceed_bounds(&self, resolved: &[ResolvedLimit], reserve: bool) -> bool {
         let keys = resolved.len() as u64;
         let bytes = if self.has_shares() { keys * MAX_LOG_GROWTH_BYTES } else { 1 };

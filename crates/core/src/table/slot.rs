@@ -121,7 +121,7 @@ impl Packed {
 }
 
 /// Returns the kind, the number and the two words of a state's slot.
-#[inline]
+#[inline(always)]
 fn words(state: &State) -> (u64, u64, (u64, u64)) {
     match state {
         State::FixedWindow { window, used } => (FIXED_WINDOW, *window as u64, (*used, 0)),

@@ -151,9 +151,14 @@ impl PageCount {
 impl<S: Slot> Page<S> {
     /// Creates a page with these slots and a little spare capacity.
     fn of(slots: &[S]) -> Self {
-        let spare = slots.len().next_multiple_of(GROWTH_SLOTS) - slots.len();
-        let all = slots.iter().cloned().chain(std::iter::repeat_n(S::unused(), spare));
-        Page { slots: all.collect(), len: slots.len() as u32 }
+        Page { slots: Self::allocate(slots, slots.len().next_multiple_of(GROWTH_SLOTS)), len: slots.len() as u32 }
+    }
+
+    /// Returns `capacity` slots that begin with `used`. This is several times faster than collecting a chain.
+    fn allocate(used: &[S], capacity: usize) -> Arc<[S]> {
+        let mut slots: Arc<[S]> = std::iter::repeat_n(S::unused(), capacity).collect();
+        Arc::make_mut(&mut slots)[..used.len()].clone_from_slice(used);
+        slots
     }
 
     fn used(&self) -> &[S] {
@@ -163,15 +168,11 @@ impl<S: Slot> Page<S> {
     fn insert(&mut self, at: usize, slot: S) {
         let len = self.len as usize;
         if len == self.slots.len() {
-            let (before, after) = self.slots.split_at(at);
-            let spare = std::iter::repeat_n(S::unused(), GROWTH_SLOTS - 1);
-            let all = before.iter().cloned().chain([slot]).chain(after.iter().cloned()).chain(spare);
-            self.slots = all.collect();
-        } else {
-            let slots = Arc::make_mut(&mut self.slots);
-            slots[at..=len].rotate_right(1);
-            slots[at] = slot;
+            self.slots = Self::allocate(&self.slots, len + GROWTH_SLOTS);
         }
+        let slots = Arc::make_mut(&mut self.slots);
+        slots[at..=len].rotate_right(1);
+        slots[at] = slot;
         self.len += 1;
     }
 
@@ -270,7 +271,7 @@ impl<S: Slot> Pages<S> {
     }
 
     /// Returns the page at a storage index for modification, first copying its chunk if a clone shares it.
-    #[inline]
+    #[inline(always)]
     fn page_mut(&mut self, storage_index: u32) -> &mut Page<S> {
         &mut Arc::make_mut(&mut self.chunks[storage_index as usize / PAGES_PER_CHUNK])
             [storage_index as usize % PAGES_PER_CHUNK]
@@ -283,21 +284,25 @@ impl<S: Slot> Pages<S> {
     }
 
     /// Returns the entry for `key`, and caches its location to speed up a following `put`.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn lookup(&mut self, key: Key) -> Option<&S> {
         let location = Self::find(&self.chunks, self.count, key);
         self.last = (storage_index(location.number), location.slot as u32);
         if location.found { location.page.slots.get(location.slot) } else { None }
     }
 
-    /// Returns the entry for `key` for modification. The caller must not change the entry's key.
+    /// Returns the entry for `key` for modification, and caches its location. The caller must not change the entry's key.
     pub(crate) fn get_mut(&mut self, key: Key) -> Option<&mut S> {
-        let Location { number, slot, found, .. } = Self::find(&self.chunks, self.count, key);
-        found.then(|| &mut Arc::make_mut(&mut self.page_mut(storage_index(number)).slots)[slot])
+        let cached = page_at(&self.chunks, self.last.0).used().get(self.last.1 as usize);
+        if cached.is_none_or(|slot| slot.key() != key) {
+            self.lookup(key)?;
+        }
+        let (storage_index, at) = self.last;
+        Some(&mut Arc::make_mut(&mut self.page_mut(storage_index).slots)[at as usize])
     }
 
     /// Inserts an entry and returns the entry that it replaced.
-    #[inline]
+    #[inline(always)]
     pub(crate) fn put(&mut self, slot: S) -> Option<S> {
         let (storage_index, at) = self.last;
         let page = self.page_mut(storage_index);
@@ -307,6 +312,7 @@ impl<S: Slot> Pages<S> {
         self.put_anywhere(slot)
     }
 
+    #[inline(never)]
     fn put_anywhere(&mut self, slot: S) -> Option<S> {
         let Location { number, slot: at, found, .. } = Self::find(&self.chunks, self.count, slot.key());
         let page = self.page_mut(storage_index(number));
