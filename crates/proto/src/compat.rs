@@ -7,7 +7,6 @@ use quorate_core::{Command, CommandList, Fingerprint, Operation, PolicyId, Shard
 use crate::convert::{FramePacker, Malformed, UnpackError, unpack_commands};
 use crate::v1;
 
-#[doc(hidden)]
 #[deprecated(note = "use `unpack_commands`")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

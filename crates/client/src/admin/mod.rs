@@ -47,6 +47,7 @@ pub use tokens::{CreatedToken, NewToken, TokenInfo};
 pub use upgrade::ClusterUpgrade;
 
 #[allow(deprecated)]
+#[doc(hidden)]
 pub use crate::compat::admin::{Apply, ApplySpecs};
 
 /// A client for creating and operating a cluster.

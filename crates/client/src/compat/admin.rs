@@ -6,7 +6,6 @@ use quorate_proto::convert;
 use crate::admin::{Admin, Applied, ApplyPolicies, PolicyRecord, PolicyReports, PolicyRevision, RemovePolicies};
 use crate::error::Error;
 
-#[doc(hidden)]
 #[deprecated(note = "use `Admin::policies`")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Apply {
@@ -16,7 +15,6 @@ pub struct Apply {
     pub dry_run: bool,
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `Admin::policies`")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]

@@ -9,6 +9,7 @@ mod testing;
 #[doc(hidden)]
 #[deprecated(note = "renamed to `Micros`")]
 pub use quorate_core::Micros as Span;
+#[doc(hidden)]
 pub use quorate_core::{Algorithm, Policy, PolicyOptions, PolicySet, PolicySpec};
 use quorate_proto::v1;
 

@@ -10,6 +10,7 @@ pub use self::idempotency::{IdempotencyKey, Idempotent, RecordOptions, Retention
 pub use self::shard_command::ShardCommand;
 use crate::caps;
 #[allow(deprecated)]
+#[doc(hidden)]
 pub use crate::compat::command::{Batch, Command, CommandGroup, Group};
 use crate::ids::{PolicyId, Sequence, SessionId};
 use crate::key::Fingerprint;

@@ -13,7 +13,6 @@ use crate::policy::{Override, PolicySet};
 use crate::units::{Cost, Micros, Stamp};
 use crate::version::ShardVersion;
 
-#[doc(hidden)]
 #[deprecated(note = "use `ShardCommand`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
@@ -31,7 +30,6 @@ pub enum Command {
     Amend(Amendment),
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `ShardCommand`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -46,7 +44,6 @@ pub enum Operation {
     Idempotent(Box<Idempotent>),
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `ShardCommand`")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Item<'a> {
@@ -54,7 +51,6 @@ pub enum Item<'a> {
     Operation(&'a Operation),
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `CommandList`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommandGroup {
@@ -66,7 +62,6 @@ pub struct CommandGroup {
 #[deprecated(note = "use `CommandList`")]
 pub use self::CommandGroup as Group;
 
-#[doc(hidden)]
 #[deprecated(note = "use `ShardEntry::batch`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Batch {
@@ -74,7 +69,6 @@ pub struct Batch {
     pub groups: Vec<CommandGroup>,
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `ShardStep`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -85,7 +79,6 @@ pub struct Step {
     pub operations: Vec<(u32, Operation)>,
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `ShardEntry`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]

@@ -1,7 +1,13 @@
 //! The released names at the crate's root.
+//!
+//! A deprecated type is hidden where it is re-exported. On its definition, `doc(hidden)` would also remove its auto traits
+//! from rustdoc's output, which cargo-semver-checks reports as a break.
 
+#[doc(hidden)]
 pub use super::command::{Batch, Command, CommandGroup, Group, Item, LogEntry, Operation, Step};
+#[doc(hidden)]
 pub use crate::policy::amendment::Amendment;
+#[doc(hidden)]
 pub use crate::policy::{Algorithm, Policy, PolicyCatalog, PolicyOptions, PolicySet, PolicySpec};
 
 #[doc(hidden)]

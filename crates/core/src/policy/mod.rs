@@ -33,4 +33,5 @@ pub use problem::{FieldProblem, PolicyProblems};
 pub use set::PolicyDefs;
 pub use setting::SettingValue;
 #[allow(deprecated)]
+#[doc(hidden)]
 pub use stored::{Algorithm, Policy, PolicyCatalog, PolicyOptions, PolicySet, PolicySpec};

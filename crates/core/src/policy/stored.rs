@@ -14,7 +14,6 @@ use super::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, P
 use crate::ids::{PolicyId, PolicyVersion};
 use crate::units::{Cost, Micros, Rate};
 
-#[doc(hidden)]
 #[deprecated(note = "use `AlgorithmDef`, which includes calendars and concurrency limits")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Algorithm {
@@ -25,7 +24,6 @@ pub enum Algorithm {
     LeakyBucket { queue: u64, rate: Rate },
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `PolicyDef`, which has all settings")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Policy {
@@ -39,7 +37,6 @@ pub struct Policy {
     pub description: String,
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use the fields of `PolicyDef`")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
@@ -71,7 +68,6 @@ impl PolicyOptions {
     }
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `PolicyDef`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -203,7 +199,6 @@ impl PolicyDef {
     }
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `PolicyDefs`")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicySet {
@@ -218,7 +213,6 @@ impl PolicySet {
     }
 }
 
-#[doc(hidden)]
 #[deprecated(note = "use `PolicyDefs`")]
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PolicyCatalog {

@@ -14,7 +14,6 @@ use crate::clock::{ClusterClock, Monotonic};
 
 renamed! { super::DenialCandidate as Suspect; }
 
-#[doc(hidden)]
 #[deprecated(note = "submit frames through `Ingress`")]
 #[derive(Debug)]
 pub struct Submission {

@@ -60,6 +60,7 @@ use tokio::sync::watch;
 use tokio::task::JoinHandle;
 
 #[allow(deprecated)]
+#[doc(hidden)]
 pub use compat::*;
 pub use early::denials::DenialCandidate;
 pub use proposer::Proposer;

@@ -38,6 +38,7 @@ pub use policy::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, pol
 pub use unpack::{UnpackError, unpack_commands, unpack_head};
 
 #[allow(deprecated)]
+#[doc(hidden)]
 pub use crate::compat::{Unpacked, unpack_frame, unpack_items};
 
 /// An invalid message: the field, the index within it, and what was expected. Resending the same message fails again.
