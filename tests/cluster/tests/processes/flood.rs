@@ -115,6 +115,20 @@ fn list(json: &Value) -> impl Iterator<Item = &Value> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn logs_of_one_policy_leave_space_for_other_policies() {
+    let cluster = Cluster::start_with(1, &["--memory-state-bytes=1MiB"]);
+    apply(&cluster.init(Some(1)).await, &[POLICIES, &yearly("b-api", 100)].concat()).await;
+    let limits = Client::builder().endpoints(cluster.endpoints()).limits().expect("the endpoints are valid");
+    let limits = limits.without_generated_keys().deadline(TIMEOUT);
+    work(&limits, "before", "old").await;
+    let mut floods = JoinSet::new();
+    Flood::Bytes.start(&limits, &mut floods, &Arc::default()).await;
+    for key in ["old", "new"] {
+        work(&limits, "during", key).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn flood_stops_only_its_own_policies_and_principal() {
     let cluster = Cluster::planned(3).with_tls().with_flags(&["--memory-state-bytes=1MiB"]).started();
     let admin = cluster.init(Some(1)).await;
