@@ -13,7 +13,7 @@ use quorate_proto::v1::node_command::Command;
 use tonic::Status;
 
 use super::multi_shard::Outcome;
-use super::plan::{NO_POLICY, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize};
+use super::plan::{Decided, NO_POLICY, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize};
 use super::records::{KEYED_SCOPE_TTL, Scope};
 use super::response::{is_replayed, merge, us};
 use super::{Answered, handle};
@@ -21,6 +21,7 @@ use crate::auth::{Action, Permission, give_back_detail};
 use crate::caps;
 use crate::random::Random;
 use crate::services::admin::Cluster;
+use crate::services::forward::errors::charged;
 use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, check_units, policy_named};
 
 impl<C: Cluster> Call<C> {
@@ -59,6 +60,14 @@ impl<C: Cluster> Call<C> {
             (_, Some(key)) => self.check_shards(&plan, self.claim(key, true).await?).await?,
             (_, None) => self.check_shards(&plan, Scope::private(&*random, self.now())).await?,
         };
+        // A policy that seems removed may instead be new to this node, which then cannot tell if it has permits.
+        let known = self.state.policy_defs().version();
+        let is_newer = |decided: &Decided| decided.answer.version > known;
+        if plan.missing_policy.is_some() && outcomes.iter().filter_map(Outcome::decided).any(is_newer) {
+            let problem =
+                "this node has not yet received the policies under which the call was decided; repeat the call";
+            return Err(charged(Status::unavailable(problem), true));
+        }
         let decision = merge(&plan, &outcomes);
         let is_granted = decision.allowed && !request.peek;
         let response = v1::LimitsCheckResponse {

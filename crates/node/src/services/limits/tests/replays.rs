@@ -106,6 +106,26 @@ async fn permit_is_replayed_as_a_grant_only_while_it_counts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_lacks_a_new_policy_does_not_replay_its_permit() {
+    let cluster = MemoryCluster::new();
+    let limits = [limit("brief", "a", 1)];
+    let first = cluster.check(&limits, "k").await.unwrap();
+    let current = std::sync::Arc::clone(&cluster.world().state);
+    let mut behind = crate::control::ControlState::clone(&current);
+    behind.set_catalog(&Default::default());
+
+    cluster.world().state = behind.into();
+    let status = cluster.check(&limits, "k").await.unwrap_err();
+    assert!(status.message().contains("has not yet received the policies"), "{status}");
+    assert_eq!(
+        (status.code(), crate::services::forward::errors::may_have_charged(&status)),
+        (tonic::Code::Unavailable, true)
+    );
+    cluster.world().state = current;
+    assert_eq!(cluster.check(&limits, "k").await.unwrap(), first);
+}
+
+#[tokio::test(start_paused = true)]
 async fn repeat_gets_its_answer_after_its_policy_is_removed() {
     for key in (0..4).map(|number| format!("request-{number}")) {
         let cluster = MemoryCluster::new();
