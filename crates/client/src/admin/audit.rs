@@ -69,9 +69,7 @@ impl Admin {
             action: query.action.unwrap_or_default(),
             principal: query.principal.unwrap_or_default(),
         };
-        let list = self.call_on_channel(Idempotency::ReadOnly, request, async |channel, request| {
-            SecurityClient::new(channel).audit_list(request).await
-        });
+        let list = self.call(Idempotency::ReadOnly, request, SecurityClient::audit_list);
         let entry = |entry: v1::AuditEntry| AuditEntry {
             sequence: entry.sequence,
             at: Stamp(entry.at_us),

@@ -1,6 +1,7 @@
 //! Streaming a backup of the cluster from a node.
 
 use quorate_proto::v1;
+use quorate_proto::v1::admin_client::AdminClient;
 use tonic::Streaming;
 
 use super::Admin;
@@ -56,8 +57,7 @@ impl Admin {
     /// [`ErrorKind::Unavailable`] if no node responds, or no node belongs to a cluster.
     pub async fn snapshot_save(&self) -> Result<Backup, Error> {
         let request = v1::SnapshotSaveRequest {};
-        let chunks =
-            self.call(Idempotency::ReadOnly, request, async |mut admin, request| admin.snapshot_save(request).await);
+        let chunks = self.call(Idempotency::ReadOnly, request, AdminClient::snapshot_save);
         Ok(Backup { chunks: chunks.await? })
     }
 }

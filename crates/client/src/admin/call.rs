@@ -13,7 +13,6 @@ use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_proto::CLUSTER;
-use quorate_proto::v1::admin_client::AdminClient;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -21,6 +20,7 @@ use tonic::{Code, Response, Status};
 use super::Admin;
 use super::dials::Dials;
 use super::failures::Failures;
+use super::service::Service;
 use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::transport::dial;
@@ -30,32 +30,22 @@ use crate::transport::wire::WireError;
 
 impl Admin {
     /// Tries the endpoints in rounds until one succeeds, a failure is not retryable, or the deadline expires.
-    pub(super) async fn call<Q: Clone, A>(
+    /// `call` is a method of a service's client, such as `AdminClient::node_remove`.
+    pub(super) async fn call<S: Service, Q: Clone, A>(
         &self,
         idempotency: Idempotency,
         request: Q,
-        call: impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
+        call: impl AsyncFn(&mut S, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, Error> {
-        self.run_rounds(idempotency, request, admin_client, call).await.map(|(_, answer)| answer)
+        self.run_rounds(idempotency, request, call).await.map(|(_, answer)| answer)
     }
 
-    /// Like [`call`](Self::call), for a service other than `Admin`.
-    pub(super) async fn call_on_channel<Q: Clone, A>(
+    /// Like [`call`](Self::call), and also returns the address that responded.
+    pub(super) async fn run_rounds<S: Service, Q: Clone, A>(
         &self,
         idempotency: Idempotency,
         request: Q,
-        call: impl AsyncFn(Channel, tonic::Request<Q>) -> Result<Response<A>, Status>,
-    ) -> Result<A, Error> {
-        self.run_rounds(idempotency, request, std::convert::identity, call).await.map(|(_, answer)| answer)
-    }
-
-    /// Runs a call, and also returns the address that responded. `client` wraps a connection in the service's client.
-    pub(super) async fn run_rounds<C, Q: Clone, A>(
-        &self,
-        idempotency: Idempotency,
-        request: Q,
-        client: fn(Channel) -> C,
-        call: impl AsyncFn(C, tonic::Request<Q>) -> Result<Response<A>, Status>,
+        call: impl AsyncFn(&mut S, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<(&str, A), Error> {
         let mut failures = Failures::new(idempotency, self.deadline);
         let deadline = failures.failover.deadline;
@@ -93,7 +83,7 @@ impl Admin {
                         None => break,
                         Some((address, Err(why))) => (address, Err(AttemptError::Unreachable(why))),
                         Some((address, Ok(channel))) => {
-                            asked.push(async move { (address, self.send(address, client(channel), deadline, request, call).await) });
+                            asked.push(async move { (address, self.send(address, channel, deadline, request, call).await) });
                             hedge_at = Instant::now() + hedge_delay(deadline, dials.remaining());
                             continue;
                         }
@@ -137,26 +127,26 @@ impl Admin {
     }
 
     /// Makes a single attempt against one node. Returns `None` if it fails.
-    pub(super) async fn attempt<Q: Clone, A>(
+    pub(super) async fn attempt<S: Service, Q: Clone, A>(
         &self,
         address: &str,
         deadline: Instant,
         request: &Q,
-        call: &impl AsyncFn(AdminClient<Channel>, tonic::Request<Q>) -> Result<Response<A>, Status>,
+        call: &impl AsyncFn(&mut S, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Option<A> {
         self.cluster.unresponsive().insert(address.to_owned());
         let channel = timeout_at(deadline, responsive_channel(address, &self.credentials)).await.ok()?.ok()?;
-        self.send(address, admin_client(channel), deadline, request, call).await.ok()
+        self.send(address, channel, deadline, request, call).await.ok()
     }
 
-    /// Sends the request to the node at `address`, through its connected `client`.
-    async fn send<C, Q: Clone, A>(
+    /// Sends the request to the node at `address`, on its open `channel`.
+    async fn send<S: Service, Q: Clone, A>(
         &self,
         address: &str,
-        client: C,
+        channel: Channel,
         deadline: Instant,
         request: &Q,
-        call: &impl AsyncFn(C, tonic::Request<Q>) -> Result<Response<A>, Status>,
+        call: &impl AsyncFn(&mut S, tonic::Request<Q>) -> Result<Response<A>, Status>,
     ) -> Result<A, AttemptError> {
         let mut request = grpc::request(request.clone());
         self.credentials.authorize(&mut request).map_err(AttemptError::Unreachable)?;
@@ -164,7 +154,7 @@ impl Admin {
         if let Some(cluster) = self.cluster.id().and_then(|cluster| cluster.parse().ok()) {
             request.metadata_mut().insert(CLUSTER, cluster);
         }
-        let answer = match timeout_at(deadline, call(client, request)).await {
+        let answer = match timeout_at(deadline, call(&mut S::on(channel), request)).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(status)) if timed_out(&status) => return Err(AttemptError::Timeout),
             Ok(Err(status)) if connection_error(&status).is_some() => return Err(AttemptError::ConnectionLost(status)),
@@ -178,10 +168,6 @@ impl Admin {
         }
         Ok(answer.into_inner())
     }
-}
-
-pub(super) fn admin_client(channel: Channel) -> AdminClient<Channel> {
-    AdminClient::new(channel).max_decoding_message_size(caps::ADMIN_BYTES).max_encoding_message_size(caps::ADMIN_BYTES)
 }
 
 /// Returns how long a read-only call waits for one node before it also tries the next, given that `more` endpoints may

@@ -6,11 +6,11 @@ use std::time::Duration;
 use quorate_core::{PolicyId, ShardId};
 use quorate_proto::v1;
 use quorate_proto::v1::memory_pressure::{Budget, Owner, State};
+use quorate_proto::v1::monitoring_client::MonitoringClient;
 
 use super::Admin;
 use super::call::Idempotency;
 use super::keys::on_old_nodes;
-use super::monitoring::monitoring_client;
 use crate::error::Error;
 
 /// The memory that a cluster's policies hold. Returned by [`Admin::memory_use`].
@@ -125,8 +125,7 @@ impl Admin {
     /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes run a release before 0.3.0, or are in no
     /// cluster.
     pub async fn memory_use(&self) -> Result<MemoryUse, Error> {
-        let call = async |channel, request| monitoring_client(channel).memory(request).await;
-        let answer = self.call_on_channel(Idempotency::ReadOnly, v1::MemoryRequest {}, call).await;
+        let answer = self.call(Idempotency::ReadOnly, v1::MemoryRequest {}, MonitoringClient::memory).await;
         let v1::MemoryReport { policies, shards, uncounted_shards } = answer.map_err(on_old_nodes)?;
         let policy = |v1::PolicyMemory { policy, keys, bytes }| (PolicyId(policy), PolicyMemory { keys, bytes });
         Ok(MemoryUse {

@@ -25,6 +25,7 @@ mod nodes;
 mod pin;
 mod policies;
 mod problem;
+mod service;
 mod status;
 mod tokens;
 mod upgrade;

@@ -8,12 +8,10 @@ use quorate_core::{Mode, NodeId, PolicyId};
 use quorate_proto::v1;
 use quorate_proto::v1::monitoring_client::MonitoringClient;
 use quorate_proto::v1::node_report::Report;
-use tonic::transport::Channel;
 
 use super::Admin;
 use super::call::Idempotency;
 use super::keys::on_old_nodes;
-use crate::caps;
 use crate::error::Error;
 
 /// The counters of a cluster's nodes. Returned by [`Admin::activity`].
@@ -118,8 +116,7 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if the nodes run release 0.1.0 or are in no cluster.
     pub async fn activity(&self) -> Result<Activity, Error> {
-        let call = async |channel, request| monitoring_client(channel).activity(request).await;
-        let answer = self.call_on_channel(Idempotency::ReadOnly, v1::ActivityRequest {}, call).await;
+        let answer = self.call(Idempotency::ReadOnly, v1::ActivityRequest {}, MonitoringClient::activity).await;
         answer.map(Activity::from_proto).map_err(on_old_nodes)
     }
 
@@ -140,15 +137,11 @@ impl Admin {
     }
 
     async fn fetch_diagnostics(&self, local: bool) -> Result<Vec<NodeReport<NodeDiagnostics>>, Error> {
-        let call = async |channel, request| monitoring_client(channel).diagnostics(request).await;
-        let answer = self.call_on_channel(Idempotency::ReadOnly, v1::DiagnosticsRequest { local }, call).await;
+        let answer =
+            self.call(Idempotency::ReadOnly, v1::DiagnosticsRequest { local }, MonitoringClient::diagnostics).await;
         let nodes = answer.map_err(on_old_nodes)?.nodes;
         Ok(nodes.into_iter().map(|node| NodeReport::from_proto(node, NodeDiagnostics::from_proto)).collect())
     }
-}
-
-pub(super) fn monitoring_client(channel: Channel) -> MonitoringClient<Channel> {
-    MonitoringClient::new(channel).max_decoding_message_size(caps::ADMIN_BYTES)
 }
 
 impl Activity {

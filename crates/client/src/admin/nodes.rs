@@ -2,6 +2,7 @@
 
 use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
+use quorate_proto::v1::admin_client::AdminClient;
 
 use super::Admin;
 use super::call::Idempotency;
@@ -46,8 +47,7 @@ impl Admin {
             heir: removal.heir.map_or(0, |heir| heir.0),
             undo: removal.undo,
         };
-        self.call(Idempotency::Idempotent, request, async |mut admin, request| admin.node_remove(request).await)
-            .await?;
+        self.call(Idempotency::Idempotent, request, AdminClient::node_remove).await?;
         Ok(())
     }
 
@@ -66,8 +66,7 @@ impl Admin {
     pub async fn node_drain(&self, node: NodeId, force: bool) -> Result<(), Error> {
         let request = v1::NodeDrainRequest { node: node.0, force };
         // Not idempotent: a supervisor may have restarted the node before a retry arrives.
-        self.call(Idempotency::NonIdempotent, request, async |mut admin, request| admin.node_drain(request).await)
-            .await?;
+        self.call(Idempotency::NonIdempotent, request, AdminClient::node_drain).await?;
         Ok(())
     }
 
@@ -89,8 +88,7 @@ impl Admin {
     ///   is unreachable.
     pub async fn shard_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), Error> {
         let request = v1::ShardMoveRequest { shard: shard.0, from: from.0, to: to.0 };
-        self.call(Idempotency::NonIdempotent, request, async |mut admin, request| admin.shard_move(request).await)
-            .await?;
+        self.call(Idempotency::NonIdempotent, request, AdminClient::shard_move).await?;
         Ok(())
     }
 
@@ -110,8 +108,7 @@ impl Admin {
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) if `to` does not become the leader.
     pub async fn transfer_leader(&self, shard: ShardId, to: NodeId) -> Result<(), Error> {
         let request = v1::LeaderTransferRequest { shard: shard.0, to: to.0 };
-        self.call(Idempotency::Idempotent, request, async |mut admin, request| admin.leader_transfer(request).await)
-            .await?;
+        self.call(Idempotency::Idempotent, request, AdminClient::leader_transfer).await?;
         Ok(())
     }
 }

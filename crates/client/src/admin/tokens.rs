@@ -127,9 +127,7 @@ impl Admin {
         // On the wire, 0 means that the token never expires.
         let ttl_us = ttl.map_or(0, |ttl| u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX).max(1));
         let request = v1::TokenCreateRequest { name, role: role.into(), policies, may_give_back, ttl_us, rotate };
-        let created = self.call_on_channel(Idempotency::NonIdempotent, request, async |channel, request| {
-            SecurityClient::new(channel).token_create(request).await
-        });
+        let created = self.call(Idempotency::NonIdempotent, request, SecurityClient::token_create);
         let v1::TokenCreateResponse { token, info } = created.await?;
         Ok(CreatedToken { token, info: TokenInfo::from_proto(info.unwrap_or_default(), None) })
     }
@@ -139,9 +137,7 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::Conflict`] if the cluster version is below 3.
     pub async fn token_list(&self) -> Result<Vec<TokenInfo>, Error> {
-        let list = self.call_on_channel(Idempotency::ReadOnly, v1::TokenListRequest {}, async |channel, request| {
-            SecurityClient::new(channel).token_list(request).await
-        });
+        let list = self.call(Idempotency::ReadOnly, v1::TokenListRequest {}, SecurityClient::token_list);
         let v1::TokenListResponse { tokens, now_us } = list.await?;
         Ok(tokens.into_iter().map(|info| TokenInfo::from_proto(info, Some(Stamp(now_us)))).collect())
     }
@@ -157,9 +153,7 @@ impl Admin {
             return Err(Error::new(ErrorKind::NotFound, "no token has ID 0; list the tokens to see their IDs"));
         }
         let request = v1::TokenRevokeRequest { name: name.to_owned(), id: id.unwrap_or(0) };
-        let done = self.call_on_channel(Idempotency::NonIdempotent, request, async |channel, request| {
-            SecurityClient::new(channel).token_revoke(request).await
-        });
+        let done = self.call(Idempotency::NonIdempotent, request, SecurityClient::token_revoke);
         Ok(done.await?.revoked.into_iter().map(|info| TokenInfo::from_proto(info, None)).collect())
     }
 }

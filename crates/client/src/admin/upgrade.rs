@@ -52,11 +52,7 @@ impl Admin {
         idempotency: Idempotency,
         request: v1::ClusterUpgradeRequest,
     ) -> Result<ClusterUpgrade, Error> {
-        let answer = self
-            .call_on_channel(idempotency, request, async |channel, request| {
-                VersionsClient::new(channel).cluster_upgrade(request).await
-            })
-            .await;
+        let answer = self.call(idempotency, request, VersionsClient::cluster_upgrade).await;
         match answer {
             Ok(v1::ClusterUpgradeResponse { previous_version, version }) => {
                 Ok(ClusterUpgrade { previous_version, version })

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use quorate_core::{AlgorithmDef, Override, PolicyDef, ShardId, Stamp};
 use quorate_proto::v1;
+use quorate_proto::v1::keys_client::KeysClient;
 
-use super::{keys_client, on_old_nodes, overrides};
+use super::{on_old_nodes, overrides};
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::admin::policies::policy_from_wire;
@@ -113,12 +114,7 @@ impl Admin {
     /// [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if `policy` does not exist.
     pub async fn explain(&self, key: &str, policy: Option<&str>) -> Result<Explanation, Error> {
         let request = v1::ExplainRequest { key: key.to_owned(), policy: policy.unwrap_or_default().to_owned() };
-        let answer = self
-            .call_on_channel(Idempotency::ReadOnly, request, async |channel, request| {
-                keys_client(channel).explain(request).await
-            })
-            .await
-            .map_err(on_old_nodes)?;
+        let answer = self.call(Idempotency::ReadOnly, request, KeysClient::explain).await.map_err(on_old_nodes)?;
         Ok(Explanation {
             policies: answer.policies.into_iter().map(report).collect::<Result<_, _>>()?,
             shard: ShardId(answer.shard),

@@ -6,18 +6,10 @@ mod explain;
 mod overrides;
 mod top;
 
-use quorate_proto::v1::keys_client::KeysClient;
-use tonic::transport::Channel;
-
 pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
 pub use self::top::{TopKey, TopKeys, TopQuery};
-use crate::caps;
 use crate::error::{Error, ErrorKind};
-
-fn keys_client(channel: Channel) -> KeysClient<Channel> {
-    KeysClient::new(channel).max_decoding_message_size(caps::ADMIN_BYTES).max_encoding_message_size(caps::ADMIN_BYTES)
-}
 
 /// Explains the error of a call that no node implements, and passes any other error on.
 pub(super) fn on_old_nodes(error: Error) -> Error {

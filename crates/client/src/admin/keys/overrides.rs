@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use quorate_core::{Override, Rate};
+use quorate_proto::v1::keys_client::KeysClient;
 use quorate_proto::{convert, v1};
 
-use super::{keys_client, on_old_nodes};
+use super::on_old_nodes;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::admin::policies::malformed;
@@ -169,11 +170,7 @@ impl Admin {
         for chunk in new.chunks(caps::OVERRIDES_PER_CALL) {
             let overrides = chunk.iter().map(NewOverride::to_wire).collect();
             let request = v1::OverrideSetRequest { overrides, top_up: true, dry_run };
-            let answer = self
-                .call_on_channel(idempotency, request, async |channel, request| {
-                    keys_client(channel).override_set(request).await
-                })
-                .await;
+            let answer = self.call(idempotency, request, KeysClient::override_set).await;
             let is_partly_set = !dry_run && !changes.is_empty();
             let answer =
                 answer.map_err(|error| if is_partly_set { error.charged(true) } else { on_old_nodes(error) })?;
@@ -199,11 +196,8 @@ impl Admin {
     /// [`ErrorKind::NotFound`] if the policy does not exist.
     pub async fn override_remove(&self, policy: &str, key: &str) -> Result<bool, Error> {
         let keys = vec![v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() }];
-        let answer = self
-            .call_on_channel(Idempotency::Idempotent, v1::OverrideRemoveRequest { keys }, async |channel, request| {
-                keys_client(channel).override_remove(request).await
-            })
-            .await;
+        let answer =
+            self.call(Idempotency::Idempotent, v1::OverrideRemoveRequest { keys }, KeysClient::override_remove).await;
         answer.map_err(on_old_nodes)?.removed.pop().ok_or_else(incomplete)
     }
 
@@ -217,9 +211,7 @@ impl Admin {
         let mut all = Vec::new();
         loop {
             let page = self
-                .call_on_channel(Idempotency::ReadOnly, request.clone(), async |channel, request| {
-                    keys_client(channel).override_list(request).await
-                })
+                .call(Idempotency::ReadOnly, request.clone(), KeysClient::override_list)
                 .await
                 .map_err(on_old_nodes)?;
             for wire in page.overrides {

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use quorate_core::Micros;
 use quorate_proto::v1;
+use quorate_proto::v1::keys_client::KeysClient;
 
-use super::{keys_client, on_old_nodes};
+use super::on_old_nodes;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::error::Error;
@@ -89,12 +90,7 @@ impl Admin {
             window_us: query.window.map_or(0, |window| to_micros(window).0),
             count: query.count.unwrap_or(0),
         };
-        let top = self
-            .call_on_channel(Idempotency::ReadOnly, request, async |channel, request| {
-                keys_client(channel).top(request).await
-            })
-            .await
-            .map_err(on_old_nodes)?;
+        let top = self.call(Idempotency::ReadOnly, request, KeysClient::top).await.map_err(on_old_nodes)?;
         Ok(TopKeys::from_proto(top))
     }
 }

@@ -4,9 +4,11 @@ use std::borrow::Borrow;
 
 use futures::future::BoxFuture;
 use quorate_core::{PolicyDef, PolicyVersion};
+use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::policy_commit_request::Change as Commit;
 use quorate_proto::{capabilities, convert, v1};
 use tonic::metadata::MetadataValue;
+use tonic::transport::Channel;
 
 use super::Policies;
 use crate::admin::call::Idempotency;
@@ -163,13 +165,14 @@ impl ApplyPolicies<'_> {
         let used = capabilities::FEATURES
             .iter()
             .find(|feature| request.policies.iter().any(|policy| feature.is_used_by(policy)));
-        let answer = policies.admin.call(idempotency, request, async move |mut admin, mut request| {
-            if !knows_options {
-                let name = MetadataValue::from_static(capabilities::WITHOUT_OPTIONS);
-                request.metadata_mut().append(capabilities::HEADER, name);
-            }
-            admin.policy_apply(request).await
-        });
+        let answer =
+            policies.admin.call(idempotency, request, async move |admin: &mut AdminClient<Channel>, mut request| {
+                if !knows_options {
+                    let name = MetadataValue::from_static(capabilities::WITHOUT_OPTIONS);
+                    request.metadata_mut().append(capabilities::HEADER, name);
+                }
+                admin.policy_apply(request).await
+            });
         answer.await.map(applied).map_err(|error| match used {
             Some(feature)
                 if error.kind() == ErrorKind::Invalid && error.to_string().contains(RELEASED_NODE_REFUSAL) =>
@@ -212,12 +215,7 @@ impl<'a> IntoFuture for RemovePolicies<'a> {
         Box::pin(async move {
             let answer = match message {
                 Some(message) => policies.commit(idempotency, Commit::Remove(request), message).await,
-                None => {
-                    policies
-                        .admin
-                        .call(idempotency, request, async |mut admin, request| admin.policy_remove(request).await)
-                        .await
-                }
+                None => policies.admin.call(idempotency, request, AdminClient::policy_remove).await,
             };
             answer.map(applied)
         })

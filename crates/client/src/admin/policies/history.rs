@@ -2,13 +2,12 @@
 
 use quorate_core::{PolicyDef, PolicyVersion, Stamp};
 use quorate_proto::v1;
+use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::policy_commit_request::Change;
 use quorate_proto::v1::policy_history_client::PolicyHistoryClient;
-use tonic::transport::Channel;
 
 use super::{Policies, policy_from_wire};
 use crate::admin::call::Idempotency;
-use crate::caps;
 use crate::error::{Error, ErrorKind};
 
 /// One change of the policies, returned by [`Policies::history`].
@@ -79,10 +78,7 @@ impl Policies<'_> {
     /// # Errors
     /// Same as [`Admin::status`](crate::admin::Admin::status).
     pub async fn history(self) -> Result<Vec<PolicyRevision>, Error> {
-        let history =
-            self.admin.call_on_channel(Idempotency::ReadOnly, v1::PolicyHistoryRequest {}, async |channel, request| {
-                client(channel).list(request).await
-            });
+        let history = self.admin.call(Idempotency::ReadOnly, v1::PolicyHistoryRequest {}, PolicyHistoryClient::list);
         match history.await {
             Ok(history) => history.revisions.into_iter().map(revision).collect(),
             // Release 0.1.0 keeps only the names.
@@ -97,16 +93,13 @@ impl Policies<'_> {
     /// Returns the summaries of the most recent changes, newest first.
     pub(crate) async fn records(self) -> Result<Vec<PolicyRecord>, Error> {
         let request = v1::PolicyLogRequest {};
-        let log =
-            self.admin.call(Idempotency::ReadOnly, request, async |mut admin, request| admin.policy_log(request).await);
+        let log = self.admin.call(Idempotency::ReadOnly, request, AdminClient::policy_log);
         Ok(log.await?.records.into_iter().rev().map(record).collect())
     }
 
     pub(super) async fn fetch_version(self, version: PolicyVersion) -> Result<v1::PolicySet, Error> {
         let request = v1::PolicyVersionRequest { version: version.0 };
-        let set = self.admin.call_on_channel(Idempotency::ReadOnly, request, async |channel, request| {
-            client(channel).get(request).await
-        });
+        let set = self.admin.call(Idempotency::ReadOnly, request, PolicyHistoryClient::get);
         set.await.map_err(name_the_upgrade)
     }
 
@@ -118,16 +111,9 @@ impl Policies<'_> {
         message: String,
     ) -> Result<v1::PolicyApplyResponse, Error> {
         let request = v1::PolicyCommitRequest { change: Some(change), message };
-        let done = self
-            .admin
-            .call_on_channel(idempotency, request, async |channel, request| client(channel).commit(request).await);
+        let done = self.admin.call(idempotency, request, PolicyHistoryClient::commit);
         done.await.map_err(name_the_upgrade)
     }
-}
-
-fn client(channel: Channel) -> PolicyHistoryClient<Channel> {
-    let client = PolicyHistoryClient::new(channel);
-    client.max_decoding_message_size(caps::ADMIN_BYTES).max_encoding_message_size(caps::ADMIN_BYTES)
 }
 
 /// Explains the error from a node that lacks the `PolicyHistory` service.

@@ -9,12 +9,10 @@ use quorate_core::{Epoch, Index, NodeId, PolicyVersion, ShardId, Stamp, Term};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
 use tokio::time::Instant;
-use tonic::transport::Channel;
-use tonic::{Request, Response, Status};
 
 pub use self::security::{AuthMode, InsecureCaller, SecurityStatus};
 use super::Admin;
-use super::call::{Idempotency, admin_client, hedge_delay};
+use super::call::{Idempotency, hedge_delay};
 use super::memory::MemoryPressure;
 use super::problem::{NodeProblem, UnreachableCause};
 use crate::error::Error;
@@ -243,8 +241,8 @@ impl Admin {
     /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if no node responds.
     pub async fn status(&self) -> Result<ClusterStatus, Error> {
         let deadline = Instant::now() + self.deadline;
-        let (answered, first) =
-            self.run_rounds(Idempotency::ReadOnly, v1::ClusterStatusRequest {}, admin_client, fetch_status).await?;
+        let request = v1::ClusterStatusRequest {};
+        let (answered, first) = self.run_rounds(Idempotency::ReadOnly, request, AdminClient::cluster_status).await?;
         let mut first = ClusterStatus::from_proto(first);
         if first.has_control_leader() {
             return Ok(first);
@@ -254,7 +252,7 @@ impl Admin {
         while let Some(address) = others.pop_front() {
             // Limit each attempt, so that a hanging node leaves time for the rest.
             let until = Instant::now() + hedge_delay(deadline, others.len());
-            let Some(other) = self.attempt(address, until, &v1::ClusterStatusRequest {}, &fetch_status).await else {
+            let Some(other) = self.attempt(address, until, &request, &AdminClient::cluster_status).await else {
                 continue;
             };
             let other = ClusterStatus::from_proto(other);
@@ -267,13 +265,6 @@ impl Admin {
         }
         Ok(first)
     }
-}
-
-async fn fetch_status(
-    mut admin: AdminClient<Channel>,
-    request: Request<v1::ClusterStatusRequest>,
-) -> Result<Response<v1::ClusterStatusResponse>, Status> {
-    admin.cluster_status(request).await
 }
 
 impl ClusterStatus {
