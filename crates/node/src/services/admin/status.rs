@@ -117,7 +117,11 @@ pub async fn cluster_status(cluster: &impl Cluster) -> v1::ClusterStatusResponse
         return v1::ClusterStatusResponse { nodes: vec![me], ..v1::ClusterStatusResponse::default() };
     };
     let answers = gather(cluster, &state, caps::STATUS_TIMEOUT).await;
-    combine(&state, answers, StatusError::code)
+    let describe = |error: StatusError| (error.to_string(), error.code());
+    combine(
+        &state,
+        answers.into_iter().map(|(node, answer)| node_status(&state, node, answer.map_err(describe))).collect(),
+    )
 }
 
 /// Combines the nodes' responses with the control state into the cluster's status.
@@ -126,17 +130,11 @@ pub fn assemble(
     answers: Vec<(NodeId, Result<v1::NodeStatus, String>)>,
 ) -> v1::ClusterStatusResponse {
     // A text error has no known code.
-    combine(state, answers, |_| "")
+    let status = |(node, answer): (_, Result<_, _>)| node_status(state, node, answer.map_err(|text| (text, "")));
+    combine(state, answers.into_iter().map(status).collect())
 }
 
-/// Like [`assemble`], for errors whose problem code `code` returns.
-fn combine<E: ToString>(
-    state: &ControlState,
-    answers: Vec<(NodeId, Result<v1::NodeStatus, E>)>,
-    code: fn(&E) -> &'static str,
-) -> v1::ClusterStatusResponse {
-    let mut nodes: Vec<v1::NodeStatus> =
-        answers.into_iter().map(|(node, answer)| node_status(state, node, answer, code)).collect();
+fn combine(state: &ControlState, mut nodes: Vec<v1::NodeStatus>) -> v1::ClusterStatusResponse {
     let shards: Vec<v1::ShardStatus> = state
         .shards
         .iter()
@@ -164,27 +162,16 @@ fn combine<E: ToString>(
     }
 }
 
-fn node_status<E: ToString>(
-    state: &ControlState,
-    node: NodeId,
-    answer: Result<v1::NodeStatus, E>,
-    code: fn(&E) -> &'static str,
-) -> v1::NodeStatus {
+/// Completes a node's status from the control state. An error holds the problem and its code.
+fn node_status(state: &ControlState, node: NodeId, answer: Result<v1::NodeStatus, (String, &str)>) -> v1::NodeStatus {
     let info = state.nodes.get(&node);
     let (address, zone) = info.map(|info| (info.address.clone(), info.zone.clone())).unwrap_or_default();
     let standing = info.map_or(0, |info| info.standing.to_wire().0);
-    match answer {
-        Ok(status) => v1::NodeStatus { id: node.0, address, zone, standing, reachable: true, ..status },
-        Err(error) => v1::NodeStatus {
-            id: node.0,
-            address,
-            zone,
-            standing,
-            problem: error.to_string(),
-            problem_code: code(&error).to_owned(),
-            ..v1::NodeStatus::default()
-        },
-    }
+    let status = match answer {
+        Ok(status) => v1::NodeStatus { reachable: true, ..status },
+        Err((problem, code)) => v1::NodeStatus { problem, problem_code: code.to_owned(), ..v1::NodeStatus::default() },
+    };
+    v1::NodeStatus { id: node.0, address, zone, standing, ..status }
 }
 
 /// Returns one group's status. `listed` has the nodes to which the control state assigns the group, and whether each

@@ -125,18 +125,12 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     let start = |number| Child::start(&directory, number, &args.logging_level, is_resumed, certificates.as_ref());
     let mut children: Vec<Child> = (1..=layout.nodes).map(start).collect();
     let ready = tokio::select! {
-        ready = bring_up(&layout, &mut children, is_resumed, admin, &cli) => ready,
-        () = stop.recv() => {
-            stop_all(&mut children, &mut stop).await;
-            return Ok(());
-        }
+        ready = bring_up(&layout, &mut children, is_resumed, admin, &cli) => ready.map(Some),
+        () = stop.recv() => Ok(None),
     };
-    let started = match ready {
-        Ok(started) => started,
-        Err(problem) => {
-            stop_all(&mut children, &mut stop).await;
-            return Err(problem);
-        }
+    let Ok(Some(started)) = ready else {
+        stop_all(&mut children, &mut stop).await;
+        return ready.map(drop);
     };
     directory.record()?;
     children.iter_mut().for_each(Child::may_join);
