@@ -13,7 +13,7 @@ use std::io::{BufWriter, Write};
 use std::sync::Arc;
 
 use quorate_backup::{Group, Head, Writer};
-use quorate_core::{EntryError, GroupId, Index, Shard, Term};
+use quorate_core::{EntryError, GroupId, Index, Shard, ShardEntry, Term};
 
 use super::contents::saved_at;
 use crate::control::command::ControlDecodeError;
@@ -21,8 +21,8 @@ use crate::control::parts::Parts;
 use crate::control::{COMMANDS_VERSION, ControlCommand, ControlState, MemoryControlStore, ShardInfo};
 use crate::disk::Disk;
 use crate::identity::Identity;
-use crate::log::dump::{LogDump, Payload, decode_payload};
-use crate::log::{Entry, LogError, Marks};
+use crate::log::dump::{LogDump, decode_payload};
+use crate::log::{Entry, EntryId, EntryKind, LogError, Marks};
 use crate::node::MemberFile;
 use crate::raft::ControlMachine;
 use crate::raft::snapshots::{self, SnapshotFiles};
@@ -65,6 +65,8 @@ enum GroupError {
     /// Holds the message of [`decode_payload`].
     #[error("{0}")]
     Entry(String),
+    #[error("entry {id} of {group}: {error}")]
+    Undecodable { id: EntryId, group: GroupId, error: EntryError },
     #[error(transparent)]
     ControlCommand(#[from] ControlDecodeError),
     #[error(transparent)]
@@ -96,10 +98,8 @@ impl Salvage {
         let store = Arc::new(MemoryControlStore::from(store));
         let machine = ControlMachine::open(store, files, COMMANDS_VERSION).await.map_err(|error| error.to_string())?;
         let mut control = ControlState::clone(&machine.watch().borrow());
-        let reached = replay(&log, GroupId::CONTROL, machine.applied(), |_, entry| {
-            if let Payload::Control(bytes) = entry {
-                control.apply(ControlCommand::decode(&bytes, COMMANDS_VERSION)?);
-            }
+        let reached = replay(&log, GroupId::CONTROL, machine.applied(), |_, bytes| {
+            control.apply(ControlCommand::decode(bytes, COMMANDS_VERSION)?);
             Ok(())
         });
         let reached = reached.await.map_err(|error| error.to_string())?;
@@ -188,10 +188,9 @@ impl Salvage {
         {
             return Err(GroupError::SnapshotCorrupt);
         }
-        let reached = replay(&self.log, group, last, |(term, index), payload| {
-            if let Payload::Shard(entry) = payload {
-                shard.apply_log_entry(term, index, &(&entry).into(), false)?;
-            }
+        let reached = replay(&self.log, group, last, |id, bytes| {
+            let entry = ShardEntry::decode(bytes).map_err(|error| GroupError::Undecodable { id, group, error })?;
+            shard.apply_log_entry(id.term, id.index, &entry, false)?;
             Ok(())
         });
         Ok((reached.await?, shard))
@@ -208,12 +207,12 @@ fn marks(log: &LogDump, group: GroupId) -> Marks {
     log.groups().into_iter().find(|(id, _)| *id == group).map(|(_, marks)| marks).unwrap_or_default()
 }
 
-/// Calls `apply` for each of a group's log entries after `last`, the last entry included in its snapshot.
+/// Calls `apply` for each of a group's proposals after `last`, the last entry included in its snapshot.
 async fn replay(
     log: &LogDump,
     group: GroupId,
     last: Option<LogId>,
-    mut apply: impl FnMut((Term, Index), Payload) -> Result<(), GroupError>,
+    mut apply: impl FnMut(EntryId, &[u8]) -> Result<(), GroupError>,
 ) -> Result<Recovered, GroupError> {
     let marks = marks(log, group);
     let mut next = last.map_or(0, |id| id.index + 1);
@@ -233,7 +232,12 @@ async fn replay(
             }
             reached = (entry.id.term, entry.id.index);
             next += 1;
-            apply(reached, decode_payload(group, entry).map_err(GroupError::Entry)?)?;
+            if entry.kind == EntryKind::Proposal {
+                apply(entry.id, &entry.payload)?;
+            } else {
+                // A backup holds no memberships, but one that cannot be decoded is still an error.
+                decode_payload(group, entry).map_err(GroupError::Entry)?;
+            }
         }
         if next == before {
             break;
