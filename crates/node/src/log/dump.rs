@@ -1,9 +1,7 @@
 //! Read-only access to the log of a stopped node.
 
-#![allow(deprecated, reason = "the released `Payload` and `Dumped` hold a `LogEntry`")]
-
 use bytes::Bytes;
-use quorate_core::{Batch, GroupId, LogEntry};
+use quorate_core::GroupId;
 
 use super::entry::{Entry, EntryKind};
 use super::error::LogError;
@@ -90,7 +88,8 @@ pub enum Payload {
     /// A new set of voters and learners.
     Membership(Membership),
     /// A shard's batch of commands, or its upgrade.
-    Shard(LogEntry),
+    #[allow(deprecated, reason = "released with `LogEntry`")]
+    Shard(quorate_core::LogEntry),
     /// A control group command, still encoded.
     Control(Bytes),
 }
@@ -99,6 +98,7 @@ pub enum Payload {
 ///
 /// # Errors
 /// Returns a description of the problem if the payload cannot be decoded, typically because a newer version wrote it.
+#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 pub fn decode_payload(group: GroupId, entry: Entry) -> Result<Payload, String> {
     let Entry { id, kind, payload } = entry;
     match kind {
@@ -110,9 +110,9 @@ pub fn decode_payload(group: GroupId, entry: Entry) -> Result<Payload, String> {
             )
         }),
         EntryKind::Proposal if group == GroupId::CONTROL => Ok(Payload::Control(payload)),
-        EntryKind::Proposal => {
-            LogEntry::decode(&payload).map(Payload::Shard).map_err(|error| format!("entry {id} of {group}: {error}"))
-        }
+        EntryKind::Proposal => quorate_core::LogEntry::decode(&payload)
+            .map(Payload::Shard)
+            .map_err(|error| format!("entry {id} of {group}: {error}")),
     }
 }
 
@@ -124,7 +124,8 @@ pub enum Dumped {
     /// A new set of voters and learners.
     Membership(Membership),
     /// A batch of commands for a shard.
-    Batch(Batch),
+    #[allow(deprecated, reason = "released with `Batch`")]
+    Batch(quorate_core::Batch),
     /// A control group command, still encoded.
     Control(Bytes),
 }
@@ -133,10 +134,11 @@ pub enum Dumped {
 ///
 /// # Errors
 /// Same as [`decode_payload`].
+#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 pub fn decode(group: GroupId, entry: Entry) -> Result<Dumped, String> {
     Ok(match decode_payload(group, entry)? {
         Payload::Membership(membership) => Dumped::Membership(membership),
-        Payload::Shard(LogEntry::Batch(_, batch)) => Dumped::Batch(batch),
+        Payload::Shard(quorate_core::LogEntry::Batch(_, batch)) => Dumped::Batch(batch),
         Payload::Control(command) => Dumped::Control(command),
         Payload::Blank | Payload::Shard(_) => Dumped::Blank,
     })

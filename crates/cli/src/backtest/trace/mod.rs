@@ -7,15 +7,13 @@
 //! Exports from databases and data frames write integers as whole floats or as strings, absent fields as `null`,
 //! booleans as strings or as 0 and 1, and numeric IDs as numbers. All of these are accepted.
 
-#![allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
-
 mod json;
 mod values;
 
 use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue, Mistake};
 use quorate_core::policy::file::OverrideSpec;
 use quorate_core::text::number::parse_cost;
-use quorate_core::{Cost, Micros, Policy, PolicySpec, Stamp, caps};
+use quorate_core::{Cost, Micros, Stamp, caps};
 use serde_json::Value;
 
 use self::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, type_name};
@@ -42,6 +40,7 @@ pub struct Event {
 /// assert_ne!(EventKind::Refund { line: 0 }, EventKind::Refund { line: 1 });
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
+#[allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
 pub enum EventKind {
     /// A check of one or more limits.
     Check {
@@ -60,9 +59,9 @@ pub enum EventKind {
         line: usize,
     },
     /// Installs a policy without options, replacing any policy with the same name.
-    Apply(Box<Policy>),
+    Apply(Box<quorate_core::Policy>),
     /// Like `Apply`, for a policy that has options.
-    ApplySpec(Box<PolicySpec>),
+    ApplySpec(Box<quorate_core::PolicySpec>),
     /// Charges every key its policy's escrow, as a new leader does after a crash.
     Forfeit,
     /// Like `Check`, for a check in which the caller supplies a limit.
@@ -135,10 +134,7 @@ impl Event {
             read_adjustment(object(&fields, "adjust")?)?
         } else if let Some(policy) = fields.get("apply") {
             reject_unknown_fields(&fields, &["at_us", "apply"])?;
-            match read_policy(policy)? {
-                spec if spec.options.is_empty() => EventKind::Apply(Box::new(spec.policy)),
-                spec => EventKind::ApplySpec(Box::new(spec)),
-            }
+            read_apply(policy)?
         } else if let Some(forfeit) = fields.get("forfeit") {
             reject_unknown_fields(&fields, &["at_us", "forfeit"])?;
             if boolean(forfeit) != Some(true) {
@@ -318,12 +314,16 @@ fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
     Ok(NamedLimit { policy, key, cost: cost.ok_or("the cost is too large")? })
 }
 
-fn read_policy(value: &Value) -> Result<PolicySpec, String> {
+#[allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
+fn read_apply(value: &Value) -> Result<EventKind, String> {
     let Value::Object(fields) = value else {
         return Err(format!("apply is {}; expected an object with the policy's fields", type_name(value)));
     };
     let fields: Vec<Field<'_>> = fields.iter().map(|(name, value)| Field { name, value: field_value(value) }).collect();
-    policy_fields::read_spec(&fields, caps::EXACT_UNITS).map_err(|mistakes| joined("apply", mistakes))
+    Ok(match policy_fields::read_spec(&fields, caps::EXACT_UNITS).map_err(|mistakes| joined("apply", mistakes))? {
+        spec if spec.options.is_empty() => EventKind::Apply(Box::new(spec.policy)),
+        spec => EventKind::ApplySpec(Box::new(spec)),
+    })
 }
 
 fn joined(event: &str, mistakes: Vec<Mistake>) -> String {

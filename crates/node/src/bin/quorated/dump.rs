@@ -1,14 +1,12 @@
 //! `quorated log dump`: prints a stopped node's log as text or JSON Lines, without modifying it.
 
-#![allow(deprecated, reason = "the released output format shows commands and operations apart")]
-
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, ErrorKind, Write};
 use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, FromArgMatches as _, ValueEnum};
 use quorate_core::text::number::whole_in;
-use quorate_core::{Command, CommandGroup, GroupId, LogEntry, Operation, Step};
+use quorate_core::{GroupId, PolicyChange, ShardCommand, ShardEntry};
 use quorate_node::disk::RealDisk;
 use quorate_node::log::dump::{LogDump, Payload, decode_payload};
 use quorate_node::log::{Entry, EntryId, Marks};
@@ -144,14 +142,16 @@ fn entry_line(format: Format, group: GroupId, entry: Entry) -> String {
     }
 }
 
+#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
+    use quorate_core::LogEntry;
     match decoded {
         Ok(Payload::Blank) => "blank".into(),
         Ok(Payload::Membership(membership)) => format!("membership {membership}"),
         Ok(Payload::Control(_)) => format!("control command, {bytes} bytes"),
         Ok(Payload::Shard(LogEntry::Upgrade(version))) => format!("upgrade to version {version}"),
-        Ok(Payload::Shard(LogEntry::Batch(_, batch))) => {
-            format!("batch at {}: {}, {bytes} bytes", batch.stamp.0, count(batch.groups.iter().flat_map(group_kinds)))
+        Ok(Payload::Shard(entry @ LogEntry::Batch(_, batch))) => {
+            format!("batch at {}: {}, {bytes} bytes", batch.stamp.0, count(&entry.into()))
         }
         Ok(Payload::Shard(LogEntry::Policies { stamp, change })) => {
             format!("policies of version {} at {}, {bytes} bytes", change.version().0, stamp.0)
@@ -161,13 +161,13 @@ fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
             let policies: Vec<String> = policies.iter().map(ToString::to_string).collect();
             format!("open escrow at {} for {}", stamp.0, policies.join(", "))
         }
-        Ok(Payload::Shard(LogEntry::Escrowed { sequence, steps })) => {
+        Ok(Payload::Shard(entry @ LogEntry::Escrowed { sequence, steps })) => {
             let early = steps.iter().filter(|step| step.early).count();
-            let kinds = count(steps.iter().flat_map(step_kinds));
+            let kinds = count(&entry.into());
             format!("escrowed {sequence}, {early} of {} steps early: {kinds}, {bytes} bytes", steps.len())
         }
-        Ok(Payload::Shard(LogEntry::Steps { steps })) => {
-            format!("{} steps: {}, {bytes} bytes", steps.len(), count(steps.iter().flat_map(step_kinds)))
+        Ok(Payload::Shard(entry @ LogEntry::Steps { steps })) => {
+            format!("{} steps: {}, {bytes} bytes", steps.len(), count(&entry.into()))
         }
         Ok(Payload::Shard(LogEntry::CloseEscrow { sequence })) => format!("close escrow {sequence}"),
         Ok(Payload::Shard(LogEntry::Forfeit { stamp })) => format!("forfeit at {}", stamp.0),
@@ -176,7 +176,9 @@ fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
     }
 }
 
+#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 fn detail(decoded: Result<&Payload, &String>) -> Value {
+    use quorate_core::LogEntry;
     match decoded {
         Ok(Payload::Blank) => json!({ "kind": "blank" }),
         Ok(Payload::Membership(membership)) => {
@@ -214,69 +216,56 @@ fn detail(decoded: Result<&Payload, &String>) -> Value {
     }
 }
 
-fn step_detail(step: &Step) -> Value {
+#[allow(deprecated, reason = "the released output format shows commands and operations apart")]
+fn step_detail(step: &quorate_core::Step) -> Value {
     let operations = step.operations.iter().map(|(place, operation)| {
-        json!({ "place": place, "kind": operation_kind(operation), "operation": format!("{operation:?}") })
+        json!({ "place": place, "kind": kind(&operation.clone().into()), "operation": format!("{operation:?}") })
     });
     let (group, operations) = (group_detail(&step.group), operations.collect::<Vec<_>>());
     json!({ "stamp_us": step.stamp.0, "early": step.early, "group": group, "operations": operations })
 }
 
-fn group_detail(group: &CommandGroup) -> Value {
+#[allow(deprecated, reason = "the released output format shows commands and operations apart")]
+fn group_detail(group: &quorate_core::CommandGroup) -> Value {
     let frame = group.frame.map(|frame| {
         let (session, sequence, lowest) = (frame.session.0, frame.sequence.0, frame.lowest_unanswered.0);
         json!({ "session": session, "sequence": sequence, "lowest_unanswered": lowest })
     });
-    let commands = group.commands.iter();
-    let commands = commands
-        .map(|(place, command)| json!({ "place": place, "kind": kind(command), "command": format!("{command:?}") }));
+    let commands = group.commands.iter().map(|(place, command)| {
+        json!({ "place": place, "kind": kind(&command.clone().into()), "command": format!("{command:?}") })
+    });
     json!({ "frame": frame, "commands": commands.collect::<Vec<_>>() })
 }
 
-/// Lists how often each kind occurs.
-fn count(kinds: impl Iterator<Item = &'static str>) -> String {
+/// Lists how often each kind of command occurs in `entry`.
+fn count(entry: &ShardEntry) -> String {
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
-    kinds.for_each(|kind| *counts.entry(kind).or_default() += 1);
+    let commands = entry.steps().iter().flat_map(|step| &step.group.commands);
+    commands.for_each(|(_, command)| *counts.entry(kind(command)).or_default() += 1);
     counts.iter().map(|(kind, count)| format!("{count} {kind}")).collect::<Vec<_>>().join(", ")
 }
 
-fn group_kinds(group: &CommandGroup) -> impl Iterator<Item = &'static str> {
-    group.commands.iter().map(|(_, command)| kind(command))
-}
-
-fn step_kinds(step: &Step) -> impl Iterator<Item = &'static str> {
-    group_kinds(&step.group).chain(step.operations.iter().map(|(_, operation)| operation_kind(operation)))
-}
-
-fn operation_kind(operation: &Operation) -> &'static str {
-    match operation {
-        Operation::Check { ttl: Some(_), .. } => "reserve",
-        Operation::Check { check, .. } if check.peek => "peek",
-        Operation::Check { .. } => "check",
-        Operation::Lease { .. } => "lease",
-        Operation::Adjust { .. } => "adjust",
-        Operation::Renew { .. } => "renew",
-        Operation::Reset { .. } => "reset",
-        Operation::SetOverride { .. } => "set_override",
-        Operation::RemoveOverride { .. } => "remove_override",
-        _ => "other",
-    }
-}
-
-fn kind(command: &Command) -> &'static str {
+fn kind(command: &ShardCommand) -> &'static str {
+    use ShardCommand as C;
     match command {
-        Command::Tick => "tick",
-        Command::Check(check) if check.peek => "peek",
-        Command::Check(_) => "check",
-        Command::Refund { .. } => "refund",
-        Command::Reserve { .. } => "reserve",
-        Command::Settle { .. } => "settle",
-        Command::Reset { .. } => "reset",
-        Command::Install(_) => "install",
-        Command::Amend(_) => "amend",
-        Command::OpenNextSession | Command::OpenSession => "open_session",
-        Command::CloseSession(_) => "close_session",
-        Command::Bounds(_) => "bounds",
+        C::Tick => "tick",
+        C::Reserve { .. } | C::CheckWithLimits { ttl: Some(_), .. } => "reserve",
+        C::Check(check) | C::CheckWithLimits { check, .. } if check.peek => "peek",
+        C::Check(_) | C::CheckWithLimits { .. } => "check",
+        C::Refund { .. } => "refund",
+        C::Settle { .. } => "settle",
+        C::Lease { .. } => "lease",
+        C::Adjust { .. } => "adjust",
+        C::Renew { .. } => "renew",
+        C::Reset { .. } | C::ResetAndCount { .. } => "reset",
+        C::SetOverride { .. } => "set_override",
+        C::RemoveOverride { .. } => "remove_override",
+        C::ChangePolicies(PolicyChange::Install(_)) => "install",
+        C::ChangePolicies(PolicyChange::Amend { .. }) => "amend",
+        C::OpenNextSession | C::OpenSession => "open_session",
+        C::CloseSession(_) => "close_session",
+        C::Bounds(_) => "bounds",
+        _ => "other",
     }
 }
 
@@ -285,10 +274,12 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[cfg(test)]
+#[allow(deprecated, reason = "the released `Payload` holds a `LogEntry`")]
 mod tests {
     use bytes::Bytes;
     use quorate_core::{
-        Batch, Check, Fingerprint, Index, PolicyCatalog, PolicyChange, PolicyId, ShardVersion, Stamp, Term,
+        Batch, Check, Command, CommandGroup, Fingerprint, Index, LogEntry, Operation, PolicyCatalog, PolicyId,
+        ShardVersion, Stamp, Step, Term,
     };
     use quorate_node::log::EntryKind;
 
