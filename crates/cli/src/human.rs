@@ -1,5 +1,10 @@
 //! Human-readable durations, times, counts and sizes. These may be rounded; the JSON output has the exact values.
 
+/// Returns `duration` in microseconds, the unit of the JSON output and of [`duration`].
+pub(crate) fn micros(duration: std::time::Duration) -> u64 {
+    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
+}
+
 /// Formats a duration in microseconds, such as `350µs`, `1.5ms`, `12.35s`, `2m5s`, `3h12m` or `2d3h`. Rounds up, so
 /// that a caller who waits for the displayed time never retries too early.
 ///
@@ -57,6 +62,11 @@ pub fn time(us: i64) -> String {
         of_day / 60 % 60,
         of_day % 60
     )
+}
+
+/// Like [`time`], rounded down to a whole second.
+pub(crate) fn to_the_second(us: i64) -> String {
+    time(us - us.rem_euclid(1_000_000))
 }
 
 /// Converts days since 1970-01-01 to a Gregorian (year, month, day). The calculation starts each year in March, so that

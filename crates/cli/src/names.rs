@@ -54,16 +54,13 @@ impl NodeName {
             NodeName::Address(address) => address::is_same(&node.address, address),
         };
         let found: Vec<&NodeView> = status.nodes.iter().filter(matches).collect();
+        let not_found = |which: String| {
+            Failure::new(Code::NotFound, format!("there is no node {which}; list nodes with `quorate node ls`"))
+        };
         match (found.as_slice(), self) {
             ([node], _) => Ok(node),
-            ([], NodeName::Number(number)) => Err(Failure::new(
-                Code::NotFound,
-                format!("there is no node n{number}; list nodes with `quorate node ls`"),
-            )),
-            ([], NodeName::Address(address)) => Err(Failure::new(
-                Code::NotFound,
-                format!("there is no node at {address}; list nodes with `quorate node ls`"),
-            )),
+            ([], NodeName::Number(number)) => Err(not_found(format!("n{number}"))),
+            ([], NodeName::Address(address)) => Err(not_found(format!("at {address}"))),
             (several, _) => {
                 let names: Vec<String> =
                     several.iter().map(|node| format!("n{} ({})", node.id, node.state())).collect();

@@ -8,6 +8,7 @@ use quorate_core::Micros;
 use super::clients::client;
 use crate::exit::Failure;
 use crate::global::Global;
+use crate::human::micros;
 use crate::views::check::{CheckView, LimitView, ReceiptView};
 
 /// Reports a check that no cluster would accept as a usage error, before any node is contacted.
@@ -53,10 +54,6 @@ pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<Op
     let done = client.reset(policy, key).deadline(global.timeout).had_state().await;
     client.close().await;
     Ok(done?)
-}
-
-pub(super) fn micros(duration: Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 pub(super) fn check_view(decision: &Decision, peek: bool) -> CheckView {

@@ -7,10 +7,11 @@ use std::time::Duration;
 use quorate_client::admin::{KeyReport, MemoryOwner, PressureState, TopQuery};
 use quorate_client::{Client, Fallback, Permit, ShardId, limit};
 
-use super::checks::{check_view, micros, validated};
+use super::checks::{check_view, validated};
 use super::clients::{admin, client};
 use crate::exit::Failure;
 use crate::global::Global;
+use crate::human::micros;
 use crate::views::check::CheckView;
 use crate::views::keys::AdjustView;
 

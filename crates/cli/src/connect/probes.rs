@@ -8,12 +8,12 @@ use quorate_core::Mode;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
 
-use super::checks::micros;
 use super::clients::client;
 use crate::caps;
 use crate::endpoints::Endpoints;
 use crate::exit::Failure;
 use crate::global::Global;
+use crate::human::micros;
 use crate::views::cluster::StatusView;
 use crate::views::health::ProbeView;
 

@@ -15,20 +15,22 @@ pub(crate) fn removal_blocker(status: &StatusView, node: u64) -> Option<Problem>
         return None;
     }
     if status.control.as_ref().is_some_and(|control| control.leader == 0) {
-        return Some(Problem::new(
-            "removal_blocked",
+        return Some(blocked(
             "the control group has no leader, so it cannot approve replica moves",
             "bring back a majority of its replicas",
         ));
     }
     if shards.iter().all(|shard| shard.leader == 0) {
-        return Some(Problem::new(
-            "removal_blocked",
+        return Some(blocked(
             "its shards have no leader and cannot move without one",
             "bring back the other nodes that hold them",
         ));
     }
     stalled_move(status, node, &shards).or_else(|| no_destination(status, node, &shards))
+}
+
+fn blocked(problem: impl Into<String>, remedy: impl Into<String>) -> Problem {
+    Problem::new("removal_blocked", problem, remedy)
 }
 
 /// Returns a problem if one of `shards`, which are on `node`, is moving to another node that is unreachable.
@@ -46,7 +48,7 @@ fn stalled_move(status: &StatusView, node: u64, shards: &[&ShardView]) -> Option
         true => format!("start n{to}, or start another node with --join"),
         false => format!("start n{to}; if it is permanently lost, remove it too: quorate node remove n{to}"),
     };
-    Some(Problem::new("removal_blocked", problem, remedy))
+    Some(blocked(problem, remedy))
 }
 
 /// Returns a problem if none of `shards`, which are on `node`, is moving and no other node is ready to receive one.
@@ -64,30 +66,23 @@ fn no_destination(status: &StatusView, node: u64, shards: &[&ShardView]) -> Opti
         return None;
     }
     Some(match candidates.first() {
-        Some(candidate) if candidate.standing == MembershipState::Joining => Problem::new(
-            "removal_blocked",
+        Some(candidate) if candidate.standing == MembershipState::Joining => blocked(
             format!("n{} could receive the replicas but has not finished joining", candidate.id),
             "wait a moment; if it is not running, start it",
         ),
         Some(candidate) => match first_warning(candidate) {
-            Some(warning) => Problem::new(
-                "removal_blocked",
+            Some(warning) => blocked(
                 format!("n{} cannot receive replicas while it has a warning ({warning})", candidate.id),
                 "resolve the warning, or start another node with --join",
             ),
-            None => Problem::new(
-                "removal_blocked",
+            None => blocked(
                 format!("n{} could receive the replicas but is unreachable", candidate.id),
                 "start it, or start another node with --join",
             ),
         },
         None => {
             let which = if shards.len() == 1 { "this shard" } else { "these shards" };
-            Problem::new(
-                "removal_blocked",
-                format!("every other node already has a replica of {which}"),
-                "start another node with --join",
-            )
+            blocked(format!("every other node already has a replica of {which}"), "start another node with --join")
         }
     })
 }

@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use super::wording::node_names;
 use crate::human::{duration, time};
 use crate::views::cluster::{NodeView, StatusView};
 use crate::views::health::Problem;
@@ -78,9 +79,7 @@ pub(super) fn advice(status: &StatusView) -> impl Iterator<Item = Problem> {
 /// Says what remains to be done before every node requires authentication, once any node has a certificate.
 fn migration(status: &StatusView) -> Option<Problem> {
     secured(status).next()?;
-    let names = |nodes: Vec<&NodeView>| {
-        (!nodes.is_empty()).then(|| nodes.iter().map(|node| format!("n{}", node.id)).collect::<Vec<_>>().join(", "))
-    };
+    let names = |nodes: Vec<&NodeView>| (!nodes.is_empty()).then(|| node_names(nodes.iter().map(|node| &node.id)));
     if let Some(nodes) = names(status.nodes.iter().filter(|node| node.reachable && node.security.is_none()).collect()) {
         return Some(Problem::new(
             "tls_incomplete",

@@ -3,7 +3,7 @@
 use quorate_client::admin::AuditEntry;
 use serde::Serialize;
 
-use crate::human::time;
+use crate::human::to_the_second;
 use crate::output::{View, columns};
 
 /// The longest target or key that the table shows in full. A long one would widen every row.
@@ -48,7 +48,7 @@ impl View for AuditView {
         let row = |entry: &EntryView| {
             let [from, action, target, key] =
                 [&entry.from, &entry.action, &entry.target, &entry.key].map(|text| cell(text));
-            let at = time(entry.at_us - entry.at_us % 1_000_000);
+            let at = to_the_second(entry.at_us);
             [at, entry.principal.clone(), from, action, target, key, entry.detail.clone()]
         };
         columns(

@@ -7,7 +7,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use crate::bench::tally::Tally;
-use crate::human::{count, duration};
+use crate::human::{count, duration, micros};
 use crate::output::View;
 
 /// The settings and measurements of a cluster benchmark.
@@ -85,7 +85,6 @@ impl BenchView {
         own_cpu: Duration,
         other_cpu: Option<Duration>,
     ) -> BenchView {
-        let micros = |time: Duration| u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
         let decisions = tally.decided();
         let per_decision = |cpu: Duration| (u64::try_from(cpu.as_nanos()).unwrap_or(u64::MAX)).checked_div(decisions);
         self.elapsed_us = micros(elapsed);

@@ -6,7 +6,7 @@ use std::time::Duration;
 use serde::Serialize;
 
 use crate::bench::url::tally::{Probes, Tally};
-use crate::human::{count, duration};
+use crate::human::{count, duration, micros};
 use crate::output::View;
 use crate::views::bench::LatencyView;
 
@@ -49,7 +49,7 @@ impl BenchUrlView {
     /// Returns the view with its measurements filled in.
     #[must_use]
     pub fn measured(mut self, tally: &Tally, elapsed: Duration) -> BenchUrlView {
-        self.elapsed_us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
+        self.elapsed_us = micros(elapsed);
         self.requests = tally.answered();
         self.requests_per_second = (u128::from(self.requests) * 1_000_000 / elapsed.as_micros().max(1)) as u64;
         (self.statuses, self.failures) = (tally.statuses.clone(), tally.failures.clone());

@@ -5,10 +5,10 @@ use quorate_core::Mode;
 use quorate_core::text::escape;
 use serde::Serialize;
 
-use super::keys::{micros, spelling_hint};
-use super::overrides::{OverrideView, to_the_second};
+use super::keys::spelling_hint;
+use super::overrides::OverrideView;
 use super::policy::PolicyView;
-use crate::human::{count, duration};
+use crate::human::{count, duration, micros, to_the_second};
 use crate::output::View;
 
 /// One key under each policy.

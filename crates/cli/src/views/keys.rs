@@ -4,8 +4,7 @@ use quorate_client::admin::{KeyReport, TopKeys};
 use quorate_core::text::escape;
 use serde::Serialize;
 
-use super::overrides::to_the_second;
-use crate::human::{count, duration};
+use crate::human::{count, duration, micros, to_the_second};
 use crate::output::{View, columns};
 
 /// The most active keys.
@@ -162,10 +161,6 @@ pub(crate) fn window_warning(report: &KeyReport) -> Option<String> {
         "quorate: warning: with a window of {window}, the key's usage so far is forgotten sooner than under the \
          policy; to keep it, override only --limit"
     ))
-}
-
-pub(super) fn micros(duration: std::time::Duration) -> u64 {
-    u64::try_from(duration.as_micros()).unwrap_or(u64::MAX)
 }
 
 #[cfg(test)]

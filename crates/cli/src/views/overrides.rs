@@ -5,7 +5,7 @@ use quorate_core::Override;
 use quorate_core::text::escape;
 use serde::Serialize;
 
-use crate::human::{count, time};
+use crate::human::{count, to_the_second};
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
@@ -75,11 +75,6 @@ impl OverrideView {
         let reason = if self.reason.is_empty() { String::new() } else { format!(" ({})", escape::line(&self.reason)) };
         format!("{} until {until}{reason}", self.numbers)
     }
-}
-
-/// Formats a time, rounded down to a whole second.
-pub(super) fn to_the_second(us: i64) -> String {
-    time(us - us.rem_euclid(1_000_000))
 }
 
 /// The output of `override set`.

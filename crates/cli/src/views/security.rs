@@ -6,7 +6,7 @@ use std::collections::BTreeSet;
 use quorate_client::admin::{AuthMode, InsecureCaller, SecurityStatus};
 use serde::Serialize;
 
-use crate::human::{count, duration, time};
+use crate::human::{count, duration, micros, time};
 use crate::output::columns;
 
 /// The state of TLS and authentication on a node that has a certificate.
@@ -51,7 +51,7 @@ impl From<&SecurityStatus> for SecurityView {
             node: caller.node,
             calls: caller.calls,
             open_calls: caller.open_calls,
-            idle_us: u64::try_from(caller.idle.as_micros()).unwrap_or(u64::MAX),
+            idle_us: micros(caller.idle),
         };
         SecurityView {
             auth: status.auth.as_str(),

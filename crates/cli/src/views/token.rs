@@ -6,7 +6,7 @@ use quorate_client::admin::TokenInfo;
 use quorate_core::text::escape;
 use serde::Serialize;
 
-use crate::human::time;
+use crate::human::to_the_second;
 use crate::output::{View, columns};
 
 /// A token, without its secret.
@@ -37,10 +37,6 @@ impl From<TokenInfo> for TokenView {
             expired: info.expired,
         }
     }
-}
-
-fn to_the_second(us: i64) -> String {
-    time(us - us % 1_000_000)
 }
 
 impl TokenView {

@@ -3,7 +3,7 @@
 use quorate_client::admin::{MembershipState, MemoryPressure, NodeProblem, NodeStatus, UnreachableCause};
 use serde::{Serialize, Serializer};
 
-use crate::human::{bytes, duration};
+use crate::human::{bytes, duration, micros};
 use crate::output::columns;
 use crate::views::or_dash;
 use crate::views::security::SecurityView;
@@ -72,7 +72,7 @@ impl From<&NodeStatus> for NodeView {
             reachable: node.reachable,
             problem: node.problem.clone(),
             version: node.version.clone(),
-            uptime_us: u64::try_from(node.uptime.as_micros()).unwrap_or(u64::MAX),
+            uptime_us: micros(node.uptime),
             leads: node.leads,
             clock_offset_us: node.clock_offset_us,
             log_bytes: node.log_bytes,

@@ -16,7 +16,7 @@ pub(crate) use self::history::{DiffView, EditView, HistoryView};
 pub(crate) use self::list::ListView;
 pub use self::options::OptionsView;
 pub(crate) use self::outcome::{AppliedView, CheckedView, OverrideEditView, ResetView};
-use crate::human::{count, time};
+use crate::human::{count, to_the_second};
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
@@ -305,7 +305,7 @@ impl RecordView {
         let named = named.map(|(kind, names)| format!("{kind} {}", names.join(", ")));
         let more = (self.unlisted > 0).then(|| format!("and {} more", count(self.unlisted.into())));
         let what: Vec<String> = named.chain(more).collect();
-        [self.version.to_string(), time(self.at_us.div_euclid(1_000_000) * 1_000_000), what.join("; ")]
+        [self.version.to_string(), to_the_second(self.at_us), what.join("; ")]
     }
 }
 
