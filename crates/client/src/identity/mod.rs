@@ -60,7 +60,6 @@ mod signed;
 mod text;
 
 use std::borrow::Cow;
-use std::fmt;
 
 pub use client_ip::ClientIp;
 pub use combine::{Normalized, OrElse, Tagged};
@@ -172,7 +171,8 @@ impl Identify for Everyone {
 /// let error = ClientIp::trusted(["10.0.0.0/33"]).unwrap_err();
 /// assert!(error.to_string().contains("10.0.0.0/33"));
 /// ```
-#[derive(Clone, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
 pub struct IdentityError(Cow<'static, str>);
 
 impl IdentityError {
@@ -180,17 +180,3 @@ impl IdentityError {
         IdentityError(text.into())
     }
 }
-
-impl fmt::Display for IdentityError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&self.0)
-    }
-}
-
-impl fmt::Debug for IdentityError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("IdentityError").field(&self.0).finish()
-    }
-}
-
-impl std::error::Error for IdentityError {}

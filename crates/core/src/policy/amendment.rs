@@ -12,7 +12,6 @@ use crate::ids::{PolicyId, PolicyVersion};
 use crate::policy::{Policy, PolicyCatalog, PolicyDefs, PolicyOptions, PolicySet};
 
 /// The changes that turn one policy set into a newer one, apart from the options.
-/// The difference between two sets of policies without options.
 #[deprecated(note = "use `PolicyChange`")]
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Amendment {

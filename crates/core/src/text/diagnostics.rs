@@ -1,7 +1,6 @@
 //! Error reporting for parsers of configuration files: line numbers, deduplication, and a cap on the number of errors.
 
 use std::collections::HashSet;
-use std::fmt;
 use std::hash::Hash;
 
 use crate::caps;
@@ -148,7 +147,8 @@ impl<M: Clone + Eq + Hash> Diagnostics<M> {
 /// assert_eq!(error.line, 2);
 /// assert_eq!(error.to_string(), "byte 5 of the line is 0xff, which is not UTF-8; save the file as UTF-8");
 /// ```
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("byte {place} of the line is 0x{byte:02x}, which is not UTF-8; save the file as UTF-8")]
 pub struct NotText {
     /// The 1-based line number.
     pub line: usize,
@@ -157,15 +157,6 @@ pub struct NotText {
     /// The value of the invalid byte.
     pub byte: u8,
 }
-
-impl fmt::Display for NotText {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let NotText { place, byte, .. } = self;
-        write!(f, "byte {place} of the line is 0x{byte:02x}, which is not UTF-8; save the file as UTF-8")
-    }
-}
-
-impl std::error::Error for NotText {}
 
 /// Interprets a file's bytes as UTF-8 text.
 ///
