@@ -34,8 +34,6 @@
 //! # Ok::<(), quorate_backup::BackupError>(())
 //! ```
 
-#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
-
 mod compat;
 mod file;
 mod format;

@@ -4,8 +4,6 @@
 //! functions. The tool uses only a cluster's public API and contains no rate-limiting logic: `backtest` runs
 //! `quorate_core`.
 
-#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
-
 pub mod args;
 pub mod backtest;
 pub mod bench;

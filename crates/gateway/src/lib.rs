@@ -3,8 +3,6 @@
 //! This is the library behind the `quorate-gateway` program. To embed the HTTP API, pass the router of an [`http::Api`]
 //! to [`serve_router`].
 
-#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
-
 // Each module imports only from its own line and later ones:
 //
 //   commands                             the command line

@@ -162,7 +162,7 @@ mod tests {
 
     use prost::Message as _;
     use quorate_backup::{Group, Head, Writer};
-    use quorate_core::{HashRange, Index, LogEntry, Shard, ShardId, Term};
+    use quorate_core::{HashRange, Index, Shard, ShardEntry, ShardId, Term};
     use quorate_proto::v1;
 
     use super::*;
@@ -184,8 +184,8 @@ mod tests {
             writer.group(&Group { id: GroupId(id), term: Term(3), index: Index(40) }).unwrap();
             let mut shard = Shard::new(ShardId(id), HashRange::WHOLE);
             if id == 1 && shard_version > ShardVersion::FIRST.get() {
-                let upgrade = LogEntry::Upgrade(ShardVersion::for_cluster(shard_version));
-                shard.apply_entry(Term(3), Index(40), &upgrade, false).unwrap();
+                let upgrade = ShardEntry::Upgrade(ShardVersion::for_cluster(shard_version));
+                shard.apply_log_entry(Term(3), Index(40), &upgrade, false).unwrap();
             }
             shard.capture().write(&mut writer.group_data()).unwrap();
         }

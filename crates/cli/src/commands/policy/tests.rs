@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_client::admin::ClusterPin;
 use quorate_core::policy::file as policy_file;
-use quorate_core::{Algorithm, Micros, Policy, PolicyDef, PolicyVersion, Rate};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef, PolicyVersion, Rate};
 use tokio::task::LocalSet;
 use tokio::time::sleep;
 
@@ -94,7 +94,7 @@ fn warns_of_an_escrow_on_a_limit_that_takes_a_day_or_more_to_recover() {
 
 #[test]
 fn removal_warns_that_checks_will_be_rejected() {
-    let change = |name: &str, change| ChangeView::new(name.into(), change, None);
+    let change = |name: &str, change| ChangeView::of(name.into(), change, None);
     let changes = vec![change("login", "removed"), change("gate", "added")];
     let planned = with_removal_warning(ChangesView {
         changes,
@@ -115,18 +115,18 @@ fn removal_warns_that_checks_will_be_rejected() {
 #[test]
 fn only_a_raised_bucket_capacity_is_explained() {
     let day = Micros(86_400_000_000);
-    let bucket = |capacity| Algorithm::TokenBucket { capacity, refill: Rate { units: 100, period: day } };
-    let window = |limit| Algorithm::FixedWindow { limit, window: day };
+    let bucket = |capacity| AlgorithmDef::TokenBucket { capacity, refill: Rate { units: 100, period: day } };
+    let window = |limit| AlgorithmDef::FixedWindow { limit, window: day };
     let warnings = |old, new| {
-        let (old, new) = (Policy::new("p", old), Policy::new("p", new));
-        let changes = vec![ChangeView::new("p".into(), "changed", Some((&old, &new)))];
-        raised_capacities(&ChangesView { changes, ..ChangesView::default() }, &[new.into()])
+        let (old, new) = (PolicyDef::new("p", old), PolicyDef::new("p", new));
+        let changes = vec![ChangeView::of("p".into(), "changed", Some((&old, &new)))];
+        raised_capacities(&ChangesView { changes, ..ChangesView::default() }, &[new])
     };
     let raised = "the capacity of policy p rises from 100 to 1,000, but existing buckets keep their level and fill up \
                   at the refill rate (100/d); only a key that is new, full or reset gets the new capacity at once";
     assert_eq!(warnings(bucket(100), bucket(1000)), [raised]);
     for (old, new) in [(bucket(9), bucket(9)), (bucket(9), bucket(8)), (window(1), window(9)), (window(1), bucket(9))] {
-        assert_eq!(warnings(old, new), [""; 0], "{old:?} to {new:?}");
+        assert_eq!(warnings(old.clone(), new.clone()), [""; 0], "{old:?} to {new:?}");
     }
 }
 

@@ -62,15 +62,15 @@ fn with_memory<T>(row: [T; 8], memory: [T; 2]) -> Vec<T> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Micros, Policy, ShardId};
+    use quorate_core::{AlgorithmDef, Micros, PolicyDef, ShardId};
     use serde_json::{json, to_value};
 
     use super::*;
 
     fn set() -> PolicySetView {
-        let window = Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) };
-        let policy = |id, name| Policy { id: PolicyId(id), ..Policy::new(name, window) };
-        PolicySetView::new(3, &[policy(1, "busy"), policy(2, "idle")])
+        let window = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) };
+        let policy = |id, name| PolicyDef::new(name, window.clone()).with_id(PolicyId(id));
+        PolicySetView::of(3, &[policy(1, "busy"), policy(2, "idle")])
     }
 
     fn last_cells(view: &ListView) -> Vec<String> {

@@ -1,25 +1,27 @@
 //! Tests of the tables and the JSON of the `quorate policy` commands.
 
-use quorate_core::{Algorithm, Cost, Micros, Mode, Policy, PolicySpec, Rate};
+use quorate_core::{AlgorithmDef, Cost, Micros, Mode, Rate};
 
 use super::*;
 
-fn policies() -> [Policy; 2] {
-    let mut user = Policy::new(
+fn policies() -> [PolicyDef; 2] {
+    let mut user = PolicyDef::new(
         "per-user",
-        Algorithm::TokenBucket { capacity: 2000, refill: Rate { units: 100, period: Micros(60_000_000) } },
+        AlgorithmDef::TokenBucket { capacity: 2000, refill: Rate { units: 100, period: Micros(60_000_000) } },
     );
     user.max_cost = Cost::new(50);
     user.on_unavailable = OnUnavailable::Local { share_ppm: Some(100_000) };
-    let mut gate =
-        Policy::new("gate", Algorithm::LeakyBucket { queue: 20, rate: Rate { units: 5, period: Micros(1_000_000) } });
+    let mut gate = PolicyDef::new(
+        "gate",
+        AlgorithmDef::LeakyBucket { queue: 20, rate: Rate { units: 5, period: Micros(1_000_000) } },
+    );
     gate.description = "One each 200 ms".into();
     [user, gate]
 }
 
 #[test]
 fn policies_are_listed_by_name() {
-    let view = PolicySetView::new(3, &policies());
+    let view = PolicySetView::of(3, &policies());
     assert_eq!(
         view.table(),
         "\
@@ -36,7 +38,7 @@ per-user  token_bucket  2,000, refill 100/m  enforce        50  local           
 
 #[test]
 fn changes_end_with_the_policy_set_version() {
-    let change = |name: &str, change| ChangeView::new(name.into(), change, None);
+    let change = |name: &str, change| ChangeView::of(name.into(), change, None);
     let mut view = ChangesView {
         version: 4,
         changes: vec![change("a", "added"), change("b", "unchanged")],
@@ -54,13 +56,14 @@ fn changes_end_with_the_policy_set_version() {
 
 #[test]
 fn changed_policy_shows_old_and_new_values() {
-    let [old, gate] = policies();
+    let [old, mut gate] = policies();
     let mut updated = old.clone();
-    updated.algorithm = Algorithm::TokenBucket { capacity: 20, refill: Rate { units: 100, period: Micros(1_000_000) } };
+    updated.algorithm =
+        AlgorithmDef::TokenBucket { capacity: 20, refill: Rate { units: 100, period: Micros(1_000_000) } };
     (updated.mode, updated.max_cost, updated.on_unavailable) = (Mode::Shadow, None, OnUnavailable::FailOpen);
     let view = ChangesView {
         version: 4,
-        changes: vec![ChangeView::new("per-user".into(), "changed", Some((&old, &updated)))],
+        changes: vec![ChangeView::of("per-user".into(), "changed", Some((&old, &updated)))],
         ..ChangesView::default()
     };
     assert_eq!(
@@ -70,8 +73,9 @@ fn changed_policy_shows_old_and_new_values() {
     );
     let json = serde_json::to_string(&view.changes[0]).unwrap();
     assert!(json.starts_with(r#"{"name":"per-user","change":"changed","before":{"name":"per-user","id":0,"#), "{json}");
+    gate.mode = Mode::Shadow;
     assert_eq!(
-        differences(&updated.into(), &Policy { mode: Mode::Shadow, ..gate }.into()),
+        differences(&updated, &gate),
         "algorithm token_bucket → leaky_bucket, capacity 20 → -, queue - → 20, rate 100/s → 5/s, on_unavailable fail_open → \
          fail_closed, description - → One each 200 ms"
     );
@@ -80,12 +84,12 @@ fn changed_policy_shows_old_and_new_values() {
 #[test]
 fn options_are_listed_and_compared() {
     let [user, _] = policies();
-    let (mut old, mut updated) = (PolicySpec::from(user.clone()), PolicySpec::from(user));
-    (old.options.escrow, old.options.lease) = (Some(Portion::Ppm(25_000)), Some(Portion::Units(1_500)));
-    updated.options.escrow = Some(Portion::Units(20));
-    let table = PolicySetView::of_specs(1, std::slice::from_ref(&old)).table();
+    let (mut old, mut updated) = (user.clone(), user);
+    (old.escrow, old.lease) = (Some(Portion::Ppm(25_000)), Some(Portion::Units(1_500)));
+    updated.escrow = Some(Portion::Units(20));
+    let table = PolicySetView::of(1, std::slice::from_ref(&old)).table();
     assert!(table.contains("  2,000, refill 100/m, escrow 2.5%, lease 1,500  enforce"), "{table}");
-    let change = ChangeView::of_specs("per-user".into(), "changed", Some((&old, &updated)));
+    let change = ChangeView::of("per-user".into(), "changed", Some((&old, &updated)));
     assert_eq!(change.differences, "escrow 2.5% → 20, lease 1,500 → -");
     let json = serde_json::to_string(&change.before).unwrap();
     assert!(json.contains(r#","escrow":"2.5%","lease":1500,"mode""#), "{json}");
