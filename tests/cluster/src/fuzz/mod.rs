@@ -14,6 +14,7 @@ mod backup;
 mod control;
 mod entry;
 mod frame;
+mod framing;
 mod identity;
 mod limits;
 mod log;
@@ -54,6 +55,7 @@ pub const TARGETS: &[Target] = &[
     control::TARGET,
     entry::TARGET,
     frame::TARGET,
+    framing::TARGET,
     identity::TARGET,
     log::TARGET,
     member::TARGET,
