@@ -101,15 +101,7 @@ impl GroupLog {
     /// # Errors
     /// Fails if the log has failed.
     pub async fn save_vote(&self, ballot: Ballot) -> Result<(), LogError> {
-        let (sender, receiver) = oneshot::channel();
-        {
-            let queue = self.shared().queue.lock();
-            queue.ensure_open()?;
-            self.shared()
-                .queue
-                .push(queue, Request::Vote { group: self.group.clone(), ballot, done: send_result(sender) });
-        }
-        receiver.await.unwrap_or(Err(LogError::Closed))
+        self.submit(|done| Request::Vote { group: self.group.clone(), ballot, done }).await
     }
 
     /// Records that all entries up to `upto` are committed. The mark becomes durable asynchronously, so a crash may
@@ -186,11 +178,18 @@ impl GroupLog {
     /// # Errors
     /// Fails if the log has failed.
     pub async fn flush(&self) -> Result<(), LogError> {
+        self.submit(|done| Request::Flush { done }).await
+    }
+
+    /// Queues a request, and waits until it is durable.
+    async fn submit(&self, request: impl FnOnce(Done) -> Request) -> Result<(), LogError> {
         let (sender, receiver) = oneshot::channel();
+        // The caller may have stopped waiting.
+        let done = Box::new(move |result| drop(sender.send(result)));
         {
             let queue = self.shared().queue.lock();
             queue.ensure_open()?;
-            self.shared().queue.push(queue, Request::Flush { done: send_result(sender) });
+            self.shared().queue.push(queue, request(done));
         }
         receiver.await.unwrap_or(Err(LogError::Closed))
     }
@@ -225,13 +224,6 @@ impl GroupLog {
     fn closed_error(&self) -> LogError {
         self.shared().queue.lock().ensure_open().err().unwrap_or(LogError::Closed)
     }
-}
-
-fn send_result(sender: oneshot::Sender<Result<(), LogError>>) -> Done {
-    Box::new(move |result| {
-        // The caller may have stopped waiting.
-        let _ = sender.send(result);
-    })
 }
 
 impl Source {
