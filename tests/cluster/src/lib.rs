@@ -3,8 +3,6 @@
 //! A [`harness::Cluster`] runs `quorated` processes in a temporary directory and keeps their logs beside their data.
 //! Tests drive it with a [`load`] and inject [`faults`]. They [`wait`] for conditions instead of sleeping.
 
-#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
-
 pub mod chaos;
 pub mod faults;
 pub mod fuzz;

@@ -4,7 +4,6 @@
 //! `just outage` measures latencies in the same scenario.
 
 #![allow(clippy::unwrap_used, reason = "a test")]
-#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -113,7 +112,7 @@ fn assert_cluster_within_limits(run: &Run) -> Ledger {
     let mut ledger = Ledger::default();
     for ((policy, key), granted) in by_key(run, |one| one.decided_by == DecidedBy::Cluster && one.allowed) {
         let name = format!("{}/{}", POLICIES[policy], key_name(key));
-        let mut model = Limiter::new(Rule::from(&quorate_core::Algorithm::from(&run.policies[policy].algorithm)));
+        let mut model = Limiter::new(Rule::from(&run.policies[policy].algorithm));
         for one in granted {
             let receipt = one.receipt;
             ledger.add((receipt.shard.0, receipt.term.0, receipt.index.0, receipt.place), name.clone());

@@ -22,8 +22,6 @@
 //! [`history`] runs random events through a shard and the model and compares them, with choices from [`random`] and the
 //! shard wrapped by [`subject`]. [`log_generator`] generates random shard logs for tests that need no model.
 
-#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
-
 mod buckets;
 mod calendar;
 mod charge;

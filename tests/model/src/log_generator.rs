@@ -8,6 +8,9 @@ use std::collections::HashSet;
 
 use quorate_core::*;
 
+/// The term of every generated entry.
+const TERM: Term = Term(1);
+
 /// A small pseudo-random number generator (SplitMix64) that gives the same sequence on every platform.
 pub struct Rng(u64);
 
@@ -42,6 +45,17 @@ pub fn fingerprint(policy: PolicyId, key: u64) -> Fingerprint {
     Fingerprint { table: key.wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(policy.0), ring: key }
 }
 
+/// Returns the change that replaces all policies with `policies`, whichever version is installed.
+pub fn replacement(policies: &PolicyDefs) -> PolicyChange {
+    // An amendment of an empty set is never the smaller form.
+    PolicyChange::new(&PolicyDefs::default(), policies)
+}
+
+/// Returns the command that installs all of `policies`, which must have no options.
+pub fn install(policies: &PolicyDefs) -> ShardCommand {
+    ShardCommand::ChangePolicies(replacement(policies))
+}
+
 /// Generates log entries one at a time. Like a client, it tracks receipts and sessions, so that later entries can refer
 /// to them.
 pub struct LogGenerator {
@@ -54,7 +68,7 @@ pub struct LogGenerator {
     receipts: Vec<(Position, Stamp, Micros, Vec<Charge>)>,
     sessions: Vec<(SessionId, u64, u64)>,
     opened: HashSet<SessionId>,
-    sent: Vec<CommandGroup>,
+    sent: Vec<CommandList>,
 }
 
 impl LogGenerator {
@@ -73,19 +87,19 @@ impl LogGenerator {
         }
     }
 
-    fn policy(&mut self, id: u32) -> Policy {
+    fn policy(&mut self, id: u32) -> PolicyDef {
         let d = &mut self.rng;
         let window = Micros([1_000, 50_000, 1_000_000, 7_000_000][d.below(4) as usize]);
         let rate = Rate { units: 1 + d.below(9), period: window };
         let max = d.below(20);
         let algorithm = match (u64::from(id) + u64::from(d.one_in(12))) % 5 {
-            0 => Algorithm::FixedWindow { limit: max, window },
-            1 => Algorithm::SlidingLog { limit: max, window },
-            2 => Algorithm::SlidingCounter { limit: max, window },
-            3 => Algorithm::TokenBucket { capacity: max, refill: rate },
-            _ => Algorithm::LeakyBucket { queue: max, rate },
+            0 => AlgorithmDef::FixedWindow { limit: max, window },
+            1 => AlgorithmDef::SlidingLog { limit: max, window },
+            2 => AlgorithmDef::SlidingCounter { limit: max, window },
+            3 => AlgorithmDef::TokenBucket { capacity: max, refill: rate },
+            _ => AlgorithmDef::LeakyBucket { queue: max, rate },
         };
-        let mut policy = Policy::new(format!("policy-{id}"), algorithm);
+        let mut policy = PolicyDef::new(format!("policy-{id}"), algorithm);
         policy.id = PolicyId(id);
         policy.mode = [Mode::Enforce, Mode::Enforce, Mode::Enforce, Mode::Shadow, Mode::Disabled][d.below(5) as usize];
         policy.on_full = if d.one_in(2) { OnFull::Evict } else { OnFull::Refuse };
@@ -93,7 +107,7 @@ impl LogGenerator {
         policy
     }
 
-    fn set(&mut self) -> PolicySet {
+    fn set(&mut self) -> PolicyDefs {
         self.version += self.rng.below(3);
         let mut policies = Vec::new();
         for id in 1..=10 {
@@ -101,7 +115,7 @@ impl LogGenerator {
                 policies.push(self.policy(id));
             }
         }
-        PolicySet { version: PolicyVersion(self.version), policies }
+        PolicyDefs::new(PolicyVersion(self.version), policies)
     }
 
     fn limit(&mut self) -> Limit {
@@ -117,42 +131,42 @@ impl LogGenerator {
         Check { limits, peek: self.rng.one_in(10), max_delay }
     }
 
-    fn command(&mut self) -> Command {
+    fn command(&mut self) -> ShardCommand {
         match self.rng.below(100) {
-            0..60 => Command::Check(self.check()),
+            0..60 => ShardCommand::Check(self.check()),
             60..70 => {
                 let ttl = Micros(self.rng.below(2_000_000) as i64);
-                Command::Reserve { check: self.check(), ttl }
+                ShardCommand::Reserve { check: self.check(), ttl }
             }
             70..88 if !self.receipts.is_empty() => {
                 let at = self.rng.below(self.receipts.len() as u64) as usize;
                 let (receipt, at, ttl, charges) = self.receipts.swap_remove(at);
                 if self.rng.one_in(2) {
-                    return Command::Refund { receipt, at, charges: charges.into() };
+                    return ShardCommand::Refund { receipt, at, charges: charges.into() };
                 }
                 let actual = charges.iter().map(|_| Cost::new(self.rng.below(6)).unwrap()).collect();
-                Command::Settle { receipt, at, ttl, charges: charges.into(), actual }
+                ShardCommand::Settle { receipt, at, ttl, charges: charges.into(), actual }
             }
             88..93 => {
                 let Limit { policy, key, .. } = self.limit();
-                Command::Reset { policy, key }
+                ShardCommand::Reset { policy, key }
             }
-            93..95 => Command::Install(self.set()),
-            95..98 => Command::OpenSession,
-            98 => Command::Bounds(Bounds {
+            93..95 => install(&self.set()),
+            95..98 => ShardCommand::OpenSession,
+            98 => ShardCommand::Bounds(Bounds {
                 keys: self.keys / 2 + self.rng.below(2 * self.keys),
                 log_bytes: 1_000 + self.rng.below(50_000),
                 sessions: 1 + self.rng.below(6),
                 session_bytes: 2_000 + self.rng.below(60_000),
             }),
             _ => match self.sessions.last() {
-                Some((session, ..)) if self.rng.one_in(6) => Command::CloseSession(*session),
-                _ => Command::Tick,
+                Some((session, ..)) if self.rng.one_in(6) => ShardCommand::CloseSession(*session),
+                _ => ShardCommand::Tick,
             },
         }
     }
 
-    fn group(&mut self) -> CommandGroup {
+    fn group(&mut self) -> CommandList {
         let commands = (0..self.rng.below(6)).map(|place| (place as u32, self.command())).collect();
         let frame = match self.sessions.is_empty() {
             false if self.rng.one_in(2) => {
@@ -165,11 +179,21 @@ impl LogGenerator {
             }
             _ => None,
         };
-        CommandGroup { frame, commands }
+        CommandList::new(frame, commands)
     }
 
-    /// Generates the next log entry.
-    pub fn next_entry(&mut self) -> (Term, Index, Batch) {
+    /// Generates the next log entry: a batch of the first version, with at least one step.
+    pub fn next_entry(&mut self) -> (Term, Index, ShardEntry) {
+        self.next_batch(ShardVersion::FIRST)
+    }
+
+    /// Like [`next_entry`](Self::next_entry), in the encoding of `version`.
+    pub fn next_batch(&mut self, version: ShardVersion) -> (Term, Index, ShardEntry) {
+        let (index, stamp, groups) = self.next_groups();
+        (TERM, index, ShardEntry::batch(version, stamp, groups))
+    }
+
+    fn next_groups(&mut self) -> (Index, Stamp, Vec<CommandList>) {
         self.index += 1 + self.rng.below(2);
         self.stamp += match self.rng.below(12) {
             0 => -(self.rng.below(10_000) as i64),
@@ -177,14 +201,11 @@ impl LogGenerator {
             2 if self.rng.one_in(40) => self.rng.below(4_000_000_000) as i64,
             _ => self.rng.below(20_000) as i64,
         };
-        let mut groups: Vec<CommandGroup> = (0..1 + self.rng.below(4)).map(|_| self.group()).collect();
+        let mut groups: Vec<CommandList> = (0..1 + self.rng.below(4)).map(|_| self.group()).collect();
         if self.version == 0 {
             self.version = 1;
             let set = self.set();
-            groups.insert(
-                0,
-                CommandGroup { frame: None, commands: vec![(0, Command::Install(set)), (1, Command::OpenSession)] },
-            );
+            groups.insert(0, CommandList::of([install(&set), ShardCommand::OpenSession]));
         }
         // Sometimes retry an earlier frame, in whole or in part.
         if self.rng.one_in(3) && !self.sent.is_empty() {
@@ -197,88 +218,75 @@ impl LogGenerator {
             self.sent.push(group.clone());
         }
         self.sent.drain(..self.sent.len().saturating_sub(8));
-        (Term(1), Index(self.index), Batch { stamp: Stamp(self.stamp), groups })
+        (Index(self.index), Stamp(self.stamp), groups)
     }
 
     /// Generates the next entry for `shard` in a log with policy options, escrow and forfeits. Some of the entries are
     /// out of order, and have no effect.
-    pub fn next_escrow_entry(&mut self, shard: &Shard) -> (Term, Index, LogEntry) {
-        let (term, index, mut batch) = self.next_entry();
+    pub fn next_escrow_entry(&mut self, shard: &Shard) -> (Term, Index, ShardEntry) {
+        let (index, stamp, mut groups) = self.next_groups();
         // A plain policy set would remove the options.
-        for group in &mut batch.groups {
-            group.commands.retain(|(_, command)| !matches!(command, Command::Install(_)));
+        for group in &mut groups {
+            group.commands.retain(|(_, command)| !matches!(command, ShardCommand::ChangePolicies(_)));
         }
-        let (stamp, open) = (batch.stamp, shard.escrow());
+        let open = shard.escrow();
         let sequence = open.map_or(1, |open| open.next_sequence) + u64::from(self.rng.one_in(20));
         let acts_as_open = open.is_some() != self.rng.one_in(20);
         let entry = match (acts_as_open, self.rng.below(10)) {
-            _ if shard.version() < ShardVersion::ESCROW => LogEntry::Upgrade(ShardVersion::ESCROW),
-            (_, choice) if !shard.catalog().has_options() || (!acts_as_open && choice < 2) => {
-                LogEntry::Policies { stamp, change: self.policy_change(shard.catalog()) }
+            _ if shard.version() < ShardVersion::ESCROW => ShardEntry::Upgrade(ShardVersion::ESCROW),
+            (_, choice) if !shard.policy_defs().has_options() || (!acts_as_open && choice < 2) => {
+                ShardEntry::Policies { stamp, change: self.policy_change(shard.policy_defs()) }
             }
-            (false, 2..6) => LogEntry::Batch(shard.version(), batch),
-            (false, _) => LogEntry::OpenEscrow { stamp },
-            (true, 0..2) => LogEntry::Forfeit { stamp },
-            (true, 2) => LogEntry::CloseEscrow { sequence },
+            (false, 2..6) => ShardEntry::batch(shard.version(), stamp, groups),
+            (false, _) => ShardEntry::OpenEscrow { stamp },
+            (true, 0..2) => ShardEntry::Forfeit { stamp },
+            (true, 2) => ShardEntry::CloseEscrow { sequence },
             (true, _) => {
-                let step = |(at, group)| Step::new(Stamp(stamp.0 + at), group, self.rng.one_in(2));
-                LogEntry::Escrowed { sequence, steps: (0..).step_by(700).zip(batch.groups).map(step).collect() }
+                let step = |(at, group)| ShardStep::new(Stamp(stamp.0 + at), group, self.rng.one_in(2));
+                ShardEntry::escrowed(sequence, (0..).step_by(700).zip(groups).map(step).collect())
             }
         };
-        (term, index, entry)
+        (TERM, index, entry)
     }
 
     /// Like [`next_escrow_entry`](Self::next_escrow_entry), but upgrades the shard to [`ShardVersion::SHARES`] at a
     /// random point. From then on, most openings name their policies, in any order and also unknown ones.
-    pub fn next_shares_entry(&mut self, shard: &Shard) -> (Term, Index, LogEntry) {
+    pub fn next_shares_entry(&mut self, shard: &Shard) -> (Term, Index, ShardEntry) {
         let (term, index, entry) = self.next_escrow_entry(shard);
         let has_shares = shard.version() >= ShardVersion::SHARES;
         let entry = match entry {
-            _ if !has_shares && self.rng.one_in(25) => LogEntry::Upgrade(ShardVersion::SHARES),
-            LogEntry::OpenEscrow { stamp } if has_shares && !self.rng.one_in(5) => {
+            _ if !has_shares && self.rng.one_in(25) => ShardEntry::Upgrade(ShardVersion::SHARES),
+            ShardEntry::OpenEscrow { stamp } if has_shares && !self.rng.one_in(5) => {
                 let policies = (0..self.rng.below(12)).map(|_| PolicyId(1 + self.rng.below(11) as u32)).collect();
-                LogEntry::OpenEscrowFor { stamp, policies }
+                ShardEntry::OpenEscrowFor { stamp, policies }
             }
             entry => entry,
         };
         (term, index, entry)
     }
 
-    fn policy_change(&mut self, old: &PolicyCatalog) -> PolicyChange {
-        let (mut set, mut all_options) = (self.set(), Vec::new());
-        for policy in &mut set.policies {
-            if let Some(before) = old.get(policy.id).filter(|_| self.rng.one_in(2)) {
-                *policy = before.clone();
-            }
-            let mut options = PolicyOptions::default();
-            options.escrow = match self.rng.below(4) {
+    fn policy_change(&mut self, old: &PolicyDefs) -> PolicyChange {
+        let set = self.set();
+        let policies = set.iter().map(|drawn| {
+            let mut policy = old.get(drawn.id).filter(|_| self.rng.one_in(2)).unwrap_or(drawn).clone();
+            policy.escrow = match self.rng.below(4) {
                 0 => None,
                 1 => Some(Portion::Ppm(200_000)),
                 _ => Some(Portion::Units(1 + self.rng.below(4))),
             };
-            options.lease = self.rng.one_in(4).then_some(Portion::Units(1));
-            all_options.extend(options.is_valid_for(&policy.algorithm).then_some((policy.id, options)));
-        }
-        PolicyChange::between(old, &PolicyCatalog::new(set, all_options))
+            policy.lease = self.rng.one_in(4).then_some(Portion::Units(1));
+            if policy.validate().is_err() {
+                (policy.escrow, policy.lease) = (None, None);
+            }
+            policy
+        });
+        PolicyChange::new(old, &PolicyDefs::new(set.version(), policies))
     }
 
-    /// Like [`learn`](Self::learn), for any kind of entry.
-    pub fn learn_entry(&mut self, entry: &LogEntry, applied: &Applied) {
-        match entry {
-            LogEntry::Batch(_, batch) => self.learn(batch, applied),
-            LogEntry::Escrowed { steps, .. } => self.learn_groups(steps.iter().map(|step| &step.group), applied),
-            _ => {}
-        }
-    }
-
-    /// Records the receipts and session IDs in a batch's answers, for use in later refunds, settlements and frames.
-    pub fn learn(&mut self, batch: &Batch, applied: &Applied) {
-        self.learn_groups(batch.groups.iter(), applied);
-    }
-
-    fn learn_groups<'a>(&mut self, groups: impl Iterator<Item = &'a CommandGroup>, applied: &Applied) {
-        for (group, answers) in groups.zip(&applied.groups) {
-            for ((_, command), answer) in group.commands.iter().zip(answers) {
+    /// Records the receipts and session IDs in an entry's answers, for use in later refunds, settlements and frames.
+    pub fn learn(&mut self, entry: &ShardEntry, applied: &Applied) {
+        for (step, answers) in entry.steps().iter().zip(&applied.groups) {
+            for ((_, command), answer) in step.group.commands.iter().zip(answers) {
                 self.learn_one(command, answer);
             }
         }
@@ -286,7 +294,7 @@ impl LogGenerator {
         self.sessions.drain(..self.sessions.len().saturating_sub(5));
     }
 
-    fn learn_one(&mut self, command: &Command, answer: &CommandResult) {
+    fn learn_one(&mut self, command: &ShardCommand, answer: &CommandResult) {
         if let Answer::SessionOpened(session) = answer.answer
             && !self.opened.contains(&session)
         {
@@ -294,8 +302,8 @@ impl LogGenerator {
             self.sessions.push((session, 0, 1));
         }
         let (check, ttl) = match command {
-            Command::Check(check) => (check, Micros(1_000_000)),
-            Command::Reserve { check, ttl } => (check, *ttl),
+            ShardCommand::Check(check) => (check, Micros(1_000_000)),
+            ShardCommand::Reserve { check, ttl } => (check, *ttl),
             _ => return,
         };
         let Answer::Decision(decision) = &answer.answer else { return };
@@ -324,12 +332,12 @@ impl LogGenerator {
 
 /// Returns a random log with options, escrow and forfeits, and the shard that has applied it. All entries have term 1,
 /// and their indexes count from 1.
-pub fn escrow_log(seed: u64, entries: u64) -> (Vec<LogEntry>, Shard) {
+pub fn escrow_log(seed: u64, entries: u64) -> (Vec<ShardEntry>, Shard) {
     let (mut generator, mut shard) = (LogGenerator::new(seed, 4), Shard::new(ShardId(1), HashRange::WHOLE));
     let apply = |index| {
         let (_, _, entry) = generator.next_escrow_entry(&shard);
-        let applied = shard.apply_entry(Term(1), Index(index), &entry, true).unwrap();
-        generator.learn_entry(&entry, &applied);
+        let applied = shard.apply_log_entry(TERM, Index(index), &entry, true).unwrap();
+        generator.learn(&entry, &applied);
         entry
     };
     ((1..=entries).map(apply).collect(), shard)

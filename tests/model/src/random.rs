@@ -3,7 +3,7 @@
 
 #![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
 
-use quorate_core::{Algorithm, Micros, Policy, Rate, caps};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef, Rate, caps};
 
 /// The source of a history's random choices.
 #[derive(Clone, Debug)]
@@ -129,31 +129,32 @@ fn max_capacity(rate: Rate) -> u64 {
 }
 
 /// Returns a valid algorithm of the given kind with random parameters.
-pub fn algorithm(random: &mut Random, kind: Kind) -> Algorithm {
+pub fn algorithm(random: &mut Random, kind: Kind) -> AlgorithmDef {
     match kind {
-        Kind::FixedWindow => Algorithm::FixedWindow { limit: units(random), window: span(random) },
-        Kind::SlidingCounter => Algorithm::SlidingCounter { limit: units(random), window: span(random) },
+        Kind::FixedWindow => AlgorithmDef::FixedWindow { limit: units(random), window: span(random) },
+        Kind::SlidingCounter => AlgorithmDef::SlidingCounter { limit: units(random), window: span(random) },
         Kind::SlidingLog => {
             let limit = units(random).min(caps::SLIDING_LOG_LIMIT);
-            Algorithm::SlidingLog { limit, window: span(random) }
+            AlgorithmDef::SlidingLog { limit, window: span(random) }
         }
         Kind::TokenBucket => {
             let refill = rate(random);
             let capacity =
                 if random.one_in(8) { max_capacity(refill) } else { units(random).min(max_capacity(refill)) };
-            Algorithm::TokenBucket { capacity, refill }
+            AlgorithmDef::TokenBucket { capacity, refill }
         }
         Kind::LeakyBucket => {
             let rate = rate(random);
             let max = max_capacity(rate).max(1) - 1;
             let queue = if random.one_in(8) { max } else { units(random).min(max) };
-            Algorithm::LeakyBucket { queue, rate }
+            AlgorithmDef::LeakyBucket { queue, rate }
         }
     }
 }
 
-/// Returns a valid algorithm of the same kind as `old`, with some or all parameters changed.
-pub fn changed(random: &mut Random, old: Algorithm, kind: Kind) -> Algorithm {
+/// Returns a valid algorithm of the same kind as `old`, with some or all parameters changed. `old` must be one that
+/// [`algorithm`] can return.
+pub fn changed(random: &mut Random, old: &AlgorithmDef, kind: Kind) -> AlgorithmDef {
     let fresh = algorithm(random, kind);
     let near = |random: &mut Random, units: u64| match random.up_to(4) {
         0 => units.saturating_sub(1),
@@ -162,34 +163,38 @@ pub fn changed(random: &mut Random, old: Algorithm, kind: Kind) -> Algorithm {
         3 => units / 2,
         _ => units,
     };
-    let new = match (old, fresh, random.up_to(2)) {
-        (Algorithm::FixedWindow { limit, .. }, Algorithm::FixedWindow { window, .. }, 0) => {
-            Algorithm::FixedWindow { limit, window }
+    let new = match (old.clone(), fresh.clone(), random.up_to(2)) {
+        (AlgorithmDef::FixedWindow { limit, .. }, AlgorithmDef::FixedWindow { window, .. }, 0) => {
+            AlgorithmDef::FixedWindow { limit, window }
         }
-        (Algorithm::FixedWindow { limit, window }, _, 1) => {
-            Algorithm::FixedWindow { limit: near(random, limit), window }
+        (AlgorithmDef::FixedWindow { limit, window }, _, 1) => {
+            AlgorithmDef::FixedWindow { limit: near(random, limit), window }
         }
-        (Algorithm::SlidingLog { limit, .. }, Algorithm::SlidingLog { window, .. }, 0) => {
-            Algorithm::SlidingLog { limit, window }
+        (AlgorithmDef::SlidingLog { limit, .. }, AlgorithmDef::SlidingLog { window, .. }, 0) => {
+            AlgorithmDef::SlidingLog { limit, window }
         }
-        (Algorithm::SlidingLog { limit, window }, _, 1) => Algorithm::SlidingLog { limit: near(random, limit), window },
-        (Algorithm::SlidingCounter { limit, .. }, Algorithm::SlidingCounter { window, .. }, 0) => {
-            Algorithm::SlidingCounter { limit, window }
+        (AlgorithmDef::SlidingLog { limit, window }, _, 1) => {
+            AlgorithmDef::SlidingLog { limit: near(random, limit), window }
         }
-        (Algorithm::SlidingCounter { limit, window }, _, 1) => {
-            Algorithm::SlidingCounter { limit: near(random, limit), window }
+        (AlgorithmDef::SlidingCounter { limit, .. }, AlgorithmDef::SlidingCounter { window, .. }, 0) => {
+            AlgorithmDef::SlidingCounter { limit, window }
         }
-        (Algorithm::TokenBucket { capacity, .. }, Algorithm::TokenBucket { refill, .. }, 0) => {
-            Algorithm::TokenBucket { capacity, refill }
+        (AlgorithmDef::SlidingCounter { limit, window }, _, 1) => {
+            AlgorithmDef::SlidingCounter { limit: near(random, limit), window }
         }
-        (Algorithm::TokenBucket { capacity, refill }, _, 1) => {
-            Algorithm::TokenBucket { capacity: near(random, capacity), refill }
+        (AlgorithmDef::TokenBucket { capacity, .. }, AlgorithmDef::TokenBucket { refill, .. }, 0) => {
+            AlgorithmDef::TokenBucket { capacity, refill }
         }
-        (Algorithm::LeakyBucket { queue, .. }, Algorithm::LeakyBucket { rate, .. }, 0) => {
-            Algorithm::LeakyBucket { queue, rate }
+        (AlgorithmDef::TokenBucket { capacity, refill }, _, 1) => {
+            AlgorithmDef::TokenBucket { capacity: near(random, capacity), refill }
         }
-        (Algorithm::LeakyBucket { queue, rate }, _, 1) => Algorithm::LeakyBucket { queue: near(random, queue), rate },
-        _ => fresh,
+        (AlgorithmDef::LeakyBucket { queue, .. }, AlgorithmDef::LeakyBucket { rate, .. }, 0) => {
+            AlgorithmDef::LeakyBucket { queue, rate }
+        }
+        (AlgorithmDef::LeakyBucket { queue, rate }, _, 1) => {
+            AlgorithmDef::LeakyBucket { queue: near(random, queue), rate }
+        }
+        _ => return fresh,
     };
-    if Policy::new("p", new).validate().is_ok() { new } else { fresh }
+    if PolicyDef::new("p", new.clone()).validate().is_ok() { new } else { fresh }
 }

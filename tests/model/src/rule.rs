@@ -1,6 +1,6 @@
 //! The model's description of an algorithm and its parameters.
 
-use quorate_core::{Algorithm, Override, PolicyOptions, Rate};
+use quorate_core::{AlgorithmDef, Override, Rate};
 
 use crate::calendar::Calendar;
 use crate::numbers::Time;
@@ -23,33 +23,29 @@ pub enum Rule {
     Concurrency { limit: u64, ttl: Time },
 }
 
-impl From<&Algorithm> for Rule {
+impl From<&AlgorithmDef> for Rule {
     /// Converts a policy's algorithm. This definition is all that the model takes from the implementation.
-    fn from(algorithm: &Algorithm) -> Rule {
+    fn from(algorithm: &AlgorithmDef) -> Rule {
         match *algorithm {
-            Algorithm::FixedWindow { limit, window } => Rule::FixedWindow { limit, window: window.0.into() },
-            Algorithm::SlidingLog { limit, window } => Rule::SlidingLog { limit, window: window.0.into() },
-            Algorithm::SlidingCounter { limit, window } => Rule::SlidingCounter { limit, window: window.0.into() },
-            Algorithm::TokenBucket { capacity, refill } => {
+            AlgorithmDef::FixedWindow { limit, window } => Rule::FixedWindow { limit, window: window.0.into() },
+            AlgorithmDef::SlidingLog { limit, window } => Rule::SlidingLog { limit, window: window.0.into() },
+            AlgorithmDef::SlidingCounter { limit, window } => Rule::SlidingCounter { limit, window: window.0.into() },
+            AlgorithmDef::TokenBucket { capacity, refill } => {
                 Rule::TokenBucket { capacity, units: refill.units, period: refill.period.0.into() }
             }
-            Algorithm::LeakyBucket { queue, rate } => {
+            AlgorithmDef::LeakyBucket { queue, rate } => {
                 Rule::LeakyBucket { queue, units: rate.units, period: rate.period.0.into() }
             }
+            AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
+                Rule::Calendar { limit, calendar: calendar.into() }
+            }
+            AlgorithmDef::Concurrency { limit, ttl } => Rule::Concurrency { limit, ttl: ttl.0.into() },
+            ref other => panic!("the model does not know the algorithm {other:?}"),
         }
     }
 }
 
 impl Rule {
-    /// Returns the rule of a policy with this algorithm and these options.
-    pub fn of(algorithm: &Algorithm, options: &PolicyOptions) -> Rule {
-        match (Rule::from(algorithm), &options.calendar) {
-            (Rule::FixedWindow { limit, .. }, Some(calendar)) => Rule::Calendar { limit, calendar: calendar.into() },
-            (Rule::SlidingLog { limit, window }, _) if options.concurrency => Rule::Concurrency { limit, ttl: window },
-            (rule, _) => rule,
-        }
-    }
-
     /// Returns this rule with the numbers that `value` sets. A `window` replaces a calendar.
     pub fn overridden(self, value: &Override) -> Rule {
         let limit_or = |limit| value.limit.unwrap_or(limit);

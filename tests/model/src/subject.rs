@@ -3,9 +3,9 @@
 #![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
 
 use quorate_core::{
-    Amendment, Answer, Charge, Check, Command, CommandGroup, Cost, Decision, Fingerprint, HashRange, Index, KeyStatus,
-    Limit, LogEntry, Micros, Operation, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicyOptions, PolicySet,
-    PolicyVersion, Position, Shard, ShardId, ShardVersion, Stamp, Step, Term,
+    Answer, Charge, Check, CommandList, Cost, Decision, Fingerprint, HashRange, Index, KeyStatus, Limit, Micros,
+    PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, Shard, ShardCommand, ShardEntry, ShardId,
+    ShardVersion, Stamp, Term,
 };
 
 /// One limit of a check: the policy index, the key index, the cost, and the limit that the caller brings.
@@ -47,49 +47,48 @@ pub fn fingerprint(policy: usize, key: usize) -> Fingerprint {
 
 impl Subject {
     /// Creates a shard with `policies` installed. The history uses `keys` keys per policy.
-    pub fn new(policies: &[Policy], keys: usize) -> Self {
+    pub fn new(policies: &[PolicyDef], keys: usize) -> Self {
         let mut subject = Subject { shard: Shard::new(ShardId(1), HashRange::WHOLE), index: 0, version: 0, keys };
-        subject.install(policies, &[], Stamp(0));
+        subject.install(policies, Stamp(0));
         subject
     }
 
-    fn apply(&mut self, stamp: Stamp, command: &Command) -> (Position, Answer) {
+    fn apply(&mut self, stamp: Stamp, command: &ShardCommand) -> (Position, Answer) {
         self.index += 1;
-        let place = self.shard.apply_one(Term(1), Index(self.index), stamp, command);
+        let place = self.shard.apply_command(Term(1), Index(self.index), stamp, command);
         (place.receipt.position(), place.answer)
     }
 
-    fn apply_entry(&mut self, entry: &LogEntry) -> Vec<Answer> {
+    fn apply_log_entry(&mut self, entry: &ShardEntry) -> Vec<Answer> {
         self.index += 1;
-        let applied = self.shard.apply_entry(Term(1), Index(self.index), entry, true).unwrap();
+        let applied = self.shard.apply_log_entry(Term(1), Index(self.index), entry, true).unwrap();
         applied.groups.into_iter().flatten().map(|result| result.answer).collect()
     }
 
-    /// Applies `operation` at `stamp`, in an entry that has been encoded and decoded.
-    pub fn operate(&mut self, stamp: Stamp, operation: Operation) -> (Position, Answer) {
-        let step = Step::new(stamp, CommandGroup { frame: None, commands: Vec::new() }, false);
-        let entry = LogEntry::Steps { steps: vec![step.with_operations(vec![(0, operation)])] };
+    /// Applies `command` at `stamp`, in an entry that has been encoded and decoded.
+    pub fn operate(&mut self, stamp: Stamp, command: ShardCommand) -> (Position, Answer) {
+        let entry = ShardEntry::batch(self.shard.version(), stamp, [CommandList::of([command])]);
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
-        let answer = self.apply_entry(&LogEntry::decode(&bytes).unwrap()).remove(0);
+        let answer = self.apply_log_entry(&ShardEntry::decode(&bytes).unwrap()).remove(0);
         (Position { index: Index(self.index), place: 0 }, answer)
     }
 
     /// Returns the status of a key at `t`, whatever its mode.
-    pub fn status(&self, policies: &[Policy], t: Stamp, policy: usize, key: usize) -> KeyStatus {
+    pub fn status(&self, policies: &[PolicyDef], t: Stamp, policy: usize, key: usize) -> KeyStatus {
         self.shard.key_status(t, policies[policy].id, fingerprint(policy, key)).unwrap()
     }
 
     /// Raises the shard to `version`, unless it is already there.
     pub fn upgrade(&mut self, version: ShardVersion) {
-        self.apply_entry(&LogEntry::Upgrade(version));
+        self.apply_log_entry(&ShardEntry::Upgrade(version));
     }
 
     /// Opens the escrow of `policies`, or of all, at `stamp`.
     pub fn open_escrow(&mut self, stamp: Stamp, policies: Option<Vec<PolicyId>>) {
         let entry =
-            policies.map_or(LogEntry::OpenEscrow { stamp }, |policies| LogEntry::OpenEscrowFor { stamp, policies });
-        assert_eq!(self.apply_entry(&entry), [Answer::Done]);
+            policies.map_or(ShardEntry::OpenEscrow { stamp }, |policies| ShardEntry::OpenEscrowFor { stamp, policies });
+        assert_eq!(self.apply_log_entry(&entry), [Answer::Done]);
     }
 
     /// Returns whether the shard lets a leader open the escrow of `policy` at `stamp`.
@@ -99,24 +98,21 @@ impl Subject {
 
     /// Forfeits the open escrow at `stamp`.
     pub fn forfeit(&mut self, stamp: Stamp) {
-        assert_eq!(self.apply_entry(&LogEntry::Forfeit { stamp }), [Answer::Done]);
+        assert_eq!(self.apply_log_entry(&ShardEntry::Forfeit { stamp }), [Answer::Done]);
     }
 
-    /// Installs `policies` at `t`, as an amendment if that is smaller than the full set. Once the shard is upgraded,
-    /// `options` must have an item for each policy.
-    pub fn install(&mut self, policies: &[Policy], options: &[PolicyOptions], t: Stamp) {
+    /// Installs `policies` at `t`, as an amendment if that is smaller than the full set. Only an upgraded shard
+    /// can have policies with options.
+    pub fn install(&mut self, policies: &[PolicyDef], t: Stamp) {
         self.version += 1;
-        let set = PolicySet { version: PolicyVersion(self.version), policies: policies.to_vec() };
+        let set = PolicyDefs::new(PolicyVersion(self.version), policies.to_vec());
+        let change = PolicyChange::new(self.shard.policy_defs(), &set);
         if self.shard.version() >= ShardVersion::ESCROW {
-            let options = policies.iter().map(|policy| policy.id).zip(options.iter().cloned());
-            let catalog = PolicyCatalog::new(set, options);
-            let change = PolicyChange::between(self.shard.catalog(), &catalog);
-            assert_eq!(self.apply_entry(&LogEntry::Policies { stamp: t, change }), [Answer::Done]);
-            return assert_eq!(*self.shard.catalog(), catalog);
+            assert_eq!(self.apply_log_entry(&ShardEntry::Policies { stamp: t, change }), [Answer::Done]);
+        } else {
+            assert_eq!(self.apply(t, &ShardCommand::ChangePolicies(change)).1, Answer::Done);
         }
-        let amendment = Amendment::between(self.shard.policies(), &set);
-        let command = amendment.map_or_else(|| Command::Install(set), Command::Amend);
-        assert_eq!(self.apply(t, &command).1, Answer::Done);
+        assert_eq!(*self.shard.policy_defs(), set);
     }
 
     /// Replaces the shard with one restored from its snapshot.
@@ -129,7 +125,7 @@ impl Subject {
     }
 
     /// Builds a check. If `split` is set, each limit appears twice with half of its cost, which the shard must merge.
-    fn build_check(&self, policies: &[Policy], limits: &[LimitSpec], split: bool) -> Check {
+    fn build_check(&self, policies: &[PolicyDef], limits: &[LimitSpec], split: bool) -> Check {
         let mut check = Check::default();
         for (policy, key, cost, _) in limits {
             let half = Cost::new(cost.get() / 2).unwrap();
@@ -147,7 +143,7 @@ impl Subject {
     #[allow(clippy::too_many_arguments, reason = "the arguments are the parameters of a check and its timing")]
     pub fn check(
         &mut self,
-        policies: &[Policy],
+        policies: &[PolicyDef],
         stamp: Stamp,
         t: Stamp,
         limits: &[LimitSpec],
@@ -163,31 +159,37 @@ impl Subject {
         let (position, answer) = match ttl {
             _ if limits.iter().any(|limit| limit.3.is_some()) => {
                 let limits = limits.iter().flat_map(|limit| vec![limit.3; 1 + usize::from(split)]).collect();
-                self.operate(stamp, Operation::Check { check, limits, ttl })
+                self.operate(stamp, ShardCommand::CheckWithLimits { check, limits, ttl })
             }
-            None => self.apply(stamp, &Command::Check(check)),
-            Some(ttl) => self.apply(stamp, &Command::Reserve { check, ttl }),
+            None => self.apply(stamp, &ShardCommand::Check(check)),
+            Some(ttl) => self.apply(stamp, &ShardCommand::Reserve { check, ttl }),
         };
         (position, Decision { version: PolicyVersion(0), ..decision(answer) })
     }
 
     /// Evaluates a check at `t` without changing anything, and without callers' limits. `t` must not be before the shard's time.
-    pub fn peek_at(&self, policies: &[Policy], t: Stamp, limits: &[LimitSpec], max_delay: Option<Micros>) -> Decision {
+    pub fn peek_at(
+        &self,
+        policies: &[PolicyDef],
+        t: Stamp,
+        limits: &[LimitSpec],
+        max_delay: Option<Micros>,
+    ) -> Decision {
         let check = Check { peek: true, max_delay, ..self.build_check(policies, limits, false) };
         Decision { version: PolicyVersion(0), ..decision(self.shard.evaluate(t, &check)) }
     }
 
     /// Refunds a charge. Returns whether the shard reported a change.
-    pub fn refund(&mut self, policies: &[Policy], t: Stamp, undo: &Undo) -> bool {
+    pub fn refund(&mut self, policies: &[PolicyDef], t: Stamp, undo: &Undo) -> bool {
         let charges = [charge(policies, undo)].into_iter().collect();
-        let (_, answer) = self.apply(t, &Command::Refund { receipt: undo.receipt, at: undo.at, charges });
+        let (_, answer) = self.apply(t, &ShardCommand::Refund { receipt: undo.receipt, at: undo.at, charges });
         assert!(!undo.is_void || answer == Answer::Undone(0), "refunding a void charge must change nothing");
         answer == Answer::Undone(1)
     }
 
     /// Renews a permit. Returns whether the shard reported that it did.
-    pub fn renew(&mut self, policies: &[Policy], t: Stamp, undo: &Undo) -> bool {
-        let renew = Operation::Renew { receipt: undo.receipt, charges: vec![charge(policies, undo)] };
+    pub fn renew(&mut self, policies: &[PolicyDef], t: Stamp, undo: &Undo) -> bool {
+        let renew = ShardCommand::Renew { receipt: undo.receipt, charges: vec![charge(policies, undo)] };
         match self.operate(t, renew).1 {
             Answer::Undone(renewed @ 0..=1) => renewed == 1,
             other => panic!("expected the number of renewed permits, got {other:?}"),
@@ -195,23 +197,24 @@ impl Subject {
     }
 
     /// Settles a reservation with the `actual` cost.
-    pub fn settle(&mut self, policies: &[Policy], t: Stamp, undo: &Undo, ttl: Micros, actual: Cost) {
+    pub fn settle(&mut self, policies: &[PolicyDef], t: Stamp, undo: &Undo, ttl: Micros, actual: Cost) {
         let (charges, actual) = ([charge(policies, undo)].into_iter().collect(), [actual].into_iter().collect());
-        let (_, answer) = self.apply(t, &Command::Settle { receipt: undo.receipt, at: undo.at, ttl, charges, actual });
+        let (_, answer) =
+            self.apply(t, &ShardCommand::Settle { receipt: undo.receipt, at: undo.at, ttl, charges, actual });
         assert!(matches!(answer, Answer::Undone(_)), "{answer:?}");
     }
 
     /// Resets one key.
-    pub fn reset(&mut self, policies: &[Policy], t: Stamp, policy: usize, key: usize) {
+    pub fn reset(&mut self, policies: &[PolicyDef], t: Stamp, policy: usize, key: usize) {
         let (policy, key) = (policies[policy].id, fingerprint(policy, key));
-        assert_eq!(self.apply(t, &Command::Reset { policy, key }).1, Answer::Done);
+        assert_eq!(self.apply(t, &ShardCommand::Reset { policy, key }).1, Answer::Done);
     }
 
     /// Asserts that the shard agrees with the reference model on whether the key has fully recovered. If `sweep` is
     /// set, applies a tick. Periodically restores the shard from a snapshot.
     pub fn assert_recovery(
         &mut self,
-        policies: &[Policy],
+        policies: &[PolicyDef],
         t: Stamp,
         policy: usize,
         key: usize,
@@ -230,7 +233,7 @@ impl Subject {
             );
         }
         if sweep {
-            self.apply(t, &Command::Tick);
+            self.apply(t, &ShardCommand::Tick);
         }
         if self.index.is_multiple_of(50) {
             self.restart();
@@ -238,7 +241,7 @@ impl Subject {
     }
 }
 
-fn charge(policies: &[Policy], undo: &Undo) -> Charge {
+fn charge(policies: &[PolicyDef], undo: &Undo) -> Charge {
     Charge {
         policy: policies[undo.policy].id,
         key: fingerprint(undo.policy, undo.key),

@@ -25,8 +25,6 @@
 //! - A *planted fault* is a deliberate bug in the production code, which the checkers must detect.
 //! - Simulated times and durations of type `i64` are in microseconds.
 
-#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
-
 pub mod check;
 pub mod cluster;
 pub mod common;

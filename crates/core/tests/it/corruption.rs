@@ -9,7 +9,7 @@ fn shard(seed: u64, batches: u64) -> Shard {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
     for _ in 0..batches {
         let (term, index, batch) = generator.next_entry();
-        let applied = shard.apply(term, index, &batch, true);
+        let applied = shard.apply_log_entry(term, index, &batch, true).unwrap();
         generator.learn(&batch, &applied);
     }
     shard
@@ -77,8 +77,8 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_as_a_batch_never_panic(bytes: Vec<u8>) {
-        if let Ok(batch) = Batch::decode(&bytes) {
-            let _ = Shard::new(ShardId(1), HashRange::WHOLE).apply(Term(1), Index(1), &batch, true);
+        if let Ok(batch) = ShardEntry::decode(&bytes) {
+            let _ = Shard::new(ShardId(1), HashRange::WHOLE).apply_log_entry(Term(1), Index(1), &batch, true);
         }
     }
 
@@ -92,10 +92,10 @@ proptest! {
             batch.encode(&mut bytes);
             let at = at.index(bytes.len());
             bytes[at] ^= byte;
-            if let Ok(damaged) = Batch::decode(&bytes) {
-                let _ = shard.apply(term, index, &damaged, true);
+            if let Ok(damaged) = ShardEntry::decode(&bytes) {
+                let _ = shard.apply_log_entry(term, index, &damaged, true);
             }
-            let _ = Batch::decode(&bytes[..cut.index(bytes.len())]);
+            let _ = ShardEntry::decode(&bytes[..cut.index(bytes.len())]);
         }
         prop_assert!(restore(&snapshot(&shard)).is_ok());
     }

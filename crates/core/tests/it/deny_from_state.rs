@@ -1,18 +1,22 @@
 //! `Shard::deny_from_state` denies only checks that the log would also deny, whatever charges are in flight.
 
 use quorate_core::*;
-use quorate_law::log_generator::{LogGenerator, snapshot};
+use quorate_law::log_generator::{LogGenerator, install, snapshot};
 
-fn returns_allowance(command: &Command) -> bool {
+fn returns_allowance(command: &ShardCommand) -> bool {
     !matches!(
         command,
-        Command::Check(_) | Command::Reserve { .. } | Command::Tick | Command::OpenSession | Command::CloseSession(_)
+        ShardCommand::Check(_)
+            | ShardCommand::Reserve { .. }
+            | ShardCommand::Tick
+            | ShardCommand::OpenSession
+            | ShardCommand::CloseSession(_)
     )
 }
 
-fn limits(command: &Command) -> u64 {
+fn limits(command: &ShardCommand) -> u64 {
     match command {
-        Command::Check(check) | Command::Reserve { check, .. } => check.limits.len() as u64,
+        ShardCommand::Check(check) | ShardCommand::Reserve { check, .. } => check.limits.len() as u64,
         _ => 1,
     }
 }
@@ -25,18 +29,19 @@ fn run(seed: u64, keys: u64) -> (u64, u64) {
     let (mut denied_early, mut denied) = (0, 0);
     for _ in 0..150 {
         let (term, index, batch) = generator.next_entry();
-        let commands =
-            || batch.groups.iter().flat_map(|group| group.commands.iter().map(move |(_, c)| (group.frame, c)));
+        let commands = || {
+            batch.steps().iter().flat_map(|step| step.group.commands.iter().map(move |(_, c)| (step.group.frame, c)))
+        };
         let pending = commands().map(|(_, command)| limits(command)).sum();
-        let stamp = batch.stamp.max(shard.stamp());
+        let stamp = batch.steps()[0].stamp.max(shard.stamp());
         let early: Vec<Option<Decision>> = commands()
             .take_while(|(_, command)| !returns_allowance(command))
             .map(|(frame, command)| match command {
-                Command::Check(check) => shard.deny_from_state(stamp, frame, check, pending),
+                ShardCommand::Check(check) => shard.deny_from_state(stamp, frame, check, pending),
                 _ => None,
             })
             .collect();
-        let applied = shard.apply(term, index, &batch, true);
+        let applied = shard.apply_log_entry(term, index, &batch, true).unwrap();
         let answers: Vec<&Answer> = applied.groups.iter().flatten().map(|answer| &answer.answer).collect();
         for (early, answer) in early.iter().zip(&answers) {
             if let Some(early) = early {
@@ -70,19 +75,19 @@ fn log_never_grants_a_check_denied_from_state() {
 
 fn one_second() -> (Shard, Check) {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
+    let mut policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
     policy.id = PolicyId(1);
     let limit = Limit { policy: PolicyId(1), key: Fingerprint { table: 7, ring: 7 }, cost: Cost::ONE };
     let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
-    let set = PolicySet { version: PolicyVersion(1), policies: vec![policy] };
-    let commands = vec![(0, Command::Install(set)), (1, Command::OpenSession)];
+    let set = PolicyDefs::new(PolicyVersion(1), [policy]);
+    let commands = vec![(0, install(&set)), (1, ShardCommand::OpenSession)];
     apply(&mut shard, 1, None, commands);
     (shard, check)
 }
 
-fn apply(shard: &mut Shard, index: u64, frame: Option<FrameId>, commands: Vec<(u32, Command)>) {
-    let batch = Batch { stamp: Stamp(5_000_000), groups: vec![CommandGroup { frame, commands }] };
-    shard.apply(Term(1), Index(index), &batch, false);
+fn apply(shard: &mut Shard, index: u64, frame: Option<FrameId>, commands: Vec<(u32, ShardCommand)>) {
+    let batch = ShardEntry::batch(ShardVersion::FIRST, Stamp(5_000_000), [CommandList::new(frame, commands)]);
+    shard.apply_log_entry(Term(1), Index(index), &batch, false).unwrap();
 }
 
 #[test]
@@ -90,7 +95,7 @@ fn denial_from_state_lasts_until_the_allowance_returns() {
     let (mut shard, check) = one_second();
     let at = |stamp, shard: &Shard| shard.deny_from_state(Stamp(stamp), None, &check, 0);
     assert_eq!(at(5_000_000, &shard), None);
-    apply(&mut shard, 2, None, vec![(0, Command::Check(check.clone()))]);
+    apply(&mut shard, 2, None, vec![(0, ShardCommand::Check(check.clone()))]);
     let denial = at(5_400_000, &shard).unwrap();
     assert_eq!((denial.allowed, denial.retry_after), (false, Some(Micros(600_000))));
     assert!(at(5_999_999, &shard).is_some());
@@ -109,7 +114,7 @@ fn retried_or_invalid_frames_are_not_denied_from_state() {
         sequence: Sequence(sequence),
         lowest_unanswered: Sequence(lowest),
     };
-    apply(&mut shard, 2, Some(frame(1, 1)), vec![(0, Command::Check(check.clone()))]);
+    apply(&mut shard, 2, Some(frame(1, 1)), vec![(0, ShardCommand::Check(check.clone()))]);
     let denied_early = |frame, stamp| shard.deny_from_state(Stamp(stamp), Some(frame), &check, 0).is_some();
     assert!(denied_early(frame(2, 1), 5_000_000));
     assert!(!denied_early(frame(1, 1), 5_000_000), "a retried frame may already have been granted");

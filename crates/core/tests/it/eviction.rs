@@ -3,8 +3,8 @@
 
 use quorate_core::*;
 
-fn apply(shard: &mut Shard, index: u64, stamp: i64, command: Command) -> Answer {
-    shard.apply_one(Term(1), Index(index), Stamp(stamp), &command).answer
+fn apply(shard: &mut Shard, index: u64, stamp: i64, command: ShardCommand) -> Answer {
+    shard.apply_command(Term(1), Index(index), Stamp(stamp), &command).answer
 }
 
 fn decision(answer: Answer) -> Decision {
@@ -12,25 +12,25 @@ fn decision(answer: Answer) -> Decision {
     decision
 }
 
-fn shard(policy: Policy, bounds: Bounds) -> Shard {
+fn shard(policy: PolicyDef, bounds: Bounds) -> Shard {
     shard_of(vec![policy], bounds)
 }
 
 /// Returns a shard with these bounds and policies. The policies get IDs from 1.
-fn shard_of(policies: Vec<Policy>, bounds: Bounds) -> Shard {
+fn shard_of(policies: Vec<PolicyDef>, bounds: Bounds) -> Shard {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-    assert_eq!(apply(&mut shard, 1, 1, Command::Bounds(bounds)), Answer::Done);
+    assert_eq!(apply(&mut shard, 1, 1, ShardCommand::Bounds(bounds)), Answer::Done);
     assert_eq!(apply(&mut shard, 2, 1, install(1, policies)), Answer::Done);
     shard
 }
 
-fn install(version: u64, policies: Vec<Policy>) -> Command {
-    let policies = (1..).zip(policies).map(|(id, policy)| Policy { id: PolicyId(id), ..policy }).collect();
-    Command::Install(PolicySet { version: PolicyVersion(version), policies })
+fn install(version: u64, policies: Vec<PolicyDef>) -> ShardCommand {
+    let policies = (1..).zip(policies).map(|(id, policy)| policy.with_id(PolicyId(id)));
+    quorate_law::log_generator::install(&PolicyDefs::new(PolicyVersion(version), policies))
 }
 
-fn check(key: u64, peek: bool) -> Command {
-    Command::Check(Check { peek, ..check_all(&[(1, key, 1)]) })
+fn check(key: u64, peek: bool) -> ShardCommand {
+    ShardCommand::Check(Check { peek, ..check_all(&[(1, key, 1)]) })
 }
 
 /// Builds a check from (policy ID, key, cost) tuples.
@@ -50,14 +50,14 @@ fn remaining(shard: &Shard, policy: u32, key: u64) -> u64 {
 
 const HOUR: Micros = caps::RESERVATION;
 
-fn reserve(limits: &[(u32, u64, u64)]) -> Command {
-    Command::Reserve { check: check_all(limits), ttl: HOUR }
+fn reserve(limits: &[(u32, u64, u64)]) -> ShardCommand {
+    ShardCommand::Reserve { check: check_all(limits), ttl: HOUR }
 }
 
 /// Builds the settlement of a reservation that was the only command of the log entry at `index`.
-fn settle(index: u64, at: i64, limits: &[(u32, u64, u64)], actual: u64) -> Command {
+fn settle(index: u64, at: i64, limits: &[(u32, u64, u64)], actual: u64) -> ShardCommand {
     let charge = |limit: &Limit| Charge { policy: limit.policy, key: limit.key, cost: limit.cost, mark: None };
-    Command::Settle {
+    ShardCommand::Settle {
         receipt: Position { index: Index(index), place: 0 },
         at: Stamp(at),
         ttl: HOUR,
@@ -66,19 +66,28 @@ fn settle(index: u64, at: i64, limits: &[(u32, u64, u64)], actual: u64) -> Comma
     }
 }
 
-fn log(mode: Mode, on_full: OnFull) -> Policy {
-    let algorithm = Algorithm::SlidingLog { limit: 5, window: Micros(1_000_000) };
-    Policy { mode, on_full, ..Policy::new("log", algorithm) }
+fn policy(name: &str, algorithm: AlgorithmDef, on_full: OnFull) -> PolicyDef {
+    let mut policy = PolicyDef::new(name, algorithm);
+    policy.on_full = on_full;
+    policy
 }
 
-fn window(on_full: OnFull) -> Policy {
-    let algorithm = Algorithm::FixedWindow { limit: 9, window: Micros(1_000_000) };
-    Policy { on_full, ..Policy::new("window", algorithm) }
+fn in_mode(mode: Mode, mut policy: PolicyDef) -> PolicyDef {
+    policy.mode = mode;
+    policy
 }
 
-fn tokens(on_full: OnFull) -> Policy {
+fn log(mode: Mode, on_full: OnFull) -> PolicyDef {
+    in_mode(mode, policy("log", AlgorithmDef::SlidingLog { limit: 5, window: Micros(1_000_000) }, on_full))
+}
+
+fn window(on_full: OnFull) -> PolicyDef {
+    policy("window", AlgorithmDef::FixedWindow { limit: 9, window: Micros(1_000_000) }, on_full)
+}
+
+fn tokens(on_full: OnFull) -> PolicyDef {
     let refill = Rate { units: 1, period: Micros(1_000_000) };
-    Policy { on_full, ..Policy::new("tokens", Algorithm::TokenBucket { capacity: 10, refill }) }
+    policy("tokens", AlgorithmDef::TokenBucket { capacity: 10, refill }, on_full)
 }
 
 /// Asserts that the shard restores from its snapshot. Restoring recomputes the digest, which detects a lost state.
@@ -116,8 +125,8 @@ fn enforced_log_over_budget_is_refused_without_a_charge() {
 
 #[test]
 fn full_table_evicts_one_key_per_new_key_and_marks_the_decision_degraded() {
-    let bucket = Algorithm::FixedWindow { limit: 9, window: Micros(1_000_000_000) };
-    let policy = Policy { on_full: OnFull::Evict, ..Policy::new("window", bucket) };
+    let bucket = AlgorithmDef::FixedWindow { limit: 9, window: Micros(1_000_000_000) };
+    let policy = policy("window", bucket, OnFull::Evict);
     let mut shard = shard(policy, Bounds { keys: 10, ..Bounds::default() });
     for key in 0..10 {
         assert!(!decision(apply(&mut shard, 3 + key, 10, check(key << 59, false))).degraded);
@@ -136,9 +145,9 @@ fn refused_check_evicts_nothing() {
     let policies = vec![window(OnFull::Evict), log(Mode::Enforce, OnFull::Refuse)];
     let mut shard = shard_of(policies, Bounds { keys: 3, log_bytes: 200, ..Bounds::default() });
     for (index, limit) in (3..).zip([(2, 7, 1), (1, 8, 1), (1, 9, 1)]) {
-        assert!(decision(apply(&mut shard, index, 10, Command::Check(check_all(&[limit])))).allowed);
+        assert!(decision(apply(&mut shard, index, 10, ShardCommand::Check(check_all(&[limit])))).allowed);
     }
-    let refused = Command::Check(check_all(&[(1, 10, 1), (2, 7, 1)]));
+    let refused = ShardCommand::Check(check_all(&[(1, 10, 1), (2, 7, 1)]));
     assert_eq!(apply(&mut shard, 6, 10, refused), Answer::Refused(Refusal::TableFull));
     assert_eq!((shard.usage().keys, shard.usage().evicted), (3, 0));
     assert_eq!((remaining(&shard, 1, 8), remaining(&shard, 1, 9)), (8, 8));
@@ -147,9 +156,9 @@ fn refused_check_evicts_nothing() {
     let policies = vec![window(OnFull::Evict), window(OnFull::Refuse)];
     let mut shard = shard_of(policies, Bounds { keys: 2, ..Bounds::default() });
     for (index, limit) in (3..).zip([(1, 8, 1), (2, 8, 1)]) {
-        assert!(decision(apply(&mut shard, index, 10, Command::Check(check_all(&[limit])))).allowed);
+        assert!(decision(apply(&mut shard, index, 10, ShardCommand::Check(check_all(&[limit])))).allowed);
     }
-    let refused = Command::Check(check_all(&[(1, 9, 1), (1, 10, 1)]));
+    let refused = ShardCommand::Check(check_all(&[(1, 9, 1), (1, 10, 1)]));
     assert_eq!(apply(&mut shard, 5, 10, refused), Answer::Refused(Refusal::TableFull));
     assert_eq!((shard.usage().evicted, remaining(&shard, 1, 8)), (0, 8));
     assert_restorable(&shard);
@@ -157,10 +166,10 @@ fn refused_check_evicts_nothing() {
 
 #[test]
 fn shadow_policy_evicts_nothing() {
-    let shadow = Policy { mode: Mode::Shadow, ..window(OnFull::Evict) };
+    let shadow = in_mode(Mode::Shadow, window(OnFull::Evict));
     let mut shard = shard_of(vec![window(OnFull::Evict), shadow], Bounds { keys: 1, ..Bounds::default() });
-    assert!(decision(apply(&mut shard, 3, 10, Command::Check(check_all(&[(1, 8, 1)])))).allowed);
-    let skipped = decision(apply(&mut shard, 4, 10, Command::Check(check_all(&[(2, 9, 1)]))));
+    assert!(decision(apply(&mut shard, 3, 10, ShardCommand::Check(check_all(&[(1, 8, 1)])))).allowed);
+    let skipped = decision(apply(&mut shard, 4, 10, ShardCommand::Check(check_all(&[(2, 9, 1)]))));
     assert!(skipped.allowed && skipped.degraded && !skipped.limits[0].charged, "{skipped:?}");
     assert_eq!((shard.usage().evicted, remaining(&shard, 1, 8), remaining(&shard, 2, 9)), (0, 8, 9));
     assert_restorable(&shard);
@@ -179,11 +188,11 @@ fn unenforced_keys_are_evicted_for_enforced_ones() {
     for (bounds, enforced, shadow) in cases {
         // Eviction must also work if the policy that filled the table has been disabled since.
         for mode in [Mode::Shadow, Mode::Disabled] {
-            let policies = |mode| vec![enforced.clone(), Policy { mode, ..shadow.clone() }];
+            let policies = |mode| vec![enforced.clone(), in_mode(mode, shadow.clone())];
             let mut shard = shard_of(policies(Mode::Shadow), bounds);
             assert!(decision(apply(&mut shard, 3, 10, reserve(&[(2, 9, 1)]))).limits[0].charged);
             assert_eq!(apply(&mut shard, 4, 10, install(2, policies(mode))), Answer::Done);
-            let checked = decision(apply(&mut shard, 5, 10, Command::Check(check_all(&[(1, 8, 1)]))));
+            let checked = decision(apply(&mut shard, 5, 10, ShardCommand::Check(check_all(&[(1, 8, 1)]))));
             assert!(checked.allowed && checked.degraded && checked.limits[0].charged, "{checked:?}");
             // The unenforced key was dropped. That cannot exceed an enforced limit, so `evicted` does not count it.
             assert_eq!((shard.keys(), shard.usage().evicted), (1, 0));
@@ -198,10 +207,10 @@ fn shadow_log_is_found_for_eviction_among_many_other_keys() {
     let mut shard = shard_of(policies, Bounds { log_bytes: 200, ..Bounds::default() });
     // Add 2,000 keys without logs, spread evenly over the hash space.
     for key in 0..2_000 {
-        assert!(decision(apply(&mut shard, 3 + key, 10, Command::Check(check_all(&[(1, key << 53, 1)])))).allowed);
+        assert!(decision(apply(&mut shard, 3 + key, 10, ShardCommand::Check(check_all(&[(1, key << 53, 1)])))).allowed);
     }
-    assert!(decision(apply(&mut shard, 2_003, 10, Command::Check(check_all(&[(2, 7, 1)])))).limits[0].charged);
-    let checked = decision(apply(&mut shard, 2_004, 10, Command::Check(check_all(&[(3, 8, 1)]))));
+    assert!(decision(apply(&mut shard, 2_003, 10, ShardCommand::Check(check_all(&[(2, 7, 1)])))).limits[0].charged);
+    let checked = decision(apply(&mut shard, 2_004, 10, ShardCommand::Check(check_all(&[(3, 8, 1)]))));
     assert!(checked.allowed && checked.limits[0].charged, "{checked:?}");
     assert_eq!((shard.keys(), shard.usage().evicted, remaining(&shard, 2, 7)), (2_001, 0, 5));
     assert_restorable(&shard);
@@ -209,15 +218,15 @@ fn shadow_log_is_found_for_eviction_among_many_other_keys() {
 
 #[test]
 fn temporarily_unenforced_key_can_lose_its_usage_in_a_full_table() {
-    let policies = |mode| vec![window(OnFull::Refuse), Policy { mode, ..window(OnFull::Refuse) }];
+    let policies = |mode| vec![window(OnFull::Refuse), in_mode(mode, window(OnFull::Refuse))];
     for (mode, slot_is_needed, left) in [(Mode::Disabled, false, 5), (Mode::Disabled, true, 9), (Mode::Shadow, true, 9)]
     {
         let mut shard = shard_of(policies(Mode::Enforce), Bounds { keys: 1, ..Bounds::default() });
-        assert!(decision(apply(&mut shard, 3, 10, Command::Check(check_all(&[(2, 9, 4)])))).allowed);
+        assert!(decision(apply(&mut shard, 3, 10, ShardCommand::Check(check_all(&[(2, 9, 4)])))).allowed);
         assert_eq!(apply(&mut shard, 4, 10, install(2, policies(mode))), Answer::Done);
         // The key is evicted only if another key needs its slot.
         if slot_is_needed {
-            assert!(decision(apply(&mut shard, 5, 10, Command::Check(check_all(&[(1, 8, 1)])))).allowed);
+            assert!(decision(apply(&mut shard, 5, 10, ShardCommand::Check(check_all(&[(1, 8, 1)])))).allowed);
         }
         assert_eq!(apply(&mut shard, 6, 10, install(3, policies(Mode::Enforce))), Answer::Done);
         assert_eq!(remaining(&shard, 2, 9), left);
@@ -227,15 +236,15 @@ fn temporarily_unenforced_key_can_lose_its_usage_in_a_full_table() {
 
 #[test]
 fn shadow_keys_are_evicted_before_enforced_keys() {
-    let shadow = Policy { mode: Mode::Shadow, ..window(OnFull::Refuse) };
+    let shadow = in_mode(Mode::Shadow, window(OnFull::Refuse));
     let mut shard = shard_of(vec![window(OnFull::Evict), shadow], Bounds { keys: 2, ..Bounds::default() });
     for (index, limit) in (3..).zip([(1, 8, 1), (2, 9, 1), (1, 10, 1)]) {
-        assert!(decision(apply(&mut shard, index, 10, Command::Check(check_all(&[limit])))).limits[0].charged);
+        assert!(decision(apply(&mut shard, index, 10, ShardCommand::Check(check_all(&[limit])))).limits[0].charged);
     }
     assert_eq!((remaining(&shard, 1, 8), remaining(&shard, 2, 9), remaining(&shard, 1, 10)), (8, 9, 8));
     assert_eq!(shard.usage().evicted, 0);
     // Only enforced keys remain, so the next new key evicts one of them.
-    assert!(decision(apply(&mut shard, 6, 10, Command::Check(check_all(&[(1, 11, 1)])))).degraded);
+    assert!(decision(apply(&mut shard, 6, 10, ShardCommand::Check(check_all(&[(1, 11, 1)])))).degraded);
     assert_eq!((shard.keys(), shard.usage().evicted), (2, 1));
     assert_restorable(&shard);
 }
@@ -278,7 +287,7 @@ fn overrun_without_capacity_does_not_block_other_limits() {
         let both = [(1, 7, 4), (2, 7, 4)];
         assert!(decision(apply(&mut shard, 3, 10, reserve(&both))).allowed);
         // After the reservation's window has ended, another key takes the fixed window key's slot.
-        assert!(decision(apply(&mut shard, 4, 1_000_010, Command::Check(check_all(&[(2, 8, 1)])))).allowed);
+        assert!(decision(apply(&mut shard, 4, 1_000_010, ShardCommand::Check(check_all(&[(2, 8, 1)])))).allowed);
         assert_eq!(apply(&mut shard, 5, 1_000_020, settle(3, 10, &both, 6)), Answer::Undone(1));
         assert_eq!((remaining(&shard, 1, 7), remaining(&shard, 2, 7), remaining(&shard, 2, 8)), (4, 9, 8));
         assert_restorable(&shard);
@@ -311,9 +320,9 @@ fn disabled_policy_does_not_block_a_settlement() {
 
 #[test]
 fn last_free_slot_goes_to_the_enforced_policy() {
-    let shadow = Policy { mode: Mode::Shadow, ..window(OnFull::Refuse) };
+    let shadow = in_mode(Mode::Shadow, window(OnFull::Refuse));
     let mut shard = shard_of(vec![shadow, window(OnFull::Refuse)], Bounds { keys: 1, ..Bounds::default() });
-    let both = decision(apply(&mut shard, 3, 10, Command::Check(check_all(&[(1, 7, 1), (2, 7, 1)]))));
+    let both = decision(apply(&mut shard, 3, 10, ShardCommand::Check(check_all(&[(1, 7, 1), (2, 7, 1)]))));
     assert!(both.allowed && !both.limits[0].charged && both.limits[1].charged, "{both:?}");
     assert_restorable(&shard);
 }
@@ -343,21 +352,22 @@ fn log_in_deep_debt_stops_growing_and_restores() {
 
 #[test]
 fn shadow_policy_never_refuses_a_request() {
-    let bucket = Algorithm::TokenBucket { capacity: 5_000, refill: Rate { units: 1, period: Micros(1_000_000) } };
-    let policy = Policy { mode: Mode::Shadow, max_cost: Cost::new(1), ..Policy::new("trial", bucket) };
+    let bucket = AlgorithmDef::TokenBucket { capacity: 5_000, refill: Rate { units: 1, period: Micros(1_000_000) } };
+    let mut policy = in_mode(Mode::Shadow, PolicyDef::new("trial", bucket));
+    policy.max_cost = Cost::new(1);
     let mut shard = shard(policy, Bounds::default());
     let of = |cost: u64| {
         let limit =
             Limit { policy: PolicyId(1), key: Fingerprint { table: 7, ring: 0 }, cost: Cost::new(cost).unwrap() };
         Check { limits: [limit].into_iter().collect(), peek: false, max_delay: None }
     };
-    let over_max_cost = decision(apply(&mut shard, 3, 10, Command::Check(of(2))));
+    let over_max_cost = decision(apply(&mut shard, 3, 10, ShardCommand::Check(of(2))));
     assert!(over_max_cost.allowed && over_max_cost.shadow_denied, "{over_max_cost:?}");
     assert_eq!((over_max_cost.limits[0].charged, over_max_cost.limits[0].retry_after), (false, None));
     // Beyond the cap on reservations per key, a shadow-mode reservation is granted but not charged.
     let held = caps::HOLDS_PER_KEY as u64;
     for at in 0..held + 3 {
-        let reserve = Command::Reserve { check: of(1), ttl: Micros(1_000_000) };
+        let reserve = ShardCommand::Reserve { check: of(1), ttl: Micros(1_000_000) };
         let reserved = decision(apply(&mut shard, 4 + at, 20, reserve));
         assert!(reserved.allowed);
         assert_eq!((reserved.limits[0].charged, reserved.degraded), (at < held, at >= held));
@@ -367,7 +377,7 @@ fn shadow_policy_never_refuses_a_request() {
 
     // A leaky bucket cannot be reserved: an enforced one refuses the reservation, and a shadow-mode one is skipped.
     let rate = Rate { units: 1, period: Micros(1_000_000) };
-    let pace = |mode| Policy { mode, ..Policy::new("pace", Algorithm::LeakyBucket { queue: 5, rate }) };
+    let pace = |mode| in_mode(mode, PolicyDef::new("pace", AlgorithmDef::LeakyBucket { queue: 5, rate }));
     let policies = vec![tokens(OnFull::Refuse), pace(Mode::Shadow), pace(Mode::Enforce)];
     let mut shard = shard_of(policies, Bounds::default());
     let reserved = decision(apply(&mut shard, 3, 10, reserve(&[(1, 7, 2), (2, 7, 2)])));

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use quorate_core::policy::file;
 use quorate_core::*;
-use quorate_law::log_generator::{fingerprint, snapshot};
+use quorate_law::log_generator::{fingerprint, replacement, snapshot};
 
 pub(crate) const POLICY: PolicyId = PolicyId(1);
 pub(crate) const SECOND: i64 = 1_000_000;
@@ -42,16 +42,12 @@ pub(crate) fn charge(number: u64, cost: u64) -> Charge {
     Charge { policy: POLICY, key: key(number), cost: Cost::new(cost).unwrap(), mark: None }
 }
 
-pub(crate) fn group(commands: impl IntoIterator<Item = Command>) -> CommandGroup {
-    CommandGroup { frame: None, commands: (0..).zip(commands).collect() }
-}
-
 /// Returns the operation that gives a key the override with these TOML `fields`.
-pub(crate) fn set_override(number: u64, fields: &str, until: Option<i64>) -> Operation {
+pub(crate) fn set_override(number: u64, fields: &str, until: Option<i64>) -> ShardCommand {
     let text = format!("override = [{{ policy = 'p', key = 'k{number}', {fields} }}]");
     let mut value = file::parse_file(&text, "test").unwrap().overrides.remove(0).value;
     value.until = until.map(Stamp);
-    Operation::SetOverride { policy: POLICY, key: key(number), value: Arc::new(value), top_up: false }
+    ShardCommand::SetOverride { policy: POLICY, key: key(number), value: Arc::new(value), top_up: false }
 }
 
 pub(crate) fn decision(answer: Answer) -> Decision {
@@ -74,21 +70,17 @@ impl Fixture {
     /// Creates a shard of `version` with one policy for each of `policies`, numbered from 1.
     pub(crate) fn at(version: ShardVersion, policies: &[&str]) -> Self {
         let mut fixture = Fixture { shard: Shard::new(ShardId(1), HashRange::WHOLE), now: 0, index: 0 };
-        fixture.apply(LogEntry::Upgrade(version));
+        fixture.apply(ShardEntry::Upgrade(version));
         fixture.install_all(policies);
         fixture
     }
 
-    pub(crate) fn apply(&mut self, entry: LogEntry) -> Vec<CommandResult> {
-        self.apply_log_entry(&(&entry).into())
-    }
-
-    pub(crate) fn apply_log_entry(&mut self, entry: &ShardEntry) -> Vec<CommandResult> {
+    pub(crate) fn apply(&mut self, entry: ShardEntry) -> Vec<CommandResult> {
         let mut bytes = Vec::new();
         entry.encode(&mut bytes);
-        assert_eq!(ShardEntry::decode(&bytes).as_ref(), Ok(entry));
+        assert_eq!(ShardEntry::decode(&bytes).as_ref(), Ok(&entry));
         self.index += 1;
-        let results = self.shard.apply_log_entry(Term(1), Index(self.index), entry, true).unwrap().groups.concat();
+        let results = self.shard.apply_log_entry(Term(1), Index(self.index), &entry, true).unwrap().groups.concat();
         let restored = Shard::restore(&mut snapshot(&self.shard).as_slice()).unwrap();
         assert_eq!((restored.digest(), restored.usage()), (self.shard.digest(), self.shard.usage()));
         assert_eq!(restored.idempotency_usage(), self.shard.idempotency_usage());
@@ -103,32 +95,34 @@ impl Fixture {
     fn install_all(&mut self, policies: &[&str]) {
         let parse = |(id, fields): (PolicyId, &&str)| {
             let name = "p".repeat(id.0 as usize);
-            let spec =
-                file::parse_specs(&format!("policy = [{{ name = '{name}', {fields} }}]"), "test").unwrap().remove(0);
-            (Policy { id, ..spec.policy }, (id, spec.options))
+            let text = format!("policy = [{{ name = '{name}', {fields} }}]");
+            file::parse_file(&text, "test").unwrap().defs.remove(0).with_id(id)
         };
-        let (policies, options): (Vec<_>, Vec<_>) = (1..).map(PolicyId).zip(policies).map(parse).unzip();
-        let set = PolicySet { version: PolicyVersion(self.shard.policies().version.0 + 1), policies };
-        let change = PolicyChange::Install(PolicyCatalog::new(set, options));
-        assert_eq!(self.apply(LogEntry::Policies { stamp: Stamp(self.now), change })[0].answer, Answer::Done);
+        let version = PolicyVersion(self.shard.policy_defs().version().0 + 1);
+        let change = replacement(&PolicyDefs::new(version, (1..).map(PolicyId).zip(policies).map(parse)));
+        assert_eq!(self.apply(ShardEntry::Policies { stamp: Stamp(self.now), change })[0].answer, Answer::Done);
     }
 
-    pub(crate) fn run(&mut self, command: Command) -> CommandResult {
-        self.apply(LogEntry::Steps { steps: vec![Step::new(Stamp(self.now), group([command]), false)] }).remove(0)
+    /// Returns the entry that has these commands and the fixture's time.
+    pub(crate) fn batch(&self, commands: CommandList) -> ShardEntry {
+        ShardEntry::batch(self.shard.version(), Stamp(self.now), [commands])
     }
 
-    pub(crate) fn operate(&mut self, operation: Operation) -> Answer {
-        let step = Step::new(Stamp(self.now), group([]), false).with_operations(vec![(0, operation)]);
-        self.apply(LogEntry::Steps { steps: vec![step] }).remove(0).answer
+    pub(crate) fn run(&mut self, command: ShardCommand) -> CommandResult {
+        self.apply(self.batch(CommandList::of([command]))).remove(0)
+    }
+
+    pub(crate) fn operate(&mut self, command: ShardCommand) -> Answer {
+        self.run(command).answer
     }
 
     pub(crate) fn check(&mut self, number: u64, cost: u64) -> Decision {
-        decision(self.run(Command::Check(check(number, cost))).answer)
+        decision(self.run(ShardCommand::Check(check(number, cost))).answer)
     }
 
     /// Makes a check that must be granted.
     pub(crate) fn take(&mut self, number: u64, cost: u64) -> Receipt {
-        let result = self.run(Command::Check(check(number, cost)));
+        let result = self.run(ShardCommand::Check(check(number, cost)));
         assert!(decision(result.answer).allowed);
         result.receipt
     }
@@ -136,28 +130,27 @@ impl Fixture {
     /// Returns whether the refund changed anything.
     pub(crate) fn refund(&mut self, receipt: Receipt, number: u64, cost: u64) -> bool {
         let charges = [charge(number, cost)].into_iter().collect();
-        self.run(Command::Refund { receipt: receipt.position(), at: receipt.stamp, charges }).answer
+        self.run(ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges }).answer
             == Answer::Undone(1)
     }
 
     pub(crate) fn adjust(&mut self, number: u64, units: i64) -> Answer {
-        self.operate(Operation::Adjust { policy: POLICY, key: key(number), units })
+        self.operate(ShardCommand::Adjust { policy: POLICY, key: key(number), units })
     }
 
     pub(crate) fn reset(&mut self, number: u64) -> Answer {
-        self.operate(Operation::Reset { policy: POLICY, key: key(number) })
+        self.operate(ShardCommand::ResetAndCount { policy: POLICY, key: key(number) })
     }
 
     pub(crate) fn forfeit(&mut self) {
-        self.apply(LogEntry::OpenEscrow { stamp: Stamp(self.now) });
-        self.apply(LogEntry::Forfeit { stamp: Stamp(self.now) });
+        self.apply(ShardEntry::OpenEscrow { stamp: Stamp(self.now) });
+        self.apply(ShardEntry::Forfeit { stamp: Stamp(self.now) });
     }
 
     /// Applies enough ticks for the sweep to visit every key.
     pub(crate) fn sweep(&mut self) {
         for _ in 0..3 {
-            let batch = Batch { stamp: Stamp(self.now), groups: vec![group(vec![Command::Tick; 100])] };
-            self.apply(LogEntry::Batch(ShardVersion::NEWEST, batch));
+            self.apply(self.batch(CommandList::of(vec![ShardCommand::Tick; 100])));
         }
     }
 

@@ -13,13 +13,8 @@ fn id(number: u64) -> [u8; 16] {
 
 fn with_budget(session_bytes: u64) -> Fixture {
     let mut fixture = Fixture::new("algorithm = 'fixed_window', limit = 1000, window = '1d'");
-    fixture.run(Command::Bounds(Bounds { session_bytes, ..Bounds::default() }));
+    fixture.run(ShardCommand::Bounds(Bounds { session_bytes, ..Bounds::default() }));
     fixture
-}
-
-fn send(fixture: &mut Fixture, command: ShardCommand) -> CommandResult {
-    let entry = ShardEntry::batch(ShardVersion::NEWEST, Stamp(fixture.now), [CommandList::of([command])]);
-    fixture.apply_log_entry(&entry).remove(0)
 }
 
 /// Returns a check without an idempotency key that can be refunded for a minute.
@@ -42,14 +37,14 @@ fn refund(of: Receipt, cost: u64, number: u64, content: u8) -> ShardCommand {
 #[test]
 fn grant_is_refused_uncharged_unless_its_refund_has_space() {
     let mut fixture = with_budget(18 * RECORD);
-    let receipts: Vec<Receipt> = (0..16).map(|_| send(&mut fixture, refundable("a", 2)).receipt).collect();
-    assert_eq!(send(&mut fixture, refundable("a", 2)).answer, invalid(reasons::HANDLES_FULL));
+    let receipts: Vec<Receipt> = (0..16).map(|_| fixture.run(refundable("a", 2)).receipt).collect();
+    assert_eq!(fixture.run(refundable("a", 2)).answer, invalid(reasons::HANDLES_FULL));
     assert_eq!(fixture.numbers(1), (1_000, 968));
-    assert!(decision(send(&mut fixture, refundable("b", 1)).answer).allowed, "another principal has its own share");
+    assert!(decision(fixture.run(refundable("b", 1)).answer).allowed, "another principal has its own share");
 
-    fixture.run(Command::Bounds(Bounds { session_bytes: 0, ..Bounds::default() }));
+    fixture.run(ShardCommand::Bounds(Bounds { session_bytes: 0, ..Bounds::default() }));
     for (number, receipt) in (1..).zip(receipts) {
-        assert_eq!(send(&mut fixture, refund(receipt, 2, number, 0)).answer, Answer::Undone(1));
+        assert_eq!(fixture.run(refund(receipt, 2, number, 0)).answer, Answer::Undone(1));
     }
     let usage = fixture.shard.idempotency_usage();
     assert_eq!((fixture.numbers(1), usage.keys, usage.handle_bytes), ((1_000, 999), 0, 17 * RECORD));
@@ -58,24 +53,24 @@ fn grant_is_refused_uncharged_unless_its_refund_has_space() {
     assert_eq!(held, [(Owner::Principal("a".into()), 16 * RECORD), (Owner::Principal("b".into()), RECORD)]);
 
     fixture.now = MINUTE;
-    fixture.run(Command::Tick);
+    fixture.run(ShardCommand::Tick);
     assert_eq!(fixture.shard.idempotency_usage(), IdempotencyUsage::default());
 }
 
 #[test]
 fn denial_reserves_nothing() {
     let mut fixture = with_budget(1 << 20);
-    assert!(!decision(send(&mut fixture, refundable("a", 1_001)).answer).allowed);
+    assert!(!decision(fixture.run(refundable("a", 1_001)).answer).allowed);
     assert_eq!(fixture.shard.idempotency_usage(), IdempotencyUsage::default());
 }
 
 #[test]
 fn grant_is_corrected_once_whatever_id_the_correction_has() {
     let mut fixture = with_budget(1 << 20);
-    let [grant, _] = [5, 7].map(|cost| send(&mut fixture, refundable("a", cost)).receipt);
-    let first = send(&mut fixture, refund(grant, 5, 1, 0));
-    assert_eq!(send(&mut fixture, refund(grant, 5, 2, 0)), first);
-    assert_eq!(send(&mut fixture, refund(grant, 5, 3, 1)).answer, invalid(reasons::HANDLE_SPENT));
+    let [grant, _] = [5, 7].map(|cost| fixture.run(refundable("a", cost)).receipt);
+    let first = fixture.run(refund(grant, 5, 1, 0));
+    assert_eq!(fixture.run(refund(grant, 5, 2, 0)), first);
+    assert_eq!(fixture.run(refund(grant, 5, 3, 1)).answer, invalid(reasons::HANDLE_SPENT));
     assert_eq!(fixture.numbers(1), (1_000, 993));
 }
 
@@ -83,9 +78,9 @@ fn grant_is_corrected_once_whatever_id_the_correction_has() {
 fn grant_from_before_the_upgrade_is_corrected_once_and_may_use_all_free_space() {
     let mut fixture = with_budget(1);
     let [grant, other] = [5, 7].map(|cost| fixture.take(1, cost));
-    let first = send(&mut fixture, refund(grant, 5, 1, 0));
-    assert_eq!((send(&mut fixture, refund(grant, 5, 1, 0)), fixture.numbers(1)), (first, (1_000, 993)));
-    assert_eq!(send(&mut fixture, refund(other, 7, 2, 0)).answer, invalid(reasons::HANDLES_FULL));
+    let first = fixture.run(refund(grant, 5, 1, 0));
+    assert_eq!((fixture.run(refund(grant, 5, 1, 0)), fixture.numbers(1)), (first, (1_000, 993)));
+    assert_eq!(fixture.run(refund(other, 7, 2, 0)).answer, invalid(reasons::HANDLES_FULL));
 }
 
 #[test]
@@ -93,7 +88,7 @@ fn principal_stops_at_its_share_of_idempotency_keys() {
     let mut fixture = with_budget(9_000);
     let mut claim = |owner, number| {
         let claim = ShardCommand::claim(IdempotencyKey::new(id(number), [0; 16], Retention::Key));
-        send(&mut fixture, claim.with_record_options(RecordOptions::new(owner))).answer
+        fixture.run(claim.with_record_options(RecordOptions::new(owner))).answer
     };
     let claimed = (1..100).take_while(|number| claim("a", *number) == Answer::Done).count();
     assert_eq!(

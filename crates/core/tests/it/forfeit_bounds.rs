@@ -9,15 +9,21 @@ const OTHER: PolicyId = PolicyId(2);
 const QUOTA: &str = "algorithm = 'fixed_window', limit = 10000, calendar = 'month', escrow = '5%'";
 
 fn open(fixture: &mut Fixture, policies: &[PolicyId]) {
-    fixture.apply(LogEntry::OpenEscrowFor { stamp: Stamp(fixture.now), policies: policies.to_vec() });
+    fixture.apply(ShardEntry::OpenEscrowFor { stamp: Stamp(fixture.now), policies: policies.to_vec() });
 }
 
 fn crash(fixture: &mut Fixture) {
-    fixture.apply(LogEntry::Forfeit { stamp: Stamp(fixture.now) });
+    fixture.apply(ShardEntry::Forfeit { stamp: Stamp(fixture.now) });
 }
 
 fn is_early(fixture: &Fixture, check: Check) -> bool {
-    let decision = Lookahead::default().step(&fixture.shard, 1, Stamp(1), &mut group([Command::Check(check)]), true);
+    let decision = Lookahead::default().decide(
+        &fixture.shard,
+        1,
+        Stamp(1),
+        &mut CommandList::of([ShardCommand::Check(check)]),
+        true,
+    );
     matches!(decision, EarlyDecision::Early { .. })
 }
 
@@ -47,8 +53,8 @@ fn percentage_refers_to_the_limit_of_each_key() {
 fn escrow_that_was_opened_before_the_upgrade_is_forfeited_as_it_was_granted() {
     let mut fixture = Fixture::at(ShardVersion::ESCROW, &[QUOTA]);
     fixture.operate(set_override(1, "limit = 1000", None));
-    fixture.apply(LogEntry::OpenEscrow { stamp: Stamp(0) });
-    fixture.apply(LogEntry::Upgrade(ShardVersion::SHARES));
+    fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::SHARES));
     assert_eq!([500, 501].map(|cost| is_early(&fixture, check(1, cost))), [true, false]);
     crash(&mut fixture);
     assert_eq!(fixture.numbers(1), (1_000, 500));
@@ -82,11 +88,11 @@ fn escrow_stays_closed_while_unused_keys_have_nothing() {
 #[test]
 fn shard_of_version_3_refuses_an_opening_for_some_policies() {
     let mut fixture = Fixture::at(ShardVersion::ESCROW, &[QUOTA]);
-    let (entry, mut bytes) = (LogEntry::OpenEscrowFor { stamp: Stamp(5), policies: vec![OTHER] }, Vec::new());
-    let refused = fixture.shard.apply_entry(Term(1), Index(9), &entry, true);
+    let (entry, mut bytes) = (ShardEntry::OpenEscrowFor { stamp: Stamp(5), policies: vec![OTHER] }, Vec::new());
+    let refused = fixture.shard.apply_log_entry(Term(1), Index(9), &entry, true);
     assert_eq!(refused, Err(EntryError::BeforeUpgrade { batch: ShardVersion::SHARES, shard: ShardVersion::ESCROW }));
     entry.encode(&mut bytes);
     assert_eq!(bytes, [4, 8, 10, 1, 2]);
     bytes[0] = 3;
-    assert!(matches!(LogEntry::decode(&bytes), Err(EntryError::Unknown(_))));
+    assert!(matches!(ShardEntry::decode(&bytes), Err(EntryError::Unknown(_))));
 }

@@ -3,6 +3,7 @@
 use std::collections::HashMap;
 
 use quorate_core::*;
+use quorate_law::log_generator::install;
 use quorate_law::random::Random;
 
 use crate::fixture::*;
@@ -15,37 +16,29 @@ fn token(number: u64, content: u8, retention: Retention) -> IdempotencyKey {
 }
 
 /// Returns a check of `cost` units for key 1, under the idempotency key `number`.
-pub(crate) fn keyed_check(number: u64, cost: u64) -> Operation {
-    token(number, cost as u8, Retention::Key).wrap(Item::Command(&Command::Check(check(1, cost)))).unwrap()
+pub(crate) fn keyed_check(number: u64, cost: u64) -> ShardCommand {
+    ShardCommand::Check(check(1, cost)).once(token(number, cost as u8, Retention::Key)).unwrap()
 }
 
-fn refund(of: Receipt, cost: u64) -> Command {
-    Command::Refund { receipt: of.position(), at: of.stamp, charges: [charge(1, cost)].into_iter().collect() }
+fn refund(of: Receipt, cost: u64) -> ShardCommand {
+    ShardCommand::Refund { receipt: of.position(), at: of.stamp, charges: [charge(1, cost)].into_iter().collect() }
 }
 
-fn settle(of: Receipt, cost: u64, actual: u64) -> Command {
+fn settle(of: Receipt, cost: u64, actual: u64) -> ShardCommand {
     let (charges, actual) = ([charge(1, cost)].into_iter().collect(), Cost::new(actual).into_iter().collect());
-    Command::Settle { receipt: of.position(), at: of.stamp, ttl: Micros(MINUTE), charges, actual }
-}
-
-fn step(now: i64, operations: impl IntoIterator<Item = Operation>) -> Step {
-    Step::new(Stamp(now), group([]), false).with_operations((0..).zip(operations).collect())
-}
-
-fn send(fixture: &mut Fixture, operation: Operation) -> CommandResult {
-    fixture.apply(LogEntry::Steps { steps: vec![step(fixture.now, [operation])] }).remove(0)
+    ShardCommand::Settle { receipt: of.position(), at: of.stamp, ttl: Micros(MINUTE), charges, actual }
 }
 
 fn set_budget(fixture: &mut Fixture, session_bytes: u64) {
-    fixture.run(Command::Bounds(Bounds { session_bytes, ..Bounds::default() }));
+    fixture.run(ShardCommand::Bounds(Bounds { session_bytes, ..Bounds::default() }));
 }
 
 #[test]
 fn repeat_gets_the_first_answer_and_receipt_until_the_key_expires() {
     let mut fixture = Fixture::new(DAILY);
-    let first = send(&mut fixture, keyed_check(1, 3));
+    let first = fixture.run(keyed_check(1, 3));
     fixture.now = TTL - 1;
-    assert_eq!(send(&mut fixture, keyed_check(1, 3)), first);
+    assert_eq!(fixture.run(keyed_check(1, 3)), first);
     assert_eq!(fixture.operate(keyed_check(1, 4)), invalid(reasons::KEY_REUSED));
     assert_eq!(fixture.numbers(1), (10, 7));
     fixture.now = TTL;
@@ -55,10 +48,10 @@ fn repeat_gets_the_first_answer_and_receipt_until_the_key_expires() {
 #[test]
 fn denial_is_repeated_even_after_the_policy_is_gone() {
     let mut fixture = Fixture::new(WINDOW);
-    let denied = send(&mut fixture, keyed_check(1, 11));
+    let denied = fixture.run(keyed_check(1, 11));
     assert!(!decision(denied.answer.clone()).allowed);
-    fixture.run(Command::Install(PolicySet { version: PolicyVersion(9), policies: Vec::new() }));
-    assert_eq!(send(&mut fixture, keyed_check(1, 11)), denied);
+    fixture.run(install(&PolicyDefs::new(PolicyVersion(9), [])));
+    assert_eq!(fixture.run(keyed_check(1, 11)), denied);
 }
 
 #[test]
@@ -73,11 +66,11 @@ fn refusal_leaves_the_key_unused() {
 fn handle_works_once_and_is_refused_from_its_expiry_whatever_the_stamp() {
     let mut fixture = Fixture::new(DAILY);
     let [receipt, _] = [3, 5].map(|cost| fixture.take(1, cost));
-    let spend = |content, command| token(1, content, Retention::Handle(Stamp(MINUTE))).wrap(Item::Command(&command));
-    let first = send(&mut fixture, spend(0, refund(receipt, 3)).unwrap());
+    let spend = |content, command: ShardCommand| command.once(token(1, content, Retention::Handle(Stamp(MINUTE))));
+    let first = fixture.run(spend(0, refund(receipt, 3)).unwrap());
     assert_eq!(first.answer, Answer::Undone(1));
     fixture.now = MINUTE - 1;
-    assert_eq!(send(&mut fixture, spend(0, refund(receipt, 3)).unwrap()), first);
+    assert_eq!(fixture.run(spend(0, refund(receipt, 3)).unwrap()), first);
     assert_eq!(fixture.operate(spend(1, settle(receipt, 3, 0)).unwrap()), invalid(reasons::HANDLE_SPENT));
     for now in [MINUTE, 0] {
         fixture.now = now;
@@ -90,12 +83,12 @@ fn handle_works_once_and_is_refused_from_its_expiry_whatever_the_stamp() {
 fn full_memory_refuses_new_keys_forgets_none_and_leaves_room_for_handles() {
     let mut fixture = Fixture::new(DAILY);
     set_budget(&mut fixture, 1);
-    let first = send(&mut fixture, keyed_check(1, 1));
+    let first = fixture.run(keyed_check(1, 1));
     assert_eq!(fixture.operate(keyed_check(2, 1)), invalid(reasons::KEYS_FULL));
-    let handle = |number| token(number, 0, Retention::Handle(Stamp(DAY))).claim();
+    let handle = |number| ShardCommand::claim(token(number, 0, Retention::Handle(Stamp(DAY))));
     assert_eq!(fixture.operate(handle(3)), Answer::Done);
     assert_eq!(fixture.operate(handle(4)), invalid(reasons::HANDLES_FULL));
-    assert_eq!((send(&mut fixture, keyed_check(1, 1)), fixture.numbers(1)), (first, (10, 9)));
+    assert_eq!((fixture.run(keyed_check(1, 1)), fixture.numbers(1)), (first, (10, 9)));
     fixture.now = TTL;
     assert!(decision(fixture.operate(keyed_check(2, 1))).allowed);
 }
@@ -103,38 +96,37 @@ fn full_memory_refuses_new_keys_forgets_none_and_leaves_room_for_handles() {
 #[test]
 fn backlog_of_expired_records_takes_no_capacity_and_ticks_free_it() {
     let mut fixture = Fixture::new(WINDOW);
-    let claims = (0..9_000).map(|number| token(number, 0, Retention::Key).claim());
-    fixture.apply(LogEntry::Steps { steps: vec![step(0, claims)] });
+    let claims = (0..9_000).map(|number| ShardCommand::claim(token(number, 0, Retention::Key)));
+    fixture.apply(fixture.batch(CommandList::of(claims)));
     assert_eq!(fixture.shard.expires_at(), Some(Stamp(TTL)));
     fixture.now = TTL;
     set_budget(&mut fixture, 1);
     assert!((1..9_000).contains(&fixture.shard.idempotency_usage().keys), "one entry does bounded work");
-    assert_eq!(fixture.operate(token(0, 1, Retention::Key).claim()), Answer::Done);
+    assert_eq!(fixture.operate(ShardCommand::claim(token(0, 1, Retention::Key))), Answer::Done);
     fixture.now = 2 * TTL;
-    fixture.run(Command::Tick);
+    fixture.run(ShardCommand::Tick);
     assert_eq!((fixture.shard.idempotency_usage(), fixture.shard.expires_at()), (IdempotencyUsage::default(), None));
 }
 
 #[test]
 fn repeat_in_a_retried_frame_keeps_the_original_receipt() {
     let mut fixture = Fixture::new(WINDOW);
-    let first = send(&mut fixture, keyed_check(1, 1));
-    let Answer::SessionOpened(session) = fixture.run(Command::OpenSession).answer else { panic!("no session") };
-    let mut step = step(0, [keyed_check(1, 1), keyed_check(2, 2)]);
-    step.group.frame = Some(FrameId { session, sequence: Sequence(1), lowest_unanswered: Sequence(1) });
-    let results = fixture.apply(LogEntry::Steps { steps: vec![step.clone()] });
-    assert_eq!(fixture.apply(LogEntry::Steps { steps: vec![step] }), results);
+    let first = fixture.run(keyed_check(1, 1));
+    let Answer::SessionOpened(session) = fixture.run(ShardCommand::OpenSession).answer else { panic!("no session") };
+    let mut commands = CommandList::of([keyed_check(1, 1), keyed_check(2, 2)]);
+    commands.frame = Some(FrameId { session, sequence: Sequence(1), lowest_unanswered: Sequence(1) });
+    let entry = fixture.batch(commands);
+    let results = fixture.apply(entry.clone());
+    assert_eq!(fixture.apply(entry), results);
     assert_eq!((&results[0], fixture.numbers(1)), (&first, (10, 7)));
 }
 
 #[test]
 fn leader_sees_the_keys_and_the_effect_of_the_wrapped_item() {
-    let wrap = |item| token(1, 0, Retention::Key).wrap(item).unwrap();
+    let wrap = |command: ShardCommand| command.once(token(1, 0, Retention::Key)).unwrap();
     let (refund, adjust) =
-        (refund(Receipt::default(), 1), Operation::Adjust { policy: POLICY, key: key(1), units: -1 });
-    for (operation, restores) in
-        [(keyed_check(1, 1), false), (wrap(Item::Command(&refund)), true), (wrap(Item::Operation(&adjust)), true)]
-    {
+        (refund(Receipt::default(), 1), ShardCommand::Adjust { policy: POLICY, key: key(1), units: -1 });
+    for (operation, restores) in [(keyed_check(1, 1), false), (wrap(refund), true), (wrap(adjust), true)] {
         assert_eq!(operation.keys().collect::<Vec<_>>(), [(POLICY, key(1))]);
         assert_eq!(operation.may_restore_allowance(), restores, "{operation:?}");
     }
@@ -143,23 +135,24 @@ fn leader_sees_the_keys_and_the_effect_of_the_wrapped_item() {
 #[test]
 fn no_early_grant_overtakes_a_wrapped_check() {
     let mut fixture = Fixture::new(&format!("{WINDOW}, escrow = 5"));
-    fixture.apply(LogEntry::OpenEscrow { stamp: Stamp(0) });
+    fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
     let (shard, mut lookahead) = (&fixture.shard, Lookahead::default());
-    let ask =
-        |lookahead: &mut Lookahead| lookahead.step(shard, 1, Stamp(1), &mut group([Command::Check(check(1, 1))]), true);
-    assert!(matches!(ask(&mut lookahead), Foresight::Early { .. }));
-    lookahead.step_with_operations(shard, 1, &step(1, [keyed_check(1, 9)]));
-    assert_eq!(ask(&mut lookahead), Foresight::Wait(WaitReason::UnknownKey));
+    let ask = |lookahead: &mut Lookahead| {
+        lookahead.decide(shard, 1, Stamp(1), &mut CommandList::of([ShardCommand::Check(check(1, 1))]), true)
+    };
+    assert!(matches!(ask(&mut lookahead), EarlyDecision::Early { .. }));
+    lookahead.decide(shard, 1, Stamp(1), &mut CommandList::of([keyed_check(1, 9)]), false);
+    assert_eq!(ask(&mut lookahead), EarlyDecision::Wait(WaitReason::UnknownKey));
 }
 
 #[test]
 fn log_refuses_items_that_cannot_be_wrapped() {
     let entry = |item: &[u8]| {
         let body = [&[0; 33], item].concat();
-        LogEntry::decode(&[&[3, 7, 1, 0, 2, 0, 0, 1, 0, 7, body.len() as u8][..], &body].concat())
+        ShardEntry::decode(&[&[3, 7, 1, 0, 2, 0, 0, 1, 0, 7, body.len() as u8][..], &body].concat())
     };
-    let claim = IdempotencyKey::new([0; 16], [0; 16], Retention::Key).claim();
-    assert_eq!(entry(&[0]), Ok(LogEntry::Steps { steps: vec![step(0, [claim])] }));
+    let claim = ShardCommand::claim(IdempotencyKey::new([0; 16], [0; 16], Retention::Key));
+    assert_eq!(entry(&[0]), Ok(ShardEntry::batch(ShardVersion::ESCROW, Stamp(0), [CommandList::of([claim])])));
     let nested = [&[2, 7, 34][..], &[0; 34]].concat();
     for item in [&[1, 0, 0][..], &nested, &[3]] {
         assert!(entry(item).unwrap_err().to_string().contains("an idempotent operation's item"), "{item:?}");
@@ -183,7 +176,7 @@ struct Model {
 impl Model {
     /// Applies one entry to the plain shard. Returns the result that `operation` must have.
     fn expect(&mut self, operation: &Idempotent) -> CommandResult {
-        let (key, item, now) = (operation.key(), operation.item(), self.plain.now);
+        let (key, item, now) = (operation.key(), operation.command(), self.plain.now);
         let (until, expired, reused) = match key.retention {
             Retention::Handle(until) => (until.0, reasons::HANDLE_EXPIRED, reasons::HANDLE_SPENT),
             Retention::KeyUntil(until) => (until.0, reasons::KEY_EXPIRED, reasons::KEY_REUSED),
@@ -194,18 +187,14 @@ impl Model {
         let is_reused = first.is_some_and(|first| first.key.digest != key.digest);
         if until <= now || is_reused {
             let answer = invalid(if until <= now { expired } else { reused });
-            return CommandResult { answer, ..self.plain.run(Command::Tick) };
+            return CommandResult { answer, ..self.plain.run(ShardCommand::Tick) };
         }
         if let Some(first) = first.filter(|first| item.is_none() || !first.is_claim) {
-            self.plain.run(Command::Tick);
+            self.plain.run(ShardCommand::Tick);
             let answer = if item.is_none() { Answer::Done } else { first.result.answer.clone() };
             return CommandResult { answer, ..first.result };
         }
-        let result = match item {
-            Some(Item::Operation(operation)) => send(&mut self.plain, operation.clone()),
-            Some(Item::Command(command)) => self.plain.run(command.clone()),
-            None => self.plain.run(Command::Tick),
-        };
+        let result = self.plain.run(item.cloned().unwrap_or(ShardCommand::Tick));
         if !matches!(result.answer, Answer::Refused(_)) {
             self.firsts.insert(key.id, First { key, until, is_claim: item.is_none(), result: result.clone() });
         }
@@ -213,25 +202,23 @@ impl Model {
     }
 }
 
-fn random_operation(random: &mut Random, now: i64, receipt: Receipt) -> Operation {
+fn random_operation(random: &mut Random, now: i64, receipt: Receipt) -> ShardCommand {
     let until = Stamp(now + random.pick(&[-1, 0, 1, MINUTE, 2 * TTL]));
     let retention =
         random.pick(&[Retention::Key, Retention::Key, Retention::KeyUntil(until), Retention::Handle(until)]);
     let (token, cost) = (token(random.up_to(11), random.one_in(6).into(), retention), random.up_to(4));
     let (check, ttl) = (check(1, cost), Micros(MINUTE));
-    let wrapped = match random.up_to(7) {
-        0 => Some(token.claim()),
-        1 => token.wrap(Item::Command(&Command::Check(check))),
-        2 => token.wrap(Item::Command(&Command::Reserve { check, ttl })),
-        3 => token.wrap(Item::Command(&refund(receipt, cost))),
-        4 => token.wrap(Item::Command(&settle(receipt, cost, random.up_to(6)))),
-        5 => token.wrap(Item::Operation(&Operation::Check { check, limits: vec![Some(12)], ttl: Some(ttl) })),
-        6 => token.wrap(Item::Operation(&Operation::Adjust { policy: POLICY, key: key(1), units: cost as i64 - 2 })),
-        _ => {
-            token.wrap(Item::Operation(&Operation::Renew { receipt: receipt.position(), charges: vec![charge(1, 1)] }))
-        }
+    let command = match random.up_to(7) {
+        0 => return ShardCommand::claim(token),
+        1 => ShardCommand::Check(check),
+        2 => ShardCommand::Reserve { check, ttl },
+        3 => refund(receipt, cost),
+        4 => settle(receipt, cost, random.up_to(6)),
+        5 => ShardCommand::CheckWithLimits { check, limits: vec![Some(12)], ttl: Some(ttl) },
+        6 => ShardCommand::Adjust { policy: POLICY, key: key(1), units: cost as i64 - 2 },
+        _ => ShardCommand::Renew { receipt: receipt.position(), charges: vec![charge(1, 1)] },
     };
-    wrapped.unwrap()
+    command.once(token).unwrap()
 }
 
 #[test]
@@ -254,8 +241,8 @@ fn random_histories_match_a_map_of_first_answers() {
                 }
             }
             let operation = random_operation(random, real.now, receipt);
-            let Operation::Idempotent(body) = &operation else { panic!("{operation:?} is not wrapped") };
-            let (expected, found) = (model.expect(body), send(&mut real, operation.clone()));
+            let ShardCommand::Idempotent(body) = &operation else { panic!("{operation:?} is not wrapped") };
+            let (expected, found) = (model.expect(body), real.run(operation.clone()));
             assert_eq!(found, expected, "seed {seed}: {operation:?}");
             assert_eq!(real.status(1), model.plain.status(1), "seed {seed}: {operation:?}");
             let usage = real.shard.idempotency_usage();

@@ -1,8 +1,8 @@
 //! Integration tests of the shard state machine, built as one binary.
 
 #![allow(clippy::unwrap_used, reason = "a test fails by panicking")]
-#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
 
+mod compat;
 mod corruption;
 mod deny_from_state;
 mod escrow;

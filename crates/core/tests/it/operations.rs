@@ -4,8 +4,8 @@ use quorate_core::*;
 
 use crate::fixture::*;
 
-fn with_limit(cost: u64, limit: u64) -> Operation {
-    Operation::Check { check: check(1, cost), limits: vec![Some(limit)], ttl: None }
+fn with_limit(cost: u64, limit: u64) -> ShardCommand {
+    ShardCommand::CheckWithLimits { check: check(1, cost), limits: vec![Some(limit)], ttl: None }
 }
 
 #[test]
@@ -64,29 +64,34 @@ fn callers_limit_applies_to_the_usual_state_unless_an_override_sets_one() {
 #[test]
 fn frame_runs_in_index_order_and_its_retry_changes_nothing() {
     let mut fixture = Fixture::new(WINDOW);
-    let Answer::SessionOpened(session) = fixture.run(Command::OpenSession).answer else { panic!("no session") };
+    let Answer::SessionOpened(session) = fixture.run(ShardCommand::OpenSession).answer else { panic!("no session") };
     let frame = Some(FrameId { session, sequence: Sequence(1), lowest_unanswered: Sequence(1) });
-    let commands = vec![(0, Command::Check(check(1, 1))), (2, Command::Check(check(1, 1)))];
-    let operations = vec![(1, Operation::Adjust { policy: POLICY, key: key(1), units: 5 }), (3, with_limit(1, 1))];
-    let step = Step::new(Stamp(0), CommandGroup { frame, commands }, false).with_operations(operations);
-    let results = fixture.apply(LogEntry::Steps { steps: vec![step.clone()] });
+    let (single, adjust) =
+        (ShardCommand::Check(check(1, 1)), ShardCommand::Adjust { policy: POLICY, key: key(1), units: 5 });
+    let commands = vec![(0, single.clone()), (1, adjust), (2, single), (3, with_limit(1, 1))];
+    let entry = fixture.batch(CommandList::new(frame, commands));
+    let results = fixture.apply(entry.clone());
     let remaining = |result: &CommandResult| decision(result.answer.clone()).limits[0].remaining;
     assert_eq!(results[..3].iter().map(remaining).collect::<Vec<_>>(), [9, 4, 3]);
     assert_eq!(results[3].answer, invalid(reasons::NO_CALLER_LIMIT));
-    assert_eq!(fixture.apply(LogEntry::Steps { steps: vec![step] }), results);
+    assert_eq!(fixture.apply(entry), results);
     assert_eq!(fixture.numbers(1), (10, 3));
 }
 
 #[test]
 fn operations_need_version_3_and_steps_a_closed_escrow() {
     let mut old = Shard::new(ShardId(1), HashRange::WHOLE);
-    let result = old.apply_operation(Term(1), Index(1), Stamp(0), &with_limit(1, 1));
+    let result = old.apply_command(Term(1), Index(1), Stamp(0), &with_limit(1, 1));
     assert_eq!(result.answer, invalid(reasons::NEEDS_UPGRADE));
-    let steps = vec![Step::new(Stamp(0), group([Command::Check(check(1, 1))]), false)];
-    assert!(old.apply_entry(Term(1), Index(1), &LogEntry::Steps { steps: steps.clone() }, true).is_err());
+    let steps = ShardEntry::batch(
+        ShardVersion::FIRST,
+        Stamp(0),
+        [CommandList::of([ShardCommand::Check(check(1, 1)), with_limit(1, 1)])],
+    );
+    assert!(old.apply_log_entry(Term(1), Index(1), &steps, true).is_err());
     let mut fixture = Fixture::new(WINDOW);
-    fixture.apply(LogEntry::OpenEscrow { stamp: Stamp(0) });
-    assert_eq!((fixture.apply(LogEntry::Steps { steps }), fixture.shard.keys()), (vec![], 0));
+    fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
+    assert_eq!((fixture.apply(steps), fixture.shard.keys()), (vec![], 0));
 }
 
 #[test]
@@ -94,19 +99,24 @@ fn encoded_size_is_within_its_bound() {
     let wide = Charge { policy: PolicyId(u32::MAX), cost: Cost::MAX, mark: Some(i128::MIN), ..charge(1, 1) };
     let far = Position { index: Index(u64::MAX), place: u32::MAX };
     let (at, ttl) = (Stamp(i64::MIN), Micros(i64::MIN));
-    let settle =
-        Command::Settle { receipt: far, at, ttl, charges: vec![wide; 16].into(), actual: vec![Cost::MAX; 16].into() };
+    let settle = ShardCommand::Settle {
+        receipt: far,
+        at,
+        ttl,
+        charges: vec![wide; 16].into(),
+        actual: vec![Cost::MAX; 16].into(),
+    };
     let handle = IdempotencyKey::new([0; 16], [0; 16], Retention::Handle(at));
     for operation in [
-        handle.claim(),
-        handle.wrap(Item::Command(&settle)).unwrap(),
-        Operation::Renew { receipt: far, charges: vec![wide; 16] },
+        ShardCommand::claim(handle),
+        settle.once(handle).unwrap(),
+        ShardCommand::Renew { receipt: far, charges: vec![wide; 16] },
         set_override(1, &format!("limit = 1, reason = '{}'", "r".repeat(256)), Some(caps::LONGEST_US)),
         with_limit(Cost::MAX.get(), u64::MAX),
     ] {
         let (bound, mut bytes) = (operation.max_encoded_bytes(), Vec::new());
-        let step = Step::new(Stamp(0), group([]), false).with_operations(vec![(u32::MAX, operation)]);
-        LogEntry::Steps { steps: vec![step] }.encode(&mut bytes);
+        ShardEntry::batch(ShardVersion::NEWEST, Stamp(0), [CommandList::new(None, vec![(u32::MAX, operation)])])
+            .encode(&mut bytes);
         assert!(bytes.len() <= bound, "{} > {bound}", bytes.len());
     }
 }

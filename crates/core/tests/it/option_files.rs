@@ -7,11 +7,11 @@ use crate::fixture::{BUCKET, DAILY, LOG, PERMITS, WINDOW};
 
 const MONTHLY: &str = "algorithm = 'fixed_window', limit = 10, calendar = 'month'";
 
-fn policy(fields: &str) -> String {
+pub(crate) fn policy(fields: &str) -> String {
     format!("[[policy]]\nname = 'p'\n{}\n", fields.replace(", ", "\n"))
 }
 
-fn with_override(fields: &str) -> String {
+pub(crate) fn with_override(fields: &str) -> String {
     format!("{}[[override]]\npolicy = 'p'\nkey = 'k'\n{}\n", policy(WINDOW), fields.replace(", ", "\n"))
 }
 
@@ -21,29 +21,32 @@ fn only_error(text: &str) -> String {
     problems[0].to_string()
 }
 
-#[test]
-fn options_are_written_as_they_are_read() {
-    for fields in [
+/// Returns the fields of policies that have every option between them.
+pub(crate) fn with_options() -> [String; 4] {
+    [
         DAILY.to_owned(),
         format!("{MONTHLY}, starts_on = 31, caller_limit = true, block_for = '15m', track_keys = false"),
         format!("{}, starts_on = 'sunday', lease = '5%'", MONTHLY.replace("month", "week")),
         PERMITS.to_owned(),
-    ] {
-        let specs = file::parse_specs(&policy(&fields), "p.toml").unwrap();
-        let written = file::specs_to_toml(&specs);
+    ]
+}
+
+#[test]
+fn options_are_written_as_they_are_read() {
+    for fields in with_options() {
+        let policies = file::parse_file(&policy(&fields), "p.toml").unwrap().defs;
+        let written = file::write(&policies);
         assert!(fields.split(", ").all(|field| written.contains(&field.replace('\'', "\""))), "{written}");
-        assert_eq!(file::parse_specs(&written, "p.toml").unwrap(), specs);
-        let refused = file::parse(&written, "p.toml").unwrap_err();
-        assert!(refused.iter().all(|problem| problem.message.contains("would be lost")), "{refused:?}");
+        assert_eq!(file::parse_file(&written, "p.toml").unwrap().defs, policies);
     }
 }
 
 #[test]
 fn calendar_defaults_to_utc_and_the_first_day() {
-    let spec = file::parse_specs(&policy(&MONTHLY.replace("month", "Weekly")), "p.toml").unwrap().remove(0);
-    let calendar = spec.options.calendar.as_ref().unwrap();
+    let weekly = file::parse_file(&policy(&MONTHLY.replace("month", "Weekly")), "p.toml").unwrap().defs.remove(0);
+    let calendar = weekly.algorithm.calendar().unwrap();
     assert_eq!((calendar.period(), calendar.timezone()), (Period::Week { starts_on: 1 }, "UTC"));
-    assert_eq!(spec.next_reset(Stamp(0)), Some(Stamp(4 * 86_400_000_000)));
+    assert_eq!(weekly.algorithm.next_reset(Stamp(0)), Some(Stamp(4 * 86_400_000_000)));
 }
 
 #[test]
@@ -78,16 +81,13 @@ fn wrong_option_is_one_error_that_names_the_cause() {
 }
 
 #[test]
-fn overrides_are_read_only_by_the_function_that_returns_them() {
+fn override_is_read_with_its_policy_and_line() {
     let text = with_override("limit = '1k', window = '1h', until = 1970-01-01T02:00:01+02:00, reason = 'trial'");
     let spec =
         file::parse_file(&format!("\u{feff}{}", text.replace('\n', "\r\n")), "p.toml").unwrap().overrides.remove(0);
     assert_eq!((spec.policy.as_str(), spec.line, spec.value.key.as_str()), ("p", 6, "k"));
     assert_eq!((spec.value.limit, spec.value.window), (Some(1_000), Some(Micros(3_600_000_000))));
     assert_eq!((spec.value.until, spec.value.reason.as_str()), (Some(Stamp(1_000_000)), "trial"));
-    for problems in [file::parse(&text, "p.toml").unwrap_err(), file::parse_specs(&text, "p.toml").unwrap_err()] {
-        assert!(problems[0].message.starts_with("overrides would be lost"), "{problems:?}");
-    }
 }
 
 #[test]

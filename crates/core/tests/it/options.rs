@@ -11,7 +11,8 @@ fn blocking(policy: &str) -> Fixture {
 }
 
 fn renew(fixture: &mut Fixture, receipt: Receipt) -> bool {
-    fixture.operate(Operation::Renew { receipt: receipt.position(), charges: vec![charge(1, 1)] }) == Answer::Undone(1)
+    fixture.operate(ShardCommand::Renew { receipt: receipt.position(), charges: vec![charge(1, 1)] })
+        == Answer::Undone(1)
 }
 
 #[test]
@@ -73,7 +74,7 @@ fn peeks_hopeless_costs_and_shadow_policies_start_no_block() {
     {
         let mut fixture = blocking(&format!("{WINDOW}, mode = '{mode}'"));
         fixture.take(1, 9);
-        assert!(!decision(fixture.run(Command::Check(check)).answer).limits[0].allowed);
+        assert!(!decision(fixture.run(ShardCommand::Check(check)).answer).limits[0].allowed);
         assert_eq!(fixture.status(1).blocked_until, None);
     }
 }
@@ -94,10 +95,10 @@ fn only_the_denial_that_starts_a_block_needs_the_log() {
     fixture.take(1, 10);
     let is_unlogged = |fixture: &mut Fixture| {
         let from_state = fixture.shard.deny_from_state(Stamp(0), None, &check(1, 1), 0).is_some();
-        fixture.apply(LogEntry::OpenEscrow { stamp: Stamp(0) });
-        let group = &mut group([Command::Check(check(1, 1))]);
-        let decision = Lookahead::default().step(&fixture.shard, 1, Stamp(0), group, true);
-        fixture.apply(LogEntry::CloseEscrow { sequence: 1 });
+        fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
+        let group = &mut CommandList::of([ShardCommand::Check(check(1, 1))]);
+        let decision = Lookahead::default().decide(&fixture.shard, 1, Stamp(0), group, true);
+        fixture.apply(ShardEntry::CloseEscrow { sequence: 1 });
         [from_state, matches!(decision, EarlyDecision::Early { .. })]
     };
     assert_eq!(is_unlogged(&mut fixture), [false; 2]);
@@ -108,7 +109,7 @@ fn only_the_denial_that_starts_a_block_needs_the_log() {
 #[test]
 fn block_without_capacity_is_reported_as_degraded() {
     let mut fixture = blocking(WINDOW);
-    fixture.run(Command::Bounds(Bounds { log_bytes: 0, ..Bounds::default() }));
+    fixture.run(ShardCommand::Bounds(Bounds { log_bytes: 0, ..Bounds::default() }));
     fixture.take(1, 10);
     let denied = fixture.check(1, 1);
     assert_eq!((denied.degraded, denied.retry_after), (true, Some(Micros(MINUTE))));
@@ -135,9 +136,15 @@ fn calendar_windows_and_permits_can_be_settled() {
         let mut fixture = Fixture::new(policy);
         for (actual, remaining) in [(1, 9), (6, 3)] {
             let ttl = Micros(SECOND);
-            let reserved = fixture.run(Command::Reserve { check: check(1, 4), ttl }).receipt;
+            let reserved = fixture.run(ShardCommand::Reserve { check: check(1, 4), ttl }).receipt;
             let (charges, actual) = (vec![charge(1, 4)].into(), vec![Cost::new(actual).unwrap()].into());
-            fixture.run(Command::Settle { receipt: reserved.position(), at: reserved.stamp, ttl, charges, actual });
+            fixture.run(ShardCommand::Settle {
+                receipt: reserved.position(),
+                at: reserved.stamp,
+                ttl,
+                charges,
+                actual,
+            });
             assert_eq!(fixture.numbers(1), (10, remaining), "{policy}");
         }
     }

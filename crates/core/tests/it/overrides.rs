@@ -7,8 +7,8 @@ use quorate_law::log_generator::snapshot;
 
 use crate::fixture::*;
 
-fn remove(number: u64) -> Operation {
-    Operation::RemoveOverride { policy: POLICY, key: key(number) }
+fn remove(number: u64) -> ShardCommand {
+    ShardCommand::RemoveOverride { policy: POLICY, key: key(number) }
 }
 
 fn listed(shard: &Shard, now: i64) -> Vec<String> {
@@ -60,7 +60,7 @@ fn top_up_adds_the_difference_once() {
     let mut fixture = Fixture::new(BUCKET);
     fixture.take(1, 8);
     let mut operation = set_override(1, "capacity = 100", None);
-    if let Operation::SetOverride { top_up, .. } = &mut operation {
+    if let ShardCommand::SetOverride { top_up, .. } = &mut operation {
         *top_up = true;
     }
     for added in [90, 0] {
@@ -104,12 +104,12 @@ fn refund_is_void_exactly_if_the_effective_window_changed() {
 fn queued_charge_stays_void_while_the_queue_of_its_override_drains() {
     let mut fixture = Fixture::new("algorithm = 'leaky_bucket', queue = 15, rate = '1/1ms'");
     fixture.operate(set_override(1, "rate = '1/h'", None));
-    let CommandResult { receipt, answer, .. } = fixture.run(Command::Check(check(1, 3)));
+    let CommandResult { receipt, answer, .. } = fixture.run(ShardCommand::Check(check(1, 3)));
     fixture.operate(remove(1));
     fixture.now = 120 * MINUTE;
     fixture.sweep();
     let charges = vec![Charge { mark: decision(answer).limits[0].mark, ..charge(1, 3) }].into();
-    let refund = Command::Refund { receipt: receipt.position(), at: receipt.stamp, charges };
+    let refund = ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges };
     assert_eq!(fixture.run(refund).answer, Answer::Undone(0));
 }
 
@@ -139,7 +139,7 @@ fn override_that_does_not_suit_the_policy_is_refused() {
 fn overridden_key_is_not_leased() {
     let mut fixture = Fixture::new(&format!("{BUCKET}, lease = 5"));
     fixture.operate(set_override(1, "capacity = 100", Some(5)));
-    let lease = Operation::Lease { check: check(1, 5), ttl: Micros(SECOND) };
+    let lease = ShardCommand::Lease { check: check(1, 5), ttl: Micros(SECOND) };
     assert_eq!(fixture.operate(lease.clone()), invalid(reasons::LEASE_OVERRIDDEN));
     fixture.now = 5;
     assert_eq!(decision(fixture.operate(lease)).limits[0].remaining, 5);
@@ -148,12 +148,12 @@ fn overridden_key_is_not_leased() {
 #[test]
 fn full_shard_refuses_new_overrides_and_evicts_none() {
     let mut fixture = Fixture::new(&format!("{WINDOW}, on_full = 'evict'"));
-    fixture.run(Command::Bounds(Bounds { keys: 1, ..Bounds::default() }));
+    fixture.run(ShardCommand::Bounds(Bounds { keys: 1, ..Bounds::default() }));
     let full = Answer::Refused(Refusal::TableFull);
     assert_ne!(fixture.operate(set_override(1, "limit = 1", None)), full);
     assert_ne!(fixture.operate(set_override(1, "limit = 2", None)), full);
     assert_eq!(fixture.operate(set_override(2, "limit = 2", None)), full);
-    assert_eq!(fixture.run(Command::Check(check(2, 1))).answer, full);
+    assert_eq!(fixture.run(ShardCommand::Check(check(2, 1))).answer, full);
     assert_eq!(fixture.numbers(1), (2, 2));
 }
 
@@ -161,7 +161,7 @@ fn full_shard_refuses_new_overrides_and_evicts_none() {
 fn listing_returns_each_override_once_and_a_capture_does_not_see_later_ones() {
     let mut shard = Fixture::new(WINDOW).shard;
     let set = |shard: &mut Shard, key| {
-        shard.apply_operation(Term(1), Index(10 + key), Stamp(0), &set_override(key, "limit = 1", None));
+        shard.apply_command(Term(1), Index(10 + key), Stamp(0), &set_override(key, "limit = 1", None));
     };
     (0..300).for_each(|key| set(&mut shard, key));
     let (captured, before) = (shard.capture(), snapshot(&shard));
@@ -179,15 +179,15 @@ fn early_grant_waits_for_an_override_in_flight_and_for_one_with_an_end() {
     let mut fixture = Fixture::new(&format!("{WINDOW}, escrow = 5"));
     fixture.operate(set_override(1, "limit = 100", None));
     fixture.operate(set_override(2, "limit = 100", Some(DAY)));
-    let wants = |key| Lookahead::wants_escrow(&fixture.shard, &group([Command::Check(check(key, 1))]));
+    let wants = |key| Lookahead::could_answer(&fixture.shard, &CommandList::of([ShardCommand::Check(check(key, 1))]));
     assert_eq!([1, 2].map(wants), [true, false]);
-    fixture.apply(LogEntry::OpenEscrow { stamp: Stamp(0) });
+    fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
     let mut lookahead = Lookahead::default();
-    let step = Step::new(Stamp(1), group([]), false).with_operations(vec![(0, set_override(3, "limit = 0", None))]);
-    lookahead.step_with_operations(&fixture.shard, 1, &step);
-    let [permanent, ending, in_flight] = [1, 2, 3]
-        .map(|key| lookahead.step(&fixture.shard, 1, Stamp(2), &mut group([Command::Check(check(key, 1))]), true));
-    let Foresight::Early { mut answers, .. } = permanent else { panic!("{permanent:?}") };
+    lookahead.decide(&fixture.shard, 1, Stamp(1), &mut CommandList::of([set_override(3, "limit = 0", None)]), false);
+    let [permanent, ending, in_flight] = [1, 2, 3].map(|key| {
+        lookahead.decide(&fixture.shard, 1, Stamp(2), &mut CommandList::of([ShardCommand::Check(check(key, 1))]), true)
+    });
+    let EarlyDecision::Early { mut answers, .. } = permanent else { panic!("{permanent:?}") };
     assert_eq!(decision(answers.remove(0).1).limits[0].remaining, 99);
-    assert_eq!([ending, in_flight], [WaitReason::NoEscrow, WaitReason::UnknownKey].map(Foresight::Wait));
+    assert_eq!([ending, in_flight], [WaitReason::NoEscrow, WaitReason::UnknownKey].map(EarlyDecision::Wait));
 }

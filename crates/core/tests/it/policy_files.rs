@@ -8,9 +8,10 @@ use std::path::Path;
 
 use proptest::prelude::*;
 use quorate_core::policy::file;
-use quorate_core::{Algorithm, Cost, Micros, Mode, OnFull, OnUnavailable, Policy, Rate, caps};
+use quorate_core::{AlgorithmDef, Cost, Micros, Mode, OnFull, OnUnavailable, PolicyDef, Rate, caps};
 
 #[test]
+#[allow(deprecated, reason = "the files pin the messages of the released `parse`")]
 fn errors_match_the_golden_files() {
     let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/policy_files");
     let mut seen = 0;
@@ -36,12 +37,16 @@ fn errors_match_the_golden_files() {
     assert_eq!(seen, 3);
 }
 
+fn parse(text: &str, file_name: &str) -> Result<Vec<PolicyDef>, Vec<file::Problem>> {
+    file::parse_file(text, file_name).map(|file| file.defs)
+}
+
 fn errors(text: &str) -> Vec<String> {
-    file::parse(text, "p.toml").unwrap_err().iter().map(ToString::to_string).collect()
+    parse(text, "p.toml").unwrap_err().iter().map(ToString::to_string).collect()
 }
 
 /// Returns a policy whose sixth line is `option`.
-fn with_option(algorithm: &str, option: &str) -> String {
+pub(crate) fn with_option(algorithm: &str, option: &str) -> String {
     let parameters = match algorithm {
         "token_bucket" => "capacity = 100\nrefill = \"1/s\"",
         "leaky_bucket" => "queue = 100\nrate = \"1/s\"",
@@ -64,9 +69,9 @@ fn options_are_read_in_every_spelling_and_written_in_one() {
         ] {
             let canonical = canonical.map(|value| format!("{name} = {value}\n")).unwrap_or_default();
             for typed in spellings {
-                let specs = file::parse_specs(&with_option("token_bucket", &format!("{name} = {typed}")), "p").unwrap();
-                assert_eq!(file::specs_to_toml(&specs), with_option("token_bucket", &canonical), "{typed}");
-                assert_eq!(specs[0].options.is_empty(), canonical.is_empty());
+                let policies = parse(&with_option("token_bucket", &format!("{name} = {typed}")), "p").unwrap();
+                assert_eq!(file::write(&policies), with_option("token_bucket", &canonical), "{typed}");
+                assert_eq!(policies[0].options().next().is_none(), canonical.is_empty());
             }
         }
     }
@@ -92,7 +97,7 @@ fn invalid_option_is_reported_with_its_line_and_a_remedy() {
         ("leaky_bucket", "lease = 2", "lease does not work with a leaky_bucket"),
         ("sliding_log", "lease = 2", "lease does not work with a sliding_log"),
     ] {
-        let problems = file::parse_specs(&with_option(algorithm, option), "p").unwrap_err();
+        let problems = parse(&with_option(algorithm, option), "p").unwrap_err();
         assert!(matches!(&problems[..], [one] if one.line == 6 && one.message.contains(expected)), "{problems:?}");
     }
     for (algorithm, options) in [
@@ -100,15 +105,8 @@ fn invalid_option_is_reported_with_its_line_and_a_remedy() {
         ("sliding_counter", "escrow = 1\nlease = 1"),
         ("leaky_bucket", "escrow = 0\nlease = 0"),
     ] {
-        assert!(file::parse_specs(&with_option(algorithm, options), "p").is_ok(), "{algorithm}");
+        assert!(parse(&with_option(algorithm, options), "p").is_ok(), "{algorithm}");
     }
-}
-
-#[test]
-fn parser_of_plain_policies_refuses_options() {
-    let refused = "p.toml:6: policy \"p\": escrow would be lost, because a `Policy` cannot hold it; call \
-                   `policy::file::parse_specs` instead";
-    assert_eq!(errors(&with_option("fixed_window", "escrow = 2")), [refused]);
 }
 
 #[test]
@@ -131,7 +129,7 @@ fn errors_are_deduplicated_and_capped() {
 #[test]
 fn parameters_are_checked_even_if_the_algorithm_is_unknown() {
     let text = "[[policy]]\nname = \"p\"\nalgorithm = \"gcra\"\nqueue = -1\nrate = \"fast\"\nwindow = 3\n";
-    let allowed = "fixed_window, sliding_log, sliding_counter, token_bucket, leaky_bucket";
+    let allowed = "fixed_window, sliding_log, sliding_counter, token_bucket, leaky_bucket, concurrency";
     assert_eq!(
         errors(text),
         [
@@ -172,8 +170,8 @@ fn ordinary_spellings_are_written_back_in_canonical_form() {
             "algorithm = 'leaky_bucket'; queue = 16; rate = '6000/m'; on_unavailable = 'local'; share = 0.25",
         ),
     ] {
-        let policies = file::parse(&policy_with(typed), "p.toml").unwrap();
-        assert_eq!(file::to_toml(&policies), policy_with(canonical));
+        let policies = parse(&policy_with(typed), "p.toml").unwrap();
+        assert_eq!(file::write(&policies), policy_with(canonical));
     }
 }
 
@@ -229,11 +227,11 @@ fn policy_with_too_many_fields_gives_one_error() {
 
 #[test]
 fn control_characters_are_escaped_and_round_trip() {
-    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
+    let mut policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
     policy.description = "\u{1b}]0;t\u{7} \"a\\b\" \u{9b}\u{202e}\u{e0041}\r\n\t'''é".into();
-    let text = file::to_toml(std::slice::from_ref(&policy));
+    let text = file::write(std::slice::from_ref(&policy));
     assert!(text.chars().all(|c| c == '\n' || c == 'é' || (' '..='~').contains(&c)), "{text}");
-    assert_eq!(file::parse(&text, "p.toml"), Ok(vec![policy]), "{text}");
+    assert_eq!(parse(&text, "p.toml"), Ok(vec![policy]), "{text}");
 }
 
 fn durations() -> impl Strategy<Value = Micros> {
@@ -244,18 +242,19 @@ fn durations() -> impl Strategy<Value = Micros> {
     ]
 }
 
-fn algorithms() -> impl Strategy<Value = Algorithm> {
+fn algorithms() -> impl Strategy<Value = AlgorithmDef> {
     let rates = || (1..=caps::UNITS, durations()).prop_map(|(units, period)| Rate { units, period });
     prop_oneof![
-        (0..=caps::UNITS, durations()).prop_map(|(limit, window)| Algorithm::FixedWindow { limit, window }),
-        (0..=caps::SLIDING_LOG_LIMIT, durations()).prop_map(|(limit, window)| Algorithm::SlidingLog { limit, window }),
-        (0..=caps::UNITS, durations()).prop_map(|(limit, window)| Algorithm::SlidingCounter { limit, window }),
-        (0..=caps::UNITS, rates()).prop_map(|(capacity, refill)| Algorithm::TokenBucket { capacity, refill }),
-        (0..=caps::UNITS, rates()).prop_map(|(queue, rate)| Algorithm::LeakyBucket { queue, rate }),
+        (0..=caps::UNITS, durations()).prop_map(|(limit, window)| AlgorithmDef::FixedWindow { limit, window }),
+        (0..=caps::SLIDING_LOG_LIMIT, durations())
+            .prop_map(|(limit, window)| AlgorithmDef::SlidingLog { limit, window }),
+        (0..=caps::UNITS, durations()).prop_map(|(limit, window)| AlgorithmDef::SlidingCounter { limit, window }),
+        (0..=caps::UNITS, rates()).prop_map(|(capacity, refill)| AlgorithmDef::TokenBucket { capacity, refill }),
+        (0..=caps::UNITS, rates()).prop_map(|(queue, rate)| AlgorithmDef::LeakyBucket { queue, rate }),
     ]
 }
 
-fn policies() -> impl Strategy<Value = Policy> {
+pub(crate) fn policies() -> impl Strategy<Value = PolicyDef> {
     let modes = prop_oneof![Just(Mode::Enforce), Just(Mode::Shadow), Just(Mode::Disabled)];
     let unavailable = prop_oneof![
         Just(OnUnavailable::FailClosed),
@@ -266,7 +265,7 @@ fn policies() -> impl Strategy<Value = Policy> {
         (prop::option::of(1..=caps::UNITS), prop_oneof![Just(OnFull::Refuse), Just(OnFull::Evict)], "\\PC{0,40}");
     ("[a-zA-Z0-9._/-]{1,30}", algorithms(), modes, unavailable, rest).prop_map(
         |(name, algorithm, mode, unavailable, rest)| {
-            let mut policy = Policy::new(name, algorithm);
+            let mut policy = PolicyDef::new(name, algorithm);
             policy.mode = mode;
             policy.on_unavailable = unavailable;
             policy.max_cost = rest.0.and_then(Cost::new);
@@ -280,15 +279,15 @@ fn policies() -> impl Strategy<Value = Policy> {
 proptest! {
     #[test]
     fn policies_round_trip_through_toml(policies in prop::collection::vec(policies(), 0..5)) {
-        let mut policies: Vec<Policy> = policies.into_iter().filter(|policy| policy.validate().is_ok()).collect();
+        let mut policies: Vec<PolicyDef> = policies.into_iter().filter(|policy| policy.validate().is_ok()).collect();
         policies.sort_by(|a, b| a.name.cmp(&b.name));
         policies.dedup_by(|a, b| a.name == b.name);
-        let text = file::to_toml(&policies);
-        prop_assert_eq!(file::parse(&text, "p.toml"), Ok(policies), "{}", text);
+        let text = file::write(&policies);
+        prop_assert_eq!(parse(&text, "p.toml"), Ok(policies), "{}", text);
     }
 
     #[test]
     fn arbitrary_text_never_panics_the_parser(text in "([\\[\\]=\"#.,\\-0-9a-z \n]|policy|name|limit|é){0,120}") {
-        let _ = file::parse(&text, "p.toml");
+        let _ = parse(&text, "p.toml");
     }
 }

@@ -3,7 +3,7 @@
 
 use proptest::prelude::*;
 use quorate_core::*;
-use quorate_law::log_generator::{LogGenerator, snapshot};
+use quorate_law::log_generator::{LogGenerator, install, snapshot};
 
 fn run(seed: u64, batches: u64, keys: u64) {
     let mut generator = LogGenerator::new(seed, keys);
@@ -20,13 +20,17 @@ fn run(seed: u64, batches: u64, keys: u64) {
         let (term, index, batch) = generator.next_entry();
         let mut bytes = vec![];
         batch.encode(&mut bytes);
-        let decoded = Batch::decode(&bytes).expect("an encoded batch decodes");
+        let decoded = ShardEntry::decode(&bytes).expect("an encoded batch decodes");
         assert_eq!(decoded, batch);
 
-        let applied = leader.apply(term, index, &batch, true);
-        assert_eq!(follower.apply(term, index, &decoded, false), Applied::default());
+        let applied = leader.apply_log_entry(term, index, &batch, true).unwrap();
+        assert_eq!(follower.apply_log_entry(term, index, &decoded, false), Ok(Applied::default()));
         if at >= half {
-            assert_eq!(restored.apply(term, index, &decoded, true), applied, "batch {at} of seed {seed}");
+            assert_eq!(
+                restored.apply_log_entry(term, index, &decoded, true).unwrap(),
+                applied,
+                "batch {at} of seed {seed}"
+            );
         }
         assert_eq!(leader.digest(), follower.digest(), "batch {at} of seed {seed}");
         if at % 37 == 0 {
@@ -55,12 +59,16 @@ fn run_with_escrow(seed: u64, keys: u64) {
         let (term, index, entry) = generator.next_shares_entry(&leader);
         let mut bytes = vec![];
         entry.encode(&mut bytes);
-        assert_eq!(LogEntry::decode(&bytes).as_ref(), Ok(&entry));
+        assert_eq!(ShardEntry::decode(&bytes).as_ref(), Ok(&entry));
 
-        let applied = leader.apply_entry(term, index, &entry, true).unwrap();
+        let applied = leader.apply_log_entry(term, index, &entry, true).unwrap();
         let want_answers = generator.rng.one_in(2);
         let expected = if want_answers { applied.clone() } else { Applied::default() };
-        assert_eq!(follower.apply_entry(term, index, &entry, want_answers), Ok(expected), "entry {at} of seed {seed}");
+        assert_eq!(
+            follower.apply_log_entry(term, index, &entry, want_answers),
+            Ok(expected),
+            "entry {at} of seed {seed}"
+        );
         if generator.rng.one_in(10) {
             let mut bytes = snapshot(&follower);
             if generator.rng.one_in(2) {
@@ -70,10 +78,18 @@ fn run_with_escrow(seed: u64, keys: u64) {
         }
         let state = |shard: &Shard| (shard.digest(), shard.escrow(), shard.usage());
         assert_eq!(state(&follower), state(&leader), "entry {at} of seed {seed}");
-        generator.learn_entry(&entry, &applied);
+        generator.learn(&entry, &applied);
     }
-    assert_eq!(follower.catalog(), leader.catalog());
+    assert_eq!(follower.policy_defs(), leader.policy_defs());
     assert!(snapshot(&follower) == snapshot(&leader), "snapshots differ at the end of seed {seed}");
+}
+
+fn commands(entry: &ShardEntry) -> impl Iterator<Item = (Stamp, &ShardCommand)> {
+    entry.steps().iter().flat_map(|step| step.group.commands.iter().map(|(_, command)| (step.stamp, command)))
+}
+
+fn alone_at(stamp: Stamp, command: ShardCommand) -> ShardEntry {
+    ShardEntry::batch(ShardVersion::FIRST, stamp, [CommandList::of([command])])
 }
 
 proptest! {
@@ -90,18 +106,17 @@ proptest! {
     }
 
     #[test]
-    fn apply_one_matches_a_batch_of_one_command(seed: u64, keys in 1_u64..40) {
+    fn apply_command_matches_a_batch_of_one_command(seed: u64, keys in 1_u64..40) {
         let mut generator = LogGenerator::new(seed, keys);
         let (mut batched, mut alone) = (Shard::new(ShardId(1), HashRange::WHOLE), Shard::new(ShardId(1), HashRange::WHOLE));
         let mut index = Index(0);
         for _ in 0..50 {
             let (term, _, batch) = generator.next_entry();
-            for (_, command) in batch.groups.iter().flat_map(|group| &group.commands) {
+            for (stamp, command) in commands(&batch) {
                 index.0 += 1;
-                let commands = vec![(0, command.clone())];
-                let batch = Batch { stamp: batch.stamp, groups: vec![CommandGroup { frame: None, commands }] };
-                let applied = batched.apply(term, index, &batch, true);
-                let answer = alone.apply_one(term, index, batch.stamp, command);
+                let batch = alone_at(stamp, command.clone());
+                let applied = batched.apply_log_entry(term, index, &batch, true).unwrap();
+                let answer = alone.apply_command(term, index, stamp, command);
                 assert_eq!(Applied { groups: vec![vec![answer]] }, applied);
                 assert_eq!(alone.digest(), batched.digest(), "{command:?}");
                 generator.learn(&batch, &applied);
@@ -126,36 +141,30 @@ fn amendments_and_full_policy_sets_give_the_same_state() {
         let mut index = Index(0);
         for _ in 0..150 {
             let (term, _, batch) = generator.next_entry();
-            for (_, mut command) in batch.groups.into_iter().flat_map(|group| group.commands) {
+            for (stamp, command) in commands(&batch) {
                 index.0 += 1;
-                let mut other = command.clone();
-                if let Command::Install(set) = &mut command {
-                    let in_force = whole.policies();
-                    for policy in &mut set.policies {
-                        // Keep most policies unchanged, so that an amendment is worthwhile.
-                        if let Some(old) = in_force.get(policy.id).filter(|_| !generator.rng.one_in(4)) {
-                            *policy = old.clone();
-                        }
+                let (mut command, mut other) = (command.clone(), command.clone());
+                if let ShardCommand::ChangePolicies(change) = &command {
+                    let in_force = whole.policy_defs();
+                    let drawn = change.result(in_force).expect("the generator installs full sets");
+                    // Keep most policies unchanged, so that an amendment is worthwhile.
+                    let policies = drawn
+                        .iter()
+                        .map(|new| in_force.get(new.id).filter(|_| !generator.rng.one_in(4)).unwrap_or(new).clone());
+                    let set = PolicyDefs::new(drawn.version(), policies);
+                    let change = PolicyChange::new(in_force, &set);
+                    match change {
+                        PolicyChange::Amend { .. } => amendments += 1,
+                        _ => sets += 1,
                     }
-                    other = match Amendment::between(in_force, set) {
-                        Some(amendment) => {
-                            amendments += 1;
-                            Command::Amend(amendment)
-                        }
-                        None => {
-                            sets += 1;
-                            Command::Install(set.clone())
-                        }
-                    };
+                    (command, other) = (install(&set), ShardCommand::ChangePolicies(change));
                 }
-                let alone = |command| vec![CommandGroup { frame: None, commands: vec![(0, command)] }];
-                let batch = Batch { stamp: batch.stamp, groups: alone(command) };
-                let mut bytes = vec![];
-                Batch { stamp: batch.stamp, groups: alone(other) }.encode(&mut bytes);
-                let other = Batch::decode(&bytes).expect("an encoded batch decodes");
+                let (batch, mut bytes) = (alone_at(stamp, command), vec![]);
+                alone_at(stamp, other).encode(&mut bytes);
+                let other = ShardEntry::decode(&bytes).expect("an encoded batch decodes");
 
-                let applied = whole.apply(term, index, &batch, true);
-                assert_eq!(amended.apply(term, index, &other, true), applied);
+                let applied = whole.apply_log_entry(term, index, &batch, true).unwrap();
+                assert_eq!(amended.apply_log_entry(term, index, &other, true).unwrap(), applied);
                 assert_eq!(amended.digest(), whole.digest(), "{other:?} of seed {seed}");
                 generator.learn(&batch, &applied);
             }

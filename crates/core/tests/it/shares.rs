@@ -12,7 +12,7 @@ const TABLE_FULL: Answer = Answer::Refused(Refusal::TableFull);
 
 fn bounded(version: ShardVersion, policies: &[&str], keys: u64, log_bytes: u64) -> Fixture {
     let mut fixture = Fixture::at(version, policies);
-    fixture.run(Command::Bounds(Bounds { keys, log_bytes, ..Bounds::default() }));
+    fixture.run(ShardCommand::Bounds(Bounds { keys, log_bytes, ..Bounds::default() }));
     fixture
 }
 
@@ -21,8 +21,8 @@ fn bounded(version: ShardVersion, policies: &[&str], keys: u64, log_bytes: u64) 
 fn flood(fixture: &mut Fixture, policy: PolicyId, keys: Range<u64>) -> usize {
     let is_granted = |key: &u64| {
         fixture.index += 1;
-        let command = Command::Check(check_under(policy, *key, 1));
-        match fixture.shard.apply_one(Term(1), Index(fixture.index), Stamp(fixture.now), &command).answer {
+        let command = ShardCommand::Check(check_under(policy, *key, 1));
+        match fixture.shard.apply_command(Term(1), Index(fixture.index), Stamp(fixture.now), &command).answer {
             TABLE_FULL => false,
             answer => decision(answer).allowed,
         }
@@ -85,7 +85,7 @@ fn state_from_before_the_upgrade_stays_above_its_share() {
     let evicting = format!("{WINDOW}, on_full = 'evict'");
     let mut fixture = bounded(ShardVersion::ESCROW, &[&evicting, &evicting, WINDOW], 90, u64::MAX);
     assert_eq!((flood(&mut fixture, POLICY, 0..90), fixture.shard.usage().evicted), (90, 0));
-    fixture.apply(LogEntry::Upgrade(ShardVersion::SHARES));
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::SHARES));
     assert_eq!((flood(&mut fixture, POLICY, 0..90), share(&fixture, Budget::Keys, POLICY)), (90, (90, 80, None)));
     assert_eq!((flood(&mut fixture, SECOND_POLICY, 0..1), flood(&mut fixture, THIRD_POLICY, 0..1)), (1, 0));
     assert_eq!(fixture.shard.keys(), 90);
@@ -98,7 +98,7 @@ fn refund_needs_no_space_although_a_forfeit_made_its_key_like_an_unused_one() {
     fixture.forfeit();
     fixture.sweep();
     flood(&mut fixture, SECOND_POLICY, 0..100);
-    fixture.run(Command::Bounds(Bounds { keys: 0, ..Bounds::default() }));
+    fixture.run(ShardCommand::Bounds(Bounds { keys: 0, ..Bounds::default() }));
     assert!(fixture.refund(receipt, 1, 4));
     assert_eq!((fixture.numbers(1), fixture.numbers(2)), ((10, 4), (10, 0)));
 }
@@ -109,10 +109,13 @@ fn flood_of_one_policy_does_not_stop_early_grants_of_another() {
     let shadow = format!("{escrow}, mode = 'shadow'");
     let mut fixture = bounded(ShardVersion::NEWEST, &[&escrow, &escrow, &shadow], 90, u64::MAX);
     assert_eq!(flood(&mut fixture, POLICY, 0..100), 80);
-    fixture.apply(LogEntry::OpenEscrow { stamp: Stamp(0) });
+    fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
     let is_early = |policy| {
-        let mut group = group([Command::Check(check_under(policy, 500, 1))]);
-        matches!(Lookahead::default().step(&fixture.shard, 1, Stamp(1), &mut group, true), EarlyDecision::Early { .. })
+        let mut group = CommandList::of([ShardCommand::Check(check_under(policy, 500, 1))]);
+        matches!(
+            Lookahead::default().decide(&fixture.shard, 1, Stamp(1), &mut group, true),
+            EarlyDecision::Early { .. }
+        )
     };
     assert_eq!([POLICY, SECOND_POLICY, THIRD_POLICY].map(is_early), [false, true, false]);
 }

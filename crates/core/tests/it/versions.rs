@@ -12,7 +12,7 @@ fn v3() -> ShardVersion {
     ShardVersion::for_cluster(3)
 }
 
-fn encoded(entry: &LogEntry) -> Vec<u8> {
+fn encoded(entry: &ShardEntry) -> Vec<u8> {
     let mut bytes = Vec::new();
     entry.encode(&mut bytes);
     bytes
@@ -21,13 +21,12 @@ fn encoded(entry: &LogEntry) -> Vec<u8> {
 /// Returns a shard of `version` that has applied a random log.
 fn shard(version: ShardVersion) -> Shard {
     let (mut generator, mut shard) = (LogGenerator::new(7, 12), Shard::new(ShardId(1), HashRange::WHOLE));
-    shard.apply_entry(Term(1), Index(0), &LogEntry::Upgrade(version), false).unwrap();
+    shard.apply_log_entry(Term(1), Index(0), &ShardEntry::Upgrade(version), false).unwrap();
     for _ in 0..40 {
-        let (term, index, batch) = generator.next_entry();
-        let entry = LogEntry::Batch(version, batch.clone());
-        assert_eq!(LogEntry::decode(&encoded(&entry)).as_ref(), Ok(&entry));
-        let applied = shard.apply_entry(term, index, &entry, true).unwrap();
-        generator.learn(&batch, &applied);
+        let (term, index, entry) = generator.next_batch(version);
+        assert_eq!(ShardEntry::decode(&encoded(&entry)).as_ref(), Ok(&entry));
+        let applied = shard.apply_log_entry(term, index, &entry, true).unwrap();
+        generator.learn(&entry, &applied);
     }
     shard
 }
@@ -36,8 +35,8 @@ fn shard(version: ShardVersion) -> Shard {
 fn shard_with_escrow() -> Shard {
     let mut shard = escrow_log(7, 60).1;
     let stamp = shard.stamp().saturating_add(caps::ESCROW_HORIZON);
-    for entry in [LogEntry::OpenEscrow { stamp }, LogEntry::Forfeit { stamp }, LogEntry::OpenEscrow { stamp }] {
-        shard.apply_entry(Term(1), Index(999), &entry, false).unwrap();
+    for entry in [ShardEntry::OpenEscrow { stamp }, ShardEntry::Forfeit { stamp }, ShardEntry::OpenEscrow { stamp }] {
+        shard.apply_log_entry(Term(1), Index(999), &entry, false).unwrap();
     }
     shard
 }
@@ -81,31 +80,31 @@ fn restore(mut bytes: &[u8]) -> Result<Shard, SnapshotError> {
     Shard::restore(&mut bytes)
 }
 
-#[test]
-fn entries_have_fixed_encodings() {
-    let step = |stamp, early| Step::new(Stamp(stamp), CommandGroup { frame: None, commands: Vec::new() }, early);
+/// Returns an entry of each kind that version 3 has, with its encoding.
+pub(crate) fn fixed_encodings() -> [(ShardEntry, Vec<u8>); 8] {
+    let step = |stamp, early| ShardStep::new(Stamp(stamp), CommandList::new(None, Vec::new()), early);
     let steps = vec![step(5, true), step(6, false)];
-    let tick =
-        Batch { stamp: Stamp(5), groups: vec![CommandGroup { frame: None, commands: vec![(0, Command::Tick)] }] };
-    let adjust = Operation::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -3 };
-    let entries = [
-        (LogEntry::Batch(ShardVersion::FIRST, tick.clone()), entry(&[1], 0, &[])),
-        (LogEntry::Batch(v3(), tick), entry(&[3, 0], 0, &[])),
-        (LogEntry::Upgrade(v3()), vec![3, 1]),
-        (LogEntry::OpenEscrow { stamp: Stamp(5) }, vec![3, 3, 10]),
-        (LogEntry::Escrowed { sequence: 2, steps }, vec![3, 4, 2, 2, 10, 1, 0, 0, 2, 0, 0, 0]),
-        (LogEntry::CloseEscrow { sequence: 2 }, vec![3, 5, 2]),
-        (LogEntry::Forfeit { stamp: Stamp(5) }, vec![3, 6, 10]),
+    let tick = |version| ShardEntry::batch(version, Stamp(5), [CommandList::of([ShardCommand::Tick])]);
+    let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -3 };
+    [
+        (tick(ShardVersion::FIRST), entry(&[1], 0, &[])),
+        (tick(v3()), entry(&[3, 0], 0, &[])),
+        (ShardEntry::Upgrade(v3()), vec![3, 1]),
+        (ShardEntry::OpenEscrow { stamp: Stamp(5) }, vec![3, 3, 10]),
+        (ShardEntry::escrowed(2, steps), vec![3, 4, 2, 2, 10, 1, 0, 0, 2, 0, 0, 0]),
+        (ShardEntry::CloseEscrow { sequence: 2 }, vec![3, 5, 2]),
+        (ShardEntry::Forfeit { stamp: Stamp(5) }, vec![3, 6, 10]),
         (
-            LogEntry::Steps { steps: vec![step(5, false).with_operations(vec![(4, adjust)])] },
+            ShardEntry::batch(v3(), Stamp(5), [CommandList::new(None, vec![(4, adjust)])]),
             [&[3, 7, 1, 10, 2, 0, 0, 1, 4, 2, 18, 1][..], &[0; 16], &[5]].concat(),
         ),
-    ];
-    for (entry, bytes) in entries {
-        assert_eq!((encoded(&entry), LogEntry::decode(&bytes).as_ref()), (bytes.clone(), Ok(&entry)));
-        if entry.version() == v3() {
-            assert_eq!(Batch::decode(&bytes), Err(DecodeError::Version(3)), "0.1.0 must refuse {entry:?}");
-        }
+    ]
+}
+
+#[test]
+fn entries_have_fixed_encodings() {
+    for (entry, bytes) in fixed_encodings() {
+        assert_eq!((encoded(&entry), ShardEntry::decode(&bytes).as_ref()), (bytes.clone(), Ok(&entry)));
     }
 }
 
@@ -113,7 +112,7 @@ fn entries_have_fixed_encodings() {
 fn version_3_entry_refuses_what_it_does_not_know() {
     let refund = |flag: u8| [&[1, 0, 2, 1, 1][..], &[7; 16], &[1, flag, 0]].concat();
     for (kind, body) in [(1, check(4)), (2, refund(1)), (6, install(0, 0, &[]))] {
-        assert!(LogEntry::decode(&entry(&[3, 0], kind, &body)).is_ok(), "kind {kind}");
+        assert!(ShardEntry::decode(&entry(&[3, 0], kind, &body)).is_ok(), "kind {kind}");
     }
     let command = |kind, body: &[u8]| entry(&[3, 0], kind, body);
     let unknown = [
@@ -138,14 +137,14 @@ fn version_3_entry_refuses_what_it_does_not_know() {
         (command(6, &install(0, 0, &[0])), "a trailing field"),
     ];
     for (bytes, what) in unknown {
-        let problem = LogEntry::decode(&bytes).unwrap_err().to_string();
+        let problem = ShardEntry::decode(&bytes).unwrap_err().to_string();
         assert!(problem.contains(what) && problem.contains("; run a newer quorated"), "{what}: {problem}");
     }
 }
 
 #[test]
 fn first_version_skips_unknown_flags_and_fields_as_the_release_does() {
-    let decoded = |kind, body: &[u8]| LogEntry::decode(&entry(&[1], kind, body)).unwrap();
+    let decoded = |kind, body: &[u8]| ShardEntry::decode(&entry(&[1], kind, body)).unwrap();
     assert_eq!(decoded(1, &[check(4 | 0x80), vec![0]].concat()), decoded(1, &check(4)));
     assert_eq!(decoded(6, &install(0, 0, &[0])), decoded(6, &install(0, 0, &[])));
 }
@@ -153,14 +152,14 @@ fn first_version_skips_unknown_flags_and_fields_as_the_release_does() {
 #[test]
 fn batch_is_valid_up_to_the_version_of_its_shard() {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-    let mut apply = |entry: LogEntry| {
-        shard.apply_entry(Term(1), Index(1), &entry, true).map(|_| (shard.version(), shard.stamp().0))
+    let mut apply = |entry: ShardEntry| {
+        shard.apply_log_entry(Term(1), Index(1), &entry, true).map(|_| (shard.version(), shard.stamp().0))
     };
-    let batch = |version, stamp| LogEntry::Batch(version, Batch { stamp: Stamp(stamp), groups: Vec::new() });
+    let batch = |version, stamp| ShardEntry::batch(version, Stamp(stamp), Vec::new());
     assert_eq!(apply(batch(v3(), 9)), Err(EntryError::BeforeUpgrade { batch: v3(), shard: ShardVersion::FIRST }));
-    assert_eq!(apply(LogEntry::Upgrade(v3())), Ok((v3(), 0)));
+    assert_eq!(apply(ShardEntry::Upgrade(v3())), Ok((v3(), 0)));
     assert_eq!(apply(batch(ShardVersion::FIRST, 1)), Ok((v3(), 1)));
-    assert_eq!(apply(LogEntry::Upgrade(v3())), Ok((v3(), 1)));
+    assert_eq!(apply(ShardEntry::Upgrade(v3())), Ok((v3(), 1)));
     assert_eq!(apply(batch(v3(), 2)), Ok((v3(), 2)));
 }
 

@@ -3,9 +3,7 @@
 //!
 //! The first chunk of the input is a state snapshot; the other chunks are log entries.
 
-use quorate_core::{
-    Algorithm, HashRange, Micros, NodeId, Policy, PolicySpec, PolicyVersion, Portion, Ring, ShardId, Stamp,
-};
+use quorate_core::{AlgorithmDef, HashRange, Micros, NodeId, PolicyDef, PolicyVersion, Portion, Ring, ShardId, Stamp};
 use quorate_node::control::{
     COMMANDS_VERSION, ControlAnswer, ControlCommand, ControlState, Genesis, NodeInfo, PutPolicies, ShardInfo,
 };
@@ -57,16 +55,17 @@ fn genesis() -> Genesis {
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let policy = |name: &str, limit| Policy::new(name, Algorithm::FixedWindow { limit, window: Micros(1_000_000) });
-    let put = |policies: Vec<Policy>, prune: bool, remove: Vec<String>| {
+    let policy =
+        |name: &str, limit| PolicyDef::new(name, AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) });
+    let put = |policies: Vec<PolicyDef>, prune: bool, remove: Vec<String>| {
         let expected_version = (!prune).then_some(PolicyVersion(1));
         ControlCommand::PutPolicies(PutPolicies {
-            policies,
             prune,
             remove,
             expected_version,
             at: Stamp(9),
-            ..PutPolicies::default()
+            capabilities: Vec::new(),
+            ..PutPolicies::new(&policies)
         })
     };
     let bootstrap = vec![
@@ -91,14 +90,12 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let mut state = ControlState::default();
     let begins = history(&state, &bootstrap);
     bootstrap.into_iter().for_each(|command| drop(state.apply(command)));
-    let mut spec = PolicySpec::from(policy("c", 500));
-    (spec.options.escrow, spec.options.lease) = (Some(Portion::Ppm(20_000)), Some(Portion::Units(20)));
-    let options = [ControlCommand::RaiseVersion(3), ControlCommand::PutPolicies(PutPolicies::of([spec]))];
-    let unnumbered = |mut spec: PolicySpec| {
-        spec.policy.id = quorate_core::PolicyId(0);
-        spec
-    };
-    let limits = PutPolicies::of(super::limits::catalog().specs().map(unnumbered));
+    let mut with_options = policy("c", 500);
+    (with_options.escrow, with_options.lease) = (Some(Portion::Ppm(20_000)), Some(Portion::Units(20)));
+    let options = [ControlCommand::RaiseVersion(3), ControlCommand::PutPolicies(PutPolicies::new([&with_options]))];
+    let unnumbered: Vec<_> =
+        super::limits::policies().iter().map(|policy| policy.clone().with_id(quorate_core::PolicyId(0))).collect();
+    let limits = PutPolicies::new(&unnumbered);
     let [principal, action, detail] = ["cert:admin", "policy.apply", "why"].map(str::to_owned);
     let entry = v1::AuditEntry { principal, action, detail, ..v1::AuditEntry::default() };
     let limits = [

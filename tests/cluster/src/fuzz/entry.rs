@@ -5,10 +5,10 @@
 //! periodically restored from its own snapshot.
 
 use quorate_core::{
-    Algorithm, Amendment, Applied, Batch, Check, Command, CommandGroup, Cost, HashRange, Index, Limit, LogEntry,
-    Micros, Policy, PolicyId, PolicySet, PolicyVersion, Shard, ShardId, ShardVersion, Stamp, Term, caps,
+    AlgorithmDef, Applied, Check, CommandList, Cost, HashRange, Index, Limit, Micros, PolicyChange, PolicyDef,
+    PolicyDefs, PolicyId, PolicyVersion, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, Term, caps,
 };
-use quorate_law::log_generator::{escrow_log, fingerprint};
+use quorate_law::log_generator::{escrow_log, fingerprint, install};
 use quorate_proto::convert::{pack_answers, unpack_answer};
 
 use super::model::batches;
@@ -23,18 +23,14 @@ fn run(bytes: &[u8]) {
     let new = || Shard::new(SHARD, HashRange::WHOLE);
     let (mut leader, mut follower) = (new(), new());
     for (index, entry) in (1..).map(Index).zip(chunks(bytes)) {
-        let Ok(entry) = LogEntry::decode(entry) else { continue };
-        assert_eq!(LogEntry::decode(&encoded(&entry)).as_ref(), Ok(&entry));
+        let Ok(entry) = ShardEntry::decode(entry) else { continue };
+        assert_eq!(ShardEntry::decode(&encoded(&entry)).as_ref(), Ok(&entry));
 
-        let applied = leader.apply_entry(Term(1), index, &entry, true);
-        assert_eq!(follower.apply_entry(Term(1), index, &entry, false).is_ok(), applied.is_ok());
+        let applied = leader.apply_log_entry(Term(1), index, &entry, true);
+        assert_eq!(follower.apply_log_entry(Term(1), index, &entry, false).is_ok(), applied.is_ok());
         assert_eq!(leader.digest(), follower.digest(), "after {entry:?}");
-        match (&entry, &applied) {
-            (LogEntry::Batch(_, batch), Ok(applied)) => {
-                assert_encodable(batch.groups.iter().map(|group| group.commands.len()), applied)
-            }
-            (_, Ok(applied)) => assert_encodable(entry.steps().iter().map(|step| step.items().count()), applied),
-            (_, Err(_)) => {}
+        if let Ok(applied) = &applied {
+            assert_encodable(entry.steps().iter().map(|step| step.group.commands.len()), applied);
         }
         if index.0.is_multiple_of(4) {
             follower = restored(&written(&follower)).expect("a fresh snapshot loads");
@@ -42,7 +38,7 @@ fn run(bytes: &[u8]) {
     }
 }
 
-fn encoded(entry: &LogEntry) -> Vec<u8> {
+fn encoded(entry: &ShardEntry) -> Vec<u8> {
     let mut bytes = Vec::new();
     entry.encode(&mut bytes);
     bytes
@@ -62,31 +58,32 @@ fn assert_encodable(group_sizes: impl Iterator<Item = usize>, applied: &Applied)
 }
 
 /// Returns a log in which an amendment changes one policy and removes another, both with live keys.
-fn amended() -> Vec<Batch> {
+fn amended() -> Vec<ShardEntry> {
     let policy = |id, limit| {
-        let algorithm = Algorithm::FixedWindow { limit, window: Micros(1_000_000) };
-        Policy { id: PolicyId(id), ..Policy::new("window", algorithm) }
+        let algorithm = AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) };
+        PolicyDef::new("window", algorithm).with_id(PolicyId(id))
     };
     let check = |id| {
         let policy = PolicyId(id);
         let limit = Limit { policy, key: fingerprint(policy, 1), cost: Cost::ONE };
-        Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
+        ShardCommand::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
     };
-    let old = PolicySet { version: PolicyVersion(1), policies: vec![policy(1, 5), policy(2, 5), policy(3, 5)] };
-    let new = PolicySet { version: PolicyVersion(2), policies: vec![policy(1, 5), policy(3, 1)] };
-    let amendment = Amendment::between(&old, &new).expect("the amendment is smaller than the full policy set");
-    let commands = [Command::Install(old), check(2), check(3), Command::Amend(amendment), check(2), check(3)];
-    let groups = |command| vec![CommandGroup { frame: None, commands: vec![(0, command)] }];
-    commands.map(|command| Batch { stamp: Stamp(1), groups: groups(command) }).into()
+    let old = PolicyDefs::new(PolicyVersion(1), [policy(1, 5), policy(2, 5), policy(3, 5)]);
+    let new = PolicyDefs::new(PolicyVersion(2), [policy(1, 5), policy(3, 1)]);
+    let amendment = PolicyChange::new(&old, &new);
+    assert!(matches!(amendment, PolicyChange::Amend { .. }), "the amendment is smaller than the full policy set");
+    let commands = [install(&old), check(2), check(3), ShardCommand::ChangePolicies(amendment), check(2), check(3)];
+    commands.map(|command| ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [CommandList::of([command])])).into()
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let drawn = [("one", 1), ("two", 2), ("three", 3), ("four", 4), ("five", 5)];
     let logs = drawn.into_iter().map(|(name, seed)| (name, batches(seed, 12))).chain([("amended", amended())]);
-    let entries = |version, log: Vec<Batch>| log.into_iter().map(move |batch| LogEntry::Batch(version, batch));
-    let logs = logs.map(|(name, log)| (name, entries(ShardVersion::FIRST, log).collect::<Vec<_>>()));
     let third = ShardVersion::for_cluster(3);
-    let upgraded = [LogEntry::Upgrade(third)].into_iter().chain(entries(third, batches(6, 12))).collect();
+    let in_third = |batch: ShardEntry| {
+        ShardEntry::batch(third, batch.steps()[0].stamp, batch.steps().iter().map(|step| step.group.clone()))
+    };
+    let upgraded = [ShardEntry::Upgrade(third)].into_iter().chain(batches(6, 12).into_iter().map(in_third)).collect();
     logs.chain([("version-3", upgraded), ("escrow", escrow_log(7, 30).0), ("limits", super::limits::log())])
         .map(|(name, log)| (name, joined(log.iter().map(encoded))))
         .collect()

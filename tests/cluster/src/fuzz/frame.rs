@@ -5,11 +5,11 @@ use std::cell::RefCell;
 
 use prost::Message as _;
 use quorate_core::{
-    Batch, Charge, Command, CommandGroup, Cost, Fingerprint, FrameId, Index, Limit, LogEntry, Micros, Operation,
-    PolicyId, Position, Receipt, Sequence, SessionId, ShardId, Stamp, Step, caps,
+    Charge, CommandList, Cost, Fingerprint, FrameId, Index, Limit, Micros, PolicyId, Position, Receipt, Sequence,
+    SessionId, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, caps,
 };
 use quorate_proto::convert::{
-    ChargeRef, FrameHead, FramePacker, LimitRef, Unpacked, frame_commands, unpack_head, unpack_items,
+    ChargeRef, FrameHead, FramePacker, LimitRef, frame_commands, unpack_commands, unpack_head,
 };
 use quorate_proto::v1;
 
@@ -31,11 +31,11 @@ impl Texts {
         Fingerprint { table: at as u64, ring: at as u64 }
     }
 
-    fn unpack(&self, frame: &v1::Frame) -> Option<Unpacked> {
-        unpack_items(frame, |_, key| Ok::<_, ()>(self.fingerprint(key))).ok()
+    fn unpack(&self, frame: &v1::Frame) -> Option<Vec<(u32, ShardCommand)>> {
+        unpack_commands(frame, |_, key| Ok::<_, ()>(self.fingerprint(key))).ok()
     }
 
-    fn pack(&self, head: &FrameHead, unpacked: &Unpacked) -> v1::Frame {
+    fn pack(&self, head: &FrameHead, commands: &[(u32, ShardCommand)]) -> v1::Frame {
         let texts = self.0.borrow();
         let text = |key: Fingerprint| texts[key.table as usize].as_slice();
         let limit = |limit: &Limit| LimitRef { policy: limit.policy, key: text(limit.key), cost: limit.cost };
@@ -46,54 +46,46 @@ impl Texts {
         let receipt_at =
             |at: &Position, stamp: Stamp| Receipt { index: at.index, place: at.place, stamp, ..Receipt::default() };
         let mut packer = FramePacker::default();
-        for (place, command) in &unpacked.commands {
+        for (place, command) in commands {
             match command {
-                Command::Check(check) => {
+                ShardCommand::Check(check) => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
                     packer.check(*place, &limits, check.peek, check.max_delay);
                 }
-                Command::Refund { receipt, at, charges } => {
+                ShardCommand::Refund { receipt, at, charges } => {
                     packer.refund(*place, &receipt_at(receipt, *at), &charges.iter().map(charge).collect::<Vec<_>>());
                 }
-                Command::Reserve { check, ttl } => {
+                ShardCommand::Reserve { check, ttl } => {
                     packer.reserve(*place, &check.limits.iter().map(limit).collect::<Vec<_>>(), *ttl);
                 }
-                Command::Settle { receipt, at, ttl, charges, actual } => {
+                ShardCommand::Settle { receipt, at, ttl, charges, actual } => {
                     let settled: Vec<_> = charges.iter().map(charge).zip(actual.iter().copied()).collect();
                     packer.settle(*place, &receipt_at(receipt, *at), *ttl, &settled);
                 }
-                Command::Reset { policy, key } => packer.reset(*place, *policy, text(*key)),
-                Command::OpenSession => packer.open_session(*place),
-                Command::CloseSession(session) => packer.close_session(*place, *session),
-                Command::Tick
-                | Command::Install(_)
-                | Command::Amend(_)
-                | Command::Bounds(_)
-                | Command::OpenNextSession => panic!("a client frame must never decode to {command:?}"),
-            }
-        }
-        for (place, operation) in &unpacked.operations {
-            match operation {
-                Operation::Check { check, limits: brought, ttl } => {
+                ShardCommand::Reset { policy, key } => packer.reset(*place, *policy, text(*key)),
+                ShardCommand::OpenSession => packer.open_session(*place),
+                ShardCommand::CloseSession(session) => packer.close_session(*place, *session),
+
+                ShardCommand::CheckWithLimits { check, limits: brought, ttl } => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
                     match ttl {
                         Some(ttl) => packer.reserve_with_limits(*place, &limits, brought, *ttl),
                         None => packer.check_with_limits(*place, &limits, brought, check.peek, check.max_delay),
                     }
                 }
-                Operation::Lease { check, ttl } => {
+                ShardCommand::Lease { check, ttl } => {
                     packer.lease(*place, &check.limits.iter().map(limit).collect::<Vec<_>>(), *ttl);
                 }
-                Operation::Adjust { policy, key, units } => packer.adjust(*place, *policy, text(*key), *units),
-                Operation::Renew { receipt, charges } => {
+                ShardCommand::Adjust { policy, key, units } => packer.adjust(*place, *policy, text(*key), *units),
+                ShardCommand::Renew { receipt, charges } => {
                     packer.renew(
                         *place,
                         &receipt_at(receipt, Stamp(0)),
                         &charges.iter().map(charge).collect::<Vec<_>>(),
                     );
                 }
-                Operation::Reset { policy, key } => packer.reset_and_report(*place, *policy, text(*key)),
-                _ => panic!("a client frame must never decode to {operation:?}"),
+                ShardCommand::ResetAndCount { policy, key } => packer.reset_and_report(*place, *policy, text(*key)),
+                _ => panic!("a client frame must never decode to {command:?}"),
             }
         }
         packer.pack(head)
@@ -105,13 +97,11 @@ fn run(bytes: &[u8]) {
     let texts = Texts::default();
     let mut described: Vec<_> = frame_commands(&frame).map(|command| (command.place, command.policies)).collect();
     let (Ok(head), Some(unpacked)) = (unpack_head(&frame), texts.unpack(&frame)) else { return };
-    let group = CommandGroup { frame: head.frame, commands: unpacked.commands.clone() };
-    let step = Step::new(Stamp(1), group, false).with_operations(unpacked.operations.clone());
-    let places: Vec<u32> = step.items().map(|(place, _)| place).collect();
+    let places: Vec<u32> = unpacked.iter().map(|(place, _)| *place).collect();
     assert!((1..=caps::COMMANDS_PER_FRAME).contains(&places.len()));
     assert!(places.is_sorted_by(|a, b| a < b), "command positions must be strictly increasing");
     let mut hashed = Vec::new();
-    let _ = unpack_items(&frame, |policy, _| {
+    let _ = unpack_commands(&frame, |policy, _| {
         hashed.push(policy);
         Ok::<_, ()>(Fingerprint::default())
     });
@@ -124,14 +114,14 @@ fn run(bytes: &[u8]) {
     assert_eq!(unpack_head(&again).as_ref(), Ok(&head));
     assert_eq!(texts.unpack(&again).as_ref(), Some(&unpacked));
 
-    let entry = if step.operations.is_empty() {
-        LogEntry::Batch(quorate_core::ShardVersion::FIRST, Batch { stamp: step.stamp, groups: vec![step.group] })
-    } else {
-        LogEntry::Steps { steps: vec![step] }
-    };
+    let entry = ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [CommandList::new(head.frame, unpacked)]);
     let mut bytes = Vec::new();
     entry.encode(&mut bytes);
-    assert_eq!(LogEntry::decode(&bytes).as_ref(), Ok(&entry), "a valid frame must round-trip through the log encoding");
+    assert_eq!(
+        ShardEntry::decode(&bytes).as_ref(),
+        Ok(&entry),
+        "a valid frame must round-trip through the log encoding"
+    );
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {

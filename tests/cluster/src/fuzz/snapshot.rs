@@ -6,11 +6,11 @@
 //! ```
 
 use quorate_core::{
-    Algorithm, Batch, Check, Command, CommandGroup, Cost, DecodeError, FrameId, HashRange, Index, Limit, LogEntry,
-    Micros, Policy, PolicyId, PolicySet, PolicyVersion, Sequence, SessionId, Shard, ShardId, ShardVersion,
+    AlgorithmDef, Check, CommandList, Cost, DecodeError, FrameId, HashRange, Index, Limit, Micros, PolicyDef,
+    PolicyDefs, PolicyId, PolicyVersion, Sequence, SessionId, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion,
     SnapshotError, Term,
 };
-use quorate_law::log_generator::{escrow_log, fingerprint};
+use quorate_law::log_generator::{escrow_log, fingerprint, install};
 
 use super::model::{KEYS, shard};
 use super::{Target, crc, put_u32, u32_at};
@@ -38,11 +38,11 @@ fn run(bytes: &[u8]) {
     let mut twin = restored(&snapshot).expect("a fresh snapshot loads");
     assert_eq!(twin.digest(), shard.digest());
     assert_eq!(written(&twin), snapshot, "equal states have equal snapshots");
-    let forfeit = shard.escrow().map(|open| LogEntry::Forfeit { stamp: open.horizon });
-    let batches = follow_up_batches(&shard).into_iter().map(|batch| LogEntry::Batch(ShardVersion::FIRST, batch));
+    let forfeit = shard.escrow().map(|open| ShardEntry::Forfeit { stamp: open.horizon });
+    let batches = follow_up_batches(&shard);
     for (index, entry) in (1 << 40..).map(Index).zip(forfeit.into_iter().chain(batches)) {
-        let answers = shard.apply_entry(Term(9), index, &entry, true).expect("the entry is valid");
-        assert_eq!(twin.apply_entry(Term(9), index, &entry, true), Ok(answers));
+        let answers = shard.apply_log_entry(Term(9), index, &entry, true).expect("the entry is valid");
+        assert_eq!(twin.apply_log_entry(Term(9), index, &entry, true), Ok(answers));
         assert_eq!(twin.digest(), shard.digest());
         match restored(&written(&shard)) {
             Ok(again) => twin = again,
@@ -74,39 +74,45 @@ fn fix_checksums(bytes: &mut [u8]) -> Option<usize> {
 
 /// Returns entries that exercise a restored shard: checks of every generated key, possible retries of earlier frames, a
 /// policy change, and a jump of one day that expires all state.
-fn follow_up_batches(shard: &Shard) -> Vec<Batch> {
-    let policies = shard.policies().policies.iter().map(|policy| policy.id);
+fn follow_up_batches(shard: &Shard) -> Vec<ShardEntry> {
+    let policies = shard.policy_defs().iter().map(|policy| policy.id);
     let limits = policies
         .chain([PolicyId(1)])
         .take(12)
         .flat_map(|policy| (1..=KEYS).map(move |key| Limit { policy, key: fingerprint(policy, key), cost: Cost::ONE }));
-    let check = |limit| Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() });
-    let checks: Vec<(u32, Command)> = (0..).zip(limits.map(check)).collect();
-    let frame = |(session, sequence)| CommandGroup {
-        frame: Some(FrameId {
-            session: SessionId(session),
-            sequence: Sequence(sequence),
-            lowest_unanswered: Sequence(1),
-        }),
-        commands: checks[..4].to_vec(),
+    let check = |limit| ShardCommand::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() });
+    let checks: Vec<(u32, ShardCommand)> = (0..).zip(limits.map(check)).collect();
+    let frame = |(session, sequence)| {
+        CommandList::new(
+            Some(FrameId { session: SessionId(session), sequence: Sequence(sequence), lowest_unanswered: Sequence(1) }),
+            checks[..4].to_vec(),
+        )
     };
     let again = (1..5).flat_map(|session| (1..6).map(move |sequence| frame((session, sequence))));
-    let groups = again.chain([CommandGroup { frame: None, commands: checks.clone() }]).collect();
+    let groups = again.chain([CommandList::new(None, checks.clone())]);
     let stamp = shard.stamp();
     let later = stamp.saturating_add(Micros(86_400_000_000));
-    let only =
-        |stamp, command| Batch { stamp, groups: vec![CommandGroup { frame: None, commands: vec![(0, command)] }] };
-    let install = only(stamp, Command::Install(next_policies(shard.policies())));
-    vec![Batch { stamp, groups }, install, only(later, Command::Tick), only(later, Command::Tick)]
+    let only = |stamp, command| ShardEntry::batch(ShardVersion::FIRST, stamp, [CommandList::of([command])]);
+    let install = only(stamp, install(&next_policies(shard.policy_defs())));
+    vec![
+        ShardEntry::batch(ShardVersion::FIRST, stamp, groups),
+        install,
+        only(later, ShardCommand::Tick),
+        only(later, ShardCommand::Tick),
+    ]
 }
 
 /// Returns a policy set that drops the first policy, gives each other policy its predecessor's algorithm, and adds a
 /// new one.
-fn next_policies(set: &PolicySet) -> PolicySet {
-    let changed = set.policies.windows(2).map(|pair| Policy { algorithm: pair[0].algorithm, ..pair[1].clone() });
-    let id = PolicyId(set.policies.last().map_or(1, |last| last.id.0.saturating_add(1)));
-    let new = Policy { id, ..Policy::new("new", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) }) };
-    PolicySet { version: PolicyVersion(set.version.0.saturating_add(1)), policies: changed.chain([new]).collect() }
+fn next_policies(set: &PolicyDefs) -> PolicyDefs {
+    let changed = set.as_slice().windows(2).map(|pair| {
+        let mut policy = pair[1].clone();
+        policy.algorithm = pair[0].algorithm.clone();
+        policy
+    });
+    let id = PolicyId(set.as_slice().last().map_or(1, |last| last.id.0.saturating_add(1)));
+    let new = PolicyDef::new("new", AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) }).with_id(id);
+    PolicyDefs::new(PolicyVersion(set.version().0.saturating_add(1)), changed.chain([new]))
 }
 
 pub(super) fn written(shard: &Shard) -> Vec<u8> {
@@ -126,8 +132,8 @@ fn load(bytes: &[u8]) -> Option<String> {
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let new = Shard::new(ShardId(1), HashRange::WHOLE);
     let lived = |seed, entries| written(&shard(seed, entries));
-    let (mut upgraded, upgrade) = (shard(1, 3), LogEntry::Upgrade(ShardVersion::for_cluster(3)));
-    upgraded.apply_entry(Term(1), Index(4), &upgrade, false).expect("an upgrade is always valid");
+    let (mut upgraded, upgrade) = (shard(1, 3), ShardEntry::Upgrade(ShardVersion::for_cluster(3)));
+    upgraded.apply_log_entry(Term(1), Index(4), &upgrade, false).expect("an upgrade is always valid");
     let first = [("new", written(&new)), ("young", lived(1, 3)), ("old", lived(2, 40)), ("older", lived(3, 80))];
     let third = [("version-3", upgraded), ("escrow", escrow_log(7, 30).1), ("limits", super::limits::shard())];
     first.into_iter().chain(third.map(|(name, shard)| (name, written(&shard)))).collect()

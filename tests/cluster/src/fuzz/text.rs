@@ -5,7 +5,7 @@
 use quorate_cli::backtest::trace::{Event, EventKind};
 use quorate_core::policy::file as policy_file;
 use quorate_core::text::diagnostics;
-use quorate_core::{Algorithm, Cost, Micros, Mode, OnFull, OnUnavailable, Policy, Rate, caps};
+use quorate_core::{AlgorithmDef, Cost, Micros, Mode, OnFull, OnUnavailable, PolicyDef, Rate, caps};
 use quorate_node::settings::{self, Sources};
 
 use super::Target;
@@ -28,12 +28,16 @@ fn run(bytes: &[u8]) {
 }
 
 fn policies(text: &str) {
-    match policy_file::parse_specs(text, FILE) {
-        Ok(policies) => {
+    match policy_file::parse_file(text, FILE) {
+        Ok(policy_file::PolicyFile { defs: policies, .. }) => {
             assert!(policies.len() <= caps::POLICIES);
             assert!(policies.iter().all(|policy| policy.validate().is_ok()), "parsed policies must be valid");
-            let written = policy_file::specs_to_toml(&policies);
-            assert_eq!(policy_file::parse_specs(&written, FILE).as_ref(), Ok(&policies), "{written}");
+            let written = policy_file::write(&policies);
+            assert_eq!(
+                policy_file::parse_file(&written, FILE).map(|file| file.defs).as_ref(),
+                Ok(&policies),
+                "{written}"
+            );
         }
         Err(problems) => {
             assert!((1..=caps::REPORTED_ERRORS + 1).contains(&problems.len()));
@@ -46,6 +50,7 @@ fn policies(text: &str) {
     }
 }
 
+#[allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
 fn event(line: &str) {
     match Event::parse(line) {
         Ok(Event { at, kind }) => {
@@ -71,21 +76,17 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let window = Micros(60_000_000);
     let rate = Rate { units: 100, period: Micros(10_000_000) };
     let algorithms = [
-        Algorithm::FixedWindow { limit: 5, window },
-        Algorithm::SlidingLog { limit: 100, window },
-        Algorithm::SlidingCounter { limit: 7, window },
-        Algorithm::TokenBucket { capacity: 200, refill: rate },
-        Algorithm::LeakyBucket { queue: 9, rate },
+        AlgorithmDef::FixedWindow { limit: 5, window },
+        AlgorithmDef::SlidingLog { limit: 100, window },
+        AlgorithmDef::SlidingCounter { limit: 7, window },
+        AlgorithmDef::TokenBucket { capacity: 200, refill: rate },
+        AlgorithmDef::LeakyBucket { queue: 9, rate },
     ];
-    let all = algorithms.map(|algorithm| Policy::new(algorithm.name(), algorithm));
-    let set = Policy {
-        mode: Mode::Shadow,
-        max_cost: Cost::new(3),
-        on_unavailable: OnUnavailable::Local { share_ppm: Some(125_000) },
-        on_full: OnFull::Evict,
-        description: "every \"field\"\u{1b}".into(),
-        ..all[3].clone()
-    };
+    let all = algorithms.map(|algorithm| PolicyDef::new(algorithm.name(), algorithm));
+    let mut set = all[3].clone();
+    (set.mode, set.max_cost, set.on_full) = (Mode::Shadow, Cost::new(3), OnFull::Evict);
+    set.on_unavailable = OnUnavailable::Local { share_ppm: Some(125_000) };
+    set.description = "every \"field\"\u{1b}".into();
     let wrong =
         "[[policy]]\nname = \"a b\"\nalgorithm = \"fixed_windw\"\nlimit = -1\n[policies]\nx = [1.5, 2020-01-01]\n";
     let node = "data_dir = \"n1\"\nlisten = \"127.0.0.1:7600\"\n[log]\nsync = \"interval\"\nsegment_byts = 1\n";
@@ -110,8 +111,8 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("forfeit", forfeit.as_bytes().to_vec()),
         ("node", node.as_bytes().to_vec()),
         ("trace", trace.as_bytes().to_vec()),
-        ("all", policy_file::to_toml(&all).into_bytes()),
-        ("set", policy_file::to_toml(&[set]).into_bytes()),
+        ("all", policy_file::write(&all).into_bytes()),
+        ("set", policy_file::write(&[set]).into_bytes()),
         ("wrong", wrong.as_bytes().to_vec()),
     ]
 }

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use prost::Message as _;
 use quorate_client::testing::topology_view::TopologyView;
-use quorate_core::{Algorithm, Micros, Policy, PolicyId, PolicySet, PolicyVersion};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef, PolicyDefs, PolicyId, PolicyVersion};
 use quorate_proto::{convert, v1};
 
 use super::{Target, chunks, joined};
@@ -16,7 +16,7 @@ fn run(bytes: &[u8]) {
     let mut view = TopologyView::default();
     for report in chunks(bytes) {
         let Ok(report) = v1::TopologyUpdate::decode(report) else { continue };
-        let (before, policies) = (view.topology(), view.policies());
+        let (before, policies) = (view.topology(), view.policy_defs());
         if view.apply(report.clone()).is_err() {
             continue;
         }
@@ -25,20 +25,20 @@ fn run(bytes: &[u8]) {
         assert_eq!(shards.len(), now.shards.len(), "each shard has one queue");
         assert!(["", "alice", "{acme}/7"].iter().all(|key| view.queue_of(key).is_some()));
 
-        assert!(now.epoch >= before.epoch && view.policies().version >= policies.version);
+        assert!(now.epoch >= before.epoch && view.policy_defs().version() >= policies.version());
         for shard in &before.shards {
             assert!(now.shard(shard.id).is_none_or(|now| now.term >= shard.term), "the term of {} decreased", shard.id);
         }
-        let known = (now, view.policies());
+        let known = (now, view.policy_defs());
         assert_eq!(view.apply(report), Ok(()));
-        assert_eq!((view.topology(), view.policies()), known, "a repeated update must change nothing");
+        assert_eq!((view.topology(), view.policy_defs()), known, "a repeated update must change nothing");
     }
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
-    let window = Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) };
-    let policy = Policy { id: PolicyId(1), ..Policy::new("per-user", window) };
-    let set = convert::policy_set_to_wire(&PolicySet { version: PolicyVersion(1), policies: vec![policy] });
+    let window = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) };
+    let policy = PolicyDef::new("per-user", window).with_id(PolicyId(1));
+    let set = convert::defs_to_wire(&PolicyDefs::new(PolicyVersion(1), [policy]));
     let half = u64::MAX / 2;
     let shard = |id, first, last, term, leader| v1::Shard {
         id,

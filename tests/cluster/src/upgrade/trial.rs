@@ -126,6 +126,7 @@ impl Operator {
 }
 
 /// Returns the starter policies without their options, which a release may not know.
+#[allow(deprecated, reason = "a `Policy` has exactly the fields of release 0.1.0")]
 fn released_starter_policies() -> String {
     let specs = policy_file::parse_specs(STARTER_POLICIES, "starter-policies.toml").expect("the file is valid");
     policy_file::to_toml(&specs.into_iter().map(|spec| spec.policy).collect::<Vec<_>>())
@@ -308,7 +309,7 @@ impl Trial {
             self.succeed(build, node, &["snapshot", "save", &backup, "--force"]);
             self.succeed(other, node, &["snapshot", "inspect", &backup]);
         }
-        for policy in self.client.policies().policies.iter().filter(|policy| policy.name != TOOLS_POLICY) {
+        for policy in self.client.policy_defs().iter().filter(|policy| policy.name != TOOLS_POLICY) {
             let check = self.client.check(&policy.name, format!("fresh-{}", self.tool_runs)).deadline(AUDIT_TIMEOUT);
             let decision = check.on_unavailable(Fallback::FailClosed).await;
             assert!(decision.as_ref().is_ok_and(|decision| decision.allowed), "{}: {decision:?}", policy.name);

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use quorate_client::admin::{Admin, Apply};
+use quorate_client::admin::Admin;
 use quorate_client::{Client, ErrorKind};
 use quorate_tests::harness::health::{agree, spread};
 use quorate_tests::harness::operator::{MANY_SHARDS, apply, init_cluster};
@@ -235,8 +235,12 @@ async fn policy_options_survive_a_plain_apply_a_backup_and_a_salvage() {
     let admin = init_cluster(cluster.endpoints(), Some(1)).await;
     let policy = format!("{POLICY}escrow = \"2.5%\"\nlease = 20\n");
     apply(&admin, &policy).await;
-    let policies = admin.policy_list().await.expect("the node answers").policies;
-    let refused = admin.policy_apply(Apply { policies, ..Apply::default() }).await.expect_err("options would be lost");
+    #[allow(deprecated, reason = "the released calls, which know no options, must not remove them")]
+    let refused = {
+        let policies = admin.policy_list().await.expect("the node answers").policies;
+        let apply = quorate_client::admin::Apply { policies, ..Default::default() };
+        admin.policy_apply(apply).await.expect_err("options would be lost")
+    };
     assert!(refused.kind() == ErrorKind::Conflict && refused.to_string().contains("`Admin::policies`"), "{refused}");
 
     let directory = tempfile::tempdir().expect("a directory can be made");

@@ -59,7 +59,7 @@ async fn node_with_a_wiped_directory_cannot_rejoin_under_its_old_id() {
     // An admin client that tries the wiped node first falls over to the other endpoints.
     let emptied_first = cluster.endpoints().into_iter().rev();
     let admin = Admin::new(emptied_first).expect("the endpoints are valid").deadline(Duration::from_secs(30));
-    assert!(admin.policy_list().await.expect("the others answer").policies.is_empty());
+    assert!(admin.policies().list().await.expect("the others answer").as_slice().is_empty());
 
     // Init is still refused after the other nodes have restarted.
     for node in 0..2 {

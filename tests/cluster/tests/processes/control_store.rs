@@ -4,7 +4,6 @@ use std::fs;
 use std::time::Duration;
 
 use quorate_client::Client;
-use quorate_client::admin::Apply;
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{init_cluster, yearly};
 
@@ -21,8 +20,9 @@ async fn only_node_keeps_its_policies_and_charges_after_its_blobs_are_emptied() 
         rounds += 1;
         assert!(rounds < 100, "sled has written no blob");
         let file: String = (0..64).map(|nth| yearly(&name(rounds, nth), 1)).collect();
-        let policies = quorate_core::policy::file::parse(&file, "policies.toml").expect("the policies are valid");
-        admin.policy_apply(Apply { policies, prune: true, ..Apply::default() }).await.expect("policies are applied");
+        let policies =
+            quorate_core::policy::file::parse_file(&file, "policies.toml").expect("the policies are valid").defs;
+        admin.policies().apply(policies).prune(true).await.expect("policies are applied");
     }
     let policy = &name(rounds, 0);
     let endpoints = cluster.endpoints();

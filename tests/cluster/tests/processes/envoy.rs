@@ -26,7 +26,7 @@ async fn gateways_that_start_together_create_only_the_missing_policies() {
     let cluster = Cluster::start(3);
     let admin = init_cluster(cluster.endpoints(), Some(2)).await;
     apply(&admin, &(yearly("other", 1) + EDITED)).await;
-    let before = admin.policy_list().await.expect("a node answers").version;
+    let before = admin.policies().list().await.expect("a node answers").version();
 
     let (root, mut settings) = (tempfile::tempdir().unwrap(), Settings::default());
     settings.runtime_root = root.path().into();
@@ -43,9 +43,9 @@ async fn gateways_that_start_together_create_only_the_missing_policies() {
     }
     until("every gateway is ready", || async { gateways.iter().all(Rls::is_ready).then_some(()) }).await;
 
-    let after = admin.policy_list().await.expect("a node answers");
-    assert_eq!((after.version.0, after.policies.len()), (before.0 + 1, 9));
-    let (edited, _) = admin.policy_get("envoy/day").await.expect("the policy exists");
+    let after = admin.policies().list().await.expect("a node answers");
+    assert_eq!((after.version().0, after.as_slice().len()), (before.0 + 1, 9));
+    let (edited, _) = admin.policies().get("envoy/day").await.expect("the policy exists");
     assert_eq!(edited.on_unavailable, OnUnavailable::FailOpen);
 
     let entries = vec![Entry { key: "user".into(), value: "ann".into() }];

@@ -59,8 +59,8 @@ impl Operator {
 async fn operator_finds_explains_and_helps_a_denied_key() {
     let cluster = Cluster::start(3);
     let admin = init_cluster(cluster.endpoints(), Some(3)).await;
-    let specs = quorate_core::policy::file::parse_specs(POLICIES, "policies").expect("the policies are valid");
-    admin.policy_apply_specs(quorate_client::admin::ApplySpecs::new(specs)).await.expect("the policies are applied");
+    let file = quorate_core::policy::file::parse_file(POLICIES, "policies").expect("the policies are valid");
+    admin.policies().apply(file.defs).await.expect("the policies are applied");
     let operator = Operator(cluster.endpoints().join(","));
     finds_and_explains(&operator);
     overrides_and_adjusts(&operator);

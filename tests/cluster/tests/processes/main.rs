@@ -2,8 +2,6 @@
 //!
 //! The `outage` test has a binary of its own, because it counts the metrics of every client in its process.
 
-#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
-
 mod access;
 mod backup;
 mod bootstrap;

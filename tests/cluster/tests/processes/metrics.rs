@@ -82,7 +82,7 @@ async fn node_reports_decisions_per_policy() {
     let _watch = old.watch(v1::WatchTopologyRequest::default()).await.expect("the stream opens");
     wait_for_metric(address, "quorate_old_clients 1").await;
 
-    admin.policy_remove(&["short-lived"], None).await.expect("the policy is removed");
+    admin.policies().remove(["short-lived"]).await.expect("the policy is removed");
     let gone = || async { (!scrape(address).await?.contains("short-lived")).then_some(()) };
     until("the removed policy has no time series", gone).await;
 

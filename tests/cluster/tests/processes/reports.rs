@@ -25,16 +25,16 @@ async fn false_positive_reports_are_summed_over_nodes() {
         let denied = denial(&client, &format!("key{key}")).await;
         client.report_false_positive(&denied, "a test\n\u{1b}[31mwith escapes").await.expect("the report is accepted");
     }
-    let from_all = async || admin.policy_reports().await.ok().filter(|reports| reports.unheard.is_empty());
+    let from_all = async || admin.policies().reports().await.ok().filter(|reports| reports.unheard.is_empty());
     let reports = until("every node reports", from_all).await;
     assert_eq!(reports.false_positives.into_iter().collect::<Vec<_>>(), [("yearly".to_owned(), 12)]);
 
     let denied = denial(&client, "last").await;
-    admin.policy_remove(&["yearly"], None).await.expect("the policy is removed");
+    admin.policies().remove(["yearly"]).await.expect("the policy is removed");
     let refusal = async || client.report_false_positive(&denied, "").await.err();
     let gone = until("a report for the removed policy fails", refusal).await;
     assert_eq!(gone.kind(), ErrorKind::Invalid);
-    assert!(admin.policy_reports().await.expect("a node answers").false_positives.is_empty());
+    assert!(admin.policies().reports().await.expect("a node answers").false_positives.is_empty());
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

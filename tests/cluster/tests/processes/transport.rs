@@ -12,8 +12,8 @@ use bytes::Bytes;
 use flate2::{Compress, Compression, FlushCompress};
 use futures::future::join_all;
 use prost::Message as _;
-use quorate_client::admin::{Admin, Apply, NodeStatus};
-use quorate_client::{Algorithm, Client, ErrorKind, Micros, Policy, limit};
+use quorate_client::admin::{Admin, NodeStatus};
+use quorate_client::{AlgorithmDef, Client, ErrorKind, Micros, PolicyDef, limit};
 use quorate_node::caps;
 use quorate_node::identity::ClusterId;
 use quorate_node::transport::{JoinTransport as _, TonicJoinTransport};
@@ -54,13 +54,14 @@ async fn with_canary() -> (Cluster, CanaryClient) {
 async fn with_canary_and_many_policies() -> (Cluster, CanaryClient) {
     let cluster = Cluster::start(1);
     let admin = canary::init_for_canary(&cluster, 1).await;
-    let window = Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) };
+    let window = AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) };
     let policy = |number: u32| {
-        let name = format!("policy-{number}");
-        Policy { description: "x".repeat(1_000), ..Policy::new(name, window) }
+        let mut policy = PolicyDef::new(format!("policy-{number}"), window.clone());
+        policy.description = "x".repeat(1_000);
+        policy
     };
-    let apply = Apply { policies: (0..1_900).map(policy).collect(), ..Apply::default() };
-    until("policies are applied", || async { admin.policy_apply(apply.clone()).await.ok() }).await;
+    let policies: Vec<_> = (0..1_900).map(policy).collect();
+    until("policies are applied", || async { admin.policies().apply(&policies).await.ok() }).await;
     let canary = CanaryClient::start(&cluster, "canary").await;
     canary.wait_for_checks(10).await;
     (cluster, canary)

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use flate2::read::GzDecoder;
 use quorate_backup::Reader;
 use quorate_core::{
-    Answer, Check, Cost, Fingerprint, GroupId, Limit, LimitAnswer, LogEntry, Shard, label_snapshot_for_backup,
+    Answer, Check, Cost, Fingerprint, GroupId, Limit, LimitAnswer, Shard, ShardEntry, label_snapshot_for_backup,
 };
 use quorate_node::backup::Salvage;
 use quorate_node::control::{COMMANDS_VERSION, ControlState};
@@ -59,7 +59,7 @@ fn states(backup: &[u8]) -> (ControlState, Vec<Shard>) {
 
 /// Peeks at a key at the time of its shard's last entry.
 fn peek(control: &ControlState, shards: &[Shard], policy: &str, key: &str) -> LimitAnswer {
-    let policy = control.policies.policies.iter().find(|one| one.name == policy).expect("the policy is there");
+    let policy = control.policy_defs().named(policy).expect("the policy is there");
     let key = Fingerprint::new(&control.ring_secret(), &control.table_secret(), policy.id, key.as_bytes());
     let shard = shards.iter().find(|shard| shard.arc().contains(key.ring)).expect("a shard has the key");
     let limit = Limit { policy: policy.id, key, cost: Cost::ZERO };
@@ -161,10 +161,12 @@ async fn shards_write_the_entries_and_snapshots_in_the_fixture_of_their_version(
                 let mut shard = Shard::new(restored.id(), restored.arc());
                 for entry in log.entries(group, 0, usize::MAX).await.expect("the entries can be read") {
                     if entry.kind == EntryKind::Proposal {
-                        let (decoded, mut again) = (LogEntry::decode(&entry.payload).expect("an entry"), Vec::new());
+                        let (decoded, mut again) = (ShardEntry::decode(&entry.payload).expect("an entry"), Vec::new());
                         decoded.encode(&mut again);
                         assert!(again == entry.payload, "entry {} of {group} at version {version}", entry.id);
-                        shard.apply_entry(entry.id.term, entry.id.index, &decoded, false).expect("the entry is valid");
+                        shard
+                            .apply_log_entry(entry.id.term, entry.id.index, &decoded, false)
+                            .expect("the entry is valid");
                     }
                     if snapshot.meta().last_log_id.is_some_and(|last| last.index == entry.id.index.0) {
                         assert!(written(&shard) == stored, "the snapshot of {group} at version {version}");
@@ -215,8 +217,7 @@ async fn backup_and_salvage_keep_overrides_blocks_permits_tokens_and_the_audit_l
         );
         assert!(found[3].reset_after.0 > 23 * 3_600_000_000, "the block outlasts the window: {:?}", found[3]);
         assert_eq!(shards.iter().map(Shard::override_count).sum::<u64>(), 2);
-        let catalog = control.catalog();
-        let zones = catalog.all_options().filter_map(|(_, options)| Some(options.calendar.as_ref()?.timezone()));
+        let zones = control.policy_defs().iter().filter_map(|policy| Some(policy.algorithm.calendar()?.timezone()));
         assert_eq!(zones.collect::<Vec<_>>(), ["Europe/Paris"]);
         let stored = String::from_utf8_lossy(&control.encode()).into_owned();
         assert!(stored.contains("api*") && stored.contains("reason: launch"), "the token and the audit entry");

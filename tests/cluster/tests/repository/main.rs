@@ -1,8 +1,6 @@
 //! Tests over the files in the repository: stored data of earlier versions, the fuzz corpus, the docs, the imports,
 //! the planted faults and the packages.
 
-#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
-
 mod chart;
 mod corpus;
 mod files;

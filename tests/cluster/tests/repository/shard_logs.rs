@@ -6,7 +6,7 @@ use std::fs::{self, File};
 
 use flate2::write::GzEncoder;
 use quorate_core::*;
-use quorate_law::log_generator::{escrow_log, fingerprint};
+use quorate_law::log_generator::{escrow_log, fingerprint, replacement};
 
 use crate::formats::{unpacked, written};
 
@@ -15,39 +15,39 @@ const IDEMPOTENCY_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtu
 const SHARES_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/shares.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 
-fn encoded(entry: &LogEntry) -> Vec<u8> {
+fn encoded(entry: &ShardEntry) -> Vec<u8> {
     let mut bytes = Vec::new();
     entry.encode(&mut bytes);
     bytes
 }
 
-fn replayed(log: &[LogEntry]) -> Shard {
+fn replayed(log: &[ShardEntry]) -> Shard {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
     for (index, entry) in (1..).map(Index).zip(log) {
-        shard.apply_entry(Term(1), index, entry, false).expect("the entry is valid");
+        shard.apply_log_entry(Term(1), index, entry, false).expect("the entry is valid");
     }
     shard
 }
 
 /// Asserts that this build reproduces the fixture's bytes. Returns its log, and the shard in its snapshot.
-fn verified(fixture: &str) -> (Vec<LogEntry>, Shard) {
+fn verified(fixture: &str) -> (Vec<ShardEntry>, Shard) {
     let directory = unpacked(fixture.as_ref());
     let read = |name: &str| fs::read(directory.path().join(name)).expect("the fixture has the file");
     let entry = |index| {
         let stored = read(&format!("log/{index}"));
-        let entry = LogEntry::decode(&stored).expect("an entry");
+        let entry = ShardEntry::decode(&stored).expect("an entry");
         assert!(encoded(&entry) == stored, "entry {index}");
         entry
     };
     let entries = fs::read_dir(directory.path().join("log")).expect("the fixture has a log").count();
-    let log: Vec<LogEntry> = (1..=entries).map(entry).collect();
+    let log: Vec<ShardEntry> = (1..=entries).map(entry).collect();
     assert!(written(&replayed(&log)) == read("snapshot"), "the snapshot differs");
     let restored = Shard::restore(&mut read("snapshot").as_slice()).expect("the snapshot is valid");
     assert_eq!(restored.digest().to_string().into_bytes(), read("digest"));
     (log, restored)
 }
 
-fn write(fixture: &str, log: &[LogEntry]) {
+fn write(fixture: &str, log: &[ShardEntry]) {
     let entries = (1..).zip(log).map(|(index, entry)| (format!("log/{index}"), encoded(entry)));
     let shard = replayed(log);
     let state = [("snapshot".to_owned(), written(&shard)), ("digest".to_owned(), shard.digest().to_string().into())];
@@ -67,7 +67,7 @@ fn escrow_entries_replay_to_the_snapshot_in_their_fixture() {
     let (log, restored) = verified(ESCROW_FIXTURE);
     let kinds: BTreeSet<u8> = log.iter().map(|entry| encoded(entry)[1]).collect();
     assert_eq!(kinds, (0..=6).collect(), "the log has every kind of entry");
-    assert!(restored.escrow().is_some() && restored.catalog().has_options());
+    assert!(restored.escrow().is_some() && restored.policy_defs().has_options());
 }
 
 #[test]
@@ -83,8 +83,8 @@ fn snapshot_in_the_idempotency_fixture_answers_repeats_as_its_log_did() {
     let (log, mut restored) = verified(IDEMPOTENCY_FIXTURE);
     let (last, before) = log.split_last().expect("the log has entries");
     let index = log.len() as u64;
-    let first = replayed(before).apply_entry(Term(1), Index(index), last, true);
-    assert_eq!(restored.apply_entry(Term(2), Index(index + 1), last, true), first);
+    let first = replayed(before).apply_log_entry(Term(1), Index(index), last, true);
+    assert_eq!(restored.apply_log_entry(Term(2), Index(index + 1), last, true), first);
     assert_eq!((restored.idempotency_usage().keys, restored.idempotency_usage().handles), (5, 2));
 }
 
@@ -93,33 +93,29 @@ fn snapshot_in_the_idempotency_fixture_answers_repeats_as_its_log_did() {
 fn write_idempotency_fixture() {
     let (policy, at, ttl) = (PolicyId(1), Stamp(1_000_000), Micros(60_000_000));
     let (key, until) = (fingerprint(policy, 1), at.saturating_add(ttl));
-    let window = Policy { id: policy, ..Policy::new("window", Algorithm::FixedWindow { limit: 3, window: ttl }) };
-    let mut options = PolicyOptions::default();
-    options.caller_limit = true;
-    let catalog =
-        PolicyCatalog::new(PolicySet { version: PolicyVersion(1), policies: vec![window] }, [(policy, options)]);
+    let mut window = PolicyDef::new("window", AlgorithmDef::FixedWindow { limit: 3, window: ttl }).with_id(policy);
+    window.caller_limit = true;
+    let change = replacement(&PolicyDefs::new(PolicyVersion(1), [window]));
     let check = Check { limits: [Limit { policy, key, cost: Cost::ONE }].into_iter().collect(), ..Check::default() };
     let charges = || [Charge { policy, key, cost: Cost::ONE, mark: None }].into_iter().collect();
     let (receipt, actual) = (|place| Position { index: Index(3), place }, [Cost::ZERO].into_iter().collect());
     let token = |number: u8, retention| IdempotencyKey::new([number * 31; 16], [number; 16], retention);
-    let settle = Command::Settle { receipt: receipt(1), at, ttl, charges: charges(), actual };
-    let refund = Command::Refund { receipt: receipt(0), at, charges: charges() };
-    let denied = Operation::Check { check: check.clone(), limits: vec![Some(1)], ttl: None };
-    let operations = [
-        token(1, Retention::Key).wrap(Item::Command(&Command::Check(check.clone()))),
-        token(2, Retention::KeyUntil(until)).wrap(Item::Command(&Command::Reserve { check, ttl })),
-        token(3, Retention::Key).wrap(Item::Operation(&denied)),
-        token(4, Retention::Key).wrap(Item::Operation(&Operation::Adjust { policy, key, units: 5 })),
-        token(5, Retention::Handle(until)).wrap(Item::Command(&refund)),
-        token(6, Retention::Handle(until)).wrap(Item::Command(&settle)),
-        Some(token(7, Retention::Key).claim()),
+    let settle = ShardCommand::Settle { receipt: receipt(1), at, ttl, charges: charges(), actual };
+    let refund = ShardCommand::Refund { receipt: receipt(0), at, charges: charges() };
+    let denied = ShardCommand::CheckWithLimits { check: check.clone(), limits: vec![Some(1)], ttl: None };
+    let commands = [
+        ShardCommand::Check(check.clone()).once(token(1, Retention::Key)),
+        ShardCommand::Reserve { check, ttl }.once(token(2, Retention::KeyUntil(until))),
+        denied.once(token(3, Retention::Key)),
+        ShardCommand::Adjust { policy, key, units: 5 }.once(token(4, Retention::Key)),
+        refund.once(token(5, Retention::Handle(until))),
+        settle.once(token(6, Retention::Handle(until))),
+        Some(ShardCommand::claim(token(7, Retention::Key))),
     ];
-    let group = CommandGroup { frame: None, commands: Vec::new() };
-    let step = Step::new(at, group, false).with_operations((0..).zip(operations.into_iter().flatten()).collect());
-    let policies = LogEntry::Policies { stamp: at, change: PolicyChange::Install(catalog) };
+    let batch = ShardEntry::batch(ShardVersion::ESCROW, at, [CommandList::of(commands.into_iter().flatten())]);
     write(
         IDEMPOTENCY_FIXTURE,
-        &[LogEntry::Upgrade(ShardVersion::ESCROW), policies, LogEntry::Steps { steps: vec![step] }],
+        &[ShardEntry::Upgrade(ShardVersion::ESCROW), ShardEntry::Policies { stamp: at, change }, batch],
     );
 }
 
@@ -138,7 +134,7 @@ fn snapshot_in_the_shares_fixture_has_its_owners_forfeits_and_reserved_records()
     assert_eq!(shares, expected);
 
     let stamp = restored.stamp();
-    restored.apply_entry(Term(2), Index(99), &LogEntry::Forfeit { stamp }, false).expect("the entry is valid");
+    restored.apply_log_entry(Term(2), Index(99), &ShardEntry::Forfeit { stamp }, false).expect("the entry is valid");
     let remaining = |(policy, key)| {
         let policy = PolicyId(policy);
         restored.key_status(stamp, policy, fingerprint(policy, key)).expect("the policy is installed").remaining
@@ -151,27 +147,28 @@ fn snapshot_in_the_shares_fixture_has_its_owners_forfeits_and_reserved_records()
 #[ignore = "writes tests/fixtures/shares.tar.gz"]
 fn write_shares_fixture() {
     let (policy, stamp, ttl) = (PolicyId(1), Stamp(1_000_000), Micros(60_000_000));
-    let window = |id| Policy { id, ..Policy::new(id.to_string(), Algorithm::FixedWindow { limit: 100, window: ttl }) };
-    let (ids, mut options) = ([policy, PolicyId(2)], PolicyOptions::default());
-    options.escrow = Some(Portion::Ppm(100_000));
-    let set = PolicySet { version: PolicyVersion(1), policies: ids.map(window).to_vec() };
-    let change = PolicyChange::Install(PolicyCatalog::new(set, ids.map(|id| (id, options.clone()))));
+    let window = |id: PolicyId| {
+        let mut window =
+            PolicyDef::new(id.to_string(), AlgorithmDef::FixedWindow { limit: 100, window: ttl }).with_id(id);
+        window.escrow = Some(Portion::Ppm(100_000));
+        window
+    };
+    let change = replacement(&PolicyDefs::new(PolicyVersion(1), [policy, PolicyId(2)].map(window)));
     let check = |key| {
         let limit = Limit { policy, key: fingerprint(policy, key), cost: Cost::ONE };
-        Command::Check(Check { limits: [limit].into(), ..Check::default() })
+        ShardCommand::Check(Check { limits: [limit].into(), ..Check::default() })
     };
-    let owned = |number: u8, retention, command: &Command, edit: &dyn Fn(&mut RecordOptions)| {
+    let owned = |number: u8, retention, command: &ShardCommand, edit: &dyn Fn(&mut RecordOptions)| {
         let mut options = RecordOptions::new("token:shop");
         edit(&mut options);
         let key = IdempotencyKey::new([number * 31; 16], [number; 16], retention);
-        let once = ShardCommand::from(command.clone()).once(key);
-        once.expect("the command can be wrapped").with_record_options(options)
+        command.clone().once(key).expect("the command can be wrapped").with_record_options(options)
     };
     let mut value = Override::new("big");
     value.limit = Some(1_000);
     let grant = Receipt { shard: ShardId(1), term: Term(1), index: Index(3), place: 2, stamp };
     let charges = [Charge { policy, key: fingerprint(policy, 1), cost: Cost::ONE, mark: None }].into();
-    let refund = Command::Refund { receipt: grant.position(), at: stamp, charges };
+    let refund = ShardCommand::Refund { receipt: grant.position(), at: stamp, charges };
     let keyed = [
         ShardCommand::SetOverride { policy, key: fingerprint(policy, 0), value: value.into(), top_up: false },
         owned(1, Retention::Key, &check(1), &|options| options.reserve = Some(ttl)),
@@ -179,15 +176,16 @@ fn write_shares_fixture() {
         owned(3, Retention::Handle(stamp.saturating_add(ttl)), &refund, &|options| options.follow(&grant)),
     ];
     // The bound leaves the policy a share of 8 keys, which these checks exceed.
-    let commands = [Command::Bounds(Bounds { keys: 9, ..Bounds::default() })].into_iter().chain((2..12).map(check));
-    let commands = CommandList::of(keyed.into_iter().chain(commands.map(ShardCommand::from)));
+    let commands =
+        [ShardCommand::Bounds(Bounds { keys: 9, ..Bounds::default() })].into_iter().chain((2..12).map(check));
+    let commands = CommandList::of(keyed.into_iter().chain(commands));
     let log = [
-        LogEntry::Upgrade(ShardVersion::SHARES),
-        LogEntry::Policies { stamp, change },
-        ShardEntry::batch(ShardVersion::SHARES, stamp, [commands]).into(),
-        LogEntry::OpenEscrowFor { stamp, policies: vec![policy] },
-        LogEntry::Forfeit { stamp },
-        LogEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
+        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Policies { stamp, change },
+        ShardEntry::batch(ShardVersion::SHARES, stamp, [commands]),
+        ShardEntry::OpenEscrowFor { stamp, policies: vec![policy] },
+        ShardEntry::Forfeit { stamp },
+        ShardEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
     ];
     write(SHARES_FIXTURE, &log);
 }

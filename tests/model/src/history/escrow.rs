@@ -5,7 +5,7 @@
 
 use quorate_core::{Mode, PolicyId, Portion, ShardVersion, caps};
 
-use super::{History, KEYS, Tally, max_burst};
+use super::{History, KEYS, Tally};
 use crate::escrow::Escrow;
 
 impl History {
@@ -14,14 +14,14 @@ impl History {
         self.allow_options();
         self.has_escrow = true;
         for policy in 0..self.policies.len() {
-            self.options[policy].escrow = self.random_escrow(policy);
+            self.policies[policy].escrow = self.random_escrow(policy);
             self.install(policy);
         }
         self
     }
 
     fn random_escrow(&mut self, policy: usize) -> Option<Portion> {
-        let limit = max_burst(&self.policies[policy].algorithm);
+        let limit = self.policies[policy].algorithm.size();
         let escrow = match self.random.up_to(9) {
             0 => None,
             1 | 2 => Some(Portion::Units(1)),
@@ -39,7 +39,7 @@ impl History {
             return self.forfeit(tally);
         }
         let policy = self.random.up_to(self.policies.len() as u64 - 1) as usize;
-        self.options[policy].escrow = self.random_escrow(policy);
+        self.policies[policy].escrow = self.random_escrow(policy);
         if self.policies.len() > 1 {
             self.policies[policy].mode =
                 self.random.pick(&[Mode::Enforce, Mode::Enforce, Mode::Shadow, Mode::Disabled]);
@@ -67,7 +67,7 @@ impl History {
         self.subject.forfeit(self.t());
         for at in 0..self.policies.len() {
             let (id, mode) = (self.policies[at].id, self.policies[at].mode);
-            let size = self.options[at].escrow.filter(|_| mode != Mode::Disabled);
+            let size = self.policies[at].escrow.filter(|_| mode != Mode::Disabled);
             let escrow = size.map(|size| Escrow { size, is_per_key });
             let is_open = named.as_ref().is_none_or(|named| named.contains(&id));
             tally.spared += u64::from(escrow.is_some() && !is_open);
@@ -75,7 +75,7 @@ impl History {
                 escrow.filter(|_| is_open).into_iter().for_each(|escrow| self.keys[at][key].forfeit(escrow));
                 self.compare_key(at, key);
             }
-            if let Some(escrow) = escrow.filter(|_| is_per_key && max_burst(&self.policies[at].algorithm) > 0) {
+            if let Some(escrow) = escrow.filter(|_| is_per_key && self.policies[at].algorithm.size() > 0) {
                 let may_open = self.keys[at][KEYS].allows_opening(escrow);
                 assert_eq!(self.subject.may_open_escrow(self.t(), id), may_open, "the next opening of p{at}");
             }

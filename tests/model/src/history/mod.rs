@@ -12,9 +12,7 @@ mod escrow;
 mod operations;
 mod options;
 
-use quorate_core::{
-    Algorithm, Cost, Micros, Mode, Policy, PolicyId, PolicyOptions, Position, ShardVersion, Stamp, caps,
-};
+use quorate_core::{AlgorithmDef, Cost, Micros, Mode, PolicyDef, PolicyId, Position, ShardVersion, Stamp, caps};
 
 use crate::charge::Charge;
 use crate::key::Key;
@@ -96,8 +94,7 @@ pub struct History {
     /// The source of the history's random choices.
     pub random: Random,
     kinds: Vec<Kind>,
-    policies: Vec<Policy>,
-    options: Vec<PolicyOptions>,
+    policies: Vec<PolicyDef>,
     /// Whether policies get an escrow, and the events include forfeits.
     has_escrow: bool,
     /// Whether policies get the other options, and the events include overrides, adjustments and renewals.
@@ -116,25 +113,22 @@ pub struct History {
     pub trace: Vec<String>,
 }
 
-fn max_burst(algorithm: &Algorithm) -> u64 {
+/// Returns the algorithm of the same [`Kind`] that has no calendar and no permits.
+fn plain(algorithm: &AlgorithmDef) -> AlgorithmDef {
     match *algorithm {
-        Algorithm::FixedWindow { limit, .. }
-        | Algorithm::SlidingLog { limit, .. }
-        | Algorithm::SlidingCounter { limit, .. } => limit,
-        Algorithm::TokenBucket { capacity, .. } => capacity,
-        Algorithm::LeakyBucket { queue, .. } => queue + 1,
+        AlgorithmDef::CalendarWindow { limit, nominal_window, .. } => {
+            AlgorithmDef::FixedWindow { limit, window: nominal_window }
+        }
+        AlgorithmDef::Concurrency { limit, ttl } => AlgorithmDef::SlidingLog { limit, window: ttl },
+        ref other => other.clone(),
     }
 }
 
 /// Returns the algorithm's natural time step in microseconds: the window length, or the time to restore one unit.
-fn pace(algorithm: &Algorithm) -> i64 {
-    match *algorithm {
-        Algorithm::FixedWindow { window, .. }
-        | Algorithm::SlidingLog { window, .. }
-        | Algorithm::SlidingCounter { window, .. } => window.0,
-        Algorithm::TokenBucket { refill: rate, .. } | Algorithm::LeakyBucket { rate, .. } => {
-            (rate.period.0 / rate.units as i64).max(1)
-        }
+fn pace(algorithm: &AlgorithmDef) -> i64 {
+    match algorithm.rate() {
+        Some(rate) => (rate.period.0 / rate.units as i64).max(1),
+        None => algorithm.window().unwrap().0,
     }
 }
 
@@ -144,7 +138,7 @@ impl History {
     pub fn new(mut random: Random, kinds: &[Kind], modes: bool) -> Self {
         let mut policies = Vec::new();
         for (i, kind) in kinds.iter().enumerate() {
-            let mut policy = Policy::new(format!("p{i}"), random::algorithm(&mut random, *kind));
+            let mut policy = PolicyDef::new(format!("p{i}"), random::algorithm(&mut random, *kind));
             policy.id = PolicyId(i as u32 + 1);
             if modes {
                 policy.mode = random.pick(&[Mode::Enforce, Mode::Enforce, Mode::Enforce, Mode::Shadow, Mode::Disabled]);
@@ -152,7 +146,7 @@ impl History {
             assert_eq!(policy.validate(), Ok(()), "{policy:?}");
             policies.push(policy);
         }
-        let key = |policy: &Policy| Key::new(Rule::from(&policy.algorithm));
+        let key = |policy: &PolicyDef| Key::new(Rule::from(&policy.algorithm));
         let keys = policies.iter().map(|policy| (0..=KEYS).map(|_| key(policy)).collect()).collect();
         let now = match random.up_to(9) {
             0 => 0,
@@ -165,7 +159,6 @@ impl History {
             subject: Subject::new(&policies, KEYS),
             random,
             kinds: kinds.to_vec(),
-            options: vec![PolicyOptions::default(); policies.len()],
             policies,
             has_escrow: false,
             has_operations: false,
@@ -315,23 +308,24 @@ impl History {
 
     fn change(&mut self, tally: &mut Tally) {
         let i = self.random.up_to(self.policies.len() as u64 - 1) as usize;
-        let old = self.policies[i].clone();
-        let mut new = old.clone();
-        new.algorithm = if self.random.one_in(6) && self.policies.len() > 1 {
+        let old = self.policies[i].algorithm.clone();
+        let new = if self.random.one_in(6) && self.policies.len() > 1 {
             self.kinds[i] = self.random.pick(&KINDS);
             random::algorithm(&mut self.random, self.kinds[i])
         } else {
-            random::changed(&mut self.random, old.algorithm, self.kinds[i])
+            random::changed(&mut self.random, &plain(&old), self.kinds[i])
         };
-        assert_eq!(new.validate(), Ok(()), "{new:?}");
-        self.trace.push(format!("{} apply {:?}", self.now, new.algorithm));
+        assert_eq!(PolicyDef::new("p", new.clone()).validate(), Ok(()), "{new:?}");
+        self.trace.push(format!("{} apply {new:?}", self.now));
         tally.changes += 1;
         for open in self.open.iter_mut().filter(|open| open.policy == i) {
-            open.is_limit_lowered |= max_burst(&new.algorithm) < max_burst(&old.algorithm);
+            open.is_limit_lowered |= new.size() < old.size();
         }
-        self.policies[i] = new;
+        self.policies[i].algorithm = new;
         if self.has_operations && self.random.one_in(2) {
             self.draw_options(i);
+        } else {
+            self.refine(i, old.calendar().cloned(), old.is_concurrency());
         }
         self.install(i);
     }

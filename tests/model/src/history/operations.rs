@@ -3,11 +3,11 @@
 use std::sync::Arc;
 
 use quorate_core::{
-    Algorithm, Answer, Check, Cost, Limit, LimitAnswer, Micros, Operation, Override, Policy, Refusal, Stamp, caps,
-    reasons,
+    AlgorithmDef, Answer, Check, Cost, Limit, LimitAnswer, Micros, Override, PolicyDef, Refusal, ShardCommand, Stamp,
+    caps, reasons,
 };
 
-use super::{History, KEYS, Tally, pace};
+use super::{History, KEYS, Tally, pace, plain};
 use crate::numbers::Time;
 use crate::random::{self, Kind};
 use crate::subject::fingerprint;
@@ -29,36 +29,35 @@ impl History {
             6 => self.refused_checks(policy, key),
             7 => self.renew(tally),
             8 => self.adjust(policy, key, tally),
-            _ if self.options[policy].concurrency => self.renew(tally),
+            _ if self.policies[policy].algorithm.is_concurrency() => self.renew(tally),
             _ => self.adjust(policy, key, tally),
         }
         self.compare_key(policy, key);
     }
 
-    fn operate(&mut self, operation: Operation) -> Answer {
+    fn operate(&mut self, operation: ShardCommand) -> Answer {
         self.trace.push(format!("{} {operation:?}", self.now));
         self.subject.operate(self.t(), operation).1
     }
 
     /// Draws an override that sets some of the policy's numbers, or is unlimited.
     fn random_override(&mut self, policy: usize, key: usize) -> Override {
-        let (own, mut value) = (self.policies[policy].algorithm, Override::new(format!("key {key}")));
-        let fields = if self.options[policy].concurrency { 0 } else { self.random.up_to(2) };
+        let (own, mut value) = (plain(&self.policies[policy].algorithm), Override::new(format!("key {key}")));
+        let fields = if self.policies[policy].algorithm.is_concurrency() { 0 } else { self.random.up_to(2) };
         let (amount, pace_too) = (fields != 1, fields != 0);
-        match random::changed(&mut self.random, own, self.kinds[policy]) {
-            Algorithm::FixedWindow { limit, window }
-            | Algorithm::SlidingLog { limit, window }
-            | Algorithm::SlidingCounter { limit, window } => {
-                (value.limit, value.window) = (amount.then_some(limit), pace_too.then_some(window));
-            }
-            Algorithm::TokenBucket { capacity, refill } => {
+        match random::changed(&mut self.random, &own, self.kinds[policy]) {
+            AlgorithmDef::TokenBucket { capacity, refill } => {
                 (value.capacity, value.refill) = (amount.then_some(capacity), pace_too.then_some(refill));
             }
-            Algorithm::LeakyBucket { queue, rate } => {
+            AlgorithmDef::LeakyBucket { queue, rate } => {
                 (value.queue, value.rate) = (amount.then_some(queue), pace_too.then_some(rate));
             }
+            windowed => {
+                (value.limit, value.window) =
+                    (amount.then_some(windowed.size()), windowed.window().filter(|_| pace_too));
+            }
         }
-        if self.random.one_in(8) || Policy::new("p", value.apply_to(&own)).validate().is_err() {
+        if self.random.one_in(8) || PolicyDef::new("p", own.overridden(&value)).validate().is_err() {
             value = Override::new(value.key);
             value.unlimited = true;
         }
@@ -76,7 +75,8 @@ impl History {
         self.note_other_limit(policy, key);
         self.keys[policy][key].set_override(Some(value.clone()), top_up);
         let (id, value) = (self.policies[policy].id, Arc::new(value));
-        let answer = self.operate(Operation::SetOverride { policy: id, key: fingerprint(policy, key), value, top_up });
+        let answer =
+            self.operate(ShardCommand::SetOverride { policy: id, key: fingerprint(policy, key), value, top_up });
         let Answer::Decision(decision) = answer else { panic!("a valid override was answered with {answer:?}") };
         decision.limits.iter().for_each(|answer| self.compare_status(policy, key, None, answer));
     }
@@ -85,7 +85,7 @@ impl History {
         let had_one = self.keys[policy][key].overridden().is_some();
         self.note_other_limit(policy, key);
         self.keys[policy][key].set_override(None, false);
-        let remove = Operation::RemoveOverride { policy: self.policies[policy].id, key: fingerprint(policy, key) };
+        let remove = ShardCommand::RemoveOverride { policy: self.policies[policy].id, key: fingerprint(policy, key) };
         assert_eq!(self.operate(remove), Answer::Undone(had_one.into()));
     }
 
@@ -98,10 +98,10 @@ impl History {
         let max = self.keys[policy][key].limit().try_into().unwrap();
         let units = self.cost(max).get() as i64 * self.random.pick(&[1, -1]);
         let is_applied = self.keys[policy][key].adjust(units);
-        let adjust = Operation::Adjust { policy: self.policies[policy].id, key: fingerprint(policy, key), units };
+        let adjust = ShardCommand::Adjust { policy: self.policies[policy].id, key: fingerprint(policy, key), units };
         let answer = self.operate(adjust);
         if !is_applied {
-            let is_log = self.kinds[policy] == Kind::SlidingLog && !self.options[policy].concurrency;
+            let is_log = self.kinds[policy] == Kind::SlidingLog && !self.policies[policy].algorithm.is_concurrency();
             return assert_refused(&answer, if is_log { reasons::LOG_OVERFLOW } else { reasons::NOT_ADJUSTABLE });
         }
         tally.adjustments += 1;
@@ -126,17 +126,18 @@ impl History {
     fn refused_checks(&mut self, policy: usize, key: usize) {
         let limit = Limit { policy: self.policies[policy].id, key: fingerprint(policy, key), cost: Cost::ONE };
         let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
-        if !self.options[policy].caller_limit {
-            let answer = self.operate(Operation::Check { check: check.clone(), limits: vec![Some(1)], ttl: None });
+        if !self.policies[policy].caller_limit {
+            let answer =
+                self.operate(ShardCommand::CheckWithLimits { check: check.clone(), limits: vec![Some(1)], ttl: None });
             assert_refused(&answer, reasons::NO_CALLER_LIMIT);
         }
         if self.keys[policy][key].overridden().is_some() && self.kinds[policy] != Kind::LeakyBucket {
-            assert_refused(&self.operate(Operation::Lease { check, ttl: Micros(1_000) }), reasons::LEASE_OVERRIDDEN);
+            assert_refused(&self.operate(ShardCommand::Lease { check, ttl: Micros(1_000) }), reasons::LEASE_OVERRIDDEN);
         }
     }
 
     pub(super) fn reset_with_report(&mut self, policy: usize, key: usize, had_state: bool) {
-        let reset = Operation::Reset { policy: self.policies[policy].id, key: fingerprint(policy, key) };
+        let reset = ShardCommand::ResetAndCount { policy: self.policies[policy].id, key: fingerprint(policy, key) };
         assert_eq!(self.operate(reset), Answer::Undone(had_state.into()));
     }
 

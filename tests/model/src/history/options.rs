@@ -1,8 +1,8 @@
 //! The options of a history's policies: calendars, callers' limits, blocks and concurrency.
 
-use quorate_core::{Algorithm, Calendar, Micros, Mode, Period, Policy, caps};
+use quorate_core::{AlgorithmDef, Calendar, Micros, Mode, Period, PolicyDef, caps};
 
-use super::{History, KEYS, LATEST_WITH_OPERATIONS, Tally, max_burst, pace};
+use super::{History, KEYS, LATEST_WITH_OPERATIONS, Tally, pace, plain};
 use crate::calendar::ZONES;
 use crate::random::Kind;
 use crate::rule::Rule;
@@ -24,7 +24,7 @@ impl History {
 
     /// Draws the options other than the escrow. [`install`](Self::install) removes those that the policy cannot have.
     pub(super) fn draw_options(&mut self, policy: usize) {
-        let (random, options) = (&mut self.random, &mut self.options[policy]);
+        let random = &mut self.random;
         let period = match random.up_to(4) {
             0 => Period::Week { starts_on: 1 + random.up_to(6) as u8 },
             1 => Period::Month { starts_on: random.pick(&[1, 15, 28, 29, 30, 31]) },
@@ -32,55 +32,66 @@ impl History {
             _ => Period::Day,
         };
         let is_calendar = self.kinds[policy] == Kind::FixedWindow && random.one_in(2);
-        options.calendar = is_calendar.then(|| Calendar::new(period, random.pick(&ZONES)).unwrap());
-        options.concurrency = random.one_in(2);
-        options.caller_limit = random.one_in(3);
-        let block_for = random.up_to(2 * pace(&self.policies[policy].algorithm) as u64) as i64;
-        options.block_for = random.one_in(3).then_some(Micros(block_for.clamp(caps::SPAN_MIN_US, caps::SPAN_MAX_US)));
+        let calendar = is_calendar.then(|| Calendar::new(period, random.pick(&ZONES)).unwrap());
+        let (has_permits, def) = (random.one_in(2), &mut self.policies[policy]);
+        def.caller_limit = random.one_in(3);
+        let block_for = random.up_to(2 * pace(&def.algorithm) as u64) as i64;
+        def.block_for = random.one_in(3).then_some(Micros(block_for.clamp(caps::SPAN_MIN_US, caps::SPAN_MAX_US)));
+        self.refine(policy, calendar, has_permits);
+    }
+
+    /// Gives the policy the `calendar` if it is a fixed window, and makes it a concurrency limit if it is a sliding log
+    /// and `has_permits`.
+    pub(super) fn refine(&mut self, policy: usize, calendar: Option<Calendar>, has_permits: bool) {
+        let algorithm = &mut self.policies[policy].algorithm;
+        *algorithm = match (plain(algorithm), calendar) {
+            (AlgorithmDef::FixedWindow { limit, .. }, Some(calendar)) => AlgorithmDef::calendar_window(limit, calendar),
+            (AlgorithmDef::SlidingLog { limit, window }, _) if has_permits => {
+                AlgorithmDef::Concurrency { limit, ttl: window }
+            }
+            (other, _) => other,
+        };
     }
 
     /// Removes the options that the policy's algorithm or its other options exclude.
     fn fit_options(&mut self, policy: usize) {
-        let (kind, options) = (self.kinds[policy], &mut self.options[policy]);
-        options.calendar.take_if(|_| kind != Kind::FixedWindow);
-        options.escrow.take_if(|_| kind == Kind::LeakyBucket);
-        options.concurrency &= kind == Kind::SlidingLog && options.escrow.is_none();
-        let is_exclusive = kind == Kind::LeakyBucket || options.concurrency || options.escrow.is_some();
-        options.caller_limit &= !is_exclusive && kind != Kind::TokenBucket;
-        options.block_for.take_if(|_| is_exclusive);
-        if let (Algorithm::FixedWindow { window, .. }, Some(calendar)) =
-            (&mut self.policies[policy].algorithm, &options.calendar)
-        {
-            *window = calendar.period().nominal_window();
+        let (kind, def) = (self.kinds[policy], &mut self.policies[policy]);
+        def.escrow.take_if(|_| kind == Kind::LeakyBucket);
+        if def.algorithm.is_concurrency() && def.escrow.is_some() {
+            def.algorithm = plain(&def.algorithm);
         }
-        assert!(options.is_valid_for(&self.policies[policy].algorithm), "{options:?}");
+        let is_exclusive = kind == Kind::LeakyBucket || def.algorithm.is_concurrency() || def.escrow.is_some();
+        def.caller_limit &= !is_exclusive && kind != Kind::TokenBucket;
+        def.block_for.take_if(|_| is_exclusive);
+        assert_eq!(def.validate(), Ok(()), "{def:?}");
     }
 
     /// Puts the changed `policy` in force in the shard and in the model, and compares its keys.
     pub(super) fn install(&mut self, policy: usize) {
         self.fit_options(policy);
-        let algorithm = self.policies[policy].algorithm;
-        let rule = Rule::of(&algorithm, &self.options[policy]);
+        let algorithm = self.policies[policy].algorithm.clone();
+        let rule = Rule::from(&algorithm);
         for key in 0..=KEYS {
             self.keys[policy][key].pass(self.now.into());
             // The semantics do not cover an override that a policy change takes out of bounds.
-            let effective = self.keys[policy][key].overridden().map(|value| value.apply_to(&algorithm));
-            if effective.is_some_and(|effective| Policy::new("p", effective).validate().is_err()) {
+            let effective = self.keys[policy][key].overridden().map(|value| algorithm.overridden(value));
+            if effective.is_some_and(|effective| PolicyDef::new("p", effective).validate().is_err()) {
                 self.remove_override(policy, key);
             }
             self.keys[policy][key].change_policy(rule);
         }
-        self.trace.push(format!("{} install p{policy} {rule:?} {:?}", self.now, self.options[policy].settings()));
-        self.subject.install(&self.policies, &self.options, self.t());
+        let options: Vec<_> = self.policies[policy].options().collect();
+        self.trace.push(format!("{} install p{policy} {rule:?} {options:?}", self.now));
+        self.subject.install(&self.policies, self.t());
         (0..=KEYS).for_each(|key| self.compare_key(policy, key));
     }
 
     /// Draws the limit that a check brings, if the policy allows one.
     pub(super) fn callers_limit(&mut self, policy: usize) -> Option<u64> {
-        if !self.options[policy].caller_limit || self.random.one_in(4) {
+        if !self.policies[policy].caller_limit || self.random.one_in(4) {
             return None;
         }
-        let own = max_burst(&self.policies[policy].algorithm);
+        let own = self.policies[policy].algorithm.size();
         let max = if self.kinds[policy] == Kind::SlidingLog { caps::SLIDING_LOG_LIMIT } else { caps::UNITS };
         Some(self.random.pick(&[0, 1, own / 2, own + 1, own * 2, own * 10, max]).min(max))
     }
@@ -90,7 +101,7 @@ impl History {
         let before = tally.blocks;
         for &(policy, key, cost, callers) in limits {
             let key = &mut self.keys[policy][key];
-            if let Some(block_for) = self.options[policy].block_for
+            if let Some(block_for) = self.policies[policy].block_for
                 && key.mode(self.policies[policy].mode) == Mode::Enforce
             {
                 tally.blocks += u64::from(key.block_if_denied(cost.get(), callers, block_for.0.into()));

@@ -11,7 +11,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
-use quorate_core::{Command, ShardId};
+use quorate_core::{ShardCommand, ShardId};
 use quorate_node::caps::{MEMORY_BYTES_PER_KEY, SESSION_MIN_BYTES};
 use quorate_proto::v1::ReplicaStatus;
 
@@ -120,8 +120,8 @@ pub fn check(ops: &[Op], wholes: &BTreeMap<ShardId, Whole>) -> CheckResult {
 pub fn queues(logs: &Logs, capacity: usize) -> CheckResult {
     for (shard, log) in logs {
         let queued = |entry: &Entry| -> usize {
-            let items = entry.steps().into_iter().filter(|step| !step.early).flat_map(|step| step.items());
-            items.filter(|(_, command, operation)| *command != Command::Tick || operation.is_some()).count()
+            let commands = entry.steps().iter().filter(|step| !step.early).flat_map(|step| &step.group.commands);
+            commands.filter(|(_, command)| *command != ShardCommand::Tick).count()
         };
         let mut sizes = log.iter().map(|(index, entry)| (index, queued(entry)));
         if let Some((index, waited)) = sizes.find(|(_, waited)| *waited > capacity) {

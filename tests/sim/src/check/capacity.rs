@@ -3,7 +3,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{Algorithm, Answer, Applied, Budget, Command, Operation, Owner, PolicyId, Shard, ShardVersion};
+use quorate_core::{
+    AlgorithmDef, Answer, Applied, Budget, Owner, PolicyDef, PolicyId, Shard, ShardCommand, ShardVersion,
+};
 
 use super::whole::Full;
 use super::{CheckResult, Entry, named_keys};
@@ -50,8 +52,10 @@ impl Room {
             (Budget::IdempotencyKeys, (records.key_bytes, bounds.session_bytes)),
             (Budget::Handles, (records.handle_bytes, bounds.session_bytes)),
         ];
-        let without_log =
-            shard.policies().policies.iter().filter(|it| !matches!(it.algorithm, Algorithm::SlidingLog { .. }));
+        let has_log = |policy: &PolicyDef| {
+            matches!(policy.algorithm, AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. })
+        };
+        let without_log = shard.policy_defs().iter().filter(|policy| !has_log(policy));
         Room {
             has_shares: shard.version() >= ShardVersion::SHARES,
             totals: totals.into(),
@@ -86,12 +90,11 @@ impl Room {
     /// Returns whether the table certainly has the memory for everything that `entry` can add.
     fn fits(&self, entry: &Entry) -> bool {
         let mut policies = Vec::new();
-        for (command, operation) in entry.items() {
+        for command in entry.commands() {
             match command {
-                _ if operation.is_some() => return false,
-                Command::Check(check) => policies.extend(check.limits.iter().map(|limit| limit.policy)),
-                Command::Tick | Command::Refund { .. } | Command::Reset { .. } => {}
-                Command::OpenSession | Command::OpenNextSession | Command::CloseSession(_) => {}
+                ShardCommand::Check(check) => policies.extend(check.limits.iter().map(|limit| limit.policy)),
+                ShardCommand::Tick | ShardCommand::Refund { .. } | ShardCommand::Reset { .. } => {}
+                ShardCommand::OpenSession | ShardCommand::OpenNextSession | ShardCommand::CloseSession(_) => {}
                 // Other commands may take log bytes under any policy, or change the bounds.
                 _ => return false,
             }
@@ -106,22 +109,25 @@ pub fn check_entry(before: &Room, after: &Room, entry: &Entry, applied: &Applied
     if (full.contains(&Full::Table) || after.evicted > before.evicted) && before.fits(entry) {
         return Err("a key was rejected or evicted although the table had capacity for the whole batch".to_owned());
     }
-    let items = entry.items();
+    let commands = entry.commands();
     for (pool, budget) in [(Full::IdempotencyKeys, Budget::IdempotencyKeys), (Full::Handles, Budget::Handles)] {
         let (used, _) = before.totals[&budget];
-        if full.contains(&pool) && before.allows(budget, used, items.len() as u64 * SLACK_BYTES) {
+        if full.contains(&pool) && before.allows(budget, used, commands.len() as u64 * SLACK_BYTES) {
             return Err(format!("a command was refused although the budget {budget:?} had only {used} bytes in use"));
         }
     }
-    let takes_free_space = |(command, operation): &(Command, Option<&Operation>)| {
-        matches!(command, Command::Reset { .. }) || matches!(operation, Some(Operation::SetOverride { .. }))
+    let takes_free_space = |command: &&ShardCommand| {
+        matches!(
+            command,
+            ShardCommand::Reset { .. } | ShardCommand::ResetAndCount { .. } | ShardCommand::SetOverride { .. }
+        )
     };
     let is_degraded =
         applied.groups.iter().flatten().any(|it| matches!(&it.answer, Answer::Decision(it) if it.degraded));
-    if !before.has_shares || is_degraded || items.iter().any(takes_free_space) {
+    if !before.has_shares || is_degraded || commands.iter().any(takes_free_space) {
         return Ok(());
     }
-    let policies: BTreeSet<PolicyId> = items.iter().flat_map(|(it, _)| named_keys(it)).map(|key| key.0).collect();
+    let policies: BTreeSet<PolicyId> = commands.iter().flat_map(|it| named_keys(it)).map(|key| key.0).collect();
     for ((budget, owner), held) in &after.held {
         let (used, bound) = after.totals[budget];
         // If several policies grew, each may have seen the space that the others took after it.
@@ -140,28 +146,28 @@ pub fn check_entry(before: &Room, after: &Room, entry: &Entry, applied: &Applied
 #[cfg(test)]
 mod tests {
     use quorate_core::{
-        Batch, Bounds, Check, CommandGroup, Cost, Fingerprint, Index, Limit, LogEntry, Micros, Policy, PolicySet,
-        PolicyVersion, ShardId, Stamp, Term,
+        Bounds, Check, CommandList, Cost, Fingerprint, Index, Limit, Micros, PolicyDefs, PolicyVersion, ShardEntry,
+        ShardId, Stamp, Term,
     };
 
     use super::*;
 
-    fn check(policy: u32, table: u64) -> Command {
+    fn check(policy: u32, table: u64) -> ShardCommand {
         let limit = Limit { policy: PolicyId(policy), key: Fingerprint { table, ring: 0 }, cost: Cost::ONE };
-        Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
+        ShardCommand::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
     }
 
     /// Returns a shard that holds two keys and is then limited to `keys` keys. Its policy 2 is a sliding log.
     fn filled(keys: u64) -> Shard {
         let mut shard = Shard::new(ShardId(1), quorate_core::HashRange::WHOLE);
         let (limit, window) = (5, Micros(1_000_000));
-        let algorithms = [Algorithm::FixedWindow { limit, window }, Algorithm::SlidingLog { limit, window }];
-        let policy = |(id, algorithm)| Policy { id: PolicyId(id), ..Policy::new(format!("p{id}"), algorithm) };
-        let policies = (1..).zip(algorithms).map(policy).collect();
-        let install = Command::Install(PolicySet { version: PolicyVersion(1), policies });
-        let bounds = Command::Bounds(Bounds { keys, ..Bounds::default() });
+        let algorithms = [AlgorithmDef::FixedWindow { limit, window }, AlgorithmDef::SlidingLog { limit, window }];
+        let policy = |(id, algorithm)| PolicyDef::new(format!("p{id}"), algorithm).with_id(PolicyId(id));
+        let policies = (1..).zip(algorithms).map(policy);
+        let install = quorate_law::log_generator::install(&PolicyDefs::new(PolicyVersion(1), policies));
+        let bounds = ShardCommand::Bounds(Bounds { keys, ..Bounds::default() });
         for (index, command) in (1..).zip([install, check(1, 1), check(1, 2), bounds]) {
-            shard.apply_one(Term(1), Index(index), Stamp(1), &command);
+            shard.apply_command(Term(1), Index(index), Stamp(1), &command);
         }
         shard
     }
@@ -172,18 +178,17 @@ mod tests {
         assert!(within_bounds(&filled(1)).unwrap_err().contains("keys: 2"));
     }
 
-    fn entry(commands: &[Command]) -> Entry {
-        let groups = vec![CommandGroup { frame: None, commands: (0..).zip(commands.iter().cloned()).collect() }];
-        let proposal = Some(LogEntry::Batch(ShardVersion::FIRST, Batch { stamp: Stamp(1), groups }));
+    fn entry(commands: &[ShardCommand]) -> Entry {
+        let proposal = Some(ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [CommandList::of(commands.to_vec())]));
         Entry { term: 1, proposal, observed_at: 0 }
     }
 
     #[test]
     fn batch_fits_only_if_capacity_is_certain() {
-        let fits = |keys, commands: &[Command]| Room::of(&filled(keys)).fits(&entry(commands));
+        let fits = |keys, commands: &[ShardCommand]| Room::of(&filled(keys)).fits(&entry(commands));
         assert!(fits(3, &[check(1, 3)]));
         assert!(!fits(2, &[check(1, 3)]) && !fits(3, &[check(1, 3), check(1, 4)]));
-        assert!(!fits(3, &[Command::Bounds(Bounds::default()), check(1, 3)]), "new bounds may lower the capacity");
+        assert!(!fits(3, &[ShardCommand::Bounds(Bounds::default()), check(1, 3)]), "new bounds may lower the capacity");
         let mut room = Room::of(&filled(3));
         room.totals.insert(Budget::LogBytes, (0, SLACK_BYTES - 1));
         assert!(room.fits(&entry(&[check(1, 3)])) && !room.fits(&entry(&[check(2, 3)])), "a log needs bytes too");

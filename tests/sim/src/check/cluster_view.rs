@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use quorate_core::{Command, Operation, Position, Receipt, ShardId};
+use quorate_core::{Position, Receipt, ShardCommand, ShardId};
 
 use super::replay::{LostGrant, Replay};
 use super::traffic::Traffic;
@@ -32,19 +32,19 @@ pub fn locate_early_answers(
             committed.insert((*shard, *position), *logged);
         } else if !exchange.charged.is_empty() {
             replay.lost.insert(*position, LostGrant { at: stamp.0, charged: exchange.charged.clone() });
-        } else if matches!(&exchange.command, Command::Check(check) if check.peek) {
+        } else if matches!(&exchange.command, ShardCommand::Check(check) if check.peek) {
             replay.unlogged_peeks.insert(*position);
         }
     }
     for (shard, replay) in replays {
         let relocate = |receipt: &mut Position| *receipt = *committed.get(&(*shard, *receipt)).unwrap_or(receipt);
         for (_, command) in replay.executed.values_mut() {
-            if let Command::Refund { receipt, .. } = command {
+            if let ShardCommand::Refund { receipt, .. } = command {
                 relocate(receipt);
             }
         }
         for operation in replay.operations.values_mut() {
-            if let Operation::Renew { receipt, .. } = operation {
+            if let ShardCommand::Renew { receipt, .. } = operation {
                 relocate(receipt);
             }
         }

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use quorate_core::{Command, Position, Receipt, ShardId};
+use quorate_core::{Position, Receipt, ShardCommand, ShardId};
 
 use super::CheckResult;
 use super::replay::Replay;
@@ -15,9 +15,11 @@ use crate::workload::history::{Call, Op, Outcome, is_from_shard};
 
 /// Returns the actual costs of each corrected charge, by the charge's position. The list is empty for a refund.
 fn corrections(replay: &Replay) -> BTreeMap<Position, Vec<u64>> {
-    let correction = |(_, command): &(i64, Command)| match command {
-        Command::Refund { receipt, .. } => Some((*receipt, Vec::new())),
-        Command::Settle { receipt, actual, .. } => Some((*receipt, actual.iter().map(|units| units.get()).collect())),
+    let correction = |(_, command): &(i64, ShardCommand)| match command {
+        ShardCommand::Refund { receipt, .. } => Some((*receipt, Vec::new())),
+        ShardCommand::Settle { receipt, actual, .. } => {
+            Some((*receipt, actual.iter().map(|units| units.get()).collect()))
+        }
         _ => None,
     };
     replay.executed.values().filter_map(correction).collect()
@@ -79,7 +81,7 @@ mod tests {
         let (shard, charge) = (ShardId(1), Receipt { shard: ShardId(1), ..Receipt::default() });
         let (receipt, at, ttl) = (charge.position(), Stamp(0), Micros(1));
         let actual = [Cost::new(actual).unwrap()].into_iter().collect();
-        let settle = Command::Settle { receipt, at, ttl, charges: Default::default(), actual };
+        let settle = ShardCommand::Settle { receipt, at, ttl, charges: Default::default(), actual };
         let executed = [(Position { place: 1, ..receipt }, (0, settle))].into();
         let call = Call::Settle(Vec::new(), vec![3], vec![charge]);
         let op = Op { client: 0, started_at: 0, ended_at: Some(1), call, tag: None, outcome: Outcome::Corrected(1) };

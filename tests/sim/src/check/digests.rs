@@ -15,7 +15,7 @@ use crate::common::layout::MachineId;
 /// Checks that a node's control state equals every other observed state with the same epoch, policy version, audit
 /// sequence number and command version. Every change to the state increases one of those numbers.
 pub fn agreed(seen: &mut Observations, machine: MachineId, state: Arc<ControlState>) -> CheckResult {
-    let reached = (state.epoch, state.policies.version, state.audit_sequence(), state.cluster_version);
+    let reached = (state.epoch, state.policy_defs().version(), state.audit_sequence(), state.cluster_version);
     let (first, known) = seen.agreed.entry(reached).or_insert_with(|| (machine, Arc::clone(&state)));
     if *known == state {
         return Ok(());

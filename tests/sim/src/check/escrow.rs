@@ -14,7 +14,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use quorate_core::{Command, Fingerprint, Index, Limit, Operation, Override, Position, ShardId};
+use quorate_core::{Fingerprint, Index, Limit, Override, Position, ShardCommand, ShardId};
 use quorate_law::Rule;
 
 use super::cluster_view::Committed;
@@ -47,7 +47,7 @@ pub fn check_grants(traffic: &Traffic, committed: &Committed, replays: &BTreeMap
 
 fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, granted: &mut Granted) -> CheckResult {
     let (applied, at) = (grant.receipt.index.0, grant.receipt.stamp.0);
-    if !matches!(grant.command, Command::Check(_)) {
+    if !matches!(grant.command, ShardCommand::Check(_)) {
         return Err("a reservation did not wait for the commit".to_owned());
     }
     let Some(period) = replay.period_after(applied).filter(|period| period.term == grant.receipt.term.0) else {
@@ -65,7 +65,9 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
     }
     for Limit { policy, key, cost } in &grant.charged {
         let mut before = replay.executed.range(uncommitted..end);
-        if let Some((position, _)) = before.find(|(at, (_, it))| gives_back(it, replay.operations.get(at), *key)) {
+        if let Some((position, _)) =
+            before.find(|(at, (_, it))| gives_back(replay.operations.get(at).unwrap_or(it), *key))
+        {
             return Err(format!("the uncommitted command at {position:?} gives allowance back to the key"));
         }
         let overridden = last_override(replay, uncommitted, *key).filter(|it| it.until.is_none_or(|end| end.0 > at));
@@ -76,11 +78,11 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
         grants.retain(|(index, _)| *index > applied);
         grants.push((end.index.0, cost.get()));
         let units: u64 = grants.iter().map(|(_, cost)| cost).sum();
-        let catalog = replay.catalog_at(uncommitted);
-        let Some((installed, escrow)) = catalog.get(*policy).zip(period.escrow(&catalog, *policy)) else {
+        let policies = replay.policies_at(uncommitted);
+        let Some((installed, escrow)) = policies.get(*policy).zip(period.escrow(&policies, *policy)) else {
             return Err(format!("the escrow of {period:?} was not open for {policy:?}"));
         };
-        let rule = Rule::of(&installed.algorithm, catalog.options(*policy));
+        let rule = Rule::from(&installed.algorithm);
         let escrow = escrow.units(rule, overridden.map_or(rule, |value| rule.overridden(value)));
         if units > escrow {
             return Err(format!("{units} units of the key were uncommitted, but its escrow is {escrow}"));
@@ -105,22 +107,24 @@ fn check_covered(period: &Period, logged: Option<Position>, at: i64) -> CheckRes
 /// Returns the override that `key` was last given before `position`, unless it was removed. It may have ended.
 fn last_override(replay: &Replay, position: Position, key: Fingerprint) -> Option<&Override> {
     let last = replay.operations.range(..position).rev().find_map(|(_, operation)| match operation {
-        Operation::SetOverride { key: of, value, .. } if *of == key => Some(Some(&**value)),
-        Operation::RemoveOverride { key: of, .. } if *of == key => Some(None),
+        ShardCommand::SetOverride { key: of, value, .. } if *of == key => Some(Some(&**value)),
+        ShardCommand::RemoveOverride { key: of, .. } if *of == key => Some(None),
         _ => None,
     });
     last.flatten()
 }
 
-/// Returns whether `command`, or the `operation` that it stands in for, may give allowance back to `key`.
-pub(super) fn gives_back(command: &Command, operation: Option<&Operation>, key: Fingerprint) -> bool {
-    match (command, operation.and_then(super::unwrapped)) {
-        (Command::Refund { charges, .. } | Command::Settle { charges, .. }, _) => {
+/// Returns whether `command` may give allowance back to `key`.
+pub(super) fn gives_back(command: &ShardCommand, key: Fingerprint) -> bool {
+    match command.unwrapped() {
+        ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. } => {
             charges.iter().any(|it| it.key == key)
         }
-        (Command::Reset { key: of, .. }, _)
-        | (_, Some(Operation::Adjust { key: of, units: ..0, .. }))
-        | (_, Some(Operation::SetOverride { key: of, .. } | Operation::RemoveOverride { key: of, .. })) => *of == key,
+        ShardCommand::Reset { key: of, .. }
+        | ShardCommand::ResetAndCount { key: of, .. }
+        | ShardCommand::Adjust { key: of, units: ..0, .. }
+        | ShardCommand::SetOverride { key: of, .. }
+        | ShardCommand::RemoveOverride { key: of, .. } => *of == key,
         _ => false,
     }
 }
@@ -147,8 +151,8 @@ pub fn check_forfeits(logs: &Logs, replays: &BTreeMap<ShardId, Replay>, disturbe
 #[cfg(test)]
 mod tests {
     use quorate_core::{
-        Algorithm, Check, Cost, LogEntry, Micros, Policy, PolicyCatalog, PolicyId, PolicyOptions, PolicySet,
-        PolicyVersion, Portion, Receipt, ShardVersion, Stamp, Term,
+        AlgorithmDef, Check, Cost, Micros, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Portion, Receipt,
+        ShardEntry, ShardVersion, Stamp, Term,
     };
 
     use super::*;
@@ -167,12 +171,10 @@ mod tests {
 
     /// Returns the replay of a log whose only policy has an escrow of 3 units.
     fn replays(period: Period) -> BTreeMap<ShardId, Replay> {
-        let policy = Policy::new("window", Algorithm::FixedWindow { limit: 9, window: Micros(9_000_000) });
-        let set = PolicySet { version: PolicyVersion(1), policies: vec![Policy { id: PolicyId(1), ..policy }] };
-        let mut options = PolicyOptions::default();
-        options.escrow = Some(Portion::Units(3));
-        let catalogs = [(Position::default(), PolicyCatalog::new(set, [(PolicyId(1), options)]))].into();
-        [(SHARD, Replay { catalogs, periods: vec![period], times: [(2, 10)].into(), ..Replay::default() })].into()
+        let mut policy = PolicyDef::new("window", AlgorithmDef::FixedWindow { limit: 9, window: Micros(9_000_000) });
+        policy.escrow = Some(Portion::Units(3));
+        let policies = [(Position::default(), PolicyDefs::new(PolicyVersion(1), [policy.with_id(PolicyId(1))]))].into();
+        [(SHARD, Replay { policies, periods: vec![period], times: [(2, 10)].into(), ..Replay::default() })].into()
     }
 
     /// Checks early grants of one key that were all lost, given as their times and costs.
@@ -181,7 +183,8 @@ mod tests {
         for (&(at, cost), place) in grants.iter().zip(Receipt::UNLOGGED..) {
             let receipt = Receipt { shard: SHARD, term: Term(1), index: Index(2), place, stamp: Stamp(at) };
             let (key, cost) = (Fingerprint { table: 7, ring: 7 }, Cost::new(cost).unwrap());
-            let (command, charged) = (Command::Check(Check::default()), vec![Limit { policy: PolicyId(1), key, cost }]);
+            let (command, charged) =
+                (ShardCommand::Check(Check::default()), vec![Limit { policy: PolicyId(1), key, cost }]);
             let exchange = Exchange { client: 1, id: (1, 1, 0), first_sent_at: 0, command, receipt, charged };
             traffic.unlogged.insert((SHARD, receipt.position()), exchange);
         }
@@ -205,8 +208,8 @@ mod tests {
     fn forfeit_needs_a_fault_and_waits_for_the_horizon() {
         let entry = |proposal, observed_at| Entry { term: 1, proposal: Some(proposal), observed_at };
         let log = [
-            (2, entry(LogEntry::OpenEscrow { stamp: Stamp(10) }, 20_000_000)),
-            (4, entry(LogEntry::Forfeit { stamp: Stamp(600_000) }, 21_000_000)),
+            (2, entry(ShardEntry::OpenEscrow { stamp: Stamp(10) }, 20_000_000)),
+            (4, entry(ShardEntry::Forfeit { stamp: Stamp(600_000) }, 21_000_000)),
         ];
         let logs = [(SHARD, log.into())].into();
         let check = |period, fault_at| check_forfeits(&logs, &replays(period), &[fault_at].into());

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::{DecidedBy, ErrorKind};
-use quorate_core::{GroupId, LogEntry, Receipt, ShardId};
+use quorate_core::{GroupId, PolicyDefs, Receipt, ShardEntry, ShardId};
 use quorate_node::log::EntryKind;
 
 use super::cluster_view::Committed;
@@ -126,8 +126,8 @@ pub fn run(
 /// Counts the changes of options, and the early grants, their refunds and the ends of escrows.
 fn count_escrow_events(coverage: &Coverage, ops: &[Op], replays: &BTreeMap<ShardId, Replay>) {
     for replay in replays.values() {
-        let catalogs = replay.catalogs.values().zip(replay.catalogs.values().skip(1));
-        let changes = catalogs.filter(|(old, new)| !old.all_options().eq(new.all_options()));
+        let sets = replay.policies.values().zip(replay.policies.values().skip(1));
+        let changes = sets.filter(|(old, new)| !have_same_options(old, new));
         let forfeits = replay.periods.iter().filter(|period| period.forfeited_at.is_some()).count();
         coverage.add(Fault::OptionsChanged, changes.count() as u64);
         coverage.add(Fault::GrantedEarly, (replay.early.len() + replay.lost.len()) as u64);
@@ -141,6 +141,17 @@ fn count_escrow_events(coverage: &Coverage, ops: &[Op], replays: &BTreeMap<Shard
         let is_lost = replay.lost.contains_key(&receipt.position());
         coverage.count(if is_lost { Fault::LostGrantRefunded } else { Fault::EarlyGrantRefunded });
     }
+}
+
+/// Returns whether the same policies have options, calendars and permits in both sets, and these are equal.
+fn have_same_options(old: &PolicyDefs, new: &PolicyDefs) -> bool {
+    let [old, new] = [old, new].map(|set| {
+        let all = set
+            .iter()
+            .map(|it| (it.id, Vec::from_iter(it.options()), it.algorithm.calendar(), it.algorithm.is_concurrency()));
+        all.filter(|(_, options, calendar, has_permits)| !options.is_empty() || calendar.is_some() || *has_permits)
+    });
+    old.eq(new)
 }
 
 /// Decodes the observed shard logs, and checks that they start at the beginning and have no gaps.
@@ -162,7 +173,7 @@ fn decode_logs(seen: &Observations) -> Result<Logs, String> {
                 ));
             }
             let is_proposal = applied.kind == EntryKind::Proposal as u8;
-            let proposal = is_proposal.then(|| LogEntry::decode(&applied.payload)).transpose();
+            let proposal = is_proposal.then(|| ShardEntry::decode(&applied.payload)).transpose();
             let proposal = proposal.map_err(|error| format!("entry {index} of {shard} cannot be decoded: {error}"))?;
             log.insert(*index, Entry { term: applied.term, proposal, observed_at: applied.observed_at });
         }

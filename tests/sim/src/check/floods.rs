@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{Command, Item, Operation, Position, Retention, ShardId};
+use quorate_core::{Position, Retention, ShardCommand, ShardId};
 
 use super::whole::{Full, Whole};
 use super::{CheckResult, KeySpace, Logs, named_keys};
@@ -18,15 +18,14 @@ use crate::workload::policies::FLOODING;
 struct Refused<'a> {
     at: (ShardId, Position),
     full: Full,
-    command: Command,
-    operation: Option<&'a Operation>,
+    command: &'a ShardCommand,
 }
 
 fn refused<'a>(logs: &'a Logs, wholes: &'a BTreeMap<ShardId, Whole>) -> impl Iterator<Item = Refused<'a>> {
     let all = wholes.iter().flat_map(|(shard, whole)| whole.refusals.iter().map(|(at, full)| (*shard, *at, *full)));
     all.map(|(shard, position, full)| {
-        let (command, operation) = logs[&shard][&position.index.0].items().swap_remove(position.place as usize);
-        Refused { at: (shard, position), full, command, operation }
+        let command = logs[&shard][&position.index.0].commands()[position.place as usize];
+        Refused { at: (shard, position), full, command }
     })
 }
 
@@ -36,9 +35,9 @@ pub fn check_corrections(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, flood: 
         return Err(format!("{} settlements of the flood found no memory", flood.refused_settlements));
     }
     for refused in refused(logs, wholes).filter(|refused| refused.full != Full::Table) {
-        let Some(Operation::Idempotent(operation)) = refused.operation else { continue };
-        let is_correction = match operation.item() {
-            Some(item) => matches!(item, Item::Command(Command::Refund { .. } | Command::Settle { .. })),
+        let ShardCommand::Idempotent(operation) = refused.command else { continue };
+        let is_correction = match operation.command() {
+            Some(command) => matches!(command, ShardCommand::Refund { .. } | ShardCommand::Settle { .. }),
             None => matches!(operation.key().retention, Retention::Handle(_)),
         };
         if is_correction {
@@ -56,7 +55,7 @@ pub fn check_others_are_served(
     coverage: &Coverage,
 ) -> CheckResult {
     for refused in refused(logs, wholes) {
-        let policy = named_keys(&refused.command).first().and_then(|(policy, _)| key_space.policies.get(*policy));
+        let policy = named_keys(refused.command).first().and_then(|(policy, _)| key_space.policies.get(*policy));
         coverage.count(match (refused.full, policy.map(|policy| policy.name.as_str())) {
             (Full::IdempotencyKeys, _) => Fault::IdempotencyKeysFull,
             (Full::Handles, _) => Fault::HandlesFull,

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
-use quorate_core::{GroupId, LogEntry, NodeId, PolicyVersion, ShardVersion};
+use quorate_core::{GroupId, NodeId, PolicyVersion, ShardEntry, ShardVersion};
 use quorate_node::control::{ControlState, MembershipState};
 use quorate_node::log::EntryKind;
 use quorate_proto::v1::ReplicaStatus;
@@ -77,7 +77,7 @@ pub fn unconverged(seen: &Observations, state: &ControlState, backing_off: &[Mac
             ));
         }
         if group != GroupId::CONTROL {
-            let agreed = state.policies.version.0;
+            let agreed = state.policy_defs().version().0;
             if policies.iter().any(|version| *version != agreed) {
                 return Some(format!(
                     "the replicas of {group} have the policy versions {policies:?}, but the cluster's version is {agreed}"
@@ -103,8 +103,12 @@ pub fn unconverged(seen: &Observations, state: &ControlState, backing_off: &[Mac
 fn has_open_escrow(seen: &Observations, group: GroupId) -> bool {
     let mut newest_first = seen.logs.get(&group).into_iter().flat_map(|log| log.values().rev());
     let last = newest_first.find(|entry| entry.kind == EntryKind::Proposal as u8);
-    let last = last.and_then(|entry| LogEntry::decode(&entry.payload).ok());
-    matches!(last, Some(LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. } | LogEntry::Escrowed { .. }))
+    let last = last.and_then(|entry| ShardEntry::decode(&entry.payload).ok());
+    match last {
+        Some(ShardEntry::OpenEscrow { .. } | ShardEntry::OpenEscrowFor { .. }) => true,
+        Some(steps @ ShardEntry::Steps(_)) => steps.sequence().is_some(),
+        _ => false,
+    }
 }
 
 /// Checks that the cluster decided all final calls, from new clients and from those that ran during the faults.

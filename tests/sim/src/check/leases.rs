@@ -10,7 +10,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
-use quorate_core::{Algorithm, Command, Limit, PolicyCatalog, PolicyVersion, Position, ShardId};
+use quorate_core::{AlgorithmDef, Limit, PolicyDef, PolicyDefs, PolicyVersion, Position, ShardCommand, ShardId};
 
 use super::replay::Replay;
 use super::traffic::{Exchange, Traffic};
@@ -96,13 +96,13 @@ pub fn check(
 
 fn find_leases<'a>(traffic: &'a Traffic, replays: &BTreeMap<ShardId, Replay>) -> Leases<'a> {
     let lease = |(shard, position): (ShardId, Position), reservation: &'a Exchange| {
-        let (Command::Reserve { ttl, .. }, [limit]) = (&reservation.command, &reservation.charged[..]) else {
+        let (ShardCommand::Reserve { ttl, .. }, [limit]) = (&reservation.command, &reservation.charged[..]) else {
             return None;
         };
-        let catalog = replays.get(&shard)?.catalog_at(position);
-        let policy = catalog.get(limit.policy).filter(|policy| LEASED.contains(&policy.name.as_str()))?;
+        let policies = replays.get(&shard)?.policies_at(position);
+        let policy = policies.get(limit.policy).filter(|policy| LEASED.contains(&policy.name.as_str()))?;
         let rest_of_window = match policy.algorithm {
-            Algorithm::FixedWindow { window, .. } | Algorithm::SlidingCounter { window, .. } => {
+            AlgorithmDef::FixedWindow { window, .. } | AlgorithmDef::SlidingCounter { window, .. } => {
                 window.0 - reservation.receipt.stamp.0 % window.0
             }
             _ => i64::MAX,
@@ -122,7 +122,7 @@ fn find_leases<'a>(traffic: &'a Traffic, replays: &BTreeMap<ShardId, Replay>) ->
         traffic.reservations.iter().filter_map(|(place, exchange)| Some((*place, lease(*place, exchange)?))).collect();
     for (shard, replay) in replays {
         for (_, command) in replay.executed.values() {
-            if let Command::Settle { receipt, actual, .. } = command
+            if let ShardCommand::Settle { receipt, actual, .. } = command
                 && let Some(lease) = leases.get_mut(&(*shard, *receipt))
             {
                 lease.settled = Some(actual.iter().map(|units| units.get()).sum());
@@ -209,14 +209,12 @@ fn check_held(
     let Some(newest) = known.clone().next_back().map(|(_, version)| *version) else { return Ok(()) };
     let before = known.take_while(|((_, at), _)| *at <= now - STALE_POLICY_US).last();
     let oldest = before.map_or(PolicyVersion(0), |(_, version)| *version);
-    let catalogs = replays.get(&receipt.shard).into_iter().flat_map(|replay| replay.catalogs.values());
-    let catalogs: Vec<_> = catalogs.filter(|catalog| (oldest..=newest).contains(&catalog.version)).collect();
-    let units = |catalog: &&PolicyCatalog| {
-        catalog.get(lease.limit.policy).map_or(0, |policy| catalog.options(policy.id).lease_units(&policy.algorithm))
-    };
-    let most = catalogs.iter().map(units).max().unwrap_or(0);
+    let sets = replays.get(&receipt.shard).into_iter().flat_map(|replay| replay.policies.values());
+    let sets: Vec<_> = sets.filter(|set| (oldest..=newest).contains(&set.version())).collect();
+    let units = |set: &&PolicyDefs| set.get(lease.limit.policy).map_or(0, PolicyDef::lease_units);
+    let most = sets.iter().map(units).max().unwrap_or(0);
     // A shard may skip a version that the client has used.
-    let knows_all = catalogs.len() as u64 > newest.0 - oldest.0.max(1).min(newest.0);
+    let knows_all = sets.len() as u64 > newest.0 - oldest.0.max(1).min(newest.0);
     if held > most && knows_all {
         return Err(format!("the client held {held} units of the key, but the policy's lease is {most}"));
     }
@@ -231,7 +229,7 @@ mod tests {
 
     #[test]
     fn lease_must_cover_its_grants_and_be_settled_with_them() {
-        let (command, receipt) = (Command::Check(Check::default()), Receipt::default());
+        let (command, receipt) = (ShardCommand::Check(Check::default()), Receipt::default());
         let reservation = &Exchange { client: 1, id: (1, 1, 0), first_sent_at: 0, command, receipt, charged: vec![] };
         let limit = Limit { policy: PolicyId(1), key: Fingerprint { table: 7, ring: 7 }, cost: Cost::new(5).unwrap() };
         let check = |granted, refunded, settled| {

@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    Answer, Applied, Check, Command, CommandGroup, Cost, Decision, Fingerprint, Index, Limit, LogEntry, Mode, PolicyId,
-    Position, Shard, Term,
+    Answer, Applied, Check, Cost, Decision, Fingerprint, Index, Limit, Mode, PolicyId, Position, Shard, ShardCommand,
+    ShardEntry, Term,
 };
 
 use super::capacity::Room;
@@ -43,8 +43,8 @@ impl<'a> Tracer<'a> {
     /// Prepares to trace `entry`, which `shard` applies next, and adds its keys to `keys`. Returns `None` if the shard is
     /// too large or the entry names no key.
     pub fn new(shard: &Shard, index: u64, entry: &'a Entry, keys: &'a mut BTreeSet<KeyId>) -> Option<Tracer<'a>> {
-        let items = (shard.bounds().keys <= MAX_TRACED_KEYS).then(|| entry.items())?;
-        let named: Vec<KeyId> = items.iter().flat_map(|(command, _)| named_keys(command)).collect();
+        let commands = (shard.bounds().keys <= MAX_TRACED_KEYS).then(|| entry.commands())?;
+        let named: Vec<KeyId> = commands.into_iter().flat_map(named_keys).collect();
         keys.extend(&named);
         (!named.is_empty()).then(|| Tracer {
             snapshot: quorate_law::log_generator::snapshot(shard),
@@ -56,12 +56,12 @@ impl<'a> Tracer<'a> {
 
     /// Adds the losses of the entry, whose answers are `applied`, to `losses`.
     pub fn find(&self, applied: &Applied, losses: &mut BTreeMap<Position, Loss>) -> CheckResult {
-        let items = self.entry.items();
+        let commands = self.entry.commands();
         for result in applied.groups.iter().flatten().filter(|result| result.receipt.index.0 == self.index) {
             let place = result.receipt.place as usize;
             let loss = match &result.answer {
-                Answer::Decision(decision) if decision.degraded => self.of_check(place, &items[place].0, decision)?,
-                Answer::Undone(_) => self.of_correction(place, &items[place].0),
+                Answer::Decision(decision) if decision.degraded => self.of_check(place, commands[place], decision)?,
+                Answer::Undone(_) => self.of_correction(place, commands[place]),
                 _ => continue,
             };
             losses.insert(result.receipt.position(), loss);
@@ -69,11 +69,11 @@ impl<'a> Tracer<'a> {
         Ok(())
     }
 
-    fn of_check(&self, place: usize, command: &Command, decision: &Decision) -> Result<Loss, String> {
+    fn of_check(&self, place: usize, command: &ShardCommand, decision: &Decision) -> Result<Loss, String> {
         let (before, after, named) = (self.up_to(place, 0), self.up_to(place, 1), named_keys(command));
         let others = self.keys.iter().filter(|key| !named.contains(key));
         let evicted: Vec<KeyId> = others.filter(|key| has_changed(&before, &after, **key)).copied().collect();
-        let is_enforced = |policy| before.policies().get(policy).is_some_and(|policy| policy.mode == Mode::Enforce);
+        let is_enforced = |policy| before.policy_defs().get(policy).is_some_and(|policy| policy.mode == Mode::Enforce);
         let room = Room::of(&before);
         let is_protected = |(policy, _): &&KeyId| {
             let is_own = named.iter().any(|(own, _)| own == policy);
@@ -89,7 +89,7 @@ impl<'a> Tracer<'a> {
         Ok(Loss { evicted, skipped: skipped.collect() })
     }
 
-    fn of_correction(&self, place: usize, command: &Command) -> Loss {
+    fn of_correction(&self, place: usize, command: &ShardCommand) -> Loss {
         let (before, after, mut skipped) = (self.up_to(place, 0), self.up_to(place, 1), named_keys(command));
         let (room, count) = (Room::of(&before), skipped.len() as u64);
         skipped.retain(|key| !room.admits(key.0, count) && !has_changed(&before, &after, *key));
@@ -98,29 +98,21 @@ impl<'a> Tracer<'a> {
 
     /// Returns the shard at the time of the command at `place`, after the commands before it and `more` others.
     fn up_to(&self, place: usize, more: usize) -> Shard {
-        let mut proposal = self.entry.proposal.clone().expect("an entry with commands is a proposal");
-        let (mut left, mut step) = (place, 0);
-        let steps = self.entry.steps();
-        while left >= steps[step].items().len() {
-            (left, step) = (left - steps[step].items().len(), step + 1);
+        let whole = self.entry.proposal.as_ref().expect("an entry with commands is a proposal");
+        let (mut steps, mut left, mut last) = (whole.steps().to_vec(), place, 0);
+        while left >= steps[last].group.commands.len() {
+            (left, last) = (left - steps[last].group.commands.len(), last + 1);
         }
-        let kept = &steps[step].items()[..left + more];
-        let operations = kept.iter().filter(|(.., operation)| operation.is_some()).count();
-        let truncate = |group: &mut CommandGroup| group.commands.truncate(kept.len() - operations);
-        match &mut proposal {
-            LogEntry::Batch(_, batch) => {
-                batch.groups.truncate(step + 1);
-                truncate(&mut batch.groups[step]);
-            }
-            LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps } => {
-                steps.truncate(step + 1);
-                steps[step].operations.truncate(operations);
-                truncate(&mut steps[step].group);
-            }
-            _ => unreachable!("no other entry has commands"),
-        }
+        steps.truncate(last + 1);
+        steps[last].group.commands.truncate(left + more);
+        let proposal = match whole.sequence() {
+            Some(sequence) => ShardEntry::escrowed(sequence, steps),
+            None => ShardEntry::batch(whole.version(), steps[0].stamp, steps.into_iter().map(|step| step.group)),
+        };
         let mut shard = Shard::restore(&mut self.snapshot.as_slice()).expect("a shard's own snapshot restores");
-        shard.apply_entry(Term(self.entry.term), Index(self.index), &proposal, false).expect("the whole entry applies");
+        shard
+            .apply_log_entry(Term(self.entry.term), Index(self.index), &proposal, false)
+            .expect("the whole entry applies");
         shard
     }
 }

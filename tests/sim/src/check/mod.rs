@@ -48,10 +48,9 @@ pub mod versions;
 pub mod whole;
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
 
 use quorate_core::{
-    Command, CommandGroup, Fingerprint, Item, LogEntry, Operation, PolicyId, PolicySet, RingSecret, ShardId,
+    Fingerprint, PolicyDefs, PolicyId, RingSecret, ShardCommand, ShardEntry, ShardId, ShardStep, ShardVersion,
     TableSecret,
 };
 
@@ -65,7 +64,7 @@ pub struct KeySpace {
     /// Each shard with its range of the ring.
     pub shards: Vec<(ShardId, quorate_core::HashRange)>,
     /// The policies at the end of the run. All but the transient policy keep their IDs for the whole run.
-    pub policies: Arc<PolicySet>,
+    pub policies: PolicyDefs,
 }
 
 impl KeySpace {
@@ -75,8 +74,8 @@ impl KeySpace {
     }
 
     /// Returns the ID of the policy named `policy` in `set`, and the fingerprint of `key` under it.
-    pub fn fingerprint_in(&self, set: &PolicySet, policy: &str, key: &str) -> Option<(PolicyId, Fingerprint)> {
-        let id = set.policies.iter().find(|known| known.name == policy)?.id;
+    pub fn fingerprint_in(&self, set: &PolicyDefs, policy: &str, key: &str) -> Option<(PolicyId, Fingerprint)> {
+        let id = set.named(policy)?.id;
         Some((id, Fingerprint::new(&self.ring, &self.table, id, key.as_bytes())))
     }
 
@@ -92,115 +91,67 @@ pub struct Entry {
     /// The entry's Raft term.
     pub term: u64,
     /// The leader's proposal, or `None` for a blank or membership entry, or a proposal that has no effect.
-    pub proposal: Option<LogEntry>,
+    pub proposal: Option<ShardEntry>,
     /// The simulated time at which the entry was first observed as applied.
     pub observed_at: i64,
 }
 
 impl Entry {
-    /// Returns the entry's command groups in order.
-    pub fn steps(&self) -> Vec<Step<'_>> {
-        match &self.proposal {
-            Some(LogEntry::Batch(_, batch)) => batch
-                .groups
-                .iter()
-                .map(|group| Step { stamp: batch.stamp.0, group, operations: &[], early: false })
-                .collect(),
-            Some(LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps }) => {
-                steps.iter().map(Step::from).collect()
-            }
-            _ => Vec::new(),
-        }
+    /// Returns the entry's steps in order.
+    pub fn steps(&self) -> &[ShardStep] {
+        self.proposal.as_ref().map_or(&[], ShardEntry::steps)
     }
 
-    /// Returns the entry's commands and operations, as [`Step::items`] does, at the index of their place.
-    pub fn items(&self) -> Vec<(Command, Option<&Operation>)> {
-        self.steps().iter().flat_map(Step::items).map(|(_, command, operation)| (command, operation)).collect()
+    /// Returns the entry's commands, each at the index of its place.
+    pub fn commands(&self) -> Vec<&ShardCommand> {
+        self.steps().iter().flat_map(|step| &step.group.commands).map(|(_, command)| command).collect()
     }
 
     /// Returns the entry's timestamps in order.
     pub fn stamps(&self) -> impl Iterator<Item = i64> {
-        let (own, steps) = match &self.proposal {
-            Some(LogEntry::Batch(_, batch)) => (Some(batch.stamp), &[][..]),
+        let own = match self.proposal {
             Some(
-                LogEntry::Policies { stamp, .. }
-                | LogEntry::OpenEscrow { stamp }
-                | LogEntry::OpenEscrowFor { stamp, .. }
-                | LogEntry::Forfeit { stamp },
-            ) => (Some(*stamp), &[][..]),
-            Some(LogEntry::Escrowed { steps, .. } | LogEntry::Steps { steps }) => (None, &steps[..]),
-            _ => (None, &[][..]),
+                ShardEntry::Policies { stamp, .. }
+                | ShardEntry::OpenEscrow { stamp }
+                | ShardEntry::OpenEscrowFor { stamp, .. }
+                | ShardEntry::Forfeit { stamp },
+            ) => Some(stamp),
+            _ => None,
         };
-        own.into_iter().chain(steps.iter().map(|step| step.stamp)).map(|stamp| stamp.0)
+        own.into_iter().chain(self.steps().iter().map(|step| step.stamp)).map(|stamp| stamp.0)
     }
 }
 
-/// A command group of an entry, with its operations.
-pub struct Step<'a> {
-    /// The time that the leader gave the group.
-    pub stamp: i64,
-    /// The commands.
-    pub group: &'a CommandGroup,
-    /// The operations, with their places in the frame.
-    pub operations: &'a [(u32, Operation)],
-    /// Whether the leader answered the group before it was committed.
-    pub early: bool,
+/// Returns `command` without its idempotency key if that is an *operation*: a command that the first shard version lacks.
+pub fn operation(command: &ShardCommand) -> Option<&ShardCommand> {
+    Some(command.unwrapped()).filter(|command| command.min_version() > ShardVersion::FIRST)
 }
 
-impl<'a> From<&'a quorate_core::Step> for Step<'a> {
-    fn from(step: &'a quorate_core::Step) -> Step<'a> {
-        Step { stamp: step.stamp.0, group: &step.group, operations: &step.operations, early: step.early }
-    }
-}
-
-impl<'a> Step<'a> {
-    /// Returns the commands and operations in the order of their places. An operation comes with its [`stand_in`].
-    pub fn items(&self) -> Vec<(u32, Command, Option<&'a Operation>)> {
-        let mut items: Vec<_> =
-            self.group.commands.iter().map(|(place, command)| (*place, command.clone(), None)).collect();
-        for (place, operation) in self.operations {
-            let at = items.partition_point(|(other, ..)| other < place);
-            items.insert(at, (*place, stand_in(operation), Some(operation)));
+/// Returns the command of the first shard version that is closest to `command`, or a tick. Most checkers need to know no
+/// more.
+pub fn stand_in(command: &ShardCommand) -> ShardCommand {
+    match command.unwrapped() {
+        ShardCommand::CheckWithLimits { check, ttl: None, .. } => ShardCommand::Check(check.clone()),
+        ShardCommand::CheckWithLimits { check, ttl: Some(ttl), .. } | ShardCommand::Lease { check, ttl } => {
+            ShardCommand::Reserve { check: check.clone(), ttl: *ttl }
         }
-        items
-    }
-}
-
-/// Returns the command that is closest to `operation`, or a tick. Most checkers need to know no more.
-pub fn stand_in(operation: &Operation) -> Command {
-    let operation = match Item::Operation(operation).unwrapped() {
-        Item::Command(command) => return command.clone(),
-        Item::Operation(operation) => operation,
-    };
-    match operation {
-        Operation::Check { check, ttl: None, .. } => Command::Check(check.clone()),
-        Operation::Check { check, ttl: Some(ttl), .. } | Operation::Lease { check, ttl } => {
-            Command::Reserve { check: check.clone(), ttl: *ttl }
-        }
-        Operation::Reset { policy, key } => Command::Reset { policy: *policy, key: *key },
-        _ => Command::Tick,
+        ShardCommand::ResetAndCount { policy, key } => ShardCommand::Reset { policy: *policy, key: *key },
+        basic if basic.min_version() == ShardVersion::FIRST => basic.clone(),
+        _ => ShardCommand::Tick,
     }
 }
 
 /// Returns the keys that `command` checks, corrects or resets.
-pub fn named_keys(command: &Command) -> Vec<(PolicyId, Fingerprint)> {
-    match command {
-        Command::Check(check) | Command::Reserve { check, .. } => {
+pub fn named_keys(command: &ShardCommand) -> Vec<(PolicyId, Fingerprint)> {
+    match stand_in(command) {
+        ShardCommand::Check(check) | ShardCommand::Reserve { check, .. } => {
             check.limits.iter().map(|limit| (limit.policy, limit.key)).collect()
         }
-        Command::Refund { charges, .. } | Command::Settle { charges, .. } => {
+        ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. } => {
             charges.iter().map(|charge| (charge.policy, charge.key)).collect()
         }
-        Command::Reset { policy, key } => vec![(*policy, *key)],
+        ShardCommand::Reset { policy, key } => vec![(policy, key)],
         _ => Vec::new(),
-    }
-}
-
-/// Returns the operation inside an idempotent one, `None` if that wraps a command, and any other operation itself.
-pub fn unwrapped(operation: &Operation) -> Option<&Operation> {
-    match Item::Operation(operation).unwrapped() {
-        Item::Command(_) => None,
-        Item::Operation(operation) => Some(operation),
     }
 }
 

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{Command, GroupId, Receipt, ShardId};
+use quorate_core::{GroupId, Receipt, ShardCommand, ShardId};
 
 use super::never_twice::spans_shards;
 use super::observations::Observations;
@@ -70,9 +70,9 @@ fn check_logged(
     }
     let executed = replays.get(&receipt.shard).and_then(|replay| replay.executed.get(&receipt.position()));
     let is_same_kind = match (&op.call, executed) {
-        (Call::Check(_) | Call::Acquire(_), Some((_, Command::Check(check)))) => !check.peek || may_be_peek,
-        (Call::Peek(_), Some((_, Command::Check(check)))) => check.peek,
-        (Call::Reserve(_), Some((_, Command::Reserve { .. }))) => true,
+        (Call::Check(_) | Call::Acquire(_), Some((_, ShardCommand::Check(check)))) => !check.peek || may_be_peek,
+        (Call::Peek(_), Some((_, ShardCommand::Check(check)))) => check.peek,
+        (Call::Reserve(_), Some((_, ShardCommand::Reserve { .. }))) => true,
         _ => false,
     };
     if is_same_kind {

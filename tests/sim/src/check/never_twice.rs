@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use quorate_core::{Command, Fingerprint, Position, ShardId};
+use quorate_core::{Fingerprint, Position, ShardCommand, ShardId};
 
 use super::replay::Replay;
 use super::{CheckResult, KeySpace};
@@ -37,7 +37,7 @@ pub fn check(
             corrected.insert((*shard, charge.0, charge.2), times);
         }
         for (position, (_, command)) in &replay.executed {
-            let Command::Check(check) = command else { continue };
+            let ShardCommand::Check(check) = command else { continue };
             for limit in check.limits.iter().filter(|limit| Some(limit.policy) == tags && !check.peek) {
                 executed.entry(limit.key).or_default().push((*shard, *position));
             }

@@ -101,10 +101,10 @@ impl Observer {
                 let mut state = Vec::new();
                 reader.group_data().read_to_end(&mut state).map_err(|error| error.to_string())?;
                 let state = ControlState::decode(&state, u32::MAX)?;
-                (agreed, allowed) = (state.policies.version, ShardVersion::for_cluster(state.cluster_version));
+                (agreed, allowed) = (state.policy_defs().version(), ShardVersion::for_cluster(state.cluster_version));
             } else {
                 let shard = reader.shard().map_err(|error| error.to_string())?;
-                (in_force, newest) = (in_force.max(shard.policies().version), newest.max(shard.version()));
+                (in_force, newest) = (in_force.max(shard.policy_defs().version()), newest.max(shard.version()));
                 let sample = DigestSample { machine: None, digest: shard.digest().0 };
                 self.observations().digests.entry((group.id, group.index.0)).or_default().push(sample);
             }
@@ -152,7 +152,7 @@ impl Observer {
                 let applied = replica.applied_index;
                 self.record_state(machine, group, &replica);
                 if let Some(state) = known.as_ref().filter(|_| group != GroupId::CONTROL) {
-                    let found = policy_lags.entry(group).or_default().poll(&replica, me, state.policies.version);
+                    let found = policy_lags.entry(group).or_default().poll(&replica, me, state.policy_defs().version());
                     self.report("it comes back", found);
                 }
                 let log = log.group(group);
@@ -262,7 +262,7 @@ fn append_sender(append: &Bytes) -> Option<(u64, NodeId)> {
 #[cfg(test)]
 mod tests {
     use quorate_backup::{Group, Head, Writer};
-    use quorate_core::{Command, Index, PolicySet, Shard, ShardId, Stamp, Term};
+    use quorate_core::{Index, PolicyDefs, Shard, ShardId, Stamp, Term};
     use quorate_node::log::EntryId;
     use quorate_proto::v1::ReplicaStatus;
 
@@ -271,11 +271,13 @@ mod tests {
     /// Returns the violations for a backup whose only shard has policy version `in_force` and whose control group has
     /// version `agreed`.
     fn backup_violations(in_force: u64, agreed: u64) -> Vec<String> {
-        let set = |version| PolicySet { version: PolicyVersion(version), policies: Vec::new() };
+        let set = |version| PolicyDefs::new(PolicyVersion(version), []);
         let mut shard = Shard::new(ShardId(1), quorate_core::HashRange::WHOLE);
-        let _installed = shard.apply_one(Term(1), Index(1), Stamp(1), &Command::Install(set(in_force)));
+        let _installed =
+            shard.apply_command(Term(1), Index(1), Stamp(1), &quorate_law::log_generator::install(&set(in_force)));
         let mut state = ControlState::default();
-        state.policies = Arc::new(set(agreed));
+        #[allow(deprecated, reason = "only the released API sets the policies of a state directly")]
+        state.set_catalog(set(agreed).stored());
 
         let group = |id| Group { id, term: Term(1), index: Index(1) };
         let mut writer = Writer::begin(Vec::new(), &Head::default()).unwrap();

@@ -7,7 +7,7 @@
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use quorate_core::{Command, Fingerprint, Index, Operation, Position, ShardId, ShardVersion};
+use quorate_core::{Fingerprint, Index, Position, ShardCommand, ShardId, ShardVersion};
 use quorate_proto::{trailers, v1};
 use tonic::Code;
 
@@ -66,14 +66,14 @@ impl<'a> Once<'a> {
                 let (at, command) = &replay.executed[position];
                 let mut execute = |key| once.executed.entry(key).or_default().push(((*shard, *position), *at));
                 match (command, replay.operations.get(position)) {
-                    (Command::Check(check) | Command::Reserve { check, .. }, _) if !check.peek => {
+                    (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }, _) if !check.peek => {
                         check.limits.iter().for_each(|limit| execute(limit.key));
                     }
-                    (_, Some(Operation::Adjust { key, .. })) => execute(*key),
-                    (Command::Refund { receipt, .. }, _) => {
+                    (_, Some(ShardCommand::Adjust { key, .. })) => execute(*key),
+                    (ShardCommand::Refund { receipt, .. }, _) => {
                         once.corrections.insert((*shard, *receipt), Correction { at: *at, actual: 0 });
                     }
-                    (Command::Settle { receipt, actual, .. }, _) => {
+                    (ShardCommand::Settle { receipt, actual, .. }, _) => {
                         let actual = actual.first().map_or(0, |units| units.get());
                         once.corrections.insert((*shard, *receipt), Correction { at: *at, actual });
                     }

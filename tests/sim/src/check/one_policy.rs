@@ -8,7 +8,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{PolicyCatalog, PolicyVersion, Position, ShardId};
+use quorate_core::{PolicyDefs, PolicyVersion, Position, ShardId};
 
 use super::CheckResult;
 use super::observations::Observations;
@@ -20,17 +20,17 @@ use crate::workload::policies;
 /// Checks the installed policy sets, and the policy version that each decision reports.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Observations, mix: OptionMix) -> CheckResult {
     let agreed: BTreeMap<_, _> =
-        seen.agreed.values().map(|(_, state)| (state.policies.version, state.catalog())).collect();
+        seen.agreed.values().map(|(_, state)| state.policy_defs()).map(|set| (set.version(), set.clone())).collect();
     check_sets(&agreed, mix)?;
     let mut in_force: BTreeMap<(ShardId, Position), PolicyVersion> = BTreeMap::new();
     for (shard, replay) in replays {
-        for (position, set) in &replay.catalogs {
-            if let Some(agreed) = agreed.get(&set.version).filter(|agreed| *agreed != set) {
+        for (position, set) in &replay.policies {
+            if let Some(agreed) = agreed.get(&set.version()).filter(|agreed| *agreed != set) {
                 return Err(format!(
                     "{shard} installs {set:?} at {position:?}, but the control group committed {agreed:?}"
                 ));
             }
-            in_force.insert((*shard, *position), set.version);
+            in_force.insert((*shard, *position), set.version());
         }
     }
     for (number, op) in ops.iter().enumerate() {
@@ -49,14 +49,14 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, seen: &Observation
 
 /// Checks that each set is one that the operator applies, that a policy keeps its ID while it exists, and that no ID is
 /// reused for another policy.
-fn check_sets(agreed: &BTreeMap<PolicyVersion, PolicyCatalog>, mix: OptionMix) -> CheckResult {
+fn check_sets(agreed: &BTreeMap<PolicyVersion, PolicyDefs>, mix: OptionMix) -> CheckResult {
     let mut names = BTreeMap::new();
     for (version, set) in agreed.range(PolicyVersion(1)..) {
         if !policies::is_applied(set, mix) {
             return Err(format!("the operator never applied {set:?}"));
         }
-        let before = agreed.get(&PolicyVersion(version.0 - 1)).map_or(&[][..], |before| &before.policies);
-        for policy in &set.policies {
+        let before = agreed.get(&PolicyVersion(version.0 - 1)).map_or(&[][..], PolicyDefs::as_slice);
+        for policy in set {
             let (name, id) = (&policy.name, policy.id);
             if let Some(was) = before.iter().find(|was| was.name == *name && was.id != id) {
                 return Err(format!(
@@ -74,28 +74,30 @@ fn check_sets(agreed: &BTreeMap<PolicyVersion, PolicyCatalog>, mix: OptionMix) -
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Policy, PolicyId, PolicySet};
+    use quorate_core::{PolicyDef, PolicyId};
 
     use super::*;
 
     #[test]
     fn policy_sets_must_match_requests_and_keep_ids() {
-        let set = |changes: usize| {
-            let policies = policies::specs(changes, OptionMix::default(), false).into_iter().zip(1..);
-            let policies = policies.map(|(spec, id)| Policy { id: PolicyId(id), ..spec.policy }).collect();
-            PolicySet { version: PolicyVersion(changes as u64), policies }
+        let set = |changes: usize, alter: fn(&mut [PolicyDef])| {
+            let policies = policies::defs(changes, OptionMix::default(), false).into_iter().zip(1..);
+            let mut policies: Vec<_> = policies.map(|(policy, id)| policy.with_id(PolicyId(id))).collect();
+            alter(&mut policies);
+            let version = PolicyVersion(changes as u64);
+            (version, PolicyDefs::new(version, policies))
         };
-        let after = |changes, alter: fn(&mut [Policy])| {
-            let (first, mut next) = (set(1), set(changes));
-            alter(&mut next.policies);
-            check_sets(&[(first.version, first.into()), (next.version, next.into())].into(), OptionMix::default())
+        let after = |changes, alter: fn(&mut [PolicyDef])| {
+            check_sets(&[set(1, |_| {}), set(changes, alter)].into(), OptionMix::default())
         };
         assert_eq!([after(2, |_| {}), after(1_000, |_| {})], [Ok(()), Ok(())]);
         assert!(
-            after(2, |all| all[0].algorithm = all[1].algorithm).unwrap_err().contains("the operator never applied")
+            after(2, |all| all[0].algorithm = all[1].algorithm.clone())
+                .unwrap_err()
+                .contains("the operator never applied")
         );
         assert!(after(2, |all| all[0].id = PolicyId(99)).unwrap_err().contains("in the previous version"));
-        let swap = |all: &mut [Policy]| (all[0].id, all[1].id) = (all[1].id, all[0].id);
-        assert!(after(5, swap).unwrap_err().contains("which earlier belonged to log"));
+        let swap = |all: &mut [PolicyDef]| (all[0].id, all[1].id) = (all[1].id, all[0].id);
+        assert!(after(5, swap).unwrap_err().contains("which earlier belonged to window"));
     }
 }

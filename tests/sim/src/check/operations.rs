@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 
-use quorate_core::{Fingerprint, Operation, Override, Position, Receipt, ShardId};
+use quorate_core::{Fingerprint, Override, Position, Receipt, ShardCommand, ShardId};
 
 use super::never_over::ModelResults;
 use super::replay::Replay;
@@ -30,7 +30,7 @@ pub fn check(
 }
 
 /// Returns the executed operations, apart from the idempotent ones, which [`once`](super::once) checks.
-fn logged(replays: &Replays) -> impl Iterator<Item = &Operation> {
+fn logged(replays: &Replays) -> impl Iterator<Item = &ShardCommand> {
     let unwrapped =
         replays.values().map(|replay| replay.operations.iter().filter(|(at, _)| !replay.wrapped.contains(at)));
     unwrapped.flatten().map(|(_, operation)| operation)
@@ -46,7 +46,7 @@ fn check_adjustments(ops: &[Op], replays: &Replays, model: &ModelResults, key_sp
         *requested.entry((key, *units)).or_default() += u64::from(may_have_run);
         let Outcome::Adjusted { receipt, limit, remaining, reset_after } = op.outcome else { continue };
         let found = replays.get(&receipt.shard).and_then(|replay| replay.operations.get(&receipt.position()));
-        let is_as_requested = found == Some(&Operation::Adjust { policy, key, units: *units });
+        let is_as_requested = found == Some(&ShardCommand::Adjust { policy, key, units: *units });
         let Some(after) = model.adjusted.get(&(receipt.shard, receipt.position())).filter(|_| is_as_requested) else {
             return Err(format!("call {number}, {op:?}, is logged as {found:?}"));
         };
@@ -57,7 +57,7 @@ fn check_adjustments(ops: &[Op], replays: &Replays, model: &ModelResults, key_sp
             .map_err(|problem| format!("call {number}, {op:?}: {problem}"))?;
     }
     for operation in logged(replays) {
-        let Operation::Adjust { key, units, .. } = operation else { continue };
+        let ShardCommand::Adjust { key, units, .. } = operation else { continue };
         let left = requested.entry((*key, *units)).or_default();
         *left = left
             .checked_sub(1)
@@ -85,8 +85,8 @@ fn check_renewals(ops: &[Op], model: &ModelResults) -> CheckResult {
 
 fn check_override(request: &OverrideRequest, replays: &Replays, key_space: &KeySpace) -> CheckResult {
     let target = key_space.fingerprint(request.policy, &request.value.key);
-    let is_as_requested = |operation: &Operation| {
-        let Operation::SetOverride { policy, key, value, .. } = operation else { return false };
+    let is_as_requested = |operation: &ShardCommand| {
+        let ShardCommand::SetOverride { policy, key, value, .. } = operation else { return false };
         let mut value = Override::clone(value);
         Some((*policy, *key)) == target
             && value.until.take().is_some() == request.lifetime.is_some()
@@ -101,7 +101,7 @@ fn check_override(request: &OverrideRequest, replays: &Replays, key_space: &KeyS
 #[cfg(test)]
 mod tests {
     use quorate_core::{
-        Algorithm, HashRange, Micros, Policy, PolicyId, PolicySet, PolicyVersion, RingSecret, TableSecret,
+        AlgorithmDef, HashRange, Micros, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, RingSecret, TableSecret,
     };
     use quorate_law::{Key, Rule};
 
@@ -111,13 +111,13 @@ mod tests {
     const SHARD: ShardId = ShardId(1);
 
     fn key_space() -> KeySpace {
-        let policy = Policy::new("window", Algorithm::FixedWindow { limit: 5, window: Micros(60) });
-        let policies = PolicySet { version: PolicyVersion(1), policies: vec![Policy { id: PolicyId(1), ..policy }] };
+        let policy = PolicyDef::new("window", AlgorithmDef::FixedWindow { limit: 5, window: Micros(60) });
+        let policies = PolicyDefs::new(PolicyVersion(1), [policy.with_id(PolicyId(1))]);
         let (ring, table) = (RingSecret([1; 16]), TableSecret([2; 16]));
-        KeySpace { ring, table, shards: vec![(SHARD, HashRange::WHOLE)], policies: policies.into() }
+        KeySpace { ring, table, shards: vec![(SHARD, HashRange::WHOLE)], policies }
     }
 
-    fn replays(operations: Vec<Operation>) -> Replays {
+    fn replays(operations: Vec<ShardCommand>) -> Replays {
         let operations = (0..).map(|place| Position { place, ..Position::default() }).zip(operations).collect();
         [(SHARD, Replay { operations, ..Replay::default() })].into()
     }
@@ -136,7 +136,7 @@ mod tests {
         let run = |logged: &[i64], remaining| {
             let one = LimitRequest { policy: "window", key: "alice".to_owned(), cost: 1, limit: None };
             let ops = [op(Call::Adjust(one, 2), Outcome::Adjusted { receipt, limit: 5, remaining, reset_after: 60 })];
-            let logged = logged.iter().map(|units| Operation::Adjust { policy, key, units: *units }).collect();
+            let logged = logged.iter().map(|units| ShardCommand::Adjust { policy, key, units: *units }).collect();
             check(&ops, &[], &replays(logged), &model, &key_space)
         };
         assert_eq!(run(&[2], 3), Ok(()));
@@ -165,7 +165,7 @@ mod tests {
         let (key_space, value) = (key_space(), Override::new("alice"));
         let (policy, key) = key_space.fingerprint("window", "alice").unwrap();
         let request = OverrideRequest { policy: "window", value: value.clone(), lifetime: None };
-        let set = Operation::SetOverride { policy, key, value: value.into(), top_up: false };
+        let set = ShardCommand::SetOverride { policy, key, value: value.into(), top_up: false };
         assert_eq!(check_override(&request, &replays(vec![set]), &key_space), Ok(()));
         assert!(check_override(&request, &replays(Vec::new()), &key_space).unwrap_err().contains("is in no log"));
     }

@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{LogEntry, PolicyCatalog, PolicyId, ShardVersion};
+use quorate_core::{PolicyDefs, PolicyId, ShardEntry, ShardVersion};
 use quorate_law::Escrow;
 
 use super::Entry;
@@ -29,9 +29,9 @@ pub struct Period {
 
 impl Period {
     /// Returns the escrow of `policy`, or `None` if it has none or the period does not cover it.
-    pub fn escrow(&self, catalog: &PolicyCatalog, policy: PolicyId) -> Option<Escrow> {
-        let is_covered = self.policies.as_ref().is_none_or(|policies| policies.contains(&policy));
-        let size = catalog.options(policy).escrow.filter(|_| is_covered)?;
+    pub fn escrow(&self, policies: &PolicyDefs, policy: PolicyId) -> Option<Escrow> {
+        let is_covered = self.policies.as_ref().is_none_or(|named| named.contains(&policy));
+        let size = policies.get(policy)?.escrow.filter(|_| is_covered)?;
         Some(Escrow { size, is_per_key: self.version >= ShardVersion::SHARES })
     }
 }
@@ -42,18 +42,16 @@ pub fn remove_ineffective(log: &mut BTreeMap<u64, Entry>) {
     // The term and the sequence number of the next entry, while the escrow is open.
     let mut expected: Option<(u64, u64)> = None;
     for entry in log.values_mut() {
-        let is_next = |sequence: &u64| expected == Some((entry.term, *sequence));
+        let sequence = entry.proposal.as_ref().and_then(ShardEntry::sequence);
+        let is_expected = expected == sequence.map(|sequence| (entry.term, sequence));
         match (&entry.proposal, expected) {
-            (Some(LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. }), None) => {
+            (Some(ShardEntry::OpenEscrow { .. } | ShardEntry::OpenEscrowFor { .. }), None) => {
                 expected = Some((entry.term, 1))
             }
-            (Some(LogEntry::Escrowed { sequence, .. }), _) if is_next(sequence) => {
-                expected = Some((entry.term, sequence + 1));
-            }
-            (Some(LogEntry::CloseEscrow { sequence }), _) if is_next(sequence) => expected = None,
-            (Some(LogEntry::Forfeit { .. }), Some(_)) => expected = None,
-            (Some(LogEntry::Upgrade(_)), _)
-            | (Some(LogEntry::Batch(..) | LogEntry::Steps { .. } | LogEntry::Policies { .. }), None) => {}
+            (Some(ShardEntry::Steps(_)), _) if is_expected => expected = expected.map(|(term, next)| (term, next + 1)),
+            (Some(ShardEntry::CloseEscrow { .. }), _) if is_expected => expected = None,
+            (Some(ShardEntry::Forfeit { .. }), Some(_)) => expected = None,
+            (Some(ShardEntry::Upgrade(_)), _) | (Some(ShardEntry::Policies { .. }), None) => {}
             _ => entry.proposal = None,
         }
     }
@@ -68,12 +66,14 @@ pub fn find(log: &BTreeMap<u64, Entry>) -> Vec<Period> {
         let open =
             move |policies| Period { term, opened, ended, last_time: now, forfeited_at: None, policies, version };
         match (&entry.proposal, periods.last_mut()) {
-            (Some(LogEntry::Upgrade(to)), _) => version = version.max(*to),
-            (Some(LogEntry::OpenEscrow { .. }), _) => periods.push(open(None)),
-            (Some(LogEntry::OpenEscrowFor { policies, .. }), _) => periods.push(open(Some(policies.clone()))),
-            (Some(LogEntry::Escrowed { .. }), Some(period)) => period.last_time = now,
-            (Some(LogEntry::CloseEscrow { .. }), Some(period)) => period.ended = *index,
-            (Some(LogEntry::Forfeit { .. }), Some(period)) => (period.ended, period.forfeited_at) = (*index, Some(now)),
+            (Some(ShardEntry::Upgrade(to)), _) => version = version.max(*to),
+            (Some(ShardEntry::OpenEscrow { .. }), _) => periods.push(open(None)),
+            (Some(ShardEntry::OpenEscrowFor { policies, .. }), _) => periods.push(open(Some(policies.clone()))),
+            (Some(steps @ ShardEntry::Steps(_)), Some(period)) if steps.sequence().is_some() => period.last_time = now,
+            (Some(ShardEntry::CloseEscrow { .. }), Some(period)) => period.ended = *index,
+            (Some(ShardEntry::Forfeit { .. }), Some(period)) => {
+                (period.ended, period.forfeited_at) = (*index, Some(now))
+            }
             _ => {}
         }
     }
@@ -82,21 +82,21 @@ pub fn find(log: &BTreeMap<u64, Entry>) -> Vec<Period> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Batch, Stamp};
+    use quorate_core::{CommandList, Stamp};
 
     use super::*;
 
     #[test]
     fn nothing_overtakes_a_missing_entry() {
-        let escrowed = |sequence| LogEntry::Escrowed { sequence, steps: Vec::new() };
-        let batch = LogEntry::Batch(ShardVersion::NEWEST, Batch { stamp: Stamp(20), groups: Vec::new() });
+        let escrowed = |sequence| ShardEntry::escrowed(sequence, Vec::new());
+        let batch = ShardEntry::batch(ShardVersion::NEWEST, Stamp(20), [CommandList::of([])]);
         let proposals = [
-            (1, LogEntry::OpenEscrow { stamp: Stamp(10) }),
+            (1, ShardEntry::OpenEscrow { stamp: Stamp(10) }),
             (1, escrowed(1)),
             (1, escrowed(3)),
             (1, batch.clone()),
-            (2, LogEntry::CloseEscrow { sequence: 2 }),
-            (2, LogEntry::Forfeit { stamp: Stamp(15) }),
+            (2, ShardEntry::CloseEscrow { sequence: 2 }),
+            (2, ShardEntry::Forfeit { stamp: Stamp(15) }),
             (2, escrowed(2)),
             (2, batch),
         ];
@@ -114,11 +114,11 @@ mod tests {
     fn period_keeps_the_version_and_policies_of_its_opening() {
         let stamp = Stamp(10);
         let proposals = [
-            LogEntry::Upgrade(ShardVersion::ESCROW),
-            LogEntry::OpenEscrow { stamp },
-            LogEntry::Upgrade(ShardVersion::SHARES),
-            LogEntry::Forfeit { stamp },
-            LogEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
+            ShardEntry::Upgrade(ShardVersion::ESCROW),
+            ShardEntry::OpenEscrow { stamp },
+            ShardEntry::Upgrade(ShardVersion::SHARES),
+            ShardEntry::Forfeit { stamp },
+            ShardEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
         ];
         let entry = |proposal| Entry { term: 1, proposal: Some(proposal), observed_at: 0 };
         let periods = find(&(1..).zip(proposals.map(entry)).collect());

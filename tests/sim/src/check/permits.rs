@@ -33,8 +33,8 @@ pub fn check(
             continue;
         };
         let (replay, expires) = (&replays[&shard], at + LOCK_TTL.0);
-        let catalog = replay.catalog_at(position);
-        let is_permit = catalog.specs().any(|spec| spec.name == LOCKS && spec.options.concurrency);
+        let is_permit =
+            replay.policies_at(position).named(LOCKS).is_some_and(|policy| policy.algorithm.is_concurrency());
         if !is_permit || !replay.has_shares_at(position) {
             continue;
         }

@@ -3,7 +3,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use quorate_core::{Command, Idempotent, Item, Position, Retention};
+use quorate_core::{Idempotent, Position, Retention, ShardCommand};
 
 /// The time for which a shard keeps a caller's key, in microseconds.
 const KEY_TTL_US: i64 = 10 * 60 * 1_000_000;
@@ -32,15 +32,15 @@ impl Records {
 
     /// Returns whether `operation` is executed at time `now`, and records it unless it `is_refused`.
     pub fn admit(&mut self, operation: &Idempotent, now: i64, is_refused: bool) -> bool {
-        let (key, is_claim) = (operation.key(), operation.item().is_none());
+        let (key, is_claim) = (operation.key(), operation.command().is_none());
         let until = match key.retention {
             Retention::KeyUntil(until) | Retention::Handle(until) => until.0,
             _ => now + KEY_TTL_US,
         };
         let first = self.by_id.get(&key.id).filter(|first| now < first.until);
         let is_new = first.is_none_or(|first| first.digest == key.digest && first.is_claim && !is_claim);
-        let corrected = match operation.item() {
-            Some(Item::Command(Command::Refund { receipt, .. } | Command::Settle { receipt, .. })) => Some(*receipt),
+        let corrected = match operation.command() {
+            Some(ShardCommand::Refund { receipt, .. } | ShardCommand::Settle { receipt, .. }) => Some(*receipt),
             _ => None,
         };
         let is_spent = corrected.is_some_and(|grant| self.spent_before_restore.contains(&grant));

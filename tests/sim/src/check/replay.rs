@@ -5,16 +5,17 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{
-    Amendment, Command, Fingerprint, Index, Limit, LogEntry, Operation, Policy, PolicyCatalog, PolicyChange, PolicyId,
-    PolicySet, Position, ShardId, ShardVersion, caps,
+    Fingerprint, Index, Limit, PolicyChange, PolicyDefs, PolicyId, Position, ShardCommand, ShardEntry, ShardId,
+    ShardVersion, caps,
 };
+use quorate_law::log_generator::install;
 
 use super::observations::Origin;
 use super::periods::{self, Period};
 use super::records::Records;
 use super::traffic::{CommandId, command_id};
 use super::whole::Whole;
-use super::{Entry, Logs, Step, unwrapped};
+use super::{Entry, Logs, operation, stand_in};
 
 /// An early grant that a node sent, but that is in no log.
 #[derive(Debug)]
@@ -28,16 +29,16 @@ pub struct LostGrant {
 /// A shard's log after deduplication.
 #[derive(Default)]
 pub struct Replay {
-    /// Every executed command with its logical time, in log order. A policy change that takes effect appears as an
-    /// `Install` of the resulting policy set, an opening or a forfeit as a `Tick`, and an operation as its
-    /// [`stand_in`](super::stand_in).
-    pub executed: BTreeMap<Position, (i64, Command)>,
-    /// The operations among the executed commands.
-    pub operations: BTreeMap<Position, Operation>,
+    /// Every executed command with its logical time, in log order. A policy change that takes effect appears as the
+    /// installation of the resulting policy set, an opening or a forfeit as a `Tick`, and any other command as its
+    /// [`stand_in`].
+    pub executed: BTreeMap<Position, (i64, ShardCommand)>,
+    /// The [`operation`]s among the executed commands.
+    pub operations: BTreeMap<Position, ShardCommand>,
     /// The positions of the executed commands that an idempotent operation wrapped.
     pub wrapped: BTreeSet<Position>,
-    /// The policies with their options, by the position at which they came into force.
-    pub catalogs: BTreeMap<Position, PolicyCatalog>,
+    /// The policies, by the position at which they came into force.
+    pub policies: BTreeMap<Position, PolicyDefs>,
     /// The shard's time after each entry that has a timestamp.
     pub times: BTreeMap<u64, i64>,
     /// The periods in which the escrow was open, in log order.
@@ -61,20 +62,20 @@ pub struct Replay {
 impl Replay {
     /// Returns whether the command at `at` is a peek, which charges nothing.
     pub fn is_peek(&self, at: Position) -> bool {
-        matches!(self.executed.get(&at), Some((_, Command::Check(check))) if check.peek)
+        matches!(self.executed.get(&at), Some((_, ShardCommand::Check(check))) if check.peek)
             || self.unlogged_peeks.contains(&at)
     }
 
     /// Returns the policies in force at `position`.
-    pub fn catalog_at(&self, position: Position) -> PolicyCatalog {
-        self.catalogs.range(..position).next_back().map(|(_, catalog)| catalog.clone()).unwrap_or_default()
+    pub fn policies_at(&self, position: Position) -> PolicyDefs {
+        self.policies.range(..position).next_back().map(|(_, set)| set.clone()).unwrap_or_default()
     }
 
     /// Returns whether `command` checks a policy that is not in force at `position`.
-    fn lacks_policy(&self, position: Position, command: &Command) -> bool {
-        let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return false };
-        let catalog = self.catalog_at(position);
-        check.limits.iter().any(|limit| catalog.get(limit.policy).is_none())
+    fn lacks_policy(&self, position: Position, command: &ShardCommand) -> bool {
+        let (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }) = command else { return false };
+        let policies = self.policies_at(position);
+        check.limits.iter().any(|limit| policies.get(limit.policy).is_none())
     }
 
     /// Returns the shard's time after entry `index`.
@@ -105,25 +106,14 @@ impl Replay {
         (period.ended == position.index.0).then(|| (period, lost.map(|(_, grant)| grant)))
     }
 
-    fn change_policies(&mut self, at: Position, now: i64, change: &PolicyChange) {
-        let old = self.catalog_at(at);
-        match change {
-            PolicyChange::Install(new) => self.install(at, now, new.clone()),
-            PolicyChange::Amend { amendment, options } if amendment.after == old.version => {
-                let kept = old.all_options().filter(|(id, _)| options.iter().all(|(changed, _)| changed != id));
-                let options = kept.map(|(id, options)| (id, options.clone())).chain(options.iter().cloned());
-                self.amended += 1;
-                self.install(at, now, PolicyCatalog::new(amended(&old, amendment), options));
-            }
-            _ => {}
-        }
-    }
-
-    /// Puts `new` in force, unless its version is not newer.
-    fn install(&mut self, at: Position, now: i64, new: PolicyCatalog) {
-        if new.version > self.catalog_at(at).version {
-            self.executed.insert(at, (now, Command::Install(PolicySet::clone(&new))));
-            self.catalogs.insert(at, new);
+    /// Puts the result of `change` in force, unless it amends another version or its own is not newer.
+    fn change_policies(&mut self, at: Position, now: i64, change: &PolicyChange, has_options: bool) {
+        let old = self.policies_at(at);
+        let Some(new) = changed(&old, change, has_options) else { return };
+        self.amended += u64::from(matches!(change, PolicyChange::Amend { .. }));
+        if new.version() > old.version() {
+            self.executed.insert(at, (now, install(&new)));
+            self.policies.insert(at, new);
         }
     }
 
@@ -131,7 +121,9 @@ impl Replay {
     pub fn corrections(&self) -> HashMap<(Position, PolicyId, Fingerprint), u64> {
         let mut times = HashMap::new();
         for (_, command) in self.executed.values() {
-            let (Command::Refund { receipt, charges, .. } | Command::Settle { receipt, charges, .. }) = command else {
+            let (ShardCommand::Refund { receipt, charges, .. } | ShardCommand::Settle { receipt, charges, .. }) =
+                command
+            else {
                 continue;
             };
             for charge in charges {
@@ -164,7 +156,7 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after
         if restored_after.is_some_and(|last| *index == last + 1) {
             records.restore();
         }
-        if matches!(entry.proposal, Some(LogEntry::Upgrade(version)) if version >= ShardVersion::SHARES) {
+        if matches!(entry.proposal, Some(ShardEntry::Upgrade(version)) if version >= ShardVersion::SHARES) {
             replay.shares_since.get_or_insert(*index);
         }
         let Some(first) = entry.stamps().next() else { continue };
@@ -172,13 +164,14 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after
         sessions.retain(|_, session| session.used_at.saturating_add(caps::SESSION_IDLE.0) > now);
         let mut position = Position { index: Index(*index), place: 0 };
         match &entry.proposal {
-            Some(LogEntry::Policies { change, .. }) => replay.change_policies(position, now, change),
-            Some(LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. } | LogEntry::Forfeit { .. }) => {
-                replay.executed.insert(position, (now, Command::Tick));
+            Some(ShardEntry::Policies { change, .. }) => replay.change_policies(position, now, change, true),
+            Some(ShardEntry::OpenEscrow { .. } | ShardEntry::OpenEscrowFor { .. } | ShardEntry::Forfeit { .. }) => {
+                replay.executed.insert(position, (now, ShardCommand::Tick));
             }
             _ => {}
         }
-        for step @ Step { stamp, group, early, .. } in entry.steps() {
+        for step in entry.steps() {
+            let (stamp, group, early) = (step.stamp.0, &step.group, step.early);
             now = now.max(stamp);
             let mut refused = false;
             if let Some(frame) = group.frame {
@@ -192,8 +185,8 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after
                     }
                 }
             }
-            for (in_frame, command, operation) in &step.items() {
-                let at = position;
+            for (in_frame, logged) in &group.commands {
+                let (at, command) = (position, &stand_in(logged));
                 position.place += 1;
                 let session = group.frame.and_then(|frame| Some((frame, sessions.get_mut(&frame.session.0)?)));
                 let is_repeat = !refused
@@ -204,34 +197,30 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after
                     continue;
                 } else if is_repeat {
                     replay.retried += 1;
-                    let corrects = matches!(command, Command::Refund { .. } | Command::Settle { .. });
+                    let corrects = matches!(command, ShardCommand::Refund { .. } | ShardCommand::Settle { .. });
                     replay.corrections_retried += u64::from(corrects);
                     continue;
                 }
-                if let Some(Operation::Idempotent(operation)) = operation {
-                    if !records.admit(operation, now, is_full(at) || replay.lacks_policy(at, command)) {
+                if let ShardCommand::Idempotent(wrapper) = logged {
+                    if !records.admit(wrapper, now, is_full(at) || replay.lacks_policy(at, command)) {
                         continue;
                     }
                     replay.wrapped.insert(at);
                 }
                 replay.executed.insert(at, (now, command.clone()));
-                let operation = operation.and_then(unwrapped).filter(|_| !is_full(at));
+                let operation = operation(logged).filter(|_| !is_full(at));
                 replay.operations.extend(operation.map(|operation| (at, operation.clone())));
                 match command {
-                    Command::OpenSession => {
+                    ShardCommand::OpenSession => {
                         // Each term has its own range of session IDs.
                         next = next.max(entry.term.saturating_sub(1) << 32);
                         sessions.insert(next, Session { lowest: 1, used_at: now, seen: HashSet::new() });
                         next += 1;
                     }
-                    Command::CloseSession(id) => {
+                    ShardCommand::CloseSession(id) => {
                         sessions.remove(&id.0);
                     }
-                    Command::Install(set) => replay.install(at, now, set.clone().into()),
-                    Command::Amend(amendment) if amendment.after == replay.catalog_at(at).version => {
-                        replay.amended += 1;
-                        replay.install(at, now, amended(&replay.catalog_at(at), amendment).into());
-                    }
+                    ShardCommand::ChangePolicies(change) => replay.change_policies(at, now, change, false),
                     _ => {}
                 }
             }
@@ -241,43 +230,52 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after
     replay
 }
 
-fn amended(set: &PolicySet, amendment: &Amendment) -> PolicySet {
-    let mut policies: BTreeMap<PolicyId, Policy> =
-        set.policies.iter().map(|policy| (policy.id, policy.clone())).collect();
-    policies.retain(|id, _| !amendment.gone.contains(id));
-    policies.extend(amendment.policies.iter().map(|policy| (policy.id, policy.clone())));
-    PolicySet { version: amendment.version, policies: policies.into_values().collect() }
+/// Returns the result of `change`, or `None` if it amends another version than that of `old`. Unless it `has_options`,
+/// it removes all options.
+#[allow(deprecated, reason = "a change is logged in the stored form of its policies")]
+fn changed(old: &PolicyDefs, change: &PolicyChange, has_options: bool) -> Option<PolicyDefs> {
+    use quorate_core::{PolicyOptions, PolicySpec};
+    let (version, mut specs): (_, BTreeMap<PolicyId, PolicySpec>) = match change {
+        PolicyChange::Install(new) => (new.version, new.specs().map(|spec| (spec.id, spec)).collect()),
+        PolicyChange::Amend { amendment, options } if amendment.after == old.version() => {
+            let old = old.stored();
+            let options_of = |id| options.iter().find(|(of, _)| *of == id).map_or(old.options(id), |(_, new)| new);
+            let kept = old.policies.iter().filter(|policy| !amendment.gone.contains(&policy.id));
+            let specs = kept
+                .chain(&amendment.policies)
+                .map(|it| (it.id, PolicySpec::new(it.clone(), options_of(it.id).clone())));
+            (amendment.version, specs.collect())
+        }
+        _ => return None,
+    };
+    if !has_options {
+        specs.values_mut().for_each(|spec| spec.options = PolicyOptions::default());
+    }
+    Some(PolicyDefs::new(version, specs.into_values().map(Into::into)))
 }
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Batch, CommandGroup, Micros, PolicyVersion, Stamp};
+    use quorate_core::{AlgorithmDef, CommandList, Micros, PolicyDef, PolicyVersion, Stamp};
 
     use super::*;
 
     #[test]
     fn amendment_is_replaced_with_resulting_policy_set() {
         let policy = |id, limit| {
-            let algorithm = Algorithm::FixedWindow { limit, window: Micros(1_000_000) };
-            Policy { id: PolicyId(id), ..Policy::new("window", algorithm) }
+            let algorithm = AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) };
+            PolicyDef::new("window", algorithm).with_id(PolicyId(id))
         };
-        let set = |version, policies| PolicySet { version: PolicyVersion(version), policies };
+        let set = |version, policies| PolicyDefs::new(PolicyVersion(version), policies);
         let old = set(1, vec![policy(1, 5), policy(2, 5), policy(3, 5)]);
         let new = set(2, vec![policy(1, 5), policy(3, 9), policy(4, 5)]);
-        let amendment = Amendment {
-            after: old.version,
-            version: new.version,
-            gone: vec![PolicyId(2)],
-            policies: vec![policy(3, 9), policy(4, 5)],
-        };
-        let amend = Command::Amend(amendment);
+        let amend = ShardCommand::ChangePolicies(PolicyChange::new(&old, &new));
         // The second amendment has no effect, because its base version is no longer in force.
-        let commands = (0..).zip([Command::Install(old.clone()), amend.clone(), amend.clone()]).collect();
-        let batch = Batch { stamp: Stamp(1), groups: vec![CommandGroup { frame: None, commands }] };
-        let proposal = Some(LogEntry::Batch(ShardVersion::FIRST, batch));
+        let commands = CommandList::of([install(&old), amend.clone(), amend.clone()]);
+        let proposal = Some(ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [commands]));
         let replay = deduplicate(&[(1, Entry { term: 1, proposal, observed_at: 0 })].into(), None, None);
-        let executed: Vec<Command> = replay.executed.into_values().map(|(_, command)| command).collect();
-        assert_eq!(executed, [Command::Install(old), Command::Install(new), amend]);
+        let executed: Vec<ShardCommand> = replay.executed.into_values().map(|(_, command)| command).collect();
+        assert_eq!(executed, [install(&old), install(&new), amend]);
         assert_eq!(replay.amended, 1);
     }
 }

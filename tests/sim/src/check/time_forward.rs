@@ -73,7 +73,7 @@ pub fn check(ops: &[Op], logs: &Logs, coverage: &Coverage) -> CheckResult {
 #[cfg(test)]
 mod tests {
     use quorate_client::Decision;
-    use quorate_core::{Batch, LogEntry, Receipt, ShardVersion, Stamp};
+    use quorate_core::{CommandList, Receipt, ShardEntry, ShardVersion, Stamp};
 
     use super::*;
     use crate::check::Entry;
@@ -90,7 +90,7 @@ mod tests {
         let (shard, started_at) = (ShardId(1), 24 * SECOND);
         let stamp = |at: i64| Stamp(EPOCH + at);
         let entry = |term, stamp, observed_at| {
-            let proposal = Some(LogEntry::Batch(ShardVersion::FIRST, Batch { stamp, groups: Vec::new() }));
+            let proposal = Some(ShardEntry::batch(ShardVersion::FIRST, stamp, [CommandList::of([])]));
             Entry { term, proposal, observed_at }
         };
         let entries = [

@@ -4,8 +4,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::convert::Infallible;
 
-use quorate_core::{Answer, Command, Fingerprint, FrameId, Limit, PolicyVersion, Position, Receipt, ShardId};
-use quorate_proto::convert::{Outcome, unpack_answer, unpack_head, unpack_items};
+use quorate_core::{Answer, Fingerprint, FrameId, Limit, PolicyVersion, Position, Receipt, ShardCommand, ShardId};
+use quorate_proto::convert::{Outcome, unpack_answer, unpack_commands, unpack_head};
 
 use super::{KeySpace, stand_in};
 use crate::environment::tap::Messages;
@@ -29,7 +29,7 @@ pub struct Exchange {
     /// The simulated time at which the command was first sent.
     pub first_sent_at: i64,
     /// The check or reservation.
-    pub command: Command,
+    pub command: ShardCommand,
     /// The receipt of the decision.
     pub receipt: Receipt,
     /// The limits that the decision reports as charged.
@@ -56,13 +56,12 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
     for sent in &messages.frames {
         let head = unpack_head(&sent.frame).map_err(|error| format!("a client sent a malformed frame: {error}"))?;
         let hash = |id, key: &[u8]| Ok::<_, Infallible>(Fingerprint::new(&key_space.ring, &key_space.table, id, key));
-        let items =
-            unpack_items(&sent.frame, hash).map_err(|error| format!("a client sent a malformed frame: {error:?}"))?;
-        let mut commands = items.commands;
-        commands.extend(items.operations.iter().map(|(place, operation)| (*place, stand_in(operation))));
+        let commands = unpack_commands(&sent.frame, hash)
+            .map_err(|error| format!("a client sent a malformed frame: {error:?}"))?;
+        let commands: Vec<_> = commands.iter().map(|(place, command)| (*place, stand_in(command))).collect();
         for (place, command) in &commands {
             first_sent.entry((head.shard, command_id(head.frame, *place))).or_insert(sent.sent_at);
-            if let Command::Settle { receipt, .. } = command {
+            if let ShardCommand::Settle { receipt, .. } = command {
                 traffic.settled_at.entry((head.shard, *receipt)).or_insert(sent.sent_at);
             }
         }
@@ -82,14 +81,15 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
                 Some((*client, *frame, &commands.iter().find(|(place, _)| *place == outcome.place)?.1))
             });
             // An adjustment is answered like a check.
-            if receipt.is_logged() && matches!(request, Some((.., Command::Tick))) {
+            if receipt.is_logged() && matches!(request, Some((.., ShardCommand::Tick))) {
                 continue;
             }
-            let Some((client, frame, command @ (Command::Check(check) | Command::Reserve { check, .. }))) = request
+            let Some((client, frame, command @ (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }))) =
+                request
             else {
                 return Err(format!("a node sent a decision that answers no check: {outcome:?}"));
             };
-            let is_reservation = decision.allowed && matches!(command, Command::Reserve { .. });
+            let is_reservation = decision.allowed && matches!(command, ShardCommand::Reserve { .. });
             if receipt.is_logged() && !is_reservation {
                 continue;
             }

@@ -1,7 +1,7 @@
 //! Checker `versions`: no leader proposes a shard entry above the cluster version. A node of the previous release,
 //! which the operator may still roll back to, could not read it.
 
-use quorate_core::{GroupId, LogEntry, ShardVersion};
+use quorate_core::{GroupId, ShardEntry, ShardVersion};
 use quorate_node::log::{Entry, EntryKind};
 
 use super::CheckResult;
@@ -19,7 +19,7 @@ pub fn proposed(allowed: ShardVersion, group: GroupId, entry: &Entry) -> CheckRe
         return Ok(());
     }
     // The final checks report an entry that cannot be decoded.
-    match LogEntry::decode(&entry.payload).map(|decoded| decoded.version()) {
+    match ShardEntry::decode(&entry.payload).map(|decoded| decoded.version()) {
         Ok(version) if version > allowed => {
             Err(format!("entry {} of {group} has version {version}, but the cluster allows only {allowed}", entry.id))
         }
@@ -32,7 +32,7 @@ pub fn has_reached(seen: &Observations, group: GroupId, version: ShardVersion) -
     let newest_first = seen.logs.get(&group).into_iter().flat_map(|log| log.values().rev());
     let proposals = newest_first.filter(|entry| entry.kind == EntryKind::Proposal as u8);
     version == ShardVersion::FIRST
-        || proposals.filter_map(|entry| LogEntry::decode(&entry.payload).ok()).any(|entry| entry.version() >= version)
+        || proposals.filter_map(|entry| ShardEntry::decode(&entry.payload).ok()).any(|entry| entry.version() >= version)
 }
 
 #[cfg(test)]
@@ -44,7 +44,7 @@ mod tests {
 
     fn upgrade() -> Entry {
         let mut bytes = Vec::new();
-        LogEntry::Upgrade(ShardVersion::NEWEST).encode(&mut bytes);
+        ShardEntry::Upgrade(ShardVersion::NEWEST).encode(&mut bytes);
         Entry { id: EntryId::new(1, 5), kind: EntryKind::Proposal, payload: bytes.into() }
     }
 

@@ -56,7 +56,7 @@ fn apply(mut shard: Shard, log: &BTreeMap<u64, Entry>) -> Whole {
         if let Some(proposal) = &entry.proposal {
             let before = (shard.bounds().keys < caps::KEYS).then(|| Room::of(&shard));
             let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys);
-            let applied = shard.apply_entry(Term(entry.term), Index(*index), proposal, before.is_some());
+            let applied = shard.apply_log_entry(Term(entry.term), Index(*index), proposal, before.is_some());
             let applied = applied.expect("a replica has applied the entry");
             let refusals = refusals_of(&applied, *index);
             let mut found = capacity::within_bounds(&shard);

@@ -1,10 +1,9 @@
 //! The policies that the workload uses, and the sequence of changes that the operator makes to them.
 
 use quorate_core::{
-    Algorithm, Calendar, Micros, Mode, OnFull, OnUnavailable, Period, Policy, PolicyCatalog, PolicyOptions, PolicySpec,
-    Portion, Rate,
+    AlgorithmDef, Calendar, Micros, Mode, OnFull, OnUnavailable, Period, PolicyDef, PolicyDefs, Portion, Rate,
 };
-use quorate_proto::convert::spec_to_wire;
+use quorate_proto::convert::def_to_wire;
 use quorate_proto::v1;
 
 use super::mix::OptionMix;
@@ -83,146 +82,151 @@ pub(super) fn rate((units, seconds): (u64, i64)) -> Rate {
 
 /// Returns a client's local share (one half) of [`LOCAL_SHARE`], given the share's capacity. Returns `None` if no
 /// setting of the policy has such a share.
-pub fn share(capacity: u64) -> Option<Algorithm> {
+pub fn share(capacity: u64) -> Option<AlgorithmDef> {
     let (_, (units, seconds)) = *BUCKETS.iter().find(|(whole, _)| whole / 2 == capacity)?;
-    Some(Algorithm::TokenBucket { capacity, refill: rate((units, 2 * seconds)) })
+    Some(AlgorithmDef::TokenBucket { capacity, refill: rate((units, 2 * seconds)) })
 }
 
 /// Returns the policy set after `changes` changes. The policies take turns: each change alters one policy's parameters
 /// or mode, or adds or removes the transient policy.
-fn policies(changes: usize) -> Vec<Policy> {
+fn policies(changes: usize) -> Vec<PolicyDef> {
     let turns = |offset: usize| (changes + offset) / (POLICIES.len() + 1);
 
     let (limit, seconds) = [(12, 4), (9, 3), (14, 5)][turns(0) % 3];
-    let mut window = Policy::new(FAIL_OPEN, Algorithm::FixedWindow { limit, window: secs(seconds) });
+    let mut window = PolicyDef::new(FAIL_OPEN, AlgorithmDef::FixedWindow { limit, window: secs(seconds) });
     window.on_unavailable = OnUnavailable::FailOpen;
     let (limit, seconds) = [(9, 3), (9, 5), (6, 2)][turns(1) % 3];
-    let log = Policy::new("log", Algorithm::SlidingLog { limit, window: secs(seconds) });
+    let log = PolicyDef::new("log", AlgorithmDef::SlidingLog { limit, window: secs(seconds) });
     let (limit, seconds) = [(12, 4), (12, 3), (8, 5)][turns(2) % 3];
-    let mut counter = Policy::new("counter", Algorithm::SlidingCounter { limit, window: secs(seconds) });
+    let mut counter = PolicyDef::new("counter", AlgorithmDef::SlidingCounter { limit, window: secs(seconds) });
     let (capacity, refill) = BUCKETS[turns(3) % BUCKETS.len()];
-    let mut bucket = Policy::new(LOCAL_SHARE, Algorithm::TokenBucket { capacity, refill: rate(refill) });
+    let mut bucket = PolicyDef::new(LOCAL_SHARE, AlgorithmDef::TokenBucket { capacity, refill: rate(refill) });
     bucket.on_unavailable = OnUnavailable::Local { share_ppm: Some(500_000) };
     // The other policies reject new keys if the table is full.
     (counter.on_full, bucket.on_full) = (OnFull::Evict, OnFull::Evict);
     let (queue, drain) = [(5, (3, 1)), (5, (7, 2)), (8, (3, 1))][turns(4) % 3];
-    let leaky = Policy::new(LEAKY, Algorithm::LeakyBucket { queue, rate: rate(drain) });
-    let mut shadow = Policy::new(SHADOW, Algorithm::TokenBucket { capacity: 5, refill: rate((3, 1)) });
+    let leaky = PolicyDef::new(LEAKY, AlgorithmDef::LeakyBucket { queue, rate: rate(drain) });
+    let mut shadow = PolicyDef::new(SHADOW, AlgorithmDef::TokenBucket { capacity: 5, refill: rate((3, 1)) });
     shadow.mode = [Mode::Shadow, Mode::Enforce, Mode::Disabled][turns(5) % 3];
-    let transient = Policy::new(TRANSIENT, Algorithm::FixedWindow { limit: 4, window: secs(3) });
-    let tags = Policy::new(TAGS, Algorithm::FixedWindow { limit: 1_000, window: secs(366 * 24 * 3600) });
+    let transient = PolicyDef::new(TRANSIENT, AlgorithmDef::FixedWindow { limit: 4, window: secs(3) });
+    let tags = PolicyDef::new(TAGS, AlgorithmDef::FixedWindow { limit: 1_000, window: secs(366 * 24 * 3600) });
 
     let transient = (turns(6) % 2 == 0).then_some(transient);
     [window, log, counter, bucket, leaky, shadow, tags].into_iter().chain(transient).collect()
 }
 
 /// Returns the policies of [`LEASED`] after `changes` changes.
-fn leased_policies(changes: usize) -> [Policy; 3] {
+fn leased_policies(changes: usize) -> [PolicyDef; 3] {
     let turns = |offset: usize| (changes + offset) / (POLICIES.len() + 1);
     let (capacity, refill) = [(200, (150, 1)), (120, (150, 1)), (300, (500, 2))][turns(0) % 3];
-    let bucket = Algorithm::TokenBucket { capacity, refill: rate(refill) };
+    let bucket = AlgorithmDef::TokenBucket { capacity, refill: rate(refill) };
     let (limit, seconds) = [(200, 1), (400, 2), (250, 2)][turns(2) % 3];
-    let window = Algorithm::FixedWindow { limit, window: secs(seconds) };
+    let window = AlgorithmDef::FixedWindow { limit, window: secs(seconds) };
     let (limit, seconds) = [(400, 2), (200, 1), (300, 1)][turns(4) % 3];
-    let counter = Algorithm::SlidingCounter { limit, window: secs(seconds) };
-    [Policy::new(LEASED[0], bucket), Policy::new(LEASED[1], window), Policy::new(LEASED[2], counter)]
+    let counter = AlgorithmDef::SlidingCounter { limit, window: secs(seconds) };
+    [PolicyDef::new(LEASED[0], bucket), PolicyDef::new(LEASED[1], window), PolicyDef::new(LEASED[2], counter)]
 }
 
-/// Returns the policies that only a run with operations has, after `changes` changes, with their options.
-fn operation_policies(changes: usize) -> [PolicySpec; 6] {
+/// Returns the policies that only a run with operations has, after `changes` changes.
+fn operation_policies(changes: usize) -> [PolicyDef; 6] {
     let turns = |offset: usize| (changes + offset) / (POLICIES.len() + 1);
-    let spec = |name, algorithm, set: &dyn Fn(&mut PolicyOptions)| {
-        let mut options = PolicyOptions::default();
-        set(&mut options);
-        PolicySpec::new(Policy::new(name, algorithm), options)
+    let policy = |name, algorithm, set: &dyn Fn(&mut PolicyDef)| {
+        let mut policy = PolicyDef::new(name, algorithm);
+        set(&mut policy);
+        policy
     };
     let (period, zone) = CALENDARS[turns(0) % CALENDARS.len()];
-    let quota = Algorithm::FixedWindow { limit: [20, 30, 15][turns(3) % 3], window: period.nominal_window() };
+    let calendar = Calendar::new(period, zone).expect("the time zone exists");
+    let quota = AlgorithmDef::calendar_window([20, 30, 15][turns(3) % 3], calendar);
     let (limit, seconds) = [(6, 3), (6, 2), (4, 2)][turns(1) % 3];
     let window = secs(seconds);
     let block_for = [Some(secs(2)), Some(Micros(700_000)), Some(secs(4)), None][turns(4) % 4];
     let (permits, ttl) = [(4, 2), (6, 2), (4, 3)][turns(5) % 3];
     [
-        spec(QUOTA, quota, &|it| it.calendar = Calendar::new(period, zone).ok()),
-        spec(PLANS[0], Algorithm::SlidingLog { limit, window }, &|it| {
+        PolicyDef::new(QUOTA, quota),
+        policy(PLANS[0], AlgorithmDef::SlidingLog { limit, window }, &|it| {
             (it.caller_limit, it.block_for) = (true, block_for)
         }),
-        spec(PLANS[1], Algorithm::SlidingCounter { limit, window }, &|it| it.caller_limit = true),
-        spec(LOGINS[0], Algorithm::FixedWindow { limit, window }, &|it| it.block_for = block_for),
-        spec(LOGINS[1], Algorithm::TokenBucket { capacity: 4, refill: rate((3, seconds)) }, &|it| {
+        policy(PLANS[1], AlgorithmDef::SlidingCounter { limit, window }, &|it| it.caller_limit = true),
+        policy(LOGINS[0], AlgorithmDef::FixedWindow { limit, window }, &|it| it.block_for = block_for),
+        policy(LOGINS[1], AlgorithmDef::TokenBucket { capacity: 4, refill: rate((3, seconds)) }, &|it| {
             it.block_for = Some(secs(3))
         }),
-        spec(PERMITS, Algorithm::SlidingLog { limit: permits, window: secs(ttl) }, &|it| it.concurrency = true),
+        PolicyDef::new(PERMITS, AlgorithmDef::Concurrency { limit: permits, ttl: secs(ttl) }),
     ]
 }
 
-/// Returns the policies of `mix` that never change, with their options.
-fn constant_policies(mix: OptionMix) -> Vec<PolicySpec> {
-    let spec = |name, algorithm| PolicySpec::from(Policy::new(name, algorithm));
-    let yearly = |name, limit| spec(name, Algorithm::FixedWindow { limit, window: secs(366 * 24 * 3600) });
-    let mut specs = Vec::new();
+/// Returns the policies of `mix` that never change.
+fn constant_policies(mix: OptionMix) -> Vec<PolicyDef> {
+    let yearly = |name, limit| PolicyDef::new(name, AlgorithmDef::FixedWindow { limit, window: secs(366 * 24 * 3600) });
+    let mut policies = Vec::new();
     if mix.operations || mix.floods {
-        let mut locks = spec(LOCKS, Algorithm::SlidingLog { limit: 2, window: LOCK_TTL });
-        locks.options.concurrency = true;
-        specs.push(locks);
+        policies.push(PolicyDef::new(LOCKS, AlgorithmDef::Concurrency { limit: 2, ttl: LOCK_TTL }));
     }
     if mix.floods {
-        let logs = spec(FLOODING[1], Algorithm::SlidingLog { limit: 100_000, window: secs(3600) });
-        specs.extend([yearly(FLOODING[0], 10), logs, yearly(FLOODING[2], 1_000_000)]);
+        let logs = PolicyDef::new(FLOODING[1], AlgorithmDef::SlidingLog { limit: 100_000, window: secs(3600) });
+        policies.extend([yearly(FLOODING[0], 10), logs, yearly(FLOODING[2], 1_000_000)]);
     }
     if mix.quotas {
         for mut quota in [IDLE_QUOTA, BUSY_QUOTA].map(|name| yearly(name, 10_000)) {
-            quota.options.escrow = Some(Portion::Ppm(QUOTA_ESCROW_PERCENT * 10_000));
-            specs.push(quota);
+            quota.escrow = Some(Portion::Ppm(QUOTA_ESCROW_PERCENT * 10_000));
+            policies.push(quota);
         }
     }
-    specs
+    policies
+}
+
+/// Returns the policy with only its name and its numbers, which a cluster of any version accepts.
+fn without_options(policy: PolicyDef) -> PolicyDef {
+    let algorithm = match policy.algorithm {
+        AlgorithmDef::CalendarWindow { limit, nominal_window, .. } => {
+            AlgorithmDef::FixedWindow { limit, window: nominal_window }
+        }
+        AlgorithmDef::Concurrency { limit, ttl } => AlgorithmDef::SlidingLog { limit, window: ttl },
+        other => other,
+    };
+    PolicyDef::new(policy.name, algorithm)
 }
 
 /// Returns the policies after `changes` changes, with the options of `mix` if `with_options` is set. Each change adds,
 /// alters or removes the options of half of the policies, and one change in twelve removes all but the constant ones.
-pub fn specs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicySpec> {
+pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef> {
     let leased = mix.leases.then(|| leased_policies(changes)).into_iter().flatten();
     let constant = constant_policies(mix).into_iter();
-    let constant = constant.map(move |spec| if with_options { spec } else { PolicySpec::from(spec.policy) });
+    let constant = constant.map(move |policy| if with_options { policy } else { without_options(policy) });
     let with_options = with_options && changes % 12 != 11;
-    let spec = |(mut policy, offset): (Policy, usize)| {
+    let with_turn_options = |(mut policy, offset): (PolicyDef, usize)| {
         if mix.floods {
             // A flood would displace unenforced keys, and only the losses of small shards are traced.
             policy.mode = Mode::Enforce;
         }
-        let (mut options, turn) = (PolicyOptions::default(), (changes + offset) / 2 % ESCROWS.len());
+        let turn = (changes + offset) / 2 % ESCROWS.len();
         if with_options && mix.escrow && policy.name != LEAKY {
-            options.escrow = if policy.name == TAGS { TAG_ESCROWS[turn] } else { ESCROWS[turn] };
+            policy.escrow = if policy.name == TAGS { TAG_ESCROWS[turn] } else { ESCROWS[turn] };
         }
         if with_options && LEASED.contains(&policy.name.as_str()) {
-            options.lease = LEASES[(turn + offset) % LEASES.len()];
+            policy.lease = LEASES[(turn + offset) % LEASES.len()];
         }
-        PolicySpec::new(policy, options)
+        policy
     };
-    let with_own_options = |PolicySpec { policy, mut options, .. }| {
-        options.escrow = ESCROWS[changes / 2 % ESCROWS.len()].filter(|_| mix.escrow && policy.name == QUOTA);
-        PolicySpec::new(policy, if with_options { options } else { PolicyOptions::default() })
+    let with_own_options = |mut policy: PolicyDef| {
+        policy.escrow = ESCROWS[changes / 2 % ESCROWS.len()].filter(|_| mix.escrow && policy.name == QUOTA);
+        if with_options { policy } else { without_options(policy) }
     };
     let others = mix.operations.then(|| operation_policies(changes)).into_iter().flatten().map(with_own_options);
-    leased.chain(policies(changes)).zip(0..).map(spec).chain(others).chain(constant).collect()
+    leased.chain(policies(changes)).zip(0..).map(with_turn_options).chain(others).chain(constant).collect()
 }
 
-/// Returns whether `catalog` equals one of the sets that [`specs`] returns for `mix`, ignoring policy IDs.
-pub fn is_applied(catalog: &PolicyCatalog, mix: OptionMix) -> bool {
-    let has = |requested: &PolicySpec| {
-        catalog.policies.iter().any(|policy| {
-            *policy == Policy { id: policy.id, ..requested.policy.clone() }
-                && *catalog.options(policy.id) == requested.options
-        })
-    };
-    let mut sets = (0..PERIOD).map(|changes| specs(changes, mix, catalog.has_options()));
-    sets.any(|all| all.len() == catalog.policies.len() && all.iter().all(has))
+/// Returns whether `set` equals one of the sets that [`defs`] returns for `mix`, ignoring policy IDs.
+pub fn is_applied(set: &PolicyDefs, mix: OptionMix) -> bool {
+    let has = |requested: &PolicyDef| set.iter().any(|policy| *policy == requested.clone().with_id(policy.id));
+    let mut sets = (0..PERIOD).map(|changes| defs(changes, mix, set.has_options()));
+    sets.any(|all| all.len() == set.as_slice().len() && all.iter().all(has))
 }
 
-/// Returns the request that applies the policies of [`specs`] and removes all others.
+/// Returns the request that applies the policies of [`defs`] and removes all others.
 pub fn apply_request(changes: usize, mix: OptionMix, with_options: bool) -> v1::PolicyApplyRequest {
-    let policies = specs(changes, mix, with_options).iter().map(spec_to_wire).collect();
+    let policies = defs(changes, mix, with_options).iter().map(def_to_wire).collect();
     v1::PolicyApplyRequest { policies, prune: true, ..v1::PolicyApplyRequest::default() }
 }
 
@@ -234,8 +238,8 @@ mod tests {
     fn policy_sets_are_valid_and_repeat() {
         let mix = OptionMix { escrow: true, leases: true, operations: true, floods: true, quotas: true };
         for changes in 0..PERIOD {
-            assert!(specs(changes, mix, true).iter().all(|spec| spec.validate().is_ok()));
-            assert_eq!(specs(changes, mix, true), specs(changes + PERIOD, mix, true));
+            assert!(defs(changes, mix, true).iter().all(|policy| policy.validate().is_ok()));
+            assert_eq!(defs(changes, mix, true), defs(changes + PERIOD, mix, true));
         }
     }
 

@@ -282,7 +282,7 @@ impl World {
             ring: state.ring_secret(),
             table: state.table_secret(),
             shards: state.shards.iter().map(|shard| (shard.id, shard.arc)).collect(),
-            policies: Arc::clone(&state.policies),
+            policies: state.policy_defs().clone(),
         })
     }
 

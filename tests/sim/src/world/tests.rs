@@ -82,12 +82,12 @@ fn node_catches_up_after_control_store_rollback() {
         assert!(world.apply_policies(0));
         world.heal();
         assert!(world.run_until(PHASE_TIMEOUT_US, |world| world.control_state().is_some()));
-        let known = world.control_state().unwrap().policies.version;
+        let known = world.control_state().unwrap().policy_defs().version();
         let mut random = SmallRng::seed_from_u64(1);
         assert!(world.machines[0].roll_back_store(&mut random));
         world.machines[0].stop(false);
         world.start(0);
-        let is_back = |world: &World| world.control_state().is_some_and(|state| state.policies.version == known);
+        let is_back = |world: &World| world.control_state().is_some_and(|state| state.policy_defs().version() == known);
         assert!(world.run_until(PHASE_TIMEOUT_US, is_back));
     });
 }

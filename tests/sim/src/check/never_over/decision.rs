@@ -1,6 +1,6 @@
 //! Decides one check in the reference model, and compares the caller's decision with it.
 
-use quorate_core::{Check, Cost, Fingerprint, Micros, Mode, Policy, Position};
+use quorate_core::{Check, Cost, Fingerprint, Micros, Mode, PolicyDef, Position};
 use quorate_law::{Key, Time};
 
 use super::model::Model;
@@ -20,7 +20,7 @@ pub(super) struct Request<'a> {
 
 /// The model's verdict on one limit of a check.
 struct Expected<'p> {
-    policy: &'p Policy,
+    policy: &'p PolicyDef,
     key: Fingerprint,
     cost: Cost,
     callers: Option<u64>,
@@ -47,7 +47,7 @@ impl Model {
         }
         let set = self.set.clone();
         let mut brought = check.limits.iter().zip(callers).filter(|(_, callers)| callers.is_some());
-        if brought.any(|(limit, _)| !set.options(limit.policy).caller_limit) {
+        if brought.any(|(limit, _)| !set.get(limit.policy).is_some_and(|policy| policy.caller_limit)) {
             let violation = || Err("the caller brought a limit, which the policy does not allow".to_owned());
             return if part.is_some() { violation() } else { Ok(Ok(())) };
         }
@@ -61,7 +61,7 @@ impl Model {
             let seen = key.reference.with_limit(callers);
             let (mode, granted) = (seen.mode(policy.mode), seen.grants(cost.get(), max_delay));
             let delay = seen.delay(cost.get()).and_then(|delay| i64::try_from(delay).ok());
-            if let Some(block_for) = set.options(policy.id).block_for.filter(|_| mode == Mode::Enforce && !check.peek) {
+            if let Some(block_for) = policy.block_for.filter(|_| mode == Mode::Enforce && !check.peek) {
                 let is_blocked = key.update(|key| key.block_if_denied(cost.get(), callers, block_for.0.into()));
                 if is_blocked && part.is_some_and(|part| !part.receipt.is_logged()) {
                     return Err(format!("a denial that blocks a key of {} is not in the log", policy.name));

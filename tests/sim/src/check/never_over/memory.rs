@@ -1,6 +1,6 @@
 //! Applies a full shard's [losses](crate::check::losses) to the reference model, as far as the semantics allow them.
 
-use quorate_core::{Command, Fingerprint, Mode, OnFull, PolicyId};
+use quorate_core::{Fingerprint, Mode, OnFull, PolicyId, ShardCommand};
 use quorate_law::Time;
 
 use super::model::Model;
@@ -14,7 +14,7 @@ impl Model {
     pub(super) fn follow_loss(
         &mut self,
         now: Time,
-        command: &Command,
+        command: &ShardCommand,
         loss: Option<&Loss>,
         replay: &Replay,
     ) -> CheckResult {
@@ -22,8 +22,8 @@ impl Model {
         let Some(loss) = loss else { return Ok(()) };
         loss.evicted.iter().try_for_each(|key| self.evict(now, *key))?;
         let (receipt, charges, actual) = match command {
-            Command::Refund { receipt, charges, .. } => (receipt, charges, &[][..]),
-            Command::Settle { receipt, charges, actual, .. } => (receipt, charges, &actual[..]),
+            ShardCommand::Refund { receipt, charges, .. } => (receipt, charges, &[][..]),
+            ShardCommand::Settle { receipt, charges, actual, .. } => (receipt, charges, &actual[..]),
             _ => {
                 self.skipped.clone_from(&loss.skipped);
                 return Ok(());

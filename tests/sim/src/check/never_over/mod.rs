@@ -104,8 +104,8 @@ pub fn check(
             if let Some(Err(problem)) = replay.opened_at(*position).map(|period| model.check_opening(now, period)) {
                 results.wrong_opening.get_or_insert(format!("{shard} {position:?}: {problem}"));
             }
-            if let Some(catalog) = replay.catalogs.get(position) {
-                model.install(catalog, now);
+            if let Some(policies) = replay.policies.get(position) {
+                model.install(policies, now);
             }
             let answer = answers.get(&place);
             let is_refused = whole.is_some_and(|whole| whole.refusals.get(position) == Some(&Full::Table));
@@ -220,8 +220,8 @@ impl Part<'_> {
 #[cfg(test)]
 mod tests {
     use quorate_core::{
-        Algorithm, Charge, Check, Command, Cost, Limit, Micros, OnFull, Policy, PolicyId, PolicySet, PolicyVersion,
-        RingSecret, Stamp, TableSecret,
+        AlgorithmDef, Charge, Check, Cost, Limit, Micros, OnFull, PolicyDef, PolicyDefs, PolicyId, PolicyVersion,
+        RingSecret, ShardCommand, Stamp, TableSecret,
     };
 
     use super::*;
@@ -237,13 +237,14 @@ mod tests {
 
     /// Returns a key space with one policy, which grants 5 units per window.
     fn key_space(on_full: OnFull) -> KeySpace {
-        let window = Policy::new("window", Algorithm::FixedWindow { limit: 5, window: WINDOW });
-        let policies = vec![Policy { id: PolicyId(1), on_full, ..window }];
+        let mut window =
+            PolicyDef::new("window", AlgorithmDef::FixedWindow { limit: 5, window: WINDOW }).with_id(PolicyId(1));
+        window.on_full = on_full;
         KeySpace {
             ring: RingSecret([1; 16]),
             table: TableSecret([2; 16]),
             shards: vec![(SHARD, quorate_core::HashRange::WHOLE)],
-            policies: PolicySet { version: PolicyVersion(1), policies }.into(),
+            policies: PolicyDefs::new(PolicyVersion(1), [window]),
         }
     }
 
@@ -254,12 +255,12 @@ mod tests {
     }
 
     /// Returns a log that installs the policy, checks one unit, and then executes `command` at time `at`.
-    fn replay(key_space: &KeySpace, at: i64, command: Command) -> BTreeMap<ShardId, Replay> {
-        let install = Command::Install(PolicySet::clone(&key_space.policies));
-        let check = Command::Check(Check { limits: [unit(key_space)].into_iter().collect(), ..Check::default() });
+    fn replay(key_space: &KeySpace, at: i64, command: ShardCommand) -> BTreeMap<ShardId, Replay> {
+        let install = quorate_law::log_generator::install(&key_space.policies);
+        let check = ShardCommand::Check(Check { limits: [unit(key_space)].into_iter().collect(), ..Check::default() });
         let executed = (0..).map(place).zip([(0, install), (0, check), (at, command)]).collect();
-        let catalogs = [(place(0), PolicySet::clone(&key_space.policies).into())].into();
-        [(SHARD, Replay { executed, catalogs, ..Replay::default() })].into()
+        let policies = [(place(0), key_space.policies.clone())].into();
+        [(SHARD, Replay { executed, policies, ..Replay::default() })].into()
     }
 
     /// Runs the checker on a log of two one-unit checks. The history says that the second caller requested `cost` and
@@ -272,7 +273,7 @@ mod tests {
     ) -> Result<ModelResults, String> {
         let key_space = key_space(evicted.unwrap_or(OnFull::Evict));
         let limits = [unit(&key_space)].into_iter().collect();
-        let replays = replay(&key_space, 0, Command::Check(Check { limits, ..Check::default() }));
+        let replays = replay(&key_space, 0, ShardCommand::Check(Check { limits, ..Check::default() }));
         let Limit { policy, key, .. } = unit(&key_space);
         let loss = evicted.map(|_| (place(2), Loss { evicted: vec![(policy, key)], skipped: Vec::new() }));
         let (digests, refusals) = Default::default();
@@ -338,7 +339,7 @@ mod tests {
         let key_space = key_space(OnFull::Refuse);
         let Limit { policy, key, cost } = unit(&key_space);
         let charges = [Charge { policy, key, cost, mark: None }].into_iter().collect();
-        let refund = Command::Refund { receipt: place(1), at: Stamp(0), charges };
+        let refund = ShardCommand::Refund { receipt: place(1), at: Stamp(0), charges };
         let changed = |at| {
             let replays = replay(&key_space, at, refund.clone());
             check(&[], &replays, &BTreeMap::new(), &key_space).unwrap().changed_limits[&(SHARD, place(1))]

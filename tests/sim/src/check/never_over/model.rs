@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate_core::{
-    Charge, Check, Command, Cost, Fingerprint, Limit, Mode, Operation, Policy, PolicyCatalog, PolicyId, Position,
-    ShardId, ShardVersion,
+    Charge, Check, Cost, Fingerprint, Limit, Mode, PolicyDef, PolicyDefs, PolicyId, Position, ShardCommand, ShardId,
+    ShardVersion,
 };
 use quorate_law::{Key, Rule, Time};
 
@@ -21,7 +21,7 @@ use crate::workload::policies::LEASED;
 /// The reference model of one shard.
 #[derive(Default)]
 pub(super) struct Model {
-    pub(super) set: PolicyCatalog,
+    pub(super) set: PolicyDefs,
     /// The time of the last command.
     now: Time,
     pub(super) keys: HashMap<(PolicyId, Fingerprint), KeyState>,
@@ -50,12 +50,13 @@ impl Model {
         &mut self,
         (shard, at): (ShardId, Position),
         now: Time,
-        (command, operation): (&Command, Option<&Operation>),
+        (command, operation): (&ShardCommand, Option<&ShardCommand>),
         answer: Option<&CallPart<'_>>,
         key_space: &KeySpace,
     ) -> Comparison {
         self.now = now;
-        let callers = if let Some(Operation::Check { limits, .. }) = operation { &limits[..] } else { &[] };
+        let callers =
+            if let Some(ShardCommand::CheckWithLimits { limits, .. }) = operation { &limits[..] } else { &[] };
         if let Some((_, op, _)) = answer {
             self.check_request(command, callers, op, shard, key_space)?;
         }
@@ -64,34 +65,35 @@ impl Model {
         }
         let part = answer.map(|(_, _, part)| part);
         match command {
-            Command::Check(check) => return self.check(at, now, Request { check, callers, ttl: None }, part),
-            Command::Reserve { check, ttl } => {
+            ShardCommand::Check(check) => return self.check(at, now, Request { check, callers, ttl: None }, part),
+            ShardCommand::Reserve { check, ttl } => {
                 return self.check(at, now, Request { check, callers, ttl: Some(*ttl) }, part);
             }
-            Command::Refund { receipt, charges, .. } => {
+            ShardCommand::Refund { receipt, charges, .. } => {
                 charges.iter().for_each(|charge| self.correct(*receipt, charge, Key::refund));
             }
-            Command::Settle { receipt, charges, actual, .. } => {
+            ShardCommand::Settle { receipt, charges, actual, .. } => {
                 for (charge, actual) in charges.iter().zip(actual) {
                     self.correct(*receipt, charge, |key, open| key.settle(open, actual.get()));
                 }
             }
-            Command::Reset { policy, key } => {
+            ShardCommand::Reset { policy, key } => {
                 self.key(*policy, *key, now).into_iter().for_each(|key| key.give_back(Key::reset))
             }
-            Command::OpenNextSession | Command::OpenSession | Command::CloseSession(_) => {}
+            ShardCommand::OpenNextSession | ShardCommand::OpenSession | ShardCommand::CloseSession(_) => {}
             // The replay lists the policies that these commands put in force, with their options.
-            Command::Install(_) | Command::Amend(_) => {}
-            Command::Tick | Command::Bounds(_) => {}
+            ShardCommand::ChangePolicies(_) => {}
+            ShardCommand::Tick | ShardCommand::Bounds(_) => {}
+            other => return Err(format!("the reference model does not know {other:?}")),
         }
         Ok(Ok(()))
     }
 
     /// Executes the part of `operation` that its stand-in lacks. Returns `false` if the shard must refuse it.
-    fn operate(&mut self, at: Position, operation: &Operation) -> bool {
+    fn operate(&mut self, at: Position, operation: &ShardCommand) -> bool {
         let (now, coverage) = (self.now, self.coverage.clone());
         match operation {
-            Operation::Lease { check, .. } => {
+            ShardCommand::Lease { check, .. } => {
                 let is_overridden = |limit: &Limit| {
                     self.key(limit.policy, limit.key, now).is_some_and(|key| key.reference.overridden().is_some())
                 };
@@ -99,7 +101,7 @@ impl Model {
                 coverage.add(Fault::LeaseRefused, is_refused.into());
                 return !is_refused;
             }
-            Operation::Adjust { policy, key, units } => {
+            ShardCommand::Adjust { policy, key, units } => {
                 let Some(key) = self.key(*policy, *key, now) else { return false };
                 match units {
                     ..0 => key.give_back(|key| _ = key.adjust(*units)),
@@ -109,7 +111,7 @@ impl Model {
                 self.adjusted.insert(at, after);
                 coverage.count(Fault::Adjusted);
             }
-            Operation::Renew { receipt, charges } => {
+            ShardCommand::Renew { receipt, charges } => {
                 let renews = |charge: &&Charge| {
                     let open = self.open.get(&(*receipt, charge.policy, charge.key)).cloned();
                     let key = self.key(charge.policy, charge.key, now);
@@ -119,12 +121,12 @@ impl Model {
                 self.renewed.entry(*receipt).or_default().push(renewed);
                 coverage.count(if renewed > 0 { Fault::PermitRenewed } else { Fault::RenewalRefused });
             }
-            Operation::SetOverride { policy, key, value, top_up } => {
+            ShardCommand::SetOverride { policy, key, value, top_up } => {
                 let Some(key) = self.key(*policy, *key, now) else { return false };
                 key.update(|key| key.set_override(Some((**value).clone()), *top_up));
                 coverage.count(Fault::OverrideSet);
             }
-            Operation::RemoveOverride { policy, key } => {
+            ShardCommand::RemoveOverride { policy, key } => {
                 let Some(key) = self.key(*policy, *key, now) else { return false };
                 coverage.add(Fault::OverrideRemoved, key.reference.overridden().is_some().into());
                 key.update(|key| key.set_override(None, false));
@@ -151,13 +153,13 @@ impl Model {
     /// Checks that `command` has exactly the limits that `op` requested from `shard`.
     fn check_request(
         &self,
-        command: &Command,
+        command: &ShardCommand,
         callers: &[Option<u64>],
         op: &Op,
         shard: ShardId,
         key_space: &KeySpace,
     ) -> CheckResult {
-        let (Command::Check(check) | Command::Reserve { check, .. }) = command else { return Ok(()) };
+        let (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }) = command else { return Ok(()) };
         let requested = self.requested_limits(op, shard, key_space);
         if check.limits[..] == requested.0[..] && callers.iter().flatten().eq(requested.1.iter().flatten()) {
             return Ok(());
@@ -170,9 +172,8 @@ impl Model {
 
     /// Returns whether a policy of `call` has an escrow.
     pub(super) fn has_escrow(&self, call: &Call) -> bool {
-        let mut named =
-            self.set.policies.iter().filter(|policy| call.limits().iter().any(|one| one.policy == policy.name));
-        named.any(|policy| self.set.options(policy.id).escrow.is_some())
+        let mut named = self.set.iter().filter(|policy| call.limits().iter().any(|one| one.policy == policy.name));
+        named.any(|policy| policy.escrow.is_some())
     }
 
     /// Compares an unlogged decision that charged nothing with the model's current state, at the decision's timestamp.
@@ -239,9 +240,9 @@ impl Model {
             }
         }
         let set = self.set.clone();
-        for policy in set.policies.iter().filter(|policy| policy.mode != Mode::Disabled) {
+        for policy in set.iter().filter(|policy| policy.mode != Mode::Disabled) {
             if let Some(escrow) = period.escrow(&set, policy.id) {
-                let new = || KeyState::new(Key::new(Rule::of(&policy.algorithm, set.options(policy.id))));
+                let new = || KeyState::new(Key::new(Rule::from(&policy.algorithm)));
                 self.defaults.entry(policy.id).or_insert_with(new);
                 self.states_of(policy.id).for_each(|key| key.forfeit(now, escrow));
                 let is_suspended = self.unused(policy.id, now).is_some_and(|unused| !unused.allows_opening(escrow));
@@ -253,7 +254,7 @@ impl Model {
 
     /// Checks that `period` opens no policy whose unused keys have forfeited too much.
     pub(super) fn check_opening(&self, now: Time, period: &Period) -> CheckResult {
-        let policies = self.set.policies.iter().filter(|policy| policy.mode != Mode::Disabled);
+        let policies = self.set.iter().filter(|policy| policy.mode != Mode::Disabled);
         for policy in policies.filter(|_| period.version >= ShardVersion::SHARES) {
             let Some((escrow, unused)) = period.escrow(&self.set, policy.id).zip(self.unused(policy.id, now)) else {
                 continue;
@@ -287,12 +288,12 @@ impl Model {
         used.chain(self.defaults.get_mut(&policy))
     }
 
-    pub(super) fn policy(&self, id: PolicyId) -> Option<&Policy> {
+    pub(super) fn policy(&self, id: PolicyId) -> Option<&PolicyDef> {
         self.set.get(id)
     }
 
-    fn rule(set: &PolicyCatalog, id: PolicyId) -> Option<Rule> {
-        Some(Rule::of(&set.get(id)?.algorithm, set.options(id)))
+    fn rule(set: &PolicyDefs, id: PolicyId) -> Option<Rule> {
+        Some(Rule::from(&set.get(id)?.algorithm))
     }
 
     /// Returns the state of a key, advanced to `now`.
@@ -324,9 +325,9 @@ impl Model {
         *self.changed_limits.entry(receipt).or_default() += usize::from(changed);
     }
 
-    pub(super) fn install(&mut self, set: &PolicyCatalog, now: Time) {
+    pub(super) fn install(&mut self, set: &PolicyDefs, now: Time) {
         let old = std::mem::replace(&mut self.set, set.clone());
-        for policy in &set.policies {
+        for policy in set {
             let rule = Model::rule(set, policy.id);
             let Some(rule) = rule.filter(|_| rule != Model::rule(&old, policy.id)) else { continue };
             for key in self.states_of(policy.id) {
