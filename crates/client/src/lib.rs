@@ -131,7 +131,6 @@
 //! [Waiting for a limit]: https://github.com/quorate/quorate/blob/main/docs/client/waiting.md
 //! [Outages and fallbacks]: https://github.com/quorate/quorate/blob/main/docs/client/failure.md
 
-#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
 #![cfg_attr(docsrs, feature(doc_cfg))]
 
 // The modules form layers, and each imports only from later lines:

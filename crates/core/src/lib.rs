@@ -11,8 +11,6 @@
 //! - A rate is R units per period of P microseconds. Buckets measure time in *1/R microseconds*, which keeps their
 //!   arithmetic in whole numbers.
 
-#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
-
 pub mod answer;
 pub mod caps;
 mod codec;

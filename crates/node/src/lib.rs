@@ -15,8 +15,6 @@
 //! | [`platform`] | calls that differ between Linux and other systems |
 //! | [`testing`] | test doubles |
 
-#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
-
 #[macro_use]
 mod compat;
 

@@ -3,8 +3,6 @@
 //! the placeholders for policies that a caller cannot read, and the framing that replaces gRPC for the Rust client's
 //! frames.
 
-#![cfg_attr(test, allow(deprecated, reason = "tests also cover the API of earlier releases"))]
-
 pub mod capabilities;
 pub mod codec;
 mod compat;

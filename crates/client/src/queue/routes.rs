@@ -164,7 +164,7 @@ fn merge(before: &Topology, report: Topology) -> Topology {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Micros, OnUnavailable, Policy, PolicyId, PolicySet, PolicyVersion};
+    use quorate_core::{AlgorithmDef, Micros, OnUnavailable, PolicyDef, PolicyDefs, PolicyId, PolicyVersion};
     use tokio::sync::mpsc;
 
     use super::*;
@@ -186,8 +186,8 @@ mod tests {
         (after.epoch.0, after.shards[0].term.0, after.shards[0].leader.map(|n| n.0))
     }
 
-    fn reported(before: Option<&Arc<Routes>>, policies: Option<PolicySet>) -> Result<Arc<Routes>, TopologyError> {
-        reported_wire(before, policies.as_ref().map(convert::policy_set_to_wire))
+    fn reported(before: Option<&Arc<Routes>>, policies: Option<PolicyDefs>) -> Result<Arc<Routes>, TopologyError> {
+        reported_wire(before, policies.as_ref().map(convert::defs_to_wire))
     }
 
     fn reported_wire(
@@ -205,9 +205,9 @@ mod tests {
 
     #[test]
     fn update_without_policies_keeps_the_current_ones() {
-        let window = Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) };
-        let policy = Policy { id: PolicyId(1), ..Policy::new("ten", window) };
-        let set = |version, policies| Some(PolicySet { version: PolicyVersion(version), policies });
+        let window = AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) };
+        let policy = PolicyDef::new("ten", window).with_id(PolicyId(1));
+        let set = |version, policies| Some(PolicyDefs::new(PolicyVersion(version), policies));
         let first = reported(None, set(3, vec![policy])).unwrap();
         let second = reported(Some(&first), None).unwrap();
         assert!(second.policies.find("ten").is_some());
@@ -220,16 +220,17 @@ mod tests {
 
     #[test]
     fn policy_of_an_unknown_kind_fails_closed_and_leaves_the_others_usable() {
-        let window = Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) };
+        let window = AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) };
         let on_unavailable = OnUnavailable::Local { share_ppm: None };
-        let known = Policy { id: PolicyId(1), on_unavailable, ..Policy::new("known", window) };
-        let wire = convert::policy_to_wire(&known);
+        let mut known = PolicyDef::new("known", window).with_id(PolicyId(1));
+        known.on_unavailable = on_unavailable;
+        let wire = convert::def_to_wire(&known);
         let newer = v1::Policy { id: 2, name: "newer".into(), algorithm: None, ..wire.clone() };
         let set = v1::PolicySet { version: 2, policies: vec![wire, newer] };
-        let running = reported(None, Some(PolicySet::default())).unwrap();
+        let running = reported(None, Some(PolicyDefs::default())).unwrap();
         for before in [None, Some(&running)] {
             let routes = reported_wire(before, Some(set.clone())).unwrap();
-            assert_eq!(routes.policies.named("known"), Some(&known.clone().into()));
+            assert_eq!(routes.policies.named("known"), Some(&known));
             let newer = routes.policies.named("newer").unwrap();
             assert_eq!((newer.id, newer.on_unavailable), (PolicyId(2), OnUnavailable::FailClosed));
         }

@@ -3,7 +3,7 @@
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use quorate_client::{CheckSpec, Client, ErrorKind, Policy, limit};
+use quorate_client::{CheckSpec, Client, ErrorKind, limit};
 use tokio::time::sleep;
 
 use crate::fake::{self, Fake, policies};
@@ -220,7 +220,7 @@ async fn new_policy_is_awaited_and_an_unknown_name_waits_only_once() {
         let fake = fake.clone();
         async move {
             tokio::time::sleep(Duration::from_millis(100)).await;
-            fake.apply(more);
+            fake.apply_defs(more);
         }
     };
     let (decision, ()) = tokio::join!(client.check("other", "a").into_future(), later);
@@ -244,7 +244,7 @@ async fn client_exposes_topology_and_policies() {
     let client = fake.connect().await;
     let topology = client.topology();
     assert_eq!((topology.nodes.len(), topology.shards.len(), topology.cluster_name.as_str()), (3, 4, "fake"));
-    assert_eq!(client.policies().policies.len(), policies().len());
+    assert_eq!(client.policy_defs().as_slice().len(), policies().len());
     assert!(format!("{client:?}").contains("fake"));
 }
 
@@ -303,8 +303,8 @@ async fn check_many_retries_its_checks_concurrently() {
     });
     sleep(Duration::from_millis(20)).await;
     fake.set_slow(Duration::from_millis(2));
-    policies.push(Policy { name: "new".into(), ..policies[1].clone() });
-    fake.apply(policies);
+    policies.push(quorate_client::PolicyDef::new("new", policies[1].algorithm.clone()));
+    fake.apply_defs(policies);
     let failed = asks.await.unwrap().into_iter().filter(|result| result.is_err()).count();
     assert_eq!(failed, 0);
 }

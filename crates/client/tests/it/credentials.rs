@@ -178,7 +178,7 @@ async fn client_and_admin_use_tls_and_the_token() {
     assert!(!format!("{builder:?}{admin:?}").contains("good"));
     check(&builder.connect().await.unwrap()).await.unwrap();
     assert_eq!(cluster.fake.used("plenty", "alice"), 1);
-    assert!(!admin.policy_list().await.unwrap().policies.is_empty());
+    assert!(!admin.policies().list().await.unwrap().as_slice().is_empty());
 }
 
 #[tokio::test]
@@ -186,12 +186,12 @@ async fn token_is_sent_in_plaintext_only_on_request() {
     let cluster = Cluster::start().await;
     cluster.set_ports(&Port::Plaintext);
     let (builder, admin) = (cluster.plaintext_builder().token("good"), cluster.admin().token("good"));
-    for error in [builder.clone().connect_lazily().unwrap_err(), admin.policy_list().await.unwrap_err()] {
+    for error in [builder.clone().connect_lazily().unwrap_err(), admin.policies().list().await.unwrap_err()] {
         assert!(error.kind() == ErrorKind::Invalid && error.to_string().contains("in plaintext"), "{error}");
     }
     assert_eq!(cluster.tokens.lock().unwrap().accepted, [""; 0]);
     check(&builder.allow_plaintext_token(true).connect().await.unwrap()).await.unwrap();
-    admin.allow_plaintext_token(true).policy_list().await.unwrap();
+    admin.allow_plaintext_token(true).policies().list().await.unwrap();
 }
 
 #[tokio::test]
@@ -212,7 +212,7 @@ async fn refusal_names_its_cause_and_fails_connect_lazy_calls_and_admin_calls() 
         let builder = tls.iter().cloned().fold(cluster.plaintext_builder(), ClientBuilder::tls);
         assert_refused(check(&builder.clone().connect_lazily().unwrap()).await, cause);
         assert_refused(builder.connect().await, cause);
-        assert_refused(tls.into_iter().fold(cluster.admin(), Admin::tls).policy_list().await, cause);
+        assert_refused(tls.into_iter().fold(cluster.admin(), Admin::tls).policies().list().await, cause);
     }
 }
 
@@ -290,7 +290,7 @@ async fn one_misconfigured_node_and_cut_handshakes_are_outages() {
     cluster.set_ports(&Port::Cut);
     let error = cluster.builder().connect_timeout(Duration::from_millis(100)).connect().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    let error = cluster.admin().tls(cluster.pki.trusting()).policy_list().await.unwrap_err();
+    let error = cluster.admin().tls(cluster.pki.trusting()).policies().list().await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unavailable && error.to_string().contains("interrupted"), "{error}");
 }
 

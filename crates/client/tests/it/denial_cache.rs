@@ -130,8 +130,8 @@ async fn policy_change_invalidates_cached_denials() {
     exhaust(&client, "hour", "alice").await;
     let raised = POLICIES.replacen("limit = 10", "limit = 11", 1);
     cluster.apply_toml(&raised).unwrap();
-    let version = client.policies().version;
-    while client.policies().version == version {
+    let version = client.policy_defs().version();
+    while client.policy_defs().version() == version {
         tokio::task::yield_now().await;
     }
     assert!(client.check("hour", "alice").await.unwrap().allowed, "the higher limit applies immediately");
@@ -144,12 +144,12 @@ async fn cluster_change_invalidates_cached_denials() {
     let client = remembering.connect_over(fake.wire(), 1).await.unwrap();
     exhaust(&client, "ten", "alice").await;
     assert!(client.check("ten", "alice").await.unwrap().remembered);
-    let version = client.policies().version;
+    let version = client.policy_defs().version();
     fake.set_cluster(7);
     while client.topology().cluster_id != [7; 16] {
         tokio::time::sleep(ms(10)).await;
     }
-    assert_eq!(client.policies().version, version);
+    assert_eq!(client.policy_defs().version(), version);
     assert!(!client.check("ten", "alice").await.unwrap().remembered);
 }
 

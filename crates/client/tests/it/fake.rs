@@ -9,7 +9,7 @@ use quorate_client::testing::nodes::Setup;
 pub(crate) use quorate_client::testing::nodes::{FrameOutcome, Nodes, address};
 use quorate_client::wire::Wire;
 use quorate_client::{Client, Error, limit};
-use quorate_core::{Algorithm, Answer, Micros, Policy, Rate};
+use quorate_core::{AlgorithmDef, Answer, Micros, PolicyDef, Rate};
 use quorate_proto::v1;
 
 /// The fake nodes. A protocol violation fails the test at the next call of `frames` or `used`, or when the last clone
@@ -40,29 +40,39 @@ impl Drop for ViolationCheck {
 }
 
 /// Returns the standard policies: one for each algorithm and mode that the tests use.
-pub(crate) fn policies() -> Vec<Policy> {
+pub(crate) fn policies() -> Vec<PolicyDef> {
     let year = Micros(366 * 24 * 3_600 * 1_000_000);
     let mut all = vec![
-        Policy::new("ten", Algorithm::FixedWindow { limit: 10, window: year }),
-        Policy::new("plenty", Algorithm::FixedWindow { limit: 1_000_000_000, window: year }),
-        Policy::new(
+        PolicyDef::new("ten", AlgorithmDef::FixedWindow { limit: 10, window: year }),
+        PolicyDef::new("plenty", AlgorithmDef::FixedWindow { limit: 1_000_000_000, window: year }),
+        PolicyDef::new(
             "bucket",
-            Algorithm::TokenBucket { capacity: 10, refill: Rate { units: 1, period: Micros(1_000_000) } },
+            AlgorithmDef::TokenBucket { capacity: 10, refill: Rate { units: 1, period: Micros(1_000_000) } },
         ),
-        Policy::new("paced", Algorithm::LeakyBucket { queue: 5, rate: Rate { units: 1, period: Micros(1_000_000) } }),
-        Policy::new("shadowed", Algorithm::FixedWindow { limit: 1, window: year }),
-        Policy::new("off", Algorithm::FixedWindow { limit: 1, window: year }),
+        PolicyDef::new(
+            "paced",
+            AlgorithmDef::LeakyBucket { queue: 5, rate: Rate { units: 1, period: Micros(1_000_000) } },
+        ),
+        PolicyDef::new("shadowed", AlgorithmDef::FixedWindow { limit: 1, window: year }),
+        PolicyDef::new("off", AlgorithmDef::FixedWindow { limit: 1, window: year }),
     ];
     all[4].mode = quorate_core::Mode::Shadow;
     all[5].mode = quorate_core::Mode::Disabled;
     all
 }
 
+/// Returns a policy with this fallback.
+pub(crate) fn with_fallback(name: &str, algorithm: AlgorithmDef, fallback: quorate_core::OnUnavailable) -> PolicyDef {
+    let mut policy = PolicyDef::new(name, algorithm);
+    policy.on_unavailable = fallback;
+    policy
+}
+
 impl Fake {
     /// Creates three nodes with this many shards, whose leaders are assigned round-robin.
     pub(crate) fn new(shards: u32) -> Fake {
         let nodes = Nodes::new(Setup { shards, follows_tokio: true, audited: true });
-        nodes.apply(policies());
+        nodes.apply_defs(policies());
         Fake { _violation_check: Arc::new(ViolationCheck(nodes.clone())), nodes }
     }
 
@@ -75,7 +85,7 @@ impl Fake {
 
     /// Replaces all policies with those of a policy file.
     pub(crate) fn apply_toml(&self, policies: &str) {
-        self.apply_specs(quorate_core::policy::file::parse_specs(policies, "policies").unwrap());
+        self.apply_defs(quorate_client::policy_file::parse_file(policies, "policies").unwrap().defs);
     }
 
     pub(crate) async fn connect(&self) -> Client {

@@ -4,7 +4,7 @@ use std::future::IntoFuture as _;
 use std::time::Duration;
 
 use quorate_client::{Client, DecidedBy, Decision, Error, ErrorKind, Fallback, OnUnavailable, limit};
-use quorate_core::{Algorithm, Micros, Mode, Policy, Rate, ShardId};
+use quorate_core::{AlgorithmDef, Micros, Mode, PolicyDef, Rate, ShardId};
 use quorate_proto::v1::ErrorCode;
 use tokio::time::{Instant, sleep};
 
@@ -15,12 +15,15 @@ const TENTH_SHARE: OnUnavailable = OnUnavailable::Local { share_ppm: Some(100_00
 const EQUAL_SHARE: OnUnavailable = OnUnavailable::Local { share_ppm: None };
 
 /// Returns the standard policies, plus policies for each `on_unavailable` setting.
-fn fallback_policies() -> Vec<Policy> {
-    let window = |name: &str, limit, fallback| Policy {
-        on_unavailable: fallback,
-        ..Policy::new(name, Algorithm::FixedWindow { limit, window: YEAR })
+fn fallback_policies() -> Vec<PolicyDef> {
+    let window =
+        |name, limit, fallback| fake::with_fallback(name, AlgorithmDef::FixedWindow { limit, window: YEAR }, fallback);
+    let in_mode = |mode, mut policy: PolicyDef| {
+        policy.mode = mode;
+        policy
     };
-    let shadow = |policy| Policy { mode: Mode::Shadow, ..policy };
+    let mut bounded = window("bounded", 40, TENTH_SHARE);
+    bounded.max_cost = quorate_core::Cost::new(2);
     let rate = Rate { units: 1, period: Micros(100_000) };
     let mut all = fake::policies();
     all.extend([
@@ -29,19 +32,19 @@ fn fallback_policies() -> Vec<Policy> {
         window("tenth", 40, TENTH_SHARE),
         window("part", 40, EQUAL_SHARE),
         window("low", 9, TENTH_SHARE),
-        shadow(window("closed-shadow", 10, OnUnavailable::FailClosed)),
-        Policy { mode: Mode::Disabled, ..window("closed-off", 10, OnUnavailable::FailClosed) },
-        shadow(window("tenth-shadow", 10, TENTH_SHARE)),
-        Policy { on_unavailable: TENTH_SHARE, ..Policy::new("queue", Algorithm::LeakyBucket { queue: 29, rate }) },
-        Policy { on_unavailable: TENTH_SHARE, ..Policy::new("short-queue", Algorithm::LeakyBucket { queue: 5, rate }) },
-        Policy { max_cost: quorate_core::Cost::new(2), ..window("bounded", 40, TENTH_SHARE) },
+        in_mode(Mode::Shadow, window("closed-shadow", 10, OnUnavailable::FailClosed)),
+        in_mode(Mode::Disabled, window("closed-off", 10, OnUnavailable::FailClosed)),
+        in_mode(Mode::Shadow, window("tenth-shadow", 10, TENTH_SHARE)),
+        fake::with_fallback("queue", AlgorithmDef::LeakyBucket { queue: 29, rate }, TENTH_SHARE),
+        fake::with_fallback("short-queue", AlgorithmDef::LeakyBucket { queue: 5, rate }, TENTH_SHARE),
+        bounded,
     ]);
     all
 }
 
 async fn start() -> (Fake, Client) {
     let fake = Fake::new(1);
-    fake.apply(fallback_policies());
+    fake.apply_defs(fallback_policies());
     let client = connect(&fake, |builder| builder).await;
     check_one(&client, "warm").await.unwrap();
     (fake, client)
@@ -75,7 +78,7 @@ async fn each_policy_applies_its_fallback_during_an_outage() {
     assert!(open.allowed && open.degraded && open.limits.is_empty());
     assert_eq!((open.decided_by, open.remaining, open.limit), (DecidedBy::FailOpen, u64::MAX, u64::MAX));
     assert_eq!(open.cause().unwrap().kind(), ErrorKind::Unavailable);
-    assert_eq!(open.policy_version, client.policies().version);
+    assert_eq!(open.policy_version, client.policy_defs().version());
     assert_eq!(client.refund(open).await.unwrap(), 0, "nothing was charged");
 
     for left in (0..4).rev() {
@@ -83,7 +86,7 @@ async fn each_policy_applies_its_fallback_during_an_outage() {
         assert!(local.allowed && local.degraded);
         assert_eq!((local.decided_by, local.limit, local.remaining), (DecidedBy::Local, 4, left));
         assert_eq!((local.receipt.shard, local.limits[0].key.as_str()), (ShardId(u32::MAX), "a"));
-        assert_eq!(local.policy_version, client.policies().version);
+        assert_eq!(local.policy_version, client.policy_defs().version());
     }
     let denied = ask(&client, "tenth", "a").await.unwrap();
     assert!(!denied.allowed && denied.degraded);
@@ -198,7 +201,7 @@ async fn default_share_is_the_limit_divided_by_the_live_clients() {
 #[tokio::test(start_paused = true)]
 async fn check_and_builder_override_the_policy_fallback() {
     let fake = Fake::new(1);
-    fake.apply(fallback_policies());
+    fake.apply_defs(fallback_policies());
     let fifth = OnUnavailable::Local { share_ppm: Some(200_000) };
     let client =
         connect(&fake, |b| b.on_unavailable("closed", fifth).on_unavailable("open", OnUnavailable::FailClosed)).await;
@@ -296,7 +299,7 @@ async fn local_windows_align_with_the_cluster_clock() {
 #[tokio::test(start_paused = true)]
 async fn local_windows_align_even_if_the_first_response_was_late() {
     let fake = Fake::new(1);
-    fake.apply(fallback_policies());
+    fake.apply_defs(fallback_policies());
     let client = connect(&fake, |builder| builder).await;
     fake.script([FrameOutcome::AnsweredLate(Duration::from_millis(80))]);
     assert_eq!(ask(&client, "tenth", "a").await.unwrap().decided_by, DecidedBy::Local);

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use quorate_client::{Client, DecidedBy, Error, ErrorKind, Fallback, limit};
-use quorate_core::{Algorithm, Micros, Policy};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef};
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::time::{Instant, sleep};
 
@@ -140,8 +140,8 @@ async fn new_policy_is_found_if_the_watched_node_is_stale() {
             let client = fake.connect().await;
             fake.set_stale(cut_off);
             let mut policies = fake::policies();
-            policies.push(Policy::new("new", Algorithm::FixedWindow { limit: 1, window: Micros(3_600_000_000) }));
-            fake.apply(policies);
+            policies.push(PolicyDef::new("new", AlgorithmDef::FixedWindow { limit: 1, window: Micros(3_600_000_000) }));
+            fake.apply_defs(policies);
             if asks_more {
                 // The response carries the newer policy version, which shows the client that it is behind.
                 check_one(&client, "a").await.unwrap();
@@ -171,7 +171,7 @@ async fn topology_refreshes_for_an_unknown_policy_back_off() {
     let times = asked_within(600).await;
     assert!(times < 20, "{times} times in ten minutes");
     // A new policy set might contain the name, so it resets the backoff.
-    fake.apply(fake::policies());
+    fake.apply_defs(fake::policies());
     assert!(asked_within(30).await >= 2);
 }
 
@@ -416,10 +416,10 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
     other.set_cluster(7);
     // Both clusters have the policy `differs` at the same policy version, but with different limits.
     for (cluster, limit) in [(&fake, 100), (&other, 4)] {
-        let window = Algorithm::FixedWindow { limit, window: Micros(3_600_000_000) };
+        let window = AlgorithmDef::FixedWindow { limit, window: Micros(3_600_000_000) };
         let mut policies = fake::policies();
-        policies.push(Policy::new("differs", window));
-        cluster.apply(policies);
+        policies.push(PolicyDef::new("differs", window));
+        cluster.apply_defs(policies);
     }
     let limit_in_outage = async |cluster: &Fake, client: &Client| {
         cluster.set_all_down(true);
@@ -453,7 +453,7 @@ async fn client_switches_cluster_only_if_all_nodes_belong_to_the_new_one() {
     assert_eq!(client.topology().cluster_id, known.cluster_id);
     let knows = v1::WatchTopologyRequest {
         counted_by: known.cluster_id.clone().into(),
-        policy_version: client.policies().version.0,
+        policy_version: client.policy_defs().version().0,
     };
     assert_eq!(wire.watch_requests().pop().unwrap(), knows);
     assert!(check_one(&client, "a").await.unwrap());

@@ -7,9 +7,9 @@ use std::time::Duration;
 
 use futures::stream::BoxStream;
 use futures::{Stream, StreamExt as _};
-use quorate_client::admin::{Admin, Apply, Change, ClusterPin, NewCluster, NodeRemoval};
+use quorate_client::admin::{Admin, Change, ClusterPin, NewCluster, NodeRemoval};
 use quorate_client::wire::{Wire, WireError};
-use quorate_client::{Client, ErrorKind, NodeId, PolicyVersion, ShardId, limit};
+use quorate_client::{Client, ErrorKind, NodeId, PolicyDef, PolicyDefs, PolicyVersion, ShardId, limit};
 use quorate_proto::v1::admin_server::AdminServer;
 use quorate_proto::v1::checks_server::ChecksServer;
 use quorate_proto::v1::topology_server::TopologyServer;
@@ -22,6 +22,8 @@ use tonic::service::{Interceptor, InterceptorLayer};
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::fake::{self, Fake};
+
+const NO_POLICIES: &[PolicyDef] = &[];
 
 /// A fake node that is served over gRPC.
 #[derive(Clone)]
@@ -125,9 +127,9 @@ impl v1::admin_server::Admin for Node {
     }
 
     async fn policy_list(&self, _: Request<v1::PolicyListRequest>) -> Result<Response<v1::PolicyListResponse>, Status> {
-        let set = quorate_client::PolicySet { version: PolicyVersion(6), policies: self.fake.policies() };
+        let set = PolicyDefs::new(PolicyVersion(6), self.fake.policy_defs().iter().cloned());
         Ok(Response::new(v1::PolicyListResponse {
-            policies: Some(quorate_proto::convert::policy_set_to_wire(&set)),
+            policies: Some(quorate_proto::convert::defs_to_wire(&set)),
             ..Default::default()
         }))
     }
@@ -216,7 +218,7 @@ fn require_capabilities(request: Request<()>) -> Result<Request<()>, Status> {
 }
 
 /// Starts a server for node `id`. Returns its address and a sender that stops it when used or dropped.
-async fn serve(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>) {
+pub(crate) async fn serve(fake: &Fake, id: u64) -> (String, oneshot::Sender<()>) {
     let (address, stop, _) = serve_node(fake, id).await;
     (address, stop)
 }
@@ -277,7 +279,7 @@ async fn connection_lost_during_a_call_names_the_node_and_the_cause() {
     let (behind, _stop, node) = serve_node(&fake, 1).await;
     let (address, passing) = tcp_proxy(behind).await;
     let admin = Admin::new([&address]).unwrap().deadline(Duration::from_secs(60));
-    let call = tokio::spawn(async move { admin.policy_remove(&["ten"], None).await });
+    let call = tokio::spawn(async move { admin.policies().remove(["ten"]).await });
     node.removing.notified().await;
     passing.abort();
     let error = call.await.unwrap().unwrap_err();
@@ -293,7 +295,7 @@ async fn deadline_during_a_retry_reports_the_earlier_failure() {
     let (address, _stop, node) = serve_node(&fake, 1).await;
     // Long enough for the first response on a slow machine. The second response never comes.
     let admin = Admin::new([address]).unwrap().deadline(Duration::from_secs(4));
-    let error = admin.policy_get("leaderless").await.unwrap_err();
+    let error = admin.policies().get("leaderless").await.unwrap_err();
     assert_eq!((error.kind(), node.policy_gets.load(Ordering::Relaxed)), (ErrorKind::NoLeader, 2), "{error}");
     assert!(error.to_string().contains("no majority of the control group"), "{error}");
     assert!(error.to_string().contains("deadline of 4s"), "{error}");
@@ -347,7 +349,7 @@ async fn refused_connection_is_reported() {
     let error = connect.await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("refused"), "{error}");
-    let error = Admin::new([&free]).unwrap().policy_list().await.unwrap_err();
+    let error = Admin::new([&free]).unwrap().policies().list().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Unavailable);
     assert!(error.to_string().contains("refused"), "{error}");
 }
@@ -362,19 +364,18 @@ async fn admin_calls_return_the_responses_and_errors_of_the_node() {
     let nodes = vec!["a:1".to_owned(), "b:1".to_owned()];
     let made = admin.cluster_init(NewCluster { nodes, ..NewCluster::default() }).await.unwrap();
     assert_eq!((made.nodes, made.shards), (vec![1, 2], 12));
-    let policies = fake.policies();
-    let applied = admin.policy_apply(Apply { policies: policies.clone(), ..Apply::default() }).await.unwrap();
+    let policies = fake.policy_defs();
+    let applied = admin.policies().apply(&policies).await.unwrap();
     assert_eq!((applied.version, applied.changes[0].1, applied.warnings.len()), (PolicyVersion(6), Change::Added, 1));
-    assert_eq!(admin.policy_list().await.unwrap().policies, policies);
+    assert_eq!(admin.policies().list().await.unwrap().as_slice(), policies.as_slice());
 
-    let stale = Apply { expected_version: Some(PolicyVersion(4)), ..Apply::default() };
-    let error = admin.policy_apply(stale).await.unwrap_err();
+    let error = admin.policies().apply(NO_POLICIES).expect_version(PolicyVersion(4)).await.unwrap_err();
     assert_eq!((error.kind(), error.to_string().as_str()), (ErrorKind::Conflict, "version 5 is in force, not 4"));
-    let error = admin.policy_get("nonesuch").await.unwrap_err();
+    let error = admin.policies().get("nonesuch").await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NotFound);
     // The node never responds to this call. The deadline must be long enough to reach the node even on a slow machine.
     let short_deadline = admin.clone().deadline(Duration::from_secs(2));
-    let error = short_deadline.policy_remove(&["ten"], None).await.unwrap_err();
+    let error = short_deadline.policies().remove(["ten"]).await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true), "{error}");
     // On a busy machine the deadline may expire before any response, which gives a less specific error. Retry in that
     // case.
@@ -429,9 +430,8 @@ async fn write_goes_to_a_node_that_responded_before() {
     let ((hung_node, _listener), (address, _stop)) = (hung_node().await, serve(&fake, 1).await);
     let one = ClusterPin::default();
     let admin = || Admin::new([&hung_node, &address]).unwrap().deadline(Duration::from_secs(60)).within(&one);
-    let seen = admin().policy_list().await.unwrap();
-    let apply = Apply { policies: seen.policies, expected_version: Some(seen.version), ..Apply::default() };
-    assert_eq!(admin().policy_apply(apply).await.unwrap().version, PolicyVersion(6));
+    let seen = admin().policies().list().await.unwrap();
+    assert_eq!(admin().policies().apply(&seen).expect_version(seen.version()).await.unwrap().version, PolicyVersion(6));
 }
 
 #[tokio::test]
@@ -440,10 +440,12 @@ async fn first_write_passes_hung_nodes_and_reaches_one_node() {
     let ((hung, _listener), (hung_too, _listener_too)) = (hung_node().await, hung_node().await);
     let ((first, _stop, one), (second, _stop_too, other)) = (serve_node(&fake, 1).await, serve_node(&fake, 2).await);
     let admin = || Admin::new([&hung, &hung_too, &first, &second]).unwrap().deadline(Duration::from_secs(3));
-    let apply = Apply { expected_version: Some(PolicyVersion(5)), ..Apply::default() };
-    assert_eq!(admin().policy_apply(apply).await.unwrap().version, PolicyVersion(6));
+    assert_eq!(
+        admin().policies().apply(NO_POLICIES).expect_version(PolicyVersion(5)).await.unwrap().version,
+        PolicyVersion(6)
+    );
     // The nodes never finish this call, which must not make the client send it again.
-    let error = admin().policy_remove(&["ten"], None).await.unwrap_err();
+    let error = admin().policies().remove(["ten"]).await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true), "{error}");
     assert_eq!([one, other].iter().map(|node| node.policy_removes.load(Ordering::Relaxed)).sum::<usize>(), 1);
 }
@@ -452,7 +454,7 @@ async fn first_write_passes_hung_nodes_and_reaches_one_node() {
 async fn write_is_not_sent_to_a_hung_node() {
     let (hung, _listener) = hung_node().await;
     let admin = Admin::new([&hung]).unwrap().deadline(Duration::from_millis(200));
-    let error = admin.policy_remove(&["ten"], None).await.unwrap_err();
+    let error = admin.policies().remove(["ten"]).await.unwrap_err();
     assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, false), "{error}");
     assert!(error.to_string().contains(&format!("{hung}: no answer in time")), "{error}");
 }
@@ -463,7 +465,7 @@ async fn hung_node_does_not_delay_retries_during_an_election() {
     let ((address, _stop, node), (hung, _listener)) = (serve_node(&fake, 1).await, hung_node().await);
     // The deadline is shorter than the keepalive's timeout, so the dial of the hung node never finishes.
     let admin = Admin::new([address, hung]).unwrap().deadline(Duration::from_secs(3));
-    let error = admin.policy_get("leaderless").await.unwrap_err();
+    let error = admin.policies().get("leaderless").await.unwrap_err();
     assert_eq!((error.kind(), node.policy_gets.load(Ordering::Relaxed)), (ErrorKind::NoLeader, 2), "{error}");
 }
 
@@ -543,9 +545,9 @@ async fn node_and_shard_requests_reach_the_server_intact() {
 async fn call_unimplemented_by_an_older_node_is_tried_on_the_next() {
     let fake = Fake::new(1);
     let ((old, _stop), (new, _stop_too)) = (serve(&fake, 2).await, serve(&fake, 1).await);
-    let log = Admin::new([&old, &new]).unwrap().policy_log().await.unwrap();
-    assert_eq!(log.iter().map(|record| record.version.0).collect::<Vec<_>>(), [6, 5]);
-    let error = Admin::new([&old]).unwrap().policy_log().await.unwrap_err();
+    let log = Admin::new([&old, &new]).unwrap().policies().history().await.unwrap();
+    assert_eq!(log.iter().map(|revision| revision.record.version.0).collect::<Vec<_>>(), [6, 5]);
+    let error = Admin::new([&old]).unwrap().policies().history().await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Protocol);
     assert!(error.to_string().contains("runs an older release"), "{error}");
 }

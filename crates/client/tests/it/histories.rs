@@ -144,7 +144,7 @@ async fn inject_faults(fake: Fake, seed: u64) {
                 fake.set_down(node, false);
             }
             8 => fake.expire_sessions(shard),
-            _ => fake.apply(fake::policies()),
+            _ => fake.apply_defs(fake::policies()),
         }
     }
 }

@@ -13,7 +13,7 @@ use http_body_util::{BodyExt as _, Full};
 use quorate_client::ErrorKind;
 use quorate_client::identity::{ApiKey, ClientIp, Everyone, Header, Identify as _, Parts, Peer};
 use quorate_client::layer::{Decided, Dialect, MissingKey, RateLimitLayer, ResponseBody, too_many_requests};
-use quorate_core::{Algorithm, Cost, Micros, Mode, OnUnavailable, Policy, Rate};
+use quorate_core::{AlgorithmDef, Cost, Micros, Mode, OnUnavailable, PolicyDef, Rate};
 use tokio::time::Instant;
 use tower::limit::ConcurrencyLimit;
 use tower::{Layer as _, Service, ServiceExt as _};
@@ -31,15 +31,18 @@ fn placeholder_body() -> String {
     u64::MAX.to_string()
 }
 
-fn policies() -> Vec<Policy> {
+fn policies() -> Vec<PolicyDef> {
     let minute = Micros(60_000_000);
     let mut all = vec![
-        Policy::new("per-user", Algorithm::FixedWindow { limit: 3, window: minute }),
-        Policy::new("per-tenant", Algorithm::FixedWindow { limit: 100, window: minute }),
-        Policy::new("bucket", Algorithm::TokenBucket { capacity: 200, refill: Rate { units: 100, period: minute } }),
-        Policy::new("paced", Algorithm::LeakyBucket { queue: 2, rate: Rate { units: 1, period: minute } }),
-        Policy::new("shadowed", Algorithm::FixedWindow { limit: 1, window: minute }),
-        Policy::new("off", Algorithm::FixedWindow { limit: 1, window: minute }),
+        PolicyDef::new("per-user", AlgorithmDef::FixedWindow { limit: 3, window: minute }),
+        PolicyDef::new("per-tenant", AlgorithmDef::FixedWindow { limit: 100, window: minute }),
+        PolicyDef::new(
+            "bucket",
+            AlgorithmDef::TokenBucket { capacity: 200, refill: Rate { units: 100, period: minute } },
+        ),
+        PolicyDef::new("paced", AlgorithmDef::LeakyBucket { queue: 2, rate: Rate { units: 1, period: minute } }),
+        PolicyDef::new("shadowed", AlgorithmDef::FixedWindow { limit: 1, window: minute }),
+        PolicyDef::new("off", AlgorithmDef::FixedWindow { limit: 1, window: minute }),
     ];
     all[4].mode = Mode::Shadow;
     all[5].mode = Mode::Disabled;
@@ -50,7 +53,7 @@ fn policies() -> Vec<Policy> {
 /// header.
 async fn by_user(policy: &str) -> (Fake, RateLimitLayer) {
     let fake = Fake::new(3);
-    fake.apply(policies());
+    fake.apply_defs(policies());
     let layer = RateLimitLayer::new(fake.connect().await, policy).key(Header::new("x-user").unwrap());
     tokio::time::advance(Duration::from_secs(20)).await;
     (fake, layer)
@@ -189,9 +192,9 @@ async fn all_dialects_report_the_same_limit() {
 async fn draft_6_lists_each_quota_once() {
     let fake = Fake::new(1);
     let window = |name, limit, seconds: i64| {
-        Policy::new(name, Algorithm::FixedWindow { limit, window: Micros(seconds * 1_000_000) })
+        PolicyDef::new(name, AlgorithmDef::FixedWindow { limit, window: Micros(seconds * 1_000_000) })
     };
-    fake.apply(vec![window("minute", 10, 60), window("hour", 10, 3_600), window("day", 99, 86_400)]);
+    fake.apply_defs(vec![window("minute", 10, 60), window("hour", 10, 3_600), window("day", 99, 86_400)]);
     let client = fake.connect().await;
     let user = || Header::new("x-user").unwrap();
     let layer = |policy| RateLimitLayer::new(client.clone(), policy).key(user()).headers([Dialect::Draft6]);
@@ -246,8 +249,8 @@ async fn window_header_follows_policy_changes() {
     let layer = layer.headers([Dialect::Draft8]);
     assert_eq!(ask(&layer, from("alice")).await.header("ratelimit-policy"), Some("\"per-user\";q=3;w=60"));
     let mut changed = policies();
-    changed[0].algorithm = Algorithm::FixedWindow { limit: 9, window: Micros(3_600_000_000) };
-    fake.apply(changed);
+    changed[0].algorithm = AlgorithmDef::FixedWindow { limit: 9, window: Micros(3_600_000_000) };
+    fake.apply_defs(changed);
     let client = fake.connect().await;
     let layer = RateLimitLayer::new(client, "per-user").key(Everyone).headers([Dialect::Draft8]);
     assert_eq!(ask(&layer, from("alice")).await.header("ratelimit-policy"), Some("\"per-user\";q=9;w=3600"));
@@ -380,7 +383,7 @@ async fn shadow_layer_passes_requests_without_a_decision() {
     let (fake, layer) = by_user("per-user").await;
     let mut bounded = policies();
     bounded[1].max_cost = Cost::new(2);
-    fake.apply(bounded);
+    fake.apply_defs(bounded);
     let client = fake.connect().await;
     let by_all = |policy: &str| RateLimitLayer::new(client.clone(), policy).key(Everyone).shadow(true);
     let without_key = by_all("per-tenant").key(Header::new("x-tenant").unwrap());
@@ -641,7 +644,7 @@ async fn nested_layers_report_the_limit_that_denied() {
 
     let mut bounded = policies();
     bounded[1].max_cost = Cost::new(2);
-    fake.apply(bounded);
+    fake.apply_defs(bounded);
     let inner = RateLimitLayer::new(fake.connect().await, "per-tenant").key(Everyone).cost(3);
     let too_costly = [(from("dave"), StatusCode::TOO_MANY_REQUESTS), (grpc_from("dave", Method::POST), StatusCode::OK)];
     for (request, status) in too_costly {
@@ -690,8 +693,8 @@ async fn draft_reset_of_a_denial_equals_retry_after() {
 #[tokio::test(start_paused = true)]
 async fn equally_exhausted_limits_report_the_longest_reset() {
     let (fake, _) = by_user("per-user").await;
-    let hour = Algorithm::FixedWindow { limit: 3, window: Micros(3_600_000_000) };
-    fake.apply(policies().into_iter().chain([Policy::new("per-hour", hour)]).collect());
+    let hour = AlgorithmDef::FixedWindow { limit: 3, window: Micros(3_600_000_000) };
+    fake.apply_defs(policies().into_iter().chain([PolicyDef::new("per-hour", hour)]).collect());
     let layer = RateLimitLayer::new(fake.connect().await, "per-user").key(Everyone).also("per-hour", Everyone).cost(3);
     let layer = layer.headers([Dialect::XRateLimit, Dialect::Draft6]);
     for status in [StatusCode::OK, StatusCode::TOO_MANY_REQUESTS] {
@@ -711,7 +714,7 @@ async fn cost_above_max_names_the_policy() {
     bounded[1].max_cost = Cost::new(2);
     // A policy in shadow mode does not enforce its `max_cost`.
     bounded[4].max_cost = Cost::new(1);
-    fake.apply(bounded);
+    fake.apply_defs(bounded);
     let user = || Header::new("x-user").unwrap();
     let layer = layer.cost(3).also("shadowed", user());
     assert_eq!(ask(&layer, from("alice")).await.status, StatusCode::OK);
@@ -766,7 +769,7 @@ async fn local_denial_always_has_retry_after() {
     let (fake, layer) = by_user("per-user").await;
     let mut policies = policies();
     policies[0].on_unavailable = OnUnavailable::Local { share_ppm: Some(1_000) };
-    fake.apply(policies);
+    fake.apply_defs(policies);
     let layer = layer.headers([Dialect::Draft6, Dialect::Draft8]);
     ask(&layer, from("alice")).await;
     fake.set_all_down(true);
@@ -783,7 +786,7 @@ async fn max_cost_is_enforced_during_an_outage() {
     let mut policies = policies();
     policies[0].max_cost = Cost::new(2);
     policies[0].on_unavailable = OnUnavailable::Local { share_ppm: Some(1_000_000) };
-    fake.apply(policies);
+    fake.apply_defs(policies);
     let layer = RateLimitLayer::new(fake.connect().await, "per-user").key(Everyone).cost(3);
     fake.set_all_down(true);
     let too_costly = ask(&layer, from("alice")).await;

@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_client::testing::FakeCluster;
 use quorate_client::testing::nodes::{Nodes, Setup};
 use quorate_client::{Client, DecidedBy, Decision, ErrorKind, limit};
-use quorate_core::policy::file::parse_specs;
+use quorate_core::policy::file::parse_file;
 use tokio::time::{sleep, timeout};
 
 use crate::wire::{Faults, FaultyWire};
@@ -412,7 +412,7 @@ async fn refused_lease_leaves_ordinary_checks_working() {
 
 async fn suspendable() -> (Arc<FaultyWire>, Client) {
     let nodes = Nodes::new(Setup { shards: 1, follows_tokio: false, audited: false });
-    nodes.apply_specs(parse_specs(POLICIES, "policies").unwrap());
+    nodes.apply_defs(parse_file(POLICIES, "policies").unwrap().defs);
     let wire = FaultyWire::new(&nodes, Faults { boot_time: Some(Duration::ZERO), ..Faults::default() });
     let client = Client::builder().endpoints(Nodes::endpoints()).connect_over(wire.clone(), 1).await.unwrap();
     (wire, client)

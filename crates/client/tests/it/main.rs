@@ -1,12 +1,12 @@
 //! The integration tests of the client, in one binary. `fake` and `wire` are their shared fixtures.
 
 #![allow(clippy::unwrap_used, reason = "test code")]
-#![allow(deprecated, reason = "tests also cover the API of earlier releases")]
 
 mod acquire;
 mod adjustments;
 mod breaker;
 mod calls;
+mod compat;
 mod credentials;
 mod denial_cache;
 mod dialing;

@@ -5,7 +5,7 @@ use std::future::IntoFuture as _;
 use std::time::Duration;
 
 use quorate_client::{CheckSpec, Client, DecidedBy, Decision, ErrorKind, Fallback, limit};
-use quorate_core::{Mode, Policy};
+use quorate_core::Mode;
 use quorate_proto::v1::ErrorCode;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -317,9 +317,10 @@ async fn only_the_unavailable_shard_uses_the_fallback() {
 async fn unavailable_shard_of_an_unenforced_limit_does_not_fail_the_check() {
     let (fake, client, one, other) = start_with_leaderless_shard().await;
     let mut policies = fake::policies();
-    let queue = policies.iter().find(|policy| policy.name == "paced").unwrap().clone();
-    policies.push(Policy { name: "shadow-queue".into(), mode: Mode::Shadow, ..queue });
-    fake.apply(policies);
+    let mut queue = policies.iter().find(|policy| policy.name == "paced").unwrap().clone();
+    (queue.name, queue.mode) = ("shadow-queue".into(), Mode::Shadow);
+    policies.push(queue);
+    fake.apply_defs(policies);
     assert!(client.peek("shadow-queue", &one).await.unwrap().allowed, "the client knows the new policy");
     for silent in ["shadowed", "off", "shadow-queue"] {
         // A leaky bucket is charged last, but must still get enough of the deadline.

@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_client::{Algorithm, Client, DecidedBy, Micros, OnUnavailable, Policy, Rate};
+use quorate_client::{AlgorithmDef, Client, DecidedBy, Micros, OnUnavailable, PolicyDef, Rate};
 use quorate_law::{Limiter, Rule, Time};
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
@@ -31,51 +31,52 @@ impl Share {
     }
 
     /// Returns the model's rule for exactly this share of the algorithm, or `None` if that is less than one queue slot.
-    fn rule(self, algorithm: Algorithm) -> Option<Rule> {
+    fn rule(self, algorithm: &AlgorithmDef) -> Option<Rule> {
         let period = |rate: Rate| Time::from(rate.period.0) * Time::from(self.whole);
-        Some(match algorithm {
-            Algorithm::FixedWindow { limit, window } => {
+        Some(match *algorithm {
+            AlgorithmDef::FixedWindow { limit, window } => {
                 Rule::FixedWindow { limit: self.of(limit), window: window.0.into() }
             }
-            Algorithm::SlidingLog { limit, window } => {
+            AlgorithmDef::SlidingLog { limit, window } => {
                 Rule::SlidingLog { limit: self.of(limit), window: window.0.into() }
             }
-            Algorithm::SlidingCounter { limit, window } => {
+            AlgorithmDef::SlidingCounter { limit, window } => {
                 Rule::SlidingCounter { limit: self.of(limit), window: window.0.into() }
             }
-            Algorithm::TokenBucket { capacity, refill } => {
+            AlgorithmDef::TokenBucket { capacity, refill } => {
                 let units = refill.units * self.part;
                 Rule::TokenBucket { capacity: self.of(capacity), units, period: period(refill) }
             }
-            Algorithm::LeakyBucket { queue, rate } => {
+            AlgorithmDef::LeakyBucket { queue, rate } => {
                 let queue = self.of(queue + 1).checked_sub(1)?;
                 Rule::LeakyBucket { queue, units: rate.units * self.part, period: period(rate) }
             }
+            ref other => panic!("{other:?} is not among the policies"),
         })
     }
 }
 
-fn policies(random: &mut SmallRng, fallback: OnUnavailable) -> Vec<Policy> {
+fn policies(random: &mut SmallRng, fallback: OnUnavailable) -> Vec<PolicyDef> {
     let limit = |random: &mut SmallRng| [1, 4, 9, 30, 100][random.random_range(0..5)] + random.random_range(0..3);
     let window = Micros([1_000_000, 7_000_000, 60_000_000][random.random_range(0..3)]);
     let rate = Rate { units: random.random_range(1..20), period: Micros(random.random_range(100_000..2_000_000)) };
     let algorithms = [
-        Algorithm::FixedWindow { limit: limit(random), window },
-        Algorithm::SlidingLog { limit: limit(random), window },
-        Algorithm::SlidingCounter { limit: limit(random), window },
-        Algorithm::TokenBucket { capacity: limit(random), refill: rate },
-        Algorithm::LeakyBucket { queue: limit(random), rate },
+        AlgorithmDef::FixedWindow { limit: limit(random), window },
+        AlgorithmDef::SlidingLog { limit: limit(random), window },
+        AlgorithmDef::SlidingCounter { limit: limit(random), window },
+        AlgorithmDef::TokenBucket { capacity: limit(random), refill: rate },
+        AlgorithmDef::LeakyBucket { queue: limit(random), rate },
     ];
     let mut all = fake::policies();
     for algorithm in algorithms {
-        all.push(Policy { on_unavailable: fallback, ..Policy::new(algorithm.name(), algorithm) });
+        all.push(fake::with_fallback(algorithm.name(), algorithm, fallback));
     }
     all
 }
 
 /// The reference model of every key, under the current shares.
 struct Models {
-    algorithms: Vec<(String, Algorithm)>,
+    algorithms: Vec<(String, AlgorithmDef)>,
     shares: Vec<Share>,
     /// The time until which a token bucket's share may shrink but not grow.
     held_until: Time,
@@ -86,9 +87,9 @@ impl Models {
     /// Returns the model's rule for a policy. A leaky bucket without a share keeps its rate, so that earlier usage is
     /// still tracked.
     fn rule(&self, policy: usize) -> Rule {
-        let algorithm = self.algorithms[policy].1;
+        let algorithm = &self.algorithms[policy].1;
         self.shares[policy].rule(algorithm).unwrap_or_else(|| match algorithm {
-            Algorithm::LeakyBucket { rate, .. } => {
+            AlgorithmDef::LeakyBucket { rate, .. } => {
                 Rule::LeakyBucket { queue: 0, units: rate.units, period: rate.period.0.into() }
             }
             other => panic!("{other:?} always has a share"),
@@ -107,7 +108,7 @@ impl Models {
             if wanted.whole == share.whole {
                 continue;
             }
-            if let Some(Rule::TokenBucket { capacity, units, period }) = share.rule(self.algorithms[policy].1) {
+            if let Some(Rule::TokenBucket { capacity, units, period }) = share.rule(&self.algorithms[policy].1) {
                 if wanted.whole < share.whole && now < self.held_until {
                     continue;
                 }
@@ -160,8 +161,9 @@ async fn history(seed: u64, tally: &mut Tally) {
         [random.random_range(0..6)];
     let fake = Fake::new(1);
     let policies = policies(&mut random, OnUnavailable::Local { share_ppm: ppm });
-    let algorithms = policies[policies.len() - 5..].iter().map(|one| (one.name.clone(), one.algorithm)).collect();
-    fake.apply(policies);
+    let algorithms =
+        policies[policies.len() - 5..].iter().map(|one| (one.name.clone(), one.algorithm.clone())).collect();
+    fake.apply_defs(policies);
     let builder = fake.builder().deadline(Duration::from_millis(50));
     let client: Client = builder.connect_over(fake.wire(), seed).await.unwrap();
     check_one(&client, "warm").await.unwrap();
@@ -188,7 +190,7 @@ async fn history(seed: u64, tally: &mut Tally) {
         assert_eq!(decision.decided_by, DecidedBy::Local);
         let now = Time::from(decision.receipt.stamp.0);
         models.follow(now, wanted);
-        let (share, algorithm) = (models.shares[policy], models.algorithms[policy].1);
+        let (share, algorithm) = (models.shares[policy], &models.algorithms[policy].1);
         let has_share = share.rule(algorithm).is_some();
         let model = models.key(policy, key);
         model.pass(now);
@@ -235,10 +237,10 @@ async fn temporarily_smaller_bucket_keeps_its_usage() {
         let refill = Rate { units: 1, period: Micros(period) };
         let fake = Fake::new(1);
         let fallback = OnUnavailable::Local { share_ppm: None };
-        let algorithm = Algorithm::TokenBucket { capacity, refill };
+        let algorithm = AlgorithmDef::TokenBucket { capacity, refill };
         let mut policies = fake::policies();
-        policies.push(Policy { on_unavailable: fallback, ..Policy::new("refilled", algorithm) });
-        fake.apply(policies);
+        policies.push(fake::with_fallback("refilled", algorithm, fallback));
+        fake.apply_defs(policies);
         fake.set_live_clients(2);
         let builder = fake.builder().deadline(Duration::from_millis(50));
         let client: Client = builder.connect_over(fake.wire(), seed).await.unwrap();

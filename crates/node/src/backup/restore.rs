@@ -209,42 +209,42 @@ mod tests {
 
     use quorate_backup::{Group, Head, Writer};
     use quorate_core::{
-        Algorithm, Command, Index, LogEntry, Micros, Policy, PolicyCatalog, PolicyChange, PolicyId, PolicyOptions,
-        PolicySet, PolicyVersion, Portion, ShardVersion, Stamp,
+        AlgorithmDef, Index, Micros, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Portion,
+        ShardCommand, ShardEntry, ShardVersion, Stamp,
     };
 
     use super::*;
-    use crate::control::state::tests::sample_state;
-    use crate::control::{ControlCommand, PutPolicies};
+    use crate::control::ControlCommand;
+    use crate::control::state::tests::{put_of, sample_state};
 
     /// Returns a backup of three nodes and two shards, with `policies` installed in the first shard.
-    fn contents(policies: PolicySet) -> Contents {
+    fn contents(policies: PolicyDefs) -> Contents {
         read(&sample_state(), policies, (2, 40)).unwrap()
     }
 
     /// Writes and reads a backup with the two sample shards and the given control state. All groups end at the given
     /// term and index.
-    fn read(state: &ControlState, policies: PolicySet, end: (u64, u64)) -> Result<Contents, String> {
+    fn read(state: &ControlState, policies: PolicyDefs, end: (u64, u64)) -> Result<Contents, String> {
         read_with_entries(state, policies, end, &[])
     }
 
     /// Like [`read`], with `entries` applied to the second shard.
     fn read_with_entries(
         state: &ControlState,
-        policies: PolicySet,
+        policies: PolicyDefs,
         (term, index): (u64, u64),
-        entries: &[LogEntry],
+        entries: &[ShardEntry],
     ) -> Result<Contents, String> {
         let mut file = tempfile::NamedTempFile::new().unwrap();
         let head = Head { cluster_id: state.cluster_id, cluster_name: state.name.clone(), ..Head::default() };
         let group = |id| Group { id, term: Term(term), index: Index(index) };
         let mut writer = Writer::begin(Vec::new(), &head).unwrap();
-        let shards = [(policies, &[][..]), (PolicySet::default(), entries)];
+        let shards = [(policies, &[][..]), (PolicyDefs::default(), entries)];
         for (info, (set, entries)) in sample_state().shards.iter().zip(shards) {
             let mut shard = Shard::new(info.id, info.arc);
-            shard.apply_one(Term(2), Index(1), Stamp(1), &Command::Install(set));
+            shard.apply_command(Term(2), Index(1), Stamp(1), &ShardCommand::ChangePolicies(replacement(&set)));
             for (index, entry) in (2..).map(Index).zip(entries) {
-                shard.apply_entry(Term(2), index, entry, false).unwrap();
+                shard.apply_log_entry(Term(2), index, entry, false).unwrap();
             }
             writer.group(&group(info.id.into())).unwrap();
             shard.capture().write(&mut writer.group_data()).unwrap();
@@ -255,6 +255,10 @@ mod tests {
         Contents::read(&[file.path().to_owned()])
     }
 
+    fn replacement(policies: &PolicyDefs) -> PolicyChange {
+        PolicyChange::new(&PolicyDefs::default(), policies)
+    }
+
     fn plan() -> Plan {
         let members = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
         Plan { members, me: "a:1".into(), token: "one".into(), ..Plan::default() }
@@ -263,31 +267,33 @@ mod tests {
     #[test]
     fn restore_adopts_newer_policies_from_a_shard() {
         let policy = |name: &str, id| {
-            let window = Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) };
-            Policy { id: PolicyId(id), ..Policy::new(name, window) }
+            let window = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) };
+            PolicyDef::new(name, window).with_id(PolicyId(id))
         };
-        let known = sample_state().policies.version;
-        let newer = PolicySet { version: PolicyVersion(known.0 + 2), policies: vec![policy("newer", 9)] };
-        let (with, without) = (contents(newer.clone()), contents(PolicySet::default()));
+        let known = sample_state().policy_defs().version();
+        let newer = PolicyDefs::new(PolicyVersion(known.0 + 2), [policy("newer", 9)]);
+        let (with, without) = (contents(newer.clone()), contents(PolicyDefs::default()));
         let (_, mut state) = check(&with, &plan()).unwrap();
-        assert_eq!(*state.policies, newer);
-        let put = PutPolicies { policies: vec![policy("next", 0)], ..PutPolicies::default() };
+        assert_eq!(*state.policy_defs(), newer);
+        let put = put_of(&[policy("next", 0)]);
         state.apply(ControlCommand::PutPolicies(put));
-        assert!(state.policies.version > newer.version, "the shard must accept the next version");
-        assert_eq!(state.policies.policies, [policy("newer", 9), policy("next", 10)]);
+        assert!(state.policy_defs().version() > newer.version(), "the shard must accept the next version");
+        assert_eq!(state.policy_defs().as_slice(), [policy("newer", 9), policy("next", 10)]);
         let cluster = |contents| planned(contents, &plan()).unwrap().cluster;
         assert_ne!(cluster(&with), cluster(&without), "different policies must give different cluster IDs");
     }
 
     #[test]
     fn committed_policies_replace_an_uncommitted_change_of_the_same_version() {
-        let mut committed = PolicySet::clone(&sample_state().policies);
-        let agreed = contents(committed.clone());
+        let sample = sample_state().policy_defs().clone();
+        let agreed = contents(sample.clone());
         assert_eq!(*agreed.control(), sample_state());
 
-        committed.policies[2].algorithm = Algorithm::FixedWindow { limit: 9, window: Micros(1_000_000) };
+        let mut policies = sample.as_slice().to_vec();
+        policies[2].algorithm = AlgorithmDef::FixedWindow { limit: 9, window: Micros(1_000_000) };
+        let committed = PolicyDefs::new(sample.version(), policies);
         let forked = contents(committed.clone());
-        assert_eq!(*forked.control().policies, committed);
+        assert_eq!(*forked.control().policy_defs(), committed);
         let history: Vec<_> = forked.control().history.iter().map(|record| record.version.0).collect();
         assert_eq!(history, [1, 2]);
         assert_ne!(
@@ -302,8 +308,8 @@ mod tests {
         for (control, shard, restored) in [(1, 2, 1), (2, 2, 2), (3, 2, 3), (2, 3, 3), (3, 3, 3)] {
             let mut state = sample_state();
             state.cluster_version = control;
-            let upgrade = LogEntry::Upgrade(ShardVersion::for_cluster(shard));
-            let contents = read_with_entries(&state, PolicySet::default(), (2, 40), &[upgrade]);
+            let upgrade = ShardEntry::Upgrade(ShardVersion::for_cluster(shard));
+            let contents = read_with_entries(&state, PolicyDefs::default(), (2, 40), &[upgrade]);
             let (_, state) = check(&contents.unwrap(), &plan()).unwrap();
             assert_eq!(state.cluster_version, restored, "control group at {control}, a shard at {shard}");
         }
@@ -312,19 +318,20 @@ mod tests {
     #[test]
     fn restore_keeps_the_options_and_the_open_escrow_of_a_shard() {
         let with_escrow = |units| {
-            let (set, mut options) = (sample_state().policies, PolicyOptions::default());
-            options.escrow = Some(Portion::Units(units));
-            let catalog = PolicyCatalog::new(set.clone(), [(set.policies[0].id, options)]);
+            let sample = sample_state().policy_defs().clone();
+            let mut policies = sample.as_slice().to_vec();
+            policies[0].escrow = Some(Portion::Units(units));
+            let policies = PolicyDefs::new(sample.version(), policies);
             let entries = [
-                LogEntry::Upgrade(ShardVersion::ESCROW),
-                LogEntry::Policies { stamp: Stamp(1), change: PolicyChange::Install(catalog.clone()) },
-                LogEntry::OpenEscrow { stamp: Stamp(2) },
+                ShardEntry::Upgrade(ShardVersion::ESCROW),
+                ShardEntry::Policies { stamp: Stamp(1), change: replacement(&policies) },
+                ShardEntry::OpenEscrow { stamp: Stamp(2) },
             ];
-            (read_with_entries(&sample_state(), PolicySet::default(), (2, 40), &entries).unwrap(), catalog)
+            (read_with_entries(&sample_state(), PolicyDefs::default(), (2, 40), &entries).unwrap(), policies)
         };
-        let (contents, catalog) = with_escrow(1);
+        let (contents, policies) = with_escrow(1);
         let (_, state) = check(&contents, &plan()).unwrap();
-        assert_eq!((state.catalog(), state.cluster_version), (catalog, crate::control::COMMANDS_VERSION));
+        assert_eq!((state.policy_defs(), state.cluster_version), (&policies, crate::control::COMMANDS_VERSION));
         assert_ne!(planned(&contents, &plan()), planned(&with_escrow(2).0, &plan()), "the options differ");
 
         let ((_, copy), mut bytes) = (contents.data(GroupId(2)).unwrap(), Vec::new());
@@ -337,8 +344,7 @@ mod tests {
         let refused = |change: fn(&mut ControlState), version, end, why: &str| {
             let mut state = sample_state();
             change(&mut state);
-            let problem =
-                read(&state, PolicySet { version: PolicyVersion(version), policies: vec![] }, end).unwrap_err();
+            let problem = read(&state, PolicyDefs::new(PolicyVersion(version), []), end).unwrap_err();
             assert!(problem.contains(why), "{why}: {problem}");
         };
         refused(|_| {}, 0, (u64::MAX, 40), "too high");
@@ -350,12 +356,17 @@ mod tests {
         state(|state| state.shards.clear(), "do not form a ring");
         state(|state| state.shards[0].id = ShardId(0), "numbered from 1");
         state(|state| (state.shards[0].id, state.shards[1].id) = (ShardId(2), ShardId(1)), "hash range differs");
-        state(|state| std::sync::Arc::make_mut(&mut state.policies).policies[1].name = "p0".into(), "twice");
+        let repeat_a_name = |state: &mut ControlState| {
+            let mut policies = state.policy_defs().as_slice().to_vec();
+            policies[1].name = "p0".into();
+            state.replace_policies(PolicyDefs::new(state.policy_defs().version(), policies));
+        };
+        state(repeat_a_name, "twice");
     }
 
     #[test]
     fn different_plans_give_different_cluster_ids() {
-        let (contents, plan) = (contents(PolicySet::default()), plan());
+        let (contents, plan) = (contents(PolicyDefs::default()), plan());
         let cluster = |plan: Plan| planned(&contents, &plan).unwrap().cluster;
         let first = cluster(plan.clone());
         assert_eq!(cluster(Plan { me: "b:1".into(), ..plan.clone() }), first);

@@ -256,11 +256,11 @@ fn record_from_wire(wire: v1::PolicyRecord) -> PolicyRecord {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Micros, Policy, PolicySpec, Portion};
+    use quorate_core::{AlgorithmDef, Micros, PolicyDef, Portion};
 
     use super::super::command::{COMMANDS_VERSION, ControlCommand, PutPolicies};
     use super::super::state::ControlAnswer;
-    use super::super::state::tests::sample_state;
+    use super::super::state::tests::{put_of, sample_state};
     use super::super::tokens::tests::token;
     use super::*;
     use crate::caps;
@@ -277,12 +277,13 @@ mod tests {
     #[test]
     fn options_are_stored_and_outlast_changes_to_other_policies() {
         let mut state = sample_state();
-        let mut spec = PolicySpec::from(state.policies.policies[1].clone());
-        (spec.options.escrow, spec.options.lease) = (Some(Portion::Ppm(10_000)), Some(Portion::Units(7)));
-        state.apply(ControlCommand::PutPolicies(PutPolicies::of([spec.clone()])));
+        let mut policy = state.policy_defs().as_slice()[1].clone();
+        (policy.escrow, policy.lease) = (Some(Portion::Ppm(10_000)), Some(Portion::Units(7)));
+        state.apply(ControlCommand::PutPolicies(PutPolicies::new([&policy])));
         state.apply(ControlCommand::PutPolicies(PutPolicies { remove: vec!["p0".into()], ..PutPolicies::default() }));
         let stored = ControlState::decode(&state.encode(), COMMANDS_VERSION).unwrap();
-        assert_eq!((stored.policies.version, stored.catalog().specs().next()), (PolicyVersion(5), Some(spec)));
+        let policies = stored.policy_defs();
+        assert_eq!((policies.version(), policies.iter().next()), (PolicyVersion(5), Some(&policy)));
         assert_eq!(stored, state);
     }
 
@@ -318,7 +319,7 @@ mod tests {
     #[test]
     fn policy_id_above_the_last_assigned_id_is_detected() {
         let mut state = sample_state();
-        state.last_policy = PolicyId(state.policies.policies.last().unwrap().id.0 - 1);
+        state.last_policy = PolicyId(state.policy_defs().as_slice().last().unwrap().id.0 - 1);
         assert!(
             ControlState::decode(&state.encode(), COMMANDS_VERSION)
                 .unwrap_err()
@@ -342,8 +343,8 @@ mod tests {
     fn changing_one_policy_changes_four_parts() {
         let mut state = sample_state();
         let before = state.to_parts();
-        let policy = Policy::new("p1", Algorithm::FixedWindow { limit: 99, window: Micros(1_000_000) });
-        state.apply(ControlCommand::PutPolicies(PutPolicies { policies: vec![policy], ..PutPolicies::default() }));
+        let policy = PolicyDef::new("p1", AlgorithmDef::FixedWindow { limit: 99, window: Micros(1_000_000) });
+        state.apply(ControlCommand::PutPolicies(put_of(&[policy])));
         let changed = state.to_parts().iter().filter(|(name, part)| before.get(*name) != Some(*part)).count();
         assert_eq!(changed, 4, "the head, the policy, its history record and its revision");
     }
@@ -352,13 +353,13 @@ mod tests {
     fn largest_part_fits_the_store_limit() {
         let mut state = sample_state();
         let name = |i: usize| format!("{i:0width$}", width = quorate_core::caps::POLICY_NAME_BYTES);
-        let policies = (0..4000).map(|i| Policy {
-            description: "d".repeat(quorate_core::caps::DESCRIPTION_BYTES),
-            ..Policy::new(name(i), Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) })
+        let policies = (0..4000).map(|i| {
+            let mut policy = PolicyDef::new(name(i), AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
+            policy.description = "d".repeat(quorate_core::caps::DESCRIPTION_BYTES);
+            policy
         });
-        let put = PutPolicies { policies: policies.collect(), ..PutPolicies::default() };
-        state.apply(ControlCommand::PutPolicies(put));
-        assert_eq!(state.policies.policies.len(), 4003);
+        state.apply(ControlCommand::PutPolicies(put_of(&policies.collect::<Vec<_>>())));
+        assert_eq!(state.policy_defs().as_slice().len(), 4003);
         assert!(state.to_parts().values().all(|part| part.len() <= caps::CONTROL_PART_BYTES));
     }
 

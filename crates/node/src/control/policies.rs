@@ -258,16 +258,16 @@ pub(super) fn audit_entry(entry: AuditEntry, version: PolicyVersion, changes: &[
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Micros, PolicySet};
+    use quorate_core::{AlgorithmDef, Micros};
 
     use super::*;
 
-    fn window(name: &str, limit: u64) -> Policy {
-        Policy::new(name, Algorithm::FixedWindow { limit, window: Micros(1_000_000) })
+    fn window(name: &str, limit: u64) -> PolicyDef {
+        PolicyDef::new(name, AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) })
     }
 
-    fn put(policies: Vec<Policy>) -> PutPolicies {
-        PutPolicies { policies, ..PutPolicies::default() }
+    fn put(policies: Vec<PolicyDef>) -> PutPolicies {
+        crate::control::state::tests::put_of(&policies)
     }
 
     fn kinds(changes: &[Change]) -> Vec<ChangeKind> {
@@ -277,39 +277,39 @@ mod tests {
     #[test]
     fn ids_are_assigned_in_order_and_never_reused() {
         let (set, last, changes) =
-            next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1), window("b", 2)])).unwrap();
-        assert_eq!((set.version, last), (PolicyVersion(1), PolicyId(2)));
+            next_policies(&PolicyDefs::default(), PolicyId(0), &put(vec![window("a", 1), window("b", 2)])).unwrap();
+        assert_eq!((set.version(), last), (PolicyVersion(1), PolicyId(2)));
         assert_eq!(kinds(&changes), [ChangeKind::Added; 2]);
         let remove = PutPolicies { remove: vec!["a".into()], ..put(vec![]) };
-        let (set, last, _) = next_set(&set, last, &remove).unwrap();
-        let (set, last, changes) = next_set(&set, last, &put(vec![window("a", 1), window("b", 3)])).unwrap();
-        assert_eq!((set.version, last), (PolicyVersion(3), PolicyId(3)));
+        let (set, last, _) = next_policies(&set, last, &remove).unwrap();
+        let (set, last, changes) = next_policies(&set, last, &put(vec![window("a", 1), window("b", 3)])).unwrap();
+        assert_eq!((set.version(), last), (PolicyVersion(3), PolicyId(3)));
         assert_eq!(kinds(&changes), [ChangeKind::Added, ChangeKind::Changed]);
-        let ids: Vec<_> = set.policies.iter().map(|policy| (policy.name.as_str(), policy.id.0)).collect();
+        let ids: Vec<_> = set.iter().map(|policy| (policy.name.as_str(), policy.id.0)).collect();
         assert_eq!(ids, [("b", 2), ("a", 3)]);
     }
 
     #[test]
     fn no_op_change_keeps_the_version() {
-        let (set, last, _) = next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
-        let (again, _, changes) = next_set(&set, last, &put(vec![window("a", 1)])).unwrap();
+        let (set, last, _) = next_policies(&PolicyDefs::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
+        let (again, _, changes) = next_policies(&set, last, &put(vec![window("a", 1)])).unwrap();
         assert_eq!((again, kinds(&changes)), (set, vec![ChangeKind::Unchanged]));
     }
 
     #[test]
     fn prune_removes_unlisted_policies() {
         let (set, last, _) =
-            next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1), window("b", 2)])).unwrap();
+            next_policies(&PolicyDefs::default(), PolicyId(0), &put(vec![window("a", 1), window("b", 2)])).unwrap();
         let prune = PutPolicies { prune: true, ..put(vec![window("b", 2)]) };
-        let (set, _, changes) = next_set(&set, last, &prune).unwrap();
-        assert_eq!(set.policies.len(), 1);
+        let (set, _, changes) = next_policies(&set, last, &prune).unwrap();
+        assert_eq!(set.as_slice().len(), 1);
         assert_eq!(kinds(&changes), [ChangeKind::Unchanged, ChangeKind::Removed]);
     }
 
     #[test]
     fn invalid_change_is_rejected_as_a_whole() {
-        let (set, last, _) = next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
-        let refused = |put: PutPolicies| next_set(&set, last, &put).unwrap_err();
+        let (set, last, _) = next_policies(&PolicyDefs::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
+        let refused = |put: PutPolicies| next_policies(&set, last, &put).unwrap_err();
         let expected = PutPolicies { expected_version: Some(PolicyVersion(7)), ..put(vec![window("a", 2)]) };
         assert!(matches!(refused(expected), ControlRefusal::Conflict(_)));
         assert!(matches!(refused(put(vec![window("a b", 1)])), ControlRefusal::Invalid(_)));
@@ -328,9 +328,9 @@ mod tests {
 
     #[test]
     fn changing_the_algorithm_gives_a_warning() {
-        let (set, last, _) = next_set(&PolicySet::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
-        let log = Policy::new("a", Algorithm::SlidingLog { limit: 1, window: Micros(1_000_000) });
-        let (_, _, changes) = next_set(&set, last, &put(vec![log])).unwrap();
+        let (set, last, _) = next_policies(&PolicyDefs::default(), PolicyId(0), &put(vec![window("a", 1)])).unwrap();
+        let log = PolicyDef::new("a", AlgorithmDef::SlidingLog { limit: 1, window: Micros(1_000_000) });
+        let (_, _, changes) = next_policies(&set, last, &put(vec![log])).unwrap();
         assert!(changes[0].warning.as_ref().unwrap().contains("all of its keys are reset"));
     }
 
@@ -340,6 +340,22 @@ mod tests {
         let log = PolicyDef::new("a", SlidingLog { limit: 1, window: Micros(1_000_000) });
         let permits = PolicyDef::new("a", Concurrency { limit: 1, ttl: Micros(1_000_000) });
         assert!(permits.change_warning(&log).unwrap().contains("all of its keys are reset"));
+    }
+
+    #[test]
+    #[allow(deprecated, reason = "this test is about the released API")]
+    fn released_functions_give_the_same_set_and_lose_no_options() {
+        let (none, mut policy) = (PolicyDefs::default(), window("a", 1));
+        let plain = put(vec![policy.clone()]);
+        let (set, last, changes) = next_policies(&none, PolicyId(0), &plain).unwrap();
+        let (released, released_last, released_changes) = next_set(none.stored(), PolicyId(0), &plain).unwrap();
+        assert_eq!((released.into(), released_last, released_changes), (set, last, changes));
+
+        policy.track_keys = false;
+        let with_option = put(vec![policy.clone()]);
+        assert!(matches!(next_set(none.stored(), PolicyId(0), &with_option), Err(ControlRefusal::Invalid(_))));
+        let (catalog, ..) = next_catalog(none.stored(), PolicyId(0), &with_option).unwrap();
+        assert_eq!(PolicyDefs::from(catalog).as_slice(), [policy.with_id(PolicyId(1))]);
     }
 
     #[test]

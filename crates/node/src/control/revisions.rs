@@ -115,19 +115,21 @@ impl Rewind<'_> {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Micros, Policy};
+    use quorate_core::{AlgorithmDef, Micros, PolicyDef};
 
-    use super::super::state::tests::{genesis, sample_state};
+    use super::super::state::tests::{genesis, put_of, sample_state};
     use super::super::{COMMANDS_VERSION, ControlCommand, ControlState, Genesis, PutPolicies};
     use super::*;
 
     fn put(state: &mut ControlState, names: impl IntoIterator<Item = usize>, limit: u64, prune: bool) {
-        let policy = |number| Policy {
-            description: "d".repeat(quorate_core::caps::DESCRIPTION_BYTES),
-            ..Policy::new(format!("p{number}"), Algorithm::FixedWindow { limit, window: Micros(1_000_000) })
+        let policy = |number| {
+            let mut policy =
+                PolicyDef::new(format!("p{number}"), AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) });
+            policy.description = "d".repeat(quorate_core::caps::DESCRIPTION_BYTES);
+            policy
         };
-        let policies = names.into_iter().map(policy).collect();
-        state.apply(ControlCommand::PutPolicies(PutPolicies { policies, prune, ..PutPolicies::default() }));
+        let policies: Vec<_> = names.into_iter().map(policy).collect();
+        state.apply(ControlCommand::PutPolicies(PutPolicies { prune, ..put_of(&policies) }));
     }
 
     fn oldest(state: &ControlState) -> u64 {
@@ -181,7 +183,7 @@ mod tests {
         let (mut state, mut other) = (sample_state(), sample_state());
         put(&mut state, [0], 1, false);
         put(&mut other, [1], 2, false);
-        state.set_catalog(&other.catalog());
+        state.replace_policies(other.policy_defs().clone());
         assert_eq!(oldest(&state), 4);
     }
 }

@@ -162,7 +162,7 @@ impl ControlState {
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::{Algorithm, Micros, Policy};
+    use quorate_core::{AlgorithmDef, Micros, PolicyDef};
 
     use super::super::command::ControlCommand;
     use super::super::state::tests::sample_state;
@@ -182,9 +182,8 @@ mod tests {
 
     #[test]
     fn policies_need_the_newest_feature_that_any_of_them_uses() {
-        let policy = |name: &str| {
-            PolicyDef::from(Policy::new(name, Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) }))
-        };
+        let policy =
+            |name: &str| PolicyDef::new(name, AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
         let (b, c) = (Feature { version: 4, name: "b" }, Feature { version: 3, name: "c" });
         let table = [
             capabilities::Feature::new("b", "b", 4, |policy| policy.name == "b", |_| {}),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use quorate_core::{AlgorithmDef, Answer, CommandResult, Cost, Decision, Fingerprint, PolicyDef, Receipt, TableSecret};
-use quorate_proto::convert::{FrameHead, FramePacker, LimitRef, unpack_items};
+use quorate_proto::convert::{FrameHead, FramePacker, LimitRef, unpack_commands};
 
 use super::*;
 use crate::random::{Random as _, SeededRandom};
@@ -13,7 +13,7 @@ const SECRET: TableSecret = TableSecret([3; 16]);
 const SECOND: i64 = 1_000_000;
 const MINUTE: Micros = Micros(60 * SECOND);
 
-fn catalog(version: u64, policies: u32, untracked: &[u32]) -> PolicyDefs {
+fn policy_defs(version: u64, policies: u32, untracked: &[u32]) -> PolicyDefs {
     let policy = |id| {
         let mut policy = PolicyDef::new(format!("p{id}"), AlgorithmDef::FixedWindow { limit: 1, window: MINUTE });
         policy.track_keys = !untracked.contains(&id);
@@ -24,7 +24,7 @@ fn catalog(version: u64, policies: u32, untracked: &[u32]) -> PolicyDefs {
 
 fn tracker(policies: u32) -> Arc<HotKeys> {
     let hot_keys = Arc::<HotKeys>::default();
-    hot_keys.follow_policies(PolicyVersion(1), || catalog(1, policies, &[]));
+    hot_keys.follow_policies(PolicyVersion(1), || policy_defs(1, policies, &[]));
     hot_keys
 }
 
@@ -47,7 +47,7 @@ fn collect(hot_keys: &Arc<HotKeys>, packer: FramePacker) -> Option<Box<FrameKeys
         collector.push(SECRET.hash(policy, key), key);
         Ok::<_, ()>(Fingerprint::default())
     };
-    unpack_items(&frame, hash).unwrap();
+    unpack_commands(&frame, hash).unwrap();
     collector.finish(&frame, hot_keys, Monotonic(0))
 }
 
@@ -214,7 +214,7 @@ fn switching_tracking_off_forgets_the_keys_of_that_policy() {
     let deny_both = |us| (1..=2).for_each(|policy| see(&hot_keys, us, policy, b"alice", false));
     deny_both(0);
     deny_both(caps::HOT_KEY_SLICE.0);
-    hot_keys.follow_policies(PolicyVersion(2), || catalog(2, 2, &[1]));
+    hot_keys.follow_policies(PolicyVersion(2), || policy_defs(2, 2, &[1]));
     deny_both(caps::HOT_KEY_SLICE.0 + 1);
     let summary = hot_keys.summary(Monotonic(caps::HOT_KEY_SLICE.0 + 1), MINUTE, None);
     assert_eq!(listed(&summary), [(2, "alice".to_owned(), 3, 3)]);

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::{
-    Algorithm, Answer, Batch, Check, Command, CommandGroup, CommandResult, Cost, Decision, Fingerprint, FrameId, Index,
-    Limit, LimitAnswer, Micros, Mode, Policy, PolicyId, PolicySet, PolicyVersion, Receipt, Sequence, SessionId, Shard,
-    ShardId, Stamp, Term, caps,
+    AlgorithmDef, Answer, Check, CommandList, CommandResult, Cost, Decision, Fingerprint, FrameId, Index, Limit,
+    LimitAnswer, Micros, Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Receipt, Sequence,
+    SessionId, Shard, ShardCommand, ShardEntry, ShardId, ShardStep, ShardVersion, Stamp, Term, caps,
 };
 use quorate_proto::v1::{self, ErrorCode};
 
@@ -27,40 +27,48 @@ impl LeaderShard {
     fn with(names: &[(&str, Mode)]) -> LeaderShard {
         let shard = Shard::new(ShardId(1), quorate_core::HashRange::WHOLE);
         let mut leader = LeaderShard { shard, tally: ShardMetrics::default(), index: 0 };
-        leader.apply(None, vec![Command::Install(set(names)), Command::OpenSession]);
+        let install = ShardCommand::ChangePolicies(PolicyChange::new(&PolicyDefs::default(), &set(names)));
+        leader.apply(None, vec![install, ShardCommand::OpenSession]);
         leader
     }
 
-    fn apply(&mut self, frame: Option<FrameId>, commands: Vec<Command>) {
+    fn apply(&mut self, frame: Option<FrameId>, commands: Vec<ShardCommand>) {
         self.index += 1;
-        let group = CommandGroup { frame, commands: (0..).zip(commands).collect() };
-        let batch = Batch { stamp: Stamp(1), groups: vec![group] };
-        let applied = self.shard.apply(Term(1), Index(self.index), &batch, true);
-        self.tally.count_applied(Index(self.index), &batch, &applied, self.shard.policies());
+        let group = CommandList::new(frame, (0..).zip(commands).collect());
+        let batch = ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [group]);
+        let applied = self.shard.apply_log_entry(Term(1), Index(self.index), &batch, true).unwrap();
+        self.tally.count_steps(Index(self.index), batch.steps(), &applied, self.shard.policy_defs());
     }
 
     /// Renders the metrics of a member that leads this shard.
     fn text(self) -> String {
-        render(self.tally, PolicySet::clone(self.shard.policies()))
+        render(self.tally, self.shard.policy_defs().clone())
     }
 }
 
-fn set(names: &[(&str, Mode)]) -> PolicySet {
+fn set(names: &[(&str, Mode)]) -> PolicyDefs {
     let policy = |(id, (name, mode)): (u32, &(&str, Mode))| {
-        let algorithm = Algorithm::FixedWindow { limit: 1, window: Micros(60_000_000) };
-        Policy { id: PolicyId(id), mode: *mode, ..Policy::new(*name, algorithm) }
+        let algorithm = AlgorithmDef::FixedWindow { limit: 1, window: Micros(60_000_000) };
+        let mut policy = PolicyDef::new(*name, algorithm).with_id(PolicyId(id));
+        policy.mode = *mode;
+        policy
     };
-    PolicySet { version: PolicyVersion(7), policies: (1..).zip(names).map(policy).collect() }
+    PolicyDefs::new(PolicyVersion(7), (1..).zip(names).map(policy))
 }
 
-fn check(policies: &[u32], peek: bool) -> Command {
+#[allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
+fn stored(policies: &PolicyDefs) -> Arc<quorate_core::PolicySet> {
+    Arc::clone(policies.stored().set())
+}
+
+fn check(policies: &[u32], peek: bool) -> ShardCommand {
     let key = Fingerprint { ring: 1, table: 1 };
     let limits = policies.iter().map(|policy| Limit { policy: PolicyId(*policy), key, cost: Cost::ONE }).collect();
-    Command::Check(Check { limits, peek, ..Check::default() })
+    ShardCommand::Check(Check { limits, peek, ..Check::default() })
 }
 
 /// Renders a member's metrics from the given counters and policies, and a fixed sample status.
-fn render(tally: ShardMetrics, policies: PolicySet) -> String {
+fn render(tally: ShardMetrics, policies: PolicyDefs) -> String {
     let shard = v1::ReplicaStatus {
         shard: 3,
         leader: 2,
@@ -88,12 +96,12 @@ fn render(tally: ShardMetrics, policies: PolicySet) -> String {
     render_with_status(status, tally, policies)
 }
 
-fn render_with_status(status: v1::NodeStatus, tally: ShardMetrics, policies: PolicySet) -> String {
+fn render_with_status(status: v1::NodeStatus, tally: ShardMetrics, policies: PolicyDefs) -> String {
     let log_syncs = DurationHistogram::default();
     log_syncs.add(Duration::from_millis(3));
     let member = MemberReading {
         status,
-        policies: Arc::new(policies),
+        policies: stored(&policies),
         space: Some(Space { free: 1_000, total: 3_000 }),
         tally: Arc::new(tally),
         log_syncs,
@@ -113,41 +121,29 @@ fn assert_has_lines(text: &str, lines: &[&str]) {
 
 #[test]
 fn steps_are_counted_unless_they_were_answered_early() {
-    use quorate_core::{LogEntry, ShardVersion, Step};
     let mut leader = LeaderShard::with(&[("early", Mode::Enforce), ("waited", Mode::Enforce)]);
-    let group = |policy| CommandGroup { frame: None, commands: vec![(0, check(&[policy], false))] };
-    let steps = vec![Step::new(Stamp(2), group(1), true), Step::new(Stamp(2), group(2), false)];
-    let mut apply = |index, entry| leader.shard.apply_entry(Term(1), Index(index), &entry, true).unwrap();
-    apply(2, LogEntry::Upgrade(ShardVersion::ESCROW));
-    apply(3, LogEntry::OpenEscrow { stamp: Stamp(1) });
-    let applied = apply(4, LogEntry::Escrowed { sequence: 1, steps: steps.clone() });
-    leader.tally.count_steps(
-        Index(4),
-        &steps.iter().map(Into::into).collect::<Vec<_>>(),
-        &applied,
-        leader.shard.policy_defs(),
-    );
+    let group = |policy| CommandList::of([check(&[policy], false)]);
+    let steps = vec![ShardStep::new(Stamp(2), group(1), true), ShardStep::new(Stamp(2), group(2), false)];
+    let mut apply = |index, entry| leader.shard.apply_log_entry(Term(1), Index(index), &entry, true).unwrap();
+    apply(2, ShardEntry::Upgrade(ShardVersion::ESCROW));
+    apply(3, ShardEntry::OpenEscrow { stamp: Stamp(1) });
+    let applied = apply(4, ShardEntry::escrowed(1, steps.clone()));
+    leader.tally.count_steps(Index(4), &steps, &applied, leader.shard.policy_defs());
     assert_eq!(leader.tally.verdicts(), [(PolicyId(2), [1, 0, 0])]);
 }
 
 #[test]
 fn operations_are_counted_by_kind_and_only_checks_as_decisions() {
-    use quorate_core::{Fingerprint, LogEntry, Operation, ShardVersion, Step};
     let mut leader = LeaderShard::with(&[("api", Mode::Enforce)]);
-    let adjust = |policy, units| Operation::Adjust { policy: PolicyId(policy), key: Fingerprint::default(), units };
-    let group = CommandGroup { frame: None, commands: vec![(1, check(&[1], false))] };
-    let Command::Check(check) = check(&[1], false) else { unreachable!() };
-    let lease = Operation::Lease { check, ttl: Micros(1_000_000) };
-    let operations = vec![(0, adjust(1, -1)), (2, adjust(1, 1)), (3, adjust(1, 1)), (4, adjust(9, 1)), (5, lease)];
-    let entry = LogEntry::Steps { steps: vec![Step::new(Stamp(2), group, false).with_operations(operations)] };
-    leader.shard.apply_entry(Term(1), Index(2), &LogEntry::Upgrade(ShardVersion::ESCROW), true).unwrap();
-    let applied = leader.shard.apply_entry(Term(1), Index(3), &entry, true).unwrap();
-    leader.tally.count_steps(
-        Index(3),
-        quorate_core::ShardEntry::from(&entry).steps(),
-        &applied,
-        leader.shard.policy_defs(),
-    );
+    let adjust = |policy, units| ShardCommand::Adjust { policy: PolicyId(policy), key: Fingerprint::default(), units };
+    let plain = check(&[1], false);
+    let ShardCommand::Check(check) = plain.clone() else { unreachable!() };
+    let lease = ShardCommand::Lease { check, ttl: Micros(1_000_000) };
+    let commands = CommandList::of([adjust(1, -1), plain, adjust(1, 1), adjust(1, 1), adjust(9, 1), lease]);
+    let entry = ShardEntry::batch(ShardVersion::ESCROW, Stamp(2), [commands]);
+    leader.shard.apply_log_entry(Term(1), Index(2), &ShardEntry::Upgrade(ShardVersion::ESCROW), true).unwrap();
+    let applied = leader.shard.apply_log_entry(Term(1), Index(3), &entry, true).unwrap();
+    leader.tally.count_steps(Index(3), entry.steps(), &applied, leader.shard.policy_defs());
     let expected = [
         "quorate_decisions_total{policy=\"api\",outcome=\"allowed\"} 1",
         "quorate_lease_slices_total{outcome=\"granted\"} 0",
@@ -189,7 +185,7 @@ fn escrow_counters_have_a_series_for_every_reason() {
         "quorate_escrow_waits_total{reason=\"horizon\"} 0",
         "quorate_escrow_forfeits_total 1",
     ];
-    assert_has_lines(&render(tally, PolicySet::default()), &lines);
+    assert_has_lines(&render(tally, PolicyDefs::default()), &lines);
 }
 
 #[test]
@@ -317,7 +313,7 @@ fn leader_without_a_quorum_is_not_reported_as_leader() {
             ..v1::ReplicaStatus::default()
         };
         let status = v1::NodeStatus { id: 2, replicas: vec![group(0), group(3)], ..v1::NodeStatus::default() };
-        let text = render_with_status(status, ShardMetrics::default(), PolicySet::default());
+        let text = render_with_status(status, ShardMetrics::default(), PolicyDefs::default());
         let control = format!("quorate_control_is_leader {leads}");
         assert_has_lines(&text, &[&control, &format!("quorate_shard_is_leader{{shard=\"3\"}} {leads}")]);
     }
@@ -336,7 +332,7 @@ fn non_member_exports_no_member_metrics() {
 fn policy_names_are_escaped_in_labels() {
     let tally = ShardMetrics::default();
     let policies = set(&[("a\"} 9\n\\b", Mode::Enforce)]);
-    tally.count([answer(1)].iter(), &policies);
+    tally.count_verdicts([answer(1)].iter(), &policies);
     assert_has_lines(
         &render(tally, policies),
         &["quorate_decisions_total{policy=\"a\\\"} 9\\n\\\\b\",outcome=\"allowed\"} 1"],
@@ -347,10 +343,10 @@ fn policy_names_are_escaped_in_labels() {
 fn removed_policies_have_no_series_and_their_counters_are_dropped() {
     let tally = ShardMetrics::default();
     let both = set(&[("gone", Mode::Enforce), ("stays", Mode::Enforce)]);
-    tally.count([answer(1), answer(2)].iter(), &both);
-    let remaining = PolicySet { policies: both.policies[1..].to_vec(), ..both };
+    tally.count_verdicts([answer(1), answer(2)].iter(), &both);
+    let remaining = PolicyDefs::new(both.version(), both.as_slice()[1..].to_vec());
     for id in 3..3 * caps::POLICIES as u32 {
-        tally.count([answer(id)].iter(), &remaining);
+        tally.count_verdicts([answer(id)].iter(), &remaining);
     }
     assert!(tally.verdicts().len() <= caps::POLICIES);
     let text = render(tally, remaining);
@@ -360,7 +356,7 @@ fn removed_policies_have_no_series_and_their_counters_are_dropped() {
 
 #[test]
 fn decisions_are_timed_once_in_total_and_once_for_each_policy() {
-    let (clock, policies) = (ManualClock::default(), Arc::new(set(&[("a", Mode::Enforce), ("b", Mode::Enforce)])));
+    let (clock, policies) = (ManualClock::default(), stored(&set(&[("a", Mode::Enforce), ("b", Mode::Enforce)])));
     let latency = DecisionLatency::new(Arc::new(clock.clone()));
     let mut both = answer(1);
     if let Answer::Decision(decision) = &mut both.answer {
@@ -416,4 +412,16 @@ fn answer(policy: u32) -> CommandResult {
     let limit = LimitAnswer { policy: PolicyId(policy), allowed: true, ..LimitAnswer::default() };
     let decision = Decision { allowed: true, limits: [limit].into_iter().collect(), ..Decision::default() };
     CommandResult { place: 0, receipt: Receipt::default(), answer: Answer::Decision(decision) }
+}
+
+#[test]
+#[allow(deprecated, reason = "this test is about the released API")]
+fn released_methods_count_the_same_verdicts() {
+    let LeaderShard { mut shard, .. } = LeaderShard::with(&[("api", Mode::Enforce)]);
+    let entry = ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [CommandList::of(vec![check(&[1], false); 3])]);
+    let applied = shard.apply_log_entry(Term(1), Index(2), &entry, true).unwrap();
+    let (by_batch, by_answers) = (ShardMetrics::default(), ShardMetrics::default());
+    by_batch.count_applied(Index(2), quorate_core::LogEntry::from(entry).batch().unwrap(), &applied, shard.policies());
+    by_answers.count(applied.groups[0].iter(), shard.policies());
+    assert_eq!([by_batch.verdicts(), by_answers.verdicts()], [[(PolicyId(1), [1, 2, 0])]; 2]);
 }

@@ -292,8 +292,8 @@ mod tests {
 
     use futures::{StreamExt as _, stream};
     use quorate_core::{
-        Algorithm, Bounds, Cost, Epoch, Micros, NodeId, Policy, PolicyId, PolicySet, PolicyVersion, Ring, RingSecret,
-        Stamp, TableSecret,
+        AlgorithmDef, Bounds, Cost, Epoch, Micros, NodeId, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Ring,
+        RingSecret, Stamp, TableSecret,
     };
     use quorate_proto::convert::{FrameHead, FramePacker, LimitRef};
     use tokio::sync::watch;
@@ -311,12 +311,12 @@ mod tests {
         let clock = Arc::new(ManualClock::at(Wall(5_000_000)));
         let cluster = ClusterClock::new(NodeId(1), Arc::clone(&clock) as _);
         cluster.set_voters(vec![NodeId(1)]);
-        let window = Algorithm::FixedWindow { limit: 3, window: Micros(60_000_000) };
-        let policies = vec![Policy { id: PolicyId(1), ..Policy::new("p", window) }];
-        let (_policies, follow) = watch::channel(Arc::new(PolicySet { version, policies }));
+        let window = AlgorithmDef::FixedWindow { limit: 3, window: Micros(60_000_000) };
+        let policies = [PolicyDef::new("p", window).with_id(PolicyId(1))];
+        let (_policies, follow) = watch::channel(PolicyDefs::new(version, policies));
         let ((shard, _leadership), queue) = (InstantShard::new(id, arc), QueueCaps { commands: 8, bytes: 1 << 20 });
-        let (sequencer, _) = Sequencer::start(shard.clone(), cluster, follow, Bounds::default(), queue);
-        while shard.policies().version < version {
+        let (sequencer, _) = Sequencer::spawn(shard.clone(), cluster, follow, Bounds::default(), queue);
+        while shard.policy_defs().version() < version {
             tokio::task::yield_now().await;
         }
         let ingress = Arc::new(Ingress::new(clock));

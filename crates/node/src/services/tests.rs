@@ -57,7 +57,7 @@ impl Proposer for InstantShard {
             let mut state = state.lock().unwrap();
             state.1 += 1;
             let index = Index(state.1);
-            Ok(state.0.apply(Term(1), index, &Batch::decode(&batch).unwrap(), true))
+            Ok(state.0.apply_log_entry(Term(1), index, &ShardEntry::decode(&batch).unwrap(), true).unwrap())
         }))
     }
 
@@ -65,6 +65,7 @@ impl Proposer for InstantShard {
         self.state.lock().unwrap().0.stamp()
     }
 
+    #[allow(deprecated, reason = "the trait requires this released method")]
     fn policies(&self) -> Arc<PolicySet> {
         Arc::clone(self.state.lock().unwrap().0.policies())
     }
@@ -87,7 +88,7 @@ struct Harness {
     leadership: watch::Sender<Leadership>,
     paused: watch::Sender<bool>,
     state: Arc<Mutex<(Shard, u64)>>,
-    _policies: watch::Sender<Arc<PolicySet>>,
+    _policies: watch::Sender<PolicyDefs>,
 }
 
 fn led_by(node: NodeId) -> Leadership {
@@ -99,28 +100,26 @@ async fn harness() -> Harness {
     let clock = Arc::new(ManualClock::at(Wall(5_000_000)));
     let cluster = ClusterClock::new(ME, Arc::clone(&clock) as _);
     cluster.set_voters(vec![ME]);
-    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 3, window: Micros(60_000_000) });
+    let mut policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: 3, window: Micros(60_000_000) });
     policy.id = PolicyId(1);
-    let set = PolicySet { version: PolicyVersion(4), policies: vec![policy] };
-    let (policies, follow) = watch::channel(Arc::new(set));
+    let set = PolicyDefs::new(PolicyVersion(4), [policy]);
+    let (policies, follow) = watch::channel(set);
     let arc = Ring::even(2).arcs()[0].0;
     let state = Arc::new(Mutex::new((Shard::new(ShardId(1), arc), 0)));
     let (leadership, watched) = watch::channel(led_by(ME));
     let (paused, pausing) = watch::channel(false);
     let shard = InstantShard { id: ShardId(1), state: Arc::clone(&state), leadership: watched, paused: pausing };
     let queue = QueueCaps { commands: 4096, bytes: 1 << 20 };
-    let (sequencer, _) = Sequencer::start(shard, cluster, follow, Bounds::default(), queue);
+    let (sequencer, _) = Sequencer::spawn(shard.clone(), cluster, follow, Bounds::default(), queue);
     let ingress = Arc::new(Ingress::new(clock));
-    let applied = Arc::clone(&state);
-    let applied = Box::new(move || Arc::clone(applied.lock().unwrap().0.policies()));
-    ingress.add_shard(ShardHandle { sequencer, arc, policies: applied });
+    ingress.add_shard(ShardHandle { sequencer, arc, policies: Box::new(move || shard.policies()) });
     ingress.set_view(ClusterView {
         epoch: Epoch(6),
         ring_secret: SECRET,
         table_secret: TableSecret([8; 16]),
         shards: BTreeSet::from([ShardId(1), ShardId(2)]),
     });
-    while state.lock().unwrap().0.policies().version < PolicyVersion(4) {
+    while state.lock().unwrap().0.policy_defs().version() < PolicyVersion(4) {
         tokio::task::yield_now().await;
     }
     Harness { ingress, leadership, paused, state, _policies: policies }

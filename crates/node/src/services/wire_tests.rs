@@ -7,9 +7,9 @@ use futures::stream::{self, BoxStream};
 use futures::{FutureExt, StreamExt as _};
 use prost::Message as _;
 use quorate_client::{Client, ErrorKind, limit};
-use quorate_core::{Algorithm, Bounds, Micros, NodeId, Policy, Term};
+use quorate_core::{AlgorithmDef, Bounds, Micros, NodeId, PolicyDef, Term};
 use quorate_proto::codec::CountingCodec;
-use quorate_proto::convert::policy_to_wire;
+use quorate_proto::convert::def_to_wire;
 use quorate_proto::v1::{self, peer_server, topology_server};
 use tokio::net::TcpListener;
 use tokio::sync::{oneshot, watch};
@@ -106,8 +106,8 @@ impl TestServer {
     /// is published.
     pub(super) async fn join(&mut self) {
         let mut state = fake_cluster(None).state.lock().unwrap().clone();
-        let window = Algorithm::FixedWindow { limit: 3, window: Micros(366 * 86_400_000_000) };
-        let put = PutPolicies { policies: vec![Policy::new("per-user", window)], ..PutPolicies::default() };
+        let window = AlgorithmDef::FixedWindow { limit: 3, window: Micros(366 * 86_400_000_000) };
+        let put = crate::control::state::tests::put_of(&[PolicyDef::new("per-user", window)]);
         state.apply(ControlCommand::PutPolicies(put));
         state.nodes.values_mut().for_each(|node| node.address.clone_from(&self.address));
         let (shards, voters) = (state.shards.clone(), state.control_voters());
@@ -301,9 +301,9 @@ async fn apply_with_an_unknown_policy_field_is_refused() {
     let node = node().await;
     let mut grpc = tonic::client::Grpc::new(node.channel().await);
     let mut apply = async |extra: &[u8]| {
-        let policy = Policy::new("p", Algorithm::FixedWindow { limit: 3, window: Micros(1_000_000) });
+        let policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: 3, window: Micros(1_000_000) });
         // A byte vector is encoded as field 1, which makes it the request's only policy.
-        let request = Request::new([&policy_to_wire(&policy).encode_to_vec(), extra].concat());
+        let request = Request::new([&def_to_wire(&policy).encode_to_vec(), extra].concat());
         let codec = CountingCodec::<Vec<u8>, v1::PolicyApplyResponse>::default();
         grpc.ready().await.unwrap();
         grpc.unary(request, "/quorate.v1.Admin/PolicyApply".parse().unwrap(), codec).await
@@ -342,7 +342,7 @@ async fn policy_of_an_unknown_kind_is_decided_by_the_leader_and_fails_closed() {
     let timeout = Duration::from_secs(20);
     let client = Client::builder().endpoints([address]).deadline(timeout).connect_timeout(timeout).connect();
     let client = client.await.unwrap();
-    assert!(client.policies().policies[0].description.starts_with("[stand-in"));
+    assert!(client.policy_defs().as_slice()[0].description.starts_with("[stand-in"));
     for expected in [(true, 2), (true, 1), (true, 0), (false, 0)] {
         let decision = client.check("per-user", "alice").await.unwrap();
         assert_eq!((decision.allowed, decision.limits[0].remaining), expected);

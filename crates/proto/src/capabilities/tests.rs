@@ -2,16 +2,13 @@
 
 use prost::Message as _;
 use quorate_core::{
-    Algorithm, Answer, Calendar, CommandResult, Cost, Decision, LimitAnswer, Micros, OnUnavailable, Period, Policy,
-    PolicyId, PolicyOptions, PolicySpec, Portion, Rate, Receipt, Refusal, SessionId, ShardId,
+    AlgorithmDef, Answer, Calendar, CommandResult, Cost, Decision, LimitAnswer, Micros, OnUnavailable, Period,
+    PolicyDef, PolicyId, Portion, Rate, Receipt, Refusal, SessionId, ShardId,
 };
 
 use super::*;
 use crate::codec::Shaped as _;
-use crate::convert::{
-    pack_answers, policy_from_wire, policy_set_from_wire, policy_to_wire, resolve_time_zone, spec_from_wire,
-    spec_to_wire,
-};
+use crate::convert::{def_from_wire, def_to_wire, defs_from_wire, pack_answers, resolve_time_zone};
 
 /// Treats `max_cost` as a feature that needs the capability `stand-ins`.
 const MAX_COST_IS_NEW: &[Feature] =
@@ -26,8 +23,10 @@ fn announcing(values: &[&str]) -> Capabilities {
 }
 
 fn policy(id: u32, on_unavailable: OnUnavailable) -> v1::Policy {
-    let window = Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) };
-    policy_to_wire(&Policy { id: PolicyId(id), on_unavailable, ..Policy::new(format!("p{id}"), window) })
+    let window = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) };
+    let mut policy = PolicyDef::new(format!("p{id}"), window).with_id(PolicyId(id));
+    policy.on_unavailable = on_unavailable;
+    def_to_wire(&policy)
 }
 
 fn local(id: u32) -> v1::Policy {
@@ -68,22 +67,22 @@ fn unknown_kinds_get_valid_placeholders_that_fail_closed() {
         v1::Policy { on_full: -1, mode: 9, ..local(6) },
     ];
     let set = v1::PolicySet { version: 7, policies };
-    assert!(policy_set_from_wire(&set).is_err());
+    assert!(defs_from_wire(&set).is_err());
     for caller in [announcing(&[]), Capabilities::current()] {
-        let adapted = policy_set_from_wire(&caller.adapt_set(set.clone())).unwrap();
-        assert_eq!((adapted.version.0, &adapted.policies[0]), (7, &policy_from_wire(&local(1)).unwrap()));
-        assert_eq!(adapted.policies.len(), 6);
-        for (placeholder, id) in adapted.policies[1..].iter().zip(2..) {
+        let seen = defs_from_wire(&caller.adapt_set(set.clone())).unwrap();
+        let adapted = seen.as_slice();
+        assert_eq!((seen.version().0, &adapted[0]), (7, &def_from_wire(&local(1)).unwrap()));
+        assert_eq!(adapted.len(), 6);
+        for (placeholder, id) in adapted[1..].iter().zip(2..) {
             let algorithm = match id {
-                2 | 3 => Algorithm::FixedWindow { limit: 0, window: Micros(caps::SPAN_MAX_US) },
-                _ => adapted.policies[0].algorithm,
+                2 | 3 => AlgorithmDef::FixedWindow { limit: 0, window: Micros(caps::SPAN_MAX_US) },
+                _ => adapted[0].algorithm.clone(),
             };
             let description = placeholder.description.clone();
             assert!(description.starts_with(STAND_IN_PREFIX) && placeholder.validate().is_ok(), "{placeholder:?}");
-            assert_eq!(
-                *placeholder,
-                Policy { id: PolicyId(id), description, ..Policy::new(format!("p{id}"), algorithm) }
-            );
+            let mut expected = PolicyDef::new(format!("p{id}"), algorithm).with_id(PolicyId(id));
+            expected.description = description;
+            assert_eq!(*placeholder, expected);
         }
     }
 }
@@ -101,29 +100,28 @@ fn only_callers_without_the_capability_get_the_placeholder() {
     }
 }
 
-fn with_options(escrow: Option<Portion>, lease: Option<Portion>) -> PolicySpec {
-    let mut spec = spec_from_wire(&local(1)).unwrap();
-    (spec.options.escrow, spec.options.lease) = (escrow, lease);
-    spec
+fn with_options(escrow: Option<Portion>, lease: Option<Portion>) -> PolicyDef {
+    let mut policy = def_from_wire(&local(1)).unwrap();
+    (policy.escrow, policy.lease) = (escrow, lease);
+    policy
 }
 
 #[test]
 fn caller_gets_the_real_policy_with_the_options_that_it_knows() {
     let (escrow, lease) = (Some(Portion::Ppm(20_000)), Some(Portion::Units(3)));
-    let real = spec_to_wire(&with_options(escrow, lease));
+    let real = def_to_wire(&with_options(escrow, lease));
     for (announced, seen) in [
         ("", local(1)),
         ("stand-ins", local(1)),
         (&format!("{CURRENT},{WITHOUT_OPTIONS}"), local(1)),
-        ("escrow", spec_to_wire(&with_options(escrow, None))),
-        ("lease", spec_to_wire(&with_options(None, lease))),
+        ("escrow", def_to_wire(&with_options(escrow, None))),
+        ("lease", def_to_wire(&with_options(None, lease))),
         (CURRENT, real.clone()),
     ] {
         assert_eq!(announcing(&[announced]).adapt(real.clone()), seen, "{announced}");
     }
-    assert_eq!(spec_from_wire(&real), Ok(with_options(escrow, lease)));
-    assert_eq!(policy_from_wire(&real).unwrap_err().field, "with_options");
-    assert_eq!(spec_to_wire(&with_options(Some(Portion::Units(0)), None)), local(1));
+    assert_eq!(def_from_wire(&real), Ok(with_options(escrow, lease)));
+    assert_eq!(def_to_wire(&with_options(Some(Portion::Units(0)), None)), local(1));
 }
 
 #[test]
@@ -134,7 +132,8 @@ fn released_node_finds_no_algorithm_in_a_policy_with_options() {
         #[prost(message, tag = "3")]
         fixed_window: Option<v1::Window>,
     }
-    let has_algorithm = |spec| Released::decode(&*spec_to_wire(&spec).encode_to_vec()).unwrap().fixed_window.is_some();
+    let has_algorithm =
+        |policy| Released::decode(&*def_to_wire(&policy).encode_to_vec()).unwrap().fixed_window.is_some();
     assert!(has_algorithm(with_options(None, None)));
     assert!(!has_algorithm(with_options(Some(Portion::Units(1)), None)));
 }
@@ -142,7 +141,7 @@ fn released_node_finds_no_algorithm_in_a_policy_with_options() {
 #[test]
 fn options_without_an_algorithm_or_amount_are_malformed() {
     let Some(v1::policy::Algorithm::WithOptions(valid)) =
-        spec_to_wire(&with_options(Some(Portion::Units(1)), None)).algorithm
+        def_to_wire(&with_options(Some(Portion::Units(1)), None)).algorithm
     else {
         panic!("a policy with options must use `with_options`");
     };
@@ -150,65 +149,64 @@ fn options_without_an_algorithm_or_amount_are_malformed() {
     let no_algorithm = v1::AlgorithmWithOptions { algorithm: None, ..valid };
     for (options, field) in [(no_amount, "with_options.lease"), (no_algorithm, "algorithm")] {
         let policy = v1::Policy { algorithm: Some(v1::policy::Algorithm::WithOptions(options)), ..local(1) };
-        assert_eq!(spec_from_wire(&policy).unwrap_err().field, field);
+        assert_eq!(def_from_wire(&policy).unwrap_err().field, field);
     }
 }
 
-fn spec(algorithm: Algorithm, set: impl FnOnce(&mut PolicyOptions)) -> PolicySpec {
-    let on_unavailable = OnUnavailable::Local { share_ppm: None };
-    let mut spec = PolicySpec::from(Policy { id: PolicyId(1), on_unavailable, ..Policy::new("p", algorithm) });
-    set(&mut spec.options);
-    spec
+fn def(algorithm: &AlgorithmDef, set: impl FnOnce(&mut PolicyDef)) -> PolicyDef {
+    let mut policy = PolicyDef::new("p", algorithm.clone()).with_id(PolicyId(1));
+    policy.on_unavailable = OnUnavailable::Local { share_ppm: None };
+    set(&mut policy);
+    policy
 }
 
-fn monthly(timezone: &str) -> PolicySpec {
-    let period = Period::Month { starts_on: 15 };
-    let algorithm = Algorithm::FixedWindow { limit: 5, window: period.nominal_window() };
-    spec(algorithm, |options| options.calendar = Some(Calendar::new(period, timezone).unwrap()))
+fn monthly(timezone: &str) -> PolicyDef {
+    let calendar = Calendar::new(Period::Month { starts_on: 15 }, timezone).unwrap();
+    def(&AlgorithmDef::calendar_window(5, calendar), |_| {})
 }
 
 #[test]
 fn options_that_change_the_limit_get_placeholders_that_allow_no_more() {
     let (second, month) = (Micros(1_000_000), Period::Month { starts_on: 1 }.nominal_window());
-    let nothing = |window| Algorithm::FixedWindow { limit: 0, window };
-    let log = Algorithm::SlidingLog { limit: 5, window: second };
-    let bucket = Algorithm::TokenBucket { capacity: 6, refill: Rate { units: 2, period: second } };
+    let nothing = |window| AlgorithmDef::FixedWindow { limit: 0, window };
+    let log = AlgorithmDef::SlidingLog { limit: 5, window: second };
+    let bucket = AlgorithmDef::TokenBucket { capacity: 6, refill: Rate { units: 2, period: second } };
     for (name, real, placeholder) in [
         ("calendar", monthly("Europe/Paris"), nothing(month)),
-        ("block_for", spec(log, |options| options.block_for = Some(second)), nothing(second)),
-        ("block_for", spec(bucket, |options| options.block_for = Some(second)), nothing(Micros(3_000_000))),
-        ("caller_limit", spec(log, |options| options.caller_limit = true), log),
-        ("concurrency", spec(log, |options| options.concurrency = true), log),
+        ("block_for", def(&log, |policy| policy.block_for = Some(second)), nothing(second)),
+        ("block_for", def(&bucket, |policy| policy.block_for = Some(second)), nothing(Micros(3_000_000))),
+        ("caller_limit", def(&log, |policy| policy.caller_limit = true), log.clone()),
+        ("concurrency", def(&AlgorithmDef::Concurrency { limit: 5, ttl: second }, |_| {}), log.clone()),
     ] {
-        let wire = spec_to_wire(&real);
-        assert_eq!(spec_from_wire(&announcing(&[name]).adapt(wire.clone())), Ok(real), "{name}");
+        let wire = def_to_wire(&real);
+        assert_eq!(def_from_wire(&announcing(&[name]).adapt(wire.clone())), Ok(real), "{name}");
         for caller in [announcing(&[]), announcing(&[CURRENT, WITHOUT_OPTIONS])] {
             assert_eq!(caller.missing_for(&wire).map(|feature| feature.name), Some(name));
-            let expected =
-                Policy { id: PolicyId(1), description: STAND_IN_PREFIX.into(), ..Policy::new("p", placeholder) };
-            assert_eq!(caller.adapt(wire.clone()), policy_to_wire(&expected), "{name}");
+            let mut expected = PolicyDef::new("p", placeholder.clone()).with_id(PolicyId(1));
+            expected.description = STAND_IN_PREFIX.into();
+            assert_eq!(caller.adapt(wire.clone()), def_to_wire(&expected), "{name}");
         }
     }
-    let untracked = spec(log, |options| options.untracked = true);
-    assert_eq!(spec_from_wire(&spec_to_wire(&untracked)).as_ref(), Ok(&untracked));
-    assert_eq!(announcing(&[]).adapt(spec_to_wire(&untracked)), policy_to_wire(&untracked));
+    let untracked = def(&log, |policy| policy.track_keys = false);
+    assert_eq!(def_from_wire(&def_to_wire(&untracked)).as_ref(), Ok(&untracked));
+    assert_eq!(announcing(&[]).adapt(def_to_wire(&untracked)), def_to_wire(&def(&log, |_| {})));
 }
 
 #[test]
 fn time_zone_is_looked_up_only_on_request() {
     let named = |name: &str| {
         let time_zone = Some(v1::TimeZone { name: name.into(), ..Default::default() });
-        v1::Policy { time_zone, ..spec_to_wire(&monthly("UTC")) }
+        v1::Policy { time_zone, ..def_to_wire(&monthly("UTC")) }
     };
     for (mut wire, zone) in [(named("Asia/Tokyo"), "Asia/Tokyo"), (v1::Policy { time_zone: None, ..named("") }, "UTC")]
     {
-        assert_eq!(spec_from_wire(&wire).unwrap_err().field, "time_zone.rules");
+        assert_eq!(def_from_wire(&wire).unwrap_err().field, "time_zone.rules");
         resolve_time_zone(&mut wire).unwrap();
-        assert_eq!(spec_from_wire(&wire), Ok(monthly(zone)));
+        assert_eq!(def_from_wire(&wire), Ok(monthly(zone)));
     }
     assert!(resolve_time_zone(&mut named("Mars/Olympus")).unwrap_err().problem.contains("Mars/Olympus"));
     let without_calendar = v1::Policy { time_zone: named("UTC").time_zone, ..local(1) };
-    assert_eq!(spec_from_wire(&without_calendar).unwrap_err().field, "time_zone");
+    assert_eq!(def_from_wire(&without_calendar).unwrap_err().field, "time_zone");
 }
 
 fn values_of<E: TryFrom<i32>>() -> Vec<i32> {
@@ -281,4 +279,36 @@ fn answers_use_only_the_codes_kinds_and_marks_of_the_release() {
     }
     kinds.dedup();
     assert_eq!((kinds, codes), (vec![3, 4, 5, 6], vec![2, 3, 1, 4, 11, 12, 13, 1, 1]));
+}
+
+/// Tests of the released conversions of policies.
+#[allow(deprecated, reason = "these tests are about the released API")]
+mod compat {
+    use quorate_core::{PolicyDefs, PolicySpec, PolicyVersion};
+
+    use super::*;
+    use crate::convert::{catalog_from_wire, catalog_to_wire, defs_to_wire, spec_from_wire, spec_to_wire};
+    use crate::convert::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, policy_to_wire};
+
+    #[test]
+    fn released_types_have_the_same_messages() {
+        let (plain, escrowed) = (with_options(None, None), with_options(Some(Portion::Units(1)), None));
+        for policy in [&plain, &escrowed, &monthly("Europe/Paris")] {
+            let (spec, wire) = (PolicySpec::from(policy), def_to_wire(policy));
+            assert_eq!((spec_to_wire(&spec), spec_from_wire(&wire)), (wire, Ok(spec)));
+            let set = PolicyDefs::new(PolicyVersion(3), [policy.clone()]);
+            let wire = defs_to_wire(&set);
+            assert_eq!((catalog_to_wire(set.stored()), catalog_from_wire(&wire)), (wire, Ok(set.stored().clone())));
+        }
+        let policy = PolicySpec::from(&plain).policy;
+        assert_eq!((policy_to_wire(&policy), policy_from_wire(&local(1))), (local(1), Ok(policy)));
+        let set = v1::PolicySet { version: 3, policies: vec![local(1), local(2)] };
+        assert_eq!(policy_set_to_wire(&policy_set_from_wire(&set).unwrap()), set);
+    }
+
+    #[test]
+    fn plain_policy_refuses_options() {
+        let real = def_to_wire(&with_options(Some(Portion::Ppm(20_000)), Some(Portion::Units(3))));
+        assert_eq!(policy_from_wire(&real).unwrap_err().field, "with_options");
+    }
 }

@@ -1,7 +1,7 @@
 //! Tests of the frame operations that need shard version 3.
 
 use quorate_core::{
-    Charge, Check, Command, Cost, Fingerprint, Index, Limit, Micros, Operation, PolicyId, Receipt, ShardId, caps,
+    Charge, Check, Cost, Fingerprint, Index, Limit, Micros, PolicyId, Receipt, ShardCommand, ShardId, caps,
 };
 
 use super::*;
@@ -25,8 +25,8 @@ fn frame(add: impl FnOnce(&mut FramePacker)) -> v1::Frame {
     packer.pack(&FrameHead { shard: ShardId(1), ..FrameHead::default() })
 }
 
-fn unpack(frame: &v1::Frame) -> Result<Unpacked, UnpackError<()>> {
-    unpack_items(frame, |_, _| Ok(KEY))
+fn unpack(frame: &v1::Frame) -> Result<Vec<(u32, ShardCommand)>, UnpackError<()>> {
+    unpack_commands(frame, |_, _| Ok(KEY))
 }
 
 fn receipt() -> Receipt {
@@ -48,18 +48,18 @@ fn mixed() -> v1::Frame {
 
 #[test]
 fn operations_round_trip_beside_commands() {
-    let unpacked = unpack(&mixed()).unwrap();
-    assert_eq!(unpacked.commands, [0, 2].map(|place| (place, Command::Check(check(&[1], false)))));
     let charges = vec![Charge { policy: PolicyId(6), key: KEY, cost: Cost::ONE, mark: None }];
     let expected = [
-        (1, Operation::Check { check: check(&[2, 3], true), limits: vec![None, Some(0)], ttl: None }),
-        (3, Operation::Check { check: check(&[4], false), limits: vec![Some(8)], ttl: Some(TTL) }),
-        (4, Operation::Lease { check: check(&[5], false), ttl: TTL }),
-        (5, Operation::Renew { receipt: receipt().position(), charges }),
-        (6, Operation::Reset { policy: PolicyId(1), key: KEY }),
-        (7, Operation::Adjust { policy: PolicyId(7), key: KEY, units: -3 }),
+        (0, ShardCommand::Check(check(&[1], false))),
+        (1, ShardCommand::CheckWithLimits { check: check(&[2, 3], true), limits: vec![None, Some(0)], ttl: None }),
+        (2, ShardCommand::Check(check(&[1], false))),
+        (3, ShardCommand::CheckWithLimits { check: check(&[4], false), limits: vec![Some(8)], ttl: Some(TTL) }),
+        (4, ShardCommand::Lease { check: check(&[5], false), ttl: TTL }),
+        (5, ShardCommand::Renew { receipt: receipt().position(), charges }),
+        (6, ShardCommand::ResetAndCount { policy: PolicyId(1), key: KEY }),
+        (7, ShardCommand::Adjust { policy: PolicyId(7), key: KEY, units: -3 }),
     ];
-    assert_eq!(unpacked.operations, expected);
+    assert_eq!(unpack(&mixed()).unwrap(), expected);
 }
 
 #[test]
@@ -75,25 +75,8 @@ fn descriptions_name_each_kind_and_the_policies_in_the_order_of_hashing() {
         hashed.push(policy);
         Ok::<_, ()>(KEY)
     };
-    unpack_items(&frame, hash).unwrap();
+    unpack_commands(&frame, hash).unwrap();
     assert_eq!(frame_commands(&frame).flat_map(|command| command.policies).collect::<Vec<_>>(), hashed);
-}
-
-#[test]
-fn only_leases_and_resets_have_a_plain_form() {
-    let plain = |frame: &v1::Frame| unpack_frame(frame, |_, _| Ok::<_, ()>(KEY));
-    let frame = frame(|packer| {
-        packer.lease(0, &limits(&[1]), TTL);
-        packer.check(1, &limits(&[1]), false, None);
-        packer.reset_and_report(2, PolicyId(1), b"k");
-    });
-    let expected = vec![
-        (0, Command::Reserve { check: check(&[1], false), ttl: TTL }),
-        (1, Command::Check(check(&[1], false))),
-        (2, Command::Reset { policy: PolicyId(1), key: KEY }),
-    ];
-    assert_eq!(plain(&frame), Ok(expected));
-    assert!(plain(&mixed()).is_err());
 }
 
 /// Release 0.1.0 ignores unknown fields, but rejects flags above 1 and unknown kinds of operations.
@@ -113,5 +96,39 @@ fn callers_limit_travels_only_where_a_released_node_rejects_it() {
         (frame(|packer| packer.adjust(0, PolicyId(1), b"k", i64::MIN)), "adjust.units"),
     ] {
         assert!(matches!(unpack(&frame), Err(UnpackError::Malformed(problem)) if problem.field == field), "{frame:?}");
+    }
+}
+
+/// Tests of the released functions, which return commands and operations apart.
+#[allow(deprecated, reason = "these tests are about the released API")]
+mod compat {
+    use quorate_core::Command;
+
+    use super::*;
+
+    #[test]
+    fn operations_are_listed_apart_from_commands() {
+        let Unpacked { commands, operations } = unpack_items(&mixed(), |_, _| Ok::<_, ()>(KEY)).unwrap();
+        assert_eq!(commands, [0, 2].map(|place| (place, Command::Check(check(&[1], false)))));
+        let mut expected = unpack(&mixed()).unwrap();
+        expected.retain(|(place, _)| ![0, 2].contains(place));
+        assert_eq!(operations.into_iter().map(|(place, it)| (place, it.into())).collect::<Vec<_>>(), expected);
+    }
+
+    #[test]
+    fn only_leases_and_resets_have_a_plain_form() {
+        let plain = |frame: &v1::Frame| unpack_frame(frame, |_, _| Ok::<_, ()>(KEY));
+        let frame = frame(|packer| {
+            packer.lease(0, &limits(&[1]), TTL);
+            packer.check(1, &limits(&[1]), false, None);
+            packer.reset_and_report(2, PolicyId(1), b"k");
+        });
+        let expected = vec![
+            (0, Command::Reserve { check: check(&[1], false), ttl: TTL }),
+            (1, Command::Check(check(&[1], false))),
+            (2, Command::Reset { policy: PolicyId(1), key: KEY }),
+        ];
+        assert_eq!(plain(&frame), Ok(expected));
+        assert!(plain(&mixed()).is_err());
     }
 }

@@ -12,8 +12,8 @@ fn fingerprint(policy: PolicyId, key: &[u8]) -> Fingerprint {
     Fingerprint { ring: fold(1), table: fold(u64::from(policy.0) + 7) }
 }
 
-fn unpack(frame: &v1::Frame) -> Result<Vec<(u32, Command)>, UnpackError<()>> {
-    unpack_frame(frame, |policy, key| Ok(fingerprint(policy, key)))
+fn unpack(frame: &v1::Frame) -> Result<Vec<(u32, ShardCommand)>, UnpackError<()>> {
+    unpack_commands(frame, |policy, key| Ok(fingerprint(policy, key)))
 }
 
 type OwnedLimit = (u32, Vec<u8>, u64);
@@ -80,31 +80,31 @@ fn core_charge(limit: &OwnedLimit, mark: &Option<i128>) -> Charge {
     Charge { policy, key, cost, mark: *mark }
 }
 
-fn pack_one(packer: &mut FramePacker, place: u32, command: &TestCommand) -> Command {
+fn pack_one(packer: &mut FramePacker, place: u32, command: &TestCommand) -> ShardCommand {
     match command {
         TestCommand::Check(limits, peek, max_delay) => {
             let refs: Vec<_> = limits.iter().map(limit_ref).collect();
             let max_delay = max_delay.map(Micros);
             packer.check(place, &refs, *peek, max_delay);
-            Command::Check(Check { limits: limits.iter().map(core_limit).collect(), peek: *peek, max_delay })
+            ShardCommand::Check(Check { limits: limits.iter().map(core_limit).collect(), peek: *peek, max_delay })
         }
         TestCommand::Refund(receipt, charges) => {
             let refs: Vec<_> = charges.iter().map(|(limit, mark)| charge_ref(limit, mark)).collect();
             packer.refund(place, receipt, &refs);
             let charges = charges.iter().map(|(limit, mark)| core_charge(limit, mark)).collect();
-            Command::Refund { receipt: receipt.position(), at: receipt.stamp, charges }
+            ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges }
         }
         TestCommand::Reserve(limits, ttl) => {
             let refs: Vec<_> = limits.iter().map(limit_ref).collect();
             packer.reserve(place, &refs, Micros(*ttl));
             let limits = limits.iter().map(core_limit).collect();
-            Command::Reserve { check: Check { limits, ..Check::default() }, ttl: Micros(*ttl) }
+            ShardCommand::Reserve { check: Check { limits, ..Check::default() }, ttl: Micros(*ttl) }
         }
         TestCommand::Settle(receipt, ttl, settled) => {
             let cost = |units: &u64| Cost::new(*units).unwrap();
             let refs: Vec<_> = settled.iter().map(|(limit, mark, to)| (charge_ref(limit, mark), cost(to))).collect();
             packer.settle(place, receipt, Micros(*ttl), &refs);
-            Command::Settle {
+            ShardCommand::Settle {
                 receipt: receipt.position(),
                 at: receipt.stamp,
                 ttl: Micros(*ttl),
@@ -114,7 +114,7 @@ fn pack_one(packer: &mut FramePacker, place: u32, command: &TestCommand) -> Comm
         }
         TestCommand::Reset(policy, key) => {
             packer.reset(place, PolicyId(*policy), key);
-            Command::Reset { policy: PolicyId(*policy), key: fingerprint(PolicyId(*policy), key) }
+            ShardCommand::Reset { policy: PolicyId(*policy), key: fingerprint(PolicyId(*policy), key) }
         }
     }
 }
@@ -352,7 +352,7 @@ fn malformed_operations_get_specific_errors() {
 fn rejected_key_error_names_the_command_position() {
     let frame = frame(&["alice", "bob"]);
     let error =
-        unpack_frame(&frame, |policy, key| if key == b"bob" { Err("moved") } else { Ok(fingerprint(policy, key)) });
+        unpack_commands(&frame, |policy, key| if key == b"bob" { Err("moved") } else { Ok(fingerprint(policy, key)) });
     assert_eq!(error, Err(UnpackError::Key { place: 1, error: "moved" }));
 }
 
@@ -430,11 +430,11 @@ fn malformed_answers_get_specific_errors() {
 fn policies_round_trip() {
     let (span, rate) = (Micros(60_000_000), Rate { units: 7, period: Micros(1_000_000) });
     let algorithms = [
-        Algorithm::FixedWindow { limit: 1, window: span },
-        Algorithm::SlidingLog { limit: 2, window: span },
-        Algorithm::SlidingCounter { limit: 3, window: span },
-        Algorithm::TokenBucket { capacity: 4, refill: rate },
-        Algorithm::LeakyBucket { queue: 5, rate },
+        AlgorithmDef::FixedWindow { limit: 1, window: span },
+        AlgorithmDef::SlidingLog { limit: 2, window: span },
+        AlgorithmDef::SlidingCounter { limit: 3, window: span },
+        AlgorithmDef::TokenBucket { capacity: 4, refill: rate },
+        AlgorithmDef::LeakyBucket { queue: 5, rate },
     ];
     let unavailable = [
         OnUnavailable::FailClosed,
@@ -443,23 +443,24 @@ fn policies_round_trip() {
         OnUnavailable::Local { share_ppm: Some(9) },
     ];
     let modes = [Mode::Enforce, Mode::Shadow, Mode::Disabled];
-    let mut set = PolicySet { version: PolicyVersion(3), policies: vec![] };
+    let mut policies = Vec::new();
     for (at, algorithm) in algorithms.into_iter().cycle().take(60).enumerate() {
-        let mut policy = Policy::new(format!("policy-{at}"), algorithm);
+        let mut policy = PolicyDef::new(format!("policy-{at}"), algorithm);
         policy.id = PolicyId(at as u32 + 1);
         policy.mode = modes[at % 3];
         policy.on_unavailable = unavailable[at % 4];
         policy.on_full = if at % 2 == 0 { OnFull::Refuse } else { OnFull::Evict };
         policy.max_cost = if at % 7 == 0 { None } else { Cost::new(at as u64) };
         policy.description = "d".repeat(at);
-        set.policies.push(policy);
+        policies.push(policy);
     }
-    assert_eq!(policy_set_from_wire(&policy_set_to_wire(&set)), Ok(set.clone()));
+    let set = PolicyDefs::new(PolicyVersion(3), policies);
+    assert_eq!(defs_from_wire(&defs_to_wire(&set)), Ok(set.clone()));
 
-    let mut twice = policy_set_to_wire(&set);
+    let mut twice = defs_to_wire(&set);
     twice.policies[1].name = "policy-0".into();
-    assert!(policy_set_from_wire(&twice).unwrap_err().to_string().contains("duplicate ID or name"));
-    let mut unknown_mode = policy_set_to_wire(&set);
+    assert!(defs_from_wire(&twice).unwrap_err().to_string().contains("duplicate ID or name"));
+    let mut unknown_mode = defs_to_wire(&set);
     unknown_mode.policies[4].mode = 77;
-    assert_eq!(policy_set_from_wire(&unknown_mode).unwrap_err().at, Some(4));
+    assert_eq!(defs_from_wire(&unknown_mode).unwrap_err().at, Some(4));
 }

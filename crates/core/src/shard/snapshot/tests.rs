@@ -7,7 +7,7 @@ use crate::codec::Reader;
 use crate::codec::state::put_entry;
 use crate::ids::{PolicyId, PolicyVersion, Position, ShardId};
 use crate::limit::State;
-use crate::policy::{Algorithm, Policy, PolicySet};
+use crate::policy::{AlgorithmDef, PolicyDef, PolicyDefs};
 use crate::ring::HashRange;
 use crate::shard::Shard;
 use crate::shard::installed::InstalledPolicies;
@@ -17,9 +17,9 @@ use crate::units::{Micros, Stamp};
 /// Returns a shard with policy 2 installed and one key that belongs to `policy`.
 fn with_key_of(policy: u32) -> Shard {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-    let algorithm = Algorithm::FixedWindow { limit: 5, window: Micros(1_000) };
-    let policies = vec![Policy { id: PolicyId(2), ..Policy::new("p", algorithm) }];
-    shard.installed.install(PolicySet { version: PolicyVersion(1), policies }.into(), Position::default(), Stamp(0));
+    let algorithm = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000) };
+    let policies = vec![PolicyDef::new("p", algorithm).with_id(PolicyId(2))];
+    shard.installed.install(PolicyDefs::new(PolicyVersion(1), policies), Position::default(), Stamp(0));
     let key = Key { policy: PolicyId(policy), ..Key::default() };
     shard.table.put(key, 0, State::FixedWindow { window: 0, used: 1 });
     shard

@@ -1,20 +1,19 @@
 //! Tests of the encoding of control commands, and of the versions that they require.
 
-use quorate_core::{Algorithm, Micros, Portion};
+use quorate_core::{AlgorithmDef, Micros, PolicyDef, Portion};
 
-use super::super::state::tests::genesis;
+use super::super::state::tests::{genesis, put_of};
 use super::super::tokens::tests::token;
 use super::*;
 
 fn commands() -> Vec<ControlCommand> {
-    let policy = Policy::new("a", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) });
+    let policy = PolicyDef::new("a", AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) });
     let put = PutPolicies {
-        policies: vec![policy],
         prune: true,
         remove: vec!["b".into()],
         expected_version: Some(PolicyVersion(3)),
         at: Stamp(9),
-        ..PutPolicies::default()
+        ..put_of(&[policy])
     };
     let replicas = vec![NodeId(2), NodeId(4)];
     vec![
@@ -46,11 +45,12 @@ fn commands_keep_the_versions_that_release_0_1_0_reads() {
 
 #[test]
 fn options_and_capabilities_are_logged_only_from_version_3() {
-    let mut spec = PolicySpec::from(Policy::new("a", Algorithm::FixedWindow { limit: 5, window: Micros(1_000) }));
-    let plain = PutPolicies::of([spec.clone()]).by(&Capabilities::current(), 2);
-    assert_eq!(plain, PutPolicies { policies: vec![spec.policy.clone()], ..PutPolicies::default() });
-    spec.options.lease = Some(Portion::Ppm(50_000));
-    let command = ControlCommand::PutPolicies(PutPolicies::of([spec]));
+    let mut policy = PolicyDef::new("a", AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000) });
+    let plain = PutPolicies::new([&policy]).by(&Capabilities::current(), 2);
+    assert_eq!(plain, PutPolicies { policies: plain.policies.clone(), ..PutPolicies::default() });
+    assert_eq!(plain.defs().collect::<Vec<_>>(), [policy.clone()]);
+    policy.lease = Some(Portion::Ppm(50_000));
+    let command = ControlCommand::PutPolicies(PutPolicies::new([&policy]));
     assert_eq!(ControlCommand::decode(&command.encode(), 2), Err(ControlDecodeError::Newer { needs: 3, known: 2 }));
     assert_eq!(ControlCommand::decode(&command.encode(), 3), Ok(command));
 }

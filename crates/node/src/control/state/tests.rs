@@ -1,6 +1,6 @@
 //! Tests of the control group's state machine, and the sample states that other tests use.
 
-use quorate_core::{Algorithm, HashRange, Micros, Policy};
+use quorate_core::{AlgorithmDef, HashRange, Micros, PolicyDef};
 
 use super::super::command::COMMANDS_VERSION;
 use super::*;
@@ -29,8 +29,8 @@ pub(crate) fn sample_state() -> ControlState {
     let mut state = ControlState::default();
     assert_eq!(state.apply(ControlCommand::Genesis(genesis())), ControlAnswer::Done);
     for i in 0..3 {
-        let policy = Policy::new(format!("p{i}"), Algorithm::FixedWindow { limit: i, window: Micros(1_000_000) });
-        let put = PutPolicies { policies: vec![policy], ..PutPolicies::default() };
+        let policy = PolicyDef::new(format!("p{i}"), AlgorithmDef::FixedWindow { limit: i, window: Micros(1_000_000) });
+        let put = put_of(&[policy]);
         assert!(matches!(state.apply(ControlCommand::PutPolicies(put)), ControlAnswer::Policies { .. }));
     }
     state
@@ -81,12 +81,12 @@ fn invalid_node_ids_are_not_blamed_on_the_operator() {
 fn policy_history_is_bounded() {
     let mut state = sample_state();
     for i in 0..2 * caps::POLICY_HISTORY as u64 {
-        let policy = Policy::new("p", Algorithm::FixedWindow { limit: i, window: Micros(1_000_000) });
-        let put = PutPolicies { policies: vec![policy], ..PutPolicies::default() };
+        let policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: i, window: Micros(1_000_000) });
+        let put = put_of(&[policy]);
         state.apply(ControlCommand::PutPolicies(put));
     }
     assert_eq!(state.history.len(), caps::POLICY_HISTORY);
-    assert_eq!(state.history.back().unwrap().version, state.policies.version);
+    assert_eq!(state.history.back().unwrap().version, state.policy_defs().version());
 }
 
 #[test]
@@ -130,8 +130,8 @@ fn other_changes_cannot_push_token_entries_out_of_the_audit_log_from_version_4()
         let rare = ["token.create", "node.remove", "policy.remove"];
         state.apply(ControlCommand::AppendAudit(rare.map(|action| entry(action, 0)).into()));
         for at in 1..=caps::AUDIT_ENTRIES as i64 {
-            let policy = Policy::new("p", Algorithm::FixedWindow { limit: at as u64, window: Micros(1_000_000) });
-            let command = ControlCommand::PutPolicies(PutPolicies { policies: vec![policy], ..PutPolicies::default() });
+            let policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: at as u64, window: Micros(1_000_000) });
+            let command = ControlCommand::PutPolicies(put_of(&[policy]));
             state.apply(match flood {
                 "policy.apply" => ControlCommand::Audited { command: Box::new(command), entry: entry(flood, at) },
                 _ => ControlCommand::AppendAudit(vec![entry(flood, at)]),
@@ -143,4 +143,9 @@ fn other_changes_cannot_push_token_entries_out_of_the_audit_log_from_version_4()
     assert_eq!(kept(4, "policy.apply"), ["token.create", "node.remove"]);
     assert_eq!(kept(4, "backup.save"), ["token.create", "policy.remove"]);
     assert!(kept(3, "policy.apply").is_empty(), "every build that supports version 3 must keep the same entries");
+}
+
+/// Returns the change that adds or replaces `policies`, for a caller that announces no capabilities.
+pub(crate) fn put_of(policies: &[PolicyDef]) -> PutPolicies {
+    PutPolicies { capabilities: Vec::new(), ..PutPolicies::new(policies) }
 }

@@ -221,7 +221,7 @@ async fn dump_reads_a_stopped_log_without_modifying_it() {
     memory.kill();
     let log = open(&memory).await.unwrap();
     let group = log.group(GROUP);
-    let batch = quorate_core::Batch { stamp: quorate_core::Stamp(5), groups: vec![] };
+    let batch = quorate_core::ShardEntry::batch(quorate_core::ShardVersion::FIRST, quorate_core::Stamp(5), []);
     let mut encoded = vec![];
     batch.encode(&mut encoded);
     let proposal = Entry { payload: encoded.into(), ..entry(1, 1, 0) };
@@ -237,6 +237,8 @@ async fn dump_reads_a_stopped_log_without_modifying_it() {
     assert_eq!(entries, [blank, proposal]);
     assert!(matches!(dump::decode(GROUP, entries[0].clone()), Ok(dump::Dumped::Blank)));
     let decoded = dump::decode(GROUP, entries[1].clone()).unwrap();
+    #[allow(deprecated, reason = "the released `Dumped` holds a `Batch`")]
+    let batch = quorate_core::Batch { stamp: quorate_core::Stamp(5), groups: vec![] };
     assert!(matches!(decoded, dump::Dumped::Batch(found) if found == batch));
     assert_eq!(dumped.entries(GROUP, 1, 1).await.unwrap().len(), 1);
     assert_eq!(dumped.entries(GroupId(9), 0, 10).await.unwrap(), []);

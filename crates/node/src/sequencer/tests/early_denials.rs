@@ -8,9 +8,9 @@ async fn exhausted_key() -> Harness {
     let mut harness = harness(LARGE_QUEUE);
     harness.fake.lead(1, ME);
     harness.settle().await;
-    let mut policy = Policy::new("p", Algorithm::FixedWindow { limit: 1, window: Micros(1_000_000) });
+    let mut policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
     policy.id = PolicyId(1);
-    harness.publish_policies(&PolicySet { version: PolicyVersion(1), policies: vec![policy] }).await;
+    harness.publish_policies(&PolicyDefs::new(PolicyVersion(1), [policy])).await;
     assert!(harness.fake.commit());
     for allowed in [true, false] {
         harness.check(1, &[7]);
@@ -22,16 +22,16 @@ async fn exhausted_key() -> Harness {
 }
 
 /// Returns a frame with one check for each key.
-fn check_frame(tag: u64, keys: &[u64], to: &mpsc::UnboundedSender<Reply>) -> Submission {
+fn check_frame(tag: u64, keys: &[u64], to: &mpsc::UnboundedSender<Reply>) -> QueuedFrame {
     let check = |key: u64| {
         let key = Fingerprint { ring: key, table: key };
         let limit = Limit { policy: PolicyId(1), key, cost: Cost::ONE };
-        Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
+        ShardCommand::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() })
     };
-    let group = CommandGroup { frame: None, commands: (0..).zip(keys.iter().copied().map(check)).collect() };
+    let group = CommandList::of(keys.iter().copied().map(check));
     let (arrived, deadline) = (Monotonic(0), Monotonic(LONG_TIMEOUT));
     let reply = ReplySlot::new(tag, ShardId(1), to.clone());
-    Submission { group, from: None, arrived, deadline, first: true, reply }
+    QueuedFrame { group, from: None, arrived, deadline, first: true, reply }
 }
 
 impl Harness {
@@ -46,7 +46,7 @@ impl Harness {
     }
 
     fn send(&self, tag: u64, keys: &[u64], first: bool) {
-        self.sequencer.submit(Submission { first, ..check_frame(tag, keys, &self.to) });
+        self.sequencer.enqueue(QueuedFrame { first, ..check_frame(tag, keys, &self.to) });
     }
 
     /// Returns `(allowed, logged)` for each check in the next reply.
@@ -87,7 +87,7 @@ async fn early_denials_do_not_starve_batches_in_flight() {
     harness.fake.inner().on_deny = Some(Box::new(move |fake: &FakeShard| {
         fake.commit();
         if let Some(tag) = limits_in_flight.next() {
-            sequencer.submit(check_frame(tag, &[7], &to));
+            sequencer.enqueue(check_frame(tag, &[7], &to));
         }
     }));
     harness.check(2, &[7]);
@@ -99,7 +99,7 @@ async fn early_denials_do_not_starve_batches_in_flight() {
 async fn overdue_frames_fail_during_a_stream_of_early_denials() {
     let mut harness = exhausted_key().await;
     let deadline = Monotonic(harness.time.monotonic().0 + 1_000);
-    harness.sequencer.submit(Submission { deadline, ..check_frame(1, &[8], &harness.to) });
+    harness.sequencer.enqueue(QueuedFrame { deadline, ..check_frame(1, &[8], &harness.to) });
     harness.settle().await;
     harness.time.advance(Micros(1_001));
     for tag in 2..12 {
@@ -117,7 +117,7 @@ async fn early_denials_are_sent_with_the_rest_of_their_frame() {
     harness.check(1, &[7, 8, 7, 9]);
     harness.settle().await;
     assert_eq!(harness.replies.try_recv().unwrap_err(), mpsc::error::TryRecvError::Empty);
-    assert_eq!(harness.fake.inner().waiting[0].1.batch().unwrap().commands(), 2);
+    assert_eq!(command_count(&harness.fake.inner().waiting[0].1), 2);
     assert!(harness.fake.commit());
     assert_eq!(harness.verdicts().await, [(false, false), (true, true), (false, false), (true, true)]);
     // If the logged part has an unknown outcome, so does the whole frame.
@@ -130,11 +130,11 @@ async fn early_denials_are_sent_with_the_rest_of_their_frame() {
 #[tokio::test(start_paused = true)]
 async fn no_early_denial_with_a_reset_in_flight_on_a_retry_or_without_a_lease() {
     let mut harness = exhausted_key().await;
-    let reset = Command::Reset { policy: PolicyId(1), key: Fingerprint { ring: 7, table: 7 } };
-    let group = CommandGroup { frame: None, commands: vec![(0, reset)] };
+    let reset = ShardCommand::Reset { policy: PolicyId(1), key: Fingerprint { ring: 7, table: 7 } };
+    let group = CommandList::of([reset]);
     let reply = ReplySlot::new(1, ShardId(1), harness.to.clone());
     let (from, arrived, deadline) = (None, Monotonic(0), Monotonic(LONG_TIMEOUT));
-    harness.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
+    harness.sequencer.enqueue(QueuedFrame { group, from, arrived, deadline, first: true, reply });
     harness.settle().await;
     harness.check(2, &[7]);
     harness.settle().await;

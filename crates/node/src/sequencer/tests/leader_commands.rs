@@ -8,7 +8,7 @@ async fn new_policy_set_is_proposed_once() {
     harness.fake.lead(1, ME);
     harness.settle().await;
     harness.publish_policies(&policy_set(3, [])).await;
-    harness.policies.send_replace(std::sync::Arc::new(policy_set(3, [])));
+    harness.policies.send_replace(policy_set(3, []));
     harness.submit(1, 1, LONG_TIMEOUT);
     harness.settle().await;
     while harness.fake.commit() {
@@ -20,12 +20,18 @@ async fn new_policy_set_is_proposed_once() {
     harness.settle().await;
     let installs = |fake: &FakeShard| {
         let log = &fake.inner().log;
-        log.iter().flat_map(|batch| &batch.groups).filter(|g| matches!(g.commands[0].1, Command::Install(_))).count()
+        let is_install = |step: &&ShardStep| {
+            matches!(step.group.commands[0].1, ShardCommand::ChangePolicies(PolicyChange::Install(_)))
+        };
+        log.iter().flat_map(ShardEntry::steps).filter(is_install).count()
     };
-    assert_eq!((installs(&harness.fake), harness.fake.policies().version, harness.waiting()), (1, PolicyVersion(3), 0));
+    assert_eq!(
+        (installs(&harness.fake), harness.fake.policy_defs().version(), harness.waiting()),
+        (1, PolicyVersion(3), 0)
+    );
     harness.publish_policies(&policy_set(4, [])).await;
     assert!(harness.fake.commit());
-    assert_eq!((installs(&harness.fake), harness.fake.policies().version), (2, PolicyVersion(4)));
+    assert_eq!((installs(&harness.fake), harness.fake.policy_defs().version()), (2, PolicyVersion(4)));
 }
 
 #[tokio::test(start_paused = true)]
@@ -45,32 +51,32 @@ async fn policy_changes_are_not_added_to_a_full_batch() {
     while harness.fake.commit() {
         harness.settle().await;
     }
-    let commands: Vec<usize> = harness.fake.inner().log.iter().map(Batch::commands).collect();
+    let commands: Vec<usize> = harness.fake.inner().log.iter().map(command_count).collect();
     assert_eq!(commands, [1, 1, 1, 1, COMMANDS_PER_BATCH]);
-    assert_eq!(harness.fake.policies().version, PolicyVersion(1));
+    assert_eq!(harness.fake.policy_defs().version(), PolicyVersion(1));
 }
 
 #[tokio::test(start_paused = true)]
 async fn only_changed_policies_are_proposed() {
     let harness = harness(LARGE_QUEUE);
     harness.fake.lead(1, ME);
-    let mut newest = policy_set(1, 1..=4_000);
-    harness.publish_policies(&newest).await;
+    let first = policy_set(1, 1..=4_000);
+    harness.publish_policies(&first).await;
     assert!(harness.fake.commit());
     harness.settle().await;
 
-    newest.version = PolicyVersion(2);
-    newest.policies[1_234].mode = Mode::Shadow;
-    harness.publish_policies(&newest).await;
-    newest.version = PolicyVersion(3);
-    newest.policies.remove(7);
+    let mut policies = first.as_slice().to_vec();
+    policies[1_234].mode = Mode::Shadow;
+    harness.publish_policies(&PolicyDefs::new(PolicyVersion(2), policies.clone())).await;
+    policies.remove(7);
+    let newest = PolicyDefs::new(PolicyVersion(3), policies);
     harness.publish_policies(&newest).await;
     assert_eq!(harness.waiting(), 1, "only one policy change may be in flight");
     while harness.fake.commit() {
         harness.settle().await;
     }
-    assert_eq!(*harness.fake.policies(), newest);
-    let encoded = |batch: &Batch| {
+    assert_eq!(harness.fake.policy_defs(), newest);
+    let encoded = |batch: &ShardEntry| {
         let mut bytes = Vec::new();
         batch.encode(&mut bytes);
         bytes.len()
@@ -83,16 +89,16 @@ async fn only_changed_policies_are_proposed() {
 async fn amendment_is_recomputed_if_an_earlier_term_changes_the_policies() {
     let harness = harness(LARGE_QUEUE);
     let [old, others, newest] = [policy_set(1, 1..9), policy_set(2, 1..10), policy_set(3, 2..10)];
-    harness.fake.apply_foreign(&Command::Install(old));
+    harness.fake.apply_foreign_policies(&old);
     harness.fake.lead(2, ME);
     harness.publish_policies(&newest).await;
     // The last entry of the previous term is applied before the amendment.
-    harness.fake.apply_foreign(&Command::Install(others.clone()));
+    harness.fake.apply_foreign_policies(&others);
     assert!(harness.fake.commit());
-    assert_eq!(*harness.fake.policies(), others);
+    assert_eq!(harness.fake.policy_defs(), others);
     harness.settle().await;
     assert!(harness.fake.commit());
-    assert_eq!(*harness.fake.policies(), newest);
+    assert_eq!(harness.fake.policy_defs(), newest);
     harness.settle().await;
     assert_eq!(harness.waiting(), 0);
 }
@@ -101,8 +107,8 @@ async fn amendment_is_recomputed_if_an_earlier_term_changes_the_policies() {
 async fn policy_set_rejected_by_the_shard_is_not_proposed_again() {
     let harness = harness(LARGE_QUEUE);
     harness.fake.lead(1, ME);
-    // The shard rejects this set, because its IDs are not in ascending order.
-    harness.publish_policies(&policy_set(1, [2, 1])).await;
+    // The shard rejects this set, because its IDs are not distinct.
+    harness.publish_policies(&policy_set(1, [1, 1])).await;
     assert!(harness.fake.commit());
     harness.submit(1, 1, LONG_TIMEOUT);
     harness.settle().await;
@@ -111,7 +117,7 @@ async fn policy_set_rejected_by_the_shard_is_not_proposed_again() {
     let newest = policy_set(2, [1, 2]);
     harness.publish_policies(&newest).await;
     assert!(harness.fake.commit());
-    assert_eq!(*harness.fake.policies(), newest);
+    assert_eq!(harness.fake.policy_defs(), newest);
 }
 
 #[tokio::test(start_paused = true)]
@@ -135,7 +141,7 @@ async fn new_leader_proposes_its_bounds_only_if_they_differ() {
             }
         }
         let log = std::mem::take(&mut harness.fake.inner().log);
-        let sets_bounds = |batch: &Batch| matches!(batch.groups[0].commands[0].1, Command::Bounds(_));
+        let sets_bounds = |batch: &ShardEntry| matches!(batch.steps()[0].group.commands[0].1, ShardCommand::Bounds(_));
         let expected = if others { vec![true, false, false] } else { vec![false; 2] };
         assert_eq!(log.iter().map(sets_bounds).collect::<Vec<_>>(), expected);
         assert_eq!(harness.fake.bounds(), Bounds::default());
@@ -147,7 +153,7 @@ async fn policy_set_rejected_by_raft_is_retried_in_the_same_term() {
     let harness = harness(LARGE_QUEUE);
     // Bounds are retried in the same way.
     harness.fake.apply_foreign_bounds();
-    harness.policies.send_replace(std::sync::Arc::new(policy_set(4, [])));
+    harness.policies.send_replace(policy_set(4, []));
     harness.fake.lead(1, ME);
     harness.settle().await;
     for _ in 0..3 {
@@ -160,7 +166,7 @@ async fn policy_set_rejected_by_raft_is_retried_in_the_same_term() {
         harness.settle().await;
     }
     assert!(harness.fake.commit());
-    assert_eq!((harness.fake.policies().version, harness.fake.bounds()), (PolicyVersion(4), Bounds::default()));
+    assert_eq!((harness.fake.policy_defs().version(), harness.fake.bounds()), (PolicyVersion(4), Bounds::default()));
     tokio::time::sleep(crate::caps::TICK_MIN_INTERVAL * 3).await;
     assert!(!harness.fake.commit(), "retries must stop after a success");
 }
@@ -173,11 +179,11 @@ async fn idle_shard_ticks_only_while_state_can_expire() {
     assert_eq!(harness.waiting(), 0);
     harness.publish_policies(&policy_set(1, [1])).await;
     let limit = Limit { policy: PolicyId(1), key: Fingerprint { ring: 1, table: 1 }, cost: Cost::ONE };
-    let check = Command::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() });
-    let group = CommandGroup { frame: None, commands: vec![(0, check)] };
+    let check = ShardCommand::Check(Check { limits: [limit].into_iter().collect(), ..Check::default() });
+    let group = CommandList::of([check]);
     let reply = ReplySlot::new(1, ShardId(1), harness.to.clone());
     let (from, arrived, deadline) = (None, Monotonic(0), Monotonic(LONG_TIMEOUT));
-    harness.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
+    harness.sequencer.enqueue(QueuedFrame { group, from, arrived, deadline, first: true, reply });
     harness.settle().await;
     while harness.fake.commit() {
         harness.settle().await;

@@ -1,6 +1,7 @@
 //! Tests of the sequencer against a fake shard, whose commits and leadership each test controls.
 
 mod batching;
+mod compat;
 mod early_denials;
 mod escrow;
 mod leader_commands;
@@ -40,8 +41,9 @@ struct Inner {
     leadership: Option<watch::Sender<Leadership>>,
     state: Shard,
     index: u64,
-    waiting: VecDeque<(Term, LogEntry, oneshot::Sender<Outcome>)>,
-    log: Vec<Batch>,
+    waiting: VecDeque<(Term, ShardEntry, oneshot::Sender<Outcome>)>,
+    /// The committed entries that have commands and are outside the escrow.
+    log: Vec<ShardEntry>,
     allowed_version: watch::Sender<ShardVersion>,
     refuse: bool,
     lease: bool,
@@ -87,7 +89,7 @@ impl Proposer for FakeShard {
             return Err(ProposeError::NotLeader { leader: now.leader.filter(|&node| node != ME) });
         }
         let (sender, ticket) = oneshot::channel();
-        inner.waiting.push_back((now.term, LogEntry::decode(&batch).unwrap(), sender));
+        inner.waiting.push_back((now.term, ShardEntry::decode(&batch).unwrap(), sender));
         Ok(Ticket(ticket))
     }
 
@@ -95,6 +97,7 @@ impl Proposer for FakeShard {
         self.inner().state.stamp()
     }
 
+    #[allow(deprecated, reason = "the trait requires this released method")]
     fn policies(&self) -> std::sync::Arc<PolicySet> {
         std::sync::Arc::clone(self.inner().state.policies())
     }
@@ -136,8 +139,8 @@ impl Proposer for FakeShard {
         self.inner().allowed_version.subscribe()
     }
 
-    fn catalog(&self) -> PolicyCatalog {
-        self.inner().state.catalog().clone()
+    fn policy_defs(&self) -> PolicyDefs {
+        self.inner().state.policy_defs().clone()
     }
 
     fn read<R>(&self, read: impl FnOnce(&Shard, Index) -> R) -> Option<R> {
@@ -192,22 +195,27 @@ impl FakeShard {
         let Some((term, entry, ticket)) = inner.waiting.pop_front() else { return false };
         inner.index += 1;
         let index = Index(inner.index);
-        let applied = inner.state.apply_entry(term, index, &entry, true).unwrap();
-        inner.log.extend(entry.batch().cloned());
+        let applied = inner.state.apply_log_entry(term, index, &entry, true).unwrap();
+        inner.log.extend(Some(entry).filter(is_batch));
         let _ = ticket.send(Ok(applied));
         true
     }
 
     /// Applies a command as if another leader had proposed it.
-    fn apply_foreign(&self, command: &Command) {
+    fn apply_foreign(&self, command: &ShardCommand) {
         let mut inner = self.inner();
         inner.index += 1;
         let index = Index(inner.index);
-        inner.state.apply_one(Term(1), index, Stamp(1), command);
+        inner.state.apply_command(Term(1), index, Stamp(1), command);
+    }
+
+    /// Installs policies as if another leader had proposed them.
+    fn apply_foreign_policies(&self, policies: &PolicyDefs) {
+        self.apply_foreign(&ShardCommand::ChangePolicies(PolicyChange::new(&PolicyDefs::default(), policies)));
     }
 
     fn apply_foreign_bounds(&self) {
-        self.apply_foreign(&Command::Bounds(Bounds { keys: 7, ..Bounds::default() }));
+        self.apply_foreign(&ShardCommand::Bounds(Bounds { keys: 7, ..Bounds::default() }));
     }
 }
 
@@ -215,7 +223,7 @@ struct Harness {
     fake: FakeShard,
     time: ManualClock,
     sequencer: Sequencer,
-    policies: watch::Sender<std::sync::Arc<PolicySet>>,
+    policies: watch::Sender<PolicyDefs>,
     to: mpsc::UnboundedSender<Reply>,
     replies: mpsc::UnboundedReceiver<Reply>,
     task: JoinHandle<()>,
@@ -229,8 +237,8 @@ fn harness(caps: QueueCaps) -> Harness {
 }
 
 fn harness_with(caps: QueueCaps, clock: ClusterClock, time: ManualClock) -> Harness {
-    let (fake, (policies, policies_seen)) = (FakeShard::new(), watch::channel(std::sync::Arc::default()));
-    let (sequencer, task) = Sequencer::start(fake.clone(), clock, policies_seen, Bounds::default(), caps);
+    let (fake, (policies, policies_seen)) = (FakeShard::new(), watch::channel(PolicyDefs::default()));
+    let (sequencer, task) = Sequencer::spawn(fake.clone(), clock, policies_seen, Bounds::default(), caps);
     let (to, replies) = mpsc::unbounded_channel();
     Harness { fake, time, sequencer, policies, to, replies, task }
 }
@@ -245,12 +253,12 @@ impl Harness {
     }
 
     fn submit_from(&self, from: Option<IpAddr>, frame: Option<FrameId>, tag: u64, commands: u32, timeout: i64) {
-        let reset = Command::Reset { policy: PolicyId(1), key: Fingerprint { ring: tag, table: tag } };
-        let group = CommandGroup { frame, commands: (0..commands).map(|place| (place, reset.clone())).collect() };
+        let reset = ShardCommand::Reset { policy: PolicyId(1), key: Fingerprint { ring: tag, table: tag } };
+        let group = CommandList::new(frame, (0..commands).map(|place| (place, reset.clone())).collect());
         let arrived = self.time.monotonic();
         let deadline = Monotonic(arrived.0 + timeout);
         let reply = ReplySlot::new(tag, ShardId(1), self.to.clone());
-        self.sequencer.submit(Submission { group, from, arrived, deadline, first: true, reply });
+        self.sequencer.enqueue(QueuedFrame { group, from, arrived, deadline, first: true, reply });
     }
 
     /// Yields until the sequencer task is idle.
@@ -274,24 +282,33 @@ impl Harness {
     }
 
     /// Publishes a policy set, as if the control group had committed it.
-    async fn publish_policies(&self, policies: &PolicySet) {
-        self.policies.send_replace(std::sync::Arc::new(policies.clone()));
+    async fn publish_policies(&self, policies: &PolicyDefs) {
+        self.policies.send_replace(policies.clone());
         self.settle().await;
     }
 }
 
 /// Returns a policy set with the given policy IDs.
-fn policy_set(version: u64, ids: impl IntoIterator<Item = u32>) -> PolicySet {
-    let algorithm = Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) };
-    let policy = |id| Policy { id: PolicyId(id), ..Policy::new(format!("policy-{id}"), algorithm) };
-    PolicySet { version: PolicyVersion(version), policies: ids.into_iter().map(policy).collect() }
+fn policy_set(version: u64, ids: impl IntoIterator<Item = u32>) -> PolicyDefs {
+    let algorithm = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) };
+    let policy = |id| PolicyDef::new(format!("policy-{id}"), algorithm.clone()).with_id(PolicyId(id));
+    PolicyDefs::new(PolicyVersion(version), ids.into_iter().map(policy))
+}
+
+fn is_batch(entry: &ShardEntry) -> bool {
+    matches!(entry, ShardEntry::Steps(_)) && entry.sequence().is_none()
+}
+
+/// Returns the number of commands in a batch.
+fn command_count(batch: &ShardEntry) -> usize {
+    batch.steps().iter().map(|step| step.group.commands.len()).sum()
 }
 
 /// Returns the tags of a batch's frames in order, with 0 for the leader's own commands.
-fn tags(batch: &Batch) -> Vec<u64> {
-    let tag = |group: &CommandGroup| match &group.commands[0].1 {
-        Command::Reset { key, .. } => key.ring,
+fn tags(batch: &ShardEntry) -> Vec<u64> {
+    let tag = |step: &ShardStep| match &step.group.commands[0].1 {
+        ShardCommand::Reset { key, .. } => key.ring,
         _ => 0,
     };
-    batch.groups.iter().map(tag).collect()
+    batch.steps().iter().map(tag).collect()
 }

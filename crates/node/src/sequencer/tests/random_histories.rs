@@ -62,7 +62,7 @@ async fn random_history(steps: Vec<Step>) {
     logged.sort_unstable();
     assert!(logged.windows(2).all(|pair| pair[0] != pair[1]), "a frame was proposed twice: {in_order:?}");
     assert_eq!(in_order, logged, "frames were logged out of order");
-    let stamps: Vec<Stamp> = harness.fake.inner().log.iter().map(|batch| batch.stamp).collect();
+    let stamps: Vec<Stamp> = harness.fake.inner().log.iter().map(|batch| batch.steps()[0].stamp).collect();
     assert!(stamps.is_sorted(), "stamps decreased: {stamps:?}");
     let logged: BTreeSet<u64> = logged.into_iter().collect();
     let mut replied = BTreeMap::new();

@@ -19,7 +19,7 @@ async fn raise_cluster_version(harness: &Harness) {
 
 /// Returns the version of each uncommitted entry, and whether it is an upgrade.
 fn proposed(harness: &Harness) -> Vec<(ShardVersion, bool)> {
-    harness.fake.inner().waiting.iter().map(|(_, entry, _)| (entry.version(), entry.batch().is_none())).collect()
+    harness.fake.inner().waiting.iter().map(|(_, entry, _)| (entry.version(), !is_batch(entry))).collect()
 }
 
 async fn submit(harness: &Harness) {
@@ -70,7 +70,7 @@ async fn upgrade_rejected_by_raft_is_retried_in_the_same_term() {
 #[tokio::test(start_paused = true)]
 async fn leader_that_has_not_seen_the_raise_proposes_nothing_above_it() {
     let harness = harness(LARGE_QUEUE);
-    harness.fake.inner().state.apply_entry(Term(1), Index(1), &LogEntry::Upgrade(NEW), false).unwrap();
+    harness.fake.inner().state.apply_log_entry(Term(1), Index(1), &ShardEntry::Upgrade(NEW), false).unwrap();
     harness.fake.lead(2, ME);
     harness.settle().await;
     submit(&harness).await;

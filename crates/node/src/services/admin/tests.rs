@@ -11,10 +11,10 @@ use futures::future::BoxFuture;
 use futures::{FutureExt, StreamExt as _, TryStreamExt as _};
 use prost::Message;
 use quorate_core::{
-    Algorithm, GroupId, HashRange, Index, Micros, NodeId, Policy, PolicySpec, Portion, Rate, ShardId, Stamp, Term,
+    AlgorithmDef, GroupId, HashRange, Index, Micros, NodeId, PolicyDef, Portion, Rate, ShardId, Stamp, Term,
 };
 use quorate_proto::capabilities::{CURRENT, HEADER, WITHOUT_OPTIONS};
-use quorate_proto::convert::policy_to_wire;
+use quorate_proto::convert::def_to_wire;
 use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::watch;
 use tonic::Code;
@@ -94,7 +94,7 @@ pub(in crate::services) fn fake_cluster(leader: Option<NodeId>) -> Arc<FakeClust
 
 impl FakeCluster {
     fn status_of(&self, node: NodeId) -> v1::NodeStatus {
-        let version = self.state.lock().unwrap().policies.version.0;
+        let version = self.state.lock().unwrap().policy_defs().version().0;
         let pinned_versions = self.pinned_versions.lock().unwrap();
         let replica = |(shard, leader)| v1::ReplicaStatus {
             shard,
@@ -233,7 +233,7 @@ fn joining() -> ControlCommand {
 }
 
 pub(super) fn window(name: &str, limit: u64) -> v1::Policy {
-    policy_to_wire(&Policy::new(name, Algorithm::FixedWindow { limit, window: Micros(1_000_000) }))
+    def_to_wire(&PolicyDef::new(name, AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) }))
 }
 
 fn apply_request(policies: Vec<v1::Policy>) -> v1::PolicyApplyRequest {
@@ -273,9 +273,9 @@ async fn all_invalid_policies_are_reported_and_nothing_is_applied() {
     let nameless = window("", 1);
     let algorithmless = v1::Policy { name: "x".into(), ..v1::Policy::default() };
     let slow =
-        Policy::new("slow", Algorithm::TokenBucket { capacity: 1, refill: Rate { units: 0, period: Micros(5) } });
+        PolicyDef::new("slow", AlgorithmDef::TokenBucket { capacity: 1, refill: Rate { units: 0, period: Micros(5) } });
     let refused =
-        apply(&cluster, apply_request(vec![window("good", 1), nameless, algorithmless, policy_to_wire(&slow)])).await;
+        apply(&cluster, apply_request(vec![window("good", 1), nameless, algorithmless, def_to_wire(&slow)])).await;
     let status = refused.unwrap_err();
     assert_eq!(status.code(), Code::InvalidArgument);
     for text in ["policies[1]", "policies[2]", "algorithm: missing", "policies[3]", "nothing was applied"] {
@@ -468,9 +468,9 @@ async fn policies_can_be_listed_and_fetched_by_name() {
 
 /// Returns `window("a", 5)` with an escrow, as the cluster's first policy.
 fn escrowed() -> v1::Policy {
-    let mut spec = PolicySpec::from(Policy::new("a", Algorithm::FixedWindow { limit: 5, window: Micros(1_000_000) }));
-    spec.options.escrow = Some(Portion::Units(2));
-    v1::Policy { id: 1, ..quorate_proto::convert::def_to_wire(&spec.into()) }
+    let mut policy = PolicyDef::new("a", AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) });
+    policy.escrow = Some(Portion::Units(2));
+    v1::Policy { id: 1, ..def_to_wire(&policy) }
 }
 
 fn announcing<T>(capabilities: &str, message: T) -> Request<T> {

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::leader::{Leader, catalog, check, group, limit};
+use super::leader::{Leader, check, group, limit, policies};
 use crate::digest::{Hash, Part};
 use crate::shard::lookahead::{EarlyDecision, WaitReason};
 use crate::*;
@@ -23,12 +23,12 @@ struct Grant {
 
 struct History {
     leader: Leader,
-    catalog: PolicyCatalog,
+    policies: PolicyDefs,
     draws: (u64, u64),
     /// Each session that was ever opened, with its last frame.
     sessions: Vec<(SessionId, u64)>,
     /// Frames to send again, and whether that copy claims to be the first.
-    copies: Vec<(CommandGroup, bool)>,
+    copies: Vec<(CommandList, bool)>,
     grants: Vec<Grant>,
 }
 
@@ -38,8 +38,10 @@ fn random(draws: &mut (u64, u64), below: u64) -> u64 {
 }
 
 /// Returns the charges of a check's answer.
-fn charges(command: &Command, answer: &Answer) -> Vec<Charge> {
-    let (Command::Check(check) | Command::Reserve { check, .. }, Answer::Decision(decision)) = (command, answer) else {
+fn charges(command: &ShardCommand, answer: &Answer) -> Vec<Charge> {
+    let (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }, Answer::Decision(decision)) =
+        (command, answer)
+    else {
         return Vec::new();
     };
     let mut limits: Vec<Limit> = Vec::new();
@@ -61,18 +63,18 @@ impl History {
         let (size, window) = (4 + random(&mut draws, 20), WINDOW);
         let rate = Rate { units: size, period: Micros(WINDOW.0 + 7) };
         let mut escrow = || 1 + random(&mut draws, size + 2);
-        let catalog = catalog(&[
-            (Algorithm::FixedWindow { limit: size, window }, Mode::Enforce, escrow()),
-            (Algorithm::SlidingLog { limit: size, window }, Mode::Enforce, escrow()),
-            (Algorithm::SlidingCounter { limit: size, window }, Mode::Enforce, escrow()),
-            (Algorithm::TokenBucket { capacity: size, refill: rate }, Mode::Enforce, escrow()),
-            (Algorithm::SlidingLog { limit: 3, window }, Mode::Shadow, escrow()),
-            (Algorithm::FixedWindow { limit: 1, window }, Mode::Disabled, 0),
-            (Algorithm::FixedWindow { limit: 3, window }, Mode::Enforce, 0),
-            (Algorithm::LeakyBucket { queue: 2, rate }, Mode::Enforce, 0),
+        let policies = policies(&[
+            (AlgorithmDef::FixedWindow { limit: size, window }, Mode::Enforce, escrow()),
+            (AlgorithmDef::SlidingLog { limit: size, window }, Mode::Enforce, escrow()),
+            (AlgorithmDef::SlidingCounter { limit: size, window }, Mode::Enforce, escrow()),
+            (AlgorithmDef::TokenBucket { capacity: size, refill: rate }, Mode::Enforce, escrow()),
+            (AlgorithmDef::SlidingLog { limit: 3, window }, Mode::Shadow, escrow()),
+            (AlgorithmDef::FixedWindow { limit: 1, window }, Mode::Disabled, 0),
+            (AlgorithmDef::FixedWindow { limit: 3, window }, Mode::Enforce, 0),
+            (AlgorithmDef::LeakyBucket { queue: 2, rate }, Mode::Enforce, 0),
         ]);
-        let leader = Leader::new(&catalog, bounds);
-        History { leader, catalog, draws, sessions: Vec::new(), copies: Vec::new(), grants: Vec::new() }
+        let leader = Leader::new(&policies, bounds);
+        History { leader, policies, draws, sessions: Vec::new(), copies: Vec::new(), grants: Vec::new() }
     }
 
     fn below(&mut self, below: u64) -> u64 {
@@ -92,27 +94,27 @@ impl History {
     }
 
     /// Returns the refund or settlement of a recent grant, or a reset.
-    fn give_back(&mut self) -> Command {
+    fn give_back(&mut self) -> ShardCommand {
         let back = 1 + self.below(6) as usize;
         let Some(at) = self.grants.len().checked_sub(back).filter(|_| back < 6) else {
             let Limit { policy, key, .. } = self.limit(ESCROWED);
-            return Command::Reset { policy, key };
+            return ShardCommand::Reset { policy, key };
         };
         let Grant { receipt, charges, is_reserved } = self.grants.remove(at);
         let actual = charges.iter().map(|_| Cost::new(self.below(4)).unwrap()).collect();
         let (receipt, at, charges) = (receipt.position(), receipt.stamp, charges.into());
         match is_reserved {
-            true => Command::Settle { receipt, at, ttl: TTL, charges, actual },
-            false => Command::Refund { receipt, at, charges },
+            true => ShardCommand::Settle { receipt, at, ttl: TTL, charges, actual },
+            false => ShardCommand::Refund { receipt, at, charges },
         }
     }
 
-    fn any_command(&mut self) -> Command {
+    fn any_command(&mut self) -> ShardCommand {
         match self.below(60) {
             0..=2 => self.give_back(),
-            3 => Command::Reserve { check: self.check(ESCROWED), ttl: TTL },
+            3 => ShardCommand::Reserve { check: self.check(ESCROWED), ttl: TTL },
             // Policy 9 does not exist.
-            _ => Command::Check(self.check(9)),
+            _ => ShardCommand::Check(self.check(9)),
         }
     }
 
@@ -126,16 +128,16 @@ impl History {
         Some(FrameId { session: *session, sequence: Sequence(*last), lowest_unanswered })
     }
 
-    fn note(&mut self, command: &Command, answer: &Answer, receipt: Receipt) {
+    fn note(&mut self, command: &ShardCommand, answer: &Answer, receipt: Receipt) {
         let charges = charges(command, answer);
         if let Answer::SessionOpened(session) = answer {
             self.sessions.push((*session, 0));
         } else if !charges.is_empty() {
-            self.grants.push(Grant { receipt, charges, is_reserved: matches!(command, Command::Reserve { .. }) });
+            self.grants.push(Grant { receipt, charges, is_reserved: matches!(command, ShardCommand::Reserve { .. }) });
         }
     }
 
-    fn submit(&mut self, group: CommandGroup, may_answer: bool) -> EarlyDecision {
+    fn submit(&mut self, group: CommandList, may_answer: bool) -> EarlyDecision {
         let decision = self.leader.submit(group.clone(), may_answer);
         if let EarlyDecision::Early { answers, .. } = &decision {
             for ((_, command), (_, answer)) in group.commands.iter().zip(answers) {
@@ -152,13 +154,13 @@ impl History {
             *early.entry((charge.policy, charge.key)).or_insert(0) += charge.cost.get();
         }
         for ((policy, _), units) in early {
-            let escrow = self.catalog.options(policy).escrow_units(&self.catalog.get(policy).unwrap().algorithm);
+            let escrow = self.policies.get(policy).unwrap().escrow_units();
             assert!(units <= escrow, "{units} units of {policy} are granted early, and the escrow is {escrow}");
         }
     }
 
     /// Applies the oldest entry, and returns its commands with their results.
-    fn apply(&mut self) -> Vec<(Command, CommandResult)> {
+    fn apply(&mut self) -> Vec<(ShardCommand, CommandResult)> {
         let (tell, mut applied) = (self.below(2) == 0, Vec::new());
         for (step, results) in self.leader.apply(tell) {
             for ((_, command), result) in step.group.commands.into_iter().zip(results) {
@@ -215,9 +217,9 @@ fn early_answers_equal_applied_answers() {
                 0..=14 => history.leader.propose(),
                 15..=34 => drop(history.apply()),
                 35..=39 => history.leader.now.0 += history.below(WINDOW.0 as u64 / 2) as i64,
-                40..=42 => drop(history.submit(group(None, [Command::OpenSession]), false)),
+                40..=42 => drop(history.submit(group(None, [ShardCommand::OpenSession]), false)),
                 43 => {
-                    let close = history.sessions.last().map(|(session, _)| Command::CloseSession(*session));
+                    let close = history.sessions.last().map(|(session, _)| ShardCommand::CloseSession(*session));
                     history.submit(group(None, close), false);
                 }
                 44 if history.below(3) == 0 => history.leader.fail_over(),
@@ -235,7 +237,7 @@ fn early_answers_equal_applied_answers() {
                 }
             }
         }
-        history.submit(group(None, [Command::Tick]), false);
+        history.submit(group(None, [ShardCommand::Tick]), false);
         history.leader.flush();
         assert!(history.leader.lookahead.overlay.is_empty() && history.leader.lookahead.pending.sessions() == 0);
     }
@@ -247,23 +249,25 @@ fn early_answers_equal_applied_answers() {
 struct Judge(Shard);
 
 impl Judge {
-    fn new(catalog: &PolicyCatalog) -> Judge {
+    fn new(policies: &PolicyDefs) -> Judge {
         let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-        shard.apply_one(Term(1), Index(1), Stamp(0), &Command::Install(PolicySet::clone(catalog)));
+        // The command removes the escrows.
+        let install = ShardCommand::ChangePolicies(PolicyChange::new(shard.policy_defs(), policies));
+        shard.apply_command(Term(1), Index(1), Stamp(0), &install);
         Judge(shard)
     }
 
-    fn see(&mut self, stamp: Stamp, command: &Command, answer: &Answer) {
+    fn see(&mut self, stamp: Stamp, command: &ShardCommand, answer: &Answer) {
         let granted = charges(command, answer);
         let command = match command {
-            Command::Check(_) if granted.is_empty() => return,
-            Command::Check(_) => {
+            ShardCommand::Check(_) if granted.is_empty() => return,
+            ShardCommand::Check(_) => {
                 check(granted.iter().map(|charge| Limit { policy: charge.policy, key: charge.key, cost: charge.cost }))
             }
             command => command.clone(),
         };
         // Refunds name later positions than this one, so the judge honors each of them.
-        let judged = self.0.apply_one(Term(1), Index(1), stamp, &command).answer;
+        let judged = self.0.apply_command(Term(1), Index(1), stamp, &command).answer;
         assert!(!matches!(&judged, Answer::Decision(check) if !check.allowed), "over the limit: {command:?} {stamp:?}");
     }
 }
@@ -273,7 +277,7 @@ fn no_key_exceeds_its_limit_if_the_uncommitted_tail_is_lost() {
     let mut lost_grants = 0;
     for seed in (0..SEEDS).map(Seed) {
         let mut history = History::new(seed.0, Bounds::default());
-        let mut judge = Judge::new(&history.catalog);
+        let mut judge = Judge::new(&history.policies);
         for _ in 0..EVENTS {
             match history.below(100) {
                 0..=7 => history.leader.propose(),
@@ -294,7 +298,7 @@ fn no_key_exceeds_its_limit_if_the_uncommitted_tail_is_lost() {
                     history.submit(group(None, [command]), true);
                 }
                 _ => {
-                    let command = Command::Check(history.check(ESCROWED));
+                    let command = ShardCommand::Check(history.check(ESCROWED));
                     history.submit(group(None, [command]), true);
                 }
             }

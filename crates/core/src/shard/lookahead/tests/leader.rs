@@ -6,21 +6,18 @@ use crate::shard::lookahead::{EarlyDecision, Lookahead, WaitReason};
 use crate::*;
 
 /// A step that is not applied yet, with its early answers if it has any.
-type Proposed = (Step, Option<Vec<(u32, Answer)>>);
+type Proposed = (ShardStep, Option<Vec<(u32, Answer)>>);
 
 /// Returns policies with the IDs 1, 2, and so on, each with its escrow unless that is 0.
-pub(super) fn catalog(policies: &[(Algorithm, Mode, u64)]) -> PolicyCatalog {
-    let numbered = || (1..).map(PolicyId).zip(policies);
-    let policy = |(id, (algorithm, mode, _)): (PolicyId, &(Algorithm, Mode, u64))| Policy {
+pub(super) fn policies(policies: &[(AlgorithmDef, Mode, u64)]) -> PolicyDefs {
+    let policy = |(id, (algorithm, mode, escrow)): (PolicyId, &(AlgorithmDef, Mode, u64))| PolicyDef {
         id,
         mode: *mode,
         on_full: if id.0 % 2 == 0 { OnFull::Evict } else { OnFull::Refuse },
-        ..Policy::new(format!("p{}", id.0), *algorithm)
+        escrow: (*escrow > 0).then_some(Portion::Units(*escrow)),
+        ..PolicyDef::new(format!("p{}", id.0), algorithm.clone())
     };
-    let options = numbered().map(|(id, (_, _, escrow))| {
-        (id, PolicyOptions { escrow: (*escrow > 0).then_some(Portion::Units(*escrow)), ..PolicyOptions::default() })
-    });
-    PolicyCatalog::new(PolicySet { version: PolicyVersion(1), policies: numbered().map(policy).collect() }, options)
+    PolicyDefs::new(PolicyVersion(1), (1..).map(PolicyId).zip(policies).map(policy))
 }
 
 pub(super) fn limit(policy: u32, key: u64, cost: u64) -> Limit {
@@ -28,12 +25,12 @@ pub(super) fn limit(policy: u32, key: u64, cost: u64) -> Limit {
     Limit { policy: PolicyId(policy), key, cost: Cost::new(cost).unwrap() }
 }
 
-pub(super) fn check(limits: impl IntoIterator<Item = Limit>) -> Command {
-    Command::Check(Check { limits: limits.into_iter().collect(), ..Check::default() })
+pub(super) fn check(limits: impl IntoIterator<Item = Limit>) -> ShardCommand {
+    ShardCommand::Check(Check { limits: limits.into_iter().collect(), ..Check::default() })
 }
 
-pub(super) fn group(frame: Option<FrameId>, commands: impl IntoIterator<Item = Command>) -> CommandGroup {
-    CommandGroup { frame, commands: (0..).zip(commands).collect() }
+pub(super) fn group(frame: Option<FrameId>, commands: impl IntoIterator<Item = ShardCommand>) -> CommandList {
+    CommandList::new(frame, (0..).zip(commands).collect())
 }
 
 pub(super) struct Leader {
@@ -50,7 +47,7 @@ pub(super) struct Leader {
 
 impl Leader {
     /// Returns the leader of a shard whose escrow is open.
-    pub(super) fn new(catalog: &PolicyCatalog, bounds: Bounds) -> Leader {
+    pub(super) fn new(policies: &PolicyDefs, bounds: Bounds) -> Leader {
         let stamp = Stamp(1_000_000);
         let mut leader = Leader {
             shard: Shard::new(ShardId(1), HashRange::WHOLE),
@@ -62,17 +59,17 @@ impl Leader {
             steps: Vec::new(),
             in_flight: VecDeque::new(),
         };
-        let batch = Batch { stamp, groups: vec![group(None, [Command::Bounds(bounds)])] };
-        leader.commit(&LogEntry::Upgrade(ShardVersion::NEWEST));
-        leader.commit(&LogEntry::Batch(ShardVersion::NEWEST, batch));
-        leader.commit(&LogEntry::Policies { stamp, change: PolicyChange::between(&PolicyCatalog::default(), catalog) });
-        leader.commit(&LogEntry::OpenEscrow { stamp });
+
+        leader.commit(&ShardEntry::Upgrade(ShardVersion::NEWEST));
+        leader.commit(&ShardEntry::batch(ShardVersion::NEWEST, stamp, [group(None, [ShardCommand::Bounds(bounds)])]));
+        leader.commit(&ShardEntry::Policies { stamp, change: PolicyChange::new(&PolicyDefs::default(), policies) });
+        leader.commit(&ShardEntry::OpenEscrow { stamp });
         leader
     }
 
-    fn commit(&mut self, entry: &LogEntry) -> Applied {
+    fn commit(&mut self, entry: &ShardEntry) -> Applied {
         self.index.0 += 1;
-        self.shard.apply_entry(self.term, self.index, entry, true).unwrap()
+        self.shard.apply_log_entry(self.term, self.index, entry, true).unwrap()
     }
 
     /// Returns the receipt that an early answer gets now.
@@ -83,10 +80,10 @@ impl Leader {
     /// Looks ahead at a group one microsecond later, and adds it to the next entry.
     ///
     /// Unlike a real leader this one logs early denials and peeks too, so that [`apply`](Self::apply) verifies them.
-    pub(super) fn submit(&mut self, mut original: CommandGroup, may_answer: bool) -> EarlyDecision {
+    pub(super) fn submit(&mut self, mut original: CommandList, may_answer: bool) -> EarlyDecision {
         self.now.0 += 1;
         let mut left = original.clone();
-        let decision = self.lookahead.step(&self.shard, self.sequence, self.now, &mut left, may_answer);
+        let decision = self.lookahead.decide(&self.shard, self.sequence, self.now, &mut left, may_answer);
         let early = match &decision {
             EarlyDecision::Wait(_) => {
                 assert_eq!(left, original);
@@ -95,7 +92,7 @@ impl Leader {
             EarlyDecision::Early { answers, .. } => {
                 assert!(may_answer);
                 let granted = original.commands.iter().zip(answers).filter(|((_, command), (_, answer))| {
-                    matches!((command, answer), (Command::Check(check), Answer::Decision(decision))
+                    matches!((command, answer), (ShardCommand::Check(check), Answer::Decision(decision))
                         if decision.allowed && !check.peek)
                 });
                 assert!(left.commands.iter().eq(granted.map(|(command, _)| command)), "{left:?} of {original:?}");
@@ -103,24 +100,16 @@ impl Leader {
                 Some(answers.clone())
             }
         };
-        self.steps.push((Step::new(self.now, original, early.is_some()), early));
+        self.steps.push((ShardStep::new(self.now, original, early.is_some()), early));
         decision
     }
 
-    /// Adds one operation outside any session to the next entry, one microsecond later.
-    pub(super) fn operate(&mut self, operation: Operation) {
-        self.now.0 += 1;
-        let step = Step::new(self.now, group(None, []), false).with_operations(vec![(0, operation)]);
-        self.lookahead.step_with_operations(&self.shard, self.sequence, &step);
-        self.steps.push((step, None));
-    }
-
     /// Submits one command outside any session. Returns whether it is granted early, or why it waits.
-    pub(super) fn ask(&mut self, command: Command) -> Result<bool, WaitReason> {
+    pub(super) fn ask(&mut self, command: ShardCommand) -> Result<bool, WaitReason> {
         self.ask_in(None, command)
     }
 
-    pub(super) fn ask_in(&mut self, frame: Option<FrameId>, command: Command) -> Result<bool, WaitReason> {
+    pub(super) fn ask_in(&mut self, frame: Option<FrameId>, command: ShardCommand) -> Result<bool, WaitReason> {
         match self.submit(group(frame, [command]), true) {
             EarlyDecision::Early { answers, .. } => {
                 Ok(matches!(&answers[0].1, Answer::Decision(check) if check.allowed))
@@ -139,10 +128,10 @@ impl Leader {
 
     /// Applies the oldest entry in flight and asserts that it confirms the early answers. Returns its steps with their
     /// results. The lookahead is told only if `tell` is set.
-    pub(super) fn apply(&mut self, tell: bool) -> Vec<(Step, Vec<CommandResult>)> {
+    pub(super) fn apply(&mut self, tell: bool) -> Vec<(ShardStep, Vec<CommandResult>)> {
         let Some((sequence, proposed)) = self.in_flight.pop_front() else { return Vec::new() };
         let (steps, early): (Vec<_>, Vec<_>) = proposed.into_iter().unzip();
-        let applied = self.commit(&LogEntry::Escrowed { sequence, steps: steps.clone() });
+        let applied = self.commit(&ShardEntry::escrowed(sequence, steps.clone()));
         assert_eq!(applied.groups.len(), steps.len());
         for ((step, early), results) in steps.iter().zip(early).zip(&applied.groups) {
             let answers: Vec<_> = results.iter().map(|result| (result.place, result.answer.clone())).collect();
@@ -155,13 +144,13 @@ impl Leader {
     }
 
     /// Proposes and applies everything.
-    pub(super) fn flush(&mut self) -> Vec<(Step, Vec<CommandResult>)> {
+    pub(super) fn flush(&mut self) -> Vec<(ShardStep, Vec<CommandResult>)> {
         self.propose();
         (0..self.in_flight.len()).flat_map(|_| self.apply(true)).collect()
     }
 
     /// Returns the early answers that are not applied yet, each with its command and time.
-    pub(super) fn uncommitted(&self) -> impl Iterator<Item = (Stamp, &Command, &Answer)> {
+    pub(super) fn uncommitted(&self) -> impl Iterator<Item = (Stamp, &ShardCommand, &Answer)> {
         let steps = self.in_flight.iter().flat_map(|(_, steps)| steps).chain(&self.steps);
         steps.flat_map(|(step, early)| {
             let answered = step.group.commands.iter().zip(early.iter().flatten());
@@ -174,7 +163,7 @@ impl Leader {
         (self.lookahead, self.sequence, self.steps, self.in_flight) = (Lookahead::default(), 1, vec![], [].into());
         self.term.0 += 1;
         self.now.0 += 1;
-        self.commit(&LogEntry::Forfeit { stamp: self.now });
-        self.commit(&LogEntry::OpenEscrow { stamp: self.now });
+        self.commit(&ShardEntry::Forfeit { stamp: self.now });
+        self.commit(&ShardEntry::OpenEscrow { stamp: self.now });
     }
 }

@@ -3,7 +3,7 @@
 mod histories;
 mod leader;
 
-use self::leader::{Leader, catalog, check, group, limit};
+use self::leader::{Leader, check, group, limit, policies};
 use super::WaitReason::{Capacity, EscrowUsed, NoEscrow, Session, UnknownKey};
 use super::{EarlyDecision, Lookahead};
 use crate::*;
@@ -13,11 +13,11 @@ const HOUR: Micros = Micros(3_600_000_000);
 /// Returns a leader with three policies: 100 per hour with an escrow of 4, 1 per hour without escrow, and the longest
 /// sliding log, all of it in escrow.
 fn leader(bounds: Bounds) -> Leader {
-    let policies = catalog(&[
-        (Algorithm::FixedWindow { limit: 100, window: HOUR }, Mode::Enforce, 4),
-        (Algorithm::FixedWindow { limit: 1, window: HOUR }, Mode::Enforce, 0),
+    let policies = policies(&[
+        (AlgorithmDef::FixedWindow { limit: 100, window: HOUR }, Mode::Enforce, 4),
+        (AlgorithmDef::FixedWindow { limit: 1, window: HOUR }, Mode::Enforce, 0),
         (
-            Algorithm::SlidingLog { limit: caps::SLIDING_LOG_LIMIT, window: HOUR },
+            AlgorithmDef::SlidingLog { limit: caps::SLIDING_LOG_LIMIT, window: HOUR },
             Mode::Enforce,
             caps::SLIDING_LOG_LIMIT,
         ),
@@ -26,17 +26,17 @@ fn leader(bounds: Bounds) -> Leader {
 }
 
 /// Returns a check of `key` under the first policy.
-fn hit(key: u64) -> Command {
+fn hit(key: u64) -> ShardCommand {
     check([limit(1, key, 1)])
 }
 
-fn reset(key: u64) -> Command {
-    Command::Reset { policy: PolicyId(1), key: limit(1, key, 1).key }
+fn reset(key: u64) -> ShardCommand {
+    ShardCommand::Reset { policy: PolicyId(1), key: limit(1, key, 1).key }
 }
 
 /// Opens a session and returns its first frame.
 fn first_frame(leader: &mut Leader) -> Option<FrameId> {
-    leader.submit(group(None, [Command::OpenSession]), false);
+    leader.submit(group(None, [ShardCommand::OpenSession]), false);
     let Answer::SessionOpened(session) = leader.flush()[0].1[0].answer else { panic!("no session was opened") };
     Some(FrameId { session, sequence: Sequence(1), lowest_unanswered: Sequence(1) })
 }
@@ -82,16 +82,15 @@ fn hot_key_is_known_again_once_a_reset_is_applied() {
 
 #[test]
 fn check_above_max_cost_may_charge_behind_an_uncommitted_override() {
-    let plain = catalog(&[(Algorithm::FixedWindow { limit: 5, window: HOUR }, Mode::Enforce, 4)]);
-    let policies = vec![Policy { max_cost: Cost::new(5), ..plain.policies[0].clone() }];
-    let options = [(PolicyId(1), plain.options(PolicyId(1)).clone())];
-    let capped = PolicyCatalog::new(PolicySet { version: plain.version, policies }, options);
+    let plain = policies(&[(AlgorithmDef::FixedWindow { limit: 5, window: HOUR }, Mode::Enforce, 4)]);
+    let capped =
+        PolicyDefs::new(plain.version(), [PolicyDef { max_cost: Cost::new(5), ..plain.as_slice()[0].clone() }]);
     let mut leader = Leader::new(&capped, Bounds::default());
     let large = check([limit(1, 1, 6), limit(1, 2, 5)]);
-    let peek = Command::Check(Check { limits: [limit(1, 2, 1)].into(), peek: true, max_delay: None });
+    let peek = ShardCommand::Check(Check { limits: [limit(1, 2, 1)].into(), peek: true, max_delay: None });
     assert_eq!([leader.ask(large.clone()), leader.ask(peek)], [Err(NoEscrow), Ok(true)]);
     let (Limit { policy, key, .. }, value) = (limit(1, 1, 1), Override { unlimited: true, ..Override::new("1") });
-    leader.operate(Operation::SetOverride { policy, key, value: value.into(), top_up: false });
+    leader.submit(group(None, [ShardCommand::SetOverride { policy, key, value: value.into(), top_up: false }]), false);
     // The check is now valid, and takes all that the second key has.
     assert_eq!([leader.ask(large), leader.ask(hit(2))], [Err(NoEscrow), Err(UnknownKey)]);
     leader.flush();
@@ -133,7 +132,7 @@ fn only_a_waiting_frame_depends_on_its_session() {
     let mut leader = leader(Bounds { sessions: 1, ..Bounds::default() });
     let frame = first_frame(&mut leader);
     let next = frame.map(|frame| FrameId { sequence: Sequence(2), ..frame });
-    leader.submit(group(None, [Command::OpenSession]), false);
+    leader.submit(group(None, [ShardCommand::OpenSession]), false);
     assert_eq!(leader.ask_in(frame, hit(1)), Ok(true));
     assert_eq!(leader.ask_in(next, check([limit(1, 1, 5)])), Err(EscrowUsed));
     assert_eq!(leader.ask(hit(1)), Err(UnknownKey));
@@ -151,7 +150,7 @@ fn uncommitted_keys_count_against_the_table() {
 #[test]
 fn change_of_bounds_makes_every_key_unknown() {
     let mut leader = leader(Bounds::default());
-    assert_eq!(leader.ask(Command::Bounds(Bounds { keys: 5, ..Bounds::default() })), Err(NoEscrow));
+    assert_eq!(leader.ask(ShardCommand::Bounds(Bounds { keys: 5, ..Bounds::default() })), Err(NoEscrow));
     assert_eq!(leader.ask(hit(1)), Err(UnknownKey));
     leader.flush();
     assert_eq!(leader.ask(hit(1)), Ok(true));
@@ -193,8 +192,8 @@ fn copies_of_sliding_logs_are_bounded_and_denials_make_none() {
 #[test]
 fn escrow_is_wanted_only_for_groups_that_it_can_serve() {
     let leader = leader(Bounds::default());
-    let wants = |commands: &[Command]| Lookahead::wants_escrow(&leader.shard, &group(None, commands.to_vec()));
-    let peek = Command::Check(Check { limits: [limit(1, 1, 9)].into(), peek: true, max_delay: None });
+    let wants = |commands: &[ShardCommand]| Lookahead::could_answer(&leader.shard, &group(None, commands.to_vec()));
+    let peek = ShardCommand::Check(Check { limits: [limit(1, 1, 9)].into(), peek: true, max_delay: None });
     assert!(wants(&[hit(1)]) && wants(&[peek.clone(), hit(1)]) && !wants(&[peek]) && !wants(&[]));
     for other in [reset(1), check([limit(1, 1, 5)]), check([limit(2, 1, 1)]), check([limit(9, 1, 1)])] {
         assert!(!wants(&[hit(1), other.clone()]), "{other:?}");

@@ -12,7 +12,7 @@ use futures::future::{BoxFuture, FutureExt, ready};
 use openraft::entry::RaftEntry;
 use openraft::raft::AppendEntriesRequest;
 use openraft::vote::RaftLeaderId as _;
-use quorate_core::{Batch, ShardId, Stamp};
+use quorate_core::{ShardEntry, ShardId, ShardVersion, Stamp};
 use quorate_proto::v1::peer_request::Kind;
 
 use super::*;
@@ -170,7 +170,7 @@ where
 /// Proposes an empty batch and waits for the response.
 async fn propose(group: &Group<ShardMachine>) -> Result<Applied, ProposeError> {
     let mut batch = Vec::new();
-    Batch { stamp: Stamp(1), groups: Vec::new() }.encode(&mut batch);
+    ShardEntry::batch(ShardVersion::FIRST, Stamp(1), []).encode(&mut batch);
     group.propose(batch.into()).await?.await
 }
 

@@ -98,15 +98,15 @@ async fn new_leader_forfeits_after_the_horizon_and_before_anything_else() {
     assert_eq!(leader.early(check(1, 3)).await, Some((true, LIMIT - 3)));
     let horizon = leader.fake.inner().state.escrow().unwrap().horizon;
     leader.fail_over().await;
-    leader.catalog.send_replace(catalog(2));
+    leader.policies.send_replace(policy_defs(2));
     leader.send([check(1, 1)]);
     let deadline = Monotonic(leader.time.monotonic().0 + 10_000);
-    leader.sequencer.submit(Submission { deadline, ..leader.frame([check(1, 1)]) });
+    leader.sequencer.enqueue(QueuedFrame { deadline, ..leader.frame([check(1, 1)]) });
     assert!(leader.run(HORIZON_MILLIS).await.is_empty());
     assert_eq!(leader.verdicts(), [Err(Failure::Deadline)]);
     leader.pass(2).await;
     assert_eq!(leader.proposed(), ["forfeit"]);
-    assert!(matches!(leader.fake.inner().waiting[0].1, LogEntry::Forfeit { stamp } if stamp > horizon));
+    assert!(matches!(leader.fake.inner().waiting[0].1, ShardEntry::Forfeit { stamp } if stamp > horizon));
     assert_eq!(leader.commit_all().await, ["forfeit", "policies", "batch"]);
     assert_eq!((leader.verdicts(), leader.forfeits()), (vec![Ok((true, LIMIT - ESCROW - 1))], 1));
 }
@@ -148,11 +148,11 @@ async fn leader_sends_clients_away_while_its_forfeit_is_rejected() {
 #[tokio::test(start_paused = true)]
 async fn policy_change_after_a_rejected_close_is_proposed_again_after_the_forfeit() {
     let leader = Leader::open().await;
-    leader.catalog.send_replace(catalog(2));
+    leader.policies.send_replace(policy_defs(2));
     leader.settle().await;
     leader.reject_oldest().await;
     assert_eq!(leader.run(HORIZON_MILLIS + 10).await, ["policies", "forfeit", "policies"]);
-    assert_eq!(leader.fake.catalog(), catalog(2));
+    assert_eq!(leader.fake.policy_defs(), policy_defs(2));
 }
 
 #[tokio::test(start_paused = true)]

@@ -63,7 +63,7 @@ async fn check_waits_once_its_key_has_used_the_escrow() {
 async fn resent_frame_waits_and_is_proposed_at_once() {
     let mut leader = Leader::open().await;
     assert!(leader.early(check(1, 1)).await.is_some());
-    leader.sequencer.submit(Submission { first: false, ..leader.frame([check(1, 1)]) });
+    leader.sequencer.enqueue(QueuedFrame { first: false, ..leader.frame([check(1, 1)]) });
     assert_eq!((leader.outcomes(), leader.waits("retry")), (vec![], 1));
     assert_eq!(leader.commit_all().await, ["steps"]);
     assert_eq!(leader.verdicts(), [Ok((true, LIMIT - 2))]);
@@ -114,7 +114,7 @@ async fn no_early_answer_past_an_uncommitted_reset() {
         assert!(leader.early(check(key, ESCROW)).await.is_some());
     }
     assert_eq!(leader.early(exact(1)).await, Some((false, 0)));
-    leader.send([ESCROWED, EXACT].map(|policy| Command::Reset { policy, key: fingerprint(1) }));
+    leader.send([ESCROWED, EXACT].map(|policy| ShardCommand::Reset { policy, key: fingerprint(1) }));
     assert_eq!((leader.early(check(1, 1)).await, leader.early(exact(1)).await), (None, None));
     assert_eq!(leader.commit_all().await, ["steps"; PROPOSALS_IN_FLIGHT + 1]);
     let answers: Vec<_> = leader.outcomes().into_iter().skip(1).map(|answer| verdict(&answer.unwrap())).collect();
@@ -130,17 +130,17 @@ async fn early_denials_and_peeks_include_uncommitted_grants() {
     leader.outcomes();
     assert_eq!(leader.early(check(1, 2)).await, Some((true, 3)));
     assert_eq!(leader.early(check(1, 6)).await, Some((false, 3)));
-    let peek = Command::Check(Check { peek: true, ..check_of(ESCROWED, 1, 4) });
+    let peek = ShardCommand::Check(Check { peek: true, ..check_of(ESCROWED, 1, 4) });
     assert_eq!(leader.early(peek).await, Some((false, 3)));
     leader.pass(100).await;
     let entry = leader.fake.inner().waiting[0].1.clone();
-    assert!(matches!(&entry, LogEntry::Escrowed { steps, .. } if steps.len() == 1), "{entry:?}");
+    assert!(entry.sequence().is_some() && entry.steps().len() == 1, "{entry:?}");
 }
 
 #[tokio::test(start_paused = true)]
 async fn early_decisions_are_counted_except_for_allowed_peeks() {
     let mut leader = Leader::open().await;
-    let peek = |cost| Command::Check(Check { peek: true, ..check_of(ESCROWED, 1, cost) });
+    let peek = |cost| ShardCommand::Check(Check { peek: true, ..check_of(ESCROWED, 1, cost) });
     leader.send([check(1, 1), peek(1), check(1, 1), peek(LIMIT), check(1, LIMIT)]);
     assert_eq!(leader.verdicts(), [Ok((true, LIMIT - 1))]);
     assert_eq!((leader.fake.2.verdicts(), leader.fake.2.escrow.early_grants()), (vec![(ESCROWED, [2, 2, 0])], 2));
@@ -163,7 +163,7 @@ async fn stalled_log_allows_early_grants_until_the_pending_entry_is_full() {
     assert_eq!(leader.waiting(), PROPOSALS_IN_FLIGHT);
 
     let deadline = Monotonic(leader.time.monotonic().0 + 10_000);
-    leader.sequencer.submit(Submission { deadline, ..leader.frame([check(1, 1)]) });
+    leader.sequencer.enqueue(QueuedFrame { deadline, ..leader.frame([check(1, 1)]) });
     leader.pass(60).await;
     assert_eq!(leader.verdicts(), [Err(Failure::Deadline)]);
     leader.commit_all().await;
@@ -178,7 +178,7 @@ async fn overdue_frame_in_the_pending_entry_fails_but_is_logged() {
         assert_eq!(leader.early(exact(key)).await, None);
     }
     let deadline = Monotonic(leader.time.monotonic().0 + 10_000);
-    leader.sequencer.submit(Submission { deadline, first: false, ..leader.frame([check(1, 1)]) });
+    leader.sequencer.enqueue(QueuedFrame { deadline, first: false, ..leader.frame([check(1, 1)]) });
     leader.pass(60).await;
     assert_eq!(leader.verdicts(), [Err(Failure::Unknown)]);
     leader.commit_all().await;
@@ -207,7 +207,7 @@ async fn admission_control_limits_the_frames_that_wait_for_a_slow_log() {
     let mut leader = Leader::open().await;
     let hurried = |leader: &Leader, keys: std::ops::Range<u64>| {
         let deadline = Monotonic(leader.time.monotonic().0 + 20_000);
-        leader.sequencer.submit(Submission { deadline, ..leader.frame(keys.map(exact)) });
+        leader.sequencer.enqueue(QueuedFrame { deadline, ..leader.frame(keys.map(exact)) });
     };
     for round in 0..20 {
         hurried(&leader, round * 100..(round + 1) * 100);

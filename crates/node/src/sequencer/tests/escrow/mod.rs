@@ -20,16 +20,19 @@ const LIMIT: u64 = 100;
 const ESCROW: u64 = 10;
 const QUEUE: QueueCaps = QueueCaps { commands: 4_096, ..LARGE_QUEUE };
 
-fn catalog(version: u64) -> PolicyCatalog {
-    let policy = |id: PolicyId, limit| {
-        let algorithm = Algorithm::FixedWindow { limit, window: Micros(86_400_000_000) };
-        Policy { id, ..Policy::new(format!("policy-{}", id.0), algorithm) }
-    };
-    let policies = vec![policy(ESCROWED, LIMIT), policy(EXACT, 1), policy(ALSO_ESCROWED, LIMIT)];
-    let set = PolicySet { version: PolicyVersion(version), policies };
-    let mut options = PolicyOptions::default();
-    options.escrow = Some(Portion::Units(ESCROW));
-    PolicyCatalog::new(set, [(ESCROWED, options.clone()), (ALSO_ESCROWED, options)])
+fn without_options() -> [PolicyDef; 3] {
+    [(ESCROWED, LIMIT), (EXACT, 1), (ALSO_ESCROWED, LIMIT)].map(|(id, limit)| {
+        let algorithm = AlgorithmDef::FixedWindow { limit, window: Micros(86_400_000_000) };
+        PolicyDef::new(format!("policy-{}", id.0), algorithm).with_id(id)
+    })
+}
+
+pub(super) fn policy_defs(version: u64) -> PolicyDefs {
+    let mut policies = without_options();
+    for policy in policies.iter_mut().filter(|policy| policy.id != EXACT) {
+        policy.escrow = Some(Portion::Units(ESCROW));
+    }
+    PolicyDefs::new(PolicyVersion(version), policies)
 }
 
 fn fingerprint(key: u64) -> Fingerprint {
@@ -42,19 +45,18 @@ fn check_of(policy: PolicyId, key: u64, cost: u64) -> Check {
 }
 
 /// Returns a check of the policy with escrow.
-fn check(key: u64, cost: u64) -> Command {
-    Command::Check(check_of(ESCROWED, key, cost))
+fn check(key: u64, cost: u64) -> ShardCommand {
+    ShardCommand::Check(check_of(ESCROWED, key, cost))
 }
 
 /// Returns a check of the policy without escrow.
-fn exact(key: u64) -> Command {
-    Command::Check(check_of(EXACT, key, 1))
+fn exact(key: u64) -> ShardCommand {
+    ShardCommand::Check(check_of(EXACT, key, 1))
 }
 
-/// A sequencer that follows a catalog. Its clock and its timers advance together.
+/// A sequencer that follows [`policy_defs`]. Its clock and its timers advance together.
 struct Leader {
     harness: Harness,
-    catalog: watch::Sender<PolicyCatalog>,
 }
 
 impl std::ops::Deref for Leader {
@@ -71,12 +73,11 @@ impl Leader {
         let time = ManualClock::at(Wall(START));
         let clock = ClusterClock::new(ME, std::sync::Arc::new(time.clone()));
         clock.set_voters(vec![ME]);
-        let (fake, catalog) = (FakeShard::new(), watch::Sender::new(catalog(1)));
-        let (sequencer, task) =
-            Sequencer::start_with_catalog(fake.clone(), clock, catalog.subscribe(), Bounds::default(), QUEUE);
-        let ((to, replies), policies) = (mpsc::unbounded_channel(), watch::Sender::default());
+        let (fake, policies) = (FakeShard::new(), watch::Sender::new(policy_defs(1)));
+        let (sequencer, task) = Sequencer::spawn(fake.clone(), clock, policies.subscribe(), Bounds::default(), QUEUE);
+        let (to, replies) = mpsc::unbounded_channel();
         fake.lead(1, ME);
-        let leader = Leader { harness: Harness { fake, time, sequencer, policies, to, replies, task }, catalog };
+        let leader = Leader { harness: Harness { fake, time, sequencer, policies, to, replies, task } };
         leader.settle().await;
         leader
     }
@@ -102,26 +103,25 @@ impl Leader {
         entries
     }
 
-    fn frame(&self, commands: impl IntoIterator<Item = Command>) -> Submission {
-        let (group, arrived) =
-            (CommandGroup { frame: None, commands: (0..).zip(commands).collect() }, self.time.monotonic());
+    fn frame(&self, commands: impl IntoIterator<Item = ShardCommand>) -> QueuedFrame {
+        let (group, arrived) = (CommandList::of(commands), self.time.monotonic());
         let reply = ReplySlot::new(0, ShardId(1), self.to.clone());
-        Submission { group, from: None, arrived, deadline: Monotonic(arrived.0 + LONG_TIMEOUT), first: true, reply }
+        QueuedFrame { group, from: None, arrived, deadline: Monotonic(arrived.0 + LONG_TIMEOUT), first: true, reply }
     }
 
-    fn send(&self, commands: impl IntoIterator<Item = Command>) {
-        self.sequencer.submit(self.frame(commands));
+    fn send(&self, commands: impl IntoIterator<Item = ShardCommand>) {
+        self.sequencer.enqueue(self.frame(commands));
     }
 
     /// Sends one command. Returns its answer if that needs no commit.
-    async fn ask(&mut self, command: Command) -> Option<CommandResult> {
+    async fn ask(&mut self, command: ShardCommand) -> Option<CommandResult> {
         self.send([command]);
         self.settle().await;
         self.harness.replies.try_recv().ok().map(|reply| reply.outcome.unwrap().remove(0))
     }
 
     /// Sends one command. Returns [`verdict`] of its answer if that needs no commit.
-    async fn early(&mut self, command: Command) -> Option<(bool, u64)> {
+    async fn early(&mut self, command: ShardCommand) -> Option<(bool, u64)> {
         self.ask(command).await.as_ref().map(verdict)
     }
 
@@ -137,15 +137,15 @@ impl Leader {
 
     /// Returns the kinds of the entries in flight.
     fn proposed(&self) -> Vec<&'static str> {
-        let kind = |entry: &LogEntry| match entry {
-            LogEntry::Batch(..) => "batch",
-            LogEntry::Upgrade(_) => "upgrade",
-            LogEntry::Policies { .. } => "policies",
-            LogEntry::OpenEscrow { .. } | LogEntry::OpenEscrowFor { .. } => "open",
-            LogEntry::Escrowed { .. } => "steps",
-            LogEntry::Steps { .. } => "operations",
-            LogEntry::CloseEscrow { .. } => "close",
-            LogEntry::Forfeit { .. } => "forfeit",
+        let kind = |entry: &ShardEntry| match entry {
+            ShardEntry::Steps(_) if entry.sequence().is_some() => "steps",
+            ShardEntry::Steps(_) if entry.steps().iter().all(|step| step.group.is_basic()) => "batch",
+            ShardEntry::Steps(_) => "operations",
+            ShardEntry::Upgrade(_) => "upgrade",
+            ShardEntry::Policies { .. } => "policies",
+            ShardEntry::OpenEscrow { .. } | ShardEntry::OpenEscrowFor { .. } => "open",
+            ShardEntry::CloseEscrow { .. } => "close",
+            ShardEntry::Forfeit { .. } => "forfeit",
             other => panic!("{other:?}"),
         };
         self.fake.inner().waiting.iter().map(|(_, entry, _)| kind(entry)).collect()
@@ -219,7 +219,7 @@ async fn policies_with_options_wait_for_the_upgrade() {
     leader.settle().await;
     assert_eq!(leader.proposed(), ["upgrade"]);
     assert_eq!(leader.commit_all().await, ["upgrade", "policies"]);
-    assert_eq!(leader.fake.catalog(), catalog(1));
+    assert_eq!(leader.fake.policy_defs(), policy_defs(1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -270,17 +270,17 @@ async fn frames_are_granted_early_only_after_the_opening_is_committed() {
 async fn escrow_closes_before_a_policy_change_and_opens_again() {
     let mut leader = Leader::open().await;
     assert_eq!(leader.early(check(1, 1)).await, Some((true, LIMIT - 1)));
-    leader.catalog.send_replace(catalog(2));
+    leader.policies.send_replace(policy_defs(2));
     leader.settle().await;
     assert_eq!(leader.early(check(1, 1)).await, None);
     assert_eq!(leader.commit_all().await, ["steps", "close", "policies", "batch"]);
-    assert_eq!((leader.verdicts(), leader.fake.catalog()), (vec![Ok((true, LIMIT - 2))], catalog(2)));
+    assert_eq!((leader.verdicts(), leader.fake.policy_defs()), (vec![Ok((true, LIMIT - 2))], policy_defs(2)));
     assert_eq!(leader.create_demand().await, ["batch", "open"]);
     assert_eq!(leader.early(check(1, 1)).await, Some((true, LIMIT - 3)));
 
     // A change that removes the last option ends all early grants.
-    let plain = PolicyCatalog::from(PolicySet::clone(&catalog(3)));
-    leader.catalog.send_replace(plain.clone());
+    let plain = PolicyDefs::new(PolicyVersion(3), without_options());
+    leader.policies.send_replace(plain.clone());
     assert_eq!(leader.commit_all().await, ["steps", "close", "policies"]);
-    assert_eq!((leader.create_demand().await, leader.fake.catalog()), (vec!["batch"], plain));
+    assert_eq!((leader.create_demand().await, leader.fake.policy_defs()), (vec!["batch"], plain));
 }

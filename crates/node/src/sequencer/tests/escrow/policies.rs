@@ -2,14 +2,14 @@
 
 use super::*;
 
-fn other(key: u64) -> Command {
-    Command::Check(check_of(ALSO_ESCROWED, key, 1))
+fn other(key: u64) -> ShardCommand {
+    ShardCommand::Check(check_of(ALSO_ESCROWED, key, 1))
 }
 
 impl Leader {
     /// Sends the commands of `frames` every 100 ms for `millis`. Returns how many of the last round were answered
     /// early, and the openings and closes.
-    async fn keep_busy(&mut self, millis: u64, frames: fn(u64) -> Vec<Command>) -> (usize, Vec<&'static str>) {
+    async fn keep_busy(&mut self, millis: u64, frames: fn(u64) -> Vec<ShardCommand>) -> (usize, Vec<&'static str>) {
         let (mut early, mut entries) = (0, Vec::new());
         for round in 0..millis / 100 {
             self.outcomes();

@@ -8,8 +8,8 @@ use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use prost::Message as _;
 use quorate_core::{
-    Batch, Bounds, Command, CommandGroup, CommandList, Fingerprint, GroupId, Index, LogEntry, Micros, NodeId,
-    PolicyCatalog, PolicyChange, Shard, ShardEntry, ShardId, ShardVersion, Stamp, Term,
+    Bounds, CommandList, Fingerprint, GroupId, Index, Micros, NodeId, PolicyChange, PolicyDefs, Shard, ShardCommand,
+    ShardEntry, ShardId, ShardVersion, Stamp, Term,
 };
 use quorate_proto::convert::unpack_commands;
 use quorate_proto::v1::peer_request::Kind;
@@ -17,7 +17,7 @@ use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
 use crate::clock::SystemClock;
-use crate::control::state::tests::genesis;
+use crate::control::state::tests::{genesis, put_of};
 use crate::control::{ControlAnswer, ControlCommand, ControlState, PutPolicies};
 use crate::raft::{Leadership, ProposeError};
 use crate::random::SeededRandom;
@@ -70,19 +70,15 @@ impl MemoryCluster {
         let mut state = ControlState::default();
         state.apply(ControlCommand::Genesis(genesis()));
         state.cluster_version = version.get();
-        let specs = quorate_core::policy::file::parse_specs(POLICIES, "policies").unwrap();
-        let with_options = specs.iter().filter(|spec| !spec.options.is_empty());
-        let options = with_options.map(|spec| (spec.policy.name.clone(), spec.options.clone())).collect();
-        let policies = specs.into_iter().map(|spec| spec.policy).collect();
-        let answer =
-            state.apply(ControlCommand::PutPolicies(PutPolicies { policies, options, ..PutPolicies::default() }));
+        let file = quorate_core::policy::file::parse_file(POLICIES, "policies").unwrap();
+        let answer = state.apply(ControlCommand::PutPolicies(put_of(&file.defs)));
         assert!(matches!(answer, ControlAnswer::Policies { .. }), "{answer:?}");
-        let (now, change) = (Stamp(1 << 50), PolicyChange::between(&PolicyCatalog::default(), &state.catalog()));
+        let (now, change) = (Stamp(1 << 50), PolicyChange::new(&PolicyDefs::default(), state.policy_defs()));
         let mut shards: Vec<Shard> = state.shards.iter().map(|shard| Shard::new(shard.id, shard.arc)).collect();
         for shard in &mut shards {
-            shard.apply_entry(Term(1), Index(1), &LogEntry::Upgrade(version), false).unwrap();
-            let install = LogEntry::Policies { stamp: now, change: change.clone() };
-            shard.apply_entry(Term(1), Index(2), &install, false).unwrap();
+            shard.apply_log_entry(Term(1), Index(1), &ShardEntry::Upgrade(version), false).unwrap();
+            let install = ShardEntry::Policies { stamp: now, change: change.clone() };
+            shard.apply_log_entry(Term(1), Index(2), &install, false).unwrap();
         }
         let world = World { state: Arc::new(state), shards, index: 2, now, network: Box::new(|_, _| PROMPT) };
         MemoryCluster(Arc::new(Mutex::new(world)))
@@ -115,31 +111,31 @@ impl MemoryCluster {
     }
 
     pub(super) fn set_bounds(&self, bounds: Bounds) {
-        let groups = vec![CommandGroup { frame: None, commands: vec![(0, Command::Bounds(bounds))] }];
+        let groups = vec![CommandList::of([ShardCommand::Bounds(bounds)])];
         let stamp = self.world().now;
-        self.apply_to_all(&LogEntry::Batch(ShardVersion::FIRST, Batch { stamp, groups }));
+        self.apply_to_all(&ShardEntry::batch(ShardVersion::FIRST, stamp, groups));
     }
 
     /// Raises the shards' version. The node has not heard of it yet.
     pub(super) fn upgrade_shards(&self) {
-        self.apply_to_all(&LogEntry::Upgrade(ShardVersion::NEWEST));
+        self.apply_to_all(&ShardEntry::Upgrade(ShardVersion::NEWEST));
     }
 
     pub(super) fn remove_policy(&self, name: &str) {
         let mut world = self.world();
-        let (before, stamp) = (world.state.catalog(), world.now);
+        let (before, stamp) = (world.state.policy_defs().clone(), world.now);
         let put = PutPolicies { remove: vec![name.to_owned()], ..PutPolicies::default() };
         let answer = Arc::make_mut(&mut world.state).apply(ControlCommand::PutPolicies(put));
         assert!(matches!(answer, ControlAnswer::Policies { .. }), "{answer:?}");
-        let change = PolicyChange::between(&before, &world.state.catalog());
+        let change = PolicyChange::new(&before, world.state.policy_defs());
         drop(world);
-        self.apply_to_all(&LogEntry::Policies { stamp, change });
+        self.apply_to_all(&ShardEntry::Policies { stamp, change });
     }
 
-    fn apply_to_all(&self, entry: &LogEntry) {
+    fn apply_to_all(&self, entry: &ShardEntry) {
         let World { shards, index, .. } = &mut *self.world();
         *index += 1;
-        shards.iter_mut().for_each(|shard| drop(shard.apply_entry(Term(1), Index(*index), entry, false).unwrap()));
+        shards.iter_mut().for_each(|shard| drop(shard.apply_log_entry(Term(1), Index(*index), entry, false).unwrap()));
     }
 
     /// Turns the cluster into one that is restored from a backup of it.
@@ -165,7 +161,7 @@ impl MemoryCluster {
     /// Returns the units that a key has used, as its shard sees them.
     pub(super) fn used(&self, policy: &str, key: &str) -> u64 {
         let world = self.world();
-        let policy = world.state.policies.policies.iter().find(|one| one.name == policy).unwrap().id;
+        let policy = world.state.policy_defs().named(policy).unwrap().id;
         let key = world.fingerprint(policy, key.as_bytes());
         let shard = world.shards.iter().find(|shard| shard.arc().contains(key.ring)).unwrap();
         let status = shard.key_status(world.now, policy, key).unwrap();

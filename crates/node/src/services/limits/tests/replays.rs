@@ -112,7 +112,7 @@ async fn node_that_lacks_a_new_policy_does_not_replay_its_permit() {
     let first = cluster.check(&limits, "k").await.unwrap();
     let current = std::sync::Arc::clone(&cluster.world().state);
     let mut behind = crate::control::ControlState::clone(&current);
-    behind.set_catalog(&Default::default());
+    behind.replace_policies(Default::default());
 
     cluster.world().state = behind.into();
     let status = cluster.check(&limits, "k").await.unwrap_err();
