@@ -258,8 +258,8 @@ impl Client {
         Reserve::new(&self.dispatcher, limit(policy, key).into())
     }
 
-    /// Like [`check_all`](Self::check_all), but the charge can be corrected once, when the actual cost is known. All
-    /// keys must belong to one shard: give them a common hash tag, as in `{acme}` and `{acme}/7`.
+    /// Like [`check_all`](Self::check_all), but the charge can be corrected once, when the actual cost is known. If the
+    /// keys belong to several shards, each shard's part is settled at most once.
     pub fn reserve_all<'a>(&'a self, limits: impl IntoIterator<Item = Limit<'a>>) -> Reserve<'a> {
         Reserve::new(&self.dispatcher, limits.into_iter().collect())
     }

@@ -9,7 +9,7 @@
 //! them until it has applied the upgrade.
 
 use crate::command::CommandList;
-use crate::ids::PolicyId;
+use crate::ids::{PolicyId, ShardId};
 use crate::policy::amendment::PolicyChange;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
@@ -108,6 +108,16 @@ pub enum ShardEntry {
         /// The policies whose checks may be granted early, and that a forfeit charges.
         policies: Vec<PolicyId>,
     },
+    /// Gives the upper part of the shard's range to a new shard, which [`Shard::take_child`](crate::Shard::take_child)
+    /// then returns. Has no effect unless both would own some hashes. Needs [`ShardVersion::SHARES`].
+    Split {
+        /// The time that the leader assigned to the entry.
+        stamp: Stamp,
+        /// The ID of the new shard.
+        child: ShardId,
+        /// The first hash of the new shard.
+        at: u64,
+    },
 }
 
 impl ShardEntry {
@@ -136,7 +146,7 @@ impl ShardEntry {
             Self::Policies { .. } | Self::OpenEscrow { .. } | Self::CloseEscrow { .. } | Self::Forfeit { .. } => {
                 ShardVersion::ESCROW
             }
-            Self::OpenEscrowFor { .. } => ShardVersion::SHARES,
+            Self::OpenEscrowFor { .. } | Self::Split { .. } => ShardVersion::SHARES,
         }
     }
 

@@ -54,7 +54,7 @@ pub use shard::idempotency::IdempotencyUsage;
 pub use shard::inspect::{ForfeitStatus, KeyStatus, OverrideCursor, OverridePage};
 pub use shard::lookahead::{EarlyDecision, Lookahead, WaitReason};
 pub use shard::shares::{Budget, MemoryShare, Owner};
-pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backup};
+pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backup, snapshot_range};
 pub use shard::{Shard, Usage};
 pub use units::{Cost, Micros, Rate, Stamp, UnitsError};
 pub use version::ShardVersion;

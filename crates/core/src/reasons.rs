@@ -43,3 +43,8 @@ pub const HANDLE_EXPIRED: &str = "the handle has expired; its charge can no long
 pub const HANDLES_FULL: &str = "the caller has used its share of the shard's memory budget for handles, and nothing \
                                 was changed; use a shorter ttl, retry later, or give the nodes more memory \
                                 (memory.state_bytes)";
+/// A split has given one of the command's keys to another shard.
+pub const MOVED: &str = "a split has moved the key to another shard, and nothing was changed; refresh the topology";
+/// A node has corrected the keys of a grant that this shard owns, but could not confirm that for the others.
+pub const PARTLY_CORRECTED: &str =
+    "a split has divided the keys of the grant, and the other shard has not answered yet; resend the frame";

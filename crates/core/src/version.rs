@@ -19,7 +19,7 @@ impl ShardVersion {
     /// The first version with policy options, the escrow, overrides, adjustments and idempotency keys.
     pub const ESCROW: ShardVersion = ShardVersion(3);
     /// The first version in which owners get [shares](crate::MemoryShare) of the memory, corrections have reserved
-    /// space, and the escrow opens per policy.
+    /// space, the escrow opens per policy, and a shard can split.
     pub const SHARES: ShardVersion = ShardVersion(4);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(4);

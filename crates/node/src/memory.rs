@@ -2,16 +2,18 @@
 //! settings fit in the available memory.
 //!
 //! ```text
-//! machine memory ─ half ─► memory.state_bytes ─ ÷ shard count ─► one shard's budget: keys, logs, responses
+//! machine memory ─ half ─► memory.state_bytes ─ × the shard's part ─► one shard's budget: keys, logs, responses
 //! ```
 //!
-//! After other nodes are lost, a node may have to hold every shard. The budget is therefore divided by the cluster's
-//! shard count, not by the number of local replicas. A shard's capacity is part of its replicated state: each leader
-//! proposes the capacity that its own memory allows.
+//! A node's budget serves the shards that it holds, each in proportion to its share of the ring. All replicas of a shard
+//! hold the same keys, so the node that holds the most of the ring sets the part. Below cluster version 4, the budget is
+//! divided by the cluster's shard count. A shard's capacity is part of its replicated state: each leader proposes the
+//! capacity that its own memory allows.
 
-use quorate_core::Bounds;
+use quorate_core::{Bounds, ShardId};
 use quorate_proto::v1::NodeProblem;
 
+use crate::control::{ControlState, Feature};
 use crate::settings::Settings;
 use crate::{caps, platform};
 
@@ -134,6 +136,16 @@ pub(crate) async fn release_freed() {
         // The block is never written, so it takes no memory.
         drop(std::hint::black_box(Vec::<u8>::with_capacity(caps::MEMORY_LARGE_BLOCK_BYTES)));
     }
+}
+
+/// Returns the capacity of `shard` if every node has a budget of `state_bytes`, or `None` if it is not in the topology.
+pub(crate) fn shard_bounds(state_bytes: u64, state: &ControlState, shard: ShardId) -> Option<Bounds> {
+    let shard = state.shard(shard)?;
+    if Feature::SPLITS.ensure_allowed(state.cluster_version).is_err() {
+        return Some(bounds(state_bytes, state.shards.len()));
+    }
+    let held = shard.replicas.iter().map(|node| state.held_by(*node)).max()?;
+    Some(bounds((u128::from(state_bytes) * u128::from(shard.weight()) / u128::from(held)) as u64, 1))
 }
 
 /// Returns the capacity of each shard if `shards` shards share a budget of `state_bytes`.

@@ -21,7 +21,7 @@ replicaCount: 3
 cluster:
   # The first pods form the cluster, and the others join it. Do not change this after the first install.
   initialMembers: 3
-  # The number of shards, which is fixed once the cluster has formed. 0 means one per initial member, at least 3.
+  # The number of shards to begin with; splits raise it later. 0 means one per initial member, at least 3.
   shards: 0
   # The replicas of each shard: 1, 3 or 5. This is fixed too.
   replicas: 3

@@ -1,11 +1,12 @@
 //! `quorate cluster`: initializes a cluster, reports its status and health, transfers leadership, and raises the
-//! cluster version.
+//! cluster version or the shard count.
 
 use clap::{Args, Subcommand};
 use quorate_client::admin::NewCluster;
 use quorate_core::text::number::{parse_whole, whole_in};
 use quorate_core::{NodeId, ShardId, caps};
 
+use super::split::{ReshardArgs, reshard};
 use crate::connect;
 use crate::consent::Consent;
 use crate::endpoints::Nodes;
@@ -31,6 +32,8 @@ pub enum ClusterCommand {
     TransferLeader(TransferLeaderArgs),
     /// Raise the cluster version once every node supports it; enables new features and ends rollback
     Upgrade(UpgradeArgs),
+    /// Split the widest shards until the cluster has a given number; safe to rerun if interrupted
+    Reshard(ReshardArgs),
 }
 
 /// Arguments of `cluster init`.
@@ -44,8 +47,7 @@ pub struct InitArgs {
     /// Name of the cluster: letters, digits and hyphens
     #[arg(long, value_name = "NAME", default_value = "quorate", value_parser = cluster)]
     name: String,
-    /// Number of shards; choose more if the cluster will grow, or hold many millions of keys [default: one per node,
-    /// at least 3]
+    /// Number of shards to begin with [default: one per node, at least 3]
     #[arg(long, value_name = "COUNT", value_parser = whole_in(1..=caps::SHARDS))]
     shards: Option<u32>,
     /// Replicas per shard: 1, 3 or 5, tolerating 0, 1 or 2 failed nodes [default: 3, or one per node until enough nodes
@@ -99,6 +101,7 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::Health(args) => health(global, args.probe).await,
         ClusterCommand::TransferLeader(args) => transfer_leader(global, args).await,
         ClusterCommand::Upgrade(args) => upgrade(global, args.consent).await,
+        ClusterCommand::Reshard(args) => reshard(global, args).await,
     }
 }
 

@@ -22,6 +22,7 @@ pub mod reset;
 mod runtime;
 pub mod shard;
 pub mod snapshot;
+pub mod split;
 pub mod token;
 pub mod top;
 pub mod version;

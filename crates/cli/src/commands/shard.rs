@@ -1,8 +1,9 @@
-//! `quorate shard`: lists shards and moves replicas between nodes.
+//! `quorate shard`: lists and splits shards, and moves replicas between nodes.
 
 use clap::{Args, Subcommand};
 use quorate_core::{NodeId, ShardId};
 
+use super::split::{SplitArgs, split};
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
@@ -19,6 +20,8 @@ pub enum ShardCommand {
     Ls,
     /// Move a replica to another node; the shard stays available during the move
     Move(MoveArgs),
+    /// Give half of a shard's keys to a new shard; checks continue, and shards cannot be merged again
+    Split(SplitArgs),
 }
 
 /// Arguments of `shard move`.
@@ -49,6 +52,7 @@ pub async fn run(global: &Global, command: ShardCommand) -> Outcome {
             Ok(Code::Ok)
         }
         ShardCommand::Move(args) => move_replica(global, args).await,
+        ShardCommand::Split(args) => split(global, args).await,
     }
 }
 

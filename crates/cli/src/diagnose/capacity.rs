@@ -39,12 +39,12 @@ pub(super) fn remedy(budget: MemoryBudget) -> String {
     let alternative = match budget {
         MemoryBudget::Keys => format!(
             ", or use shorter windows or faster refills so that keys expire sooner; more than {} keys per shard \
-             require a cluster with more shards",
+             require more shards (`quorate cluster reshard`)",
             count(caps::KEYS)
         ),
         MemoryBudget::Bytes => format!(
             ", or use sliding_counter for large limits and settle reservations sooner; more than {} MiB per shard \
-             requires a cluster with more shards",
+             requires more shards (`quorate cluster reshard`)",
             caps::LOG_BYTES >> 20
         ),
         MemoryBudget::IdempotencyKeys => {

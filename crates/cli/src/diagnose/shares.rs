@@ -162,7 +162,8 @@ mod tests {
                     fullest, and may hold 2,000",
                 "what_to_do": "if this is a flood of new keys (`quorate policy ls` shows who holds them), stop the \
                     caller; otherwise raise `memory.state_bytes` on all nodes, or use shorter windows or faster refills \
-                    so that keys expire sooner; more than 20,000,000 keys per shard require a cluster with more shards",
+                    so that keys expire sooner; more than 20,000,000 keys per shard require more shards \
+                    (`quorate cluster reshard`)",
             }],
         });
         assert_eq!(serde_json::to_value(HealthView::from(&status)).unwrap(), expected);

@@ -1,4 +1,4 @@
-//! The output of the `quorate shard` commands and of `quorate cluster transfer-leader`.
+//! The output of the `quorate shard` commands and of `quorate cluster transfer-leader` and `reshard`.
 
 use serde::Serialize;
 
@@ -41,6 +41,37 @@ impl View for MoveView {
         let MoveView { shard, from, to, done, .. } = self;
         let how = if *done { "has moved" } else { "is moving" };
         format!("shard {shard} {how} from n{from} to n{to}\n")
+    }
+}
+
+/// The output of `shard split`.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct SplitView {
+    pub(crate) shard: u32,
+    pub(crate) new_shard: u32,
+}
+
+impl View for SplitView {
+    fn table(&self) -> String {
+        format!("shard {} has given half of its keys to the new shard {}\n", self.shard, self.new_shard)
+    }
+}
+
+/// The output of `cluster reshard`.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub(crate) struct ReshardView {
+    pub(crate) previous_shards: usize,
+    pub(crate) shards: usize,
+}
+
+impl View for ReshardView {
+    fn table(&self) -> String {
+        match *self {
+            Self { previous_shards, shards } if previous_shards == shards => {
+                format!("nothing to change: the shard count is already {shards}\n")
+            }
+            Self { previous_shards, shards } => format!("raised the shard count from {previous_shards} to {shards}\n"),
+        }
     }
 }
 

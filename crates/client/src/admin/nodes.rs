@@ -1,8 +1,9 @@
-//! Operator calls that change cluster membership, replica placement and shard leadership.
+//! Operator calls that change cluster membership, the shards, their placement and their leadership.
 
 use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
+use quorate_proto::v1::shards_client::ShardsClient;
 
 use super::Admin;
 use super::call::Idempotency;
@@ -89,6 +90,31 @@ impl Admin {
     pub async fn shard_move(&self, shard: ShardId, from: NodeId, to: NodeId) -> Result<(), Error> {
         let request = v1::ShardMoveRequest { shard: shard.0, from: from.0, to: to.0 };
         self.call(Idempotency::NonIdempotent, request, AdminClient::shard_move).await?;
+        Ok(())
+    }
+
+    /// Gives half of a shard's keys to a new shard, and returns once clients can use that shard. Its ID, `new_shard`,
+    /// must be [`next_shard`](super::ClusterStatus::next_shard), so a repeated call splits only once. Shards cannot be
+    /// merged again.
+    ///
+    /// ```no_run
+    /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
+    /// admin.shard_split(quorate_client::ShardId(2), admin.status().await?.next_shard()).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the shard does not exist.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 4, if another split is in progress or
+    ///   has taken the ID, and while the shard is moving or has a replica that is down or behind.
+    ///
+    /// After any other error, the split may have started. It then finishes by itself.
+    pub async fn shard_split(&self, shard: ShardId, new_shard: ShardId) -> Result<(), Error> {
+        if new_shard.0 == 0 {
+            return Err(Error::invalid("the ID of the new shard cannot be 0"));
+        }
+        let request = v1::ShardSplitRequest { shard: shard.0, child: new_shard.0 };
+        self.call(Idempotency::Idempotent, request, ShardsClient::split).await?;
         Ok(())
     }
 

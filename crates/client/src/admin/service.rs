@@ -5,6 +5,7 @@ use quorate_proto::v1::keys_client::KeysClient;
 use quorate_proto::v1::monitoring_client::MonitoringClient;
 use quorate_proto::v1::policy_history_client::PolicyHistoryClient;
 use quorate_proto::v1::security_client::SecurityClient;
+use quorate_proto::v1::shards_client::ShardsClient;
 use quorate_proto::v1::versions_client::VersionsClient;
 use tonic::transport::Channel;
 
@@ -40,6 +41,12 @@ impl Service for MonitoringClient<Channel> {
 }
 
 impl Service for SecurityClient<Channel> {
+    fn on(channel: Channel) -> Self {
+        Self::new(channel)
+    }
+}
+
+impl Service for ShardsClient<Channel> {
     fn on(channel: Channel) -> Self {
         Self::new(channel)
     }

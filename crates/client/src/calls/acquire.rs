@@ -161,7 +161,7 @@ impl<'a> Acquire<'a> {
         let decided = tokio::select! {
             biased;
             granted = self.wait_for_fallback(until, peek, start, breaker_error) => return granted,
-            decided = dispatcher.run_refundable(&mut spec, deadline, overdue_at, None) => decided,
+            decided = dispatcher.run_refundable(&mut spec, deadline, overdue_at, self.options()) => decided,
         };
         drop(guard);
         dispatcher.finish_check(&mut spec, self.options(), start, decided)

@@ -61,7 +61,7 @@ impl<'a> TakePermit<'a> {
     }
 
     /// Waits up to `longest` for a free permit instead of returning a denial, as
-    /// [`Client::acquire`](crate::Client::acquire) does. All keys must then belong to one shard.
+    /// [`Client::acquire`](crate::Client::acquire) does.
     pub fn wait(mut self, longest: Duration) -> Self {
         self.wait = Some(longest);
         self
@@ -79,7 +79,6 @@ impl<'a> TakePermit<'a> {
         let dispatcher = self.dispatcher;
         let (mut decision, asked) = match self.wait {
             Some(longest) => {
-                dispatcher.require_single_shard(&self.spec)?;
                 let mut acquire = Acquire::new(dispatcher, self.spec).deadline(longest);
                 if let Some(fallback) = self.fallback {
                     acquire = acquire.on_unavailable(fallback);

@@ -4,19 +4,19 @@ use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, join_all};
 use quorate_core::{Cost, caps as core_caps};
 use tokio::time::Instant;
 
 use crate::caps;
 use crate::dispatch::Dispatcher;
-use crate::dispatch::adjust::undone;
+use crate::dispatch::adjust::total_changed;
 use crate::error::Error;
 use crate::local::fallback::{Fallback, FallbackOptions};
 use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
 use crate::time::to_micros;
-use crate::types::charge::Charge;
+use crate::types::charge::{Charge, ShardCharge};
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::{DecidedBy, Decision};
 
@@ -94,7 +94,6 @@ impl<'a> Reserve<'a> {
     /// Validates the reservation, and returns its lifetime.
     fn validate(&mut self) -> Result<quorate_core::Micros, Error> {
         self.spec.validate()?;
-        self.dispatcher.require_single_shard(&self.spec)?;
         let ttl = to_micros(self.ttl);
         if ttl.0 < 1 || ttl > core_caps::RESERVATION {
             let text =
@@ -110,9 +109,9 @@ impl<'a> Reserve<'a> {
         let ttl = self.validate().map_err(|error| observe::check_rejected(start, &self.spec, error))?;
         let (dispatcher, spec) = (self.dispatcher, &mut self.spec);
         let guard = dispatcher.enter(deadline).await.map_err(|error| observe::check_rejected(start, spec, error))?;
-        let decided = dispatcher.run_refundable(spec, deadline, deadline, Some(ttl)).await;
-        drop(guard);
         let options = FallbackOptions { fallback: self.fallback, reserve: Some(ttl) };
+        let decided = dispatcher.run_refundable(spec, deadline, deadline, options).await;
+        drop(guard);
         let decision = dispatcher.finish_check(spec, options, start, decided)?;
         let charge = Charge::from_decision(&decision);
         Ok(Reservation { dispatcher: Arc::clone(self.dispatcher), decision, charge, ttl: self.ttl })
@@ -246,7 +245,7 @@ impl Settle {
                 "the reservation was denied, so there is nothing to settle; look at allowed() first",
             ));
         }
-        if decision.decided_by == DecidedBy::FailOpen {
+        if decision.decided_by == DecidedBy::FailOpen && charge.is_none() {
             return Ok(0);
         }
         if actual.len() != limits.len() {
@@ -262,17 +261,23 @@ impl Settle {
                 .ok_or_else(|| Error::invalid(format!("cannot settle at cost {units}: the maximum is {}", Cost::MAX)))
         };
         let charged = limits.iter().zip(actual).filter(|(limit, _)| limit.charged);
-        let actual = charged.map(|(_, units)| used(units)).collect::<Result<Vec<_>, _>>()?;
+        let actual =
+            charged.map(|(limit, units)| Ok((limit.receipt, used(units)?))).collect::<Result<Vec<_>, Error>>()?;
         let Some(charge) = charge else { return Ok(0) };
 
         let (deadline, ttl) = (dispatcher.operation_deadline(self.deadline), to_micros(lifetime));
-        let (mut changed, mut is_expired) = (0, false);
-        for part in &charge.parts {
-            let settle = KeyCommand::Settle { part, ttl, actual: &actual };
-            let settled = dispatcher.adjust_charge(part, deadline, settle).await?;
-            is_expired |= settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl);
-            changed += undone(settled.answer)?;
-        }
+        let amounts = |part: &ShardCharge| -> Vec<Cost> {
+            actual.iter().filter(|(receipt, _)| *receipt == part.receipt).map(|(_, cost)| *cost).collect()
+        };
+        let parts: Vec<_> = charge.parts.iter().map(|part| (part, amounts(part))).collect();
+        let settlements = parts
+            .iter()
+            .map(|(part, actual)| dispatcher.adjust_charge(part, deadline, KeyCommand::Settle { part, ttl, actual }));
+        let results = join_all(settlements.collect::<Vec<_>>()).await;
+        let is_expired = charge.parts.iter().zip(&results).any(|(part, result)| {
+            result.as_ref().is_ok_and(|settled| settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl))
+        });
+        let changed = total_changed(results)?;
         if is_expired && let Some(limit) = limits.iter().find(|limit| limit.cost > 0) {
             observe::late_settlement(&dispatcher.late_settlement_log, limit, lifetime);
         }

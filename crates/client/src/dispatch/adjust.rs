@@ -105,7 +105,7 @@ impl Dispatcher {
 }
 
 /// Returns the number of limits that the commands of one call changed, or the error that says most about them.
-pub(super) fn total_changed(results: Vec<Result<CommandResult, Error>>) -> Result<usize, Error> {
+pub(crate) fn total_changed(results: Vec<Result<CommandResult, Error>>) -> Result<usize, Error> {
     let (mut changed, mut failed) = (0, None::<Error>);
     for result in results {
         match (result.and_then(|result| undone(result.answer)), &failed) {

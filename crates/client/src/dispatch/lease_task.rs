@@ -8,6 +8,7 @@ use quorate_core::{Answer, Cost, Receipt};
 use tokio::time::{Instant, timeout};
 
 use super::Dispatcher;
+use crate::local::fallback::FallbackOptions;
 use crate::local::leases::{LeaseHandle, Now, Step};
 use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
@@ -36,8 +37,8 @@ async fn request(dispatcher: &Arc<Dispatcher>, lease: &LeaseHandle, units: Optio
     (spec.peek, spec.is_lease) = (units.is_none(), units.is_some());
     // A response that comes too late to spend the slice still allows settling it.
     let deadline = asked.timer + lease.terms.ttl();
-    let ttl = units.map(|_| to_micros(lease.terms.ttl()));
-    let result = dispatcher.run_refundable(&mut spec, deadline, deadline, ttl).await;
+    let options = FallbackOptions { fallback: None, reserve: units.map(|_| to_micros(lease.terms.ttl())) };
+    let result = dispatcher.run_refundable(&mut spec, deadline, deadline, options).await;
     let now = lease.leases.now();
     match &result {
         Ok(decision) => lease.update(|lease| lease.on_response(decision, asked, now)),

@@ -25,12 +25,13 @@ mod submit;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use quorate_core::{Answer, CommandResult, Micros};
+use futures::future::Either;
+use quorate_core::{Answer, CommandResult};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use self::auto_refund::{BackgroundRefunds, PendingCheck};
-use self::retry::{RetryState, retry_until_final};
+use self::retry::RetryState;
 use self::route_wait::UnknownPolicies;
 use crate::caps;
 use crate::engine::EngineHandle;
@@ -162,15 +163,42 @@ impl Dispatcher {
         {
             return leased.decide(self, spec, retry, deadline, options).await;
         }
-        if self.is_multi_shard(spec) {
-            return multi_shard::run(self, spec, retry, deadline, options).await;
+        let overdue_at = self.takes_permit(spec).then_some(deadline);
+        self.decide_on_shards(spec, retry, deadline, overdue_at, options).await
+    }
+
+    /// Runs a validated check, or the reservation that `options` describe, on the shards that own its keys. A split may
+    /// divide those between two attempts.
+    ///
+    /// With `overdue_at`, the time at which the circuit breaker counts a timeout, dropping the future refunds the charge.
+    /// On several shards it always does.
+    async fn decide_on_shards(
+        self: &Arc<Self>,
+        spec: &mut CheckSpec<'_>,
+        mut retry: RetryState<'_>,
+        deadline: Instant,
+        overdue_at: Option<Instant>,
+        options: FallbackOptions,
+    ) -> Result<Decision, Error> {
+        loop {
+            retry.start_attempt();
+            if self.is_multi_shard(spec) {
+                // Boxed, because a part may come back here.
+                return multi_shard::run_boxed(self, spec, retry, deadline, options).await;
+            }
+            let submitted = match overdue_at {
+                Some(at) => PendingCheck::submit(self, spec, deadline, at, options.reserve).map(Either::Left),
+                None => self.submit(spec, deadline).map(Either::Right),
+            };
+            let outcome = match submitted {
+                Ok(outcome) => outcome.await,
+                Err(failure) => Err(failure),
+            };
+            match outcome {
+                Ok(answer) => return into_decision(&answer, spec),
+                Err(failure) => retry.wait_for_retry(failure).await?,
+            }
         }
-        let answer = if self.takes_permit(spec) {
-            retry_until_final(retry, || PendingCheck::submit(self, spec, deadline, deadline, None)).await?
-        } else {
-            retry_until_final(retry, || self.submit(spec, deadline)).await?
-        };
-        into_decision(&answer, spec)
     }
 
     /// Takes a slot under the client's in-flight limit, if it has one.
@@ -247,22 +275,21 @@ impl Dispatcher {
         routes.as_ref().is_some_and(|routes| self.fallbacks.may_allow(&routes.policies, spec, options))
     }
 
-    /// Runs a validated single-shard check, or a reservation if `ttl` is set. The circuit breaker counts it as timed
+    /// Runs a validated check, or the reservation that `options` describe. The circuit breaker counts it as timed
     /// out at `overdue_at`. If the future is dropped, the charge is refunded.
     pub(crate) async fn run_refundable(
         self: &Arc<Self>,
         spec: &mut CheckSpec<'_>,
         deadline: Instant,
         overdue_at: Instant,
-        ttl: Option<Micros>,
+        options: FallbackOptions,
     ) -> Result<Decision, Error> {
         let retry = if spec.always_waits {
             RetryState::for_operation(self, deadline)
         } else {
             RetryState::for_check(self, deadline)
         };
-        let answer = retry_until_final(retry, || PendingCheck::submit(self, spec, deadline, overdue_at, ttl)).await?;
-        into_decision(&answer, spec)
+        self.decide_on_shards(spec, retry, deadline, Some(overdue_at), options).await
     }
 
     /// Returns the deadline for a refund, settlement or reset that starts now. `custom` is the caller's own, if any.

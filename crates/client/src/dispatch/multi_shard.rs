@@ -1,4 +1,4 @@
-//! A check whose keys belong to several shards: all shards are charged concurrently, and refunded if one denies.
+//! A check or a reservation on several shards: all of them are charged concurrently, and refunded if one denies.
 //!
 //! ```text
 //!         ┌─► shard 1: {a, b} together ─► allowed ─┐                    ┌─ all allowed ─► allowed
@@ -25,6 +25,7 @@
 
 use std::sync::Arc;
 
+use futures::future::BoxFuture;
 use quorate_core::{Receipt, ShardId};
 use tokio::time::{Instant, sleep, timeout_at};
 
@@ -37,6 +38,17 @@ use crate::queue::outcome::Failure;
 use crate::types::charge::Charge;
 use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::decision::{DecidedBy, Decision, LimitDecision};
+
+/// Like [`run`], as a boxed future.
+pub(super) fn run_boxed<'a>(
+    dispatcher: &'a Arc<Dispatcher>,
+    spec: &'a mut CheckSpec<'_>,
+    retry: RetryState<'a>,
+    deadline: Instant,
+    options: FallbackOptions,
+) -> BoxFuture<'a, Result<Decision, Error>> {
+    Box::pin(run(dispatcher, spec, retry, deadline, options))
+}
 
 /// Runs a validated check on every shard that it involves, retrying as `retry` allows.
 pub(crate) async fn run(
@@ -79,17 +91,28 @@ struct ShardCheck<'a> {
     peek_spec: Option<CheckSpec<'a>>,
     /// The queued command, or the reason why it was rejected immediately.
     pending: Result<PendingCheck, Failure>,
+    options: FallbackOptions,
 }
 
 impl<'a> ShardCheck<'a> {
     /// Queues the part, or its peek if it would take a slot in a leaky bucket.
-    fn send(dispatcher: &Arc<Dispatcher>, mut spec: CheckSpec<'a>, deadline: Instant) -> ShardCheck<'a> {
+    fn send(
+        dispatcher: &Arc<Dispatcher>,
+        mut spec: CheckSpec<'a>,
+        deadline: Instant,
+        options: FallbackOptions,
+    ) -> ShardCheck<'a> {
         let takes_queue_slot = |limit: &Limit<'_>| limit.cost > 0 && dispatcher.is_leaky_bucket(limit.policy_id());
-        let peek_first = !spec.peek && spec.limits.iter().any(takes_queue_slot);
+        let peek_first = !spec.peek && options.reserve.is_none() && spec.limits.iter().any(takes_queue_slot);
         let mut peek_spec = peek_first.then(|| spec.clone().peek());
-        let pending =
-            PendingCheck::submit(dispatcher, peek_spec.as_mut().unwrap_or(&mut spec), deadline, deadline, None);
-        ShardCheck { spec, peek_spec, pending }
+        let pending = PendingCheck::submit(
+            dispatcher,
+            peek_spec.as_mut().unwrap_or(&mut spec),
+            deadline,
+            deadline,
+            options.reserve,
+        );
+        ShardCheck { spec, peek_spec, pending, options }
     }
 
     /// Waits for the result of the queued command.
@@ -109,7 +132,7 @@ impl<'a> ShardCheck<'a> {
         dispatcher: &Arc<Dispatcher>,
         deadline: Instant,
     ) -> Result<Decision, Failure> {
-        dispatcher.run_refundable(&mut self.spec, deadline, deadline, None).await.map_err(Failure::Final)
+        dispatcher.run_refundable(&mut self.spec, deadline, deadline, self.options).await.map_err(Failure::Final)
     }
 }
 
@@ -136,7 +159,7 @@ impl<'a> ShardResults<'a> {
     ) -> ShardResults<'a> {
         // Queue all parts before awaiting the first.
         let parts: Vec<ShardCheck<'_>> =
-            groups.into_iter().map(|(_, group)| ShardCheck::send(dispatcher, group, deadline)).collect();
+            groups.into_iter().map(|(_, group)| ShardCheck::send(dispatcher, group, deadline, options)).collect();
         let (decisions, guard) = (Vec::with_capacity(parts.len()), RefundGuard::new(dispatcher, None));
         let mut results =
             ShardResults { decisions, guard, failed: Vec::new(), deferred: Vec::new(), may_have_charged: false };

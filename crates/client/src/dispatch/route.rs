@@ -7,7 +7,7 @@ use crate::error::{Error, ErrorKind};
 use crate::queue::Queue;
 use crate::queue::outcome::Failure;
 use crate::queue::routes::Routes;
-use crate::types::check_spec::{CheckSpec, Limit};
+use crate::types::check_spec::CheckSpec;
 use crate::types::decision::Decision;
 use crate::types::policies::Property;
 
@@ -20,20 +20,7 @@ impl Dispatcher {
             return false;
         }
         let routes = self.engine.routes.load();
-        routes.as_ref().is_some_and(|routes| limits_on_different_shards(routes, spec).is_some())
-    }
-
-    /// Fails if the keys belong to several shards.
-    pub(crate) fn require_single_shard(&self, spec: &CheckSpec<'_>) -> Result<(), Error> {
-        let routes = self.engine.routes.load();
-        let Some((first, other)) = routes.as_ref().and_then(|routes| limits_on_different_shards(routes, spec)) else {
-            return Ok(());
-        };
-        Err(Error::invalid(format!(
-            "the keys {:?} ({}) and {:?} ({}) belong to different shards, and one command cannot charge both; give them a hash \
-             tag: put their common part in braces, as in {{acme}} and {{acme}}/7",
-            first.key, first.policy, other.key, other.policy
-        )))
+        routes.as_ref().is_some_and(|routes| spans_shards(routes, spec))
     }
 
     /// Resolves the policies and returns the shard of each limit.
@@ -113,24 +100,20 @@ impl Dispatcher {
     }
 }
 
-/// If the keys belong to several shards, returns the first limit and a limit on another shard.
-fn limits_on_different_shards<'q, 'a>(
-    routes: &Routes,
-    spec: &'q CheckSpec<'a>,
-) -> Option<(&'q Limit<'a>, &'q Limit<'a>)> {
-    let [first, others @ ..] = &spec.limits[..] else { return None };
-    if others.is_empty() {
-        return None;
+/// Returns whether the keys belong to several shards.
+fn spans_shards(routes: &Routes, spec: &CheckSpec<'_>) -> bool {
+    let [first, others @ ..] = &spec.limits[..] else { return false };
+    !others.is_empty() && {
+        let shard = routes.shard_of(first.key.as_bytes());
+        others.iter().any(|limit| routes.shard_of(limit.key.as_bytes()) != shard)
     }
-    let shard = routes.shard_of(first.key.as_bytes());
-    Some((first, others.iter().find(|limit| routes.shard_of(limit.key.as_bytes()) != shard)?))
 }
 
 /// Resolves the policies of a single-shard check and returns the queue of its shard.
 pub(crate) fn queue_for<'r>(routes: &'r Routes, spec: &mut CheckSpec<'_>) -> Result<&'r Queue, Failure> {
     resolve(routes, spec)?;
     let shard = match spec.limits.first() {
-        Some(first) if limits_on_different_shards(routes, spec).is_none() => routes.shard_of(first.key.as_bytes()),
+        Some(first) if !spans_shards(routes, spec) => routes.shard_of(first.key.as_bytes()),
         Some(_) => return Err(Failure::StaleRoute(Error::new(ErrorKind::Unavailable, KEYS_SPLIT))),
         None => return Err(Failure::Final(Error::invalid("a check must have at least one limit"))),
     };

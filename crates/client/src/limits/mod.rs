@@ -139,8 +139,7 @@ impl Limits {
         self.run_check(spec.into(), v1::LimitsCheckRequest { require_permit: true, ..Default::default() }).await
     }
 
-    /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour. The keys must
-    /// belong to one shard.
+    /// Charges an estimate that can be settled for `ttl`: one minute by default, and at most one hour.
     pub async fn reserve(&self, spec: impl Into<CheckSpec<'_>>, ttl: Option<Duration>) -> Result<Reserved, Error> {
         let mut spec = spec.into();
         if spec.peek || spec.max_delay.is_some() {

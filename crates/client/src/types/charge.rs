@@ -142,7 +142,7 @@ impl ShardCharge {
             .collect()
     }
 
-    /// Returns one of the charged keys, for routing. All of them belong to the same shard.
+    /// Returns the first of the charged keys, for routing. If a split has divided them, its shard forwards the others.
     pub(crate) fn key(&self) -> &[u8] {
         self.items.first().map_or(&[], |item| &item.key)
     }

@@ -58,14 +58,13 @@ async fn check_all_is_atomic_on_one_shard() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn multi_shard_reservation_is_rejected_with_a_hint() {
+async fn multi_shard_reservation_charges_and_refunds_every_shard() {
     let fake = Fake::new(12);
     let client = fake.connect().await;
     let (one, other) = fake.keys_on_different_shards();
-    let error = client.reserve_all([limit("ten", one), limit("ten", other)]).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::Invalid);
-    assert!(error.to_string().contains("hash tag"), "{error}");
-    assert!(!error.may_have_charged());
+    let reservation = client.reserve_all([limit("ten", &one).cost(2), limit("ten", &other).cost(3)]).await.unwrap();
+    assert_eq!((reservation.allowed(), fake.used("ten", &one), fake.used("ten", &other)), (true, 2, 3));
+    assert_eq!((reservation.refund().await.unwrap(), fake.used("ten", &one), fake.used("ten", &other)), (2, 0, 0));
 }
 
 #[tokio::test(start_paused = true)]

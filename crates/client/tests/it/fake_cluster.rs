@@ -166,3 +166,22 @@ async fn policies_are_validated_and_applied_like_in_a_real_cluster() {
     assert!(client.check("new", "alice").await.unwrap().allowed, "the new policy is enforced");
     assert!(client.check("watched", "alice").await.unwrap().allowed);
 }
+
+#[tokio::test(start_paused = true)]
+async fn reservation_on_two_shards_is_all_or_nothing_and_settles_each_part_once() {
+    let (cluster, client) = start().await;
+    let tokens = "[[policy]]\nname = \"tokens\"\nalgorithm = \"fixed_window\"\nlimit = 100\nwindow = \"1m\"\n";
+    cluster.apply_toml(tokens).unwrap();
+    let other = (0..).map(|nth| nth.to_string()).find(|key| !cluster.on_one_shard("alice", key)).unwrap();
+    // The limits of the first shard are not adjacent, so each amount has to find its part.
+    let costs = [("alice", 30), (other.as_str(), 60), ("{alice}/b", 20)];
+    let reserve = || client.reserve_all(costs.map(|(key, cost)| limit("tokens", key).cost(cost)));
+    let remaining = || costs.map(|(key, _)| cluster.remaining("tokens", key).unwrap());
+
+    let granted = reserve().await.unwrap();
+    assert_eq!((granted.allowed(), granted.decision().receipts().count(), remaining()), (true, 2, [70, 40, 80]));
+    assert_eq!((reserve().await.unwrap().allowed(), remaining()), (false, [70, 40, 80]));
+
+    cluster.break_next_connection();
+    assert_eq!((granted.settle_each(&[25, 65, 15]).await.unwrap(), remaining()), (3, [75, 35, 85]));
+}

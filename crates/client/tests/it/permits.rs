@@ -160,3 +160,19 @@ async fn local_permit_is_renewed_and_released_within_the_share() {
     assert_eq!(permit.release().await.unwrap(), 1);
     assert!(take().await.allowed());
 }
+
+#[tokio::test(start_paused = true)]
+async fn wait_for_permits_on_two_shards_ends_with_both() {
+    let (fake, client) = start().await;
+    let (one, other) = fake.keys_on_different_shards();
+    let taken = client.permit("jobs", &other).cost(2).await.unwrap();
+    let waiting = client.permit_all([limit("jobs", &one), limit("jobs", &other)]).wait(TTL * 4);
+    let release = async {
+        sleep(TTL / 2).await;
+        taken.release().await.unwrap()
+    };
+    let (permit, released) = tokio::join!(waiting.into_future(), release);
+    let permit = permit.unwrap();
+    assert_eq!((released, permit.allowed(), fake.used("jobs", &one), fake.used("jobs", &other)), (1, true, 1, 1));
+    assert_eq!((permit.release().await.unwrap(), fake.used("jobs", &one), fake.used("jobs", &other)), (2, 0, 0));
+}

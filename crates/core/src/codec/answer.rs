@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 17] = [
+    const ALL: [&str; 18] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -391,6 +391,7 @@ pub(crate) mod invalid {
         reasons::OVERRIDE,
         reasons::TOO_MANY_OVERRIDES,
         reasons::LEASE_OVERRIDDEN,
+        reasons::MOVED,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

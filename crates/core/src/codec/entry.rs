@@ -11,6 +11,7 @@
 //!       | version:uint  kind=6  stamp:int                       forfeit
 //!       | version:uint  kind=7  steps:uint  step*               steps outside the escrow
 //!       | version:uint  kind=8  stamp:int  count:uint  policy:uint*   open the escrow of some policies; version 4
+//!       | version:uint  kind=9  stamp:int  child:uint  at:fixed       split; version 4
 //! batch = stamp:int  groups:uint  group*
 //! step  = (stamp - the previous step's):int  flags:byte  group  [commands of later versions]
 //! ```
@@ -22,10 +23,10 @@
 use super::extended_command::{get_extended, put_extended};
 use super::group::{get_group, get_policy_id, put_group};
 use super::options::{get_change, put_change};
-use super::{DecodeError, Reader};
+use super::{DecodeError, Reader, put_fixed};
 use crate::caps;
 use crate::entry::{Form, ShardEntry, ShardStep, StepList};
-use crate::ids::PolicyId;
+use crate::ids::{PolicyId, ShardId};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
@@ -42,6 +43,7 @@ const CLOSE_ESCROW: u64 = 5;
 const FORFEIT: u64 = 6;
 const STEPS: u64 = 7;
 const OPEN_ESCROW_FOR: u64 = 8;
+const SPLIT: u64 = 9;
 
 /// The flags of a step.
 const EARLY: u8 = 1;
@@ -135,7 +137,18 @@ impl ShardEntry {
                 put_int(out, stamp.0);
                 put_policy_ids(out, policies);
             }
+            ShardEntry::Split { stamp, child, at } => {
+                put_header(out, self.version(), SPLIT);
+                put_int(out, stamp.0);
+                put_uint(out, child.0.into());
+                put_fixed(out, *at);
+            }
         }
+    }
+
+    /// Returns whether `bytes` are the encoding of a [split](Self::Split), without decoding them.
+    pub fn is_split(bytes: &[u8]) -> bool {
+        matches!(*bytes, [version, kind, ..] if version != FIRST_FORMAT && u64::from(kind) == SPLIT)
     }
 
     /// Decodes an entry of any version that this build supports.
@@ -168,6 +181,11 @@ impl ShardEntry {
             OPEN_ESCROW_FOR if version >= ShardVersion::SHARES => ShardEntry::OpenEscrowFor {
                 stamp: Stamp(reader.int()?),
                 policies: get_policy_ids(&mut reader).map_err(unknown)?,
+            },
+            SPLIT if version >= ShardVersion::SHARES => ShardEntry::Split {
+                stamp: Stamp(reader.int()?),
+                child: ShardId(reader.uint32("a shard ID").map_err(unknown)?),
+                at: reader.fixed()?,
             },
             kind => return Err(EntryError::Unknown(format!("entry kind {kind}"))),
         };

@@ -4,7 +4,7 @@
 //! commands   = count:uint  (place:uint  kind:uint  part(body))*
 //! override   = key:text  reason:text  unlimited:byte  limit?  window?  capacity?  refill?  queue?  rate?  until?
 //! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | 1 basic command | 2 other)  [options]
-//! options    = owner:text  is transient:byte  (reserve:int)?  (follow-up:16)?        version 4
+//! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
 //! value?     = 0  |  1 value
 //! ```
 
@@ -14,7 +14,7 @@ use super::group::{
     get_charges, get_check, get_command, get_key, get_policy_id, put_charges, put_check, put_command, put_key,
 };
 use super::state::{get_position, put_position};
-use super::{DecodeError, Reader, put_optional, put_part, put_text};
+use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
 use crate::caps;
 use crate::command::{IdempotencyKey, Idempotent, RecordOptions, Retention, ShardCommand};
 use crate::ids::PolicyId;
@@ -32,6 +32,10 @@ const RESET: u64 = 4;
 const SET_OVERRIDE: u64 = 5;
 const REMOVE_OVERRIDE: u64 = 6;
 const IDEMPOTENT: u64 = 7;
+
+/// The flags of a record's options.
+const TRANSIENT: u8 = 1;
+const ROUTED: u8 = 2;
 
 const MIN_COMMAND_BYTES: usize = 6;
 
@@ -155,11 +159,16 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
             put_one(out, command);
         }
     }
-    if let Some(RecordOptions { owner, transient, reserve, follow_up }) = command.options() {
+    if let Some(RecordOptions { owner, transient, reserve, follow_up, home, layout }) = command.options() {
+        let is_routed = home.is_some() || *layout > 0;
         put_text(out, owner);
-        out.push((*transient).into());
+        out.push(if *transient { TRANSIENT } else { 0 } | if is_routed { ROUTED } else { 0 });
         put_optional(out, reserve.map(|lifetime| lifetime.0), put_int);
         put_optional(out, follow_up.as_ref(), |out, id| out.extend_from_slice(id));
+        if is_routed {
+            put_optional(out, *home, put_fixed);
+            put_uint(out, (*layout).into());
+        }
     }
 }
 
@@ -189,12 +198,14 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     if body.left() == 0 {
         return Ok(command);
     }
-    Ok(command.with_record_options(RecordOptions {
-        owner: get_principal(body)?,
-        transient: body.flags(1, "a record's flags")? == 1,
-        reserve: body.optional(Reader::int)?.map(Micros),
-        follow_up: body.optional(Reader::array)?,
-    }))
+    let (owner, flags) = (get_principal(body)?, body.flags(TRANSIENT | ROUTED, "a record's flags")?);
+    let (reserve, follow_up) = (body.optional(Reader::int)?.map(Micros), body.optional(Reader::array)?);
+    let (home, layout) = match flags & ROUTED {
+        0 => (None, 0),
+        _ => (body.optional(Reader::fixed)?, body.uint32("a layout")?),
+    };
+    let transient = flags & TRANSIENT != 0;
+    Ok(command.with_record_options(RecordOptions { owner, transient, reserve, follow_up, home, layout }))
 }
 
 pub(crate) fn get_principal(from: &mut Reader<'_>) -> Result<Arc<str>, DecodeError> {

@@ -74,6 +74,12 @@ pub struct RecordOptions {
     pub reserve: Option<Micros>,
     /// The ID of the follow-up that this command fills. If the shard has none, the key's own ID applies.
     pub(crate) follow_up: Option<[u8; 16]>,
+    /// The ring hash that a shard must own to use the record. The default is that of the command's first key. A split
+    /// copies all records to both sides, and this keeps one of the copies from being used.
+    pub home: Option<u64>,
+    /// The number of splits that the sender knew of when it divided its request among the shards. The record keeps it,
+    /// so that a repeat can divide the request in the same way.
+    pub layout: u32,
 }
 
 impl RecordOptions {
@@ -81,7 +87,7 @@ impl RecordOptions {
     /// [`caps::PRINCIPAL_BYTES`].
     pub fn new(owner: &str) -> Self {
         let owner = owner[..owner.floor_char_boundary(caps::PRINCIPAL_BYTES)].into();
-        RecordOptions { owner, transient: false, reserve: None, follow_up: None }
+        RecordOptions { owner, transient: false, reserve: None, follow_up: None, home: None, layout: 0 }
     }
 
     /// Returns the principal that owns the record.

@@ -259,7 +259,7 @@ impl ShardCommand {
 
     fn max_extended_bytes(&self) -> usize {
         let wrapper = match self {
-            Self::Idempotent(command) => 80 + command.options().map_or(0, |options| 32 + options.owner.len()),
+            Self::Idempotent(command) => 80 + command.options().map_or(0, |options| 48 + options.owner.len()),
             _ => 0,
         };
         let more = match self.unwrapped() {

@@ -92,6 +92,7 @@ pub enum LogEntry {
     Forfeit { stamp: Stamp },
     Steps { steps: Vec<Step> },
     OpenEscrowFor { stamp: Stamp, policies: Vec<PolicyId> },
+    Split { stamp: Stamp, child: crate::ShardId, at: u64 },
 }
 
 impl From<Command> for ShardCommand {
@@ -219,6 +220,7 @@ impl From<&LogEntry> for ShardEntry {
             LogEntry::CloseEscrow { sequence } => Self::CloseEscrow { sequence },
             LogEntry::Forfeit { stamp } => Self::Forfeit { stamp },
             LogEntry::OpenEscrowFor { stamp, policies } => Self::OpenEscrowFor { stamp, policies },
+            LogEntry::Split { stamp, child, at } => Self::Split { stamp, child, at },
         }
     }
 }
@@ -242,6 +244,7 @@ impl From<ShardEntry> for LogEntry {
             ShardEntry::CloseEscrow { sequence } => Self::CloseEscrow { sequence },
             ShardEntry::Forfeit { stamp } => Self::Forfeit { stamp },
             ShardEntry::OpenEscrowFor { stamp, policies } => Self::OpenEscrowFor { stamp, policies },
+            ShardEntry::Split { stamp, child, at } => Self::Split { stamp, child, at },
         }
     }
 }

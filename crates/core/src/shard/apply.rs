@@ -12,6 +12,7 @@ use std::sync;
 use super::Shard;
 use super::check::answer;
 use super::session::{Admitted, find_in_run};
+use super::split::MOVED;
 use crate::answer::{Answer, Applied, CommandResult, Decision, Receipt, Refusal};
 use crate::codec::answer::{RunWriter, invalid};
 use crate::codec::entry::EntryError;
@@ -75,6 +76,9 @@ impl Shard {
                 shard.forfeit(before);
                 Answer::Done
             }),
+            ShardEntry::Split { stamp, child, at } if !is_open => {
+                self.apply_single(term, index, *stamp, |shard, _, _| shard.split(*child, *at, index))
+            }
             _ => return Ok(NO_ANSWERS),
         };
         Ok(if want_answers { Applied { groups: vec![vec![result]] } } else { NO_ANSWERS })
@@ -210,6 +214,10 @@ impl Shard {
                 Ok(None) if seen => find_in_run(self.shard, &bytes, place),
                 known => known,
             };
+            if crate::planted!(MovedKeyHidesStoredAnswer) && matches!(known, Ok(Some(_))) && !self.owns_anchor(command)
+            {
+                known = Err(MOVED);
+            }
             if crate::planted!(RetryNewReceipt)
                 && let Ok(Some(known)) = &mut known
             {
@@ -251,6 +259,7 @@ impl Shard {
         let position = receipt.position();
         let count = |changed: Result<bool, _>| changed.map_or_else(Answer::Refused, |it| Answer::Undone(it.into()));
         let answer = match command {
+            _ if !self.owns_anchor(command) => Answer::Refused(MOVED),
             ShardCommand::Idempotent(command) => return self.execute_once(command, receipt),
             ShardCommand::Tick => Answer::Done,
             ShardCommand::Check(check) => self.check(check, position),

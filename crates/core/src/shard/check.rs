@@ -8,10 +8,12 @@ use smallvec::SmallVec;
 use super::Shard;
 use super::eviction::Capacity;
 use super::resolved::{ResolvedLimit, ResolvedLimits};
+use super::split::MOVED;
 use crate::answer::{Answer, Decision, Refusal};
 use crate::codec::answer::invalid;
 use crate::command::Check;
 use crate::ids::Position;
+use crate::key::Fingerprint;
 use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
 use crate::limit::{EffectiveLimit, State};
 use crate::policy::{AlgorithmDef, Mode};
@@ -175,6 +177,9 @@ impl Shard {
         }
         let mut resolved = ResolvedLimits::new();
         for limit in &check.limits {
+            if !self.may_decide(limit.key) {
+                return Err(MOVED);
+            }
             let at = self.installed.find(limit.policy).ok_or(Refusal::UnknownPolicy(limit.policy))?;
             let key = Key { fingerprint: limit.key, policy: limit.policy };
             match resolved.iter_mut().find(|resolved| resolved.key == key) {
@@ -194,6 +199,14 @@ impl Shard {
             }
         }
         Ok(resolved)
+    }
+
+    #[inline]
+    fn may_decide(&self, key: Fingerprint) -> bool {
+        if crate::planted!(ParentDecidesMovedKey) {
+            return true;
+        }
+        self.owns(key)
     }
 
     /// Validates the caller-supplied limits, one for each of the check's, and adds them to the resolved limits.

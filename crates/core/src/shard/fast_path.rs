@@ -22,7 +22,7 @@ impl Shard {
             return None;
         }
         let [limit] = check.limits.as_slice() else { return None };
-        if check.peek || limit.cost == Cost::ZERO {
+        if check.peek || limit.cost == Cost::ZERO || !self.owns(limit.key) {
             return None;
         }
         let at = self.installed.find(limit.policy)?;

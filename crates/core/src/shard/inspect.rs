@@ -93,7 +93,7 @@ impl OverrideCursor {
 
 impl Shard {
     /// Returns the status of a key at `stamp` (or at the shard's time, if later), whatever the policy's mode. Returns
-    /// `None` if the policy is not installed.
+    /// `None` if the policy is not installed, or a split has moved the key.
     pub fn key_status(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint) -> Option<KeyStatus> {
         let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
         let (effective, state) = (self.effective(&resolved), self.stored_state(&resolved, t));
@@ -124,7 +124,8 @@ impl Shard {
     }
 
     /// Returns whether a permit that the check with this `receipt` took for a key counts at `stamp` (or at the shard's
-    /// time, if later). Returns `None` if the policy is not installed, or is no concurrency limit.
+    /// time, if later). Returns `None` if the policy is not installed or is no concurrency limit, or a split has moved
+    /// the key.
     pub fn permit_counts(&self, stamp: Stamp, receipt: Position, policy: PolicyId, key: Fingerprint) -> Option<bool> {
         let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
         let state = self.stored_state(&resolved, t);
@@ -147,7 +148,7 @@ impl Shard {
             if overrides.len() >= max.max(1) || examined >= caps::OVERRIDES_PER_PAGE {
                 return OverridePage { overrides, next: Some(OverrideCursor(key)) };
             }
-            if policy.is_none_or(|policy| policy == key.policy) {
+            if policy.is_none_or(|policy| policy == key.policy) && self.owns(key.fingerprint) {
                 overrides.extend(self.override_at(key, t).map(|value| (key.policy, value)));
             }
         }

@@ -7,6 +7,7 @@ use super::check::Loaded;
 use super::eviction::KEYS_SWEPT_FIRST;
 use super::resolved::ResolvedLimit;
 use super::shares::{Budget, Owner};
+use super::split::MOVED;
 use crate::answer::{Answer, Decision, LimitAnswer, Refusal};
 use crate::command::{Charge, Check};
 use crate::ids::{PolicyId, Position};
@@ -32,6 +33,9 @@ pub(super) enum Space {
 impl Shard {
     /// Resolves a key that a command names without a cost.
     pub(super) fn resolve_key(&self, policy: PolicyId, fingerprint: Fingerprint) -> Result<ResolvedLimit, Refusal> {
+        if !self.owns(fingerprint) {
+            return Err(MOVED);
+        }
         let at = self.installed.find(policy).ok_or(Refusal::UnknownPolicy(policy))?;
         Ok(ResolvedLimit::new(at, Key { fingerprint, policy }, Cost::ZERO))
     }

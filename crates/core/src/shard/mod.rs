@@ -9,7 +9,7 @@
 //! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
 //! `key_commands` adjusts and overrides keys, `blocking` locks keys out, and `inspect` describes keys.
 //! `idempotency` answers repeats, and `shares` divides the memory among policies and principals. `installed`, `resets`
-//! and `session` hold parts of the state, and `snapshot` saves and restores it.
+//! and `session` hold parts of the state, `snapshot` saves and restores it, and `split` divides it.
 
 #[cfg(test)]
 mod amendment_tests;
@@ -31,6 +31,7 @@ mod resolved;
 mod session;
 pub(crate) mod shares;
 pub(crate) mod snapshot;
+mod split;
 mod sweep;
 #[cfg(test)]
 mod tests;
@@ -45,6 +46,7 @@ use self::installed::InstalledPolicies;
 use self::resets::Resets;
 use self::session::Sessions;
 use self::shares::Refusals;
+use self::split::Lineage;
 use self::sweep::Sweep;
 use crate::answer::Decision;
 use crate::caps;
@@ -82,6 +84,10 @@ use crate::version::ShardVersion;
 pub struct Shard {
     shard: ShardId,
     arc: HashRange,
+    /// The hashes that commands may name: `arc` once the shard has taken part in a split. Before that, only the node
+    /// checks them.
+    owned: HashRange,
+    lineage: Lineage,
     version: ShardVersion,
     stamp: Stamp,
     bounds: Bounds,
@@ -101,6 +107,8 @@ pub struct Shard {
     run: Vec<u8>,
     /// The cached hash of the bounds and policies, which rarely change and can be megabytes in size.
     config_hash: sync::OnceLock<Hash>,
+    /// The result of a split, until it is taken. Not replicated state.
+    child: Option<Box<Shard>>,
 }
 
 /// A shard's resource usage.
@@ -132,6 +140,8 @@ impl Shard {
         Shard {
             shard,
             arc,
+            owned: HashRange::WHOLE,
+            lineage: Lineage::default(),
             version: ShardVersion::FIRST,
             stamp: Stamp(0),
             bounds: Bounds::default(),
@@ -147,6 +157,7 @@ impl Shard {
             sweeps_by_time: true,
             run: Vec::new(),
             config_hash: sync::OnceLock::new(),
+            child: None,
         }
     }
 
@@ -162,6 +173,8 @@ impl Shard {
             refusals: Refusals::default(),
             run: Vec::new(),
             config_hash: self.config_hash.clone(),
+            lineage: self.lineage.clone(),
+            child: None,
             ..*self
         }
     }
@@ -244,6 +257,9 @@ impl Shard {
         self.installed.histories().iter().flat_map(PolicyHistory::extra_hashes).for_each(|hash| sum.add(hash));
         if self.escrow != Escrow::default() {
             sum.add(self.escrow.hash(Hash::of(Part::Escrow)).end());
+        }
+        if !self.lineage.ancestors.is_empty() {
+            sum.add(self.lineage.hash(Hash::of(Part::Lineage)).end());
         }
         sum.add(self.records.sum().0);
         Digest(sum.0)

@@ -1,5 +1,6 @@
 //! The sweep, which drops expired reset records and the fully recovered keys. After a forfeit, a key also waits for its
-//! policy's default state to recover. The sweep also drops the overrides and blocks that have ended.
+//! policy's default state to recover. The sweep also drops the overrides and blocks that have ended, and what a
+//! [split](super::split) has given to another shard.
 //!
 //! The sweep cycles through the table in key order. It visits a few keys per applied command and more as logical time
 //! passes (one round per [`ROUND_DURATION`], as long as entries arrive), so no single entry is delayed much. It pauses
@@ -84,6 +85,12 @@ impl Sweep {
         self.resets.note(due);
     }
 
+    /// Starts new rounds at once, which visit everything.
+    pub(super) fn restart(&mut self) {
+        let round = Round { due: Stamp(0), ..Round::default() };
+        (self.keys, self.resets) = (round, round);
+    }
+
     /// Returns the earliest time at which a key or reset record may be dropped.
     pub(super) fn due(&self) -> Option<Stamp> {
         let due = self.keys.due.min(self.resets.due);
@@ -127,6 +134,7 @@ impl Shard {
 
     fn sweep_keys(&mut self, count: u64) {
         let (now, installed, drops_equal) = (self.stamp, &self.installed, !self.has_shares());
+        let owned = self.owned;
         // Keys for the slow path: those of past generations or deleted policies, and those whose state does not fit its
         // slot.
         let mut slow_path_keys = Vec::new();
@@ -135,8 +143,9 @@ impl Shard {
         let mut dropped: SmallVec<[(usize, u64); 4]> = SmallVec::new();
         let (seen, last) = self.table.remove_where(self.sweep.keys.cursor, count as usize, |key, slot| {
             let at = installed.find(key.policy).filter(|at| installed.generation(*at) == slot.generation());
+            let is_owned = owned.contains(key.fingerprint.ring);
             let (Some(at), Some(state)) = (at, slot.state()) else {
-                if at.is_some() && slot.due() > now {
+                if at.is_some() && slot.due() > now && is_owned {
                     visited_due = visited_due.min(slot.due());
                 } else {
                     slow_path_keys.push(key);
@@ -144,7 +153,7 @@ impl Shard {
                 return false;
             };
             let due = installed.droppable_at(at, &state, drops_equal);
-            if due > now {
+            if due > now && is_owned {
                 visited_due = visited_due.min(due);
                 return false;
             }
@@ -166,27 +175,29 @@ impl Shard {
         self.sweep.keys.visited_due = self.sweep.keys.visited_due.min(visited_due);
         if (seen as u64) < count {
             self.sweep.keys.wrap();
+            self.lineage.has_foreign_keys = false;
             self.sweep.peak_len = self.table.len() + self.resets.len();
         } else {
             self.sweep.keys.cursor = last.next();
         }
     }
 
-    /// Returns the time from which a key can be dropped, or `None` if it belongs to a past generation or a deleted
-    /// policy.
+    /// Returns the time from which a key can be dropped, or `None` if it belongs to a past generation, a deleted
+    /// policy or another shard.
     fn droppable_at(&self, key: Key, entry: &Entry<'_>) -> Option<Stamp> {
-        let at = self.installed.find(key.policy)?;
+        let at = self.installed.find(key.policy).filter(|_| self.owns(key.fingerprint))?;
         if entry.generation != self.installed.generation(at) {
             return None;
         }
         Some(self.installed.droppable_at(at, &entry.state, !self.has_shares()))
     }
 
-    /// Migrates a key to its policy's current generation. Drops the key if it is due or its policy was deleted.
+    /// Migrates a key to its policy's current generation. Drops the key if it is due or foreign, or its policy was
+    /// deleted.
     fn migrate_or_drop(&mut self, key: Key) {
         let Some((origin, state)) = self.table.take(key) else { return };
         let generation = origin.generation;
-        match self.installed.find(key.policy) {
+        match self.installed.find(key.policy).filter(|_| self.owns(key.fingerprint)) {
             Some(at) => {
                 let state = self.installed.migrate_owned(at, generation, state, self.stamp);
                 self.store(&ResolvedLimit::new(at, key, Cost::ZERO), state, Some(origin));
@@ -208,7 +219,7 @@ impl Shard {
                 expired.push(key);
                 continue;
             }
-            if reset.until <= self.stamp {
+            if reset.until <= self.stamp || !self.owns(key.fingerprint) {
                 expired.push(key);
             } else {
                 visited_due = visited_due.min(reset.until);
@@ -218,6 +229,11 @@ impl Shard {
         for key in expired {
             self.resets.remove(key);
         }
-        if seen < count { self.sweep.resets.wrap() } else { self.sweep.resets.cursor = last.next() }
+        if seen < count {
+            self.sweep.resets.wrap();
+            self.lineage.has_foreign_resets = false;
+        } else {
+            self.sweep.resets.cursor = last.next();
+        }
     }
 }

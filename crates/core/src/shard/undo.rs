@@ -138,9 +138,9 @@ impl Shard {
         Stamp(at.0.clamp(0, self.stamp.0))
     }
 
-    /// Returns the limit that `charge` was made to, or `None` if its policy was deleted.
+    /// Returns the limit that `charge` was made to, or `None` if its policy was deleted or a split has moved its key.
     fn charged_limit(&self, charge: &Charge) -> Option<ResolvedLimit> {
-        Some(ResolvedLimit::new(self.installed.find(charge.policy)?, Key::of(charge), charge.cost))
+        Some(ResolvedLimit { cost: charge.cost, ..self.resolve_key(charge.policy, charge.key).ok()? })
     }
 
     /// Applies `correction` to the usage that `charge` was made to at `charged_at`, passing it the key's algorithm and

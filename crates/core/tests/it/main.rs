@@ -21,4 +21,5 @@ mod overrides;
 mod policy_files;
 mod replicas;
 mod shares;
+mod splits;
 mod versions;

@@ -84,6 +84,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.PolicyHistory/Get"), VIEWERS),
     (Call("/quorate.v1.PolicyHistory/Commit"), OPERATORS),
     (Call("/quorate.v1.Versions/ClusterUpgrade"), ADMINS),
+    (Call("/quorate.v1.Shards/Split"), ADMINS),
     (Call("/quorate.v1.Security/TokenCreate"), ADMINS),
     (Call("/quorate.v1.Security/TokenList"), ADMINS),
     (Call("/quorate.v1.Security/TokenRevoke"), ADMINS),

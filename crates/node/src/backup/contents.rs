@@ -8,10 +8,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use quorate_backup::{BackupError, Group, Head, ReadPosition, Reader};
-use quorate_core::{GroupId, PolicyDefs, PolicyVersion, ShardId, ShardVersion, Stamp};
+use quorate_core::{GroupId, PolicyDefs, PolicyVersion, Shard, ShardEntry, ShardId, ShardVersion, Stamp};
 
 use crate::control::state::{LayoutError, check_ring};
-use crate::control::{COMMANDS_VERSION, ControlRefusal, ControlState, PutPolicies};
+use crate::control::{COMMANDS_VERSION, ControlRefusal, ControlState, PutPolicies, Split};
 use crate::identity::ClusterId;
 
 /// Upper bound for the terms, indexes and versions in a backup. No real cluster reaches it, and a cluster that starts
@@ -39,6 +39,10 @@ struct GroupLocation {
     /// The shard's version, or `None` for the control group.
     version: Option<ShardVersion>,
     has_spent_handles: bool,
+    /// The shard that this one was split from.
+    parent: Option<ShardId>,
+    /// The splits that came after the data, each with whether this group is on its child's side.
+    later_splits: Vec<(Split, bool)>,
 }
 
 /// The reason why no cluster can start from a backup whose checksums are valid.
@@ -81,7 +85,7 @@ impl Contents {
             }
             while let Some(group) = reader.next_group().map_err(|error| describe(&error))? {
                 let (position, mut arc, mut version) = (reader.position(), None, None);
-                let mut has_spent_handles = false;
+                let (mut has_spent_handles, mut parent) = (false, None);
                 if group.id == GroupId::CONTROL {
                     let mut bytes = Vec::new();
                     reader.group_data().read_to_end(&mut bytes).map_err(|error| describe(&BackupError::from(error)))?;
@@ -98,13 +102,15 @@ impl Contents {
                             shard.id()
                         )));
                     }
-                    (arc, version) = (Some(shard.arc()), Some(shard.version()));
+                    (arc, version, parent) = (Some(shard.arc()), Some(shard.version()), shard.parent());
                     has_spent_handles = shard.idempotency_usage().handles > 0;
                     installed.entry(shard.policy_defs().version()).or_insert_with(|| shard.policy_defs().clone());
                 }
                 if groups.get(&group.id).is_none_or(|known| is_more_recent(&group, &known.group)) {
-                    let file = Arc::clone(&file);
-                    groups.insert(group.id, GroupLocation { file, position, group, arc, version, has_spent_handles });
+                    let (file, later_splits) = (Arc::clone(&file), Vec::new());
+                    let found =
+                        GroupLocation { file, position, group, arc, version, has_spent_handles, parent, later_splits };
+                    groups.insert(group.id, found);
                 }
             }
         }
@@ -115,6 +121,7 @@ impl Contents {
         }
         installed.values().for_each(|policies| adopt_policies(&mut control, policies));
         groups.values().filter_map(|found| found.version).for_each(|version| adopt_version(&mut control, version));
+        reconcile_splits(&mut control, &mut groups);
         check_consistency(&control, &groups)
             .map_err(|problem| format!("the backup is inconsistent: {problem}; use another backup"))?;
         let missing = control.shards.iter().filter(|shard| !groups.contains_key(&shard.id.into()));
@@ -154,9 +161,8 @@ impl Contents {
         &self,
         group: GroupId,
     ) -> Option<(Group, impl FnOnce(&mut dyn io::Write) -> io::Result<()> + Send + use<>)> {
-        let GroupLocation { file, position, group, .. } = self.groups.get(&group)?.clone();
-        let head = self.head.clone();
-        Some((group, move |to: &mut dyn io::Write| copy(&file, head, position, to)))
+        let (found, head) = (self.groups.get(&group)?.clone(), self.head.clone());
+        Some((found.group, move |to: &mut dyn io::Write| copy(&found, head, to)))
     }
 }
 
@@ -183,6 +189,32 @@ fn adopt_version(control: &mut ControlState, version: ShardVersion) {
     }
 }
 
+/// Makes the control state and the shards agree on the splits, since they were saved at different times. Every split that
+/// either shows counts as finished, and is repeated on the data that precedes it.
+fn reconcile_splits(control: &mut ControlState, groups: &mut BTreeMap<GroupId, GroupLocation>) {
+    control.finish_split();
+    for found in groups.values() {
+        if let (Some(parent), Some(child), Some(range)) = (found.parent, found.group.id.shard(), found.arc) {
+            control.adopt_split(Split { parent, child, at: range.start });
+        }
+    }
+    for &split in &control.splits.finished {
+        let parent = groups.get_mut(&split.parent.into());
+        let Some((Some(range), parent)) = parent.map(|parent| (parent.arc, parent)) else { continue };
+        if range.start >= split.at || !range.contains(split.at) {
+            continue;
+        }
+        let mut child = parent.clone();
+        child.group.id = split.child.into();
+        child.arc = Some(quorate_core::HashRange { start: split.at, ..range });
+        child.later_splits.push((split, true));
+        parent.arc = Some(quorate_core::HashRange { end_inclusive: split.at - 1, ..range });
+        parent.later_splits.push((split, false));
+        // The child's own data is newer than any of its parent's that still has the range.
+        groups.entry(child.group.id).or_insert(child);
+    }
+}
+
 /// Checks that nodes can start from this state and that clients can use it. Checksums only prove that the files are
 /// unchanged.
 fn check_consistency(control: &ControlState, groups: &BTreeMap<GroupId, GroupLocation>) -> Result<(), Inconsistency> {
@@ -200,10 +232,23 @@ fn check_consistency(control: &ControlState, groups: &BTreeMap<GroupId, GroupLoc
     Ok(())
 }
 
-fn copy(mut file: &File, head: Head, position: ReadPosition, to: &mut dyn io::Write) -> io::Result<()> {
-    file.seek(SeekFrom::Start(position.offset()))?;
-    let mut reader = Reader::resume(BufReader::new(file), head, position);
-    io::copy(&mut reader.group_data(), to).map(drop)
+fn copy(found: &GroupLocation, head: Head, to: &mut dyn io::Write) -> io::Result<()> {
+    let mut file = &*found.file;
+    file.seek(SeekFrom::Start(found.position.offset()))?;
+    let mut reader = Reader::resume(BufReader::new(file), head, found.position);
+    if found.later_splits.is_empty() {
+        return io::copy(&mut reader.group_data(), to).map(drop);
+    }
+    let mut shard = Shard::restore(&mut reader.group_data()).map_err(io::Error::other)?;
+    // The data may precede the upgrade that allowed the split, too.
+    let upgrade = ShardEntry::Upgrade(ShardVersion::SHARES);
+    shard.apply_log_entry(found.group.term, found.group.index, &upgrade, false).map_err(io::Error::other)?;
+    for &(Split { child, at, .. }, is_child) in &found.later_splits {
+        if let Some(child) = shard.split_off(child, at, found.group.index).filter(|_| is_child) {
+            shard = child;
+        }
+    }
+    shard.capture().write(to)
 }
 
 /// Formats the cluster's name and ID for messages.

@@ -9,11 +9,12 @@
 //! because the log copies an idle group's entries to newer segments, which may be the corrupt ones. Unreadable sectors
 //! count as corruption.
 
+use std::collections::{BTreeMap, VecDeque};
 use std::io::{BufWriter, Write};
 use std::sync::Arc;
 
 use quorate_backup::{Group, Head, Writer};
-use quorate_core::{EntryError, GroupId, Index, Shard, ShardEntry, Term};
+use quorate_core::{EntryError, GroupId, Index, Shard, ShardEntry, ShardId, Term};
 
 use super::contents::saved_at;
 use crate::control::command::ControlDecodeError;
@@ -26,7 +27,7 @@ use crate::log::{Entry, EntryId, EntryKind, LogError, Marks};
 use crate::node::MemberFile;
 use crate::raft::ControlMachine;
 use crate::raft::snapshots::{self, SnapshotFiles};
-use crate::raft::types::LogId;
+use crate::raft::types::{LogId, log_id};
 
 /// Number of log entries read at a time.
 const READ_BATCH_ENTRIES: usize = 256;
@@ -45,6 +46,9 @@ pub struct Salvage {
 
 /// A group's last recovered position, and the highest index known to be committed.
 type Recovered = (Group, Index);
+
+/// The first state of each child that a replayed split has created, with the position of that split.
+type Seeds = BTreeMap<ShardId, (EntryId, Shard)>;
 
 /// A summary of a salvaged backup.
 #[derive(Clone, Debug, Default)]
@@ -149,10 +153,17 @@ impl Salvage {
         let mut salvaged = Salvaged::default();
         let mut shards = Vec::new();
         // Include replicas that were being moved away: they may be the only complete copy.
-        for info in self.control.shards_of(me) {
-            match self.shard(info).await {
+        let mut pending: VecDeque<ShardInfo> = self.control.replicas_on(me).into();
+        let mut seeds = Seeds::new();
+        while let Some(info) = pending.pop_front() {
+            match self.shard(&info, &mut seeds).await {
                 Ok(found) => shards.push(found),
                 Err(problem) => salvaged.missing.push((info.id.into(), problem.to_string())),
+            }
+            if pending.is_empty() {
+                // A shard's log may have splits that this node's control state lacks.
+                let unknown = seeds.iter().filter(|(child, _)| self.control.splits.creating(**child).is_none());
+                pending.extend(unknown.map(|(child, (_, shard))| ShardInfo::new(*child, shard.arc(), Vec::new())));
             }
         }
         let head = Head {
@@ -174,15 +185,18 @@ impl Salvage {
         Ok((salvaged, writer.end().map_err(describe)?))
     }
 
-    async fn shard(&self, info: &ShardInfo) -> Result<(Recovered, Shard), GroupError> {
-        let group = GroupId::from(info.id);
+    /// Recovers one shard. It starts from its seed if it has no snapshot, and adds the seeds of its children.
+    async fn shard(&self, info: &ShardInfo, seeds: &mut Seeds) -> Result<(Recovered, Shard), GroupError> {
+        let (group, seed) = (GroupId::from(info.id), seeds.remove(&info.id));
         let files = SnapshotFiles::for_salvage(self.disk.clone(), self.identity().cluster, group);
         let latest = files.latest().await?;
-        let (mut shard, mut last) = (Shard::new(info.id, info.arc), None);
+        let (mut shard, mut last) = (Shard::new(info.id, self.control.original_range(info)), None);
         if let Some(handle) = latest {
             last = handle.meta().last_log_id;
             let restored = handle.read(|from| Shard::restore(from).map_err(std::io::Error::other));
             shard = restored.await?;
+        } else if let Some((split, seed)) = seed {
+            (shard, last) = (seed, Some(log_id(split.term.0, split.index.0)));
         } else if marks(&self.log, group).last.is_none()
             && snapshots::groups(&self.disk).await.is_ok_and(|groups| groups.contains(&group))
         {
@@ -191,6 +205,7 @@ impl Salvage {
         let reached = replay(&self.log, group, last, |id, bytes| {
             let entry = ShardEntry::decode(bytes).map_err(|error| GroupError::Undecodable { id, group, error })?;
             shard.apply_log_entry(id.term, id.index, &entry, false)?;
+            seeds.extend(shard.take_child().map(|child| (child.id(), (id, child))));
             Ok(())
         });
         Ok((reached.await?, shard))
@@ -255,7 +270,7 @@ mod tests {
     use std::time::Duration;
 
     use openraft::storage::RaftStateMachine as _;
-    use quorate_core::{NodeId, ShardId};
+    use quorate_core::NodeId;
 
     use super::*;
     use crate::control::state::tests::sample_state;
@@ -263,7 +278,7 @@ mod tests {
     use crate::disk::MemoryDisk;
     use crate::log::{EntryId, EntryKind, Log, LogSettings};
     use crate::raft::Membership;
-    use crate::raft::types::{SnapshotMeta, StoredMembership, log_id};
+    use crate::raft::types::{SnapshotMeta, StoredMembership};
 
     fn meta() -> SnapshotMeta {
         let membership = Membership::new_with_defaults(vec![[1, 2, 3].map(NodeId).into()], []);

@@ -13,6 +13,21 @@ pub const LEADER_BACKOFF_MAX: Duration = Duration::from_secs(300);
 pub(crate) const CRASH_DECAY_INTERVAL: Duration = Duration::from_secs(600);
 /// A replica that lags by at most this many entries counts as caught up, and may become a voter or the leader.
 pub const CAUGHT_UP_LAG_ENTRIES: u64 = 1_000;
+/// A cluster that splits by itself does so until no node has to lead more than this percentage of an even share.
+pub(crate) const MAX_LEADER_LOAD_PERCENT: u64 = 140;
+/// It also splits a shard that has used this percentage of the fixed limit on keys or on log bytes.
+pub(crate) const SPLIT_USAGE_PERCENT: u64 = 70;
+/// The number of members must stay the same for this long before it causes a split, because a node that joins may only
+/// be replacing another.
+pub(crate) const SPLIT_SETTLE_DELAY: Duration = Duration::from_secs(15);
+/// The first delay between the campaigns of a split's child. It doubles until the other replicas have started.
+pub(crate) const CHILD_CAMPAIGN_DELAY: Duration = Duration::from_millis(2);
+/// Interval at which a call that waits for a split looks at the control state.
+pub(crate) const SPLIT_POLL_INTERVAL: Duration = Duration::from_millis(5);
+/// Maximum time for which a frame's answers wait for the other side of a split.
+pub(crate) const SPLIT_ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay after which Raft may try again to send a snapshot that is still being written.
+pub(crate) const UNWRITTEN_SNAPSHOT_DELAY: Duration = Duration::from_millis(100);
 /// Interval at which the control group's leader checks the placement of replicas and leaderships.
 pub const REBALANCE_INTERVAL: Duration = Duration::from_secs(3);
 /// Replaces [`REBALANCE_INTERVAL`] while a move is in progress.

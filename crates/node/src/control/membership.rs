@@ -43,6 +43,13 @@ impl ControlState {
                 }
                 Ok(ControlAnswer::Done)
             }
+            ControlCommand::SplitShard { shard, child } => self.start_split(shard, child),
+            ControlCommand::ShardSplit(child) => {
+                if self.splits.pending.is_some_and(|split| split.child == child) {
+                    self.finish_split();
+                }
+                Ok(ControlAnswer::Done)
+            }
             _ => Err(ControlRefusal::Invalid("the command is not a membership change".to_owned())),
         }
     }
@@ -124,6 +131,9 @@ impl ControlState {
                 "{shard} needs at least one replica, and each must be on a different node"
             )));
         }
+        if self.splits.is_splitting(shard) {
+            return Err(ControlRefusal::Conflict(format!("{shard} is being split; move it when that has finished")));
+        }
         let members: BTreeSet<NodeId> = self.members().map(|node| node.id).collect();
         let info = self.shard_mut(shard)?;
         if let Some(outsider) = replicas.iter().find(|node| !members.contains(node) && !info.replicas.contains(node)) {
@@ -145,7 +155,7 @@ impl ControlState {
         self.nodes.get_mut(&node).ok_or_else(none)
     }
 
-    fn shard_mut(&mut self, shard: ShardId) -> Result<&mut ShardInfo, ControlRefusal> {
+    pub(super) fn shard_mut(&mut self, shard: ShardId) -> Result<&mut ShardInfo, ControlRefusal> {
         let none = || ControlRefusal::NotFound(format!("the cluster has no {shard}; list the shards to see their IDs"));
         self.shards.iter_mut().find(|info| info.id == shard).ok_or_else(none)
     }

@@ -5,7 +5,7 @@
 //! policies in the shards that it leads, and update its clients. The state changes only through a [`ControlCommand`]
 //! passed to [`ControlState::apply`], which is deterministic.
 //!
-//! [`placement`] plans the moves of replicas and leaderships, and `voters` selects the control group's voters. The
+//! [`placement`] plans splits and the moves of replicas and leaderships, and `voters` selects the control group's voters. The
 //! cluster version determines which [`Feature`]s may be used.
 
 pub(crate) mod audit;
@@ -17,6 +17,7 @@ pub mod placement;
 pub mod policies;
 mod refusal;
 mod revisions;
+mod splits;
 pub mod state;
 pub mod store;
 pub(crate) mod tokens;
@@ -27,6 +28,7 @@ mod voters;
 pub use command::{COMMANDS_VERSION, ControlCommand, Genesis, PutPolicies};
 pub use compat::*;
 pub use policies::{Change, ChangeKind, PolicyRecord};
+pub(crate) use splits::Split;
 pub use state::{ControlAnswer, ControlRefusal, ControlState, MembershipState, NodeInfo, ShardInfo};
 pub use store::{CONTROL_DIR, ControlStore, MemoryControlStore, SledControlStore, StoreError};
 pub use tokens::Token;

@@ -19,6 +19,7 @@ use super::audit::AuditLog;
 use super::command::to_16_bytes;
 use super::policies::PolicyRecord;
 use super::revisions::Revisions;
+use super::splits::Splits;
 use super::state::ControlState;
 use super::tokens::Tokens;
 use super::topology::{NodeInfo, ShardInfo};
@@ -34,6 +35,7 @@ const HISTORY: &str = "history/";
 const REVISION: &str = "revision/";
 const TOKEN: &str = "token/";
 const AUDIT: &str = "audit/";
+const SPLIT: &str = "split/";
 
 /// An error from decoding the parts of one kind.
 #[derive(Debug, thiserror::Error)]
@@ -67,6 +69,8 @@ impl ControlState {
             tokens: self.tokens.iter().len() as u32,
             audit_entries: self.audit.iter().len() as u32,
             last_token: self.tokens.last_id(),
+            splits: self.splits.to_wire().count() as u32,
+            initial_nodes: self.splits.initial_nodes,
         };
         parts.insert(HEAD.to_owned(), head.encode_to_vec().into());
         for node in self.nodes.values() {
@@ -89,6 +93,9 @@ impl ControlState {
         }
         for entry in self.audit.iter() {
             put(&mut parts, AUDIT, entry.sequence, entry);
+        }
+        for split in self.splits.to_wire() {
+            put(&mut parts, SPLIT, split.child.into(), &split);
         }
         parts
     }
@@ -125,6 +132,7 @@ impl ControlState {
         let token_id = |token: &v1::StoredToken| token.info.as_ref().map_or(0, |info| info.id);
         let tokens = list(parts, TOKEN, token_id).map_err(describe)?;
         let audit = list(parts, AUDIT, |entry: &v1::AuditEntry| entry.sequence).map_err(describe)?;
+        let splits = list(parts, SPLIT, |split: &v1::Split| split.child.into()).map_err(describe)?;
         let counts = [
             (nodes.len(), head.nodes),
             (shards.len(), head.shards),
@@ -133,6 +141,7 @@ impl ControlState {
             (chunks.len(), head.revision_chunks),
             (tokens.len(), head.tokens),
             (audit.len(), head.audit_entries),
+            (splits.len(), head.splits),
         ];
         if counts.iter().any(|(found, expected)| *found != *expected as usize) {
             return Err("the number of parts does not match the counts in the head part".to_owned());
@@ -142,6 +151,8 @@ impl ControlState {
         }
         let mut shards: Vec<ShardInfo> = shards.into_iter().map(ShardInfo::from_wire).collect();
         shards.sort_by_key(|shard| shard.arc.start);
+        let splits =
+            Splits::from_wire(splits, head.initial_nodes, &shards).ok_or("the splits do not fit the shards")?;
         let defs: Result<Vec<_>, _> = policies.iter().map(def_from_wire).collect();
         let defs = defs.map_err(|error| format!("invalid policy: {error}"))?;
         let defs = PolicyDefs::new(PolicyVersion(head.policy_version), defs);
@@ -169,6 +180,7 @@ impl ControlState {
             revisions: Revisions::restore(chunks),
             tokens: Tokens::restore(tokens, head.last_token)?,
             audit: AuditLog::restore(audit),
+            splits,
             cluster_version: head.cluster_version,
             last_node: NodeId(last_node),
             replicas,

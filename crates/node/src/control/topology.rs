@@ -68,7 +68,7 @@ pub struct ShardInfo {
     pub leaving: Vec<NodeId>,
     /// Whether the Raft membership change to `replicas` is still pending.
     pub moving: bool,
-    /// Whether the shard has ever been moved. If so, its Raft group exists and must never be initialized again.
+    /// Whether the shard has ever been moved, or comes from a split. If so, its Raft group exists and must never be initialized again.
     pub moved: bool,
 }
 
@@ -81,6 +81,11 @@ impl ShardInfo {
     /// Returns the nodes that hold a replica or are about to receive one.
     pub fn holders(&self) -> impl Iterator<Item = NodeId> {
         self.replicas.iter().chain(&self.leaving).copied()
+    }
+
+    /// Returns the shard's share of the ring, as a fraction of 2^24 that is at least 1.
+    pub(crate) fn weight(&self) -> u64 {
+        ((self.arc.end_inclusive - self.arc.start) >> 40) + 1
     }
 
     /// Chooses a new shard's replicas round-robin, starting at an offset given by the shard ID and spreading them over

@@ -41,6 +41,8 @@ impl Feature {
     pub const AUDIT: Feature = Feature { version: 3, name: "the audit log" };
     /// Separate limits in the audit log for the entries about policies and about tokens.
     pub(super) const AUDIT_KINDS: Feature = Feature { version: 4, name: "separate limits in the audit log" };
+    /// Splitting shards, and dividing a node's memory among the shards that it holds.
+    pub(crate) const SPLITS: Feature = Feature { version: 4, name: "splitting shards" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 

@@ -192,6 +192,10 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
         "Number of clients that follow the topology through this node and announce no capabilities, like release 0.1.0",
         gauge(status.old_clients.unwrap_or_default()),
     );
+    let splits = "Splits of shards that have finished since the cluster was created";
+    registry.register("splits", splits, ConstCounter::new(u64::from(status.splits)));
+    let splitting = "1 while a split has started and not finished, otherwise 0";
+    registry.register("splitting", splitting, gauge(status.splitting.into()));
     let warnings = "Number of problems on this node that need an operator; `quorate cluster health` lists them";
     registry.register("warnings", warnings, gauge(status.warnings.len() as u64));
     let control = status.replicas.iter().any(|replica| replica.shard == 0 && leads_with_quorum(status, replica));

@@ -76,6 +76,10 @@ impl Cluster for Node {
             false_positives: self.reports.counts().into_iter().collect(),
             ..self.member().map(|member| member.status()).unwrap_or_default()
         };
+        if let Some(advice) = self.advice_on_shards() {
+            status.advice.push(advice.to_string());
+            status.advice_details.push(advice);
+        }
         self.report_security(&mut status);
         status
     }

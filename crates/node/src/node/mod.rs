@@ -21,6 +21,7 @@
 //! | `member`, `replica` | the components of a running member, and one shard replica |
 //! | `upgrade` | the control leader's check before it raises the cluster version |
 //! | `rebalancer` | moving replicas and leaderships |
+//! | `splits` | starting and finishing splits of shards |
 //! | `watchdog`, `disk_guard` | detecting removal, unreachability, duplicates and disk problems |
 //! | `serving` | the gRPC services, TLS and authorization on the node's port |
 //! | `peer`, `admin` | the node's side of the peer and admin services |
@@ -49,6 +50,7 @@ mod replacement;
 mod replica;
 mod serving;
 pub(crate) mod spec;
+mod splits;
 mod startup;
 mod upgrade;
 mod watchdog;
@@ -95,6 +97,8 @@ pub struct Node {
     health: Health,
     readiness: Readiness,
     forming: Forming,
+    /// The `auto_split` setting.
+    auto_split: Option<bool>,
     tls: NodeTls,
     gate: Gate,
     member: OnceLock<Arc<Member>>,

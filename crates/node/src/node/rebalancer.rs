@@ -1,7 +1,7 @@
 //! The rebalancer, which moves replicas and leaderships while this node leads the control group.
 //!
-//! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also publishes
-//! the cluster-wide client count.
+//! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also starts the
+//! splits that the cluster needs, and publishes the cluster-wide client count.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -12,6 +12,7 @@ use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::{Instant, sleep};
 
 use super::Node;
+use super::splits::Growth;
 use crate::caps;
 use crate::control::command::node_from_wire;
 use crate::control::placement::{self, CrashBackoff, Step};
@@ -35,7 +36,7 @@ enum StepError {
 /// Runs rebalancing rounds until the node is dropped.
 pub(super) async fn run(node: Weak<Node>) {
     let (mut pause, mut clients) = (caps::REBALANCE_INTERVAL, ClientCounter::default());
-    let mut backoff = CrashBackoff::default();
+    let (mut backoff, mut growth) = (CrashBackoff::default(), Growth::default());
     loop {
         sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
@@ -62,6 +63,11 @@ pub(super) async fn run(node: Weak<Node>) {
                 "a node keeps crashing, and receives no leaderships until it has run this long; see that node's log"
             );
         }
+        let has_split = growth.advance(&node, &state, &status).await;
+        if has_split || state.splits.pending.is_some() {
+            pause = caps::REBALANCE_ACTIVE_INTERVAL;
+        }
+        let state = node.state().filter(|_| has_split).unwrap_or(state);
         for step in placement::next_with_backoff(&state, &status, &backoff) {
             tracing::debug!(?step, "executing a rebalancing step");
             let result = execute(&node, &step).await;

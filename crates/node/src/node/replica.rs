@@ -20,9 +20,10 @@ use tokio::time::Instant;
 use crate::control::ControlState;
 use crate::log::RoundMember;
 use crate::metrics::ShardMetrics;
-use crate::raft::{self, Group, GroupStatus, Handover, Leadership, ProposeError, ShardMachine, SharedShard};
-use crate::sequencer::{DenialCandidate, Proposer};
+use crate::raft::{self, Children, Group, GroupStatus, Handover, Leadership, ProposeError, ShardMachine, SharedShard};
+use crate::sequencer::{DenialCandidate, Directives, Proposer};
 use crate::shares::ReplicaShares;
+use crate::{caps, memory};
 
 /// A handle to a shard's local replica. Clones refer to the same replica.
 #[derive(Clone)]
@@ -30,8 +31,16 @@ pub(super) struct Replica {
     shard: ShardId,
     state: SharedShard,
     group: Group<ShardMachine>,
-    allowed_version: watch::Receiver<ShardVersion>,
+    children: Children,
+    feeds: Feeds,
     metrics: Arc<ShardMetrics>,
+}
+
+/// The parts of the control state that a replica follows.
+#[derive(Clone)]
+pub(super) struct Feeds {
+    pub(super) allowed_version: watch::Receiver<ShardVersion>,
+    pub(super) directives: watch::Receiver<Directives>,
 }
 
 /// A future that resolves to the result of a proposed batch.
@@ -51,16 +60,33 @@ impl Future for Ticket {
 }
 
 impl Replica {
-    /// Creates the handle for `group`, which applies entries to `state`. The shard's version follows
-    /// `allowed_version`, and `metrics` receives its metrics.
+    /// Creates the handle for `group`, which applies entries to `state` and adds to `children`.
     pub(super) fn new(
-        shard: ShardId,
         state: SharedShard,
+        children: Children,
         group: Group<ShardMachine>,
-        allowed_version: watch::Receiver<ShardVersion>,
+        feeds: Feeds,
         metrics: Arc<ShardMetrics>,
     ) -> Replica {
-        Replica { shard, state, group, allowed_version, metrics }
+        let shard = state.lock().id();
+        Replica { shard, state, group, children, feeds, metrics }
+    }
+
+    /// Returns the children that still depend on this replica's log.
+    pub(super) fn children(&self) -> &Children {
+        &self.children
+    }
+
+    /// Returns whether the replica's applied range contains `hash`.
+    pub(super) fn owns(&self, hash: u64) -> bool {
+        self.state.lock().arc().contains(hash)
+    }
+
+    /// Returns whether a leader with another memory budget than this node's has set the shard's capacity.
+    pub(super) fn has_foreign_bounds(&self) -> bool {
+        let (own, shard) = (self.feeds.directives.borrow().bounds, self.state.lock());
+        // Once a shard has applied an entry, its bounds come from a leader's memory budget.
+        shard.stamp() > Stamp(0) && own.is_some_and(|own| *shard.bounds() != shard.bounds_after_split(own))
     }
 
     /// Returns the shard's Raft group.
@@ -96,6 +122,7 @@ impl Replica {
             sliding_logs_percent: percent(usage.log_bytes, bounds.log_bytes),
             idempotency_percent: percent(records.key_bytes.max(records.handle_bytes), bounds.session_bytes),
             evicted: usage.evicted,
+            needs_split: needs_split(&state),
             overrides: state.override_count(),
             sessions: usage.sessions,
             policy_version: state.policy_defs().version().0,
@@ -184,7 +211,11 @@ impl Proposer for Replica {
     }
 
     fn allowed_version(&self) -> watch::Receiver<ShardVersion> {
-        self.allowed_version.clone()
+        self.feeds.allowed_version.clone()
+    }
+
+    fn directives(&self) -> watch::Receiver<Directives> {
+        self.feeds.directives.clone()
     }
 
     fn policy_defs(&self) -> PolicyDefs {
@@ -232,6 +263,40 @@ pub(super) fn watch_allowed_version(mut control: watch::Receiver<Arc<ControlStat
         }
     });
     receiver
+}
+
+/// Returns a channel with what `control` asks of the leader of `shard`, on a node with a budget of `state_bytes`.
+pub(super) fn watch_directives(
+    mut control: watch::Receiver<Arc<ControlState>>,
+    shard: ShardId,
+    state_bytes: u64,
+) -> watch::Receiver<Directives> {
+    let directives = move |state: &ControlState| Directives {
+        bounds: memory::shard_bounds(state_bytes, state, shard),
+        split: state.splits.pending.filter(|split| split.parent == shard),
+    };
+    let (sender, receiver) = watch::channel(directives(&control.borrow_and_update()));
+    tokio::spawn(async move {
+        loop {
+            tokio::select! {
+                biased;
+                () = sender.closed() => return,
+                changed = control.changed() => if changed.is_err() { return },
+            }
+            let next = directives(&control.borrow_and_update());
+            sender.send_if_modified(|last| std::mem::replace(last, next) != next);
+        }
+    });
+    receiver
+}
+
+/// Returns whether the shard is close to a fixed limit, although the node's memory would allow more.
+fn needs_split(shard: &Shard) -> bool {
+    let (usage, bounds, most) = (shard.usage(), shard.bounds(), Bounds::default());
+    let is_close = |used: u64, bound, most| bound == most && used >= most / 100 * caps::SPLIT_USAGE_PERCENT;
+    !shard.has_foreign_keys()
+        && (is_close(usage.keys + usage.resets, bounds.keys, most.keys)
+            || is_close(usage.log_bytes, bounds.log_bytes, most.log_bytes))
 }
 
 /// Converts a group's status to protobuf. `shard` is 0 for the control group.

@@ -82,12 +82,13 @@ pub(super) fn ensure_matches_existing(
     requested: &v1::ClusterInitRequest,
     state: &ControlState,
 ) -> Result<(), SpecError> {
+    // A repeated request names the shards that the cluster began with.
     let (shards, replicas) = (state.shards.len() as u32, state.replicas);
     let mut differences = Vec::new();
     if !requested.name.is_empty() && requested.name != state.name {
         differences.push(format!("is named {}, not {}", state.name, requested.name));
     }
-    if ![0, shards].contains(&requested.shards) {
+    if ![0, shards, shards - state.layout()].contains(&requested.shards) {
         differences.push(format!("has {shards} shards, not {}", requested.shards));
     }
     if ![0, replicas].contains(&requested.replicas) {

@@ -16,7 +16,7 @@ use crate::raft::dispatch::NodeCalls;
 use crate::raft::snapshots;
 use crate::services::ingress::Ingress;
 use crate::services::{Health, Subscribers, peer_calls};
-use crate::settings::{Config, FormingSettings, Settings};
+use crate::settings::{Config, Settings};
 use crate::tls::NodeTls;
 
 impl Node {
@@ -53,15 +53,11 @@ impl Node {
     /// spawns, which here is the whole node.
     #[inline(never)]
     fn start_boxed(config: Config, env: Environment, tls: NodeTls) -> BoxFuture<'static, Result<Arc<Node>, Failure>> {
-        Box::pin(Node::open(config.settings, config.forming, env, tls))
+        Box::pin(Node::open(config, env, tls))
     }
 
-    async fn open(
-        settings: Settings,
-        forming: FormingSettings,
-        env: Environment,
-        tls: NodeTls,
-    ) -> Result<Arc<Node>, Failure> {
+    async fn open(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
+        let Config { settings, forming, auto_split, .. } = config;
         clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
         let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
         let health = Health::default();
@@ -73,6 +69,7 @@ impl Node {
             health,
             readiness,
             forming: Forming::new(forming),
+            auto_split,
             gate: serving::gate(me, &tls),
             tls,
             member: OnceLock::new(),
@@ -92,6 +89,7 @@ impl Node {
             settings,
             env,
         });
+        node.ingress.forward_through(&node);
         let join: Vec<String> = node.join_addresses().collect();
         if member_file.as_ref().is_none_or(|member_file| !member_file.began) {
             tokio::spawn(disk_guard::check_unused_disk(node.env.disk.clone()));
@@ -146,6 +144,7 @@ impl Node {
             self.readiness.advance(Stage::Ready).await;
         }
         tokio::spawn(rebalancer::run(self.me.clone()));
+        tokio::spawn(super::splits::finish_splits(self.me.clone()));
         tracing::info!(node = identity.node.0, cluster = %identity.cluster, "this node is a member of a cluster");
         Ok(())
     }

@@ -2,6 +2,7 @@
 //! networking.
 
 pub mod applied;
+mod children;
 pub mod codec;
 mod compat;
 pub mod config;
@@ -21,6 +22,7 @@ pub mod types;
 mod workarounds;
 
 pub use applied::Applied;
+pub(crate) use children::{Children, Seed};
 pub use compat::*;
 pub use control_machine::ControlMachine;
 pub use dispatch::Dispatch;

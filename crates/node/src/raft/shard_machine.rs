@@ -24,6 +24,7 @@ use quorate_core::{CapturedState, EntryError, Index, Shard, ShardEntry, ShardId,
 use tokio::time::Instant;
 
 use super::applied::Applied;
+use super::children::{Children, Releases, Seed};
 use super::snapshots::{SnapshotFiles, SnapshotHandle, current_snapshot};
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::caps;
@@ -80,6 +81,9 @@ pub struct ShardMachine {
     /// The newest version of entries and snapshots that the machine accepts.
     supported: ShardVersion,
     metrics: Arc<ShardMetrics>,
+    children: Children,
+    /// The position of a child's first snapshot, which may still be being written.
+    seeded_at: Option<SnapshotMeta>,
     #[cfg(feature = "planted")]
     opened: Instant,
 }
@@ -118,15 +122,50 @@ impl ShardMachine {
                 shard.id()
             )));
         }
-        Ok(ShardMachine {
+        Ok(Self::new(supported, shard, covered, files, metrics))
+    }
+
+    fn new(
+        supported: ShardVersion,
+        shard: Shard,
+        covered: SnapshotMeta,
+        files: SnapshotFiles,
+        metrics: Arc<ShardMetrics>,
+    ) -> Self {
+        ShardMachine {
             shard: SharedShard::new(shard, covered.last_log_id),
             files,
             covered,
             supported,
             metrics,
+            children: Children::default(),
+            seeded_at: None,
             #[cfg(feature = "planted")]
             opened: Instant::now(),
-        })
+        }
+    }
+
+    /// Replaces the state of a machine that has none by the first state of a split's child. Returns the builder of its
+    /// first snapshot, which the caller must run.
+    pub(crate) fn start_from(&mut self, Seed { shard, meta }: Seed) -> ShardSnapshot {
+        self.shard = SharedShard::new(shard, meta.last_log_id);
+        (self.covered, self.seeded_at) = (meta.clone(), Some(meta));
+        self.capture()
+    }
+
+    /// Returns the children of the splits that this machine applies.
+    pub(crate) fn children(&self) -> Children {
+        self.children.clone()
+    }
+
+    fn capture(&self) -> ShardSnapshot {
+        ShardSnapshot {
+            image: Some(self.shard.lock().capture()),
+            meta: self.covered.clone(),
+            files: self.files.clone(),
+            metrics: Arc::clone(&self.metrics),
+            releases: self.children.releases(),
+        }
     }
 
     /// Returns the ID of the last applied entry.
@@ -168,6 +207,10 @@ impl ShardMachine {
         let mut state = self.shard.lock();
         let applied = state.shard.apply_log_entry(term, index, &entry, want_answers)?;
         state.applied = index;
+        // Under the lock, so that whoever sees the narrowed range also finds the child.
+        if let Some(shard) = state.shard.take_child() {
+            self.children.add(Seed { shard, meta: SnapshotMeta { last_log_id: Some(id), ..self.covered.clone() } });
+        }
         if want_answers {
             let in_force = state.policy_defs().clone();
             drop(state);
@@ -232,12 +275,7 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
     }
 
     async fn get_snapshot_builder(&mut self) -> ShardSnapshot {
-        ShardSnapshot {
-            image: Some(self.shard.lock().capture()),
-            meta: self.covered.clone(),
-            files: self.files.clone(),
-            metrics: Arc::clone(&self.metrics),
-        }
+        self.capture()
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotHandle) -> Result<(), io::Error> {
@@ -251,6 +289,7 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
             )));
         }
         *shard = Replicated { shard: restored, applied: index(meta.last_log_id) };
+        self.children.notify();
         if quorate_core::planted!(InstallKeepsOldVoters) {
             self.covered.last_log_id = meta.last_log_id;
             return Ok(());
@@ -261,7 +300,10 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<SnapshotHandle>>, io::Error> {
         let files = self.files.clone();
-        current_snapshot(self, files).await
+        let current = current_snapshot(self, files).await?;
+        // Raft would otherwise write the child's first snapshot before it starts.
+        let unwritten = |meta: SnapshotMeta| Snapshot { snapshot: self.files.unwritten(meta.clone()), meta };
+        Ok(current.or_else(|| self.seeded_at.clone().map(unwritten)))
     }
 }
 
@@ -272,6 +314,7 @@ pub struct ShardSnapshot {
     meta: SnapshotMeta,
     files: SnapshotFiles,
     metrics: Arc<ShardMetrics>,
+    releases: Releases,
 }
 
 impl RaftSnapshotBuilder<TypeConfig> for ShardSnapshot {
@@ -279,6 +322,7 @@ impl RaftSnapshotBuilder<TypeConfig> for ShardSnapshot {
 
     async fn build_snapshot(&mut self) -> Result<Snapshot<SnapshotHandle>, io::Error> {
         let image = self.image.take().ok_or_else(|| io::Error::other("this snapshot builder has already been used"))?;
+        self.releases.wait().await?;
         let began = Instant::now();
         let handle = self.files.create_when_space_allows(self.meta.clone(), move |to| image.write(to)).await?;
         self.metrics.snapshots.add(began.elapsed());

@@ -81,6 +81,7 @@ async fn lead<S: Proposer>(
             changes(leadership.clone()),
             changes(policies.clone()),
             changes(versions),
+            changes(shard.directives()),
             changes(handovers),
         ]),
         tickets: VecDeque::new(),
@@ -145,7 +146,7 @@ fn final_outcome(ticket: impl Future<Output = Result<Applied, ProposeError>>) ->
 
 /// An event that wakes the leader's loop.
 enum Event {
-    /// The leadership, the policies, the allowed version or the state of a hand-over has changed.
+    /// The leadership, the policies, the allowed version, the directives or the state of a hand-over has changed.
     Change,
     /// The oldest entry in flight has been applied, or has failed.
     Outcome(Result<Applied, ProposeError>),

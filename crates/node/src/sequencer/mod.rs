@@ -30,13 +30,14 @@
 //! - Every submitted frame gets exactly one reply. A dropped [`ReplySlot`] replies automatically.
 //! - Nothing is stamped until the cluster clock is trusted.
 //! - Within a term, batches are proposed in the order of their stamps.
-//! - Upgrades, policies, capacity bounds, forfeits and the ticks that advance an idle shard's time enter the log only
+//! - Upgrades, policies, capacity bounds, splits, forfeits and the ticks that advance an idle shard's time enter the log only
 //!   here.
 //! - No entry has a version above the cluster version, and no batch has a version above the shard's.
 
 mod admission;
 mod compat;
 mod context;
+mod directives;
 mod early;
 mod in_flight;
 mod leader;
@@ -62,6 +63,7 @@ use tokio::task::JoinHandle;
 #[allow(deprecated)]
 #[doc(hidden)]
 pub use compat::*;
+pub use directives::Directives;
 pub use early::denials::DenialCandidate;
 pub use proposer::Proposer;
 pub use queue::QueueCaps;

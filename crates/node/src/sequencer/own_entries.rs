@@ -1,4 +1,4 @@
-//! The entries that a leader proposes by itself: upgrades, its capacity bounds, and policy changes.
+//! The entries that a leader proposes by itself: upgrades, its capacity bounds, policy changes and splits.
 
 use quorate_core::{
     Bounds, CommandList, PolicyChange, PolicyDefs, PolicyVersion, ShardCommand, ShardEntry, ShardVersion,
@@ -7,10 +7,12 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 use super::context::Context;
+use super::directives::Directives;
 use super::in_flight::{Contents, Pipeline};
 use super::proposer::Proposer;
 use super::version::VersionGate;
 use crate::caps;
+use crate::control::Split;
 
 /// A channel with the cluster's newest policies.
 pub(super) type PolicyFeed = watch::Receiver<PolicyDefs>;
@@ -18,14 +20,16 @@ pub(super) type PolicyFeed = watch::Receiver<PolicyDefs>;
 /// Tracks which of its own entries a leader still has to propose in its term.
 pub(super) struct OwnEntries {
     policies: PolicyFeed,
-    /// The capacity bounds that apply while this node leads the shard.
+    /// The capacity bounds that apply while this node leads the shard, unless the directives have others.
     bounds: Bounds,
+    directives: watch::Receiver<Directives>,
     version: VersionGate,
     /// The old and new versions of the last policy change that was proposed.
     proposed_policies: Option<(PolicyVersion, PolicyVersion)>,
-    /// True once this term has proposed its bounds, or found them already applied.
-    proposed_bounds: bool,
-    /// The time at which to propose an upgrade, policies and bounds again after a failed entry. Raft can reject a
+    /// The bounds that this term has last proposed, or found already applied.
+    proposed_bounds: Option<Bounds>,
+    proposed_split: Option<Split>,
+    /// The time at which to propose all of these again after a failed entry. Raft can reject a
     /// proposal in the middle of a term, while the leader cannot reach a quorum.
     retry_at: Option<Instant>,
     /// False if nothing has changed since [`next`](Self::next) last found no entry.
@@ -37,9 +41,11 @@ impl OwnEntries {
         OwnEntries {
             policies,
             bounds,
+            directives: shard.directives(),
             version: VersionGate::new(shard),
             proposed_policies: None,
-            proposed_bounds: false,
+            proposed_bounds: None,
+            proposed_split: None,
             retry_at: None,
             may_be_due: true,
         }
@@ -60,12 +66,12 @@ impl OwnEntries {
         self.may_be_due = true;
     }
 
-    /// Arranges for an upgrade, the bounds and the policies to be proposed again after a delay, in case they failed.
+    /// Arranges for the entries that are due to be proposed again after a delay, in case they failed.
     pub(super) fn schedule_retry(&mut self) {
         if quorate_core::planted!(RejectedPoliciesNotRetried) {
             return;
         }
-        (self.proposed_policies, self.proposed_bounds, self.may_be_due) = (None, false, true);
+        (self.proposed_policies, self.proposed_bounds, self.proposed_split, self.may_be_due) = (None, None, None, true);
         self.version.retry();
         self.retry_at = Some(Instant::now() + caps::TICK_MIN_INTERVAL);
     }
@@ -87,12 +93,15 @@ impl OwnEntries {
             contents.may_restore_allowance = true;
             return Some((ShardEntry::Upgrade(version), contents));
         }
-        let mut commands = Vec::new();
-        if !std::mem::replace(&mut self.proposed_bounds, true) && context.shard.bounds() != self.bounds {
-            let (shard, keys) = (context.shard.id(), self.bounds.keys);
-            tracing::info!(%shard, keys, "setting the shard's capacity from this node's memory budget");
-            commands.push(ShardCommand::Bounds(self.bounds));
+        let Directives { bounds, split } = *self.directives.borrow();
+        if let Some(Split { parent, child, at }) = split.filter(|split| self.is_due(context, *split)) {
+            tracing::info!(shard = %parent, %child, "splitting the shard");
+            self.proposed_split = split;
+            // The child may give allowance back before this leader has applied the split.
+            contents.may_restore_allowance = true;
+            return Some((ShardEntry::Split { stamp: context.stamp().1, child, at }, contents));
         }
+        let mut commands = Vec::from_iter(self.due_bounds(context, bounds.unwrap_or(self.bounds)));
         if let Some(newest) = self.due_policies(context, pipeline) {
             let step = Some((context.policies.version(), newest.version()));
             let change = PolicyChange::new(&context.policies, &newest);
@@ -108,6 +117,30 @@ impl OwnEntries {
         self.may_be_due = !commands.is_empty();
         // These get a batch of their own: added to a full batch, they would make the entry too long to decode.
         self.may_be_due.then(|| self.batch(context, commands))
+    }
+
+    fn is_due<S: Proposer>(&self, context: &Context<S>, split: Split) -> bool {
+        if quorate_core::planted!(SecondSplitNotProposed) && self.proposed_split.is_some() {
+            return false;
+        }
+        self.proposed_split != Some(split)
+            && self.version() >= ShardVersion::SHARES
+            && context.shard.read(|shard, _| shard.arc().contains(split.at)) == Some(true)
+    }
+
+    /// Returns the command that brings the shard's bounds closer to `wanted`, if one is due.
+    fn due_bounds<S: Proposer>(&mut self, context: &Context<S>, wanted: Bounds) -> Option<ShardCommand> {
+        if self.proposed_bounds == Some(wanted) {
+            return None;
+        }
+        let bounds = context.shard.read(|shard, _| shard.bounds_after_split(wanted)).unwrap_or(wanted);
+        // An earlier proposal may still be in flight, and would replace the applied bounds.
+        let coming = self.proposed_bounds.replace(bounds).unwrap_or_else(|| context.shard.bounds());
+        (coming != bounds).then(|| {
+            let (shard, keys) = (context.shard.id(), bounds.keys);
+            tracing::info!(%shard, keys, "setting the shard's capacity from this node's memory budget");
+            ShardCommand::Bounds(bounds)
+        })
     }
 
     /// Returns a batch of the leader's own commands.

@@ -12,6 +12,7 @@ use quorate_core::{
 };
 use tokio::sync::watch;
 
+use super::directives::Directives;
 use super::early::denials::DenialCandidate;
 use crate::log::RoundMember;
 use crate::metrics::ShardMetrics;
@@ -62,6 +63,11 @@ pub trait Proposer: Send + Sync + 'static {
     /// after it closes.
     fn allowed_version(&self) -> watch::Receiver<ShardVersion> {
         watch::channel(ShardVersion::FIRST).1
+    }
+    /// Returns a channel with what the control state asks of the shard's leader. Its last value stays valid after it
+    /// closes.
+    fn directives(&self) -> watch::Receiver<Directives> {
+        watch::channel(Directives::default()).1
     }
     /// Returns the applied policies with all their settings.
     fn policy_defs(&self) -> PolicyDefs {

@@ -18,6 +18,7 @@ trait Replica: Send + Sync {
     fn applied_version(&self) -> ShardVersion;
     fn applied_policies(&self) -> PolicyDefs;
     fn is_sole_leader(&self) -> bool;
+    fn has_pending_split(&self) -> bool;
 }
 
 impl<S: Proposer> Replica for S {
@@ -41,6 +42,10 @@ impl<S: Proposer> Replica for S {
         let leadership = *self.leadership().borrow();
         leadership.is_self && self.has_lease(leadership.term)
     }
+
+    fn has_pending_split(&self) -> bool {
+        self.directives().borrow().split.is_some()
+    }
 }
 
 impl ShardReader {
@@ -63,6 +68,11 @@ impl ShardReader {
     /// Returns whether the cluster version has been raised, and the shard has yet to follow.
     pub(crate) fn is_upgrading(&self) -> bool {
         self.version() < self.0.newest_allowed()
+    }
+
+    /// Returns whether the shard has a split whose child is not in the topology yet.
+    pub(crate) fn is_splitting(&self) -> bool {
+        self.0.has_pending_split()
     }
 
     /// Returns the applied policies.

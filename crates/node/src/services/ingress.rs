@@ -7,7 +7,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{
@@ -17,6 +18,8 @@ use quorate_proto::convert::{UnpackError, unpack_commands, unpack_head};
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
+use super::admin::Cluster;
+use super::forward::{Remainders, SplitWatch};
 use super::node_command::{self, Commands};
 use crate::caps;
 use crate::clock::{Clock, Monotonic};
@@ -41,7 +44,8 @@ pub struct ClusterView {
 pub struct ShardHandle {
     /// The shard's sequencer.
     pub sequencer: Sequencer,
-    /// The range of the ring that the shard owns.
+    /// The range of the ring whose keys go to the shard. It includes what splits have given away: the shard may have
+    /// stored answers for those keys, and refuses them otherwise.
     pub arc: quorate_core::HashRange,
     /// Returns the policy set that the replica has applied.
     pub policies: Box<dyn Fn() -> Arc<PolicySet> + Send + Sync>,
@@ -65,6 +69,7 @@ pub struct Ingress {
     refusals: Refusals,
     hot_keys: Arc<HotKeys>,
     latency: Arc<DecisionLatency>,
+    remainders: OnceLock<Remainders>,
 }
 
 /// The reason why ingress rejects a key in a frame.
@@ -80,7 +85,13 @@ impl Ingress {
     pub fn new(clock: Arc<dyn Clock>) -> Ingress {
         let (view, handles) = (ArcSwapOption::empty(), ArcSwap::default());
         let latency = DecisionLatency::new(Arc::clone(&clock));
-        Ingress { view, handles, clock, latency, refusals: Refusals::default(), hot_keys: Arc::default() }
+        let (refusals, hot_keys, remainders) = Default::default();
+        Ingress { view, handles, clock, latency, refusals, hot_keys, remainders }
+    }
+
+    /// Lets ingress reach other shards through `cluster`, to complete the corrections that a split has divided.
+    pub(crate) fn forward_through<C: Cluster>(self: &Arc<Self>, cluster: &Arc<C>) {
+        self.remainders.get_or_init(|| Remainders::new(Arc::downgrade(cluster), Arc::downgrade(self)));
     }
 
     /// Sets whether the sampled denial log names the keys. By default it does not.
@@ -170,7 +181,7 @@ impl Ingress {
         to: &mpsc::UnboundedSender<Reply>,
         refused: &[u32],
     ) -> Result<(), v1::Error> {
-        self.submit_edited(frame, from, to, |mut commands| {
+        self.submit_edited(frame, from, to, self.remainders.get(), |mut commands| {
             if !refused.is_empty() {
                 let refused: BTreeSet<u32> = refused.iter().copied().collect();
                 commands.retain(|(place, _)| !refused.contains(place));
@@ -186,7 +197,7 @@ impl Ingress {
         record: node_command::Record,
         to: &mpsc::UnboundedSender<Reply>,
     ) -> Result<(), v1::Error> {
-        self.submit_edited(frame, None, to, |commands| record.wrap(commands))
+        self.submit_edited(frame, None, to, None, |commands| record.wrap(commands))
     }
 
     /// Validates a frame, and submits what `edit` makes of its commands.
@@ -195,6 +206,7 @@ impl Ingress {
         frame: &v1::Frame,
         from: Option<IpAddr>,
         to: &mpsc::UnboundedSender<Reply>,
+        remainders: Option<&Remainders>,
         edit: impl FnOnce(Commands) -> Result<Commands, v1::Error>,
     ) -> Result<(), v1::Error> {
         let view = self.view.load();
@@ -264,7 +276,12 @@ impl Ingress {
         let timeout = head.budget.map_or(caps::FRAME_TIMEOUT, |budget| budget.min(caps::FRAME_TIMEOUT));
         let arrived = self.clock.monotonic();
         let deadline = Monotonic(arrived.0.saturating_add(timeout.0));
-        let reply = ReplySlot::new(head.tag, head.shard, to.clone());
+        let shard = handle.sequencer.reader();
+        let to = match remainders.and_then(|remainders| SplitWatch::of(frame, &group.commands, shard, remainders)) {
+            Some(watch) => watch.relay(to.clone(), Duration::from_micros(timeout.0 as u64)),
+            None => to.clone(),
+        };
+        let reply = ReplySlot::new(head.tag, head.shard, to);
         if group.commands.is_empty() {
             reply.reply(Ok(Vec::new()));
             return Ok(());

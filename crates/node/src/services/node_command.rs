@@ -4,8 +4,8 @@
 
 use bytes::Bytes;
 use quorate_core::{
-    Answer, Charge, CommandResult, Cost, Fingerprint, IdempotencyKey, Micros, PolicyId, Receipt, RecordOptions,
-    Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp, reasons,
+    Answer, Charge, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Micros, PolicyId, Receipt,
+    RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp, reasons,
 };
 use quorate_proto::convert::{mark_from_wire, pack_answers, receipt_from_wire};
 use quorate_proto::trailers;
@@ -13,6 +13,7 @@ use quorate_proto::v1::idempotency_record::Retention as WireRetention;
 use quorate_proto::v1::node_command::Command as WireCommand;
 use quorate_proto::v1::{self, ErrorCode};
 
+use super::forward::errors::DIVIDED;
 use super::ingress::{error, upgrading};
 
 /// Commands, each with its position in its frame.
@@ -86,14 +87,19 @@ pub(super) struct Record {
 }
 
 impl Record {
-    /// Returns the record of `command` in a shard that has applied `version`.
+    /// Returns the record of `command`, which is addressed to the hash `home`, in a shard that has applied `version`.
     ///
     /// The version must be read while this node leads the shard. A grant that reserved the record of its correction is
     /// then applied, so the correction keeps the options that lead it to that record.
-    pub(super) fn of(command: &v1::NodeCommand, shard: ShardId, version: ShardVersion) -> Result<Record, v1::Error> {
+    pub(super) fn of(
+        command: &v1::NodeCommand,
+        home: Option<u64>,
+        shard: ShardId,
+        version: ShardVersion,
+    ) -> Result<Record, v1::Error> {
         let key = command.record.as_ref().map(record_from_wire).transpose()?;
         let options = match &command.options {
-            Some(wire) if version >= ShardVersion::SHARES => Some(options_from_wire(wire, key.is_none())?),
+            Some(wire) if version >= ShardVersion::SHARES => Some(options_from_wire(wire, home, key.is_none())?),
             Some(wire) if wire.transient => return Err(upgrading(shard)),
             _ => None,
         };
@@ -119,8 +125,13 @@ impl Record {
     }
 }
 
-fn options_from_wire(wire: &v1::RecordOptions, has_no_key: bool) -> Result<RecordOptions, v1::Error> {
+fn options_from_wire(
+    wire: &v1::RecordOptions,
+    home: Option<u64>,
+    has_no_key: bool,
+) -> Result<RecordOptions, v1::Error> {
     let mut options = RecordOptions::new(&wire.owner);
+    (options.home, options.layout) = (home, wire.layout);
     options.transient = wire.transient || has_no_key;
     options.reserve = wire.reserve_us.map(|us| Micros(us.clamp(0, quorate_core::caps::SPAN_MAX_US)));
     if let Some(receipt) = &wire.follows {
@@ -131,7 +142,7 @@ fn options_from_wire(wire: &v1::RecordOptions, has_no_key: bool) -> Result<Recor
 
 /// Returns the indexes of the `permits` that the stored grant in `result` has taken, and that no longer count in
 /// `shard`. A limit in shadow mode denies nothing, so its permit is never lost.
-pub(super) fn lost_permits(shard: &Shard, result: &CommandResult, permits: &[v1::HashedCharge]) -> Vec<u32> {
+fn lost_permits(shard: &Shard, result: &CommandResult, permits: &[v1::HashedCharge]) -> Vec<u32> {
     let Answer::Decision(decision) = &result.answer else { return Vec::new() };
     if quorate_core::planted!(ReplayedPermitNotChecked) {
         return Vec::new();
@@ -146,16 +157,49 @@ pub(super) fn lost_permits(shard: &Shard, result: &CommandResult, permits: &[v1:
     permits.iter().filter(is_lost).map(|permit| permit.index).collect()
 }
 
-/// Returns the reply that carries a command's result. `results` are those of what [`Record::wrap`] has returned.
-pub(super) fn reply(shard: ShardId, results: &[CommandResult]) -> v1::KeysReply {
+/// Returns the indexes of the charges of `grant` whose permits do not count in `shard` at `now`.
+pub(super) fn lost_permits_of(shard: &Shard, now: Stamp, grant: &v1::Grant) -> Result<Vec<u32>, v1::Error> {
+    let (receipt, charges) = unpack_grant(grant)?;
+    let is_lost =
+        |charge: &Charge| shard.permit_counts(now, receipt.position(), charge.policy, charge.key) != Some(true);
+    Ok(grant.charges.iter().zip(&charges).filter(|(_, charge)| is_lost(charge)).map(|(wire, _)| wire.index).collect())
+}
+
+/// Fails if a split has moved `hash` away from `shard`.
+pub(super) fn ensure_owned(shard: &Shard, hash: Option<u64>) -> Result<(), v1::Error> {
+    match hash.is_none_or(|hash| shard.arc().contains(hash)) {
+        true => Ok(()),
+        false => Err(error(ErrorCode::WrongShard, reasons::MOVED)),
+    }
+}
+
+pub(super) fn range_to_wire(range: HashRange) -> v1::Range {
+    v1::Range { first: range.start, last: range.end_inclusive }
+}
+
+/// Decodes a range. The leaders of earlier releases send none, and have no splits.
+pub(super) fn range_from_wire(range: Option<v1::Range>) -> HashRange {
+    range.map_or(HashRange::WHOLE, |range| HashRange { start: range.first, end_inclusive: range.last })
+}
+
+/// Returns the reply to `command`, which was addressed to the hash `home`. `results` are those of what [`Record::wrap`]
+/// has returned, which `shard` has applied. Fails if the sender has to try again, perhaps on another shard.
+pub(super) fn reply(
+    shard: &Shard,
+    command: &v1::NodeCommand,
+    home: Option<u64>,
+    results: &[CommandResult],
+) -> Result<v1::KeysReply, v1::Error> {
     let (results, tick) = results.split_at(results.len().min(1));
     let replayed = results.iter().zip(tick).any(|(CommandResult { receipt, .. }, tick)| {
         (receipt.index, receipt.place.wrapping_add(1)) != (tick.receipt.index, tick.receipt.place)
     });
-    let reason = match results.first().map(|result| &result.answer) {
-        Some(Answer::Refused(Refusal::TableFull)) => trailers::TABLE_FULL,
-        Some(Answer::Refused(Refusal::CostAboveMax { .. })) => trailers::COST_ABOVE_MAX,
-        Some(Answer::Refused(Refusal::Invalid(reason))) => match *reason {
+    let [result] = results else { return Err(malformed("command")) };
+    let reason = match &result.answer {
+        Answer::Refused(Refusal::TableFull) => trailers::TABLE_FULL,
+        Answer::Refused(Refusal::CostAboveMax { .. }) => trailers::COST_ABOVE_MAX,
+        Answer::Refused(Refusal::Invalid(reason)) => match *reason {
+            reasons::MOVED => ensure_owned(shard, home).map(|()| DIVIDED)?,
             reasons::KEY_REUSED => trailers::KEY_REUSED,
             reasons::HANDLE_SPENT => trailers::HANDLE_SPENT,
             reasons::HANDLE_EXPIRED => trailers::HANDLE_EXPIRED,
@@ -164,8 +208,25 @@ pub(super) fn reply(shard: ShardId, results: &[CommandResult]) -> v1::KeysReply 
         },
         _ => "",
     };
-    let answers = pack_answers(0, shard, results).into_vec();
-    v1::KeysReply { answers, reason: reason.to_owned(), replayed, ..v1::KeysReply::default() }
+    let mut reply = v1::KeysReply {
+        // A stored answer may come from an ancestor.
+        answers: pack_answers(0, result.receipt.shard, results).into_vec(),
+        reason: reason.to_owned(),
+        replayed,
+        range: Some(range_to_wire(shard.range_at(result.receipt.index))),
+        current_range: Some(range_to_wire(shard.arc())),
+        ..v1::KeysReply::default()
+    };
+    if replayed {
+        reply.lost_permits = lost_permits(shard, result, &command.permits);
+    }
+    // A verdict is stored under another ID than its own, and needs no layout.
+    let is_verdict = command.options.as_ref().is_some_and(|options| options.follows.is_some());
+    if let Some(claim) = command.record.as_ref().filter(|_| replayed && command.command.is_none() && !is_verdict) {
+        let expired = || error(ErrorCode::Unavailable, "the claim has just expired");
+        reply.layout = shard.record_layout(record_from_wire(claim)?.id, &result.receipt).ok_or_else(expired)?;
+    }
+    Ok(reply)
 }
 
 fn malformed(what: &str) -> v1::Error {

@@ -38,6 +38,9 @@ pub struct Config {
     pub security: SecuritySettings,
     /// The settings for forming and rejoining a cluster without an operator.
     pub forming: FormingSettings,
+    /// Whether the cluster splits shards by itself while this node leads its control group. If `None`, it does so
+    /// unless it was created below cluster version 4.
+    pub auto_split: Option<bool>,
     /// Whether the sampled log of denials includes the key.
     pub log_denied_keys: bool,
     /// The settings that were given, with their sources, for diagnostics. The caller of [`load_with_given`] sets this.
@@ -51,6 +54,7 @@ impl From<Settings> for Config {
             settings,
             security: SecuritySettings::default(),
             forming: FormingSettings::default(),
+            auto_split: None,
             log_denied_keys: false,
             given: Vec::new(),
         }

@@ -106,6 +106,14 @@ pub const SETTINGS: &[Setting] = &[
         set: |config, value| config.forming.initial_replicas = value.whole() as u32,
     },
     Setting {
+        name: "auto_split",
+        kind: Kind::Bool,
+        default: "",
+        meaning: "Split shards when nodes join, and before a shard reaches its fixed limits. Defaults to true, unless the \
+            cluster was created below cluster version 4. Give every node the same value.",
+        set: |config, value| config.auto_split = Some(value.bool()),
+    },
+    Setting {
         name: "rejoin",
         kind: Kind::Bool,
         default: "false",

@@ -1,7 +1,7 @@
 //! Conversions for receipts, marks, costs, durations and refusals.
 
 use bytes::Bytes;
-use quorate_core::{Cost, Index, Micros, Receipt, Refusal, ShardId, Stamp, Term, caps};
+use quorate_core::{Cost, Index, Micros, Receipt, Refusal, ShardId, Stamp, Term, caps, reasons};
 
 use super::Malformed;
 use crate::v1;
@@ -82,9 +82,17 @@ pub fn refusal_to_wire(refusal: &Refusal) -> v1::Error {
         Refusal::UnknownSession(_) => v1::ErrorCode::UnknownSession,
         Refusal::SessionSpan => v1::ErrorCode::SessionSpan,
         Refusal::Acknowledged => v1::ErrorCode::Acknowledged,
+        Refusal::Invalid(reasons::MOVED) => return wire_error(v1::ErrorCode::WrongShard, reasons::MOVED),
+        Refusal::Invalid(reasons::PARTLY_CORRECTED) => {
+            return wire_error(v1::ErrorCode::Unknown, reasons::PARTLY_CORRECTED);
+        }
         Refusal::CostTooLarge | Refusal::NotReservable | Refusal::Invalid(_) => v1::ErrorCode::Invalid,
     };
-    v1::Error { code: code.into(), message: refusal.to_string(), ..v1::Error::default() }
+    wire_error(code, refusal.to_string())
+}
+
+fn wire_error(code: v1::ErrorCode, message: impl Into<String>) -> v1::Error {
+    v1::Error { code: code.into(), message: message.into(), ..v1::Error::default() }
 }
 
 /// Validates a timestamp: 0 to 2^62 microseconds.

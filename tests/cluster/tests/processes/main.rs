@@ -37,6 +37,7 @@ mod restarts;
 mod rollout;
 mod slow_disks;
 mod snapshots;
+mod splits;
 mod tls;
 mod transport;
 mod tutorial;

@@ -23,7 +23,7 @@ async fn remove(admin: &Admin, node: NodeId, heir: Option<NodeId>) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_grows_replaces_a_dead_node_and_shrinks_under_load() {
-    let mut cluster = Cluster::planned(6);
+    let mut cluster = Cluster::planned(6).with_flags(&["--auto-split=false"]);
     (0..3).for_each(|node| cluster.restart(node));
     let first = cluster.endpoints()[..3].to_vec();
     let admin = Admin::new(cluster.endpoints()).expect("endpoints are addresses").deadline(Duration::from_secs(30));

@@ -20,7 +20,7 @@ use rustix::process::{Pid, Signal, kill_process};
 
 /// Initializes a cluster of the `first` of `nodes` nodes. The other nodes are not started.
 async fn made(nodes: usize, first: usize, name: &str) -> (Cluster, Admin) {
-    let mut cluster = Cluster::planned(nodes);
+    let mut cluster = Cluster::planned(nodes).with_flags(&["--auto-split=false"]);
     (0..first).for_each(|node| cluster.restart(node));
     let members = cluster.endpoints()[..first].to_vec();
     let new = NewCluster { nodes: members, name: Some(name.to_owned()), shards: Some(1), ..NewCluster::default() };

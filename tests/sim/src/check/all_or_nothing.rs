@@ -8,14 +8,14 @@ use std::collections::BTreeMap;
 
 use quorate_core::ShardId;
 
-use super::replay::Replay;
+use super::replay::{self, Replay};
 use super::{CheckResult, KeySpace};
 use crate::workload::history::{Call, Op, Verdict, is_from_shard};
 use crate::workload::policies::{FAIL_OPEN, LEAKY, LOCAL_SHARE, SHADOW};
 
 /// Checks that the log has a refund for each charge of a denied check that is reported as not charged.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, key_space: &KeySpace) -> CheckResult {
-    let corrections: BTreeMap<_, _> = replays.iter().map(|(shard, replay)| (*shard, replay.corrections())).collect();
+    let corrections = replay::corrections(replays);
     for (number, op) in ops.iter().enumerate() {
         let (Call::Check(requested), Some(verdict)) = (&op.call, op.outcome.verdict()) else { continue };
         if verdict.allowed || verdict.remembered {
@@ -43,9 +43,8 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>, key_space: &KeySpa
             if result.charged {
                 continue;
             }
-            let Some((policy, key)) = key_space.fingerprint(requested.policy, &requested.key) else { continue };
-            let refunds = corrections.get(&result.receipt.shard).and_then(|all| all.get(&(position, policy, key)));
-            if refunds.is_none() {
+            let Some((_, key)) = key_space.fingerprint(requested.policy, &requested.key) else { continue };
+            if !corrections.contains_key(&((result.receipt.shard, position), key)) {
                 return Err(format!(
                     "call {number} was denied, but its charge of {requested:?} was never refunded: {verdict:?}"
                 ));

@@ -37,7 +37,9 @@ pub fn locate_early_answers(
         }
     }
     for (shard, replay) in replays {
-        let relocate = |receipt: &mut Position| *receipt = *committed.get(&(*shard, *receipt)).unwrap_or(receipt);
+        let lineage = &replay.lineage;
+        let relocate =
+            |receipt: &mut Position| *receipt = *committed.get(&lineage.place(*shard, *receipt)).unwrap_or(receipt);
         for (_, command) in replay.executed.values_mut() {
             if let ShardCommand::Refund { receipt, .. } = command {
                 relocate(receipt);

@@ -13,21 +13,40 @@ use super::CheckResult;
 use super::replay::Replay;
 use crate::workload::history::{Call, Op, Outcome, is_from_shard};
 
-/// Returns the actual costs of each corrected charge, by the charge's position. The list is empty for a refund.
-fn corrections(replay: &Replay) -> BTreeMap<Position, Vec<u64>> {
-    let correction = |(_, command): &(i64, ShardCommand)| match command {
-        ShardCommand::Refund { receipt, .. } => Some((*receipt, Vec::new())),
-        ShardCommand::Settle { receipt, actual, .. } => {
-            Some((*receipt, actual.iter().map(|units| units.get()).collect()))
+/// Returns the actual costs in each correction, by the charge's place. They are empty for a refund. A charge has several
+/// corrections if a split has divided its keys.
+fn corrections(replays: &BTreeMap<ShardId, Replay>) -> BTreeMap<(ShardId, Position), Vec<Vec<u64>>> {
+    let mut all = BTreeMap::<_, Vec<_>>::new();
+    for (shard, replay) in replays {
+        for (_, command) in replay.own() {
+            let (receipt, actual) = match command {
+                ShardCommand::Refund { receipt, .. } => (receipt, Vec::new()),
+                ShardCommand::Settle { receipt, actual, .. } => {
+                    (receipt, actual.iter().map(|units| units.get()).collect())
+                }
+                _ => continue,
+            };
+            all.entry(replay.lineage.place(*shard, *receipt)).or_default().push(actual);
         }
-        _ => None,
-    };
-    replay.executed.values().filter_map(correction).collect()
+    }
+    all
+}
+
+/// Returns whether `part` can be one shard's part of the actual costs `whole`.
+fn is_part_of(part: &[u64], whole: &[u64]) -> bool {
+    let mut rest = whole.iter();
+    part.is_empty() == whole.is_empty() && part.iter().all(|units| rest.any(|other| other == units))
+}
+
+fn sorted<'a>(costs: impl IntoIterator<Item = &'a u64>) -> Vec<u64> {
+    let mut costs: Vec<u64> = costs.into_iter().copied().collect();
+    costs.sort_unstable();
+    costs
 }
 
 /// Checks each refund and settlement in the history against the logs.
 pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>) -> CheckResult {
-    let corrected: BTreeMap<ShardId, _> = replays.iter().map(|(shard, replay)| (*shard, corrections(replay))).collect();
+    let corrected = corrections(replays);
     for (number, op) in ops.iter().enumerate() {
         let expected: &[u64] = match &op.call {
             Call::Refund(..) => &[],
@@ -35,13 +54,17 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>) -> CheckResult {
             _ => continue,
         };
         let charged: Vec<&Receipt> = op.call.corrects().iter().filter(|charge| is_from_shard(charge)).collect();
-        let correction = |charge: &&Receipt| corrected.get(&charge.shard)?.get(&charge.position());
+        let correction = |charge: &&Receipt| corrected.get(&(charge.shard, charge.position()));
         let found: Vec<_> = charged.iter().filter_map(correction).collect();
-        if let Some(other) = found.iter().find(|actual| ***actual != *expected) {
+        let parts = || found.iter().copied().flatten();
+        if let Some(other) = parts().find(|actual| !is_part_of(actual, expected)) {
             return Err(format!("call {number}, {op:?}, is logged with the different actual costs {other:?}"));
         }
         let is_consistent = match &op.outcome {
-            Outcome::Corrected(_) => found.len() == charged.len(),
+            Outcome::Corrected(_) => {
+                found.len() == charged.len()
+                    && (!op.call.is_shard_correction() || sorted(parts().flatten()) == sorted(expected))
+            }
             // A correction for several shards may have reached some that had nothing left to refund.
             Outcome::Failed { may_have_charged: false, .. } => found.is_empty() || found.len() < charged.len(),
             _ => true,

@@ -13,10 +13,11 @@ use super::replay::Replay;
 use super::whole::{self, Whole};
 use super::{
     CheckResult, Entry, KeySpace, Logs, all_or_nothing, alone, bounded, cluster_view, corrected, digests, escrow,
-    floods, forfeits, it_comes_back, leases, never_forgotten, never_over, never_twice, one_policy, operations, periods,
-    permits, receipts, remembered, replay, time_forward, traffic,
+    floods, forfeits, it_comes_back, leases, lineage, never_forgotten, never_over, never_twice, one_policy, operations,
+    periods, permits, receipts, remembered, replay, time_forward, traffic,
 };
 use crate::common::coverage::{Coverage, Fault};
+use crate::common::layout::SHARDS;
 use crate::common::trace::Trace;
 use crate::environment::tap::Messages;
 use crate::workload::history::{Op, Outcome};
@@ -38,19 +39,24 @@ pub fn run(
         trace.violation(checker, problem);
         Committed::new()
     };
-    let Some(key_space) = key_space else {
+    let Some(mut key_space) = key_space else {
         return give_up("it comes back", "no running node has the control state".to_owned());
     };
-    let logs = match decode_logs(seen) {
+    let mut logs = match decode_logs(seen) {
         Ok(logs) => logs,
         Err(problem) => return give_up("never forgotten", problem),
     };
+    match lineage::trace(&mut logs, &key_space.shards) {
+        Ok(lineages) => key_space.lineages = lineages,
+        Err(problem) => return give_up("never forgotten", problem),
+    }
+    coverage.add(Fault::ShardSplit, key_space.shards.len().saturating_sub(SHARDS as usize) as u64);
     let traffic = match traffic::decode(messages, &key_space) {
         Ok(traffic) => traffic,
         Err(problem) => return give_up("receipts", problem),
     };
     let wholes = whole::all(&logs, &key_space);
-    let mut replays = replay::all(&logs, &wholes, seen.origin.as_ref());
+    let mut replays = replay::all(&logs, &wholes, &key_space, seen.origin.as_ref());
     let inherited = seen.origin.as_ref().map(|origin| origin.committed.clone()).unwrap_or_default();
     let committed = cluster_view::locate_early_answers(&traffic, &mut replays, inherited);
     let as_answered = &cluster_view::without_leases(history, &traffic);
@@ -58,6 +64,8 @@ pub fn run(
     count_escrow_events(coverage, as_answered, &replays);
     coverage.add(Fault::CheckRetried, replays.values().map(|replay| replay.retried).sum());
     coverage.add(Fault::CorrectionRetried, replays.values().map(|replay| replay.corrections_retried).sum());
+    coverage.add(Fault::MovedKeyRefused, replays.values().map(|replay| replay.moved).sum());
+    coverage.add(Fault::CorrectionDivided, replays.values().map(|replay| replay.divided).sum());
     coverage.add(Fault::PolicyAmended, replays.values().map(|replay| replay.amended).sum());
     let unlogged = ops.iter().filter(|op| match &op.outcome {
         Outcome::Decided(verdict) => !verdict.allowed && !verdict.remembered && !verdict.receipt.is_logged(),
@@ -161,7 +169,7 @@ fn decode_logs(seen: &Observations) -> Result<Logs, String> {
         let Some(shard) = GroupId::shard(*group) else { continue };
         let log = logs.entry(shard).or_default();
         let first = *entries.keys().next().unwrap_or(&0);
-        if first > 1 {
+        if first > 1 && shard.0 <= SHARDS {
             return Err(format!(
                 "the first entries of {shard} were never observed; the observed log starts at index {first}"
             ));

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
 use quorate_core::{GroupId, NodeId, PolicyVersion, ShardEntry, ShardVersion};
-use quorate_node::control::{ControlState, MembershipState};
+use quorate_node::control::{ControlState, MembershipState, ShardInfo};
 use quorate_node::log::EntryKind;
 use quorate_proto::v1::ReplicaStatus;
 
@@ -61,7 +61,7 @@ pub fn unconverged(seen: &Observations, state: &ControlState, backing_off: &[Mac
     }
     let everywhere = (GroupId::CONTROL, state.nodes.keys().copied().collect::<Vec<_>>());
     let shards = state.shards.iter().map(|shard| (GroupId::from(shard.id), shard.replicas.clone()));
-    let mut leads: BTreeMap<NodeId, usize> = state.nodes.keys().map(|node| (*node, 0)).collect();
+    let mut leads: BTreeMap<NodeId, u128> = state.nodes.keys().map(|node| (*node, 0)).collect();
     for (group, nodes) in shards.chain([everywhere]) {
         let last = seen.logs.get(&group).and_then(|log| log.keys().next_back()).copied();
         let machines = nodes.iter().filter_map(|node| machine_of(&state.nodes.get(node)?.address));
@@ -90,13 +90,21 @@ pub fn unconverged(seen: &Observations, state: &ControlState, backing_off: &[Mac
             if has_open_escrow(seen, group) {
                 return Some(format!("the escrow of {group} is still open"));
             }
-            *leads.entry(NodeId(newest.1)).or_default() += 1;
+            *leads.entry(NodeId(newest.1)).or_default() +=
+                group.shard().and_then(|id| state.shard(id)).map_or(0, width);
         }
     }
     let machine = |node: &NodeId| machine_of(&state.nodes.get(node)?.address);
-    let is_due = |(node, _): &(&NodeId, &usize)| machine(node).is_none_or(|machine| !backing_off.contains(&machine));
+    let is_due = |(node, _): &(&NodeId, &u128)| machine(node).is_none_or(|machine| !backing_off.contains(&machine));
     let (most, fewest) = (leads.values().max()?, leads.iter().filter(is_due).map(|(_, count)| count).min()?);
-    (most - fewest > 1).then(|| format!("the leaderships are not balanced: {leads:?}"))
+    // Only equally wide shards are passed along a chain of nodes, so a mix of widths may stay less even.
+    let (narrowest, widest) = (state.shards.iter().map(width).min()?, state.shards.iter().map(width).max()?);
+    let allowed = if widest < narrowest * 3 / 2 { widest * 3 / 2 } else { widest * 5 / 2 };
+    (most - fewest > allowed).then(|| format!("the leaderships are not balanced: {leads:?}"))
+}
+
+fn width(shard: &ShardInfo) -> u128 {
+    (shard.arc.end_inclusive - shard.arc.start).into()
 }
 
 /// Returns whether the last observed proposal of `group` leaves its escrow open.
@@ -186,6 +194,7 @@ mod tests {
                 floods: false,
                 bursts: false,
                 operates: false,
+                reserves_apart: false,
                 workload: Workload::Mixed,
                 nodes: 1,
                 wire,

@@ -121,9 +121,9 @@ fn find_leases<'a>(traffic: &'a Traffic, replays: &BTreeMap<ShardId, Replay>) ->
     let mut leases: Leases<'a> =
         traffic.reservations.iter().filter_map(|(place, exchange)| Some((*place, lease(*place, exchange)?))).collect();
     for (shard, replay) in replays {
-        for (_, command) in replay.executed.values() {
+        for (_, command) in replay.own() {
             if let ShardCommand::Settle { receipt, actual, .. } = command
-                && let Some(lease) = leases.get_mut(&(*shard, *receipt))
+                && let Some(lease) = leases.get_mut(&replay.lineage.place(*shard, *receipt))
             {
                 lease.settled = Some(actual.iter().map(|units| units.get()).sum());
             }

@@ -4,7 +4,7 @@
 //! recorded about the nodes, but not the nodes' internals. The online checkers run during the simulation:
 //! [`one_cluster`], [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], [`versions`], and parts
 //! of [`bounded`], [`digests`] and [`it_comes_back`]. [`final_checks`] runs the others at the end. [`replay`],
-//! [`periods`], [`traffic`], [`cluster_view`], [`records`], [`whole`], [`losses`] and [`capacity`] are helpers, not
+//! [`lineage`], [`periods`], [`traffic`], [`cluster_view`], [`records`], [`whole`], [`losses`] and [`capacity`] are helpers, not
 //! checkers.
 
 pub mod all_or_nothing;
@@ -22,6 +22,7 @@ pub mod floods;
 pub mod forfeits;
 pub mod it_comes_back;
 pub mod leases;
+pub mod lineage;
 pub mod log_matching;
 pub mod losses;
 pub mod members;
@@ -50,9 +51,11 @@ pub mod whole;
 use std::collections::BTreeMap;
 
 use quorate_core::{
-    Fingerprint, PolicyDefs, PolicyId, RingSecret, ShardCommand, ShardEntry, ShardId, ShardStep, ShardVersion,
+    Fingerprint, PolicyDefs, PolicyId, Receipt, RingSecret, ShardCommand, ShardEntry, ShardId, ShardStep, ShardVersion,
     TableSecret,
 };
+
+use self::lineage::Lineage;
 
 /// The cluster parameters that map a key to its fingerprint and shard.
 #[derive(Clone)]
@@ -65,6 +68,8 @@ pub struct KeySpace {
     pub shards: Vec<(ShardId, quorate_core::HashRange)>,
     /// The policies at the end of the run. All but the transient policy keep their IDs for the whole run.
     pub policies: PolicyDefs,
+    /// The splits behind each shard. [`final_checks`] fills it in.
+    pub lineages: BTreeMap<ShardId, Lineage>,
 }
 
 impl KeySpace {
@@ -79,14 +84,20 @@ impl KeySpace {
         Some((id, Fingerprint::new(&self.ring, &self.table, id, key.as_bytes())))
     }
 
-    /// Returns the shard that owns `key`.
+    /// Returns the shard that owns `key` at the end of the run.
     pub fn shard_of(&self, key: Fingerprint) -> Option<ShardId> {
-        let contains_key = |range: &quorate_core::HashRange| (range.start..=range.end_inclusive).contains(&key.ring);
-        self.shards.iter().find(|(_, range)| contains_key(range)).map(|(shard, _)| *shard)
+        self.shards.iter().find(|(_, range)| range.contains(key.ring)).map(|(shard, _)| *shard)
+    }
+
+    /// Returns whether the shard of `receipt` owned `key` when it made that decision.
+    pub fn was_owned(&self, receipt: &Receipt, key: Fingerprint) -> bool {
+        let index = receipt.index.0 + u64::from(!receipt.is_logged());
+        self.lineages.get(&receipt.shard).is_none_or(|lineage| lineage.owns(index, key.ring))
     }
 }
 
 /// A decoded entry of a shard's log.
+#[derive(Clone)]
 pub struct Entry {
     /// The entry's Raft term.
     pub term: u64,
@@ -114,6 +125,7 @@ impl Entry {
                 ShardEntry::Policies { stamp, .. }
                 | ShardEntry::OpenEscrow { stamp }
                 | ShardEntry::OpenEscrowFor { stamp, .. }
+                | ShardEntry::Split { stamp, .. }
                 | ShardEntry::Forfeit { stamp },
             ) => Some(stamp),
             _ => None,

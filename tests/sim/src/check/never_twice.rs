@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 
 use quorate_core::{Fingerprint, Position, ShardCommand, ShardId};
 
-use super::replay::Replay;
+use super::replay::{self, Replay};
 use super::{CheckResult, KeySpace};
 use crate::workload::history::{Call, LimitRequest, Op, Outcome};
 use crate::workload::policies::{LEASED, TAGS};
@@ -27,16 +27,15 @@ pub fn check(
     key_space: &KeySpace,
 ) -> CheckResult {
     let mut executed: HashMap<Fingerprint, Vec<(ShardId, Position)>> = HashMap::new();
-    let mut corrected = HashMap::new();
+    let corrected = replay::corrections(replays);
+    if let Some((charge, times)) =
+        corrected.iter().filter(|(_, times)| **times > 1).min_by_key(|((place, _), _)| *place)
+    {
+        return Err(format!("the charge {charge:?} was refunded or settled {times} times"));
+    }
     let tags = key_space.fingerprint(TAGS, "").map(|(id, _)| id);
     for (shard, replay) in replays {
-        for (charge, times) in replay.corrections() {
-            if times > 1 {
-                return Err(format!("the charge {charge:?} on {shard} was refunded or settled {times} times"));
-            }
-            corrected.insert((*shard, charge.0, charge.2), times);
-        }
-        for (position, (_, command)) in &replay.executed {
+        for (position, command) in replay.own() {
             let ShardCommand::Check(check) = command else { continue };
             for limit in check.limits.iter().filter(|limit| Some(limit.policy) == tags && !check.peek) {
                 executed.entry(limit.key).or_default().push((*shard, *position));
@@ -46,9 +45,8 @@ pub fn check(
     for (number, op) in ops.iter().enumerate() {
         let Some((_, fingerprint)) = op.tag.as_ref().and_then(|tag| key_space.fingerprint(TAGS, tag)) else { continue };
         let positions = executed.get(&fingerprint).map(Vec::as_slice).unwrap_or_default();
-        let is_still_charged = |place: &&(ShardId, Position)| {
-            charged.contains(place) && !corrected.contains_key(&(place.0, place.1, fingerprint))
-        };
+        let is_still_charged =
+            |place: &&(ShardId, Position)| charged.contains(place) && !corrected.contains_key(&(**place, fingerprint));
         // If one part of a multi-shard check fails, the client refunds the other parts and sends the whole check again.
         let may_be_resent = spans_shards(&op.call);
         if (positions.len() > 1 && !may_be_resent) || positions.iter().filter(is_still_charged).count() > 1 {

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_backup::Reader;
-use quorate_core::{GroupId, NodeId, PolicyVersion, ShardVersion};
+use quorate_core::{GroupId, NodeId, PolicyVersion, ShardEntry, ShardVersion};
 use quorate_node::control::ControlState;
 use quorate_node::log::dump::{Payload, decode_payload};
 use quorate_node::log::{Entry, EntryKind};
@@ -92,7 +92,7 @@ impl Observer {
 
     fn read_backup(&self, requested_at: i64, bytes: &[u8]) -> Result<(), String> {
         let mut reader = Reader::open(bytes).map_err(|error| error.to_string())?;
-        let mut last_indexes = BTreeMap::new();
+        let (mut last_indexes, mut next_hash) = (BTreeMap::new(), Some(0));
         let (mut agreed, mut in_force) = (PolicyVersion(0), PolicyVersion(0));
         let (mut allowed, mut newest) = (ShardVersion::FIRST, ShardVersion::FIRST);
         while let Some(group) = reader.next_group().map_err(|error| error.to_string())? {
@@ -105,9 +105,16 @@ impl Observer {
             } else {
                 let shard = reader.shard().map_err(|error| error.to_string())?;
                 (in_force, newest) = (in_force.max(shard.policy_defs().version()), newest.max(shard.version()));
+                if next_hash != Some(shard.arc().start) {
+                    return Err(format!("it has {:?} where the hash {next_hash:?} is due", shard.arc()));
+                }
+                next_hash = shard.arc().end_inclusive.checked_add(1);
                 let sample = DigestSample { machine: None, digest: shard.digest().0 };
                 self.observations().digests.entry((group.id, group.index.0)).or_default().push(sample);
             }
+        }
+        if let Some(hash) = next_hash {
+            return Err(format!("it lacks the hashes from {hash} on"));
         }
         // A cluster restored from such a backup could never install its policies on that shard.
         if agreed < in_force {
@@ -225,6 +232,7 @@ impl Observer {
     fn record_entry(&self, machine: MachineId, group: GroupId, entry: Entry) {
         let (index, term, payload) = (entry.id.index.0, entry.id.term.0, entry.payload.clone());
         let is_traced = entry.kind == EntryKind::Membership || (group == GroupId::CONTROL && !payload.is_empty());
+        let is_split = group != GroupId::CONTROL && entry.kind == EntryKind::Proposal && ShardEntry::is_split(&payload);
         let traced = is_traced.then(|| entry.clone());
         let applied =
             AppliedEntry { term, kind: entry.kind as u8, payload: entry.payload, observed_at: self.trace.now() };
@@ -235,6 +243,12 @@ impl Observer {
                     "{group}: entry {index} of term {term} is applied: {}",
                     PayloadSummary(&payload)
                 ));
+                if is_split && let Ok(ShardEntry::Split { child, .. }) = ShardEntry::decode(&payload) {
+                    self.trace.line(format_args!("{group}: splits off {child}"));
+                    let mut seen = self.observations();
+                    let voters = seen.voters.get(&group).cloned().unwrap_or_default();
+                    seen.voters.entry(child.into()).or_insert(voters);
+                }
                 match traced.map(|entry| decode_payload(group, entry)) {
                     Some(Ok(Payload::Membership(members))) => {
                         let voters = members.get_joint_config().clone();

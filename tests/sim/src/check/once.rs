@@ -62,7 +62,7 @@ impl<'a> Once<'a> {
         let mut once = Once { calls, key_space, attempts, executed, corrections, end: 0 };
         for (shard, replay) in replays {
             once.end = once.end.max(replay.time_after(u64::MAX));
-            for position in &replay.wrapped {
+            for position in replay.wrapped.iter().filter(|position| replay.is_own(**position)) {
                 let (at, command) = &replay.executed[position];
                 let mut execute = |key| once.executed.entry(key).or_default().push(((*shard, *position), *at));
                 match (command, replay.operations.get(position)) {
@@ -71,11 +71,12 @@ impl<'a> Once<'a> {
                     }
                     (_, Some(ShardCommand::Adjust { key, .. })) => execute(*key),
                     (ShardCommand::Refund { receipt, .. }, _) => {
-                        once.corrections.insert((*shard, *receipt), Correction { at: *at, actual: 0 });
+                        once.corrections
+                            .insert(replay.lineage.place(*shard, *receipt), Correction { at: *at, actual: 0 });
                     }
                     (ShardCommand::Settle { receipt, actual, .. }, _) => {
                         let actual = actual.first().map_or(0, |units| units.get());
-                        once.corrections.insert((*shard, *receipt), Correction { at: *at, actual });
+                        once.corrections.insert(replay.lineage.place(*shard, *receipt), Correction { at: *at, actual });
                     }
                     _ => {}
                 }

@@ -31,8 +31,9 @@ pub fn check(
 
 /// Returns the executed operations, apart from the idempotent ones, which [`once`](super::once) checks.
 fn logged(replays: &Replays) -> impl Iterator<Item = &ShardCommand> {
+    let is_bare = |replay: &Replay, at: &Position| !replay.wrapped.contains(at) && replay.is_own(*at);
     let unwrapped =
-        replays.values().map(|replay| replay.operations.iter().filter(|(at, _)| !replay.wrapped.contains(at)));
+        replays.values().map(move |replay| replay.operations.iter().filter(move |(at, _)| is_bare(replay, at)));
     unwrapped.flatten().map(|(_, operation)| operation)
 }
 
@@ -114,7 +115,7 @@ mod tests {
         let policy = PolicyDef::new("window", AlgorithmDef::FixedWindow { limit: 5, window: Micros(60) });
         let policies = PolicyDefs::new(PolicyVersion(1), [policy.with_id(PolicyId(1))]);
         let (ring, table) = (RingSecret([1; 16]), TableSecret([2; 16]));
-        KeySpace { ring, table, shards: vec![(SHARD, HashRange::WHOLE)], policies }
+        KeySpace { ring, table, shards: vec![(SHARD, HashRange::WHOLE)], policies, lineages: BTreeMap::new() }
     }
 
     fn replays(operations: Vec<ShardCommand>) -> Replays {

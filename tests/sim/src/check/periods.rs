@@ -51,7 +51,8 @@ pub fn remove_ineffective(log: &mut BTreeMap<u64, Entry>) {
             (Some(ShardEntry::Steps(_)), _) if is_expected => expected = expected.map(|(term, next)| (term, next + 1)),
             (Some(ShardEntry::CloseEscrow { .. }), _) if is_expected => expected = None,
             (Some(ShardEntry::Forfeit { .. }), Some(_)) => expected = None,
-            (Some(ShardEntry::Upgrade(_)), _) | (Some(ShardEntry::Policies { .. }), None) => {}
+            (Some(ShardEntry::Upgrade(_)), _)
+            | (Some(ShardEntry::Policies { .. } | ShardEntry::Split { .. }), None) => {}
             _ => entry.proposal = None,
         }
     }

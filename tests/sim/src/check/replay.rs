@@ -10,12 +10,13 @@ use quorate_core::{
 };
 use quorate_law::log_generator::install;
 
+use super::lineage::Lineage;
 use super::observations::Origin;
 use super::periods::{self, Period};
 use super::records::Records;
 use super::traffic::{CommandId, command_id};
 use super::whole::Whole;
-use super::{Entry, Logs, operation, stand_in};
+use super::{Entry, KeySpace, Logs, operation, stand_in};
 
 /// An early grant that a node sent, but that is in no log.
 #[derive(Debug)]
@@ -57,6 +58,12 @@ pub struct Replay {
     pub retried: u64,
     /// The number of refunds and settlements among the `retried` commands.
     pub corrections_retried: u64,
+    /// The number of commands that were refused because a split had moved a key.
+    pub moved: u64,
+    /// The number of corrections of which this shard executed only a part.
+    pub divided: u64,
+    /// The splits behind the shard.
+    pub lineage: Lineage,
 }
 
 impl Replay {
@@ -117,21 +124,33 @@ impl Replay {
         }
     }
 
-    /// Returns the number of times that each charge was refunded or settled, by its position, policy and key.
-    pub fn corrections(&self) -> HashMap<(Position, PolicyId, Fingerprint), u64> {
-        let mut times = HashMap::new();
-        for (_, command) in self.executed.values() {
+    /// Returns whether this shard applied the command at `at`, rather than an ancestor.
+    pub fn is_own(&self, at: Position) -> bool {
+        !self.lineage.is_inherited(at.index.0)
+    }
+
+    /// Returns the commands that this shard executed itself.
+    pub fn own(&self) -> impl Iterator<Item = (&Position, &ShardCommand)> {
+        self.executed.iter().filter(|(at, _)| self.is_own(**at)).map(|(at, (_, command))| (at, command))
+    }
+}
+
+/// Returns the number of times that each charge was refunded or settled, by its shard, position and key.
+pub fn corrections(replays: &BTreeMap<ShardId, Replay>) -> HashMap<((ShardId, Position), Fingerprint), u64> {
+    let mut times = HashMap::new();
+    for (shard, replay) in replays {
+        for (_, command) in replay.own() {
             let (ShardCommand::Refund { receipt, charges, .. } | ShardCommand::Settle { receipt, charges, .. }) =
                 command
             else {
                 continue;
             };
             for charge in charges {
-                *times.entry((*receipt, charge.policy, charge.key)).or_default() += 1;
+                *times.entry((replay.lineage.place(*shard, *receipt), charge.key)).or_default() += 1;
             }
         }
-        times
     }
+    times
 }
 
 /// The deduplication state of one session.
@@ -142,13 +161,26 @@ struct Session {
 }
 
 /// Deduplicates the log of every shard. `wholes` says only which commands were refused for lack of memory.
-pub fn all(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, origin: Option<&Origin>) -> BTreeMap<ShardId, Replay> {
-    let restored_after = |shard| origin.map(|origin| origin.last_index(shard));
-    logs.iter().map(|(shard, log)| (*shard, deduplicate(log, wholes.get(shard), restored_after(*shard)))).collect()
+pub fn all(
+    logs: &Logs,
+    wholes: &BTreeMap<ShardId, Whole>,
+    key_space: &KeySpace,
+    origin: Option<&Origin>,
+) -> BTreeMap<ShardId, Replay> {
+    let replay = |(shard, log): (&ShardId, _)| {
+        let lineage = key_space.lineages.get(shard).cloned().unwrap_or_default();
+        (*shard, deduplicate(log, lineage, wholes.get(shard), origin.map(|origin| origin.last_index(*shard))))
+    };
+    logs.iter().map(replay).collect()
 }
 
-fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after: Option<u64>) -> Replay {
-    let mut replay = Replay { periods: periods::find(log), ..Replay::default() };
+fn deduplicate(
+    log: &BTreeMap<u64, Entry>,
+    lineage: Lineage,
+    whole: Option<&Whole>,
+    restored_after: Option<u64>,
+) -> Replay {
+    let mut replay = Replay { periods: periods::find(log), lineage, ..Replay::default() };
     let (mut sessions, mut next) = (HashMap::<u64, Session>::new(), 1);
     let (mut now, mut records) = (0, Records::default());
     let is_full = |at: Position| whole.is_some_and(|whole| whole.refusals.contains_key(&at));
@@ -165,6 +197,12 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after
         let mut position = Position { index: Index(*index), place: 0 };
         match &entry.proposal {
             Some(ShardEntry::Policies { change, .. }) => replay.change_policies(position, now, change, true),
+            // Sessions stay with the parent.
+            Some(ShardEntry::Split { child, .. })
+                if replay.lineage.era(index + 1).is_some_and(|era| era.shard == *child) =>
+            {
+                (sessions, next) = (HashMap::new(), 1);
+            }
             Some(ShardEntry::OpenEscrow { .. } | ShardEntry::OpenEscrowFor { .. } | ShardEntry::Forfeit { .. }) => {
                 replay.executed.insert(position, (now, ShardCommand::Tick));
             }
@@ -201,6 +239,12 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after
                     replay.corrections_retried += u64::from(corrects);
                     continue;
                 }
+                let Some(part) = replay.lineage.owned_part(*index, logged) else {
+                    replay.moved += 1;
+                    continue;
+                };
+                replay.divided += u64::from(part.keys().count() < logged.keys().count());
+                let command = &stand_in(&part);
                 if let ShardCommand::Idempotent(wrapper) = logged {
                     if !records.admit(wrapper, now, is_full(at) || replay.lacks_policy(at, command)) {
                         continue;
@@ -208,7 +252,7 @@ fn deduplicate(log: &BTreeMap<u64, Entry>, whole: Option<&Whole>, restored_after
                     replay.wrapped.insert(at);
                 }
                 replay.executed.insert(at, (now, command.clone()));
-                let operation = operation(logged).filter(|_| !is_full(at));
+                let operation = operation(&part).filter(|_| !is_full(at));
                 replay.operations.extend(operation.map(|operation| (at, operation.clone())));
                 match command {
                     ShardCommand::OpenSession => {
@@ -273,7 +317,8 @@ mod tests {
         // The second amendment has no effect, because its base version is no longer in force.
         let commands = CommandList::of([install(&old), amend.clone(), amend.clone()]);
         let proposal = Some(ShardEntry::batch(ShardVersion::FIRST, Stamp(1), [commands]));
-        let replay = deduplicate(&[(1, Entry { term: 1, proposal, observed_at: 0 })].into(), None, None);
+        let replay =
+            deduplicate(&[(1, Entry { term: 1, proposal, observed_at: 0 })].into(), Lineage::default(), None, None);
         let executed: Vec<ShardCommand> = replay.executed.into_values().map(|(_, command)| command).collect();
         assert_eq!(executed, [install(&old), install(&new), amend]);
         assert_eq!(replay.amended, 1);

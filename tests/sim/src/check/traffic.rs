@@ -62,7 +62,9 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
         for (place, command) in &commands {
             first_sent.entry((head.shard, command_id(head.frame, *place))).or_insert(sent.sent_at);
             if let ShardCommand::Settle { receipt, .. } = command {
-                traffic.settled_at.entry((head.shard, *receipt)).or_insert(sent.sent_at);
+                let lineage = key_space.lineages.get(&head.shard);
+                let place = lineage.map_or((head.shard, *receipt), |lineage| lineage.place(head.shard, *receipt));
+                traffic.settled_at.entry(place).or_insert(sent.sent_at);
             }
         }
         // A frame that names no policy has no version.

@@ -6,6 +6,7 @@ use quorate_node::log::{Entry, EntryKind};
 
 use super::CheckResult;
 use super::observations::Observations;
+use crate::common::layout::SHARDS;
 
 /// Returns the newest shard version that any observed control state allows.
 pub fn allowed(seen: &Observations) -> ShardVersion {
@@ -31,7 +32,9 @@ pub fn proposed(allowed: ShardVersion, group: GroupId, entry: &Entry) -> CheckRe
 pub fn has_reached(seen: &Observations, group: GroupId, version: ShardVersion) -> bool {
     let newest_first = seen.logs.get(&group).into_iter().flat_map(|log| log.values().rev());
     let proposals = newest_first.filter(|entry| entry.kind == EntryKind::Proposal as u8);
+    // A child inherits its version, and may never log an entry that shows it.
     version == ShardVersion::FIRST
+        || (group.0 > SHARDS && version <= ShardVersion::SHARES)
         || proposals.filter_map(|entry| ShardEntry::decode(&entry.payload).ok()).any(|entry| entry.version() >= version)
 }
 

@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use quorate_core::{Answer, Applied, Digest, Index, Position, Refusal, Shard, ShardId, Term, caps, reasons};
 
 use super::capacity::{self, Room};
+use super::lineage::Lineage;
 use super::losses::{self, Loss};
 use super::{CheckResult, Entry, KeySpace, Logs};
 
@@ -44,11 +45,12 @@ impl Whole {
 
 /// Applies the log of every shard.
 pub fn all(logs: &Logs, key_space: &KeySpace) -> BTreeMap<ShardId, Whole> {
-    let shards = key_space.shards.iter().filter_map(|(shard, arc)| Some((*shard, *arc, logs.get(shard)?)));
-    shards.map(|(shard, arc, log)| (shard, apply(Shard::new(shard, arc), log))).collect()
+    let shards = key_space.lineages.iter().filter_map(|(shard, lineage)| Some((*shard, lineage, logs.get(shard)?)));
+    let start = |lineage: &Lineage| lineage.era(0).map(|era| Shard::new(era.shard, era.range));
+    shards.filter_map(|(shard, lineage, log)| Some((shard, apply(start(lineage)?, lineage, log)))).collect()
 }
 
-fn apply(mut shard: Shard, log: &BTreeMap<u64, Entry>) -> Whole {
+fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Whole {
     let (digests, refusals, losses) = Default::default();
     let mut whole = Whole { digests, within: Ok(()), refusals, losses, evicted: 0 };
     let mut keys = BTreeSet::new();
@@ -70,6 +72,11 @@ fn apply(mut shard: Shard, log: &BTreeMap<u64, Entry>) -> Whole {
             whole.refusals.extend(refusals);
             whole.within =
                 whole.within.and(found.map_err(|problem| format!("{} at index {index}: {problem}", shard.id())));
+            if let Some(child) =
+                shard.take_child().filter(|child| lineage.era(index + 1).is_some_and(|era| era.shard == child.id()))
+            {
+                shard = child;
+            }
         }
         whole.digests.insert(*index, shard.digest());
     }

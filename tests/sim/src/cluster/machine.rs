@@ -173,6 +173,7 @@ impl NodeMachine {
     pub fn start(&mut self, plan: &Plan) {
         let mut config = Config::from(self.settings(plan));
         config.forming = self.forming.clone();
+        config.auto_split = Some(plan.splits);
         self.aged_log_end = AgedLogEnd::default();
         self.save_for_rollback();
         self.boots += 1;

@@ -117,6 +117,9 @@ pub enum Fault {
     HandlesFull,
     Restored,
     RestoredFromOldVersion,
+    ShardSplit,
+    MovedKeyRefused,
+    CorrectionDivided,
 }
 
 impl fmt::Display for Fault {

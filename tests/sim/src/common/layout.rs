@@ -7,7 +7,7 @@ pub type MachineId = usize;
 pub const NODE_MACHINES: usize = 8;
 /// The machine that runs all clients.
 pub const CLIENT_MACHINE: MachineId = NODE_MACHINES;
-/// The number of shards in the cluster.
+/// The number of shards with which the cluster is created.
 pub const SHARDS: u32 = 3;
 
 /// Returns the address of the node on `machine`.

@@ -63,6 +63,8 @@ pub enum Action {
     ChangeNodes,
     /// The operator moves a replica or transfers a leadership.
     ChangePlacement,
+    /// The operator splits a shard. If the flag is set, a fault follows at once.
+    Split(bool),
     /// The operator takes a backup.
     Backup,
     /// Limits the disk's free space to the given number of bytes, for the given duration.
@@ -93,6 +95,7 @@ impl Action {
                 | Action::SuspendClients(_)
                 | Action::ResumeClients
                 | Action::ChangePolicy
+                | Action::Split(_)
                 | Action::TransferLeadership(_)
                 | Action::LoseDisk(_)
                 | Action::CheckDurability

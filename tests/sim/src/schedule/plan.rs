@@ -46,6 +46,8 @@ pub struct Plan {
     theme: Theme,
     /// Whether the nodes have the setting `rejoin`.
     pub rejoins: bool,
+    /// Whether the operator splits shards, and the cluster may do so by itself.
+    pub splits: bool,
     /// The mix of calls that the clients make.
     pub workload: Workload,
     /// The options that the policies get.
@@ -128,6 +130,9 @@ impl Plan {
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
             theme,
             rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
+            splits: theme == Theme::Splits
+                || (options.seed.is_multiple_of(3)
+                    && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::Absence)),
             workload: theme.workload(),
             mix: theme.draw_options(&mut SmallRng::seed_from_u64(!options.seed)),
             release: release.max(theme.oldest_version().get()),
@@ -182,6 +187,9 @@ impl Plan {
 
     /// Draws the next fault to inject. `nodes` lists the machines that should run a node.
     pub fn next_action(&self, random: &mut SmallRng, nodes: &[MachineId]) -> Action {
+        if self.splits && random.random_range(0..if self.theme == Theme::Splits { 2 } else { 6 }) == 0 {
+            return Action::Split(random.random() && self.theme != Theme::HandOvers);
+        }
         let mut draw = random.random_range(0..self.weights.iter().sum::<u32>());
         let kind = self.weights.iter().position(|weight| {
             let is_chosen = draw < *weight;

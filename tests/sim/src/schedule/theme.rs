@@ -96,6 +96,8 @@ pub enum Theme {
     CrashLoop,
     /// Backups are taken under idempotent load, and the calls are repeated in a restored cluster
     Restores,
+    /// Shards split while nodes crash, join and leave, replicas move and backups are taken
+    Splits,
 }
 
 impl Theme {
@@ -118,6 +120,7 @@ impl Theme {
             29 => Theme::Floods,
             30 => Theme::CrashLoop,
             31 => Theme::Restores,
+            32..34 => Theme::Splits,
             38..40 => Theme::Forming,
             _ => Theme::Any,
         }
@@ -159,6 +162,15 @@ impl Theme {
                 (FaultKind::Policy, 1),
                 (FaultKind::Nodes, 1),
             ],
+            Theme::Splits => &[
+                (FaultKind::Kill, 1),
+                (FaultKind::PowerLoss, 2),
+                (FaultKind::CutTwoWay, 1),
+                (FaultKind::Policy, 1),
+                (FaultKind::Nodes, 2),
+                (FaultKind::Placement, 2),
+                (FaultKind::Backup, 1),
+            ],
             Theme::Firewalls => &[(FaultKind::Firewall, 4), (FaultKind::Kill, 1), (FaultKind::Placement, 1)],
             Theme::Escrow => &[
                 (FaultKind::Kill, 3),
@@ -192,7 +204,7 @@ impl Theme {
     /// Returns the first cluster version that has what the theme is about.
     pub(super) fn oldest_version(self) -> ShardVersion {
         match self {
-            Theme::Floods | Theme::CrashLoop => ShardVersion::SHARES,
+            Theme::Floods | Theme::CrashLoop | Theme::Splits => ShardVersion::SHARES,
             Theme::Escrow | Theme::Leases | Theme::HandOvers | Theme::Operations | Theme::Restores => {
                 ShardVersion::ESCROW
             }
@@ -209,7 +221,8 @@ impl Theme {
         };
         let workload = self.workload();
         let is_mixed = workload == Workload::Mixed;
-        let operations = (random.random() && is_mixed) || matches!(self, Theme::Operations | Theme::Restores);
+        let operations =
+            (random.random() && is_mixed) || matches!(self, Theme::Operations | Theme::Restores | Theme::Splits);
         let (floods, quotas) = (workload == Workload::Flood, workload == Workload::Steady);
         OptionMix { escrow, leases: leases && is_mixed, operations, floods, quotas }
     }

@@ -39,6 +39,8 @@ pub struct Application {
     pub bursts: bool,
     /// Whether some of its calls use calendars, callers' limits, blocks, adjustments and permits.
     pub operates: bool,
+    /// Whether some reservations have keys with different tags, which may be on different shards.
+    pub reserves_apart: bool,
     /// The mix of calls to make, unless `floods` is set.
     pub workload: Workload,
     /// The number of machines whose addresses the client gets as endpoints.

@@ -89,6 +89,13 @@ impl Application {
             85..=89 => self.refund(client, charges, random, deadline).await,
             90..=92 => self.mix_on_one_key(client, first, random, deadline).await,
             93 => self.reset(client, first, deadline).await,
+            94..=96 if self.reserves_apart => {
+                let mut limits = Self::distinct_limits(random);
+                limits.retain(|one| one.policy != LEAKY);
+                if !limits.is_empty() {
+                    self.reserve(client, limits, random, deadline).await;
+                }
+            }
             _ => self.reserve(client, Self::reservable_limits(first, random), random, deadline).await,
         }
     }
@@ -367,8 +374,13 @@ impl Application {
         let actual: Vec<u64> = results.iter().map(|limit| random.random_range(0..=limit.cost + 2)).collect();
         // The client sends a settlement only for the limits that were charged.
         let sent = results.iter().zip(&actual).filter(|(limit, _)| limit.charged).map(|(_, units)| *units).collect();
-        let charged = results.iter().find(|limit| limit.charged).map(|limit| limit.receipt);
-        let call = Call::Settle(limits, sent, charged.into_iter().collect());
+        let mut charged = Vec::new();
+        for limit in results.iter().filter(|limit| limit.charged) {
+            if !charged.contains(&limit.receipt) {
+                charged.push(limit.receipt);
+            }
+        }
+        let call = Call::Settle(limits, sent, charged);
         let op = self.history.begin(self.index, call, None, self.now());
         let outcome = match reserved.settle_each(&actual).await {
             Ok(changed) => Outcome::Corrected(changed),

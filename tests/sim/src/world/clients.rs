@@ -33,6 +33,7 @@ impl World {
             floods: index == 0 && matches!(self.plan.workload, Workload::Mixed | Workload::Denials),
             bursts: self.plan.mix.leases,
             operates: self.plan.mix.operations,
+            reserves_apart: self.plan.splits,
             workload: self.plan.workload,
             nodes: NODE_MACHINES,
             wire: SimWire {

@@ -20,6 +20,7 @@ mod overrides;
 mod recovery;
 mod restore;
 mod result;
+mod splits;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -283,6 +284,7 @@ impl World {
             table: state.table_secret(),
             shards: state.shards.iter().map(|shard| (shard.id, shard.arc)).collect(),
             policies: state.policy_defs().clone(),
+            lineages: BTreeMap::new(),
         })
     }
 

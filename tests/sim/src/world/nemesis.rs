@@ -219,6 +219,7 @@ impl World {
             Action::ChangePolicy => self.change_policy(),
             Action::ChangeNodes => self.change_nodes(),
             Action::ChangePlacement => self.change_placement(),
+            Action::Split(with_fault) => self.split_shard(with_fault),
             Action::Backup => self.take_backup(),
             Action::LimitDiskSpace(machine_id, free_bytes, duration) => {
                 trace.line(format_args!("the disk of machine {machine_id} has only {free_bytes} bytes free"));

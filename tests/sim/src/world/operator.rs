@@ -1,5 +1,5 @@
-//! The simulated operator, who adds, removes, replaces and restarts nodes, moves replicas and leaderships, raises the
-//! cluster version, and takes backups.
+//! The simulated operator, who adds, removes, replaces and restarts nodes, moves replicas and leaderships, splits shards,
+//! raises the cluster version, and takes backups.
 //!
 //! The operator works on one [`OperatorTask`] at a time. It polls the cluster state, sends the request that is still
 //! missing to any running node, and is done when the cluster state shows the result. It gives the cluster no other
@@ -13,6 +13,7 @@ use quorate_node::control::{COMMANDS_VERSION, ControlState, MembershipState, Nod
 use quorate_node::node::Node;
 use quorate_node::services::{Admin, Cluster as _};
 use quorate_proto::v1::admin_server::Admin as _;
+use quorate_proto::v1::shards_server::Shards as _;
 use quorate_proto::v1::versions_server::Versions as _;
 use quorate_proto::{capabilities, v1};
 use rand::RngExt as _;
@@ -55,12 +56,13 @@ pub(super) enum OperatorTask {
 }
 
 /// An admin request that the operator sends to a node.
-enum Request {
+pub(super) enum Request {
     Remove(v1::NodeRemoveRequest),
     Drain(v1::NodeDrainRequest),
     Move(v1::ShardMoveRequest),
     Transfer(v1::LeaderTransferRequest),
     Upgrade(v1::ClusterUpgradeRequest),
+    Split(v1::ShardSplitRequest),
 }
 
 async fn call_admin(node: Arc<Node>, request: Request) -> Result<(), Status> {
@@ -70,6 +72,7 @@ async fn call_admin(node: Arc<Node>, request: Request) -> Result<(), Status> {
         Request::Drain(request) => admin.node_drain(tonic::Request::new(request)).await.map(drop),
         Request::Move(request) => admin.shard_move(tonic::Request::new(request)).await.map(drop),
         Request::Transfer(request) => admin.leader_transfer(tonic::Request::new(request)).await.map(drop),
+        Request::Split(request) => admin.split(tonic::Request::new(request)).await.map(drop),
         Request::Upgrade(request) => admin.cluster_upgrade(tonic::Request::new(request)).await.map(drop),
     }
 }
@@ -117,7 +120,7 @@ impl World {
     }
 
     /// Sends `request` to a random running node. If it succeeds, counts the fault `counts`.
-    fn send_request(&mut self, request: Request, counts: Option<Fault>) {
+    pub(super) fn send_request(&mut self, request: Request, counts: Option<Fault>) {
         let up: Vec<MachineId> = self
             .node_machines()
             .into_iter()

@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 
 use quorate_node::caps::{LEADER_BACKOFF_MAX, LEADER_MIN_UPTIME};
 use quorate_node::node::Node;
-use quorate_node::services::Cluster as _;
+use quorate_node::services::Cluster;
 use rand::rngs::SmallRng;
 use rand::seq::IndexedRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
@@ -114,6 +114,10 @@ impl World {
             let nodes = state.iter().flat_map(|state| state.nodes.values());
             let nodes: Vec<_> = nodes.map(|node| (node.id, node.standing)).collect();
             return Some(format!("the operator's task is unfinished: {task:?}; nodes: {nodes:?}"));
+        }
+        let mut nodes = self.node_machines().into_iter().filter_map(|machine_id| self.shared.nodes.get(machine_id));
+        if nodes.any(|node| Cluster::status(&*node).splitting) {
+            return Some("a split is unfinished".to_owned());
         }
         if let Some(problem) = self.pending_upgrade() {
             return Some(problem);

@@ -60,6 +60,10 @@ impl World {
         self.start_clients();
         self.run_until(LOAD_US, |_| false);
         self.converge();
+        // If the restore has repeated a split that came too late for the backup, no log has that split.
+        if self.control_state().is_some_and(|state| state.shards.len() >= backup.last_indexes.len()) {
+            return;
+        }
         // A copy, so that the events in the first cluster's logs are not counted twice.
         let coverage = Coverage::default();
         coverage.merge(&self.shared.coverage);

@@ -34,6 +34,12 @@ pub struct ShardView {
     /// The nodes that will hold the shard once its current move completes. Empty if it is not moving.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub moving_to: Vec<u64>,
+    /// The ID of the new shard, while this one is being split.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub splitting_into: Option<u32>,
+    /// The ID of the shard that this one was split from.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub parent: Option<u32>,
 }
 
 /// The status of a replica.
@@ -112,6 +118,8 @@ impl From<&ShardStatus> for ShardView {
             policy_version: source.policy_version,
             replicas,
             moving_to: shard.moving_to.iter().map(|node| node.0).collect(),
+            splitting_into: shard.splitting_into.map(|child| child.0),
+            parent: shard.parent.map(|parent| parent.0),
         }
     }
 }
@@ -149,11 +157,16 @@ impl ShardView {
         self.keys_percent.max(self.sliding_logs_percent)
     }
 
-    /// Formats the current replicas and, during a move, the target nodes: `n1 n2 n3 → n1 n2 n4`.
+    /// Formats the current replicas and, during a move, the target nodes: `n1 n2 n3 → n1 n2 n4`. It also
+    /// names a split in progress.
     pub(crate) fn placement(&self) -> String {
         let held: Vec<String> = self.replicas.iter().map(ReplicaView::short).collect();
         let to: Vec<String> = self.moving_to.iter().map(|node| format!("n{node}")).collect();
-        if to.is_empty() { held.join(" ") } else { format!("{} → {}", held.join(" "), to.join(" ")) }
+        match self.splitting_into {
+            Some(child) => format!("{} (splitting off shard {child})", held.join(" ")),
+            None if to.is_empty() => held.join(" "),
+            None => format!("{} → {}", held.join(" "), to.join(" ")),
+        }
     }
 }
 

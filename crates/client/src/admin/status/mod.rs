@@ -170,6 +170,10 @@ pub struct ShardStatus {
     pub replicas: Vec<ReplicaStatus>,
     /// The nodes that will hold the shard's replicas when the current move finishes. Empty if the shard is not moving.
     pub moving_to: Vec<NodeId>,
+    /// The new shard that a split in progress will add.
+    pub splitting_into: Option<ShardId>,
+    /// The shard that this one was split from.
+    pub parent: Option<ShardId>,
 }
 
 /// A replica's status.
@@ -268,6 +272,11 @@ impl Admin {
 }
 
 impl ClusterStatus {
+    /// Returns the ID that the next [split](super::Admin::shard_split), or the one in progress, gives to its new shard.
+    pub fn next_shard(&self) -> ShardId {
+        ShardId(self.shards.iter().map(|shard| shard.id.0).max().unwrap_or_default().saturating_add(1))
+    }
+
     /// Returns whether the reporting node reaches a majority of the control group that has a leader.
     fn has_control_leader(&self) -> bool {
         self.control.as_ref().is_some_and(|control| control.leader.is_some())
@@ -370,6 +379,8 @@ impl ShardStatus {
             term: Term(status.term),
             replicas: status.replicas.into_iter().map(ReplicaStatus::from_proto).collect(),
             moving_to: status.moving_to.into_iter().map(NodeId).collect(),
+            splitting_into: (status.splitting_into > 0).then_some(ShardId(status.splitting_into)),
+            parent: (status.parent > 0).then_some(ShardId(status.parent)),
         }
     }
 }

@@ -204,7 +204,8 @@ impl ShardSender {
         if !frame.sealed.awaits(position) {
             return false;
         }
-        let action = self.classify_error(node, error, may_have_run, ctx);
+        // A shard looks for a stored answer before it refuses a command's key, so no attempt has executed that command.
+        let action = self.classify_error(node, error, may_have_run && error.code() != ErrorCode::WrongShard, ctx);
         let Some(frame) = self.frames.get_mut(at) else { return false };
         match action {
             Action::Fail(failure) => frame.sealed.answer(position, Err(failure)),

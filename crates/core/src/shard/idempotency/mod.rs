@@ -38,6 +38,12 @@ impl Shard {
         self.records.usage()
     }
 
+    /// Returns the [`layout`](RecordOptions::layout) of the record `id`, if it still holds the answer with this `receipt`.
+    pub fn record_layout(&self, id: [u8; 16], receipt: &Receipt) -> Option<u32> {
+        let record = self.records.get(id, self.stamp)?;
+        (record.answer(self)?.0 == *receipt).then_some(record.layout)
+    }
+
     /// Copies the records of corrections to new IDs, for a shard that is restored into a cluster that derives other
     /// ones. `ids` gives the old and the new ID for the receipt of a grant. Only the grants that a repeat can still
     /// return are considered, because no other handle is valid in that cluster.
@@ -45,7 +51,7 @@ impl Shard {
         if crate::planted!(RestoreForgetsSpentHandles) {
             return;
         }
-        let grants = self.records.iter().filter_map(|record| record.answer(self.shard));
+        let grants = self.records.iter().filter_map(|record| record.answer(self));
         let grants = grants.filter(|(_, answer)| matches!(answer, Answer::Decision(decision) if decision.allowed));
         let renamed = grants.filter_map(|(receipt, _)| {
             let (old, new) = ids(&receipt);
@@ -80,10 +86,10 @@ impl Shard {
             digest = known.map_or(digest, |known| known.digest);
         }
         if crate::planted!(RepeatExecutedAgain) && command.is_some() {
-            known = known.filter(|known| known.digest != digest || known.answer(self.shard).is_none());
+            known = known.filter(|known| known.digest != digest || known.answer(self).is_none());
         }
         let mut record = Record::empty(key.id, pool, until, options.map(|options| &options.owner));
-        let has_space = match known.map(|known| (known, known.answer(self.shard))) {
+        let has_space = match known.map(|known| (known, known.answer(self))) {
             Some((reserved, None)) => {
                 record = Record::empty(reserved.id, pool, until.max(reserved.until), reserved.owner.as_ref());
                 if crate::planted!(RestoreForgetsSpentHandles) {
@@ -116,6 +122,7 @@ impl Shard {
         }
         let answer = command.map_or(Answer::Done, |command| self.execute(command, receipt).1);
         if is_stored && !matches!(answer, Answer::Refused(_)) {
+            record.layout = options.map_or(0, |options| options.layout);
             self.records.put(record.with_answer(key.digest, receipt, &answer));
         }
         if let Some((owner, lifetime)) = reserve.filter(|_| has_follow_up(&answer)) {

@@ -61,7 +61,7 @@ fn key(id: [u8; 16]) -> Key {
     Key { fingerprint: Fingerprint { table: id as u64, ring: (id >> 64) as u64 }, policy: PolicyId(0) }
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct PoolIndex {
     by_expiry: BTreeSet<(Stamp, [u8; 16])>,
     bytes: u64,
@@ -70,7 +70,7 @@ struct PoolIndex {
 }
 
 /// The idempotency records of a shard.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Records {
     all: Pages<RecordSlot>,
     pools: [PoolIndex; 2],
@@ -169,6 +169,11 @@ impl Records {
     pub(super) fn drop_oldest(&mut self, pool: Pool, now: Stamp) -> bool {
         let oldest = self.pools[pool as usize].by_expiry.first().copied();
         oldest.is_some_and(|(until, id)| until <= now && self.remove(id))
+    }
+
+    /// Returns the latest expiry of any record.
+    pub(crate) fn last_expiry(&self) -> Option<Stamp> {
+        self.pools.iter().filter_map(|pool| pool.by_expiry.last()).map(|(until, _)| *until).max()
     }
 
     /// Returns the earliest expiry of any record.

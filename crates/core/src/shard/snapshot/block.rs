@@ -4,6 +4,8 @@ use std::io::{self, Read, Write};
 
 use super::error::SnapshotError;
 use crate::caps;
+use crate::codec::Reader;
+use crate::ring::HashRange;
 use crate::shard::installed::MAX_PAST_GENERATIONS;
 use crate::version::ShardVersion;
 
@@ -54,6 +56,22 @@ pub fn label_snapshot_for_backup(start: &mut [u8]) {
     {
         *version = ShardVersion::FIRST.get().to_le_bytes();
     }
+}
+
+/// Returns the range of the shard whose snapshot begins with `start`, or `None` if those bytes do not show it. Nothing is
+/// verified.
+///
+/// ```
+/// use quorate_core::{HashRange, Shard, ShardId, snapshot_range};
+/// let (range, mut bytes) = (HashRange { start: 5, end_inclusive: 9 }, Vec::new());
+/// Shard::new(ShardId(300), range).capture().write(&mut bytes).unwrap();
+/// assert_eq!((snapshot_range(&bytes), snapshot_range(&bytes[..30])), (Some(range), None));
+/// ```
+pub fn snapshot_range(start: &[u8]) -> Option<HashRange> {
+    // The format version and a block's header precede the head section, which begins with the shard's ID.
+    let mut head = Reader::new(start.strip_prefix(&MAGIC)?.get(4 + 16..)?);
+    head.uint().ok()?;
+    Some(HashRange { start: head.fixed().ok()?, end_inclusive: head.fixed().ok()? })
 }
 
 pub(super) struct BlockWriter<'a> {

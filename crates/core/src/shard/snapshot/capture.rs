@@ -8,7 +8,7 @@ use super::sections::{
     END, FRAMES, HEAD, KEYS, LATER_VERSION, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head, put_policies,
     put_session,
 };
-use super::{escrow, idempotency};
+use super::{escrow, idempotency, lineage};
 use crate::codec::state::{put_entry, put_key, put_position};
 use crate::digest::{Digest, Sum};
 use crate::shard::Shard;
@@ -118,6 +118,7 @@ impl CapturedState {
             blocks.flush(LATER_VERSION)?;
             escrow::write_per_policy(&mut blocks, shard)?;
             idempotency::write_owned(&mut blocks, shard)?;
+            lineage::write(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&extended.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -30,11 +30,12 @@ mod error;
 mod escrow;
 mod extended;
 mod idempotency;
+mod lineage;
 mod restore;
 mod sections;
 #[cfg(test)]
 mod tests;
 
-pub use block::label_snapshot_for_backup;
+pub use block::{label_snapshot_for_backup, snapshot_range};
 pub use capture::CapturedState;
 pub use error::SnapshotError;

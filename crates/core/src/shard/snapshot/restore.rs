@@ -7,10 +7,10 @@ use super::error::SnapshotError;
 use super::extended::{ExtendedKeys, read_past_options};
 use super::sections::{
     END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FORFEITED_FRACTIONS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_VERSION,
-    OPTIONS, OWNED_RECORDS, PAST_OPTIONS, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies,
-    get_session,
+    LINEAGE, OPTIONS, OWNED_RECORDS, PAST_OPTIONS, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head,
+    get_policies, get_session,
 };
-use super::{escrow, idempotency};
+use super::{escrow, idempotency, lineage};
 use crate::codec::state::{get_entry, get_key, get_position};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::Digest;
@@ -58,13 +58,15 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=OWNED_RECORDS).contains(&section) {
+        if (HEAD..=LINEAGE).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
             }
-            let is_single =
-                matches!(section, HEAD | POLICIES | VERSION | OPTIONS | ESCROW | LATER_VERSION | ESCROW_POLICIES);
+            let is_single = matches!(
+                section,
+                HEAD | POLICIES | VERSION | OPTIONS | ESCROW | LATER_VERSION | ESCROW_POLICIES | LINEAGE
+            );
             self.next_section = section + u32::from(is_single);
         }
         if section == HEAD {
@@ -135,6 +137,12 @@ impl Restorer {
                 let payload = from.take(from.left())?;
                 if !idempotency::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid idempotency records");
+                }
+            }
+            LINEAGE => {
+                let payload = from.take(from.left())?;
+                if !lineage::read(shard, payload)? {
+                    self.inconsistency = Some("an invalid history of splits");
                 }
             }
             END => {

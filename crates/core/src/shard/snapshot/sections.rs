@@ -35,6 +35,7 @@ pub(super) const LATER_VERSION: u32 = 14;
 pub(super) const FORFEITED_FRACTIONS: u32 = 15;
 pub(super) const ESCROW_POLICIES: u32 = 16;
 pub(super) const OWNED_RECORDS: u32 = 17;
+pub(super) const LINEAGE: u32 = 18;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {

@@ -171,6 +171,9 @@ fn summary(decoded: Result<&Payload, &String>, bytes: usize) -> String {
         }
         Ok(Payload::Shard(LogEntry::CloseEscrow { sequence })) => format!("close escrow {sequence}"),
         Ok(Payload::Shard(LogEntry::Forfeit { stamp })) => format!("forfeit at {}", stamp.0),
+        Ok(Payload::Shard(LogEntry::Split { stamp, child, at })) => {
+            format!("split at {}: shard {} gets the hashes from {at:016x}", stamp.0, child.0)
+        }
         Ok(other) => format!("{other:?}"),
         Err(problem) => format!("cannot be read: {problem}"),
     }
@@ -211,6 +214,9 @@ fn detail(decoded: Result<&Payload, &String>) -> Value {
             json!({ "kind": "close_escrow", "sequence": sequence })
         }
         Ok(Payload::Shard(LogEntry::Forfeit { stamp })) => json!({ "kind": "forfeit", "stamp_us": stamp.0 }),
+        Ok(Payload::Shard(LogEntry::Split { stamp, child, at })) => {
+            json!({ "kind": "split", "stamp_us": stamp.0, "child": child.0, "first_hash": format!("{at:016x}") })
+        }
         Ok(other) => json!({ "kind": "other", "entry": format!("{other:?}") }),
         Err(problem) => json!({ "kind": "unreadable", "problem": problem }),
     }
@@ -334,6 +340,11 @@ mod tests {
             ),
             (escrowed, "escrowed 4, 1 of 2 steps early: 2 tick, 18 bytes", r#""sequence":4,"steps":[{"early":true"#),
             (LogEntry::CloseEscrow { sequence: 5 }, "close escrow 5", r#"{"kind":"close_escrow","sequence":5}"#),
+            (
+                LogEntry::Split { stamp, child: quorate_core::ShardId(4), at: 1 << 62 },
+                "split at 5: shard 4 gets the hashes from 4000000000000000",
+                r#"{"child":4,"first_hash":"4000000000000000","kind":"split","stamp_us":5}"#,
+            ),
             (LogEntry::Forfeit { stamp }, "forfeit at 5", r#"{"kind":"forfeit","stamp_us":5}"#),
         ] {
             assert_eq!(line(Format::Text, &entry), format!("  2.9  {text}"));

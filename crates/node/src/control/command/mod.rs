@@ -77,6 +77,15 @@ pub enum ControlCommand {
         /// The entry. For a policy change, `detail` is the author's message, and the state machine adds the outcome.
         entry: v1::AuditEntry,
     },
+    /// Starts to give the upper half of a shard's range to a new shard. Repeating the command changes nothing.
+    SplitShard {
+        /// The shard to split.
+        shard: ShardId,
+        /// The ID of the new shard: one above the highest.
+        child: ShardId,
+    },
+    /// Completes the split that creates this shard, and adds the shard to the topology.
+    ShardSplit(ShardId),
 }
 
 /// The initial state of a new cluster.
@@ -168,6 +177,7 @@ impl ControlCommand {
             | ControlCommand::ShardPlaced(..) => Some(Feature::MEMBERSHIP),
             ControlCommand::CreateToken { .. } | ControlCommand::RevokeTokens(_) => Some(Feature::TOKENS),
             ControlCommand::AppendAudit(_) => Some(Feature::AUDIT),
+            ControlCommand::SplitShard { .. } | ControlCommand::ShardSplit(_) => Some(Feature::SPLITS),
             ControlCommand::Audited { command, .. } => {
                 command.feature().filter(|own| own.version() >= Feature::AUDIT.version()).or(Some(Feature::AUDIT))
             }
@@ -218,6 +228,10 @@ impl ControlCommand {
             ControlCommand::RevokeTokens(request) => Command::RevokeTokens(request.clone()),
             ControlCommand::AppendAudit(entries) => Command::AppendAudit(v1::AuditEntries { entries: entries.clone() }),
             ControlCommand::Audited { command, .. } => command.to_wire(),
+            ControlCommand::SplitShard { shard, child } => {
+                Command::SplitShard(v1::Split { parent: shard.0, child: child.0, ..v1::Split::default() })
+            }
+            ControlCommand::ShardSplit(child) => Command::ShardSplit(child.0),
         }
     }
 
@@ -253,6 +267,10 @@ impl ControlCommand {
             }
             Some(Command::RevokeTokens(request)) => Ok(ControlCommand::RevokeTokens(request)),
             Some(Command::AppendAudit(audit)) => Ok(ControlCommand::AppendAudit(audit.entries)),
+            Some(Command::SplitShard(split)) => {
+                Ok(ControlCommand::SplitShard { shard: ShardId(split.parent), child: ShardId(split.child) })
+            }
+            Some(Command::ShardSplit(child)) => Ok(ControlCommand::ShardSplit(ShardId(child))),
         }?;
         let command = match (wire.audit, command) {
             (None, command) => command,

@@ -6,18 +6,21 @@
 //! 1. Finish moves in progress, or redirect them if a target node is leaving.
 //! 2. Move replicas off leaving nodes, and forget those nodes once they hold no replica and no vote.
 //! 3. Add replicas to shards that are below the target count, if there are enough nodes.
-//! 4. Spread each shard's replicas over zones, then balance the number of replicas per node.
-//! 5. Balance the number of leaderships per node, even while a move waits for an unreachable node. A node that keeps
-//!    crashing receives them only after a growing delay.
+//! 4. Spread each shard's replicas over zones, then balance the share of the ring that each node holds.
+//! 5. Balance the share of the ring that each node leads, even while a move waits for an unreachable node. A node that
+//!    keeps crashing receives leaderships only after a growing delay.
+//!
+//! `growth` decides when to split. A shard that is being split is not moved.
 //!
 //! While one replica of a shard is down or lagging, the shard's other replicas stay in place unless their node is
 //! leaving: the move's target would be one more node that the shard's quorum depends on.
 //!
 //! Invariant: each step of priorities 4 and 5 either reduces the number of a shard's replicas that share a zone, or
-//! keeps that number and evens out two nodes whose load differs by at least two. Balancing therefore converges and
-//! never oscillates.
+//! keeps that number and evens out two nodes whose load differs by more than the shard's share. Balancing therefore
+//! converges and never oscillates.
 
 mod backoff;
+pub(crate) mod growth;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -67,8 +70,7 @@ pub(crate) fn next_with_backoff(
     status: &v1::ClusterStatusResponse,
     backoff: &CrashBackoff,
 ) -> Vec<Step> {
-    let nodes = status.nodes.iter().map(|node| (NodeId(node.id), node)).collect();
-    let planner = Planner { state, status, nodes, backoff };
+    let planner = Planner::new(state, status, backoff);
     let mut steps: Vec<Step> = planner.moves_in_progress().collect();
     steps.extend(planner.version());
     steps.extend(planner.forget_node());
@@ -93,7 +95,22 @@ struct Planner<'a> {
     backoff: &'a CrashBackoff,
 }
 
-impl Planner<'_> {
+/// Returns whether moving a shard of this `weight` evens out two nodes whose loads differ by `difference`. The margin
+/// absorbs the rounding of weights.
+fn evens_out(difference: u64, weight: u64) -> bool {
+    difference > weight + weight / 16
+}
+
+impl<'a> Planner<'a> {
+    fn new(state: &'a ControlState, status: &'a v1::ClusterStatusResponse, backoff: &'a CrashBackoff) -> Self {
+        Planner { state, status, nodes: status.nodes.iter().map(|node| (NodeId(node.id), node)).collect(), backoff }
+    }
+
+    /// Returns whether the shard has a leader, and is neither being moved nor split.
+    fn is_at_rest(&self, shard: &ShardInfo) -> bool {
+        !shard.moving && !self.state.splits.is_splitting(shard.id) && self.leader(shard.id).is_some()
+    }
+
     /// Returns the next step of each move in progress whose shard has a leader.
     fn moves_in_progress(&self) -> impl Iterator<Item = Step> {
         let moving = self.state.shards.iter().filter(|shard| shard.moving);
@@ -150,7 +167,7 @@ impl Planner<'_> {
     /// Returns the next shard to move and its new replicas.
     fn placement(&self) -> Option<(ShardId, Vec<NodeId>)> {
         // A shard's membership can only change through its leader.
-        let movable = || self.state.shards.iter().filter(|shard| !shard.moving && self.leader(shard.id).is_some());
+        let movable = || self.state.shards.iter().filter(|shard| self.is_at_rest(shard));
         let leave = movable().find_map(|shard| self.replace_leaving(shard));
         let wanted = (self.state.replicas as usize).min(self.state.members().count());
         let grow = || {
@@ -169,17 +186,18 @@ impl Planner<'_> {
     }
 
     /// Returns the best move of a single replica: one that reduces zone sharing within its shard, or else one to a node
-    /// with at least two fewer replicas that does not increase zone sharing.
+    /// with a lower load that does not increase zone sharing.
     fn balance_replicas(&self, movable: Vec<&ShardInfo>) -> Option<(ShardId, Vec<NodeId>)> {
-        let mut best: Option<((usize, usize), ShardId, Vec<NodeId>)> = None;
+        let mut best: Option<((usize, u64), ShardId, Vec<NodeId>)> = None;
         for shard in movable {
             let replicas = shard.replicas.iter().enumerate();
             for (at, from) in replicas.filter(|(_, from)| self.is_fully_healthy(shard, Some(**from))) {
                 let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| node != from).collect();
                 let Some(to) = self.least_loaded(&shard.replicas, Some(&others)) else { continue };
                 let (before, after) = (self.zone_peers(*from, &others), self.zone_peers(to, &others));
-                let gain = (before.saturating_sub(after), self.held(*from).saturating_sub(self.held(to)));
-                let is_better = before > after || (before == after && gain.1 >= 2);
+                let gain =
+                    (before.saturating_sub(after), self.state.held_by(*from).saturating_sub(self.state.held_by(to)));
+                let is_better = before > after || (before == after && evens_out(gain.1, shard.weight()));
                 let Some((_, replicas)) = self.replaced(shard, at, to) else { continue };
                 if is_better && best.as_ref().is_none_or(|(most, ..)| gain > *most) {
                     best = Some((gain, shard.id, replicas));
@@ -189,27 +207,33 @@ impl Planner<'_> {
         best.map(|(_, shard, replicas)| (shard, replicas))
     }
 
-    /// Returns a transfer that shifts one leadership from a node to another that leads at least two fewer shards.
+    /// Returns a transfer that shifts one leadership from a node to another that leads less of the ring.
     ///
-    /// If the two nodes share no shard, a breadth-first search finds a chain of transfers through other nodes. The last
-    /// transfer of the chain is returned first.
+    /// If the two nodes share no shard, a breadth-first search finds a chain of transfers of equally wide shards through
+    /// other nodes. The last transfer of the chain is returned first.
     fn leadership(&self) -> Option<Step> {
-        let leads = |node: NodeId| self.state.shards.iter().filter(|shard| self.leader(shard.id) == Some(node)).count();
+        let mut led: BTreeMap<NodeId, u64> = BTreeMap::new();
+        for shard in &self.state.shards {
+            self.leader(shard.id).into_iter().for_each(|leader| *led.entry(leader).or_default() += shard.weight());
+        }
+        let leads = |node: NodeId| led.get(&node).copied().unwrap_or_default();
         let possible_transfers = self.possible_transfers();
-        let mut best: Option<(usize, std::cmp::Reverse<usize>, Step)> = None;
-        for from in self.nodes.keys().copied().filter(|node| leads(*node) > 0) {
+        let mut best: Option<(u64, std::cmp::Reverse<usize>, Step)> = None;
+        for (&from, &load) in &led {
             // A node that is leaving or has warnings should lead nothing, so treat its load as infinite.
-            let many = if self.is_leaving(from) || self.has_warnings(from) { usize::MAX } else { leads(from) };
-            let (mut reached, mut queue) = (BTreeSet::from([from]), VecDeque::from([(from, 0)]));
-            while let Some((at, length)) = queue.pop_front() {
+            let many = if self.is_leaving(from) || self.has_warnings(from) { u64::MAX } else { load };
+            let (mut reached, mut queue) = (BTreeSet::new(), VecDeque::from([(from, 0, None)]));
+            while let Some((at, length, chain_width)) = queue.pop_front() {
                 for &(shard, leader, to) in possible_transfers.iter().filter(|(_, leader, _)| *leader == at) {
-                    if !reached.insert(to) {
+                    let width = Some(shard.weight().ilog2());
+                    if to == from || chain_width.or(width) != width || !reached.insert((to, width)) {
                         continue;
                     }
-                    queue.push_back((to, length + 1));
+                    queue.push_back((to, length + 1, width));
                     let (gain, near) = (many.saturating_sub(leads(to)), std::cmp::Reverse(length));
-                    if gain >= 2 && best.as_ref().is_none_or(|(most, nearest, _)| (gain, near) > (*most, *nearest)) {
-                        best = Some((gain, near, Step::HandOver { shard, leader, to }));
+                    let is_best = best.as_ref().is_none_or(|(most, nearest, _)| (gain, near) > (*most, *nearest));
+                    if evens_out(gain, shard.weight()) && is_best {
+                        best = Some((gain, near, Step::HandOver { shard: shard.id, leader, to }));
                     }
                 }
             }
@@ -227,12 +251,12 @@ impl Planner<'_> {
     }
 
     /// Returns every currently possible leadership transfer as `(shard, leader, target)`.
-    fn possible_transfers(&self) -> Vec<(ShardId, NodeId, NodeId)> {
+    fn possible_transfers(&self) -> Vec<(&ShardInfo, NodeId, NodeId)> {
         let mut possible_transfers = Vec::new();
         for shard in &self.state.shards {
             let Some(leader) = self.leader(shard.id) else { continue };
             let others = shard.replicas.iter().filter(|to| **to != leader && self.may_lead(shard.id, leader, **to));
-            possible_transfers.extend(others.map(|to| (shard.id, leader, *to)));
+            possible_transfers.extend(others.map(|to| (shard, leader, *to)));
         }
         possible_transfers
     }
@@ -299,11 +323,6 @@ impl Planner<'_> {
         self.state.nodes.get(&node).is_none_or(NodeInfo::is_leaving)
     }
 
-    /// Returns the number of replicas assigned to a node, including those still moving to it.
-    fn held(&self, node: NodeId) -> usize {
-        self.state.shards.iter().filter(|shard| shard.replicas.contains(&node)).count()
-    }
-
     /// Returns how many of `others` are in the same zone as `node`.
     fn zone_peers(&self, node: NodeId, others: &[NodeId]) -> usize {
         let Some(node) = self.state.nodes.get(&node) else { return 0 };
@@ -323,11 +342,12 @@ impl Planner<'_> {
     }
 
     /// Selects a healthy member that is not in `holders`. Prefers the zone with the fewest of `others` (default:
-    /// `holders`), then the node with the fewest replicas.
+    /// `holders`), then the node that holds the least of the ring.
     fn least_loaded(&self, holders: &[NodeId], others: Option<&[NodeId]>) -> Option<NodeId> {
         let others = others.unwrap_or(holders);
         let free = self.state.members().filter(|node| self.is_healthy(node.id) && !holders.contains(&node.id));
-        free.min_by_key(|node| (self.zone_peers(node.id, others), self.held(node.id), node.id)).map(|node| node.id)
+        free.min_by_key(|node| (self.zone_peers(node.id, others), self.state.held_by(node.id), node.id))
+            .map(|node| node.id)
     }
 
     fn replaced(&self, shard: &ShardInfo, at: usize, to: NodeId) -> Option<(ShardId, Vec<NodeId>)> {

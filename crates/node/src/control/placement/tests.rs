@@ -419,3 +419,16 @@ fn node_that_keeps_crashing_receives_leaderships_only_after_its_backoff() {
         assert!(matches!(steps_at(wait_seconds * 1_000_000)[..], [Step::HandOver { to: NodeId(2), .. }]));
     }
 }
+
+#[test]
+fn leaderships_are_balanced_by_their_share_of_the_ring() {
+    let mut cluster = model(4, 3);
+    // The shards own a half, a quarter and two eighths. Their number per node is already as even as it can be.
+    let eighths = [(0, 3), (4, 5), (6, 6), (7, 7)];
+    for (shard, (first, last)) in cluster.state.shards.iter_mut().zip(eighths) {
+        shard.arc = quorate_core::HashRange { start: first << 61, end_inclusive: (last << 61) | (u64::MAX >> 3) };
+    }
+    cluster.leaders = (1..).map(ShardId).zip([1, 2, 3, 1].map(NodeId)).collect();
+    assert_eq!(cluster.settle(), 1);
+    assert_eq!(cluster.leaders.values().map(|leader| leader.0).collect::<Vec<_>>(), [1, 2, 3, 3]);
+}

@@ -19,6 +19,7 @@ use super::audit::{AuditLog, truncate};
 use super::command::{ControlCommand, FIRST_EPOCH, Genesis, PutPolicies};
 use super::policies::{Change, PolicyRecord, audit_entry, next_policies};
 use super::revisions::Revisions;
+use super::splits::Splits;
 use super::tokens::Tokens;
 use super::version::Feature;
 use crate::caps;
@@ -58,6 +59,7 @@ pub struct ControlState {
     pub(crate) revisions: Revisions,
     pub(crate) tokens: Tokens,
     pub(crate) audit: AuditLog,
+    pub(crate) splits: Splits,
     pub(super) ring_secret: [u8; 16],
     pub(super) table_secret: [u8; 16],
 }
@@ -177,6 +179,12 @@ impl ControlState {
         self.shards.iter().filter(move |shard| shard.holders().any(|holder| holder == node))
     }
 
+    /// Returns the total [weight](ShardInfo::weight) of the replicas assigned to `node`, including those still moving to
+    /// it.
+    pub(crate) fn held_by(&self, node: NodeId) -> u64 {
+        self.shards.iter().filter(|shard| shard.replicas.contains(&node)).map(ShardInfo::weight).sum()
+    }
+
     /// Returns the active members: the nodes that are neither joining nor leaving.
     pub fn members(&self) -> impl Iterator<Item = &NodeInfo> {
         self.nodes.values().filter(|node| node.standing == MembershipState::Member)
@@ -249,6 +257,9 @@ impl ControlState {
         let mut shards = genesis.shards;
         shards.sort_by_key(|shard| shard.arc.start);
         let replicas = shards.first().map_or(0, |shard| shard.replicas.len() as u32).max(genesis.replicas);
+        let can_split = Feature::SPLITS.ensure_allowed(genesis.version).is_ok();
+        let splits =
+            Splits { initial_nodes: if can_split { genesis.nodes.len() as u32 } else { 0 }, ..Splits::default() };
         *self = ControlState {
             cluster_id: genesis.cluster_id,
             name: genesis.name,
@@ -260,6 +271,7 @@ impl ControlState {
             cluster_version: genesis.version,
             ring_secret: genesis.ring_secret,
             table_secret: genesis.table_secret,
+            splits,
             ..ControlState::default()
         };
         ControlAnswer::Done

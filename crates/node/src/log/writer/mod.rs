@@ -8,8 +8,8 @@
 //! first error ends the task permanently: every waiting caller gets the error, a failed sync is never retried, and the
 //! node must stop.
 //!
-//! If the log is synced at intervals, a batch is acknowledged as soon as it is written. Votes, control group entries
-//! and membership entries are still acknowledged only once they, and everything before them, are synced. The writer
+//! If the log is synced at intervals, a batch is acknowledged as soon as it is written. Votes, control group entries,
+//! splits and membership entries are still acknowledged only once they, and everything before them, are synced. The writer
 //! also syncs before it switches or unlinks a segment, so a power failure can lose only a suffix of the log.
 
 mod clean;
@@ -21,11 +21,11 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use quorate_core::GroupId;
+use quorate_core::{GroupId, ShardEntry};
 use tokio::task::JoinHandle;
 use tokio::time::{Instant, Sleep};
 
-use super::entry::{Ballot, EntryId, EntryKind};
+use super::entry::{Ballot, Entry, EntryId, EntryKind};
 use super::error::LogError;
 use super::group::{Group, Runs};
 use super::marks::Marks;
@@ -230,7 +230,10 @@ impl Writer {
                 if quorate_core::planted!(ControlSyncedLate) {
                     must_sync = changes_membership;
                 }
-                self.batch.must_sync |= must_sync;
+                // A parent that lost its split would decide keys that its child has too.
+                let is_split =
+                    |entry: &Entry| entry.kind == EntryKind::Proposal && ShardEntry::is_split(&entry.payload);
+                self.batch.must_sync |= must_sync || entries.iter().any(is_split);
             }
             Request::Vote { group, ballot, done } => {
                 let put = self.put(group.id, Record::Vote(ballot)).await;

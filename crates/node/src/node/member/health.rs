@@ -20,7 +20,6 @@ use crate::node::disk_guard::{SyncSample, log_slow_disk};
 use crate::node::member_file::MemberFile;
 use crate::node::replica::{Replica, status_to_wire};
 use crate::raft::snapshots;
-use crate::sequencer::Proposer as _;
 use crate::shares::{Pressure, ReplicaShares, Totals};
 use crate::{caps, memory};
 
@@ -32,7 +31,7 @@ impl Member {
         let me = self.identity().node.0;
         let led = replicas.iter().filter(|replica| replica.leader == me);
         let time = led.map(|replica| Stamp(replica.stamp_us)).max();
-        let warnings = self.warnings();
+        let (warnings, state) = (self.warnings(), self.state());
         let time_ahead = time.and_then(|time| self.clock().time_ahead_problem(time));
         let pressure = Pressure::of(self.shares());
         let advice: Vec<_> = self.advice().chain(time_ahead).chain(pressure.advice()).collect();
@@ -47,6 +46,8 @@ impl Member {
             advice_details: advice,
             memory_pressure: pressure.listed,
             memory_pressure_unlisted: pressure.unlisted,
+            splits: state.layout(),
+            splitting: state.splits.pending.is_some(),
             stops: self.is_stopping.load(Ordering::Relaxed),
             ..v1::NodeStatus::default()
         }
@@ -120,10 +121,7 @@ impl Member {
                 "restore the old setting, or replace the node with one that joins in the new zone",
             )
         });
-        let own = self.bounds();
-        // Once a shard has applied an entry, its bounds come from a leader's memory budget.
-        let has_foreign_bounds = |replica: &Replica| replica.stamp() > Stamp(0) && replica.bounds() != own;
-        let memory = self.replicas().values().any(has_foreign_bounds).then(|| {
+        let memory = self.replicas().values().any(Replica::has_foreign_bounds).then(|| {
             NodeProblem::new(
                 "memory_mismatch",
                 "its shards' capacity was set by a node with a different memory budget",

@@ -6,12 +6,13 @@
 //!                                                        └► one Raft group per shard that this node holds
 //! ```
 //!
-//! `replicas` starts and stops shard replicas, `recovery` repairs those that lost state, `leadership` changes leaders
-//! and voters, and `health` reports status and warnings.
+//! `replicas` starts and stops shard replicas, `children` prepares those that a split creates, `recovery` repairs those
+//! that lost state, `leadership` changes leaders and voters, and `health` reports status and warnings.
 //!
 //! Invariant: the failure of any component fails the whole node. A node that kept running without one of its groups
 //! would serve stale state.
 
+mod children;
 mod error;
 mod health;
 mod identity;
@@ -27,7 +28,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use openraft::Config;
-use quorate_core::{Bounds, GroupId, Index, NodeId, ShardId};
+use quorate_core::{GroupId, Index, NodeId, ShardId};
 use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
@@ -44,7 +45,6 @@ use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, ControlState
 use crate::identity::Identity;
 use crate::log::{Log, LogSettings};
 use crate::metrics::ShardMetrics;
-use crate::mutex::locked;
 use crate::raft::dispatch::NodeCalls;
 use crate::raft::snapshots::SnapshotFiles;
 use crate::raft::{Applied, ControlMachine, Dispatch, Group, Leadership, ProposeError, config};
@@ -71,7 +71,7 @@ pub(super) struct Member {
     control: Group<ControlMachine>,
     state: watch::Receiver<Arc<ControlState>>,
     registry: ShardRegistry,
-    replicas: Mutex<Arc<BTreeMap<ShardId, Replica>>>,
+    replicas: watch::Sender<Arc<BTreeMap<ShardId, Replica>>>,
     /// Shards that are fetching a lost snapshot. Their replicas are not started until the fetch ends.
     fetching_snapshots: Mutex<BTreeSet<ShardId>>,
     /// Triggers a reconciliation of the replicas although the control state has not changed.
@@ -163,7 +163,7 @@ impl Member {
             control,
             state,
             registry,
-            replicas: Mutex::default(),
+            replicas: watch::Sender::default(),
             fetching_snapshots: Mutex::default(),
             reconcile_now: Notify::new(),
             is_current: AtomicBool::new(false),
@@ -285,11 +285,6 @@ impl Member {
         self.settings.memory.state_bytes.unwrap_or_else(|| memory::default_state_bytes(self.env.memory))
     }
 
-    /// Returns the capacity that this node sets for the shards that it leads.
-    fn bounds(&self) -> Bounds {
-        memory::bounds(self.state_bytes(), self.state().shards.len())
-    }
-
     /// Stops every group, then the log.
     pub(super) async fn shutdown(&self) {
         // Stop waiting for disk space first, because a group cannot shut down while it is blocked on the log.
@@ -303,7 +298,7 @@ impl Member {
 
     /// Returns the running replicas. The map is copy-on-write because it is read often and rarely changes.
     fn replicas(&self) -> Arc<BTreeMap<ShardId, Replica>> {
-        Arc::clone(&locked(&self.replicas))
+        Arc::clone(&self.replicas.borrow())
     }
 
     /// Marks the node as failed.

@@ -53,12 +53,12 @@ impl Member {
         let (member, id) = (Arc::clone(self), shard.id);
         tokio::spawn(async move {
             let (me, log) = (member.identity().node, member.log.group(id.into()));
-            let is_returning = member.state().shard(id).is_some_and(|shard| shard.moved);
+            let is_returning = member.state().shard(id).is_none_or(|shard| shard.moved);
             if is_returning {
                 tracing::info!(
                     node = me.0,
                     group = id.0,
-                    "a replica is moving back to this node; fetching its state from another replica"
+                    "a replica that has moved or comes from a split has no state here; fetching it from another replica"
                 );
             } else {
                 tracing::error!(
@@ -68,7 +68,7 @@ impl Member {
                 );
             }
             // Reread the placement before each attempt: the shard may have moved away, or have different holders.
-            while let Some(shard) = member.state().shards_of(me).find(|shard| shard.id == id) {
+            while let Some(shard) = member.state().replicas_on(me).into_iter().find(|shard| shard.id == id) {
                 let holders: Vec<NodeId> = shard.holders().collect();
                 let Err(problem) = fetch_lost_snapshot(me, &holders, &files, &log, &*member.transport).await else {
                     break;

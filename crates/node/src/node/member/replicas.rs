@@ -13,14 +13,15 @@ use super::Member;
 use super::error::MemberError;
 use super::identity::{ensure_address_unchanged, ensure_not_removed};
 use super::recovery::is_snapshot_missing;
-use crate::caps;
-use crate::control::ShardInfo;
+use crate::control::{ControlState, ShardInfo};
 use crate::identity::Identity;
 use crate::mutex::locked;
-use crate::node::replica::{Replica, watch_allowed_version};
+use crate::node::replica::{Feeds, Replica, watch_allowed_version, watch_directives};
 use crate::raft::snapshots::{SnapshotFiles, SnapshotHandle};
 use crate::raft::types::TypeConfig;
 use crate::raft::{Group, ShardMachine, snapshots};
+use crate::sequencer::Proposer as _;
+use crate::{caps, memory};
 
 impl Member {
     /// Starts and stops replicas as the control state changes, until the control group stops. After startup, only this
@@ -50,6 +51,7 @@ impl Member {
     async fn reconcile_once(self: &Arc<Self>) -> Result<(), MemberError> {
         self.reset_diverged_replicas().await?;
         self.start_replicas(Instant::now()).await?;
+        self.release_unneeded_children();
         self.stop_replicas().await
     }
 
@@ -67,15 +69,23 @@ impl Member {
         let fetching_snapshots = locked(&self.fetching_snapshots).clone();
         let running = self.replicas();
         let is_present = |shard: &ShardInfo| running.contains_key(&shard.id) || fetching_snapshots.contains(&shard.id);
-        for shard in state.shards_of(me).filter(|shard| !is_present(shard)) {
+        for shard in state.replicas_on(me).iter().filter(|shard| !is_present(shard)) {
             let files = SnapshotFiles::new(self.env.disk.clone(), self.identity().cluster, shard.id.into());
             let (supported, metrics) = (self.supported_version(), Arc::clone(&self.metrics));
-            let machine = ShardMachine::open_supporting(supported, shard.id, shard.arc, files.clone(), metrics).await;
+            let split = state.splits.creating(shard.id);
+            // An original shard's log may still reach back to before its splits.
+            let range = if split.is_some() { shard.arc } else { state.original_range(shard) };
+            let machine = ShardMachine::open_supporting(supported, shard.id, range, files.clone(), metrics).await;
             let machine = machine.map_err(|source| MemberError::OpenShard { shard: shard.id, source })?;
+            let machine = match split {
+                Some(split) => self.start_child(&state, (shard, split), machine, &files, restarted_at).await?,
+                None => Some(machine),
+            };
+            let Some(machine) = machine else { continue };
             if is_snapshot_missing(machine.applied(), &self.log.group(shard.id.into())) {
                 self.spawn_snapshot_fetch(shard, files);
             } else {
-                self.start_replica(shard, machine, files, restarted_at).await?;
+                self.start_replica(&state, shard, machine, files, restarted_at).await?;
             }
         }
         // Enable elections only after all replicas have started, because a starting node answers no calls until then.
@@ -88,30 +98,41 @@ impl Member {
     }
 
     /// Starts a shard's Raft group, and registers it with the peer dispatcher and the shard registry.
-    async fn start_replica(
+    pub(super) async fn start_replica(
         self: &Arc<Self>,
+        control: &ControlState,
         shard: &ShardInfo,
         machine: ShardMachine,
         files: SnapshotFiles,
         restarted_at: Instant,
-    ) -> Result<(), MemberError> {
+    ) -> Result<Replica, MemberError> {
         let group_log = self.log.group(shard.id.into());
-        let state = machine.shard();
+        let (state, children) = (machine.shard(), machine.children());
+        let (member, mut splits) = (Arc::downgrade(self), children.subscribe());
+        tokio::spawn(async move {
+            while let (Ok(()), Some(member)) = (splits.changed().await, member.upgrade()) {
+                member.reconcile_now.notify_one();
+            }
+        });
         let (group_transport, local_clock) = (Arc::clone(&self.transport), Arc::clone(&self.env.clock));
         let group =
             Group::start(group_log, files, machine, group_transport, local_clock, Arc::clone(&self.raft), restarted_at)
                 .await
                 .map_err(MemberError::Raft)?;
-        let replica = Replica::new(shard.id, state, group, self.allowed_version(), Arc::clone(&self.metrics));
+        let directives = watch_directives(self.state.clone(), shard.id, self.state_bytes());
+        let feeds = Feeds { allowed_version: self.allowed_version(), directives };
+        let replica = Replica::new(state, children, group, feeds, Arc::clone(&self.metrics));
         self.dispatch.add(replica.group());
-        Arc::make_mut(&mut locked(&self.replicas)).insert(shard.id, replica.clone());
-        let counted = replica.clone();
-        self.registry.add_shard(replica.clone(), shard.arc, self.bounds(), move || counted.sessions());
+        self.replicas.send_modify(|replicas| drop(Arc::make_mut(replicas).insert(shard.id, replica.clone())));
+        // The child of a pending split keeps its parent's capacity.
+        let bounds = memory::shard_bounds(self.state_bytes(), control, shard.id).unwrap_or_else(|| replica.bounds());
+        let (range, counted) = (control.original_range(shard), replica.clone());
+        self.registry.add_shard(replica.clone(), range, bounds, move || counted.sessions());
         let measured = replica.clone();
         // A shard that has moved already has a Raft group, which must not be initialized again.
         let initial_voters = if shard.moved { Vec::new() } else { shard.replicas.clone() };
         self.spawn_group_tasks(replica.group(), initial_voters, move || measured.state_bytes());
-        Ok(())
+        Ok(replica)
     }
 
     /// Returns the newest shard version that this node can read.
@@ -139,12 +160,19 @@ impl Member {
         let fetching_snapshots = locked(&self.fetching_snapshots).clone();
         let state = self.state();
         let others = state.shards.iter().filter(|shard| shard.holders().all(|node| node != me));
+        let replicas = self.replicas();
+        let is_needed = |shard: &ShardId| {
+            fetching_snapshots.contains(shard)
+                || replicas.get(shard).is_some_and(|parent| !parent.children().is_empty())
+        };
         let moved_away: BTreeSet<GroupId> =
-            others.filter(|shard| !fetching_snapshots.contains(&shard.id)).map(|shard| shard.id.into()).collect();
-        for (&shard, replica) in self.replicas().iter() {
+            others.filter(|shard| !is_needed(&shard.id)).map(|shard| shard.id.into()).collect();
+        for (&shard, replica) in replicas.iter() {
             if moved_away.contains(&GroupId::from(shard)) {
                 tracing::info!(node = me.0, group = shard.0, "stopping a replica that moved to another node");
                 self.stop_replica(shard, replica).await;
+                // A child may have been waiting for this replica.
+                self.reconcile_now.notify_one();
             }
         }
         for group in self.log.groups().into_iter().filter(|group| moved_away.contains(group)) {
@@ -166,7 +194,7 @@ impl Member {
 
     /// Unregisters a replica and shuts down its group.
     pub(super) async fn stop_replica(&self, shard: ShardId, replica: &Replica) {
-        Arc::make_mut(&mut locked(&self.replicas)).remove(&shard);
+        self.replicas.send_modify(|replicas| drop(Arc::make_mut(replicas).remove(&shard)));
         self.dispatch.remove(shard.into());
         self.registry.remove_shard(shard);
         replica.group().shutdown().await;

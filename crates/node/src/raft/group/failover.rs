@@ -14,7 +14,7 @@ use bytes::Bytes;
 use openraft::errors::Fatal;
 use openraft::storage::RaftStateMachine;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
-use quorate_core::{GroupId, NodeId};
+use quorate_core::{GroupId, NodeId, Term};
 use quorate_proto::v1::peer_request::Kind;
 use tokio::time::sleep;
 
@@ -41,6 +41,19 @@ where
     pub(super) fn allow_elections(&self, is_allowed: bool) {
         self.may_campaign.store(is_allowed, Ordering::Relaxed);
         self.raft.runtime_config().elect(is_allowed);
+    }
+
+    /// Campaigns in a group that has had no election since `term`, until one begins or the election timer takes over.
+    /// The first attempts fail if the other replicas have not started yet.
+    pub(crate) async fn campaign_after(self, term: Term) {
+        let mut delay = caps::CHILD_CAMPAIGN_DELAY;
+        while delay < Duration::from_millis(self.raft.config().election_timeout_max)
+            && read_vote(&self.raft).await.is_ok_and(|(vote, _)| vote.leader_id.term <= term.0)
+            && self.raft.trigger().elect(true).await.is_ok()
+        {
+            sleep(delay).await;
+            delay += delay / 2;
+        }
     }
 
     /// Watches for a failed leader until the group stops.

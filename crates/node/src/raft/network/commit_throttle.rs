@@ -1,10 +1,10 @@
 //! Limits how often a shard's followers receive a new commit index.
 
 use openraft::raft::AppendEntriesRequest;
-use quorate_core::GroupId;
+use quorate_core::{GroupId, ShardEntry};
 
 use crate::caps;
-use crate::raft::types::{LogId, TypeConfig};
+use crate::raft::types::{LogId, Payload, TypeConfig};
 
 /// Limits how often one append stream advances the commit index that it sends to a follower.
 ///
@@ -18,17 +18,20 @@ use crate::raft::types::{LogId, TypeConfig};
 ///
 /// The cost is that followers apply in bursts, and a new leader has that much more to apply first. No caller waits for
 /// a shard's followers: the leader sends the responses and reports which policies are in force. The control group is
-/// exempt, because every node acts on its own copy of the control state.
+/// exempt, because every node acts on its own copy of the control state. So is a split, because its child can elect no
+/// leader until the followers have applied it.
 pub(super) struct CommitThrottle {
     group: GroupId,
     committed: Option<LogId>,
     /// True once the stream has sent an append.
     has_started: bool,
+    /// The last split that the stream has sent.
+    split: Option<LogId>,
 }
 
 impl CommitThrottle {
     pub(super) fn new(group: GroupId) -> CommitThrottle {
-        CommitThrottle { group, committed: None, has_started: false }
+        CommitThrottle { group, committed: None, has_started: false, split: None }
     }
 
     /// Returns the append with the commit index to send, or `None` if its only purpose is to advance a shard follower's
@@ -40,13 +43,18 @@ impl CommitThrottle {
         if self.group == GroupId::CONTROL {
             return Some(append);
         }
-        let is_first = !std::mem::replace(&mut self.has_started, true);
-        if append.entries.is_empty() && !is_first {
+        for entry in &append.entries {
+            if matches!(&entry.payload, Payload::Normal(proposal) if ShardEntry::is_split(&proposal.0)) {
+                self.split = Some(entry.log_id);
+            }
+        }
+        let is_urgent = !std::mem::replace(&mut self.has_started, true) || self.committed < self.split;
+        if append.entries.is_empty() && !is_urgent {
             return None;
         }
         let [before, last] = [append.prev_log_id, append.entries.last().map(|entry| entry.log_id)]
             .map(|id| id.map_or(0, |id| id.index()));
-        if is_first || last / caps::COMMIT_UPDATE_ENTRIES > before / caps::COMMIT_UPDATE_ENTRIES {
+        if is_urgent || last / caps::COMMIT_UPDATE_ENTRIES > before / caps::COMMIT_UPDATE_ENTRIES {
             self.committed = append.leader_commit;
         }
         append.leader_commit = self.committed;

@@ -261,6 +261,11 @@ impl NetSnapshot<TypeConfig> for Peer {
         _option: RPCOption,
     ) -> Result<SnapshotResponse<TypeConfig>, StreamingError<TypeConfig>> {
         let handle = snapshot.snapshot;
+        if !handle.is_written() {
+            tokio::time::sleep(crate::caps::UNWRITTEN_SNAPSHOT_DELAY).await;
+            let problem = "the first snapshot after a split is still being written".to_owned();
+            return Err(unreachable(CallError::Unreachable { node: self.to, problem }).into());
+        }
         let out = SnapshotOut {
             group: self.group,
             vote: vote.encode(),

@@ -42,7 +42,8 @@ pub(super) struct VerifiedFile {
 #[derive(Clone)]
 pub struct SnapshotHandle {
     pub(super) disk: Disk,
-    pub(super) file: Arc<dyn File>,
+    /// `None` if the snapshot is still being written.
+    pub(super) file: Option<Arc<dyn File>>,
     pub(super) info: VerifiedFile,
     pub(super) shared: Arc<Shared>,
 }
@@ -69,6 +70,15 @@ impl SnapshotHandle {
         self.info.len == 0
     }
 
+    /// Returns whether the snapshot can be read.
+    pub(in crate::raft) fn is_written(&self) -> bool {
+        self.file.is_some()
+    }
+
+    fn file(&self) -> io::Result<Arc<dyn File>> {
+        self.file.clone().ok_or_else(|| io::Error::other("the snapshot is still being written"))
+    }
+
     /// Passes the content to `read`, which runs as a disk job and may therefore block.
     ///
     /// # Errors
@@ -78,7 +88,7 @@ impl SnapshotHandle {
         &self,
         read: impl FnOnce(&mut dyn Read) -> io::Result<T> + Send + 'static,
     ) -> io::Result<T> {
-        let (file, from) = (self.file.clone(), self.info.header_len);
+        let (file, from) = (self.file()?, self.info.header_len);
         let read = self.disk.run(move |_| read(&mut BlockReader::new(&*file, from))).await;
         read.inspect_err(|_| self.forget_verification())
     }
@@ -92,7 +102,7 @@ impl SnapshotHandle {
     pub fn blocks(&self) -> BoxStream<'static, io::Result<Bytes>> {
         let next = |position: Option<format::BlockPosition>, handle: SnapshotHandle| async move {
             let Some(position) = position else { return Ok(None) };
-            let file = handle.file.clone();
+            let file = handle.file()?;
             let read = handle.disk.run(move |_| format::read_block(&*file, position)).await;
             let (bytes, position) = read.inspect_err(|_| handle.forget_verification())?;
             Ok((!bytes.is_empty()).then(|| (Bytes::from(bytes), (position, handle))))

@@ -245,6 +245,12 @@ impl SnapshotFiles {
         self.disk.run(move |files| this.find_latest(files)).await
     }
 
+    /// Returns a handle that stands for a snapshot while that is being written. It cannot be read.
+    pub(in crate::raft) fn unwritten(&self, meta: SnapshotMeta) -> SnapshotHandle {
+        let info = VerifiedFile { name: self.name(&meta), file_len: 0, meta, header_len: 0, len: 0 };
+        SnapshotHandle { disk: self.disk.clone(), file: None, info, shared: Arc::clone(&self.shared) }
+    }
+
     /// Returns the [latest](Self::latest) snapshot, and whether a newer one that this handle or a clone wrote or found
     /// has since been lost.
     ///
@@ -273,6 +279,11 @@ impl SnapshotFiles {
             ignore_not_found(files.remove(&this.temp_path()))
         };
         self.disk.run(close).await
+    }
+
+    /// Returns whether the files have been [closed](Self::close).
+    pub(crate) fn is_closed(&self) -> bool {
+        *locked(&self.shared.closed)
     }
 
     /// Durably removes all of the group's snapshots. Any handle that has written snapshots must be
@@ -342,7 +353,7 @@ impl SnapshotFiles {
             Some(verified) => verified.clone(),
             None => self.verify(&*file, name, file_len)?,
         };
-        Ok(SnapshotHandle { disk: self.disk.clone(), file, info, shared: Arc::clone(&self.shared) })
+        Ok(SnapshotHandle { disk: self.disk.clone(), file: Some(file), info, shared: Arc::clone(&self.shared) })
     }
 
     fn verify(&self, file: &dyn File, name: &str, file_len: u64) -> io::Result<VerifiedFile> {

@@ -1,12 +1,15 @@
 //! Online backup of the whole cluster, assembled by one node while the cluster keeps serving.
 //!
 //! ```text
-//!  for each shard, then the control group:
+//!  for each shard along the ring, then the control group:
 //!    find the longest log in a quorum ─► fetch a snapshot that covers it from a replica ─► backup format ─► caller
 //! ```
 //!
 //! Every answered charge is in the logs of a quorum, so the longest log in any quorum contains it. A snapshot that
 //! reaches at least that index therefore has every charge that was answered before the logs were queried.
+//!
+//! Each shard's snapshot shows where its range ends, and the next shard is the one that begins there. So the snapshots
+//! cover every hash once, even if shards split meanwhile. A restore repeats the splits that came too late for them.
 //!
 //! The snapshots are the ones that Raft itself uses, which are written while entries continue to be applied. The
 //! control group is saved last, so that its policies and its version are at least as new as those of every shard. That
@@ -18,7 +21,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, unfold};
 use quorate_backup::{Group, Head, Writer};
-use quorate_core::{GroupId, Index, NodeId, Term, label_snapshot_for_backup};
+use quorate_core::{GroupId, HashRange, Index, NodeId, Term, label_snapshot_for_backup, snapshot_range};
 use quorate_proto::v1;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
@@ -27,7 +30,7 @@ use tonic::Status;
 use super::cluster::Cluster;
 use super::status::gather;
 use crate::caps;
-use crate::control::ControlState;
+use crate::control::{ControlState, ShardInfo};
 use crate::raft::messages::Message;
 use crate::raft::types::SnapshotMeta;
 use crate::server::per_address::Share;
@@ -99,26 +102,58 @@ async fn write(cluster: &impl Cluster, out: &ChunkSender, quorum_timeout: Durati
         version: env!("CARGO_PKG_VERSION").to_owned(),
     };
     let mut writer = Writer::begin(Vec::new(), &head).map_err(internal)?;
-    let shards = state.shards.iter().map(|shard| GroupId::from(shard.id));
-    let mut groups: Vec<GroupId> = shards.chain([GroupId::CONTROL]).collect();
-    if quorate_core::planted!(PoliciesSavedFirst) {
-        groups.rotate_right(1);
-    }
-    for group in groups {
+    let mut save = async |group| {
+        let state = cluster.state().unwrap_or_else(|| Arc::clone(&state));
         let snapshot = covering_snapshot(cluster, &state, group, quorum_timeout).await?;
-        write_group(&mut writer, out, group, snapshot).await?;
+        write_group(&mut writer, out, group, snapshot).await
+    };
+    if quorate_core::planted!(PoliciesSavedFirst) {
+        save(GroupId::CONTROL).await?;
+    }
+    let mut next = Some(0);
+    while let Some(start) = next {
+        let shard = shard_starting_at(cluster, start, quorum_timeout).await?;
+        let mut range = save(shard.id.into()).await?.filter(|range| range.contains(start));
+        if quorate_core::planted!(BackupOmitsChild) {
+            range = state.shard(shard.id).map(|shard| shard.arc);
+        }
+        next = range.unwrap_or(shard.arc).end_inclusive.checked_add(1);
+    }
+    let mut rest = Some(GroupId::CONTROL);
+    if quorate_core::planted!(PoliciesSavedFirst) {
+        rest = None;
+    }
+    if let Some(group) = rest {
+        save(group).await?;
     }
     let rest = writer.end().map_err(internal)?;
     send(out, rest).await
 }
 
-/// Appends a group's snapshot to the backup, and sends a chunk whenever enough bytes are buffered.
+/// Returns the shard whose range begins at `start`. If a split has just created it, this node may have yet to hear of it.
+async fn shard_starting_at(cluster: &impl Cluster, start: u64, timeout: Duration) -> Result<ShardInfo, Status> {
+    let deadline = Instant::now() + timeout;
+    loop {
+        let state = cluster.state().ok_or_else(|| Status::unavailable(JOINING))?;
+        let mut known = state.owner(start).cloned().into_iter().chain(state.pending_child());
+        if let Some(shard) = known.find(|shard| shard.arc.start == start) {
+            return Ok(shard);
+        }
+        if Instant::now() >= deadline {
+            return Err(Status::unavailable("this node has not heard of a recent split; retry the backup on another"));
+        }
+        sleep(caps::BACKUP_RETRY_DELAY).await;
+    }
+}
+
+/// Appends a group's snapshot to the backup, and sends a chunk whenever enough bytes are buffered. Returns the range
+/// of a shard.
 async fn write_group(
     writer: &mut Writer<Vec<u8>>,
     out: &ChunkSender,
     group: GroupId,
     snapshot: SnapshotOut,
-) -> Result<(), Aborted> {
+) -> Result<Option<HashRange>, Aborted> {
     let SnapshotOut { meta, length, mut blocks, .. } = snapshot;
     let meta = SnapshotMeta::decode(meta).map_err(|error| Status::internal(error.to_string()))?;
     let (term, index) = meta.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
@@ -126,11 +161,12 @@ async fn write_group(
     let unreadable = |problem: String| {
         Status::unavailable(format!("cannot read the snapshot of group {}: {problem}; retry the backup", group.0))
     };
-    let mut received = 0;
+    let (mut received, mut range) = (0, None);
     let timed_out = |_| unreadable(format!("no data received for {:?}", caps::SNAPSHOT_BLOCK_TIMEOUT));
     while let Some(block) = timeout(caps::SNAPSHOT_BLOCK_TIMEOUT, blocks.next()).await.map_err(timed_out)? {
         let mut block = block.map_err(|error| unreadable(error.to_string()))?;
         if received == 0 && group != GroupId::CONTROL {
+            range = snapshot_range(&block);
             let mut start = block.to_vec();
             label_snapshot_for_backup(&mut start);
             block = start.into();
@@ -145,7 +181,7 @@ async fn write_group(
     if received != length {
         return Err(unreadable(format!("the stream ended after {received} of {length} bytes")).into());
     }
-    Ok(())
+    Ok(range)
 }
 
 fn internal(error: std::io::Error) -> Status {

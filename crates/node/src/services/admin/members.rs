@@ -269,7 +269,7 @@ pub(super) async fn commit_idempotent(
 }
 
 /// Converts the result of a change to nodes or shards. A conflict is reported as `FAILED_PRECONDITION`.
-fn outcome(committed: Result<Reply, Status>) -> Result<(), Status> {
+pub(super) fn outcome(committed: Result<Reply, Status>) -> Result<(), Status> {
     match committed {
         Ok(_) => Ok(()),
         Err(status) if status.code() == Code::Aborted => Err(Status::failed_precondition(status.message())),

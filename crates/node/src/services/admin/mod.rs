@@ -14,6 +14,7 @@ pub(super) mod replies;
 mod security;
 #[cfg(test)]
 mod security_tests;
+mod shards;
 mod status;
 #[cfg(test)]
 pub(super) mod tests;
@@ -26,6 +27,7 @@ use quorate_proto::capabilities::Capabilities;
 use quorate_proto::convert::{def_to_wire, defs_to_wire};
 use quorate_proto::v1::policy_history_server::PolicyHistoryServer;
 use quorate_proto::v1::security_server::SecurityServer;
+use quorate_proto::v1::shards_server::ShardsServer;
 use quorate_proto::v1::{self, admin_server};
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
@@ -56,11 +58,12 @@ pub struct Admin<C> {
     backup_slots: PerAddressBudget,
 }
 
-/// Adds the `Security` and `PolicyHistory` services to `routes`.
+/// Adds the `Security`, `Shards` and `PolicyHistory` services to `routes`.
 pub(crate) fn add_services<C: Cluster>(routes: Routes, cluster: &Arc<C>, random: Arc<dyn Random>) -> Routes {
     let admin = || Admin::new(Arc::clone(cluster));
     routes
         .add_service(SecurityServer::new(Security { admin: admin(), random }))
+        .add_service(ShardsServer::new(admin()))
         .add_service(PolicyHistoryServer::new(admin()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES))
 }
 

@@ -142,6 +142,12 @@ fn combine(state: &ControlState, mut nodes: Vec<v1::NodeStatus>) -> v1::ClusterS
             first: shard.arc.start,
             last: shard.arc.end_inclusive,
             moving_to: if shard.moving { shard.replicas.iter().map(|node| node.0).collect() } else { Vec::new() },
+            splitting_into: state
+                .splits
+                .pending
+                .filter(|split| split.parent == shard.id)
+                .map_or(0, |split| split.child.0),
+            parent: state.splits.creating(shard.id).map_or(0, |split| split.parent.0),
             ..group_status(shard.id.0, shard.holders().map(|node| (node, true)).collect(), &nodes)
         })
         .collect();

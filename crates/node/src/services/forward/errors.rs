@@ -5,8 +5,13 @@ use quorate_proto::v1::{self, ErrorCode};
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
+/// The reason for refusing a command that needs hashes on both sides of a split. No attempt of the command has been or
+/// will be executed. Only nodes see it.
+pub(crate) const DIVIDED: &str = "divided";
+
 /// The status code of each reason.
-const CODES: [(&str, Code); 8] = [
+const CODES: [(&str, Code); 9] = [
+    (DIVIDED, Code::Unavailable),
     (trailers::KEY_REUSED, Code::InvalidArgument),
     (trailers::INVALID_HANDLE, Code::InvalidArgument),
     (trailers::COST_ABOVE_MAX, Code::InvalidArgument),

@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::{
-    Answer, Check, CommandResult, Cost, Fingerprint, KeyStatus, Limit, Micros, Mode, OverrideCursor, PolicyId, Shard,
-    ShardCommand, ShardId, Stamp,
+    Answer, Check, CommandResult, Cost, Fingerprint, KeyStatus, Limit, Micros, Mode, OverrideCursor, PolicyId, Refusal,
+    Shard, ShardCommand, ShardId, Stamp, reasons,
 };
 use quorate_proto::convert::{def_to_wire, override_from_wire, override_to_wire, pack_answers, refusal_to_wire};
 use quorate_proto::v1::keys_call::Call;
@@ -22,7 +22,7 @@ use crate::sequencer::{Failure, Reply};
 use crate::services::admin::Cluster;
 use crate::services::errors::JOINING;
 use crate::services::ingress::{ShardHandle, error, upgrading};
-use crate::services::node_command;
+use crate::services::node_command::{self, ensure_owned, lost_permits_of, range_to_wire};
 
 impl<C: Cluster> Forwarder<C> {
     /// Answers a request from this node or another.
@@ -33,7 +33,7 @@ impl<C: Cluster> Forwarder<C> {
 
     async fn try_serve(&self, request: v1::KeysCall) -> Result<v1::KeysReply, v1::Error> {
         let state = self.cluster.state().ok_or_else(|| error(ErrorCode::Unavailable, JOINING))?;
-        let v1::KeysCall { shard, policy_version, budget_us, call, also_policies } = request;
+        let v1::KeysCall { shard, policy_version, budget_us, call, also_policies, ring_hash } = request;
         let (shard, budget) = (ShardId(shard), Micros(budget_us.clamp(1, caps::FRAME_TIMEOUT.0 as u64) as i64));
         let led = || {
             let handle = self.ingress.led_shard(shard)?;
@@ -43,6 +43,7 @@ impl<C: Cluster> Forwarder<C> {
                     format!("{shard} lacks the newest policies; retry shortly"),
                 ));
             }
+            handle.sequencer.reader().read(|shard| ensure_owned(shard, ring_hash)).transpose()?;
             Ok(handle)
         };
         let hot_keys = || {
@@ -54,19 +55,35 @@ impl<C: Cluster> Forwarder<C> {
             Call::Frame(frame) => {
                 led()?;
                 let (to, replies) = mpsc::unbounded_channel();
-                self.ingress.submit(&v1::Frame { budget_us: budget.0 as u64, ..frame }, None, &to)?;
-                reply.answers = pack_answers(0, shard, &self.answers(shard, replies, budget).await?).into_vec();
+                self.ingress.submit(&v1::Frame { shard: shard.0, budget_us: budget.0 as u64, ..frame }, None, &to)?;
+                let answers = self.answers(shard, replies, budget).await?;
+                if answers.iter().any(|result| result.answer == Answer::Refused(Refusal::Invalid(reasons::MOVED))) {
+                    return Err(error(ErrorCode::WrongShard, reasons::MOVED));
+                }
+                reply.answers = pack_answers(0, shard, &answers).into_vec();
             }
-            Call::Command(command) => reply = self.run_command(&*led()?, command, budget).await?,
+            Call::Command(command) => reply = self.run_command(&*led()?, command, ring_hash, budget).await?,
+            Call::Permits(grant) => {
+                let (handle, now) = (led()?, self.cluster.now());
+                let lost =
+                    |shard: &Shard| ensure_owned(shard, ring_hash).and_then(|()| lost_permits_of(shard, now, &grant));
+                reply.lost_permits = read(&handle, lost)??;
+                if !handle.sequencer.reader().has_lease() {
+                    return Err(error(ErrorCode::Unavailable, "the leader cannot confirm that it still leads"));
+                }
+            }
             Call::Overrides(request) => reply.changes = self.change_overrides(&state, led()?, request, budget).await?,
             Call::List(request) => {
                 let now = self.cluster.now();
-                reply.page = Some(read(&*led()?, |shard| list(shard, now, &request))?);
+                let (page, range) = read(&*led()?, |shard| (list(shard, now, &request), shard.arc()))?;
+                (reply.page, reply.current_range) = (Some(page), Some(range_to_wire(range)));
             }
             Call::Explain(request) => {
                 let now = self.cluster.now();
-                let explain = |shard: &Shard| explain(shard, &state, now, &request, &also_policies);
-                reply.explanation = Some(read(&*led()?, explain)?);
+                let explain = |shard: &Shard| {
+                    ensure_owned(shard, ring_hash).map(|()| explain(shard, &state, now, &request, &also_policies))
+                };
+                reply.explanation = Some(read(&*led()?, explain)??);
             }
             Call::HotKeys(request) => {
                 let policy = state.policy_defs().named(&request.policy);
@@ -91,17 +108,19 @@ impl<C: Cluster> Forwarder<C> {
         &self,
         handle: &ShardHandle,
         command: v1::NodeCommand,
+        home: Option<u64>,
         budget: Micros,
     ) -> Result<v1::KeysReply, v1::Error> {
         let shard = handle.sequencer.shard();
         if !handle.sequencer.has_version_3() {
             return Err(upgrading(shard));
         }
-        let record = node_command::Record::of(&command, shard, handle.sequencer.reader().version())?;
+        let record = node_command::Record::of(&command, home, shard, handle.sequencer.reader().version())?;
         let (to, replies) = mpsc::unbounded_channel();
-        match command.command {
+        match &command.command {
             Some(v1::node_command::Command::Frame(frame)) => {
-                self.ingress.submit_once(&v1::Frame { budget_us: budget.0 as u64, ..frame }, record, &to)?;
+                let frame = v1::Frame { shard: shard.0, budget_us: budget.0 as u64, ..frame.clone() };
+                self.ingress.submit_once(&frame, record, &to)?;
             }
             other => {
                 let commands = record.wrap(node_command::unpack_correction(other.as_ref())?)?;
@@ -109,12 +128,7 @@ impl<C: Cluster> Forwarder<C> {
             }
         }
         let results = self.answers(shard, replies, budget).await?;
-        let mut reply = node_command::reply(shard, &results);
-        if reply.replayed && !command.permits.is_empty() {
-            reply.lost_permits =
-                read(handle, |shard| node_command::lost_permits(shard, &results[0], &command.permits))?;
-        }
-        Ok(reply)
+        read(handle, |shard| node_command::reply(shard, &command, home, &results))?
     }
 
     /// Waits for the reply to a frame.
@@ -155,7 +169,15 @@ impl<C: Cluster> Forwarder<C> {
             } else {
                 ShardCommand::RemoveOverride { policy, key }
             };
-            let previous = read(&handle, |shard| shard.key_status(now, policy, key)?.overridden)?;
+            let status =
+                |shard: &Shard| ensure_owned(shard, Some(key.ring)).map(|()| shard.key_status(now, policy, key));
+            let previous = match read(&handle, status)? {
+                Ok(status) => status.and_then(|status| status.overridden),
+                Err(moved) => {
+                    outcomes.push(v1::OverrideOutcome { change: None, error: Some(moved) });
+                    continue;
+                }
+            };
             let previous = previous.map(|value| override_to_wire(&wire.policy, &value));
             let current = wire.numbers.is_some().then_some(wire);
             // Only the leader lease shows that the override is still what was read.

@@ -7,19 +7,23 @@
 //!
 //! Invariants: the node that receives a call checks the caller's rights before it forwards anything, and writes the
 //! audit entry. An audited change runs in a task of its own, so a caller cannot avoid the entry by hanging up.
+//!
+//! A request is addressed to a ring hash, not to a shard, so that it follows a split.
 
 pub(super) mod errors;
 mod local;
+mod remainder;
 mod route;
 mod send;
 
 use std::sync::Arc;
 
 use prost::Message;
-use quorate_core::{Cost, PolicyDef, ShardVersion, Stamp};
+use quorate_core::{Cost, PolicyDef, ShardId, ShardVersion, Stamp};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
+pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::route::Repeat;
 pub(super) use self::send::{Executed, Outgoing, RetrySafety, UNCONFIRMED};
 use super::admin::Cluster;
@@ -117,21 +121,45 @@ impl<C: Cluster> Call<C> {
         Err(problem)
     }
 
-    /// Returns the shard that owns `key`.
-    pub(super) fn shard_of(&self, key: &str) -> Result<&ShardInfo, Status> {
-        self.shard_at(self.state.ring_secret().hash(key.as_bytes()))
+    /// Returns the ring hash of `key`.
+    pub(super) fn hash_of(&self, key: &str) -> u64 {
+        self.state.ring_secret().hash(key.as_bytes())
     }
 
-    /// Returns the shard that owns `hash` on the ring.
-    pub(super) fn shard_at(&self, hash: u64) -> Result<&ShardInfo, Status> {
-        let owner = self.state.shards.iter().find(|shard| shard.arc.contains(hash));
-        owner.ok_or_else(|| Status::internal("no shard owns the key"))
+    /// Returns the shard that owns `key`.
+    pub(super) fn shard_of(&self, key: &str) -> Result<&ShardInfo, Status> {
+        self.state.owner(self.hash_of(key)).ok_or_else(no_owner)
+    }
+
+    /// Returns the shard that owned `hash` in `layout`, which this node must know.
+    pub(super) fn shard_in(&self, layout: u32, hash: u64) -> Result<ShardId, Status> {
+        self.state.owner_in(layout, hash).ok_or_else(no_owner)
+    }
+
+    /// Replaces the call's control state by one that has `layout`, as soon as this node has heard of it.
+    pub(super) async fn await_layout(&mut self, layout: u32) -> Result<(), Status> {
+        while self.state.layout() < layout {
+            match self.forwarder.cluster.state().filter(|state| state.layout() >= layout) {
+                Some(state) => self.state = state,
+                None if self.time_left().is_zero() => {
+                    return Err(Status::unavailable(
+                        "a shard is being split, and this node has not heard the result; retry",
+                    ));
+                }
+                None => tokio::time::sleep(caps::SPLIT_POLL_INTERVAL.min(self.time_left())).await,
+            }
+        }
+        Ok(())
     }
 
     /// Returns the cluster's time.
     pub(super) fn now(&self) -> Stamp {
         self.forwarder.cluster.now()
     }
+}
+
+fn no_owner() -> Status {
+    Status::internal("no shard owns the key")
 }
 
 /// Returns the policy with this name.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use futures::future::join_all;
 use prost::Message as _;
-use quorate_core::NodeId;
+use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1::peer_request::Kind;
 use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tokio::time::Instant;
@@ -13,7 +13,6 @@ use tonic::Status;
 use super::Call;
 use super::errors::refusal;
 use crate::caps;
-use crate::control::ShardInfo;
 use crate::services::admin::Cluster;
 use crate::transport::CallError;
 
@@ -45,15 +44,24 @@ impl<C: Cluster> Call<C> {
         self.deadline.saturating_duration_since(Instant::now())
     }
 
-    /// Sends `request` to the leader of `shard`, and follows redirects until the call's deadline.
-    pub(crate) async fn ask_leader(&self, shard: &ShardInfo, mut request: v1::KeysCall, repeat: Repeat) -> Routed {
-        let mut nodes: Vec<NodeId> = shard.holders().collect();
-        // A local replica knows the leader, and costs no round trip.
-        nodes.sort_by_key(|node| Some(*node) != self.forwarder.cluster.me());
-        let (mut nodes, mut leader, mut had_lost_attempt) = (nodes.into_iter().cycle(), None, false);
+    /// Sends `request` to the leader of the shard that owns `hash`, and follows redirects and splits until the call's
+    /// deadline.
+    pub(crate) async fn ask_leader(&self, hash: u64, mut request: v1::KeysCall, repeat: Repeat) -> Routed {
+        let (mut nodes, mut leader, mut had_lost_attempt) = (Vec::new().into_iter().cycle(), None, false);
         let mut problem = "the deadline has passed".to_owned();
-        request.shard = shard.id.0;
-        while !self.time_left().is_zero() && (repeat == Repeat::Allowed || !had_lost_attempt) {
+        request.ring_hash = Some(hash);
+        loop {
+            let newest = self.forwarder.cluster.state();
+            let owner = newest.as_ref().unwrap_or(&self.state).owner(hash);
+            if let Some(owner) = owner.filter(|owner| owner.id.0 != request.shard) {
+                let mut holders: Vec<NodeId> = owner.holders().collect();
+                // A local replica knows the leader, and costs no round trip.
+                holders.sort_by_key(|node| Some(*node) != self.forwarder.cluster.me());
+                (nodes, leader, request.shard) = (holders.into_iter().cycle(), None, owner.id.0);
+            }
+            if self.time_left().is_zero() || (repeat == Repeat::Never && had_lost_attempt) {
+                break;
+            }
             let was_redirected = leader.is_some();
             let Some(node) = leader.take().or_else(|| nodes.next()) else { break };
             let longest = if repeat == Repeat::Allowed { caps::KEYS_ATTEMPT_TIMEOUT } else { Duration::MAX };
@@ -76,7 +84,7 @@ impl<C: Cluster> Call<C> {
                 tokio::time::sleep(caps::ADMIN_RETRY_DELAY.min(self.time_left())).await;
             }
         }
-        let (shard, cause) = (shard.id, problem.split(';').next().unwrap_or_default());
+        let (shard, cause) = (ShardId(request.shard), problem.split(';').next().unwrap_or_default());
         let status = if had_lost_attempt && repeat == Repeat::Never {
             Status::unknown(format!(
                 "{shard} did not confirm the change ({cause}); it may have been made, so look at the key before you \

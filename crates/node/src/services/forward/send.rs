@@ -1,17 +1,18 @@
 //! Sends one command to the leader of a shard, and decodes its answer.
 
-use quorate_core::{Answer, IdempotencyKey, Micros, Receipt, ShardId};
+use quorate_core::{Answer, HashRange, IdempotencyKey, Micros, Receipt};
 use quorate_proto::convert::{FrameHead, FramePacker, Outcome, unpack_answer};
 use quorate_proto::v1::node_command::Command;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
 use super::Call;
-use super::errors::{charged, may_have_charged, mismatch, refusal, refused};
+use super::errors::{DIVIDED, charged, may_have_charged, mismatch, refusal, refused};
+use super::remainder::{first_hash, outside};
 use super::route::{Repeat, Routed};
 use crate::auth::Action;
 use crate::services::admin::Cluster;
-use crate::services::node_command::record_to_wire;
+use crate::services::node_command::{range_from_wire, record_to_wire};
 
 /// The audit log's note on a change that was sent but not confirmed.
 pub(crate) const UNCONFIRMED: &str = "not confirmed, but possibly applied";
@@ -28,6 +29,7 @@ pub(crate) enum RetrySafety {
 }
 
 /// One command for a shard.
+#[derive(Clone)]
 pub(crate) struct Outgoing {
     /// If `None`, the record in `safety` is only claimed.
     command: Option<Command>,
@@ -46,6 +48,12 @@ pub(crate) struct Executed<A = Answer> {
     pub(crate) replayed: bool,
     /// The indexes of the limits whose permits a replayed grant no longer holds.
     pub(crate) lost_permits: Vec<u32>,
+    /// The layout with which a claim was first made.
+    pub(crate) layout: u32,
+    /// The range that the shard owned when it executed the command.
+    range: HashRange,
+    /// The range that it owns now.
+    pub(crate) owned_now: HashRange,
 }
 
 impl Outgoing {
@@ -91,38 +99,38 @@ impl Outgoing {
 impl Executed {
     /// Replaces the answer by what `select` finds in it. Fails if the answer is of another kind.
     pub(crate) fn narrow<A>(self, select: impl FnOnce(Answer) -> Option<A>) -> Result<Executed<A>, Status> {
-        let Executed { receipt, answer, replayed, lost_permits } = self;
-        Ok(Executed {
-            receipt,
-            answer: select(answer).ok_or_else(|| charged(mismatch(), true))?,
-            replayed,
-            lost_permits,
-        })
+        let Executed { receipt, answer, replayed, lost_permits, layout, range, owned_now } = self;
+        let answer = select(answer).ok_or_else(|| charged(mismatch(), true))?;
+        Ok(Executed { receipt, answer, replayed, lost_permits, layout, range, owned_now })
     }
 }
 
 impl<C: Cluster> Call<C> {
-    /// Returns the only command of `packer`, as a frame for `shard`.
-    pub(crate) fn frame(&self, shard: ShardId, packer: FramePacker) -> Command {
+    /// Returns the only command of `packer`, as a frame without a shard.
+    pub(crate) fn frame(&self, packer: FramePacker) -> Command {
         let (epoch, policy_version) = (self.state.epoch, self.state.policy_defs().version());
-        Command::Frame(packer.pack(&FrameHead { shard, epoch, policy_version, ..FrameHead::default() }))
+        Command::Frame(packer.pack(&FrameHead { epoch, policy_version, ..FrameHead::default() }))
     }
 
-    /// Executes a command on `shard`. An error is marked if the command may have been executed.
-    pub(crate) async fn send(&self, shard: ShardId, outgoing: Outgoing) -> Result<Executed, Status> {
-        let Outgoing { command, safety, options, permits, is_bare } = outgoing;
-        let options = Some(v1::RecordOptions { owner: self.access.name().to_owned(), ..options });
+    /// Executes a command on the shard that owns `hash`. An error is marked if the command may have been executed.
+    pub(crate) async fn send(&self, hash: u64, outgoing: Outgoing) -> Result<Executed, Status> {
+        let Outgoing { mut command, safety, options, permits, is_bare } = outgoing;
+        let layout = self.state.layout();
+        let options = Some(v1::RecordOptions { owner: self.access.name().to_owned(), layout, ..options });
+        if let Some(Command::Frame(frame)) = &mut command {
+            // The leaders of earlier releases need this, and have no splits.
+            frame.shard = self.shard_in(layout, hash)?.0;
+        }
         let (record, repeat) = match safety {
             RetrySafety::Deduplicated(record) => (Some(record_to_wire(record)), Repeat::Allowed),
             RetrySafety::Idempotent => (None, Repeat::Allowed),
             RetrySafety::AtMostOnce => (None, Repeat::Never),
         };
-        let shard = self.state.shard(shard).ok_or_else(|| Status::internal(format!("there is no shard {shard}")))?;
         let call = match command {
             Some(Command::Frame(frame)) if is_bare && record.is_none() => keys_call::Call::Frame(frame),
             command => keys_call::Call::Command(v1::NodeCommand { record, command, options, permits }),
         };
-        let Routed { reply, mut had_lost_attempt } = self.ask_leader(shard, self.request(call), repeat).await;
+        let Routed { reply, mut had_lost_attempt } = self.ask_leader(hash, self.request(call), repeat).await;
         if quorate_core::planted!(KeyedTimeoutHidesCharge) && matches!(safety, RetrySafety::Deduplicated(_)) {
             had_lost_attempt = false;
         }
@@ -131,9 +139,20 @@ impl<C: Cluster> Call<C> {
         let result = outcomes.and_then(|mut outcomes| outcomes.pop()).ok_or_else(|| charged(mismatch(), true))?;
         let status = match result.outcome {
             Outcome::Answer(answer) => {
-                let v1::KeysReply { replayed, lost_permits, .. } = reply;
-                return Ok(Executed { receipt: result.receipt, answer, replayed, lost_permits });
+                let v1::KeysReply { replayed, lost_permits, range, current_range, .. } = reply;
+                let layout = if replayed { reply.layout } else { layout };
+                let [range, owned_now] = [range, current_range].map(range_from_wire);
+                return Ok(Executed {
+                    receipt: result.receipt,
+                    answer,
+                    replayed,
+                    lost_permits,
+                    layout,
+                    range,
+                    owned_now,
+                });
             }
+            Outcome::Error(error) if reply.reason == DIVIDED => return Err(refused(DIVIDED, error.message)),
             Outcome::Error(error) if reply.reason.is_empty() => refusal(&error),
             Outcome::Error(error) => refused(&reply.reason, error.message.trim_start_matches("invalid: ")),
         };
@@ -141,12 +160,31 @@ impl<C: Cluster> Call<C> {
         Err(charged(status, had_lost_attempt))
     }
 
-    /// Executes a refund, a settlement or a renewal. Its answer is the number of limits that it changed.
-    pub(crate) async fn correct(&self, shard: ShardId, outgoing: Outgoing) -> Result<Executed<u32>, Status> {
-        self.send(shard, outgoing).await?.narrow(|answer| match answer {
+    /// Executes a refund, a settlement or a renewal on the shard that owns `hash`. Its answer is the number of limits
+    /// that it changed.
+    pub(crate) async fn correct_at(&self, hash: u64, outgoing: Outgoing) -> Result<Executed<u32>, Status> {
+        self.send(hash, outgoing).await?.narrow(|answer| match answer {
             Answer::Undone(changed) => Some(changed.into()),
             _ => None,
         })
+    }
+
+    /// Executes the correction of a grant on every shard that now owns some of its keys.
+    ///
+    /// A shard skips the keys that it does not own, and reports its range. Each side of a split has a copy of the
+    /// correction's record, so each key is corrected at most once, and a repeat finishes what a failure has left.
+    pub(crate) async fn correct(&self, mut outgoing: Outgoing) -> Result<Executed<u32>, Status> {
+        let mut done: Option<Executed<u32>> = None;
+        while let Some(hash) = outgoing.command.as_ref().and_then(first_hash) {
+            let part = self.correct_at(hash, outgoing.clone()).await;
+            let mut part = part.map_err(|status| if done.is_some() { charged(status, true) } else { status })?;
+            outgoing.command = outgoing.command.filter(|_| part.range.contains(hash)).map(|it| outside(it, part.range));
+            if let Some(done) = done {
+                part = Executed { answer: done.answer + part.answer, replayed: done.replayed && part.replayed, ..done };
+            }
+            done = Some(part);
+        }
+        done.ok_or_else(mismatch)
     }
 
     /// Audits a command on `key`, unless its `result` shows that it was not executed.

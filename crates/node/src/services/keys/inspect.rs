@@ -74,7 +74,7 @@ impl<C: Cluster> Call<C> {
     ) -> Result<v1::ExplainResponse, Status> {
         check_key(&request.key)?;
         self.validated(|state| optional_policy(state, &request.policy)).await?;
-        let shard = self.shard_of(&request.key)?;
+        let (hash, shard) = (self.hash_of(&request.key), self.shard_of(&request.key)?);
         // Each of the shard's nodes may have been its leader.
         let for_denials = self.request(keys_call::Call::Denials(request.clone()));
         let (replies, unreachable) = self.ask_each(shard.holders().collect(), for_denials).await;
@@ -82,7 +82,7 @@ impl<C: Cluster> Call<C> {
 
         let also_policies = denials.iter().map(|denials| denials.policy).collect();
         let for_state = v1::KeysCall { also_policies, ..self.request(keys_call::Call::Explain(request)) };
-        let reply = self.ask_leader(shard, for_state, Repeat::Allowed).await.reply?;
+        let reply = self.ask_leader(hash, for_state, Repeat::Allowed).await.reply?;
         let mut explanation = v1::ExplainResponse { unreachable, ..reply.explanation.ok_or_else(mismatch)? };
         for report in &mut explanation.policies {
             let policy = report.policy.take().ok_or_else(mismatch)?;

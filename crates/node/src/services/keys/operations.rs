@@ -29,8 +29,9 @@ impl<C: Cluster> Call<C> {
         check_key(&key)?;
         check_units(units)?;
         self.validated(|state| require_upgrade(state, "adjustments").and(policy_named(state, &name).map(drop))).await?;
-        let request = v1::LimitsAdjustRequest { policy: name, key, units, ..Default::default() };
-        let adjusted = self.send_adjustment(&request, RetrySafety::AtMostOnce, Outgoing::bare, None).await;
+        let (to, request) =
+            (self.hash_of(&key), v1::LimitsAdjustRequest { policy: name, key, units, ..Default::default() });
+        let adjusted = self.send_adjustment(&request, to, RetrySafety::AtMostOnce, Outgoing::bare, None).await;
         let (after, _) = adjusted.map_err(without_trailers)?;
         Ok(v1::AdjustResponse { limit: after.limit, remaining: after.remaining, reset_after_us: after.reset_after_us })
     }
@@ -42,9 +43,8 @@ impl<C: Cluster> Call<C> {
         let policy = self.validated(|state| Ok(policy_named(state, &name)?.id)).await?;
         let mut packer = FramePacker::default();
         packer.reset_and_report(0, policy, key.as_bytes());
-        let shard = self.shard_of(&key)?.id;
         // A second attempt would find no state, whether or not the key had any.
-        let result = self.send(shard, Outgoing::bare(self.frame(shard, packer), RetrySafety::AtMostOnce)).await;
+        let result = self.send(self.hash_of(&key), Outgoing::bare(self.frame(packer), RetrySafety::AtMostOnce)).await;
         self.audit(&result, Action::KeyReset, &name, &key, "");
         let had_state = match result.map_err(without_trailers)?.answer {
             Answer::Undone(count) => Some(count > 0),
@@ -77,11 +77,11 @@ impl<C: Cluster> Call<C> {
                 PermitChange::Renew => packer.renew(0, &receipt, &charges),
                 PermitChange::Release => packer.refund(0, &receipt, &charges),
             }
-            packed.push((receipt.shard, packer));
+            packed.push((self.hash_of(&permit.key), packer));
         }
-        let calls = packed.into_iter().map(|(shard, packer)| {
-            self.correct(shard, Outgoing::bare(self.frame(shard, packer), RetrySafety::Idempotent))
-        });
+        let calls = packed
+            .into_iter()
+            .map(|(hash, packer)| self.correct_at(hash, Outgoing::bare(self.frame(packer), RetrySafety::Idempotent)));
         let held = join_all(calls).await.into_iter().map(|result| result.map(|changed| changed.answer > 0));
         Ok(v1::PermitsResponse { held: held.collect::<Result<_, _>>().map_err(without_trailers)? })
     }
@@ -89,7 +89,10 @@ impl<C: Cluster> Call<C> {
     fn read_permit(&self, permit: &v1::Permit) -> Result<(Receipt, Cost), Status> {
         check_key(&permit.key)?;
         let owner = self.shard_of(&permit.key)?.id;
-        let receipt = receipt_from_wire(permit.receipt.as_ref()).ok().filter(|receipt| receipt.shard == owner);
+        // The receipt may be older than a split, or newer than what this node knows of them.
+        let is_related =
+            |shard| shard >= self.state.next_shard() || self.state.splits.ancestry(owner).any(|it| it == shard);
+        let receipt = receipt_from_wire(permit.receipt.as_ref()).ok().filter(|receipt| is_related(receipt.shard));
         receipt.zip(Cost::new(permit.cost)).ok_or_else(|| {
             Status::invalid_argument("the permit's receipt or cost is invalid; send `LimitAnswer.permit` unchanged")
         })

@@ -6,13 +6,13 @@ use bytes::Bytes;
 use futures::future::join_all;
 use quorate_core::{Micros, OverrideCursor, ShardId, Stamp};
 use quorate_proto::convert::override_from_wire;
-use quorate_proto::v1::{self, keys_call};
+use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
 use super::{check_key, optional_policy};
 use crate::auth::{Action, Permission};
 use crate::caps;
-use crate::control::{ControlState, ShardInfo};
+use crate::control::ControlState;
 use crate::services::admin::Cluster;
 use crate::services::forward::errors::{mismatch, refusal};
 use crate::services::forward::{Call, Repeat, UNCONFIRMED, policy_named, require_upgrade};
@@ -75,29 +75,55 @@ impl<C: Cluster> Call<C> {
         Ok(())
     }
 
-    /// Sends each shard its overrides, and audits those that changed.
-    async fn write(&self, request: v1::OverrideSetRequest, action: Action) -> Result<Vec<v1::OverrideChange>, Status> {
-        let mut by_shard: BTreeMap<ShardId, (&ShardInfo, Vec<usize>)> = BTreeMap::new();
-        for (at, wire) in request.overrides.iter().enumerate() {
-            let shard = self.shard_of(&wire.key)?;
-            by_shard.entry(shard.id).or_insert((shard, Vec::new())).1.push(at);
+    /// Sends each shard its part of the overrides at `indexes`. Returns the indexes of those that a split has moved.
+    async fn send_overrides(
+        &self,
+        request: &v1::OverrideSetRequest,
+        indexes: Vec<usize>,
+        written: &mut [Written],
+    ) -> Result<Vec<usize>, Status> {
+        let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        for at in indexes {
+            by_shard.entry(self.shard_of(&request.overrides[at].key)?.id).or_default().push(at);
         }
-        let mut calls = Vec::new();
-        for (shard, indexes) in by_shard.values() {
-            let overrides = indexes.iter().map(|at| request.overrides[*at].clone()).collect();
+        let calls = by_shard.values().map(|indexes| {
+            let overrides: Vec<_> = indexes.iter().map(|at| request.overrides[*at].clone()).collect();
+            let hash = self.hash_of(&overrides[0].key);
             let part = v1::OverrideSetRequest { overrides, top_up: request.top_up, dry_run: request.dry_run };
-            calls.push(self.ask_leader(shard, self.request(keys_call::Call::Overrides(part)), Repeat::Allowed));
-        }
-        let replies = join_all(calls).await;
-        let mut written = vec![Written { change: Err(mismatch()), had_lost_attempt: false }; request.overrides.len()];
-        for ((_, indexes), routed) in by_shard.values().zip(replies) {
-            for (nth, at) in indexes.iter().enumerate() {
-                let change =
+            self.ask_leader(hash, self.request(keys_call::Call::Overrides(part)), Repeat::Allowed)
+        });
+        let mut moved = Vec::new();
+        for (indexes, routed) in by_shard.values().zip(join_all(calls).await) {
+            for (nth, &at) in indexes.iter().enumerate() {
+                written[at].had_lost_attempt |= routed.had_lost_attempt;
+                written[at].change =
                     routed.reply.as_ref().map_err(Status::clone).and_then(|reply| match reply.changes.get(nth) {
+                        Some(v1::OverrideOutcome { error: Some(error), .. })
+                            if error.code() == ErrorCode::WrongShard =>
+                        {
+                            moved.push(at);
+                            Err(Status::unavailable("the key's shard is being split; retry"))
+                        }
                         Some(v1::OverrideOutcome { error: Some(error), .. }) => Err(refusal(error)),
                         outcome => outcome.and_then(|outcome| outcome.change.clone()).ok_or_else(mismatch),
                     });
-                written[*at] = Written { change, had_lost_attempt: routed.had_lost_attempt };
+            }
+        }
+        Ok(moved)
+    }
+
+    /// Sends each shard its overrides, and audits those that changed.
+    async fn write(
+        &mut self,
+        request: v1::OverrideSetRequest,
+        action: Action,
+    ) -> Result<Vec<v1::OverrideChange>, Status> {
+        let mut written = vec![Written { change: Err(mismatch()), had_lost_attempt: false }; request.overrides.len()];
+        let mut unsent: Vec<usize> = (0..written.len()).collect();
+        loop {
+            unsent = self.send_overrides(&request, unsent, &mut written).await?;
+            if unsent.is_empty() || self.await_layout(self.state.layout() + 1).await.is_err() {
+                break;
             }
         }
         if !request.dry_run {
@@ -138,12 +164,14 @@ impl<C: Cluster> Call<C> {
     }
 
     /// Returns one page. A page token is the ID of a shard, followed by that shard's cursor if it has been started.
+    ///
+    /// A child has a higher ID than its parent, so a split between two pages omits no override, but may repeat some.
     pub(super) async fn list_overrides(
         mut self,
         request: v1::OverrideListRequest,
     ) -> Result<v1::OverrideListResponse, Status> {
         self.validated(|state| optional_policy(state, &request.policy)).await?;
-        let (first, mut cursor) = match request.page_token.split_first_chunk() {
+        let (mut first, mut cursor) = match request.page_token.split_first_chunk() {
             None if request.page_token.is_empty() => (ShardId(0), Bytes::new()),
             Some((shard, cursor)) if cursor.is_empty() || OverrideCursor::from_bytes(cursor).is_some() => {
                 (ShardId(u32::from_be_bytes(*shard)), Bytes::copy_from_slice(cursor))
@@ -156,22 +184,26 @@ impl<C: Cluster> Call<C> {
         }
         let max = caps::OVERRIDES_PER_CALL;
         let size = if request.page_size == 0 { max } else { max.min(request.page_size as usize) };
-        let mut shards: Vec<&ShardInfo> = self.state.shards.iter().filter(|shard| shard.id >= first).collect();
-        shards.sort_by_key(|shard| std::cmp::Reverse(shard.id));
         let half_time = self.time_left() / 2;
-        while let Some(&shard) = shards.last() {
+        while let Some(shard) = self.state.shards.iter().filter(|shard| shard.id >= first).min_by_key(|shard| shard.id)
+        {
+            let (id, range) = (shard.id, shard.arc);
             if page.overrides.len() >= size || self.time_left() < half_time {
-                page.next_page_token = [&shard.id.0.to_be_bytes()[..], &cursor[..]].concat().into();
+                page.next_page_token = [&id.0.to_be_bytes()[..], &cursor[..]].concat().into();
                 break;
             }
             let (policy, page_size) = (request.policy.clone(), (size - page.overrides.len()) as u32);
-            let part = keys_call::Call::List(v1::OverrideListRequest { policy, page_size, page_token: cursor });
-            let reply = self.ask_leader(shard, self.request(part), Repeat::Allowed).await.reply?;
+            let part = keys_call::Call::List(v1::OverrideListRequest { policy, page_size, page_token: cursor.clone() });
+            let reply = self.ask_leader(range.start, self.request(part), Repeat::Allowed).await.reply?;
+            if reply.current_range.is_some_and(|read| read.last < range.end_inclusive) {
+                self.await_layout(self.state.layout() + 1).await?;
+                continue;
+            }
             let part = reply.page.ok_or_else(mismatch)?;
             page.overrides.extend(part.overrides);
             cursor = part.next_page_token;
             if cursor.is_empty() {
-                shards.pop();
+                first = ShardId(id.0.saturating_add(1));
             }
         }
         Ok(page)

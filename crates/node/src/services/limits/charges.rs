@@ -3,7 +3,6 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use futures::future::try_join_all;
 use quorate_core::Micros;
 use quorate_core::caps::{LONGEST_US, RESERVATION};
 use quorate_proto::convert::{FramePacker, receipt_to_wire};
@@ -13,15 +12,15 @@ use quorate_proto::v1::node_command::Command;
 use tonic::Status;
 
 use super::multi_shard::Outcome;
-use super::plan::{Decided, NO_POLICY, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize};
-use super::records::{KEYED_SCOPE_TTL, Scope};
+use super::plan::{Decided, NO_POLICY, Part, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize};
+use super::records::Protection;
 use super::response::{is_replayed, merge, us};
 use super::{Answered, handle};
 use crate::auth::{Action, Permission, give_back_detail};
 use crate::caps;
 use crate::random::Random;
 use crate::services::admin::Cluster;
-use crate::services::forward::errors::charged;
+use crate::services::forward::errors::{DIVIDED, charged, has_reason};
 use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, check_units, policy_named};
 
 impl<C: Cluster> Call<C> {
@@ -36,30 +35,14 @@ impl<C: Cluster> Call<C> {
         let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
         let key = key.filter(|_| !request.peek);
         let mut plan = self.plan(permission, &request.limits, PlanKind::Check { max_delay }, key).await?;
-        // A part of a check on several shards can be rolled back while its scope lasts, and its handle may be issued
-        // that late.
-        let scope_ttl = (plan.parts.len() > 1).then(|| key.map_or(caps::STEP_RECORD_GRACE, |_| KEYED_SCOPE_TTL));
-        let handle_ttl = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
-        plan.correctable_for = scope_ttl.into_iter().chain(handle_ttl).reduce(|a, b| Micros(a.0 + b.0));
-        let plan = Arc::new(plan);
+        plan.correctable_for = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
         let has_permits = plan.parts.iter().flat_map(|part| &part.limits).any(|limit| limit.is_concurrency);
         if request.require_permit && !has_permits && plan.missing_policy.is_none() {
             let problem = "no policy of the check is a concurrency limit, so it has no permits; nothing was charged";
             return Err(Status::invalid_argument(problem));
         }
-        let outcomes = match (&plan.parts[..], key) {
-            (parts, _) if request.peek => {
-                let peeks = parts.iter().map(|part| self.decide(&plan, part, true, RetrySafety::Idempotent));
-                try_join_all(peeks).await?.into_iter().map(Outcome::Peeked).collect()
-            }
-            ([part], key) => {
-                vec![Outcome::Decided(
-                    self.decide(&plan, part, false, self.retry_safety(key, part.shard).await?).await?,
-                )]
-            }
-            (_, Some(key)) => self.check_shards(&plan, self.claim(key, true).await?).await?,
-            (_, None) => self.check_shards(&plan, Scope::private(&*random, self.now())).await?,
-        };
+        let (plan, outcomes) =
+            if request.peek { self.peek(plan).await? } else { self.execute(plan, key, &*random).await? };
         // A policy that seems removed may instead be new to this node, which then cannot tell if it has permits.
         let known = self.state.policy_defs().version();
         let is_newer = |decided: &Decided| decided.answer.version > known;
@@ -80,7 +63,11 @@ impl<C: Cluster> Call<C> {
         Ok((response, is_replayed(&outcomes)))
     }
 
-    pub(super) async fn reserve(mut self, mut request: v1::ReserveRequest) -> Answered<v1::ReserveResponse> {
+    pub(super) async fn reserve(
+        mut self,
+        mut request: v1::ReserveRequest,
+        random: Arc<dyn Random>,
+    ) -> Answered<v1::ReserveResponse> {
         request.limits = normalize(take(&mut request.limits))?;
         let ttl_us = *request.ttl_us.get_or_insert(us(caps::RESERVATION_TTL));
         if !(1..=us(RESERVATION)).contains(&ttl_us) {
@@ -91,15 +78,7 @@ impl<C: Cluster> Call<C> {
         let (key, ttl) =
             (self.key_record(&take(&mut request.idempotency_key), "Reserve", &request)?, Micros(ttl_us as i64));
         let plan = self.plan(Permission::Reserve, &request.limits, PlanKind::Reserve { ttl }, key).await?;
-        let plan = Plan { correctable_for: Some(ttl), ..plan };
-        let [part] = &plan.parts[..] else {
-            return Err(Status::invalid_argument(
-                "the keys of the reservation belong to different shards; give them a hash tag: put their common part \
-                 in braces, as in {acme} and {acme}/7",
-            ));
-        };
-        let outcomes =
-            [Outcome::Decided(self.decide(&plan, part, false, self.retry_safety(key, part.shard).await?).await?)];
+        let (plan, outcomes) = self.execute(Plan { correctable_for: Some(ttl), ..plan }, key, &*random).await?;
         let decision = merge(&plan, &outcomes);
         let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &plan, &outcomes));
         Ok((v1::ReserveResponse { decision: Some(decision), handle }, is_replayed(&outcomes)))
@@ -115,25 +94,31 @@ impl<C: Cluster> Call<C> {
         normalize(vec![v1::CallerLimit { policy: name.clone(), key: key.clone(), cost: None, limit: None }])?;
         check_units(*units)?;
         let missing_policy = self.find_policies([name.as_str()].into_iter(), record).await?;
-        let safety = self.retry_safety(record, self.shard_of(key)?.id).await?;
-        self.send_adjustment(&request, safety, Outgoing::new, missing_policy).await
+        loop {
+            let Protection { to, safety, layout } = self.protect(record, self.hash_of(key)).await?;
+            match self.send_adjustment(&request, to, safety, Outgoing::new, missing_policy.as_ref()).await {
+                Err(status) if has_reason(&status, DIVIDED) => self.await_layout(layout + 1).await?,
+                adjusted => return adjusted,
+            }
+        }
     }
 
-    /// Executes and audits an adjustment that is authorized and valid. `wrap` is a constructor of [`Outgoing`].
+    /// Executes and audits an adjustment that is authorized and valid, on the shard that owns the hash `to`. `wrap` is
+    /// a constructor of [`Outgoing`].
     pub(crate) async fn send_adjustment(
         &self,
         request: &v1::LimitsAdjustRequest,
+        to: u64,
         safety: RetrySafety,
         wrap: fn(Command, RetrySafety) -> Outgoing,
-        missing_policy: Option<Status>,
+        missing_policy: Option<&Status>,
     ) -> Answered<v1::LimitsAdjustResponse> {
         let v1::LimitsAdjustRequest { policy: name, key, units, .. } = request;
         let policy = policy_named(&self.state, name).map_or(NO_POLICY, |policy| policy.id);
         let mut packer = FramePacker::default();
         packer.adjust(0, policy, key.as_bytes(), *units);
-        let shard = self.shard_of(key)?.id;
-        let result = self.send(shard, wrap(self.frame(shard, packer), safety)).await;
-        let result = result.map_err(|status| name_missing_policy(status, missing_policy.as_ref()));
+        let result = self.send(to, wrap(self.frame(packer), safety)).await;
+        let result = result.map_err(|status| name_missing_policy(status, missing_policy));
         if *units < 0 {
             let mut detail = give_back_detail(*units);
             // The first attempt may have ended before its entry, so a repeat is audited too. The position tells them
@@ -159,11 +144,21 @@ impl<C: Cluster> Call<C> {
     fn issue(&self, kind: Kind, lifetime: Micros, plan: &Plan, outcomes: &[Outcome]) -> v1::Handle {
         let parts = || plan.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
         let select = |limit: &PlannedLimit| kind != Kind::Permit || limit.is_concurrency;
+        let grant = |(part, decided): (&Part, &Decided)| {
+            let mut grant = part.grant(&self.state, decided, select)?;
+            // A settlement's amounts follow the decision of the whole reservation.
+            for charge in grant.charges.iter_mut().filter(|_| kind == Kind::Reservation) {
+                let (limit, _) = part.answers(decided).nth(charge.index as usize)?;
+                let answered = parts().flat_map(|(part, decided)| part.answers(decided));
+                charge.index = answered.filter(|(other, _)| other.order < limit.order).count() as u32;
+            }
+            Some(grant)
+        };
         let contents = v1::HandleContents {
             kind: kind.into(),
             issued_us: parts().map(|(_, decided)| decided.receipt.stamp.0).max().unwrap_or_default(),
             lifetime_us: lifetime.0,
-            grants: parts().filter_map(|(part, decided)| part.grant(&self.state, decided, select)).collect(),
+            grants: parts().filter_map(grant).collect(),
             limits: parts().map(|(_, decided)| decided.answer.limits.len() as u32).sum(),
             ..v1::HandleContents::default()
         };

@@ -31,10 +31,7 @@ impl<C: Cluster> Call<C> {
                 _ => Command::Refund(grant.clone()),
             };
             let record = self.grant_record(CORRECTION, grant, b"refund", handle::expiry(&contents));
-            self.correct(
-                shard(grant),
-                Outgoing::new(command, RetrySafety::Deduplicated(record)).following(grant.receipt),
-            )
+            self.correct(Outgoing::new(command, RetrySafety::Deduplicated(record)).following(grant.receipt))
         });
         all(refunds.collect()).await.map(|results| corrected(&results))
     }
@@ -61,13 +58,10 @@ impl<C: Cluster> Call<C> {
             let command = settlement(&contents, grant, |charge| actual(charge).unwrap_or(charge.cost));
             if quorate_core::planted!(HandleRefundsAndSettles) {
                 let record = self.grant_record("settlement", grant, &content, handle::expiry(&contents));
-                return self.correct(shard(grant), Outgoing::new(command, RetrySafety::Deduplicated(record)));
+                return self.correct(Outgoing::new(command, RetrySafety::Deduplicated(record)));
             }
             let record = self.grant_record(CORRECTION, grant, &content, handle::expiry(&contents));
-            self.correct(
-                shard(grant),
-                Outgoing::new(command, RetrySafety::Deduplicated(record)).following(grant.receipt),
-            )
+            self.correct(Outgoing::new(command, RetrySafety::Deduplicated(record)).following(grant.receipt))
         });
         all(settlements.collect()).await.map(|results| corrected(&results))
     }
@@ -77,7 +71,7 @@ impl<C: Cluster> Call<C> {
         let scope = self.claim_key(&take(&mut request.idempotency_key), "Renew", &request).await?;
         let renewals = contents.grants.iter().map(|grant| {
             let record = scope.map(|scope| scope.record(Step::Execute, 0, shard(grant)));
-            self.change_permits_once(shard(grant), Command::Renew(grant.clone()), record)
+            self.change_permits_once(Command::Renew(grant.clone()), record)
         });
         let results = all(renewals.collect()).await?;
         let held = changed(&results) as usize == contents.grants.iter().map(|grant| grant.charges.len()).sum::<usize>();
@@ -101,21 +95,20 @@ impl<C: Cluster> Call<C> {
         let releases = contents.grants.iter().filter(|grant| !grant.charges.is_empty());
         let releases = releases.map(|grant| {
             let record = self.grant_record(RELEASE, grant, &[], self.now().saturating_add(caps::RELEASE_RECORD_TTL));
-            self.change_permits_once(shard(grant), Command::Refund(grant.clone()), Some(record))
+            self.change_permits_once(Command::Refund(grant.clone()), Some(record))
         });
         let results = all(releases.collect()).await?;
         Ok((v1::ReleaseResponse { released: changed(&results) > 0 }, is_replayed(&results)))
     }
 
-    /// Renews or releases the permits of one shard. The record only keeps the answer for a repeat, so a shard that has
+    /// Renews or releases the permits of one grant. The record only keeps the answer for a repeat, so a shard that has
     /// no memory for it goes ahead anyway.
     async fn change_permits_once(
         &self,
-        shard: ShardId,
         command: Command,
         record: Option<IdempotencyKey>,
     ) -> Result<Executed<u32>, Status> {
-        let change = |safety| self.correct(shard, Outgoing::new(command.clone(), safety));
+        let change = |safety| self.correct(Outgoing::new(command.clone(), safety));
         match change(record.map_or(RetrySafety::Idempotent, RetrySafety::Deduplicated)).await {
             Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => change(RetrySafety::Idempotent).await,
             result => result,
@@ -142,7 +135,7 @@ impl<C: Cluster> Call<C> {
 
     /// Claims the caller's key, if it has sent one. The handle makes the call safe to repeat, so it goes ahead without
     /// the key if there is no memory for that.
-    async fn claim_key(&self, key: &str, method: &str, request: &impl Message) -> Result<Option<Scope>, Status> {
+    async fn claim_key(&mut self, key: &str, method: &str, request: &impl Message) -> Result<Option<Scope>, Status> {
         let Some(record) = self.key_record(key, method, request)? else { return Ok(None) };
         match self.claim(record, false).await {
             Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => Ok(None),

@@ -9,6 +9,7 @@
 
 mod charges;
 mod corrections;
+mod execute;
 mod handle;
 mod multi_shard;
 mod plan;
@@ -74,7 +75,8 @@ impl<C: Cluster> limits_server::Limits for Limits<C> {
     }
 
     async fn reserve(&self, request: Request<v1::ReserveRequest>) -> Reply<v1::ReserveResponse> {
-        self.forwarder.handle(request, Call::reserve).await.map(mark_replay)
+        let random = Arc::clone(&self.random);
+        self.forwarder.handle(request, |call, request| call.reserve(request, random)).await.map(mark_replay)
     }
 
     async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {

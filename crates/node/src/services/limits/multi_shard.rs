@@ -1,4 +1,4 @@
-//! A check whose limits are on several shards, made so that any number of repeats, on any nodes, reach one answer.
+//! A check or a reservation on several shards, made so that any number of repeats, on any nodes, reach one answer.
 //!
 //! ```text
 //!                                ┌─ a part denies ──────────────────────────► refund the others: denied
@@ -12,6 +12,9 @@
 //! left. Commit and abort share one record on the key's home shard, so the first of them stands. A round reserves
 //! that record before it begins, and each grant that of its refund, so a full shard cannot keep a round from ending.
 //!
+//! A round's claim keeps the layout that divides it. If a split has divided one of its parts, it is aborted and the next
+//! round begins.
+//!
 //! Invariant: a round is refunded only if a stored denial or a stored abort shows that no call can report it as
 //! allowed.
 //!
@@ -21,6 +24,7 @@
 use std::sync::Arc;
 
 use futures::future::{join, join_all};
+use quorate_core::Micros;
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1::node_command::Command;
 use quorate_proto::{trailers, v1};
@@ -28,11 +32,12 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
+use super::execute::Decisions;
 use super::plan::{Decided, Part, Plan};
 use super::records::{KEYED_SCOPE_TTL, Scope, Step};
 use crate::caps;
 use crate::services::admin::Cluster;
-use crate::services::forward::errors::{charged, has_reason, may_have_charged};
+use crate::services::forward::errors::{DIVIDED, charged, has_reason, may_have_charged};
 use crate::services::forward::{Call, Outgoing, RetrySafety};
 
 /// The state of one part in a round.
@@ -79,49 +84,62 @@ struct Round<C> {
 }
 
 impl<C: Cluster> Call<C> {
-    /// Runs a check on several shards. Returns the outcome of each part: all are grants, or at least one is a denial.
-    pub(super) async fn check_shards(&self, plan: &Arc<Plan>, scope: Scope) -> Result<Vec<Outcome>, Status> {
-        for number in 0..caps::CHECK_ROUNDS {
-            let claim = self.begin_round(&scope, number).await?;
-            let round = Round { call: self.clone(), plan: Arc::clone(plan), scope, number, claim };
+    /// Runs a check on several shards, from round `first` on.
+    pub(super) async fn run_rounds(&mut self, mut plan: Plan, scope: Scope, first: u8) -> Result<Decisions, Status> {
+        // A part can be rolled back while its scope lasts, and its handle may be issued that late.
+        let scope_ttl = if scope.home.is_some() { KEYED_SCOPE_TTL } else { caps::STEP_RECORD_GRACE };
+        plan.correctable_for = Some(Micros(scope_ttl.0 + plan.correctable_for.map_or(0, |ttl| ttl.0)));
+        for number in first..caps::CHECK_ROUNDS {
+            let (claim, layout) = self.begin_round(&scope, number).await?;
+            plan = self.divide(plan, layout)?;
+            let round = Round { call: self.clone(), plan: Arc::new(plan.clone()), scope, number, claim };
             // An unresponsive shard must leave time to refund the others before the response.
             let mut outcomes = round.until(self.deadline - self.time_left() / 4).execute_all().await;
             if outcomes.iter().any(|outcome| matches!(outcome, Outcome::Decided(_)) && !outcome.is_allowed()) {
                 round.roll_back(&mut outcomes, false).await;
-                return Ok(outcomes);
+                return Ok((plan, outcomes));
             }
-            let failure = outcomes.iter().find_map(|outcome| match outcome {
-                Outcome::Failed(status) => Some(status.clone()),
+            let failures = outcomes.iter().filter_map(|outcome| match outcome {
+                Outcome::Failed(status) => Some(status),
                 _ => None,
             });
+            // Any other failure may hide a denial, which would end the check in this round.
+            let failure = failures.min_by_key(|status| has_reason(status, DIVIDED)).cloned();
             let failure = match failure {
                 Some(failure) => Some(failure),
                 None => match round.record_verdict(Step::Commit).await {
-                    Ok(true) => return Ok(outcomes),
+                    Ok(true) => return Ok((plan, outcomes)),
                     Ok(false) => None,
                     Err(failure) => Some(failure),
                 },
             };
             round.roll_back(&mut outcomes, failure.is_some()).await;
-            match (failure, outcomes.iter().any(Outcome::may_be_charged)) {
+            let is_divided = failure.as_ref().is_some_and(|status| has_reason(status, DIVIDED));
+            match (failure.filter(|_| !is_divided), outcomes.iter().any(Outcome::may_be_charged)) {
                 (Some(failure), is_charged) => return Err(charged(failure, is_charged)),
                 (None, true) => {
                     let problem = "an interrupted attempt of this check could not be refunded in time; repeat the call";
                     return Err(charged(Status::unavailable(problem), true));
                 }
+                (None, false) if is_divided => plan = self.divide_again(plan).await?,
                 (None, false) => {}
             }
         }
         Err(Status::aborted("the check was interrupted too often, and charged nothing; use a new idempotency key"))
     }
 
-    /// Reserves the record of a round's verdict, and returns the receipt that names it. The key's own claim has done so
-    /// for the first round.
-    async fn begin_round(&self, scope: &Scope, number: u8) -> Result<Option<v1::Receipt>, Status> {
-        let Some(home) = scope.home.filter(|_| number > 0) else { return Ok(scope.claim) };
-        let claim = Outgoing::claim(scope.record(Step::Begin, number, home)).reserving(Some(KEYED_SCOPE_TTL));
-        let claimed = self.send(home, claim).await.map_err(|status| charged(status, false))?;
-        Ok(Some(receipt_to_wire(&claimed.receipt)))
+    /// Reserves the record of a round's verdict. Returns the receipt that names it, and the round's layout. The key's own
+    /// claim has done so for the first round.
+    async fn begin_round(&mut self, scope: &Scope, number: u8) -> Result<(Option<v1::Receipt>, u32), Status> {
+        let Some(home) = scope.home else { return Ok((None, self.state.layout())) };
+        if number == 0 {
+            return Ok((scope.claim, scope.layout));
+        }
+        let record = scope.record(Step::Begin, number, self.shard_in(scope.layout, home)?);
+        let claimed = self.send(home, Outgoing::claim(record).reserving(Some(KEYED_SCOPE_TTL))).await;
+        let claimed = claimed.map_err(|status| charged(status, false))?;
+        self.await_layout(claimed.layout).await?;
+        Ok((Some(receipt_to_wire(&claimed.receipt)), claimed.layout))
     }
 }
 
@@ -142,7 +160,7 @@ impl<C: Cluster> Round<C> {
             if !part.limits.iter().any(|limit| limit.takes_slot) {
                 return self.execute(part).await;
             }
-            let peeked = self.call.decide(&self.plan, part, true, self.retry_safety(Step::Peek, part)).await;
+            let peeked = self.call.decide(&self.plan, part, part.hash, true, self.retry_safety(Step::Peek, part)).await;
             peeked.map_or_else(Outcome::Failed, Outcome::Peeked)
         });
         let mut outcomes = join_all(first_steps).await;
@@ -159,15 +177,16 @@ impl<C: Cluster> Round<C> {
     }
 
     async fn execute(&self, part: &Part) -> Outcome {
-        let decided = self.call.decide(&self.plan, part, false, self.retry_safety(Step::Execute, part)).await;
+        let decided =
+            self.call.decide(&self.plan, part, part.hash, false, self.retry_safety(Step::Execute, part)).await;
         decided.map_or_else(Outcome::Failed, Outcome::Decided)
     }
 
     /// Commits or aborts the round. Returns false if another call has done the opposite.
     async fn record_verdict(&self, verdict: Step) -> Result<bool, Status> {
         let Some(home) = self.scope.home else { return Ok(true) };
-        let verdict = Outgoing::claim(self.scope.record(verdict, self.number, home)).following(self.claim);
-        match self.call.send(home, verdict).await {
+        let record = self.scope.record(verdict, self.number, self.call.shard_in(self.scope.layout, home)?);
+        match self.call.send(home, Outgoing::claim(record).following(self.claim)).await {
             Ok(_) => Ok(true),
             Err(status) if has_reason(&status, trailers::HANDLE_SPENT) => Ok(false),
             Err(status) => Err(status),
@@ -205,7 +224,7 @@ impl<C: Cluster> Round<C> {
         let Outcome::Decided(decided) = outcome else { return outcome };
         let Some(grant) = part.grant(&self.call.state, &decided, |_| true) else { return Outcome::Decided(decided) };
         let (receipt, safety) = (grant.receipt, self.retry_safety(Step::Refund, part));
-        match self.call.correct(part.shard, Outgoing::new(Command::Refund(grant), safety).following(receipt)).await {
+        match self.call.correct(Outgoing::new(Command::Refund(grant), safety).following(receipt)).await {
             Ok(_) => Outcome::Refunded(decided),
             Err(_) => Outcome::Decided(decided),
         }

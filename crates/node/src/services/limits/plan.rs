@@ -6,21 +6,24 @@ use quorate_core::{
     ShardId,
 };
 use quorate_proto::convert::{FramePacker, LimitRef, mark_to_wire, receipt_to_wire};
-use quorate_proto::v1;
+use quorate_proto::v1::{self, keys_call};
 use tonic::{Code, Status};
 
 use super::require_service;
 use crate::auth::Permission;
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
-use crate::services::forward::errors::charged;
-use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, policy_named};
+use crate::services::forward::errors::{charged, mismatch};
+use crate::services::forward::{Call, Executed, Outgoing, Repeat, RetrySafety, policy_named};
 
 /// A valid check or reservation.
+#[derive(Clone)]
 pub(super) struct Plan {
     /// At least one part, in the order of their first limits.
     pub(super) parts: Vec<Part>,
     pub(super) kind: PlanKind,
+    /// The layout by which the parts are divided.
+    pub(super) layout: u32,
     /// The time for which a grant can be corrected, if it can.
     pub(super) correctable_for: Option<Micros>,
     /// Set if a policy does not exist, but the call is a repeat. Only its stored answers can then be returned, and a
@@ -38,11 +41,16 @@ pub(super) enum PlanKind {
 }
 
 /// The limits of one shard.
+#[derive(Clone)]
 pub(super) struct Part {
+    /// The shard in the plan's layout, which names the part's records.
     pub(super) shard: ShardId,
+    /// The ring hash of the first key.
+    pub(super) hash: u64,
     pub(super) limits: Vec<PlannedLimit>,
 }
 
+#[derive(Clone)]
 pub(super) struct PlannedLimit {
     /// The index among the distinct limits of the request.
     pub(super) order: usize,
@@ -124,17 +132,35 @@ impl<C: Cluster> Call<C> {
     ) -> Result<Plan, Status> {
         limits.iter().try_for_each(|limit| self.access.permit(permission, &limit.policy))?;
         let missing_policy = self.find_policies(limits.iter().map(|limit| limit.policy.as_str()), key).await?;
-        let mut parts: Vec<Part> = Vec::new();
-        for (order, limit) in limits.iter().enumerate() {
+        let limits = limits.iter().enumerate().map(|(order, limit)| {
             let mut limit = resolve(&self.state, order, limit);
-            limit.takes_slot &= missing_policy.is_none();
-            let shard = self.shard_at(limit.fingerprint.ring)?.id;
+            limit.takes_slot &= missing_policy.is_none() && matches!(kind, PlanKind::Check { .. });
+            limit
+        });
+        let layout = self.state.layout();
+        Ok(Plan { parts: self.parts(layout, limits)?, kind, layout, correctable_for: None, missing_policy })
+    }
+
+    /// Returns `plan` with its limits divided among the shards of `layout`.
+    pub(super) fn divide(&self, plan: Plan, layout: u32) -> Result<Plan, Status> {
+        if plan.layout == layout {
+            return Ok(plan);
+        }
+        let mut limits: Vec<PlannedLimit> = plan.parts.into_iter().flat_map(|part| part.limits).collect();
+        limits.sort_by_key(|limit| limit.order);
+        Ok(Plan { parts: self.parts(layout, limits.into_iter())?, layout, ..plan })
+    }
+
+    fn parts(&self, layout: u32, limits: impl Iterator<Item = PlannedLimit>) -> Result<Vec<Part>, Status> {
+        let mut parts: Vec<Part> = Vec::new();
+        for limit in limits {
+            let (hash, shard) = (limit.fingerprint.ring, self.shard_in(layout, limit.fingerprint.ring)?);
             match parts.iter_mut().find(|part| part.shard == shard) {
                 Some(part) => part.limits.push(limit),
-                None => parts.push(Part { shard, limits: vec![limit] }),
+                None => parts.push(Part { shard, hash, limits: vec![limit] }),
             }
         }
-        Ok(Plan { parts, kind, correctable_for: None, missing_policy })
+        Ok(parts)
     }
 
     /// Fails if the service is unavailable, or if one of the policies does not exist. But if the call's `key` has been
@@ -157,11 +183,12 @@ impl<C: Cluster> Call<C> {
         }
     }
 
-    /// Has the shard of `part` decide it.
+    /// Has the shard that owns the hash `to` decide `part`.
     pub(super) async fn decide(
         &self,
         plan: &Plan,
         part: &Part,
+        to: u64,
         peek: bool,
         safety: RetrySafety,
     ) -> Result<Decided, Status> {
@@ -181,10 +208,33 @@ impl<C: Cluster> Call<C> {
             let Fingerprint { ring: ring_hash, table: table_hash } = limit.fingerprint;
             v1::HashedCharge { ring_hash, table_hash, index, ..v1::HashedCharge::default() }
         });
-        let outgoing = Outgoing::new(self.frame(part.shard, packer), safety).with_permits(permits.collect());
-        let result = self.send(part.shard, outgoing.reserving(plan.correctable_for.filter(|_| !peek))).await;
+        let outgoing = Outgoing::new(self.frame(packer), safety).with_permits(permits.collect());
+        let result = self.send(to, outgoing.reserving(plan.correctable_for.filter(|_| !peek))).await;
         let result = result.map_err(|status| name_missing_policy(status, plan.missing_policy.as_ref()));
-        result.and_then(decided).map_err(|status| if peek { charged(status, false) } else { status })
+        let mut decided =
+            result.and_then(decided).map_err(|status| if peek { charged(status, false) } else { status })?;
+        decided.lost_permits = self.confirm_lost(part, &decided).await.map_err(|status| charged(status, true))?;
+        Ok(decided)
+    }
+
+    /// Returns those lost permits of a replayed grant that the owners of their keys also lack. The shard that stores the
+    /// grant knows nothing of the keys on the other side of a split.
+    async fn confirm_lost(&self, part: &Part, decided: &Decided) -> Result<Vec<u32>, Status> {
+        let mut lost = Vec::new();
+        for &ordinal in &decided.lost_permits {
+            let limit = part.limits.get(ordinal as usize).ok_or_else(mismatch)?;
+            let hash = limit.fingerprint.ring;
+            if !decided.owned_now.contains(hash) {
+                let grant =
+                    part.grant(&self.state, decided, |other| other.order == limit.order).ok_or_else(mismatch)?;
+                let request = self.request(keys_call::Call::Permits(grant));
+                if self.ask_leader(hash, request, Repeat::Allowed).await.reply?.lost_permits.is_empty() {
+                    continue;
+                }
+            }
+            lost.push(ordinal);
+        }
+        Ok(lost)
     }
 }
 

@@ -9,6 +9,9 @@
 //! call's steps depend on the receipt of that claim and all end together, after the claim. So a repeat finds all of
 //! them, and a later use of the same key finds none.
 //!
+//! A split copies the records to both sides. A claim keeps the layout by which its call was divided, and a repeat
+//! divides the call by that layout too, so that its steps have the same records.
+//!
 //! From cluster version 4 on, a grant or a claim reserves the record of its correction or verdict, and the shard names
 //! that by the receipt. The IDs here then serve only for what was granted or claimed before the upgrade.
 
@@ -26,7 +29,7 @@ use crate::control::ControlState;
 use crate::random::Random;
 use crate::services::admin::Cluster;
 use crate::services::forward::errors::charged;
-use crate::services::forward::{Call, Outgoing, RetrySafety};
+use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
 
 /// The purpose of the record that a refund and a settlement of one grant share.
 pub(super) const CORRECTION: &str = "correction";
@@ -38,10 +41,21 @@ pub(super) const KEYED_SCOPE_TTL: Micros = Micros(IDEMPOTENCY_TTL.0 + caps::STEP
 pub(super) struct Scope {
     seed: [u8; 32],
     until: Stamp,
-    /// The home shard of the caller's key. It is `None` if the node made the scope up, so that no repeat can share it.
-    pub(super) home: Option<ShardId>,
+    /// The home hash of the caller's key. It is `None` if the node made the scope up, so that no repeat can share it.
+    pub(super) home: Option<u64>,
     /// The receipt of the key's claim.
     pub(super) claim: Option<v1::Receipt>,
+    /// The layout of the first round.
+    pub(super) layout: u32,
+}
+
+/// The way to send a call's only command.
+pub(super) struct Protection {
+    /// The hash to address.
+    pub(super) to: u64,
+    pub(super) safety: RetrySafety,
+    /// The layout that this rests on.
+    pub(super) layout: u32,
 }
 
 /// A step of a call that happens at most once per round and shard.
@@ -59,10 +73,10 @@ pub(super) enum Step {
 
 impl Scope {
     /// Creates a scope for a call without a key, which lasts only as long as the call.
-    pub(super) fn private(random: &dyn Random, now: Stamp) -> Scope {
+    pub(super) fn private(random: &dyn Random, now: Stamp, layout: u32) -> Scope {
         let mut seed = [0; 32];
         random.fill(&mut seed);
-        Scope { seed, until: now.saturating_add(caps::STEP_RECORD_GRACE), home: None, claim: None }
+        Scope { seed, until: now.saturating_add(caps::STEP_RECORD_GRACE), home: None, claim: None, layout }
     }
 
     pub(super) fn record(&self, step: Step, round: u8, shard: ShardId) -> IdempotencyKey {
@@ -112,12 +126,17 @@ impl<C: Cluster> Call<C> {
     }
 
     /// Claims a key for its request. Fails if the key was used for another one. With `has_verdict`, the claim reserves
-    /// the record of a verdict.
-    pub(super) async fn claim(&self, key: IdempotencyKey, has_verdict: bool) -> Result<Scope, Status> {
-        let (home, claim) =
-            (self.home_of(&key)?, Outgoing::claim(key).reserving(has_verdict.then_some(KEYED_SCOPE_TTL)));
-        let receipt = self.send(home, claim).await.map_err(|status| charged(status, false))?.receipt;
+    /// the record of a verdict. The call's state then has the layout of the scope.
+    pub(super) async fn claim(&mut self, key: IdempotencyKey, has_verdict: bool) -> Result<Scope, Status> {
+        let (home, claim) = (home_of(&key), Outgoing::claim(key).reserving(has_verdict.then_some(KEYED_SCOPE_TTL)));
+        let Executed { receipt, mut layout, .. } =
+            self.send(home, claim).await.map_err(|status| charged(status, false))?;
+        if quorate_core::planted!(RepeatUsesNewLayout) {
+            layout = self.state.layout();
+        }
+        self.await_layout(layout).await?;
         Ok(Scope {
+            layout,
             seed: self.mac("scope", &key.id, &receipt_to_wire(&receipt).encode_to_vec()),
             until: receipt.stamp.saturating_add(KEYED_SCOPE_TTL),
             home: Some(home),
@@ -131,30 +150,39 @@ impl<C: Cluster> Call<C> {
         if self.state.cluster_version < ShardVersion::SHARES.get() {
             return Ok(false);
         }
-        let found = self.send(self.home_of(&key)?, Outgoing::look_up(key)).await;
+        let found = self.send(home_of(&key), Outgoing::look_up(key)).await;
         Ok(found.map_err(|status| charged(status, false))?.replayed)
     }
 
-    /// Returns the retry safety of a call that is a single command on `shard`. On its home shard, a key needs no claim.
-    pub(super) async fn retry_safety(
-        &self,
-        key: Option<IdempotencyKey>,
-        shard: ShardId,
-    ) -> Result<RetrySafety, Status> {
-        Ok(match key {
-            None => RetrySafety::AtMostOnce,
-            Some(key) if self.home_of(&key)? == shard => RetrySafety::Deduplicated(key),
-            Some(key) => RetrySafety::Deduplicated(self.claim(key, false).await?.record(Step::Execute, 0, shard)),
-        })
+    /// Returns whether `hash` was on the home shard of `key` in `layout`. A call of one command then needs no claim: the
+    /// key's own record stores its answer.
+    pub(super) fn is_at_home(&self, key: &IdempotencyKey, layout: u32, hash: u64) -> Result<bool, Status> {
+        Ok(self.shard_in(layout, home_of(key))? == self.shard_in(layout, hash)?)
     }
 
-    fn home_of(&self, key: &IdempotencyKey) -> Result<ShardId, Status> {
-        Ok(self.shard_at(u128::from_be_bytes(key.id) as u64)?.id)
+    /// Returns the address and the retry safety of a call that is a single command on one key, whose ring hash is `hash`.
+    pub(super) async fn protect(&mut self, key: Option<IdempotencyKey>, hash: u64) -> Result<Protection, Status> {
+        let mut layout = self.state.layout();
+        let Some(key) = key else { return Ok(Protection { to: hash, safety: RetrySafety::AtMostOnce, layout }) };
+        if !self.is_at_home(&key, layout, hash)? {
+            let scope = self.claim(key, false).await?;
+            layout = scope.layout;
+            if !self.is_at_home(&key, layout, hash)? {
+                let record = scope.record(Step::Execute, 0, self.shard_in(layout, hash)?);
+                return Ok(Protection { to: hash, safety: RetrySafety::Deduplicated(record), layout });
+            }
+        }
+        Ok(Protection { to: home_of(&key), safety: RetrySafety::Deduplicated(key), layout })
     }
 
     fn mac(&self, purpose: &str, first: &[u8], second: &[u8]) -> [u8; 32] {
         mac(&self.state, purpose, first, second)
     }
+}
+
+/// Returns the ring hash whose owner is the home shard of `key`.
+pub(super) fn home_of(key: &IdempotencyKey) -> u64 {
+    u128::from_be_bytes(key.id) as u64
 }
 
 /// Returns the ID under which the cluster in `state` stores the correction of the grant with this `receipt`, if the

@@ -171,7 +171,7 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn init_and_join_are_audited_once() {
-    let mut cluster = Cluster::planned(2).with_tls();
+    let mut cluster = Cluster::planned(2).with_tls().with_flags(&["--auto-split=false"]);
     let first = cluster.endpoints()[..1].to_vec();
     cluster.restart(0);
     let admin = Admin::new(first.clone()).expect("it is an address").tls(cluster.pki().tls("admin", "admin"));

@@ -88,6 +88,7 @@ fn roles_for_call(path: &str) -> &'static str {
         | ("PolicyHistory", "Commit")
         | ("Keys", "Reset" | "OverrideSet" | "OverrideRemove") => OPERATES,
         ("Admin", "ClusterInit" | "SnapshotSave" | "NodeRemove" | "NodeDrain" | "ShardMove" | "LeaderTransfer")
+        | ("Shards", "Split")
         | ("Versions" | "Security", _) => ADMINISTERS,
         ("Peer", _) => "node",
         _ => panic!("state which roles may call {path}, here and in the node's table of rules"),

@@ -118,21 +118,27 @@ pub fn check(
                 (false, _) => {
                     let loss = whole.and_then(|whole| whole.losses.get(position));
                     model.follow_loss(now, command, loss, replay).and_then(|()| {
-                        model.execute(place, now, (command, replay.operations.get(position)), answer, key_space)
+                        model.execute(*position, now, (command, replay.operations.get(position)), answer, key_space)
                     })
                 }
             };
             results.record(place, answer, comparison)?;
+            if !replay.is_own(*position) {
+                // The ancestor's model has counted these.
+                (model.changed_limits, model.renewed) = Default::default();
+            }
         }
         due.extend(unlogged);
         results.record_unlogged(due, &model, (END, i64::MAX), replay, key_space)?;
         results.coverage.merge(&model.coverage);
         results.adjusted.extend(model.adjusted.into_iter().map(|(position, key)| ((*shard, position), key)));
-        results.renewed.extend(model.renewed.into_iter().map(|(position, counts)| ((*shard, position), counts)));
         results.charged.extend(model.charged.into_iter().map(|position| (*shard, position)));
-        results
-            .changed_limits
-            .extend(model.changed_limits.into_iter().map(|(position, changed)| ((*shard, position), changed)));
+        for (position, counts) in model.renewed {
+            results.renewed.entry(replay.lineage.place(*shard, position)).or_default().extend(counts);
+        }
+        for (position, changed) in model.changed_limits {
+            *results.changed_limits.entry(replay.lineage.place(*shard, position)).or_default() += changed;
+        }
     }
     Ok(results)
 }
@@ -245,6 +251,7 @@ mod tests {
             table: TableSecret([2; 16]),
             shards: vec![(SHARD, quorate_core::HashRange::WHOLE)],
             policies: PolicyDefs::new(PolicyVersion(1), [window]),
+            lineages: BTreeMap::new(),
         }
     }
 

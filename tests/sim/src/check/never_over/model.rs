@@ -3,7 +3,7 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate_core::{
-    Charge, Check, Cost, Fingerprint, Limit, Mode, PolicyDef, PolicyDefs, PolicyId, Position, ShardCommand, ShardId,
+    Charge, Check, Cost, Fingerprint, Limit, Mode, PolicyDef, PolicyDefs, PolicyId, Position, Receipt, ShardCommand,
     ShardVersion,
 };
 use quorate_law::{Key, Rule, Time};
@@ -48,7 +48,7 @@ pub(super) struct Model {
 impl Model {
     pub(super) fn execute(
         &mut self,
-        (shard, at): (ShardId, Position),
+        at: Position,
         now: Time,
         (command, operation): (&ShardCommand, Option<&ShardCommand>),
         answer: Option<&CallPart<'_>>,
@@ -57,8 +57,8 @@ impl Model {
         self.now = now;
         let callers =
             if let Some(ShardCommand::CheckWithLimits { limits, .. }) = operation { &limits[..] } else { &[] };
-        if let Some((_, op, _)) = answer {
-            self.check_request(command, callers, op, shard, key_space)?;
+        if let Some((_, op, part)) = answer {
+            self.check_request(command, callers, op, &part.receipt, key_space)?;
         }
         if operation.is_some_and(|operation| !self.operate(at, operation)) {
             return Ok(Ok(()));
@@ -136,8 +136,8 @@ impl Model {
         true
     }
 
-    /// Returns the limits of `op` that went to `shard`, resolved with the current policy set, and the callers' limits.
-    fn requested_limits(&self, op: &Op, shard: ShardId, key_space: &KeySpace) -> (Vec<Limit>, Vec<Option<u64>>) {
+    /// Returns the limits of `op` that `receipt` is for, resolved with the current policy set, and the callers' limits.
+    fn requested_limits(&self, op: &Op, receipt: &Receipt, key_space: &KeySpace) -> (Vec<Limit>, Vec<Option<u64>>) {
         let limit = |one: &LimitRequest| {
             let (policy, key) = key_space.fingerprint_in(&self.set, one.policy, &one.key)?;
             Some((Limit { policy, key, cost: Cost::new(one.cost).unwrap_or(Cost::ZERO) }, one.limit))
@@ -147,20 +147,20 @@ impl Model {
         let was_sent =
             |one: &&LimitRequest| !LEASED.contains(&one.policy) || results.iter().any(|it| *it.policy == *one.policy);
         let limits = op.call.limits().iter().filter(was_sent).filter_map(limit);
-        limits.filter(|(limit, _)| key_space.shard_of(limit.key) == Some(shard)).unzip()
+        limits.filter(|(limit, _)| key_space.was_owned(receipt, limit.key)).unzip()
     }
 
-    /// Checks that `command` has exactly the limits that `op` requested from `shard`.
+    /// Checks that `command` has exactly the limits that `op` requested from the shard of `receipt`.
     fn check_request(
         &self,
         command: &ShardCommand,
         callers: &[Option<u64>],
         op: &Op,
-        shard: ShardId,
+        receipt: &Receipt,
         key_space: &KeySpace,
     ) -> CheckResult {
         let (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }) = command else { return Ok(()) };
-        let requested = self.requested_limits(op, shard, key_space);
+        let requested = self.requested_limits(op, receipt, key_space);
         if check.limits[..] == requested.0[..] && callers.iter().flatten().eq(requested.1.iter().flatten()) {
             return Ok(());
         }
@@ -191,7 +191,7 @@ impl Model {
         if matches!(op.call, Call::Acquire(_)) && !part.allowed {
             return Ok(Ok(()));
         }
-        let (limits, callers) = self.requested_limits(op, part.receipt.shard, key_space);
+        let (limits, callers) = self.requested_limits(op, &part.receipt, key_space);
         let check = Check { limits: limits.into(), peek: replay.is_peek(position), max_delay: None };
         let mut model = Model { set: self.set.clone(), ..Model::default() };
         for limit in &check.limits {

@@ -175,7 +175,7 @@ impl World {
     }
 
     /// Executes a command as the shard's leader does.
-    fn apply(&mut self, shard: ShardId, command: &v1::NodeCommand) -> v1::KeysReply {
+    fn apply(&mut self, shard: ShardId, home: Option<u64>, command: &v1::NodeCommand) -> v1::KeysReply {
         let unpacked = match &command.command {
             Some(v1::node_command::Command::Frame(frame)) => {
                 unpack_commands(frame, |policy, key| Ok::<_, ()>(self.fingerprint(policy, key))).unwrap()
@@ -184,14 +184,12 @@ impl World {
         };
         self.index += 1;
         let (shard, index) = (&mut self.shards[shard.0 as usize - 1], Index(self.index));
-        let unpacked = node_command::Record::of(command, shard.id(), shard.version()).unwrap().wrap(unpacked).unwrap();
+        let record = node_command::Record::of(command, home, shard.id(), shard.version()).unwrap();
+        let unpacked = record.wrap(unpacked).unwrap();
         let entry = ShardEntry::batch(shard.version(), self.now, [CommandList::new(None, unpacked)]);
         let results = shard.apply_log_entry(Term(1), index, &entry, true).unwrap().groups.remove(0);
-        let mut reply = node_command::reply(shard.id(), &results);
-        if reply.replayed {
-            reply.lost_permits = node_command::lost_permits(shard, &results[0], &command.permits);
-        }
-        reply
+        node_command::reply(shard, command, home, &results)
+            .unwrap_or_else(|error| v1::KeysReply { error: Some(error), ..Default::default() })
     }
 }
 
@@ -211,7 +209,7 @@ impl Cluster for MemoryCluster {
 
     fn call(&self, node: NodeId, _: Kind, body: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {
         let (cluster, call) = (self.clone(), v1::KeysCall::decode(body).unwrap());
-        let shard = ShardId(call.shard);
+        let (shard, home) = (ShardId(call.shard), call.ring_hash);
         let command = match call.call {
             Some(keys_call::Call::Command(command)) => command,
             Some(keys_call::Call::Frame(frame)) => {
@@ -224,12 +222,12 @@ impl Cluster for MemoryCluster {
             match delivery {
                 Delivery::Unreachable => Err(CallError::Unreachable { node, problem: "refused".into() }),
                 Delivery::ReplyLost => {
-                    cluster.world().apply(shard, &command);
+                    cluster.world().apply(shard, home, &command);
                     Err(CallError::Lost { node, problem: "the stream broke".into() })
                 }
                 Delivery::After(delay) => {
                     tokio::time::sleep(delay).await;
-                    let reply = cluster.world().apply(shard, &command);
+                    let reply = cluster.world().apply(shard, home, &command);
                     Ok(reply.encode_to_vec().into())
                 }
             }

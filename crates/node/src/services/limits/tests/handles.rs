@@ -68,10 +68,30 @@ async fn settlement_and_refund_exclude_each_other() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn reservation_needs_one_shard_and_its_handle_ends_with_its_ttl() {
+async fn reservation_on_two_shards_has_one_handle_that_settles_each_part_once() {
+    let cluster = MemoryCluster::new();
+    let [a, b] = cluster.keys();
+    let limits = [limit("bucket", &a, 30), limit("bucket", &b, 60), limit("api", &a, 4)];
+    let used = || [cluster.used("bucket", &a), cluster.used("bucket", &b), cluster.used("api", &a)];
+    let handle = cluster.reserve(&limits, None).await.unwrap();
+    assert_eq!(used(), [30, 60, 4]);
+
+    let request = v1::ReserveRequest { limits: limits.to_vec(), ..Default::default() };
+    let denied = cluster.service().reserve(Request::new(request)).await.unwrap().into_inner();
+    assert_eq!((denied.decision.unwrap().allowed, denied.handle, used()), (false, None, [30, 60, 4]));
+
+    for _ in 0..2 {
+        assert_eq!((cluster.settle(&handle, &[10, 65, 1]).await.unwrap(), used()), (3, [10, 65, 1]));
+    }
+    assert_eq!(reason(cluster.settle(&handle, &[1, 2, 3]).await), "handle_spent");
+    assert_eq!(reason(cluster.refund(&handle).await), "handle_spent");
+    assert_eq!(used(), [10, 65, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservation_handle_ends_with_its_ttl() {
     let cluster = MemoryCluster::new();
     let limits = cluster.keys().map(|key| limit("bucket", &key, 5));
-    assert!(cluster.reserve(&limits, None).await.unwrap_err().message().contains("hash tag"));
     for ttl_us in [0, 3_600_000_001] {
         assert_eq!(reason(cluster.reserve(&limits[..1], Some(ttl_us)).await), "InvalidArgument");
     }

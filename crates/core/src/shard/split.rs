@@ -1,0 +1,194 @@
+//! Splits: a shard gives the upper part of its range to a new shard, its *child*.
+//!
+//! ```text
+//!            entries up to the split           later entries
+//!  parent    ├────────── 1 ──────────┤   ─►    ├──── 1 ────┤
+//!  child                                                   ├──── 4 ────┤
+//! ```
+//!
+//! Both start from the whole state and share its memory, so a split takes the same time for any number of keys. The
+//! sweep then drops the *foreign* keys on each side. Until it has, they are part of the digest, of snapshots and of the
+//! memory accounts, but no command can reach them.
+//!
+//! Sessions stay with the parent. Idempotency records have no ring hash, so both sides keep them until they expire.
+//!
+//! Invariants:
+//! - A command is executed only by the shard that owns its *anchor*: its [home](crate::RecordOptions::home) if it has
+//!   one, and otherwise its first key. So only one copy of a record is ever used for a given anchor.
+//! - A check needs all of its keys. A refund, settlement or renewal skips the keys that the shard does not own, and its
+//!   sender finds those with [`Shard::range_at`].
+//! - The child's log continues after the index of the split, so the positions of a key's receipts stay ordered.
+
+use std::sync;
+
+use super::Shard;
+use super::session::Sessions;
+use crate::answer::{Answer, Refusal};
+use crate::command::{Bounds, ShardCommand};
+use crate::digest::Hash;
+use crate::ids::{Index, ShardId};
+use crate::key::Fingerprint;
+use crate::reasons;
+use crate::ring::HashRange;
+use crate::units::Stamp;
+
+/// The refusal of a command with a key that a split has moved.
+pub(super) const MOVED: Refusal = Refusal::Invalid(reasons::MOVED);
+
+/// The shard that applied the entries before a split.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Ancestor {
+    pub(super) shard: ShardId,
+    pub(super) range: HashRange,
+    /// The index of the split.
+    pub(super) until: Index,
+}
+
+/// The splits that led to a shard, and what they have left in it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct Lineage {
+    /// One entry per split, oldest first.
+    pub(super) ancestors: Vec<Ancestor>,
+    /// Whether the sweep's first round over the keys since the last split is still running.
+    pub(super) has_foreign_keys: bool,
+    /// The same for the reset records.
+    pub(super) has_foreign_resets: bool,
+    /// The time by which all idempotency records from before the last split have expired.
+    pub(super) shares_records_until: Stamp,
+}
+
+impl Lineage {
+    pub(super) fn hash(&self, hash: Hash) -> Hash {
+        let hash = hash.word(self.has_foreign_keys.into()).word(self.has_foreign_resets.into());
+        self.ancestors.iter().fold(hash.word(self.shares_records_until.0 as u64), |hash, ancestor| {
+            let Ancestor { shard, range, until } = *ancestor;
+            hash.word(shard.0.into()).word(range.start).word(range.end_inclusive).word(until.0)
+        })
+    }
+}
+
+impl Shard {
+    /// Gives the hashes from `at` on to a new shard with the ID `child`, and returns that shard. `index` is the last
+    /// entry that both have applied. Returns `None`, changing nothing, unless both would own some hashes.
+    ///
+    /// A replica splits only through [`ShardEntry::Split`](crate::ShardEntry::Split). This is for offline tools.
+    ///
+    /// ```
+    /// use quorate_core::{HashRange, Index, Shard, ShardId};
+    /// let mut parent = Shard::new(ShardId(1), HashRange::WHOLE);
+    /// let child = parent.split_off(ShardId(2), 100, Index(7)).unwrap();
+    /// assert_eq!((parent.arc().end_inclusive, child.arc().start, child.parent()), (99, 100, Some(ShardId(1))));
+    /// assert!(parent.split_off(ShardId(2), 100, Index(8)).is_none());
+    /// ```
+    pub fn split_off(&mut self, child: ShardId, at: u64, index: Index) -> Option<Shard> {
+        if at == self.arc.start || !self.arc.contains(at) {
+            return None;
+        }
+        self.lineage.ancestors.push(Ancestor { shard: self.shard, range: self.arc, until: index });
+        (self.lineage.has_foreign_keys, self.lineage.has_foreign_resets) = (true, true);
+        self.lineage.shares_records_until = self.records.last_expiry().unwrap_or_default();
+        self.sweep.restart();
+        let mut upper = Shard {
+            shard: child,
+            sessions: Sessions::new(child),
+            records: self.records.clone(),
+            evicted: 0,
+            ..self.fork()
+        };
+        if crate::planted!(ChildLacksTime) {
+            upper.stamp = Stamp(0);
+        }
+        if crate::planted!(ChildLacksRecords) {
+            upper.records = Default::default();
+        }
+        if crate::planted!(ChildLacksKeys) {
+            upper.table = Default::default();
+        }
+        if crate::planted!(ChildLacksVersion) {
+            upper.version = crate::version::ShardVersion::FIRST;
+        }
+        upper.narrow(HashRange { start: at, ..self.arc });
+        self.narrow(HashRange { end_inclusive: at - 1, ..self.arc });
+        Some(upper)
+    }
+
+    pub(super) fn narrow(&mut self, range: HashRange) {
+        (self.arc, self.owned, self.config_hash) = (range, range, sync::OnceLock::new());
+    }
+
+    /// Applies a split entry. A repeated one finds the hashes gone, and does nothing.
+    pub(super) fn split(&mut self, child: ShardId, at: u64, index: Index) -> Answer {
+        self.child = self.split_off(child, at, index).map(Box::new);
+        Answer::Done
+    }
+
+    /// Returns the child that the last [`ShardEntry::Split`](crate::ShardEntry::Split) created, once.
+    pub fn take_child(&mut self) -> Option<Shard> {
+        self.child.take().map(|child| *child)
+    }
+
+    /// Returns the shard that this one was split from, or `None` if it is as old as its cluster.
+    pub fn parent(&self) -> Option<ShardId> {
+        self.lineage.ancestors.iter().rev().map(|ancestor| ancestor.shard).find(|shard| *shard != self.shard)
+    }
+
+    /// Returns the range that the shard, or its ancestor, owned when it applied the entry at `index`.
+    pub fn range_at(&self, index: Index) -> HashRange {
+        self.ancestor_at(index).map_or(self.arc, |ancestor| ancestor.range)
+    }
+
+    /// Returns the shard that applied the entry at `index`.
+    pub(super) fn shard_at(&self, index: Index) -> ShardId {
+        if crate::planted!(InheritedRecordNamesChild) {
+            return self.shard;
+        }
+        self.ancestor_at(index).map_or(self.shard, |ancestor| ancestor.shard)
+    }
+
+    fn ancestor_at(&self, index: Index) -> Option<&Ancestor> {
+        self.lineage.ancestors.iter().find(|ancestor| index <= ancestor.until)
+    }
+
+    /// Returns whether the sweep has yet to drop keys that a split has given to another shard. They count in
+    /// [`usage`](Self::usage).
+    pub fn has_foreign_keys(&self) -> bool {
+        self.lineage.has_foreign_keys || self.lineage.has_foreign_resets
+    }
+
+    /// Returns `wanted`, but with the current bound for each budget that would shrink while it still counts state of the
+    /// other side of a split. A shard would otherwise seem full.
+    pub fn bounds_after_split(&self, mut wanted: Bounds) -> Bounds {
+        if self.has_foreign_keys() {
+            wanted.keys = wanted.keys.max(self.bounds.keys);
+            wanted.log_bytes = wanted.log_bytes.max(self.bounds.log_bytes);
+        }
+        if self.stamp < self.lineage.shares_records_until {
+            wanted.session_bytes = wanted.session_bytes.max(self.bounds.session_bytes);
+        }
+        wanted
+    }
+
+    /// Returns whether no split has given `key` away.
+    #[inline]
+    pub(super) fn owns(&self, key: Fingerprint) -> bool {
+        self.owned.contains(key.ring)
+    }
+
+    /// Returns whether this shard is the one to execute `command`.
+    #[inline]
+    pub(super) fn owns_anchor(&self, command: &ShardCommand) -> bool {
+        if crate::planted!(ParentAcceptsMovedRefund)
+            && matches!(command, ShardCommand::Refund { .. } | ShardCommand::Settle { .. })
+        {
+            return true;
+        }
+        if self.lineage.ancestors.is_empty() {
+            return true;
+        }
+        let home = match command {
+            ShardCommand::Idempotent(command) => command.options().and_then(|options| options.home),
+            _ => None,
+        };
+        home.or_else(|| command.keys().next().map(|(_, key)| key.ring)).is_none_or(|hash| self.owned.contains(hash))
+    }
+}

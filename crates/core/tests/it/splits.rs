@@ -1,0 +1,281 @@
+//! Splits: what each side inherits, refuses and drops. The ring hash of a test key is its number.
+
+use std::ops::Range;
+
+use quorate_core::*;
+use quorate_law::log_generator::snapshot;
+
+use crate::fixture::*;
+use crate::idempotency::keyed_check;
+
+const CHILD: ShardId = ShardId(2);
+/// The first key of the child.
+const AT: u64 = 100;
+const LOW: u64 = AT - 1;
+const HIGH: u64 = AT;
+
+fn split_entry(now: i64, at: u64) -> ShardEntry {
+    ShardEntry::Split { stamp: Stamp(now), child: CHILD, at }
+}
+
+/// Applies `entry` without the fixture's restore, which would drop a child.
+fn apply_in_place(fixture: &mut Fixture, entry: &ShardEntry) -> Vec<CommandResult> {
+    fixture.index += 1;
+    fixture.shard.apply_log_entry(Term(1), Index(fixture.index), entry, true).unwrap().groups.concat()
+}
+
+/// Applies a split entry, and returns the child if it has created one.
+fn try_split(parent: &mut Fixture, at: u64) -> Option<Fixture> {
+    let entry = split_entry(parent.now, at);
+    apply_in_place(parent, &entry);
+    parent.shard.take_child().map(|shard| Fixture { shard, now: parent.now, index: parent.index })
+}
+
+fn split(parent: &mut Fixture) -> Fixture {
+    try_split(parent, AT).unwrap()
+}
+
+/// Checks each of `keys` in one entry, and returns the number of grants.
+fn flood(fixture: &mut Fixture, keys: Range<u64>) -> usize {
+    let entry = fixture.batch(CommandList::of(keys.map(|number| ShardCommand::Check(check(number, 1)))));
+    let is_granted = |result: &&CommandResult| matches!(&result.answer, Answer::Decision(decision) if decision.allowed);
+    fixture.apply(entry).iter().filter(is_granted).count()
+}
+
+fn check_both(first: u64, second: u64) -> ShardCommand {
+    let limits = [first, second].into_iter().flat_map(|number| check(number, 3).limits).collect();
+    ShardCommand::Check(Check { limits, ..Check::default() })
+}
+
+fn listed(fixture: &Fixture) -> Vec<String> {
+    let page = fixture.shard.overrides(Stamp(fixture.now), None, OverrideCursor::default(), 10);
+    page.overrides.iter().map(|(_, value)| value.key.clone()).collect()
+}
+
+#[test]
+fn keys_keep_their_usage_on_the_side_that_owns_them() {
+    for policy in [WINDOW, LOG, COUNTER, BUCKET, PERMITS, DAILY] {
+        let mut parent = Fixture::new(policy);
+        parent.now = SECOND;
+        parent.take(LOW, 3);
+        parent.take(HIGH, 4);
+        let mut child = split(&mut parent);
+        assert_eq!(parent.shard.arc(), HashRange { start: 0, end_inclusive: LOW });
+        assert_eq!(child.shard.arc(), HashRange { start: HIGH, end_inclusive: u64::MAX });
+        assert_eq!((child.shard.id(), child.shard.stamp()), (CHILD, Stamp(SECOND)));
+        assert_eq!((parent.shard.parent(), child.shard.parent()), (None, Some(ShardId(1))));
+        assert_eq!((parent.numbers(LOW), child.numbers(HIGH)), ((10, 7), (10, 6)), "{policy}");
+        assert_eq!((parent.take(LOW, 7).shard, child.take(HIGH, 6).shard), (ShardId(1), CHILD));
+        assert!(!parent.check(LOW, 1).allowed && !child.check(HIGH, 1).allowed, "{policy}");
+    }
+}
+
+#[test]
+fn each_side_refuses_the_keys_of_the_other() {
+    let mut parent = Fixture::new(WINDOW);
+    parent.take(LOW, 1);
+    parent.take(HIGH, 1);
+    let child = split(&mut parent);
+    for (mut side, foreign) in [(parent, HIGH), (child, LOW)] {
+        assert_eq!(side.operate(ShardCommand::Check(check(foreign, 1))), invalid(reasons::MOVED));
+        assert_eq!(side.adjust(foreign, 1), invalid(reasons::MOVED));
+        assert_eq!(side.reset(foreign), invalid(reasons::MOVED));
+        assert_eq!(side.operate(set_override(foreign, "limit = 5", None)), invalid(reasons::MOVED));
+        assert!(side.shard.key_status(Stamp(0), POLICY, key(foreign)).is_none());
+    }
+}
+
+#[test]
+fn check_with_keys_on_both_sides_is_refused_and_charges_nothing() {
+    let mut parent = Fixture::new(WINDOW);
+    let child = split(&mut parent);
+    for (mut side, own) in [(parent, LOW), (child, HIGH)] {
+        assert_eq!(side.operate(check_both(LOW, HIGH)), invalid(reasons::MOVED));
+        assert_eq!(side.operate(check_both(HIGH, LOW)), invalid(reasons::MOVED));
+        assert_eq!((side.numbers(own), side.shard.keys()), ((10, 10), 0));
+    }
+}
+
+#[test]
+fn each_side_refunds_its_part_of_an_earlier_grant() {
+    let mut parent = Fixture::new(WINDOW);
+    let receipt = parent.run(check_both(LOW, HIGH)).receipt;
+    let child = split(&mut parent);
+    for (mut side, own, foreign) in [(parent, LOW, HIGH), (child, HIGH, LOW)] {
+        side.take(own, 4);
+        let charges = [charge(own, 3), charge(foreign, 3)].into_iter().collect();
+        let refund = ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges };
+        assert_eq!((side.operate(refund), side.numbers(own)), (Answer::Undone(1), (10, 6)));
+        assert_eq!(side.shard.range_at(receipt.index), HashRange::WHOLE);
+        assert_eq!(side.shard.range_at(Index(side.index)), side.shard.arc());
+    }
+}
+
+#[test]
+fn child_settles_an_earlier_reservation() {
+    let mut parent = Fixture::new(WINDOW);
+    let ttl = Micros(MINUTE);
+    let receipt = parent.run(ShardCommand::Reserve { check: check(HIGH, 6), ttl }).receipt;
+    let mut child = split(&mut parent);
+    let (charges, actual) = ([charge(HIGH, 6)].into_iter().collect(), Cost::new(2).into_iter().collect());
+    let settle = ShardCommand::Settle { receipt: receipt.position(), at: receipt.stamp, ttl, charges, actual };
+    assert_eq!(parent.operate(settle.clone()), invalid(reasons::MOVED));
+    assert_eq!((child.operate(settle), child.numbers(HIGH)), (Answer::Undone(1), (10, 8)));
+}
+
+#[test]
+fn child_renews_an_earlier_permit() {
+    let mut parent = Fixture::new(PERMITS);
+    let receipt = parent.take(HIGH, 1);
+    let mut child = split(&mut parent);
+    let renew = ShardCommand::Renew { receipt: receipt.position(), charges: vec![charge(HIGH, 1)] };
+    assert_eq!(parent.operate(renew.clone()), invalid(reasons::MOVED));
+    child.now = 30 * SECOND;
+    assert_eq!(child.operate(renew), Answer::Undone(1));
+    for (now, remaining) in [(90 * SECOND - 1, 9), (90 * SECOND, 10)] {
+        child.now = now;
+        assert_eq!(child.numbers(HIGH), (10, remaining));
+    }
+}
+
+#[test]
+fn overrides_are_inherited_and_listed_by_one_side() {
+    let mut parent = Fixture::new(WINDOW);
+    parent.operate(set_override(LOW, "limit = 20", None));
+    parent.operate(set_override(HIGH, "limit = 30", None));
+    let mut child = split(&mut parent);
+    for _ in 0..2 {
+        assert_eq!((parent.numbers(LOW), child.numbers(HIGH)), ((20, 20), (30, 30)));
+        assert_eq!([listed(&parent), listed(&child)], [["k99"], ["k100"]]);
+        parent.sweep();
+        child.sweep();
+    }
+    assert_eq!((parent.shard.override_count(), child.shard.override_count()), (1, 1));
+}
+
+#[test]
+fn block_is_inherited() {
+    let mut parent = Fixture::new(&format!("{WINDOW}, block_for = '1h'"));
+    parent.take(HIGH, 10);
+    assert!(!parent.check(HIGH, 1).allowed);
+    let mut child = split(&mut parent);
+    child.now = 2 * MINUTE;
+    child.sweep();
+    assert_eq!(child.status(HIGH).blocked_until, Some(Stamp(60 * MINUTE)));
+    assert!(!child.check(HIGH, 1).allowed);
+}
+
+#[test]
+fn repeat_in_the_child_gets_the_answer_and_receipt_of_the_parent() {
+    let mut parent = Fixture::new(DAILY);
+    let first = parent.run(keyed_check(1, 3));
+    let mut child = try_split(&mut parent, 1).unwrap();
+    assert_eq!(first.receipt.shard, ShardId(1));
+    assert_eq!(child.run(keyed_check(1, 3)), first);
+    assert_eq!(child.operate(keyed_check(1, 4)), invalid(reasons::KEY_REUSED));
+    assert_eq!(parent.operate(keyed_check(1, 3)), invalid(reasons::MOVED));
+
+    let second = child.run(keyed_check(2, 1));
+    assert_eq!(second.receipt.shard, CHILD);
+    assert_eq!((child.run(keyed_check(2, 1)), child.numbers(1)), (second, (10, 6)));
+}
+
+#[test]
+fn split_that_leaves_one_side_empty_does_nothing() {
+    let mut parent = Fixture::new(WINDOW);
+    parent.take(LOW, 3);
+    split(&mut parent);
+    parent.sweep();
+    let digest = parent.shard.digest();
+    // The first is the repeat of the split.
+    for at in [AT, 0, u64::MAX] {
+        assert!(try_split(&mut parent, at).is_none(), "{at}");
+        assert_eq!((parent.shard.digest(), parent.shard.arc().end_inclusive), (digest, LOW), "{at}");
+    }
+}
+
+#[test]
+fn split_under_an_open_escrow_does_nothing() {
+    let mut parent = Fixture::new(WINDOW);
+    parent.apply(ShardEntry::OpenEscrow { stamp: Stamp(0) });
+    let digest = parent.shard.digest();
+    assert!(try_split(&mut parent, AT).is_none());
+    assert_eq!((parent.shard.digest(), parent.shard.arc()), (digest, HashRange::WHOLE));
+}
+
+#[test]
+fn sweep_drops_foreign_keys_and_the_counts_add_up() {
+    for policy in [WINDOW, LOG, PERMITS] {
+        let mut parent = Fixture::new(policy);
+        assert_eq!(flood(&mut parent, 70..150), 80);
+        for number in [70, 148, 149] {
+            assert_eq!(parent.reset(number), Answer::Undone(1));
+        }
+        let before = parent.shard.usage();
+        let mut child = split(&mut parent);
+        assert_eq!((child.shard.usage(), child.shard.has_foreign_keys()), (before, true), "{policy}");
+        parent.sweep();
+        child.sweep();
+        let (low, high) = (parent.shard.usage(), child.shard.usage());
+        assert_eq!([(low.keys, low.resets), (high.keys, high.resets)], [(29, 1), (48, 2)], "{policy}");
+        assert_eq!(low.log_bytes + high.log_bytes, before.log_bytes, "{policy}");
+        assert!(!parent.shard.has_foreign_keys() && !child.shard.has_foreign_keys(), "{policy}");
+    }
+}
+
+#[test]
+fn replica_restored_during_the_sweep_equals_one_that_replayed_the_log() {
+    const KEYS: u64 = 1_000;
+    let mut parent = Fixture::new(LOG);
+    assert_eq!(flood(&mut parent, 0..KEYS), KEYS as usize);
+    let child = try_split(&mut parent, 400).unwrap();
+    for (mut replayed, own_keys) in [(parent, 400), (child, 600)] {
+        let shard = Shard::restore(&mut snapshot(&replayed.shard).as_slice()).unwrap();
+        let (mut restored, mut was_partly_swept) = (Fixture { shard, now: 0, index: replayed.index }, false);
+        for _ in 0..60 {
+            let ticks = replayed.batch(CommandList::of(vec![ShardCommand::Tick; 20]));
+            assert_eq!(apply_in_place(&mut replayed, &ticks), restored.apply(ticks));
+            assert_eq!(replayed.shard.digest(), restored.shard.digest());
+            assert_eq!(replayed.shard.usage(), restored.shard.usage());
+            was_partly_swept |= (own_keys + 1..KEYS).contains(&replayed.shard.keys());
+        }
+        assert_eq!(
+            (was_partly_swept, restored.shard.keys(), restored.shard.has_foreign_keys()),
+            (true, own_keys, false)
+        );
+        assert_eq!((restored.shard.arc(), restored.shard.parent()), (replayed.shard.arc(), replayed.shard.parent()));
+    }
+}
+
+#[test]
+fn split_entry_survives_its_encoding_and_needs_version_4() {
+    for (stamp, child, at) in [(0, 1, 1), (caps::LONGEST_US, u32::MAX, u64::MAX)] {
+        let (entry, mut bytes) = (ShardEntry::Split { stamp: Stamp(stamp), child: ShardId(child), at }, Vec::new());
+        entry.encode(&mut bytes);
+        assert_eq!((entry.version(), ShardEntry::is_split(&bytes)), (ShardVersion::SHARES, true));
+        assert_eq!(ShardEntry::decode(&bytes), Ok(entry));
+        assert!((0..bytes.len()).all(|length| ShardEntry::decode(&bytes[..length]).is_err()));
+    }
+    let mut bytes = Vec::new();
+    ShardEntry::Forfeit { stamp: Stamp(0) }.encode(&mut bytes);
+    assert!(!ShardEntry::is_split(&bytes));
+    let mut old = Fixture::at(ShardVersion::ESCROW, &[WINDOW]);
+    assert!(old.shard.apply_log_entry(Term(1), Index(9), &split_entry(0, AT), true).is_err());
+}
+
+#[test]
+fn full_shard_splits_and_each_side_gains_space() {
+    let mut parent = Fixture::at(ShardVersion::NEWEST, &[WINDOW; 3]);
+    let bounds = |keys| Bounds { keys, ..Bounds::default() };
+    parent.run(ShardCommand::Bounds(bounds(81)));
+    // One policy may hold 72 of the keys, which are then 64 to 135.
+    assert_eq!(flood(&mut parent, 64..164), 72);
+    let mut child = split(&mut parent);
+    assert_eq!(child.shard.bounds_after_split(bounds(40)).keys, 81, "foreign keys still take space");
+    assert_eq!((flood(&mut parent, 64..100), flood(&mut child, 100..136)), (36, 36));
+    for (mut side, own, new_keys) in [(parent, LOW, 0..64), (child, HIGH, 200..264)] {
+        side.sweep();
+        assert_eq!((side.shard.keys(), side.shard.bounds_after_split(bounds(40)).keys), (36, 40));
+        assert_eq!((flood(&mut side, new_keys), side.numbers(own)), (36, (10, 8)));
+    }
+}

@@ -1,0 +1,97 @@
+//! A node's part in splits: it finishes the one whose child it leads, and starts those that the cluster needs while it
+//! leads the control group.
+
+use std::sync::Weak;
+
+use quorate_core::GroupId;
+use quorate_proto::v1::{self, NodeProblem};
+use tokio::time::{Instant, sleep};
+
+use super::Node;
+use crate::auth::{Access, Action};
+use crate::caps;
+use crate::control::placement::growth;
+use crate::control::{ControlCommand, ControlState, Feature};
+use crate::services::Cluster as _;
+use crate::services::admin::audit::commit_audited;
+use crate::services::admin::change::commit_command;
+use crate::services::admin::members::group_name;
+
+/// Adds the child of each split to the topology as soon as this node leads it. Returns when the control group stops.
+pub(super) async fn finish_splits(node: Weak<Node>) {
+    let Some(member) = node.upgrade().and_then(|node| node.member()) else { return };
+    let mut states = member.watch_state();
+    loop {
+        let pending = states.borrow_and_update().splits.pending;
+        let leads_child = async {
+            let Some(split) = pending else { return std::future::pending().await };
+            member.await_leadership(split.child).await;
+            split.child
+        };
+        let child = tokio::select! {
+            biased;
+            changed = states.changed() => if changed.is_ok() { continue } else { return },
+            child = leads_child => child,
+        };
+        let Some(node) = node.upgrade() else { return };
+        let deadline = Instant::now() + caps::FORWARD_TIMEOUT;
+        if let Err(status) = commit_command(&*node, &ControlCommand::ShardSplit(child), true, deadline).await {
+            tracing::info!(%child, problem = status.message(), "cannot finish a split yet; retrying");
+        }
+        drop(node);
+        sleep(caps::REBALANCE_ACTIVE_INTERVAL).await;
+    }
+}
+
+/// The rebalancer's memory of the number of members.
+#[derive(Default)]
+pub(super) struct Growth {
+    /// The number, and the time since which it has been the same.
+    members: Option<(usize, Instant)>,
+}
+
+impl Growth {
+    /// Starts a split if the cluster needs one and may make it by itself. Returns whether it tried to.
+    pub(super) async fn advance(
+        &mut self,
+        node: &Node,
+        state: &ControlState,
+        status: &v1::ClusterStatusResponse,
+    ) -> bool {
+        let members = state.members().count();
+        let known = self.members.filter(|(known, _)| *known == members);
+        let (_, since) = *self.members.insert(known.unwrap_or((members, Instant::now())));
+        let is_allowed = Feature::SPLITS.ensure_allowed(state.cluster_version).is_ok();
+        if !is_allowed || !node.auto_split.unwrap_or(state.splits.initial_nodes > 0) {
+            return false;
+        }
+        // Whoever created the cluster chose its shards for the nodes that it had then.
+        let has_grown = members > state.splits.initial_nodes as usize && since.elapsed() >= caps::SPLIT_SETTLE_DELAY;
+        let Some((shard, why)) = growth::next_split(state, status, has_grown) else { return false };
+        let child = state.next_shard();
+        let (target, detail) = (group_name(GroupId::from(shard)), format!("new shard {}, because {why}", child.0));
+        let entry = Access::default().entry(Action::ShardSplit, target, detail, node.now());
+        let entry = v1::AuditEntry { principal: "rebalancer".to_owned(), ..entry };
+        let (command, deadline) = (ControlCommand::SplitShard { shard, child }, Instant::now() + caps::FORWARD_TIMEOUT);
+        if let Err(status) = commit_audited(node, command, &entry, true, deadline).await {
+            tracing::info!(%shard, problem = status.message(), "cannot start a split; it will be retried");
+        }
+        true
+    }
+}
+
+impl Node {
+    /// Returns the advice to add shards, from the leader of a cluster that needs them and was upgraded to splits.
+    pub(super) fn advice_on_shards(&self) -> Option<NodeProblem> {
+        let state = self.state().filter(|state| state.splits.initial_nodes == 0 && self.auto_split.is_none())?;
+        Feature::SPLITS.ensure_allowed(state.cluster_version).ok().filter(|()| self.leadership().is_self)?;
+        let (shards, needed, members) = (state.shards.len(), growth::shards_needed(&state), state.members().count());
+        (needed > shards).then(|| {
+            NodeProblem::new(
+                "too_few_shards",
+                format!("the cluster's {members} nodes cannot share the checks evenly with a shard count of {shards}"),
+                &format!("run `quorate cluster reshard --shards {needed}`, or set `auto_split = true` on all nodes"),
+            )
+        })
+    }
+}

@@ -1,0 +1,85 @@
+//! Decides a check or a reservation on one shard or several, and divides it again if a split comes in between.
+//!
+//! ```text
+//!  no key ─────────────────► one command, or rounds in a private scope
+//!  one part, on the key's home shard ─► one command under the key's own record
+//!  otherwise ─► claim the key ─► divide by the claim's layout ─► one command, or rounds
+//! ```
+//!
+//! Invariant: a part is given up only after a shard has refused it as [`DIVIDED`]. Ranges only shrink, so no call has
+//! executed that part or ever will.
+
+use futures::future::try_join_all;
+use quorate_core::IdempotencyKey;
+use tonic::Status;
+
+use super::multi_shard::Outcome;
+use super::plan::Plan;
+use super::records::{Scope, Step, home_of};
+use crate::random::Random;
+use crate::services::admin::Cluster;
+use crate::services::forward::errors::{DIVIDED, has_reason};
+use crate::services::forward::{Call, RetrySafety};
+
+/// A plan as it was decided, and the outcome of each of its parts: all are grants, or at least one is a denial.
+pub(super) type Decisions = (Plan, Vec<Outcome>);
+
+impl<C: Cluster> Call<C> {
+    /// Evaluates `plan` without charging anything.
+    pub(super) async fn peek(&mut self, mut plan: Plan) -> Result<Decisions, Status> {
+        loop {
+            let peeks =
+                plan.parts.iter().map(|part| self.decide(&plan, part, part.hash, true, RetrySafety::Idempotent));
+            match try_join_all(peeks).await {
+                Err(status) if has_reason(&status, DIVIDED) => plan = self.divide_again(plan).await?,
+                peeked => return Ok((plan, peeked?.into_iter().map(Outcome::Peeked).collect())),
+            }
+        }
+    }
+
+    /// Decides and charges `plan`, at most once for each `key`.
+    pub(super) async fn execute(
+        &mut self,
+        mut plan: Plan,
+        key: Option<IdempotencyKey>,
+        random: &dyn Random,
+    ) -> Result<Decisions, Status> {
+        loop {
+            let mut scope = None;
+            if let Some(key) = key
+                && !self.needs_no_claim(&plan, &key)?
+            {
+                let claimed = self.claim(key, plan.parts.len() > 1).await?;
+                plan = self.divide(plan, claimed.layout)?;
+                scope = (!self.needs_no_claim(&plan, &key)?).then_some(claimed);
+            }
+            let [part] = &plan.parts[..] else {
+                let scope = scope.unwrap_or_else(|| Scope::private(random, self.now(), plan.layout));
+                return self.run_rounds(plan, scope, 0).await;
+            };
+            let (to, safety) = match (scope, key) {
+                (Some(scope), _) => (part.hash, RetrySafety::Deduplicated(scope.record(Step::Execute, 0, part.shard))),
+                (None, Some(key)) => (home_of(&key), RetrySafety::Deduplicated(key)),
+                (None, None) => (part.hash, RetrySafety::AtMostOnce),
+            };
+            match self.decide(&plan, part, to, false, safety).await {
+                Err(status) if has_reason(&status, DIVIDED) => plan = self.divide_again(plan).await?,
+                decided => return Ok((plan, vec![Outcome::Decided(decided?)])),
+            }
+            if let Some(scope) = scope {
+                return self.run_rounds(plan, scope, 1).await;
+            }
+        }
+    }
+
+    fn needs_no_claim(&self, plan: &Plan, key: &IdempotencyKey) -> Result<bool, Status> {
+        let [part] = &plan.parts[..] else { return Ok(false) };
+        self.is_at_home(key, plan.layout, part.hash)
+    }
+
+    /// Returns `plan` divided by a later layout, as soon as this node knows one.
+    pub(super) async fn divide_again(&mut self, plan: Plan) -> Result<Plan, Status> {
+        self.await_layout(plan.layout + 1).await?;
+        self.divide(plan, self.state.layout())
+    }
+}
