@@ -13,6 +13,7 @@ use crate::formats::{unpacked, written};
 const ESCROW_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/escrow.tar.gz");
 const IDEMPOTENCY_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/idempotency.tar.gz");
 const SHARES_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/shares.tar.gz");
+const SPLITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/splits.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 
 fn encoded(entry: &ShardEntry) -> Vec<u8> {
@@ -188,4 +189,50 @@ fn write_shares_fixture() {
         ShardEntry::OpenEscrowFor { stamp, policies: vec![PolicyId(2)] },
     ];
     write(SHARES_FIXTURE, &log);
+}
+
+/// The first hash that the split in the fixture gives away.
+const SPLIT_AT: u64 = 1 << 63;
+
+/// Returns a key on the parent's side of that split if `number` is even, and otherwise one on the child's.
+fn key_beside_split(number: u64) -> Fingerprint {
+    Fingerprint { ring: (number % 2) * SPLIT_AT + number, table: number }
+}
+
+#[test]
+fn snapshot_in_the_splits_fixture_has_its_range_its_history_and_its_layout() {
+    let (log, restored) = verified(SPLITS_FIXTURE);
+    assert_eq!((restored.arc().end_inclusive, restored.range_at(Index(4))), (SPLIT_AT - 1, HashRange::WHOLE));
+    let claim = Receipt { shard: ShardId(1), term: Term(1), index: Index(3), place: 0, stamp: restored.stamp() };
+    assert_eq!(restored.record_layout([7; 16], &claim), Some(5));
+    let child = replayed(&log).take_child().expect("the log ends with a split");
+    let remaining = |shard: &Shard| {
+        [0, 1].map(|key| shard.key_status(shard.stamp(), PolicyId(1), key_beside_split(key)).map(|it| it.remaining))
+    };
+    assert_eq!([&restored, &child].map(remaining), [[Some(99), None], [None, Some(99)]]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/splits.tar.gz"]
+fn write_splits_fixture() {
+    let (policy, stamp, window) = (PolicyId(1), Stamp(1_000_000), Micros(60_000_000));
+    let window = PolicyDef::new("window", AlgorithmDef::FixedWindow { limit: 100, window }).with_id(policy);
+    let check = |key| {
+        let limit = Limit { policy, key: key_beside_split(key), cost: Cost::ONE };
+        ShardCommand::Check(Check { limits: [limit].into(), ..Check::default() })
+    };
+    let mut options = RecordOptions::new("token:shop");
+    (options.home, options.layout) = (Some(9), 5);
+    let claim = ShardCommand::claim(IdempotencyKey::new([7; 16], [8; 16], Retention::Key)).with_record_options(options);
+    let log = [
+        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Policies { stamp, change: replacement(&PolicyDefs::new(PolicyVersion(1), [window])) },
+        ShardEntry::batch(
+            ShardVersion::SHARES,
+            stamp,
+            [CommandList::of([claim].into_iter().chain((0..200).map(check)))],
+        ),
+        ShardEntry::Split { stamp, child: ShardId(2), at: SPLIT_AT },
+    ];
+    write(SPLITS_FIXTURE, &log);
 }
