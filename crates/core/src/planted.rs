@@ -303,16 +303,10 @@ faults! {
     ChildLacksRecords,
     /// A node starts a child as an empty shard although its replica of the parent has yet to apply the split.
     ChildStartsBeforeSplit,
-    /// A restarted node that replays a split resets the child's vote.
-    SplitOverwritesVote,
     /// A restarted node that replays a split discards the child's log and snapshots.
     SplitReplayedOverChild,
     /// A node whose replica of the parent skipped the split by a snapshot never starts the child.
     SkippedSplitLosesChild,
-    /// A parent takes a snapshot after its split before the child has one.
-    ParentCompactedEarly,
-    /// A split starts while its shard is being moved, and the child is assigned to the nodes of the unfinished move.
-    SplitDuringMove,
     /// A repeated call is divided among the shards by the current layout instead of that of its first attempt.
     RepeatUsesNewLayout,
     /// A backup saves the shards that its node knew of when it began, and so omits the child of a later split.
@@ -327,20 +321,14 @@ faults! {
     ParentAcceptsMovedRefund,
     /// A shard that is loaded from a snapshot accepts the keys that a split has moved. Breaks "Never over".
     RestoredShardOwnsMovedKeys,
-    /// A parent refuses a retried command of a moved key although it has its answer. Breaks "Never twice".
-    MovedKeyHidesStoredAnswer,
     /// A correction of a grant that a split has divided reaches only its first key's shard. Breaks "Never twice".
     RemainderNotForwarded,
-    /// The remainder of a divided settlement gets the amounts of its first keys. Breaks "Never twice".
-    RemainderTakesFirstAmounts,
     /// A divided correction is forwarded whole, so its first part is applied again. Breaks "Never twice".
     RemainderRepeatsFirstPart,
     /// A reloaded control state lacks its pending split. Breaks "It comes back".
     PendingSplitNotLoaded,
     /// A finished split leaves the parent's whole range in the topology, beside the child's. Breaks "It comes back".
     TopologyKeepsParentRange,
-    /// A parent keeps waiting for its child's first snapshot, so it never compacts its log. Breaks "Bounded".
-    ChildNeverReleased,
     /// A leader proposes only one split in its term, so a second one stays pending. Breaks "It comes back".
     SecondSplitNotProposed,
 }

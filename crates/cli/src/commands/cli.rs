@@ -60,13 +60,13 @@ pub enum Command {
     /// List, apply, validate and remove policies
     #[command(subcommand, display_order = 9)]
     Policy(policy::PolicyCommand),
-    /// Initialize a cluster, check its health and transfer leadership
+    /// Initialize, upgrade and reshard a cluster, and check its health
     #[command(subcommand, display_order = 10)]
     Cluster(cluster::ClusterCommand),
     /// List, inspect, drain, remove and replace nodes
     #[command(subcommand, display_order = 11)]
     Node(node::NodeCommand),
-    /// List shards and move their replicas between nodes
+    /// List and split shards, and move their replicas between nodes
     #[command(subcommand, display_order = 12)]
     Shard(shard::ShardCommand),
     /// Back up a cluster to a file, or inspect a backup

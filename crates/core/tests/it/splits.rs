@@ -86,6 +86,23 @@ fn each_side_refuses_the_keys_of_the_other() {
 }
 
 #[test]
+fn parent_answers_a_resent_frame_although_its_key_has_moved() {
+    let mut parent = Fixture::new(WINDOW);
+    let Answer::SessionOpened(session) = parent.run(ShardCommand::OpenSession).answer else { panic!("no session") };
+    let send = |parent: &mut Fixture, sequence| {
+        let mut commands = CommandList::of([ShardCommand::Check(check(HIGH, 3))]);
+        commands.frame = Some(FrameId { session, sequence: Sequence(sequence), lowest_unanswered: Sequence(1) });
+        let entry = parent.batch(commands);
+        parent.apply(entry).remove(0)
+    };
+    let first = send(&mut parent, 1);
+    let child = split(&mut parent);
+    assert_eq!(send(&mut parent, 1), first);
+    assert_eq!(send(&mut parent, 2).answer, invalid(reasons::MOVED));
+    assert_eq!(child.numbers(HIGH), (10, 7));
+}
+
+#[test]
 fn check_with_keys_on_both_sides_is_refused_and_charges_nothing() {
     let mut parent = Fixture::new(WINDOW);
     let child = split(&mut parent);

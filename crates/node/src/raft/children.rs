@@ -79,11 +79,30 @@ pub(super) struct Releases {
 impl Releases {
     /// Waits for the releases. Fails if the parent's replica stops first.
     pub(super) async fn wait(&mut self) -> io::Result<()> {
-        if quorate_core::planted!(ParentCompactedEarly) {
-            return Ok(());
-        }
         let released =
             self.children.wait_for(|children| self.awaited.iter().all(|id| !children.contains_key(id))).await;
         released.map(drop).map_err(|_| io::Error::other("cannot write the snapshot: its replica has stopped"))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures::FutureExt as _;
+    use quorate_core::HashRange;
+
+    use super::*;
+
+    #[test]
+    fn snapshot_waits_for_the_release_of_earlier_children_only() {
+        let children = Children::default();
+        let add =
+            |id| children.add(Seed { shard: Shard::new(ShardId(id), HashRange::WHOLE), meta: SnapshotMeta::default() });
+        add(2);
+        let mut releases = children.releases();
+        add(3);
+        assert!(children.take(ShardId(2)).is_some());
+        assert!(releases.wait().now_or_never().is_none(), "the child has started, but has no snapshot");
+        children.release(|child, _| child == ShardId(2));
+        releases.wait().now_or_never().unwrap().unwrap();
     }
 }

@@ -45,13 +45,6 @@ pub(super) fn first_hash(correction: &Command) -> Option<u64> {
 /// Returns the part of a correction whose keys are not in `range`.
 pub(super) fn outside(mut correction: Command, range: HashRange) -> Command {
     let is_outside = |charge: &v1::HashedCharge| !range.contains(charge.ring_hash);
-    if quorate_core::planted!(RemainderTakesFirstAmounts)
-        && let Command::Settle(v1::Settlement { grant: Some(grant), actual, .. }) = &mut correction
-    {
-        grant.charges.retain(is_outside);
-        actual.truncate(grant.charges.len());
-        return correction;
-    }
     match &mut correction {
         Command::Refund(grant) | Command::Renew(grant) => grant.charges.retain(is_outside),
         Command::Settle(v1::Settlement { grant: Some(grant), actual, .. }) => {
@@ -231,4 +224,21 @@ fn correction_to_wire(command: &ShardCommand) -> Option<Command> {
 fn charge_to_wire(&Charge { policy, key, cost, mark }: &Charge) -> v1::HashedCharge {
     let (ring_hash, table_hash) = (key.ring, key.table);
     v1::HashedCharge { policy: policy.0, ring_hash, table_hash, cost: cost.get(), mark: mark_to_wire(mark), index: 0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn remainder_of_a_settlement_keeps_the_amounts_of_its_own_keys() {
+        let settlement = |keys: &[(u64, u64)]| {
+            let charges = keys.iter().map(|&(ring_hash, _)| v1::HashedCharge { ring_hash, ..Default::default() });
+            let grant = Some(v1::Grant { receipt: None, charges: charges.collect() });
+            Command::Settle(v1::Settlement { grant, ttl_us: 1, actual: keys.iter().map(|(_, units)| *units).collect() })
+        };
+        let remainder =
+            outside(settlement(&[(5, 1), (20, 2), (9, 3), (10, 4)]), HashRange { start: 0, end_inclusive: 9 });
+        assert_eq!(remainder, settlement(&[(20, 2), (10, 4)]));
+    }
 }

@@ -150,7 +150,10 @@ pub fn run(arguments: impl Iterator<Item = String>) -> Result<(), String> {
     let (mut flags, mut power, mut small) = (Vec::new(), None, None);
     let faults = ActiveFaults::default();
     while let Some(flag) = arguments.next() {
-        let value = arguments.next_if(|value| !value.starts_with("--")).unwrap_or_else(|| "true".to_owned());
+        let (flag, value) = match flag.split_once('=') {
+            Some((flag, value)) => (flag.to_owned(), value.to_owned()),
+            None => (flag, arguments.next_if(|value| !value.starts_with("--")).unwrap_or_else(|| "true".to_owned())),
+        };
         let number = || value.parse::<u64>().map_err(|_| format!("{flag} takes a number, not {value:?}"));
         match flag.as_str() {
             "--fault" => faults.inject(value.parse()?),
