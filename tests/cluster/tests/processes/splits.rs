@@ -107,6 +107,7 @@ async fn reshard_under_load_survives_kills_and_grants_each_key_exactly_its_limit
     let load = Load::start(&connect(&cluster).await, keys("key", 60)).await;
 
     let endpoints = cluster.endpoints().join(",");
+    #[allow(clippy::disallowed_methods, reason = "the command blocks while the test kills nodes")]
     let reshard = std::thread::spawn(move || {
         let line = "-o json cluster reshard --shards 12 --wait 1m --yes";
         run("quorate", ["--endpoints", endpoints.as_str()].into_iter().chain(line.split(' ')))
