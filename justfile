@@ -86,6 +86,12 @@ bench-failover *args: (bench-cluster "failover" args)
 # Measures latency while a snapshot of ten million keys is written.
 bench-snapshot *args: (bench-cluster "snapshot" args)
 
+# Measures latency and memory while a shard of five million keys is split.
+bench-split *args: (bench-cluster "split" args)
+
+# Measures throughput and capacity on 3, 6 and 9 nodes with CPU quotas. Needs root, for cgroups.
+bench-scale *args: (bench-cluster "scale" args)
+
 # Offers ten times the peak load for a minute, on slowed disks.
 bench-overload *args: (bench-cluster "overload" args)
 

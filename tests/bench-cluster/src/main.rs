@@ -1,6 +1,8 @@
 //! `bench-cluster`: benchmarks of whole clusters, run as real processes on one machine.
 //!
-//! `overhead`, `idle`, `failover`, `snapshot` and `overload` measure Quorate alone, each in the module of that name.
+//! `overhead`, `idle`, `failover`, `snapshot`, `split`, `scale` and `overload` measure Quorate alone, each in the
+//! module of that name.
+//!
 //! `peers` compares Quorate with other rate limiters, using the same callers, keys and token bucket for all. In each
 //! round, every contender is started, measured and stopped in turn, and each figure is the median over the rounds.
 //! Noise from the machine thus affects all contenders alike, so ratios are meaningful even if absolute figures are not.
@@ -16,6 +18,7 @@ mod cases;
 mod contenders;
 mod echo;
 mod failover;
+mod fill;
 mod gateway;
 mod idle;
 mod keys;
@@ -23,15 +26,18 @@ mod machine;
 mod measure;
 mod overhead;
 mod overload;
+mod paced;
 mod plot;
 mod quorate;
 mod ratios;
 mod redis;
 mod report;
 mod resp;
+mod scale;
 mod servers;
 mod slow;
 mod snapshot;
+mod split;
 mod throttlecrab;
 
 use std::future::Future;
@@ -70,6 +76,10 @@ enum Benchmark {
     Failover(failover::Args),
     /// Measure the effect of a large snapshot on latency and memory
     Snapshot(snapshot::Args),
+    /// Measure the effect of splitting a large shard on latency and memory
+    Split(split::Args),
+    /// Measure how throughput and capacity grow as nodes with a CPU quota join
+    Scale(scale::Args),
     /// Measure a cluster under ten times its peak load
     Overload(overload::Args),
     /// Run only the echo server, on the given port
@@ -140,6 +150,8 @@ fn main() -> ExitCode {
         Benchmark::Idle(args) => idle::run(&args),
         Benchmark::Failover(args) => failover::run(&args),
         Benchmark::Snapshot(args) => snapshot::run(&args),
+        Benchmark::Split(args) => split::run(&args),
+        Benchmark::Scale(args) => scale::run(&args),
         Benchmark::Overload(args) => overload::run(&args),
         Benchmark::Echo { port } => echo::serve(port),
         Benchmark::Node(args) => slow::serve(&args),
@@ -189,8 +201,7 @@ fn run(args: Peers) -> Result<(), String> {
     // Report the completed measurements even if a later one failed.
     println!("{report}");
     if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&report.json()).map_err(|error| error.to_string())?;
-        std::fs::write(path, text + "\n").map_err(|error| format!("{}: {error}", path.display()))?;
+        report::write_json(path, &report.json())?;
     }
     if let Some(path) = &args.plot {
         plot::draw(&report.medians(), path)?;

@@ -1,7 +1,7 @@
 //! Starts a Quorate cluster as child processes, and sends checks to it through the client crate.
 
 use std::collections::BTreeMap;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
@@ -54,13 +54,28 @@ impl<'a> Nodes<'a> {
         Ok((admin, addresses))
     }
 
+    /// Starts one more node, which joins the cluster of `members` by itself. Returns its address once it listens.
+    pub(crate) async fn join(&self, servers: &mut Servers, members: &[String]) -> Result<String, String> {
+        let port = free_ports(1)?[0];
+        let mut command = self.command(servers, port);
+        command.arg("--join").arg(members.join(","));
+        servers.start(command, port).await?;
+        Ok(format!("127.0.0.1:{port}"))
+    }
+
     /// Returns the command that starts or restarts the node on `port`.
     pub(crate) fn command(&self, servers: &Servers, port: u16) -> Command {
         let mut command = Command::new(self.program);
-        command.args(self.arguments).arg("--data-dir").arg(servers.directory().join(port.to_string()));
-        command.args(["--listen", &format!("127.0.0.1:{port}")]);
+        let address = format!("127.0.0.1:{port}");
+        command.args(self.arguments).arg("--data-dir").arg(data_directory(servers, &address));
+        command.arg("--listen").arg(address);
         command
     }
+}
+
+/// Returns the data directory of the node at `address`, which is named after its port.
+pub(crate) fn data_directory(servers: &Servers, address: &str) -> PathBuf {
+    servers.directory().join(address.rsplit(':').next().unwrap_or_default())
 }
 
 /// Formats a Quorate client error for the report.

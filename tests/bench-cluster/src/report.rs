@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::path::Path;
 
 use clap::ValueEnum as _;
 use comfy_table::{CellAlignment, Table, presets};
@@ -161,6 +162,12 @@ fn medians(runs: &[Measured]) -> Measured {
         client_us: of(|run| run.client_us),
         servers_us: of(|run| run.servers_us),
     }
+}
+
+/// Writes `value` to the file at `path`.
+pub(crate) fn write_json(path: &Path, value: &Value) -> Result<(), String> {
+    let text = serde_json::to_string_pretty(value).map_err(|error| error.to_string())?;
+    std::fs::write(path, text + "\n").map_err(|error| format!("{}: {error}", path.display()))
 }
 
 /// Returns the median: the middle value, the mean of the two middle values, or 0 if there are none.

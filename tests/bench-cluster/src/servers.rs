@@ -92,11 +92,25 @@ impl Drop for Servers {
 
 /// Returns the resident memory of a process in bytes.
 pub(crate) fn resident(pid: u32) -> Result<u64, String> {
+    status_bytes(pid, "VmRSS")
+}
+
+/// Returns the most resident memory that a process has had since its start or [`reset_peak_resident`], in bytes.
+pub(crate) fn peak_resident(pid: u32) -> Result<u64, String> {
+    status_bytes(pid, "VmHWM")
+}
+
+/// Resets the kernel's record of a process's peak memory to the current value. Returns false if that is not possible.
+pub(crate) fn reset_peak_resident(pid: u32) -> bool {
+    std::fs::write(format!("/proc/{pid}/clear_refs"), "5").is_ok()
+}
+
+fn status_bytes(pid: u32, field: &str) -> Result<u64, String> {
     let describe = |problem: &str| format!("process {pid}: {problem}");
     let text = std::fs::read_to_string(format!("/proc/{pid}/status")).map_err(|error| describe(&error.to_string()))?;
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:"));
+    let line = text.lines().find_map(|line| line.strip_prefix(field)?.strip_prefix(':'));
     let kib = line.and_then(|line| line.trim().trim_end_matches(" kB").parse::<u64>().ok());
-    kib.map(|kib| kib << 10).ok_or_else(|| describe("no VmRSS in its /proc status"))
+    kib.map(|kib| kib << 10).ok_or_else(|| describe(&format!("no {field} in its /proc status")))
 }
 
 /// Returns `count` ports that are currently free.

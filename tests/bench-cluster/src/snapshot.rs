@@ -8,29 +8,22 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::Duration;
 
+use quorate_client::Client;
 use quorate_client::admin::Admin;
-use quorate_client::{Client, limit};
-use quorate_core::{AlgorithmDef, Micros, PolicyDef, Rate};
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::sleep;
 
-use crate::machine;
-use crate::quorate::{Nodes, client_error, connect, wait_until_ready};
+use crate::paced::{self, Paced, micros};
+use crate::quorate::{Nodes, client_error, connect, data_directory, wait_until_ready};
 use crate::report::median;
 use crate::servers::{Servers, resident};
+use crate::{fill, machine};
 
-/// Keys per call while the shard is filled, and the number of such calls in flight.
-const FILL_BATCH: u64 = 512;
-const FILLERS: u64 = 16;
-/// Number of callers, each with its own schedule.
-const CALLERS: u64 = 500;
 /// Interval between checks for the snapshot's temporary file.
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 /// Interval between samples of the leader's memory.
 const MEMORY_SAMPLE_INTERVAL: Duration = Duration::from_millis(50);
 /// Time before the temporary file appears and after it is renamed that still counts as part of the snapshot.
 const MARGIN: Duration = Duration::from_millis(100);
-/// Deadline of each check.
-const DEADLINE: Duration = Duration::from_secs(10);
 
 /// Arguments of `bench-cluster snapshot`.
 #[derive(Debug, clap::Args)]
@@ -52,12 +45,9 @@ pub(crate) struct Args {
     quorated: Option<PathBuf>,
 }
 
-/// The samples collected so far. Times are in microseconds since the callers started.
+/// The memory samples collected so far. Times are in microseconds since the callers started.
 #[derive(Default)]
 struct Samples {
-    /// The scheduled time and the latency of each check.
-    checks: RefCell<Vec<(u64, u32)>>,
-    failed: Cell<u64>,
     /// The time of each memory sample and the leader's resident bytes.
     memory: RefCell<Vec<(u64, u64)>>,
     stopped: Cell<bool>,
@@ -69,57 +59,18 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let mut servers = Servers::under(&std::env::temp_dir())?;
         let nodes = Nodes { count: args.nodes as usize, shards: Some(1), ..Nodes::with_defaults(&quorated) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
-        admin.policies().apply(policies()).await.map_err(client_error)?;
-        let client = connect(Client::builder().deadline(DEADLINE), &addresses).await?;
-        wait_until_ready(&client, POLICY_NAMES[0]).await?;
+        admin.policies().apply(fill::policies()).await.map_err(client_error)?;
+        let client = connect(Client::builder().deadline(paced::DEADLINE), &addresses).await?;
+        wait_until_ready(&client, fill::POLICY_NAMES[0]).await?;
         eprintln!("filling {} keys", args.keys);
-        fill(&client, args.keys).await?;
+        fill::fill(&client, args.keys).await?;
         let leader = leader(&admin).await?;
-        let directory = std::fs::read_dir(servers.directory()).map_err(|error| error.to_string())?;
-        let port = addresses[leader].rsplit(':').next().unwrap_or_default().to_owned();
-        let data = directory.flatten().map(|entry| entry.path()).find(|path| path.ends_with(&port));
-        let part = data.ok_or("the leader's data directory was not found")?.join("snapshots/g1.part");
+        let part = data_directory(&servers, &addresses[leader]).join("snapshots/g1.part");
         let pid = servers.pids()[leader];
         measure(args, &client, &part, pid).await?;
         client.close().await;
         Ok(())
     })
-}
-
-const POLICY_NAMES: [&str; 3] = ["bucket", "window", "counter"];
-
-/// Returns policies that deny nothing and whose keys do not expire during the run.
-fn policies() -> Vec<PolicyDef> {
-    let (limit, window) = (100_000, Micros(366 * 86_400 * 1_000_000));
-    let algorithms = [
-        AlgorithmDef::TokenBucket { capacity: limit, refill: Rate { units: 1, period: window } },
-        AlgorithmDef::FixedWindow { limit, window },
-        AlgorithmDef::SlidingCounter { limit, window },
-    ];
-    POLICY_NAMES.iter().zip(algorithms).map(|(name, algorithm)| PolicyDef::new(*name, algorithm)).collect()
-}
-
-fn policy_of(number: u64) -> &'static str {
-    POLICY_NAMES[(number % 3) as usize]
-}
-
-fn text(number: u64) -> String {
-    format!("user:{number:08}")
-}
-
-async fn fill(client: &Client, keys: u64) -> Result<(), String> {
-    let next = Cell::new(0);
-    let fill = async || {
-        while next.get() < keys {
-            let from = next.replace(next.get() + FILL_BATCH);
-            let asked = (from..(from + FILL_BATCH).min(keys)).map(|number| limit(policy_of(number), text(number)));
-            for decided in client.check_many(asked).await {
-                let _ = decided.map_err(client_error)?;
-            }
-        }
-        Ok::<_, String>(())
-    };
-    futures::future::try_join_all((0..FILLERS).map(|_| fill())).await.map(drop)
 }
 
 /// Returns the index of the node that leads the only shard.
@@ -134,15 +85,8 @@ async fn leader(admin: &Admin) -> Result<usize, String> {
 }
 
 async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<(), String> {
-    let (samples, began) = (Rc::new(Samples::default()), Instant::now());
-    let every = Duration::from_nanos(1_000_000_000 * CALLERS / args.rate);
-    let callers: Vec<_> = (0..CALLERS)
-        .map(|caller| {
-            let first = began + every.mul_f64(caller as f64 / CALLERS as f64);
-            let (samples, client, keys) = (Rc::clone(&samples), client.clone(), args.keys);
-            tokio::task::spawn_local(async move { call(&samples, &client, began, first, every, caller, keys).await })
-        })
-        .collect();
+    let mut paced = Paced::start(client, args.keys, args.rate);
+    let (samples, began) = (Rc::new(Samples::default()), paced.began());
     let memory = Rc::clone(&samples);
     let watched = tokio::task::spawn_local(async move {
         while !memory.stopped.get() {
@@ -174,13 +118,7 @@ async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<
         let (from, to) = (from.saturating_sub(margin), micros(began) + margin);
         sleep(2 * MARGIN).await;
         let length = to - from;
-        let p99 = |from: u64, to: u64| {
-            let checks = samples.checks.borrow();
-            let mut took: Vec<u32> =
-                checks.iter().filter(|(due, _)| (from..to).contains(due)).map(|check| check.1).collect();
-            took.sort_unstable();
-            took.get(took.len() * 99 / 100).map_or(f64::NAN, |took| f64::from(*took) / 1e3)
-        };
+        let p99 = |from: u64, to: u64| paced.summary(|check| (from..to).contains(&check.due_us)).p99_ms;
         let (before, during) = (p99(from.saturating_sub(length), from), p99(from, to));
         let most = |from: u64, to: u64| {
             let memory = samples.memory.borrow();
@@ -196,51 +134,17 @@ async fn measure(args: &Args, client: &Client, part: &Path, pid: u32) -> Result<
             during / before,
             peak / memory
         );
-        samples.checks.borrow_mut().clear();
+        paced.clear();
         samples.memory.borrow_mut().clear();
     }
-    println!(
-        "median: p99 x {:.2}, memory x {:.2}; {} checks failed",
-        median(slower),
-        median(larger),
-        samples.failed.get()
-    );
+    println!("median: p99 x {:.2}, memory x {:.2}; {} checks failed", median(slower), median(larger), paced.failed());
     samples.stopped.set(true);
-    for caller in callers {
-        caller.await.map_err(|error| error.to_string())?;
-    }
+    paced.stop().await?;
     watched.await.map_err(|error| error.to_string())?
-}
-
-async fn call(
-    samples: &Samples,
-    client: &Client,
-    began: Instant,
-    first: Instant,
-    every: Duration,
-    caller: u64,
-    keys: u64,
-) {
-    let (mut due, mut number) = (first, caller);
-    while !samples.stopped.get() {
-        sleep_until(due).await;
-        number = (number + 7919 * CALLERS) % keys;
-        let decided = client.check(policy_of(number), text(number)).await;
-        if decided.is_err() {
-            samples.failed.set(samples.failed.get() + 1);
-        }
-        let at = due.saturating_duration_since(began).as_micros() as u64;
-        samples.checks.borrow_mut().push((at, u32::try_from(due.elapsed().as_micros()).unwrap_or(u32::MAX)));
-        due += every;
-    }
 }
 
 async fn until(is: impl Fn() -> bool) {
     while !is() {
         sleep(POLL_INTERVAL).await;
     }
-}
-
-fn micros(since: Instant) -> u64 {
-    since.elapsed().as_micros() as u64
 }
