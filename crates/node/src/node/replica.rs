@@ -265,7 +265,7 @@ pub(super) fn watch_allowed_version(mut control: watch::Receiver<Arc<ControlStat
     receiver
 }
 
-/// Returns a channel with what `control` asks of the leader of `shard`, on a node with a budget of `state_bytes`.
+/// Returns a channel with the bounds and the pending split of `shard` in `control`, for a budget of `state_bytes`.
 pub(super) fn watch_directives(
     mut control: watch::Receiver<Arc<ControlState>>,
     shard: ShardId,

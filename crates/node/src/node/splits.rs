@@ -65,7 +65,7 @@ impl Growth {
         if !is_allowed || !node.auto_split.unwrap_or(state.splits.initial_nodes > 0) {
             return false;
         }
-        // Whoever created the cluster chose its shards for the nodes that it had then.
+        // The operator chose the initial shard count for the initial nodes, so only further nodes cause a split.
         let has_grown = members > state.splits.initial_nodes as usize && since.elapsed() >= caps::SPLIT_SETTLE_DELAY;
         let Some((shard, why)) = growth::next_split(state, status, has_grown) else { return false };
         let child = state.next_shard();

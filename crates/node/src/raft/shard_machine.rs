@@ -207,7 +207,7 @@ impl ShardMachine {
         let mut state = self.shard.lock();
         let applied = state.shard.apply_log_entry(term, index, &entry, want_answers)?;
         state.applied = index;
-        // Under the lock, so that whoever sees the narrowed range also finds the child.
+        // Add the child under the lock, so that a task that reads the narrowed range also finds the child.
         if let Some(shard) = state.shard.take_child() {
             self.children.add(Seed { shard, meta: SnapshotMeta { last_log_id: Some(id), ..self.covered.clone() } });
         }

@@ -1,10 +1,10 @@
-//! What the control state asks of a shard's leader, besides the policies and the version.
+//! The bounds and the split that a shard's leader takes from the control state.
 
 use quorate_core::Bounds;
 
 use crate::control::Split;
 
-/// The capacity and the split that a shard's leader is to propose. The default asks for nothing.
+/// The bounds and the split that a shard's leader must propose. The default has neither.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Directives {
     /// Replaces the bounds with which the sequencer was started.

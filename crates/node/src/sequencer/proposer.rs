@@ -64,8 +64,8 @@ pub trait Proposer: Send + Sync + 'static {
     fn allowed_version(&self) -> watch::Receiver<ShardVersion> {
         watch::channel(ShardVersion::FIRST).1
     }
-    /// Returns a channel with what the control state asks of the shard's leader. Its last value stays valid after it
-    /// closes.
+    /// Returns a channel with the bounds and the split that the shard's leader must propose. Its last value stays valid
+    /// after it closes.
     fn directives(&self) -> watch::Receiver<Directives> {
         watch::channel(Directives::default()).1
     }
