@@ -1,7 +1,8 @@
 //! Eviction: frees capacity for a policy that has used its [share](super::shares) of keys or of log bytes.
 //!
 //! Keys of unenforced (shadow-mode or disabled) policies are evicted first to admit keys of enforced ones. That exceeds
-//! no enforced limit; if such a policy is enforced later, its evicted keys start with their full allowance.
+//! no enforced limit; if such a policy is enforced later, its evicted keys start with their full allowance. The foreign
+//! keys of a [split](super::split) count as unenforced, whatever their policy.
 //!
 //! If no such key is found, the new key's `on_full` setting decides. `refuse` answers [`Refusal::TableFull`]. `evict`
 //! evicts a key whose own policy also says `evict` (since that key may then exceed its limit) and that has no open
@@ -148,6 +149,11 @@ impl Shard {
         self.installed.find(policy).is_some_and(|at| self.installed.policy(at).mode == Mode::Enforce)
     }
 
+    /// Returns whether evicting `key` may let a caller exceed an enforced limit.
+    fn is_enforced_here(&self, key: Key) -> bool {
+        self.owns(key.fingerprint) && self.is_enforced(key.policy)
+    }
+
     /// Frees capacity for the charges of a check, if it would be granted. Limits in the `skip_mask` bitmask need none.
     pub(super) fn secure_capacity(
         &mut self,
@@ -249,7 +255,7 @@ impl Shard {
             let victim =
                 position.and_then(|position| self.choose_victim(budget, resolved, position, at, &plan.victims));
             // A policy that only displaces unenforced keys has lost nothing.
-            if victim.is_none_or(|victim| self.is_enforced(victim.policy)) {
+            if victim.is_none_or(|victim| self.is_enforced_here(victim)) {
                 plan.exhausted.push((policy, budget));
             }
             let Some(victim) = victim else { return false };
@@ -293,7 +299,7 @@ impl Shard {
         let seed = Hash::of(Part::Head).word(position.index.0).word(position.place.into()).word(at as u64).end();
         let from = Key { fingerprint: Fingerprint { table: seed as u64, ring: 0 }, ..Key::default() };
         let incoming = self.installed.policy(resolved[at].policy_index);
-        let best_of = |is_candidate: &dyn Fn(PolicyId) -> bool| {
+        let best_of = |is_candidate: &dyn Fn(Key) -> bool| {
             let sample: Box<dyn Iterator<Item = (Key, Entry<'_>)>> = match budget {
                 Budget::Keys => Box::new(self.table.from(from).chain(self.table.from(Key::default()))),
                 _ => Box::new(self.table.logs_from(from).chain(self.table.logs_from(Key::default()))),
@@ -301,7 +307,7 @@ impl Shard {
             let nearest = sample
                 .filter(|(key, _)| !victims.contains(key))
                 .take(MAX_SCANNED_KEYS)
-                .filter(|(key, _)| is_candidate(key.policy) && resolved.iter().all(|resolved| resolved.key != *key))
+                .filter(|(key, _)| is_candidate(*key) && resolved.iter().all(|resolved| resolved.key != *key))
                 .filter_map(|(key, entry)| Some((self.eviction_rank(key, entry, incoming)?, key)))
                 .take(SAMPLE_SIZE)
                 .min();
@@ -311,14 +317,15 @@ impl Shard {
             return best_of(&|_| true);
         }
         let more = if budget == Budget::Keys { 1 } else { FIRST_ENTRY_BYTES };
-        let has_used_share = |policy| self.installed.find(policy).is_some_and(|at| !self.admits(budget, at, more));
-        best_of(&|policy| policy == incoming.id || !self.is_enforced(policy))
+        let has_used_share =
+            |key: Key| self.installed.find(key.policy).is_some_and(|at| !self.admits(budget, at, more));
+        best_of(&|key: Key| key.policy == incoming.id || !self.is_enforced_here(key))
             .or_else(|| evicts(incoming).then(|| best_of(&has_used_share)).flatten())
     }
 
     fn evict(&mut self, key: Key) {
         if let Some(generation) = self.table.remove(key) {
-            self.evicted += u64::from(self.is_enforced(key.policy));
+            self.evicted += u64::from(self.is_enforced_here(key));
             self.installed.uncount_key(key.policy, generation);
         }
     }
@@ -326,7 +333,9 @@ impl Shard {
     /// Ranks `key` as a victim for a new key of the policy `incoming`, or returns `None` if it may not be evicted. The
     /// rank is whether its policy is enforced, then its time of full recovery; the lowest rank is evicted.
     fn eviction_rank(&self, key: Key, entry: Entry<'_>, incoming: &PolicyDef) -> Option<(bool, Stamp)> {
-        let Some(at) = self.installed.find(key.policy) else { return Some((false, Stamp(0))) };
+        let Some(at) = self.installed.find(key.policy).filter(|_| self.owns(key.fingerprint)) else {
+            return Some((false, Stamp(0)));
+        };
         let policy = self.installed.policy(at);
         let is_enforced = policy.mode == Mode::Enforce;
         if is_enforced && !(evicts(incoming) && evicts(policy)) {

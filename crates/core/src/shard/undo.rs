@@ -74,7 +74,11 @@ impl Shard {
             undone += u16::from(changed);
         }
         // An overrun without capacity does not block the other limits. It is reported only if no other limit changed.
-        if undone == 0 && skipped.iter().any(|key| self.is_enforced(key.policy)) {
+        // After a refusal, the sender would not forward the limits that a split has moved.
+        if undone == 0
+            && skipped.iter().any(|key| self.is_enforced(key.policy))
+            && charges.iter().all(|charge| self.owns(charge.key))
+        {
             return Answer::Refused(Refusal::TableFull);
         }
         Answer::Undone(undone)

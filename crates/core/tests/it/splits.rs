@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use quorate_core::*;
-use quorate_law::log_generator::snapshot;
+use quorate_law::log_generator::{fingerprint, snapshot};
 
 use crate::fixture::*;
 use crate::idempotency::keyed_check;
@@ -13,6 +13,9 @@ const CHILD: ShardId = ShardId(2);
 const AT: u64 = 100;
 const LOW: u64 = AT - 1;
 const HIGH: u64 = AT;
+/// The first key of the child in tests that need many keys on each side.
+const FAR: u64 = 10_000;
+const SECOND_POLICY: PolicyId = PolicyId(2);
 
 fn split_entry(now: i64, at: u64) -> ShardEntry {
     ShardEntry::Split { stamp: Stamp(now), child: CHILD, at }
@@ -40,6 +43,16 @@ fn flood(fixture: &mut Fixture, keys: Range<u64>) -> usize {
     let entry = fixture.batch(CommandList::of(keys.map(|number| ShardCommand::Check(check(number, 1)))));
     let is_granted = |result: &&CommandResult| matches!(&result.answer, Answer::Decision(decision) if decision.allowed);
     fixture.apply(entry).iter().filter(is_granted).count()
+}
+
+/// Checks each of `keys` under `policy` in one entry, and returns those that were granted.
+fn granted(fixture: &mut Fixture, policy: PolicyId, keys: impl IntoIterator<Item = u64>) -> Vec<u64> {
+    let keys = Vec::from_iter(keys);
+    let checks = keys.iter().map(|number| ShardCommand::Check(check_under(policy, *number, 1)));
+    let entry = fixture.batch(CommandList::of(checks));
+    let is_granted = |result: &CommandResult| matches!(&result.answer, Answer::Decision(decision) if decision.allowed);
+    let results = keys.into_iter().zip(apply_in_place(fixture, &entry));
+    results.filter(|(_, result)| is_granted(result)).map(|(number, _)| number).collect()
 }
 
 fn check_both(first: u64, second: u64) -> ShardCommand {
@@ -295,4 +308,79 @@ fn full_shard_splits_and_each_side_gains_space() {
         assert_eq!((side.shard.keys(), side.shard.bounds_after_split(bounds(40)).keys), (36, 40));
         assert_eq!((flood(&mut side, new_keys), side.numbers(own)), (36, (10, 8)));
     }
+}
+
+#[test]
+fn shard_at_both_bounds_splits_without_loss_and_each_side_accepts_new_keys() {
+    let mut parent = Fixture::at(ShardVersion::NEWEST, &[LOG, WINDOW]);
+    parent.run(ShardCommand::Bounds(Bounds { keys: 900, log_bytes: 90_000, ..Bounds::default() }));
+    // The logs use up their share of the bytes, and then the windows theirs of the keys.
+    let both_sides = || (0..350).flat_map(|number| [number, FAR + number]);
+    let stored = [POLICY, SECOND_POLICY].map(|policy| (policy, granted(&mut parent, policy, both_sides())));
+    for (policy, _) in &stored {
+        let new_key = ShardCommand::Check(check_under(*policy, 1_000, 1));
+        assert_eq!(parent.operate(new_key), Answer::Refused(Refusal::TableFull));
+    }
+    let (before, mut log_bytes) = (parent.shard.usage(), 0);
+    let child = try_split(&mut parent, FAR).unwrap();
+    for (mut replayed, new_keys) in [(parent, 1_000..1_100), (child, 2 * FAR..2 * FAR + 100)] {
+        let shard = Shard::restore(&mut snapshot(&replayed.shard).as_slice()).unwrap();
+        let mut restored = Fixture { shard, now: 0, index: replayed.index };
+        for _ in 0..30 {
+            let ticks = replayed.batch(CommandList::of(vec![ShardCommand::Tick; 20]));
+            assert_eq!(apply_in_place(&mut replayed, &ticks), restored.apply(ticks));
+            assert_eq!(replayed.shard.digest(), restored.shard.digest());
+        }
+        log_bytes += replayed.shard.usage().log_bytes;
+        let (range, mut own_keys) = (replayed.shard.arc(), 0);
+        for (policy, keys) in &stored {
+            for side in [&mut replayed, &mut restored] {
+                assert_eq!(granted(side, *policy, new_keys.clone()).len(), 100);
+            }
+            for number in keys.iter().filter(|number| range.contains(**number)) {
+                let status = replayed.shard.key_status(Stamp(0), *policy, fingerprint(*policy, *number));
+                assert_eq!(status.unwrap().remaining, 9);
+                own_keys += 1;
+            }
+        }
+        assert_eq!((replayed.shard.keys(), replayed.shard.usage().evicted), (own_keys + 200, 0));
+        assert_eq!(replayed.shard.digest(), restored.shard.digest());
+    }
+    assert_eq!(log_bytes, before.log_bytes);
+}
+
+#[test]
+fn full_side_evicts_foreign_keys_before_its_own() {
+    let evicting = format!("{LOG}, on_full = 'evict'");
+    let mut parent = Fixture::at(ShardVersion::NEWEST, &[&evicting, WINDOW]);
+    // Among so many other keys, the short sweep before an eviction finds no foreign log.
+    granted(&mut parent, SECOND_POLICY, 0..1_000);
+    granted(&mut parent, POLICY, 0..3);
+    parent.now = SECOND;
+    granted(&mut parent, POLICY, FAR..FAR + 5);
+    let log_bytes = parent.shard.usage().log_bytes;
+    parent.run(ShardCommand::Bounds(Bounds { log_bytes, ..Bounds::default() }));
+    try_split(&mut parent, FAR).unwrap();
+    parent.take(3, 1);
+    assert_eq!([0, 1, 2, 3].map(|number| parent.numbers(number)), [(10, 9); 4]);
+    assert_eq!(parent.shard.usage().evicted, 0);
+}
+
+#[test]
+fn overrun_without_capacity_does_not_block_the_other_side_of_a_settlement() {
+    let mut parent = Fixture::new(LOG);
+    let (ttl, limits) = (Micros(MINUTE), [LOW, HIGH].into_iter().flat_map(|number| check(number, 3).limits).collect());
+    let receipt = parent.run(ShardCommand::Reserve { check: Check { limits, ..Check::default() }, ttl }).receipt;
+    parent.run(ShardCommand::Bounds(Bounds { log_bytes: 1, ..Bounds::default() }));
+    let mut child = split(&mut parent);
+    let settle = |parts: &[(u64, u64)]| ShardCommand::Settle {
+        receipt: receipt.position(),
+        at: receipt.stamp,
+        ttl,
+        charges: parts.iter().map(|(number, _)| charge(*number, 3)).collect(),
+        actual: parts.iter().map(|(_, units)| Cost::new(*units).unwrap()).collect(),
+    };
+    assert_eq!(parent.operate(settle(&[(LOW, 5)])), Answer::Refused(Refusal::TableFull));
+    assert_eq!(parent.operate(settle(&[(LOW, 5), (HIGH, 1)])), Answer::Undone(0));
+    assert_eq!((child.operate(settle(&[(HIGH, 1)])), child.numbers(HIGH)), (Answer::Undone(1), (10, 9)));
 }
