@@ -37,6 +37,13 @@ impl Lineage {
         (self.era(position.index.0).map_or(shard, |era| era.shard), position)
     }
 
+    /// Returns the parent of a child, and the index of the child's first own entry.
+    pub fn origin(&self) -> Option<(ShardId, u64)> {
+        let shard = self.0.last()?.shard;
+        let own = self.0.iter().position(|era| era.shard == shard)?;
+        Some((self.0[own.checked_sub(1)?].shard, self.0[own].first))
+    }
+
     /// Returns whether an ancestor applied the entry at `index`.
     pub fn is_inherited(&self, index: u64) -> bool {
         self.era(index).zip(self.0.last()).is_some_and(|(then, now)| then.shard != now.shard)

@@ -5,11 +5,12 @@
 //! are compared. This file checks that the shard lacked the memory, and [`never_over`](super::never_over) that the
 //! semantics allow the loss. Copying is too slow for larger shards, so on those every loss is a violation.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    Answer, Applied, Check, Cost, Decision, Fingerprint, Index, Limit, Mode, PolicyId, Position, Shard, ShardCommand,
-    ShardEntry, Term,
+    Answer, Applied, CapturedState, Check, Cost, Decision, Fingerprint, Index, Limit, Mode, PolicyId, Position, Shard,
+    ShardCommand, ShardEntry, Term,
 };
 
 use super::capacity::Room;
@@ -32,7 +33,9 @@ pub struct Loss {
 
 /// One entry of a small shard, and the state before it.
 pub struct Tracer<'a> {
-    snapshot: Vec<u8>,
+    state: CapturedState,
+    /// The encoding of `state`. Most entries lose nothing, and never need it.
+    snapshot: OnceCell<Vec<u8>>,
     index: u64,
     entry: &'a Entry,
     /// Every key that the log has named so far.
@@ -46,12 +49,7 @@ impl<'a> Tracer<'a> {
         let commands = (shard.bounds().keys <= MAX_TRACED_KEYS).then(|| entry.commands())?;
         let named: Vec<KeyId> = commands.into_iter().flat_map(named_keys).collect();
         keys.extend(&named);
-        (!named.is_empty()).then(|| Tracer {
-            snapshot: quorate_law::log_generator::snapshot(shard),
-            index,
-            entry,
-            keys,
-        })
+        (!named.is_empty()).then(|| Tracer { state: shard.capture(), snapshot: OnceCell::new(), index, entry, keys })
     }
 
     /// Adds the losses of the entry, whose answers are `applied`, to `losses`.
@@ -109,7 +107,12 @@ impl<'a> Tracer<'a> {
             Some(sequence) => ShardEntry::escrowed(sequence, steps),
             None => ShardEntry::batch(whole.version(), steps[0].stamp, steps.into_iter().map(|step| step.group)),
         };
-        let mut shard = Shard::restore(&mut self.snapshot.as_slice()).expect("a shard's own snapshot restores");
+        let snapshot = self.snapshot.get_or_init(|| {
+            let mut bytes = Vec::new();
+            self.state.write(&mut bytes).expect("writing a snapshot to a Vec succeeds");
+            bytes
+        });
+        let mut shard = Shard::restore(&mut snapshot.as_slice()).expect("a shard's own snapshot restores");
         shard
             .apply_log_entry(Term(self.entry.term), Index(self.index), &proposal, false)
             .expect("the whole entry applies");

@@ -115,14 +115,15 @@ impl World {
             let nodes: Vec<_> = nodes.map(|node| (node.id, node.standing)).collect();
             return Some(format!("the operator's task is unfinished: {task:?}; nodes: {nodes:?}"));
         }
-        let mut nodes = self.node_machines().into_iter().filter_map(|machine_id| self.shared.nodes.get(machine_id));
-        if nodes.any(|node| Cluster::status(&*node).splitting) {
-            return Some("a split is unfinished".to_owned());
-        }
         if let Some(problem) = self.pending_upgrade() {
             return Some(problem);
         }
-        it_comes_back::unconverged(&self.shared.observer.observations(), &*state?, backing_off)
+        let problem = state
+            .and_then(|state| it_comes_back::unconverged(&self.shared.observer.observations(), &state, backing_off));
+        // Ask the nodes last, because a status costs more than all the rest.
+        let mut nodes = self.node_machines().into_iter().filter_map(|machine_id| self.shared.nodes.get(machine_id));
+        problem
+            .or_else(|| nodes.any(|node| Cluster::status(&*node).splitting).then(|| "a split is unfinished".to_owned()))
     }
 
     /// Returns a description if all nodes support a newer cluster version than the cluster uses.

@@ -88,13 +88,19 @@ pub fn check(
             results.wrong_wait = Some(format!("call {number}, {:?}: {problem}: {verdict:?}", op.call));
         }
     }
+    // A child has a higher ID than its parent, and continues from the parent's model at the split.
+    let mut inherited: BTreeMap<ShardId, Model> = BTreeMap::new();
     for (shard, replay) in replays {
-        let (mut model, whole) = (Model::default(), wholes.get(shard));
+        let (mut model, whole) = (inherited.remove(shard).unwrap_or_default(), wholes.get(shard));
+        let mut children = children_of(*shard, replays).into_iter().peekable();
         let of_shard = answers.range((*shard, Position::default())..(*shard, END)).map(|(_, answer)| answer);
         // A logged receipt with no command at its position is reported by `never_forgotten`.
         let mut unlogged = of_shard.filter(|(.., part)| !part.receipt.is_logged()).peekable();
         let mut due = Vec::new();
-        for (position, (now, command)) in &replay.executed {
+        for (position, (now, command)) in replay.executed.iter().filter(|(at, _)| replay.is_own(**at)) {
+            while let Some((_, child)) = children.next_if(|(first, _)| *first <= position.index.0) {
+                inherited.insert(child, model.child());
+            }
             due.extend(std::iter::from_fn(|| unlogged.next_if(|(.., part)| part.receipt.position() < *position)));
             due = results.record_unlogged(due, &model, (*position, *now), replay, key_space)?;
             let (place, now) = ((*shard, *position), Time::from(*now));
@@ -123,11 +129,8 @@ pub fn check(
                 }
             };
             results.record(place, answer, comparison)?;
-            if !replay.is_own(*position) {
-                // The ancestor's model has counted these.
-                (model.changed_limits, model.renewed) = Default::default();
-            }
         }
+        inherited.extend(children.map(|(_, child)| (child, model.child())));
         due.extend(unlogged);
         results.record_unlogged(due, &model, (END, i64::MAX), replay, key_space)?;
         results.coverage.merge(&model.coverage);
@@ -141,6 +144,12 @@ pub fn check(
         }
     }
     Ok(results)
+}
+
+/// Returns the children of `parent`, by the index of their first own entries.
+fn children_of(parent: ShardId, replays: &BTreeMap<ShardId, Replay>) -> BTreeMap<u64, ShardId> {
+    let origins = replays.iter().filter_map(|(child, replay)| Some((replay.lineage.origin()?, *child)));
+    origins.filter(|((of, _), _)| *of == parent).map(|((_, first), child)| (first, child)).collect()
 }
 
 impl ModelResults {

@@ -46,6 +46,20 @@ pub(super) struct Model {
 }
 
 impl Model {
+    /// Returns the model of a child that is split off now. It has all state, but none of the results so far.
+    pub(super) fn child(&self) -> Model {
+        Model {
+            set: self.set.clone(),
+            now: self.now,
+            keys: self.keys.clone(),
+            defaults: self.defaults.clone(),
+            open: self.open.clone(),
+            events: self.events,
+            evicted: self.evicted.clone(),
+            ..Model::default()
+        }
+    }
+
     pub(super) fn execute(
         &mut self,
         at: Position,
