@@ -331,6 +331,16 @@ faults! {
     TopologyKeepsParentRange,
     /// A leader proposes only one split in its term, so a second one stays pending. Breaks "It comes back".
     SecondSplitNotProposed,
+    /// A restarted node that replays a split resets the child's vote.
+    SplitOverwritesVote,
+    /// A parent takes a snapshot after its split before the child has one.
+    ParentCompactedEarly,
+    /// A split starts while its shard is being moved, and the child is assigned to the nodes of the unfinished move.
+    SplitDuringMove,
+    /// A parent refuses a retried command of a moved key although it has its answer. Breaks "Never twice".
+    MovedKeyHidesStoredAnswer,
+    /// A parent keeps waiting for its child's first snapshot, so it never compacts its log. Breaks "Bounded".
+    ChildNeverReleased,
 }
 
 impl Planted {

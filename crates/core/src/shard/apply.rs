@@ -214,6 +214,10 @@ impl Shard {
                 Ok(None) if seen => find_in_run(self.shard, &bytes, place),
                 known => known,
             };
+            if crate::planted!(MovedKeyHidesStoredAnswer) && matches!(known, Ok(Some(_))) && !self.owns_anchor(command)
+            {
+                known = Err(MOVED);
+            }
             if crate::planted!(RetryNewReceipt)
                 && let Ok(Some(known)) = &mut known
             {

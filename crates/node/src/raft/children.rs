@@ -79,6 +79,9 @@ pub(super) struct Releases {
 impl Releases {
     /// Waits for the releases. Fails if the parent's replica stops first.
     pub(super) async fn wait(&mut self) -> io::Result<()> {
+        if quorate_core::planted!(ParentCompactedEarly) {
+            return Ok(());
+        }
         let released =
             self.children.wait_for(|children| self.awaited.iter().all(|id| !children.contains_key(id))).await;
         released.map(drop).map_err(|_| io::Error::other("cannot write the snapshot: its replica has stopped"))

@@ -3,8 +3,8 @@
 //! - The entries that a snapshot covers are purged once two more snapshots have followed it. One is not always enough:
 //!   a leader defers the purge of entries that it is about to send, and forgets that purge if it loses leadership.
 //! - A new snapshot is taken before the log grows much larger than that snapshot would be.
-//! - A shard never exceeds its bounds, however many keys the clients use. While it has free capacity, it neither
-//!   rejects nor evicts a key.
+//! - A shard never grows past its bounds, however many keys the clients use. While it has free capacity, it neither
+//!   rejects nor evicts a key. The foreign keys of a split take capacity until the sweep drops them.
 //! - No batch is longer than the shard's queue, because a batch consists of the commands that were waiting at one
 //!   moment. Early grants and the leader's ticks do not count, because they do not wait in it.
 

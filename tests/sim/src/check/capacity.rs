@@ -16,18 +16,34 @@ const SLACK_BYTES: u64 = 1 << 10;
 /// The most that an owner may hold, as a multiple of what stays free.
 const HELD_PER_FREE: u64 = 8;
 
-/// Checks that the shard's usage is within its bounds.
-pub fn within_bounds(shard: &Shard) -> CheckResult {
-    let (usage, records, bounds) = (shard.usage(), shard.idempotency_usage(), shard.bounds());
-    let is_within = usage.keys + usage.resets <= bounds.keys
-        && usage.log_bytes <= bounds.log_bytes + SLACK_BYTES
-        && usage.sessions <= bounds.sessions
-        && usage.session_bytes <= bounds.session_bytes
-        && records.key_bytes.max(records.handle_bytes) <= bounds.session_bytes + SLACK_BYTES;
-    if is_within {
-        Ok(())
-    } else {
-        Err(format!("the shard's usage {usage:?}, {records:?} exceeds its bounds {bounds:?}"))
+/// Checks that one shard's usage stays within its bounds. A split or a move can lower a bound below the usage, which
+/// may then stay, but must not grow.
+#[derive(Debug, Default)]
+pub struct BoundsCheck {
+    /// The keys, log bytes and record bytes that the shard may keep whatever its bounds.
+    kept: [u64; 3],
+}
+
+impl BoundsCheck {
+    /// Checks the shard after its next entry.
+    pub fn poll(&mut self, shard: &Shard) -> CheckResult {
+        let (usage, records, bounds) = (shard.usage(), shard.idempotency_usage(), shard.bounds());
+        let budgets = [
+            (usage.keys + usage.resets, bounds.keys, 0),
+            (usage.log_bytes, bounds.log_bytes, SLACK_BYTES),
+            (records.key_bytes.max(records.handle_bytes), bounds.session_bytes, SLACK_BYTES),
+        ];
+        let mut is_within = usage.sessions <= bounds.sessions && usage.session_bytes <= bounds.session_bytes;
+        for (kept, (used, bound, slack)) in self.kept.iter_mut().zip(budgets) {
+            let most = bound.max(*kept);
+            is_within &= used <= most + slack;
+            *kept = used.min(most);
+        }
+        if is_within {
+            Ok(())
+        } else {
+            Err(format!("the shard's usage {usage:?}, {records:?} exceeds its bounds {bounds:?}"))
+        }
     }
 }
 
@@ -174,8 +190,19 @@ mod tests {
 
     #[test]
     fn shard_over_its_bounds_is_a_violation() {
-        assert_eq!(within_bounds(&filled(2)), Ok(()));
-        assert!(within_bounds(&filled(1)).unwrap_err().contains("keys: 2"));
+        assert_eq!(BoundsCheck::default().poll(&filled(2)), Ok(()));
+        assert!(BoundsCheck::default().poll(&filled(1)).unwrap_err().contains("keys: 2"));
+    }
+
+    #[test]
+    fn shard_over_a_lowered_bound_may_keep_its_keys_but_not_grow() {
+        let mut bounds = BoundsCheck::default();
+        assert_eq!([bounds.poll(&filled(2)), bounds.poll(&filled(1))], [Ok(()), Ok(())]);
+        let (mut grown, lower) = (filled(3), ShardCommand::Bounds(Bounds { keys: 1, ..Bounds::default() }));
+        for (index, command) in (5..).zip([check(1, 3), lower]) {
+            grown.apply_command(Term(1), Index(index), Stamp(1), &command);
+        }
+        assert!(bounds.poll(&grown).unwrap_err().contains("keys: 3"));
     }
 
     fn entry(commands: &[ShardCommand]) -> Entry {

@@ -4,10 +4,12 @@
 //! The power loss is simulated on copies of the disks. That finds a missing fsync even if other replicas would have
 //! masked it. It also works in runs with interval syncing, which must not lose power for real; there the majority rule
 //! applies only to the control group.
+//!
+//! A replica's stored vote also never goes back, whatever restarts, moves and splits happen in between.
 
 use quorate_core::GroupId;
 use quorate_node::disk::MemoryDisk;
-use quorate_node::log::Marks;
+use quorate_node::log::{Ballot, Marks};
 use quorate_node::settings;
 
 use super::CheckResult;
@@ -25,6 +27,28 @@ pub fn check(seen: &Observations, disks: &[(MachineId, &MemoryDisk)], sync: sett
     }
     let is_promised = |group: &&GroupId| sync == settings::Sync::Always || **group == GroupId::CONTROL;
     seen.logs.keys().filter(is_promised).try_for_each(|group| has_majority(seen, *group, &surviving))
+}
+
+/// Checks the stored `vote` of the replica of `group` on a `disk`, which is a machine and its number of wipes. Within a
+/// term, a vote may change only to the node that a quorum has elected.
+pub fn check_vote(
+    seen: &mut Observations,
+    group: GroupId,
+    disk: (MachineId, u64),
+    vote: Option<Ballot>,
+) -> CheckResult {
+    let before = match vote {
+        Some(vote) => seen.votes.insert((group, disk), vote),
+        None => seen.votes.remove(&(group, disk)),
+    };
+    let Some(before) = before else { return Ok(()) };
+    let follows = |vote: Ballot| {
+        vote.term > before.term || (vote.term == before.term && (vote.node == before.node || vote.committed))
+    };
+    if vote.is_some_and(follows) {
+        return Ok(());
+    }
+    Err(format!("the stored vote of {group} on machine {} went back from {before:?} to {vote:?}", disk.0))
 }
 
 /// Returns the marks of each group in the log that would survive a power loss of `disk`.
@@ -57,11 +81,27 @@ fn has_majority(seen: &Observations, group: GroupId, surviving: &[(GroupId, Mark
 
 #[cfg(test)]
 mod tests {
-    use quorate_core::NodeId;
+    use quorate_core::{NodeId, Term};
     use quorate_node::log::EntryId;
 
     use super::*;
     use crate::check::observations::AppliedEntry;
+
+    #[test]
+    fn stored_vote_never_goes_back() {
+        let ballot = |term, node, committed| Some(Ballot { term: Term(term), node: NodeId(node), committed });
+        let may_become = |vote, wipes| {
+            let mut seen = Observations::default();
+            assert_eq!(check_vote(&mut seen, GroupId(1), (0, 0), ballot(3, 1, false)), Ok(()));
+            check_vote(&mut seen, GroupId(1), (0, wipes), vote).is_ok()
+        };
+        for vote in [ballot(3, 1, false), ballot(3, 2, true), ballot(4, 2, false)] {
+            assert!(may_become(vote, 0), "{vote:?}");
+        }
+        for vote in [None, ballot(2, 1, true), ballot(3, 2, false)] {
+            assert!(!may_become(vote, 0) && may_become(vote, 1), "{vote:?}");
+        }
+    }
 
     #[test]
     fn applied_entry_must_survive_in_two_of_three_logs() {

@@ -13,8 +13,8 @@ use super::replay::Replay;
 use super::whole::{self, Whole};
 use super::{
     CheckResult, Entry, KeySpace, Logs, all_or_nothing, alone, bounded, cluster_view, corrected, digests, escrow,
-    floods, forfeits, it_comes_back, leases, lineage, never_forgotten, never_over, never_twice, one_policy, operations,
-    periods, permits, receipts, remembered, replay, time_forward, traffic,
+    floods, forfeits, it_comes_back, leases, lineage, members, never_forgotten, never_over, never_twice, one_policy,
+    operations, periods, permits, receipts, remembered, replay, time_forward, traffic,
 };
 use crate::common::coverage::{Coverage, Fault};
 use crate::common::layout::SHARDS;
@@ -35,6 +35,9 @@ pub fn run(
     key_space: Option<KeySpace>,
     (queue, mix): (usize, OptionMix),
 ) -> Committed {
+    if let Err(problem) = members::check_splits(seen) {
+        trace.violation("nodes come and go", problem);
+    }
     let give_up = |checker: &str, problem: String| {
         trace.violation(checker, problem);
         Committed::new()

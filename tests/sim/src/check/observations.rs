@@ -7,6 +7,7 @@ use bytes::Bytes;
 use quorate_core::{Epoch, GroupId, NodeId, PolicyVersion, ShardId};
 use quorate_node::control::ControlState;
 use quorate_node::identity::ClusterId;
+use quorate_node::log::Ballot;
 
 use super::cluster_view::Committed;
 use crate::common::layout::MachineId;
@@ -88,6 +89,10 @@ pub struct Observations {
     pub elected: Vec<MachineId>,
     /// The voters of each group, from its last applied membership entry. A joint configuration has two sets.
     pub voters: BTreeMap<GroupId, Vec<BTreeSet<NodeId>>>,
+    /// The voters that each child has inherited from its parent. Empty if the parent's were never observed.
+    pub inherited_voters: BTreeMap<ShardId, Vec<BTreeSet<NodeId>>>,
+    /// The last observed stored vote of each replica, by its group and its disk (see `disks`).
+    pub votes: BTreeMap<(GroupId, (MachineId, u64)), Ballot>,
     /// The last observed applied index of each replica.
     pub applied: BTreeMap<(GroupId, MachineId), u64>,
     /// The term and leader ID that each replica last reported.

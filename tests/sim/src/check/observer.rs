@@ -24,7 +24,7 @@ use quorate_node::services::Cluster;
 use super::bounded::{GrowthCheck, PurgeCheck};
 use super::it_comes_back::PolicyLagCheck;
 use super::observations::{AppliedEntry, Backup, DigestSample, Observations};
-use super::{CheckResult, digests, log_matching, members, one_cluster, one_leader, versions};
+use super::{CheckResult, digests, durable, log_matching, members, one_cluster, one_leader, versions};
 use crate::common::coverage::{Coverage, Fault};
 use crate::common::layout::MachineId;
 use crate::common::trace::Trace;
@@ -164,6 +164,10 @@ impl Observer {
                 }
                 let log = log.group(group);
                 let marks = log.marks();
+                let found = durable::check_vote(&mut self.observations(), group, (machine, wipes), marks.vote);
+                if let Err(problem) = found {
+                    self.trace.defer_violation("durable", problem);
+                }
                 let (snapshot, purged) = (replica.snapshot_index, marks.purged.map_or(0, |p| p.index.0));
                 self.record_compaction(machine, &mut covered, group, (snapshot, purged));
                 let (purges, growth) = bounds.entry(group).or_default();
@@ -247,6 +251,7 @@ impl Observer {
                     self.trace.line(format_args!("{group}: splits off {child}"));
                     let mut seen = self.observations();
                     let voters = seen.voters.get(&group).cloned().unwrap_or_default();
+                    seen.inherited_voters.entry(child).or_insert_with(|| voters.clone());
                     seen.voters.entry(child.into()).or_insert(voters);
                 }
                 match traced.map(|entry| decode_payload(group, entry)) {

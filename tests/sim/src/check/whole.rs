@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{Answer, Applied, Digest, Index, Position, Refusal, Shard, ShardId, Term, caps, reasons};
 
-use super::capacity::{self, Room};
+use super::capacity::{self, BoundsCheck, Room};
 use super::lineage::Lineage;
 use super::losses::{self, Loss};
 use super::{CheckResult, Entry, KeySpace, Logs};
@@ -53,7 +53,7 @@ pub fn all(logs: &Logs, key_space: &KeySpace) -> BTreeMap<ShardId, Whole> {
 fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Whole {
     let (digests, refusals, losses) = Default::default();
     let mut whole = Whole { digests, within: Ok(()), refusals, losses, evicted: 0 };
-    let mut keys = BTreeSet::new();
+    let (mut keys, mut bounds) = (BTreeSet::new(), BoundsCheck::default());
     for (index, entry) in log {
         if let Some(proposal) = &entry.proposal {
             let before = (shard.bounds().keys < caps::KEYS).then(|| Room::of(&shard));
@@ -61,7 +61,7 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
             let applied = shard.apply_log_entry(Term(entry.term), Index(*index), proposal, before.is_some());
             let applied = applied.expect("a replica has applied the entry");
             let refusals = refusals_of(&applied, *index);
-            let mut found = capacity::within_bounds(&shard);
+            let mut found = bounds.poll(&shard);
             if let Some(before) = before {
                 let full: Vec<Full> = refusals.iter().map(|(_, full)| *full).collect();
                 found = found.and_then(|()| capacity::check_entry(&before, &Room::of(&shard), entry, &applied, &full));

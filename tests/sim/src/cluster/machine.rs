@@ -27,6 +27,7 @@ use crate::environment::clock::{ClockError, ClockRate, MachineClock};
 use crate::environment::damage::{self, AgedLogEnd, Damage, OldSegments};
 use crate::environment::net::{Delivery, Net};
 use crate::environment::nodes::Nodes;
+use crate::environment::snapshot_space::SnapshotSpace;
 use crate::schedule::plan::Plan;
 
 /// The handles that all machines of a world share.
@@ -42,6 +43,8 @@ pub struct Shared {
     pub trace: Trace,
     /// The fault counters.
     pub coverage: Coverage,
+    /// The group that cannot write snapshots. It has an effect only in a run that races splits.
+    pub snapshot_space: SnapshotSpace,
 }
 
 /// The reason that a node exited without being killed.
@@ -181,6 +184,7 @@ impl NodeMachine {
         let runtime = runtime(seed);
         self.shared.trace.register_runtime(&runtime, self.machine_id);
         let disk = self.disk.mount().expect("the previous process must have released the disk");
+        let disk = if plan.races_splits() { self.shared.snapshot_space.apply_to(disk) } else { disk };
         self.disk.set_faults(self.faults());
         self.shared.net.start(self.machine_id, Some(self.disk.clone()));
         self.shared.trace.line(format_args!("machine {} starts", self.machine_id));

@@ -56,6 +56,8 @@ struct TraceState {
     hasher: DefaultHasher,
     count: u64,
     violations: Vec<String>,
+    /// The first violation that has not ended the run.
+    deferred: Option<String>,
     machines: Vec<(runtime::Id, MachineId)>,
 }
 
@@ -141,19 +143,35 @@ impl Trace {
 
     /// Records that the checker named `checker` found an invariant violation.
     pub fn violation(&self, checker: &str, message: impl fmt::Display) {
+        let violation = self.describe_violation(checker, message);
+        self.lock().violations.push(violation);
+    }
+
+    /// Like [`violation`](Self::violation), but lets the run continue, so that the other checkers can still see the
+    /// consequences. Only the first one is recorded.
+    pub fn defer_violation(&self, checker: &str, message: impl fmt::Display) {
+        let is_first = self.lock().deferred.is_none();
+        if is_first {
+            let violation = self.describe_violation(checker, message);
+            self.lock().deferred = Some(violation);
+        }
+    }
+
+    /// Adds a violation's line to the trace, and returns its text for the run's result.
+    fn describe_violation(&self, checker: &str, message: impl fmt::Display) -> String {
         debug_assert!(CHECKER_NAMES.contains(&checker), "unknown checker name {checker:?}");
         self.line(format_args!("FAILED {checker}: {message}"));
-        let mut lines = self.lock();
-        let at = lines.now as f64 / 1e6;
-        lines.violations.push(format!("{checker}: {message} (at {at:.3} s)"));
+        let at = self.now() as f64 / 1e6;
+        format!("{checker}: {message} (at {at:.3} s)")
     }
 
     /// Returns all violations so far, each prefixed with its checker's name.
     pub fn violations(&self) -> Vec<String> {
-        self.lock().violations.clone()
+        let state = self.lock();
+        state.deferred.iter().chain(&state.violations).cloned().collect()
     }
 
-    /// Returns whether any violation has been recorded.
+    /// Returns whether a violation has been recorded that ends the run.
     pub fn has_violation(&self) -> bool {
         !self.lock().violations.is_empty()
     }

@@ -1,8 +1,9 @@
-//! The simulated environment of nodes and clients: the network, the clocks, and corruption of files on disk.
+//! The simulated environment of nodes and clients: the network, the clocks, and faults of the disks.
 
 pub mod clock;
 pub mod damage;
 pub mod net;
 pub mod nodes;
+pub mod snapshot_space;
 pub mod tap;
 pub mod wire;

@@ -250,6 +250,13 @@ impl Net {
         drop(dropped);
     }
 
+    /// Breaks every connection that `machine` has opened.
+    pub fn break_connections_of(&self, machine: MachineId) {
+        let opened: Vec<ChannelId> =
+            self.lock().channels.iter().filter(|(_, channel)| channel.from.0 == machine).map(|(id, _)| *id).collect();
+        opened.into_iter().for_each(|channel| self.hang_up(channel));
+    }
+
     /// Sends a message to another node. Returns false if the destination is down, like a refused connection. `copy`
     /// builds the extra delivery for a message that is duplicated or arrives late.
     pub fn send(

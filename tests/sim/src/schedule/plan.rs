@@ -21,6 +21,8 @@ use crate::workload::mix::{OptionMix, Workload};
 
 /// The number of keys that a shard can hold in a run with too little memory.
 const SMALL_TABLE_KEYS: u64 = 20;
+/// The same in a run that splits full shards. The half of such a shard still has the bytes for one sliding log.
+const SPLIT_TABLE_KEYS: u64 = 32;
 /// The capacity of a shard's command queue in a run with short queues. It equals the number of checks that the final
 /// client sends at once.
 const SHORT_QUEUE: usize = 24;
@@ -90,6 +92,9 @@ impl Plan {
         if theme == Theme::CrashLoop {
             // A single node needs no help to lead again.
             nodes = if nodes < 3 { 1 } else { 3 };
+        } else if theme == Theme::SplitRaces {
+            // A move needs a node that lacks the shard.
+            nodes = 4;
         } else if theme != Theme::Any {
             nodes = nodes.clamp(3, if matches!(theme, Theme::Usurpers | Theme::Absence) { 3 } else { 5 });
         }
@@ -110,9 +115,15 @@ impl Plan {
         };
         let replicas = if theme == Theme::Any { [0, 0, 0, 0, 1, 5][random.random_range(0..6)] } else { 0 };
         let drawn = random.random_range(15_000_000..30_000_000) * theme.duration_factor();
-        let drawn = if theme == Theme::CrashLoop { LOOP_CRASHES * LOOP_INTERVAL_US } else { drawn };
-        let attack_new_leaders =
-            random.random_range(0..4) == 0 && !matches!(theme, Theme::Absence | Theme::HandOvers | Theme::CrashLoop);
+        let drawn = match theme {
+            Theme::CrashLoop => LOOP_CRASHES * LOOP_INTERVAL_US,
+            // The random faults only follow the splits that these themes are about.
+            Theme::SplitRaces => 2_000_000,
+            Theme::FullSplits => 8_000_000,
+            _ => drawn,
+        };
+        let attack_new_leaders = random.random_range(0..4) == 0
+            && !matches!(theme, Theme::Absence | Theme::HandOvers | Theme::CrashLoop | Theme::SplitRaces);
         let strikes =
             |kind: FaultKind| FaultKind::ALL.iter().zip(weights).any(|(of, weight)| *of == kind && weight > 0);
         let may_lose_unsynced = attack_new_leaders || strikes(FaultKind::PowerLoss) || strikes(FaultKind::FailingDisk);
@@ -121,7 +132,11 @@ impl Plan {
         let large_one_in = if theme == Theme::Peace { 2 } else { 10 };
         // One machine is down while the keys are loaded, so every shard must tolerate the loss of a node.
         let large = random.random_range(0..large_one_in) == 0 && nodes >= 3 && replicas != 1;
-        let large = large && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop);
+        let large = large
+            && !matches!(
+                theme,
+                Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::SplitRaces | Theme::FullSplits
+            );
         // Odd seeds start on one of the two previous releases, and their first rolling restart is an upgrade.
         let release = COMMANDS_VERSION - [0, 2, 0, 1][(options.seed % 4) as usize];
         let has_short_queue = random.random_range(0..3) == 0 && !large && theme != Theme::Floods;
@@ -130,7 +145,7 @@ impl Plan {
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
             theme,
             rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
-            splits: theme == Theme::Splits
+            splits: matches!(theme, Theme::Splits | Theme::SplitRaces | Theme::FullSplits)
                 || (options.seed.is_multiple_of(3)
                     && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::Absence)),
             workload: theme.workload(),
@@ -153,9 +168,20 @@ impl Plan {
         self.theme == Theme::Forming
     }
 
+    /// Returns whether the fault phase starts with the directed races against splits.
+    pub fn races_splits(&self) -> bool {
+        self.theme == Theme::SplitRaces
+    }
+
+    /// Returns whether the fault phase starts with the split of a full shard.
+    pub fn splits_full_shards(&self) -> bool {
+        self.theme == Theme::FullSplits
+    }
+
     /// Returns the memory budget for a node's shard state, in bytes, or `None` for the default.
     pub fn state_bytes(&self) -> Option<u64> {
         let keys = match self.workload {
+            Workload::ManyKeys if self.splits_full_shards() => SPLIT_TABLE_KEYS,
             Workload::ManyKeys => SMALL_TABLE_KEYS,
             Workload::Flood => flood::TABLE_KEYS,
             _ => return None,
@@ -187,7 +213,8 @@ impl Plan {
 
     /// Draws the next fault to inject. `nodes` lists the machines that should run a node.
     pub fn next_action(&self, random: &mut SmallRng, nodes: &[MachineId]) -> Action {
-        if self.splits && random.random_range(0..if self.theme == Theme::Splits { 2 } else { 6 }) == 0 {
+        let split_one_in = if matches!(self.theme, Theme::Splits | Theme::FullSplits) { 2 } else { 6 };
+        if self.splits && random.random_range(0..split_one_in) == 0 {
             return Action::Split(random.random() && self.theme != Theme::HandOvers);
         }
         let mut draw = random.random_range(0..self.weights.iter().sum::<u32>());

@@ -98,6 +98,10 @@ pub enum Theme {
     Restores,
     /// Shards split while nodes crash, join and leave, replicas move and backups are taken
     Splits,
+    /// Splits race with resent frames, settlements, a crash of all nodes and a move. No seed draws this theme
+    SplitRaces,
+    /// Shards split while they are full. No seed draws this theme
+    FullSplits,
 }
 
 impl Theme {
@@ -171,6 +175,10 @@ impl Theme {
                 (FaultKind::Placement, 2),
                 (FaultKind::Backup, 1),
             ],
+            Theme::SplitRaces => &[(FaultKind::Kill, 1), (FaultKind::CutTwoWay, 1)],
+            Theme::FullSplits => {
+                &[(FaultKind::Kill, 2), (FaultKind::CutTwoWay, 2), (FaultKind::Policy, 2), (FaultKind::Placement, 1)]
+            }
             Theme::Firewalls => &[(FaultKind::Firewall, 4), (FaultKind::Kill, 1), (FaultKind::Placement, 1)],
             Theme::Escrow => &[
                 (FaultKind::Kill, 3),
@@ -204,7 +212,9 @@ impl Theme {
     /// Returns the first cluster version that has what the theme is about.
     pub(super) fn oldest_version(self) -> ShardVersion {
         match self {
-            Theme::Floods | Theme::CrashLoop | Theme::Splits => ShardVersion::SHARES,
+            Theme::Floods | Theme::CrashLoop | Theme::Splits | Theme::SplitRaces | Theme::FullSplits => {
+                ShardVersion::SHARES
+            }
             Theme::Escrow | Theme::Leases | Theme::HandOvers | Theme::Operations | Theme::Restores => {
                 ShardVersion::ESCROW
             }
@@ -220,7 +230,8 @@ impl Theme {
             _ => [(false, false), (true, false), (true, false), (true, true), (false, true)][random.random_range(0..5)],
         };
         let workload = self.workload();
-        let is_mixed = workload == Workload::Mixed;
+        // The races need neither leases nor operations, which would slow them down.
+        let is_mixed = workload == Workload::Mixed && self != Theme::SplitRaces;
         let operations =
             (random.random() && is_mixed) || matches!(self, Theme::Operations | Theme::Restores | Theme::Splits);
         let (floods, quotas) = (workload == Workload::Flood, workload == Workload::Steady);
@@ -231,7 +242,7 @@ impl Theme {
         match self {
             Theme::Usurpers => Workload::Denials,
             Theme::LateFrames => Workload::Sparse,
-            Theme::Crowds => Workload::ManyKeys,
+            Theme::Crowds | Theme::FullSplits => Workload::ManyKeys,
             Theme::Floods => Workload::Flood,
             Theme::CrashLoop => Workload::Steady,
             _ => Workload::Mixed,

@@ -11,3 +11,4 @@ mod operations;
 pub mod overrides;
 pub mod policies;
 pub mod quotas;
+mod splits;

@@ -147,6 +147,19 @@ impl World {
     where
         F: Future<Output = ()> + Send,
     {
+        let served = self.spawn_client(index, calls);
+        self.run_until(PHASE_TIMEOUT_US, |_| served.load(Ordering::Relaxed))
+    }
+
+    /// Starts a new client that makes `calls`. Returns the flag that it sets once they have finished.
+    pub(super) fn spawn_client<F>(
+        &mut self,
+        index: usize,
+        calls: impl FnOnce(Application, Client) -> F + Send + 'static,
+    ) -> Arc<AtomicBool>
+    where
+        F: Future<Output = ()> + Send,
+    {
         let (app, seed) = (self.client(index), self.random.random());
         let served: Arc<AtomicBool> = Arc::default();
         let done = Arc::clone(&served);
@@ -158,6 +171,6 @@ impl World {
                 done.store(true, Ordering::Relaxed);
             });
         }
-        self.run_until(PHASE_TIMEOUT_US, |_| served.load(Ordering::Relaxed))
+        served
     }
 }

@@ -20,6 +20,7 @@ mod overrides;
 mod recovery;
 mod restore;
 mod result;
+mod split_races;
 mod splits;
 mod supervisor;
 #[cfg(test)]
@@ -52,6 +53,7 @@ use crate::common::runtime::runtime;
 use crate::common::trace::Trace;
 use crate::environment::net::Net;
 use crate::environment::nodes::Nodes;
+use crate::environment::snapshot_space::SnapshotSpace;
 use crate::environment::tap::Tap;
 use crate::schedule::action::Action;
 use crate::schedule::options::Options;
@@ -138,6 +140,7 @@ impl World {
             observer: Observer::new(trace.clone(), coverage.clone()),
             trace: trace.clone(),
             coverage,
+            snapshot_space: SnapshotSpace::default(),
         };
         let mut machines: Vec<NodeMachine> = (0..NODE_MACHINES)
             .map(|machine_id| NodeMachine::new(machine_id, random.random(), shared.clone()))
@@ -207,6 +210,12 @@ impl World {
             self.bulk_load();
         }
         self.shared.trace.line(format_args!("fault injection starts"));
+        if self.plan.races_splits() {
+            self.race_splits();
+        }
+        if self.plan.splits_full_shards() {
+            self.split_fullest_shard();
+        }
         let end = self.now + self.plan.fault_duration;
         let (mut next, mut number) = (self.now + 500_000, 0);
         let mut intervals = SmallRng::seed_from_u64(self.options.seed);
@@ -332,6 +341,11 @@ impl World {
     fn schedule(&mut self, after: i64, action: Action) {
         self.sequence += 1;
         self.actions.insert((self.now + after, self.sequence), action);
+    }
+
+    /// Ticks for `duration` microseconds.
+    fn run_for(&mut self, duration: i64) {
+        self.run_until(duration, |_| false);
     }
 
     /// Ticks until `condition` holds, for at most `timeout` microseconds. Returns whether it holds.

@@ -28,7 +28,7 @@ const LEADING_US: i64 = 900_000;
 impl World {
     /// Starts strike `number` and returns true, unless `--strikes` excludes it. Reseeds the generator from the number,
     /// so that skipping other strikes while shrinking does not change this one's random choices.
-    fn begin_strike(&mut self, number: u32) -> bool {
+    pub(super) fn begin_strike(&mut self, number: u32) -> bool {
         self.random = SmallRng::seed_from_u64(self.options.seed ^ (u64::from(number) << 32));
         let is_enabled = self.options.strikes.as_ref().is_none_or(|strikes| strikes.contains(&number));
         if is_enabled {

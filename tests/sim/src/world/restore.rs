@@ -58,7 +58,7 @@ impl World {
             return self.violation("it comes back", "the restored cluster did not become ready");
         }
         self.start_clients();
-        self.run_until(LOAD_US, |_| false);
+        self.run_for(LOAD_US);
         self.converge();
         // If the restore has repeated a split that came too late for the backup, no log has that split.
         if self.control_state().is_some_and(|state| state.shards.len() >= backup.last_indexes.len()) {

@@ -56,6 +56,19 @@ fn restored_cluster_passes_the_checkers() {
 }
 
 #[test]
+fn races_with_splits_pass_the_checkers() {
+    let (_, trace) = seed(1, "split-races");
+    assert!(trace.contains("splits off s6"), "three of the races must split a shard");
+}
+
+#[test]
+fn split_of_a_full_shard_passes_the_checkers() {
+    let (_, trace) = seed(1, "full-splits");
+    let (before, _) = trace.split_once("splits off s4").expect("the run splits a shard");
+    assert!(before.contains("TableFull"), "no shard was full before the split");
+}
+
+#[test]
 fn interrupted_batch_still_prints_summary() {
     let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
     sim.args(["--theme", "any", "--nodes", "1", "--strikes", "0", "--lasts", "1000"]);

@@ -139,7 +139,10 @@ impl ControlState {
         if self.splits.creating(child).is_some_and(|split| split.parent == parent) {
             return Ok(ControlAnswer::Done);
         }
-        let ShardInfo { arc, moving, .. } = *self.shard_mut(parent)?;
+        let ShardInfo { arc, mut moving, .. } = *self.shard_mut(parent)?;
+        if quorate_core::planted!(SplitDuringMove) {
+            moving = false;
+        }
         if let Some(other) = self.splits.pending {
             return conflict(format!("{} is being split; wait for that to finish", other.parent));
         }

@@ -119,6 +119,9 @@ impl Member {
     /// term than any entry before it.
     async fn continue_term(&self, log: &GroupLog, term: Term) -> Result<(), MemberError> {
         let ballot = Ballot { term, node: self.identity().node, committed: false };
+        if quorate_core::planted!(SplitOverwritesVote) {
+            return Ok(log.save_vote(ballot).await?);
+        }
         if log.marks().vote.is_none_or(|vote| vote.term < term) {
             log.save_vote(ballot).await?;
         }
@@ -127,6 +130,9 @@ impl Member {
 
     /// Lets the parent of `split` write snapshots again, because the child has one.
     fn release_child(&self, split: Split) {
+        if quorate_core::planted!(ChildNeverReleased) {
+            return;
+        }
         if let Some(parent) = self.replicas().get(&split.parent) {
             parent.children().release(|child, _| child == split.child);
         }
