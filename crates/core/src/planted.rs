@@ -341,6 +341,8 @@ faults! {
     MovedKeyHidesStoredAnswer,
     /// A parent keeps waiting for its child's first snapshot, so it never compacts its log. Breaks "Bounded".
     ChildNeverReleased,
+    /// The remainder of a divided settlement gets the amounts of its first keys. Breaks "Never twice".
+    RemainderTakesFirstAmounts,
 }
 
 impl Planted {

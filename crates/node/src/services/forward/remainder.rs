@@ -45,6 +45,13 @@ pub(super) fn first_hash(correction: &Command) -> Option<u64> {
 /// Returns the part of a correction whose keys are not in `range`.
 pub(super) fn outside(mut correction: Command, range: HashRange) -> Command {
     let is_outside = |charge: &v1::HashedCharge| !range.contains(charge.ring_hash);
+    if quorate_core::planted!(RemainderTakesFirstAmounts)
+        && let Command::Settle(v1::Settlement { grant: Some(grant), actual, .. }) = &mut correction
+    {
+        grant.charges.retain(is_outside);
+        actual.truncate(grant.charges.len());
+        return correction;
+    }
     match &mut correction {
         Command::Refund(grant) | Command::Renew(grant) => grant.charges.retain(is_outside),
         Command::Settle(v1::Settlement { grant: Some(grant), actual, .. }) => {
