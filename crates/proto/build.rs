@@ -21,7 +21,13 @@ const FILES: [&str; 11] = [
 ];
 
 /// The requests in which an unknown field is an error, because ignoring it would store less than the caller asked for.
-const STRICT: [&str; 4] = ["PolicyApplyRequest", "PolicyCommitRequest", "TokenCreateRequest", "OverrideSetRequest"];
+const STRICT: [&str; 5] = [
+    "PolicyApplyRequest",
+    "PolicyCommitRequest",
+    "TokenCreateRequest",
+    "OverrideSetRequest",
+    "CertificateRevokeRequest",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("proto");

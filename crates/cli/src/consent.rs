@@ -41,6 +41,16 @@ impl Consent {
         note("quorate: type the cluster's name to confirm:");
         read_confirmation(cluster, &mut io::stdin().lock())
     }
+
+    /// Asks whether to take an optional step. `--yes` skips the question, and the step.
+    pub(crate) fn offer(self, question: &str) -> bool {
+        if self.yes {
+            return false;
+        }
+        note(&format!("quorate: {question} [y/N]"));
+        let mut line = String::new();
+        io::stdin().read_line(&mut line).is_ok() && matches!(&*line.trim().to_lowercase(), "y" | "yes")
+    }
 }
 
 fn read_confirmation(cluster: &str, input: &mut impl BufRead) -> Result<(), Failure> {

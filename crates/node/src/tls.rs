@@ -1,4 +1,5 @@
-//! The node's TLS state: its certificates, whether it requires authentication, and the counts of its connections.
+//! The node's TLS state: its certificates, whether it requires authentication, which certificates are revoked, and the
+//! counts of its connections.
 //!
 //! | Certificates | `auth` | Accepts | Dials other nodes with |
 //! |---|---|---|---|
@@ -6,17 +7,18 @@
 //! | yes | optional | TLS and plaintext | TLS, or plaintext if the peer does not speak TLS |
 //! | yes | required | TLS | TLS |
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_client::ClientBuilder;
 use quorate_client::wire::Connector;
 use quorate_tls::rustls::pki_types::CertificateDer;
-use quorate_tls::{Identity, Tls};
+use quorate_tls::{Identity, KeyFingerprint, Tls};
 use tokio::time::{Instant, sleep};
 
 use crate::caps;
+use crate::mutex::locked;
 use crate::settings::{Auth, SecuritySettings};
 
 pub use quorate_tls::Error as TlsError;
@@ -24,12 +26,37 @@ pub use quorate_tls::Error as TlsError;
 /// The certificates that the other end of a connection presented, starting with its own.
 pub(crate) type Chain = Vec<CertificateDer<'static>>;
 
+/// Returns the fingerprint of the certificate at the start of `chain`.
+pub(crate) fn key_of(chain: &Chain) -> Option<KeyFingerprint> {
+    KeyFingerprint::from_certificate(chain.first()?)
+}
+
+/// The reason why a certificate that passed the handshake is no longer accepted. It reads as a predicate.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum Distrust {
+    #[error("has expired, or its CA is no longer trusted")]
+    Invalid,
+    #[error("has been revoked")]
+    Revoked,
+}
+
+/// A function that returns whether the cluster has revoked a key.
+struct RevocationCheck(Box<dyn Fn(&KeyFingerprint) -> bool + Send>);
+
+impl std::fmt::Debug for RevocationCheck {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("RevocationCheck").finish_non_exhaustive()
+    }
+}
+
 /// A node's TLS state. Clones share it. The default has no certificates.
 #[derive(Clone, Debug, Default)]
 pub struct NodeTls {
     tls: Option<Tls>,
     auth: Auth,
     counts: Arc<Counts>,
+    /// `None` until the node has started.
+    revocations: Arc<Mutex<Option<RevocationCheck>>>,
 }
 
 #[derive(Debug, Default)]
@@ -91,7 +118,7 @@ impl NodeTls {
 
     /// Uses the loaded certificates `tls`. Accepting connections needs those of [`Tls::for_node`].
     pub fn new(tls: Tls, auth: Auth) -> NodeTls {
-        NodeTls { tls: Some(tls), auth, counts: Arc::default() }
+        NodeTls { tls: Some(tls), auth, ..NodeTls::default() }
     }
 
     /// Returns whether the node has certificates.
@@ -157,9 +184,24 @@ impl NodeTls {
         }
     }
 
-    /// Resolves once `trusts` no longer accepts `chain`: it has expired, or its CA has left the bundle.
-    pub(crate) async fn distrusted(self, chain: Option<Chain>, trusts: fn(&Tls, &[CertificateDer<'_>]) -> bool) {
-        let (Some(tls), Some(chain)) = (self.tls, chain) else { return std::future::pending().await };
+    /// Makes this state and all its clones refuse the keys for which `is_revoked` returns true.
+    pub(crate) fn follow_revocations(&self, is_revoked: impl Fn(&KeyFingerprint) -> bool + Send + 'static) {
+        *locked(&self.revocations) = Some(RevocationCheck(Box::new(is_revoked)));
+    }
+
+    /// Returns whether the cluster has revoked `key`.
+    pub(crate) fn is_revoked(&self, key: &KeyFingerprint) -> bool {
+        locked(&self.revocations).as_ref().is_some_and(|check| (check.0)(key))
+    }
+
+    /// Resolves once `chain` is revoked, or `trusts` no longer accepts it: it has expired, or its CA has left the bundle.
+    pub(crate) async fn distrusted(
+        self,
+        chain: Option<Chain>,
+        trusts: fn(&Tls, &[CertificateDer<'_>]) -> bool,
+    ) -> Distrust {
+        let (Some(tls), Some(chain)) = (&self.tls, chain) else { return std::future::pending().await };
+        let key = key_of(&chain);
         // A certificate that names no role grants nothing, so its expiry can wait for the periodic verification.
         let identity = chain.first().and_then(|leaf| Identity::from_certificate(leaf).ok());
         let expiry = identity.map_or(i64::MAX, |identity| identity.not_after);
@@ -167,11 +209,14 @@ impl NodeTls {
         let (mut generation, mut verified_at) = (None, Instant::now());
         loop {
             sleep(caps::CERTIFICATE_CHECK_INTERVAL).await;
+            if key.is_some_and(|key| self.is_revoked(&key)) {
+                return Distrust::Revoked;
+            }
             let current = Some(tls.generation());
             let is_due = quorate_tls::now() > expiry || verified_at.elapsed() >= caps::CERTIFICATE_VERIFY_INTERVAL;
             if generation != current || is_due {
-                if !trusts(&tls, &chain) {
-                    return;
+                if !trusts(tls, &chain) {
+                    return Distrust::Invalid;
                 }
                 (generation, verified_at) = (current, Instant::now());
             }

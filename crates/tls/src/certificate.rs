@@ -6,6 +6,7 @@ use std::path::Path;
 use x509_parser::extensions::GeneralName;
 
 use crate::error::{Error, printable};
+use crate::fingerprint::KeyFingerprint;
 use crate::identity::{Identity, IdentityError};
 use crate::pem::Source;
 
@@ -31,6 +32,8 @@ pub struct CertificateInfo {
     pub is_for_servers: bool,
     /// The principal that the certificate stands for.
     pub identity: Result<Identity, IdentityError>,
+    /// The fingerprint of the certificate's public key.
+    pub fingerprint: KeyFingerprint,
 }
 
 /// Describes the certificates in a PEM file, in order. It does not verify them.
@@ -59,6 +62,7 @@ impl CertificateInfo {
             is_for_clients: usage.is_none_or(|usage| usage.client_auth),
             is_for_servers: usage.is_none_or(|usage| usage.server_auth),
             identity: Identity::of(&certificate),
+            fingerprint: KeyFingerprint::of(&certificate),
         })
     }
 }

@@ -86,7 +86,7 @@ pub struct Identity {
     pub name: String,
     /// The role.
     pub role: Role,
-    /// The patterns of the policies that a client may use. If there are none, it may use all.
+    /// The patterns of the policies that the principal is limited to. If there are none, it may use all.
     pub policies: Vec<String>,
     /// The time at which the certificate expires.
     pub not_after: i64,
@@ -123,7 +123,9 @@ pub enum IdentityError {
     )]
     InvalidPatterns,
     /// The certificate has policy patterns and this role, which they cannot restrict.
-    #[error("policy patterns restrict only the role client, not {0}; remove them, or change the role")]
+    #[error(
+        "policy patterns restrict only the roles client, viewer and operator, not {0}; remove them, or change the role"
+    )]
     PatternsWithRole(Role),
 }
 
@@ -178,7 +180,7 @@ pub(crate) fn validate_patterns(role: Role, patterns: &[String]) -> Result<(), I
         (1..=caps::PATTERN_BYTES).contains(&pattern.len())
             && pattern.bytes().all(|byte| byte.is_ascii_graphic() && byte != b',')
     };
-    if !patterns.is_empty() && role != Role::Client {
+    if !patterns.is_empty() && matches!(role, Role::Admin | Role::Node) {
         Err(IdentityError::PatternsWithRole(role))
     } else if patterns.len() > caps::PATTERNS || !patterns.iter().all(is_valid) {
         Err(IdentityError::InvalidPatterns)

@@ -4,6 +4,7 @@
 //! - [`Tls`] loads PEM files, builds rustls configurations from them, and reloads them when they change.
 //! - [`server_config`] builds the configuration of a server outside the cluster, such as the gateway.
 //! - [`Identity`] is the name and the [`Role`] that a certificate states.
+//! - [`KeyFingerprint`] identifies a certificate for its revocation.
 //! - [`HandshakeError`] names the cause of a failed handshake.
 //! - [`Socket`] is the TCP stream under a TLS stream.
 //! - `issue`, behind the feature of that name, creates a certificate authority (CA) and issues certificates.
@@ -14,6 +15,7 @@ mod caps;
 mod certificate;
 mod config;
 mod error;
+mod fingerprint;
 mod handshake;
 mod identity;
 #[cfg(feature = "issue")]
@@ -26,6 +28,7 @@ mod time;
 pub use certificate::{CertificateInfo, inspect};
 pub use config::server_config;
 pub use error::Error;
+pub use fingerprint::{InvalidFingerprint, KeyFingerprint};
 pub use handshake::{Cause, HandshakeError};
 pub use identity::{Identity, IdentityError, Role, UnknownRole};
 pub use reload::Tls;

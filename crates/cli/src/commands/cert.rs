@@ -1,4 +1,4 @@
-//! `quorate cert`: a small certificate authority in a directory. It needs no cluster.
+//! `quorate cert`: a small certificate authority in a directory. Only revocation needs a cluster.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -8,6 +8,8 @@ use clap::{Args, Subcommand};
 use quorate_tls::Role;
 use quorate_tls::issue::{self, Authority, Request};
 
+use super::revoke;
+use super::runtime::block_on;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
@@ -43,16 +45,38 @@ pub enum CertCommand {
         /// The calls that the holder may make
         #[arg(long, value_parser = PossibleValuesParser::new(Role::CALLERS.map(Role::as_str)).try_map(parse_role))]
         role: Role,
-        /// Restrict the role client to policies that match, such as 'shop-*'; repeat it for each pattern
+        /// Restrict a client, viewer or operator to policies that match, such as 'shop-*'; repeat it for each pattern
         #[arg(long, value_name = "PATTERN", value_delimiter = ',')]
         policy: Vec<String>,
     },
-    /// Show the name, role, hosts and expiry of certificates
+    /// Show the name, role, hosts, expiry and fingerprint of certificates
     Inspect {
         /// PEM files
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
     },
+    /// Make all nodes refuse a certificate, for good; its connections end within five seconds
+    #[non_exhaustive]
+    Revoke {
+        /// PEM file, name of a certificate in --dir, or fingerprint from `cert inspect`
+        #[arg(value_name = "CERTIFICATE")]
+        certificate: String,
+        /// Directory that holds NAME.crt
+        #[arg(long, value_name = "DIR", default_value = DEFAULT_DIRECTORY)]
+        dir: PathBuf,
+        /// Revoke it even if nodes of the cluster use it, which cuts them off
+        #[arg(long)]
+        force: bool,
+    },
+    /// List the revoked certificates
+    Revoked,
+}
+
+impl CertCommand {
+    /// Returns whether the command works without a cluster.
+    pub(super) fn is_offline(&self) -> bool {
+        !matches!(self, CertCommand::Revoke { .. } | CertCommand::Revoked)
+    }
 }
 
 /// The arguments of the commands that issue one certificate.
@@ -69,7 +93,7 @@ pub struct IssueArgs {
     /// Lifetime of the certificate; it ends with the CA's at the latest
     #[arg(long, value_name = "DURATION", default_value = "365d", value_parser = parse_lifetime)]
     valid_for: Duration,
-    /// Replace existing files of this name; the old certificate stays valid until it expires
+    /// Replace existing files of this name; the old certificate stays valid until it expires or is revoked
     #[arg(long)]
     force: bool,
 }
@@ -91,7 +115,8 @@ fn parse_lifetime(text: &str) -> Result<Duration, String> {
 /// Runs `quorate cert`.
 ///
 /// # Errors
-/// Fails if an argument is invalid, a file exists already, or a file cannot be read or written.
+/// Fails if an argument is invalid, a file exists already, a file cannot be read or written, or the cluster
+/// rejects a revocation.
 pub fn run(global: &Global, command: CertCommand) -> Outcome {
     let files = match command {
         CertCommand::Init { dir, valid_for } => {
@@ -113,6 +138,10 @@ pub fn run(global: &Global, command: CertCommand) -> Outcome {
             vec![write(&common, request)?]
         }
         CertCommand::Inspect { files } => files,
+        CertCommand::Revoke { certificate, dir, force } => {
+            return block_on(revoke::run(global, &certificate, &dir, force));
+        }
+        CertCommand::Revoked => return block_on(revoke::list(global)),
     };
     let mut certificates = Vec::new();
     for file in &files {

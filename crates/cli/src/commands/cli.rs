@@ -99,7 +99,7 @@ pub enum Command {
     /// Show why a key is allowed or denied
     #[command(display_order = 6)]
     Explain(explain::ExplainArgs),
-    /// Create a CA, and issue or inspect certificates
+    /// Create a CA, and issue, inspect or revoke certificates
     #[command(subcommand, display_order = 14)]
     Cert(cert::CertCommand),
     /// Create, list and revoke tokens

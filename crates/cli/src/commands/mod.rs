@@ -19,6 +19,7 @@ pub mod overrides;
 pub mod permit;
 pub mod policy;
 pub mod reset;
+mod revoke;
 mod runtime;
 pub mod shard;
 pub mod snapshot;
@@ -45,13 +46,8 @@ pub fn run(cli: Cli) -> Outcome {
     }
     let is_offline = matches!(
         command,
-        Command::Backtest(_)
-            | Command::Cert(_)
-            | Command::Completions(_)
-            | Command::Context(_)
-            | Command::Man(_)
-            | Command::Version
-    );
+        Command::Backtest(_) | Command::Completions(_) | Command::Context(_) | Command::Man(_) | Command::Version
+    ) || matches!(&command, Command::Cert(command) if command.is_offline());
     if !is_offline {
         global.credentials.resolve(Environment::read(), &mut global.endpoints);
     }

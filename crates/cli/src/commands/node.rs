@@ -4,6 +4,7 @@ use clap::{Args, Subcommand};
 use quorate_client::admin::NodeRemoval;
 use quorate_core::NodeId;
 
+use super::revoke::NodeCertificate;
 use crate::connect;
 use crate::consent::Consent;
 use crate::diagnose::{first_warning, group_names, groups_needing, removal_blocker, replica_count};
@@ -61,8 +62,18 @@ pub struct RemoveArgs {
     #[arg(value_name = "NODE")]
     node: NodeName,
     /// Cancel a removal that has not finished yet
-    #[arg(long)]
+    #[arg(long, conflicts_with = "revoke_cert")]
     undo: bool,
+    #[command(flatten)]
+    options: RemovalOptions,
+}
+
+/// The options that `node remove` and `node replace` share.
+#[derive(Clone, Copy, Debug, Args)]
+struct RemovalOptions {
+    /// Revoke the node's certificate once it has left, without asking
+    #[arg(long, conflicts_with = "no_wait")]
+    revoke_cert: bool,
     #[command(flatten)]
     consent: Consent,
     #[command(flatten)]
@@ -79,9 +90,7 @@ pub struct ReplaceArgs {
     #[arg(long, value_name = "NEW")]
     with: NodeName,
     #[command(flatten)]
-    consent: Consent,
-    #[command(flatten)]
-    wait_options: WaitOptions,
+    options: RemovalOptions,
 }
 
 /// Runs a `node` subcommand.
@@ -101,10 +110,8 @@ pub async fn run(global: &Global, command: NodeCommand) -> Outcome {
         }
         NodeCommand::Drain(args) => drain(global, args).await,
         NodeCommand::Remove(args) if args.undo => cancel_removal(global, &args.node).await,
-        NodeCommand::Remove(args) => remove(global, &args.node, None, args.consent, args.wait_options).await,
-        NodeCommand::Replace(args) => {
-            remove(global, &args.old, Some(&args.with), args.consent, args.wait_options).await
-        }
+        NodeCommand::Remove(args) => remove(global, &args.node, None, args.options).await,
+        NodeCommand::Replace(args) => remove(global, &args.old, Some(&args.with), args.options).await,
     }
 }
 
@@ -154,19 +161,18 @@ async fn cancel_removal(global: &Global, node: &NodeName) -> Outcome {
     Ok(Code::Ok)
 }
 
-async fn remove(
-    global: &Global,
-    node: &NodeName,
-    replacement: Option<&NodeName>,
-    consent: Consent,
-    wait_options: WaitOptions,
-) -> Outcome {
+async fn remove(global: &Global, node: &NodeName, replacement: Option<&NodeName>, options: RemovalOptions) -> Outcome {
+    let RemovalOptions { revoke_cert, consent, wait_options } = options;
     consent.ensure_possible()?;
     let status = connect::cluster(global).await?;
     let node = node.find(&status)?;
     let replacement = replacement.map(|replacement| replacement.find(&status)).transpose()?;
     if replacement.is_some_and(|replacement| replacement.id == node.id) {
         return Err(Failure::usage(format!("n{} cannot replace itself", node.id)));
+    }
+    let certificate = NodeCertificate::of(&status, node);
+    if revoke_cert {
+        certificate.ensure_revocable(global).await?;
     }
     consent.ask(&status.name, &removal_plan(&status, node, replacement))?;
     // Prefer the other nodes as endpoints, because this one stops when the removal completes.
@@ -175,8 +181,9 @@ async fn remove(
     connect::admin(&global)?.node_remove(NodeRemoval { node: NodeId(node.id), heir: replacement, undo: false }).await?;
     let mut tracker = RemovalTracker::new(node.id);
     let outcome = wait_options.wait(&global, |status| tracker.progress(status)).await?;
-    let code = outcome.code();
+    let (code, is_gone) = (outcome.code(), outcome == WaitOutcome::Done);
     show(global.output, &removal_outcome(&status, node, outcome))?;
+    certificate.offer(&global, is_gone, revoke_cert, consent).await?;
     Ok(code)
 }
 

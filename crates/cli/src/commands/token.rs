@@ -38,7 +38,7 @@ pub struct CreateArgs {
         value_parser = PossibleValuesParser::new(Role::CALLERS.map(Role::as_str)).try_map(|role| role.parse::<Role>())
     )]
     role: Role,
-    /// Allow a client only the policies that match this pattern, such as 'shop-*'; may be repeated
+    /// Limit a client, viewer or operator to policies that match, such as 'shop-*'; may be repeated
     #[arg(long = "policy", alias = "policies", value_name = "PATTERN", value_delimiter = ',')]
     policies: Vec<String>,
     /// Let the token expire after this time, such as 12h or 90d [default: never]

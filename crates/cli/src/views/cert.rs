@@ -1,11 +1,14 @@
-//! The output of `quorate cert`: the certificates that were issued or inspected.
+//! The output of `quorate cert`: the certificates that were issued, inspected or revoked.
 
 use std::path::Path;
 
+use quorate_client::admin::RevokedCertificate;
+use quorate_core::text::escape;
 use quorate_tls::{CertificateInfo, Role, format_time};
 use serde::Serialize;
 
 use super::or_dash;
+use crate::human::to_the_second;
 use crate::output::{View, columns};
 
 #[derive(Debug, Serialize)]
@@ -25,6 +28,7 @@ pub(crate) struct CertificateView {
     policies: Vec<String>,
     not_before: String,
     not_after: String,
+    fingerprint: String,
     /// The reason why a node would not accept the certificate, regardless of its issuer.
     problem: Option<String>,
 }
@@ -45,6 +49,7 @@ impl CertificateView {
             policies: identity.map(|identity| identity.policies).unwrap_or_default(),
             not_before: format_time(info.not_before),
             not_after: format_time(info.not_after),
+            fingerprint: info.fingerprint.to_string(),
             problem,
         }
     }
@@ -84,12 +89,71 @@ impl View for CertificatesView {
                 list(&one.policies),
                 one.not_after.clone(),
                 one.issuer.clone(),
+                one.fingerprint.clone(),
             ]
         };
-        let header = ["FILE", "NAME", "ROLE", "HOSTS", "POLICIES", "EXPIRES", "ISSUER"];
+        let header = ["FILE", "NAME", "ROLE", "HOSTS", "POLICIES", "EXPIRES", "ISSUER", "FINGERPRINT"];
         let problems =
             self.certificates.iter().filter_map(|one| Some(format!("{}: {}\n", one.file, one.problem.as_ref()?)));
         columns(header, &[], self.certificates.iter().map(row).collect()) + &problems.collect::<String>()
+    }
+}
+
+/// A revoked certificate.
+#[derive(Debug, Serialize)]
+pub(crate) struct RevokedView {
+    fingerprint: String,
+    name: String,
+    expires_us: Option<i64>,
+    revoked_us: i64,
+    revoked_by: String,
+}
+
+impl From<RevokedCertificate> for RevokedView {
+    fn from(record: RevokedCertificate) -> RevokedView {
+        RevokedView {
+            fingerprint: record.fingerprint.to_string(),
+            name: record.name,
+            expires_us: record.expires.map(|at| at.0),
+            revoked_us: record.revoked.0,
+            revoked_by: record.revoked_by,
+        }
+    }
+}
+
+impl RevokedView {
+    pub(crate) fn summary(&self) -> String {
+        let of = if self.name.is_empty() { String::new() } else { format!(" of {}", escape::line(&self.name)) };
+        format!("revoked the certificate{of} with the fingerprint {}", self.fingerprint)
+    }
+}
+
+impl View for RevokedView {
+    fn table(&self) -> String {
+        self.summary() + "\n"
+    }
+}
+
+#[derive(Debug, Serialize)]
+pub(crate) struct RevokedListView {
+    pub(crate) revoked: Vec<RevokedView>,
+}
+
+impl View for RevokedListView {
+    fn table(&self) -> String {
+        if self.revoked.is_empty() {
+            return "no certificate is revoked\n".to_owned();
+        }
+        let row = |one: &RevokedView| {
+            [
+                or_dash(Some(one.name.clone()).filter(|name| !name.is_empty())),
+                to_the_second(one.revoked_us),
+                one.revoked_by.clone(),
+                or_dash(one.expires_us.map(to_the_second)),
+                one.fingerprint.clone(),
+            ]
+        };
+        columns(["NAME", "REVOKED", "BY", "EXPIRES", "FINGERPRINT"], &[], self.revoked.iter().map(row).collect())
     }
 }
 

@@ -19,6 +19,8 @@ pub struct SecurityView {
     pub(crate) now_us: i64,
     pub(crate) certificate_start_us: i64,
     pub(crate) certificate_expiry_us: i64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) certificate_fingerprint: Option<String>,
     pub(crate) ca_expiry_us: i64,
     pub(crate) issuers: Vec<String>,
     pub(crate) trusted_cas: Vec<String>,
@@ -58,6 +60,7 @@ impl From<&SecurityStatus> for SecurityView {
             now_us: status.now.0,
             certificate_start_us: status.certificate_start.0,
             certificate_expiry_us: status.certificate_expiry.0,
+            certificate_fingerprint: status.certificate_fingerprint.map(|key| key.to_string()),
             ca_expiry_us: status.ca_expiry.0,
             issuers: status.issuers.clone(),
             trusted_cas: status.trusted_cas.clone(),

@@ -15,6 +15,7 @@ use crate::{address, caps};
 mod audit;
 mod backup;
 mod call;
+mod certificates;
 mod dials;
 mod failures;
 mod init;
@@ -32,6 +33,7 @@ mod upgrade;
 
 pub use audit::{AuditEntry, AuditQuery};
 pub use backup::Backup;
+pub use certificates::{CertificateRevocation, RevokedCertificate};
 pub use init::{CreatedCluster, NewCluster};
 pub use keys::*;
 pub use memory::{MemoryBudget, MemoryOwner, MemoryPressure, MemoryUse, PolicyMemory, PressureState};
@@ -41,6 +43,7 @@ pub use pin::ClusterPin;
 pub use policies::{Applied, ApplyPolicies, Change, ListPolicies, Policies, RemovePolicies};
 pub use policies::{PolicyEdit, PolicyRecord, PolicyReports, PolicyRevision};
 pub use problem::{NodeProblem, UnreachableCause};
+pub use quorate_tls::KeyFingerprint;
 pub use status::{
     AuthMode, ClusterStatus, InsecureCaller, MembershipState, NodeStatus, ReplicaStatus, SecurityStatus, ShardStatus,
 };

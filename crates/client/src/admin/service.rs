@@ -1,6 +1,7 @@
 //! The gRPC clients of the services for operators, each with its limits on the size of a message.
 
 use quorate_proto::v1::admin_client::AdminClient;
+use quorate_proto::v1::certificates_client::CertificatesClient;
 use quorate_proto::v1::keys_client::KeysClient;
 use quorate_proto::v1::monitoring_client::MonitoringClient;
 use quorate_proto::v1::policy_history_client::PolicyHistoryClient;
@@ -41,6 +42,12 @@ impl Service for MonitoringClient<Channel> {
 }
 
 impl Service for SecurityClient<Channel> {
+    fn on(channel: Channel) -> Self {
+        Self::new(channel)
+    }
+}
+
+impl Service for CertificatesClient<Channel> {
     fn on(channel: Channel) -> Self {
         Self::new(channel)
     }

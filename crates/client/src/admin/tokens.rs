@@ -36,8 +36,8 @@ pub struct NewToken {
     pub name: String,
     /// Any role but [`Role::Node`].
     pub role: Role,
-    /// For a client, the patterns of the policies that it may use. `*` matches any characters, and `?` one. If empty:
-    /// all policies.
+    /// The patterns of the policies that a client, viewer or operator is limited to. `*` matches any characters, and `?`
+    /// one. If empty: all policies.
     pub policies: Vec<String>,
     /// For a client, whether it may give units back with an adjustment.
     pub may_give_back: bool,
@@ -116,7 +116,8 @@ impl Admin {
     ///
     /// # Errors
     /// - [`ErrorKind::Invalid`] if the name, the role or a pattern is invalid.
-    /// - [`ErrorKind::Conflict`] if the name is taken, or the cluster version is below 3.
+    /// - [`ErrorKind::Conflict`] if the name is taken, or the cluster version is below 3. The patterns of a viewer or
+    ///   operator need version 4.
     /// - [`ErrorKind::Unknown`] or [`ErrorKind::Deadline`]: the token may exist, but nobody has its secret. Revoke it.
     pub async fn token_create(&self, new: NewToken) -> Result<CreatedToken, Error> {
         let NewToken { name, role, policies, may_give_back, ttl, rotate } = new;

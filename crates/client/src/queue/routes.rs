@@ -137,6 +137,9 @@ fn to_topology(update: v1::TopologyUpdate) -> Result<Topology, TopologyError> {
     };
     let mut shards: Vec<_> = update.shards.into_iter().map(shard).collect();
     shards.sort_by_key(|s| s.first);
+    let policy_clients = update.policy_clients.iter();
+    let policy_clients =
+        policy_clients.flat_map(|one| one.policies.iter().map(|policy| (quorate_core::PolicyId(*policy), one.clients)));
     Ok(Topology {
         cluster_id: update.cluster_id.to_vec(),
         cluster_name: update.cluster_name,
@@ -144,13 +147,15 @@ fn to_topology(update: v1::TopologyUpdate) -> Result<Topology, TopologyError> {
         nodes: update.nodes.into_iter().map(node).collect(),
         shards,
         live_clients: update.live_clients,
+        policy_clients: Arc::new(policy_clients.take(quorate_core::caps::POLICIES).collect()),
     })
 }
 
 /// Returns the topology with the newer epoch, taking each shard's leader from whichever side has the higher term.
 fn merge(before: &Topology, report: Topology) -> Topology {
     // A node that has just started reports 0 live clients until it learns the count.
-    let live_clients = if report.live_clients > 0 { report.live_clients } else { before.live_clients };
+    let counted = if report.live_clients > 0 { &report } else { before };
+    let counts = (counted.live_clients, Arc::clone(&counted.policy_clients));
     let (mut base, other) = if report.epoch >= before.epoch { (report, before) } else { (before.clone(), &report) };
     for shard in &mut base.shards {
         let Some(known) = other.shard(shard.id) else { continue };
@@ -158,7 +163,7 @@ fn merge(before: &Topology, report: Topology) -> Topology {
             (shard.term, shard.leader) = (known.term, known.leader);
         }
     }
-    base.live_clients = live_clients;
+    (base.live_clients, base.policy_clients) = counts;
     base
 }
 

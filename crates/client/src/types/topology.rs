@@ -1,6 +1,9 @@
 //! [`Topology`]: the public view of the cluster's nodes, shards and leaders.
 
-use quorate_core::{Epoch, NodeId, ShardId, Term};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use quorate_core::{Epoch, NodeId, PolicyId, ShardId, Term};
 
 /// The cluster's nodes and shards, as last reported to the client. Returned by
 /// [`Client::topology`](crate::Client::topology).
@@ -30,7 +33,12 @@ pub struct Topology {
     pub shards: Vec<ShardInfo>,
     /// The nodes' estimate of the number of live clients, including this one once it has made a call, or 0 if unknown.
     /// It errs on the high side: a crashed client counts for another hour, and large numbers are rounded up.
+    ///
+    /// A client with policy patterns counts only under the policies that match. This is then the highest number under
+    /// any policy that this client may use.
     pub live_clients: u64,
+    /// The number of clients under each policy where it is not `live_clients`.
+    pub(crate) policy_clients: Arc<BTreeMap<PolicyId, u64>>,
 }
 
 /// A node in a [`Topology`].
@@ -86,6 +94,11 @@ pub struct ShardInfo {
 }
 
 impl Topology {
+    /// Returns the number of clients that share `policy` in an outage, or 0 if this client has no share.
+    pub(crate) fn clients_of(&self, policy: PolicyId) -> u64 {
+        self.policy_clients.get(&policy).map_or(self.live_clients, |clients| self.live_clients.min(*clients))
+    }
+
     /// Returns the shard with the given ID, if there is one.
     pub fn shard(&self, id: ShardId) -> Option<&ShardInfo> {
         self.shards.iter().find(|shard| shard.id == id)

@@ -14,6 +14,7 @@ use super::audit::Action;
 use super::context::Context;
 use super::principal::Principal;
 use super::rules::Permission;
+use super::scope::Scope;
 use super::sessions::SessionCipher;
 use crate::caps;
 use crate::control::ControlState;
@@ -64,12 +65,19 @@ impl Access {
 
     /// Returns whether the caller may use only some policies.
     pub(crate) fn has_patterns(&self) -> bool {
-        self.principal().is_some_and(Principal::has_patterns)
+        self.principal().is_some_and(|principal| principal.scope.is_limited())
     }
 
-    /// Returns the patterns of the policies that the caller may use. If empty: all policies.
-    pub(crate) fn patterns(&self) -> Vec<String> {
-        self.principal().map(Principal::patterns).unwrap_or_default()
+    /// Returns the policies that the caller may use.
+    pub(crate) fn scope(&self) -> Scope {
+        self.principal().map(|principal| principal.scope.clone()).unwrap_or_default()
+    }
+
+    /// Returns the policies whose definitions the caller may read. A client reads all, so that it can tell a forbidden
+    /// policy from an unknown one.
+    pub(crate) fn readable(&self) -> Scope {
+        let reader = self.principal().filter(|principal| principal.role != Role::Client);
+        reader.map(|principal| principal.scope.clone()).unwrap_or_default()
     }
 
     /// Checks that the caller has `permission` under `policy`.

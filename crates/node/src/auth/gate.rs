@@ -38,6 +38,7 @@ const MALFORMED_TOKEN: &str = "invalid token: it does not have the form of a Quo
     output of `quorate token create`: with --token or --token-file, or in gRPC as `authorization: Bearer TOKEN`";
 const UNKNOWN_TOKEN: &str =
     "invalid token: this cluster did not issue it; check that it is unchanged, and meant for this cluster";
+const REVOKED_CERTIFICATE: &str = "the certificate has been revoked; issue one with a new key, with `quorate cert`";
 const NO_STATE: &str = "cannot verify the token: this node is starting, or is in no cluster; retry shortly, ask \
     another node, or use a client certificate";
 const BEHIND: &str =
@@ -132,10 +133,15 @@ impl Gate {
     }
 
     /// Returns the caller's principal, or `None` if it is anonymous and that is allowed. A token takes precedence over
-    /// a certificate, and so does a request to be anonymous.
+    /// a certificate, and so does a request to be anonymous, unless the certificate is revoked.
     fn authenticate(&self, headers: &HeaderMap, extensions: &Extensions) -> Result<Option<Principal>, Failure> {
         if self.mode == AuthMode::Off {
             return Ok(None);
+        }
+        if let Some(key) = extensions.get::<Caller>().and_then(|caller| caller.key.as_ref())
+            && (self.context.state)().is_some_and(|state| state.revocations.get(key).is_some())
+        {
+            return Err(Status::unauthenticated(REVOKED_CERTIFICATE).into());
         }
         let certificate = match headers.get(AUTHORIZATION) {
             Some(authorization) if authorization == ANONYMOUS => None,

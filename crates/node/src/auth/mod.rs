@@ -9,6 +9,8 @@
 //!
 //! Invariants:
 //! - `rules` is the only place that maps calls and operations to roles. A principal is refused anything else.
+//! - A handler refuses a policy outside the caller's [`Scope`] before it looks the policy up, and leaves such policies
+//!   out of its lists.
 //! - A caller is refused only if this node is certain. A token that it may not have received yet is an outage.
 //! - A token's text is never stored, logged or put into an error.
 //! - The node that receives a call authorizes and audits it. It then forwards the call under its own certificate.
@@ -21,6 +23,7 @@ mod gate;
 mod insecure;
 mod principal;
 mod rules;
+mod scope;
 pub(crate) mod secret;
 mod sessions;
 #[cfg(test)]
@@ -30,4 +33,5 @@ pub(crate) use access::Access;
 pub(crate) use audit::{Action, give_back_detail, log_entry};
 pub(crate) use gate::{AuthMode, Gate};
 pub(crate) use rules::Permission;
+pub(crate) use scope::Scope;
 pub(crate) use sessions::SessionCipher;

@@ -3,9 +3,9 @@
 use quorate_proto::v1::{TokenInfo, TokenRole};
 use quorate_tls::{Identity, Role};
 use tonic::Status;
-use wildmatch::WildMatch;
 
-use super::rules::{Permission, Permissions, roles_for, roles_for_call};
+use super::rules::{Permission, Permissions, allows_patterns, roles_for, roles_for_call};
+use super::scope::Scope;
 
 /// The holder of a client certificate or of a token.
 #[derive(Clone, Debug)]
@@ -16,14 +16,12 @@ pub(super) struct Principal {
     /// The ID of the token, if the principal presented one.
     pub(super) token: Option<u64>,
     permissions: Permissions,
-    /// The patterns of the policies that the principal may use. If empty: all policies.
-    patterns: Vec<WildMatch>,
+    pub(super) scope: Scope,
 }
 
 impl Principal {
     fn new(name: String, role: Role, patterns: &[String]) -> Principal {
-        let patterns = patterns.iter().map(|pattern| WildMatch::new(pattern)).collect();
-        Principal { name, role, token: None, permissions: Permissions::of(role), patterns }
+        Principal { name, role, token: None, permissions: Permissions::of(role), scope: Scope::new(patterns) }
     }
 
     pub(super) fn of_certificate(identity: &Identity) -> Principal {
@@ -52,14 +50,6 @@ impl Principal {
         matches!(self.role, Role::Node | Role::Operator | Role::Admin)
     }
 
-    pub(super) fn has_patterns(&self) -> bool {
-        !self.patterns.is_empty()
-    }
-
-    pub(super) fn patterns(&self) -> Vec<String> {
-        self.patterns.iter().map(WildMatch::to_string).collect()
-    }
-
     pub(super) fn may(&self, permission: Permission) -> bool {
         self.permissions.contains(permission)
     }
@@ -67,6 +57,13 @@ impl Principal {
     /// Checks that the principal's role allows the call at `path`.
     pub(super) fn permit_call(&self, path: &str) -> Result<(), Status> {
         match roles_for_call(path) {
+            roles if roles.contains(&self.role) && self.scope.is_limited() && !allows_patterns(path) => {
+                Err(Status::permission_denied(format!(
+                    "permission denied: this call shows all policies, but {} has policy patterns; use credentials \
+                     without any",
+                    self.name
+                )))
+            }
             roles if roles.contains(&self.role) => Ok(()),
             [] => Err(Status::permission_denied("no role may make this call: this node does not know it")),
             roles => Err(self.missing_role(path.rsplit('.').next().unwrap_or(path), roles)),
@@ -90,11 +87,10 @@ impl Principal {
 
     /// Checks that the principal's patterns allow the policy `name`.
     pub(super) fn permit_policy(&self, name: &str) -> Result<(), Status> {
-        let max = quorate_core::caps::POLICY_NAME_BYTES;
-        if !self.has_patterns() || (name.len() <= max && self.patterns.iter().any(|pattern| pattern.matches(name))) {
+        if self.scope.covers(name) {
             return Ok(());
         }
-        let shown: String = name.chars().take(max).collect();
+        let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
         Err(Status::permission_denied(format!(
             "permission denied: policy {shown:?} is outside the policy patterns of {}; use credentials that cover it",
             self.name

@@ -89,6 +89,8 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Security/TokenList"), ADMINS),
     (Call("/quorate.v1.Security/TokenRevoke"), ADMINS),
     (Call("/quorate.v1.Security/AuditList"), ADMINS),
+    (Call("/quorate.v1.Certificates/Revoke"), ADMINS),
+    (Call("/quorate.v1.Certificates/ListRevoked"), ADMINS),
     (Call("/quorate.v1.Peer/Exchange"), NODES),
     (Call("/quorate.v1.Peer/InstallSnapshot"), NODES),
     (Call("/quorate.v1.Peer/FetchSnapshot"), NODES),
@@ -117,6 +119,12 @@ const RULES: &[(Subject, &[Role])] = &[
 pub(super) fn roles_for_call(path: &str) -> &'static [Role] {
     let rule = RULES.iter().find(|(subject, _)| matches!(subject, Call(call) if *call == path));
     rule.map_or(&[], |(_, roles)| roles)
+}
+
+/// Returns whether a principal with policy patterns may call the method at `path`, if its role may.
+pub(super) fn allows_patterns(path: &str) -> bool {
+    // The metrics are text, from which other teams' policies cannot be removed reliably.
+    path != "/quorate.v1.Monitoring/Diagnostics"
 }
 
 /// Returns the roles that have `permission`.

@@ -10,6 +10,10 @@ pub const TOKENS: usize = 1_000;
 pub const TOKEN_NAME_BYTES: usize = 64;
 /// Maximum number of policy patterns of one token.
 pub const TOKEN_PATTERNS: usize = 16;
+/// Maximum number of revoked certificates in a cluster.
+pub(crate) const REVOKED_CERTIFICATES: usize = 4_096;
+/// Maximum length of a revoked certificate's name.
+pub(crate) const CERTIFICATE_NAME_BYTES: usize = 256;
 /// Interval at which an open stream checks that its token is still valid.
 pub const TOKEN_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Time that a stream whose token has ended stays open, to answer the frames that it has already accepted.

@@ -17,6 +17,9 @@ pub const UNARY_TIMEOUT: Duration = Duration::from_secs(5);
 pub const TOPOLOGY_DEBOUNCE: Duration = Duration::from_millis(10);
 /// Interval at which a node refreshes the number of connected clients.
 pub const CLIENT_COUNT_INTERVAL: Duration = Duration::from_secs(1);
+/// Maximum number of different sets of policy patterns by which clients are counted. The clients with any further set
+/// count under every policy.
+pub(crate) const CLIENT_GROUPS: usize = 256;
 /// A cluster-wide client count that reaches a node this long after a client connected is certain to include that
 /// client.
 pub const CLIENT_COUNT_MAX_LAG: Duration = Duration::from_secs(6);

@@ -1,9 +1,9 @@
 //! The control group: a Raft group that spans all nodes and replicates the cluster's metadata.
 //!
 //! Its state holds the nodes, the shards with their hash ranges and replicas, the policies with their history, the
-//! secrets, the tokens and the audit log. Every node watches this state to start and stop its replicas, install new
-//! policies in the shards that it leads, and update its clients. The state changes only through a [`ControlCommand`]
-//! passed to [`ControlState::apply`], which is deterministic.
+//! secrets, the tokens, the revoked certificates and the audit log. Every node watches this state to start and stop its
+//! replicas, install new policies in the shards that it leads, and update its clients. The state changes only through a
+//! [`ControlCommand`] passed to [`ControlState::apply`], which is deterministic.
 //!
 //! [`placement`] plans splits and the moves of replicas and leaderships, and `voters` selects the control group's voters. The
 //! cluster version determines which [`Feature`]s may be used.
@@ -17,6 +17,7 @@ pub mod placement;
 pub mod policies;
 mod refusal;
 mod revisions;
+pub(crate) mod revocations;
 mod splits;
 pub mod state;
 pub mod store;

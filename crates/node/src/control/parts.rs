@@ -19,6 +19,7 @@ use super::audit::AuditLog;
 use super::command::to_16_bytes;
 use super::policies::PolicyRecord;
 use super::revisions::Revisions;
+use super::revocations::Revocations;
 use super::splits::Splits;
 use super::state::ControlState;
 use super::tokens::Tokens;
@@ -36,6 +37,7 @@ const REVISION: &str = "revision/";
 const TOKEN: &str = "token/";
 const AUDIT: &str = "audit/";
 const SPLIT: &str = "split/";
+const REVOKED: &str = "revoked/";
 
 /// An error from decoding the parts of one kind.
 #[derive(Debug, thiserror::Error)]
@@ -71,6 +73,7 @@ impl ControlState {
             last_token: self.tokens.last_id(),
             splits: self.splits.to_wire().count() as u32,
             initial_nodes: self.splits.initial_nodes,
+            revoked_certificates: self.revocations.iter().len() as u32,
         };
         parts.insert(HEAD.to_owned(), head.encode_to_vec().into());
         for node in self.nodes.values() {
@@ -96,6 +99,9 @@ impl ControlState {
         }
         for split in self.splits.to_wire() {
             put(&mut parts, SPLIT, split.child.into(), &split);
+        }
+        for record in self.revocations.iter() {
+            put(&mut parts, REVOKED, record.id, record);
         }
         parts
     }
@@ -133,6 +139,7 @@ impl ControlState {
         let tokens = list(parts, TOKEN, token_id).map_err(describe)?;
         let audit = list(parts, AUDIT, |entry: &v1::AuditEntry| entry.sequence).map_err(describe)?;
         let splits = list(parts, SPLIT, |split: &v1::Split| split.child.into()).map_err(describe)?;
+        let revoked = list(parts, REVOKED, |record: &v1::RevokedCertificate| record.id).map_err(describe)?;
         let counts = [
             (nodes.len(), head.nodes),
             (shards.len(), head.shards),
@@ -142,6 +149,7 @@ impl ControlState {
             (tokens.len(), head.tokens),
             (audit.len(), head.audit_entries),
             (splits.len(), head.splits),
+            (revoked.len(), head.revoked_certificates),
         ];
         if counts.iter().any(|(found, expected)| *found != *expected as usize) {
             return Err("the number of parts does not match the counts in the head part".to_owned());
@@ -179,6 +187,7 @@ impl ControlState {
             history: history.into_iter().map(record_from_wire).collect(),
             revisions: Revisions::restore(chunks),
             tokens: Tokens::restore(tokens, head.last_token)?,
+            revocations: Revocations::restore(revoked)?,
             audit: AuditLog::restore(audit),
             splits,
             cluster_version: head.cluster_version,
@@ -271,6 +280,7 @@ mod tests {
     use quorate_core::{AlgorithmDef, Micros, PolicyDef, Portion};
 
     use super::super::command::{COMMANDS_VERSION, ControlCommand, PutPolicies};
+    use super::super::revocations::tests::revoked;
     use super::super::state::ControlAnswer;
     use super::super::state::tests::{put_of, sample_state};
     use super::super::tokens::tests::token;
@@ -283,6 +293,7 @@ mod tests {
         let entry = v1::AuditEntry { action: "token.create".into(), ..Default::default() };
         let mut state = sample_state();
         assert_eq!(state.apply(ControlCommand::Audited { command, entry }), ControlAnswer::Token(1));
+        assert_eq!(state.apply(ControlCommand::RevokeCertificate(revoked(1, 20))), ControlAnswer::Done);
         state
     }
 

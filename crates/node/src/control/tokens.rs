@@ -11,6 +11,7 @@ use quorate_core::Stamp;
 use quorate_proto::v1::{self, TokenRole};
 
 use super::refusal::ControlRefusal;
+use super::version::Feature;
 use crate::caps;
 
 /// A bearer token, without its secret.
@@ -42,6 +43,12 @@ impl Token {
         self.info.name == request.name && (request.id == 0 || request.id == self.info.id)
     }
 
+    /// Returns the newest feature that the token uses.
+    pub(crate) fn feature(&self) -> Feature {
+        let is_of_team = matches!(self.info.role(), TokenRole::Viewer | TokenRole::Operator);
+        if is_of_team && !self.info.policies.is_empty() { Feature::TEAMS } else { Feature::TOKENS }
+    }
+
     /// Checks the name, the role and the patterns.
     pub(crate) fn validate(&self) -> Result<(), ControlRefusal> {
         let invalid = |problem: String| Err(ControlRefusal::Invalid(format!("{problem}; no token was created")));
@@ -53,8 +60,13 @@ impl Token {
         if info.role() == TokenRole::Unspecified {
             return invalid("a token needs one of the roles client, viewer, operator and admin".into());
         }
-        if info.role() != TokenRole::Client && (info.may_give_back || !info.policies.is_empty()) {
-            return invalid("only the client role takes policy patterns or the permission to give units back".into());
+        if info.role() != TokenRole::Client && info.may_give_back {
+            return invalid("only the client role takes the permission to give units back".into());
+        }
+        if info.role() == TokenRole::Admin && !info.policies.is_empty() {
+            return invalid(
+                "policy patterns cannot limit an admin, who can create tokens; use the role operator".into(),
+            );
         }
         if info.policies.len() > caps::TOKEN_PATTERNS {
             return invalid(format!("a token has at most {} policy patterns", caps::TOKEN_PATTERNS));
@@ -216,6 +228,17 @@ pub(crate) mod tests {
         tokens.create(token("fits", u16::MAX, 0), false).unwrap();
         assert!(matches!(tokens.create(token("more", u16::MAX - 1, 0), false), Err(ControlRefusal::Conflict(_))));
         assert_eq!((tokens.iter().len(), tokens.get(1)), (caps::TOKENS, None));
+    }
+
+    #[test]
+    fn patterns_need_version_4_unless_the_token_is_a_clients() {
+        for (role, version) in [(TokenRole::Client, 3), (TokenRole::Viewer, 4), (TokenRole::Operator, 4)] {
+            let mut token = token("a", 1, 0);
+            token.info.role = role.into();
+            assert_eq!(token.feature().version(), 3);
+            token.info.policies = vec!["a-*".into()];
+            assert_eq!((token.validate(), token.feature().version()), (Ok(()), version));
+        }
     }
 
     #[test]

@@ -43,6 +43,13 @@ impl Feature {
     pub(super) const AUDIT_KINDS: Feature = Feature { version: 4, name: "separate limits in the audit log" };
     /// Splitting shards, and dividing a node's memory among the shards that it holds.
     pub(crate) const SPLITS: Feature = Feature { version: 4, name: "splitting shards" };
+    /// Tokens of viewers and operators that have policy patterns.
+    pub(crate) const TEAMS: Feature =
+        Feature { version: 4, name: "limiting a viewer's or operator's token to policies" };
+    /// Counting a client only under the policies that match its patterns.
+    pub(crate) const CLIENT_GROUPS: Feature = Feature { version: 4, name: "counting clients by their patterns" };
+    /// Revoked certificates.
+    pub(crate) const REVOCATIONS: Feature = Feature { version: 4, name: "revoking certificates" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 

@@ -63,13 +63,15 @@ impl Cluster for Node {
     }
 
     fn status(&self) -> v1::NodeStatus {
+        let (clients, client_groups) = self.subscribers.count_with_groups();
         let mut status = v1::NodeStatus {
             address: self.advertise(),
             zone: self.settings.zone.clone(),
             version: env!("CARGO_PKG_VERSION").to_owned(),
             commands_version: self.env.commands_version,
             cluster_version: self.member().map_or(0, |member| member.state().cluster_version),
-            clients: self.subscribers.count(),
+            clients,
+            client_groups,
             old_clients: Some(self.subscribers.old_clients()),
             uptime_us: self.env.clock.monotonic().since(self.started).0 as u64,
             crash_id: self.member().filter(|member| member.has_crashed()).map(|_| self.process),
@@ -102,8 +104,12 @@ impl Cluster for Node {
     }
 
     fn hear_of_clients(&self, all: u64) {
+        self.record_clients(all, Vec::new());
+    }
+
+    fn record_clients(&self, all: u64, groups: Vec<v1::ClientGroup>) {
         if let Some(member) = self.member() {
-            member.set_total_clients(all);
+            member.set_clients(all, groups);
         }
         self.subscribers.note_total_received();
     }

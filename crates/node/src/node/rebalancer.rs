@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
 
+use bytes::Bytes;
 use futures::future::join_all;
+use prost::Message as _;
 use quorate_core::GroupId;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::{Instant, sleep};
@@ -16,11 +18,11 @@ use super::splits::Growth;
 use crate::caps;
 use crate::control::command::node_from_wire;
 use crate::control::placement::{self, CrashBackoff, Step};
-use crate::control::{ControlAnswer, ControlCommand, ControlRefusal};
+use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, Feature};
 use crate::raft::ProposeError;
-use crate::services::Cluster as _;
 use crate::services::admin::cluster_status;
 use crate::services::admin::members::{LeaderCallError, change_membership, transfer_leadership};
+use crate::services::{Cluster as _, client_groups};
 
 /// The reason why a rebalancing step failed.
 #[derive(Debug, thiserror::Error)]
@@ -54,7 +56,9 @@ pub(super) async fn run(node: Weak<Node>) {
             continue;
         }
         if let Some(all) = clients.count(&status) {
-            tokio::spawn(broadcast_client_count(Arc::clone(&node), all));
+            let may_group = Feature::CLIENT_GROUPS.ensure_allowed(state.cluster_version).is_ok();
+            let groups = if may_group { clients.groups() } else { Vec::new() };
+            tokio::spawn(broadcast_client_count(Arc::clone(&node), all, groups));
         }
         for crashed in backoff.observe(&status.nodes) {
             tracing::warn!(
@@ -86,7 +90,7 @@ pub(super) async fn run(node: Weak<Node>) {
 #[derive(Default)]
 struct ClientCounter {
     /// The last count that each node reported. An unreachable node keeps its last count.
-    by_node: BTreeMap<u64, u64>,
+    by_node: BTreeMap<u64, (u64, Vec<v1::ClientGroup>)>,
     /// The time since which this node has led the control group with a quorum.
     since: Option<Instant>,
 }
@@ -96,25 +100,30 @@ impl ClientCounter {
     /// clients may still be reconnecting.
     fn count(&mut self, status: &v1::ClusterStatusResponse) -> Option<u64> {
         self.by_node.retain(|id, _| status.nodes.iter().any(|node| node.id == *id));
-        self.by_node.extend(status.nodes.iter().filter(|node| node.reachable).map(|node| (node.id, node.clients)));
+        let reachable = status.nodes.iter().filter(|node| node.reachable);
+        self.by_node.extend(reachable.map(|node| (node.id, (node.clients, node.client_groups.clone()))));
         if status.control.as_ref().is_none_or(|control| control.leader == 0) {
             self.since = None;
             return None;
         }
         let grace_elapsed = self.since.get_or_insert_with(Instant::now).elapsed() >= caps::CLIENT_RECONNECT_GRACE;
-        grace_elapsed.then(|| self.by_node.values().fold(0, |all: u64, here| all.saturating_add(*here)))
+        grace_elapsed.then(|| self.by_node.values().fold(0, |all: u64, (here, _)| all.saturating_add(*here)))
+    }
+
+    /// Returns those of the counted clients that have policy patterns.
+    fn groups(&self) -> Vec<v1::ClientGroup> {
+        client_groups::sum(self.by_node.values().flat_map(|(_, groups)| groups).cloned())
     }
 }
 
 /// Sends the total client count to every node, which forwards it to its clients. Errors are ignored because the next
 /// round sends it again.
-async fn broadcast_client_count(node: Arc<Node>, all: u64) {
+async fn broadcast_client_count(node: Arc<Node>, all: u64, groups: Vec<v1::ClientGroup>) {
     let (Some(me), Some(state)) = (node.me(), node.state()) else { return };
-    node.hear_of_clients(all);
+    node.record_clients(all, groups.clone());
+    let body = Bytes::from([&all.to_le_bytes()[..], &v1::ClientGroups { groups }.encode_to_vec()].concat());
     let others = state.nodes.keys().filter(|other| **other != me);
-    let calls =
-        others.map(|other| node.call(*other, Kind::Clients, all.to_le_bytes().to_vec().into(), caps::STATUS_TIMEOUT));
-    join_all(calls).await;
+    join_all(others.map(|other| node.call(*other, Kind::Clients, body.clone(), caps::STATUS_TIMEOUT))).await;
 }
 
 async fn execute(node: &Arc<Node>, step: &Step) -> Result<(), StepError> {

@@ -24,14 +24,18 @@ use crate::services::{Admin, Checks, Keys, Limits, Topology, routes};
 use crate::tls::NodeTls;
 use crate::{caps, server};
 
-/// Creates the gate of `node`, which may still be under construction.
+/// Creates the gate of `node`, which may still be under construction, and makes `tls` follow its revocations.
 pub(super) fn gate(node: &Weak<Node>, tls: &NodeTls) -> Gate {
     let mode = match (tls.is_enabled(), tls.is_auth_required()) {
         (false, _) => AuthMode::Off,
         (true, false) => AuthMode::Optional,
         (true, true) => AuthMode::Required,
     };
-    let (for_state, for_time) = (node.clone(), node.clone());
+    let (for_state, for_time, for_tls) = (node.clone(), node.clone(), node.clone());
+    tls.follow_revocations(move |key| {
+        let state = for_tls.upgrade().and_then(|node| node.state());
+        state.is_some_and(|state| state.revocations.get(key).is_some())
+    });
     Gate::new(
         mode,
         move || for_state.upgrade()?.state(),
@@ -110,6 +114,8 @@ impl Node {
         }
         if let (Some(security), Some(tls)) = (&mut status.security, self.tls.certificates()) {
             security.issuers = tls.issuers();
+            security.certificate_fingerprint =
+                tls.certificate().map(|own| own.fingerprint.as_bytes().to_vec()).unwrap_or_default().into();
             security.trusted_cas =
                 Some(tls.trusted_cas()).filter(|all| all.len() <= caps::LISTED_CAS).unwrap_or_default();
         }

@@ -112,8 +112,14 @@ impl Stream for Connections {
                     let Some(slot) = slot else { continue };
                     let timeout =
                         if reserved.is_some() { caps::RESERVED_CONNECTION_TIMEOUT } else { caps::PREFACE_TIMEOUT };
-                    let caller =
-                        Caller { address: slot.address(), remote: from, is_tls: false, certificate: None, reserved };
+                    let caller = Caller {
+                        address: slot.address(),
+                        remote: from,
+                        is_tls: false,
+                        certificate: None,
+                        key: None,
+                        reserved,
+                    };
                     return Poll::Ready(Some(Accepted { stream, caller, slot, deadline: Instant::now() + timeout }));
                 }
             }
@@ -133,6 +139,8 @@ pub(crate) struct Caller {
     /// The identity in the caller's verified certificate, or the reason why it names none. `None` if the caller
     /// presented no certificate.
     pub(crate) certificate: Option<Arc<Result<Identity, IdentityError>>>,
+    /// The fingerprint of that certificate.
+    pub(crate) key: Option<quorate_tls::KeyFingerprint>,
     /// The state of the connection's reserved slot, or `None` if it has a common slot.
     pub(crate) reserved: Option<Arc<ReservedSlot>>,
 }
@@ -151,7 +159,14 @@ impl Caller {
     #[cfg(test)]
     pub(crate) fn for_test(is_tls: bool, certificate: Option<Identity>) -> Caller {
         let remote = SocketAddr::from(([127, 0, 0, 1], 1));
-        Caller { address: remote.ip(), remote, is_tls, certificate: certificate.map(Ok).map(Arc::new), reserved: None }
+        Caller {
+            address: remote.ip(),
+            remote,
+            is_tls,
+            certificate: certificate.map(Ok).map(Arc::new),
+            key: None,
+            reserved: None,
+        }
     }
 
     /// Returns whether the connection's slot permits a call. A reserved slot permits only node and operator calls, and

@@ -111,8 +111,7 @@ impl Port {
                 sleep(caps::REFUSED_CONNECTION_LIFETIME).await;
                 return Status::unauthenticated("this node requires TLS");
             }
-            tls.distrusted(chain, Tls::trusts_client).await;
-            let reason = "the client certificate has expired, or its CA is no longer trusted";
+            let reason = format!("the client certificate {}", tls.distrusted(chain, Tls::trusts_client).await);
             tracing::info!(%from, "closing a connection: {reason}");
             Status::unauthenticated(reason)
         };

@@ -21,7 +21,7 @@ use super::connection::Connection;
 use super::connections::Accepted;
 use crate::caps;
 use crate::mutex::locked;
-use crate::tls::{Chain, NodeTls};
+use crate::tls::{Chain, NodeTls, key_of};
 
 /// The first byte of a TLS connection: the content type of a handshake record (RFC 8446, section 5.1).
 const HANDSHAKE_RECORD: u8 = 22;
@@ -94,6 +94,7 @@ impl Handshakes {
         let chain = stream.get_ref().1.peer_certificates().map(<[_]>::to_vec);
         caller.is_tls = true;
         caller.certificate = chain.iter().flatten().next().map(|leaf| Arc::new(Identity::from_certificate(leaf)));
+        caller.key = chain.as_ref().and_then(key_of);
         Some((Connection::new(stream, caller, slot, deadline), chain))
     }
 

@@ -4,19 +4,21 @@
 //! Each client has one topology stream, to any node. The control group's leader sums the nodes' stream counts and sends
 //! the total to every node. That total misses clients if a node is unreachable or there is no leader, so sessions are a
 //! second source: a client opens one on each shard that it uses, every replica knows all of them, and a crashed
-//! client's session lingers for a while. The highest of these numbers is used.
+//! client's session lingers for a while. The highest of these numbers is used. [`client_groups`](super::client_groups)
+//! derives each policy's number from it.
 //!
 //! Invariant: the published number rarely changes. Small numbers are exact, and large ones are rounded up in steps of
 //! at most an eighth, so that each arriving or departing client does not trigger an update to all the others.
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Mutex, Weak};
 
-use quorate_core::ShardId;
+use quorate_core::{PolicyDefs, PolicyVersion, ShardId};
+use quorate_proto::v1;
 use tokio::sync::watch;
 
+use super::client_groups::Counts;
 use crate::caps;
 use crate::mutex::locked;
 
@@ -26,9 +28,23 @@ type SessionCounter = Box<dyn Fn() -> u64 + Send + Sync>;
 #[derive(Default)]
 pub(super) struct ClientCount {
     replicas: Mutex<BTreeMap<ShardId, SessionCounter>>,
-    /// The latest cluster-wide total from the control group's leader.
-    total: AtomicU64,
-    published: AtomicU64,
+    /// The latest cluster-wide numbers from the control group's leader.
+    reported: Mutex<Clients>,
+    published: Mutex<Published>,
+}
+
+/// The number of all clients, and those of them that have policy patterns.
+#[derive(Clone, Debug, Default, PartialEq)]
+struct Clients {
+    all: u64,
+    groups: Vec<v1::ClientGroup>,
+}
+
+#[derive(Debug, Default)]
+struct Published {
+    clients: Clients,
+    /// The counts that follow from `clients` under one version of the policies.
+    counts: Option<(PolicyVersion, Counts)>,
 }
 
 impl fmt::Debug for ClientCount {
@@ -38,8 +54,8 @@ impl fmt::Debug for ClientCount {
 }
 
 impl ClientCount {
-    pub(super) fn set_total(&self, total: u64) {
-        self.total.store(total, Ordering::Relaxed);
+    pub(super) fn set_total(&self, all: u64, groups: Vec<v1::ClientGroup>) {
+        *locked(&self.reported) = Clients { all, groups };
     }
 
     pub(super) fn add(&self, shard: ShardId, sessions: impl Fn() -> u64 + Send + Sync + 'static) {
@@ -50,17 +66,27 @@ impl ClientCount {
         locked(&self.replicas).remove(&shard);
     }
 
-    /// Returns the number that is published to clients.
-    pub(super) fn published(&self) -> u64 {
-        self.published.load(Ordering::Relaxed)
+    /// Returns the numbers that are published to clients.
+    pub(super) fn published(&self, policies: &PolicyDefs) -> Counts {
+        let Published { clients, counts } = &mut *locked(&self.published);
+        counts.take_if(|(version, _)| *version != policies.version());
+        counts
+            .get_or_insert_with(|| (policies.version(), Counts::new(clients.all, &clients.groups, policies)))
+            .1
+            .clone()
     }
 
-    /// Recomputes the published number, and returns whether it changed.
+    /// Counts the clients again, and returns whether the published numbers may have changed.
     fn recount(&self) -> bool {
-        let replicas = locked(&self.replicas);
-        let sessions = replicas.values().map(|sessions| sessions()).max().unwrap_or(0);
-        let now = round_up(sessions.max(self.total.load(Ordering::Relaxed)));
-        self.published.swap(now, Ordering::Relaxed) != now
+        let sessions = locked(&self.replicas).values().map(|sessions| sessions()).max().unwrap_or(0);
+        let mut clients = locked(&self.reported).clone();
+        clients.all = clients.all.max(sessions);
+        let mut published = locked(&self.published);
+        let has_changed = published.clients != clients;
+        if has_changed {
+            *published = Published { clients, counts: None };
+        }
+        has_changed
     }
 }
 
@@ -77,7 +103,7 @@ pub(super) async fn recount_periodically(client_count: Weak<ClientCount>, change
 
 /// Returns `count` itself up to 16. Above that, rounds up to a multiple of an eighth of the largest power of two in
 /// `count`.
-fn round_up(count: u64) -> u64 {
+pub(super) fn round_up(count: u64) -> u64 {
     let step = (count.max(1).ilog2().saturating_sub(3)).min(60);
     match count {
         0..=16 => count,
@@ -88,6 +114,7 @@ fn round_up(count: u64) -> u64 {
 #[cfg(test)]
 mod tests {
     use std::sync::Arc;
+    use std::sync::atomic::{AtomicU64, Ordering};
 
     use super::*;
 
@@ -114,16 +141,16 @@ mod tests {
         let (changes, mut seen) = watch::channel(0);
         let task = tokio::spawn(recount_periodically(Arc::downgrade(&client_count), changes));
         seen.changed().await.unwrap();
-        assert_eq!(client_count.published(), 3);
+        assert_eq!(client_count.published(&PolicyDefs::default()).live_clients, 3);
         seen.mark_unchanged();
         tokio::time::sleep(caps::CLIENT_COUNT_INTERVAL * 3).await;
         assert!(!seen.has_changed().unwrap());
         sessions.store(1, Ordering::Relaxed);
         seen.changed().await.unwrap();
-        assert_eq!(client_count.published(), 2);
-        client_count.set_total(7);
+        assert_eq!(client_count.published(&PolicyDefs::default()).live_clients, 2);
+        client_count.set_total(7, Vec::new());
         seen.changed().await.unwrap();
-        assert_eq!(client_count.published(), 7);
+        assert_eq!(client_count.published(&PolicyDefs::default()).live_clients, 7);
         drop(client_count);
         task.await.unwrap();
     }

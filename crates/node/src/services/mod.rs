@@ -5,6 +5,7 @@
 pub mod admin;
 pub mod checks;
 mod client_count;
+pub(crate) mod client_groups;
 mod compat;
 mod errors;
 mod forward;

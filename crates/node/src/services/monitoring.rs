@@ -8,7 +8,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message as _;
-use quorate_core::{Mode, NodeId, PolicyDef};
+use quorate_core::{Mode, NodeId, PolicyDef, PolicyId};
 use quorate_proto::v1::node_report::Report;
 use quorate_proto::v1::peer_request::Kind;
 use quorate_proto::v1::{self, monitoring_server};
@@ -18,6 +18,7 @@ use tonic::{Request, Response, Status};
 
 use super::admin::Cluster;
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
+use crate::auth::{Access, Scope};
 use crate::caps;
 use crate::control::ControlState;
 
@@ -119,6 +120,15 @@ fn sum_memory(all: impl IntoIterator<Item = u32>, nodes: Vec<v1::NodeReport>) ->
     }
 }
 
+fn scope_of<Q>(request: &Request<Q>) -> Scope {
+    Access::of(request.extensions()).scope()
+}
+
+/// Returns whether a caller with `scope` may see the figures of the policy with this ID, which may have been removed.
+fn is_visible(state: &ControlState, scope: &Scope, policy: u32) -> bool {
+    !scope.is_limited() || state.policy_defs().get(PolicyId(policy)).is_some_and(|policy| scope.covers(&policy.name))
+}
+
 fn label(policy: &PolicyDef) -> v1::PolicyLabel {
     let mode = match policy.mode {
         Mode::Enforce => v1::Mode::Enforce,
@@ -132,15 +142,22 @@ fn label(policy: &PolicyDef) -> v1::PolicyLabel {
 impl<N: Monitored> monitoring_server::Monitoring for Monitoring<N> {
     async fn activity(&self, request: Request<v1::ActivityRequest>) -> Result<Response<v1::ActivityResponse>, Status> {
         let state = self.state(request.metadata())?;
-        let nodes = self.collect(&state, v1::MonitoringCall::default()).await;
-        let policies = state.policy_defs().iter().map(label).collect();
+        let (mut nodes, scope) = (self.collect(&state, v1::MonitoringCall::default()).await, scope_of(&request));
+        for node in &mut nodes {
+            if let Some(Report::Activity(activity)) = &mut node.report {
+                activity.policies.retain(|counts| is_visible(&state, &scope, counts.policy));
+            }
+        }
+        let policies = state.policy_defs().iter().filter(|policy| scope.covers(&policy.name)).map(label).collect();
         Ok(response(&state, v1::ActivityResponse { policies, nodes }))
     }
 
     async fn memory(&self, request: Request<v1::MemoryRequest>) -> Result<Response<v1::MemoryReport>, Status> {
         let state = self.state(request.metadata())?;
         let nodes = self.collect(&state, v1::MonitoringCall { diagnostics: false, memory: true }).await;
-        Ok(response(&state, sum_memory(state.shards.iter().map(|shard| shard.id.0), nodes)))
+        let (mut report, scope) = (sum_memory(state.shards.iter().map(|shard| shard.id.0), nodes), scope_of(&request));
+        report.policies.retain(|memory| is_visible(&state, &scope, memory.policy));
+        Ok(response(&state, report))
     }
 
     async fn diagnostics(

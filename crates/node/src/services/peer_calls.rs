@@ -63,9 +63,11 @@ pub fn answer<C: Cluster>(
                 .boxed()
         }
         Kind::Clients => {
-            let recorded = body.as_ref().try_into().map(|total| cluster.hear_of_clients(u64::from_le_bytes(total)));
-            ready(recorded.map(|()| Bytes::new()).map_err(|_| "invalid client count: expected 8 bytes".to_owned()))
-                .boxed()
+            let counts = body.split_first_chunk().and_then(|(total, rest)| {
+                Some((u64::from_le_bytes(*total), v1::ClientGroups::decode(rest).ok()?.groups))
+            });
+            let recorded = counts.map(|(total, groups)| cluster.record_clients(total, groups)).map(|()| Bytes::new());
+            ready(recorded.ok_or_else(|| "invalid client count: expected 8 bytes, and then groups".to_owned())).boxed()
         }
         other => {
             ready(Err(format!("a call of kind {other:?} must be addressed to a Raft group, not to the node"))).boxed()

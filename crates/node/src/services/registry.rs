@@ -21,6 +21,7 @@ use quorate_proto::v1;
 use tokio::sync::watch;
 
 use super::client_count::{ClientCount, recount_periodically};
+use super::client_groups::Counts;
 use super::ingress::{ClusterView, Ingress, ShardHandle};
 use super::topology::{TopologySender, TopologySnapshot, publish_topology};
 use crate::caps;
@@ -67,8 +68,9 @@ impl ShardRegistry {
                 (control.clone(), Arc::clone(&leaders), Arc::downgrade(&client_count));
             move || {
                 let state = Arc::clone(&control.borrow());
-                let live_clients = client_count.upgrade().map_or(0, |count| count.published());
-                state.is_initialized().then(|| build_snapshot(&state, &leaders, live_clients))
+                let counts =
+                    client_count.upgrade().map(|count| count.published(state.policy_defs())).unwrap_or_default();
+                state.is_initialized().then(|| build_snapshot(&state, &leaders, counts))
             }
         };
         tokio::spawn(distribute_control_state(
@@ -113,7 +115,12 @@ impl ShardRegistry {
 
     /// Records the number of clients in the whole cluster.
     pub fn set_total_clients(&self, total: u64) {
-        self.client_count.set_total(total);
+        self.set_clients(total, Vec::new());
+    }
+
+    /// Like [`set_total_clients`](Self::set_total_clients), with the `groups` of them that have policy patterns.
+    pub(crate) fn set_clients(&self, total: u64, groups: Vec<v1::ClientGroup>) {
+        self.client_count.set_total(total, groups);
     }
 
     /// Returns this node's view of the cluster clock.
@@ -167,7 +174,7 @@ async fn signal_leader_changes(mut leadership: watch::Receiver<Leadership>, chan
     }
 }
 
-fn build_snapshot(state: &ControlState, leaders: &Leaders, live_clients: u64) -> TopologySnapshot {
+fn build_snapshot(state: &ControlState, leaders: &Leaders, counts: Counts) -> TopologySnapshot {
     let leaders = locked(leaders);
     let shard = |shard: &ShardInfo| {
         let known = leaders.get(&shard.id).map(|leadership| *leadership.borrow()).unwrap_or_default();
@@ -181,7 +188,8 @@ fn build_snapshot(state: &ControlState, leaders: &Leaders, live_clients: u64) ->
         shards: state.shards.iter().map(shard).collect(),
         ring_secret: Bytes::copy_from_slice(&state.ring_secret().0),
         policies: None,
-        live_clients,
+        live_clients: counts.live_clients,
+        policy_clients: counts.policy_clients,
     };
     let stored = state.policy_defs().stored();
     let options = stored.all_options().map(|(id, options)| (id, options.clone())).collect();

@@ -8,9 +8,10 @@
 #![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
 use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use futures::future::{BoxFuture, OptionFuture};
 use futures::{FutureExt, Stream};
@@ -22,8 +23,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tonic::{Request, Response, Status};
 
+use super::client_groups;
 use super::errors::NO_CLUSTER;
+use crate::auth::{Access, Scope};
 use crate::caps;
+use crate::mutex::locked;
 
 /// The topology and the policies at one point in time, as published to clients.
 #[derive(Debug, PartialEq)]
@@ -72,7 +76,8 @@ pub struct Subscribers(Arc<Shared>);
 
 #[derive(Debug, Default)]
 struct Shared {
-    count: AtomicU64,
+    /// The number of streams with each set of policy patterns, including the empty one.
+    by_patterns: Mutex<BTreeMap<Vec<String>, u64>>,
     old_clients: AtomicU64,
     /// The last time that the control group's leader sent the cluster-wide total.
     total_received_at: watch::Sender<Option<Instant>>,
@@ -81,7 +86,16 @@ struct Shared {
 impl Subscribers {
     /// Returns the number of open topology streams on this node.
     pub fn count(&self) -> u64 {
-        self.0.count.load(Ordering::Relaxed)
+        locked(&self.0.by_patterns).values().sum()
+    }
+
+    /// Returns that number, and the groups of those streams whose clients have policy patterns.
+    pub(crate) fn count_with_groups(&self) -> (u64, Vec<v1::ClientGroup>) {
+        let by_patterns = locked(&self.0.by_patterns);
+        let groups = by_patterns.iter().filter(|(patterns, _)| !patterns.is_empty());
+        let groups =
+            groups.map(|(patterns, clients)| v1::ClientGroup { patterns: patterns.clone(), clients: *clients });
+        (by_patterns.values().sum(), client_groups::sum(groups))
     }
 
     /// Returns the number of those streams whose clients announce no capabilities, as release 0.1.0 does. The clients
@@ -95,10 +109,10 @@ impl Subscribers {
         self.0.total_received_at.send_replace(Some(Instant::now()));
     }
 
-    fn subscribe(&self, is_old_client: bool) -> Subscription {
-        self.0.count.fetch_add(1, Ordering::Relaxed);
+    fn subscribe(&self, is_old_client: bool, scope: Scope) -> Subscription {
+        *locked(&self.0.by_patterns).entry(scope.patterns()).or_default() += 1;
         self.0.old_clients.fetch_add(is_old_client.into(), Ordering::Relaxed);
-        Subscription { subscribers: self.clone(), is_old_client }
+        Subscription { subscribers: self.clone(), is_old_client, scope }
     }
 
     /// Returns a future that resolves once a client that subscribes now is included in the cluster-wide total, and the
@@ -119,11 +133,18 @@ impl Subscribers {
 struct Subscription {
     subscribers: Subscribers,
     is_old_client: bool,
+    /// The policies that the client may use.
+    scope: Scope,
 }
 
 impl Drop for Subscription {
     fn drop(&mut self) {
-        self.subscribers.0.count.fetch_sub(1, Ordering::Relaxed);
+        if let Entry::Occupied(mut count) = locked(&self.subscribers.0.by_patterns).entry(self.scope.patterns()) {
+            *count.get_mut() -= 1;
+            if *count.get() == 0 {
+                count.remove();
+            }
+        }
         self.subscribers.0.old_clients.fetch_sub(self.is_old_client.into(), Ordering::Relaxed);
     }
 }
@@ -147,7 +168,7 @@ impl v1::topology_server::Topology for Topology {
     type WatchStream = Pin<Box<dyn Stream<Item = Result<v1::TopologyUpdate, Status>> + Send>>;
 
     async fn watch(&self, request: Request<v1::WatchTopologyRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let capabilities = Capabilities::of(request.metadata());
+        let (capabilities, access) = (Capabilities::of(request.metadata()), Access::of(request.extensions()));
         let is_old_client = capabilities.is_empty() && !request.metadata().contains_key(NODE);
         let (mut topology, client) = (self.topology.clone(), request.into_inner());
         let snapshot = topology.borrow().clone().ok_or_else(|| Status::failed_precondition(NO_CLUSTER))?;
@@ -159,7 +180,8 @@ impl v1::topology_server::Topology for Topology {
             known: snapshot.client_policy_version(&client),
             capabilities,
             counted,
-            _subscription: self.subscribers.subscribe(is_old_client),
+            readable: access.readable(),
+            subscription: self.subscribers.subscribe(is_old_client, access.scope()),
         };
         Ok(Response::new(Box::pin(futures::stream::unfold(watcher, Watcher::next))))
     }
@@ -176,7 +198,9 @@ struct Watcher {
     capabilities: Capabilities,
     /// Resolves once the cluster-wide total includes this client. `None` after that.
     counted: Option<BoxFuture<'static, ()>>,
-    _subscription: Subscription,
+    /// The policies whose definitions the client is sent.
+    readable: Scope,
+    subscription: Subscription,
 }
 
 impl Watcher {
@@ -191,10 +215,12 @@ impl Watcher {
             let snapshot = self.topology.borrow_and_update().clone();
             if let Some(snapshot) = snapshot {
                 let mut update = snapshot.message(&mut self.known);
-                update.policies = update.policies.map(|set| self.capabilities.adapt_set(set));
+                update.policies = update.policies.map(|set| self.capabilities.adapt_set(self.readable.restrict(set)));
                 if self.counted.is_some() {
-                    update.live_clients = 0;
+                    (update.live_clients, update.policy_clients) = (0, Vec::new());
                 }
+                let names = snapshot.policies.policies.iter().map(|policy| (policy.id.0, &*policy.name));
+                client_groups::restrict(&mut update, &self.subscription.scope, names);
                 return Some((Ok(update), self));
             }
         }
@@ -390,10 +416,11 @@ mod tests {
         for (capabilities, expected) in
             [(Capabilities::current(), spec_to_wire(&spec)), (Capabilities::named([]), policy_to_wire(&spec))]
         {
-            let _subscription = Subscribers::default().subscribe(false);
+            let (subscription, readable) =
+                (Subscribers::default().subscribe(false, Scope::default()), Scope::default());
             let mut topology = topology.clone();
             topology.mark_changed();
-            let watcher = Watcher { topology, known: None, capabilities, counted: None, _subscription };
+            let watcher = Watcher { topology, known: None, capabilities, counted: None, readable, subscription };
             let set = watcher.next().await.unwrap().0.unwrap().policies.unwrap();
             assert_eq!(set.policies, [expected]);
         }

@@ -11,7 +11,7 @@ mod totals;
 use quorate_core::{Budget, Owner, PolicyDefs, Shard, ShardId, Stamp};
 use quorate_proto::v1::memory_pressure::Budget as WireBudget;
 
-pub(crate) use self::pressure::Pressure;
+pub(crate) use self::pressure::{PRESSURE_ADVICE, Pressure};
 pub(crate) use self::totals::{Total, Totals};
 
 /// The shares of one replica.

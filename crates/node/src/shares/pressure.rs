@@ -15,6 +15,9 @@ use quorate_proto::v1::{MemoryPressure, NodeProblem};
 use super::{ReplicaShares, Share};
 use crate::caps;
 
+/// The code of the advice that names the most urgent owner.
+pub(crate) const PRESSURE_ADVICE: &str = "memory_pressure";
+
 /// The owners that need an operator.
 #[derive(Debug, Default)]
 pub(crate) struct Pressure {
@@ -65,7 +68,7 @@ impl Pressure {
         };
         let verb = if first.state() == State::NearlyFull { "has nearly used" } else { "has used" };
         Some(NodeProblem::new(
-            "memory_pressure",
+            PRESSURE_ADVICE,
             format!("{owner} {verb} its share of a shard's memory"),
             "raise `memory.state_bytes` on all nodes, or upgrade the tool and all nodes for details",
         ))

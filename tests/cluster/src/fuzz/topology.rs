@@ -60,6 +60,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
             ring_secret: vec![9; 16].into(),
             policies,
             live_clients: 2,
+            policy_clients: Vec::new(),
         };
         update.encode_to_vec()
     };

@@ -3,6 +3,7 @@
 use quorate_core::PolicyVersion;
 
 use super::compare_and_swap::{Preview, RetryOn, update};
+use super::inspect::before_last_change;
 use super::overrides::{self, OverridePlan};
 use super::warnings::{option_warnings, raised_capacities, removal_warning, warn, with_removal_warning};
 use super::{ApplyArgs, ChangeArgs, RmArgs, RollbackArgs, now};
@@ -46,7 +47,10 @@ pub(super) async fn rollback(global: &Global, args: RollbackArgs) -> Outcome {
     let target = match to {
         Some(target) => target,
         // The change to undo must still be the last one when the rollback is written.
-        None => change.expect_version.get_or_insert(admin.policies().list().await?.version().0).saturating_sub(1),
+        None => {
+            let current = *change.expect_version.get_or_insert(admin.policies().list().await?.version().0);
+            before_last_change(&admin, current).await?
+        }
     };
     if target == 0 {
         return Err(Failure::new(

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use quorate_client::admin::{MemoryUse, PolicyRevision};
+use quorate_client::admin::{Admin, MemoryUse, PolicyRevision};
 use quorate_core::policy::file as policy_file;
 use quorate_core::{PolicyDef, PolicyVersion};
 
@@ -105,7 +105,10 @@ pub(super) async fn diff(global: &Global, args: DiffArgs) -> Outcome {
                 Some(to) => admin.policies().list().at_version(PolicyVersion(to)).await?,
                 None => admin.policies().list().await?,
             };
-            let from = args.from.unwrap_or(to.version().0.saturating_sub(1));
+            let from = match args.from {
+                Some(from) => from,
+                None => before_last_change(&admin, to.version().0).await?,
+            };
             let before = admin.policies().list().at_version(PolicyVersion(from)).await?;
             let changes = EditView::between(before.as_slice(), to.as_slice());
             DiffView { from, to: Some(to.version().0), file: None, changes, overrides: Vec::new() }
@@ -113,6 +116,17 @@ pub(super) async fn diff(global: &Global, args: DiffArgs) -> Outcome {
     };
     show(global.output, &view)?;
     Ok(Code::Ok)
+}
+
+/// Returns the version before the last change up to `version`, or 0 if there is none. A caller with policy patterns is
+/// shown only the changes to its own policies, so those of other teams are skipped.
+pub(super) async fn before_last_change(admin: &Admin, version: u64) -> Result<u64, Failure> {
+    let changes = admin.policies().history().await?;
+    let last = changes.iter().map(|change| change.record.version.0).find(|changed| *changed <= version);
+    match last {
+        None if version > 0 => Err(Failure::new(Code::NotFound, "the history has no recent change to your policies")),
+        last => Ok(last.unwrap_or(0).saturating_sub(1)),
+    }
 }
 
 /// Returns what applying the file would change. Unlike a dry run, this needs only the right to read.

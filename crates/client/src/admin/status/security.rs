@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_core::Stamp;
 use quorate_proto::v1;
 use quorate_proto::v1::security_status::Mode;
+use quorate_tls::KeyFingerprint;
 
 /// The state of TLS and authentication on a node that has a certificate.
 ///
@@ -28,6 +29,8 @@ pub struct SecurityStatus {
     pub certificate_start: Stamp,
     /// The time at which the node's certificate expires.
     pub certificate_expiry: Stamp,
+    /// The fingerprint of the node's certificate, unless a node of an earlier release reported this status.
+    pub certificate_fingerprint: Option<KeyFingerprint>,
     /// The time at which the certificate of the node's CA expires.
     pub ca_expiry: Stamp,
     /// The issuer of each certificate in the node's chain.
@@ -109,6 +112,7 @@ impl SecurityStatus {
             now: stamp(status.now),
             certificate_start: stamp(status.certificate_start),
             certificate_expiry: stamp(status.certificate_expiry),
+            certificate_fingerprint: KeyFingerprint::from_bytes(&status.certificate_fingerprint),
             ca_expiry: stamp(status.ca_expiry),
             issuers: status.issuers,
             trusted_cas: status.trusted_cas,

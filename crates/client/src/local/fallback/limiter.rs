@@ -57,8 +57,8 @@ struct Table {
     index: u64,
     /// The cluster time at which the client was created, as estimated when this table was created.
     origin: Stamp,
-    /// The cluster ID, policy version and live client count from which the installed policies were derived.
-    derived_from: Option<(Vec<u8>, PolicyVersion, u64)>,
+    /// The policy version, and the topology with the client counts, from which the installed policies were derived.
+    derived_from: Option<(PolicyVersion, Topology)>,
     /// The share that is currently installed for each token bucket.
     buckets: HashMap<PolicyId, BucketShare>,
     /// The earliest time at which a token bucket's share may grow, if any growth is being held back.
@@ -125,7 +125,8 @@ impl LocalLimiter {
         let ttl = reserve.filter(|_| !peek);
         let wanted = || ordinals.iter().map(|at| &spec.limits[*at]);
         let caller_share = |limit: &check_spec::Limit<'_>| {
-            Some(share_of(policies.set.get(limit.policy_id())?, topology.live_clients).units(limit.caller_limit?))
+            let policy = policies.set.get(limit.policy_id())?;
+            Some(share_of(policy, topology.clients_of(policy.id)).units(limit.caller_limit?))
         };
         let CommandResult { receipt, answer, .. } = match ttl {
             _ if wanted().any(|limit| limit.caller_limit.is_some()) => {
@@ -232,9 +233,10 @@ impl Table {
         share_of: impl Fn(&PolicyDef, u64) -> Share,
         stamp: Stamp,
     ) {
-        let (set, live_clients) = (&whole.set, topology.live_clients);
-        let is_same = self.derived_from.as_ref().is_some_and(|(cluster, version, clients)| {
-            (cluster, version, clients) == (&topology.cluster_id, &set.version(), &live_clients)
+        let set = &whole.set;
+        let is_same = self.derived_from.as_ref().is_some_and(|(version, before)| {
+            (*version, &before.cluster_id, before.live_clients, &before.policy_clients)
+                == (set.version(), &topology.cluster_id, topology.live_clients, &topology.policy_clients)
         });
         if is_same && self.next_growth.is_none_or(|next_growth| stamp < next_growth) {
             return;
@@ -242,13 +244,14 @@ impl Table {
         if quorate_core::planted!(LocalShareReset) && !is_same {
             *self = Table { index: self.index, ..Table::new(self.id, self.origin) };
         }
-        self.derived_from = Some((topology.cluster_id.clone(), set.version(), live_clients));
+        self.derived_from = Some((set.version(), topology.clone()));
         self.installs += 1;
         self.zero_share.clear();
         self.next_growth = None;
         let before = std::mem::take(&mut self.buckets);
         let mut policies = Vec::with_capacity(set.as_slice().len());
         for policy in set {
+            let live_clients = topology.clients_of(policy.id);
             let (clients, no_growth_until) = match before.get(&policy.id) {
                 None => (live_clients, stamp),
                 Some(bucket) => bucket.update(live_clients, stamp),

@@ -151,6 +151,7 @@ impl ClusterState {
             ring_secret: RING.0.to_vec().into(),
             policies: Some(convert::defs_to_wire(&self.policies)),
             live_clients: self.live_clients,
+            policy_clients: Vec::new(),
         }
     }
 

@@ -86,6 +86,8 @@ pub enum ControlCommand {
     },
     /// Completes the split that creates this shard, and adds the shard to the topology.
     ShardSplit(ShardId),
+    /// Makes all nodes refuse a certificate. The ID is ignored. Repeating the command changes nothing.
+    RevokeCertificate(v1::RevokedCertificate),
 }
 
 /// The initial state of a new cluster.
@@ -175,7 +177,9 @@ impl ControlCommand {
             | ControlCommand::ForgetNode(_)
             | ControlCommand::PlaceShard(..)
             | ControlCommand::ShardPlaced(..) => Some(Feature::MEMBERSHIP),
-            ControlCommand::CreateToken { .. } | ControlCommand::RevokeTokens(_) => Some(Feature::TOKENS),
+            ControlCommand::CreateToken { token, .. } => Some(token.feature()),
+            ControlCommand::RevokeTokens(_) => Some(Feature::TOKENS),
+            ControlCommand::RevokeCertificate(_) => Some(Feature::REVOCATIONS),
             ControlCommand::AppendAudit(_) => Some(Feature::AUDIT),
             ControlCommand::SplitShard { .. } | ControlCommand::ShardSplit(_) => Some(Feature::SPLITS),
             ControlCommand::Audited { command, .. } => {
@@ -232,6 +236,7 @@ impl ControlCommand {
                 Command::SplitShard(v1::Split { parent: shard.0, child: child.0, ..v1::Split::default() })
             }
             ControlCommand::ShardSplit(child) => Command::ShardSplit(child.0),
+            ControlCommand::RevokeCertificate(record) => Command::RevokeCertificate(record.clone()),
         }
     }
 
@@ -271,6 +276,7 @@ impl ControlCommand {
                 Ok(ControlCommand::SplitShard { shard: ShardId(split.parent), child: ShardId(split.child) })
             }
             Some(Command::ShardSplit(child)) => Ok(ControlCommand::ShardSplit(ShardId(child))),
+            Some(Command::RevokeCertificate(record)) => Ok(ControlCommand::RevokeCertificate(record)),
         }?;
         let command = match (wire.audit, command) {
             (None, command) => command,

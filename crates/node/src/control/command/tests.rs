@@ -72,6 +72,18 @@ fn tokens_and_audit_entries_are_logged_only_from_version_3() {
 }
 
 #[test]
+fn revoked_certificates_and_tokens_of_teams_are_logged_only_from_version_4() {
+    let mut token = token("a", 1, 0);
+    (token.info.role, token.info.policies) = (v1::TokenRole::Operator.into(), vec!["a-*".into()]);
+    let revoke = ControlCommand::RevokeCertificate(crate::control::revocations::tests::revoked(1, 20));
+    for command in [ControlCommand::CreateToken { token, rotate: false }, revoke] {
+        assert!(command.ensure_allowed(3).unwrap_err().to_string().contains("quorate cluster upgrade"));
+        assert!(matches!(ControlCommand::decode(&command.encode(), 3), Err(ControlDecodeError::Newer { .. })));
+        assert_eq!(ControlCommand::decode(&command.encode(), 4), Ok(command));
+    }
+}
+
+#[test]
 fn newer_commands_are_rejected() {
     let refused = Err(ControlDecodeError::Newer { needs: COMMANDS_VERSION + 1, known: COMMANDS_VERSION });
     let newer = v1::ControlCommand { needs: COMMANDS_VERSION + 1, ..Default::default() }.encode_to_vec();

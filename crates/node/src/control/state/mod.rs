@@ -13,12 +13,13 @@ use quorate_core::{
     Epoch, NodeId, PolicyCatalog, PolicyDefs, PolicyId, PolicySet, PolicyVersion, Ring, RingError, RingSecret, ShardId,
     TableSecret,
 };
-use quorate_proto::v1::AuditEntry;
+use quorate_proto::v1::{AuditEntry, RevokedCertificate};
 
 use super::audit::{AuditLog, truncate};
 use super::command::{ControlCommand, FIRST_EPOCH, Genesis, PutPolicies};
 use super::policies::{Change, PolicyRecord, audit_entry, next_policies};
 use super::revisions::Revisions;
+use super::revocations::Revocations;
 use super::splits::Splits;
 use super::tokens::Tokens;
 use super::version::Feature;
@@ -58,6 +59,7 @@ pub struct ControlState {
     /// The authors of the most recent policy changes, and the definitions that they replaced.
     pub(crate) revisions: Revisions,
     pub(crate) tokens: Tokens,
+    pub(crate) revocations: Revocations,
     pub(crate) audit: AuditLog,
     pub(crate) splits: Splits,
     pub(super) ring_secret: [u8; 16],
@@ -217,6 +219,7 @@ impl ControlState {
             ControlCommand::RevokeTokens(request) => {
                 self.tokens.revoke(&request).map_or_else(ControlAnswer::Refused, |()| ControlAnswer::Done)
             }
+            ControlCommand::RevokeCertificate(record) => self.revoke_certificate(record, None),
             ControlCommand::AppendAudit(entries) => {
                 self.audit.append(entries, self.cluster_version);
                 ControlAnswer::Done
@@ -237,14 +240,24 @@ impl ControlState {
     }
 
     fn apply_audited(&mut self, command: ControlCommand, entry: AuditEntry) -> ControlAnswer {
-        if let ControlCommand::PutPolicies(put) = command {
-            return self.put_policies(&put, Some(entry));
-        }
-        let answer = self.apply(command);
+        let answer = match command {
+            ControlCommand::PutPolicies(put) => return self.put_policies(&put, Some(entry)),
+            ControlCommand::RevokeCertificate(record) => return self.revoke_certificate(record, Some(entry)),
+            command => self.apply(command),
+        };
         if !matches!(answer, ControlAnswer::Refused(_)) {
             self.audit.append(vec![entry], self.cluster_version);
         }
         answer
+    }
+
+    fn revoke_certificate(&mut self, record: RevokedCertificate, audit: Option<AuditEntry>) -> ControlAnswer {
+        match self.revocations.add(record) {
+            Ok(true) => self.audit.append(audit.into_iter().collect(), self.cluster_version),
+            Ok(false) => {}
+            Err(refusal) => return ControlAnswer::Refused(refusal),
+        }
+        ControlAnswer::Done
     }
 
     fn initialize(&mut self, genesis: Genesis) -> ControlAnswer {

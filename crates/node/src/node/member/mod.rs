@@ -275,9 +275,9 @@ impl Member {
         self.dispatch.snapshot(group, at_least).await.map_err(|problem| CallError::Remote { node, problem })
     }
 
-    /// Records the total number of clients connected to all nodes.
-    pub(super) fn set_total_clients(&self, total: u64) {
-        self.registry.set_total_clients(total);
+    /// Records the total number of clients connected to all nodes, and the `groups` of them that have policy patterns.
+    pub(super) fn set_clients(&self, total: u64, groups: Vec<quorate_proto::v1::ClientGroup>) {
+        self.registry.set_clients(total, groups);
     }
 
     /// Returns the memory budget for the state of all shards on this node.

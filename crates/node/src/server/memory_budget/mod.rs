@@ -52,12 +52,13 @@ const STREAMING_PATHS: [&str; 5] = [
 const PEER_PATHS: [&str; 2] = ["/quorate.v1.Peer/Exchange", "/quorate.v1.Peer/FetchSnapshot"];
 /// Path prefixes of the calls from nodes, operators and health checkers, which use the privileged budget. So do client
 /// calls that a node makes, marked with [`NODE`].
-const PRIVILEGED_PATHS: [&str; 7] = [
+const PRIVILEGED_PATHS: [&str; 8] = [
     "/quorate.v1.Peer/",
     "/quorate.v1.Admin/",
     "/quorate.v1.Versions/",
     "/quorate.v1.Shards/",
     "/quorate.v1.Security/",
+    "/quorate.v1.Certificates/",
     "/quorate.v1.PolicyHistory/",
     "/grpc.health.v1.Health/Check",
 ];

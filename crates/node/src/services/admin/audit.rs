@@ -13,9 +13,10 @@ use tonic::{Code, Status};
 
 use super::change::commit_command;
 use super::cluster::Cluster;
+use super::status::gather;
 use crate::auth::{Access, Gate, log_entry};
 use crate::caps;
-use crate::control::{ControlCommand, Feature};
+use crate::control::{ControlCommand, ControlState, Feature};
 
 fn has_audit_log(cluster: &impl Cluster) -> bool {
     cluster.state().is_some_and(|state| Feature::AUDIT.ensure_allowed(state.cluster_version).is_ok())
@@ -149,4 +150,22 @@ pub(super) async fn catch_up(cluster: &impl Cluster, limit: Duration) {
     };
     // A node that cannot catch up answers from the state that it has.
     let _ = timeout(limit, caught_up).await;
+}
+
+/// Waits briefly until every reachable node has applied the newest audit entry that any of them had at the first poll.
+pub(super) async fn wait_for_all_nodes(cluster: &impl Cluster, state: &ControlState) {
+    let all_applied = async {
+        let mut target = None;
+        loop {
+            let statuses = gather(cluster, state, caps::STATUS_TIMEOUT).await;
+            let reported = || statuses.iter().filter_map(|(_, status)| status.as_ref().ok()?.security.as_ref());
+            let applied = || reported().map(|security| security.last_audit_entry);
+            if applied().min() >= *target.get_or_insert_with(|| applied().max()) {
+                return;
+            }
+            sleep(caps::ADMIN_RETRY_DELAY).await;
+        }
+    };
+    // The change is committed, and a slow node follows by itself.
+    let _ = timeout(caps::CATCH_UP_TIMEOUT, all_applied).await;
 }

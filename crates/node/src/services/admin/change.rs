@@ -5,7 +5,7 @@
 //!            policies        (locally, or forwarded to it)      (polled until the deadline)
 //! ```
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::time::Duration;
 
@@ -24,7 +24,7 @@ use super::audit::attach;
 use super::cluster::Cluster;
 use super::replies::{change_to_wire, refusal_to_wire, reply_to_wire};
 use super::status::gather;
-use crate::auth::log_entry;
+use crate::auth::{Scope, log_entry};
 use crate::caps;
 use crate::control::{ControlCommand, ControlState, PutPolicies};
 use crate::transport::CallError;
@@ -33,21 +33,43 @@ fn expected(version: u64) -> Option<PolicyVersion> {
     (version > 0).then_some(PolicyVersion(version))
 }
 
-/// Applies policies, or performs a dry run, for a caller with the given capabilities.
+/// Applies policies, or performs a dry run, for a caller with the given capabilities. Only `scope` is pruned.
 pub(super) async fn apply(
     cluster: &impl Cluster,
     state: &ControlState,
     caller: &Capabilities,
+    scope: &Scope,
     request: v1::PolicyApplyRequest,
     entry: v1::AuditEntry,
     timeout: Duration,
 ) -> Result<v1::PolicyApplyResponse, Status> {
     let dry_run = request.dry_run;
-    let put = apply_from_wire(request, cluster.now())?.by(caller, state.cluster_version);
+    let mut put = apply_from_wire(request, cluster.now())?.by(caller, state.cluster_version);
+    if put.prune && scope.is_limited() {
+        put = prune_within(put, state, scope)?;
+    }
     state.ensure_defs_allowed(put.defs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
     let mut done = if dry_run { preview(state, &put)? } else { put_policies(cluster, put, entry, timeout).await? };
     done.before = done.before.into_iter().map(|policy| caller.adapt(policy)).collect();
     Ok(done)
+}
+
+/// Replaces `prune` by the removal of the unlisted policies within `scope`.
+fn prune_within(put: PutPolicies, state: &ControlState, scope: &Scope) -> Result<PutPolicies, Status> {
+    let current = state.policy_defs();
+    // The leader would accept the expected version, although the removals were derived from an older set.
+    if put.expected_version.is_some_and(|expected| expected > current.version()) {
+        return Err(Status::aborted(format!(
+            "the policies are at {} on this node, which is below the expected version: list them again and reapply the \
+             change",
+            current.version()
+        )));
+    }
+    let listed: BTreeSet<String> = put.defs().map(|policy| policy.name).collect();
+    let unlisted = current.iter().map(|policy| &policy.name).filter(|name| !listed.contains(*name));
+    let mut remove: Vec<String> = unlisted.filter(|name| scope.covers(name)).cloned().collect();
+    remove.sort();
+    Ok(PutPolicies { prune: false, remove, ..put })
 }
 
 /// Validates an apply request. The error lists the problems of all invalid policies together.

@@ -44,6 +44,11 @@ pub trait Cluster: Send + Sync + 'static {
     fn status(&self) -> v1::NodeStatus;
     /// Records the number of clients in the whole cluster.
     fn hear_of_clients(&self, total: u64);
+    /// Like [`hear_of_clients`](Self::hear_of_clients), with the groups of clients that have policy patterns. By default
+    /// they are ignored, so that every client counts under every policy.
+    fn record_clients(&self, total: u64, _groups: Vec<v1::ClientGroup>) {
+        self.hear_of_clients(total);
+    }
     /// Returns the cluster clock's current time.
     fn now(&self) -> Stamp;
     /// Changes the membership of a shard that this node leads to `replicas`. Returns whether the change is complete.

@@ -7,15 +7,11 @@ use quorate_proto::v1::policy_commit_request::Change;
 use quorate_proto::v1::{self, policy_history_server};
 use tonic::{Request, Response, Status};
 
-use super::{Admin, Cluster};
+use super::{Admin, Cluster, ensure_allowed};
+use crate::auth::{Access, Scope};
 use crate::caps;
 use crate::control::parts::record_to_wire;
 use crate::control::{ControlState, Feature};
-
-fn ensure_allowed(state: &ControlState) -> Result<(), Status> {
-    let allowed = Feature::REVISIONS.ensure_allowed(state.cluster_version);
-    allowed.map_err(|error| Status::failed_precondition(error.to_string()))
-}
 
 #[tonic::async_trait]
 impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
@@ -23,7 +19,7 @@ impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
         &self,
         request: Request<v1::PolicyCommitRequest>,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
-        ensure_allowed(&*self.state(&request)?)?;
+        ensure_allowed(&*self.state(&request)?, Feature::REVISIONS)?;
         let (metadata, extensions, v1::PolicyCommitRequest { change, message }) = request.into_parts();
         if message.len() > caps::POLICY_MESSAGE_BYTES {
             let (length, max) = (message.len(), caps::POLICY_MESSAGE_BYTES);
@@ -42,24 +38,52 @@ impl<C: Cluster> policy_history_server::PolicyHistory for Admin<C> {
         &self,
         request: Request<v1::PolicyHistoryRequest>,
     ) -> Result<Response<v1::PolicyHistoryResponse>, Status> {
-        let revisions = revisions(&*self.current_state(&request).await?, &Capabilities::of(request.metadata()));
+        let (state, scope) = (self.current_state(&request).await?, Access::of(request.extensions()).scope());
+        let revisions = revisions(&state, &Capabilities::of(request.metadata()), &scope);
         Ok(self.respond(v1::PolicyHistoryResponse { revisions }))
     }
 
     async fn get(&self, request: Request<v1::PolicyVersionRequest>) -> Result<Response<v1::PolicySet>, Status> {
         let set = set_at(&*self.current_state(&request).await?, PolicyVersion(request.get_ref().version))?;
+        let set = Access::of(request.extensions()).scope().restrict(set);
         Ok(self.respond(Capabilities::of(request.metadata()).adapt_set(set)))
     }
 }
 
-/// Returns the history, newest first. A change whose edits do not fit into the response is listed without them.
-fn revisions(state: &ControlState, caller: &Capabilities) -> Vec<v1::PolicyRevision> {
+/// Returns the changes that concern `scope`, newest first, without what they did to other policies.
+fn changes<'a>(state: &'a ControlState, scope: &'a Scope) -> impl Iterator<Item = v1::PolicyRevision> + 'a {
     let mut rewind = state.revisions.rewind(state.policy_defs());
+    state.history.iter().rev().filter_map(move |record| {
+        let undone = if rewind.version() == record.version { rewind.undo() } else { None };
+        let (mut revision, mut record) = (undone.unwrap_or_default(), record_to_wire(record));
+        if scope.is_limited() {
+            revision.edits.retain(|edit| scope.covers(&edit.name));
+            let mut listed = 0;
+            for names in [&mut record.added, &mut record.changed, &mut record.removed] {
+                names.retain(|name| scope.covers(name));
+                listed += names.len();
+            }
+            record.unlisted = revision.edits.len().saturating_sub(listed) as u32;
+            if listed == 0 && revision.edits.is_empty() {
+                return None;
+            }
+        }
+        Some(v1::PolicyRevision { record: Some(record), ..revision })
+    })
+}
+
+/// Returns the summaries of the changes that concern `scope`, oldest first.
+pub(super) fn records(state: &ControlState, scope: &Scope) -> Vec<v1::PolicyRecord> {
+    let mut records: Vec<_> = changes(state, scope).filter_map(|revision| revision.record).collect();
+    records.reverse();
+    records
+}
+
+/// Returns the history, newest first. A change whose edits do not fit into the response is listed without them.
+fn revisions(state: &ControlState, caller: &Capabilities, scope: &Scope) -> Vec<v1::PolicyRevision> {
     let (mut bytes_left, mut edits_left) = (caps::POLICY_EDITS_BYTES, caps::POLICY_EDITS);
     let mut revisions = Vec::new();
-    for record in state.history.iter().rev() {
-        let undone = if rewind.version() == record.version { rewind.undo() } else { None };
-        let mut revision = v1::PolicyRevision { record: Some(record_to_wire(record)), ..undone.unwrap_or_default() };
+    for mut revision in changes(state, scope) {
         match bytes_left.checked_sub(revision.encoded_len()).zip(edits_left.checked_sub(revision.edits.len())) {
             Some(left) => (bytes_left, edits_left) = left,
             None => revision.edits = Vec::new(),
@@ -84,7 +108,7 @@ fn set_at(state: &ControlState, version: PolicyVersion) -> Result<v1::PolicySet,
     let mut rewind = state.revisions.rewind(state.policy_defs());
     while rewind.version() > version {
         if rewind.undo().is_none() {
-            ensure_allowed(state)?;
+            ensure_allowed(state, Feature::REVISIONS)?;
             return Err(Status::not_found(format!(
                 "version {} of the policies is not kept; the oldest one in the history is {}",
                 version.0,

@@ -6,6 +6,7 @@
 
 pub(crate) mod audit;
 mod backup;
+mod certificates;
 pub(crate) mod change;
 mod cluster;
 mod history;
@@ -25,6 +26,7 @@ use std::sync::Arc;
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::convert::{def_to_wire, defs_to_wire};
+use quorate_proto::v1::certificates_server::CertificatesServer;
 use quorate_proto::v1::policy_history_server::PolicyHistoryServer;
 use quorate_proto::v1::security_server::SecurityServer;
 use quorate_proto::v1::shards_server::ShardsServer;
@@ -43,8 +45,7 @@ use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::timeout::handler_timeout;
 use crate::auth::{Access, Action};
 use crate::caps;
-use crate::control::ControlState;
-use crate::control::parts::record_to_wire;
+use crate::control::{ControlState, Feature};
 use crate::random::Random;
 use crate::server::memory_budget::remote_address;
 use crate::server::per_address::PerAddressBudget;
@@ -58,13 +59,19 @@ pub struct Admin<C> {
     backup_slots: PerAddressBudget,
 }
 
-/// Adds the `Security`, `Shards` and `PolicyHistory` services to `routes`.
+/// Adds the `Security`, `Certificates`, `Shards` and `PolicyHistory` services to `routes`.
 pub(crate) fn add_services<C: Cluster>(routes: Routes, cluster: &Arc<C>, random: Arc<dyn Random>) -> Routes {
     let admin = || Admin::new(Arc::clone(cluster));
     routes
         .add_service(SecurityServer::new(Security { admin: admin(), random }))
+        .add_service(CertificatesServer::new(admin()).max_decoding_message_size(caps::CLIENT_MESSAGE_BYTES))
         .add_service(ShardsServer::new(admin()))
         .add_service(PolicyHistoryServer::new(admin()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES))
+}
+
+/// Fails if the cluster version does not allow `feature`.
+fn ensure_allowed(state: &ControlState, feature: Feature) -> Result<(), Status> {
+    feature.ensure_allowed(state.cluster_version).map_err(|error| Status::failed_precondition(error.to_string()))
 }
 
 impl<C: Cluster> Admin<C> {
@@ -95,6 +102,16 @@ impl<C: Cluster> Admin<C> {
         self.state(request)
     }
 
+    /// Like [`current_state`](Self::current_state), and also fails if the cluster version does not allow `feature`.
+    async fn current_state_with<Q: Sync>(
+        &self,
+        request: &Request<Q>,
+        feature: Feature,
+    ) -> Result<Arc<ControlState>, Status> {
+        let state = self.current_state(request).await?;
+        ensure_allowed(&state, feature).map(|()| state)
+    }
+
     /// Returns the audit entry of an action that `request` asks for.
     fn entry<Q>(&self, request: &Request<Q>, action: Action, target: String, detail: String) -> v1::AuditEntry {
         Access::of(request.extensions()).entry(action, target, detail, self.cluster.now())
@@ -111,11 +128,17 @@ impl<C: Cluster> Admin<C> {
         request: Request<v1::PolicyApplyRequest>,
         message: String,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
-        let state = self.state(&request)?;
+        let access = Access::of(request.extensions());
+        request.get_ref().policies.iter().try_for_each(|policy| access.permit_policy(&policy.name))?;
+        // This node decides which of a team's policies are pruned, so it must know the newest ones.
+        let prunes_scope = access.has_patterns() && request.get_ref().prune;
+        let state = if prunes_scope { self.current_state(&request).await? } else { self.state(&request)? };
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let caller = Capabilities::of(request.metadata());
         let entry = self.entry(&request, Action::PolicyApply, String::new(), message);
-        let done = change::apply(&*self.cluster, &state, &caller, request.into_inner(), entry, timeout).await?;
+        let done =
+            change::apply(&*self.cluster, &state, &caller, &access.scope(), request.into_inner(), entry, timeout)
+                .await?;
         Ok(self.respond(done))
     }
 
@@ -125,6 +148,8 @@ impl<C: Cluster> Admin<C> {
         request: Request<v1::PolicyRemoveRequest>,
         message: String,
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
+        let access = Access::of(request.extensions());
+        request.get_ref().names.iter().try_for_each(|name| access.permit_policy(name))?;
         self.state(&request)?;
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let entry = self.entry(&request, Action::PolicyRemove, String::new(), message);
@@ -135,6 +160,13 @@ impl<C: Cluster> Admin<C> {
     /// Collects the status of the whole cluster, sharing the work with concurrent callers.
     async fn query_status(&self) -> v1::ClusterStatusResponse {
         self.status_queries.run(status::cluster_status(&*self.cluster)).await
+    }
+
+    /// Like [`query_status`](Self::query_status), with only what `caller` may see.
+    async fn status_for(&self, caller: &Access) -> v1::ClusterStatusResponse {
+        let mut status = self.query_status().await;
+        status.nodes.iter_mut().for_each(|node| status::restrict(node, caller));
+        status
     }
 
     /// Wraps `message` in a response whose metadata has this cluster's ID.
@@ -177,7 +209,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         if let Some(state) = self.cluster.state() {
             check_cluster_id(&state.name, state.cluster(), request.metadata())?;
         }
-        Ok(self.respond(self.query_status().await))
+        Ok(self.respond(self.status_for(&Access::of(request.extensions())).await))
     }
 
     async fn policy_apply(
@@ -192,10 +224,12 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyListRequest>,
     ) -> Result<Response<v1::PolicyListResponse>, Status> {
         let state = self.current_state(&request).await?;
-        let policies = Capabilities::of(request.metadata()).adapt_set(defs_to_wire(state.policy_defs()));
+        let access = Access::of(request.extensions());
+        let policies = access.scope().restrict(defs_to_wire(state.policy_defs()));
+        let policies = Capabilities::of(request.metadata()).adapt_set(policies);
         let mut list = v1::PolicyListResponse { policies: Some(policies), ..Default::default() };
         if request.into_inner().false_positives {
-            (list.false_positives, list.unheard) = status::false_positives(&state, self.query_status().await);
+            (list.false_positives, list.unheard) = status::false_positives(&state, self.status_for(&access).await);
         }
         Ok(self.respond(list))
     }
@@ -204,6 +238,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::PolicyGetRequest>,
     ) -> Result<Response<v1::PolicyGetResponse>, Status> {
+        Access::of(request.extensions()).permit_policy(&request.get_ref().name)?;
         let caller = Capabilities::of(request.metadata());
         let (state, name) = (self.current_state(&request).await?, request.into_inner().name);
         let Some(policy) = state.policy_defs().named(&name) else {
@@ -228,7 +263,8 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         request: Request<v1::PolicyLogRequest>,
     ) -> Result<Response<v1::PolicyLogResponse>, Status> {
         let state = self.current_state(&request).await?;
-        Ok(self.respond(v1::PolicyLogResponse { records: state.history.iter().map(record_to_wire).collect() }))
+        let records = history::records(&state, &Access::of(request.extensions()).scope());
+        Ok(self.respond(v1::PolicyLogResponse { records }))
     }
 
     async fn node_remove(

@@ -5,16 +5,15 @@ use std::sync::Arc;
 use quorate_core::Micros;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::{self, security_server};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
-use super::audit::commit_audited;
-use super::status::gather;
-use super::{Admin, Cluster};
+use super::audit::{commit_audited, wait_for_all_nodes};
+use super::{Admin, Cluster, ensure_allowed};
 use crate::auth::secret::Secret;
 use crate::auth::{Access, Action};
 use crate::caps;
-use crate::control::{ControlCommand, ControlState, Feature, Token};
+use crate::control::{ControlCommand, Feature, Token};
 use crate::random::Random;
 use crate::services::timeout::handler_timeout;
 
@@ -25,15 +24,6 @@ pub(super) struct Security<C> {
     pub(super) random: Arc<dyn Random>,
 }
 
-impl<C: Cluster> Security<C> {
-    /// Returns the control state after catching up with the leader. Fails if its version lacks `feature`.
-    async fn state<Q: Sync>(&self, request: &Request<Q>, feature: Feature) -> Result<Arc<ControlState>, Status> {
-        let state = self.admin.current_state(request).await?;
-        let allowed = feature.ensure_allowed(state.cluster_version);
-        allowed.map(|()| state).map_err(|error| Status::failed_precondition(error.to_string()))
-    }
-}
-
 #[tonic::async_trait]
 impl<C: Cluster> security_server::Security for Security<C> {
     async fn token_create(
@@ -41,7 +31,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
         request: Request<v1::TokenCreateRequest>,
     ) -> Result<Response<v1::TokenCreateResponse>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        let state = self.state(&request, Feature::TOKENS).await?;
+        let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
         let (cluster, access) = (&*self.admin.cluster, Access::of(request.extensions()));
         let v1::TokenCreateRequest { name, role, policies, may_give_back, ttl_us, rotate } = request.into_inner();
         let now = cluster.now();
@@ -59,6 +49,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
         let secret = Secret::generate(&*self.random);
         let token = Token { info: info.clone(), hash: secret.hash() };
         token.validate().map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
+        ensure_allowed(&state, token.feature())?;
         let entry = access.entry(Action::TokenCreate, info.name.clone(), describe(&info), now);
         let command = ControlCommand::CreateToken { token, rotate };
         let Reply::Token(id) = commit_audited(cluster, command, &entry, true, deadline).await? else {
@@ -72,7 +63,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
         &self,
         request: Request<v1::TokenListRequest>,
     ) -> Result<Response<v1::TokenListResponse>, Status> {
-        let state = self.state(&request, Feature::TOKENS).await?;
+        let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
         let tokens = state.tokens.iter().map(|token| token.info.clone()).collect();
         Ok(self.admin.respond(v1::TokenListResponse { tokens, now_us: self.admin.cluster.now().0 }))
     }
@@ -82,7 +73,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
         request: Request<v1::TokenRevokeRequest>,
     ) -> Result<Response<v1::TokenRevokeResponse>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        let state = self.state(&request, Feature::TOKENS).await?;
+        let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
         let (cluster, access) = (&*self.admin.cluster, Access::of(request.extensions()));
         let request = request.into_inner();
         if request.name.len() > caps::TOKEN_NAME_BYTES {
@@ -97,8 +88,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
         let detail = if request.id == 0 { String::new() } else { format!("ID {}", request.id) };
         let entry = access.entry(Action::TokenRevoke, request.name.clone(), detail, cluster.now());
         commit_audited(cluster, ControlCommand::RevokeTokens(request), &entry, false, deadline).await?;
-        // The revocation is committed, and a slow node follows by itself.
-        let _ = timeout(caps::CATCH_UP_TIMEOUT, wait_for_all_nodes(cluster, &state)).await;
+        wait_for_all_nodes(cluster, &state).await;
         Ok(self.admin.respond(v1::TokenRevokeResponse { revoked }))
     }
 
@@ -106,7 +96,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
         &self,
         request: Request<v1::AuditListRequest>,
     ) -> Result<Response<v1::AuditListResponse>, Status> {
-        let state = self.state(&request, Feature::AUDIT).await?;
+        let state = self.admin.current_state_with(&request, Feature::AUDIT).await?;
         let v1::AuditListRequest { limit, max_age_us, action, principal } = request.into_inner();
         let oldest =
             if max_age_us == 0 { i64::MIN } else { self.admin.cluster.now().0.saturating_sub_unsigned(max_age_us) };
@@ -134,19 +124,4 @@ fn describe(info: &v1::TokenInfo) -> String {
         (info.expires_us != 0).then(|| format!("expires {}", quorate_tls::format_time(info.expires_us / 1_000_000))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
-}
-
-/// Waits until every reachable node has applied the newest audit entry that any of them had at the first poll.
-async fn wait_for_all_nodes(cluster: &impl Cluster, state: &ControlState) {
-    let mut target = None;
-    loop {
-        let statuses = gather(cluster, state, caps::STATUS_TIMEOUT).await;
-        let applied = || {
-            statuses.iter().filter_map(|(_, status)| Some(status.as_ref().ok()?.security.as_ref()?.last_audit_entry))
-        };
-        if applied().min() >= *target.get_or_insert_with(|| applied().max()) {
-            return;
-        }
-        sleep(caps::ADMIN_RETRY_DELAY).await;
-    }
 }

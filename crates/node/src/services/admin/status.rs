@@ -10,12 +10,15 @@ use prost::Message;
 use quorate_client::wire::WireError;
 use quorate_core::NodeId;
 use quorate_proto::problem;
+use quorate_proto::v1::memory_pressure::Owner;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::sync::Mutex;
 
 use super::cluster::Cluster;
+use crate::auth::Access;
 use crate::caps;
 use crate::control::{ControlState, MembershipState};
+use crate::shares::PRESSURE_ADVICE;
 use crate::transport::CallError;
 
 /// Coalesces concurrent requests for the cluster's status. Only one query runs at a time, because each one calls every
@@ -107,6 +110,28 @@ pub(super) fn false_positives(
     }
     counts.retain(|name, _| state.policy_defs().iter().any(|policy| policy.name == *name));
     (counts, unreachable)
+}
+
+/// Removes from a node's status what `caller` may not see: the policies and principals of other teams, and the patterns
+/// of clients.
+pub(super) fn restrict(node: &mut v1::NodeStatus, caller: &Access) {
+    node.client_groups.clear();
+    let scope = caller.scope();
+    if !scope.is_limited() {
+        return;
+    }
+    node.false_positives.retain(|policy, _| scope.covers(policy));
+    node.memory_pressure.retain(|pressure| match &pressure.owner {
+        Some(Owner::Policy(policy)) => scope.covers(policy),
+        Some(Owner::Principal(principal)) => principal == caller.name(),
+        None => false,
+    });
+    node.memory_pressure_unlisted = 0;
+    // This advice names the most urgent owner of all.
+    if let Some(at) = node.advice_details.iter().position(|advice| advice.code == PRESSURE_ADVICE) {
+        let text = node.advice_details.remove(at).to_string();
+        node.advice.retain(|advice| *advice != text);
+    }
 }
 
 /// Queries every node and returns the status of the whole cluster.

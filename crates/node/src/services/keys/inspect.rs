@@ -7,7 +7,7 @@ use quorate_proto::capabilities::Capabilities;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
-use super::{check_key, optional_policy};
+use super::check_key;
 use crate::caps;
 use crate::hot_keys::{Counts, Summary};
 use crate::services::admin::Cluster;
@@ -30,7 +30,7 @@ impl<C: Cluster> Call<C> {
         if window.0 == 0 {
             request.window_us = caps::HOT_KEY_DEFAULT_WINDOW.0;
         }
-        let only = self.validated(|state| optional_policy(state, &request.policy)).await?;
+        let only = self.optional_policy(&request.policy).await?;
         let by_denials = request.denied;
         let nodes = self.state.members().map(|node| node.id).collect();
         let (replies, unreachable) = self.ask_each(nodes, self.request(keys_call::Call::HotKeys(request))).await;
@@ -38,8 +38,11 @@ impl<C: Cluster> Call<C> {
         let parts: Vec<Summary> =
             replies.iter().filter_map(|reply| reply.hot_keys.as_ref()).map(Summary::from_wire).collect();
         let (mut summary, policies) = (Summary::merge(&parts, only), self.state.policy_defs());
+        let scope = self.access.scope();
         // Other nodes may not have received the newest policies yet.
-        summary.retain(|policy| policies.get(policy).is_some_and(|policy| policy.track_keys));
+        summary.retain(|policy| {
+            policies.get(policy).is_some_and(|policy| policy.track_keys && scope.covers(&policy.name))
+        });
         let rank =
             |counts: Counts| if by_denials { (counts.denials, counts.checks) } else { (counts.checks, counts.denials) };
         let mut keys: Vec<_> = summary.keys.iter().filter(|(_, key)| rank(key.counts).0 > 0).collect();
@@ -62,7 +65,7 @@ impl<C: Cluster> Call<C> {
             checks: total.checks,
             denials: total.denials,
             unreachable,
-            untracked: untracked.map(|policy| policy.name.clone()).collect(),
+            untracked: untracked.map(|policy| policy.name.clone()).filter(|name| scope.covers(name)).collect(),
             unnoticed: summary.policies.values().map(|policy| rank(policy.unlisted).0).max().unwrap_or(0),
         })
     }
@@ -73,7 +76,7 @@ impl<C: Cluster> Call<C> {
         caller: Capabilities,
     ) -> Result<v1::ExplainResponse, Status> {
         check_key(&request.key)?;
-        self.validated(|state| optional_policy(state, &request.policy)).await?;
+        self.optional_policy(&request.policy).await?;
         let (hash, shard) = (self.hash_of(&request.key), self.shard_of(&request.key)?);
         // Each of the shard's nodes may have been its leader.
         let for_denials = self.request(keys_call::Call::Denials(request.clone()));
@@ -84,6 +87,8 @@ impl<C: Cluster> Call<C> {
         let for_state = v1::KeysCall { also_policies, ..self.request(keys_call::Call::Explain(request)) };
         let reply = self.ask_leader(hash, for_state, Repeat::Allowed).await.reply?;
         let mut explanation = v1::ExplainResponse { unreachable, ..reply.explanation.ok_or_else(mismatch)? };
+        let scope = self.access.scope();
+        explanation.policies.retain(|report| report.policy.as_ref().is_none_or(|policy| scope.covers(&policy.name)));
         for report in &mut explanation.policies {
             let policy = report.policy.take().ok_or_else(mismatch)?;
             for remembered in denials.iter().filter(|denials| denials.policy == policy.id) {

@@ -19,7 +19,6 @@ use self::operations::PermitChange;
 use super::admin::Cluster;
 use super::forward::{Call, Forwarder, policy_named};
 use super::ingress::Ingress;
-use crate::control::ControlState;
 
 /// The `Keys` gRPC service.
 #[derive(Debug)]
@@ -49,9 +48,15 @@ impl<C: Cluster> Keys<C> {
     }
 }
 
-/// Returns the policy with this name, or `None` for an empty name.
-fn optional_policy(state: &ControlState, name: &str) -> Result<Option<quorate_core::PolicyId>, Status> {
-    (!name.is_empty()).then(|| policy_named(state, name).map(|policy| policy.id)).transpose()
+impl<C: Cluster> Call<C> {
+    /// Returns the policy with this name, or `None` for an empty name. Fails if the caller may not use it.
+    async fn optional_policy(&mut self, name: &str) -> Result<Option<quorate_core::PolicyId>, Status> {
+        if name.is_empty() {
+            return Ok(None);
+        }
+        self.access.permit_policy(name)?;
+        self.validated(|state| Ok(Some(policy_named(state, name)?.id))).await
+    }
 }
 
 fn check_key(key: &str) -> Result<(), Status> {

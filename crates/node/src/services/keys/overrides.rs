@@ -9,7 +9,7 @@ use quorate_proto::convert::override_from_wire;
 use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tonic::Status;
 
-use super::{check_key, optional_policy};
+use super::check_key;
 use crate::auth::{Action, Permission};
 use crate::caps;
 use crate::control::ControlState;
@@ -170,7 +170,7 @@ impl<C: Cluster> Call<C> {
         mut self,
         request: v1::OverrideListRequest,
     ) -> Result<v1::OverrideListResponse, Status> {
-        self.validated(|state| optional_policy(state, &request.policy)).await?;
+        self.optional_policy(&request.policy).await?;
         let (mut first, mut cursor) = match request.page_token.split_first_chunk() {
             None if request.page_token.is_empty() => (ShardId(0), Bytes::new()),
             Some((shard, cursor)) if cursor.is_empty() || OverrideCursor::from_bytes(cursor).is_some() => {
@@ -184,7 +184,7 @@ impl<C: Cluster> Call<C> {
         }
         let max = caps::OVERRIDES_PER_CALL;
         let size = if request.page_size == 0 { max } else { max.min(request.page_size as usize) };
-        let half_time = self.time_left() / 2;
+        let (half_time, scope) = (self.time_left() / 2, self.access.scope());
         while let Some(shard) = self.state.shards.iter().filter(|shard| shard.id >= first).min_by_key(|shard| shard.id)
         {
             let (id, range) = (shard.id, shard.arc);
@@ -200,7 +200,7 @@ impl<C: Cluster> Call<C> {
                 continue;
             }
             let part = reply.page.ok_or_else(mismatch)?;
-            page.overrides.extend(part.overrides);
+            page.overrides.extend(part.overrides.into_iter().filter(|one| scope.covers(&one.policy)));
             cursor = part.next_page_token;
             if cursor.is_empty() {
                 first = ShardId(id.0.saturating_add(1));

@@ -105,7 +105,7 @@ impl<C: Cluster> limits_server::Limits for Limits<C> {
             principal: if access.is_authenticated() { access.name().to_owned() } else { String::new() },
             may_check: access.may(Permission::Check),
             may_peek: access.may(Permission::Peek),
-            policies: access.patterns(),
+            policies: access.scope().patterns(),
         }))
     }
 }

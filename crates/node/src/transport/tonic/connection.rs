@@ -10,7 +10,7 @@ use tonic::transport::{Channel, Endpoint};
 
 use crate::caps;
 use crate::identity::Identity;
-use crate::tls::{Chain, NodeTls};
+use crate::tls::{Chain, NodeTls, key_of};
 use crate::transport::{CallError, Directory};
 
 /// The metadata key for the calling node's ID. Only older nodes read it.
@@ -19,6 +19,7 @@ const FROM: &str = "quorate-from";
 pub(super) const TO: &str = "quorate-to";
 
 const NOT_A_NODE: &str = "its certificate is not that of a node; issue one with `quorate cert node`";
+const REVOKED: &str = "its certificate has been revoked; give it one with a new key, from `quorate cert node`";
 
 /// The failure to open a connection to an address.
 #[derive(Debug, thiserror::Error)]
@@ -31,6 +32,8 @@ pub(super) enum DialError {
     Tls { address: String, source: WireError },
     #[error("{address}: {NOT_A_NODE}")]
     NotANode { address: String },
+    #[error("{address}: {REVOKED}")]
+    Revoked { address: String },
 }
 
 impl DialError {
@@ -41,6 +44,7 @@ impl DialError {
             DialError::Connect { source, .. } => error_chain(source),
             DialError::Tls { source, .. } => source.to_string(),
             DialError::NotANode { .. } => NOT_A_NODE.to_owned(),
+            DialError::Revoked { .. } => REVOKED.to_owned(),
         };
         CallError::Unreachable { node, problem }
     }
@@ -76,6 +80,9 @@ pub(super) async fn dial(address: &str, tls: &NodeTls) -> Result<(Channel, Optio
         // The CA may also sign other servers' certificates, and a peer receives the cluster's secrets.
         if chain.as_ref().is_some_and(|chain| !is_of_node(chain)) {
             return Err(DialError::NotANode { address: address.to_owned() });
+        }
+        if chain.as_ref().and_then(key_of).is_some_and(|key| tls.is_revoked(&key)) {
+            return Err(DialError::Revoked { address: address.to_owned() });
         }
         return Ok((channel, chain));
     }

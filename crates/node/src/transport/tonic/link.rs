@@ -138,7 +138,8 @@ async fn open(
     let end = |problem: &str| Err(Status::unavailable(problem));
     let responses = response.into_inner().chain(stream::iter([end(STREAM_ENDED)]));
     let distrusted = tls.distrusted(chain, Tls::trusts_server).boxed();
-    let after_distrust = stream::iter([end("the peer's certificate has expired, or its CA is no longer trusted")]);
+    let after_distrust =
+        stream::iter([end("the peer's certificate has expired or been revoked, or its CA is no longer trusted")]);
     // `pump` stops at the first error, so it sees the second one only if the certificate ends the stream.
     Ok((outgoing, responses.take_until(distrusted).chain(after_distrust).boxed()))
 }

@@ -1,6 +1,8 @@
 //! Tokens, roles and the audit log on real processes.
 
+mod revocation;
 mod rules;
+mod teams;
 mod wire;
 
 use std::sync::Arc;

@@ -89,7 +89,7 @@ fn roles_for_call(path: &str) -> &'static str {
         | ("Keys", "Reset" | "OverrideSet" | "OverrideRemove") => OPERATES,
         ("Admin", "ClusterInit" | "SnapshotSave" | "NodeRemove" | "NodeDrain" | "ShardMove" | "LeaderTransfer")
         | ("Shards", "Split")
-        | ("Versions" | "Security", _) => ADMINISTERS,
+        | ("Versions" | "Security" | "Certificates", _) => ADMINISTERS,
         ("Peer", _) => "node",
         _ => panic!("state which roles may call {path}, here and in the node's table of rules"),
     }

@@ -118,7 +118,8 @@ impl Call {
                 let trailers = self.responses.trailers().await.expect("the call ends in order");
                 return Err(trailers.as_ref().and_then(status).expect("the call ends with a status"));
             };
-            let data = data.expect("the stream stays open");
+            // gRPC clients report a broken connection in the same way.
+            let data = data.map_err(|error| (tonic::Code::Unavailable as _, error.to_string()))?;
             self.responses.flow_control().release_capacity(data.len()).expect("the stream stays open");
             self.received.extend_from_slice(&data);
         }

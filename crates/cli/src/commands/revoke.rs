@@ -1,0 +1,172 @@
+//! `quorate cert revoke` and `cert revoked`, and the revocation that `node remove` offers.
+
+use std::path::Path;
+
+use quorate_client::admin::{CertificateRevocation, KeyFingerprint};
+use quorate_core::Stamp;
+
+use crate::connect;
+use crate::consent::Consent;
+use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
+use crate::output::{note, show};
+use crate::views::cert::{RevokedListView, RevokedView};
+use crate::views::cluster::{NodeView, StatusView};
+
+/// Revokes `certificate`: a file, the name of one in `dir`, or a fingerprint.
+pub(super) async fn run(global: &Global, certificate: &str, dir: &Path, force: bool) -> Outcome {
+    let mut revocation = identify(certificate, dir)?;
+    revocation.force = force;
+    show(global.output, &RevokedView::from(connect::admin(global)?.cert_revoke(revocation).await?))?;
+    Ok(Code::Ok)
+}
+
+pub(super) async fn list(global: &Global) -> Outcome {
+    let revoked = connect::admin(global)?.cert_list_revoked().await?;
+    show(global.output, &RevokedListView { revoked: revoked.into_iter().map(RevokedView::from).collect() })?;
+    Ok(Code::Ok)
+}
+
+fn identify(certificate: &str, dir: &Path) -> Result<CertificateRevocation, Failure> {
+    if let Ok(fingerprint) = certificate.parse() {
+        return Ok(CertificateRevocation::new(fingerprint, ""));
+    }
+    let (file, named) = (Path::new(certificate), dir.join(format!("{certificate}.crt")));
+    let Some(file) = [file, &named].into_iter().find(|path| path.exists() && !path.is_dir()) else {
+        let message = format!(
+            "there is no file {} or {}; give the certificate's file, or its fingerprint of 64 hexadecimal digits",
+            file.display(),
+            named.display()
+        );
+        return Err(Failure::new(Code::NotFound, message));
+    };
+    let leaf = quorate_tls::inspect(file).map_err(Failure::failed)?.into_iter().next().filter(|leaf| !leaf.is_ca);
+    let leaf = leaf.ok_or_else(|| {
+        let file = file.display();
+        Failure::usage(format!("{file} is the certificate of a CA, which cannot be revoked; rotate the CA instead"))
+    })?;
+    let mut revocation =
+        CertificateRevocation::new(leaf.fingerprint, leaf.identity.map(|identity| identity.name).unwrap_or_default());
+    revocation.expires = Some(Stamp(leaf.not_after.saturating_mul(1_000_000)));
+    Ok(revocation)
+}
+
+/// The certificate of a node that is about to be removed.
+#[derive(Debug, PartialEq)]
+pub(super) enum NodeCertificate {
+    /// The cluster has no certificates.
+    None,
+    Own(CertificateRevocation),
+    /// The certificate cannot be revoked along with the removal, for this reason, which includes the remedy.
+    Unavailable(String),
+}
+
+impl NodeCertificate {
+    pub(super) fn of(status: &StatusView, node: &NodeView) -> NodeCertificate {
+        let key = |node: &NodeView| node.security.as_ref()?.certificate_fingerprint.as_ref()?.parse().ok();
+        let Some((own, security)): Option<(KeyFingerprint, _)> = key(node).zip(node.security.as_ref()) else {
+            if status.nodes.iter().all(|node| node.security.is_none()) {
+                return NodeCertificate::None;
+            }
+            return NodeCertificate::Unavailable(format!(
+                "n{} has not reported its certificate; revoke it after the removal with `quorate cert revoke FILE`",
+                node.id
+            ));
+        };
+        if let Some(other) = status.nodes.iter().find(|other| other.id != node.id && key(other) == Some(own)) {
+            return NodeCertificate::Unavailable(format!(
+                "n{} shares its certificate with n{}; give the remaining nodes one with a new key, then run `quorate \
+                 cert revoke {own}`",
+                node.id, other.id
+            ));
+        }
+        let mut revocation = CertificateRevocation::new(own, node.name());
+        revocation.expires = Some(Stamp(security.certificate_expiry_us));
+        NodeCertificate::Own(revocation)
+    }
+
+    /// Fails unless the certificate can be revoked after the removal.
+    pub(super) async fn ensure_revocable(&self, global: &Global) -> Result<(), Failure> {
+        match self {
+            NodeCertificate::None => Err(Failure::usage("the nodes have no certificates; leave out --revoke-cert")),
+            NodeCertificate::Unavailable(why) => Err(Failure::usage(format!("cannot use --revoke-cert: {why}"))),
+            // This fails as the revocation would if the cluster version is too low.
+            NodeCertificate::Own(_) => Ok(connect::admin(global)?.cert_list_revoked().await.map(drop)?),
+        }
+    }
+
+    /// Revokes the certificate if the node `is_gone` and the operator has asked for that or now agrees. Otherwise says
+    /// how to revoke it.
+    pub(super) async fn offer(
+        self,
+        global: &Global,
+        is_gone: bool,
+        is_requested: bool,
+        consent: Consent,
+    ) -> Result<(), Failure> {
+        const RISK: &str = "the removed node's certificate keeps all rights in the cluster";
+        let revocation = match self {
+            NodeCertificate::None => return Ok(()),
+            NodeCertificate::Unavailable(why) => {
+                note(&format!("quorate: {RISK}: {why}"));
+                return Ok(());
+            }
+            NodeCertificate::Own(revocation) => revocation,
+        };
+        let command = format!("`quorate cert revoke {}`", revocation.fingerprint);
+        if !(is_gone && (is_requested || consent.offer(&format!("{RISK}; revoke it?")))) {
+            note(&format!("quorate: {RISK}; once the node has left, revoke it with {command}"));
+            return Ok(());
+        }
+        let revoked = connect::admin(global)?.cert_revoke(revocation).await.map_err(|error| {
+            let failure = Failure::from(error);
+            let message =
+                format!("{}\nthe node is removed, but its certificate is not revoked; run {command}", failure.message);
+            Failure { message, ..failure }
+        })?;
+        note(&format!("quorate: {}", RevokedView::from(revoked).summary()));
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::v1;
+    use quorate_tls::issue;
+
+    use super::*;
+    use crate::views::fixtures::{status, view};
+
+    #[test]
+    fn certificate_is_named_by_its_file_its_name_or_its_fingerprint() {
+        let directory = tempfile::tempdir().unwrap();
+        let dir = directory.path();
+        issue::init(dir).unwrap();
+        let by_name = identify("admin", dir).unwrap();
+        assert_eq!((&*by_name.name, by_name.expires.is_some()), ("admin", true));
+        assert_eq!(identify(dir.join("admin.crt").to_str().unwrap(), Path::new("elsewhere")).unwrap(), by_name);
+        assert_eq!(identify(&by_name.fingerprint.to_string(), dir).unwrap().fingerprint, by_name.fingerprint);
+        assert!(identify("ca", dir).unwrap_err().message.contains("rotate the CA"));
+        assert_eq!(identify("nobody", dir).unwrap_err().code, Code::NotFound);
+    }
+
+    #[test]
+    fn only_a_known_certificate_of_one_node_is_offered() {
+        let mut four = status(4, &[&[1, 2, 3]]);
+        let of = |status: &v1::ClusterStatusResponse, at: usize| {
+            let status = view(status.clone());
+            NodeCertificate::of(&status, &status.nodes[at])
+        };
+        assert_eq!(of(&four, 0), NodeCertificate::None);
+        four.nodes.sort_by_key(|node| node.id);
+        for (node, key) in four.nodes.iter_mut().zip([7, 7, 9]) {
+            let (mode, certificate_fingerprint) = (v1::security_status::Mode::Required.into(), vec![key; 32].into());
+            node.security = Some(v1::SecurityStatus { mode, certificate_fingerprint, ..Default::default() });
+        }
+        assert!(
+            matches!(of(&four, 0), NodeCertificate::Unavailable(why) if why.contains("shares its certificate with n2"))
+        );
+        assert!(matches!(of(&four, 2), NodeCertificate::Own(own) if own.fingerprint.as_bytes() == [9; 32]));
+        assert!(matches!(of(&four, 3), NodeCertificate::Unavailable(why) if why.contains("n4 has not reported")));
+    }
+}

@@ -1,0 +1,87 @@
+//! Revoked certificates of clients and nodes.
+
+use quorate_client::admin::Admin;
+use quorate_tests::harness::Cluster;
+use quorate_tests::harness::health::{healthy, member};
+use quorate_tests::harness::operator::{apply, yearly};
+use quorate_tests::wait::until;
+
+use super::wire::{Caller, UNAUTHENTICATED};
+use super::{audit_log, create_token, quorate, succeeds};
+use crate::backup::restored;
+
+/// Returns the names in the list of revoked certificates.
+async fn revoked_names(admin: &Admin) -> Vec<String> {
+    let list = until("the list is read", || async { admin.cert_list_revoked().await.ok() }).await;
+    list.into_iter().map(|record| record.name).collect()
+}
+
+/// Returns whether `caller` is refused for a revoked certificate when it creates a token.
+async fn is_revoked(caller: &Caller) -> bool {
+    let created = caller.call(&caller.http2().await, "/quorate.v1.Security/TokenCreate", Some(b"")).await;
+    created.is_err_and(|(code, text)| code == UNAUTHENTICATED && text.contains("certificate has been revoked"))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn revoked_certificate_is_refused_by_every_node_and_after_a_restart() {
+    let mut cluster = Cluster::planned(4).with_tls().with_flags(&["--auto-split=false"]).started();
+    let admin = cluster.init(Some(1)).await;
+    apply(&admin, &yearly("api", 1_000)).await;
+    let dir = cluster.pki().dir().display().to_string();
+    let caller = |cluster: &Cluster, node: usize, name: &str, role: &str| Caller {
+        address: cluster.endpoints().remove(node),
+        tls: cluster.pki().tls(name, role),
+        token: None,
+    };
+    let mut streams = Vec::new();
+    for node in 0..3 {
+        streams.push(caller(&cluster, node, "shop", "client").frames(node == 0).await.expect("the certificate works"));
+    }
+    for (name, cause) in [("admin", "this call uses the certificate"), ("n2", "in use by n")] {
+        let refused = quorate(&cluster, None, &format!("cert revoke {name} --dir {dir}"));
+        assert!(refused.code == 7 && refused.stderr.contains(cause), "{refused:?}");
+    }
+
+    let revoked = succeeds(&cluster, None, &format!("cert revoke {dir}/shop.crt")).stdout;
+    assert!(revoked.starts_with("revoked the certificate of shop with the fingerprint "), "{revoked}");
+    assert_eq!(succeeds(&cluster, None, &format!("cert revoke shop --dir {dir}")).stdout, revoked);
+    for node in 0..4 {
+        assert!(is_revoked(&caller(&cluster, node, "shop", "client")).await, "node {node}");
+    }
+    for mut stream in streams {
+        assert!(stream.receive().await.is_err(), "an open stream must end");
+    }
+    let token = Some(create_token(&cluster, "boss --role admin"));
+    assert!(is_revoked(&Caller { token, ..caller(&cluster, 0, "shop", "client") }).await);
+    assert!(!is_revoked(&caller(&cluster, 0, "other", "client")).await);
+
+    healthy(&admin).await;
+    let removed = member(&admin, &cluster, 3).await;
+    succeeds(&cluster, None, &format!("node remove {removed} --yes --revoke-cert"));
+    assert!(is_revoked(&caller(&cluster, 1, "n4", "node")).await);
+
+    // A member whose key is stolen is cut off, and comes back with a new one.
+    let stolen = member(&admin, &cluster, 2).await;
+    let problem = async || {
+        let status = Admin::new([cluster.endpoints().remove(0)]).ok()?.tls(cluster.pki().tls("admin", "admin"));
+        status.status().await.ok()?.nodes.into_iter().find(|node| node.id == stolen).map(|node| node.problem)
+    };
+    succeeds(&cluster, None, &format!("cert revoke n3 --dir {dir} --force"));
+    until("the node is cut off", || async { problem().await.filter(|problem| problem.contains("revoked")) }).await;
+    succeeds(&cluster, None, &format!("cert node n3 --dir {dir} --host 127.0.0.1 --force"));
+    healthy(&admin).await;
+
+    let names = ["shop".to_owned(), format!("{removed} ({})", cluster.endpoints()[3]), "n3".to_owned()];
+    let log = audit_log(&admin).await;
+    let audited = log.iter().filter_map(|line| line.strip_prefix("cert:admin|cert.revoke|")?.split('|').next());
+    assert_eq!(audited.collect::<Vec<_>>(), names);
+    let directory = tempfile::tempdir().expect("a directory can be made");
+    let file = directory.path().join("cluster.backup");
+    succeeds(&cluster, None, &format!("snapshot save {}", file.display()));
+    (0..3).for_each(|node| cluster.kill(node));
+    (0..3).for_each(|node| cluster.restart(node));
+    assert_eq!(revoked_names(&admin).await, names);
+    assert!(is_revoked(&caller(&cluster, 2, "shop", "client")).await);
+    (0..3).for_each(|node| cluster.kill(node));
+    assert_eq!(revoked_names(&restored(1, &file).admin()).await, names);
+}
