@@ -64,7 +64,7 @@ pub enum CertCommand {
         /// Directory that holds NAME.crt
         #[arg(long, value_name = "DIR", default_value = DEFAULT_DIRECTORY)]
         dir: PathBuf,
-        /// Revoke it even if nodes of the cluster use it, which cuts them off
+        /// Revoke it even if its CA is unknown, or if nodes use it, which cuts them off
         #[arg(long)]
         force: bool,
     },
@@ -162,8 +162,16 @@ fn write(IssueArgs { name, dir, out, valid_for, force }: &IssueArgs, request: Re
         return Err(Failure::failed(format!("{existing} exists already; pass --force to replace it")));
     }
     let pair = Authority::load(dir).and_then(|ca| ca.issue(&request.valid_for(*valid_for))).map_err(Failure::failed)?;
+    let replaced = quorate_tls::inspect(&certificate).ok().and_then(|chain| chain.into_iter().next());
     if *force { pair.replace(out, name) } else { pair.write(out, name) }.map_err(Failure::failed)?;
     note(&format!("created {} and {}", certificate.display(), key.display()));
+    if let Some(old) = replaced.filter(|old| old.not_after >= quorate_tls::now()) {
+        note(&format!(
+            "the replaced certificate stays valid until {}; if its key may have leaked, run `quorate cert revoke {}`",
+            quorate_tls::format_time(old.not_after),
+            old.fingerprint
+        ));
+    }
     Ok(certificate)
 }
 

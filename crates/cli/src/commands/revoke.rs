@@ -12,11 +12,15 @@ use crate::global::Global;
 use crate::output::{note, show};
 use crate::views::cert::{RevokedListView, RevokedView};
 use crate::views::cluster::{NodeView, StatusView};
+use crate::views::security::SecurityView;
 
 /// Revokes `certificate`: a file, the name of one in `dir`, or a fingerprint.
 pub(super) async fn run(global: &Global, certificate: &str, dir: &Path, force: bool) -> Outcome {
-    let mut revocation = identify(certificate, dir)?;
+    let (mut revocation, issuers) = identify(certificate, dir)?;
     revocation.force = force;
+    if !force && !issuers.is_empty() {
+        ensure_trusted(&connect::cluster(global).await?, &issuers)?;
+    }
     show(global.output, &RevokedView::from(connect::admin(global)?.cert_revoke(revocation).await?))?;
     Ok(Code::Ok)
 }
@@ -27,28 +31,53 @@ pub(super) async fn list(global: &Global) -> Outcome {
     Ok(Code::Ok)
 }
 
-fn identify(certificate: &str, dir: &Path) -> Result<CertificateRevocation, Failure> {
+/// Returns the revocation of `certificate`, and the issuers in its chain if it is a file.
+fn identify(certificate: &str, dir: &Path) -> Result<(CertificateRevocation, Vec<String>), Failure> {
     if let Ok(fingerprint) = certificate.parse() {
-        return Ok(CertificateRevocation::new(fingerprint, ""));
+        return Ok((CertificateRevocation::new(fingerprint, ""), Vec::new()));
     }
-    let (file, named) = (Path::new(certificate), dir.join(format!("{certificate}.crt")));
-    let Some(file) = [file, &named].into_iter().find(|path| path.exists() && !path.is_dir()) else {
-        let message = format!(
-            "there is no file {} or {}; give the certificate's file, or its fingerprint of 64 hexadecimal digits",
-            file.display(),
-            named.display()
-        );
-        return Err(Failure::new(Code::NotFound, message));
+    let is_path = certificate.contains(std::path::is_separator) || Path::new(certificate).is_file();
+    let file =
+        if is_path { certificate.into() } else { dir.join(format!("{}.crt", certificate.trim_end_matches(".crt"))) };
+    let shown = file.display();
+    if !file.exists() {
+        let remedy = "give the certificate's file, or its fingerprint of 64 hexadecimal digits";
+        return Err(Failure::new(Code::NotFound, format!("there is no file {shown}; {remedy}")));
+    }
+    let chain = quorate_tls::inspect(&file).map_err(Failure::failed)?;
+    let leaf = match &chain.iter().filter(|one| !one.is_ca).collect::<Vec<_>>()[..] {
+        [leaf] => *leaf,
+        [] => return Err(Failure::usage(format!("{shown} is a CA's, which cannot be revoked; rotate the CA instead"))),
+        several => {
+            let count = several.len();
+            return Err(Failure::usage(format!(
+                "{shown} holds {count} certificates; revoke each by the fingerprint that `quorate cert inspect` prints"
+            )));
+        }
     };
-    let leaf = quorate_tls::inspect(file).map_err(Failure::failed)?.into_iter().next().filter(|leaf| !leaf.is_ca);
-    let leaf = leaf.ok_or_else(|| {
-        let file = file.display();
-        Failure::usage(format!("{file} is the certificate of a CA, which cannot be revoked; rotate the CA instead"))
-    })?;
-    let mut revocation =
-        CertificateRevocation::new(leaf.fingerprint, leaf.identity.map(|identity| identity.name).unwrap_or_default());
+    let name = leaf.identity.as_ref().map_or("", |identity| &identity.name);
+    let mut revocation = CertificateRevocation::new(leaf.fingerprint, name);
     revocation.expires = Some(Stamp(leaf.not_after.saturating_mul(1_000_000)));
-    Ok(revocation)
+    Ok((revocation, chain.into_iter().map(|one| one.issuer).collect()))
+}
+
+/// Fails if the nodes list their CAs, and know none of `issuers`: the file then belongs to another cluster.
+fn ensure_trusted(status: &StatusView, issuers: &[String]) -> Result<(), Failure> {
+    let mut nodes = status.nodes.iter().filter_map(|node| node.security.as_ref()).peekable();
+    let may_trust = |node: &SecurityView| {
+        node.trusted_cas.is_empty() || node.trusted_cas.iter().chain(&node.issuers).any(|ca| issuers.contains(ca))
+    };
+    if nodes.peek().is_none() || nodes.any(may_trust) {
+        return Ok(());
+    }
+    Err(Failure::new(
+        Code::Conflict,
+        format!(
+            "the certificate was issued by {}, which is not a CA of cluster {}; nothing was revoked: check the file and \
+             --endpoints, or pass --force",
+            issuers[0], status.name
+        ),
+    ))
 }
 
 /// The certificate of a node that is about to be removed.
@@ -69,8 +98,9 @@ impl NodeCertificate {
                 return NodeCertificate::None;
             }
             return NodeCertificate::Unavailable(format!(
-                "n{} has not reported its certificate; revoke it after the removal with `quorate cert revoke FILE`",
-                node.id
+                "n{} {}, so its certificate is unknown; revoke it with `quorate cert revoke FILE`",
+                node.id,
+                if node.reachable { "runs an earlier release" } else { "is unreachable" }
             ));
         };
         if let Some(other) = status.nodes.iter().find(|other| other.id != node.id && key(other) == Some(own)) {
@@ -89,7 +119,9 @@ impl NodeCertificate {
     pub(super) async fn ensure_revocable(&self, global: &Global) -> Result<(), Failure> {
         match self {
             NodeCertificate::None => Err(Failure::usage("the nodes have no certificates; leave out --revoke-cert")),
-            NodeCertificate::Unavailable(why) => Err(Failure::usage(format!("cannot use --revoke-cert: {why}"))),
+            NodeCertificate::Unavailable(why) => {
+                Err(Failure::usage(format!("nothing was removed; leave out --revoke-cert: {why}")))
+            }
             // This fails as the revocation would if the cluster version is too low.
             NodeCertificate::Own(_) => Ok(connect::admin(global)?.cert_list_revoked().await.map(drop)?),
         }
@@ -142,12 +174,23 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let dir = directory.path();
         issue::init(dir).unwrap();
-        let by_name = identify("admin", dir).unwrap();
+        let (by_name, issuers) = identify("admin", dir).unwrap();
         assert_eq!((&*by_name.name, by_name.expires.is_some()), ("admin", true));
-        assert_eq!(identify(dir.join("admin.crt").to_str().unwrap(), Path::new("elsewhere")).unwrap(), by_name);
-        assert_eq!(identify(&by_name.fingerprint.to_string(), dir).unwrap().fingerprint, by_name.fingerprint);
+        assert_eq!(identify(dir.join("admin.crt").to_str().unwrap(), Path::new("elsewhere")).unwrap().0, by_name);
+        assert_eq!(identify(&by_name.fingerprint.to_string(), dir).unwrap().0.fingerprint, by_name.fingerprint);
         assert!(identify("ca", dir).unwrap_err().message.contains("rotate the CA"));
         assert_eq!(identify("nobody", dir).unwrap_err().code, Code::NotFound);
+        let twice = std::fs::read_to_string(dir.join("admin.crt")).unwrap().repeat(2);
+        std::fs::write(dir.join("two.crt"), twice).unwrap();
+        assert!(identify("two", dir).unwrap_err().message.contains("holds 2 certificates"));
+
+        let trusting = |trusted_cas: Vec<String>| {
+            let (mut status, mode) = (status(1, &[&[1]]), v1::security_status::Mode::Required.into());
+            status.nodes[0].security = Some(v1::SecurityStatus { mode, trusted_cas, ..Default::default() });
+            ensure_trusted(&view(status), &issuers)
+        };
+        assert_eq!([trusting(issuers.clone()), trusting(Vec::new())], [Ok(()), Ok(())]);
+        assert!(trusting(vec!["CN=Other".into()]).unwrap_err().message.contains("not a CA of cluster"));
     }
 
     #[test]
@@ -167,6 +210,8 @@ mod tests {
             matches!(of(&four, 0), NodeCertificate::Unavailable(why) if why.contains("shares its certificate with n2"))
         );
         assert!(matches!(of(&four, 2), NodeCertificate::Own(own) if own.fingerprint.as_bytes() == [9; 32]));
-        assert!(matches!(of(&four, 3), NodeCertificate::Unavailable(why) if why.contains("n4 has not reported")));
+        assert!(
+            matches!(of(&four, 3), NodeCertificate::Unavailable(why) if why.contains("so its certificate is unknown"))
+        );
     }
 }

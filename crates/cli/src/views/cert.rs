@@ -28,7 +28,8 @@ pub(crate) struct CertificateView {
     policies: Vec<String>,
     not_before: String,
     not_after: String,
-    fingerprint: String,
+    /// `None` for a CA, which cannot be revoked.
+    fingerprint: Option<String>,
     /// The reason why a node would not accept the certificate, regardless of its issuer.
     problem: Option<String>,
 }
@@ -49,7 +50,7 @@ impl CertificateView {
             policies: identity.map(|identity| identity.policies).unwrap_or_default(),
             not_before: format_time(info.not_before),
             not_after: format_time(info.not_after),
-            fingerprint: info.fingerprint.to_string(),
+            fingerprint: (!info.is_ca).then(|| info.fingerprint.to_string()),
             problem,
         }
     }
@@ -89,7 +90,7 @@ impl View for CertificatesView {
                 list(&one.policies),
                 one.not_after.clone(),
                 one.issuer.clone(),
-                one.fingerprint.clone(),
+                or_dash(one.fingerprint.clone()),
             ]
         };
         let header = ["FILE", "NAME", "ROLE", "HOSTS", "POLICIES", "EXPIRES", "ISSUER", "FINGERPRINT"];
