@@ -58,7 +58,7 @@ impl Denials {
         for (policy, counts) in self.counts.iter_mut().enumerate() {
             for (key, value) in std::mem::take(counts) {
                 let order = self.hasher.hash_one((policy, &key));
-                self.spilled.push(Record { order, value, policy: Some(policy), key: &key })?;
+                self.spilled.push(Record { order, value, limit: None, policy: Some(policy), key: &key })?;
             }
         }
         Ok(())
@@ -76,7 +76,7 @@ impl Denials {
             if record.map(|record| record.order) != hash {
                 group.drain(..).for_each(|(policy, key, denials)| all[policy].add(key, denials));
             }
-            let Some(Record { order, value, policy: Some(policy), key }) = record else { return Ok(all) };
+            let Some(Record { order, value, policy: Some(policy), key, .. }) = record else { return Ok(all) };
             hash = Some(order);
             match group.iter_mut().find(|other| other.0 == policy && other.1 == key) {
                 Some(same) => same.2 += value,

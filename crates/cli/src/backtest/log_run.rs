@@ -5,8 +5,10 @@
 use std::io::Write;
 use std::path::PathBuf;
 
+use quorate_core::text::escape;
 use quorate_core::{Mode, PolicyDef, Stamp};
 
+use super::caps::SAMPLE_KEYS;
 use super::error::RunError;
 use super::jsonl;
 use super::log::{self, Logs, Selection};
@@ -15,6 +17,7 @@ use super::replay::Replay;
 use super::summary::{Results, Tally, Verdict};
 use super::timeline::Timeline;
 use crate::caps::LISTED_ITEMS;
+use crate::human::count;
 use crate::policies;
 
 const SECOND_US: u64 = 1_000_000;
@@ -32,20 +35,29 @@ pub(super) fn run(
     mut out: Option<&mut impl Write>,
     progress: &mut Progress,
 ) -> Result<Results, RunError> {
-    let Logs { requests, skipped, formats } = log::read(files, selection, progress)?;
+    let Logs { requests, skipped, formats, key_treatment, warnings: log_warnings } =
+        log::read(files, selection, progress)?;
     let policies = replay.policies().to_vec();
     let enabled: Vec<usize> = (0..policies.len()).filter(|index| policies[*index].mode != Mode::Disabled).collect();
     let (mut tally, mut timeline, mut precisions) = (Tally::default(), Timeline::default(), &PRECISIONS[..]);
+    let (mut first_keys, mut without_limit) = (Vec::<String>::new(), 0);
     progress.start("replaying", Some(requests.records()));
     let mut reader = requests.reader()?;
     while let Some(request) = reader.next_record()? {
         progress.step(|done| done);
         timeline.add(0, Stamp(request.order as i64));
+        if first_keys.len() < SAMPLE_KEYS && !first_keys.iter().any(|key| key == request.key) {
+            first_keys.push(request.key.to_owned());
+        }
+        without_limit += u64::from(request.limit.is_none());
         while precisions.first().is_some_and(|(us, _)| !request.order.is_multiple_of(*us)) {
             precisions = &precisions[1..];
         }
         for &policy in &enabled {
-            let decision = replay.check_request(policy, &request).map_err(RunError::Replay)?;
+            let decision = replay.check_request(policy, &request).map_err(|reason| {
+                let (name, key) = (&policies[policy].name, log::listed([request.key]));
+                RunError::Replay(format!("policy {name} cannot check the key {}: {reason}", escape::line(&key)))
+            })?;
             let verdict = match &decision {
                 None => Verdict::Refused,
                 Some(decision) if decision.allowed && !decision.shadow_denied => Verdict::Granted,
@@ -65,9 +77,35 @@ pub(super) fn run(
         _ => policies.iter().filter_map(|policy| warning(policy, precision)).take(LISTED_ITEMS).collect(),
     };
     warnings.extend(selection.time_unit.and_then(|_| timeline.time_unit_warning()));
+    warnings.extend(log_warnings);
+    warnings.extend(caller_limit_warnings(&policies, selection.limit.is_some(), without_limit));
+    let key_sample = (!first_keys.is_empty()).then(|| {
+        let keys = log::listed(first_keys.iter().map(String::as_str));
+        let treatment = key_treatment.map(|treatment| format!(" ({treatment})"));
+        format!("{}{}", escape::line(&keys), treatment.unwrap_or_default())
+    });
     let files = files.iter().map(|file| policies::name(file)).collect();
     let span = timeline.description("request");
-    Ok(Results { files, formats, span, skipped, warnings, requests, ..tally.finish(policies)? })
+    Ok(Results { files, formats, key_sample, span, skipped, warnings, requests, ..tally.finish(policies)? })
+}
+
+/// Says how the policies with `caller_limit` judged the requests that had no limit, of which there are `without_limit`.
+/// `has_field` is true if a field was to give the limits.
+fn caller_limit_warnings(policies: &[PolicyDef], has_field: bool, without_limit: u64) -> Vec<String> {
+    if has_field && !policies.iter().any(|policy| policy.caller_limit) {
+        return vec!["--limit has no effect, because no policy has caller_limit = true".into()];
+    }
+    let cause = match has_field {
+        true => format!("the requests without a limit ({})", count(without_limit)),
+        false => "every request".to_owned(),
+    };
+    let advice = if has_field { "" } else { "; name the field with the caller's limit with --limit" };
+    let judging = policies.iter().filter(|policy| policy.caller_limit && policy.mode != Mode::Disabled);
+    let warnings = judging.filter(|_| without_limit > 0).map(|policy| {
+        let (name, limit) = (&policy.name, count(policy.algorithm.units().1));
+        format!("policy {name} has caller_limit, but judged {cause} by its own limit of {limit} or an override{advice}")
+    });
+    warnings.take(LISTED_ITEMS).collect()
 }
 
 /// Returns a warning if a log whose times have the given precision cannot show what the policy would do.

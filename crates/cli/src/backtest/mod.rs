@@ -111,7 +111,7 @@ pub(crate) enum Input {
     Trace(PathBuf),
     Logs {
         files: Vec<PathBuf>,
-        selection: log::Selection,
+        selection: Box<log::Selection>,
         /// The names of the policies to run. If empty, all run.
         policies: Vec<String>,
     },

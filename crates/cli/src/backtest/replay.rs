@@ -183,12 +183,17 @@ impl Replay {
         Ok(matches!(self.apply(at, &ShardCommand::Renew { receipt, charges })?, Answer::Undone(1..)))
     }
 
-    /// Checks one request against the policy with the index `policy`, without allocating. Returns `None` if the cost is
-    /// above the policy's `max_cost`.
+    /// Checks one request against the policy with the index `policy`. The request's limit counts only if the policy
+    /// accepts one. Returns `None` if the cost is above the policy's `max_cost`.
     pub(super) fn check_request(&mut self, policy: usize, request: &Record<'_>) -> Result<Option<Decision>, String> {
+        let caller_limit = request.limit.filter(|_| self.policies()[policy].caller_limit);
         let (policy, cost) = (self.policies()[policy].id, Cost::exact(request.value).unwrap_or(Cost::MAX));
         let limits = [Limit { policy, key: fingerprint(policy, request.key), cost }].into();
-        let command = ShardCommand::Check(Check { limits, peek: false, max_delay: None });
+        let check = Check { limits, peek: false, max_delay: None };
+        let command = match caller_limit {
+            Some(_) => ShardCommand::CheckWithLimits { check, limits: vec![caller_limit], ttl: None },
+            None => ShardCommand::Check(check),
+        };
         decision(self.submit(Stamp(request.order as i64), &command).1)
     }
 

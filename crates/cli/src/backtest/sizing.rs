@@ -129,11 +129,12 @@ impl Search<'_> {
         Ok(found)
     }
 
-    /// Returns the policy with `value` in its field, as it would be enforced.
+    /// Returns the policy with `value` in its field, as it would be enforced on every caller.
     fn spec_with(&self, value: u64) -> PolicyDef {
         let mut spec = self.spec.clone();
         spec.algorithm = spec.algorithm.with_units(value);
         (spec.mode, spec.escrow, spec.lease) = (Mode::Enforce, None, None);
+        spec.caller_limit = false;
         spec
     }
 

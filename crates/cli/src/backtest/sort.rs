@@ -13,14 +13,16 @@ use quorate_core::caps::KEY_BYTES;
 use super::caps::{MERGE_BUFFER_BYTES, SORT_RUN_BYTES};
 use super::spool::{Spool, SpoolError, damaged, put_varint, take_varint};
 
-/// The longest encoded record: four varints and a key.
-const RECORD_BYTES: usize = 40 + KEY_BYTES;
+/// The longest encoded record: five varints and a key.
+const RECORD_BYTES: usize = 50 + KEY_BYTES;
 
 /// One record. For a request, `order` is its time in microseconds and `value` is its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Record<'a> {
     pub(super) order: u64,
     pub(super) value: u64,
+    /// The caller's limit of a request, below `u64::MAX`.
+    pub(super) limit: Option<u64>,
     /// The index of the policy that the record belongs to, or `None` if it belongs to all.
     pub(super) policy: Option<usize>,
     /// At most [`KEY_BYTES`] long.
@@ -32,6 +34,8 @@ pub(super) struct Record<'a> {
 struct Entry {
     order: u64,
     value: u64,
+    /// The limit plus 1, or 0.
+    limit: u64,
     key_start: u32,
     key_length: u16,
     /// The policy's index plus 1, or 0.
@@ -53,10 +57,11 @@ impl Default for Sorter {
 }
 
 impl Sorter {
-    pub(super) fn push(&mut self, Record { order, value, policy, key }: Record<'_>) -> Result<(), SpoolError> {
+    pub(super) fn push(&mut self, Record { order, value, limit, policy, key }: Record<'_>) -> Result<(), SpoolError> {
         let (key_start, key_length) = (self.keys.len() as u32, key.len() as u16);
         let policy = policy.map_or(0, |index| index as u16 + 1);
-        self.entries.push(Entry { order, value, key_start, key_length, policy });
+        let limit = limit.map_or(0, |limit| limit + 1);
+        self.entries.push(Entry { order, value, limit, key_start, key_length, policy });
         self.keys.extend_from_slice(key.as_bytes());
         // The extra byte keeps the starts distinct, so they give the order of arrival even if keys are empty.
         self.keys.push(0);
@@ -78,7 +83,9 @@ impl Sorter {
         *records += self.entries.len() as u64;
         for entry in self.entries.drain(..) {
             bytes.clear();
-            for number in [entry.order - previous, entry.value, entry.policy.into(), entry.key_length.into()] {
+            for number in
+                [entry.order - previous, entry.value, entry.limit, entry.policy.into(), entry.key_length.into()]
+            {
                 put_varint(&mut bytes, number);
             }
             bytes.extend_from_slice(&self.keys[entry.key_start as usize..][..entry.key_length.into()]);
@@ -142,7 +149,7 @@ impl Merge<'_> {
         let Some(&Reverse((order, index))) = self.heap.peek() else { return Ok(None) };
         let run = &self.runs[index];
         let key = run.buffer.get(run.key.clone()).and_then(|key| str::from_utf8(key).ok()).ok_or_else(damaged)?;
-        Ok(Some(Record { order, value: run.value, policy: run.policy, key }))
+        Ok(Some(Record { order, value: run.value, limit: run.limit, policy: run.policy, key }))
     }
 }
 
@@ -153,6 +160,7 @@ struct Run {
     buffer: Vec<u8>,
     order: u64,
     value: u64,
+    limit: Option<u64>,
     policy: Option<usize>,
     /// The place of the key in `buffer`. The next record follows it.
     key: Range<usize>,
@@ -177,6 +185,7 @@ impl Run {
         }
         self.order += take_varint(&mut bytes)?;
         self.value = take_varint(&mut bytes)?;
+        self.limit = take_varint(&mut bytes)?.checked_sub(1);
         self.policy = (take_varint(&mut bytes)? as usize).checked_sub(1);
         let length = take_varint(&mut bytes)? as usize;
         let key_start = self.buffer.len() - bytes.len();
@@ -195,6 +204,7 @@ mod tests {
         let record = |n: usize| Record {
             order: (n as u64 * 7919 % 101) << 40,
             value: n as u64,
+            limit: (n as u64 % 5).checked_sub(1),
             policy: (n % 3).checked_sub(1),
             key: &keys[n],
         };

@@ -94,6 +94,8 @@ pub(super) struct Results {
     pub(super) is_trace: bool,
     /// The formats of the logs.
     pub(super) formats: Vec<String>,
+    /// The first distinct keys of the logs, escaped for display.
+    pub(super) key_sample: Option<String>,
     /// The number of events or requests, and the time that they cover.
     pub(super) span: String,
     pub(super) forfeits: u64,
@@ -155,8 +157,9 @@ impl Results {
         self.policies.iter().map(PolicyResult::row).collect()
     }
 
-    /// Returns the lines that describe the input: its formats, its span, its forfeits and its skipped lines.
+    /// Returns the lines that describe the input: its keys, its formats, its span, its forfeits and its skipped lines.
     pub(super) fn notes(&self) -> Vec<String> {
+        let keys = self.key_sample.iter().map(|keys| format!("first keys: {keys}"));
         let formats = self.formats.iter().map(|format| format!("format: {format}"));
         let forfeits = match self.forfeits {
             0 => String::new(),
@@ -164,7 +167,7 @@ impl Results {
             more => format!(", with {} forfeits", count(more)),
         };
         let skipped = self.skipped.by_reason().into_iter().map(ToString::to_string);
-        formats.chain([format!("{}{forfeits}", self.span)]).chain(skipped).collect()
+        keys.chain(formats).chain([format!("{}{forfeits}", self.span)]).chain(skipped).collect()
     }
 
     /// Writes one JSON object: `{"policies": [...]}`, with `forfeits` if there were any.

@@ -226,7 +226,7 @@ impl Run {
         };
         let now = self.replay.now();
         if let Some(requests) = &mut self.requests {
-            requests.push(Record { order: now, value: limit.cost.get(), policy, key: &limit.key })?;
+            requests.push(Record { order: now, value: limit.cost.get(), limit: None, policy, key: &limit.key })?;
         }
         self.tally.add(index, &limit.key, now, verdict)
     }

@@ -4,6 +4,8 @@ use std::io::{self, ErrorKind, IsTerminal as _, StdoutLock, Write};
 use std::path::PathBuf;
 
 use clap::{ArgGroup, Args};
+use quorate_client::identity::ClientIp;
+use regex::Regex;
 
 use crate::backtest::log::{DateOrder, Selection, TimeUnit};
 use crate::backtest::{BacktestError, Input, Job, RunError};
@@ -12,6 +14,8 @@ use crate::global::Global;
 use crate::output::{Format, note};
 
 const LOG_HEADING: &str = "Options for --log";
+const LOG_FLAGS: [&str; 10] =
+    ["key", "cost", "limit", "time", "pattern", "trusted_proxies", "ipv6_prefix", "policy", "date_order", "time_unit"];
 
 /// Arguments of `backtest`.
 #[derive(Debug, Args)]
@@ -19,10 +23,14 @@ const LOG_HEADING: &str = "Options for --log";
 #[command(after_help = r#"Example:
   quorate backtest --policies policies.toml --log access.log --key ip --report report.html
 
-A log is a common or combined log, an Envoy or AWS load balancer log, JSON lines, or CSV or TSV with a header
-row, and may be compressed with gzip. Field names match in any letter case. The standard formats have ip, user,
-host, method, path, status, bytes, user_agent and more. Requests are sorted by time, and a time without a zone
-is UTC. Each policy checks every request on its own.
+A log is a common or combined log, an Envoy, HAProxy, AWS load balancer or W3C log, JSON lines, or CSV or TSV
+with a header row. It may be compressed with gzip, and wrapped by Docker, Compose or Kubernetes. For any other
+layout, give a regular expression with named groups:
+  --pattern '^(?<time>\S+) (?<user>\S+)' --key user
+
+Field names match in any letter case. The standard formats have ip, method, path, status, bytes and more.
+Addresses lose their ports. Requests are sorted by time, and a time without a zone is UTC. Each policy checks
+every request on its own.
 
 A trace has one JSON event per line:
   {"at_us": 0, "policy": "per-user", "key": "alice", "cost": 2}     check (optional: "peek", "limit", "max_delay_us")
@@ -48,7 +56,7 @@ pub struct BacktestArgs {
     #[arg(long, value_name = "FILE", num_args = 1.., requires = "key")]
     log: Vec<PathBuf>,
     /// Trace file with one JSON event per line, or - for standard input
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["key", "cost", "time", "policy", "date_order", "time_unit"])]
+    #[arg(long, value_name = "FILE", conflicts_with_all = LOG_FLAGS)]
     trace: Option<PathBuf>,
     /// Also write an HTML page with charts, the keys most affected, and suggested limits
     #[arg(long, value_name = "FILE")]
@@ -59,9 +67,22 @@ pub struct BacktestArgs {
     /// Field that holds the cost [default: each request costs 1]
     #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
     cost: Option<String>,
+    /// Field that holds the caller's limit, for policies with caller_limit
+    #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
+    limit: Option<String>,
     /// Field that holds the time; repeat it for separate date and time fields [default: detected]
     #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
     time: Vec<String>,
+    /// Regular expression whose named groups are the fields of a line [default: the format is detected]
+    #[arg(long, value_name = "REGEX", value_parser = Regex::new, help_heading = LOG_HEADING)]
+    pattern: Option<Regex>,
+    /// Networks of your proxies, such as 10.0.0.0/8, to find the client as the gateway does; repeatable
+    #[arg(long, value_name = "NETWORKS", value_delimiter = ',', help_heading = LOG_HEADING)]
+    trusted_proxies: Vec<String>,
+    /// Leading bits of an IPv6 address that form the key, with --trusted-proxies [default: 64]
+    #[arg(long, value_name = "BITS", requires = "trusted_proxies", help_heading = LOG_HEADING)]
+    #[arg(value_parser = clap::value_parser!(u8).range(1..=128))]
+    ipv6_prefix: Option<u8>,
     /// Policy to run; repeatable [default: all]
     #[arg(long, value_name = "NAME", value_delimiter = ',', help_heading = LOG_HEADING)]
     policy: Vec<String>,
@@ -79,8 +100,23 @@ pub struct BacktestArgs {
 /// Fails if a file is unreadable, invalid or ambiguous.
 pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
     check_paths(&args)?;
-    let BacktestArgs { policies, log, trace, report, key, cost, time, policy, date_order, time_unit } = args;
-    let selection = Selection { key, time, cost, date_order, time_unit };
+    let proxies = proxies(&args)?;
+    let BacktestArgs {
+        policies,
+        log,
+        trace,
+        report,
+        key,
+        cost,
+        limit,
+        time,
+        pattern,
+        policy,
+        date_order,
+        time_unit,
+        ..
+    } = args;
+    let selection = Box::new(Selection { key, time, cost, date_order, time_unit, limit, pattern, proxies });
     let input = trace.map_or(Input::Logs { files: log, selection, policies: policy }, Input::Trace);
     // A bar would mix with the results that scroll by.
     let shows_progress = !(global.output == Format::Jsonl && io::stdout().is_terminal());
@@ -95,6 +131,19 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
         Err(error @ RunError::UnknownPolicy(_)) => Err(Failure::new(Code::NotFound, error)),
         Err(error) => Err(Failure::failed(error)),
     }
+}
+
+/// Returns the resolver for the trusted proxies, if there are any. Fails if a network is malformed.
+fn proxies(args: &BacktestArgs) -> Result<Option<ClientIp>, Failure> {
+    if args.trusted_proxies.is_empty() {
+        return Ok(None);
+    }
+    let proxies = ClientIp::trusted(&args.trusted_proxies);
+    let proxies = proxies.map_err(|error| Failure::usage(format!("--trusted-proxies: {error}")))?;
+    Ok(Some(match args.ipv6_prefix {
+        Some(bits) => proxies.ipv6_prefix(bits),
+        None => proxies,
+    }))
 }
 
 /// Standard output, which can discard what it gets once its reader has gone, so that a report is still written.

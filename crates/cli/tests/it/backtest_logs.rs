@@ -323,3 +323,210 @@ fn time_unit_that_gives_implausible_dates_is_warned_of() {
         assert_eq!((code, err.contains("if it starts at 2026-03-02 12:00:00 UTC")), (0, is_warned_of), "{err}");
     }
 }
+
+/// The part of a combined log's line that follows the user, at noon.
+const COMBINED: &str = r#"[02/Mar/2026:12:00:00 +0000] "GET / HTTP/1.1" 200 5 "-" "demo/1""#;
+
+/// Returns what a backtest of `log` writes to standard error, if its output is JSON.
+fn notes(log: &str, flags: &str) -> String {
+    Folder::new(POLICIES).with("log", log).run(&format!("--log log -o json {flags}")).err
+}
+
+#[test]
+fn summary_shows_the_first_keys_as_text() {
+    let log: String = ["a", "a", "b\x1b[2J", "c", "d", "e", "f"].map(|key| format!("{NOON_US},{key}\n")).concat();
+    let Output { out, .. } = Folder::new(POLICIES).with("log", format!("time,k\n{log}")).run("--log log --key k");
+    assert!(out.contains("\nfirst keys: \"a\", \"b\\u001b[2J\", \"c\", \"d\", \"e\"\nformat: CSV, "), "{out}");
+}
+
+#[test]
+fn haproxy_lines_give_the_client_without_its_port() {
+    let log = r#"
+Mar  2 12:00:00 lb haproxy[7]: 192.0.2.1:50000 [02/Mar/2026:12:00:00.100] web app/s1 0/0/1/2/3 200 9 - - ---- 1/1/0/0/0 0/0 {Demo/1 (X11; Linux; x64)|203.0.113.7} {a} "GET /a?b HTTP/1.1"
+2001:db8::1:443 [02/Mar/2026:12:00:01.000] web~ app/<NOSRV> -1/-1/-1/-1/+0 503 +7 - - SC-- 1/1/0/0/0 0/0 "GET /cut
+haproxy[7]: 192.0.2.1:50002 [02/Mar/2026:12:00:02.000] db pg/s1 0/0/5007 212 -- 0/0/0/0/3 0/0"#;
+    assert_eq!(requests(log, "--key ip --cost bytes"), ["100 192.0.2.1 9", "1000 2001:db8::1 7", "2000 192.0.2.1 212"]);
+    assert_eq!(requests(log, "--key frontend --key path"), ["100 web|/a 1", "1000 web|/cut 1"]);
+    assert_eq!(requests(log, "--key capture_2"), ["100 203.0.113.7 1"]);
+    assert!(notes(log, "--key ip").contains("format: HAProxy log, "));
+}
+
+#[test]
+fn w3c_directives_can_repeat_and_change_the_fields() {
+    let restart = "#Software: Demo\n#Date: 2026-03-02 12:00:00\n#Fields: date time";
+    let log = format!(
+        "{restart} s-ip c-ip\n2026-03-02 12:00:00 10.0.0.1 192.0.2.1\n\
+         {restart} s-ip c-ip\n2026-03-02 12:00:01 10.0.0.1 192.0.2.1\n\
+         {restart} c-ip cs(User-Agent) s-ip\n2026-03-02 12:00:02 192.0.2.2 \"a b\" 10.0.0.1\n"
+    );
+    assert_eq!(requests(&log, "--key c-ip"), ["0 192.0.2.1 1", "1000 192.0.2.1 1", "2000 192.0.2.2 1"]);
+    let err = notes(&log, "--key c-ip");
+    assert!(err.contains("format: W3C extended log, ") && !err.contains("skipped"), "{err}");
+    assert!(notes(&log, "--key ip").contains("has no field \"ip\"; its fields are \"date\", \"time\", \"s-ip\""));
+}
+
+#[test]
+fn wrappers_are_removed_and_named() {
+    let docker = |text: &str| {
+        format!("{}\n", serde_json::json!({"log": text, "stream": "stdout", "time": "2026-03-02T12:00:09Z"}))
+    };
+    let stamp = "2026-03-02T12:00:09.000000000Z";
+    for line in [format!("192.0.2.1 - - {COMBINED}"), r#"{"ts":1772452800,"ip":"192.0.2.1"}"#.to_owned()] {
+        let (start, end) = line.split_at(5);
+        for (log, wrapper) in [
+            (docker(&format!("{line}\n")), "inside Docker's JSON"),
+            (docker(&line), "inside Docker's JSON"),
+            ([docker(start), docker(&format!("{end}\r\n"))].concat(), "inside Docker's JSON"),
+            (format!("{stamp} stdout P {start}\n{stamp} stdout F {end}"), "inside a Kubernetes container log"),
+            (format!("web-1  | {line}"), "after Compose's prefix"),
+            (format!("\x1b[36mweb_1  |\x1b[0m {stamp} {line}"), "after a timestamp after Compose's prefix"),
+            (format!("[pod/web/app] {line}"), "after kubectl's prefix"),
+        ] {
+            assert_eq!(requests(&log, "--key ip"), ["0 192.0.2.1 1"], "{log}");
+            assert!(notes(&log, "--key ip").contains(&format!(" {wrapper}, time from ")), "{log}");
+        }
+    }
+    assert_eq!(requests(docker("text\n"), "--key stream"), ["9000 stdout 1"]);
+    assert_eq!(requests("user | time\nanna | 1772452800", "--key user"), ["0 anna 1"]);
+}
+
+#[test]
+fn json_after_a_prefix_uses_its_own_time_or_else_that_of_the_prefix() {
+    for log in [
+        r#"Mar  2 12:00:09 host app[7]: {"ts":1772452800,"request":{"client_ip":"192.0.2.1"}}"#,
+        r#"2026-03-02T12:00:09Z app {"ts":1772452800,"request":{"client_ip":"192.0.2.1"}}"#,
+        "2026/03/02 12:00:00.000\tINFO\thandled request\t{\"request\": {\"client_ip\": \"192.0.2.1\"}}",
+    ] {
+        assert_eq!(requests(log, "--key request.client_ip"), ["0 192.0.2.1 1"], "{log}");
+    }
+    assert_eq!(requests(format!("192.0.2.1 - - {COMBINED} {{\"ip\":1}}"), "--key ip"), ["0 192.0.2.1 1"]);
+}
+
+#[test]
+fn json_request_counts_at_its_arrival() {
+    for (start, expected) in [
+        (r#""StartUTC":"2026-03-02T12:00:00.250Z","StartLocal":"2026-03-02T13:00:00.250+01:00""#, "250 a 1"),
+        (r#""start_time":"2026-03-02T12:00:00.250Z""#, "250 a 1"),
+        (r#""start_time":"2026-01-01T00:00:00Z""#, "125000 a 1"),
+    ] {
+        assert_eq!(requests(format!(r#"{{"k":"a",{start},"time":"2026-03-02T12:02:05Z"}}"#), "--key k"), [expected]);
+    }
+}
+
+#[test]
+fn addresses_lose_their_ports_and_other_keys_stay() {
+    for (logged, key) in [
+        ("192.0.2.1:40000", "192.0.2.1"),
+        ("[2001:db8::1]:443", "2001:db8::1"),
+        ("2001:db8::1:50000", "2001:db8::1"),
+        ("2001:db8::1:443", "2001:db8::1:443"),
+        ("tenant:42", "tenant:42"),
+        ("/find?ip=192.0.2.1,192.0.2.2", "/find?ip=192.0.2.1,192.0.2.2"),
+    ] {
+        let log = format!(r#"{{"start_time":"2026-03-02T12:00:00Z","k":"{logged}"}}"#);
+        assert_eq!(requests(&log, "--key k"), [format!("0 {key} 1")]);
+        assert_eq!(notes(&log, "--key k").contains("(addresses without their ports)"), logged != key);
+    }
+    for prefix in ["127.0.1.1:80 192.0.2.1", "Mar  2 12:00:00 10.0.0.9 nginx: 192.0.2.1", "192.0.2.1:40000"] {
+        assert_eq!(requests(format!("{prefix} - - {COMBINED}"), "--key ip"), ["0 192.0.2.1 1"], "{prefix}");
+    }
+}
+
+#[test]
+fn forwarded_list_gives_its_first_address_or_the_client_behind_trusted_proxies() {
+    let list = "192.0.2.1, 203.0.113.7, 198.51.100.1";
+    let json = |fields: &str| format!(r#"{{"ts":1772452800,"remote_addr":"10.0.0.1:5",{fields}}}"#);
+    for (log, key) in [
+        (format!("10.0.0.1 - - {COMBINED} \"{list}\""), "forwarded_for"),
+        (format!("\"{list}\" 10.0.0.1 - - {COMBINED}"), "ip"),
+        (format!("{list} 10.0.0.1 - - {COMBINED}"), "ip"),
+        (format!("{list} - - {COMBINED}"), "ip"),
+        (format!("10.0.0.1 ({list}) - - {COMBINED}"), "forwarded_for"),
+        (format!("#Fields: date time xff\n2026-03-02 12:00:00 {}", list.replace(' ', "+")), "xff"),
+        (json(r#""xff":["192.0.2.1","203.0.113.7:9, 198.51.100.1"]"#), "xff"),
+        (json(r#""forwarded":"for=192.0.2.1, for=203.0.113.7;proto=https""#), "forwarded"),
+    ] {
+        assert_eq!(requests(&log, &format!("--key {key}")), ["0 192.0.2.1 1"], "{log}");
+        assert!(notes(&log, &format!("--key {key}")).contains("which a client can forge"), "{log}");
+        let trusting = format!("--key {key} --trusted-proxies 10.0.0.0/8,198.51.100.0/24");
+        assert_eq!(requests(&log, &trusting), ["0 203.0.113.7 1"], "{log}");
+        assert!(!notes(&log, &trusting).contains("warning"), "{log}");
+    }
+}
+
+#[test]
+fn forwarded_list_counts_only_if_the_peer_is_trusted() {
+    for (peer, list, flags, client) in [
+        ("10.0.0.1", "192.0.2.1", "", "192.0.2.1"),
+        ("203.0.113.7", "192.0.2.1", "", "203.0.113.7"),
+        ("10.0.0.1", "-", "", "10.0.0.1"),
+        ("10.0.0.1", "192.0.2.1, unknown", "", "10.0.0.1"),
+        ("10.0.0.1", "2001:db8:1:2::7", "", "2001:db8:1:2::/64"),
+        ("10.0.0.1", "2001:db8:1:2::7", " --ipv6-prefix 48", "2001:db8:1::/48"),
+    ] {
+        let json = format!(r#"{{"ts":1772452800,"remote_addr":"{peer}","http_x_forwarded_for":"{list}"}}"#);
+        for log in [format!("{peer} - - {COMBINED} \"{list}\""), json] {
+            let found = requests(&log, &format!("--key remote_addr --trusted-proxies 10.0.0.0/8{flags}"));
+            assert_eq!(found, [format!("0 {client} 1")], "{log}");
+        }
+    }
+    let log = format!("10.0.0.1 - - {COMBINED} \"192.0.2.1\"");
+    assert!(notes(&log, "--key ip").contains("most requests were forwarded for another address"));
+    assert!(notes(&log, "--key path --trusted-proxies ::1").contains("--trusted-proxies has no effect"));
+    assert!(notes(&log, "--key ip --trusted-proxies 10.0.0.0/33").contains("is not a valid network"));
+}
+
+#[test]
+fn text_with_delimiters_is_an_unknown_format() {
+    for line in [
+        r#"[02/Mar/2026:12:00:00 +0000] - 200 200 - GET https a.example "/" [Client 192.0.2.1] "Demo (X11; Linux)" "-""#,
+        r#"owner bucket [02/Mar/2026:12:00:00 +0000] 192.0.2.1 - ID REST.GET.OBJECT a "GET /a HTTP/1.1" 200 "a, b""#,
+        "[pid: 7|app: 0|req: 1/1] 192.0.2.1 () {34 vars in 600 bytes} [Mon Mar  2 12:00:00 2026] GET / => generated",
+        "2026-03-02 12:00:00,123 INFO request from 192.0.2.1",
+    ] {
+        let err = notes(&format!("{line}\n{line}\n"), "--key ip");
+        assert!(err.starts_with("quorate: log: its format is unknown") && err.contains("--pattern"), "{err}");
+    }
+}
+
+#[test]
+fn pattern_reads_any_layout() {
+    let line = "192.0.2.1:5 took 3 [Mon Mar  2 12:00:01 2026]";
+    let pattern = r"--pattern ^(?<ip>\S+)\stook\s(?<n>\d+)\s\[(?<when>.+)\]";
+    for log in [format!("{line}\nstarting"), format!("web-1  | {line}")] {
+        assert_eq!(requests(&log, &format!("{pattern} --key ip --cost n")), ["1000 192.0.2.1 3"], "{log}");
+    }
+    let with_prefix = r"--pattern ^(?<app>\S+)\s+\|.*\[(?<time>.+)\] --key app";
+    assert_eq!(requests(format!("web-1  | {line}"), with_prefix), ["1000 web-1 1"]);
+    for (flags, expected) in [
+        (format!("{pattern} --key user"), "the pattern has no group \"user\"; its groups are \"ip\", \"n\", \"when\""),
+        ("--pattern (.*) --key ip".to_owned(), "the pattern has no named groups"),
+        ("--pattern ( --key ip".to_owned(), "unclosed group"),
+        ("--pattern (?<time>x)(?<ip>y) --key ip".to_owned(), "malformed for its format (regular expression)"),
+    ] {
+        let err = notes(line, &flags);
+        assert!(err.contains(expected), "{err}");
+    }
+}
+
+#[test]
+fn caller_limit_comes_from_a_field_or_is_warned_of() {
+    let window = "algorithm = 'fixed_window'\nlimit = 1\nwindow = '1m'";
+    let policies = format!("[[policy]]\nname = 'p'\n{window}\ncaller_limit = true\n[[policy]]\nname = 'q'\n{window}");
+    let rows = ["a,3", "a,3", "a,3", "a,3", "b,", "b,", "c,many"].map(|row| format!("{NOON_US},{row}\n")).concat();
+    let folder = Folder::new(&policies).with("log", format!("time,k,plan\n{rows}"));
+    let granted = |out: &str| {
+        let totals: Value = serde_json::from_str(out).unwrap();
+        [0_usize, 1].map(|policy| totals["policies"][policy]["granted"].as_u64().unwrap())
+    };
+    let Output { out, err, .. } = folder.run("--log log --key k --limit plan -o json --report out.html");
+    assert_eq!(granted(&out), [4, 2], "{err}");
+    assert!(err.contains("judged the requests without a limit (2) by its own limit of 1"), "{err}");
+    assert!(err.contains("skipped 1 line: limit is not a number from 0 to 10^12 (log:8: \"many\")"), "{err}");
+    let page = words(&fs::read_to_string(folder.0.path().join("out.html")).unwrap());
+    assert!(page.contains("none 4 0") && page.contains("The suggested values ignore"), "{page}");
+    let Output { out, err, .. } = folder.run("--log log --key k -o json");
+    assert_eq!(granted(&out), [3, 3]);
+    assert!(err.contains("policy p has caller_limit, but judged every request by its own limit of 1"), "{err}");
+    assert!(folder.run("--log log --key k --limit plan --policy q").err.contains("--limit has no effect"));
+}

@@ -1,10 +1,12 @@
-//! The access logs of web servers and load balancers: the common and combined formats, Envoy's and AWS's.
+//! The access logs of web servers and load balancers: the common and combined formats, Envoy's, HAProxy's and AWS's.
 //!
 //! All consist of words, quoted strings and bracketed times. Fields that a server appends are ignored.
 
 use std::net::{IpAddr, SocketAddr};
 
+use super::address::{self, Route};
 use super::names;
+use super::words::words;
 
 /// The number of words that are read from a line.
 const WORDS: usize = 24;
@@ -17,6 +19,8 @@ pub(super) enum AccessFormat {
     Envoy,
     /// The format of AWS's Application Load Balancer, and of its Classic Load Balancer.
     LoadBalancer,
+    /// HAProxy's HTTP, HTTPS and TCP formats, with or without a syslog header.
+    Haproxy,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -40,10 +44,18 @@ pub(super) enum Field {
     ForwardedFor,
     Upstream,
     RequestId,
+    /// The address of the connection. `Ip` differs from it if the line starts with a forwarded list, and for Envoy.
+    Peer,
+    Frontend,
+    Backend,
+    /// The request headers that HAProxy has captured, in order.
+    Capture1,
+    Capture2,
+    Capture3,
 }
 
 /// The names of each field: ours, then those in the servers' manuals.
-const NAMES: [(Field, &[&str]); 18] = [
+const NAMES: [(Field, &[&str]); 24] = [
     (Field::Ip, &["ip", "client", "client_ip", "remote_addr", "remote_host", "address"]),
     (Field::Time, &["time", "timestamp", "time_local", "start_time"]),
     (Field::Arrival, &["request_creation_time"]),
@@ -60,8 +72,14 @@ const NAMES: [(Field, &[&str]); 18] = [
     (Field::Referer, &["referer", "referrer", "http_referer"]),
     (Field::UserAgent, &["user_agent", "http_user_agent", "agent"]),
     (Field::ForwardedFor, &["forwarded_for", "x_forwarded_for", "http_x_forwarded_for"]),
-    (Field::Upstream, &["upstream", "upstream_host", "target"]),
+    (Field::Upstream, &["upstream", "upstream_host", "target", "server"]),
     (Field::RequestId, &["request_id", "x_request_id", "trace_id"]),
+    (Field::Peer, &["peer"]),
+    (Field::Frontend, &["frontend"]),
+    (Field::Backend, &["backend"]),
+    (Field::Capture1, &["capture_1"]),
+    (Field::Capture2, &["capture_2"]),
+    (Field::Capture3, &["capture_3"]),
 ];
 
 /// The fields of one line. A field that the line lacks is empty.
@@ -92,19 +110,23 @@ impl<'a> Entry<'a> {
                 }
             }
             Field::Bytes | Field::BytesReceived if self.0[field as usize] == "-" => "0",
+            // Servers also append other values to the combined format.
+            Field::ForwardedFor if address::first(self.0[field as usize]).is_none() => "",
             _ => self.0[field as usize],
         }
     }
 }
 
 impl AccessFormat {
-    pub(super) const ALL: [AccessFormat; 3] = [AccessFormat::Common, AccessFormat::Envoy, AccessFormat::LoadBalancer];
+    pub(super) const ALL: [AccessFormat; 4] =
+        [AccessFormat::Common, AccessFormat::Envoy, AccessFormat::LoadBalancer, AccessFormat::Haproxy];
 
     pub(super) fn name(self) -> &'static str {
         match self {
             AccessFormat::Common => "common or combined log",
             AccessFormat::Envoy => "Envoy log",
             AccessFormat::LoadBalancer => "AWS load balancer log",
+            AccessFormat::Haproxy => "HAProxy log",
         }
     }
 
@@ -116,12 +138,23 @@ impl AccessFormat {
     fn has(self, field: Field) -> bool {
         match field {
             Field::User | Field::Referer => self == AccessFormat::Common,
-            Field::Duration => self == AccessFormat::Envoy,
+            Field::Duration => matches!(self, AccessFormat::Envoy | AccessFormat::Haproxy),
             Field::Arrival => self == AccessFormat::LoadBalancer,
-            Field::ForwardedFor => self != AccessFormat::LoadBalancer,
-            Field::BytesReceived | Field::Upstream | Field::RequestId => self != AccessFormat::Common,
+            Field::ForwardedFor | Field::Peer => matches!(self, AccessFormat::Common | AccessFormat::Envoy),
+            Field::BytesReceived | Field::RequestId => matches!(self, AccessFormat::Envoy | AccessFormat::LoadBalancer),
+            Field::Upstream => self != AccessFormat::Common,
+            Field::Host | Field::UserAgent => self != AccessFormat::Haproxy,
+            Field::Frontend | Field::Backend | Field::Capture1 | Field::Capture2 | Field::Capture3 => {
+                self == AccessFormat::Haproxy
+            }
             _ => true,
         }
+    }
+
+    /// Returns the fields that give a request's hops, if the format has them and `key` names the client.
+    pub(super) fn route(self, key: &[String]) -> Option<Route> {
+        let part = key.iter().position(|name| matches!(self.field(name), Ok(Field::Ip | Field::ForwardedFor)))?;
+        self.has(Field::ForwardedFor).then(|| Route { part, forwarded: "forwarded_for".into(), peer: "peer".into() })
     }
 
     /// Returns the field called `name`. The error lists the format's fields.
@@ -144,6 +177,7 @@ impl AccessFormat {
             AccessFormat::Common => common(line.trim_ascii()),
             AccessFormat::Envoy => envoy(line.trim_ascii()),
             AccessFormat::LoadBalancer => load_balancer(line.trim_ascii()),
+            AccessFormat::Haproxy => haproxy(line.trim_ascii()),
         }
     }
 }
@@ -155,18 +189,23 @@ fn common(line: &str) -> Option<Entry<'_>> {
     if count < 3 || !is_status(words[1]) {
         return None;
     }
-    // The client's address is the first word, unless a virtual host or a log collector's prefix precedes it.
-    let (mut host, mut rest) = ("", prefix.trim_ascii_end());
-    if rest.bytes().filter(|byte| *byte == b' ').count() > 2
-        && let Some(place) = rest.split(' ').position(|word| address(word).parse::<IpAddr>().is_ok())
-    {
-        host = rest.split(' ').next().filter(|_| place == 1).unwrap_or_default();
-        rest = rest.splitn(place + 1, ' ').last()?;
-    }
-    let (client, rest) = rest.split_once(' ')?;
+    let (host, rest) = split_host(prefix.trim_ascii_end())?;
+    let (client, rest) = split_list(rest)?;
+    let client = without_file_name(client);
+    // A forwarded list can precede the peer's address, follow it, replace it, or end the line.
+    let second = split_list(rest).filter(|(second, after)| after.contains(' ') && address::starts(second));
+    let (forwarded, peer, rest) = match second {
+        Some((second, after)) if !client.contains(',') && (second.contains(',') || rest.starts_with(['"', '('])) => {
+            (second, client, after)
+        }
+        Some((second, after)) => (client, second, after),
+        None if client.contains(',') => (client, "", rest),
+        None => (words[5], client, rest),
+    };
     let user = rest.split_once("- ").or(rest.split_once(' '))?.1;
     Some(Entry::of([
-        (Field::Ip, without_file_name(address(client))),
+        (Field::Ip, client),
+        (Field::Peer, peer),
         (Field::Host, host),
         (Field::User, if user == "\"\"" { "" } else { user }),
         (Field::Time, time),
@@ -175,8 +214,34 @@ fn common(line: &str) -> Option<Entry<'_>> {
         (Field::Bytes, words[2]),
         (Field::Referer, words[3]),
         (Field::UserAgent, words[4]),
-        (Field::ForwardedFor, words[5]),
+        (Field::ForwardedFor, forwarded),
     ]))
+}
+
+/// Splits the text before a common log's time into the virtual host, if there is one, and the part from the client's
+/// address on. A log collector's prefix is dropped.
+fn split_host(text: &str) -> Option<(&str, &str)> {
+    // A syslog header ends with a tag, and can have the server's address.
+    let text = text.split_once(": ").filter(|(tag, _)| !tag.ends_with(':')).map_or(text, |(_, rest)| rest);
+    if text.bytes().filter(|byte| *byte == b' ').count() <= 2 {
+        return Some(("", text));
+    }
+    let (first, rest) = text.split_once(' ')?;
+    // A server without a name logs its address and port as the virtual host.
+    if first.parse::<SocketAddr>().is_ok() && rest.split(' ').next()?.parse::<IpAddr>().is_ok() {
+        return Some((first, rest));
+    }
+    match text.split(' ').position(|word| address::starts(without_file_name(word))) {
+        Some(1) if !first.ends_with([',', '"']) => Some((first, rest)),
+        Some(place) => Some(("", text.splitn(place + 1, ' ').last()?)),
+        None => Some(("", text)),
+    }
+}
+
+/// Splits `text` after its first word, or after a list of words with commas. Drops quotes and parentheses around it.
+fn split_list(text: &str) -> Option<(&str, &str)> {
+    let (end, _) = text.match_indices(' ').find(|(end, _)| !text[..*end].ends_with(','))?;
+    Some((text[..end].trim_matches(['"', '(', ')']), &text[end + 1..]))
 }
 
 fn envoy(line: &str) -> Option<Entry<'_>> {
@@ -188,9 +253,10 @@ fn envoy(line: &str) -> Option<Entry<'_>> {
     if count < 12 || !is_status(words[1]) || !is_number(tail[0]) {
         return None;
     }
-    let client = if is_istio && tail[4] == "-" { tail[12] } else { tail[4] };
+    let peer = if is_istio { tail[12] } else { "" };
     Some(Entry::of([
-        (Field::Ip, address(client)),
+        (Field::Ip, if tail[4] == "-" { peer } else { tail[4] }),
+        (Field::Peer, peer),
         (Field::Time, time),
         (Field::Request, words[0]),
         (Field::Status, words[1]),
@@ -213,10 +279,8 @@ fn load_balancer(line: &str) -> Option<Entry<'_>> {
     if count < skipped + 13 || !is_status(words[7]) || !is_number(words[9]) || !words[0].contains('T') {
         return None;
     }
-    // The port follows the last colon, even if an IPv6 address has no brackets.
-    let (client, _) = words[2].rsplit_once(':').filter(|(_, port)| is_number(port))?;
     Some(Entry::of([
-        (Field::Ip, client.trim_matches(['[', ']'])),
+        (Field::Ip, without_port(words[2])?),
         (Field::Time, words[0]),
         (Field::Arrival, if words[20].len() > 1 { words[20] } else { words[0] }),
         (Field::Upstream, words[3]),
@@ -230,13 +294,42 @@ fn load_balancer(line: &str) -> Option<Entry<'_>> {
     ]))
 }
 
-/// Returns the first address of a list, without its port.
-fn address(list: &str) -> &str {
-    let first = list.split(',').next().unwrap_or_default().trim_ascii();
-    match first.rsplit_once(':') {
-        Some((host, _)) if first.parse::<SocketAddr>().is_ok() => host.trim_matches(['[', ']']),
-        _ => first,
-    }
+fn haproxy(line: &str) -> Option<Entry<'_>> {
+    let (start, _) = line.match_indices(" [").find(|(start, _)| line.as_bytes().get(start + 4) == Some(&b'/'))?;
+    let client = without_port(line[..start].rsplit(' ').next()?)?;
+    let (time, rest) = line[start + 2..].split_once("] ")?;
+    // HAProxy encodes the quotes and braces in headers. Syslog can cut off the end of the request.
+    let (head, request) = rest.split_once(" \"").unwrap_or((rest, ""));
+    let (head, captured) = head.split_once(" {").unwrap_or((head, ""));
+    let (words, count) = split(head);
+    let (backend, server) = words[1].split_once('/')?;
+    // An HTTP line has five timers, and a TCP line has three and no status.
+    let (status, bytes) = match words[2].split('/').count() {
+        5 if count >= 10 => (words[3], words[4]),
+        3 if count >= 7 => ("", words[3]),
+        _ => return None,
+    };
+    let mut captures = captured.split('}').next()?.split('|');
+    Some(Entry::of([
+        (Field::Ip, without_file_name(client)),
+        (Field::Time, time),
+        (Field::Frontend, words[0].trim_end_matches('~')),
+        (Field::Backend, backend),
+        (Field::Upstream, server),
+        (Field::Duration, words[2].rsplit('/').next()?.trim_start_matches('+')),
+        (Field::Status, status),
+        (Field::Bytes, bytes.trim_start_matches('+')),
+        (Field::Request, request.split('"').next()?),
+        (Field::Capture1, captures.next().unwrap_or_default()),
+        (Field::Capture2, captures.next().unwrap_or_default()),
+        (Field::Capture3, captures.next().unwrap_or_default()),
+    ]))
+}
+
+/// Returns the address of a word that always has a port, which follows the last colon even if IPv6 has no brackets.
+fn without_port(word: &str) -> Option<&str> {
+    let (host, _) = word.rsplit_once(':').filter(|(_, port)| is_number(port))?;
+    Some(host.trim_matches(['[', ']']))
 }
 
 /// Removes the file name that `grep` puts before the address at the start of a line.
@@ -244,8 +337,10 @@ fn without_file_name(word: &str) -> &str {
     if !word.contains(':') {
         return word;
     }
-    let mut endings = std::iter::successors(Some(word), |rest| Some(rest.split_once(':')?.1));
-    endings.find(|ending| ending.parse::<IpAddr>().is_ok()).unwrap_or(word)
+    let mut endings = std::iter::successors(Some(word), |rest| {
+        rest.split_once(':').filter(|(file, _)| !file.contains(',')).map(|(_, ending)| ending)
+    });
+    endings.find(|ending| address::starts(ending)).unwrap_or(word)
 }
 
 fn is_number(word: &str) -> bool {
@@ -256,33 +351,12 @@ fn is_status(word: &str) -> bool {
     word == "-" || word.len() <= 3 && is_number(word)
 }
 
-/// Returns the first words of `text` and their number. A quoted string is one word, without its quotes. A string that
-/// does not end is left out.
-fn split(mut text: &str) -> ([&str; WORDS], usize) {
-    let (mut words, mut count) = ([""; WORDS], 0);
-    while count < WORDS && !text.is_empty() {
-        let (word, rest) = match text.strip_prefix('"') {
-            Some(quoted) => match closing_quote(quoted.as_bytes()) {
-                Some(end) => (&quoted[..end], &quoted[end + 1..]),
-                None => break,
-            },
-            None => text.split_at(text.bytes().position(|byte| byte.is_ascii_whitespace()).unwrap_or(text.len())),
-        };
-        words[count] = word;
-        (count, text) = (count + 1, rest.trim_ascii_start());
+/// Returns the first [`words`] of `text` and their number.
+fn split(text: &str) -> ([&str; WORDS], usize) {
+    let (mut first, mut count) = ([""; WORDS], 0);
+    for (slot, word) in first.iter_mut().zip(words(text)) {
+        *slot = word;
+        count += 1;
     }
-    (words, count)
-}
-
-/// Finds the quote that ends a string. Apache escapes the quotes in a header, but Envoy does not, so white space or the
-/// end of the line must follow too.
-fn closing_quote(text: &[u8]) -> Option<usize> {
-    let mut index = 0;
-    loop {
-        match text.get(index)? {
-            b'\\' => index += 2,
-            b'"' if text.get(index + 1).is_none_or(u8::is_ascii_whitespace) => return Some(index),
-            _ => index += 1,
-        }
-    }
+    (first, count)
 }

@@ -3,13 +3,17 @@
 //! gzip is unpacked, UTF-16 is converted, and a line that is not UTF-8 is read as Windows-1252, in which spreadsheets
 //! save CSV. Lines may end with LF, CRLF or CR. The first lines can be inspected before they are read.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 use std::io::{self, BufRead as _, BufReader, Cursor, Read};
+use std::rc::Rc;
 
 use encoding_rs_io::DecodeReaderBytes;
 use flate2::read::MultiGzDecoder;
 
-use crate::backtest::caps::{LOG_LINE_BYTES, SAMPLE_BYTES, SAMPLE_LINES};
+use crate::backtest::caps::{GZIP_BYTES, GZIP_RATIO, LOG_LINE_BYTES, SAMPLE_BYTES, SAMPLE_LINES};
+use crate::backtest::source::Source;
+use crate::human;
 
 /// The size of the read buffer, and of the start of a file from which its encoding and line ending are detected.
 const BUFFER_BYTES: usize = 64 << 10;
@@ -35,22 +39,69 @@ pub(super) struct Line {
     /// The text. Empty if the line is too long.
     pub(super) text: String,
     pub(super) too_long: bool,
+    /// The time that the line's wrapper gives. Empty if there is none.
+    pub(super) wrapper_time: String,
+}
+
+/// A source of lines.
+pub(super) trait ReadLine {
+    /// Replaces `line` by the next line that is not blank. Returns false at the end of the log.
+    fn read_line(&mut self, line: &mut Line) -> io::Result<bool>;
 }
 
 pub(super) struct Lines {
-    input: BufReader<Box<dyn Read>>,
-    ending: u8,
-    bytes: Vec<u8>,
-    lines_read: u64,
+    source: Box<dyn ReadLine>,
     /// The lines that were read for [`sample`](Self::sample) and not yet returned.
     ahead: VecDeque<Line>,
 }
 
 impl Lines {
-    pub(super) fn new(input: impl Read + 'static) -> io::Result<Lines> {
-        let (mut head, mut input) = peek(Box::new(input))?;
+    pub(super) fn new(source: Source) -> io::Result<Lines> {
+        Splitter::new(source).map(Lines::over)
+    }
+
+    pub(super) fn over(source: impl ReadLine + 'static) -> Lines {
+        Lines { source: Box::new(source), ahead: VecDeque::new() }
+    }
+
+    /// Returns the first lines that are not blank. They remain to be read.
+    pub(super) fn sample(&mut self) -> io::Result<&[Line]> {
+        let mut bytes: usize = self.ahead.iter().map(|line| line.text.len()).sum();
+        while self.ahead.len() < SAMPLE_LINES && bytes < SAMPLE_BYTES {
+            let mut line = Line::default();
+            if !self.source.read_line(&mut line)? {
+                break;
+            }
+            bytes += line.text.len();
+            self.ahead.push_back(line);
+        }
+        Ok(self.ahead.make_contiguous())
+    }
+
+    /// Replaces `line` by the next line that is not blank. Returns false at the end of the log.
+    pub(super) fn next_into(&mut self, line: &mut Line) -> io::Result<bool> {
+        match self.ahead.pop_front() {
+            Some(next) => *line = next,
+            None => return self.source.read_line(line),
+        }
+        Ok(true)
+    }
+}
+
+/// The source of a file's own lines.
+struct Splitter {
+    input: BufReader<Box<dyn Read>>,
+    ending: u8,
+    bytes: Vec<u8>,
+    lines_read: u64,
+}
+
+impl Splitter {
+    fn new(source: Source) -> io::Result<Splitter> {
+        let packed = Rc::clone(&source.position);
+        let (mut head, mut input) = peek(Box::new(source))?;
         if head.starts_with(&[0x1f, 0x8b]) {
-            (head, input) = peek(Box::new(Gzip(MultiGzDecoder::new(input))))?;
+            (head, input) = peek(Box::new(Gzip { decoder: MultiGzDecoder::new(input), packed, unpacked: 0 }))?;
         }
         if let Some((_, cause)) = UNSUPPORTED.iter().find(|(start, _)| head.starts_with(start)) {
             return Err(io::Error::other(*cause));
@@ -72,34 +123,14 @@ impl Lines {
         let count = |ending| head.iter().filter(|byte| **byte == ending).count();
         let ending = if count(b'\r') > 2 * count(b'\n') { b'\r' } else { b'\n' };
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        Ok(Lines { input, ending, bytes: Vec::new(), lines_read: 0, ahead: VecDeque::new() })
+        Ok(Splitter { input, ending, bytes: Vec::new(), lines_read: 0 })
     }
+}
 
-    /// Returns the first lines that are not blank. They remain to be read.
-    pub(super) fn sample(&mut self) -> io::Result<&[Line]> {
-        let mut bytes = 0;
-        while self.ahead.len() < SAMPLE_LINES && bytes < SAMPLE_BYTES {
-            let mut line = Line::default();
-            if !self.read(&mut line)? {
-                break;
-            }
-            bytes += line.text.len();
-            self.ahead.push_back(line);
-        }
-        Ok(self.ahead.make_contiguous())
-    }
-
-    /// Replaces `line` by the next line that is not blank. Returns false at the end of the log.
-    pub(super) fn next_into(&mut self, line: &mut Line) -> io::Result<bool> {
-        match self.ahead.pop_front() {
-            Some(next) => *line = next,
-            None => return self.read(line),
-        }
-        Ok(true)
-    }
-
-    fn read(&mut self, line: &mut Line) -> io::Result<bool> {
+impl ReadLine for Splitter {
+    fn read_line(&mut self, line: &mut Line) -> io::Result<bool> {
         line.text.clear();
+        line.wrapper_time.clear();
         loop {
             self.bytes.clear();
             let length = self.input.by_ref().take(LOG_LINE_BYTES as u64).read_until(self.ending, &mut self.bytes)?;
@@ -141,16 +172,49 @@ fn peek(mut input: Box<dyn Read>) -> io::Result<(Vec<u8>, Box<dyn Read>)> {
     Ok((head.clone(), Box::new(Cursor::new(head).chain(input))))
 }
 
-/// A gzip decoder whose errors say that they are about gzip.
-struct Gzip(MultiGzDecoder<Box<dyn Read>>);
+/// A gzip decoder that limits the unpacked size, and whose errors say that they are about gzip.
+struct Gzip {
+    decoder: MultiGzDecoder<Box<dyn Read>>,
+    /// The number of bytes read from the file.
+    packed: Rc<Cell<u64>>,
+    unpacked: u64,
+}
 
 impl Read for Gzip {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        self.0.read(buffer).map_err(|error| match error.kind() {
+        let length = self.decoder.read(buffer).map_err(|error| match error.kind() {
             io::ErrorKind::UnexpectedEof | io::ErrorKind::InvalidInput | io::ErrorKind::InvalidData => {
                 io::Error::other(format!("its gzip data is truncated or damaged ({error})"))
             }
             _ => error,
-        })
+        })?;
+        self.unpacked += length as u64;
+        if self.unpacked > GZIP_BYTES.max(self.packed.get().saturating_mul(GZIP_RATIO)) {
+            return Err(io::Error::other(format!(
+                "it unpacks to more than {} and more than {GZIP_RATIO} times its size; if that is expected, pipe \
+                 `gzip -dc` into `--log -`",
+                human::bytes(GZIP_BYTES)
+            )));
+        }
+        Ok(length)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn gzip_stops_only_above_both_the_size_and_the_ratio() {
+        let unpack = |packed: u64, unpacked: u64| {
+            let data: Box<dyn Read> =
+                Box::new(flate2::read::GzEncoder::new(Cursor::new("line\n"), flate2::Compression::fast()));
+            let mut gzip = Gzip { decoder: MultiGzDecoder::new(data), packed: Rc::new(Cell::new(packed)), unpacked };
+            io::copy(&mut gzip, &mut io::sink())
+        };
+        assert_eq!(unpack(1, GZIP_BYTES - 5).unwrap(), 5);
+        assert_eq!(unpack(GZIP_BYTES / 100, GZIP_BYTES).unwrap(), 5);
+        let error = unpack(1, GZIP_BYTES - 4).unwrap_err().to_string();
+        assert!(error.starts_with("it unpacks to more than 1 GiB and more than 200 times its size"), "{error}");
     }
 }

@@ -4,11 +4,11 @@ use std::fmt::{self, Write as _};
 
 use serde::de::{DeserializeSeed, Deserializer, IgnoredAny, MapAccess, SeqAccess, Visitor};
 
+use super::address;
 use super::input::{Line, Lines};
-use super::names::{self, Match, Sampled};
+use super::names::{self, Match, Sampled, WRAPPER_TIME};
 use super::requests::Requests;
 use super::skipped::Reason;
-use crate::backtest::caps::SAMPLE_FIELDS;
 use crate::backtest::error::RunError;
 
 pub(super) const NAME: &str = "JSON lines";
@@ -22,24 +22,14 @@ pub(super) fn is_object(line: &str) -> bool {
 pub(super) fn fields(sample: &[Line]) -> Vec<Sampled> {
     let mut fields: Vec<Sampled> = Vec::new();
     for line in sample {
-        walk(&line.text, &mut String::new(), &mut |name, value, _| match fields
-            .iter()
-            .position(|field| field.name == name)
-        {
-            Some(place) => fields[place].values.push(value.to_string()),
-            None if fields.len() == SAMPLE_FIELDS => {}
-            None => fields.push(Sampled { name: name.into(), values: vec![value.to_string()] }),
-        });
+        walk_line(line, &mut String::new(), &mut |name, value, _| names::record(&mut fields, name, value.to_string()));
     }
     fields
 }
 
 /// Reads all lines. `fields` are those of the sample.
 pub(super) fn read(lines: &mut Lines, fields: &[Sampled], requests: &mut Requests<'_>) -> Result<(), RunError> {
-    if requests.selection.time.is_empty() {
-        requests.selection.time = names::find_time(fields).map_err(|message| requests.error(message))?;
-    }
-    let (wanted, keys) = (requests.names(), requests.selection.key.len());
+    let (wanted, keys) = (requests.select(fields)?, requests.selection.key.len());
     let (mut line, mut path) = (Line::default(), String::new());
     // For each wanted field: its best match in this line, whether that match is one of several, and whether any line
     // has had it.
@@ -49,7 +39,7 @@ pub(super) fn read(lines: &mut Lines, fields: &[Sampled], requests: &mut Request
         matches.fill((Match::None, false));
         requests.values.iter_mut().for_each(String::clear);
         let mut has_rounded_key = false;
-        let is_valid = walk(&line.text, &mut path, &mut |name, value, is_rounded| {
+        let is_valid = walk_line(&line, &mut path, &mut |name, value, is_rounded| {
             has_rounded_key |= is_rounded && wanted[..keys].iter().any(|key| names::is(name, key));
             for ((wanted, (best, is_tied)), text) in wanted.iter().zip(&mut matches).zip(&mut requests.values) {
                 let found = names::compare(name, wanted);
@@ -90,6 +80,14 @@ pub(super) fn read(lines: &mut Lines, fields: &[Sampled], requests: &mut Request
 
 /// Receives the path and the text of each field, and whether it is a number that may have lost digits.
 type Sink<'a> = dyn FnMut(&str, &dyn fmt::Display, bool) + 'a;
+
+/// Like [`walk`], and also passes the time of the line's wrapper.
+fn walk_line(line: &Line, path: &mut String, sink: &mut Sink<'_>) -> bool {
+    if !line.wrapper_time.is_empty() {
+        sink(WRAPPER_TIME, &line.wrapper_time, false);
+    }
+    walk(&line.text, path, sink)
+}
 
 /// Passes each field of the object in `line` to `sink`. Returns false if the line is not a JSON object.
 fn walk(line: &str, path: &mut String, sink: &mut Sink<'_>) -> bool {
@@ -151,8 +149,16 @@ impl<'de> Visitor<'de> for Walk<'_, '_> {
         self.found(&value)
     }
 
-    /// An array stands for its first item, since some servers log each header as an array.
+    /// An array stands for its first item, since some servers log each header as an array. The items of a forwarding
+    /// header form one list.
     fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<(), A::Error> {
+        if address::is_forwarded_name(self.path.as_str()) {
+            let mut list: Vec<String> = Vec::new();
+            while let Some(item) = items.next_element::<serde_json::Value>()? {
+                list.extend(item.as_str().map(str::to_owned));
+            }
+            return self.found(&list.join(", "));
+        }
         if items.next_element_seed(self)?.is_some() {
             while items.next_element::<IgnoredAny>()?.is_some() {}
         }

@@ -2,10 +2,18 @@
 
 use super::epoch::Number;
 use super::time::{self, TimeError};
-use crate::backtest::caps::{LISTED_NAMES, QUOTED_CHARS};
+use crate::backtest::caps::{LISTED_NAMES, QUOTED_CHARS, SAMPLE_FIELDS};
 
 /// The usual names of a request's time. They win over other fields that hold times.
 const TIME_NAMES: [&str; 6] = ["time", "timestamp", "ts", "datetime", "at_us", "at"];
+/// The names that Traefik and AWS give to a request's arrival. Their `time` is that of the response.
+const ARRIVAL_NAMES: [&str; 2] = ["StartUTC", "request_creation_time"];
+/// The names that Envoy and Kong give to the arrival. Other logs use them for other times, such as a session's start.
+const START_NAMES: [&str; 2] = ["start_time", "started_at"];
+/// The longest time from a start to a line's own time, in seconds, for which the start counts as the arrival.
+const REQUEST_SECONDS: u64 = 3_600;
+/// The name of the field that holds the time of a line's wrapper.
+pub(super) const WRAPPER_TIME: &str = "wrapper_time";
 
 /// How well a field's name matches the one that was asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -38,6 +46,21 @@ pub(super) fn is(name: &str, wanted: &str) -> bool {
     compare(name, wanted) != Match::None
 }
 
+/// Returns the place of the column that matches `wanted` best, if any does. Fails if several match equally well.
+pub(super) fn place(columns: &[&str], wanted: &str) -> Result<Option<usize>, String> {
+    let best = columns.iter().map(|column| compare(column, wanted)).max().unwrap_or_default();
+    let found: Vec<usize> = (0..columns.len()).filter(|place| compare(columns[*place], wanted) == best).collect();
+    match found[..] {
+        _ if best == Match::None => Ok(None),
+        [place] => Ok(Some(place)),
+        _ => Err(format!(
+            "{} is ambiguous: it matches the columns {}; use the exact name, or rename one",
+            quoted(wanted),
+            listed(found.iter().map(|place| columns[*place]))
+        )),
+    }
+}
+
 /// Quotes the start of a name or value for a message.
 pub(super) fn quoted(text: &str) -> String {
     match text.char_indices().nth(QUOTED_CHARS) {
@@ -47,7 +70,7 @@ pub(super) fn quoted(text: &str) -> String {
 }
 
 /// Quotes the first few of `names` for a message.
-pub(super) fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
+pub(crate) fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
     let mut names = names.into_iter().filter(|name| !name.is_empty());
     let mut shown: Vec<String> = names.by_ref().take(LISTED_NAMES).map(quoted).collect();
     shown.extend(names.next().map(|_| "…".to_owned()));
@@ -59,6 +82,15 @@ pub(super) fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 pub(super) struct Sampled {
     pub(super) name: String,
     pub(super) values: Vec<String>,
+}
+
+/// Adds a value of the field `name` to a sample's `fields`.
+pub(super) fn record(fields: &mut Vec<Sampled>, name: &str, value: String) {
+    match fields.iter().position(|field| field.name == name) {
+        Some(place) => fields[place].values.push(value),
+        None if fields.len() == SAMPLE_FIELDS => {}
+        None => fields.push(Sampled { name: name.into(), values: vec![value] }),
+    }
 }
 
 /// The kind of a field's values, in ascending order of use as a request's time.
@@ -94,13 +126,28 @@ impl Sampled {
         TIME_NAMES.iter().any(|usual| is(&self.name, usual))
     }
 
-    /// Returns whether both fields give the same times, to the second.
-    fn agrees_with(&self, other: &Sampled) -> bool {
+    /// Returns the values as Unix times in seconds.
+    fn seconds(&self) -> Vec<Option<u64>> {
         let second = |value: &String| {
             let at = Number::parse(value).map_or_else(|| time::parse(value).ok()?.day_first, Number::as_unix_time);
             Some(at? / 1_000_000)
         };
-        self.values.iter().map(second).eq(other.values.iter().map(second))
+        self.values.iter().map(second).collect()
+    }
+
+    /// Returns whether both fields give the same times, to the second.
+    fn agrees_with(&self, other: &Sampled) -> bool {
+        self.seconds() == other.seconds()
+    }
+
+    /// Returns whether this field holds the arrival of requests. `times` are all fields that hold times.
+    fn is_arrival(&self, times: &[&Sampled]) -> bool {
+        let is_near = |other: &Sampled| {
+            let pairs = self.seconds().into_iter().zip(other.seconds());
+            pairs.filter_map(|(start, end)| start.zip(end)).all(|(start, end)| start.abs_diff(end) <= REQUEST_SECONDS)
+        };
+        let is_one_of = |names: [&str; 2]| names.iter().any(|name| is(&self.name, name));
+        is_one_of(ARRIVAL_NAMES) || is_one_of(START_NAMES) && times.iter().copied().all(is_near)
     }
 }
 
@@ -111,11 +158,20 @@ pub(super) fn is_time(value: &str) -> bool {
 
 /// Returns the name of the field that holds the time, or of two fields that hold its date and its time of day.
 pub(super) fn find_time(fields: &[Sampled]) -> Result<Vec<String>, String> {
-    let contents: Vec<Content> = fields.iter().map(Sampled::content).collect();
+    // A wrapper's time is that at which the line was collected, so it is the last resort.
+    let own_content = |field: &Sampled| if field.name == WRAPPER_TIME { Content::Other } else { field.content() };
+    let contents: Vec<Content> = fields.iter().map(own_content).collect();
+    if fields.iter().any(|field| field.name == WRAPPER_TIME) && contents.iter().all(|content| *content < Content::Date)
+    {
+        return Ok(vec![WRAPPER_TIME.into()]);
+    }
     let with = |content| -> Vec<&Sampled> {
         fields.iter().zip(&contents).filter(|(_, other)| **other == content).map(|(field, _)| field).collect()
     };
     let (mut found, dates, clocks) = (with(Content::Instant), with(Content::Date), with(Content::TimeOfDay));
+    if let Some(arrival) = found.iter().find(|field| field.is_arrival(&found)) {
+        return Ok(vec![arrival.name.clone()]);
+    }
     if let ([date], [clock], false) = (&dates[..], &clocks[..], found.iter().any(|field| field.has_usual_name())) {
         if found.is_empty() {
             return Ok(vec![date.name.clone(), clock.name.clone()]);

@@ -1,14 +1,17 @@
-//! Turns the fields of a log's lines into requests: a time, a key and a cost.
+//! Turns the fields of a log's lines into requests: a time, a key, a cost and the caller's limit.
 //!
 //! A line with a missing or invalid value is skipped and counted. A value with two plausible meanings stops the run,
 //! because a guess would change the results without a sign.
 
 use clap::ValueEnum;
+use quorate_client::identity::ClientIp;
 use quorate_core::caps::{KEY_BYTES, UNITS};
 use quorate_core::text::number::parse_cost;
+use regex::Regex;
 
+use super::address::{self, Addresses, Route};
 use super::epoch::{Number, TimeUnit};
-use super::names::quoted;
+use super::names::{self, Sampled, quoted};
 use super::skipped::{Reason, Skipped};
 use super::time::{self, TimeError};
 use crate::backtest::error::RunError;
@@ -25,7 +28,7 @@ pub(crate) enum DateOrder {
     Mdy,
 }
 
-/// The fields to read from a log, and how to read its times.
+/// The fields to read from a log, and how to read them.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selection {
     /// The fields whose values, joined by `|`, are the key.
@@ -35,6 +38,27 @@ pub(crate) struct Selection {
     pub(crate) cost: Option<String>,
     pub(crate) date_order: Option<DateOrder>,
     pub(crate) time_unit: Option<TimeUnit>,
+    /// The field that holds the caller's limit.
+    pub(crate) limit: Option<String>,
+    /// The layout of a line. If `None`, the format is detected.
+    pub(crate) pattern: Option<Regex>,
+    /// The trusted proxies, behind which the clients are found.
+    pub(crate) proxies: Option<ClientIp>,
+}
+
+impl Selection {
+    pub(super) fn first_key(&self) -> &str {
+        self.key.first().map_or("", String::as_str)
+    }
+
+    /// Returns the place of the cost among a line's values.
+    fn cost_place(&self) -> usize {
+        self.key.len() + self.time.len()
+    }
+
+    fn limit_place(&self) -> usize {
+        self.cost_place() + usize::from(self.cost.is_some())
+    }
 }
 
 /// The collector of one file's requests. A format fills `values` and calls [`add`](Self::add) for each line.
@@ -42,6 +66,8 @@ pub(super) struct Requests<'a> {
     pub(super) file: &'a str,
     /// The selection, which a format completes with the time fields before it reads a line.
     pub(super) selection: Selection,
+    /// The fields that give a request's hops, which a format also sets before it reads a line.
+    pub(super) route: Option<Route>,
     /// The text of each of [`names`](Self::names) in the current line. Empty if the line lacks the field.
     pub(super) values: Vec<String>,
     /// True if a comma in a number may be a decimal comma.
@@ -50,6 +76,9 @@ pub(super) struct Requests<'a> {
     pub(super) found: u64,
     sorter: &'a mut Sorter,
     skipped: &'a mut Skipped,
+    addresses: &'a mut Addresses,
+    /// For each field of the key, whether its name says that it holds addresses.
+    is_address: Vec<bool>,
     progress: &'a mut Progress,
     position: &'a dyn Fn() -> u64,
     key: String,
@@ -79,17 +108,21 @@ impl<'a> Requests<'a> {
     pub(super) fn new(
         file: &'a str,
         selection: Selection,
-        (sorter, skipped): (&'a mut Sorter, &'a mut Skipped),
+        (sorter, skipped, addresses): (&'a mut Sorter, &'a mut Skipped, &'a mut Addresses),
         (progress, position): (&'a mut Progress, &'a dyn Fn() -> u64),
     ) -> Requests<'a> {
+        let is_address = selection.key.iter().map(|name| address::is_address_name(name)).collect();
         Requests {
             file,
             selection,
+            route: None,
             values: Vec::new(),
             has_decimal_comma: false,
             found: 0,
             sorter,
             skipped,
+            addresses,
+            is_address,
             progress,
             position,
             key: String::new(),
@@ -100,12 +133,33 @@ impl<'a> Requests<'a> {
         }
     }
 
-    /// Returns the names of the selected fields: those of the key, then of the time, then of the cost.
+    /// Completes the selection from the `fields` of a sample, and returns its [`names`](Self::names).
+    pub(super) fn select(&mut self, fields: &[Sampled]) -> Result<Vec<String>, RunError> {
+        if self.selection.time.is_empty() {
+            self.selection.time = names::find_time(fields).map_err(|message| self.error(message))?;
+        }
+        self.route = Route::find(&self.selection.key, fields);
+        Ok(self.names())
+    }
+
+    /// Returns the names of the selected fields, in this order: key, time, cost, limit, route.
     pub(super) fn names(&mut self) -> Vec<String> {
-        let Selection { key, time, cost, .. } = &self.selection;
-        let names: Vec<String> = key.iter().chain(time).chain(cost).cloned().collect();
+        let Selection { key, time, cost, limit, .. } = &self.selection;
+        let route = self.route.iter().flat_map(|route| [&route.forwarded, &route.peer]);
+        let names: Vec<String> = key.iter().chain(time).chain(cost).chain(limit).chain(route).cloned().collect();
         self.values.resize(names.len(), String::new());
         names
+    }
+
+    /// Describes the fields that gave the time, and those in which trusted proxies were looked for.
+    pub(super) fn sources(&self) -> String {
+        let time = names::listed(self.selection.time.iter().map(String::as_str));
+        match &self.route {
+            Some(Route { forwarded, peer, .. }) if self.selection.proxies.is_some() => {
+                format!("time from {time}, client from {} and {}", quoted(forwarded), quoted(peer))
+            }
+            _ => format!("time from {time}"),
+        }
     }
 
     /// Returns an error about the whole file.
@@ -125,14 +179,16 @@ impl<'a> Requests<'a> {
     /// Adds the request that `values` describe, or counts the line as skipped.
     pub(super) fn add(&mut self, line: u64) -> Result<(), RunError> {
         self.progress.step(|_| (self.position)());
-        let (day_first, month_first, value) = match self.read(line) {
+        self.resolve_addresses();
+        let (day_first, month_first, value, limit) = match self.read(line) {
             Ok(request) => request,
             Err(Problem::Stop(message)) => return Err(self.error_at(line, message)),
             Err(Problem::Skip(reason)) => {
                 let text = match reason {
-                    Reason::InvalidTime => &self.time,
-                    Reason::LongKey => &self.key,
-                    Reason::InvalidCost => self.values.last().map_or("", String::as_str),
+                    Reason::InvalidTime => self.time.as_str(),
+                    Reason::LongKey => self.key.as_str(),
+                    Reason::InvalidCost => self.values[self.selection.cost_place()].as_str(),
+                    Reason::InvalidLimit => self.values[self.selection.limit_place()].as_str(),
                     _ => "",
                 };
                 self.skipped.add(reason, self.file, line, text);
@@ -140,7 +196,7 @@ impl<'a> Requests<'a> {
             }
         };
         self.found += 1;
-        let record = Record { order: day_first, value, policy: None, key: &self.key };
+        let record = Record { order: day_first, value, limit, policy: None, key: &self.key };
         if day_first == month_first {
             return Ok(self.sorter.push(record)?);
         }
@@ -177,8 +233,20 @@ impl<'a> Requests<'a> {
         Ok(())
     }
 
-    /// Sets `key` and `time`. Returns the time if the day comes first, the time if the month does, and the cost.
-    fn read(&mut self, line: u64) -> Result<(u64, u64, u64), Problem> {
+    fn resolve_addresses(&mut self) {
+        let (key, rest) = self.values.split_at_mut(self.selection.key.len());
+        for (part, value) in key.iter_mut().enumerate() {
+            let hops = match (&self.route, &*rest) {
+                (Some(route), [.., forwarded, peer]) if route.part == part => Some((forwarded.as_str(), peer.as_str())),
+                _ => None,
+            };
+            self.addresses.resolve(value, self.is_address[part], hops);
+        }
+    }
+
+    /// Sets `key` and `time`. Returns the time if the day comes first, the time if the month does, the cost, and the
+    /// caller's limit.
+    fn read(&mut self, line: u64) -> Result<(u64, u64, u64, Option<u64>), Problem> {
         let (key, rest) = self.values.split_at(self.selection.key.len());
         if !join(&rest[..self.selection.time.len()], ' ', &mut self.time) {
             return Err(Problem::Skip(Reason::NoTime));
@@ -195,7 +263,7 @@ impl<'a> Requests<'a> {
         if self.key.contains('+') && Number::parse(&self.key).is_some_and(|number| number.is_abbreviated) {
             return Err(Problem::Stop(format!("the key {} {LOST_DIGITS}", quoted(&self.key))));
         }
-        Ok((day_first, month_first, self.read_cost()?))
+        Ok((day_first, month_first, self.read_cost()?, self.read_limit()?))
     }
 
     fn read_time(&mut self, line: u64) -> Result<(u64, u64), Problem> {
@@ -254,14 +322,29 @@ impl<'a> Requests<'a> {
     }
 
     fn read_cost(&self) -> Result<u64, Problem> {
-        let Some(text) = self.values.last().filter(|_| self.selection.cost.is_some()) else { return Ok(1) };
+        if self.selection.cost.is_none() {
+            return Ok(1);
+        }
+        self.read_units(self.selection.cost_place(), "cost", Reason::InvalidCost)?.ok_or(Problem::Skip(Reason::NoCost))
+    }
+
+    fn read_limit(&self) -> Result<Option<u64>, Problem> {
+        if self.selection.limit.is_none() {
+            return Ok(None);
+        }
+        self.read_units(self.selection.limit_place(), "limit", Reason::InvalidLimit)
+    }
+
+    /// Returns the whole number at `place` among the values, or `None` if it is absent. `name` is for messages.
+    fn read_units(&self, place: usize, name: &str, invalid: Reason) -> Result<Option<u64>, Problem> {
+        let text = self.values[place].as_str();
         let has_digits_only = |c: char| c.is_ascii_digit() || ['.', ','].contains(&c);
-        let cost = match text.parse::<u64>() {
-            Ok(cost) => cost,
-            Err(_) if is_absent(text) => return Err(Problem::Skip(Reason::NoCost)),
+        let units = match text.parse::<u64>() {
+            Ok(units) => units,
+            Err(_) if is_absent(text) => return Ok(None),
             Err(_) => {
                 let is_decimal = text.contains(['.', ',']) && text.trim().chars().all(has_digits_only);
-                let stop = |why: &str| Problem::Stop(format!("the cost {} is not usable: {why}", quoted(text)));
+                let stop = |why: &str| Problem::Stop(format!("the {name} {} is not usable: {why}", quoted(text)));
                 match text.split_once(',').filter(|_| is_decimal && self.has_decimal_comma) {
                     Some((_, decimals)) if decimals.len() == 3 => {
                         return Err(stop("its comma could mark thousands or decimals; save it without separators"));
@@ -270,10 +353,10 @@ impl<'a> Requests<'a> {
                     Some(_) => parse_cost(&text.replace(',', ".")),
                     None => parse_cost(text),
                 }
-                .map_err(|error| if is_decimal { stop(error.reason()) } else { Problem::Skip(Reason::InvalidCost) })?
+                .map_err(|error| if is_decimal { stop(error.reason()) } else { Problem::Skip(invalid) })?
             }
         };
-        if cost <= UNITS { Ok(cost) } else { Err(Problem::Skip(Reason::InvalidCost)) }
+        if units <= UNITS { Ok(Some(units)) } else { Err(Problem::Skip(invalid)) }
     }
 }
 

@@ -23,6 +23,7 @@ pub(super) enum Reason {
     InvalidTime,
     NoCost,
     InvalidCost,
+    InvalidLimit,
 }
 
 impl Reason {
@@ -39,6 +40,7 @@ impl Reason {
             Reason::InvalidTime => "invalid time".into(),
             Reason::NoCost => "no cost".into(),
             Reason::InvalidCost => "cost is not a number from 0 to 10^12".into(),
+            Reason::InvalidLimit => "limit is not a number from 0 to 10^12".into(),
         }
     }
 }

@@ -1,22 +1,21 @@
 //! CSV and TSV as spreadsheets save them: with any usual delimiter, a title above the header, and empty rows.
 //!
-//! The header is the row that has the key's column. If several rows have, it is the one with the most cells. W3C
-//! extended logs, as CloudFront and IIS write them, are tables whose header is a `#Fields:` line.
+//! The header is the row that has the key's column. If several rows have, it is the one with the most cells.
 
-use std::borrow::Cow;
 use std::io::{self, Read};
 
 use csv::{ReaderBuilder, StringRecord, Terminator};
 
 use super::input::{Line, Lines};
-use super::names::{self, Match, Sampled};
+use super::names::{self, Sampled};
 use super::requests::Requests;
 use super::skipped::Reason;
 use crate::backtest::caps::{LOG_LINE_BYTES, SAMPLE_FIELDS};
 use crate::backtest::error::RunError;
 
 const DELIMITERS: [u8; 4] = [b'\t', b';', b',', b'|'];
-const W3C_HEADER: &str = "#Fields:";
+/// The fewest digits of a timestamp. The name of a column has fewer.
+const TIME_DIGITS: usize = 6;
 
 /// The layout of a table.
 #[derive(Debug)]
@@ -36,12 +35,15 @@ fn cell(text: &str) -> &str {
     unquoted.filter(|_| text.starts_with(' ')).unwrap_or(trimmed)
 }
 
-/// Returns a line as a row. Only a `#Fields:` line needs a change.
-fn as_row(line: &str, delimiter: u8) -> Cow<'_, str> {
-    match line.strip_prefix(W3C_HEADER) {
-        Some(names) => names.split_whitespace().collect::<Vec<_>>().join(&char::from(delimiter).to_string()).into(),
-        None => line.into(),
-    }
+/// Returns whether `first` and the `rows` below it form a table, and not lines of text that happen to contain a
+/// delimiter. `first` must consist of names, or of plain values that include a time.
+fn is_table(first: &StringRecord, rows: &[StringRecord]) -> bool {
+    let cells = || first.iter().map(cell);
+    let is_name = |text: &str| !text.contains('=') && text.bytes().filter(u8::is_ascii_digit).count() < TIME_DIGITS;
+    let is_header = !rows.is_empty() && cells().all(is_name);
+    let is_data = cells().any(names::is_time) && cells().all(|text| names::is_time(text) || !text.contains(' '));
+    let regular = rows.iter().filter(|row| row.len() == first.len()).count();
+    (is_header || is_data) && 2 * regular >= rows.len()
 }
 
 fn reader<R: Read>(delimiter: u8, input: R) -> csv::Reader<R> {
@@ -50,12 +52,12 @@ fn reader<R: Read>(delimiter: u8, input: R) -> csv::Reader<R> {
 }
 
 impl Table {
-    /// Finds the delimiter and the header in `sample`. Returns `None` if no row has two cells.
+    /// Finds the delimiter and the header in `sample`. Returns `None` if it is no table.
     pub(super) fn detect(sample: &[Line], key: &str) -> Option<Table> {
         // A line that is too long has no text, and an empty line would not count as a row.
         let sample: Vec<&Line> = sample.iter().filter(|line| !line.too_long).collect();
         let table = |delimiter: u8| {
-            let text: String = sample.iter().flat_map(|line| [as_row(&line.text, delimiter), "\n".into()]).collect();
+            let text: String = sample.iter().flat_map(|line| [line.text.as_str(), "\n"]).collect();
             let rows: Vec<StringRecord> = reader(delimiter, text.as_bytes()).records().flatten().collect();
             let rank = |row: &StringRecord| {
                 let names = || row.iter().map(cell).filter(|name| !name.is_empty());
@@ -64,6 +66,9 @@ impl Table {
             // Among equals, `max_by_key` takes the last.
             let ranked = rows.iter().map(rank).enumerate().rev().filter(|(_, (_, width))| *width >= 2);
             let (index, (has_key, width)) = ranked.max_by_key(|(_, rank)| *rank)?;
+            if !has_key && !is_table(&rows[index], &rows[index + 1..]) {
+                return None;
+            }
             let column = |(place, name)| Sampled {
                 name: cell(name).into(),
                 values: rows[index + 1..].iter().map(|row| cell(row.get(place).unwrap_or_default()).into()).collect(),
@@ -72,55 +77,37 @@ impl Table {
             let header_line = sample.get(rows[index].position()?.line() as usize - 1)?.number;
             Some((Table { delimiter, header_line, columns, has_key }, width))
         };
-        let delimiters: &[u8] = match sample.iter().any(|line| line.text.starts_with(W3C_HEADER)) {
-            true if sample.iter().any(|line| line.text.contains('\t')) => b"\t",
-            true => b" ",
-            false => &DELIMITERS,
-        };
-        let tables = delimiters.iter().copied().rev().filter_map(table);
+        let tables = DELIMITERS.into_iter().rev().filter_map(table);
         tables.max_by_key(|(table, width)| (table.has_key, *width)).map(|(table, _)| table)
     }
 
     pub(super) fn name(&self) -> &'static str {
-        match self.delimiter {
-            b'\t' => "TSV",
-            b' ' => "W3C extended log",
-            _ => "CSV",
-        }
+        if self.delimiter == b'\t' { "TSV" } else { "CSV" }
     }
 
     /// Returns the place of the column `name`.
     fn column(&self, name: &str) -> Result<usize, String> {
-        let all = || self.columns.iter().map(|column| column.name.as_str());
-        let best = all().map(|column| names::compare(column, name)).max().unwrap_or_default();
-        let found: Vec<(usize, &str)> =
-            all().enumerate().filter(|(_, column)| names::compare(column, name) == best).collect();
-        let name = names::quoted(name);
-        match found[..] {
-            _ if best == Match::None && all().any(names::is_time) => {
-                Err(format!("there is no column {name}, and no header row; add a first row that names the columns"))
+        let all: Vec<&str> = self.columns.iter().map(|column| column.name.as_str()).collect();
+        let quoted = names::quoted(name);
+        match names::place(&all, name)? {
+            Some(place) => Ok(place),
+            None if all.iter().copied().any(names::is_time) => {
+                Err(format!("there is no column {quoted}, and no header row; add a first row that names the columns"))
             }
-            _ if best == Match::None => {
-                Err(format!("there is no column {name}; the columns are {}", names::listed(all())))
-            }
-            [(place, _)] => Ok(place),
-            _ => Err(format!(
-                "{name} is ambiguous: it matches the columns {}; use the exact name, or rename one",
-                names::listed(found.iter().map(|(_, column)| *column))
-            )),
+            None => Err(format!("there is no column {quoted}; the columns are {}", names::listed(all))),
         }
     }
 
-    fn places(&self, requests: &mut Requests<'_>) -> Result<Vec<usize>, String> {
-        requests.selection.key.iter().try_for_each(|name| self.column(name).map(drop))?;
-        if requests.selection.time.is_empty() {
-            requests.selection.time = names::find_time(&self.columns)?;
+    fn places(&self, requests: &mut Requests<'_>) -> Result<Vec<usize>, RunError> {
+        for name in &requests.selection.key {
+            self.column(name).map_err(|message| requests.error(message))?;
         }
-        requests.names().iter().map(|name| self.column(name)).collect()
+        let wanted = requests.select(&self.columns)?;
+        wanted.iter().map(|name| self.column(name).map_err(|message| requests.error(message))).collect()
     }
 
     pub(super) fn read(&self, lines: &mut Lines, requests: &mut Requests<'_>) -> Result<(), RunError> {
-        let places = self.places(requests).map_err(|message| requests.error(message))?;
+        let places = self.places(requests)?;
         let time_place = places[requests.selection.key.len()];
         requests.has_decimal_comma = self.delimiter == b';';
         let (mut line, delimiter) = (Line::default(), char::from(self.delimiter));
@@ -129,7 +116,7 @@ impl Table {
                 requests.skip(line.number, Reason::AboveHeader, &line.text);
             }
         }
-        line.text = format!("{}\n", as_row(&line.text, self.delimiter));
+        line.text.push('\n');
         let feed = Feed { lines, line, sent: 0, first_line: 0, record_bytes: 0, is_open: false };
         let (mut reader, mut header, mut row) =
             (reader(self.delimiter, feed), StringRecord::new(), StringRecord::new());

@@ -204,6 +204,9 @@ fn limits(policy: &PolicyResult, sizes: &Sizes, is_trace: bool) -> String {
     if sizes.has_overrides {
         note += " Keys with an override in the policy file are left out.";
     }
+    if policy.spec.caller_limit {
+        note += " The suggested values ignore the callers' limits, and apply to every caller.";
+    }
     if policy.counts.refused > 0 {
         note += " Checks above max_cost fail in any case, and do not count as denied.";
     }
