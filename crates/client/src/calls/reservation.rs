@@ -179,22 +179,26 @@ impl Reservation {
     /// # Errors
     ///
     /// The future fails with [`Invalid`](crate::ErrorKind::Invalid) if the reservation was denied or `actual` is above
-    /// 10^12. After any other error, the full reserved cost may stay charged.
+    /// 10^12. It also does if the limits were reserved at different costs, such as 4,000 tokens and one request, and
+    /// `actual` is not 0: use [`settle_each`](Self::settle_each) for those. After an error, the full reserved cost may
+    /// stay charged.
     pub fn settle(self, actual: u64) -> Settle {
-        let actual = vec![actual; self.decision.limits.len()];
-        Settle { reservation: self, actual: Some(actual), deadline: None }
+        let limits = &self.decision.limits;
+        let is_ambiguous = actual > 0 && limits.windows(2).any(|pair| pair[0].cost != pair[1].cost);
+        let actual = vec![actual; limits.len()];
+        Settle { reservation: self, actual: Some(actual), is_ambiguous, deadline: None }
     }
 
     /// Like [`settle`](Self::settle), with a separate amount for each limit, in the order of the decision's
     /// [`limits`](Decision::limits). It also fails as invalid if the number of amounts differs from the number of
     /// limits.
     pub fn settle_each(self, actual: &[u64]) -> Settle {
-        Settle { reservation: self, actual: Some(actual.to_vec()), deadline: None }
+        Settle { reservation: self, actual: Some(actual.to_vec()), is_ambiguous: false, deadline: None }
     }
 
     /// Returns the full reserved cost, because nothing was used. It does nothing for a denied reservation.
     pub fn refund(self) -> Settle {
-        Settle { reservation: self, actual: None, deadline: None }
+        Settle { reservation: self, actual: None, is_ambiguous: false, deadline: None }
     }
 }
 
@@ -218,6 +222,8 @@ pub struct Settle {
     reservation: Reservation,
     /// The actual cost of each limit, or `None` for a full refund.
     actual: Option<Vec<u64>>,
+    /// Whether one amount was given for limits that were reserved at different costs.
+    is_ambiguous: bool,
     deadline: Option<Duration>,
 }
 
@@ -247,6 +253,12 @@ impl Settle {
         }
         if decision.decided_by == DecidedBy::FailOpen && charge.is_none() {
             return Ok(0);
+        }
+        if self.is_ambiguous {
+            return Err(Error::invalid(
+                "settle got one amount for limits that were reserved at different costs, so those costs stay charged; \
+                 use settle_each, with one amount per limit",
+            ));
         }
         if actual.len() != limits.len() {
             let text = format!(

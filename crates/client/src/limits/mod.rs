@@ -159,8 +159,11 @@ impl Limits {
         Ok(response.changed as usize)
     }
 
-    /// Corrects a reservation to the units that were used: one amount for all limits, or one for each of the decision's
+    /// Corrects a reservation to the units that were used: one amount for each of the decision's
     /// [`limits`](crate::Decision::limits). Returns the number of limits that changed.
+    ///
+    /// A single amount applies to all limits. If it is not 0 and their reserved costs differ, the call fails as invalid,
+    /// and the handle stays usable.
     pub async fn settle(&self, handle: &str, actual: &[u64]) -> Result<usize, Error> {
         let v1::HandleRequest { handle, idempotency_key } = self.handle_request(handle)?;
         let request = v1::SettleRequest { handle, actual: actual.to_vec(), idempotency_key };

@@ -132,6 +132,12 @@ async fn a_reservation_is_settled_once() {
     assert_eq!(both.settle_each(&[1, 2]).await.unwrap(), 2);
     assert_eq!(fake.used("ten", "{a}"), 5 + 2);
 
+    let different = client.reserve_all([limit("ten", "{b}/1").cost(8), limit("ten", "{b}/2")]).await.unwrap();
+    assert_eq!(different.settle(6).await.unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!((fake.used("ten", "{b}/1"), fake.used("ten", "{b}/2")), (8, 1));
+    let equal = client.reserve_all([limit("ten", "{c}/1"), limit("ten", "{c}/2")]).cost(8).await.unwrap();
+    assert_eq!((equal.settle(6).await.unwrap(), fake.used("ten", "{c}/2")), (2, 6));
+
     let paced = client.reserve("paced", "a").await.unwrap_err();
     assert_eq!(paced.kind(), ErrorKind::Invalid);
     let long = client.reserve("ten", "a").ttl(Duration::from_secs(3_601)).await.unwrap_err();

@@ -50,6 +50,13 @@ impl<C: Cluster> Call<C> {
                 Cost::MAX
             )));
         }
+        // Different costs mean different units, such as tokens and requests. Only 0 is the same in all of them.
+        if matches!(request.actual[..], [units] if units > 0) && costs_differ(&contents) {
+            return Err(Status::invalid_argument(format!(
+                "the settlement has one amount, but its {limits} limits were reserved at different costs; nothing was \
+                 changed: settle the handle again with one amount per limit, in the order of the decision's limits"
+            )));
+        }
         request.actual.resize(limits, request.actual.first().copied().unwrap_or_default());
         self.claim_key(&take(&mut request.idempotency_key), "Settle", &request).await?;
         let content: Vec<u8> = request.actual.iter().flat_map(|units| units.to_be_bytes()).collect();
@@ -146,6 +153,11 @@ impl<C: Cluster> Call<C> {
 
 fn shard(grant: &v1::Grant) -> ShardId {
     ShardId(grant.receipt.unwrap_or_default().shard)
+}
+
+fn costs_differ(contents: &v1::HandleContents) -> bool {
+    let costs = || contents.grants.iter().flat_map(|grant| &grant.charges).map(|charge| charge.cost);
+    costs().min() != costs().max()
 }
 
 fn settlement(contents: &v1::HandleContents, grant: &v1::Grant, actual: impl Fn(&v1::HashedCharge) -> u64) -> Command {

@@ -89,6 +89,23 @@ async fn reservation_on_two_shards_has_one_handle_that_settles_each_part_once() 
 }
 
 #[tokio::test(start_paused = true)]
+async fn one_amount_settles_only_equal_costs_and_a_refusal_keeps_the_handle() {
+    let cluster = MemoryCluster::new();
+    let [a, b] = cluster.keys();
+    let used = || [cluster.used("bucket", &a), cluster.used("api", &b)];
+    let different = [limit("bucket", &a, 40), limit("api", &b, 1)];
+    let handle = cluster.reserve(&different, None).await.unwrap();
+    let refused = cluster.settle(&handle, &[12]).await;
+    assert_eq!((reason(refused), used()), ("InvalidArgument".to_owned(), [40, 1]));
+    assert_eq!((cluster.settle(&handle, &[12, 1]).await.map(drop).ok(), used()), (Some(()), [12, 1]));
+
+    let unused = cluster.reserve(&different, None).await.unwrap();
+    assert_eq!((cluster.settle(&unused, &[0]).await.unwrap(), used()), (2, [12, 1]));
+    let equal = cluster.reserve(&[limit("bucket", &a, 3), limit("api", &b, 3)], None).await.unwrap();
+    assert_eq!((cluster.settle(&equal, &[2]).await.unwrap(), used()), (2, [14, 3]));
+}
+
+#[tokio::test(start_paused = true)]
 async fn reservation_handle_ends_with_its_ttl() {
     let cluster = MemoryCluster::new();
     let limits = cluster.keys().map(|key| limit("bucket", &key, 5));
