@@ -199,7 +199,7 @@ impl ReportView {
             }
         }
         if self.denials > 0 {
-            lines.push(("denials", format!("{} recently; the latest:", count(self.denials))));
+            lines.push(("denials", format!("at least {} recently; the latest:", count(self.denials))));
             lines.extend(self.recent_denials.iter().map(|denial| ("", denial.line())));
         }
         lines.extend(self.remarks.iter().map(|remark| ("note", (*remark).to_owned())));

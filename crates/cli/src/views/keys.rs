@@ -7,6 +7,10 @@ use serde::Serialize;
 use crate::human::{count, duration, micros, to_the_second};
 use crate::output::{View, columns};
 
+/// The caveat under every table: what the nodes cannot count.
+const UNCOUNTED: &str =
+    "not counted: cached denials and leased grants in clients and gateways, which can be most of a busy key's checks\n";
+
 /// The most active keys.
 #[derive(Clone, Debug, Default, Serialize)]
 pub(crate) struct TopView {
@@ -57,7 +61,9 @@ impl TopView {
 
     fn exactness(&self) -> String {
         let mut text = match self.keys.iter().all(|key| key.checks_error == 0 && key.denials_error == 0) {
-            true if self.unreachable.is_empty() => "the counts are exact".to_owned(),
+            true if self.unreachable.is_empty() => {
+                "these are all the checks of these keys that reached a node".to_owned()
+            }
             true => "the counts cover only the nodes that answered".to_owned(),
             false => "a count is never too high, and may be too low by about the number in parentheses".to_owned(),
         };
@@ -86,6 +92,7 @@ impl View for TopView {
             text += &columns(["POLICY", "KEY", "CHECKS", "DENIALS"], &["CHECKS", "DENIALS"], rows);
             text += &self.exactness();
         }
+        text += UNCOUNTED;
         if !self.untracked.is_empty() {
             text +=
                 &format!("not counted because of track_keys = false: {}\n", escape::line(&self.untracked.join(", ")));
@@ -193,6 +200,7 @@ POLICY  KEY          CHECKS  DENIALS
 api     acme          5,000        0
 api     a\\nb\\u001b  40 (+9)        0
 a count is never too high, and may be too low by about the number in parentheses; a key with up to about 12 checks may be missing
+not counted: cached denials and leased grants in clients and gateways, which can be most of a busy key's checks
 not counted because of track_keys = false: login
 "
         );

@@ -77,7 +77,7 @@ fn finds_and_explains(operator: &Operator) {
     let alice =
         json!({"policy": "api", "key": ALICE, "checks": 4, "checks_error": 0, "denials": 2, "denials_error": 0});
     assert_eq!(top["keys"], json!([alice]));
-    operator.says(0, "keys top --window 1h", &["5 checked, 2 denied", "bob\\u001b[31m", "the counts are exact"]);
+    operator.says(0, "keys top --window 1h", &["5 checked, 2 denied", "bob\\u001b[31m", "not counted: cached denials"]);
     operator.says(
         0,
         &format!("explain {ALICE}"),
