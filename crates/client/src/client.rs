@@ -14,6 +14,8 @@ use crate::calls::report;
 use crate::calls::reservation::Reserve;
 use crate::dispatch::Dispatcher;
 use crate::error::Error;
+use crate::local::fallback::FallbackOptions;
+use crate::telemetry::observe;
 use crate::types::charge::Charge;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
 use crate::types::decision::Decision;
@@ -114,6 +116,27 @@ impl Client {
     /// ```
     pub fn check_many<'a, Q: Into<CheckSpec<'a>>>(&'a self, checks: impl IntoIterator<Item = Q>) -> CheckMany<'a> {
         CheckMany::new(&self.dispatcher, checks.into_iter().map(Into::into).collect())
+    }
+
+    /// Returns whether the `on_unavailable` settings of its policies could allow `spec` in an outage. Not part of the
+    /// public API: it exists for this repository's gateway.
+    #[doc(hidden)]
+    pub fn has_fallback(&self, spec: &CheckSpec<'_>) -> bool {
+        self.dispatcher.may_allow(spec, FallbackOptions::default())
+    }
+
+    /// Applies `on_unavailable` to a check that was sent another way and failed with `error`. Sends nothing. Not part of
+    /// the public API: it exists for this repository's gateway.
+    ///
+    /// # Errors
+    /// Returns `error` if it is no outage, if the check fails closed, or if the cluster refuses this client.
+    #[doc(hidden)]
+    pub fn fall_back(&self, mut spec: CheckSpec<'_>, error: Error) -> Result<Decision, Error> {
+        // A unary call reports failed TLS handshakes as an outage, but a refusal must not fail open.
+        if self.dispatcher.engine.endpoint_errors.is_refused() || spec.validate().is_err() {
+            return Err(error);
+        }
+        self.dispatcher.finish_check(&mut spec, FallbackOptions::default(), observe::start_timer(), Err(error))
     }
 
     /// Returns the decision that [`check`](Self::check) would return, without charging anything.

@@ -91,14 +91,20 @@ impl Executor {
         limits: impl FnOnce() -> Result<&'a Limits, Problem>,
     ) -> Result<Response, Problem> {
         let is_plain = check.kind == Kind::Peek || (check.kind == Kind::Check && headers.idempotency_key.is_none());
-        let caller = if is_plain { self.callers.admit(headers.token).await? } else { self.callers.get(headers.token) };
+        // The other kinds promise a handle, which only the cluster can issue.
+        let may_fall_back = matches!(check.kind, Kind::Check | Kind::Peek);
+        let caller =
+            if may_fall_back { self.callers.admit(headers.token).await? } else { self.callers.get(headers.token) };
         let batched = match &caller {
             Some(caller) if is_plain => self.batched(caller, check).await,
             _ => None,
         };
-        let result = match batched {
-            Some(result) => result.map(|decision| (decision, None)),
-            None => unary(limits()?, check).await,
+        let result = match (batched, &caller) {
+            (Some(result), _) => result.map(|decision| (decision, None)),
+            (None, Some(caller)) if may_fall_back && !is_plain => {
+                Box::pin(self.keyed(caller, limits()?, check)).await.map(|decision| (decision, None))
+            }
+            (None, _) => unary(limits()?, check).await,
         };
         let responder = caller.as_ref().map_or(&self.responder, |caller| &caller.responder);
         match result {
@@ -108,6 +114,18 @@ impl Executor {
                 Ok(response::extend(response, &Problem::from(error).cause()))
             }
             Err(error) => Err(error.into()),
+        }
+    }
+
+    /// Decides a check that has an idempotency key. In an outage only the fallback of the caller's client is asked: a
+    /// check through that client could charge a second time.
+    async fn keyed(&self, caller: &Caller, limits: &Limits, check: &Check) -> Result<Decision, Error> {
+        let has_fallback = check.policies().all(|policy| (caller.rights)(Action::Check, policy))
+            && caller.client.has_fallback(&check.spec());
+        let limits = if has_fallback { limits.clone().deadline(self.deadline) } else { limits.clone() };
+        match limits.check(check.spec()).await {
+            Err(error) if has_fallback && error.kind().is_unavailable() => caller.client.fall_back(check.spec(), error),
+            result => result.map(|checked| checked.decision),
         }
     }
 

@@ -5,6 +5,8 @@
 //!                                      └─ key, handle or adjust ─► `Limits`: one call, on shared connections
 //! ```
 //!
+//! A check with an idempotency key that gets no answer is left to the fallback of the token's `Client`.
+//!
 //! Invariant: a caller acts under its own token, or anonymously. This module never sees the gateway's credentials.
 
 mod call;

@@ -88,6 +88,30 @@ async fn outage_follows_the_policy() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn outage_follows_the_policy_despite_an_idempotency_key() {
+    let (fake, api) = start();
+    let keyed = async |authorization: &str, policy: &str, refundable: bool| {
+        let headers = [("authorization", authorization), ("idempotency-key", "abc")];
+        post(&api, "/v1/check", &headers, json!({ "policy": policy, "key": "alice", "refundable": refundable })).await
+    };
+    for caller in ["Bearer good", "Bearer good-api"] {
+        assert_eq!(keyed(caller, "open", false).await.body["detail"], UNARY);
+    }
+    // The callers' clients connect in the background.
+    tokio::time::sleep(std::time::Duration::from_secs(1)).await;
+    fake.silent_node.set(std::net::TcpListener::bind("127.0.0.1:0").unwrap()).unwrap();
+
+    let open = keyed("Bearer good", "open", false).await;
+    assert_eq!(open.body, json!({ "allowed": true, "degraded": true, "decided_by": "fail_open", "limits": [] }));
+    assert_eq!(fake.nodes.asked("open", "alice"), 0, "the check must not be sent again without its key");
+    for (caller, policy, refundable) in
+        [("Bearer good", "api", false), ("Bearer good", "open", true), ("Bearer good-api", "open", false)]
+    {
+        assert_eq!(keyed(caller, policy, refundable).await.outcome(), (503, "unavailable"), "{caller} {policy}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn unanswered_check_may_have_charged() {
     let (fake, api) = start();
     assert_eq!(check_as(&api, "good", "api").await.status, 200);

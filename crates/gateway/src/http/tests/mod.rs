@@ -7,7 +7,7 @@ mod refusals;
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, OnceLock};
 
 use axum::body::Body;
 use futures::FutureExt as _;
@@ -57,13 +57,16 @@ struct Fake {
     nodes: FakeCluster,
     revoked: Mutex<HashSet<String>>,
     is_down: AtomicBool,
+    /// If set, unary calls go to this socket, which never answers.
+    silent_node: OnceLock<std::net::TcpListener>,
     verifications: AtomicUsize,
     clients: AtomicUsize,
 }
 
 impl Cluster for Fake {
     fn limits(&self, _: Option<&str>) -> Result<Limits, Problem> {
-        Err(Problem::new(Code::Unsupported, UNARY))
+        let Some(node) = self.silent_node.get() else { return Err(Problem::new(Code::Unsupported, UNARY)) };
+        Ok(Client::builder().endpoints([node.local_addr().unwrap().to_string()]).limits()?)
     }
 
     fn verify<'a>(&'a self, token: Option<&'a str>) -> BoxFuture<'a, Result<Rights, Problem>> {
@@ -101,6 +104,7 @@ fn start_with(options: &Options) -> (Arc<Fake>, Api) {
         nodes: FakeCluster::from_toml(POLICIES).unwrap(),
         revoked: Mutex::default(),
         is_down: AtomicBool::new(false),
+        silent_node: OnceLock::new(),
         verifications: AtomicUsize::new(0),
         clients: AtomicUsize::new(0),
     });
