@@ -308,6 +308,14 @@ impl Client {
         self.dispatcher.topology()
     }
 
+    /// Returns the reason why the cluster refuses this client's credentials, for as long as it does. Not part of the
+    /// public API: it exists for this repository's gateway.
+    #[doc(hidden)]
+    pub fn refusal(&self) -> Option<String> {
+        let errors = &self.dispatcher.engine.endpoint_errors;
+        errors.is_refused().then(|| errors.grouped())
+    }
+
     /// Returns the shard that owns `key`, or `None` if this client has not received a topology yet.
     ///
     /// # Examples

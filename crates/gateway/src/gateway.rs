@@ -7,6 +7,7 @@ use axum::Router;
 use axum::routing::{MethodRouter, get};
 use http::StatusCode;
 use http::header::CONTENT_TYPE;
+use quorate_client::admin::ClusterPin;
 use quorate_client::layer::Responder;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -71,11 +72,12 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     notify(NotifyState::Ready);
 
     let mut background = JoinSet::new();
-    background.spawn(rls.clone().run(admin));
+    // A restored cluster has another ID, and would reject a pinned admin for good.
+    background.spawn(rls.clone().run(admin.within(&ClusterPin::disabled())));
     background.spawn(Arc::clone(&auth).watch_policies());
     let serve = async {
         wait_for_cluster(&client, &builder, || is_api_only && rls.is_ready()).await;
-        report_health(&health, || rls.is_ready()).await;
+        report_health(&health, || rls.is_ready(), || client.refusal().filter(|_| !is_api_only)).await;
     };
     tokio::select! {
         () = signals.next() => {}
@@ -109,12 +111,16 @@ fn metrics_route(recorder: Recorder, rls: Rls) -> MethodRouter {
     })
 }
 
-/// Keeps `health` up to date. It never returns.
-async fn report_health(health: &Health, is_ready: impl Fn() -> bool) {
+/// Keeps `health` up to date. `refusal` says why the cluster refuses the gateway's credentials. It never returns.
+async fn report_health(health: &Health, is_ready: impl Fn() -> bool, refusal: impl Fn() -> Option<String>) {
     loop {
-        let is_ready = is_ready();
+        let refusal = refusal();
+        let is_ready = refusal.is_none() && is_ready();
         if health.set(is_ready).await {
-            tracing::info!("{}", if is_ready { "ready" } else { "no longer ready" });
+            match refusal {
+                Some(why) => tracing::warn!("no longer ready, because the cluster refuses this gateway: {why}"),
+                None => tracing::info!("{}", if is_ready { "ready" } else { "no longer ready" }),
+            }
         }
         sleep(caps::HEALTH_INTERVAL).await;
     }

@@ -1,7 +1,8 @@
 //! The gateway's health, over HTTP and gRPC.
 //!
 //! A gateway is ready once it has reached the cluster, and until it is told to stop. It stays ready during an outage:
-//! all gateways would fail together, and each policy's `on_unavailable` already says what to answer.
+//! all gateways would fail together, and each policy's `on_unavailable` already says what to answer. It is not
+//! ready while the cluster refuses its credentials, because no fallback covers that.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

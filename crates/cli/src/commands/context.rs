@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use clap::Subcommand;
+use quorate_client::Token;
 
 use crate::caps;
 use crate::credentials::contexts::Contexts;
@@ -94,6 +95,10 @@ fn set(global: &Global, file: &Path, name: &str) -> Result<(), Failure> {
     let mut given = Settings { endpoints, ..global.credentials.settings.clone() };
     if given == Settings::default() {
         return Err(Failure::usage("there is nothing to set; pass --endpoints, --tls-ca or another credential flag"));
+    }
+    // A token in place of its file must not be saved as a path, which this command and `context ls` print.
+    if let Some(path) = given.token_file.as_ref().filter(|path| path.to_string_lossy().contains("qrt_")) {
+        Token::from_file(path).map_err(Failure::usage)?;
     }
     for path in given.paths_mut() {
         *path = std::path::absolute(&path).map_err(|why| Failure::usage(format!("{}: {why}", path.display())))?;

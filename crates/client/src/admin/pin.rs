@@ -25,13 +25,21 @@ pub struct ClusterPin(Arc<PinState>);
 #[derive(Debug, Default)]
 struct PinState {
     id: OnceLock<String>,
+    is_disabled: bool,
     /// Endpoints whose latest attempt has not received a response.
     unresponsive: Mutex<BTreeSet<String>>,
 }
 
 impl ClusterPin {
+    /// Returns a pin that never takes effect, for a process that outlives a restore. Not part of the public API: it
+    /// exists for this repository's gateway.
+    #[doc(hidden)]
+    pub fn disabled() -> ClusterPin {
+        ClusterPin(Arc::new(PinState { is_disabled: true, ..PinState::default() }))
+    }
+
     pub(super) fn id(&self) -> Option<&str> {
-        self.0.id.get().map(String::as_str)
+        self.0.id.get().filter(|_| !self.0.is_disabled).map(String::as_str)
     }
 
     /// Pins to the cluster `id`, unless a cluster is already pinned.
@@ -41,5 +49,19 @@ impl ClusterPin {
 
     pub(super) fn unresponsive(&self) -> MutexGuard<'_, BTreeSet<String>> {
         self.0.unresponsive.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pin_keeps_the_first_cluster_unless_it_is_disabled() {
+        for (pin, expected) in [(ClusterPin::default(), Some("old")), (ClusterPin::disabled(), None)] {
+            pin.pin_to("old");
+            pin.pin_to("restored");
+            assert_eq!(pin.id(), expected);
+        }
     }
 }

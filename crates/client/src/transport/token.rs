@@ -11,6 +11,9 @@ use tonic::metadata::AsciiMetadataValue;
 use crate::caps;
 use crate::error::Error;
 
+/// The start of every token that a cluster issues.
+const PREFIX: &str = "qrt_";
+
 /// A bearer token, as `quorate token create` prints it. Clones share their value, and `Debug` does not show it.
 ///
 /// To rotate a token, create a new one, give it to the client, and revoke the old one a few seconds later. The client
@@ -31,6 +34,11 @@ pub struct Token(Arc<Shared>);
 pub(crate) enum TokenError {
     #[error("cannot read the token file {}: {why}; check the path and its permissions", path.display())]
     Unreadable { path: PathBuf, why: String },
+    #[error(
+        "cannot read the token file: {why}; its path is not shown because it looks like a token: give the path of a \
+         file, or give the token with QUORATE_TOKEN"
+    )]
+    TokenAsPath { why: String },
     #[error("the token {0}; use exactly what `quorate token create` printed")]
     Malformed(Defect),
     #[error("the token in {} {defect}; use exactly what `quorate token create` printed", path.display())]
@@ -153,7 +161,10 @@ fn read(path: &Path) -> Result<String, TokenError> {
     let mut bytes = Vec::new();
     // Twice the maximum leaves room for whitespace, and anything longer is rejected as too long.
     let read = File::open(path).and_then(|file| file.take(2 * caps::TOKEN_BYTES as u64).read_to_end(&mut bytes));
-    read.map_err(|why| TokenError::Unreadable { path: path.to_owned(), why: why.to_string() })?;
+    read.map_err(|why| match path.to_string_lossy().contains(PREFIX) {
+        true => TokenError::TokenAsPath { why: why.to_string() },
+        false => TokenError::Unreadable { path: path.to_owned(), why: why.to_string() },
+    })?;
     let value = String::from_utf8_lossy(&bytes).into_owned();
     header(&value).map(|_| value).map_err(|defect| TokenError::MalformedFile { path: path.to_owned(), defect })
 }
@@ -215,6 +226,14 @@ mod tests {
         for (bad, problem) in [("\n", "is empty"), ("s3cret s3cret", "has spaces"), (&"s3cret".repeat(999), "longer")] {
             let error = Token::new(bad).header().unwrap_err().to_string();
             assert!(error.contains(problem) && !error.contains("s3cret"), "{error}");
+        }
+    }
+
+    #[test]
+    fn token_in_place_of_its_file_is_not_shown() {
+        for path in ["qrt_s3cret", "Bearer qrt_s3cret\n", "missing/qrt_s3cret"] {
+            let error = Token::from_file(path).unwrap_err().to_string();
+            assert!(error.contains("looks like a token") && !error.contains("s3cret"), "{error}");
         }
     }
 

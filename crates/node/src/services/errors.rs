@@ -17,8 +17,9 @@ pub const JOINING: &str = "this node has not received the cluster's state yet; r
 pub(super) fn check_cluster_id(name: &str, cluster: ClusterId, metadata: &MetadataMap) -> Result<(), Status> {
     match metadata.get(quorate_proto::CLUSTER).and_then(|expected| expected.to_str().ok()) {
         Some(expected) if expected != cluster.to_string() => Err(Status::failed_precondition(format!(
-            "the endpoints belong to several clusters: this node belongs to cluster {name:?} ({cluster}), but the request \
-             is for cluster {expected}; list the nodes of one cluster only"
+            "this node belongs to cluster {name:?} ({cluster}), but the request is for cluster {expected}; after a \
+             restore, clients and gateways switch within 30 s once no old node answers, or when they are restarted; \
+             otherwise the endpoints belong to several clusters, so correct them"
         ))),
         _ => Ok(()),
     }

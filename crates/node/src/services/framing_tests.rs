@@ -112,6 +112,7 @@ async fn handshake_is_refused_outside_the_expected_cluster() {
     node.join().await;
     let refused = connect(&node, &[(CLUSTER, &"f".repeat(32))]).await.unwrap_err().to_string();
     assert!(refused.contains("the endpoints belong to several clusters"), "{refused}");
+    assert!(refused.contains("after a restore, clients and gateways switch"), "{refused}");
     assert!(connect(&node, &[]).await.is_ok());
 }
 

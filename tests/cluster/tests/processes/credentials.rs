@@ -53,6 +53,11 @@ async fn issued_certificates_and_tokens_work_and_refusals_exit_with_code_4() {
     quorate(dir, &format!("context set prod --endpoints https://{address} --tls-ca certs/ca.crt --token {token}"), 0);
     quorate(dir, "check login alice --context prod", 0);
 
+    for call in ["check login alice", "context set mistaken"] {
+        let stderr = run(&format!("{CA} --token-file {token} {call}"), 2).stderr;
+        assert!(stderr.contains("looks like a token") && !stderr.contains(token), "{call}");
+    }
+
     let by_name = address.replace("127.0.0.1", "localhost");
     for (credentials, cause) in [
         ("--timeout 1m".to_owned(), "plaintext"),

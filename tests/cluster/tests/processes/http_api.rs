@@ -27,12 +27,18 @@ struct Gateway {
 
 impl Gateway {
     fn start(cluster: &Cluster) -> Gateway {
+        Gateway::start_as(cluster, None)
+    }
+
+    /// Starts a gateway whose own `token` takes the place of the certificate.
+    fn start_as(cluster: &Cluster, token: Option<&str>) -> Gateway {
         let port = three_ports();
         let mut gateway = command("quorate-gateway");
         gateway.envs(cluster.pki().env("admin", "admin")).env("QUORATE_ENDPOINTS", cluster.endpoints().join(","));
         for (prefix, port) in [("", port), ("GRPC_", port + 1), ("DEBUG_", port + 2)] {
             gateway.env(format!("{prefix}HOST"), "127.0.0.1").env(format!("{prefix}PORT"), port.to_string());
         }
+        gateway.envs(token.map(|token| ("QUORATE_TOKEN", token)));
         gateway.env("QUORATE_GATEWAY_DEADLINE", "30s").stdin(Stdio::null()).stderr(Stdio::null());
         Gateway { process: gateway.spawn().expect("the gateway can be started"), port }
     }
@@ -136,6 +142,17 @@ async fn replays_are_marked_and_need_their_permit(first: &Caller, second: &Calle
     );
 }
 
+async fn gateway_whose_token_is_revoked_is_not_ready(cluster: &Cluster, admin: &Admin) {
+    let token = create_token(admin, "gateway", &[]).await;
+    let gateway = Gateway::start_as(cluster, Some(&token));
+    let probe = Caller { port: gateway.port, headers: String::new() };
+    until("the gateway is ready", || async { (probe.post_text("/healthcheck", "").await.0 == 200).then_some(()) })
+        .await;
+    admin.token_revoke("gateway", None).await.expect("the token can be revoked");
+    until("it is not ready", || async { (probe.post_text("/healthcheck", "").await.0 == 500).then_some(()) }).await;
+    assert_eq!(probe.post_text("/livez", "").await.0, 200);
+}
+
 async fn handles_work_once(first: &Caller, second: &Caller, stranger: &Caller) {
     let granted = first
         .keyed("refundable")
@@ -208,6 +225,8 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
         (status == 401).then_some(())
     })
     .await;
+
+    gateway_whose_token_is_revoked_is_not_ready(&cluster, &admin).await;
 
     let granted = first.keyed("order-17").ok("check", &alice).await;
     let builder = quorate_client::Client::builder().endpoints(cluster.endpoints());
