@@ -30,7 +30,7 @@ export QUORATE_ENDPOINTS=127.0.0.1:$port
 credentials=()
 if ((${#tls[@]})); then
     export QUORATE_TLS_CA=data/certs/ca.crt QUORATE_TLS_CERT=data/certs/admin.crt QUORATE_TLS_KEY=data/certs/admin.key
-    token=$("$bin/quorate" token create schemathesis --role client --allow-give-back)
+    token=$("$bin/quorate" token create schemathesis --role client --allow-give-back --allow-reset)
     credentials=(--tls-verify "$QUORATE_TLS_CA" --header "Authorization: Bearer $token")
 fi
 "$bin/quorate" policy apply -f "$here/policies.toml"

@@ -47,6 +47,9 @@ pub struct CreateArgs {
     /// Allow a client to give units back with an adjustment
     #[arg(long)]
     allow_give_back: bool,
+    /// Allow a client to reset the keys of its policies, which lifts their blocks and clears their usage
+    #[arg(long)]
+    allow_reset: bool,
     /// Add a second token with this name, which inherits nothing; the first stays valid until you revoke it
     #[arg(long)]
     rotate: bool,
@@ -77,7 +80,7 @@ pub async fn run(global: &Global, command: TokenCommand) -> Outcome {
         TokenCommand::Create(args) => {
             let mut new = NewToken::new(args.name, args.role);
             (new.policies, new.ttl) = (args.policies, args.expires);
-            (new.may_give_back, new.rotate) = (args.allow_give_back, args.rotate);
+            (new.may_give_back, new.may_reset, new.rotate) = (args.allow_give_back, args.allow_reset, args.rotate);
             let existing = if args.rotate { admin.token_list().await? } else { Vec::new() };
             let created = admin.token_create(new).await?;
             let view = CreatedView { token: created.token, info: created.info.into() };

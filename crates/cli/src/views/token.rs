@@ -17,6 +17,7 @@ pub(crate) struct TokenView {
     role: &'static str,
     policies: Vec<String>,
     may_give_back: bool,
+    may_reset: bool,
     created_us: i64,
     created_by: String,
     expires_us: Option<i64>,
@@ -31,6 +32,7 @@ impl From<TokenInfo> for TokenView {
             role: info.role.map_or("unknown", |role| role.as_str()),
             policies: info.policies,
             may_give_back: info.may_give_back,
+            may_reset: info.may_reset,
             created_us: info.created.0,
             created_by: info.created_by,
             expires_us: info.expires.map(|at| at.0),
@@ -41,10 +43,11 @@ impl From<TokenInfo> for TokenView {
 
 impl TokenView {
     fn row(&self) -> [String; 7] {
+        let rights = [Some(self.role), self.may_give_back.then_some("gives back"), self.may_reset.then_some("resets")];
         [
             self.id.to_string(),
             self.name.clone(),
-            if self.may_give_back { format!("{}, gives back", self.role) } else { self.role.into() },
+            rights.into_iter().flatten().collect::<Vec<_>>().join(", "),
             if self.policies.is_empty() { "all".into() } else { self.policies.join(" ") },
             to_the_second(self.created_us),
             self.created_by.clone(),
@@ -81,6 +84,7 @@ impl CreatedView {
             (old.role != new.role, "--role"),
             (BTreeSet::from_iter(&old.policies) != BTreeSet::from_iter(&new.policies), "--policy"),
             (old.may_give_back != new.may_give_back, "--allow-give-back"),
+            (old.may_reset != new.may_reset, "--allow-reset"),
             (old.expires_us.is_some() && new.expires_us.is_none(), "--expires"),
         ];
         let flags: Vec<&str> = flags.into_iter().filter_map(|(differs, flag)| differs.then_some(flag)).collect();
@@ -159,6 +163,7 @@ mod tests {
             role: "client",
             policies: vec!["shop-*".into(), "login".into()],
             may_give_back: true,
+            may_reset: true,
             created_us: 1_500_000,
             created_by: by(),
             expires_us: Some(60_000_001),
@@ -167,9 +172,9 @@ mod tests {
         assert_eq!(
             TokensView { tokens: vec![plain, limited] }.table(),
             "\
-ID  NAME  ROLE                POLICIES      CREATED                  BY          EXPIRES
- 1  ci    operator            all           1970-01-01 00:00:00 UTC  cert:admin  never
-12  shop  client, gives back  shop-* login  1970-01-01 00:00:01 UTC  cert:admin  1970-01-01 00:01:00 UTC (expired)
+ID  NAME  ROLE                        POLICIES      CREATED                  BY          EXPIRES
+ 1  ci    operator                    all           1970-01-01 00:00:00 UTC  cert:admin  never
+12  shop  client, gives back, resets  shop-* login  1970-01-01 00:00:01 UTC  cert:admin  1970-01-01 00:01:00 UTC (expired)
 "
         );
     }

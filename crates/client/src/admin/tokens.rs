@@ -41,6 +41,8 @@ pub struct NewToken {
     pub policies: Vec<String>,
     /// For a client, whether it may give units back with an adjustment.
     pub may_give_back: bool,
+    /// For a client, whether it may reset the keys of its policies. Needs cluster version 4.
+    pub may_reset: bool,
     /// The token's lifetime. If `None`, it never expires.
     pub ttl: Option<Duration>,
     /// Whether other tokens may have the same name. A client keeps its sessions when it changes between such tokens.
@@ -50,7 +52,15 @@ pub struct NewToken {
 impl NewToken {
     /// Describes a token that has all rights of `role` and never expires.
     pub fn new(name: impl Into<String>, role: Role) -> NewToken {
-        NewToken { name: name.into(), role, policies: Vec::new(), may_give_back: false, ttl: None, rotate: false }
+        NewToken {
+            name: name.into(),
+            role,
+            policies: Vec::new(),
+            may_give_back: false,
+            may_reset: false,
+            ttl: None,
+            rotate: false,
+        }
     }
 }
 
@@ -84,6 +94,8 @@ pub struct TokenInfo {
     pub policies: Vec<String>,
     /// Whether a client may give units back with an adjustment.
     pub may_give_back: bool,
+    /// Whether a client may reset the keys of its policies.
+    pub may_reset: bool,
     /// The time of creation.
     pub created: Stamp,
     /// The principal that created the token, such as `cert:admin`.
@@ -103,6 +115,7 @@ impl TokenInfo {
             name: info.name,
             policies: info.policies,
             may_give_back: info.may_give_back,
+            may_reset: info.may_reset,
             created: Stamp(info.created_us),
             created_by: info.created_by,
             expires,
@@ -117,17 +130,18 @@ impl Admin {
     /// # Errors
     /// - [`ErrorKind::Invalid`] if the name, the role or a pattern is invalid.
     /// - [`ErrorKind::Conflict`] if the name is taken, or the cluster version is below 3. The patterns of a viewer or
-    ///   operator need version 4.
+    ///   operator, and [`NewToken::may_reset`], need version 4.
     /// - [`ErrorKind::Unknown`] or [`ErrorKind::Deadline`]: the token may exist, but nobody has its secret. Revoke it.
     pub async fn token_create(&self, new: NewToken) -> Result<CreatedToken, Error> {
-        let NewToken { name, role, policies, may_give_back, ttl, rotate } = new;
+        let NewToken { name, role, policies, may_give_back, may_reset, ttl, rotate } = new;
         let Some((_, role)) = ROLES.into_iter().find(|(known, _)| *known == role) else {
             let text = format!("a token cannot have the role {role}; choose client, viewer, operator or admin");
             return Err(Error::new(ErrorKind::Invalid, text));
         };
         // On the wire, 0 means that the token never expires.
         let ttl_us = ttl.map_or(0, |ttl| u64::try_from(ttl.as_micros()).unwrap_or(u64::MAX).max(1));
-        let request = v1::TokenCreateRequest { name, role: role.into(), policies, may_give_back, ttl_us, rotate };
+        let request =
+            v1::TokenCreateRequest { name, role: role.into(), policies, may_give_back, may_reset, ttl_us, rotate };
         let created = self.call(Idempotency::NonIdempotent, request, SecurityClient::token_create);
         let v1::TokenCreateResponse { token, info } = created.await?;
         Ok(CreatedToken { token, info: TokenInfo::from_proto(info.unwrap_or_default(), None) })

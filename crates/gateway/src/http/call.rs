@@ -43,6 +43,11 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/settle", members: &["handle", "actual"], decode: settle },
     Route { path: "/v1/adjust", members: &["policy", "key", "units"], decode: adjust },
     Route {
+        path: "/v1/reset",
+        members: &["policy", "key"],
+        decode: |body| policy_and_key(body).map(|(policy, key)| Call::Reset { policy, key }),
+    },
+    Route {
         path: "/v1/permits/take",
         members: &["policy", "key", "cost", "limit", "limits", "max_delay_ms"],
         decode: |body| decide(body, Kind::Permit),
@@ -61,6 +66,7 @@ pub(super) enum Call {
     Refund(String),
     Settle { handle: String, actual: Vec<u64> },
     Adjust { policy: String, key: String, units: i64 },
+    Reset { policy: String, key: String },
     Renew(String),
     Release(String),
 }

@@ -19,6 +19,8 @@ pub(super) const QUOTED_CHARS: usize = 40;
 
 /// Maximum number of tokens that have a batching client. The checks of further tokens are sent one by one.
 pub(super) const CLIENTS: usize = 128;
+/// Maximum number of concurrent resets by tokens that have no batching client. Each opens connections of its own.
+pub(super) const TEMPORARY_CLIENTS: usize = 16;
 /// Time without a request after which a token's client is closed.
 pub(super) const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two verifications of a token that has a client.

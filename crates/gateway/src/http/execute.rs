@@ -10,6 +10,7 @@ use quorate_client::limits::{Action, Handle, Limits};
 use quorate_client::{Decision, Error, ErrorKind};
 use serde::Serialize;
 use serde_json::json;
+use tokio::sync::Semaphore;
 
 use super::call::{Call, Check, Kind};
 use super::callers::{Caller, Callers};
@@ -18,7 +19,7 @@ use super::cluster::Cluster;
 use super::options::Options;
 use super::problem::{Code, Problem};
 use super::request::Headers;
-use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, StateView};
+use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, StateView};
 
 /// Marks an answer that the cluster had stored for an earlier request with the same `Idempotency-Key`.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
@@ -29,13 +30,16 @@ pub(super) struct Executor {
     /// For callers without a client.
     responder: Responder,
     deadline: Duration,
+    /// One permit for each of [`caps::TEMPORARY_CLIENTS`].
+    temporary_clients: Semaphore,
 }
 
 impl Executor {
     pub(super) fn new(cluster: Arc<dyn Cluster>, options: &Options) -> Executor {
         let responder = Responder::new(options.dialects.iter().copied());
         let callers = Callers::new(Arc::clone(&cluster), responder.clone());
-        Executor { cluster, callers, responder, deadline: options.deadline }
+        let temporary_clients = Semaphore::new(caps::TEMPORARY_CLIENTS);
+        Executor { cluster, callers, responder, deadline: options.deadline, temporary_clients }
     }
 
     pub(super) async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
@@ -66,6 +70,10 @@ impl Executor {
                 let after = limits()?.adjust(&policy, &key, units).await?;
                 ok(&AdjustedView { state: StateView::new(after.limit, after.remaining, after.reset_after) })
             }
+            Call::Reset { policy, key } => {
+                let had_state = Box::pin(self.reset(headers.token, &policy, key)).await?;
+                ok(&ResetView { had_state })
+            }
             Call::Renew(handle) => {
                 let renewed = limits()?.renew(&handle).await?;
                 ok(&RenewedView { held: renewed.held, handle: renewed.handle.as_ref().map(HandleView::new) })
@@ -76,6 +84,23 @@ impl Executor {
             response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
         }
         Ok(response)
+    }
+
+    /// Resets a key through a client, whose session makes it happen once despite a failover. The caller's own client
+    /// also forgets the key's cached denials and leases.
+    async fn reset(&self, token: Option<&str>, policy: &str, key: String) -> Result<Option<bool>, Problem> {
+        if let Some(caller) = self.callers.admit(token).await? {
+            return Ok(caller.client.reset(policy, key).had_state().await?);
+        }
+        // A bad token must cost no connection.
+        drop(self.cluster.verify(token).await?);
+        let Ok(_permit) = self.temporary_clients.try_acquire() else {
+            return Err(Problem::new(Code::Overloaded, "too many resets are in progress; retry shortly"));
+        };
+        let client = self.cluster.connect(token)?;
+        let had_state = client.reset(policy, key).had_state().await;
+        client.close().await;
+        Ok(had_state?)
     }
 
     fn limits(&self, headers: &Headers<'_>) -> Result<Limits, Problem> {

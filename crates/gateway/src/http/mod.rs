@@ -1,7 +1,7 @@
 //! The HTTP/JSON API under `/v1/`, and its OpenAPI document.
 //!
 //! ```text
-//! request ──► headers, body ──► Call ──┬─ plain check or peek ──► the token's `Client`: batching, leases, fallback
+//! request ──► headers, body ──► Call ──┬─ check, peek or reset ─► the token's `Client`: batching, leases, fallback
 //!                                      └─ key, handle or adjust ─► `Limits`: one call, on shared connections
 //! ```
 //!

@@ -93,6 +93,13 @@ pub(super) struct AdjustedView {
 }
 
 #[derive(Serialize)]
+pub(super) struct ResetView {
+    /// Absent below cluster version 3.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) had_state: Option<bool>,
+}
+
+#[derive(Serialize)]
 pub(super) struct RenewedView<'a> {
     pub(super) held: bool,
     #[serde(flatten)]

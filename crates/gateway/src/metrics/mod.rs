@@ -18,7 +18,7 @@ const RELOAD_FAILING: &str = "quorate_gateway_reload_failing";
 const BUILD_INFO: &str = "quorate_gateway_build_info";
 
 /// The HTTP paths that are their own label value.
-const ROUTES: [&str; 12] = [
+const ROUTES: [&str; 13] = [
     "/auth",
     "/auth/nginx",
     "/json",
@@ -28,6 +28,7 @@ const ROUTES: [&str; 12] = [
     "/v1/reserve",
     "/v1/settle",
     "/v1/adjust",
+    "/v1/reset",
     "/v1/permits/take",
     "/v1/permits/renew",
     "/v1/permits/release",

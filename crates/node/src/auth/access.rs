@@ -139,12 +139,12 @@ impl Access {
         }
     }
 
-    /// Records an action on `key` under `policy`, without waiting. Only keys that operators name are stored, so a
-    /// client's key is left out.
+    /// Records an action on `key` under `policy`, without waiting. A client's key is left out, unless the client
+    /// resets it: the log must show whose lockout was lifted.
     pub(crate) fn audit(&self, action: Action, policy: &str, key: &[u8], detail: &str) {
         let Some(call) = &self.0 else { return };
         let mut entry = self.entry(action, policy.to_owned(), detail.to_owned(), (call.context.now)());
-        if self.principal().is_none_or(Principal::is_privileged) {
+        if action == Action::KeyReset || self.principal().is_none_or(Principal::is_privileged) {
             entry.key = String::from_utf8_lossy(key).into_owned();
         }
         self.queue_entry(entry);

@@ -42,6 +42,9 @@ impl Principal {
         if info.may_give_back {
             principal.permissions = principal.permissions.with(Permission::GiveBack);
         }
+        if info.may_reset {
+            principal.permissions = principal.permissions.with(Permission::Reset);
+        }
         Some(principal)
     }
 
@@ -79,6 +82,10 @@ impl Principal {
         Err(match permission {
             Permission::GiveBack => Status::permission_denied(format!(
                 "{}, such as a client token that was created with --allow-give-back",
+                refusal.message()
+            )),
+            Permission::Reset => Status::permission_denied(format!(
+                "{}, such as a client token that was created with --allow-reset",
                 refusal.message()
             )),
             _ => refusal,

@@ -20,6 +20,7 @@ pub(crate) enum Permission {
     Charge,
     /// An adjustment that removes usage. A client's token can have this permission too.
     GiveBack,
+    /// A client's token can have this permission too.
     Reset,
     /// Setting or removing an override.
     Override,
@@ -59,7 +60,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Keys/Adjust"), CLIENTS),
     (Call("/quorate.v1.Keys/Renew"), CLIENTS),
     (Call("/quorate.v1.Keys/Release"), CLIENTS),
-    (Call("/quorate.v1.Keys/Reset"), OPERATORS),
+    (Call("/quorate.v1.Keys/Reset"), CLIENTS),
     (Call("/quorate.v1.Keys/OverrideSet"), OPERATORS),
     (Call("/quorate.v1.Keys/OverrideRemove"), OPERATORS),
     (Call("/quorate.v1.Keys/OverrideList"), VIEWERS),

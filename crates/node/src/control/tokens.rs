@@ -45,6 +45,9 @@ impl Token {
 
     /// Returns the newest feature that the token uses.
     pub(crate) fn feature(&self) -> Feature {
+        if self.info.may_reset {
+            return Feature::CLIENT_RESETS;
+        }
         let is_of_team = matches!(self.info.role(), TokenRole::Viewer | TokenRole::Operator);
         if is_of_team && !self.info.policies.is_empty() { Feature::TEAMS } else { Feature::TOKENS }
     }
@@ -62,6 +65,9 @@ impl Token {
         }
         if info.role() != TokenRole::Client && info.may_give_back {
             return invalid("only the client role takes the permission to give units back".into());
+        }
+        if info.role() != TokenRole::Client && info.may_reset {
+            return invalid("only the client role takes the permission to reset keys".into());
         }
         if info.role() == TokenRole::Admin && !info.policies.is_empty() {
             return invalid(
@@ -242,8 +248,15 @@ pub(crate) mod tests {
     }
 
     #[test]
+    fn permission_to_reset_needs_version_4() {
+        let mut token = token("a", 1, 0);
+        token.info.may_reset = true;
+        assert_eq!((token.validate(), token.feature().version()), (Ok(()), 4));
+    }
+
+    #[test]
     fn invalid_tokens_are_rejected() {
-        let changes: [fn(&mut v1::TokenInfo); 8] = [
+        let changes: [fn(&mut v1::TokenInfo); 9] = [
             |info| info.name.clear(),
             |info| info.name = "a\nb".into(),
             |info| info.name = "a".repeat(caps::TOKEN_NAME_BYTES + 1),
@@ -252,6 +265,7 @@ pub(crate) mod tests {
             |info| info.policies = vec!["a".into(); caps::TOKEN_PATTERNS + 1],
             |info| (info.role, info.policies) = (TokenRole::Admin.into(), vec!["a".into()]),
             |info| (info.role, info.may_give_back) = (TokenRole::Viewer.into(), true),
+            |info| (info.role, info.may_reset) = (TokenRole::Viewer.into(), true),
         ];
         for change in changes {
             let mut bad = token("a", 1, 0);

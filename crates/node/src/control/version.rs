@@ -46,6 +46,8 @@ impl Feature {
     /// Tokens of viewers and operators that have policy patterns.
     pub(crate) const TEAMS: Feature =
         Feature { version: 4, name: "limiting a viewer's or operator's token to policies" };
+    /// Tokens of clients that may reset keys.
+    pub(crate) const CLIENT_RESETS: Feature = Feature { version: 4, name: "allowing a client's token to reset keys" };
     /// Counting a client only under the policies that match its patterns.
     pub(crate) const CLIENT_GROUPS: Feature = Feature { version: 4, name: "counting clients by their patterns" };
     /// Revoked certificates.

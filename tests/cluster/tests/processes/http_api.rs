@@ -5,7 +5,7 @@ use std::process::{Child, Stdio};
 
 use futures::{StreamExt as _, stream};
 use quorate_client::Role;
-use quorate_client::admin::{Admin, NewToken};
+use quorate_client::admin::{Admin, AuditQuery, NewToken};
 use quorate_tests::harness::dev::Dev;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply, yearly};
 use quorate_tests::harness::ports::three_ports;
@@ -120,6 +120,25 @@ async fn create_token(admin: &Admin, name: &str, patterns: &[&str]) -> String {
     admin.token_create(new).await.expect("a token can be created").token
 }
 
+async fn token_lifts_blocks_under_its_own_policies(admin: &Admin, gateway: &Gateway, plain: &Caller) {
+    let mut new = NewToken::new("unlock", Role::Client);
+    (new.policies, new.may_reset) = (vec!["signin".to_owned()], true);
+    let unlock = gateway.caller(&admin.token_create(new).await.expect("a token can be created").token);
+    let kim = json!({ "policy": "signin", "key": "kim" });
+    for status in [200, 429] {
+        assert_eq!(unlock.post("check", &kim).await.0, status);
+    }
+    assert_eq!(plain.refused("reset", &kim).await, "403 forbidden");
+    assert_eq!(unlock.refused("reset", &json!({ "policy": "api", "key": "kim" })).await, "403 forbidden");
+    assert_eq!(unlock.ok("reset", &kim).await, json!({ "had_state": true }));
+    unlock.ok("check", &kim).await;
+    let entry = until("the reset is audited", || async {
+        admin.audit(AuditQuery::default()).await.ok()?.into_iter().find(|entry| entry.action == "key.reset")
+    })
+    .await;
+    assert_eq!([entry.principal, entry.target, entry.key], ["token:unlock", "signin", "kim"]);
+}
+
 async fn replays_are_marked_and_need_their_permit(first: &Caller, second: &Caller) {
     let take = async |caller: &Caller| {
         let (head, body) =
@@ -193,7 +212,9 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
     let mut cluster = Cluster::planned(3).with_tls().started();
     let gateways = [Gateway::start(&cluster), Gateway::start(&cluster)];
     let admin = cluster.init(Some(FEW_SHARDS)).await;
-    apply(&admin, &(yearly("api", 100) + &yearly("shop", 1) + "on_unavailable = \"fail_open\"\n" + EXPORTS)).await;
+    let signin = yearly("signin", 1) + "block_for = \"1h\"\n";
+    apply(&admin, &(signin + &yearly("api", 100) + &yearly("shop", 1) + "on_unavailable = \"fail_open\"\n" + EXPORTS))
+        .await;
     let token = create_token(&admin, "web", &[]).await;
     let [first, second] = gateways.each_ref().map(|gateway| gateway.caller(&token));
     let restricted = gateways[0].caller(&create_token(&admin, "shop", &["shop"]).await);
@@ -212,6 +233,7 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
         let adjust = json!({ "policy": "api", "key": "dave", "units": 40 });
         assert_eq!(caller.keyed("usage-1").ok("adjust", &adjust).await["remaining"], 60);
     }
+    token_lifts_blocks_under_its_own_policies(&admin, &gateways[0], &first).await;
     replays_are_marked_and_need_their_permit(&first, &second).await;
     handles_work_once(&first, &second, &gateways[0].caller(&create_token(&admin, "other", &[]).await)).await;
 

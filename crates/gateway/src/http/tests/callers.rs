@@ -52,12 +52,16 @@ async fn full_cache_sends_unary_calls_until_a_client_is_idle() {
         assert_eq!(check_as(&api, &format!("good{number}"), "missing").await.status, 404);
     }
     assert_eq!(check_as(&api, "good-late", "open").await.body["detail"], UNARY);
+    for (authorization, status) in [("Bearer bad", 401), ("Bearer good-late", 200)] {
+        let body = json!({ "policy": "api", "key": "alice" });
+        assert_eq!(post(&api, "/v1/reset", &[("authorization", authorization)], body).await.status, status);
+    }
     tokio::time::advance(caps::VERIFY_INTERVAL).await;
     sleep(2 * caps::VERIFY_INTERVAL).await;
     tokio::time::advance(caps::CLIENT_IDLE_TIMEOUT).await;
     sleep(caps::VERIFY_INTERVAL).await;
     assert_eq!(check_as(&api, "good-late", "open").await.status, 200);
-    assert_eq!(fake.clients.load(SeqCst), caps::CLIENTS + 1);
+    assert_eq!(fake.clients.load(SeqCst), caps::CLIENTS + 2, "the late caller had one more for its reset");
 
     api.close().await;
     let verifications = fake.verifications.load(SeqCst);

@@ -45,6 +45,20 @@ async fn denial_has_the_headers_and_problem_details_of_the_layer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reset_clears_the_usage_and_the_cached_denial() {
+    let (_, api) = start();
+    let (key, all) = (json!({ "policy": "api", "key": "kim" }), json!({ "policy": "api", "key": "kim", "cost": 3 }));
+    assert_eq!(post(&api, "/v1/reset", &[], &key).await.body, json!({ "had_state": false }));
+    for status in [200, 429] {
+        assert_eq!(post(&api, "/v1/check", &[], &all).await.status, status);
+    }
+    assert_eq!(post(&api, "/v1/reset", &[], &key).await.body, json!({ "had_state": true }));
+    assert_eq!(post(&api, "/v1/check", &[], &all).await.status, 200);
+    let unknown = post(&api, "/v1/reset", &[], json!({ "policy": "missing", "key": "kim" })).await;
+    assert_eq!(unknown.outcome(), (404, "unknown_policy"));
+}
+
+#[tokio::test(start_paused = true)]
 async fn several_limits_are_charged_together_or_not_at_all() {
     let (fake, api) = start();
     let body = json!({ "limits": [

@@ -33,7 +33,8 @@ impl<C: Cluster> security_server::Security for Security<C> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
         let (cluster, access) = (&*self.admin.cluster, Access::of(request.extensions()));
-        let v1::TokenCreateRequest { name, role, policies, may_give_back, ttl_us, rotate } = request.into_inner();
+        let v1::TokenCreateRequest { name, role, policies, may_give_back, may_reset, ttl_us, rotate } =
+            request.into_inner();
         let now = cluster.now();
         let expires_us = match ttl_us {
             0 => 0,
@@ -44,8 +45,17 @@ impl<C: Cluster> security_server::Security for Security<C> {
             })?,
         };
         let created_by = access.name().to_owned();
-        let info =
-            v1::TokenInfo { id: 0, name, role, policies, may_give_back, created_us: now.0, expires_us, created_by };
+        let info = v1::TokenInfo {
+            id: 0,
+            name,
+            role,
+            policies,
+            may_give_back,
+            may_reset,
+            created_us: now.0,
+            expires_us,
+            created_by,
+        };
         let secret = Secret::generate(&*self.random);
         let token = Token { info: info.clone(), hash: secret.hash() };
         token.validate().map_err(|refusal| Status::invalid_argument(refusal.to_string()))?;
@@ -121,6 +131,7 @@ fn describe(info: &v1::TokenInfo) -> String {
         Some(format!("role {role}")),
         (!info.policies.is_empty()).then(|| format!("policies {}", info.policies.join(" "))),
         info.may_give_back.then(|| "may give units back".to_owned()),
+        info.may_reset.then(|| "may reset keys".to_owned()),
         (info.expires_us != 0).then(|| format!("expires {}", quorate_tls::format_time(info.expires_us / 1_000_000))),
     ];
     parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
