@@ -8,7 +8,7 @@ use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
-use crate::views::keys::{block_warning, debt_warning, unused_warning};
+use crate::views::keys::{block_warning, debt_warning, takes_caller_limit, units_used, unused_warning};
 
 /// Arguments of `adjust`.
 #[derive(Debug, Args)]
@@ -43,9 +43,13 @@ pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
     let AdjustArgs { policy, key, units } = args;
     // Afterwards, a key that got everything back looks like one that was never used.
     let before = if units < 0 { connect::key_report(global, &policy, &key).await } else { None };
-    let adjusted = connect::adjust(global, &policy, &key, units).await?;
+    let mut adjusted = connect::adjust(global, &policy, &key, units).await?;
+    let needs_report = adjusted.remaining == Some(0) || adjusted.takes_caller_limit;
+    let after = if needs_report { connect::key_report(global, &policy, &key).await } else { None };
+    if let Some(report) = &after {
+        (adjusted.takes_caller_limit, adjusted.used) = (takes_caller_limit(report), units_used(report));
+    }
     show(global.output, &adjusted)?;
-    let after = if adjusted.remaining == Some(0) { connect::key_report(global, &policy, &key).await } else { None };
     let warning = match before {
         Some(report) if report.has_state => block_warning(&report),
         Some(_) => unused_warning(&connect::similar_keys(global, Some(&policy), &key).await),

@@ -10,7 +10,7 @@ use quorate_core::{Micros, Override, Rate};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, show};
-use crate::views::keys::{block_warning, debt_warning, unused_warning, window_warning};
+use crate::views::keys::{block_warning, caller_limit_warning, debt_warning, unused_warning, window_warning};
 use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView};
 use crate::{connect, duration};
 
@@ -117,15 +117,17 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     Ok(Code::Ok)
 }
 
-/// Returns warnings if the override may not do what was meant: the key is still denied, loses its usage, or looks like
-/// a misspelling of an active one.
+/// Returns warnings if the override may not do what was meant: the key is still denied, loses its usage or its
+/// callers' limit, or looks like a misspelling of an active one.
 async fn key_warnings(global: &Global, change: &OverrideChange) -> Vec<String> {
     let (policy, key) = (&change.policy, &change.current.key);
     let Some(report) = connect::key_report(global, policy, key).await else { return Vec::new() };
     if report.has_state || report.denials > 0 || change.previous.is_some() {
-        return [block_warning, debt_warning, window_warning].iter().filter_map(|warning| warning(&report)).collect();
+        let warnings = [caller_limit_warning, block_warning, debt_warning, window_warning];
+        return warnings.iter().filter_map(|warning| warning(&report)).collect();
     }
-    unused_warning(&connect::similar_keys(global, Some(policy), key).await).into_iter().collect()
+    let similar = connect::similar_keys(global, Some(policy), key).await;
+    caller_limit_warning(&report).into_iter().chain(unused_warning(&similar)).collect()
 }
 
 fn request(args: SetArgs) -> NewOverride {

@@ -34,6 +34,7 @@ pub(crate) async fn adjust(global: &Global, policy: &str, key: &str, units: i64)
     validate_key(policy, key)?;
     let client = client(global).await?;
     let adjusted = client.adjust(policy, key, units).deadline(global.timeout).await;
+    let has_caller_limit = client.policy_defs().named(policy).is_some_and(|def| def.caller_limit);
     client.close().await;
     let after = adjusted?;
     let is_limited = after.limit != u64::MAX;
@@ -44,6 +45,8 @@ pub(crate) async fn adjust(global: &Global, policy: &str, key: &str, units: i64)
         limit: is_limited.then_some(after.limit),
         remaining: is_limited.then_some(after.remaining),
         reset_after_us: micros(after.reset_after),
+        takes_caller_limit: has_caller_limit && is_limited,
+        used: None,
     })
 }
 

@@ -5,7 +5,7 @@ use quorate_core::Mode;
 use quorate_core::text::escape;
 use serde::Serialize;
 
-use super::keys::spelling_hint;
+use super::keys::{spelling_hint, takes_caller_limit, units_used};
 use super::overrides::OverrideView;
 use super::policy::PolicyView;
 use crate::human::{count, duration, micros, to_the_second};
@@ -41,6 +41,9 @@ struct ReportView {
     remaining: Option<u64>,
     /// The units by which the usage exceeds the limit.
     debt: u64,
+    /// See [`units_used`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    used: Option<u64>,
     reset_after_us: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_us: Option<u64>,
@@ -52,7 +55,7 @@ struct ReportView {
     #[serde(skip)]
     remarks: Vec<&'static str>,
     /// Whether a check may bring a limit that replaces `limit`.
-    #[serde(skip)]
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
     takes_caller_limit: bool,
     #[serde(skip)]
     is_concurrency: bool,
@@ -112,12 +115,9 @@ impl View for ExplainView {
 impl From<&KeyReport> for ReportView {
     fn from(report: &KeyReport) -> Self {
         let (policy, is_limited) = (&report.def, !report.unlimited);
-        let has_own_limit = report.key_override.as_ref().is_some_and(|value| value.limit.is_some());
-        let takes_caller_limit = policy.caller_limit && is_limited && !has_own_limit;
         let remarks = [
             (policy.mode == Mode::Shadow, "the policy is in shadow mode, so it denies no request"),
             (policy.mode == Mode::Disabled, "the policy is disabled"),
-            (takes_caller_limit, "these figures use the policy's limit; a service may bring another with each check"),
             (!policy.track_keys, "denials are not recorded because of track_keys = false"),
         ];
         ReportView {
@@ -129,13 +129,14 @@ impl From<&KeyReport> for ReportView {
             limit: is_limited.then_some(report.limit),
             remaining: is_limited.then_some(report.remaining),
             debt: report.debt,
+            used: units_used(report),
             reset_after_us: micros(report.reset_after),
             retry_after_us: report.retry_after.map(micros),
             forfeit: report.forfeit.map(ForfeitView::from),
             denials: report.denials,
             recent_denials: report.recent_denials.iter().map(DenialView::from).collect(),
             remarks: remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)).collect(),
-            takes_caller_limit,
+            takes_caller_limit: takes_caller_limit(report),
             is_concurrency: policy.algorithm.is_concurrency(),
         }
     }
@@ -143,25 +144,25 @@ impl From<&KeyReport> for ReportView {
 
 impl ReportView {
     fn verdict(&self, now_us: i64) -> String {
-        let assuming = match self.takes_caller_limit && self.blocked_until_us.is_none() {
-            true => " under the policy's limit",
-            false => "",
-        };
+        if let (Some(used), None) = (self.used, self.blocked_until_us) {
+            return format!("would be allowed if its caller supplies a limit above {}", count(used));
+        }
         let cause = match (self.allowed, self.blocked_until_us, self.limit) {
             (true, _, None) => return "not limited".to_owned(),
-            (true, ..) => return format!("would be allowed{assuming}{}", self.cost_caveat()),
+            (true, ..) => return format!("would be allowed{}", self.cost_caveat()),
             (false, Some(_), _) => "the key is blocked",
             (false, None, Some(0)) => "the limit is 0",
             (false, None, _) if self.forfeit.is_some() && !self.has_state => "forfeits took its allowance",
             (false, None, _) if self.is_concurrency => "all permits are in use",
             (false, None, _) => "the limit is used up",
         };
-        let wait = self.retry_after_us.map_or(String::new(), |us| format!("; retry after {}", duration(us)));
+        let wait = self.retry_after_us.filter(|_| !self.takes_caller_limit);
+        let wait = wait.map_or(String::new(), |us| format!("; retry after {}", duration(us)));
         // The wait assumes that the key's numbers stay as they are.
         let override_end = self.key_override.as_ref().and_then(|value| value.time_left_us(now_us));
         let override_end = override_end.filter(|us| self.retry_after_us.is_none_or(|wait| *us < wait));
         let override_end = override_end.map_or(String::new(), |us| format!("; its override ends in {}", duration(us)));
-        format!("would be denied{assuming}, because {cause}{wait}{override_end}")
+        format!("would be denied, because {cause}{wait}{override_end}")
     }
 
     /// Qualifies an allowance that is too small for the cost that was last denied.
@@ -177,11 +178,16 @@ impl ReportView {
     fn text(&self, key: &str, now_us: i64) -> String {
         let mut lines = vec![("policy", format!("{}, {}", self.policy.algorithm, self.policy.summary))];
         lines.extend(self.key_override.as_ref().map(|value| ("override", value.summary())));
-        lines.extend(
-            self.blocked_until_us
-                .map(|until| ("blocked", format!("until {}; `quorate reset` lifts the block", to_the_second(until)))),
-        );
-        if let Some((limit, remaining)) = self.limit.zip(self.remaining) {
+        if let Some(until) = self.blocked_until_us.map(to_the_second) {
+            lines.push(("blocked", format!("until {until}; `quorate reset` lifts the block and clears the usage")));
+        }
+        if self.takes_caller_limit {
+            let last =
+                self.recent_denials.first().map(|denial| format!("; {} at the last denial", count(denial.limit)));
+            lines
+                .push(("limit", format!("supplied with each check, or else the policy's{}", last.unwrap_or_default())));
+            lines.extend(self.used.map(|used| ("used", count(used))));
+        } else if let Some((limit, remaining)) = self.limit.zip(self.remaining) {
             let debt = if self.debt > 0 { format!(", and {} over the limit", count(self.debt)) } else { String::new() };
             lines.push(("remaining", format!("{} of {}{debt}", count(remaining), count(limit))));
         }
@@ -193,7 +199,7 @@ impl ReportView {
             let (units, time) = (count(forfeit.units), duration(forfeit.recovers_after_us));
             let keys = if self.key_override.is_some() { "keys without an override" } else { "keys" };
             lines.push(("forfeit", format!("after a leader's crash, unused {keys} of this shard are {units} short")));
-            lines.push(("", format!("they recover in {time}; a key that is reset recovers at once")));
+            lines.push(("", format!("they recover in {time}; a reset is faster, but also clears a key's own usage")));
             if forfeit.suspends_escrow {
                 lines.push(("", "the escrow is suspended, so checks wait for their commit".to_owned()));
             }

@@ -112,6 +112,12 @@ pub(crate) struct AdjustView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) remaining: Option<u64>,
     pub(crate) reset_after_us: u64,
+    /// Whether a check may bring a limit that replaces `limit`.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) takes_caller_limit: bool,
+    /// See [`units_used`].
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) used: Option<u64>,
 }
 
 impl View for AdjustView {
@@ -119,6 +125,10 @@ impl View for AdjustView {
         let (policy, key) = (escape::line(&self.policy), escape::line(&self.key));
         let action = if self.units < 0 { "gave back up to" } else { "charged" };
         let state = match self.limit.zip(self.remaining) {
+            Some(_) if self.takes_caller_limit => {
+                let used = self.used.map_or(String::new(), |used| format!("{} used; ", count(used)));
+                format!("{used}its callers supply the limit")
+            }
             Some((limit, remaining)) if self.reset_after_us == 0 => {
                 format!("{} of {} left", count(remaining), count(limit))
             }
@@ -129,6 +139,18 @@ impl View for AdjustView {
         };
         format!("{policy} {key}: {action} {}; {state}\n", count(self.units.unsigned_abs()))
     }
+}
+
+/// Returns whether a check of the key may bring its own limit. The report's figures then say little about a verdict.
+pub(crate) fn takes_caller_limit(report: &KeyReport) -> bool {
+    let has_own_limit = report.key_override.as_ref().is_some_and(|value| value.limit.is_some());
+    report.def.caller_limit && !report.unlimited && !has_own_limit
+}
+
+/// Returns the usage of a key whose callers supply the limit. Returns `None` for other keys, and if a block hides it.
+pub(crate) fn units_used(report: &KeyReport) -> Option<u64> {
+    let is_known = takes_caller_limit(report) && (report.blocked_until.is_none() || report.debt > 0);
+    is_known.then(|| report.limit.saturating_sub(report.remaining).saturating_add(report.debt))
 }
 
 /// Returns the line that helps an operator who named a key without state. `similar` are keys that may have been meant.
@@ -150,14 +172,27 @@ pub(crate) fn unused_warning(similar: &[String]) -> Option<String> {
 /// Returns the warning for a key that stays blocked after an operator has given it more.
 pub(crate) fn block_warning(report: &KeyReport) -> Option<String> {
     let until = to_the_second(report.blocked_until.filter(|_| !report.unlimited)?.0);
-    Some(format!("quorate: warning: the key is still blocked until {until}; `quorate reset` lifts the block"))
+    Some(format!(
+        "quorate: warning: the key is still blocked until {until}; `quorate reset` lifts the block, but also clears \
+         the key's usage"
+    ))
 }
 
 /// Returns the warning for a key whose usage exceeds its limit.
 pub(crate) fn debt_warning(report: &KeyReport) -> Option<String> {
-    (report.debt > 0 && report.limit > 0).then(|| {
-        format!("quorate: warning: the key is {} over its limit; `quorate reset` clears its usage", count(report.debt))
+    (report.debt > 0 && report.limit > 0 && !takes_caller_limit(report)).then(|| {
+        format!("quorate: warning: the key is {} over its limit, and must first recover that much", count(report.debt))
     })
+}
+
+/// Returns the warning for an override whose limit takes the place of those that callers supply. A ban needs none.
+pub(crate) fn caller_limit_warning(report: &KeyReport) -> Option<String> {
+    let limit = report.key_override.as_ref()?.limit.filter(|limit| *limit > 0 && report.def.caller_limit)?;
+    Some(format!(
+        "quorate: warning: the override's limit of {} replaces the limit that callers supply for this key, even a \
+         higher one; `quorate override rm` returns the key to its callers' limit",
+        count(limit)
+    ))
 }
 
 /// Returns the warning for a key with usage whose override has a shorter window than its policy.

@@ -63,6 +63,7 @@ async fn operator_finds_explains_and_helps_a_denied_key() {
     admin.policies().apply(file.defs).await.expect("the policies are applied");
     let operator = Operator(cluster.endpoints().join(","));
     finds_and_explains(&operator);
+    does_not_judge_by_a_limit_that_callers_replace(&operator);
     overrides_and_adjusts(&operator);
     lifts_a_block(&operator);
     runs_a_command_under_a_permit(&operator);
@@ -94,7 +95,23 @@ fn finds_and_explains(operator: &Operator) {
 
     operator.run(0, "check plan bulk --cost 3");
     operator.run(8, "check plan bulk --cost 3");
-    operator.says(0, "explain bulk", &["would be allowed under the policy's limit at cost 1, but not at cost 3"]);
+    operator.says(0, "explain bulk", &["allowed if its caller supplies a limit above 3", "5 at the last denial"]);
+    operator.run(8, "check api large --cost 3");
+    operator.says(0, "explain large", &["would be allowed at cost 1, but not at cost 3"]);
+}
+
+fn does_not_judge_by_a_limit_that_callers_replace(operator: &Operator) {
+    operator.run(0, "check plan globex --caller-limit 10000 --cost 8501");
+    for (line, expected) in [("explain globex", "a limit above 8,501"), ("adjust plan globex 5", "8,506 used")] {
+        let ProgramOutput { stdout, stderr, .. } = operator.run(0, line);
+        let printed = stdout + &stderr;
+        let misleads = ["denied", "of 5", " over ", "quorate reset"].iter().any(|text| printed.contains(text));
+        assert!(printed.contains(expected) && !misleads, "{line}: {printed}");
+    }
+    assert_eq!(operator.json("explain globex")["policies"][0]["used"], 8_506);
+    operator.says(0, "override set plan globex --limit 9000", &["replaces the limit that callers supply"]);
+    operator.says(0, "adjust plan globex 4", &["490 of 9,000 left"]);
+    operator.run(0, "override rm plan globex");
 }
 
 fn overrides_and_adjusts(operator: &Operator) {

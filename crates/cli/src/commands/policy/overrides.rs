@@ -2,7 +2,7 @@
 //!
 //! Overrides that the file does not mention are left alone, since operators also set them by hand.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use quorate_client::admin::NewOverride;
 use quorate_core::policy::file::{OverrideSpec, PolicyFile, Problem};
@@ -14,6 +14,7 @@ use crate::connect;
 use crate::exit::Failure;
 use crate::global::Global;
 use crate::human::count;
+use crate::output::note;
 use crate::policies::PolicyFileError;
 use crate::views::policy::OverrideEditView;
 
@@ -60,6 +61,14 @@ impl OverridePlan {
             let edit = OverrideEditView::new(spec, existing.get(&(&*spec.policy, &*spec.value.key)).copied(), now);
             plan.to_set.extend(edit.is_change().then(|| NewOverride::of(&spec.policy, spec.value.clone())));
             plan.edits.push(edit);
+        }
+        let limited = plan.to_set.iter().filter(|new| new.value.limit.is_some_and(|limit| limit > 0));
+        let names: BTreeSet<&str> = limited.map(|new| new.policy.as_str()).collect();
+        for name in names.into_iter().filter(|name| after.get(*name).is_some_and(|policy| policy.caller_limit)) {
+            note(&format!(
+                "quorate: warning: policy {name} has caller_limit, and an override's limit replaces the one that \
+                 callers supply for its key, even a higher one"
+            ));
         }
         Ok(plan)
     }
