@@ -11,7 +11,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, show};
 use crate::views::keys::{block_warning, caller_limit_warning, debt_warning, unused_warning, window_warning};
-use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView};
+use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView, literal_key_warning};
 use crate::{connect, duration};
 
 /// The subcommands of `override`.
@@ -94,6 +94,9 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
             let change = connect::admin(global)?.override_set(request(*args)).await?;
             let view = OverrideSetView::from(&change);
             show(global.output, &view)?;
+            if let Some(warning) = literal_key_warning(&change.current.key) {
+                note(&format!("quorate: warning: {warning}"));
+            }
             for warning in view.replacement_warning().into_iter().chain(key_warnings(global, &change).await) {
                 note(&warning);
             }

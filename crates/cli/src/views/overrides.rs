@@ -1,5 +1,7 @@
 //! The output of the `quorate override` commands.
 
+use std::net::Ipv4Addr;
+
 use quorate_client::admin::{KeyOverride, OverrideChange};
 use quorate_core::Override;
 use quorate_core::text::escape;
@@ -75,6 +77,24 @@ impl OverrideView {
         let reason = if self.reason.is_empty() { String::new() } else { format!(" ({})", escape::line(&self.reason)) };
         format!("{} until {until}{reason}", self.numbers)
     }
+}
+
+/// Returns a warning, without a prefix, if an override for `key` probably matches nothing.
+pub(crate) fn literal_key_warning(key: &str) -> Option<String> {
+    let is_network = |(address, bits): (&str, &str)| address.parse::<Ipv4Addr>().is_ok() && bits.parse::<u8>().is_ok();
+    let problem = if key.contains('*') {
+        "has a *, which is not a wildcard"
+    } else if key.trim() != key {
+        "starts or ends with whitespace"
+    } else if key.split_once('/').is_some_and(is_network) {
+        "is a network, which does not stand for its addresses"
+    } else {
+        return None;
+    };
+    Some(format!(
+        "the override's key \"{}\" {problem}; it applies only to a key with exactly this text",
+        escape::line(key)
+    ))
 }
 
 /// The output of `override set`.
@@ -169,6 +189,21 @@ mod tests {
     use quorate_core::Stamp;
 
     use super::*;
+
+    #[test]
+    fn keys_that_look_like_patterns_or_have_stray_spaces_are_warned_of() {
+        for (key, problem) in [
+            ("*@example.org", "not a wildcard"),
+            ("acme ", "whitespace"),
+            ("\tacme", "whitespace"),
+            ("10.0.0.0/8", "network"),
+        ] {
+            assert!(literal_key_warning(key).is_some_and(|warning| warning.contains(problem)), "{key:?}");
+        }
+        for key in ["ann@example.org", "Acme Inc", "10.0.0.1", "2001:db8::/64", "{acme}/7"] {
+            assert_eq!(literal_key_warning(key), None);
+        }
+    }
 
     #[test]
     fn replacing_a_longer_override_is_warned_of() {

@@ -92,6 +92,8 @@ fn finds_and_explains(operator: &Operator) {
     operator.says(0, "override set api alice --capacity 0 --for 1h", &["set the replaced override (capacity 9) again"]);
     operator.says(0, "reset api alice", &["had no state", "it keeps its override: capacity 0 until"]);
     operator.run(0, "override rm api alice");
+    operator.says(0, "override set api *@example.org --capacity 9", &["has a *, which is not a wildcard"]);
+    operator.run(0, "override rm api *@example.org");
 
     operator.run(0, "check plan bulk --cost 3");
     operator.run(8, "check plan bulk --cost 3");

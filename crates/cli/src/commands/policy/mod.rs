@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use quorate_core::Stamp;
 use quorate_core::text::number::whole_in;
 
-use self::warnings::{option_warnings, warn};
+use self::warnings::{key_warnings, option_warnings, warn};
 use crate::commands::runtime::block_on;
 use crate::consent::Consent;
 use crate::exit::{Code, Outcome};
@@ -150,6 +150,7 @@ pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
             let file = policies::read_file(&args.file)?;
             show(global.output, &CheckedView::new(policies::name(&args.file), &file, now()))?;
             warn(&option_warnings(&file.defs));
+            warn(&key_warnings(&file.overrides));
             Ok(Code::Ok)
         }
         PolicyCommand::Ls => block_on(inspect::list(global)),

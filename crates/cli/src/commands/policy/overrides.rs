@@ -10,6 +10,7 @@ use quorate_core::text::escape;
 use quorate_core::{Override, PolicyDef, caps};
 
 use super::now;
+use super::warnings::{key_warnings, warn};
 use crate::connect;
 use crate::exit::Failure;
 use crate::global::Global;
@@ -34,6 +35,7 @@ impl OverridePlan {
         if file.overrides.is_empty() {
             return Ok(OverridePlan::default());
         }
+        warn(&key_warnings(&file.overrides));
         let admin = connect::admin(global)?;
         let active = admin.policies().list().await?;
         let kept = if prune { &[] } else { active.as_slice() };

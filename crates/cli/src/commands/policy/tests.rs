@@ -11,7 +11,7 @@ use tokio::task::LocalSet;
 use tokio::time::sleep;
 
 use super::compare_and_swap::{Preview, RetryOn, update};
-use super::warnings::{option_warnings, raised_capacities, removal_warning, with_removal_warning};
+use super::warnings::{key_warnings, option_warnings, raised_capacities, removal_warning, with_removal_warning};
 use crate::caps::LISTED_ITEMS;
 use crate::exit::{Code, Failure};
 use crate::global::Global;
@@ -204,4 +204,15 @@ async fn retry_after_unknown_outcome_does_not_overwrite_a_later_change() {
     };
     let changed = update(&global(), RetryOn::ConflictOrUnknown, preview, decline, write).await;
     assert_eq!((changed, tries.get()), (Err(unknown()), 1));
+}
+
+#[test]
+fn override_keys_of_a_file_that_match_nothing_are_warned_of() {
+    let table = |key: &str| format!("[[override]]\npolicy = \"api\"\nkey = \"{key}\"\nlimit = 5\n");
+    let file = policy_file::parse_file(&["acme", "*@example.org", "acme "].map(table).concat(), "file").unwrap();
+    let warnings = key_warnings(&file.overrides);
+    assert!(
+        warnings.len() == 2 && warnings[0].contains("wildcard") && warnings[1].contains("whitespace"),
+        "{warnings:?}"
+    );
 }

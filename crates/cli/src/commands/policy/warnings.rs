@@ -1,11 +1,13 @@
 //! The warnings about a policy file and about the changes that it makes.
 
 use quorate_core::PolicyDef;
+use quorate_core::policy::file::OverrideSpec;
 
 use super::compare_and_swap::join_capped;
 use crate::caps::LISTED_ITEMS;
 use crate::output::note;
 use crate::policies;
+use crate::views::overrides::literal_key_warning;
 use crate::views::policy::{ChangesView, PolicyView};
 
 /// Prepends a warning about the consequences of removing policies, if `planned` removes any.
@@ -41,6 +43,18 @@ pub(super) fn option_warnings(defs: &[PolicyDef]) -> Vec<String> {
     let rest = all.count();
     if rest > 0 {
         listed.push(format!("and {rest} more about escrow or lease"));
+    }
+    listed
+}
+
+/// Returns the first few warnings about overrides whose keys probably match nothing, and a count of the rest.
+pub(super) fn key_warnings(overrides: &[OverrideSpec]) -> Vec<String> {
+    let warning = |spec: &OverrideSpec| Some(format!("line {}: {}", spec.line, literal_key_warning(&spec.value.key)?));
+    let mut all = overrides.iter().filter_map(warning);
+    let mut listed: Vec<String> = all.by_ref().take(LISTED_ITEMS).collect();
+    let rest = all.count();
+    if rest > 0 {
+        listed.push(format!("and {rest} more about the keys of overrides"));
     }
     listed
 }
