@@ -18,6 +18,7 @@ pub mod node;
 pub mod overrides;
 pub mod permit;
 pub mod policy;
+mod relative;
 pub mod reset;
 mod revoke;
 mod runtime;

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use clap::{ArgGroup, Args, Subcommand};
+use clap::{ArgGroup, ArgMatches, Args, FromArgMatches, Subcommand};
 use quorate_client::admin::{NewOverride, OverrideChange};
-use quorate_core::text::number::parse_whole;
 use quorate_core::{Micros, Override, Rate};
 
+use super::relative::{Amount, Relative, next_reset, parse_rate, parse_units};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, show};
@@ -40,46 +40,122 @@ pub enum OverrideCommand {
 /// The flags that set a number.
 const NUMBERS: [&str; 6] = ["limit", "window", "capacity", "refill", "queue", "rate"];
 
-/// Arguments of `override set`.
-#[derive(Debug, Args)]
+/// Arguments of `override set`. A number that is given as a multiple, such as `10x`, is `None` here.
+#[derive(Debug)]
 #[non_exhaustive]
+pub struct SetArgs {
+    /// The name of the policy.
+    pub policy: String,
+    /// The key that gets the other numbers.
+    pub key: String,
+    /// The limit of a window or a concurrency limit.
+    pub limit: Option<u64>,
+    /// The length of a window.
+    pub window: Option<Micros>,
+    /// The capacity of a token bucket.
+    pub capacity: Option<u64>,
+    /// The refill of a token bucket.
+    pub refill: Option<Rate>,
+    /// The length of a leaky bucket's queue.
+    pub queue: Option<u64>,
+    /// The rate of a leaky bucket.
+    pub rate: Option<Rate>,
+    /// Whether the key is not limited.
+    pub unlimited: bool,
+    /// The time after which the override ends.
+    pub lifetime: Option<Duration>,
+    /// The reason for the override.
+    pub reason: Option<String>,
+    relative: Relative,
+}
+
+/// The command line of `override set`.
+#[derive(Debug, Args)]
 #[command(
     group = ArgGroup::new("numbers").args(NUMBERS).arg("unlimited").required(true).multiple(true),
-    after_help = "Numbers that are not given follow the policy. A larger capacity is available to the key at once. \
+    after_help = "Numbers that are not given follow the policy. Units and rates may be multiples of the policy's, \
+                  such as 10x or 1.5x. A larger capacity is available to the key at once. \
                   `quorate explain KEY` shows the numbers that a key has now."
 )]
-pub struct SetArgs {
+struct Flags {
     /// Name of the policy
-    pub policy: String,
+    policy: String,
     /// Key that gets the other numbers
-    pub key: String,
-    /// For a window or a concurrency limit: the key's limit; 0 denies everything
-    #[arg(long, value_name = "UNITS", value_parser = parse_whole, allow_negative_numbers = true)]
-    pub limit: Option<u64>,
+    key: String,
+    /// For a window or a concurrency limit: the key's limit, such as 500 or 10x; 0 denies everything
+    #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_negative_numbers = true)]
+    limit: Option<Amount<u64>>,
     /// For a window: its length, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
-    pub window: Option<Micros>,
+    window: Option<Micros>,
     /// For a token bucket: its capacity
-    #[arg(long, value_name = "UNITS", value_parser = parse_whole, allow_negative_numbers = true)]
-    pub capacity: Option<u64>,
+    #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_negative_numbers = true)]
+    capacity: Option<Amount<u64>>,
     /// For a token bucket: its refill, such as 100/s
-    #[arg(long, value_name = "RATE", value_parser = Rate::parse)]
-    pub refill: Option<Rate>,
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    refill: Option<Amount<Rate>>,
     /// For a leaky bucket: the length of its queue
-    #[arg(long, value_name = "UNITS", value_parser = parse_whole, allow_negative_numbers = true)]
-    pub queue: Option<u64>,
+    #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_negative_numbers = true)]
+    queue: Option<Amount<u64>>,
     /// For a leaky bucket: its rate, such as 5/s
-    #[arg(long, value_name = "RATE", value_parser = Rate::parse)]
-    pub rate: Option<Rate>,
+    #[arg(long, value_name = "RATE", value_parser = parse_rate)]
+    rate: Option<Amount<Rate>>,
     /// Do not limit the key under this policy
     #[arg(long, conflicts_with_all = NUMBERS)]
-    pub unlimited: bool,
+    unlimited: bool,
     /// End the override after this time, such as 24h [default: never]
     #[arg(long = "for", value_name = "DURATION", value_parser = duration::parse_nonzero)]
-    pub lifetime: Option<Duration>,
+    lifetime: Option<Duration>,
+    /// End the override with the current fixed window, or else when the key's present usage has recovered
+    #[arg(long, value_name = "WHEN", value_parser = ["reset"], conflicts_with = "lifetime")]
+    until: Option<String>,
     /// Why the key has the override, for other operators
     #[arg(long, value_name = "TEXT")]
-    pub reason: Option<String>,
+    reason: Option<String>,
+}
+
+// The released fields of `SetArgs` cannot hold a multiple, so it is parsed through `Flags`.
+impl Args for SetArgs {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        Flags::augment_args(command)
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        Flags::augment_args(command)
+    }
+}
+
+impl FromArgMatches for SetArgs {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        let flags = Flags::from_arg_matches(matches)?;
+        let relative = Relative {
+            limit: flags.limit.and_then(Amount::factor),
+            capacity: flags.capacity.and_then(Amount::factor),
+            queue: flags.queue.and_then(Amount::factor),
+            refill: flags.refill.and_then(Amount::factor),
+            rate: flags.rate.and_then(Amount::factor),
+            until_reset: flags.until.is_some(),
+        };
+        Ok(SetArgs {
+            policy: flags.policy,
+            key: flags.key,
+            limit: flags.limit.and_then(Amount::exact),
+            window: flags.window,
+            capacity: flags.capacity.and_then(Amount::exact),
+            refill: flags.refill.and_then(Amount::exact),
+            queue: flags.queue.and_then(Amount::exact),
+            rate: flags.rate.and_then(Amount::exact),
+            unlimited: flags.unlimited,
+            lifetime: flags.lifetime,
+            reason: flags.reason,
+            relative,
+        })
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = SetArgs::from_arg_matches(matches)?;
+        Ok(())
+    }
 }
 
 /// Runs an `override` subcommand.
@@ -91,9 +167,16 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     match command {
         OverrideCommand::Set(args) => {
             connect::validate_key(&args.policy, &args.key)?;
-            let change = connect::admin(global)?.override_set(request(*args)).await?;
+            let (relative, mut new) = (args.relative, request(*args));
+            if relative != Relative::default() {
+                Box::pin(resolve(global, relative, &mut new)).await?;
+            }
+            let change = connect::admin(global)?.override_set(new).await?;
             let view = OverrideSetView::from(&change);
             show(global.output, &view)?;
+            if let Some(warning) = change.previous.as_ref().and_then(|old| relative.cut_warning(old, &change.current)) {
+                note(&warning);
+            }
             if let Some(warning) = literal_key_warning(&change.current.key) {
                 note(&format!("quorate: warning: {warning}"));
             }
@@ -131,6 +214,19 @@ async fn key_warnings(global: &Global, change: &OverrideChange) -> Vec<String> {
     }
     let similar = connect::similar_keys(global, Some(policy), key).await;
     caller_limit_warning(&report).into_iter().chain(unused_warning(&similar)).collect()
+}
+
+/// Completes `new` with the parts that depend on its policy and on the cluster's time.
+async fn resolve(global: &Global, relative: Relative, new: &mut NewOverride) -> Result<(), Failure> {
+    let explanation = connect::admin(global)?.explain(&new.value.key, Some(new.policy.as_str())).await?;
+    let Some(report) = explanation.policies.first() else {
+        return Err(Failure::failed(format!("the key's shard does not have policy {} yet; retry", new.policy)));
+    };
+    relative.multiply(&report.def, &mut new.value)?;
+    if relative.until_reset {
+        new.value.until = Some(next_reset(&report.def, &new.value, explanation.stamp, report.reset_after)?);
+    }
+    Ok(())
 }
 
 fn request(args: SetArgs) -> NewOverride {

@@ -129,6 +129,10 @@ fn overrides_and_adjusts(operator: &Operator) {
     operator.says(0, &format!("explain {ALICE}"), &["0 of 20, and 7 over the limit"]);
     operator.run(0, &format!("override rm api {ALICE}"));
     operator.says(6, &format!("override rm api {ALICE}"), &["has no override"]);
+    let set = operator.json(&format!("override set api {ALICE} --capacity 10x --refill 10x --until reset"));
+    assert!(set["capacity"] == 20 && set["rate_units"] == 10 && set["until_us"].is_i64(), "{set}");
+    operator.run(0, &format!("override rm api {ALICE}"));
+    operator.says(1, "override set plan acme --limit 10x", &["has caller_limit"]);
     assert_eq!(operator.json("override ls"), json!({"overrides": []}));
 
     assert_eq!(operator.json("check plan acme --caller-limit 500")["limits"][0]["remaining"], 499);
