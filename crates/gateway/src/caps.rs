@@ -57,6 +57,10 @@ pub(crate) const FILE_BYTES: u64 = 1 << 20;
 pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// The rules in a rules file.
 pub(crate) const RULES: usize = 1024;
+/// The pairs of values that are compared to find rules that an earlier one hides.
+pub(crate) const RULE_COMPARISONS: usize = 1 << 20;
+/// The size of a policy file, as in the CLI.
+pub(crate) const POLICY_FILE_BYTES: u64 = 16 << 20;
 /// The entries of one list in a rules file.
 pub(crate) const LIST_ENTRIES: usize = 256;
 /// The parts of a rule's key.

@@ -36,6 +36,9 @@ enum Command {
         /// Forward auth rules (*.toml), or Envoy's YAML files or their directories [default: all that is configured]
         #[arg(value_name = "PATH")]
         paths: Vec<PathBuf>,
+        /// Fail if a rule names a policy that is not in this policy file; may be repeated
+        #[arg(long, value_name = "FILE")]
+        policies: Vec<PathBuf>,
         #[command(flatten)]
         settings: Box<Settings>,
     },
@@ -106,9 +109,9 @@ fn run(cli: Cli) -> Result<(), Error> {
             review_environment()?;
             block_on(gateway::run(cli.settings))
         }
-        Some(Command::Validate { paths, settings }) => {
+        Some(Command::Validate { paths, policies, settings }) => {
             settings.logging.install();
-            block_on(validate::run(&settings, &paths))
+            block_on(validate::run(&settings, &paths, &policies))
         }
         Some(Command::Healthcheck(listeners)) => block_on(healthcheck::run(&listeners)),
         Some(Command::Policies) => print(envoy::POLICIES.as_bytes()),

@@ -1,5 +1,6 @@
 //! Parses a rules file.
 
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::Path;
@@ -16,6 +17,7 @@ use wildmatch::WildMatch;
 
 use super::document::{Document, Value};
 use super::key::Key;
+use super::lint;
 use super::rules::{PathPattern, Rule, RuleLimit, Rules};
 use super::target::{Needs, normalize_host};
 use crate::caps;
@@ -38,8 +40,9 @@ pub(crate) fn parse(bytes: &[u8], path: &Path) -> Result<Rules, Error> {
         .map_err(|why| Error::Rules(vec![Problem { file: file.clone(), line: why.line, message: why.to_string() }]))?;
     let (mut document, table) = Document::parse(text, &file);
     let rules = table.map(|table| read(&mut document, &table));
-    let problems = document.finish();
-    rules.filter(|_| problems.is_empty()).ok_or(Error::Rules(problems))
+    let [problems, warnings] = document.finish();
+    let rules = rules.filter(|_| problems.is_empty()).ok_or(Error::Rules(problems))?;
+    Ok(Rules { warnings, ..rules })
 }
 
 fn read(document: &mut Document, table: &DeTable<'_>) -> Rules {
@@ -65,9 +68,17 @@ fn read(document: &mut Document, table: &DeTable<'_>) -> Rules {
         let problem = format_args!("the file must have 1 to {} rules, each of which starts with [[rule]]", caps::RULES);
         document.add(listed.map_or(0, |value| value.span().start), problem);
     }
-    let mut reader = Reader { document, client_ip, trusted_headers, needs: Needs::default(), is_closed: false };
-    let rules = tables.iter().take(caps::RULES).filter_map(|value| reader.rule(value)).collect();
-    Rules { trusted_proxies, client_ip: reader.client_ip, needs: reader.needs, rules }
+    let (needs, policy_lines) = Default::default();
+    let mut reader = Reader { document, client_ip, trusted_headers, needs, policy_lines, is_closed: false };
+    let (starts, rules): (Vec<usize>, Vec<Rule>) =
+        tables.iter().take(caps::RULES).filter_map(|value| Some((value.span().start, reader.rule(value)?))).unzip();
+    let Reader { document, client_ip, needs, policy_lines, .. } = reader;
+    for (at, earlier) in lint::hidden(&rules) {
+        let line = document.line(starts[earlier]);
+        let warning = format!("the rule can never apply: that on line {line} has `last = true` and all its requests");
+        document.warn(starts[at], warning);
+    }
+    Rules { trusted_proxies, client_ip, needs, rules, policy_lines, warnings: Vec::new() }
 }
 
 /// Reads the rules of a file in order.
@@ -76,6 +87,7 @@ struct Reader<'a> {
     client_ip: ClientIp,
     trusted_headers: Vec<HeaderName>,
     needs: Needs,
+    policy_lines: BTreeMap<String, usize>,
     /// Whether an earlier rule is the last for every request.
     is_closed: bool,
 }
@@ -145,7 +157,9 @@ impl Reader<'_> {
         let cost = self.document.number(table, "cost", UNITS).unwrap_or(1);
         let missing =
             table.get("missing_key").and_then(|value| self.document.string("missing_key", value, missing_key));
-        let policy = self.document.string("policy", table.get("policy")?, policy)?;
+        let named = table.get("policy")?;
+        let policy = self.document.string("policy", named, policy)?;
+        self.policy_lines.entry(policy.clone()).or_insert(self.document.line(named.span().start));
         Some(RuleLimit { policy, key, cost, missing_key: missing.unwrap_or_default() })
     }
 

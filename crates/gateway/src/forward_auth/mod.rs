@@ -6,6 +6,7 @@
 mod document;
 mod file;
 mod key;
+mod lint;
 mod path;
 mod rules;
 mod target;
@@ -62,9 +63,7 @@ impl ForwardAuth {
     /// Loads the rules at `path`, and follows their changes.
     pub(crate) async fn new(path: Option<&Path>, client: Client, responder: Responder) -> Result<Arc<Self>, Error> {
         let rules = match path.map(Path::to_owned) {
-            Some(path) => {
-                Some(reload::follow("rules", vec![path.clone()], move |files| parse(&files[0], &path)).await?)
-            }
+            Some(path) => Some(reload::follow("rules", vec![path.clone()], move |files| load(&files[0], &path)).await?),
             None => None,
         };
         Ok(Arc::new(ForwardAuth { rules, client, responder, log: Throttle::default() }))
@@ -170,6 +169,15 @@ impl ForwardAuth {
         response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/problem+json"));
         response
     }
+}
+
+/// Parses a rules file, and logs its warnings.
+fn load(bytes: &[u8], path: &Path) -> Result<Rules, Error> {
+    let rules = parse(bytes, path)?;
+    for warning in &rules.warnings {
+        tracing::warn!("{warning}");
+    }
+    Ok(rules)
 }
 
 /// Returns the limits for the request that a proxy asks about, and adds its [`Target`] to `request` for their keys.

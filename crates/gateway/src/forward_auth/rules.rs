@@ -1,11 +1,13 @@
 //! The rules of forward auth, and the choice of those that apply to a request.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use http::HeaderName;
 use ipnet::IpNet;
 use quorate_client::identity::{ClientIp, Identify as _, Parts, bound_key};
 use quorate_client::layer::MissingKey;
+use quorate_core::policy::file::Problem;
 use wildmatch::WildMatch;
 
 use super::key::Key;
@@ -18,6 +20,10 @@ pub(crate) struct Rules {
     pub(super) client_ip: ClientIp,
     pub(super) needs: Needs,
     pub(super) rules: Vec<Rule>,
+    /// The line that first names each policy.
+    pub(crate) policy_lines: BTreeMap<String, usize>,
+    /// The places that are accepted but probably not meant.
+    pub(crate) warnings: Vec<Problem>,
 }
 
 /// Conditions, and the limit for requests that meet all of them. An empty list is no condition.
@@ -50,6 +56,11 @@ impl PathPattern {
     pub(super) fn new(pattern: &str) -> PathPattern {
         PathPattern { literal: WildMatch::new(pattern), normalized: WildMatch::new(&normalize(pattern)) }
     }
+
+    /// Returns true only if this pattern matches every reading that `other` matches.
+    pub(super) fn includes(&self, other: &PathPattern) -> bool {
+        self.literal.matches(&other.literal.pattern()) && self.normalized.matches(&other.normalized.pattern())
+    }
 }
 
 impl Rules {
@@ -58,7 +69,7 @@ impl Rules {
     }
 
     pub(super) fn policies(&self) -> impl Iterator<Item = &str> {
-        self.rules.iter().filter_map(|rule| Some(rule.limit.as_ref()?.policy.as_str()))
+        self.policy_lines.keys().map(String::as_str)
     }
 
     pub(super) fn trusts(&self, peer: IpAddr) -> bool {

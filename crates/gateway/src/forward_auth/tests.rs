@@ -235,3 +235,49 @@ fn file_without_usable_rules_is_refused() {
         assert!(found.len() == 1 && found[0].starts_with(expected), "{found:?}");
     }
 }
+
+fn warnings(text: &str) -> Vec<String> {
+    parse(text.as_bytes(), Path::new("rules.toml")).unwrap().warnings.iter().map(ToString::to_string).collect()
+}
+
+#[test]
+fn value_that_never_matches_loads_with_a_warning() {
+    let of = |condition| warnings(&format!("trusted_headers = 'x'\n[[rule]]\npolicy = 'a'\n{condition}"));
+    for (condition, expected) in [
+        ("method = 'PSOT'", "method: \"PSOT\" is no known method"),
+        ("method = ['get', 'POST.']", "method: \"POST.\" is no known method"),
+        ("method = 'ANY'", "method: \"ANY\" is no known method"),
+        ("path = '/login '", "path: \"/login \" has a stray space"),
+        ("path = '/:page'", "path: \"/:page\" is compared as text"),
+        ("path = '/users/<id>'", "path: \"/users/<id>\" is compared as text"),
+        ("path = '/a, /b'", "path: \"/a, /b\" is one path"),
+        ("path = '/login$'", "path: \"/login$\" is no regular expression"),
+        ("path = '/api/.*'", "path: \"/api/.*\" matches only names that start with a dot"),
+        ("host = '.example.org'", "host: \".example.org\" never matches"),
+        ("host = '[example]'", "host: \"[example]\" never matches"),
+        ("header = { x = 'pro ' }", "header: \"pro \" never matches"),
+    ] {
+        let found = of(condition);
+        assert!(found.len() == 1 && found[0].starts_with(&format!("rules.toml:4: {expected}")), "{found:?}");
+    }
+    for condition in ["method = 'propfind'", "path = ['/v1/*:cancel', '/a b', '/.well-known/*']", "host = '[::1]'"] {
+        assert!(of(condition).is_empty(), "{condition}");
+    }
+}
+
+#[test]
+fn rule_that_an_earlier_one_hides_loads_with_a_warning() {
+    let of =
+        |first, second| warnings(&format!("rule = [\n{{ {first}, last = true }},\n{{ {second}, policy = 'a' }},\n]"));
+    for (first, second) in [
+        ("path = '/api/*'", "path = ['/api/a', '/api/*/b'], method = 'POST'"),
+        ("host = '*.example.org'", "host = 'API.example.org'"),
+        ("method = 'GET'", "method = 'head'"),
+        ("address = '10.0.0.0/8'", "address = '10.1.0.0/16'"),
+    ] {
+        let expected = "rules.toml:3: the rule can never apply: that on line 2 has `last = true` and all its requests";
+        assert_eq!(of(first, second), [expected], "{second}");
+        assert!(of(second, first).is_empty(), "{second}");
+    }
+    assert!(warnings(SITE).is_empty());
+}

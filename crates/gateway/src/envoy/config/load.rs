@@ -1,18 +1,17 @@
 //! Builds the tree of rules from the files. One mistake anywhere refuses the whole set.
 
-use std::collections::HashMap;
 use std::collections::hash_map::Entry;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use quorate_core::text::diagnostics;
 use quorate_core::{AlgorithmDef, Micros, PolicyDef};
 
-use super::Summary;
 use super::fields::{self, Fields, Reader};
 use super::files::Source;
 use super::problem::{ConfigError, Place, quoted};
 use super::tree::{Config, Level, Limit, Metric, Node, Rule};
-use super::yaml;
+use super::{Summary, address, yaml};
 use crate::envoy::Settings;
 use crate::envoy::proto::Unit;
 use crate::envoy::stats::{self, Stats};
@@ -26,16 +25,16 @@ pub(in crate::envoy) fn load(
     settings: &Settings,
     stats: &Stats,
 ) -> Result<(Config, Summary), ConfigError> {
-    let (reader, config, domain_places) = Default::default();
-    let mut loader = Loader { settings, stats, reader, config, domain_places, expanded_bytes: 0 };
+    let (reader, config, domain_places, policy_places) = Default::default();
+    let mut loader = Loader { settings, stats, reader, config, domain_places, policy_places, expanded_bytes: 0 };
     sources.iter().for_each(|source| loader.file(source));
-    let Loader { reader, config, .. } = loader;
+    let Loader { reader, config, policy_places, .. } = loader;
     if !reader.errors.listed.is_empty() {
         return Err(ConfigError(reader.errors));
     }
     let warnings = reader.warnings.listed.into_iter().collect();
-    let summary = Summary { files: sources.len(), domains: config.domains.len(), rules: config.rules.len(), warnings };
-    Ok((config, summary))
+    let (files, domains, rules) = (sources.len(), config.domains.len(), config.rules.len());
+    Ok((config, Summary { files, domains, rules, policy_places, warnings }))
 }
 
 struct Loader<'a> {
@@ -44,6 +43,7 @@ struct Loader<'a> {
     reader: Reader,
     config: Config,
     domain_places: HashMap<String, Place>,
+    policy_places: BTreeMap<String, (String, usize)>,
     expanded_bytes: usize,
 }
 
@@ -100,6 +100,10 @@ impl Loader<'_> {
         let is_named = key.is_some() && value.is_some();
         let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
         let path = stats::metric_name(path, [(key, value)]);
+        if let Some(advice) = address::mismatch(key, value) {
+            let line = fields.get("value").unwrap_or(node).line;
+            self.reader.warn(line, format!("the descriptor never matches Envoy's {key}: {} {advice}", quoted(value)));
+        }
 
         let shares_threshold = self.reader.flag(&fields, "share_threshold");
         if shares_threshold && is_named && !key.contains('*') && !value.contains('*') {
@@ -160,7 +164,11 @@ impl Loader<'_> {
             _ if !policy.is_empty() && (is_unlimited || !unit.is_empty()) => {
                 (line_of("policy"), "a rule with a policy takes neither unit nor unlimited".to_owned())
             }
-            _ if is_policy_name(policy) => return Some(Limit::Policy(policy.into(), size)),
+            _ if is_policy_name(policy) => {
+                let place = (self.reader.file.to_string(), line_of("policy"));
+                self.policy_places.entry(policy.to_owned()).or_insert(place);
+                return Some(Limit::Policy(policy.into(), size));
+            }
             _ if !policy.is_empty() => {
                 (line_of("policy"), format!("{} is no policy name; use letters, digits and - _ . /", quoted(policy)))
             }

@@ -1,5 +1,6 @@
 //! The YAML configuration of envoyproxy/ratelimit: from files, through a YAML tree, to a tree of rules.
 
+mod address;
 mod fields;
 mod files;
 mod load;
@@ -10,6 +11,7 @@ mod tests;
 mod tree;
 mod yaml;
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::path::PathBuf;
 
@@ -28,6 +30,8 @@ pub struct Summary {
     files: usize,
     domains: usize,
     rules: usize,
+    /// The file and line that first name each policy.
+    pub(crate) policy_places: BTreeMap<String, (String, usize)>,
     /// The places that are accepted but probably not meant, such as a word that has no effect where it stands.
     pub warnings: Vec<Problem>,
 }

@@ -88,6 +88,29 @@ domain: ignored"
 }
 
 #[test]
+fn address_that_envoy_never_sends_loads_with_a_warning() {
+    let warnings =
+        |key, value| loaded(&format!("domain: d\ndescriptors:\n- key: {key}\n  value: '{value}'")).1.warnings;
+    for (key, value, advice) in [
+        (
+            "remote_address",
+            "192.0.2.64/26",
+            "is a network; write a wildcard such as 10.*, or use masked_remote_address",
+        ),
+        ("remote_address", "2001:DB8:0::1", "is sent as 2001:db8::1"),
+        ("remote_address", "192.0.2.1 ", "is sent as 192.0.2.1"),
+        ("masked_remote_address", "192.0.2.1", "lacks the length of the mask, such as /32"),
+        ("masked_remote_address", "192.0.2.65/26", "is sent as 192.0.2.64/26"),
+    ] {
+        let found: Vec<_> = warnings(key, value).iter().map(Problem::to_string).collect();
+        assert_eq!(found, [format!("0.yaml:4: the descriptor never matches Envoy's {key}: {value:?} {advice}")]);
+    }
+    for (key, value) in [("remote_address", "10.*"), ("masked_remote_address", "::/64"), ("net", "10.0.0.0/8")] {
+        assert!(warnings(key, value).is_empty(), "{value}");
+    }
+}
+
+#[test]
 fn every_mistake_is_reported_with_its_file_and_line() {
     let first = "domain: d
 descriptors:
