@@ -52,7 +52,11 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let api = Api::new(options)?;
 
     let metrics = metrics_route(recorder, rls.clone());
-    let http = health.routes().merge(rls.json_routes()).merge(auth.routes()).merge(api.router());
+    let http = health
+        .routes()
+        .merge(rls.json_routes_if(settings.listeners.serve_json))
+        .merge(auth.routes())
+        .merge(api.router());
     let routes = Routes {
         http: http.fallback(async || (StatusCode::NOT_FOUND, UNKNOWN_ROUTE)),
         grpc: tonic::service::Routes::new(rls.grpc()).add_service(health.grpc()).into_axum_router(),

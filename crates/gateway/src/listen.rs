@@ -9,8 +9,11 @@ use crate::error::Error;
 use crate::server::{Acceptor, Listener, Server, connection_limit};
 use crate::settings::Listeners;
 
-const HTTP_EXPOSURE: &str = "anyone who can reach it can charge any descriptor at /json with the gateway's rights, and \
-                             use /v1 with their own token, or without one if the cluster requires none";
+const HTTP_EXPOSURE: &str =
+    "anyone who can reach it can use /v1 with their own token, or without one if the cluster requires none";
+const JSON_EXPOSURE: &str = "anyone who can reach it can charge any descriptor at /json with the gateway's rights \
+                             (QUORATE_GATEWAY_SERVE_JSON=false turns that off), and use /v1 with their own token, or \
+                             without one if the cluster requires none";
 const GRPC_EXPOSURE: &str = "anyone who can reach it can charge any descriptor with the gateway's rights";
 const DEBUG_EXPOSURE: &str = "anyone who can reach it can read the metrics and Envoy's rules";
 const PROMETHEUS_EXPOSURE: &str = "anyone who can reach it can read the metrics";
@@ -56,7 +59,8 @@ pub(crate) async fn bind(settings: &Listeners, routes: Routes) -> Result<Vec<(Se
         None => Listener::tcp(&settings.grpc(), "GRPC_HOST or GRPC_PORT").await?,
     };
     let http_listener = Listener::tcp(&settings.http(), "HOST or PORT").await?;
-    let mut bound = vec![(http, http_listener, HTTP_EXPOSURE), (grpc, grpc_listener, GRPC_EXPOSURE)];
+    let http_exposure = if settings.serve_json { JSON_EXPOSURE } else { HTTP_EXPOSURE };
+    let mut bound = vec![(http, http_listener, http_exposure), (grpc, grpc_listener, GRPC_EXPOSURE)];
     if settings.use_prometheus {
         let listener = Listener::tcp(&settings.prometheus_addr, "PROMETHEUS_ADDR").await?;
         bound.push((Server::for_probes("prometheus", routes.prometheus), listener, PROMETHEUS_EXPOSURE));

@@ -105,6 +105,8 @@ gateway:
     config: {}
     # A ConfigMap with such files, to use in place of `config`.
     configMap: ""
+    # Also serves these rules at /json on the HTTP port, where callers need no token.
+    serveJson: false
   # The text of a file of forward auth rules: see docs/gateway/forward-auth.md. Set its `trusted_proxies`.
   forwardAuthRules: ""
   service:

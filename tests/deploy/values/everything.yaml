@@ -27,6 +27,7 @@ node:
 gateway:
   allowedPolicies: ["envoy/*", search]
   envoy:
+    serveJson: true
     config:
       shop.yaml:
         domain: shop

@@ -5,6 +5,7 @@ tls:
 gateway:
   tokenSecret: token
   envoy:
+    serveJson: true
     config:
       shop.yaml: |
         domain: shop

@@ -164,4 +164,10 @@ mod tests {
     fn command_line_is_consistent() {
         command().debug_assert();
     }
+
+    #[test]
+    fn json_is_served_unless_it_is_turned_off() {
+        let is_served = |arguments: &[&str]| Cli::try_parse_from(arguments).unwrap().settings.listeners.serve_json;
+        assert!(is_served(&[PROGRAM]) && !is_served(&[PROGRAM, "--serve-json=false"]));
+    }
 }

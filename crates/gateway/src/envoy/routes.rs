@@ -3,12 +3,11 @@
 use std::sync::LazyLock;
 
 use axum::Router;
-use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get};
-use http::StatusCode;
-use http::header::{CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
+use http::header::{CONTENT_TYPE, ORIGIN, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
+use http::{HeaderMap, StatusCode};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use quorate_core::text::escape;
@@ -23,9 +22,19 @@ static POOL: LazyLock<DescriptorPool> =
 impl Rls {
     /// Returns the route `/json`, which takes a request in protobuf JSON.
     pub fn json_routes(&self) -> Router {
-        let handler =
-            async |State(rls): State<Rls>, body: Body| json(&rls, body).await.unwrap_or_else(JsonError::response);
+        let handler = async |State(rls): State<Rls>, request: Request| {
+            json(&rls, request).await.unwrap_or_else(JsonError::response)
+        };
         Router::new().route("/json", any(handler)).with_state(self.clone())
+    }
+
+    /// Returns [`json_routes`](Self::json_routes) if `is_served`, and otherwise a route that says how to turn it on.
+    pub(crate) fn json_routes_if(&self, is_served: bool) -> Router {
+        if is_served {
+            self.json_routes()
+        } else {
+            Router::new().route("/json", any(async || JsonError::Off.response()))
+        }
     }
 
     /// Returns the routes `/rlconfig` and `/stats`.
@@ -44,6 +53,10 @@ impl Rls {
 
 #[derive(Debug, thiserror::Error)]
 enum JsonError {
+    #[error("/json is turned off; QUORATE_GATEWAY_SERVE_JSON=true turns it on")]
+    Off,
+    #[error("a request with an Origin header must have Content-Type: application/json")]
+    Form,
     #[error("the body is larger than {} bytes", caps::REQUEST_BYTES)]
     TooLarge,
     #[error("the body cannot be read: {0}")]
@@ -59,6 +72,8 @@ enum JsonError {
 impl JsonError {
     fn response(self) -> Response {
         let status = match self {
+            JsonError::Off => StatusCode::NOT_FOUND,
+            JsonError::Form => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             JsonError::TooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             JsonError::Conversion(_) => StatusCode::INTERNAL_SERVER_ERROR,
             JsonError::Unreadable(_) | JsonError::Malformed(_) | JsonError::Call(_) => StatusCode::BAD_REQUEST,
@@ -75,8 +90,18 @@ fn plain(status: StatusCode, text: String) -> Response {
     (status, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], text).into_response()
 }
 
-async fn json(rls: &Rls, body: Body) -> Result<Response, JsonError> {
-    let body = Limited::new(body, caps::REQUEST_BYTES).collect().await;
+/// Returns whether any web page could have made a browser send the request. A browser asks the server first before it
+/// sends JSON to another origin.
+fn is_form_of_web_page(headers: &HeaderMap) -> bool {
+    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
+    headers.contains_key(ORIGIN) && !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))
+}
+
+async fn json(rls: &Rls, request: Request) -> Result<Response, JsonError> {
+    if is_form_of_web_page(request.headers()) {
+        return Err(JsonError::Form);
+    }
+    let body = Limited::new(request.into_body(), caps::REQUEST_BYTES).collect().await;
     let body =
         body.map_err(
             |error| if error.is::<LengthLimitError>() { JsonError::TooLarge } else { JsonError::Unreadable(error) },

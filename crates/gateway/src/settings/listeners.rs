@@ -19,6 +19,10 @@ pub(crate) struct Listeners {
     /// Port of the HTTP listener
     #[arg(long, env = "PORT", default_value_t = 8080)]
     port: u16,
+    /// Serve /json on the HTTP listener, where callers need no token
+    #[arg(long, env = "QUORATE_GATEWAY_SERVE_JSON", value_name = "BOOL", value_parser = values::boolean)]
+    #[arg(action = clap::ArgAction::Set, default_value = "true")]
+    pub(crate) serve_json: bool,
     /// Host of the gRPC listener
     #[arg(long, env = "GRPC_HOST", value_name = "HOST", default_value = "0.0.0.0")]
     grpc_host: String,

@@ -210,3 +210,19 @@ async fn statistics_have_the_names_of_the_reference() {
             .starts_with("d.one: unit=HOUR requests_per_unit=1, shadow_mode: false, quota_mode: false\n")
     );
 }
+
+#[tokio::test]
+async fn json_charges_nothing_for_a_form_or_when_it_is_off() {
+    let service = Service::new("").await;
+    let body = json!({"domain": "d", "descriptors": [{"entries": [{"key": "one", "value": "a"}]}]}).to_string();
+    let from_page = |media_type: &str| {
+        http::Request::post("/json").header("origin", "https://other.example").header("content-type", media_type)
+    };
+    for media_type in ["text/plain", "application/x-www-form-urlencoded", "text/plain; application/json"] {
+        assert_eq!(service.http(from_page(media_type), body.clone()).await.status(), 415, "{media_type}");
+    }
+    let request = http::Request::post("/json").body(Body::from(body.clone())).unwrap();
+    assert_eq!(service.rls.json_routes_if(false).oneshot(request).await.unwrap().status(), 404);
+    assert_eq!(service.http(from_page("Application/JSON; charset=utf-8"), body.clone()).await.status(), 200);
+    assert_eq!(service.post(body).await.status(), 429);
+}
