@@ -40,6 +40,16 @@ pub const OVERRIDES_PER_PAGE: usize = 4096;
 pub const POLICY_FIELDS: usize = 64;
 /// The maximum number of errors reported for one file. Further errors are only counted.
 pub const REPORTED_ERRORS: usize = 50;
+/// The maximum size of TOML in which every syntax error is reported. Each byte can be an error.
+pub(crate) const TOML_RECOVERY_BYTES: usize = 64 << 10;
+/// The size from which a part of a larger policy file ends at the next table.
+pub(crate) const TOML_PART_BYTES: usize = 16 << 10;
+/// The maximum length of a list's key and bracket, if each part of the list is to repeat them.
+pub(crate) const TOML_OPENING_BYTES: usize = 256;
+/// The memory that parsing any TOML may take.
+pub(crate) const TOML_MEMORY_BYTES: usize = 72_000_000;
+/// The memory that parsing may take for each byte of TOML, if that is more.
+pub(crate) const TOML_MEMORY_PER_BYTE: usize = 20;
 /// The maximum number of policies in a policy set.
 pub const POLICIES: usize = 4096;
 /// The maximum number of limits in one check.

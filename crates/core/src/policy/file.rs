@@ -3,11 +3,14 @@
 //! A file is a list of `[[policy]]` and `[[override]]` tables. The parser reports all errors at once, each with its
 //! file and line, the allowed values, and a spelling suggestion if there is one. It never skips or guesses anything.
 
+mod parts;
+
 use std::collections::{HashMap, HashSet};
 
 use toml::Spanned;
-use toml::de::{DeArray, DeTable, DeValue};
+use toml::de::DeValue;
 
+use self::parts::Part;
 use crate::caps;
 #[allow(deprecated)]
 pub use crate::compat::policy::{parse, parse_specs, specs_to_toml, to_toml};
@@ -15,7 +18,8 @@ use crate::policy::fields::{self, Field, FieldValue, Mistake, Target};
 pub use crate::policy::override_fields::OverrideSpec;
 pub use crate::policy::write::write;
 use crate::policy::{PolicyDef, override_fields};
-use crate::text::diagnostics::{Diagnostics, Lines, syntax_advice};
+use crate::text::bounded_toml;
+use crate::text::diagnostics::{Diagnostics, Lines};
 
 /// The contents of a policy file.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -60,6 +64,7 @@ pub struct Problem {
 ///
 /// # Errors
 /// Returns the distinct errors sorted by line: at most [`caps::REPORTED_ERRORS`], followed by one that counts the rest.
+/// A large file is read only until it has more syntax errors than that.
 pub fn parse_file(text: &str, file_name: &str) -> Result<PolicyFile, Vec<Problem>> {
     parse_into(Target::Def, true, text, file_name)
 }
@@ -70,27 +75,18 @@ pub(crate) fn parse_into(
     text: &str,
     file_name: &str,
 ) -> Result<PolicyFile, Vec<Problem>> {
-    let (table, syntax) = DeTable::parse_recoverable(text);
-    let mut file = File {
-        target,
-        file_name,
-        text,
-        lines: Lines::of(text),
-        syntax_error_lines: HashSet::new(),
-        problems: Diagnostics::default(),
-    };
-    let mut syntax_error_lines = HashSet::new();
-    for error in &syntax {
-        let at = error.span().map_or(0, |span| span.start);
-        // Further errors on a line follow from its first.
-        if syntax_error_lines.insert(file.lines.at(at)) {
-            let cause = error.message().lines().next().unwrap_or_default();
-            file.add(at, format!("invalid TOML: {cause}{}", syntax_advice(text, at)));
+    let (syntax_error_lines, problems) = Default::default();
+    let mut file = File { target, file_name, lines: Lines::of(text), syntax_error_lines, problems };
+    let parts = parts::split(text);
+    let (mut policy_list, mut override_list) = (List::default(), List::default());
+    for part in &parts {
+        if file.syntax_error_lines.len() > caps::REPORTED_ERRORS {
+            break;
         }
+        file.survey(part, takes_overrides, &mut policy_list, &mut override_list);
     }
-    file.syntax_error_lines = syntax_error_lines;
-    let policies = file.policies(table.get_ref());
-    let overrides = file.overrides(table.get_ref(), takes_overrides, &policies);
+    let policies = file.policies(&policy_list);
+    let overrides = file.overrides(&override_list, &policies);
     if file.problems.is_empty() {
         #[allow(deprecated)]
         return Ok(PolicyFile { policies: policies.iter().map(Into::into).collect(), defs: policies, overrides });
@@ -102,10 +98,39 @@ pub(crate) fn parse_into(
     Err(problems)
 }
 
+/// The tables under one top-level key.
+#[derive(Default)]
+struct List<'a> {
+    parts: Vec<&'a Part>,
+    /// The key's byte offset in the file.
+    start: usize,
+    len: usize,
+}
+
+impl<'a> List<'a> {
+    fn add(&mut self, part: &'a Part, start: usize, len: usize) {
+        if self.parts.is_empty() {
+            self.start = start;
+        }
+        self.parts.push(part);
+        self.len += len;
+    }
+
+    /// Parses the parts again, one at a time, and passes each value under `key` to `read`.
+    fn read(&self, key: &str, mut read: impl FnMut(&Part, &Spanned<DeValue<'_>>)) {
+        for &part in &self.parts {
+            let (table, _) = bounded_toml::parse(&part.text);
+            let Some(values) = table.get(key).and_then(|value| value.get_ref().as_array()) else { continue };
+            for value in values {
+                read(part, value);
+            }
+        }
+    }
+}
+
 struct File<'a> {
     target: Target,
     file_name: &'a str,
-    text: &'a str,
     lines: Lines,
     /// The lines with TOML syntax errors. No other error is reported for them, because their parsed content is a guess.
     syntax_error_lines: HashSet<usize>,
@@ -120,75 +145,86 @@ impl File<'_> {
         }
     }
 
-    fn policies(&mut self, table: &DeTable<'_>) -> Vec<PolicyDef> {
-        let mut policies = Vec::new();
-        for (key, value) in table {
-            match value.get_ref() {
-                DeValue::Array(array) if key.get_ref() == "policy" => {
-                    if array.len() > caps::POLICIES {
-                        let (is, max) = (array.len(), caps::POLICIES);
-                        self.add(key.span().start, format!("the file has {is} policies; the maximum is {max}"));
-                        continue;
-                    }
-                    policies.extend(array.iter().filter_map(|policy| self.policy(policy)));
-                    self.reject_duplicate_names(array);
-                }
-                _ if key.get_ref() == "policy" => {
+    /// Reports the syntax errors and the wrong top-level keys of `part`, and adds it to the lists that it continues.
+    fn survey<'p>(&mut self, part: &'p Part, takes_overrides: bool, policies: &mut List<'p>, overrides: &mut List<'p>) {
+        let (table, errors) = bounded_toml::parse(&part.text);
+        for (at, message) in errors {
+            // Further errors on a line follow from its first.
+            self.add(part.locate(at), message);
+            self.syntax_error_lines.insert(self.lines.at(part.locate(at)));
+        }
+        for (key, value) in &table {
+            let at = part.locate(key.span().start);
+            let name: &str = key.get_ref();
+            match (name, value.get_ref()) {
+                ("policy", DeValue::Array(array)) => policies.add(part, at, array.len()),
+                ("policy", _) => {
                     self.add(
-                        key.span().start,
+                        at,
                         "write [[policy]] with double brackets, because policies form an array of tables".into(),
                     );
                 }
-                _ if key.get_ref() == "override" => {}
-                _ => {
-                    let shown: String = key.get_ref().chars().take(64).collect();
-                    let hint = match value.get_ref() {
+                ("override", _) if !takes_overrides => {
+                    self.add(at, "overrides would be lost here; read the file with `policy::file::parse_file`".into());
+                }
+                ("override", DeValue::Array(array)) => overrides.add(part, at, array.len()),
+                ("override", _) => {
+                    let advice = "write [[override]] with double brackets, because overrides form an array of tables";
+                    self.add(at, advice.into());
+                }
+                (_, value) => {
+                    let shown: String = name.chars().take(64).collect();
+                    let hint = match value {
                         _ if shown.to_ascii_lowercase().starts_with("over") => "did you mean [[override]]?",
                         DeValue::Array(_) | DeValue::Table(_) => "did you mean [[policy]]?",
                         _ => "put a policy's fields below its [[policy]] header",
                     };
-                    self.add(key.span().start, format!("unknown top-level key {shown:?}; {hint}"));
+                    self.add(at, format!("unknown top-level key {shown:?}; {hint}"));
                 }
             }
         }
+    }
+
+    fn policies(&mut self, list: &List<'_>) -> Vec<PolicyDef> {
+        if list.len > caps::POLICIES {
+            self.add(list.start, format!("the file has {} policies; the maximum is {}", list.len, caps::POLICIES));
+            return Vec::new();
+        }
+        let (mut policies, mut first_lines) = (Vec::new(), HashMap::new());
+        list.read("policy", |part, value| {
+            policies.extend(self.policy(part, value));
+            self.reject_duplicate_name(part, value, &mut first_lines);
+        });
         policies
     }
 
-    fn policy(&mut self, value: &Spanned<DeValue<'_>>) -> Option<PolicyDef> {
+    fn policy(&mut self, part: &Part, value: &Spanned<DeValue<'_>>) -> Option<PolicyDef> {
         let target = self.target;
-        self.read_table(value, "policy", "name", |fields, literals| {
+        self.read_table(part, value, "policy", "name", |fields, literals| {
             fields::read_with_literals(fields, literals, caps::UNITS, target)
         })
     }
 
-    fn overrides(&mut self, table: &DeTable<'_>, is_allowed: bool, policies: &[PolicyDef]) -> Vec<OverrideSpec> {
-        let Some((key, value)) = table.iter().find(|(key, _)| key.get_ref() == "override") else { return Vec::new() };
-        let problem = match value.get_ref() {
-            _ if !is_allowed => {
-                "overrides would be lost here; read the file with `policy::file::parse_file`".to_owned()
-            }
-            DeValue::Array(array) if array.len() as u64 > caps::OVERRIDES => {
-                format!("the file has {} overrides; the maximum is {}", array.len(), caps::OVERRIDES)
-            }
-            DeValue::Array(array) => {
-                let policies = policies.iter().map(|policy| (policy.name.as_str(), policy)).collect();
-                let overrides: Vec<_> = array.iter().filter_map(|value| self.one_override(value, &policies)).collect();
-                self.reject_duplicate_overrides(&overrides);
-                return overrides;
-            }
-            _ => "write [[override]] with double brackets, because overrides form an array of tables".to_owned(),
-        };
-        self.add(key.span().start, problem);
-        Vec::new()
+    fn overrides(&mut self, list: &List<'_>, policies: &[PolicyDef]) -> Vec<OverrideSpec> {
+        if list.len as u64 > caps::OVERRIDES {
+            self.add(list.start, format!("the file has {} overrides; the maximum is {}", list.len, caps::OVERRIDES));
+            return Vec::new();
+        }
+        let policies: HashMap<_, _> = policies.iter().map(|policy| (policy.name.as_str(), policy)).collect();
+        let mut overrides: Vec<OverrideSpec> = Vec::new();
+        list.read("override", |part, value| overrides.extend(self.one_override(part, value, &policies)));
+        self.reject_duplicate_overrides(&overrides);
+        overrides
     }
 
     fn one_override(
         &mut self,
+        part: &Part,
         value: &Spanned<DeValue<'_>>,
         policies: &HashMap<&str, &PolicyDef>,
     ) -> Option<OverrideSpec> {
-        let line = self.lines.at(value.span().start);
-        self.read_table(value, "override", "key", |fields, literals| {
+        let line = self.lines.at(part.locate(value.span().start));
+        self.read_table(part, value, "override", "key", |fields, literals| {
             let spec = override_fields::read_with_literals(fields, literals)?;
             let mistake = |field: &str, message| Mistake {
                 field: fields.iter().position(|given| given.name == field),
@@ -220,6 +256,7 @@ impl File<'_> {
     /// in them.
     fn read_table<T>(
         &mut self,
+        part: &Part,
         value: &Spanned<DeValue<'_>>,
         noun: &str,
         label: &str,
@@ -227,12 +264,12 @@ impl File<'_> {
     ) -> Option<T> {
         let DeValue::Table(table) = value.get_ref() else {
             let message = format!("each {noun} must be a table: write [[{noun}]] with the {noun}'s fields below it");
-            self.add(value.span().start, message);
+            self.add(part.locate(value.span().start), message);
             return None;
         };
         let offsets: Vec<usize> = table.iter().map(|(key, _)| key.span().start).collect();
         let literals: Vec<&str> =
-            table.iter().map(|(_, value)| self.text.get(value.span()).unwrap_or_default()).collect();
+            table.iter().map(|(_, value)| part.text.get(value.span()).unwrap_or_default()).collect();
         let fields: Vec<Field<'_>> = table
             .iter()
             .zip(&literals)
@@ -253,22 +290,26 @@ impl File<'_> {
         for mistake in mistakes.into_iter().filter(|mistake| !(has_syntax_errors && mistake.missing)) {
             let at = mistake.field.map_or(value.span().start, |i| offsets[i]);
             let of = name.as_ref().map(|name| format!("{noun} {name:?}: ")).unwrap_or_default();
-            self.add(at, format!("{of}{}", mistake.message));
+            self.add(part.locate(at), format!("{of}{}", mistake.message));
         }
         None
     }
 
-    fn reject_duplicate_names(&mut self, array: &DeArray<'_>) {
-        let mut first: HashMap<&str, usize> = HashMap::new();
-        for policy in array {
-            let Some(value) = policy.get_ref().get("name") else { continue };
-            let (Some(name), at) = (value.get_ref().as_str(), value.span().start) else { continue };
-            match first.get(name) {
-                Some(line) => self
-                    .add(at, format!("policy {name:?} is already defined on line {line}; policy names must be unique")),
-                None => {
-                    first.insert(name, self.lines.at(at));
-                }
+    /// Reports a policy whose name is in `first_lines`, and otherwise adds it.
+    fn reject_duplicate_name(
+        &mut self,
+        part: &Part,
+        policy: &Spanned<DeValue<'_>>,
+        first_lines: &mut HashMap<String, usize>,
+    ) {
+        let Some(value) = policy.get_ref().get("name") else { return };
+        let (Some(name), at) = (value.get_ref().as_str(), part.locate(value.span().start)) else { return };
+        match first_lines.get(name) {
+            Some(line) => {
+                self.add(at, format!("policy {name:?} is already defined on line {line}; policy names must be unique"));
+            }
+            None => {
+                first_lines.insert(name.to_owned(), self.lines.at(at));
             }
         }
     }

@@ -1,6 +1,8 @@
 //! Helpers for human-readable text: parsers for numbers, durations, rates and keywords, error reporting for
 //! configuration files, and escaping of untrusted strings.
 
+#[doc(hidden)]
+pub mod bounded_toml;
 pub(crate) mod decimal;
 pub mod diagnostics;
 pub mod escape;

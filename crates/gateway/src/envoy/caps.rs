@@ -17,6 +17,10 @@ pub(super) const QUOTED_CHARS: usize = 200;
 
 /// The maximum size of all configuration files together.
 pub(super) const CONFIG_BYTES: usize = 16 << 20;
+/// The memory that loading any configuration may take. With the process's own, it stays below 100 MB.
+pub(super) const CONFIG_MEMORY_BYTES: usize = 76_000_000;
+/// The memory that loading may take for each byte of the files, if that is more.
+pub(super) const CONFIG_MEMORY_PER_BYTE: usize = 36;
 /// The maximum number of files and directories in the configuration.
 pub(super) const CONFIG_ENTRIES: usize = 4096;
 /// The maximum depth of directories in the configuration. It also ends a cycle of links.

@@ -4,6 +4,7 @@
 //! set with a mistake is refused as a whole, and the previous one stays.
 
 use std::fs;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -49,7 +50,12 @@ impl Rls {
     /// Loads `snapshot`, and puts it in force if it is valid.
     pub(super) fn install(&self, snapshot: &Snapshot) -> Result<(), ConfigError> {
         let (settings, stats) = (&self.0.settings, &self.0.stats);
-        let loaded = snapshot.as_ref().map_err(Clone::clone).and_then(|sources| config::load(sources, settings, stats));
+        let loaded = snapshot.as_ref().map_err(Clone::clone).and_then(|sources| {
+            // A file on which the YAML parser panics must not end all later reloads.
+            catch_unwind(AssertUnwindSafe(|| config::load(sources, settings, stats))).unwrap_or_else(|_| {
+                Err(ConfigError::of_path(&settings.directory(), "the YAML parser failed on a file"))
+            })
+        });
         let result = loaded.map(|(config, summary)| {
             self.0.config.store(Some(Arc::new(config)));
             summary.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));

@@ -3,8 +3,8 @@
 use std::fmt::Display;
 
 use quorate_core::policy::file::Problem;
-use quorate_core::text::diagnostics::{Diagnostics, Lines, syntax_advice};
-use quorate_core::text::escape;
+use quorate_core::text::diagnostics::{Diagnostics, Lines};
+use quorate_core::text::{bounded_toml, escape};
 use toml::Spanned;
 use toml::de::{DeTable, DeValue};
 
@@ -26,17 +26,15 @@ impl Document {
     pub(super) fn parse<'a>(text: &'a str, file: &str) -> (Document, Option<DeTable<'a>>) {
         let (problems, warnings) = Default::default();
         let mut document = Document { file: file.to_owned(), lines: Lines::of(text), problems, warnings };
-        let (table, errors) = DeTable::parse_recoverable(text);
+        let (table, errors) = bounded_toml::parse(text);
         let mut reported = 0;
-        for error in &errors {
-            let at = error.span().map_or(0, |span| span.start);
+        for (at, message) in &errors {
             // Further errors on a line follow from its first.
-            if std::mem::replace(&mut reported, document.lines.at(at)) != reported {
-                let cause = error.message().lines().next().unwrap_or_default();
-                document.add(at, format_args!("invalid TOML: {cause}{}", syntax_advice(text, at)));
+            if std::mem::replace(&mut reported, document.lines.at(*at)) != reported {
+                document.add(*at, message);
             }
         }
-        (document, errors.is_empty().then(|| table.into_inner()))
+        (document, errors.is_empty().then_some(table))
     }
 
     /// Returns the line of byte offset `at`.

@@ -222,6 +222,12 @@ fn every_mistake_is_reported_with_its_line() {
 }
 
 #[test]
+fn large_malformed_file_gives_one_mistake() {
+    let found = mistakes("=\n".repeat(caps::FILE_BYTES as usize / 2).as_bytes());
+    assert!(found.len() == 1 && found[0].starts_with("rules.toml:1: invalid TOML"), "{found:?}");
+}
+
+#[test]
 fn file_without_usable_rules_is_refused() {
     let cases: [(&[u8], &str); 5] = [
         (b"", "rules.toml:1: the file must have 1 to 1024 rules"),

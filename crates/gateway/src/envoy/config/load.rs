@@ -7,6 +7,7 @@ use std::sync::Arc;
 use quorate_core::text::diagnostics;
 use quorate_core::{AlgorithmDef, Micros, PolicyDef};
 
+use super::budget::{self, Budget};
 use super::fields::{self, Fields, Reader};
 use super::files::Source;
 use super::problem::{ConfigError, Place, quoted};
@@ -26,7 +27,9 @@ pub(in crate::envoy) fn load(
     stats: &Stats,
 ) -> Result<(Config, Summary), ConfigError> {
     let (reader, config, domain_places, policy_places) = Default::default();
-    let mut loader = Loader { settings, stats, reader, config, domain_places, policy_places, expanded_bytes: 0 };
+    let budget = Budget::for_files(sources.iter().map(|source| source.bytes.len()).sum());
+    let mut loader =
+        Loader { settings, stats, reader, config, domain_places, policy_places, expanded_bytes: 0, budget };
     sources.iter().for_each(|source| loader.file(source));
     let Loader { reader, config, policy_places, .. } = loader;
     if !reader.errors.listed.is_empty() {
@@ -45,16 +48,20 @@ struct Loader<'a> {
     domain_places: HashMap<String, Place>,
     policy_places: BTreeMap<String, (String, usize)>,
     expanded_bytes: usize,
+    budget: Budget,
 }
 
 impl Loader<'_> {
     fn file(&mut self, source: &Source) {
+        if self.budget.is_spent() {
+            return;
+        }
         self.reader.file = source.path.to_string_lossy().into();
         let text = match diagnostics::text(&source.bytes) {
             Ok(text) => text,
             Err(error) => return self.reader.error(error.line, error.to_string()),
         };
-        let document = match yaml::parse(text, &mut self.expanded_bytes) {
+        let document = match yaml::parse(text, &mut self.expanded_bytes, &self.budget) {
             Ok(document) => document,
             Err((line, error)) => return self.reader.error(line, error.to_string()),
         };
@@ -87,10 +94,30 @@ impl Loader<'_> {
                 Level::default()
             }
         };
-        for node in self.reader.list(&fields, "descriptors") {
-            self.descriptor(node, &mut level, &stats::metric_name(name, []), Metric::Plain);
-        }
+        self.descriptors(&fields, &mut level, &stats::metric_name(name, []), Metric::Plain);
         self.config.domains.insert(name.to_owned(), level);
+    }
+
+    /// Takes `bytes` from the budget. Returns false if it is spent, and reports that once.
+    fn allocate(&mut self, bytes: usize, line: usize) -> bool {
+        if !self.budget.is_spent()
+            && let Err(spent) = self.budget.take(bytes)
+        {
+            self.reader.error(line, spent.to_string());
+        }
+        !self.budget.is_spent()
+    }
+
+    /// Adds the `descriptors` of `parent` to `level`.
+    fn descriptors(&mut self, parent: &Fields<'_>, level: &mut Level, path: &str, metric: Metric) {
+        let nodes = self.reader.list(parent, "descriptors");
+        let Some(first) = nodes.first() else { return };
+        if self.allocate((nodes.len() + 1) * budget::DESCRIPTOR_BYTES, first.line) {
+            level.reserve(nodes.len());
+            for node in nodes {
+                self.descriptor(node, level, path, metric);
+            }
+        }
     }
 
     /// Adds a descriptor to `level`. `path` and `metric` describe the levels above it.
@@ -100,6 +127,10 @@ impl Loader<'_> {
         let is_named = key.is_some() && value.is_some();
         let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
         let path = stats::metric_name(path, [(key, value)]);
+        let key_bytes = if level.has_key(key) { 0 } else { budget::DESCRIPTOR_BYTES };
+        if !self.allocate(key_bytes + 2 * (key.len() + value.len()) + rule_bytes(&fields, &path), node.line) {
+            return;
+        }
         if let Some(advice) = address::mismatch(key, value) {
             let line = fields.get("value").unwrap_or(node).line;
             self.reader.warn(line, format!("the descriptor never matches Envoy's {key}: {} {advice}", quoted(value)));
@@ -116,9 +147,7 @@ impl Loader<'_> {
         self.config.rules.extend(rule.clone());
 
         let mut below = Level::default();
-        for child in self.reader.list(&fields, "descriptors") {
-            self.descriptor(child, &mut below, &path, metric);
-        }
+        self.descriptors(&fields, &mut below, &path, metric);
         if let Some(first) = level.get(key, value) {
             let value = if value.is_empty() { "no value".to_owned() } else { format!("value {}", quoted(value)) };
             let text = format!("the descriptor with key {} and {value} is also at {}", quoted(key), first.place);
@@ -196,6 +225,30 @@ impl Loader<'_> {
         }
         Some(text).filter(|text| !text.is_empty())
     }
+}
+
+/// Estimates the memory of a descriptor's rule and metadata. Both copy what aliases share.
+fn rule_bytes(descriptor: &Fields<'_>, path: &str) -> usize {
+    let metadata = descriptor.get("metadata").map_or(0, copy_bytes);
+    let Some(limit) = descriptor.get("rate_limit") else { return metadata };
+    let mut bytes = metadata + budget::RULE_BYTES + 2 * path.len();
+    if let yaml::Value::Map(members) = &limit.value {
+        // Of the other words, a rule keeps only numbers.
+        let is_kept = |member: &&yaml::Member| matches!(member.key.text(), Some("name" | "policy" | "replaces"));
+        bytes += members.iter().filter(is_kept).map(|member| copy_bytes(&member.value)).sum::<usize>();
+    }
+    bytes
+}
+
+/// Estimates the memory of a copy of `node`, with its aliases expanded.
+fn copy_bytes(node: &yaml::Node) -> usize {
+    let member_bytes = |member: &yaml::Member| copy_bytes(&member.key) + copy_bytes(&member.value);
+    let contents: usize = match &node.value {
+        yaml::Value::Scalar(text, _) => text.len(),
+        yaml::Value::List(items) => items.iter().map(|item| copy_bytes(item)).sum(),
+        yaml::Value::Map(members) => budget::MAPPING_BYTES + members.iter().map(member_bytes).sum::<usize>(),
+    };
+    budget::REFERENCE_BYTES + contents
 }
 
 fn is_policy_name(name: &str) -> bool {

@@ -1,9 +1,11 @@
 //! The YAML configuration of envoyproxy/ratelimit: from files, through a YAML tree, to a tree of rules.
 
 mod address;
+mod budget;
 mod fields;
 mod files;
 mod load;
+mod lookahead;
 mod problem;
 mod scalar;
 #[cfg(test)]

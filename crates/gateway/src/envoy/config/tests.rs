@@ -186,6 +186,29 @@ fn aliases_and_nesting_are_bounded() {
 }
 
 #[test]
+fn file_that_would_take_too_much_memory_is_refused() {
+    let queued = format!("[{}a]", "a,".repeat(200_000));
+    let mut copied = "domain: d\ndescriptors:\n- key: k\n  metadata:\n    a0: &a0 {}\n".to_owned();
+    for level in 1..17 {
+        copied += &format!("    a{level}: &a{level} [*a{0}, *a{0}]\n", level - 1);
+    }
+    for (text, line) in [(queued, 1), (copied, 3)] {
+        let found = mistakes(&[&text, "not read"]);
+        let expected = format!("0.yaml:{line}: the configuration would take more than 76 MB of memory");
+        assert!(found.starts_with(&expected) && found.lines().count() == 1, "{found}");
+    }
+}
+
+#[test]
+fn document_in_braces_is_not_read_ahead() {
+    let text = format!("# JSON\n\n{{\n\"domain\": [\n{}\"a\"]\n}}", "\"a\",\n".repeat(1_000));
+    // This is enough for the tree, but not for its tokens too.
+    let budget = budget::Budget::for_files(0);
+    budget.take(caps::CONFIG_MEMORY_BYTES - 1_500 * budget::NODE_BYTES).unwrap();
+    assert_eq!(yaml::parse(&text, &mut 0, &budget).unwrap().root.unwrap().line, 3);
+}
+
+#[test]
 fn directories_are_read_recursively_within_limits() {
     let root = tempfile::tempdir().unwrap();
     for (path, domain) in [("a.yaml", "a"), ("deep/b.txt", "b"), (".hidden", "c"), ("..2026/a.yaml", "a")] {

@@ -136,6 +136,15 @@ impl Level {
         Some(&self.nodes[*self.positions.get(key)?.get(value)?])
     }
 
+    pub(super) fn has_key(&self, key: &str) -> bool {
+        self.positions.contains_key(key)
+    }
+
+    /// Makes room for `more` nodes. A new level gets no spare room, because most have one node.
+    pub(super) fn reserve(&mut self, more: usize) {
+        if self.nodes.is_empty() { self.nodes.reserve_exact(more) } else { self.nodes.reserve(more) }
+    }
+
     pub(super) fn insert(&mut self, node: Node) {
         let at = self.nodes.len();
         self.positions.entry(node.key.clone()).or_default().insert(node.value.clone(), at);

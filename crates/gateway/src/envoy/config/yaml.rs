@@ -3,11 +3,14 @@
 //! An alias shares its anchor's node, but counts in full against the limits on size and depth. So walking the tree
 //! takes bounded time and stack, however the aliases nest.
 
+use std::cell::Cell;
 use std::collections::HashMap;
 use std::rc::Rc;
 
 use saphyr_parser::{Event, Parser, ScalarStyle, Tag};
 
+use super::budget::{self, Budget, Spent};
+use super::lookahead;
 use super::scalar::Scalar;
 use crate::envoy::caps;
 
@@ -65,6 +68,8 @@ pub(super) enum Malformed {
     TooDeep,
     #[error("the YAML is too large: with aliases expanded it takes more than {} MiB", caps::YAML_EXPANDED_BYTES >> 20)]
     TooLarge,
+    #[error(transparent)]
+    Memory(Spent),
     #[error("the alias is inside its own anchor")]
     Cycle,
     #[error("<< takes a mapping or a list of mappings")]
@@ -72,9 +77,19 @@ pub(super) enum Malformed {
 }
 
 /// Parses `text`, and adds its expanded size to `expanded_bytes`. An error comes with its line.
-pub(super) fn parse(text: &str, expanded_bytes: &mut usize) -> Result<Document, (usize, Malformed)> {
-    let mut events = Parser::new_from_str(text.strip_prefix('\u{feff}').unwrap_or(text));
-    let mut builder = Builder { open: Vec::new(), anchors: HashMap::new(), expanded_bytes };
+pub(super) fn parse(text: &str, expanded_bytes: &mut usize, budget: &Budget) -> Result<Document, (usize, Malformed)> {
+    let document = read(text.strip_prefix('\u{feff}').unwrap_or(text), expanded_bytes, budget);
+    if budget.is_spent() {
+        // The parser may have seen only the start of the text.
+        return Err((document.err().map_or(1, |(line, _)| line), Malformed::Memory(Spent)));
+    }
+    document
+}
+
+fn read(text: &str, expanded_bytes: &mut usize, budget: &Budget) -> Result<Document, (usize, Malformed)> {
+    let queued = Cell::new(0);
+    let mut events = Parser::new_from_iter(lookahead::chars(text, &queued, budget)).inspect(|_| queued.set(0));
+    let mut builder = Builder { open: Vec::new(), anchors: HashMap::new(), expanded_bytes, budget };
     let mut root = None;
     while root.is_none()
         && let Some(event) = events.next()
@@ -101,6 +116,7 @@ struct Builder<'a> {
     open: Vec<Collection>,
     anchors: HashMap<usize, Rc<Node>>,
     expanded_bytes: &'a mut usize,
+    budget: &'a Budget,
 }
 
 /// A list or mapping whose end has not been read.
@@ -113,6 +129,7 @@ struct Collection {
 impl Builder<'_> {
     /// Takes the next event, and returns the root once it is complete.
     fn accept(&mut self, event: Event<'_>, line: usize) -> Result<Option<Rc<Node>>, (usize, Malformed)> {
+        self.budget.take(memory_of(&event)).map_err(|spent| (line, Malformed::Memory(spent)))?;
         let node = match event {
             Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => {
                 self.count(caps::YAML_NODE_BYTES, 1, line)?;
@@ -123,14 +140,17 @@ impl Builder<'_> {
                 let Some(Collection { line, anchor, children }) = self.open.pop() else { return Ok(None) };
                 let expanded_bytes = children.iter().map(|child| child.expanded_bytes).sum::<usize>();
                 let height = children.iter().map(|child| child.height).max().unwrap_or(0) + 1;
-                let value = if event == Event::MappingEnd { mapping(&children)? } else { Value::List(children) };
+                let value =
+                    if event == Event::MappingEnd { mapping(&children, self.budget)? } else { Value::List(children) };
                 self.share(anchor, Node { line, value, expanded_bytes: expanded_bytes + caps::YAML_NODE_BYTES, height })
             }
             Event::Scalar(text, style, anchor, tag) => {
                 let expanded_bytes = caps::YAML_NODE_BYTES + text.len();
                 self.count(expanded_bytes, 0, line)?;
                 let scalar = meaning(&text, style, tag.as_deref());
-                self.share(anchor, Node { line, value: Value::Scalar(text.into(), scalar), expanded_bytes, height: 0 })
+                // The copy has no spare capacity.
+                let value = Value::Scalar(String::from(&*text), scalar);
+                self.share(anchor, Node { line, value, expanded_bytes, height: 0 })
             }
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor).cloned().ok_or((line, Malformed::Cycle))?;
@@ -165,6 +185,17 @@ impl Builder<'_> {
     }
 }
 
+/// Estimates the bytes that `event` adds to the tree.
+fn memory_of(event: &Event<'_>) -> usize {
+    let node = |anchor: usize| budget::NODE_BYTES + if anchor == 0 { 0 } else { budget::ANCHOR_BYTES };
+    match event {
+        Event::SequenceStart(anchor, _) | Event::MappingStart(anchor, _) => node(*anchor),
+        Event::Scalar(text, _, anchor, _) => node(*anchor) + text.len(),
+        Event::Alias(_) => budget::REFERENCE_BYTES,
+        _ => 0,
+    }
+}
+
 fn meaning(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Scalar {
     let is_text = match tag {
         Some(tag) => !(tag.is_yaml_core_schema() && ["null", "bool", "int", "float", "merge"].contains(&&*tag.suffix)),
@@ -175,7 +206,7 @@ fn meaning(text: &str, style: ScalarStyle, tag: Option<&Tag>) -> Scalar {
 
 /// Pairs up alternating keys and values. As in envoyproxy/ratelimit, a merge takes effect where it stands, so it
 /// replaces the keys above it.
-fn mapping(children: &[Rc<Node>]) -> Result<Value, (usize, Malformed)> {
+fn mapping(children: &[Rc<Node>], budget: &Budget) -> Result<Value, (usize, Malformed)> {
     let mut members = Vec::with_capacity(children.len() / 2);
     for [key, value] in children.as_chunks().0 {
         if !matches!(key.value, Value::Scalar(_, Scalar::Merge)) {
@@ -185,6 +216,9 @@ fn mapping(children: &[Rc<Node>]) -> Result<Value, (usize, Malformed)> {
         let sources = if let Value::List(list) = &value.value { list } else { std::slice::from_ref(value) };
         for source in sources.iter().rev() {
             let Value::Map(merged) = &source.value else { return Err((key.line, Malformed::Merge)) };
+            budget
+                .take(merged.len() * budget::REFERENCE_BYTES)
+                .map_err(|spent| (key.line, Malformed::Memory(spent)))?;
             members.extend(merged.iter().map(|member| Member { is_merged: true, ..member.clone() }));
         }
     }
