@@ -69,6 +69,8 @@ def gateways_wait_for_the_cluster(deployment: Deployment) -> None:
 
 def two_gateways_grant_exactly_the_limit(deployment: Deployment) -> None:
     exceed_limits(deployment, ["first", "second"])
+    latin1 = send(deployment.proxy_ports[0], "GET", "/api/orders", {"X-Api-Key": "Caf\xe9"})
+    expect("a server error for a key that is not UTF-8", latin1.status >= 500, False)
 
 
 def callers_cannot_evade_a_limit(deployment: Deployment) -> None:

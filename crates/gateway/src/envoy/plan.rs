@@ -195,6 +195,7 @@ impl Planner<'_> {
 
     fn own_limit(&self, own: &RateLimitOverride) -> Option<Limit> {
         let window = Window::of(Unit::try_from(own.unit).ok()?, self.settings.use_calendar_month_rate_limit)?;
-        Some(Limit::Window(window, own.requests_per_unit))
+        let (window, size) = window.multiplied(own.unit_multiplier.unwrap_or(1), own.requests_per_unit);
+        Some(Limit::Window(window, size))
     }
 }

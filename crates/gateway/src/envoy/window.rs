@@ -56,6 +56,21 @@ impl Window {
         }
     }
 
+    /// Converts a limit of `size` per `count` of these windows to the same rate per window that has a policy: the
+    /// shortest that is at least as long, or else a year. It rounds down, but not to zero.
+    pub(super) fn multiplied(self, count: u32, size: u32) -> (Window, u32) {
+        const FIXED: [Window; 6] =
+            [Window::Second, Window::Minute, Window::Hour, Window::Day, Window::Week, Window::Month];
+        if count <= 1 {
+            return (self, size);
+        }
+        let length = |window: Window| window.rest(Stamp(0)).as_micros();
+        let wanted = length(if self == Window::CalendarMonth { Window::Month } else { self }) * u128::from(count);
+        let window = FIXED.into_iter().find(|window| length(*window) >= wanted).unwrap_or(Window::Year);
+        let scaled = u32::try_from(u128::from(size) * length(window) / wanted).unwrap_or(u32::MAX);
+        (window, scaled.max(size.min(1)))
+    }
+
     /// Returns the policies of all windows.
     pub(super) fn policies() -> &'static [PolicyDef] {
         &DEFS
@@ -75,6 +90,22 @@ impl Window {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn multiplied_window_keeps_the_rate() {
+        for (window, count, size, expected) in [
+            (Window::CalendarMonth, 1, 5, (Window::CalendarMonth, 5)),
+            (Window::Second, 0, 5, (Window::Second, 5)),
+            (Window::Second, 60, 5, (Window::Minute, 5)),
+            (Window::Minute, 10, 5, (Window::Hour, 30)),
+            (Window::Minute, 7, 5, (Window::Hour, 42)),
+            (Window::Second, 2, u32::MAX, (Window::Minute, u32::MAX)),
+            (Window::Year, u32::MAX, 5, (Window::Year, 1)),
+            (Window::Day, 2, 0, (Window::Week, 0)),
+        ] {
+            assert_eq!(window.multiplied(count, size), expected, "{size} per {count} of {window:?}");
+        }
+    }
 
     #[test]
     fn each_unit_has_the_policy_of_its_length() {

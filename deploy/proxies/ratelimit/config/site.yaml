@@ -1,7 +1,7 @@
 # The limits for the descriptors that envoy.yaml sends.
 domain: site
 descriptors:
-  - key: remote_address
+  - key: masked_remote_address
     rate_limit:
       unit: minute
       requests_per_unit: 6000
@@ -10,7 +10,7 @@ descriptors:
   - key: route
     value: login
     descriptors:
-      - key: remote_address
+      - key: masked_remote_address
         rate_limit:
           policy: site-login
 

@@ -32,6 +32,14 @@ impl Service {
 }
 
 #[tokio::test]
+async fn own_limit_follows_its_unit_multiplier() {
+    let (service, mut asked) = (Service::new("").await, request("any=a,@3"));
+    asked.descriptors[0].limit.as_mut().unwrap().unit_multiplier = Some(7);
+    let limit = service.call(asked).await.unwrap().statuses.remove(0).current_limit.unwrap();
+    assert_eq!((limit.requests_per_unit, limit.unit()), (3, Unit::Week));
+}
+
+#[tokio::test]
 async fn reset_is_the_end_of_the_window_in_whole_seconds() {
     let service = Service::new("").await;
     service.cluster.advance(Duration::from_millis(600_400));

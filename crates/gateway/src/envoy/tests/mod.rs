@@ -100,7 +100,8 @@ fn request(descriptors: &str) -> RateLimitRequest {
                 (Some((key, value)), _) => descriptor.entries.push(Entry { key: key.into(), value: value.into() }),
                 (_, ("@", size)) => {
                     let requests_per_unit = size.parse().unwrap();
-                    descriptor.limit = Some(RateLimitOverride { requests_per_unit, unit: Unit::Day.into() });
+                    let unit = Unit::Day.into();
+                    descriptor.limit = Some(RateLimitOverride { requests_per_unit, unit, unit_multiplier: None });
                 }
                 (_, (sign, cost)) => {
                     (descriptor.hits_addend, descriptor.is_negative_hits) = (Some(cost.parse().unwrap()), sign == "-");
