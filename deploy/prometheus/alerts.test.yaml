@@ -134,6 +134,10 @@ tests:
       - {series: 'quorate_tls_ca_expiry_timestamp_seconds{job="quorate", instance="c"}', values: 864000x10}
       - {series: 'quorate_tls_reload_failed{job="quorate", instance="d"}', values: 1x10}
       - {series: 'quorate_gateway_reload_failing{job="quorate-gateway", instance="g", file="rules"}', values: 1x10}
+      - series: quorate_gateway_certificate_expiry_timestamp_seconds{job="quorate-gateway", instance="g", file="tls"}
+        values: 86400x10
+      - series: quorate_gateway_certificate_expiry_timestamp_seconds{job="quorate-gateway", instance="h", file="tls"}
+        values: 864000x10
     alert_rule_test:
       - alertname: QuorateWarns
         eval_time: 6m
@@ -149,6 +153,11 @@ tests:
             exp_annotations: {summary: "A certificate of node c expires soon, or its new files were rejected"}
           - exp_labels: {job: quorate, instance: d, severity: warning}
             exp_annotations: {summary: "A certificate of node d expires soon, or its new files were rejected"}
+      - alertname: QuorateGatewayCertificate
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate-gateway, instance: g, file: tls, severity: warning}
+            exp_annotations: {summary: "The tls certificate of gateway g expires soon"}
       - alertname: QuorateGatewayReload
         eval_time: 6m
         exp_alerts:

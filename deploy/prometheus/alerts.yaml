@@ -91,6 +91,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Gateway {{ $labels.instance }} rejected its new {{ $labels.file }} files, and uses the previous ones"
+      - alert: QuorateGatewayCertificate
+        expr: quorate_gateway_certificate_expiry_timestamp_seconds - time() < 7 * 86400
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The {{ $labels.file }} certificate of gateway {{ $labels.instance }} expires soon"
       - alert: QuorateFallback
         expr: sum by (job, policy) (irate(quorate_client_degraded_total{by=~"local|fail_open"}[5m])) > 0
         for: 2m

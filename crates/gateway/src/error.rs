@@ -5,6 +5,7 @@ use std::io;
 use std::path::PathBuf;
 
 use quorate_core::policy::file::Problem;
+use quorate_tls::format_time;
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
@@ -22,6 +23,10 @@ pub(crate) enum Error {
     Client(#[from] quorate_client::Error),
     #[error(transparent)]
     Tls(#[from] quorate_tls::Error),
+    #[error("the certificate file {} expired at {}; issue a new one", path.display(), format_time(*at))]
+    Expired { path: PathBuf, at: i64 },
+    #[error("the certificate file {} is not valid before {}; check the clock", path.display(), format_time(*at))]
+    NotValidYet { path: PathBuf, at: i64 },
     #[error("cannot listen on {address}: {source}; change {setting}")]
     Listen { address: String, setting: &'static str, source: io::Error },
     #[error("cannot {action}: {source}")]

@@ -19,10 +19,10 @@ type Contents = Vec<Vec<u8>>;
 pub(crate) type Current<T> = Arc<ArcSwap<T>>;
 
 /// Builds a value from the contents of `paths`, and again whenever they change. `what` names it in logs and metrics.
-pub(crate) async fn follow<T, B>(what: &'static str, paths: Vec<PathBuf>, build: B) -> Result<Current<T>, Error>
+pub(crate) async fn follow<T, B>(what: &'static str, paths: Vec<PathBuf>, mut build: B) -> Result<Current<T>, Error>
 where
     T: Send + Sync + 'static,
-    B: Fn(&[Vec<u8>]) -> Result<T, Error> + Send + 'static,
+    B: FnMut(&[Vec<u8>]) -> Result<T, Error> + Send + 'static,
 {
     let first = read_all(&paths).await?;
     let current = Arc::new(ArcSwap::from_pointee(build(&first)?));
@@ -34,14 +34,20 @@ where
     let weak = Arc::downgrade(&current);
     tokio::spawn(async move {
         let (mut handled, mut previous) = (Some(first.clone()), Some(first));
+        // A certificate that is not valid yet is tried again, because it becomes usable without a change.
+        let mut is_early = false;
         loop {
             tokio::time::sleep(caps::RELOAD_INTERVAL).await;
             let Some(current) = weak.upgrade() else { return };
             let read = read_all(&paths).await;
             let contents = read.as_ref().ok().cloned();
-            if contents == previous && contents != handled {
+            if contents == previous && (contents != handled || is_early) {
+                let built = read.and_then(|contents| build(&contents));
+                is_early = matches!(built, Err(Error::NotValidYet { .. }));
+                if contents != handled || !is_early {
+                    replace(what, &current, built);
+                }
                 handled.clone_from(&contents);
-                replace(what, &current, read.and_then(|contents| build(&contents)));
             }
             previous = contents;
         }
@@ -101,6 +107,19 @@ mod tests {
             tokio::time::sleep(caps::RELOAD_INTERVAL * 4).await;
             assert_eq!(**current.load(), expected, "after {contents:?}");
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn certificate_that_is_not_valid_yet_is_tried_again() {
+        let (file, mut attempts) = (tempfile::NamedTempFile::new().unwrap(), 0);
+        let build = move |_: &[Vec<u8>]| {
+            attempts += 1;
+            if attempts == 2 { Err(Error::NotValidYet { path: PathBuf::new(), at: 0 }) } else { Ok(attempts) }
+        };
+        let current = follow("test", vec![file.path().to_owned()], build).await.unwrap();
+        std::fs::write(&file, "new").unwrap();
+        tokio::time::sleep(caps::RELOAD_INTERVAL * 8).await;
+        assert_eq!(**current.load(), 3);
     }
 
     #[tokio::test]

@@ -1,6 +1,7 @@
 //! The fields of a certificate that an operator needs to see.
 
 use std::net::IpAddr;
+use std::ops::RangeInclusive;
 use std::path::Path;
 
 use x509_parser::extensions::GeneralName;
@@ -8,7 +9,7 @@ use x509_parser::extensions::GeneralName;
 use crate::error::{Error, printable};
 use crate::fingerprint::KeyFingerprint;
 use crate::identity::{Identity, IdentityError};
-use crate::pem::Source;
+use crate::pem::{Pem, Source};
 
 /// A description of one certificate. Control characters in its texts are escaped.
 #[derive(Clone, Debug)]
@@ -43,6 +44,21 @@ pub struct CertificateInfo {
 pub fn inspect(path: impl AsRef<Path>) -> Result<Vec<CertificateInfo>, Error> {
     let file = Source::File(path.as_ref().to_owned()).read("certificate")?;
     file.certificates()?.iter().map(|der| CertificateInfo::parse(der, &file.label)).collect()
+}
+
+/// Returns the times at which every certificate of a chain is valid. `chain` is a PEM file's path, for errors, and its
+/// contents.
+///
+/// # Errors
+/// Fails if the file holds no certificate, or a malformed one.
+pub fn validity(chain: (&Path, &[u8])) -> Result<RangeInclusive<i64>, Error> {
+    let file = Pem::of_file("certificate", chain);
+    let (mut start, mut end) = (i64::MIN, i64::MAX);
+    for der in file.certificates()? {
+        let info = CertificateInfo::parse(&der, &file.label)?;
+        (start, end) = (start.max(info.not_before), end.min(info.not_after));
+    }
+    Ok(start..=end)
 }
 
 impl CertificateInfo {

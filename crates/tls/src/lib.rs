@@ -25,7 +25,7 @@ mod reload;
 mod socket;
 mod time;
 
-pub use certificate::{CertificateInfo, inspect};
+pub use certificate::{CertificateInfo, inspect, validity};
 pub use config::server_config;
 pub use error::Error;
 pub use fingerprint::{InvalidFingerprint, KeyFingerprint};

@@ -15,6 +15,7 @@ const CONNECTIONS: &str = "quorate_gateway_connections";
 const CONNECTIONS_REFUSED: &str = "quorate_gateway_connections_refused_total";
 const READY: &str = "quorate_gateway_ready";
 const RELOAD_FAILING: &str = "quorate_gateway_reload_failing";
+const CERTIFICATE_EXPIRY: &str = "quorate_gateway_certificate_expiry_timestamp_seconds";
 const BUILD_INFO: &str = "quorate_gateway_build_info";
 
 /// The HTTP paths that are their own label value.
@@ -46,6 +47,7 @@ pub(crate) fn install() -> Recorder {
     describe_counter!(CONNECTIONS_REFUSED, "Connections closed at the limit or by a failed TLS handshake");
     describe_gauge!(READY, "1 if the health check passes");
     describe_gauge!(RELOAD_FAILING, "1 if a changed file is unusable, so that its previous contents are in use");
+    describe_gauge!(CERTIFICATE_EXPIRY, "The earliest expiry in the certificate chain that a listener presents");
     describe_gauge!(BUILD_INFO, "The gateway's version");
     gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1);
     recorder
@@ -84,4 +86,8 @@ pub(crate) fn ready(is_ready: bool) {
 
 pub(crate) fn reload_failing(file: &'static str, is_failing: bool) {
     gauge!(RELOAD_FAILING, "file" => file).set(u8::from(is_failing));
+}
+
+pub(crate) fn certificate_expiry(file: &'static str, unix_seconds: i64) {
+    gauge!(CERTIFICATE_EXPIRY, "file" => file).set(unix_seconds as f64);
 }
