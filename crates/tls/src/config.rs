@@ -13,6 +13,7 @@ use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVeri
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{CertificateError, CipherSuite, ClientConfig, RootCertStore, ServerConfig};
 
+use crate::algorithms;
 use crate::certificate::CertificateInfo;
 use crate::error::Error;
 use crate::identity::Role;
@@ -129,6 +130,9 @@ impl Config {
             rustls::Error::InvalidCertificate(
                 CertificateError::InvalidPurpose | CertificateError::InvalidPurposeContext { .. },
             ) => file.error("is not valid for both servers and clients; give it the usages serverAuth and clientAuth"),
+            rustls::Error::InvalidCertificate(why) if algorithms::is_unsupported(&why) => {
+                file.error(algorithms::UNSUPPORTED)
+            }
             why => file.error(&format!("is invalid ({why}); issue a new one")),
         })?;
         match host {

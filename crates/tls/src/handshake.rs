@@ -4,9 +4,9 @@ use std::io;
 
 use rustls::{AlertDescription, CertificateError, InvalidMessage};
 
-use crate::caps;
 use crate::error::printable;
 use crate::time::format_rustls;
+use crate::{algorithms, caps};
 
 /// The category of a [`HandshakeError`]. It may concern the certificate of either side.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -151,6 +151,9 @@ fn rejected_peer(why: &CertificateError, Sides { own, peer }: Sides) -> Handshak
             Cause::NotYetValid,
             format!("{peer}'s certificate is not valid before {}; check the clocks", format_rustls(*not_before)),
         ),
+        why if algorithms::is_unsupported(why) => {
+            (Cause::BadCertificate, format!("{peer}'s certificate {}", algorithms::UNSUPPORTED))
+        }
         why => (Cause::BadCertificate, format!("{peer}'s certificate is invalid ({why}); issue a new one")),
     };
     HandshakeError::new(cause, text)
@@ -171,7 +174,9 @@ fn rejected_by_peer(alert: AlertDescription, sides: Sides) -> Option<HandshakeEr
             Cause::UnknownCa,
             format!(
                 "unknown CA: {peer} does not trust the issuer of {own}'s certificate; use one from the cluster's CA, \
-                 append any intermediate certificates to it, or add its CA to {peer}'s CA file"
+                 append any intermediate certificates to it, or add its CA to {peer}'s CA file{}",
+                // This alert also stands for a signature that cannot be verified.
+                if alert == Alert::DecryptError { ". Or its signature is unsupported, such as P-521's" } else { "" }
             ),
         ),
         Alert::CertificateExpired => (

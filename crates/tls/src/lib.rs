@@ -11,6 +11,7 @@
 //!
 //! Times are seconds since the Unix epoch.
 
+mod algorithms;
 mod caps;
 mod certificate;
 mod config;

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use quorate_tls::Tls;
+use quorate_tls::{Cause, HandshakeError, Tls};
 use rustls::ServerConfig;
 use rustls::client::verify_server_name;
 use rustls::pki_types::ServerName;
@@ -30,6 +30,12 @@ pub(crate) struct TlsFiles {
     pub(crate) client_ca: Option<PathBuf>,
     /// The name for which that certificate must be valid.
     pub(crate) client_name: Option<ServerName<'static>>,
+}
+
+/// Puts the reason why a certificate is invalid into plain words.
+fn explain(error: io::Error) -> io::Error {
+    let explained = HandshakeError::from_server_io(&error);
+    if explained.cause() == Cause::BadCertificate { io::Error::other(explained) } else { error }
 }
 
 /// The source of a listener's current TLS configuration.
@@ -62,7 +68,7 @@ impl Acceptor {
                 (Arc::new(config), None)
             }
         };
-        let stream = TlsAcceptor::from(config).accept(stream).await?;
+        let stream = TlsAcceptor::from(config).accept(stream).await.map_err(explain)?;
         if let Some(name) = client_name {
             let leaf = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
             let leaf = leaf.ok_or(rustls::Error::NoCertificatesPresented).and_then(ParsedCertificate::try_from);

@@ -90,6 +90,24 @@ fn certificate_that_other_nodes_would_reject_does_not_load() {
     }
 }
 
+#[tokio::test]
+async fn unsupported_signature_is_explained() {
+    let (key, pki) = (fixture("ed25519.key"), Pki::new());
+    let expected = "has an unsupported signature in its chain; use a CA with ECDSA P-256 or P-384";
+    for (ca, certificate) in
+        [("p521-ca.crt", "by-p521.crt"), ("intermediate.crt", "by-sha512.crt"), ("rsa-ca.crt", "by-pss.crt")]
+    {
+        assert_fails(node(fixture(ca), fixture(certificate), &key), expected);
+
+        let own = pki.authority.node("a", &[HOST]).unwrap();
+        let server = node(fixture(ca) + &pki.authority.pair().certificate, own.certificate, own.key).unwrap();
+        let client = pki.anonymous().with_identity_pem(fixture(certificate), key.clone()).unwrap();
+        let (dialed, accepted) = handshake(&client, &server, HOST).await;
+        assert_fails(dialed, "its signature is unsupported");
+        assert_fails(accepted, expected);
+    }
+}
+
 #[test]
 fn intermediate_ca_issues_complete_chains() {
     let dir = tempfile::tempdir().unwrap();
