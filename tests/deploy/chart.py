@@ -62,6 +62,9 @@ def check_manifests(kubeconfig: Path) -> None:
             manifests = namespace.helm("template", release, CHART, "--values", values)
             namespace.kubectl("create", "--dry-run=server", "--validate=strict", "--filename", "-", stdin=manifests)
         passed(f"lint and server-side dry run with {values.name}")
+    manifests = namespace.helm("template", RELEASE, CHART, "--values", VALUES / "cert-manager.yaml")
+    for role in ("node", "client", "operator", "admin"):
+        expect(f"- quorate:role:{role}\n" in manifests, f"no certificate has the URI of the role {role}")
     for mistake, message in MISTAKES.items():
         done = attempt("helm", "template", CHART, "--set", mistake)
         expect(done.returncode != 0 and message in done.stderr, f"{mistake} is not refused clearly: {done.stderr}")

@@ -39,7 +39,8 @@ tls:
     # the chart, such as Argo CD, need it.
     caSecret: ""
   certManager:
-    # An issuer that fills in ca.crt and serves only this cluster. If it is empty, the chart creates a CA.
+    # An issuer that fills in ca.crt, allows the URIs quorate:*, and serves only this cluster. If it is empty, the
+    # chart creates a CA.
     issuerRef: {}
     duration: 2160h
   # Secrets with ca.crt, tls.crt and tls.key, each for the role in its comment.

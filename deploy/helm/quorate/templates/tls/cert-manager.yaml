@@ -58,8 +58,10 @@ spec:
   {{- else }}
   usages: [digital signature, client auth]
   {{- end }}
-  {{- if eq $component "gateway" }}
+  # Some issuers drop the organizational unit, so a URI states the role too.
   uris:
+    - quorate:role:{{ include "quorate.tls.role" $component }}
+  {{- if eq $component "gateway" }}
     {{- range $.Values.gateway.allowedPolicies }}
     - {{ print "quorate:policy:" . | quote }}
     {{- end }}
