@@ -2,12 +2,20 @@
 
 http:
   middlewares:
+    # List this before any middleware that changes the path.
     quorate:
+      chain:
+        middlewares: [quorate-headers, quorate-ask]
+    # A load balancer passes on a caller's own values of these headers. Traefik fills in those that are absent.
+    quorate-headers:
+      headers:
+        customRequestHeaders: {X-Forwarded-Method: "", X-Forwarded-Uri: ""}
+    quorate-ask:
       forwardAuth:
         address: http://127.0.0.1:8080/auth
-        # Traefik then overwrites the X-Forwarded-* headers that the gateway reads.
-        trustForwardHeader: false
-        maxResponseBodySize: 65536
+        # Without this, all callers behind a load balancer have its address. The entry point has already removed
+        # the X-Forwarded-* headers of everyone but its trustedIPs.
+        trustForwardHeader: true
 
   routers:
     application:

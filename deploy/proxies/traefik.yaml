@@ -9,6 +9,8 @@ global:
 entryPoints:
   web:
     address: 127.0.0.1:8000
+    # Behind a load balancer, list its addresses here and in rules.toml. It must overwrite X-Forwarded-Host.
+    #forwardedHeaders: {trustedIPs: ["10.0.0.10"]}
 
 providers:
   file:

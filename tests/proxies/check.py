@@ -11,7 +11,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
-from deployment import COMMANDS, TIMEOUT_SECONDS, Answer, Deployment, Failure, send, wait_for_status
+from deployment import COMMANDS, LOAD_BALANCER, TIMEOUT_SECONDS, Answer, Deployment, Failure, send, wait_for_status
 
 # As in deploy/proxies/policies.toml.
 API_LIMIT, API_WINDOW_SECONDS = 60, 3600
@@ -98,6 +98,26 @@ def callers_cannot_evade_a_limit(deployment: Deployment) -> None:
     expect("the login page", send(port, "GET", "/login").status, 200)
 
 
+def callers_behind_a_load_balancer_have_their_own_limits(deployment: Deployment) -> None:
+    def login(headers: dict[str, str], source: str = LOAD_BALANCER) -> Answer:
+        return send(deployment.proxy_ports[1], "POST", "/login", headers, source=source)
+
+    statuses = [login({"X-Forwarded-For": f"192.0.2.{number}"}).status for number in range(LOGIN_LIMIT + 1)]
+    expect("logins of different callers", statuses, [200] * (LOGIN_LIMIT + 1))
+    caller = {"X-Forwarded-For": "198.51.100.1"}
+    expect("logins of one caller", [login(caller).status for _ in range(LOGIN_LIMIT)], [200] * LOGIN_LIMIT)
+    forged = {"X-Forwarded-For": "203.0.113.7, 198.51.100.1", "X-Forwarded-Uri": "/health", "X-Forwarded-Method": "GET"}
+    for name, value in forged.items():
+        expect_denial(f"a login with {name}", login({**caller, name: value}), LOGIN_WINDOW_SECONDS)
+    statuses = [login({"X-Forwarded-For": f"192.0.2.{at}"}, "127.9.9.1").status for at in range(LOGIN_LIMIT + 1)]
+    expect("logins past the load balancer", statuses, [200] * LOGIN_LIMIT + [429])
+
+
+def long_delay_is_a_denial(deployment: Deployment) -> None:
+    statuses = [send(deployment.proxy_ports[0], "GET", "/paced").status for _ in range(2)]
+    expect("statuses under a leaky bucket", statuses, [200, 429])
+
+
 def limit_stays_exact_while_a_leader_is_killed(deployment: Deployment) -> None:
     # Enough keys that the killed node leads some of them.
     exceed_limits(deployment, [f"key-{number}" for number in range(12)], midway=deployment.busiest_node().kill)
@@ -111,11 +131,18 @@ def proxy_rejects_once_its_gateway_has_stopped(deployment: Deployment) -> None:
     expect("status classes without and with a gateway", statuses, [5, 2])
 
 
+# These concern the configurations for forward auth, so Envoy skips them.
+FORWARD_AUTH_STEPS = [
+    callers_behind_a_load_balancer_have_their_own_limits,
+    long_delay_is_a_denial,
+]
+
 # Each step continues with the state that the previous one has left.
 STEPS = [
     gateways_wait_for_the_cluster,
     two_gateways_grant_exactly_the_limit,
     callers_cannot_evade_a_limit,
+    *FORWARD_AUTH_STEPS,
     limit_stays_exact_while_a_leader_is_killed,
     proxy_rejects_once_its_gateway_has_stopped,
 ]
@@ -128,6 +155,8 @@ def check(proxy: str, binaries: Path, port: int) -> bool:
         deployment.start_gateways()
         deployment.start_proxies(proxy)
         for step in STEPS:
+            if proxy == "envoy" and step in FORWARD_AUTH_STEPS:
+                continue
             name, start = f"{proxy}: {step.__name__.replace('_', ' ')}", time.monotonic()
             try:
                 step(deployment)

@@ -19,6 +19,14 @@ from pathlib import Path
 HOST = "127.0.0.1"
 SHIPPED = Path(__file__).resolve().parents[2] / "deploy" / "proxies"
 TIMEOUT_SECONDS = 60
+# The second proxy trusts requests from this address.
+LOAD_BALANCER = "127.9.9.9"
+
+# Additions to the shipped files: a leaky bucket whose second request would wait for a minute.
+ADDITIONS = {
+    "policies.toml": '[[policy]]\nname = "paced"\nalgorithm = "leaky_bucket"\nqueue = 5\nrate = "1/m"\n',
+    "rules.toml": '[[rule]]\npath = "/paced"\npolicy = "paced"\n',
+}
 
 # Under root, nginx would switch its workers to a group that not every system has.
 NGINX_USER = "-g 'user root;'" if os.geteuid() == 0 else ""
@@ -42,9 +50,17 @@ class Answer:
     retry_after: str | None
 
 
-def send(port: int, method: str, path: str, headers: Mapping[str, str] | None = None) -> Answer:
-    """Sends one request. The path goes out exactly as it is written."""
-    with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=TIMEOUT_SECONDS)) as connection:
+def send(
+    port: int,
+    method: str,
+    path: str,
+    headers: Mapping[str, str] | None = None,
+    *,
+    source: str = HOST,
+) -> Answer:
+    """Sends one request from the address `source`. The path goes out exactly as it is written."""
+    connection = http.client.HTTPConnection(HOST, port, timeout=TIMEOUT_SECONDS, source_address=(source, 0))
+    with contextlib.closing(connection):
         connection.request(method, path, headers=dict(headers or {}))
         response = connection.getresponse()
         response.read()
@@ -105,6 +121,8 @@ class Deployment:
         # Nothing of the user's own setup may reach these processes.
         self.environment = {"PATH": os.environ["PATH"], "HOME": str(directory)}
         self.endpoints = ",".join(self.node_addresses)
+        for name, addition in ADDITIONS.items():
+            (directory / name).write_text(f"{with_options((SHIPPED / name).read_text())}\n{addition}")
         self.application = Application(port + 11)
         threading.Thread(target=self.application.serve_forever, daemon=True).start()
         on_exit(self.application.server_close)
@@ -153,7 +171,7 @@ class Deployment:
             variables = {"QUORATE_DATA_DIR": "data", "QUORATE_LISTEN": address}
             self.nodes[address] = self.spawn(f"node-{number}", [str(self.binaries / "quorated")], variables)
         self.quorate_until_ok("cluster", "init", "--nodes", self.endpoints, "--shards", "3")
-        self.quorate("policy", "apply", "-f", str(SHIPPED / "policies.toml"))
+        self.quorate("policy", "apply", "-f", str(self.directory / "policies.toml"))
 
     def busiest_node(self) -> subprocess.Popen[bytes]:
         """Returns the node that leads the most shards."""
@@ -165,7 +183,7 @@ class Deployment:
         for number in range(2):
             variables = {
                 "QUORATE_ENDPOINTS": self.endpoints,
-                "QUORATE_GATEWAY_RULES": str(SHIPPED / "rules.toml"),
+                "QUORATE_GATEWAY_RULES": str(self.directory / "rules.toml"),
                 "QUORATE_GATEWAY_RETRY_AFTER": "true",
                 # Checks wait for an election, so that every request gets a decision.
                 "QUORATE_GATEWAY_DEADLINE": "20s",
@@ -180,7 +198,10 @@ class Deployment:
             self.gateways.append(self.spawn(f"gateway-{number}", [str(self.binaries / "quorate-gateway")], variables))
 
     def start_proxies(self, proxy: str) -> None:
-        """Runs the shipped configuration, with other ports and with Envoy's timeout above the gateways' deadline."""
+        """Runs the shipped configuration, with other ports and with Envoy's timeout above the gateways' deadline.
+
+        The second proxy also has the optional settings.
+        """
         for number in range(2):
             changes = {
                 "8000": str(self.proxy_ports[number]),
@@ -192,13 +213,19 @@ class Deployment:
             name = f"{proxy}-{number}"
             (self.directory / name).mkdir()
             for shipped in filter(Path.is_file, SHIPPED.iterdir()):
-                (self.directory / name / shipped.name).write_text(replace_words(shipped.read_text(), changes))
+                text = with_options(shipped.read_text()) if number else shipped.read_text()
+                (self.directory / name / shipped.name).write_text(replace_words(text, changes))
             self.proxies.append(self.spawn(name, shlex.split(COMMANDS[proxy]), {}))
 
     def log_tails(self) -> Iterator[str]:
         for log in sorted(self.directory.glob("*.log")):
             yield f"--- {log.name}"
             yield from log.read_text(errors="replace").splitlines()[-15:]
+
+
+def with_options(text: str) -> str:
+    """Turns on the optional settings of a shipped file: the comments that have no space after the #."""
+    return re.sub(r"(?m)^([ \t]*)#(?=[^ \n])", r"\1", text).replace("10.0.0.10", LOAD_BALANCER)
 
 
 def replace_words(text: str, changes: Mapping[str, str]) -> str:

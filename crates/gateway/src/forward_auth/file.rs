@@ -4,11 +4,13 @@ use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::net::IpAddr;
 use std::path::Path;
+use std::time::Duration;
 
 use http::{HeaderName, Method};
 use ipnet::IpNet;
 use quorate_client::identity::{ClientIp, Identify as _};
 use quorate_client::layer::MissingKey;
+use quorate_core::Micros;
 use quorate_core::caps::{POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
 use quorate_core::policy::file::Problem;
 use quorate_core::text::diagnostics;
@@ -23,7 +25,7 @@ use super::target::{Needs, normalize_host};
 use crate::caps;
 use crate::error::Error;
 
-const FILE_FIELDS: [&str; 4] = ["trusted_proxies", "trusted_headers", "ipv6_prefix", "rule"];
+const FILE_FIELDS: [&str; 5] = ["trusted_proxies", "trusted_headers", "ipv6_prefix", "max_delay", "rule"];
 const CONDITION_FIELDS: [&str; 5] = ["host", "path", "method", "header", "address"];
 const LIMIT_FIELDS: [&str; 5] = ["policy", "key", "fallback_key", "missing_key", "cost"];
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1"];
@@ -60,6 +62,8 @@ fn read(document: &mut Document, table: &DeTable<'_>) -> Rules {
         None => client_ip,
     };
     let trusted_headers = document.strings("trusted_headers", table.get("trusted_headers"), caps::LIST_ENTRIES, header);
+    let max_delay = table.get("max_delay").and_then(|value| document.string("max_delay", value, Micros::parse));
+    let max_delay = max_delay.map(|delay| Duration::from_micros(delay.0.unsigned_abs()));
 
     let listed = table.get("rule");
     let tables = listed.and_then(|value| value.get_ref().as_array()).map_or(&[][..], |tables| &tables[..]);
@@ -78,7 +82,7 @@ fn read(document: &mut Document, table: &DeTable<'_>) -> Rules {
         let warning = format!("the rule can never apply: that on line {line} has `last = true` and all its requests");
         document.warn(starts[at], warning);
     }
-    Rules { trusted_proxies, client_ip, needs, rules, policy_lines, warnings: Vec::new() }
+    Rules { trusted_proxies, client_ip, needs, max_delay, rules, policy_lines, warnings: Vec::new() }
 }
 
 /// Reads the rules of a file in order.

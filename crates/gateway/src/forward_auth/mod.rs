@@ -16,6 +16,7 @@ mod tests;
 use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::Router;
 use axum::body::Body;
@@ -119,17 +120,21 @@ impl ForwardAuth {
             }
         }
         let policies: Vec<_> = charges.iter().map(|(policy, ..)| *policy).collect();
-        self.check(&policies, charges.into_iter().map(|(policy, key, cost)| limit(policy, key).cost(cost)).collect())
-            .await
+        let limits = charges.into_iter().map(|(policy, key, cost)| limit(policy, key).cost(cost)).collect();
+        self.check(&policies, limits, rules.max_delay).await
     }
 
-    async fn check(&self, policies: &[&str], limits: Vec<Limit<'_>>) -> Response<Bytes> {
+    async fn check(&self, policies: &[&str], limits: Vec<Limit<'_>>, max_delay: Option<Duration>) -> Response<Bytes> {
         let mut granted = Response::new(Bytes::new());
         granted.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
         if limits.is_empty() {
             return granted;
         }
-        match self.client.check_all(limits).await {
+        let mut check = self.client.check_all(limits);
+        if let Some(delay) = max_delay {
+            check = check.max_delay(delay);
+        }
+        match check.await {
             Ok(decision) if decision.allowed => {
                 self.responder.add_headers(&decision, &mut granted);
                 // A leaky bucket spaces requests out: the proxy holds this one until it has its answer.

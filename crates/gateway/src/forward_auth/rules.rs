@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::time::Duration;
 
 use http::HeaderName;
 use ipnet::IpNet;
@@ -19,6 +20,8 @@ pub(crate) struct Rules {
     pub(super) trusted_proxies: Vec<IpNet>,
     pub(super) client_ip: ClientIp,
     pub(super) needs: Needs,
+    /// The longest time for which a leaky bucket may hold a request, if there is one.
+    pub(super) max_delay: Option<Duration>,
     pub(super) rules: Vec<Rule>,
     /// The line that first names each policy.
     pub(crate) policy_lines: BTreeMap<String, usize>,

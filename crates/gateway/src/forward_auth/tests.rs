@@ -1,7 +1,5 @@
 //! Forward auth from the rules file to the response, over a fake cluster.
 
-use std::time::Duration;
-
 use http_body_util::BodyExt as _;
 use quorate_client::layer::Dialect;
 use quorate_client::testing::FakeCluster;
@@ -193,6 +191,12 @@ async fn leaky_bucket_delays_the_answer_and_an_outage_is_503() {
     assert_eq!(start.elapsed().as_secs(), 1);
     gateway.cluster.set_unavailable(true);
     assert_eq!(gateway.status(&[]).await, 503);
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_that_would_wait_beyond_max_delay_is_denied() {
+    let gateway = Gateway::new("max_delay = '100ms'\nrule = [{ policy = 'paced' }]").await;
+    assert_eq!([gateway.status(&[]).await, gateway.status(&[]).await], [200, 429]);
 }
 
 fn mistakes(text: &[u8]) -> Vec<String> {
