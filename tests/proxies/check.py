@@ -113,6 +113,17 @@ def callers_behind_a_load_balancer_have_their_own_limits(deployment: Deployment)
     expect("logins past the load balancer", statuses, [200] * LOGIN_LIMIT + [429])
 
 
+def rewrite_does_not_hide_the_path(deployment: Deployment) -> None:
+    port = deployment.proxy_ports[1]
+    statuses = [send(port, "POST", "/login", source="127.9.9.2").status for _ in range(LOGIN_LIMIT + 1)]
+    expect("logins", statuses, [200] * LOGIN_LIMIT + [429])
+
+
+def odd_queries_pass(deployment: Deployment) -> None:
+    for query in ['filter={"size":1}', "tag=<b>", "name=Caf%E9", "a=%zz&&b", "long=" + "x" * 7000]:
+        expect(query[:20], send(deployment.proxy_ports[0], "GET", f"/items?{query}").status, 200)
+
+
 def long_delay_is_a_denial(deployment: Deployment) -> None:
     statuses = [send(deployment.proxy_ports[0], "GET", "/paced").status for _ in range(2)]
     expect("statuses under a leaky bucket", statuses, [200, 429])
@@ -135,6 +146,8 @@ def proxy_rejects_once_its_gateway_has_stopped(deployment: Deployment) -> None:
 FORWARD_AUTH_STEPS = [
     callers_behind_a_load_balancer_have_their_own_limits,
     long_delay_is_a_denial,
+    rewrite_does_not_hide_the_path,
+    odd_queries_pass,
 ]
 
 # Each step continues with the state that the previous one has left.

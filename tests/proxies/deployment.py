@@ -28,6 +28,12 @@ ADDITIONS = {
     "rules.toml": '[[rule]]\npath = "/paced"\npolicy = "paced"\n',
 }
 
+# The second proxy sends every path to one script, as many applications need: a line, and the line to put before it.
+REWRITES = {
+    "reverse_proxy 127.0.0.1:3000": "try_files {path} /index.php",
+    "proxy_pass http://127.0.0.1:3000;": "rewrite ^ /index.php break;",
+}
+
 # Under root, nginx would switch its workers to a group that not every system has.
 NGINX_USER = "-g 'user root;'" if os.geteuid() == 0 else ""
 
@@ -200,7 +206,7 @@ class Deployment:
     def start_proxies(self, proxy: str) -> None:
         """Runs the shipped configuration, with other ports and with Envoy's timeout above the gateways' deadline.
 
-        The second proxy also has the optional settings.
+        The second proxy also has the optional settings, and rewrites paths.
         """
         for number in range(2):
             changes = {
@@ -212,6 +218,7 @@ class Deployment:
             }
             name = f"{proxy}-{number}"
             (self.directory / name).mkdir()
+            (self.directory / name / "index.php").touch()
             for shipped in filter(Path.is_file, SHIPPED.iterdir()):
                 text = with_options(shipped.read_text()) if number else shipped.read_text()
                 (self.directory / name / shipped.name).write_text(replace_words(text, changes))
@@ -224,7 +231,9 @@ class Deployment:
 
 
 def with_options(text: str) -> str:
-    """Turns on the optional settings of a shipped file: the comments that have no space after the #."""
+    """Turns on the optional settings of a shipped file: the comments that have no space after the #. Adds REWRITES."""
+    for line, rewrite in REWRITES.items():
+        text = text.replace(line, f"{rewrite}\n{line}")
     return re.sub(r"(?m)^([ \t]*)#(?=[^ \n])", r"\1", text).replace("10.0.0.10", LOAD_BALANCER)
 
 
