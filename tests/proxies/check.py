@@ -119,6 +119,10 @@ def rewrite_does_not_hide_the_path(deployment: Deployment) -> None:
     expect("logins", statuses, [200] * LOGIN_LIMIT + [429])
 
 
+def large_upload_passes(deployment: Deployment) -> None:
+    expect("an upload of 3 MB", send(deployment.proxy_ports[1], "POST", "/upload", body=bytes(3_000_000)).status, 200)
+
+
 def odd_queries_pass(deployment: Deployment) -> None:
     for query in ['filter={"size":1}', "tag=<b>", "name=Caf%E9", "a=%zz&&b", "long=" + "x" * 7000]:
         expect(query[:20], send(deployment.proxy_ports[0], "GET", f"/items?{query}").status, 200)
@@ -148,6 +152,7 @@ FORWARD_AUTH_STEPS = [
     long_delay_is_a_denial,
     rewrite_does_not_hide_the_path,
     odd_queries_pass,
+    large_upload_passes,
 ]
 
 # Each step continues with the state that the previous one has left.

@@ -63,11 +63,12 @@ def send(
     headers: Mapping[str, str] | None = None,
     *,
     source: str = HOST,
+    body: bytes | None = None,
 ) -> Answer:
     """Sends one request from the address `source`. The path goes out exactly as it is written."""
     connection = http.client.HTTPConnection(HOST, port, timeout=TIMEOUT_SECONDS, source_address=(source, 0))
     with contextlib.closing(connection):
-        connection.request(method, path, headers=dict(headers or {}))
+        connection.request(method, path, body, dict(headers or {}))
         response = connection.getresponse()
         response.read()
         return Answer(response.status, response.getheader("Retry-After"))
@@ -99,6 +100,7 @@ class Handler(BaseHTTPRequestHandler):
     server: Application
 
     def do_GET(self) -> None:
+        self.rfile.read(int(self.headers.get("Content-Length", 0)))
         with self.server.lock:
             self.server.served[self.headers.get("X-Api-Key", "")] += 1
         self.send_response(200)
