@@ -5,7 +5,18 @@ http:
     # List this before any middleware that changes the path.
     quorate:
       chain:
-        middlewares: [quorate-headers, quorate-ask]
+        middlewares:
+          #- cors
+          - quorate-headers
+          - quorate-ask
+    # This lets a web page from another origin read a rejection. It also takes over CORS from the application, and
+    # answers preflights itself.
+    #cors:
+      #headers:
+        #accessControlAllowOriginList: [https://app.example]
+        #accessControlAllowMethods: [GET, POST, PUT, PATCH, DELETE]
+        #accessControlAllowHeaders: [Authorization, Content-Type, X-Api-Key]
+        #accessControlExposeHeaders: [Retry-After]
     # A load balancer passes on a caller's own values of these headers. Traefik fills in those that are absent.
     quorate-headers:
       headers:

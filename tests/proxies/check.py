@@ -17,6 +17,9 @@ from deployment import COMMANDS, LOAD_BALANCER, TIMEOUT_SECONDS, Answer, Deploym
 API_LIMIT, API_WINDOW_SECONDS = 60, 3600
 LOGIN_LIMIT, LOGIN_WINDOW_SECONDS = 5, 900
 
+# As in the proxies' optional settings.
+ORIGIN = "https://app.example"
+
 EXCESS = 10
 CALLERS = 16
 
@@ -128,6 +131,21 @@ def odd_queries_pass(deployment: Deployment) -> None:
         expect(query[:20], send(deployment.proxy_ports[0], "GET", f"/items?{query}").status, 200)
 
 
+def preflights_are_not_charged_to_the_request(deployment: Deployment) -> None:
+    port, source = deployment.proxy_ports[0], "127.9.9.3"
+    preflight = {"Origin": ORIGIN, "Access-Control-Request-Method": "POST"}
+    statuses = {send(port, "OPTIONS", "/api/orders", preflight, source=source).status for _ in range(API_LIMIT + 1)}
+    expect("statuses of preflights", statuses, {200})
+    expect("the request itself", send(port, "POST", "/api/orders", source=source).status, 200)
+
+
+def web_page_can_read_a_denial(deployment: Deployment) -> None:
+    port = deployment.proxy_ports[1]
+    *_, denied = (send(port, "POST", "/login", {"Origin": ORIGIN}, source="127.9.9.4") for _ in range(LOGIN_LIMIT + 1))
+    expect_denial("a login from a web page", denied, LOGIN_WINDOW_SECONDS)
+    expect("its CORS headers", (denied.allowed_origin, denied.exposed_headers), (ORIGIN, "Retry-After"))
+
+
 def long_delay_is_a_denial(deployment: Deployment) -> None:
     statuses = [send(deployment.proxy_ports[0], "GET", "/paced").status for _ in range(2)]
     expect("statuses under a leaky bucket", statuses, [200, 429])
@@ -149,6 +167,8 @@ def proxy_rejects_once_its_gateway_has_stopped(deployment: Deployment) -> None:
 # These concern the configurations for forward auth, so Envoy skips them.
 FORWARD_AUTH_STEPS = [
     callers_behind_a_load_balancer_have_their_own_limits,
+    preflights_are_not_charged_to_the_request,
+    web_page_can_read_a_denial,
     long_delay_is_a_denial,
     rewrite_does_not_hide_the_path,
     odd_queries_pass,

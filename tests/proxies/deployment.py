@@ -54,6 +54,8 @@ class Failure(Exception):
 class Answer:
     status: int
     retry_after: str | None
+    allowed_origin: str | None
+    exposed_headers: str | None
 
 
 def send(
@@ -71,7 +73,8 @@ def send(
         connection.request(method, path, body, dict(headers or {}))
         response = connection.getresponse()
         response.read()
-        return Answer(response.status, response.getheader("Retry-After"))
+        names = ("Retry-After", "Access-Control-Allow-Origin", "Access-Control-Expose-Headers")
+        return Answer(response.status, *(response.getheader(name) for name in names))
 
 
 def wait_for_status(port: int, path: str, status: int) -> None:
@@ -107,7 +110,7 @@ class Handler(BaseHTTPRequestHandler):
         self.send_header("Content-Length", "0")
         self.end_headers()
 
-    do_POST = do_GET
+    do_POST = do_OPTIONS = do_GET
 
     def log_message(self, format: str, *args: object) -> None:
         pass
