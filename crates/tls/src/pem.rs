@@ -36,6 +36,10 @@ impl Source {
             Source::Text(bytes) => return Ok(Pem { label: format!("the {what} text"), bytes: Arc::clone(bytes) }),
             Source::File(path) => path,
         };
+        if path.to_string_lossy().contains("-----BEGIN") {
+            // The text may be a private key, so it is not shown.
+            return Err(Error::new(format!("the path of the {what} file is PEM text; give the path of a file")));
+        }
         let (label, mut bytes) = (format!("the {what} file {}", path.display()), Vec::new());
         match File::open(path).and_then(|file| file.take(caps::FILE_BYTES + 1).read_to_end(&mut bytes)) {
             Ok(length) if length as u64 > caps::FILE_BYTES => {

@@ -6,8 +6,8 @@ use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get};
-use http::header::{CONTENT_TYPE, ORIGIN, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
-use http::{HeaderMap, StatusCode};
+use http::StatusCode;
+use http::header::{CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use quorate_core::text::escape;
@@ -15,6 +15,7 @@ use quorate_core::text::escape;
 use super::error::CallError;
 use super::proto::{self, Code, RateLimitRequest, RateLimitResponse};
 use super::{Rls, caps};
+use crate::header::{FORM_REFUSAL, is_form_of_web_page};
 
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(proto::DESCRIPTORS).expect("the build script wrote valid descriptors"));
@@ -55,7 +56,7 @@ impl Rls {
 enum JsonError {
     #[error("/json is turned off; QUORATE_GATEWAY_SERVE_JSON=true turns it on")]
     Off,
-    #[error("a request with an Origin header must have Content-Type: application/json")]
+    #[error("{FORM_REFUSAL}")]
     Form,
     #[error("the body is larger than {} bytes", caps::REQUEST_BYTES)]
     TooLarge,
@@ -88,13 +89,6 @@ fn shortened(text: &str) -> String {
 
 fn plain(status: StatusCode, text: String) -> Response {
     (status, [(X_CONTENT_TYPE_OPTIONS, "nosniff")], text).into_response()
-}
-
-/// Returns whether any web page could have made a browser send the request. A browser asks the server first before it
-/// sends JSON to another origin.
-fn is_form_of_web_page(headers: &HeaderMap) -> bool {
-    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
-    headers.contains_key(ORIGIN) && !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))
 }
 
 async fn json(rls: &Rls, request: Request) -> Result<Response, JsonError> {

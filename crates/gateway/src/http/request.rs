@@ -2,14 +2,13 @@
 
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
-use http::header::{CONTENT_TYPE, ORIGIN};
+use http::HeaderValue;
 use http::request::Parts;
-use http::{HeaderMap, HeaderValue};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 
 use super::caps;
 use super::problem::{Code, Problem};
-use crate::header::single;
+use crate::header::{FORM_REFUSAL, is_form_of_web_page, single};
 
 /// The headers that affect a call. It has no `Debug`, which would show the token.
 pub(super) struct Headers<'a> {
@@ -22,7 +21,9 @@ impl Headers<'_> {
         if request.uri.query().is_some_and(|query| !query.is_empty()) {
             return Err(Problem::malformed("the API has no query parameters; send the values in the JSON body"));
         }
-        refuse_forms_of_web_pages(&request.headers)?;
+        if is_form_of_web_page(&request.headers) {
+            return Err(Problem::new(Code::UnsupportedMediaType, FORM_REFUSAL));
+        }
         let repeated = |name| Problem::malformed(format!("the header {name} appears twice"));
         let value = |name| single(&request.headers, name).map_err(repeated);
         let token = value("authorization")?.map(bearer_token).transpose()?;
@@ -42,19 +43,6 @@ pub(super) async fn read_body(body: Body) -> Result<Bytes, Problem> {
         Err(why) if why.is::<LengthLimitError>() => Err(too_large()),
         Err(why) => Err(Problem::malformed(format!("cannot read the body: {why}"))),
     }
-}
-
-/// Any content type is read as JSON, so that `curl -d` works. But a browser lets any page post a form to any address,
-/// and asks the server first only for other types.
-fn refuse_forms_of_web_pages(headers: &HeaderMap) -> Result<(), Problem> {
-    let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
-    if headers.contains_key(ORIGIN)
-        && !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))
-    {
-        let text = "a request with an Origin header must have Content-Type: application/json";
-        return Err(Problem::new(Code::UnsupportedMediaType, text));
-    }
-    Ok(())
 }
 
 fn bearer_token(value: &HeaderValue) -> Result<&str, Problem> {

@@ -117,3 +117,9 @@ fn intermediate_ca_issues_complete_chains() {
     let tls = node(fixture("root.crt"), pair.certificate, pair.key).unwrap();
     assert!(tls.expires_at().unwrap() < tls.ca_expires_at());
 }
+
+#[test]
+fn key_in_place_of_its_file_is_not_shown() {
+    let error = Tls::from_ca_file("-----BEGIN PRIVATE KEY-----\ns3cret").unwrap_err().to_string();
+    assert!(error.contains("is PEM text") && !error.contains("s3cret"), "{error}");
+}

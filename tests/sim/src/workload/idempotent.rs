@@ -280,8 +280,8 @@ impl Call {
                 (Reply::Corrected(response.changed), is_replayed)
             }
             Call::Spend(grant, Some(actual)) => {
-                let settle =
-                    v1::SettleRequest { handle: grant.handle.text, actual: vec![actual], ..Default::default() };
+                let actual = vec![actual; grant.decision.limits.len()];
+                let settle = v1::SettleRequest { handle: grant.handle.text, actual, ..Default::default() };
                 let (response, is_replayed) = open(service.settle(within(timeout, settle)).await?);
                 (Reply::Corrected(response.changed), is_replayed)
             }
