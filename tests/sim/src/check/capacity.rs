@@ -47,6 +47,13 @@ impl BoundsCheck {
     }
 }
 
+/// Returns whether the shard holds more keys or log bytes than one owner could take.
+pub fn is_nearly_full(shard: &Shard) -> bool {
+    let (usage, bounds) = (shard.usage(), shard.bounds());
+    let budgets = [(usage.keys + usage.resets, bounds.keys), (usage.log_bytes, bounds.log_bytes)];
+    budgets.into_iter().any(|(used, bound)| used > HELD_PER_FREE * bound.saturating_sub(used))
+}
+
 /// The use of a shard's budgets at one moment.
 pub struct Room {
     has_shares: bool,

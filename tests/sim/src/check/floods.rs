@@ -47,7 +47,8 @@ pub fn check_corrections(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, flood: 
     Ok(())
 }
 
-/// Checks that a full table refused only the checks that flood it, and so neither another policy nor a ban.
+/// Checks that a full table refused only the checks that flood it, and so neither another policy nor a ban. A
+/// cut of the capacity is an exception: the flood keeps what it holds, which may leave nothing.
 pub fn check_others_are_served(
     logs: &Logs,
     wholes: &BTreeMap<ShardId, Whole>,
@@ -61,6 +62,7 @@ pub fn check_others_are_served(
             (Full::Handles, _) => Fault::HandlesFull,
             (Full::Table, Some(name)) if name == FLOODING[0] => Fault::FloodRefusedKeys,
             (Full::Table, Some(name)) if name == FLOODING[1] => Fault::FloodRefusedLogBytes,
+            (Full::Table, _) if wholes[&refused.at.0].shrunk.contains(&refused.at.1.index.0) => continue,
             (Full::Table, name) => return Err(format!("the flood left no memory for policy {name:?}: {refused:?}")),
         });
     }

@@ -30,6 +30,8 @@ pub struct Whole {
     pub within: CheckResult,
     /// The commands that were refused for lack of memory.
     pub refusals: BTreeMap<Position, Full>,
+    /// The indexes at which the shard was still nearly full from a cut of its capacity, as after the removal of a node.
+    pub shrunk: BTreeSet<u64>,
     /// The keys that commands evicted or skipped for lack of memory.
     pub losses: BTreeMap<Position, Loss>,
     /// The number of keys that the shard evicted.
@@ -51,15 +53,18 @@ pub fn all(logs: &Logs, key_space: &KeySpace) -> BTreeMap<ShardId, Whole> {
 }
 
 fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Whole {
-    let (digests, refusals, losses) = Default::default();
-    let mut whole = Whole { digests, within: Ok(()), refusals, losses, evicted: 0 };
-    let (mut keys, mut bounds) = (BTreeSet::new(), BoundsCheck::default());
+    let (digests, refusals, shrunk, losses) = Default::default();
+    let mut whole = Whole { digests, within: Ok(()), refusals, shrunk, losses, evicted: 0 };
+    let (mut keys, mut bounds, mut is_shrunk) = (BTreeSet::new(), BoundsCheck::default(), false);
     for (index, entry) in log {
         if let Some(proposal) = &entry.proposal {
-            let before = (shard.bounds().keys < caps::KEYS).then(|| Room::of(&shard));
+            let capacity = shard.bounds().keys;
+            let before = (capacity < caps::KEYS).then(|| Room::of(&shard));
             let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys);
             let applied = shard.apply_log_entry(Term(entry.term), Index(*index), proposal, before.is_some());
             let applied = applied.expect("a replica has applied the entry");
+            is_shrunk = (is_shrunk || shard.bounds().keys < capacity) && capacity::is_nearly_full(&shard);
+            whole.shrunk.extend(is_shrunk.then_some(*index));
             let refusals = refusals_of(&applied, *index);
             let mut found = bounds.poll(&shard);
             if let Some(before) = before {

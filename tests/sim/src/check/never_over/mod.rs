@@ -293,7 +293,8 @@ mod tests {
         let Limit { policy, key, .. } = unit(&key_space);
         let loss = evicted.map(|_| (place(2), Loss { evicted: vec![(policy, key)], skipped: Vec::new() }));
         let (digests, refusals) = Default::default();
-        let whole = Whole { digests, within: Ok(()), refusals, losses: loss.into_iter().collect(), evicted: 1 };
+        let (shrunk, losses) = (Default::default(), loss.into_iter().collect());
+        let whole = Whole { digests, within: Ok(()), refusals, shrunk, losses, evicted: 1 };
 
         let receipt = Receipt { shard: SHARD, index: Index(1), place: 2, ..Receipt::default() };
         let result = LimitResult {
