@@ -87,7 +87,7 @@ impl Shard {
         self.lineage.ancestors.push(Ancestor { shard: self.shard, range: self.arc, until: index });
         (self.lineage.has_foreign_keys, self.lineage.has_foreign_resets) = (true, true);
         self.lineage.shares_records_until = self.records.last_expiry().unwrap_or_default();
-        self.sweep.restart();
+        self.sweep.restart(self.stamp);
         let mut upper = Shard {
             shard: child,
             sessions: Sessions::new(child),

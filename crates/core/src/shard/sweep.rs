@@ -18,6 +18,11 @@ use crate::units::{Cost, Micros, Stamp};
 
 /// The maximum duration of one round over the table, provided that entries keep arriving.
 const ROUND_DURATION: Micros = Micros(20_000_000);
+/// The time for which the round after a split waits, unless a key is due. The child's first snapshot holds on to the
+/// pages meanwhile, so dropping keys would only copy them.
+const SPLIT_DELAY: Micros = Micros(5_000_000);
+/// The duration of that round. It is short, because every write until then copies a page that both halves share.
+const SPLIT_ROUND_DURATION: Micros = Micros(5_000_000);
 /// The number of keys visited per applied command.
 const KEYS_PER_COMMAND: u64 = 2;
 /// The minimum number of keys visited at once, which amortizes the seek to the cursor.
@@ -85,9 +90,10 @@ impl Sweep {
         self.resets.note(due);
     }
 
-    /// Starts new rounds at once, which visit everything.
-    pub(super) fn restart(&mut self) {
-        let round = Round { due: Stamp(0), ..Round::default() };
+    /// Starts the rounds after a split at `now`, which visit everything.
+    pub(super) fn restart(&mut self, now: Stamp) {
+        let due = now.saturating_add(SPLIT_DELAY).min(self.due().unwrap_or(NEVER));
+        let round = Round { due, ..Round::default() };
         (self.keys, self.resets) = (round, round);
     }
 
@@ -110,8 +116,8 @@ impl Shard {
         }
         let elapsed = if self.sweeps_by_time { (self.stamp.0 - before.0).clamp(0, ROUND_DURATION.0) as u64 } else { 0 };
         self.sweep.peak_len = self.sweep.peak_len.max(self.table.len() + self.resets.len());
-        let earned =
-            KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / ROUND_DURATION.0 as u64 + 1;
+        let round = if self.lineage.has_foreign_keys { SPLIT_ROUND_DURATION } else { ROUND_DURATION };
+        let earned = KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / round.0 as u64 + 1;
         self.sweep.credit = self.sweep.credit.saturating_add(earned);
         if self.sweep.credit >= MIN_STEP_KEYS {
             let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
@@ -133,6 +139,9 @@ impl Shard {
     }
 
     fn sweep_keys(&mut self, count: u64) {
+        if self.lineage.has_foreign_keys && self.sweep.keys.cursor == Key::default() {
+            self.table.start_halving();
+        }
         let (now, installed, drops_equal) = (self.stamp, &self.installed, !self.has_shares());
         let owned = self.owned;
         // Keys for the slow path: those of past generations or deleted policies, and those whose state does not fit its
@@ -173,6 +182,7 @@ impl Shard {
             }
         }
         self.sweep.keys.visited_due = self.sweep.keys.visited_due.min(visited_due);
+        self.table.halve_before((seen as u64 >= count).then(|| last.next()));
         if (seen as u64) < count {
             self.sweep.keys.wrap();
             self.lineage.has_foreign_keys = false;

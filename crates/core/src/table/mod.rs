@@ -275,6 +275,16 @@ impl Table {
         })
     }
 
+    /// Prepares for a sweep from the first key that drops about half of the keys. It changes only the memory layout.
+    pub(crate) fn start_halving(&mut self) {
+        self.slots.start_halving();
+    }
+
+    /// Reports that the sweep has reached `key`, or the end.
+    pub(crate) fn halve_before(&mut self, key: Option<Key>) {
+        self.slots.halve_before(key);
+    }
+
     /// Iterates over the entries in key order, starting at `key`.
     pub(crate) fn from(&self, key: Key) -> impl Iterator<Item = (Key, Entry<'_>)> {
         self.slots.from(key).map(|slot| (slot.key(), self.entry(slot)))

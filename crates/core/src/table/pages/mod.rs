@@ -13,13 +13,18 @@
 //! distribution at any page count, so memory freed by one page fits another. It assumes uniformly distributed hashes.
 //! Skewed hashes make some pages long, which is slower but still correct.
 //!
-//! Clones share chunks and pages, which are copied on write.
+//! Clones share chunks and pages, which are copied on write. After a shard's split, [`halving`] merges all pages in
+//! hash order instead.
 //!
 //! Invariants: the keys in a page are sorted; there is at least one page; and the last chunk's entries beyond the last
 //! page are empty.
 
+mod count;
+mod halving;
+
 use std::sync::Arc;
 
+use self::count::{PageCount, spiral_position, storage_index};
 use super::key::Key;
 
 /// The target average number of keys per page.
@@ -53,14 +58,6 @@ pub(crate) struct Pages<S> {
 
 type Chunk<S> = [Page<S>; PAGES_PER_CHUNK];
 
-/// The number of pages, which determines the page of every hash.
-#[derive(Clone, Copy, Debug)]
-struct PageCount {
-    pages: u32,
-    /// The base-2 logarithm of `pages`, rounded down.
-    bits: u32,
-}
-
 #[derive(Clone, Debug)]
 struct Page<S> {
     /// The page's slots, of which the first `len` are in use.
@@ -93,59 +90,10 @@ fn empty_chunk<S: Slot>() -> Arc<Chunk<S>> {
     Arc::new(std::array::from_fn(|_| Page::default()))
 }
 
-/// Maps a hash to its position on the spiral, as a fraction of 2^64. For a hash at fraction `x` this is about
-/// `2^x - 1`, and it is monotonic.
-///
-/// As a result, a range at the end of the spiral holds half as many keys as an equally long range at its start.
-#[inline]
-fn spiral_position(hash: u64) -> u64 {
-    let x = hash >> 34;
-    // 11/16 x + 5/16 x² approximates 2^x - 1 closely enough.
-    x * ((11 << 30) + 5 * x)
-}
-
-/// Returns the storage index of a page number. After a split, the lower half keeps the original index and the upper
-/// half is appended.
-#[inline]
-fn storage_index(number: u32) -> u32 {
-    (number >> number.trailing_zeros()) / 2
-}
-
 /// Returns the page at a storage index.
 #[inline]
 fn page_at<S>(chunks: &[Arc<Chunk<S>>], storage_index: u32) -> &Page<S> {
     &chunks[storage_index as usize / PAGES_PER_CHUNK][storage_index as usize % PAGES_PER_CHUNK]
-}
-
-impl PageCount {
-    fn new(pages: u32) -> PageCount {
-        PageCount { pages, bits: pages.ilog2() }
-    }
-
-    /// Returns the number of the page that holds `hash`, and the hash's offset in that page's range as a fraction of
-    /// 2^64.
-    #[inline]
-    fn page_of(self, hash: u64) -> (u32, u64) {
-        let spiral_position = spiral_position(hash);
-        // Compute the number as if every page of this doubling were already split, then halve it if this page is not.
-        let cut = (2 << self.bits) + (spiral_position >> (63 - self.bits)) as u32;
-        let whole = u32::from(cut >= 2 * self.pages);
-        (cut >> whole, spiral_position << (self.bits + 1 - whole))
-    }
-
-    /// Returns the number of the page that follows page `number` in hash order.
-    fn after(self, number: u32) -> Option<u32> {
-        // In hash order, the split pages come first, starting at a power of two. The unsplit pages follow, ending just
-        // below it.
-        let next = number + 1;
-        if next.is_power_of_two() {
-            None
-        } else if next == 2 * self.pages {
-            Some(self.pages)
-        } else {
-            Some(next)
-        }
-    }
 }
 
 impl<S: Slot> Page<S> {
@@ -321,7 +269,7 @@ impl<S: Slot> Pages<S> {
         }
         page.insert(at, slot);
         self.len += 1;
-        if self.len > KEYS_PER_PAGE * u64::from(self.count.pages) {
+        if self.len > KEYS_PER_PAGE * u64::from(self.count.pages) && !self.count.is_halving() {
             self.add_page();
         }
         None
@@ -341,7 +289,11 @@ impl<S: Slot> Pages<S> {
     /// Subtracts removed keys from the length, and merges pages if the map has become sparse.
     fn gone(&mut self, keys: usize) {
         self.len -= keys as u64;
-        while self.len < KEYS_PER_PAGE * 3 / 4 * u64::from(self.count.pages - 1) {
+        // Halving can leave the map much too sparse, and no call may then merge all the surplus at once.
+        for _ in 0..keys {
+            if self.len >= KEYS_PER_PAGE * 3 / 4 * u64::from(self.count.pages - 1) || self.count.is_halving() {
+                break;
+            }
             self.drop_page();
         }
     }
@@ -391,7 +343,7 @@ impl<S: Slot> Pages<S> {
 
     /// Splits the lowest-numbered page in two.
     fn add_page(&mut self) {
-        let PageCount { pages: first, bits } = self.count;
+        let PageCount { pages: first, bits, .. } = self.count;
         let cut = self.page_mut(storage_index(first));
         let used = cut.used();
         let (lower, upper) = used
@@ -408,12 +360,22 @@ impl<S: Slot> Pages<S> {
     /// Merges the two highest-numbered pages.
     fn drop_page(&mut self) {
         let first = self.count.pages - 1;
-        let upper = std::mem::take(self.page_mut(first));
-        let lower = self.page_mut(storage_index(first));
+        self.merge_into(first);
+        self.truncate(first);
+    }
+
+    /// Merges pages `2 * number` and `2 * number + 1` into page `number`. The caller must update the page count.
+    fn merge_into(&mut self, number: u32) {
+        let upper = std::mem::take(self.page_mut(number));
+        let lower = self.page_mut(storage_index(number));
         *lower = Page::of(&[lower.used(), upper.used()].concat());
-        self.count = PageCount::new(first);
+    }
+
+    /// Lowers the page count, once the pages that no longer exist have been merged.
+    fn truncate(&mut self, pages: u32) {
+        self.count = PageCount::new(pages);
         self.last = (0, 0);
-        self.chunks.truncate((first as usize).div_ceil(PAGES_PER_CHUNK));
+        self.chunks.truncate((pages as usize).div_ceil(PAGES_PER_CHUNK));
         self.chunks.shrink_to(2 * self.chunks.len());
     }
 

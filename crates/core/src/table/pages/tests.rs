@@ -140,3 +140,33 @@ fn map_stays_compact_while_growing_and_shrinking() {
     check(&pages, &model);
     assert_eq!((pages.chunks.len(), pages.count.pages), (1, 1));
 }
+
+#[test]
+fn halving_keeps_every_key_reachable_and_pages_at_their_usual_size() {
+    let hash = |i: u64| i.wrapping_mul(0x9e37_79b9_7f4a_7c15);
+    // These give page counts of 1, 2, 3, a power of two, and odd and even ones in between.
+    for keys in [20, 60, 90, 2_048, 2_900, 2_930] {
+        let (mut pages, mut model) = (Pages::<TestSlot>::default(), BTreeMap::new());
+        for i in 0..keys {
+            pages.put(TestSlot(key(hash(i), i), Some(Arc::new(i))));
+            model.insert(key(hash(i), i), i);
+        }
+        let (before, mut cursor) = ((pages.clone(), model.clone()), Some(Key::default()));
+        pages.start_halving();
+        while let Some(from) = cursor {
+            let is_foreign = |slot: &TestSlot| slot.0.fingerprint.ring % 2 == 1 && model.remove(&slot.0).is_some();
+            let (seen, last) = pages.remove_where(from, 50, is_foreign);
+            cursor = (seen == 50).then(|| last.next());
+            pages.halve_before(cursor);
+            assert!(pages.from(Key::default()).map(|slot| slot.0).eq(model.keys().copied()), "{keys} keys");
+            for (key, value) in model.iter().step_by(7) {
+                assert_eq!(pages.remove(*key).and_then(|slot| slot.1).as_deref(), Some(value));
+                assert_eq!(pages.put(TestSlot(*key, Some(Arc::new(*value)))), None);
+            }
+        }
+        assert_eq!(pages.len(), keys / 2);
+        assert!(pages.count.pages.abs_diff(before.0.count.pages / 2) <= 1, "{keys} keys in {:?}", pages.count);
+        check(&pages, &model);
+        check(&before.0, &before.1);
+    }
+}
