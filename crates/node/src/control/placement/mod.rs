@@ -16,13 +16,14 @@
 //! leaving: the move's target would be one more node that the shard's quorum depends on.
 //!
 //! Invariant: each step of priorities 4 and 5 either reduces the number of a shard's replicas that share a zone, or
-//! keeps that number and evens out two nodes whose load differs by more than the shard's share. Balancing therefore
-//! converges and never oscillates.
+//! keeps that number and evens out two nodes whose load differs by more than the shard's share. The one exception
+//! swaps two nodes' loads, and is followed by such a step. Balancing therefore converges and never oscillates.
 
 mod backoff;
 pub(crate) mod growth;
+mod leaders;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::BTreeMap;
 
 use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
@@ -205,83 +206,6 @@ impl<'a> Planner<'a> {
             }
         }
         best.map(|(_, shard, replicas)| (shard, replicas))
-    }
-
-    /// Returns a transfer that shifts one leadership from a node to another that leads less of the ring.
-    ///
-    /// If the two nodes share no shard, a breadth-first search finds a chain of transfers of equally wide shards through
-    /// other nodes. The last transfer of the chain is returned first.
-    fn leadership(&self) -> Option<Step> {
-        let mut led: BTreeMap<NodeId, u64> = BTreeMap::new();
-        for shard in &self.state.shards {
-            self.leader(shard.id).into_iter().for_each(|leader| *led.entry(leader).or_default() += shard.weight());
-        }
-        let leads = |node: NodeId| led.get(&node).copied().unwrap_or_default();
-        let possible_transfers = self.possible_transfers();
-        let mut best: Option<(u64, std::cmp::Reverse<usize>, Step)> = None;
-        for (&from, &load) in &led {
-            // A node that is leaving or has warnings should lead nothing, so treat its load as infinite.
-            let many = if self.is_leaving(from) || self.has_warnings(from) { u64::MAX } else { load };
-            let (mut reached, mut queue) = (BTreeSet::new(), VecDeque::from([(from, 0, None)]));
-            while let Some((at, length, chain_width)) = queue.pop_front() {
-                for &(shard, leader, to) in possible_transfers.iter().filter(|(_, leader, _)| *leader == at) {
-                    let width = Some(shard.weight().ilog2());
-                    if to == from || chain_width.or(width) != width || !reached.insert((to, width)) {
-                        continue;
-                    }
-                    queue.push_back((to, length + 1, width));
-                    let (gain, near) = (many.saturating_sub(leads(to)), std::cmp::Reverse(length));
-                    let is_best = best.as_ref().is_none_or(|(most, nearest, _)| (gain, near) > (*most, *nearest));
-                    if evens_out(gain, shard.weight()) && is_best {
-                        best = Some((gain, near, Step::HandOver { shard: shard.id, leader, to }));
-                    }
-                }
-            }
-        }
-        best.map(|(.., step)| step)
-    }
-
-    /// Returns a transfer of the control group's leadership from a node with warnings to a healthy node.
-    fn control(&self) -> Option<Step> {
-        let leader =
-            node_from_wire(self.status.control.as_ref()?.leader).filter(|leader| self.has_warnings(*leader))?;
-        let mut others = self.nodes.keys().copied().filter(|node| *node != leader);
-        let to = others.find(|node| self.may_lead(ShardId(0), leader, *node))?;
-        Some(Step::HandOver { shard: ShardId(0), leader, to })
-    }
-
-    /// Returns every currently possible leadership transfer as `(shard, leader, target)`.
-    fn possible_transfers(&self) -> Vec<(&ShardInfo, NodeId, NodeId)> {
-        let mut possible_transfers = Vec::new();
-        for shard in &self.state.shards {
-            let Some(leader) = self.leader(shard.id) else { continue };
-            let others = shard.replicas.iter().filter(|to| **to != leader && self.may_lead(shard.id, leader, **to));
-            possible_transfers.extend(others.map(|to| (shard, leader, *to)));
-        }
-        possible_transfers
-    }
-
-    /// Returns whether the replica on `to` can take over as leader: its node is eligible, and it is a healthy,
-    /// caught-up voter.
-    fn may_lead(&self, shard: ShardId, leader: NodeId, to: NodeId) -> bool {
-        let replica = |node| self.replica(shard, node);
-        let (Some(leader), Some(replica)) = (replica(leader), replica(to)) else { return false };
-        let close = replica.applied_index + caps::CAUGHT_UP_LAG_ENTRIES >= leader.applied_index;
-        self.is_eligible_leader(to) && replica.voter && replica.problem.is_empty() && close
-    }
-
-    /// Returns whether the node is healthy, is not leaving, and has been up long enough to receive leaderships.
-    fn is_eligible_leader(&self, node: NodeId) -> bool {
-        if quorate_core::planted!(NodeNeverStable) {
-            return false;
-        }
-        let min_uptime_us = self.backoff.min_uptime(node).as_micros() as u64;
-        let settled = self.nodes.get(&node).is_some_and(|node| node.uptime_us >= min_uptime_us);
-        // Advice about a slow disk precedes the warning. Without this check, leaderships would move to the nodes that
-        // are the last to notice that all disks are slow.
-        let mut advice = self.nodes.get(&node).into_iter().flat_map(|status| &status.advice_details);
-        let is_slow = advice.any(|advice| advice.code == "disk_slow");
-        settled && !is_slow && self.is_healthy(node) && !self.is_leaving(node)
     }
 
     /// Returns whether all replicas of the shard are running and caught up, according to their nodes and the leader.

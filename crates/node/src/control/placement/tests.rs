@@ -432,3 +432,29 @@ fn leaderships_are_balanced_by_their_share_of_the_ring() {
     assert_eq!(cluster.settle(), 1);
     assert_eq!(cluster.leaders.values().map(|leader| leader.0).collect::<Vec<_>>(), [1, 2, 3, 3]);
 }
+
+#[test]
+fn grown_cluster_leaves_no_node_far_above_an_even_share_of_the_leaderships() {
+    for steps in [&[6, 9][..], &[9], &[4, 5, 6, 7, 8, 9], &[5], &[7], &[10, 16]] {
+        let mut cluster = model(3, 3);
+        for &nodes in steps {
+            (cluster.state.nodes.len() as u64 + 1..=nodes).for_each(|id| cluster.join(id));
+            cluster.settle();
+            while let Some((shard, _)) = growth::next_split(&cluster.state, &cluster.status(), true) {
+                let child = cluster.state.next_shard();
+                cluster.state.apply(ControlCommand::SplitShard { shard, child });
+                cluster.state.apply(ControlCommand::ShardSplit(child));
+                cluster.held.insert(child, cluster.held[&shard].clone());
+                cluster.leaders.insert(child, cluster.leaders[&shard]);
+            }
+            cluster.settle();
+            let led_by = |node: &NodeId| {
+                let led = cluster.state.shards.iter().filter(|shard| cluster.leaders[&shard.id] == *node);
+                led.map(ShardInfo::weight).sum::<u64>()
+            };
+            let loads: Vec<u64> = cluster.state.nodes.keys().map(led_by).collect();
+            let even = loads.iter().sum::<u64>() / nodes;
+            assert!(loads.iter().all(|load| load * 100 <= even * 145), "{nodes} nodes of {steps:?}: {loads:?}");
+        }
+    }
+}
