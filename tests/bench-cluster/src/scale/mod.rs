@@ -52,8 +52,8 @@ pub(crate) struct Args {
     /// Each node's `memory.state_bytes`, in MiB
     #[arg(long, default_value_t = 24, value_parser = clap::value_parser!(u64).range(1..=4096))]
     state_mib: u64,
-    /// Number of callers, each with one check in flight
-    #[arg(long, default_value_t = 2048, value_parser = clap::value_parser!(u64).range(1..=65_536))]
+    /// Number of callers per node, each with one check in flight
+    #[arg(long, default_value_t = 1024, value_parser = clap::value_parser!(u64).range(1..=65_536))]
     callers: u64,
     /// Number of distinct keys that the callers check
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
@@ -174,7 +174,9 @@ async fn measure(args: &Args, cluster: &Cluster, settled_in: Duration) -> Result
     let times = Timing { warm: WARM_UP, measured: Duration::from_secs(args.seconds) };
     let mut rounds = Vec::new();
     for number in 1..=args.rounds {
-        let round = Box::pin(load::round(&client, &policy.name, args.callers as usize, &keys, times, pids)).await?;
+        let round =
+            Box::pin(load::round(&client, &policy.name, args.callers as usize * pids.len(), &keys, times, pids))
+                .await?;
         eprintln!("{nodes} nodes: round {number} of {}: {:.0} checks/s", args.rounds, round.decided_per_second);
         rounds.push(round);
     }
@@ -203,7 +205,10 @@ fn write_report(args: &Args, sizes: &[Size]) -> Result<(), String> {
         "each node has {}% of a core in periods of {} ms, and {} MiB for state",
         args.cpu_percent, args.period_ms, args.state_mib
     );
-    println!("medians of {} rounds of {} s, {} callers, {} keys\n", args.rounds, args.seconds, args.callers, args.keys);
+    println!(
+        "medians of {} rounds of {} s, {} callers per node, {} keys\n",
+        args.rounds, args.seconds, args.callers, args.keys
+    );
     report::print(sizes);
     let Some(path) = &args.json else { return Ok(()) };
     let all = json!({
@@ -211,7 +216,7 @@ fn write_report(args: &Args, sizes: &[Size]) -> Result<(), String> {
         "cpu_percent": args.cpu_percent,
         "period_ms": args.period_ms,
         "state_bytes": args.state_bytes(),
-        "callers": args.callers,
+        "callers_per_node": args.callers,
         "keys": args.keys,
         "rounds": args.rounds,
         "seconds": args.seconds,
