@@ -1,5 +1,7 @@
 //! Tests of the placement planner against a model cluster.
 
+use std::collections::BTreeSet;
+
 use quorate_core::Ring;
 
 use super::*;
