@@ -45,7 +45,7 @@ test-monitoring: programs
 programs:
     cargo build --bins
 
-# Runs Compose through faults, and the Helm chart's pods. Needs Docker, helm, kubectl, kube-apiserver and etcd.
+# Runs Compose through faults, and the Helm chart on a real Kubernetes; see `tests/deploy/chart.py --help`.
 test-deploy:
     cargo build --profile dist --locked --bins
     tests/deploy/compose.py target/dist

@@ -56,6 +56,24 @@ tests:
           - exp_labels: {job: quorate-gateway, instance: g2, severity: warning}
             exp_annotations: {summary: Gateway g2 is down or not ready}
 
+  - name: the jobs of the Helm chart, with a pending pod and a namespace that has "gateway" in its name
+    interval: 1m
+    input_series:
+      - {series: 'up{job="quorate/api-gateway/quorate", instance="down"}', values: 0x5}
+      - {series: 'up{job="quorate/production/quorate", instance="a"}', values: 1x5}
+      - {series: 'quorate_members{job="quorate/production/quorate", instance="a"}', values: 2x5}
+      - {series: 'up{job="quorate/staging/quorate", instance="a"}', values: 1x5}
+      - {series: 'quorate_members{job="quorate/staging/quorate", instance="a"}', values: 1x5}
+    alert_rule_test:
+      - alertname: QuorateNodeAway
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: quorate/api-gateway/quorate, instance: down, severity: warning}
+            exp_annotations: {summary: Node down is down or in no cluster}
+          - exp_labels: {job: quorate/production/quorate, severity: warning}
+            exp_annotations: {summary: A node has no scrape target}
+      - {alertname: QuorateGatewayDown, eval_time: 3m, exp_alerts: []}
+
   - name: groups without a leader fire even if all their nodes are gone, and a failover does not
     interval: 1m
     input_series:

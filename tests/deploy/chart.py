@@ -1,39 +1,23 @@
 #!/usr/bin/env python3
-"""Tests the Helm chart: lints it, submits it to a real API server, and runs its pods as Docker containers.
+"""Tests the Helm chart on a real Kubernetes.
 
-It needs helm, kubectl, kube-apiserver, etcd and openssl. Running the pods also needs Docker, and root to own volumes.
+It needs root, Docker, micromamba, and Debian's busybox-static, containerd, iproute2, iptables, openssl and python3.
 """
 
 import argparse
-import base64
 import json
 import os
-import shutil
-import tempfile
-from functools import partial
 from pathlib import Path
 
-from api_server import Namespace, api_server, define_custom_resources
-from common import (
-    REPOSITORY,
-    Json,
-    Server,
-    attempt,
-    built_image,
-    expect,
-    inspect,
-    ip_address,
-    passed,
-    run,
-    run_test,
-    wait_for,
-)
-from pods import Machine, Pod
+from caller import Caller, caller
+from common import attempt, built_image, expect, passed, run, run_test, wait_for
+from kubernetes import HERE, INSIDE, Namespace, define_custom_resources, kubernetes, load_image
+from manual import follow_manual, wait_until_healthy
+from scheduling import check_scheduling
 
-CHART = REPOSITORY / "deploy/helm/quorate"
-VALUES = Path(__file__).resolve().parent / "values"
-RELEASE = "quorate"
-IMAGE_TAG = f"chart-test-{os.getpid()}"
+CHART = "deploy/helm/quorate"
+VALUES = HERE / "values"
+IMAGE = f"quorate:chart-test-{os.getpid()}"
 
 # Values that the chart must refuse, each with a part of the message.
 MISTAKES = {
@@ -53,196 +37,112 @@ MISTAKES = {
 }
 
 
-def check_manifests(kubeconfig: Path) -> None:
-    namespace = Namespace(kubeconfig, "dry-run")
-    for values in (CHART / "values.yaml", *sorted(VALUES.glob("*.yaml"))):
-        run("helm", "lint", "--strict", CHART, "--values", values)
+def check_manifests() -> None:
+    namespace = Namespace("dry-run")
+    # Even a dry run admits a pod only if its account exists. A long name is cut.
+    for account in ("quorate", "r" * 44):
+        namespace.kubectl("create", "serviceaccount", account)
+    for values in (Path(CHART, "values.yaml"), *sorted(VALUES.glob("*.yaml"))):
+        namespace.helm("lint", "--strict", CHART, "--values", values)
         # The second name is as long as Helm allows.
-        for release in (RELEASE, "r" * 53):
+        for release in ("quorate", "r" * 53):
             manifests = namespace.helm("template", release, CHART, "--values", values)
-            namespace.kubectl("create", "--dry-run=server", "--validate=strict", "--filename", "-", stdin=manifests)
+            namespace.kubectl("apply", "--server-side", "--dry-run=server", "--filename=-", stdin=manifests)
         passed(f"lint and server-side dry run with {values.name}")
-    manifests = namespace.helm("template", RELEASE, CHART, "--values", VALUES / "cert-manager.yaml")
+    manifests = namespace.helm("template", "quorate", CHART, "--values", VALUES / "cert-manager.yaml")
     for role in ("node", "client", "operator", "admin"):
         expect(f"- quorate:role:{role}\n" in manifests, f"no certificate has the URI of the role {role}")
+    manifests = namespace.helm("template", "quorate", CHART, "--values", VALUES / "everything.yaml")
+    expect(manifests.count("\nimmutable: true\n") == 2, "applying the rendered chart again would replace its Secrets")
+    expect('replacement: "${1}/dry-run/quorate"' in manifests, "the Prometheus job is not that of the release")
     for mistake, message in MISTAKES.items():
-        done = attempt("helm", "template", CHART, "--set", mistake)
+        done = attempt(*INSIDE, "helm", "template", CHART, "--set", mistake)
         expect(done.returncode != 0 and message in done.stderr, f"{mistake} is not refused clearly: {done.stderr}")
     passed(f"{len(MISTAKES)} mistakes in values are refused")
 
 
-def install(namespace: Namespace, values: str, *settings: str) -> None:
-    """Installs or upgrades the release."""
-    options = (f"--set={setting}" for setting in (f"image.tag={IMAGE_TAG}", *settings))
-    namespace.helm("upgrade", "--install", RELEASE, CHART, "--values", VALUES / values, *options)
+def install(namespace: Namespace, values: str) -> None:
+    settings = "--set=image.tag=test,cluster.dnsCacheSeconds=0,node.minReadySeconds=0"
+    namespace.helm("install", "quorate", CHART, "--values", VALUES / values, settings)
 
 
-def secrets(namespace: Namespace) -> dict[str, Json]:
-    found = namespace.get("secrets")["items"]
-    return {secret["metadata"]["name"]: secret["data"] for secret in found if "helm" not in secret["type"]}
-
-
-def job(namespace: Namespace, component: str) -> Json:
-    jobs: list[Json] = namespace.get("jobs")["items"]
-    (found,) = (job for job in jobs if job["metadata"]["labels"]["app.kubernetes.io/component"] == component)
-    return found
-
-
-def check_upgrade(kubeconfig: Path) -> None:
-    namespace = Namespace(kubeconfig, "upgrade")
-    install(namespace, "everything.yaml")
-    before, pod = secrets(namespace), namespace.get("statefulset", RELEASE)["spec"]["template"]
-    old_job = job(namespace, "policies")["metadata"]["name"]
-    install(namespace, "everything.yaml", "replicaCount=5")
-    expect(len(before) == 2 and secrets(namespace) == before, "an upgrade has changed the generated Secrets")
-    expect(namespace.get("statefulset", RELEASE)["spec"]["template"] == pod, "scaling would restart the nodes")
-    expect(job(namespace, "policies")["metadata"]["name"] != old_job, "an upgrade has started no new Job")
-    passed("an upgrade keeps the Secrets and the nodes, and applies the policies again")
-
-
-class Release:
-    """The running pods of an installed release."""
-
-    def __init__(self, machine: Machine) -> None:
-        self.machine, self.namespace = machine, machine.namespace
-        self.nodes: dict[int, Pod] = {}
-
-    def start_node(self, ordinal: int) -> Pod:
-        self.nodes[ordinal] = self.machine.start_node(self.namespace.get("statefulset", RELEASE), ordinal)
-        return self.nodes[ordinal]
-
-    def start_nodes(self) -> None:
-        """Starts the nodes one by one. Until the last has started, the others must be live but not ready."""
-        for ordinal in range(self.namespace.get("statefulset", RELEASE)["spec"]["replicas"]):
-            for node in self.nodes.values():
-                wait_for("a waiting node's startup probe", partial(node.probe, "startup"))
-                expect(node.probe("liveness") and not node.probe("readiness"), "a waiting node's probes are wrong")
-            self.start_node(ordinal)
-        self.wait_until_healthy()
-
-    def start_gateway(self) -> Pod:
-        """Starts a gateway, and then the Job that applies the policies for which it waits."""
-        gateway = self.machine.start("gateway", self.namespace.get("deployment", "quorate-gateway")["spec"]["template"])
-        wait_for("a waiting gateway's liveness probe", partial(gateway.probe, "liveness"))
-        self.machine.complete("policies", job(self.namespace, "policies")["spec"]["template"])
-        gateway.wait_until_ready()
-        return gateway
-
-    def quorate(self, *arguments: str) -> str:
-        return self.nodes[0].exec("quorate", *arguments)
-
-    def wait_until_healthy(self) -> None:
-        for node in self.nodes.values():
-            node.wait_until_ready()
-        wait_for("a healthy cluster", lambda: self.quorate("cluster", "health"))
-
-    def listener(self, gateway: Pod) -> Server:
-        ca = base64.b64decode(secrets(self.namespace).get("quorate-gateway-listener", {}).get("ca.crt", ""))
-        return Server(ip_address(gateway.container), 8080, ca.decode(), f"quorate-gateway.{self.namespace.name}.svc")
-
-
-def check_envoy_rule(server: Server) -> None:
+def check_envoy_rule(gateway: Caller) -> None:
     request = {"domain": "shop", "descriptors": [{"entries": [{"key": "user", "value": "alice"}]}]}
-    statuses = [server.status("/json", {**request, "hitsAddend": hits}) for hits in (1_000_000, 1_000_001)]
+    # The Service gets its endpoints a moment after the pods are ready.
+    wait_for("the gateway's Service", lambda: gateway.status("/healthcheck") == 200)
+    statuses = [gateway.status("/json", {**request, "hitsAddend": hits}) for hits in (1_000_000, 1_000_001)]
     expect(statuses == [200, 429], f"the rule for Envoy answers {statuses}")
 
 
-def check_access(release: Release, gateway: Pod) -> None:
-    server, request = release.listener(gateway), {"policy": "login", "key": "alice"}
-    check_envoy_rule(server)
-    expect(server.status("/v1/check", request) == 401, "the HTTP API serves a caller without a token")
-    expect(Server(server.address, server.port).status("/healthcheck") != 200, "the gateway serves plaintext")
-    headers = {"Authorization": f"Bearer {release.quorate('token', 'create', 'shop', '--role', 'client')}"}
-    statuses = [server.status("/v1/check", request, headers) for _ in range(6)]
-    expect(statuses == [200] * 5 + [429], f"a limit of 5 answers {statuses}")
-    forwarded = {"X-Forwarded-For": "192.0.2.1", "X-Forwarded-Host": "shop", "X-Forwarded-Method": "GET"}
-    forwarded |= {"X-Forwarded-Uri": "/search", "X-User": "alice"}
-    statuses = [server.status("/auth", headers=forwarded) for _ in range(2)]
-    expect(statuses == [200, 429], f"forward auth with a limit of 1 answers {statuses}")
+def check_access(namespace: Namespace) -> None:
+    with caller(namespace) as gateway:
+        request = {"policy": "login", "key": "alice"}
+        check_envoy_rule(gateway)
+        expect(gateway.status("/v1/check", request) == 401, "the HTTP API serves a caller without a token")
+        headers = {"Authorization": f"Bearer {namespace.quorate('token', 'create', 'shop', '--role', 'client')}"}
+        statuses = [gateway.status("/v1/check", request, headers) for _ in range(6)]
+        expect(statuses == [200] * 5 + [429], f"a limit of 5 answers {statuses}")
+        forwarded = {"X-Forwarded-For": "192.0.2.1", "X-Forwarded-Host": "shop", "X-Forwarded-Method": "GET"}
+        forwarded |= {"X-Forwarded-Uri": "/search", "X-User": "alice"}
+        statuses = [gateway.status("/auth", headers=forwarded) for _ in range(2)]
+        expect(statuses == [200, 429], f"forward auth with a limit of 1 answers {statuses}")
+    with caller(namespace, ca="") as plaintext:
+        expect(plaintext.status("/healthcheck") != 200, "the gateway serves plaintext")
 
     for command in (("check", "login", "bob"), ("policy", "ls")):
-        done = attempt("docker", "exec", gateway.container, "quorate", *command)
+        done = namespace.exec("deployment/quorate-gateway", "quorate", *command)
         expect(done.returncode == 4, f"the gateway's credentials allow {command}: {done.stdout}{done.stderr}")
-    for pod in (gateway, release.nodes[0]):
-        files = {path.name for mount in inspect(pod.container)["Mounts"] for path in Path(mount["Source"]).iterdir()}
-        expect("ca.crt" in files and "ca.key" not in files, f"{pod.container} mounts {files}")
-    release.quorate("--endpoints", f"{RELEASE}.{release.namespace.name}.svc:7600", "peek", "login", "bob")
+    for pod in (*namespace.pods("node"), *namespace.pods("gateway")):
+        (container,) = pod["spec"]["containers"]
+        mounted = {mount["name"] for mount in container["volumeMounts"]}
+        secrets = [volume["secret"] for volume in pod["spec"]["volumes"] if volume["name"] in mounted & {"ca", "tls"}]
+        files = [[item["key"] for item in secret.get("items", [])] for secret in secrets]
+        expect(files == [["ca.crt"]], f"{pod['metadata']['name']} mounts {secrets}")
+    namespace.quorate("--endpoints", f"quorate.{namespace.name}.svc:7600", "peek", "login", "bob")
 
 
-def check_backups(release: Release) -> None:
-    release.machine.complete("claim", job(release.namespace, "backup")["spec"]["template"])
-    template = release.namespace.get("cronjob", "quorate-backup")["spec"]["jobTemplate"]["spec"]["template"]
-    directory, saved = release.machine.claim("quorate-backup"), set[Path]()
-    for _ in range(3):
-        release.machine.complete("backup", template)
-        saved |= set(directory.glob("*.backup"))
-    kept = sorted(directory.glob("*.backup"))
+def check_backups(namespace: Namespace, directory: Path) -> None:
+    volume = namespace.get("pvc", "quorate-backup")["spec"]["volumeName"].removeprefix("volume-")
+    files, saved = directory / "state/lib/volumes" / volume, set[Path]()
+    for job in ("first", "second", "third"):
+        namespace.kubectl("create", "job", job, "--from=cronjob/quorate-backup")
+        namespace.kubectl("wait", f"job/{job}", "--for=condition=Complete", "--timeout=2m")
+        saved |= set(files.glob("*.backup"))
+    kept = sorted(files.glob("*.backup"))
     expect(len(saved) == 3 and kept == sorted(saved)[1:], f"of {saved}, the newest two should remain: {kept}")
 
 
-def check_operations(release: Release) -> None:
-    for ordinal in reversed(range(3)):
-        expect(release.nodes[ordinal].stop() == 0, "a node does not exit cleanly within its grace period")
-        release.start_node(ordinal)
-        release.wait_until_healthy()
-    passed("rolling restart")
-
-    for ordinal in (1, 2):
-        release.nodes[ordinal].stop()
-    wait_for("lost quorum", lambda: "no_leader" in cluster_health(release.nodes[0]))
-    expect(release.nodes[0].probe("liveness") and release.nodes[0].probe("readiness"), "a probe depends on quorum")
-    for ordinal in (1, 2):
-        release.start_node(ordinal)
-    release.wait_until_healthy()
-    passed("probes hold without a quorum")
-
-    release.nodes[0].stop()
-    shutil.rmtree(release.machine.claim("data-quorate-0"))
-    release.start_node(0)
-    release.wait_until_healthy()
-    passed("a pod rejoins after losing its volume")
-
-    install(release.namespace, "everything.yaml", "replicaCount=4")
-    release.start_node(3)
-    release.wait_until_healthy()
-    address = f"quorate-3.quorate-headless.{release.namespace.name}.svc.cluster.local:7600"
-    release.quorate("node", "remove", address, "--yes")
-    expect(run("docker", "wait", release.nodes.pop(3).container) == "3", "a removed node does not exit with code 3")
-    install(release.namespace, "everything.yaml")
-    release.wait_until_healthy()
-    denied = attempt("docker", "exec", release.nodes[0].container, "quorate", "check", "login", "alice")
+def check_restart_of_all_nodes(namespace: Namespace) -> None:
+    namespace.kubectl("scale", "statefulset/quorate", "--replicas=0")
+    wait_for("the nodes to stop", lambda: not namespace.pods("node"))
+    namespace.kubectl("scale", "statefulset/quorate", "--replicas=1")
+    wait_for("a ready node without a quorum", lambda: namespace.kubectl("wait", "pod/quorate-0", "--for=condition=Ready"))
+    health = namespace.exec("quorate-0", "quorate", "cluster", "health", "--output=json").stdout
+    expect(not json.loads(health)["healthy"], "one node of three is healthy")
+    namespace.kubectl("scale", "statefulset/quorate", "--replicas=3")
+    wait_until_healthy(namespace)
+    denied = namespace.exec("quorate-0", "quorate", "check", "login", "alice")
     expect(denied.returncode == 8, f"the cluster has forgotten a key's charges: {denied.stdout}{denied.stderr}")
-    passed("scaling up and down")
 
 
-def cluster_health(node: Pod) -> str:
-    return attempt("docker", "exec", node.container, "quorate", "cluster", "health", "--output", "json").stdout
-
-
-def run_with_generated_ca(machine: Machine) -> None:
-    install(machine.namespace, "everything.yaml")
-    release = Release(machine)
-    release.start_nodes()
-    gateway = release.start_gateway()
-    passed("the pods form a cluster with a generated CA")
-    check_access(release, gateway)
+def run_with_everything(directory: Path) -> None:
+    namespace = Namespace("everything")
+    install(namespace, "everything.yaml")
+    wait_until_healthy(namespace)
+    check_access(namespace)
     passed("the gateway serves over TLS, needs tokens, and has only its own policies")
-    test = machine.namespace.helm("get", "hooks", RELEASE)
-    pod = machine.namespace.kubectl("create", "--dry-run=server", "--output=json", "--filename=-", stdin=test)
-    machine.complete("test", json.loads(pod))
-    check_backups(release)
-    passed("the pod of `helm test` succeeds, and backups rotate")
-    check_operations(release)
-    expect(gateway.stop() == 0, "the gateway does not exit cleanly within its grace period")
+    check_backups(namespace, directory)
+    passed("backups rotate")
+    check_restart_of_all_nodes(namespace)
+    passed("a node is ready without a quorum, and all nodes restart at new addresses")
+    namespace.delete()
 
 
-def run_with_own_secrets(machine: Machine, programs: Path) -> None:
-    namespace, certs = machine.namespace, machine.directory / "certs"
+def run_with_own_secrets(directory: Path, programs: Path) -> None:
+    namespace, certs = Namespace("own"), directory / "certs"
     quorate = programs / "quorate"
     run(quorate, "cert", "init", "--dir", certs)
-    run(
-        quorate, "cert", "node", "node", "--dir", certs, f"--host=*.quorate-headless.{namespace.name}.svc.cluster.local"
-    )
+    run(quorate, "cert", "node", "node", "--dir", certs, "--host=*.quorate-headless.own.svc.cluster.local")
     run(quorate, "cert", "client", "policies", "--dir", certs, "--role=operator")
     for name in ("node", "policies"):
         files = {"ca.crt": "ca.crt", "tls.crt": f"{name}.crt", "tls.key": f"{name}.key"}
@@ -252,43 +152,47 @@ def run_with_own_secrets(machine: Machine, programs: Path) -> None:
     install(namespace, "own-secrets.yaml")
 
     # The gateway's token can be created only once the nodes run.
-    release = Release(machine)
-    release.start_nodes()
-    token = release.quorate("token", "create", "gateway", "--role=client", "--policy=envoy/*", "--allow-give-back")
+    wait_for("a healthy cluster", lambda: namespace.quorate("cluster", "health"))
+    token = namespace.quorate("token", "create", "gateway", "--role=client", "--policy=envoy/*", "--allow-give-back")
     namespace.kubectl("create", "secret", "generic", "token", f"--from-literal=token={token}")
-    check_envoy_rule(release.listener(release.start_gateway()))
+    wait_until_healthy(namespace)
+    with caller(namespace) as gateway:
+        check_envoy_rule(gateway)
     passed("the pods serve with certificates and a token from Secrets")
+    namespace.delete()
 
 
-def run_without_tls(machine: Machine) -> None:
-    install(machine.namespace, "single-plaintext.yaml")
-    release = Release(machine)
-    release.start_nodes()
-    check_envoy_rule(release.listener(release.start_gateway()))
+def run_without_tls() -> None:
+    namespace = Namespace("plaintext")
+    install(namespace, "single-plaintext.yaml")
+    wait_until_healthy(namespace)
+    with caller(namespace) as gateway:
+        check_envoy_rule(gateway)
     passed("a single node serves without TLS")
+    namespace.delete()
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("programs", type=Path, nargs="?", help="the directory of the programs; without it, no pod runs")
     parser.add_argument("--crds", type=Path, help="a directory of cert-manager's and the Prometheus Operator's CRDs")
+    parser.add_argument("--only", choices=("values", "manual"), help="run the pods with other values, or the manual")
     arguments = parser.parse_args()
-    with tempfile.TemporaryDirectory() as temporary, api_server(Path(temporary)) as kubeconfig:
-        define_custom_resources(kubeconfig, arguments.crds)
-        check_manifests(kubeconfig)
-        check_upgrade(kubeconfig)
+    with kubernetes() as directory:
+        define_custom_resources(arguments.crds)
+        if not arguments.only:
+            check_manifests()
+            check_scheduling()
         if not arguments.programs:
             return
-        with built_image(arguments.programs, f"quorate:{IMAGE_TAG}"):
-            generated, own, plaintext = (
-                Machine(Namespace(kubeconfig, name), Path(temporary)) for name in ("generated", "own", "plaintext")
-            )
-            with generated.running():
-                run_with_generated_ca(generated)
-            with own.running():
-                run_with_own_secrets(own, arguments.programs)
-            with plaintext.running():
-                run_without_tls(plaintext)
+        with built_image(arguments.programs, IMAGE):
+            if arguments.only != "manual":
+                load_image(IMAGE, "docker.io/library/quorate:test")
+                run_with_everything(directory)
+                run_with_own_secrets(directory, arguments.programs)
+                run_without_tls()
+            if arguments.only != "values":
+                follow_manual(directory, IMAGE)
 
 
 if __name__ == "__main__":

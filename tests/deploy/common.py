@@ -18,7 +18,7 @@ from typing import Any
 REPOSITORY = Path(__file__).resolve().parents[2]
 # Generous, because the tests also run unoptimized programs on busy machines.
 WAIT_SECONDS = 180
-COMMAND_SECONDS = 300
+COMMAND_SECONDS = 900
 
 Json = dict[str, Any]
 

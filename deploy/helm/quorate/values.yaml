@@ -27,6 +27,12 @@ cluster:
   replicas: 3
   # Lets a pod that has lost its volume replace its former self, if a majority of the nodes is alive.
   rejoin: true
+  # How long the cluster's DNS may answer with a pod's previous address. A starting node waits for that long before it is
+  # ready or leads, because gateways and clients could not reach it.
+  dnsCacheSeconds: 30
+
+# Runs the nodes' pods without their nodes, so that a backup can be restored onto their claims. The cluster is down.
+restore: false
 
 tls:
   # generated:   the chart creates a CA, and an init container issues each pod's certificate.
@@ -70,12 +76,14 @@ node:
     size: 10Gi
     # Choose SSDs. Empty means the default class.
     storageClass: ""
-  # Half of the memory limit goes to shard state.
+  # Half of the memory limit goes to shard state. The CPU request fits a small cluster: raise it for production.
   resources:
-    requests: {cpu: 500m, memory: 2Gi}
+    requests: {cpu: 200m, memory: 2Gi}
     limits: {memory: 2Gi}
-  # How long a restarted node has to catch up before a rolling update stops the next one.
+  # A pause between the restarts of a rolling update. Some versions of Kubernetes ignore it; readiness does not need it.
   minReadySeconds: 15
+  # Lets an upgrade restart nodes while another is not ready, which can lose the quorum.
+  forceRestart: false
   # DoNotSchedule leaves a pod pending instead of putting it in the same zone, or on the same machine, as another.
   spread: {zones: ScheduleAnyway, hosts: ScheduleAnyway}
   extraEnv: []
@@ -114,7 +122,7 @@ gateway:
     type: ClusterIP
     annotations: {}
   resources:
-    requests: {cpu: 250m, memory: 128Mi}
+    requests: {cpu: 100m, memory: 128Mi}
     limits: {memory: 512Mi}
   spread: {zones: ScheduleAnyway, hosts: ScheduleAnyway}
   extraEnv: []

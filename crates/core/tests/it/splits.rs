@@ -16,6 +16,8 @@ const HIGH: u64 = AT;
 /// The first key of the child in tests that need many keys on each side.
 const FAR: u64 = 10_000;
 const SECOND_POLICY: PolicyId = PolicyId(2);
+/// The time from which the sweep drops the foreign keys of a split at time 0.
+const SWEEP_START: i64 = 5 * SECOND;
 
 fn split_entry(now: i64, at: u64) -> ShardEntry {
     ShardEntry::Split { stamp: Stamp(now), child: CHILD, at }
@@ -177,6 +179,7 @@ fn overrides_are_inherited_and_listed_by_one_side() {
     for _ in 0..2 {
         assert_eq!((parent.numbers(LOW), child.numbers(HIGH)), ((20, 20), (30, 30)));
         assert_eq!([listed(&parent), listed(&child)], [["k99"], ["k100"]]);
+        (parent.now, child.now) = (SWEEP_START, SWEEP_START);
         parent.sweep();
         child.sweep();
     }
@@ -244,6 +247,10 @@ fn sweep_drops_foreign_keys_and_the_counts_add_up() {
         let before = parent.shard.usage();
         let mut child = split(&mut parent);
         assert_eq!((child.shard.usage(), child.shard.has_foreign_keys()), (before, true), "{policy}");
+        (parent.now, child.now) = (SWEEP_START - 1, SWEEP_START);
+        parent.sweep();
+        assert_eq!(parent.shard.usage(), before, "{policy}");
+        parent.now = SWEEP_START;
         parent.sweep();
         child.sweep();
         let (low, high) = (parent.shard.usage(), child.shard.usage());
@@ -260,8 +267,12 @@ fn replica_restored_during_the_sweep_equals_one_that_replayed_the_log() {
     assert_eq!(flood(&mut parent, 0..KEYS), KEYS as usize);
     let child = try_split(&mut parent, 400).unwrap();
     for (mut replayed, own_keys) in [(parent, 400), (child, 600)] {
+        // In two steps, because the time that an entry adds pays for a part of the sweep.
+        replayed.now = SWEEP_START - 1;
+        replayed.sweep();
+        replayed.now = SWEEP_START;
         let shard = Shard::restore(&mut snapshot(&replayed.shard).as_slice()).unwrap();
-        let (mut restored, mut was_partly_swept) = (Fixture { shard, now: 0, index: replayed.index }, false);
+        let (mut restored, mut was_partly_swept) = (Fixture { shard, now: SWEEP_START, index: replayed.index }, false);
         for _ in 0..60 {
             let ticks = replayed.batch(CommandList::of(vec![ShardCommand::Tick; 20]));
             assert_eq!(apply_in_place(&mut replayed, &ticks), restored.apply(ticks));
@@ -304,6 +315,7 @@ fn full_shard_splits_and_each_side_gains_space() {
     assert_eq!(child.shard.bounds_after_split(bounds(40)).keys, 81, "foreign keys still take space");
     assert_eq!((flood(&mut parent, 64..100), flood(&mut child, 100..136)), (36, 36));
     for (mut side, own, new_keys) in [(parent, LOW, 0..64), (child, HIGH, 200..264)] {
+        side.now = SWEEP_START;
         side.sweep();
         assert_eq!((side.shard.keys(), side.shard.bounds_after_split(bounds(40)).keys), (36, 40));
         assert_eq!((flood(&mut side, new_keys), side.numbers(own)), (36, (10, 8)));
@@ -325,7 +337,8 @@ fn shard_at_both_bounds_splits_without_loss_and_each_side_accepts_new_keys() {
     let child = try_split(&mut parent, FAR).unwrap();
     for (mut replayed, new_keys) in [(parent, 1_000..1_100), (child, 2 * FAR..2 * FAR + 100)] {
         let shard = Shard::restore(&mut snapshot(&replayed.shard).as_slice()).unwrap();
-        let mut restored = Fixture { shard, now: 0, index: replayed.index };
+        let mut restored = Fixture { shard, now: SWEEP_START, index: replayed.index };
+        replayed.now = SWEEP_START;
         for _ in 0..30 {
             let ticks = replayed.batch(CommandList::of(vec![ShardCommand::Tick; 20]));
             assert_eq!(apply_in_place(&mut replayed, &ticks), restored.apply(ticks));

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_backup::{BackupError, Group, Head, ReadPosition, Reader};
@@ -58,8 +58,24 @@ enum Inconsistency {
     Policies(#[from] ControlRefusal),
 }
 
+/// Opens a backup. Standard input is copied to a temporary file, because a backup is read twice.
+fn open(path: &Path) -> io::Result<File> {
+    if path != Path::new("-") {
+        return File::open(path);
+    }
+    let copy = || {
+        let mut file = tempfile::tempfile()?;
+        io::copy(&mut io::stdin().lock(), &mut file)?;
+        file.rewind().map(|()| file)
+    };
+    copy().map_err(|error: io::Error| {
+        let directory = std::env::temp_dir();
+        io::Error::new(error.kind(), format!("cannot copy standard input to {} (TMPDIR): {error}", directory.display()))
+    })
+}
+
 impl Contents {
-    /// Reads and validates the files completely. Blocks the thread.
+    /// Reads and validates the files completely. The path `-` means standard input. Blocks the thread.
     ///
     /// # Errors
     /// Returns a message if a file is unreadable or corrupt, the files belong to different clusters, a group is missing
@@ -71,7 +87,7 @@ impl Contents {
         let mut installed: BTreeMap<PolicyVersion, PolicyDefs> = BTreeMap::new();
         for path in paths {
             let describe = |problem: &dyn fmt::Display| format!("{}: {problem}", path.display());
-            let file = Arc::new(File::open(path).map_err(|error| describe(&error))?);
+            let file = Arc::new(open(path).map_err(|error| describe(&error))?);
             let mut reader = Reader::open(BufReader::new(&*file)).map_err(|error| describe(&error))?;
             if let Some(head) = head.as_ref().filter(|head| head.cluster_id != reader.head().cluster_id) {
                 return Err(describe(&format!(

@@ -36,6 +36,8 @@ pub const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 pub const CONTACTS: usize = 4 * quorate_core::caps::NODES;
 /// Maximum size of the file with those addresses.
 pub const CONTACTS_FILE_BYTES: u64 = 512 * CONTACTS as u64;
+/// Delay between the checks of whether a member that has started is ready.
+pub(crate) const READINESS_CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval at which a waiting node repeats the reason in its log.
 pub const WAIT_LOG_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of different reasons that it logs within that interval.

@@ -192,6 +192,7 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
         "Number of clients that follow the topology through this node and announce no capabilities, like release 0.1.0",
         gauge(status.old_clients.unwrap_or_default()),
     );
+    registry.register("members", "Number of nodes in the cluster, running or not", gauge(status.members.into()));
     let splits = "Splits of shards that have finished since the cluster was created";
     registry.register("splits", splits, ConstCounter::new(u64::from(status.splits)));
     let splitting = "1 while a split has started and not finished, otherwise 0";

@@ -6,7 +6,8 @@
 //! ```
 //!
 //! Readiness never depends on a quorum, and never goes back: a probe must not take a node out of service because other
-//! nodes are down.
+//! nodes are down. But an orchestrator stops the next node once this one is ready, so it waits for the leaders that do
+//! run to reach it.
 
 use std::collections::VecDeque;
 use std::fmt;
@@ -14,6 +15,7 @@ use std::sync::{Mutex, Weak};
 
 use quorate_core::NodeId;
 use quorate_core::text::escape;
+use quorate_proto::v1;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -22,6 +24,7 @@ use crate::caps;
 use crate::control::ControlState;
 use crate::mutex::locked;
 use crate::services::Health;
+use crate::services::admin::cluster_status;
 
 /// The stage of a node's life.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -108,6 +111,10 @@ enum Unsettled {
     NoState,
     #[error("taking over the replicas of {0}, which had this address; `quorate cluster health` shows what remains")]
     Replacing(NodeId),
+    #[error("waiting for dns_cache_ms to pass, because DNS caches may still hold this node's previous IP address")]
+    DnsCache,
+    #[error("waiting for the leader {0} to reach this node, and for this node to catch up")]
+    Lagging(NodeId),
 }
 
 fn ensure_settled(me: NodeId, state: &ControlState) -> Result<(), Unsettled> {
@@ -116,24 +123,40 @@ fn ensure_settled(me: NodeId, state: &ControlState) -> Result<(), Unsettled> {
     former.map_or(Ok(()), |former| Err(Unsettled::Replacing(former.id)))
 }
 
-/// Marks a member as ready once it has the control state and has replaced its former self. An orchestrator that stopped
-/// the next node before then could cost a group its majority.
-pub(super) async fn await_settled(node: Weak<Node>) {
-    let Some(member) = node.upgrade().and_then(|node| node.member()) else { return };
-    let (me, mut states) = (member.identity().node, member.watch_state());
-    drop(member);
+/// Fails if a leader in `status` cannot count on the replica of node `me`.
+fn ensure_caught_up(me: NodeId, status: &v1::ClusterStatusResponse) -> Result<(), Unsettled> {
+    for group in status.control.iter().chain(&status.shards) {
+        if group.replicas.iter().any(|replica| replica.node == group.leader && replica.lagging.contains(&me.0)) {
+            return Err(Unsettled::Lagging(NodeId(group.leader)));
+        }
+    }
+    Ok(())
+}
+
+/// Marks a member as ready once it has the control state, has replaced its former self, can be reached and has caught
+/// up. An orchestrator that stopped the next node before then could cost a group its majority. DNS caches have the
+/// node's current address from `dns_fresh` on.
+pub(super) async fn await_settled(node: Weak<Node>, dns_fresh: Instant) {
     while let Some(node) = node.upgrade() {
-        let settled = ensure_settled(me, &states.borrow_and_update());
+        let Some(member) = node.member() else { return };
+        let (me, is_dns_stale) = (member.identity().node, Instant::now() < dns_fresh);
+        member.set_dns_stale(is_dns_stale);
+        let settled = match ensure_settled(me, &member.state()) {
+            Ok(()) if is_dns_stale => Err(Unsettled::DnsCache),
+            Ok(()) => ensure_caught_up(me, &cluster_status(&*node).await),
+            unsettled => unsettled,
+        };
         let Err(reason) = settled.map_err(|reason| reason.to_string()) else {
             return node.readiness.advance(Stage::Ready).await;
         };
+        if *node.readiness.stage.borrow() == Stage::Stopping {
+            return;
+        }
         if node.readiness.wait(&reason) {
             tracing::info!(node = me.0, "{reason}");
         }
-        drop(node);
-        if let Ok(Err(_)) = tokio::time::timeout(caps::WAIT_LOG_INTERVAL, states.changed()).await {
-            return;
-        }
+        drop((node, member));
+        tokio::time::sleep(caps::READINESS_CHECK_INTERVAL).await;
     }
 }
 

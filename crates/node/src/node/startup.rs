@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::{Mutex, watch};
+use tokio::time::Instant;
 
 use super::form::{self, Forming};
 use super::member::{Member, MemberError};
@@ -136,10 +137,12 @@ impl Node {
             .map_err(MemberError::into_failure)?;
         tokio::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
         tokio::spawn(watchdog::detect_duplicate_node(self.me.clone()));
+        let dns_cache = self.forming.settings.dns_cache;
+        member.set_dns_stale(!dns_cache.is_zero());
         let _ = self.member.set(member);
         self.reservation.send_replace(None);
-        if self.forming.is_enabled() || self.forming.settings.rejoin {
-            tokio::spawn(readiness::await_settled(self.me.clone()));
+        if self.forming.is_enabled() || self.forming.settings.rejoin || !dns_cache.is_zero() {
+            tokio::spawn(readiness::await_settled(self.me.clone(), Instant::now() + dns_cache));
         } else {
             self.readiness.advance(Stage::Ready).await;
         }

@@ -144,10 +144,14 @@ impl Net {
         self.nodes.lock().unwrap().insert(address.to_owned(), node);
     }
 
+    /// Makes `address` lead nowhere, and returns its node, which can still call others.
+    pub(super) fn unroute(&self, address: &str) -> Arc<Node> {
+        self.nodes.lock().unwrap().remove(address).unwrap()
+    }
+
     /// Stops the machine's node without transferring its leaderships.
     pub(super) async fn stop(&self, machine: &Machine) {
-        let node = self.nodes.lock().unwrap().remove(&machine.address).unwrap();
-        node.shutdown().await;
+        self.unroute(&machine.address).shutdown().await;
         machine.disk.kill();
     }
 

@@ -1,5 +1,7 @@
 //! The settings with which nodes form a cluster, and return to it after losing their data, without an operator.
 
+use std::time::Duration;
+
 use quorate_client::address::is_same;
 
 use crate::caps;
@@ -16,6 +18,8 @@ pub struct FormingSettings {
     pub initial_replicas: u32,
     /// Whether a node with an empty data directory replaces the member that had its address.
     pub rejoin: bool,
+    /// How long others may resolve the node's name to its previous IP address after it starts.
+    pub dns_cache: Duration,
 }
 
 /// A contradiction among the settings for forming a cluster.

@@ -122,6 +122,14 @@ pub const SETTINGS: &[Setting] = &[
         set: |config, value| config.forming.rejoin = value.bool(),
     },
     Setting {
+        name: "dns_cache_ms",
+        kind: Kind::Whole(0, 600_000),
+        default: "0",
+        meaning: "For a node whose IP address changes when it restarts: how long DNS caches keep the previous one. For \
+            that many milliseconds after it starts, the node is not ready, and leaves the leaderships to others.",
+        set: |config, value| config.forming.dns_cache = Duration::from_millis(value.whole()),
+    },
+    Setting {
         name: "join",
         kind: Kind::Text("hosts and ports, such as node-1.example.com:7600,node-2.example.com:7600", are_advertisable),
         default: "",

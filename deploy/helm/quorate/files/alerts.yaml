@@ -7,11 +7,15 @@ groups:
   - name: quorate
     rules:
       - alert: QuorateNodeAway
-        expr: up{job=~"quorate.*", job!~".*gateway.*"} == 0 or quorate_member == 0
+        # The last part finds a node that has no target, such as a pending pod.
+        expr: >
+          up{job=~"quorate.*", job!~"[^/]*gateway.*"} == 0 or quorate_member == 0
+          or max by (job) (quorate_members) > count by (job) (up)
         for: 2m
         labels: {severity: warning}
         annotations:
-          summary: "Node {{ $labels.instance }} is down or in no cluster"
+          summary: >-
+            {{ with $labels.instance }}Node {{ . }} is down or in no cluster{{ else }}A node has no scrape target{{ end }}
       - alert: QuorateNoLeader
         # Any group seen within a day that has no leader now, even if all its nodes are down.
         expr: >
@@ -80,7 +84,7 @@ groups:
         annotations:
           summary: "A certificate of node {{ $labels.instance }} expires soon, or its new files were rejected"
       - alert: QuorateGatewayDown
-        expr: up{job=~"quorate.*gateway.*"} == 0 or quorate_gateway_ready == 0
+        expr: up{job=~"quorate[^/]*gateway.*"} == 0 or quorate_gateway_ready == 0
         for: 2m
         labels: {severity: warning}
         annotations:

@@ -34,18 +34,29 @@ imagePullSecrets:
 {{- end }}
 {{- end }}
 
-{{/* Spreads a component over zones and machines. Takes the root context and the component. */}}
-{{- define "quorate.spread" -}}
-{{- $spread := (get (first .).Values (last .)).spread }}
-{{- $labels := include "quorate.selectorLabels" . -}}
+{{/*
+Like quorate.podSpec, and spreads the pods over zones and machines. Takes the root context and the component.
+
+A preference for other machines is an anti-affinity. The scheduler would ignore it as a second constraint wherever the
+label of the first one, the zone, is missing.
+*/}}
+{{- define "quorate.spreadPodSpec" -}}
+{{- $values := get (first .).Values (last .) | deepCopy }}
+{{- $selector := dict "matchLabels" (include "quorate.selectorLabels" . | fromYaml) }}
+{{- $rules := dict "topology.kubernetes.io/zone" $values.spread.zones }}
+{{- if eq $values.spread.hosts "DoNotSchedule" }}
+{{- $_ := set $rules "kubernetes.io/hostname" "DoNotSchedule" }}
+{{- else }}
+{{- $field := "preferredDuringSchedulingIgnoredDuringExecution" }}
+{{- $affinity := $values.affinity | default dict }}
+{{- $term := dict "weight" 100 "podAffinityTerm" (dict "topologyKey" "kubernetes.io/hostname" "labelSelector" $selector) }}
+{{- $terms := append (dig "podAntiAffinity" $field list $affinity) $term }}
+{{- $_ := set $values "affinity" (mergeOverwrite $affinity (dict "podAntiAffinity" (dict $field $terms))) }}
+{{- end }}
+{{- include "quorate.podSpec" (list (first .) $values) }}
 topologySpreadConstraints:
-  {{- range $key, $rule := dict "topology.kubernetes.io/zone" $spread.zones "kubernetes.io/hostname" $spread.hosts }}
-  - topologyKey: {{ $key }}
-    maxSkew: 1
-    whenUnsatisfiable: {{ $rule }}
-    labelSelector:
-      matchLabels:
-        {{- $labels | nindent 8 }}
+  {{- range $key, $rule := $rules }}
+  - {topologyKey: {{ $key }}, maxSkew: 1, whenUnsatisfiable: {{ $rule }}, labelSelector: {{ toJson $selector }}}
   {{- end }}
 {{- end }}
 

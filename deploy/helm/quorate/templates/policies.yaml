@@ -5,7 +5,8 @@ metadata:
   {{- include "quorate.podMetadata" (list . "policies" .Values.jobs $annotations) | nindent 2 }}
 spec:
   {{- include "quorate.podSpec" (list . .Values.jobs) | nindent 2 }}
-  restartPolicy: Never
+  # A retry in the same pod leaves no failed pod behind.
+  restartPolicy: OnFailure
   {{- include "quorate.tls.initContainers" $policies | nindent 2 }}
   containers:
     - name: apply
@@ -31,7 +32,7 @@ spec:
     {{- include "quorate.tls.volumes" $policies | nindent 4 }}
 {{- end }}
 
-{{- with include "quorate.policyFile" . | trim }}
+{{- with and (not .Values.restore) (include "quorate.policyFile" . | trim) }}
 {{- $pod := include "quorate.policiesPod" $ -}}
 apiVersion: v1
 kind: ConfigMap

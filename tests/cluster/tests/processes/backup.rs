@@ -49,7 +49,12 @@ fn restore(cluster: &Cluster, node: usize, file: &Path, token: &str) -> ProgramO
     let endpoints = cluster.endpoints();
     let mut restore = command("quorated");
     restore.current_dir(file.parent().expect("the backup has a parent directory"));
-    restore.arg("restore").arg(file.file_name().expect("the backup has a file name"));
+    restore.arg("restore");
+    match node {
+        // The nodes agree however they got the backup.
+        1 => restore.arg("-").stdin(std::fs::File::open(file).expect("the backup is readable")),
+        _ => restore.arg(file.file_name().expect("the backup has a file name")),
+    };
     restore.arg("--data-dir").arg(cluster.data_directory(node));
     restore.args(["--members", &endpoints.join(","), "--advertise", &endpoints[node], "--token", token]);
     end(&mut restore)

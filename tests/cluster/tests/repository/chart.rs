@@ -27,4 +27,6 @@ fn chart_has_the_version_of_the_programs() {
     for expected in [format!("version: {version}"), format!("appVersion: \"{version}\"")] {
         assert!(chart.lines().any(|line| line == expected), "Chart.yaml lacks `{expected}`");
     }
+    let push = format!("docker push registry.example.com/quorate:{version}\n");
+    assert!(read("docs/operations/kubernetes.md").contains(&push), "the manual lacks `{push}`");
 }

@@ -18,7 +18,8 @@ use crate::report::{Failure, print_notice};
 /// The arguments of `quorated restore`.
 #[derive(Debug, Args)]
 pub(crate) struct RestoreArgs {
-    /// The backup file, or several files salvaged from single nodes; each group is taken from the most recent one
+    /// The backup file, or - for standard input. Of several files salvaged from single nodes, each group is taken from
+    /// the most recent one
     #[arg(value_name = "FILE", required = true)]
     files: Vec<PathBuf>,
     /// The data directory to restore into; must be empty

@@ -22,6 +22,7 @@ impl Planner<'_> {
         let leads = |node: NodeId| led.get(&node).copied().unwrap_or_default();
         let possible_transfers = self.possible_transfers();
         let mut best: Option<(u64, std::cmp::Reverse<usize>, Step)> = None;
+        let mut preparation = None;
         for (&from, &load) in &led {
             // A node that is leaving or has warnings should lead nothing, so treat its load as infinite.
             let many = if self.is_leaving(from) || self.has_warnings(from) { u64::MAX } else { load };
@@ -38,10 +39,20 @@ impl Planner<'_> {
                     if evens_out(gain, shard.weight()) && is_best {
                         best = Some((gain, near, Step::HandOver { shard: shard.id, leader, to }));
                     }
+                    // No transfer relieves a node with two wide shards while the others have two narrow ones. But one does
+                    // once `to` has given a narrow shard to a node that then still leads less than `from`.
+                    let makes_room = |&&(narrow, leader, next): &&(&ShardInfo, NodeId, NodeId)| {
+                        leader == to
+                            && narrow.weight().ilog2() < shard.weight().ilog2()
+                            && evens_out(load.saturating_sub(leads(next)), narrow.weight())
+                            && evens_out(load.saturating_sub(leads(to)) + narrow.weight(), shard.weight())
+                    };
+                    preparation = preparation.or_else(|| possible_transfers.iter().find(makes_room));
                 }
             }
         }
-        best.map(|(.., step)| step).or_else(|| swap(&possible_transfers, leads))
+        let preparation = preparation.map(|&(shard, leader, to)| Step::HandOver { shard: shard.id, leader, to });
+        best.map(|(.., step)| step).or(preparation)
     }
 
     /// Returns a transfer of the control group's leadership from a node with warnings to a healthy node.
@@ -86,20 +97,4 @@ impl Planner<'_> {
         let is_slow = advice.any(|advice| advice.code == "disk_slow");
         settled && !is_slow && self.is_healthy(node) && !self.is_leaving(node)
     }
-}
-
-/// Returns the transfer of a wide shard that only swaps two nodes' loads, if its target can then even out the load by
-/// giving away a narrower shard. No single transfer relieves a node with two wide shards if all others have two narrow
-/// ones.
-fn swap(transfers: &[(&ShardInfo, NodeId, NodeId)], leads: impl Fn(NodeId) -> u64) -> Option<Step> {
-    let is_useful = |&&(wide, from, to): &&(&ShardInfo, NodeId, NodeId)| {
-        let (weight, raised) = (wide.weight(), leads(to) + wide.weight());
-        let load_after = |node| leads(node) - if node == from { weight } else { 0 };
-        let can_shed = |&(narrow, leader, next): &(&ShardInfo, NodeId, NodeId)| {
-            leader == to && evens_out(raised.saturating_sub(load_after(next)), narrow.weight())
-        };
-        raised.abs_diff(leads(from)) <= weight / 1024 && transfers.iter().any(can_shed)
-    };
-    let &(shard, leader, to) = transfers.iter().find(is_useful)?;
-    Some(Step::HandOver { shard: shard.id, leader, to })
 }

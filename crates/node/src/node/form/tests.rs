@@ -173,3 +173,42 @@ async fn reservation_for_an_earlier_process_is_refused() {
     assert!(node.assign(request).await.unwrap_err().to_string().contains("has restarted"));
     assert!(has_no_id(&net, &machine));
 }
+
+#[tokio::test(start_paused = true)]
+async fn restarted_node_is_not_ready_until_the_leaders_reach_it() {
+    let (net, machines) = formed(3).await;
+    net.stop(&machines[2]).await;
+    sleep(LONG).await;
+    net.start(&machines[2]).await;
+    let hidden = net.unroute(&machines[2].address);
+    sleep(LONG).await;
+    let stage = hidden.readiness.watch().borrow().to_string();
+    assert!(stage.starts_with("waiting for the leader n"), "{stage}");
+    net.route(&machines[2].address, hidden);
+    until("the node is ready", || net.node(&machines[2]).is_serving()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn restarted_node_is_ready_without_the_others() {
+    let (net, machines) = formed(3).await;
+    for machine in &machines {
+        net.stop(machine).await;
+    }
+    net.start(&machines[0]).await;
+    until("the node is ready", || net.node(&machines[0]).is_serving()).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn node_neither_leads_nor_is_ready_while_dns_caches_may_be_stale() {
+    let (net, mut machines) = formed(3).await;
+    net.stop(&machines[2]).await;
+    sleep(LONG).await;
+    machines[2].forming.dns_cache = Duration::from_secs(30);
+    net.start(&machines[2]).await;
+    let node = net.node(&machines[2]);
+    let leads = || node.status().replicas.iter().any(|replica| replica.leader == 3);
+    sleep(Duration::from_secs(29)).await;
+    assert!(!node.is_serving() && !leads());
+    assert_eq!(node.status().warning_details[0].code, "starting");
+    until("the node is ready and leads", || node.is_serving() && leads()).await;
+}

@@ -5,6 +5,7 @@
 
 #![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
@@ -46,6 +47,8 @@ impl Member {
             advice_details: advice,
             memory_pressure: pressure.listed,
             memory_pressure_unlisted: pressure.unlisted,
+            // A node that replaces its former self is listed twice for a while.
+            members: state.nodes.values().map(|node| &node.address).collect::<BTreeSet<_>>().len() as u32,
             splits: state.layout(),
             splitting: state.splits.pending.is_some(),
             stops: self.is_stopping.load(Ordering::Relaxed),
@@ -85,6 +88,11 @@ impl Member {
         self.is_stopping.store(stops, Ordering::Relaxed);
     }
 
+    /// Sets whether the node's status reports that DNS caches may hold its previous IP address.
+    pub(in crate::node) fn set_dns_stale(&self, is_stale: bool) {
+        self.is_dns_stale.store(is_stale, Ordering::Relaxed);
+    }
+
     /// Returns the problems that make this node unfit. A node with warnings receives no new replicas, and its
     /// leaderships move to other nodes where possible.
     fn warnings(&self) -> Vec<NodeProblem> {
@@ -107,6 +115,11 @@ impl Member {
             || self.replicas().values().any(|replica| replica.group().is_withholding_votes());
         let starting = is_withholding_votes
             .then(|| NodeProblem::new("starting", "it has just started and does not vote yet", "wait a second"));
+        let dns_stale = self.is_dns_stale.load(Ordering::Relaxed).then(|| {
+            let summary = "it has just started, and DNS caches may still hold its previous IP address";
+            NodeProblem::new("starting", summary, "wait until its `dns_cache_ms` has passed")
+        });
+        let starting = dns_stale.or(starting);
         locked(&self.disk_guard).warnings().chain(skew).chain(isolated).chain(stops).chain(starting).collect()
     }
 

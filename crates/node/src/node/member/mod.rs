@@ -83,6 +83,8 @@ pub(super) struct Member {
     metrics: Arc<ShardMetrics>,
     /// Whether the node is about to stop.
     is_stopping: AtomicBool,
+    /// Whether clients and peers may still resolve the node's name to its previous IP address.
+    is_dns_stale: AtomicBool,
     /// Whether the previous process ended without handing over its leaderships.
     has_crashed: bool,
     failed: Failed,
@@ -170,6 +172,7 @@ impl Member {
             disk_guard,
             metrics: Arc::default(),
             is_stopping: AtomicBool::new(false),
+            is_dns_stale: AtomicBool::new(false),
             has_crashed,
             failed,
         });

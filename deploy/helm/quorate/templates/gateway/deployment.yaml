@@ -20,8 +20,7 @@ spec:
     metadata:
       {{- include "quorate.podMetadata" (list . "gateway" $values dict) | nindent 6 }}
     spec:
-      {{- include "quorate.podSpec" (list . $values) | nindent 6 }}
-      {{- include "quorate.spread" $gateway | nindent 6 }}
+      {{- include "quorate.spreadPodSpec" $gateway | nindent 6 }}
       terminationGracePeriodSeconds: 30
       {{- if not $values.tokenSecret }}
       {{- include "quorate.tls.initContainers" $gateway | nindent 6 }}

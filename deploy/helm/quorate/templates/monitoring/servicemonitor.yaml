@@ -8,8 +8,6 @@ metadata:
     {{- toYaml . | nindent 4 }}
     {{- end }}
 spec:
-  # The rules and the dashboard expect the jobs `quorate` and `quorate-gateway`.
-  jobLabel: scrape-job
   selector:
     matchLabels:
       {{- include "quorate.releaseLabels" $ | nindent 6 }}
@@ -21,5 +19,10 @@ spec:
       relabelings:
         # A pod keeps its name when its IP address changes.
         - {action: replace, sourceLabels: [__meta_kubernetes_pod_name], targetLabel: instance}
+        # The rules and the dashboard tell clusters apart by their jobs: `quorate/…` and `quorate-gateway/…`.
+        - action: replace
+          sourceLabels: [__meta_kubernetes_service_label_scrape_job]
+          targetLabel: job
+          replacement: {{ printf "${1}/%s/%s" $.Release.Namespace (include "quorate.fullname" $) | quote }}
 {{- end }}
 {{- end }}

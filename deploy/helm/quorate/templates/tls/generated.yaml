@@ -1,10 +1,18 @@
 {{- /*
-An upgrade reads these Secrets back, and so keeps them. `helm template` cannot, and makes new ones each time. They are
-immutable, so that applying its output again fails instead of replacing the CA of a running cluster.
+An upgrade reads these Secrets back, and so keeps them. `helm template` cannot, and makes new ones each time. Those are
+immutable, so that applying its output again fails instead of replacing the CA of a running cluster. The others are not,
+because a kubelet never rereads an immutable Secret: after a reinstall, it could give new pods the previous CA.
 */}}
+{{- define "quorate.tls.isImmutable" }}
+{{- $existing := last . }}
+{{- if $existing }}{{ $existing.immutable | default false }}
+{{- else }}{{ lookup "v1" "Secret" (first .).Release.Namespace "" | empty }}
+{{- end }}
+{{- end }}
 {{- $name := include "quorate.fullname" . }}
 {{- if and (eq .Values.tls.mode "generated") (not .Values.tls.generated.caSecret) }}
-{{- $data := (lookup "v1" "Secret" .Release.Namespace (include "quorate.tls.caSecret" .)).data }}
+{{- $existing := lookup "v1" "Secret" .Release.Namespace (include "quorate.tls.caSecret" .) }}
+{{- $data := $existing.data }}
 {{- if not $data }}
 {{- /* Ed25519 is the only kind of key that Helm writes as PKCS#8, which `quorate cert` needs. */}}
 {{- $ca := genCAWithKey "Quorate CA" 3650 (genPrivateKey "ed25519") }}
@@ -15,13 +23,14 @@ apiVersion: v1
 kind: Secret
 metadata:
   {{- include "quorate.metadata" (list . "tls" "-ca") | nindent 2 }}
-immutable: true
+immutable: {{ include "quorate.tls.isImmutable" (list . $existing) }}
 data:
   {{- toYaml $data | nindent 2 }}
 {{- end }}
 {{- $listenerSecret := include "quorate.tls.listenerSecret" . }}
 {{- if and $listenerSecret (not .Values.gateway.tls.secret) (ne .Values.tls.mode "certManager") }}
-{{- $data := (lookup "v1" "Secret" .Release.Namespace $listenerSecret).data }}
+{{- $existing := lookup "v1" "Secret" .Release.Namespace $listenerSecret }}
+{{- $data := $existing.data }}
 {{- if not $data }}
 {{- /* This CA signs one certificate, and its key is discarded. RSA works with every proxy. */}}
 {{- $ca := genCA "Quorate gateway CA" 3650 }}
@@ -35,7 +44,7 @@ kind: Secret
 metadata:
   {{- include "quorate.metadata" (list . "tls" "-gateway-listener") | nindent 2 }}
 type: kubernetes.io/tls
-immutable: true
+immutable: {{ include "quorate.tls.isImmutable" (list . $existing) }}
 data:
   {{- toYaml $data | nindent 2 }}
 {{- end }}

@@ -1,0 +1,26 @@
+{{/*
+Fails if an upgrade would restart the nodes while one is not ready. Takes the root context and the checksum of the new
+pod template.
+
+A disruption budget does not govern a rolling update, which begins with the highest ordinal whatever the state of the
+others. So only that pod may be down: it is replaced first, and the update then waits for it.
+*/}}
+{{- define "quorate.refuseUnsafeRestart" -}}
+{{- $ := first . }}
+{{- $name := include "quorate.fullname" $ }}
+{{- $current := lookup "apps/v1" "StatefulSet" $.Release.Namespace $name }}
+{{- $annotations := dig "metadata" "annotations" dict $current }}
+{{- $isRestore := or $.Values.restore (eq (get $annotations "restore") "true") }}
+{{- if and $current (ne (get $annotations "checksum/pod") (last .)) (not $isRestore) (not $.Values.node.forceRestart) }}
+{{- range $ordinal := untilStep 0 (min $current.spec.replicas (sub $.Values.replicaCount 1) | int) 1 }}
+{{- $pod := lookup "v1" "Pod" $.Release.Namespace (printf "%s-%d" $name $ordinal) }}
+{{- $isReady := false }}
+{{- range dig "status" "conditions" list $pod }}
+{{- $isReady = or $isReady (and (eq .type "Ready") (eq .status "True")) }}
+{{- end }}
+{{- if or (not $isReady) (dig "metadata" "deletionTimestamp" "" $pod) }}
+{{- fail (printf "pod %s-%d is not ready, so restarting another node could lose the quorum; repair it first, or set node.forceRestart=true if this upgrade is the repair" $name $ordinal) }}
+{{- end }}
+{{- end }}
+{{- end }}
+{{- end }}
