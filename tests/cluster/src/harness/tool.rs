@@ -1,7 +1,7 @@
 //! Runs a program to completion and captures its output.
 
 use std::ffi::OsStr;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use crate::harness::command;
 
@@ -38,7 +38,8 @@ pub fn run<A: AsRef<OsStr>>(program: &str, arguments: impl IntoIterator<Item = A
 ///
 /// Panics if the command cannot be started.
 pub fn end(command: &mut Command) -> ProgramOutput {
-    let output = command.stdin(Stdio::null()).output().expect("a program that was built can be run");
+    // Unless the caller has set one, `output` gives the program an empty standard input.
+    let output = command.output().expect("a program that was built can be run");
     ProgramOutput {
         code: output.status.code().unwrap_or(-1),
         stdout: String::from_utf8_lossy(&output.stdout).into_owned(),

@@ -85,9 +85,10 @@ async fn viewer_gets_rates_and_a_bundle_without_secrets_also_after_a_node_is_los
         for secret in ["planted", "PRIVATE KEY", &token[token.len() - 16..], "secret"] {
             assert!(!text.contains(secret), "{path} contains {secret}");
         }
-        // The hash secrets have 16 bytes. Only the cluster's ID and the replicas' digests may be as long.
+        // The hash secrets have 16 bytes. Only these public values may be as long.
+        let public = ["cluster_id", "digest", "certificate_fingerprint"];
         for hex in text.split(|c: char| !c.is_ascii_hexdigit()).filter(|hex| hex.len() >= 32) {
-            assert!(["cluster_id", "digest"].iter().any(|field| status.contains(&format!("\"{field}\":\"{hex}\""))));
+            assert!(public.iter().any(|field| status.contains(&format!("\"{field}\":\"{hex}\""))), "{path}: {hex}");
         }
     }
 

@@ -2,9 +2,9 @@
 //! a shard reaches a fixed limit. Shards cost CPU and cannot be merged, so it splits no more than that needs.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BTreeSet, BinaryHeap};
 
-use quorate_core::ShardId;
+use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
 
 use super::{CrashBackoff, Planner};
@@ -18,9 +18,10 @@ pub(crate) fn shards_needed(state: &ControlState) -> usize {
 }
 
 fn shards_for(mut weights: Vec<u64>, nodes: usize) -> usize {
+    let even = weights.iter().sum::<u64>() / nodes.max(1) as u64;
     loop {
         weights.sort_unstable_by_key(|weight| Reverse(*weight));
-        if weights.is_empty() || weights.len() >= caps::SHARDS as usize || can_be_shared(&weights, nodes) {
+        if weights.is_empty() || weights.len() >= caps::SHARDS as usize || can_be_shared(&weights, nodes, even) {
             return weights.len();
         }
         weights[0] /= 2;
@@ -28,15 +29,41 @@ fn shards_for(mut weights: Vec<u64>, nodes: usize) -> usize {
     }
 }
 
+/// Returns whether a node that leads `load` is close enough to an `even` share.
+pub(super) fn is_acceptable(load: u64, even: u64) -> bool {
+    load * 100 <= even * caps::MAX_LEADER_LOAD_PERCENT
+}
+
 /// Deals the shards, widest first, to the node that has the least so far.
-fn can_be_shared(weights: &[u64], nodes: usize) -> bool {
+fn can_be_shared(weights: &[u64], nodes: usize, even: u64) -> bool {
     let mut loads: BinaryHeap<Reverse<u64>> = vec![Reverse(0); nodes].into();
     for weight in weights {
         let Reverse(least) = loads.pop().unwrap_or_default();
         loads.push(Reverse(least + weight));
     }
-    let (most, total) = (loads.iter().map(|load| load.0).max().unwrap_or_default(), weights.iter().sum::<u64>());
-    weights.len() >= nodes && most * nodes as u64 * 100 <= total * caps::MAX_LEADER_LOAD_PERCENT
+    weights.len() >= nodes && loads.iter().all(|Reverse(load)| is_acceptable(*load, even))
+}
+
+/// Returns the widest shard of a set of nodes that share shards only with each other, and cannot share the deciding of
+/// those evenly enough without a split. Leaderships never leave such a set.
+fn widest_of_uneven_island(state: &ControlState) -> Option<&ShardInfo> {
+    let even = state.shards.iter().map(ShardInfo::weight).sum::<u64>() / state.members().count().max(1) as u64;
+    let mut islands: Vec<(BTreeSet<NodeId>, Vec<&ShardInfo>)> = Vec::new();
+    for shard in &state.shards {
+        let (mut nodes, mut shards) = (BTreeSet::from_iter(shard.replicas.iter().copied()), vec![shard]);
+        for island in islands.extract_if(.., |(others, _)| shard.replicas.iter().any(|node| others.contains(node))) {
+            nodes.extend(island.0);
+            shards.extend(island.1);
+        }
+        islands.push((nodes, shards));
+    }
+    islands.into_iter().find_map(|(nodes, mut shards)| {
+        shards.sort_by_key(|shard| Reverse(shard.weight()));
+        let weights: Vec<u64> = shards.iter().map(|shard| shard.weight()).collect();
+        // No split helps an island that holds too much of the ring, as its zones can force it to.
+        let can_split_help = weights.iter().sum::<u64>() / nodes.len().max(1) as u64 <= even + even / 8;
+        (can_split_help && !can_be_shared(&weights, nodes.len(), even)).then(|| shards[0])
+    })
 }
 
 /// Returns whether a split of `shard` would finish at once: it is at rest, and all its replicas are up and current.
@@ -64,6 +91,14 @@ pub(crate) fn next_split(
     let widest = state.shards.iter().map(|shard| shard.weight().ilog2()).max();
     let is_short = for_members && shards_needed(state) > state.shards.len();
     let wide = state.shards.iter().filter(|shard| is_short && Some(shard.weight().ilog2()) == widest);
+    let is_placed = || {
+        let backoff = CrashBackoff::default();
+        let planner = Planner::new(state, status, &backoff);
+        state.members().all(|node| planner.is_healthy(node.id))
+            && state.shards.iter().all(|shard| can_split(state, status, shard))
+            && planner.placement().is_none()
+    };
+    let wide = wide.chain(widest_of_uneven_island(state).filter(|_| for_members && !is_short && is_placed()));
     let mut candidates = nearly_full.chain(wide.map(|shard| (shard, "the cluster has too few shards for its nodes")));
     candidates.find(|(shard, _)| can_split(state, status, shard)).map(|(shard, why)| (shard.id, why))
 }

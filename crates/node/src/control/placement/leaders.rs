@@ -1,58 +1,46 @@
 //! Plans the transfers of leaderships, so that each node leads a similar share of the ring.
 
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_core::{NodeId, ShardId};
 
+use super::growth::is_acceptable;
 use super::{Planner, Step, evens_out};
 use crate::caps;
 use crate::control::ShardInfo;
 use crate::control::command::node_from_wire;
 
+/// A possible transfer: the shard, its leader, and the target.
+type Transfer<'a> = (&'a ShardInfo, NodeId, NodeId);
+
 impl Planner<'_> {
-    /// Returns a transfer that shifts one leadership from a node to another that leads less of the ring.
-    ///
-    /// If the two nodes share no shard, a breadth-first search finds a chain of transfers of equally wide shards through
-    /// other nodes. The last transfer of the chain is returned first.
+    /// Returns a transfer that shifts one leadership from a node to another that leads less of the ring, directly or as
+    /// the last transfer of a [chain](chains).
     pub(super) fn leadership(&self) -> Option<Step> {
         let mut led: BTreeMap<NodeId, u64> = BTreeMap::new();
         for shard in &self.state.shards {
             self.leader(shard.id).into_iter().for_each(|leader| *led.entry(leader).or_default() += shard.weight());
         }
         let leads = |node: NodeId| led.get(&node).copied().unwrap_or_default();
-        let possible_transfers = self.possible_transfers();
-        let mut best: Option<(u64, std::cmp::Reverse<usize>, Step)> = None;
-        let mut preparation = None;
+        let transfers = self.possible_transfers();
+        let mut best = None;
         for (&from, &load) in &led {
             // A node that is leaving or has warnings should lead nothing, so treat its load as infinite.
             let many = if self.is_leaving(from) || self.has_warnings(from) { u64::MAX } else { load };
-            let (mut reached, mut queue) = (BTreeSet::new(), VecDeque::from([(from, 0, None)]));
-            while let Some((at, length, chain_width)) = queue.pop_front() {
-                for &(shard, leader, to) in possible_transfers.iter().filter(|(_, leader, _)| *leader == at) {
-                    let width = Some(shard.weight().ilog2());
-                    if to == from || chain_width.or(width) != width || !reached.insert((to, width)) {
-                        continue;
-                    }
-                    queue.push_back((to, length + 1, width));
-                    let (gain, near) = (many.saturating_sub(leads(to)), std::cmp::Reverse(length));
-                    let is_best = best.as_ref().is_none_or(|(most, nearest, _)| (gain, near) > (*most, *nearest));
-                    if evens_out(gain, shard.weight()) && is_best {
-                        best = Some((gain, near, Step::HandOver { shard: shard.id, leader, to }));
-                    }
-                    // No transfer relieves a node with two wide shards while the others have two narrow ones. But one does
-                    // once `to` has given a narrow shard to a node that then still leads less than `from`.
-                    let makes_room = |&&(narrow, leader, next): &&(&ShardInfo, NodeId, NodeId)| {
-                        leader == to
-                            && narrow.weight().ilog2() < shard.weight().ilog2()
-                            && evens_out(load.saturating_sub(leads(next)), narrow.weight())
-                            && evens_out(load.saturating_sub(leads(to)) + narrow.weight(), shard.weight())
-                    };
-                    preparation = preparation.or_else(|| possible_transfers.iter().find(makes_room));
+            for (transfer @ (shard, _, to), length) in chains(&transfers, from) {
+                let gain = many.saturating_sub(leads(to));
+                let rank = (gain, width(shard), Reverse(length));
+                if evens_out(gain, shard.weight()) && best.is_none_or(|(highest, _)| rank > highest) {
+                    best = Some((rank, transfer));
                 }
             }
         }
-        let preparation = preparation.map(|&(shard, leader, to)| Step::HandOver { shard: shard.id, leader, to });
-        best.map(|(.., step)| step).or(preparation)
+        let even = led.values().sum::<u64>() / self.nodes.len().max(1) as u64;
+        let mut overloaded = led.keys().filter(|node| !is_acceptable(leads(**node), even));
+        let prepared = || overloaded.find_map(|from| make_room(&transfers, *from, leads));
+        let (shard, leader, to) = best.map(|(_, transfer)| transfer).or_else(prepared)?;
+        Some(Step::HandOver { shard: shard.id, leader, to })
     }
 
     /// Returns a transfer of the control group's leadership from a node with warnings to a healthy node.
@@ -64,8 +52,8 @@ impl Planner<'_> {
         Some(Step::HandOver { shard: ShardId(0), leader, to })
     }
 
-    /// Returns every currently possible leadership transfer as `(shard, leader, target)`.
-    fn possible_transfers(&self) -> Vec<(&ShardInfo, NodeId, NodeId)> {
+    /// Returns every currently possible leadership transfer.
+    fn possible_transfers(&self) -> Vec<Transfer<'_>> {
         let mut possible_transfers = Vec::new();
         for shard in &self.state.shards {
             let Some(leader) = self.leader(shard.id) else { continue };
@@ -97,4 +85,38 @@ impl Planner<'_> {
         let is_slow = advice.any(|advice| advice.code == "disk_slow");
         settled && !is_slow && self.is_healthy(node) && !self.is_leaving(node)
     }
+}
+
+/// Returns a number that is equal for shards that were split equally often.
+fn width(shard: &ShardInfo) -> u32 {
+    shard.weight().ilog2()
+}
+
+/// Returns the chains of transfers of equally wide shards that lead from `from` to other nodes, shortest first. Each is
+/// given as its last transfer and the number of earlier ones. A whole chain changes only the loads of its two ends.
+fn chains<'a>(transfers: &[Transfer<'a>], from: NodeId) -> Vec<(Transfer<'a>, usize)> {
+    let (mut found, mut reached, mut queue) = (Vec::new(), BTreeSet::new(), VecDeque::from([(from, 0, None)]));
+    while let Some((at, length, chain_width)) = queue.pop_front() {
+        for &(shard, leader, to) in transfers.iter().filter(|(_, leader, _)| *leader == at) {
+            let width = Some(width(shard));
+            if to != from && chain_width.or(width) == width && reached.insert((to, width)) {
+                queue.push_back((to, length + 1, width));
+                found.push(((shard, leader, to), length));
+            }
+        }
+    }
+    found
+}
+
+/// Returns the transfer of a narrow shard that makes room for a wide one of `from`. No single chain relieves a node with
+/// two wide shards while the least loaded nodes have two narrow ones.
+fn make_room<'a>(transfers: &[Transfer<'a>], from: NodeId, leads: impl Fn(NodeId) -> u64) -> Option<Transfer<'a>> {
+    let less_than_from = |node| leads(from).saturating_sub(leads(node));
+    chains(transfers, from).into_iter().find_map(|((wide, _, heir), _)| {
+        chains(transfers, heir).into_iter().map(|(transfer, _)| transfer).find(|&(narrow, _, to)| {
+            width(narrow) < width(wide)
+                && evens_out(less_than_from(heir) + narrow.weight(), wide.weight())
+                && evens_out(less_than_from(to), narrow.weight())
+        })
+    })
 }

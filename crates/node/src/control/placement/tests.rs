@@ -448,15 +448,19 @@ fn grown_cluster_leaves_no_node_far_above_an_even_share_of_the_leaderships() {
                 cluster.state.apply(ControlCommand::ShardSplit(child));
                 cluster.held.insert(child, cluster.held[&shard].clone());
                 cluster.leaders.insert(child, cluster.leaders[&shard]);
+                if growth::next_split(&cluster.state, &cluster.status(), true).is_none() {
+                    cluster.settle();
+                }
             }
-            cluster.settle();
             let led_by = |node: &NodeId| {
                 let led = cluster.state.shards.iter().filter(|shard| cluster.leaders[&shard.id] == *node);
                 led.map(ShardInfo::weight).sum::<u64>()
             };
             let loads: Vec<u64> = cluster.state.nodes.keys().map(led_by).collect();
             let even = loads.iter().sum::<u64>() / nodes;
-            assert!(loads.iter().all(|load| load * 100 <= even * 145), "{nodes} nodes of {steps:?}: {loads:?}");
+            let shards = cluster.state.shards.iter().map(|it| (it.weight(), cluster.leaders[&it.id], &it.replicas));
+            let shards = Vec::from_iter(shards);
+            assert!(loads.iter().all(|load| load * 100 <= even * 145), "{nodes} nodes of {steps:?}: {shards:?}");
         }
     }
 }
