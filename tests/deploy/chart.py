@@ -116,7 +116,9 @@ def check_restart_of_all_nodes(namespace: Namespace) -> None:
     namespace.kubectl("scale", "statefulset/quorate", "--replicas=0")
     wait_for("the nodes to stop", lambda: not namespace.pods("node"))
     namespace.kubectl("scale", "statefulset/quorate", "--replicas=1")
-    wait_for("a ready node without a quorum", lambda: namespace.kubectl("wait", "pod/quorate-0", "--for=condition=Ready"))
+    wait_for(
+        "a ready node without a quorum", lambda: namespace.kubectl("wait", "pod/quorate-0", "--for=condition=Ready")
+    )
     health = namespace.exec("quorate-0", "quorate", "cluster", "health", "--output=json").stdout
     expect(not json.loads(health)["healthy"], "one node of three is healthy")
     namespace.kubectl("scale", "statefulset/quorate", "--replicas=3")

@@ -139,7 +139,7 @@ def load_busybox(directory: Path, cleanup: ExitStack) -> None:
     for name in ("sh", "sleep", "cat", "ls", "tail"):
         (programs / name).symlink_to("busybox")
     idle = ["sh", "-c", "trap exit TERM; sleep 86400 & wait"]
-    import_image(programs.parent, image, cleanup, f"--change=CMD {json.dumps(idle)}")
+    import_image(programs.parent, image, cleanup, "--change=ENV PATH=/bin", f"--change=CMD {json.dumps(idle)}")
     wait_for("containerd", lambda: run(*INSIDE, "ctr", "version"))
     load_image(image, "docker.io/library/sandbox:1", "docker.io/library/busybox:1.37")
 
@@ -193,6 +193,7 @@ def define_custom_resources(definitions: Path | None) -> None:
 
 def print_pods() -> None:
     print(attempt(*INSIDE, "kubectl", "get", "pods", "--all-namespaces", "--output=wide").stdout)
+    print(attempt(*INSIDE, "kubectl", "get", "events", "--all-namespaces", "--field-selector=type=Warning").stdout)
     for pod in json.loads(kubectl("get", "pods", "--all-namespaces", "--output=json"))["items"]:
         name, namespace = pod["metadata"]["name"], pod["metadata"]["namespace"]
         logs = attempt(*INSIDE, "kubectl", "--namespace", namespace, "logs", name, "--all-containers", "--tail=20")
