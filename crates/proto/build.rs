@@ -6,7 +6,7 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
 
-const FILES: [&str; 11] = [
+const FILES: [&str; 12] = [
     "common",
     "checks",
     "topology",
@@ -18,16 +18,21 @@ const FILES: [&str; 11] = [
     "keys_peer",
     "monitoring",
     "limits",
+    "plans",
 ];
 
 /// The requests in which an unknown field is an error, because ignoring it would store less than the caller asked for.
-const STRICT: [&str; 5] = [
+const STRICT: [&str; 6] = [
     "PolicyApplyRequest",
     "PolicyCommitRequest",
     "TokenCreateRequest",
     "OverrideSetRequest",
     "CertificateRevokeRequest",
+    "PlanAssignRequest",
 ];
+
+/// The messages that were released with `Eq` and `Hash`, and now contain repeated messages, for which prost derives neither.
+const HASHABLE: &[&str] = &["IdentifyResponse", "Policy", "PolicyEdit", "PolicyGetResponse"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("proto");
@@ -39,9 +44,12 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
     std::fs::write(out, descriptors.encode_to_vec())?;
     std::fs::write(PathBuf::from(std::env::var("OUT_DIR")?).join("shapes.rs"), shapes(&descriptors))?;
-    tonic_prost_build::configure()
-        // The released type has these traits, but prost does not derive them for a message with repeated messages.
-        .message_attribute(".quorate.v1.IdentifyResponse", "#[derive(Eq, Hash)]")
+    HASHABLE
+        .iter()
+        .fold(tonic_prost_build::configure(), |builder, name| {
+            builder.message_attribute(format!(".quorate.v1.{name}"), "#[derive(Eq, Hash)]")
+        })
+        .btree_map(".quorate.v1.Plan.limits")
         .bytes(".")
         .codec_path("crate::codec::CountingCodec")
         .compile_fds(descriptors)?;

@@ -10,6 +10,10 @@ pub(crate) const EXTRA_ENDPOINTS: usize = 16;
 pub(crate) const PROBE_KEYS: u32 = 1 << 17;
 /// Maximum length of a trace line. The largest valid check is far shorter.
 pub(crate) const TRACE_LINE_BYTES: u64 = 1 << 20;
+/// Maximum size of a file of assignments: about five million rows.
+pub(crate) const IMPORT_BYTES: usize = 256 << 20;
+/// Number of rows from which a listing's table is printed, and another started.
+pub(crate) const TABLE_ROWS: usize = 10_000;
 /// Maximum size of the file of contexts: room for about 3,000.
 pub(crate) const CONTEXTS_FILE_BYTES: u64 = 1 << 20;
 /// Maximum length of a context's name.

@@ -21,6 +21,8 @@ pub mod endpoints;
 pub mod exit;
 pub mod global;
 pub mod human;
+mod import;
+mod listing;
 pub mod names;
 pub mod output;
 mod platform;

@@ -20,8 +20,10 @@ pub enum Format {
     Table,
     /// One JSON document on a single line; field names include their units.
     Json,
-    /// One JSON object per line; only for `backtest`.
+    /// One JSON object per line; only for `backtest`, `usage` and `plan members`.
     Jsonl,
+    /// Comma-separated values with a header; only for `usage` and `plan members`.
+    Csv,
 }
 
 /// The output of a command, which can be rendered as text or serialized as JSON.
@@ -33,7 +35,7 @@ pub trait View: Serialize {
 /// Writes a view to standard output.
 ///
 /// # Errors
-/// Fails if the output cannot be written or `format` is [`Format::Jsonl`]. A closed pipe is not an error.
+/// Fails if the output cannot be written or `format` is for listings only. A closed pipe is not an error.
 pub fn show(format: Format, view: &impl View) -> Result<(), Failure> {
     match format {
         Format::Table => print(&escape::lines(&view.table())),
@@ -44,8 +46,16 @@ pub fn show(format: Format, view: &impl View) -> Result<(), Failure> {
                 json.map_err(|error| Failure::failed(format!("cannot serialize the output as JSON: {error}")))?
             ))
         }
-        Format::Jsonl => Err(Failure::usage("only backtest supports --output jsonl; use table or json")),
+        Format::Jsonl | Format::Csv => Err(unsupported(format)),
     }
+}
+
+/// Returns the error for a command that has no output in `format`.
+pub(crate) fn unsupported(format: Format) -> Failure {
+    Failure::usage(match format {
+        Format::Csv => "only usage and plan members support --output csv; use table or json",
+        _ => "only backtest, usage and plan members support --output jsonl; use table or json",
+    })
 }
 
 /// Writes text to standard output without escaping it.

@@ -55,6 +55,11 @@ pub fn read_file(file: &Path) -> Result<PolicyFile, PolicyFileError> {
     read_with(policy_file::parse_file, file)
 }
 
+/// Returns the policies to write if `file`, which is called `name`, is applied on top of `active`.
+pub(crate) fn merged(file: &PolicyFile, active: &[PolicyDef], name: &str) -> Result<Vec<PolicyDef>, PolicyFileError> {
+    file.merged_with(active, name).map_err(PolicyFileError::Mistakes)
+}
+
 pub(crate) fn read_with<T>(
     parse: fn(&str, &str) -> Result<T, Vec<Problem>>,
     file: &Path,

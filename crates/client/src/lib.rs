@@ -194,6 +194,7 @@ pub use quorate_core::{
     Period, PolicyDef, PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Position, Rate, Receipt,
     SettingValue, ShardId, Stamp, Term, UnitsError,
 };
+pub use quorate_core::{Anchor, Assignment, PlanLimit};
 pub use quorate_tls::{Error as TlsError, Role, Tls};
 pub use transport::token::Token;
 #[doc(hidden)]

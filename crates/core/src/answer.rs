@@ -39,11 +39,39 @@ pub struct LimitAnswer {
     /// The time for which the caller must delay a granted request. Set for leaky buckets only.
     pub delay: Option<Micros>,
     /// A token that a refund of this charge must present along with the receipt: the time at which a leaky bucket's
-    /// queue drains after the charge, in 1/R microseconds (R is the rate's units per period). `None` for other
-    /// algorithms.
+    /// queue drains after the charge, in 1/R microseconds (R is the rate's units per period). Refunds under other
+    /// algorithms ignore it. From shard version 4 on, a window has a negative one if [`used`](Self::used) needs it.
     pub mark: Option<i128>,
     /// The cost requested from this limit, summed over duplicates.
     pub cost: Cost,
+}
+
+impl LimitAnswer {
+    /// Returns the units that count after the decision, rounded up, even past the limit. It is meaningful only if the
+    /// algorithm [reports it](crate::AlgorithmDef::reports_used). Below shard version 4 it is `limit - remaining`.
+    ///
+    /// ```
+    /// use quorate_core::LimitAnswer;
+    /// assert_eq!(LimitAnswer { limit: 5, remaining: 1, ..Default::default() }.used(), 4);
+    /// assert_eq!(LimitAnswer { limit: 5, remaining: 0, ..Default::default() }.with_used(8).used(), 8);
+    /// ```
+    pub fn used(&self) -> u64 {
+        let stated = self.mark.and_then(|mark| u64::try_from(!mark).ok());
+        stated.unwrap_or(self.limit.saturating_sub(self.remaining))
+    }
+
+    /// Returns the answer of a window with these units [used](Self::used). Set `limit` and `remaining` first.
+    ///
+    /// This type cannot gain a field, so a number that does not follow from those two is kept in `mark`, which sessions,
+    /// idempotency records and the wire protocol all carry.
+    #[must_use]
+    pub fn with_used(self, used: u64) -> LimitAnswer {
+        LimitAnswer { mark: self.mark_for(used), ..self }
+    }
+
+    pub(crate) fn mark_for(&self, used: u64) -> Option<i128> {
+        (used != self.limit.saturating_sub(self.remaining)).then(|| !i128::from(used))
+    }
 }
 
 /// The result of a check.

@@ -36,6 +36,18 @@ pub const ZONE_RULES_BYTES: usize = 4096;
 pub const OVERRIDES: u64 = 250_000;
 /// The maximum number of overrides that one page of a listing examines.
 pub const OVERRIDES_PER_PAGE: usize = 4096;
+/// The maximum number of plans that name one policy.
+pub const PLANS_PER_POLICY: usize = 64;
+/// The maximum sum, over all plans, of the policies that each names.
+pub const PLAN_LIMITS: usize = 4096;
+/// The maximum number of assigned keys with the same `{tag}`. A check of such a key hashes them all.
+pub const ASSIGNMENTS_PER_TAG: usize = 1000;
+/// The maximum number of keys that one page of a listing of usage or assignments examines.
+pub const KEYS_PER_PAGE: usize = 1024;
+/// The number of ended windows whose totals a key keeps.
+pub const ENDED_WINDOWS: usize = 3;
+/// The time for which a key keeps the total of an ended window: 40 days.
+pub const ENDED_WINDOW_TTL: Micros = Micros(40 * 24 * 3600 * 1_000_000);
 /// The maximum number of fields parsed in one policy definition. A valid policy has far fewer.
 pub const POLICY_FIELDS: usize = 64;
 /// The maximum number of errors reported for one file. Further errors are only counted.
@@ -85,7 +97,8 @@ pub const IDEMPOTENCY_TTL: Micros = Micros(600 * 1_000_000);
 pub const PRINCIPAL_BYTES: usize = 256;
 /// The default maximum number of keys per shard.
 pub const KEYS: u64 = 20_000_000;
-/// The default memory budget per shard for sliding logs, reservations, permits, overrides and blocks, in bytes.
+/// The default memory budget per shard for sliding logs, reservations, permits, overrides, blocks, assignments and
+/// recorded usage, in bytes.
 pub const LOG_BYTES: u64 = 256 << 20;
 
 /// The maximum number of uncommitted changes of keys and sessions that a leader follows per shard. Beyond it, checks
@@ -111,7 +124,8 @@ pub const REPLICA_COUNTS_TEXT: &str =
 pub const MESSAGE_PARTS: usize = 1 << 16;
 
 // Valid messages fit the cap: an operation nests a body, a receipt and its charges; a policy nests an algorithm and a
-// rate.
+// rate; a plan's limit nests its numbers, a rate and an anchor.
+const _: () = assert!(8 * POLICIES + 4 * PLAN_LIMITS < MESSAGE_PARTS);
 const _: () = assert!(COMMANDS_PER_FRAME * (3 + LIMITS_PER_CHECK) <= MESSAGE_PARTS && 3 * POLICIES < MESSAGE_PARTS);
 // The bucket arithmetic relies on these bounds to avoid overflow (see `limit/pace.rs`).
 const _: () = assert!(EXACT_UNITS < 1 << 42 && SPAN_MAX_US < 1 << 45 && UNITS <= EXACT_UNITS);

@@ -143,6 +143,7 @@ impl ShardEntry {
             Self::Steps(StepList { steps, .. }) => {
                 steps.iter().map(|step| step.group.min_version()).fold(ShardVersion::ESCROW, Ord::max)
             }
+            Self::Policies { change, .. } if change.needs_version_4() => ShardVersion::SHARES,
             Self::Policies { .. } | Self::OpenEscrow { .. } | Self::CloseEscrow { .. } | Self::Forfeit { .. } => {
                 ShardVersion::ESCROW
             }

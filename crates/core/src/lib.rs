@@ -37,7 +37,7 @@ mod version;
 pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Receipt, Refusal};
 pub use codec::DecodeError;
 pub use codec::entry::EntryError;
-pub use command::{Bounds, Charge, Check, CommandList, FrameId, Limit, ShardCommand};
+pub use command::{Assign, Bounds, Charge, Check, CommandList, FrameId, Limit, Named, ShardCommand};
 pub use command::{IdempotencyKey, Idempotent, RecordOptions, Retention};
 #[allow(deprecated)]
 pub use compat::names::*;
@@ -47,17 +47,24 @@ pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, 
 pub use key::{Fingerprint, RingSecret, TableSecret};
 pub use policy::amendment::PolicyChange;
 pub use policy::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, Override, Period};
+pub use policy::{Anchor, Assignment, InvalidAnchor, PlanLimit};
 pub use policy::{PolicyDef, PolicyDefs, PolicyProblems, Portion, SettingValue};
 pub use ring::{HashRange, Ring, RingError};
 pub use shard::escrow::OpenEscrow;
 pub use shard::idempotency::IdempotencyUsage;
-pub use shard::inspect::{ForfeitStatus, KeyStatus, OverrideCursor, OverridePage};
+pub use shard::inspect::{ForfeitStatus, KeyStatus, OverridePage};
+pub use shard::listing::{Cursor, Page, WindowUsage};
 pub use shard::lookahead::{EarlyDecision, Lookahead, WaitReason};
 pub use shard::shares::{Budget, MemoryShare, Owner};
 pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backup, snapshot_range};
 pub use shard::{Shard, Usage};
 pub use units::{Cost, Micros, Rate, Stamp, UnitsError};
 pub use version::ShardVersion;
+
+// A name from release 0.2.0.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Cursor`")]
+pub use self::Cursor as OverrideCursor;
 
 /// Evaluates to whether the named fault from the `planted` module is enabled on this thread.
 #[cfg(feature = "planted")]

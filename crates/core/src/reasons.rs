@@ -20,10 +20,9 @@ pub const LOG_OVERFLOW: &str =
 pub const OVERRIDE: &str =
     "the override does not suit the policy; set only numbers that its algorithm has, within the bounds of a policy";
 /// The shard has [`caps::OVERRIDES`](crate::caps::OVERRIDES) overrides.
-pub const TOO_MANY_OVERRIDES: &str =
-    "the shard has the maximum of 250000 overrides; remove some, or use a policy for each plan or caller_limit";
-/// A lease is requested for a key with an override.
-pub const LEASE_OVERRIDDEN: &str = "a key with an override cannot be leased; send ordinary checks";
+pub const TOO_MANY_OVERRIDES: &str = "the shard has the maximum of 250000 overrides; remove some, or use plans";
+/// A lease is requested for a key with an override or a plan.
+pub const LEASE_OVERRIDDEN: &str = "a key with an override or a plan cannot be leased; send ordinary checks";
 /// The shard's version has no operations.
 pub const NEEDS_UPGRADE: &str = "the operation needs cluster version 3; run `quorate cluster upgrade`";
 /// The shard's version has no [`RecordOptions`](crate::RecordOptions).
@@ -48,3 +47,10 @@ pub const MOVED: &str = "a split has moved the key to another shard, and nothing
 /// A node has corrected the keys of a grant that this shard owns, but could not confirm that for the others.
 pub const PARTLY_CORRECTED: &str =
     "a split has divided the keys of the grant, and the other shard has not answered yet; resend the frame";
+/// No installed policy has the plan of an assignment.
+pub const UNKNOWN_PLAN: &str = "there is no such plan; list the plans, or apply this one first";
+/// The shard has [`caps::ASSIGNMENTS_PER_TAG`](crate::caps::ASSIGNMENTS_PER_TAG) assigned keys with the key's tag.
+pub const TOO_MANY_ASSIGNMENTS: &str =
+    "1000 keys with the same {tag} are already assigned to plans, which is the maximum; use keys without that tag";
+/// An assignment's key is too long, or its secret is not that of the earlier ones.
+pub(crate) const ASSIGNMENT: &str = "the assignment's key is too long, or belongs to another cluster";

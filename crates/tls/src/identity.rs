@@ -32,13 +32,17 @@ pub enum Role {
     Admin,
     /// Is a node of the cluster. Only a certificate can have this role.
     Node,
+    /// Assigns plans, sets overrides and reads usage. Only a token can have this role.
+    Billing,
 }
 
 impl Role {
-    /// Every role.
+    /// The roles of certificates.
     pub const ALL: [Role; 5] = [Role::Client, Role::Viewer, Role::Operator, Role::Admin, Role::Node];
-    /// The roles of services and people: all but [`Role::Node`].
+    /// The roles of the certificates of services and people.
     pub const CALLERS: [Role; 4] = [Role::Client, Role::Viewer, Role::Operator, Role::Admin];
+    /// The roles of tokens.
+    pub const TOKENS: &[Role] = &[Role::Client, Role::Billing, Role::Viewer, Role::Operator, Role::Admin];
 
     /// Returns the role's name in lowercase.
     pub fn as_str(self) -> &'static str {
@@ -48,6 +52,7 @@ impl Role {
             Role::Operator => "operator",
             Role::Admin => "admin",
             Role::Node => "node",
+            Role::Billing => "billing",
         }
     }
 }

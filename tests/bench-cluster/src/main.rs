@@ -27,6 +27,7 @@ mod measure;
 mod overhead;
 mod overload;
 mod paced;
+mod plans;
 mod plot;
 mod quorate;
 mod ratios;
@@ -78,6 +79,8 @@ enum Benchmark {
     Snapshot(snapshot::Args),
     /// Measure the effect of splitting a large shard on latency and memory
     Split(split::Args),
+    /// Measure the memory of assigned keys, and the effect of editing their plan and exporting their usage
+    Plans(plans::Args),
     /// Measure how throughput and capacity grow as nodes with a CPU quota join
     Scale(scale::Args),
     /// Measure a cluster under ten times its peak load
@@ -151,6 +154,7 @@ fn main() -> ExitCode {
         Benchmark::Failover(args) => failover::run(&args),
         Benchmark::Snapshot(args) => snapshot::run(&args),
         Benchmark::Split(args) => split::run(&args),
+        Benchmark::Plans(args) => plans::run(&args),
         Benchmark::Scale(args) => scale::run(&args),
         Benchmark::Overload(args) => overload::run(&args),
         Benchmark::Echo { port } => echo::serve(port),

@@ -1,10 +1,10 @@
-//! The model of one key under one policy: its usage, its override and its block.
+//! The model of one key under one policy: its usage, its plan, its override and its block.
 //!
 //! Every change takes effect at once: an override ends at its very microsecond, and a policy change converts the usage
 //! when it is made. The implementation does both lazily.
 
 use num_bigint::BigInt;
-use quorate_core::{Mode, Override};
+use quorate_core::{Assignment, Mode, Override, PolicyDef};
 
 use crate::charge::Charge;
 use crate::escrow::Escrow;
@@ -30,6 +30,9 @@ pub struct Key {
     now: Time,
     /// The rule of the policy.
     policy: Rule,
+    assignment: Option<Assignment>,
+    /// The numbers of the key's plan, with the key's anchor, if that plan names the policy.
+    planned: Option<Override>,
     overridden: Option<Override>,
     /// The usage, under the effective rule.
     usage: Limiter,
@@ -37,12 +40,41 @@ pub struct Key {
     blocked_until: Option<Time>,
     /// The number of resets, and of changes of the effective algorithm, window or rate.
     epoch: u64,
+    /// The end and the total of each ended window that had usage, if they are kept.
+    totals: Option<Vec<(Time, u128)>>,
 }
 
 impl Key {
     /// Creates the model of a key that was never used, under a policy with this rule.
     pub fn new(policy: Rule) -> Key {
-        Key { now: 0, policy, overridden: None, usage: Limiter::new(policy), blocked_until: None, epoch: 0 }
+        let (assignment, planned, overridden, blocked_until, totals) = Default::default();
+        Key {
+            now: 0,
+            policy,
+            assignment,
+            planned,
+            overridden,
+            usage: Limiter::new(policy),
+            blocked_until,
+            epoch: 0,
+            totals,
+        }
+    }
+
+    /// Makes the key keep the [totals](Self::totals) of its fixed windows.
+    #[must_use]
+    pub fn with_totals(self) -> Key {
+        Key { totals: Some(Vec::new()), ..self }
+    }
+
+    /// Returns the end and the total of each ended window that had usage, oldest first.
+    pub fn totals(&self) -> &[(Time, u128)] {
+        self.totals.as_deref().unwrap_or_default()
+    }
+
+    /// Returns the end of the running fixed window, and the units used in it.
+    pub fn window_total(&self) -> Option<(Time, u128)> {
+        self.usage.window_total()
     }
 
     /// Advances the key's time to `t`.
@@ -55,6 +87,9 @@ impl Key {
     }
 
     fn idle(&mut self, t: Time) {
+        if let Some(totals) = &mut self.totals {
+            totals.extend(self.usage.window_total().filter(|(end, used)| *end <= t && *used > 0));
+        }
         self.now = t;
         self.usage.pass(t);
         self.blocked_until.take_if(|until| *until <= t);
@@ -67,10 +102,12 @@ impl Key {
         later
     }
 
-    /// Returns a copy of the key as a check sees it that brings this limit. An override's limit wins.
+    /// Returns a copy of the key as a check sees it that brings this limit. The limit of a plan or override wins.
     pub fn with_limit(&self, callers: Option<u64>) -> Key {
         let mut seen = self.clone();
-        if let Some(limit) = callers.filter(|_| self.overridden.as_ref().is_none_or(|value| value.limit.is_none())) {
+        if let Some(limit) =
+            callers.filter(|_| self.planned.iter().chain(&self.overridden).all(|value| value.limit.is_none()))
+        {
             seen.usage.set_limit(limit);
         }
         seen
@@ -78,12 +115,19 @@ impl Key {
 
     /// Returns the effective rule.
     pub fn rule(&self) -> Rule {
-        self.overridden.as_ref().map_or(self.policy, |value| self.policy.overridden(value))
+        self.planned.iter().chain(&self.overridden).fold(self.policy, Rule::overridden)
     }
 
     /// Returns the effective mode under a policy in mode `policy`.
     pub fn mode(&self, policy: Mode) -> Mode {
-        if self.overridden.as_ref().is_some_and(|value| value.unlimited) { Mode::Disabled } else { policy }
+        let deciding =
+            self.overridden.as_ref().filter(|value| value.unlimited || value.has_limits()).or(self.planned.as_ref());
+        if deciding.is_some_and(|value| value.unlimited) { Mode::Disabled } else { policy }
+    }
+
+    /// Returns the key's assignment, if its plan names the policy.
+    pub fn assignment(&self) -> Option<&Assignment> {
+        self.assignment.as_ref().filter(|_| self.planned.is_some())
     }
 
     /// Returns the override in force.
@@ -206,13 +250,31 @@ impl Key {
         self.epoch += 1;
     }
 
-    /// Puts the key under a new version of its policy.
-    pub fn change_policy(&mut self, policy: Rule) {
-        if !policy.has_algorithm_of(&self.policy) {
-            (self.policy, self.overridden) = (policy, None);
+    /// Puts the key under a new version of its policy and of that policy's plans.
+    pub fn change_policy(&mut self, policy: &PolicyDef) {
+        let (rule, planned) = (Rule::from(&policy.algorithm), Key::planned(self.assignment.as_ref(), policy));
+        if !rule.has_algorithm_of(&self.policy) {
+            (self.policy, self.planned, self.overridden) = (rule, planned, None);
             return self.reset();
         }
-        self.change(|key| key.policy = policy);
+        self.change(|key| (key.policy, key.planned) = (rule, planned));
+    }
+
+    /// Returns the numbers that `assignment` gives under `policy`, if its plan names that.
+    pub fn planned(assignment: Option<&Assignment>, policy: &PolicyDef) -> Option<Override> {
+        let (assignment, mut limits) = (assignment?, policy.plans.iter());
+        let mut numbers = limits.find(|limit| limit.plan == *assignment.plan)?.numbers.clone();
+        numbers.anchor = assignment.anchor.or(numbers.anchor);
+        Some(numbers)
+    }
+
+    /// Replaces or removes the key's assignment, with `top_up` as for an override.
+    pub fn assign(&mut self, assignment: Option<Assignment>, policy: &PolicyDef, top_up: bool) {
+        let (before, planned) = (self.rule(), Key::planned(assignment.as_ref(), policy));
+        self.change(|key| (key.assignment, key.planned) = (assignment, planned));
+        if top_up {
+            self.top_up(before);
+        }
     }
 
     /// Replaces or removes the override. With `top_up`, a token bucket whose capacity grows also gets the difference.
@@ -221,10 +283,14 @@ impl Key {
         let (before, now) = (self.rule(), self.now);
         let value = value.filter(|value| value.until.is_none_or(|until| Time::from(until.0) > now));
         self.change(|key| key.overridden = value);
+        if top_up && self.overridden.is_some() {
+            self.top_up(before);
+        }
+    }
+
+    fn top_up(&mut self, before: Rule) {
         if let (Rule::TokenBucket { capacity: old, .. }, Rule::TokenBucket { capacity: new, .. }) =
             (before, self.rule())
-            && top_up
-            && self.overridden.is_some()
         {
             self.usage.adjust(-(new.saturating_sub(old) as i64));
         }

@@ -65,6 +65,11 @@ impl Limiter {
         each!(self, model => model.pass(t));
     }
 
+    /// Returns the end of a fixed window, and the units used in it.
+    pub fn window_total(&self) -> Option<(Time, u128)> {
+        if let Limiter::FixedWindow(window) = self { Some(window.total()) } else { None }
+    }
+
     /// Returns a copy of the key advanced to `t` with no requests in between.
     pub fn idle_until(&self, t: Time) -> Limiter {
         let mut later = self.clone();

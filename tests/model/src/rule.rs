@@ -71,7 +71,7 @@ impl Rule {
             }
             Rule::Calendar { limit, calendar } => match value.window {
                 Some(window) => Rule::FixedWindow { limit: limit_or(limit), window: window.0.into() },
-                None => Rule::Calendar { limit: limit_or(limit), calendar },
+                None => Rule::Calendar { limit: limit_or(limit), calendar: calendar.anchored(value.anchor) },
             },
             Rule::Concurrency { limit, ttl } => Rule::Concurrency { limit: limit_or(limit), ttl },
         }

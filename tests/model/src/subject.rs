@@ -3,10 +3,13 @@
 #![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
 
 use quorate_core::{
-    Answer, Charge, Check, CommandList, Cost, Decision, Fingerprint, HashRange, Index, KeyStatus, Limit, Micros,
-    PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, Shard, ShardCommand, ShardEntry, ShardId,
-    ShardVersion, Stamp, Term,
+    Answer, Assign, Assignment, Charge, Check, CommandList, Cost, Decision, Fingerprint, HashRange, Index, KeyStatus,
+    Limit, Micros, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, RingSecret, Shard,
+    ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term,
 };
+
+const RING: RingSecret = RingSecret([1; 16]);
+const TABLE: TableSecret = TableSecret([2; 16]);
 
 /// One limit of a check: the policy index, the key index, the cost, and the limit that the caller brings.
 pub type LimitSpec = (usize, usize, Cost, Option<u64>);
@@ -41,8 +44,21 @@ pub struct Subject {
 
 /// Returns the fingerprint of a key, given the indexes of its policy and of the key.
 pub fn fingerprint(policy: usize, key: usize) -> Fingerprint {
-    let mix = |n: u64| (n + 1).wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    Fingerprint { table: mix((policy * 100 + key) as u64), ring: mix(key as u64) }
+    Fingerprint::new(&RING, &TABLE, PolicyId(policy as u32 + 1), key_text(key).as_bytes())
+}
+
+/// Returns the text of the key with this index.
+pub fn key_text(key: usize) -> String {
+    format!("key {key}")
+}
+
+/// Returns the command that gives the key with the index `key` this assignment, or none.
+pub fn assign(key: usize, assignment: Option<Assignment>, top_up: bool) -> ShardCommand {
+    let change = match assignment {
+        Some(assignment) => Assign::set(&RING, &TABLE, assignment),
+        None => Assign::remove(&RING, &TABLE, key_text(key)),
+    };
+    change.with_top_up(top_up).into()
 }
 
 impl Subject {

@@ -81,6 +81,10 @@ impl FixedWindow {
         self.used = self.used.saturating_sub(units.into());
     }
 
+    pub fn total(&self) -> (Time, u128) {
+        (self.end, self.used)
+    }
+
     pub fn inherit(&mut self, old: &FixedWindow) {
         self.used = old.used;
     }

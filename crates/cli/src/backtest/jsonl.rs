@@ -14,6 +14,7 @@ struct LimitLine<'a> {
     allowed: bool,
     limit: u64,
     remaining: u64,
+    used: u64,
     reset_after_us: i64,
     #[serde(skip_serializing_if = "Option::is_none")]
     retry_after_us: Option<i64>,
@@ -46,6 +47,7 @@ fn answer_line<'a>(policy: &'a str, key: &'a str, answer: &LimitAnswer) -> Limit
         allowed: answer.allowed,
         limit: answer.limit,
         remaining: answer.remaining,
+        used: answer.used(),
         reset_after_us: answer.reset_after.0,
         retry_after_us: answer.retry_after.map(|span| span.0),
         delay_us: answer.delay.map(|span| span.0),
@@ -92,7 +94,7 @@ pub(super) fn refused(limits: &[RefusedLimit], list: bool) -> serde_json::Result
     serde_json::to_string(&Refused { policy, key, allowed: false, refused: ErrorKind::CostAboveMax.as_str() })
 }
 
-/// Formats the result of an `apply`, `override` or `forfeit` event.
+/// Formats the result of an `apply`, `override`, `assign`, `plan` or `forfeit` event.
 pub(super) fn applied(warning: Option<&String>) -> serde_json::Result<String> {
     #[derive(Serialize)]
     struct Applied<'a> {
@@ -123,10 +125,11 @@ pub(super) fn adjusted(answer: &LimitAnswer) -> serde_json::Result<String> {
     struct Adjusted {
         limit: u64,
         remaining: u64,
+        used: u64,
         reset_after_us: i64,
     }
     let (limit, remaining) = (answer.limit, answer.remaining);
-    serde_json::to_string(&Adjusted { limit, remaining, reset_after_us: answer.reset_after.0 })
+    serde_json::to_string(&Adjusted { limit, remaining, used: answer.used(), reset_after_us: answer.reset_after.0 })
 }
 
 /// Formats the result of a log's request under one policy. `decision` is `None` for a cost above `max_cost`.

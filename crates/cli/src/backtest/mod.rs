@@ -33,11 +33,13 @@ use quorate_core::policy::file::PolicyFile;
 
 pub use self::error::BacktestError;
 pub(crate) use self::error::RunError;
+pub(crate) use self::log::input::{Line, Lines};
 use self::progress::Progress;
 use self::replay::Replay;
 use self::report::ReportFile;
+pub(crate) use self::source::Source;
 use crate::output::{Format, note};
-use crate::policies;
+use crate::policies::{self, PolicyFileError};
 
 /// The input files and output format of a backtest.
 ///
@@ -73,7 +75,7 @@ pub struct BacktestArgs {
 /// std::fs::write(&trace, "{\"at_us\": 0, \"policy\": \"p\", \"key\": \"k\"}\n")?;
 /// let mut out = Vec::new();
 /// backtest::run(&BacktestArgs { policies, trace, output: Format::Jsonl }, &mut out)?;
-/// let answer = r#"{"policy":"p","key":"k","allowed":true,"limit":1,"remaining":0,"reset_after_us":1000000}"#;
+/// let answer = r#"{"policy":"p","key":"k","allowed":true,"limit":1,"remaining":0,"used":1,"reset_after_us":1000000}"#;
 /// assert_eq!(String::from_utf8(out)?.trim_end(), answer);
 /// # std::fs::remove_dir_all(folder)?;
 /// # Ok::<(), Box<dyn std::error::Error>>(())
@@ -148,7 +150,7 @@ impl Job {
         }
         let written = match self.output {
             Format::Jsonl => Ok(()),
-            Format::Table => results.write_table(&mut out),
+            Format::Table | Format::Csv => results.write_table(&mut out),
             Format::Json => results.write_json(&mut out),
         };
         written.and_then(|()| out.flush()).map_err(RunError::write)?;
@@ -159,6 +161,9 @@ impl Job {
     /// Returns the policies to run, with their overrides.
     fn read_policies(&self) -> Result<PolicyFile, RunError> {
         let mut file = policies::read_file(&self.policies).map_err(BacktestError::from)?;
+        let name = policies::name(&self.policies);
+        file.defs =
+            file.merged_with(&[], &name).map_err(|found| BacktestError::from(PolicyFileError::Mistakes(found)))?;
         let Input::Logs { policies: names, .. } = &self.input else { return Ok(file) };
         if file.defs.is_empty() {
             return Err(RunError::Log {

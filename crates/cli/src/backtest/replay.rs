@@ -6,11 +6,11 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use quorate_core::policy::file::OverrideSpec;
+use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::{
-    Answer, Bounds, Charge, Check, Cost, Decision, Fingerprint, HashRange, Index, Limit, LimitAnswer, Micros, Mode,
-    PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard,
-    ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term,
+    Answer, Assign, Assignment, Bounds, Charge, Check, Cost, Decision, Fingerprint, HashRange, Index, Limit,
+    LimitAnswer, Micros, Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, Receipt,
+    Refusal, RingSecret, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
 };
 
 use super::caps::LISTED_NAMES;
@@ -165,6 +165,32 @@ impl Replay {
         self.apply(at, &ShardCommand::SetOverride { policy, key, value, top_up: false }).map(drop)
     }
 
+    /// Replaces a key's assignment, or removes it if the plan's name is empty. No tokens are added.
+    pub(super) fn assign(&mut self, at: Stamp, assignment: Assignment) -> Result<(), String> {
+        let plans = self.shard.policy_defs().plans();
+        let change = match &*assignment.plan {
+            "" => Assign::remove(&RING, &TABLE, assignment.key),
+            plan if plans.contains(plan) => Assign::set(&RING, &TABLE, assignment),
+            plan => {
+                let (plan, known) =
+                    (String::from_iter(plan.chars().take(128)), Vec::from_iter(plans.into_iter().take(LISTED_NAMES)));
+                return Err(format!(
+                    "unknown plan {plan:?}; known plans: {}",
+                    if known.is_empty() { "none".into() } else { known.join(", ") }
+                ));
+            }
+        };
+        self.apply(at, &change.into()).map(drop)
+    }
+
+    /// Adds or replaces a plan.
+    pub(super) fn set_plan(&mut self, at: Stamp, plan: &PlanSpec) -> Result<(), String> {
+        let mut policies = self.policies().to_vec();
+        plan.apply_to(&mut policies).map_err(|problem| problem.message)?;
+        policies.iter().try_for_each(validate_plans)?;
+        self.install(at, policies).map(drop)
+    }
+
     /// Records `units` of usage, or gives them back if negative. Returns the key's state afterwards.
     pub(super) fn adjust(&mut self, at: Stamp, policy: &str, key: &str, units: i64) -> Result<LimitAnswer, String> {
         let policy = self.get(policy)?.id;
@@ -251,6 +277,16 @@ impl Replay {
             charges: charges.into(),
         });
         self.apply(at, &command).map(drop)
+    }
+}
+
+/// Checks that a policy's plans suit it.
+pub(super) fn validate_plans(policy: &PolicyDef) -> Result<(), String> {
+    match policy.plans.is_empty() {
+        true => Ok(()),
+        false => {
+            policy.validate_up_to(caps::EXACT_UNITS).map_err(|problems| format!("policy {:?}: {problems}", policy.name))
+        }
     }
 }
 

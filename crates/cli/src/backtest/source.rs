@@ -7,7 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 
 /// An open input.
-pub(super) struct Source {
+pub(crate) struct Source {
     input: Box<dyn Read>,
     /// The size of the input, if it is a regular file.
     pub(super) size: Option<u64>,
@@ -17,7 +17,7 @@ pub(super) struct Source {
 
 impl Source {
     /// Opens `path`. The path `-` means standard input.
-    pub(super) fn open(path: &Path) -> io::Result<Source> {
+    pub(crate) fn open(path: &Path) -> io::Result<Source> {
         if path.as_os_str() == "-" {
             return Ok(Source { input: Box::new(io::stdin().lock()), size: None, position: Rc::default() });
         }

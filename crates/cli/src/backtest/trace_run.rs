@@ -13,7 +13,7 @@ use super::jsonl;
 use super::ledger::{Entry, Ledger};
 use super::lines::{LineError, Lines};
 use super::progress::Progress;
-use super::replay::{CheckResult, RefusedLimit, Replay};
+use super::replay::{CheckResult, RefusedLimit, Replay, validate_plans};
 use super::sort::{Record, Sorter};
 use super::source::Source;
 use super::spool::SpoolError;
@@ -161,6 +161,14 @@ impl Run {
                 self.replay.set_override(at, &spec)?;
                 Ok(jsonl::applied(None)?)
             }
+            EventKind::Assign(assignment) => {
+                self.replay.assign(at, *assignment)?;
+                Ok(jsonl::applied(None)?)
+            }
+            EventKind::Plan(plan) => {
+                self.replay.set_plan(at, &plan)?;
+                Ok(jsonl::applied(None)?)
+            }
             EventKind::Apply(policy) => self.apply(line, at, (*policy).into()),
             EventKind::ApplySpec(spec) => self.apply(line, at, (*spec).into()),
             EventKind::Forfeit => {
@@ -171,7 +179,9 @@ impl Run {
         }
     }
 
-    fn apply(&mut self, line: usize, at: Stamp, policy: PolicyDef) -> Result<String, StepError> {
+    fn apply(&mut self, line: usize, at: Stamp, mut policy: PolicyDef) -> Result<String, StepError> {
+        policy.plans = self.replay.find(&policy.name).map(|old| old.plans.clone()).unwrap_or_default();
+        validate_plans(&policy)?;
         if let Some(&AlgorithmDef::TokenBucket { capacity, .. }) =
             self.replay.find(&policy.name).map(|old| &old.algorithm)
             && let Some(warning) = policies::raised_capacity_warning(capacity, &policy)

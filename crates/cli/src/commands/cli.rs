@@ -5,7 +5,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use super::{
     adjust, audit, backtest, bench, cert, check, cluster, completions, context, debug, explain, keys, man, node,
-    overrides, permit, policy, reset, shard, snapshot, token, top,
+    overrides, permit, plan, policy, reset, shard, snapshot, token, top, usage,
 };
 use crate::exit;
 use crate::global::Global;
@@ -120,4 +120,10 @@ pub enum Command {
     /// Write the manual pages to a directory
     #[command(display_order = 22)]
     Man(man::ManArgs),
+    /// Assign keys to plans, and list plans and their keys
+    #[command(subcommand, display_order = 8)]
+    Plan(plan::PlanCommand),
+    /// List recorded usage, also of ended windows
+    #[command(subcommand, display_order = 8)]
+    Usage(usage::UsageCommand),
 }

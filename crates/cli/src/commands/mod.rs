@@ -17,6 +17,7 @@ pub mod man;
 pub mod node;
 pub mod overrides;
 pub mod permit;
+pub mod plan;
 pub mod policy;
 mod relative;
 pub mod reset;
@@ -27,14 +28,15 @@ pub mod snapshot;
 pub mod split;
 pub mod token;
 pub mod top;
+pub mod usage;
 pub mod version;
 
 use self::cli::{Cli, Command};
 use self::runtime::block_on;
 use crate::credentials::Environment;
-use crate::exit::{Code, Failure, Outcome};
+use crate::exit::{Code, Outcome};
 use crate::global::Global;
-use crate::output::Format;
+use crate::output::{self, Format};
 
 /// Runs the command given on the command line.
 ///
@@ -42,8 +44,11 @@ use crate::output::Format;
 /// Returns the command's failure, with its message and exit code.
 pub fn run(cli: Cli) -> Outcome {
     let Cli { mut global, command } = cli;
-    if global.output == Format::Jsonl && !matches!(command, Command::Backtest(_)) {
-        return Err(Failure::usage("only backtest supports --output jsonl; use table or json"));
+    let is_listing = matches!(command, Command::Usage(_) | Command::Plan(plan::PlanCommand::Members { .. }));
+    match global.output {
+        Format::Jsonl if matches!(command, Command::Backtest(_)) => {}
+        Format::Jsonl | Format::Csv if !is_listing => return Err(output::unsupported(global.output)),
+        _ => {}
     }
     let is_offline = matches!(
         command,
@@ -92,5 +97,7 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Top(args) => block_on(top::run(global, args)),
         Command::Debug(command) => block_on(debug::run(global, command)),
         Command::Man(args) => man::run(args),
+        Command::Plan(command) => block_on(plan::run(global, command)),
+        Command::Usage(command) => block_on(usage::run(global, command)),
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use clap::{ArgGroup, ArgMatches, Args, FromArgMatches, Subcommand};
 use quorate_client::admin::{NewOverride, OverrideChange};
-use quorate_core::{Micros, Override, Rate};
+use quorate_core::{Anchor, Micros, Override, Rate};
 
 use super::relative::{Amount, Relative, next_reset, parse_rate, parse_units};
 use crate::exit::{Code, Failure, Outcome};
@@ -66,14 +66,15 @@ pub struct SetArgs {
     pub lifetime: Option<Duration>,
     /// The reason for the override.
     pub reason: Option<String>,
+    anchor: Option<Anchor>,
     relative: Relative,
 }
 
 /// The command line of `override set`.
 #[derive(Debug, Args)]
 #[command(
-    group = ArgGroup::new("numbers").args(NUMBERS).arg("unlimited").required(true).multiple(true),
-    after_help = "Numbers that are not given follow the policy. Units and rates may be multiples of the policy's, \
+    group = ArgGroup::new("numbers").args(NUMBERS).args(["anchor", "unlimited"]).required(true).multiple(true),
+    after_help = "Numbers that are not given follow the key's plan or the policy. Units and rates may be multiples of those, \
                   such as 10x or 1.5x. A larger capacity is available to the key at once. \
                   `quorate explain KEY` shows the numbers that a key has now."
 )]
@@ -88,6 +89,9 @@ struct Flags {
     /// For a window: its length, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     window: Option<Micros>,
+    /// For a calendar: the start of one of the key's windows, such as 2026-03-15
+    #[arg(long, value_name = "TIME", conflicts_with = "window")]
+    anchor: Option<Anchor>,
     /// For a token bucket: its capacity
     #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_negative_numbers = true)]
     capacity: Option<Amount<u64>>,
@@ -148,6 +152,7 @@ impl FromArgMatches for SetArgs {
             unlimited: flags.unlimited,
             lifetime: flags.lifetime,
             reason: flags.reason,
+            anchor: flags.anchor,
             relative,
         })
     }
@@ -222,16 +227,20 @@ async fn resolve(global: &Global, relative: Relative, new: &mut NewOverride) -> 
     let Some(report) = explanation.policies.first() else {
         return Err(Failure::failed(format!("the key's shard does not have policy {} yet; retry", new.policy)));
     };
-    relative.multiply(&report.def, &mut new.value)?;
+    let mut planned = report.def.clone();
+    if let Some(assignment) = &report.assignment {
+        planned.algorithm = report.def.algorithm_for(assignment);
+    }
+    relative.multiply(&planned, &mut new.value)?;
     if relative.until_reset {
-        new.value.until = Some(next_reset(&report.def, &new.value, explanation.stamp, report.reset_after)?);
+        new.value.until = Some(next_reset(&planned, &new.value, explanation.stamp, report.reset_after)?);
     }
     Ok(())
 }
 
 fn request(args: SetArgs) -> NewOverride {
     let mut value = Override::new(args.key);
-    (value.limit, value.window) = (args.limit, args.window);
+    (value.limit, value.window, value.anchor) = (args.limit, args.window, args.anchor);
     (value.capacity, value.refill) = (args.capacity, args.refill);
     (value.queue, value.rate) = (args.queue, args.rate);
     (value.unlimited, value.reason) = (args.unlimited, args.reason.unwrap_or_default());

@@ -31,14 +31,14 @@ pub struct CreateArgs {
     /// Name of the service or person, as the audit log will show it
     #[arg(value_name = "NAME")]
     name: String,
-    /// Role of the token: check limits, read, also change limits, or everything
+    /// Role of the token: check limits, manage plans and usage, read, also change limits, or everything
     #[arg(
         long,
         value_name = "ROLE",
-        value_parser = PossibleValuesParser::new(Role::CALLERS.map(Role::as_str)).try_map(|role| role.parse::<Role>())
+        value_parser = PossibleValuesParser::new(Role::TOKENS.iter().map(|role| role.as_str())).try_map(|name| Role::TOKENS.iter().copied().find(|role| role.as_str() == name).ok_or("unknown role"))
     )]
     role: Role,
-    /// Limit a client, viewer or operator to policies that match, such as 'shop-*'; may be repeated
+    /// Limit any role but admin to policies that match, such as 'shop-*'; may be repeated
     #[arg(long = "policy", alias = "policies", value_name = "PATTERN", value_delimiter = ',')]
     policies: Vec<String>,
     /// Let the token expire after this time, such as 12h or 90d [default: never]

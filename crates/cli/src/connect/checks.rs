@@ -93,6 +93,7 @@ fn limit_view(limit: &LimitDecision) -> LimitView {
         cost: limit.cost,
         limit: limit.limit,
         remaining: limit.remaining,
+        used: limit.used,
         reset_after_us: micros(limit.reset_after),
         retry_after_us: limit.retry_after.map(micros),
         delay_us: limit.delay.map(micros),

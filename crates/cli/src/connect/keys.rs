@@ -46,7 +46,7 @@ pub(crate) async fn adjust(global: &Global, policy: &str, key: &str, units: i64)
         remaining: is_limited.then_some(after.remaining),
         reset_after_us: micros(after.reset_after),
         takes_caller_limit: has_caller_limit && is_limited,
-        used: None,
+        used: (is_limited && !has_caller_limit).then_some(after.used),
     })
 }
 

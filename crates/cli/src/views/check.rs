@@ -60,6 +60,8 @@ pub struct LimitView {
     pub limit: u64,
     /// The largest cost that would be granted now.
     pub remaining: u64,
+    /// The units that count: under a window or a log even past the limit.
+    pub used: u64,
     /// The time until the key's full limit is available again.
     pub reset_after_us: u64,
     /// For a denial: the time until a retry would be allowed, or `None` if it never would be.

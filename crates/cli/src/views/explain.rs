@@ -1,12 +1,13 @@
 //! The output of `quorate explain`.
 
 use quorate_client::admin::{Explanation, ForfeitReport, KeyReport, RecentDenial};
-use quorate_core::Mode;
 use quorate_core::text::escape;
+use quorate_core::{AlgorithmDef, Mode, Override, PolicyDef};
 use serde::Serialize;
 
 use super::keys::{spelling_hint, takes_caller_limit, units_used};
-use super::overrides::OverrideView;
+use super::overrides::{NumbersView, OverrideView};
+use super::plans::AssignmentView;
 use super::policy::PolicyView;
 use crate::human::{count, duration, micros, to_the_second};
 use crate::output::View;
@@ -28,6 +29,11 @@ pub(crate) struct ExplainView {
 #[derive(Clone, Debug, Serialize)]
 struct ReportView {
     policy: PolicyView,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    plan: Option<KeyPlanView>,
+    /// For a key with a plan: each of its numbers, and where that comes from.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    numbers: Vec<NumberView>,
     #[serde(rename = "override", skip_serializing_if = "Option::is_none")]
     key_override: Option<OverrideView>,
     has_state: bool,
@@ -41,7 +47,7 @@ struct ReportView {
     remaining: Option<u64>,
     /// The units by which the usage exceeds the limit.
     debt: u64,
-    /// See [`units_used`].
+    /// For a window or a log: the units that count, even past the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     used: Option<u64>,
     reset_after_us: u64,
@@ -59,6 +65,42 @@ struct ReportView {
     takes_caller_limit: bool,
     #[serde(skip)]
     is_concurrency: bool,
+}
+
+/// A key's assignment, and the numbers of its plan under one policy.
+#[derive(Clone, Debug, Serialize)]
+struct KeyPlanView {
+    #[serde(flatten)]
+    assignment: AssignmentView,
+    limits: NumbersView,
+}
+
+#[derive(Clone, Debug, Serialize)]
+struct NumberView {
+    name: &'static str,
+    value: String,
+    /// `policy`, `plan` or `override`.
+    from: &'static str,
+}
+
+/// Returns the numbers that apply to a limited key with a plan.
+fn numbers(report: &KeyReport) -> Vec<NumberView> {
+    let Some(assignment) = report.assignment.as_ref().filter(|_| !report.unlimited) else { return Vec::new() };
+    let sets =
+        |numbers: Option<&Override>, name| numbers.is_some_and(|it| it.settings().iter().any(|(set, _)| *set == name));
+    let origin = |name| match name {
+        _ if sets(report.key_override.as_ref(), name) => "override",
+        "anchor" if assignment.anchor.is_some() => "plan",
+        _ if sets(report.def.plan(&assignment.plan), name) => "plan",
+        _ => "policy",
+    };
+    let effective = PolicyDef::new("", report.effective.clone());
+    let other = if matches!(report.effective, AlgorithmDef::TokenBucket { .. }) { "rate" } else { "refill" };
+    let names = ["limit", "capacity", "queue", "window", "ttl", "calendar", "anchor", "refill", "rate"];
+    let settings = effective.settings().filter(|(name, _)| *name != other && names.contains(name));
+    settings
+        .filter_map(|(name, value)| Some(NumberView { name, value: value?.to_string(), from: origin(name) }))
+        .collect()
 }
 
 /// The effect of forfeits on the policy's keys in the key's shard.
@@ -96,7 +138,9 @@ impl ExplainView {
 
     /// Returns whether the cluster knows nothing about the key.
     pub(crate) fn is_unknown(&self) -> bool {
-        self.policies.iter().all(|report| !report.has_state && report.key_override.is_none() && report.denials == 0)
+        self.policies.iter().all(|report| {
+            !report.has_state && report.plan.is_none() && report.key_override.is_none() && report.denials == 0
+        })
     }
 }
 
@@ -115,13 +159,19 @@ impl View for ExplainView {
 impl From<&KeyReport> for ReportView {
     fn from(report: &KeyReport) -> Self {
         let (policy, is_limited) = (&report.def, !report.unlimited);
+        let mut without_plans = policy.clone();
+        without_plans.plans.clear();
         let remarks = [
             (policy.mode == Mode::Shadow, "the policy is in shadow mode, so it denies no request"),
             (policy.mode == Mode::Disabled, "the policy is disabled"),
             (!policy.track_keys, "denials are not recorded because of track_keys = false"),
         ];
         ReportView {
-            policy: PolicyView::from(policy),
+            policy: PolicyView::from(&without_plans),
+            plan: report.assignment.as_ref().and_then(|assignment| {
+                Some(KeyPlanView { limits: policy.plan(&assignment.plan)?.into(), assignment: assignment.into() })
+            }),
+            numbers: numbers(report),
             key_override: report.key_override.as_ref().map(|value| OverrideView::new(&policy.name, value)),
             has_state: report.has_state,
             allowed: report.unlimited || report.remaining > 0,
@@ -129,7 +179,7 @@ impl From<&KeyReport> for ReportView {
             limit: is_limited.then_some(report.limit),
             remaining: is_limited.then_some(report.remaining),
             debt: report.debt,
-            used: units_used(report),
+            used: units_used(report).or(report.used.filter(|_| report.blocked_until.is_none())),
             reset_after_us: micros(report.reset_after),
             retry_after_us: report.retry_after.map(micros),
             forfeit: report.forfeit.map(ForfeitView::from),
@@ -144,7 +194,7 @@ impl From<&KeyReport> for ReportView {
 
 impl ReportView {
     fn verdict(&self, now_us: i64) -> String {
-        if let (Some(used), None) = (self.used, self.blocked_until_us) {
+        if let (Some(used), None) = (self.used.filter(|_| self.takes_caller_limit), self.blocked_until_us) {
             return format!("would be allowed if its caller supplies a limit above {}", count(used));
         }
         let cause = match (self.allowed, self.blocked_until_us, self.limit) {
@@ -177,7 +227,11 @@ impl ReportView {
 
     fn text(&self, key: &str, now_us: i64) -> String {
         let mut lines = vec![("policy", format!("{}, {}", self.policy.algorithm, self.policy.summary))];
+        let plan = |plan: &KeyPlanView| format!("{}: {}", plan.assignment.summary(), plan.limits.summary());
+        lines.extend(self.plan.as_ref().map(|it| ("plan", plan(it))));
         lines.extend(self.key_override.as_ref().map(|value| ("override", value.summary())));
+        let numbers = Vec::from_iter(self.numbers.iter().map(|it| format!("{} {} ({})", it.name, it.value, it.from)));
+        lines.extend((!numbers.is_empty()).then(|| ("applies", numbers.join(", "))));
         if let Some(until) = self.blocked_until_us.map(to_the_second) {
             lines.push(("blocked", format!("until {until}; `quorate reset` lifts the block and clears the usage")));
         }
@@ -190,6 +244,8 @@ impl ReportView {
         } else if let Some((limit, remaining)) = self.limit.zip(self.remaining) {
             let debt = if self.debt > 0 { format!(", and {} over the limit", count(self.debt)) } else { String::new() };
             lines.push(("remaining", format!("{} of {}{debt}", count(remaining), count(limit))));
+        } else {
+            lines.extend(self.used.filter(|used| *used > 0).map(|used| ("used", count(used))));
         }
         if self.reset_after_us > 0 {
             let at = to_the_second(now_us.saturating_add_unsigned(self.reset_after_us));

@@ -115,7 +115,7 @@ pub(crate) struct AdjustView {
     /// Whether a check may bring a limit that replaces `limit`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) takes_caller_limit: bool,
-    /// See [`units_used`].
+    /// The units that count, even past the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) used: Option<u64>,
 }

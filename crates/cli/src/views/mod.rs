@@ -14,6 +14,7 @@ pub mod health;
 pub(crate) mod keys;
 pub mod node;
 pub(crate) mod overrides;
+pub(crate) mod plans;
 pub mod policy;
 pub mod security;
 pub mod shard;

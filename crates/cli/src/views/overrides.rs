@@ -11,12 +11,10 @@ use crate::human::{count, to_the_second};
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
-/// One override. Its numbers are named as in a [`PolicyView`](super::policy::PolicyView), and absent if they follow the
-/// policy.
+/// The numbers of an override or a plan. They are named as in a [`PolicyView`](super::policy::PolicyView), and absent if
+/// they follow the policy.
 #[derive(Clone, Debug, Serialize)]
-pub(crate) struct OverrideView {
-    policy: String,
-    key: String,
+pub(super) struct NumbersView {
     #[serde(skip_serializing_if = "Option::is_none")]
     limit: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -29,17 +27,28 @@ pub(crate) struct OverrideView {
     rate_units: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     rate_period_us: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    anchor: Option<String>,
     unlimited: bool,
+    /// The numbers as text, for the table.
+    #[serde(skip)]
+    text: String,
+}
+
+/// One override.
+#[derive(Clone, Debug, Serialize)]
+pub(crate) struct OverrideView {
+    policy: String,
+    key: String,
+    #[serde(flatten)]
+    numbers: NumbersView,
     #[serde(skip_serializing_if = "Option::is_none")]
     until_us: Option<i64>,
     reason: String,
-    /// The numbers as text, for the table.
-    #[serde(skip)]
-    numbers: String,
 }
 
-impl OverrideView {
-    pub(crate) fn new(policy: &str, value: &Override) -> OverrideView {
+impl From<&Override> for NumbersView {
+    fn from(value: &Override) -> NumbersView {
         let numbers = [
             value.limit.map(|limit| format!("limit {}", count(limit))),
             value.window.map(|window| format!("window {window}")),
@@ -47,23 +56,34 @@ impl OverrideView {
             value.refill.map(|refill| format!("refill {refill}")),
             value.queue.map(|queue| format!("queue {}", count(queue))),
             value.rate.map(|rate| format!("rate {rate}")),
+            value.anchor.map(|anchor| format!("anchor {anchor}")),
             value.unlimited.then(|| "unlimited".to_owned()),
         ];
         let rate = value.refill.or(value.rate);
-        OverrideView {
-            policy: policy.to_owned(),
-            key: value.key.clone(),
+        NumbersView {
             limit: value.limit,
             window_us: value.window.map(|window| window.0),
             capacity: value.capacity,
             queue: value.queue,
             rate_units: rate.map(|rate| rate.units),
             rate_period_us: rate.map(|rate| rate.period.0),
+            anchor: value.anchor.map(|anchor| anchor.to_string()),
             unlimited: value.unlimited,
-            until_us: value.until.map(|until| until.0),
-            reason: value.reason.clone(),
-            numbers: numbers.into_iter().flatten().collect::<Vec<_>>().join(", "),
+            text: numbers.into_iter().flatten().collect::<Vec<_>>().join(", "),
         }
+    }
+}
+
+impl NumbersView {
+    pub(super) fn summary(&self) -> &str {
+        if self.text.is_empty() { "the policy's numbers" } else { &self.text }
+    }
+}
+
+impl OverrideView {
+    pub(crate) fn new(policy: &str, value: &Override) -> OverrideView {
+        let (until_us, reason) = (value.until.map(|until| until.0), value.reason.clone());
+        OverrideView { policy: policy.to_owned(), key: value.key.clone(), numbers: value.into(), until_us, reason }
     }
 
     /// Returns the time from `now_us` until the override ends, if it does.
@@ -75,7 +95,7 @@ impl OverrideView {
     pub(crate) fn summary(&self) -> String {
         let until = self.until_us.map_or("it is removed".to_owned(), to_the_second);
         let reason = if self.reason.is_empty() { String::new() } else { format!(" ({})", escape::line(&self.reason)) };
-        format!("{} until {until}{reason}", self.numbers)
+        format!("{} until {until}{reason}", self.numbers.text)
     }
 }
 
@@ -125,7 +145,7 @@ impl OverrideSetView {
                 "quorate: warning: from {} the key follows the policy; set the replaced override ({}) again if it \
                  should return",
                 to_the_second(end),
-                previous.numbers
+                previous.numbers.text
             )
         })
     }
@@ -164,7 +184,7 @@ impl View for OverrideListView {
         }
         let row = |one: &OverrideView| {
             let until = or_dash(one.until_us.map(to_the_second));
-            [one.policy.clone(), one.key.clone(), one.numbers.clone(), until, one.reason.clone()]
+            [one.policy.clone(), one.key.clone(), one.numbers.text.clone(), until, one.reason.clone()]
         };
         columns(["POLICY", "KEY", "NUMBERS", "UNTIL", "REASON"], &[], self.overrides.iter().map(row).collect())
     }

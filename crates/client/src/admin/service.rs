@@ -4,6 +4,7 @@ use quorate_proto::v1::admin_client::AdminClient;
 use quorate_proto::v1::certificates_client::CertificatesClient;
 use quorate_proto::v1::keys_client::KeysClient;
 use quorate_proto::v1::monitoring_client::MonitoringClient;
+use quorate_proto::v1::plans_client::PlansClient;
 use quorate_proto::v1::policy_history_client::PolicyHistoryClient;
 use quorate_proto::v1::security_client::SecurityClient;
 use quorate_proto::v1::shards_client::ShardsClient;
@@ -24,6 +25,12 @@ impl Service for AdminClient<Channel> {
 }
 
 impl Service for KeysClient<Channel> {
+    fn on(channel: Channel) -> Self {
+        Self::new(channel).max_decoding_message_size(ADMIN_BYTES).max_encoding_message_size(ADMIN_BYTES)
+    }
+}
+
+impl Service for PlansClient<Channel> {
     fn on(channel: Channel) -> Self {
         Self::new(channel).max_decoding_message_size(ADMIN_BYTES).max_encoding_message_size(ADMIN_BYTES)
     }

@@ -44,6 +44,8 @@ pub struct Adjusted {
     pub limit: u64,
     /// The units that the key has left, or [`u64::MAX`] if no limit applies. It is 0 for a key in debt.
     pub remaining: u64,
+    /// The units that count. See [`LimitDecision::used`](crate::LimitDecision::used).
+    pub used: u64,
     /// The time until the key has fully recovered if nothing else is charged.
     pub reset_after: Duration,
     /// The adjustment's position in the shard's log, and its timestamp.
@@ -76,6 +78,7 @@ impl<'a> Adjust<'a> {
         Ok(Adjusted {
             limit: after.map_or(u64::MAX, |after| after.limit),
             remaining: after.map_or(u64::MAX, |after| after.remaining),
+            used: after.map_or(0, |after| after.used()),
             reset_after: after.map_or(Duration::ZERO, |after| to_duration(after.reset_after)),
             receipt: result.receipt,
         })

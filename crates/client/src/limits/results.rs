@@ -93,6 +93,7 @@ fn limit_decision(wire: v1::LimitAnswer) -> Result<LimitDecision, Error> {
         cost: wire.cost,
         limit: wire.limit,
         remaining: wire.remaining,
+        used: wire.used.unwrap_or(wire.limit.saturating_sub(wire.remaining)),
         retry_after: wire.retry_after_us.map(Duration::from_micros),
         reset_after: Duration::from_micros(wire.reset_after_us),
         delay: wire.delay_us.map(Duration::from_micros),
@@ -106,6 +107,7 @@ pub(super) fn adjusted(wire: &v1::LimitsAdjustResponse) -> Result<Adjusted, Erro
     Ok(Adjusted {
         limit: wire.limit,
         remaining: wire.remaining,
+        used: wire.used.unwrap_or(wire.limit.saturating_sub(wire.remaining)),
         reset_after: Duration::from_micros(wire.reset_after_us),
         receipt: receipt(wire.receipt.as_ref())?,
     })

@@ -3,13 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::PolicyDef;
 use quorate_core::policy::file as policy_file;
+use quorate_core::{Assignment, PolicyDef};
 
 use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
 use super::outcome::FrameOutcome;
-use crate::admin::NewOverride;
+use crate::admin::{KeyUsage, NewOverride};
 use crate::builder::ClientBuilder;
 use crate::caps;
 use crate::client::Client;
@@ -220,6 +220,27 @@ impl FakeCluster {
     /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
     pub fn remove_override(&self, policy: &str, key: &str) -> Result<bool, Error> {
         self.nodes.remove_override(policy, key)
+    }
+
+    /// Assigns a key to a plan, like [`Admin::plan_assign`](crate::admin::Admin::plan_assign).
+    ///
+    /// # Errors
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the plan does not exist.
+    pub fn assign(&self, assignment: Assignment) -> Result<(), Error> {
+        self.nodes.assign(assignment)
+    }
+
+    /// Ends a key's assignment, and returns whether it had one.
+    pub fn unassign(&self, key: &str) -> bool {
+        self.nodes.unassign(key)
+    }
+
+    /// Returns a key's recorded usage, like [`Admin::usage_get`](crate::admin::Admin::usage_get).
+    ///
+    /// # Errors
+    /// Fails if the policy does not exist or does not record usage.
+    pub fn recorded_usage(&self, policy: &str, key: &str) -> Result<Vec<KeyUsage>, Error> {
+        self.nodes.usage(policy, key)
     }
 
     /// Takes all nodes down, which breaks existing connections and refuses new ones, or brings them back up.

@@ -131,7 +131,8 @@ impl ShardCharge {
     /// expires.
     pub(crate) fn is_undone(&self, refund: &CommandResult) -> bool {
         let Answer::Undone(undone) = refund.answer else { return false };
-        let may_stay = |item: &LimitCharge| item.mark.is_some() && refund.receipt.stamp < item.recovered_at;
+        let may_stay =
+            |item: &LimitCharge| item.mark.is_some_and(|mark| mark >= 0) && refund.receipt.stamp < item.recovered_at;
         usize::from(undone) == self.items.len() || !self.items.iter().any(may_stay)
     }
 

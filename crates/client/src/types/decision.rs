@@ -187,6 +187,9 @@ pub struct LimitDecision {
     pub limit: u64,
     /// The units left under this limit. See [`Decision::remaining`].
     pub remaining: u64,
+    /// The units that count after this decision. Under a window or a log they can exceed the limit, as after an
+    /// adjustment. Otherwise, and below cluster version 4, they are `limit - remaining`.
+    pub used: u64,
     /// The wait until this limit would allow the check. See [`Decision::retry_after`].
     pub retry_after: Option<Duration>,
     /// The time until this limit has fully recovered. See [`Decision::reset_after`].
@@ -307,6 +310,7 @@ impl LimitDecision {
             cost: limit.cost,
             limit: core.limit,
             remaining: core.remaining,
+            used: core.used(),
             retry_after: core.retry_after.map(to_duration),
             reset_after: to_duration(core.reset_after),
             delay: core.delay.map(to_duration),
@@ -326,6 +330,7 @@ impl LimitDecision {
     pub(crate) fn mark_refunded(&mut self) {
         if std::mem::take(&mut self.charged) {
             self.remaining = self.remaining.saturating_add(self.cost).min(self.limit);
+            self.used = self.used.saturating_sub(self.cost);
         }
     }
 

@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 18] = [
+    const ALL: [&str; 21] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -392,6 +392,9 @@ pub(crate) mod invalid {
         reasons::TOO_MANY_OVERRIDES,
         reasons::LEASE_OVERRIDDEN,
         reasons::MOVED,
+        reasons::UNKNOWN_PLAN,
+        reasons::TOO_MANY_ASSIGNMENTS,
+        reasons::ASSIGNMENT,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

@@ -2,9 +2,13 @@
 //!
 //! ```text
 //! commands   = count:uint  (place:uint  kind:uint  part(body))*
-//! override   = key:text  reason:text  unlimited:byte  limit?  window?  capacity?  refill?  queue?  rate?  until?
-//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | 1 basic command | 2 other)  [options]
+//! override   = key:text  reason:text  flags:byte  limit?  window?  capacity?  refill?  queue?  rate?  until?  [anchor]
+//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | item)  [options]
+//! item       = 1 basic command  |  2 other
 //! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
+//! assign     = key:text  ring:fixed  secret:16  top up:byte  (plan:text  anchor?)?                     version 4
+//! named      = item  (name:part)?*                                                one name per key     version 4
+//! anchor     = seconds:int  is instant:byte                                                            version 4
 //! value?     = 0  |  1 value
 //! ```
 
@@ -16,10 +20,10 @@ use super::group::{
 use super::state::{get_position, put_position};
 use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
 use crate::caps;
-use crate::command::{IdempotencyKey, Idempotent, RecordOptions, Retention, ShardCommand};
+use crate::command::{Assign, IdempotencyKey, Idempotent, Named, RecordOptions, Retention, ShardCommand};
 use crate::ids::PolicyId;
-use crate::key::Fingerprint;
-use crate::policy::Override;
+use crate::key::{Fingerprint, TableSecret};
+use crate::policy::{Anchor, Override};
 use crate::units::{Micros, Rate, Stamp};
 use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
@@ -32,6 +36,12 @@ const RESET: u64 = 4;
 const SET_OVERRIDE: u64 = 5;
 const REMOVE_OVERRIDE: u64 = 6;
 const IDEMPOTENT: u64 = 7;
+const ASSIGN: u64 = 8;
+const NAMED: u64 = 9;
+
+/// The flags of an override.
+const UNLIMITED: u8 = 1;
+const ANCHORED: u8 = 2;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
@@ -79,6 +89,8 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             ShardCommand::SetOverride { .. } => SET_OVERRIDE,
             ShardCommand::RemoveOverride { .. } => REMOVE_OVERRIDE,
             ShardCommand::Idempotent(_) => IDEMPOTENT,
+            ShardCommand::Assign(_) => ASSIGN,
+            ShardCommand::Named(_) => NAMED,
             _ => unreachable!("`group` encodes the basic commands"),
         },
     );
@@ -110,6 +122,13 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             out.push((*top_up).into());
         }
         ShardCommand::Idempotent(command) => put_idempotent(out, command),
+        ShardCommand::Assign(assign) => put_assign(out, assign),
+        ShardCommand::Named(named) => {
+            put_item(out, &named.command);
+            for name in &named.names {
+                put_optional(out, name.as_deref(), put_name);
+            }
+        }
         _ => {}
     });
 }
@@ -133,8 +152,74 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
         },
         REMOVE_OVERRIDE => ShardCommand::RemoveOverride { policy: get_policy_id(body)?, key: get_key(body)? },
         IDEMPOTENT => get_idempotent(body)?,
+        ASSIGN => get_assign(body)?.into(),
+        NAMED => {
+            let tag = body.byte()?;
+            let command = get_item(tag, body, &[IDEMPOTENT, NAMED])?.filter(ShardCommand::takes_names);
+            let command = command.ok_or(DecodeError::OutOfBounds("the kind of a named operation"))?;
+            let names = command.keys().map(|_| body.optional(get_name)).collect::<Result<_, _>>()?;
+            ShardCommand::Named(Box::new(Named { command, names }))
+        }
         _ => return Err(DecodeError::OutOfBounds("an operation's kind")),
     })
+}
+
+/// Appends a command that another one wraps.
+fn put_item(out: &mut Vec<u8>, command: &ShardCommand) {
+    if command.min_version() == ShardVersion::FIRST {
+        out.push(1);
+        put_command(out, command);
+    } else {
+        out.push(2);
+        put_one(out, command);
+    }
+}
+
+/// Decodes the output of [`put_item`] after its `tag`. The `refused` kinds are not decoded, which bounds the recursion.
+fn get_item(tag: u8, body: &mut Reader<'_>, refused: &[u64]) -> Result<Option<ShardCommand>, DecodeError> {
+    match (tag, body.uint()?) {
+        (1, kind) => body.record(|body| get_command(kind, body)).map(Some),
+        (2, kind) if !refused.contains(&kind) => body.record(|body| get_one(kind, body)).map(Some),
+        _ => Ok(None),
+    }
+}
+
+fn put_assign(out: &mut Vec<u8>, Assign { key, ring, secret, plan, anchor, top_up }: &Assign) {
+    put_text(out, key);
+    put_fixed(out, *ring);
+    out.extend_from_slice(&secret.0);
+    out.push((*top_up).into());
+    put_optional(out, plan.as_deref(), |out, plan| {
+        put_text(out, plan);
+        put_optional(out, *anchor, put_anchor);
+    });
+}
+
+fn get_assign(body: &mut Reader<'_>) -> Result<Assign, DecodeError> {
+    let (key, ring, secret) = (body.text("an assigned key")?.into(), body.fixed()?, TableSecret(body.array()?));
+    let top_up = body.flags(1, "an assignment's flags")? == 1;
+    let (plan, anchor) = body.optional(|body| Ok((body.text("a plan")?.into(), body.optional(get_anchor)?)))?.unzip();
+    Ok(Assign { key, ring, secret, plan, anchor: anchor.flatten(), top_up })
+}
+
+pub(super) fn put_name(out: &mut Vec<u8>, name: &[u8]) {
+    put_part(out, |out| out.extend_from_slice(name));
+}
+
+pub(super) fn get_name(from: &mut Reader<'_>) -> Result<Arc<[u8]>, DecodeError> {
+    match from.part()?.rest() {
+        name if name.len() <= caps::KEY_BYTES => Ok(name.into()),
+        _ => Err(DecodeError::OutOfBounds("the length of a key")),
+    }
+}
+
+pub(crate) fn put_anchor(out: &mut Vec<u8>, anchor: Anchor) {
+    put_int(out, anchor.seconds());
+    out.push(anchor.is_instant().into());
+}
+
+pub(crate) fn get_anchor(from: &mut Reader<'_>) -> Result<Anchor, DecodeError> {
+    Anchor::new(from.int()?, from.flags(1, "an anchor's flags")? == 1).ok_or(DecodeError::OutOfBounds("an anchor"))
 }
 
 fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
@@ -150,14 +235,7 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
     }
     match command.command() {
         None => out.push(0),
-        Some(command) if command.min_version() == ShardVersion::FIRST => {
-            out.push(1);
-            put_command(out, command);
-        }
-        Some(command) => {
-            out.push(2);
-            put_one(out, command);
-        }
+        Some(command) => put_item(out, command),
     }
     if let Some(RecordOptions { owner, transient, reserve, follow_up, home, layout }) = command.options() {
         let is_routed = home.is_some() || *layout > 0;
@@ -183,16 +261,7 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     let key = IdempotencyKey { id, digest, retention };
     let command = match body.byte()? {
         0 => Some(ShardCommand::claim(key)),
-        1 => {
-            let kind = body.uint()?;
-            body.record(|body| get_command(kind, body))?.once(key)
-        }
-        2 => match body.uint()? {
-            // Refused before it is decoded, which bounds the recursion.
-            IDEMPOTENT => None,
-            kind => body.record(|body| get_one(kind, body))?.once(key),
-        },
-        _ => None,
+        tag => get_item(tag, body, &[IDEMPOTENT])?.and_then(|command| command.once(key)),
     };
     let command = command.ok_or(DecodeError::OutOfBounds("the kind of an idempotent operation's item"))?;
     if body.left() == 0 {
@@ -225,10 +294,10 @@ pub(super) fn put_override(out: &mut Vec<u8>, value: &Override) {
         put_uint(out, rate.units);
         put_int(out, rate.period.0);
     };
-    let Override { key, limit, window, capacity, refill, queue, rate, unlimited, until, reason } = value;
+    let Override { key, limit, window, anchor, capacity, refill, queue, rate, unlimited, until, reason } = value;
     put_text(out, key);
     put_text(out, reason);
-    out.push((*unlimited).into());
+    out.push(if *unlimited { UNLIMITED } else { 0 } | if anchor.is_some() { ANCHORED } else { 0 });
     put_optional(out, *limit, put_uint);
     put_optional(out, window.map(|window| window.0), put_int);
     put_optional(out, *capacity, put_uint);
@@ -236,14 +305,17 @@ pub(super) fn put_override(out: &mut Vec<u8>, value: &Override) {
     put_optional(out, *queue, put_uint);
     put_optional(out, *rate, put_rate);
     put_optional(out, until.map(|until| until.0), put_int);
+    anchor.iter().for_each(|anchor| put_anchor(out, *anchor));
 }
 
 pub(super) fn get_override(from: &mut Reader<'_>) -> Result<Override, DecodeError> {
     let get_rate = |from: &mut Reader<'_>| Ok(Rate { units: from.uint()?, period: Micros(from.int()?) });
+    let (key, reason) = (from.text("an override's key")?.to_owned(), from.text("an override's reason")?.to_owned());
+    let flags = from.flags(UNLIMITED | ANCHORED, "an override's flags")?;
     Ok(Override {
-        key: from.text("an override's key")?.to_owned(),
-        reason: from.text("an override's reason")?.to_owned(),
-        unlimited: from.flags(1, "an override's flags")? == 1,
+        key,
+        reason,
+        unlimited: flags & UNLIMITED != 0,
         limit: from.optional(Reader::uint)?,
         window: from.optional(Reader::int)?.map(Micros),
         capacity: from.optional(Reader::uint)?,
@@ -251,5 +323,6 @@ pub(super) fn get_override(from: &mut Reader<'_>) -> Result<Override, DecodeErro
         queue: from.optional(Reader::uint)?,
         rate: from.optional(get_rate)?,
         until: from.optional(Reader::int)?.map(Stamp),
+        anchor: (flags & ANCHORED != 0).then(|| get_anchor(from)).transpose()?,
     })
 }

@@ -4,16 +4,17 @@
 //! calendar  = end:int  used:uint
 //! permits   = count:uint  (receipt  (time - the previous one):uint  units:uint)*
 //! annotated = state  override?  void?  blocked until:int  refundable until:int  due:int
+//! recorded  = annotated  name:part  count:uint  (start:int  end:int  used:uint  limit?  plan?)*      version 4
 //! void      = position  stamp:int  keep until:int
 //! ```
 
 use std::sync::Arc;
 
-use super::extended_command::{get_override, put_override};
-use super::state::{ANNOTATED, get_position, get_state, put_position, put_state};
-use super::{DecodeError, Reader, put_optional};
+use super::extended_command::{get_name, get_override, put_name, put_override};
+use super::state::{ANNOTATED, RECORDED, get_position, get_state, put_position, put_state};
+use super::{DecodeError, Reader, put_optional, put_text};
 use crate::caps;
-use crate::limit::{HashedOverride, Permits, State, StateWithMetadata, VoidBefore};
+use crate::limit::{EndedWindow, HashedOverride, Permits, State, StateWithMetadata, UsageRecord, VoidBefore};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 
@@ -68,7 +69,7 @@ pub(super) fn put_annotated(out: &mut Vec<u8>, annotated: &StateWithMetadata) {
 }
 
 pub(super) fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError> {
-    if from.peek() == Some(&[ANNOTATED]) {
+    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED])) {
         return Err(DecodeError::OutOfBounds("the nesting of a key's state"));
     }
     let (usage, value) = (get_state(from)?, from.optional(get_override)?);
@@ -84,5 +85,32 @@ pub(super) fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, 
         blocked_until: get_time(from)?,
         refundable_until: get_time(from)?,
         due: Stamp(from.int()?),
+        record: None,
     })
+}
+
+pub(super) fn put_record(out: &mut Vec<u8>, record: &UsageRecord) {
+    put_name(out, &record.name);
+    put_uint(out, record.ended.len() as u64);
+    for EndedWindow { start, end, used, limit, plan } in &record.ended {
+        put_int(out, start.0);
+        put_int(out, end.0);
+        put_uint(out, *used);
+        put_optional(out, *limit, put_uint);
+        put_optional(out, plan.as_deref(), put_text);
+    }
+}
+
+pub(super) fn get_record(from: &mut Reader<'_>) -> Result<UsageRecord, DecodeError> {
+    let (name, count) = (get_name(from)?, from.count(5)?);
+    if count > caps::ENDED_WINDOWS {
+        return Err(DecodeError::OutOfBounds("the number of a key's ended windows"));
+    }
+    let mut ended = Vec::with_capacity(count);
+    for _ in 0..count {
+        let (start, end, used) = (Stamp(from.int()?), get_time(from)?, from.uint()?);
+        let (limit, plan) = (from.optional(Reader::uint)?, from.optional(|from| from.text("a plan").map(Arc::from))?);
+        ended.push(EndedWindow { start, end, used, limit, plan });
+    }
+    Ok(UsageRecord { name, ended })
 }

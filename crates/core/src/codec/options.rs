@@ -3,19 +3,22 @@
 //! ```text
 //! change   = 0  set  list  |  1  amendment  list
 //! list     = count:uint  (policy:uint  part(options))*
-//! options  = flags:byte  [escrow:portion]  [lease:portion]  [calendar]  [block for:int]
+//! options  = flags:byte  [escrow:portion]  [lease:portion]  [calendar]  [block for:int]  [later]
+//! later    = flags:byte  [anchor]  [count:uint  (plan:text  override)*]                    version 4
 //! portion  = 0 units:uint  |  1 ppm:uint
 //! calendar = period:byte  starts on:byte  timezone:text  part(rules)
 //! ```
 
 #![allow(deprecated, reason = "policies are encoded in their stored form")]
 
+use super::extended_command::{get_anchor, get_override, put_anchor, put_override};
 use super::policy::{AMEND, INSTALL, change_kind, get_plain_change, put_plain_change};
 use super::{DecodeError, Reader, put_optional, put_part, put_text};
 use crate::caps;
 use crate::ids::PolicyId;
 use crate::policy::amendment::PolicyChange;
-use crate::policy::{Calendar, Period, PolicyCatalog, PolicyDef, PolicyDefs, PolicyOptions, PolicySpec, Portion};
+use crate::policy::{Calendar, Period, PlanLimit, Portion};
+use crate::policy::{PolicyCatalog, PolicyDef, PolicyDefs, PolicyOptions, PolicySpec};
 use crate::units::Micros;
 use crate::varint::{put_int, put_uint};
 
@@ -26,6 +29,12 @@ const CALLER_LIMIT: u8 = 8;
 const BLOCK_FOR: u8 = 16;
 const CONCURRENCY: u8 = 32;
 const UNTRACKED: u8 = 64;
+const LATER: u8 = 128;
+
+/// The flags that follow [`LATER`].
+const RECORD_USAGE: u8 = 1;
+const ANCHOR: u8 = 2;
+const PLANS: u8 = 4;
 
 pub(super) fn put_change(out: &mut Vec<u8>, change: &PolicyChange) {
     out.push((change_kind(change) == AMEND).into());
@@ -88,7 +97,10 @@ fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, PolicyOption
 }
 
 fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
-    let PolicyOptions { escrow, lease, ref calendar, caller_limit, block_for, concurrency, untracked } = *options;
+    let PolicyOptions { escrow, lease, ref calendar, caller_limit, block_for, concurrency, untracked, .. } = *options;
+    let anchor = calendar.as_ref().and_then(Calendar::anchor);
+    let later =
+        sum_of([(RECORD_USAGE, options.record_usage), (ANCHOR, anchor.is_some()), (PLANS, !options.plans.is_empty())]);
     let flags = [
         (ESCROW, escrow.is_some()),
         (LEASE, lease.is_some()),
@@ -97,8 +109,9 @@ fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
         (BLOCK_FOR, block_for.is_some()),
         (CONCURRENCY, concurrency),
         (UNTRACKED, untracked),
+        (LATER, later != 0),
     ];
-    out.push(flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).sum());
+    out.push(sum_of(flags));
     for portion in [escrow, lease].into_iter().flatten() {
         let (kind, value) = match portion {
             Portion::Units(units) => (0, units),
@@ -113,13 +126,25 @@ fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
     if let Some(span) = block_for {
         put_int(out, span.0);
     }
+    out.extend((later != 0).then_some(later));
+    anchor.into_iter().for_each(|anchor| put_anchor(out, anchor));
+    if !options.plans.is_empty() {
+        put_uint(out, options.plans.len() as u64);
+        for PlanLimit { plan, numbers } in &options.plans {
+            put_text(out, plan);
+            put_override(out, numbers);
+        }
+    }
+}
+
+fn sum_of<const N: usize>(flags: [(u8, bool); N]) -> u8 {
+    flags.iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag).sum()
 }
 
 fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
-    let known = ESCROW | LEASE | CALENDAR | CALLER_LIMIT | BLOCK_FOR | CONCURRENCY | UNTRACKED;
-    let flags = from.flags(known, "a policy's options")?;
+    let flags = from.byte()?;
     let has = |flag: u8| flags & flag != 0;
-    Ok(PolicyOptions {
+    let mut options = PolicyOptions {
         escrow: has(ESCROW).then(|| get_portion(from)).transpose()?,
         lease: has(LEASE).then(|| get_portion(from)).transpose()?,
         calendar: has(CALENDAR).then(|| get_calendar(from)).transpose()?,
@@ -127,7 +152,22 @@ fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
         block_for: has(BLOCK_FOR).then(|| from.int().map(Micros)).transpose()?,
         concurrency: has(CONCURRENCY),
         untracked: has(UNTRACKED),
-    })
+        ..PolicyOptions::default()
+    };
+    let later = if has(LATER) { from.flags(RECORD_USAGE | ANCHOR | PLANS, "a policy's options")? } else { 0 };
+    options.record_usage = later & RECORD_USAGE != 0;
+    if later & ANCHOR != 0 {
+        let calendar = options.calendar.ok_or(DecodeError::OutOfBounds("an anchor without a calendar"))?;
+        options.calendar = Some(calendar.anchored(get_anchor(from)?));
+    }
+    let plans = if later & PLANS != 0 { from.count(11)? } else { 0 };
+    if plans > caps::PLANS_PER_POLICY {
+        return Err(DecodeError::OutOfBounds("the number of a policy's plans"));
+    }
+    for _ in 0..plans {
+        options.plans.push(PlanLimit::new(from.text("a plan")?, get_override(from)?));
+    }
+    Ok(options)
 }
 
 fn put_calendar(out: &mut Vec<u8>, calendar: &Calendar) {
@@ -136,6 +176,7 @@ fn put_calendar(out: &mut Vec<u8>, calendar: &Calendar) {
         Period::Week { starts_on } => [1, starts_on],
         Period::Month { starts_on } => [2, starts_on],
         Period::Year => [3, 0],
+        Period::Quarter => [4, 0],
     });
     put_text(out, calendar.timezone());
     put_part(out, |out| out.extend_from_slice(calendar.rules()));
@@ -147,6 +188,7 @@ fn get_calendar(from: &mut Reader<'_>) -> Result<Calendar, DecodeError> {
         (1, starts_on) => Period::Week { starts_on },
         (2, starts_on) => Period::Month { starts_on },
         (3, 0) => Period::Year,
+        (4, 0) => Period::Quarter,
         _ => return Err(DecodeError::OutOfBounds("a calendar's period")),
     };
     let (timezone, rules) = (from.text("a time zone's name")?, from.part()?.rest());

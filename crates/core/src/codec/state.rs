@@ -2,13 +2,15 @@
 
 use std::borrow::Cow;
 
-use super::extended_state::{get_annotated, get_calendar, get_permits, put_annotated, put_permits};
+use super::extended_state::{
+    get_annotated, get_calendar, get_permits, get_record, put_annotated, put_permits, put_record,
+};
 use super::{DecodeError, Reader, put_fixed};
 use crate::caps;
 use crate::command::Bounds;
 use crate::ids::{Index, PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::limit::{HeldBucket, Hold, SlidingLog, State};
+use crate::limit::{HeldBucket, Hold, SlidingLog, State, StateWithMetadata};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Stamp};
 use crate::varint::{put_int, put_uint, put_wide_int};
@@ -17,6 +19,8 @@ use crate::varint::{put_int, put_uint, put_wide_int};
 const CALENDAR: u8 = 6;
 const PERMITS: u8 = 7;
 pub(super) const ANNOTATED: u8 = 8;
+/// The kind of an annotated state with a usage record, which needs shard version 4.
+pub(super) const RECORDED: u8 = 9;
 
 pub(crate) fn put_bounds(out: &mut Vec<u8>, bounds: &Bounds) {
     for bound in [bounds.keys, bounds.log_bytes, bounds.sessions, bounds.session_bytes] {
@@ -99,8 +103,9 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
             put_permits(out, permits);
         }
         State::WithMetadata(annotated) => {
-            out.push(ANNOTATED);
+            out.push(if annotated.record.is_some() { RECORDED } else { ANNOTATED });
             put_annotated(out, annotated);
+            annotated.record.iter().for_each(|record| put_record(out, record));
         }
     }
 }
@@ -122,6 +127,10 @@ pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
         CALENDAR => get_calendar(from)?,
         PERMITS => State::Permits(Box::new(get_permits(from)?)),
         ANNOTATED => State::WithMetadata(Box::new(get_annotated(from)?)),
+        RECORDED => {
+            let annotated = get_annotated(from)?;
+            State::WithMetadata(Box::new(StateWithMetadata { record: Some(get_record(from)?), ..annotated }))
+        }
         other => return Err(DecodeError::Version(other.into())),
     })
 }

@@ -1,12 +1,14 @@
 //! The commands that a shard's log carries, and their parts.
 
 mod idempotency;
+mod plans;
 mod shard_command;
 
 use smallvec::SmallVec;
 
 pub(crate) use self::idempotency::follow_up_id;
 pub use self::idempotency::{IdempotencyKey, Idempotent, RecordOptions, Retention};
+pub use self::plans::{Assign, Named};
 pub use self::shard_command::ShardCommand;
 use crate::caps;
 #[allow(deprecated)]

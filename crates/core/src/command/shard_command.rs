@@ -5,6 +5,7 @@ use std::sync::Arc;
 use smallvec::SmallVec;
 
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
+use super::plans::{Assign, Named};
 use super::{Bounds, Charge, Check};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
@@ -137,6 +138,11 @@ pub enum ShardCommand {
     /// Executes a command at most once per [`IdempotencyKey`]. A repeat gets the
     /// first answer and its receipt.
     Idempotent(Box<Idempotent>),
+    /// Assigns a key to a plan, or ends its assignment. Its state changes under all policies at once, as with an
+    /// override. Answers with the number of assignments that changed: 0 or 1.
+    Assign(Box<Assign>),
+    /// A command with the text of its keys, which policies that record usage store.
+    Named(Box<Named>),
 }
 
 impl ShardCommand {
@@ -158,6 +164,7 @@ impl ShardCommand {
                 | Self::Settle { .. }
                 | Self::Adjust { .. }
                 | Self::Renew { .. }
+                | Self::Named(_)
         );
         is_allowed.then(|| Self::Idempotent(Box::new(Idempotent::new(key, Some(self)))))
     }
@@ -171,10 +178,29 @@ impl ShardCommand {
         self
     }
 
-    /// Returns the command that an idempotent one wraps. Returns a claim, and any other command, unchanged.
+    /// Returns the check, reservation or adjustment with the text of those of its keys for which `text` has one. An
+    /// idempotent command must be built around the result. Any other command, and a peek, is returned unchanged.
+    #[must_use]
+    pub fn named<'a>(self, text: impl Fn(PolicyId, Fingerprint) -> Option<&'a [u8]>) -> ShardCommand {
+        if !self.takes_names() {
+            return self;
+        }
+        let names: Vec<_> = self.keys().map(|(policy, key)| text(policy, key).map(Arc::from)).collect();
+        if names.iter().all(Option::is_none) { self } else { Self::Named(Box::new(Named { command: self, names })) }
+    }
+
+    pub(crate) fn takes_names(&self) -> bool {
+        match self {
+            Self::Check(check) | Self::CheckWithLimits { check, .. } | Self::Reserve { check, .. } => !check.peek,
+            _ => matches!(self, Self::Adjust { .. }),
+        }
+    }
+
+    /// Returns the command that an idempotent or named one wraps. Returns a claim, and any other command, unchanged.
     pub fn unwrapped(&self) -> &ShardCommand {
         match self {
-            Self::Idempotent(command) => command.command().unwrap_or(self),
+            Self::Idempotent(command) => command.command().map_or(self, Self::unwrapped),
+            Self::Named(named) => &named.command,
             _ => self,
         }
     }
@@ -189,6 +215,9 @@ impl ShardCommand {
             Self::Reset { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => ShardVersion::FIRST,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
             Self::Idempotent(command) if command.options.is_some() => ShardVersion::SHARES,
+            Self::Idempotent(command) if matches!(command.command(), Some(Self::Named(_))) => ShardVersion::SHARES,
+            Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
+            Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
             Self::CheckWithLimits { .. } | Self::Lease { .. } | Self::Adjust { .. } | Self::Renew { .. } => {
                 ShardVersion::ESCROW
             }
@@ -217,7 +246,7 @@ impl ShardCommand {
         }
     }
 
-    /// Returns the policies and keys that the command names.
+    /// Returns the policies and keys that the command names. An assignment's key has the policy ID 0.
     pub fn keys(&self) -> impl Iterator<Item = (PolicyId, Fingerprint)> + '_ {
         let (single, charges) = match self.unwrapped() {
             Self::Refund { charges, .. } | Self::Settle { charges, .. } => (None, &charges[..]),
@@ -227,6 +256,7 @@ impl ShardCommand {
             | Self::Adjust { policy, key, .. }
             | Self::SetOverride { policy, key, .. }
             | Self::RemoveOverride { policy, key } => (Some((*policy, *key)), &[][..]),
+            Self::Assign(assign) => (Some((Assign::POLICY, assign.fingerprint())), &[][..]),
             _ => (None, &[][..]),
         };
         let limits = self.check().map_or(&[][..], |check| &check.limits).iter().map(|limit| (limit.policy, limit.key));
@@ -237,8 +267,9 @@ impl ShardCommand {
     pub fn may_restore_allowance(&self) -> bool {
         match self.unwrapped() {
             Self::Check(_) | Self::CheckWithLimits { .. } | Self::Reserve { .. } | Self::Lease { .. } => false,
-            Self::Tick | Self::Renew { .. } | Self::Idempotent(_) => false,
+            Self::Tick | Self::Renew { .. } | Self::Idempotent(_) | Self::Named(_) => false,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
+            Self::Assign(_) => true,
             Self::Adjust { units, .. } => *units < 0,
             Self::Refund { .. } | Self::Settle { .. } | Self::Reset { .. } | Self::ResetAndCount { .. } => true,
             Self::SetOverride { .. } | Self::RemoveOverride { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => true,
@@ -262,12 +293,20 @@ impl ShardCommand {
             Self::Idempotent(command) => 80 + command.options().map_or(0, |options| 48 + options.owner.len()),
             _ => 0,
         };
+        let inner = if let Self::Idempotent(command) = self { command.command() } else { Some(self) };
+        let names = match inner {
+            Some(Self::Named(named)) => {
+                16 + named.names.iter().map(|name| 4 + name.as_deref().map_or(0, <[u8]>::len)).sum::<usize>()
+            }
+            _ => 0,
+        };
         let more = match self.unwrapped() {
             Self::Settle { actual, .. } => 10 * actual.len(),
             Self::CheckWithLimits { limits, .. } => 11 * limits.len(),
+            Self::Assign(assign) => 64 + assign.key.len() + assign.plan.as_deref().map_or(0, str::len),
             Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
             _ => 0,
         };
-        wrapper + 56 + 56 * self.keys().count() + more
+        wrapper + names + 56 + 56 * self.keys().count() + more
     }
 }

@@ -4,7 +4,7 @@ use std::sync::{Arc, OnceLock};
 
 use smallvec::SmallVec;
 
-use crate::command::{Bounds, Charge, Check, CommandList, FrameId, Idempotent, ShardCommand};
+use crate::command::{Assign, Bounds, Charge, Check, CommandList, FrameId, Idempotent, Named, ShardCommand};
 use crate::entry::{Form, ShardEntry, ShardStep, StepList};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
@@ -42,6 +42,8 @@ pub enum Operation {
     SetOverride { policy: PolicyId, key: Fingerprint, value: Arc<Override>, top_up: bool },
     RemoveOverride { policy: PolicyId, key: Fingerprint },
     Idempotent(Box<Idempotent>),
+    Assign(Box<Assign>),
+    Named(Box<Named>),
 }
 
 #[deprecated(note = "use `ShardCommand`")]
@@ -125,6 +127,8 @@ impl From<Operation> for ShardCommand {
             Operation::SetOverride { policy, key, value, top_up } => Self::SetOverride { policy, key, value, top_up },
             Operation::RemoveOverride { policy, key } => Self::RemoveOverride { policy, key },
             Operation::Idempotent(command) => Self::Idempotent(command),
+            Operation::Assign(command) => Self::Assign(command),
+            Operation::Named(command) => Self::Named(command),
         }
     }
 }
@@ -164,6 +168,8 @@ pub(super) fn split(command: ShardCommand) -> Result<Command, Operation> {
         }
         S::RemoveOverride { policy, key } => return Err(Operation::RemoveOverride { policy, key }),
         S::Idempotent(command) => return Err(Operation::Idempotent(command)),
+        S::Assign(command) => return Err(Operation::Assign(command)),
+        S::Named(command) => return Err(Operation::Named(command)),
     })
 }
 

@@ -4,6 +4,9 @@
 //! limits if the check is granted, and fills in each limit's resulting status. A shadow-mode policy gets a verdict but
 //! cannot deny the check. A disabled policy is not evaluated, and neither is an unlimited key.
 //!
+//! A policy that records usage counts every granted check: also if it would have denied it in shadow mode, and also for
+//! an unlimited key, which it reports like a shadow-mode limit that allows.
+//!
 //! Invariant: a state is modified only if its answer has `charged` set.
 
 use smallvec::SmallVec;
@@ -61,14 +64,14 @@ pub(crate) fn decide(
     for limit in limits.iter_mut().filter(|limit| !limit.effective.is_disabled(limit.state)) {
         let Some(answer) = answers.next() else { break };
         let is_chargeable = !limit.is_skipped && (limit.cost > Cost::ZERO || expires.is_some());
-        answer.charged = decision.allowed && answer.allowed && is_chargeable;
+        answer.charged = decision.allowed && (answer.allowed || limit.effective.policy.record_usage) && is_chargeable;
         if crate::planted!(ShadowChargedAlone) && answer.shadow {
             answer.charged = answer.allowed && is_chargeable;
         }
         if answer.charged {
             answer.mark = limit.effective.charge(limit.state, t, limit.cost, position, expires);
         }
-        fill_status(answer, &limit.effective, limit.state, t);
+        limit.effective.report(answer, limit.state, t);
     }
     decision
 }
@@ -82,7 +85,7 @@ pub(crate) fn peek(limits: &[LimitToPeek<'_>], t: Stamp, max_delay: Option<Micro
     combine_verdicts(&mut decision, limits.len());
     let asked = limits.iter().filter(|limit| !limit.effective.is_disabled(limit.state));
     for (answer, limit) in decision.limits.iter_mut().zip(asked) {
-        fill_status(answer, &limit.effective, limit.state, t);
+        limit.effective.report(answer, limit.state, t);
     }
     decision
 }
@@ -101,13 +104,15 @@ fn push_verdict(
         return;
     }
     let policy = effective.policy;
+    let is_only_counted = policy.record_usage && effective.is_unlimited(state);
     let Verdict { allowed, retry_after, delay } = match policy.max_cost {
+        _ if is_only_counted => Verdict::granted(),
         // Only shadow-mode policies get here, and they report "never granted". For an enforced policy the shard has
         // already refused the whole check.
         Some(max) if cost > max => Verdict { allowed: false, retry_after: None, delay: None },
         _ => effective.verdict(state, t, cost, max_delay),
     };
-    let shadow = policy.mode == Mode::Shadow;
+    let shadow = policy.mode == Mode::Shadow || is_only_counted;
     answers.push(LimitAnswer {
         policy: policy.id,
         ordinal,
@@ -143,12 +148,4 @@ fn denies(answer: &LimitAnswer) -> bool {
 pub(crate) fn longest_wait(answers: &[LimitAnswer]) -> Option<Micros> {
     let waits = answers.iter().filter(|answer| denies(answer)).map(|answer| answer.retry_after);
     waits.reduce(|longest, wait| Some(longest?.max(wait?))).flatten()
-}
-
-/// Copies the limit's status after the decision (limit, remaining, reset time) into `answer`.
-fn fill_status(answer: &mut LimitAnswer, effective: &EffectiveLimit<'_>, state: &State, t: Stamp) {
-    let status = effective.status(state, t);
-    answer.limit = status.limit;
-    answer.remaining = status.remaining;
-    answer.reset_after = status.reset_after;
 }

@@ -81,10 +81,23 @@ impl State {
                 rule.debt(self.view(rule, t), t)
             }
             AlgorithmDef::LeakyBucket { .. } => 0,
-            _ => {
-                let used = u64::MAX - self.status(&algorithm.clone().with_units(u64::MAX), t).remaining;
-                used.saturating_sub(algorithm.size())
-            }
+            _ => self.used_units(algorithm, t).saturating_sub(algorithm.size()),
+        }
+    }
+
+    /// Returns the units that count at `t`, rounded up, even past the limit. The algorithm must not be a bucket.
+    #[inline(never)]
+    pub(crate) fn used_units(&self, algorithm: &AlgorithmDef, t: Stamp) -> u64 {
+        u64::MAX - self.status(&algorithm.clone().with_units(u64::MAX), t).remaining
+    }
+
+    /// Returns false if a state that [`check_and_charge`](Self::check_and_charge) has returned is no window above `limit`.
+    #[inline]
+    pub(crate) fn may_exceed(&self, limit: u64) -> bool {
+        match *self {
+            State::FixedWindow { used, .. } => used > limit,
+            State::SlidingCounter { prev, curr, .. } => prev.saturating_add(curr) > limit,
+            _ => false,
         }
     }
 

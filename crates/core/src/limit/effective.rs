@@ -1,12 +1,15 @@
-//! Everything that decides one limit of a check: the policy, a caller-supplied limit, and the key's override and block.
+//! Everything that decides one limit of a check: the policy, a caller-supplied limit, and the key's plan, override and
+//! block. The numbers of each replace those before it.
 //!
 //! Most limits have only a policy. Each method tests for that first, and then calls the algorithm directly.
+
+use std::borrow::Cow;
 
 use super::state::State;
 use super::verdict::{LimitStatus, Verdict};
 use crate::answer::LimitAnswer;
 use crate::ids::Position;
-use crate::policy::{AlgorithmDef, Mode, PolicyDef};
+use crate::policy::{AlgorithmDef, Assignment, Mode, Override, PolicyDef};
 use crate::units::{Cost, Micros, Stamp};
 
 /// The policy of one limit, with what the check adds to it.
@@ -14,24 +17,81 @@ use crate::units::{Cost, Micros, Stamp};
 pub(crate) struct EffectiveLimit<'a> {
     pub(crate) policy: &'a PolicyDef,
     pub(crate) caller_limit: Option<u64>,
+    /// The key's assignment. Its plan need not name the policy.
+    pub(crate) assignment: Option<&'a Assignment>,
+    /// Whether the shard's version has answers that state the units used past the limit.
+    pub(crate) states_used: bool,
 }
 
-impl EffectiveLimit<'_> {
+impl<'a> EffectiveLimit<'a> {
+    /// Creates the limit that applies to a key outside any check.
+    #[inline]
+    pub(crate) fn of(policy: &'a PolicyDef, assignment: Option<&'a Assignment>) -> Self {
+        EffectiveLimit { policy, caller_limit: None, assignment, states_used: false }
+    }
+
     #[inline]
     fn is_plain(&self, state: &State) -> bool {
-        self.caller_limit.is_none() && state.annotations().is_none()
+        self.caller_limit.is_none() && self.assignment.is_none() && state.annotations().is_none()
+    }
+
+    /// Returns the key's assignment, if its plan names the policy.
+    pub(crate) fn planned(&self) -> Option<&'a Assignment> {
+        self.assignment.filter(|assignment| self.policy.plan(&assignment.plan).is_some())
     }
 
     /// Returns whether the limit is neither evaluated nor reported for the key.
     #[inline]
     pub(crate) fn is_disabled(&self, state: &State) -> bool {
-        self.policy.mode == Mode::Disabled || state.is_unlimited()
+        self.policy.mode == Mode::Disabled || (self.is_unlimited(state) && !self.policy.record_usage)
     }
 
-    /// Returns the key's effective algorithm. An override's limit wins over the caller's.
+    #[inline]
+    pub(crate) fn is_unlimited(&self, state: &State) -> bool {
+        !self.is_plain(state) && self.is_unlimited_with(state.overridden().map(|value| &**value))
+    }
+
+    /// Returns whether the key is unlimited if it has the override `value`.
+    #[inline(never)]
+    pub(crate) fn is_unlimited_with(&self, value: Option<&Override>) -> bool {
+        match value {
+            Some(value) if value.unlimited || value.has_limits() => value.unlimited,
+            _ => self.assignment.and_then(|it| self.policy.plan(&it.plan)).is_some_and(|numbers| numbers.unlimited),
+        }
+    }
+
+    /// Returns the key's numbers without its override.
+    #[inline]
+    pub(crate) fn base(&self) -> Cow<'a, AlgorithmDef> {
+        if self.caller_limit.is_none() && self.assignment.is_none() {
+            return Cow::Borrowed(&self.policy.algorithm);
+        }
+        let algorithm = self.caller_limit.into_iter().fold(self.policy.algorithm.clone(), AlgorithmDef::with_units);
+        Cow::Owned(self.assignment.into_iter().fold(algorithm, |algorithm, it| self.policy.planned(algorithm, it)))
+    }
+
+    /// Returns the key's effective algorithm.
     pub(crate) fn algorithm(&self, state: &State) -> AlgorithmDef {
-        let Some(limit) = self.caller_limit else { return state.algorithm(&self.policy.algorithm) };
-        state.algorithm(&self.policy.algorithm.clone().with_units(limit))
+        state.algorithm(&self.base())
+    }
+
+    /// Applies what time alone changes by `t`, in order: the ends of the key's override and of a recorded window.
+    pub(crate) fn advance(&self, state: &mut State, t: Stamp) {
+        if let Some(end) = state.override_end().filter(|end| *end <= t) {
+            self.end_window(state, end);
+            state.end_override(&self.base(), t);
+        }
+        self.end_window(state, t);
+    }
+
+    /// Copies the limit's status at `t` into `answer`.
+    #[inline]
+    pub(crate) fn report(&self, answer: &mut LimitAnswer, state: &State, t: Stamp) {
+        let status = self.status(state, t);
+        (answer.limit, answer.remaining, answer.reset_after) = (status.limit, status.remaining, status.reset_after);
+        if status.remaining == 0 && self.states_used && self.policy.algorithm.reports_used() {
+            answer.mark = answer.mark_for(state.usage().used_units(&self.algorithm(state), t));
+        }
     }
 
     #[inline]

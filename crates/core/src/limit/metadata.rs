@@ -1,4 +1,5 @@
-//! The facts about one key besides its usage: an override, a block, and which of its charges can be refunded.
+//! The facts about one key besides its usage: an override, a block, a usage record, and which of its charges can be
+//! refunded.
 //!
 //! They wrap the key's usage in the table. A key without them therefore pays nothing for them, and they are migrated,
 //! swept, bounded and copied on write like any state.
@@ -7,6 +8,7 @@
 
 use std::sync::Arc;
 
+use super::record::UsageRecord;
 use super::state::State;
 use crate::caps;
 use crate::digest::{Hash, Part};
@@ -27,6 +29,7 @@ pub(crate) struct StateWithMetadata {
     /// The time until which charges can be refunded although the usage no longer shows them, or 0. A reset must be
     /// recorded that long.
     pub(crate) refundable_until: Stamp,
+    pub(crate) record: Option<UsageRecord>,
     /// The time from which [`State::tidy`] has something to drop, as of its last call.
     pub(crate) due: Stamp,
 }
@@ -51,13 +54,14 @@ pub(crate) struct VoidBefore {
 
 impl HashedOverride {
     pub(crate) fn new(value: Arc<Override>) -> Self {
-        let Override { key, limit, window, capacity, refill, queue, rate, unlimited, until, reason } = &*value;
+        let Override { key, limit, window, anchor, capacity, refill, queue, rate, unlimited, until, reason } = &*value;
         let rates = [refill, rate]
             .into_iter()
             .flat_map(|rate| [rate.map(|rate| rate.units), rate.map(|rate| rate.period.0 as u64)]);
         let times = [window.map(|window| window.0 as u64), until.map(|until| until.0 as u64)];
         let numbers = [*limit, *capacity, *queue].into_iter().chain(times).chain(rates);
         let hash = Hash::of(Part::Override).bytes(key.as_bytes()).bytes(reason.as_bytes()).word((*unlimited).into());
+        let hash = anchor.map_or(hash, |anchor| hash.word(anchor.seconds() as u64).word(anchor.is_instant().into()));
         let hash = numbers.fold(hash, |hash, number| hash.word(number.unwrap_or(u64::MAX))).end();
         HashedOverride { value, hash }
     }
@@ -73,27 +77,31 @@ impl StateWithMetadata {
         self.value().map_or_else(|| algorithm.clone(), |value| algorithm.overridden(value))
     }
 
-    /// Replaces the override at `t` under the policy's algorithm `base`, and migrates the usage. If the key's window or rate
-    /// changes, the charges before `void` become void.
+    /// Replaces the override at `t` for a key whose other numbers are `base`.
     fn change_override(&mut self, base: &AlgorithmDef, value: Option<HashedOverride>, t: Stamp, void: VoidBefore) {
         let old = self.algorithm(base);
         self.overridden = value;
-        let new = self.algorithm(base);
+        self.change_numbers(&old, &self.algorithm(base), t, void);
+    }
+
+    /// Migrates the usage from the key's `old` numbers to its `new` ones at `t`. If its window or rate changes, the
+    /// charges before `void` become void.
+    pub(crate) fn change_numbers(&mut self, old: &AlgorithmDef, new: &AlgorithmDef, t: Stamp, void: VoidBefore) {
         let mut void = Some(void);
         if crate::planted!(OverrideKeepsRefunds) {
             void = self.void;
         }
-        if old.has_same_pace(&new) {
+        if old.has_same_pace(new) {
             // A lower capacity makes a bucket forget charges.
             if new.size() < old.size() && matches!(new, AlgorithmDef::TokenBucket { .. }) {
-                self.refundable_until = self.refundable_until.max(self.usage.recovered_at(&old));
+                self.refundable_until = self.refundable_until.max(self.usage.recovered_at(old));
             }
         } else {
             self.void = void;
         }
-        self.usage = std::mem::replace(&mut self.usage, State::NEW).migrate(&old, &new, t);
+        self.usage = std::mem::replace(&mut self.usage, State::NEW).migrate(old, new, t);
         // A leaky bucket's queue keeps its time, which can be longer than any charge under the new numbers.
-        let recovered_at = self.usage.recovered_at(&new);
+        let recovered_at = self.usage.recovered_at(new);
         if let Some(void) = &mut self.void {
             let span = new.refundable_for(old.size().max(new.size())).max(caps::RESERVATION);
             let unrefundable_at = Stamp(t.0.saturating_add(span.0).min(caps::LONGEST_US + 1));
@@ -121,6 +129,7 @@ impl State {
                 blocked_until: none,
                 void: None,
                 refundable_until: none,
+                record: None,
                 due: none,
             }));
         }
@@ -149,9 +158,17 @@ impl State {
         Some(&self.annotations()?.overridden.as_ref()?.value)
     }
 
+    /// Returns whether the key's override or recorded window may have ended by `t`.
     #[inline]
-    pub(crate) fn is_unlimited(&self) -> bool {
-        self.overridden().is_some_and(|value| value.unlimited)
+    pub(crate) fn may_have_ended(&self, t: Stamp) -> bool {
+        self.annotations().is_some_and(|annotated| {
+            (annotated.record.is_some() && annotated.due <= t) || self.override_end().is_some_and(|end| end <= t)
+        })
+    }
+
+    /// Returns whether the state needs shard version 4.
+    pub(crate) fn needs_version_4(&self) -> bool {
+        self.record().is_some() || self.overridden().is_some_and(|value| value.anchor.is_some())
     }
 
     /// Returns the end of the key's override, if it has one that ends.
@@ -217,8 +234,8 @@ impl State {
         State::WithMetadata(annotated)
     }
 
-    /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override that has
-    /// ended must already be removed.
+    /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override or a
+    /// recorded window that has ended must already be removed.
     pub(crate) fn tidy(self, algorithm: &AlgorithmDef, t: Stamp) -> State {
         let State::WithMetadata(mut annotated) = self else { return self };
         let has_override = annotated.overridden.is_some();
@@ -232,11 +249,17 @@ impl State {
                 due = Some(due.map_or(*until, |due| due.min(*until)));
             }
         }
+        let recovered_at = annotated.usage.recovered_at(&annotated.algorithm(algorithm));
+        if let Some(record) = &mut annotated.record {
+            record.ended.retain(|window| window.expires_at() > t);
+            let expiry = record.ended.first().map(|window| window.expires_at());
+            due = due.into_iter().chain(expiry).chain((recovered_at > t).then_some(recovered_at)).min();
+        }
         if due.is_none() && !has_override {
             return annotated.usage;
         }
         annotated.due = due.unwrap_or(Stamp(i64::MAX));
-        match annotated.usage.recovered_at(&annotated.algorithm(algorithm)) {
+        match recovered_at {
             recovered_at if recovered_at <= t => annotated.usage = State::NEW,
             recovered_at if annotated.usage.is_boxed() => annotated.due = annotated.due.min(recovered_at),
             _ => {}

@@ -13,7 +13,8 @@
 //! Each algorithm has its own file. `state` holds a key's state, and these modules pass it to its algorithm: `dispatch`
 //! for checks, `undo` for refunds, settlements and renewals, `adjust` for adjustments and forfeits, `migrate` for policy
 //! changes, and `recovery` for the sweep. They take a key's usage, which `metadata` wraps with its override and block.
-//! `effective` combines those with a caller-supplied limit, and `composite` decides a check of several limits. `pace` is
+//! `record` keeps ended windows there. `effective` combines those with a plan and a caller-supplied limit,
+//! and `composite` decides a check of several limits. `pace` is
 //! the arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
 
 mod adjust;
@@ -29,6 +30,7 @@ mod metadata;
 mod migrate;
 mod pace;
 mod permits;
+mod record;
 mod recovery;
 mod sliding_counter;
 mod sliding_log;
@@ -45,6 +47,7 @@ pub(crate) use effective::EffectiveLimit;
 pub(crate) use log::SlidingLog;
 pub(crate) use metadata::{HashedOverride, StateWithMetadata, VoidBefore};
 pub(crate) use permits::Permits;
+pub(crate) use record::{EndedWindow, UsageRecord};
 pub(crate) use state::State;
 pub(crate) use token_bucket::{HeldBucket, Hold};
 pub(crate) use undo::Reservation;

@@ -115,6 +115,12 @@ impl State {
         }
     }
 
+    /// Returns whether forfeits and policy changes alone could have led to this state by time `t`.
+    pub(crate) fn is_possible_default(&self, algorithm: &AlgorithmDef, t: Stamp) -> bool {
+        self.is_possible(algorithm, t)
+            && !matches!(self, State::HeldBucket(_) | State::Permits(_) | State::WithMetadata(_))
+    }
+
     /// Returns the number of unexpired reservations at `t`.
     pub(crate) fn holds(&self, t: Stamp) -> usize {
         match self.usage() {

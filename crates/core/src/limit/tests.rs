@@ -31,7 +31,7 @@ impl Key {
 
     fn ask(&mut self, t: i64, cost: u64, hold: Option<(Position, Stamp)>) -> LimitAnswer {
         let asked = LimitToCharge {
-            effective: EffectiveLimit { policy: &self.policy, caller_limit: None },
+            effective: EffectiveLimit::of(&self.policy, None),
             state: &mut self.state,
             cost: units(cost),
             ordinal: 0,

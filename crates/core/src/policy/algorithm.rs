@@ -1,6 +1,6 @@
 //! The rate limiting algorithms with their parameters. The module `limit` evaluates them.
 
-use super::{Calendar, Override};
+use super::{Anchor, Calendar, Override};
 use crate::units::{Micros, Rate, Stamp};
 
 /// A rate limiting algorithm with its parameters. `docs/semantics.md` defines each one.
@@ -167,12 +167,36 @@ impl AlgorithmDef {
         }
     }
 
+    /// Returns the algorithm with its calendar anchored, if there is both a calendar and an `anchor`.
+    #[must_use]
+    pub fn anchored(self, anchor: Option<Anchor>) -> Self {
+        match (self, anchor) {
+            (Self::CalendarWindow { limit, calendar, nominal_window }, Some(anchor)) => {
+                Self::CalendarWindow { limit, calendar: calendar.anchored(anchor), nominal_window }
+            }
+            (algorithm, _) => algorithm,
+        }
+    }
+
+    /// Returns the start and the end of the fixed window that contains `t`, or `None` for another algorithm.
+    pub fn window_at(&self, t: Stamp) -> Option<(Stamp, Stamp)> {
+        match self {
+            Self::CalendarWindow { calendar, .. } => Some(calendar.window_at(t)),
+            _ => self.next_reset(t).zip(self.window()).map(|(end, window)| (Stamp(end.0 - window.0), end)),
+        }
+    }
+
+    /// Returns whether decisions report the units that are used, as they do under the three windows.
+    pub fn reports_used(&self) -> bool {
+        self.rate().is_none() && !self.is_concurrency()
+    }
+
     /// Returns the algorithm with the numbers of an override. Its window replaces a calendar.
     #[must_use]
     pub fn overridden(&self, value: &Override) -> Self {
         let mut algorithm = match (self, value.window) {
             (&Self::CalendarWindow { limit, .. }, Some(window)) => Self::FixedWindow { limit, window },
-            _ => self.clone(),
+            _ => self.clone().anchored(value.anchor),
         };
         match &mut algorithm {
             Self::FixedWindow { limit, window }

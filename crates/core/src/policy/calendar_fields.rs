@@ -3,15 +3,17 @@
 use super::calendar::WEEKDAYS;
 use super::fields::Reader;
 use super::values::{Given, Rejection, expected};
-use super::{Calendar, Period};
+use super::{Anchor, Calendar, Period};
 use crate::text::word;
 
 impl Reader<'_> {
     pub(super) fn calendar(&mut self) -> Option<Calendar> {
         if self.value("calendar").is_none() {
-            for name in ["timezone", "starts_on"] {
+            for name in ["timezone", "starts_on", "anchor"] {
                 if self.value(name).is_some() && !self.misnamed.contains(&"calendar") {
-                    let remedy = format!("write calendar = \"day\", \"week\", \"month\" or \"year\", or remove {name}");
+                    let remedy = format!(
+                        "write calendar = \"day\", \"week\", \"month\", \"quarter\" or \"year\", or remove {name}"
+                    );
                     self.add(
                         name,
                         format!("{name} needs a fixed_window with a calendar instead of a window; {remedy}"),
@@ -29,12 +31,30 @@ impl Reader<'_> {
             Period::Month { .. } => Period::Month { starts_on: self.field("starts_on", false, month_day).unwrap_or(1) },
             period => {
                 if self.value("starts_on").is_some() {
-                    self.add("starts_on", format!("starts_on is for a week or a month, not a {}", period.name()));
+                    self.add(
+                        "starts_on",
+                        format!("starts_on is for a week or a month, not a {}; use anchor", period.name()),
+                    );
                 }
                 period
             }
         };
-        Calendar::new(period, timezone).map_err(|problem| self.add(problem.field, problem.message)).ok()
+        let anchor = self.anchor();
+        let calendar = Calendar::new(period, timezone).map_err(|problem| self.add(problem.field, problem.message));
+        Some(anchor.into_iter().fold(calendar.ok()?, Calendar::anchored))
+    }
+
+    fn anchor(&mut self) -> Option<Anchor> {
+        if self.value("anchor").is_some() && self.value("starts_on").is_some() {
+            self.add("starts_on", "starts_on and anchor both set the start of a window; remove one of them".into());
+        }
+        self.field("anchor", false, Given::anchor)
+    }
+
+    /// Reads the anchor of an override or a plan, for which `starts_on` is a short form.
+    pub(super) fn anchor_or_first_day(&mut self) -> Option<Anchor> {
+        let day = |given: Given<'_>| weekday(given).or_else(|_| month_day(given)).map(Anchor::on_day);
+        self.anchor().or_else(|| self.field("starts_on", false, day))
     }
 }
 
@@ -43,6 +63,7 @@ fn period(given: Given<'_>) -> Result<Period, Rejection> {
         (Period::Day, "daily"),
         (Period::Week { starts_on: 1 }, "weekly"),
         (Period::Month { starts_on: 1 }, "monthly"),
+        (Period::Quarter, "quarterly"),
         (Period::Year, "yearly"),
     ];
     let text = given.text().unwrap_or_default();

@@ -3,7 +3,7 @@
 use super::SettingValue::{self, Count, Duration, Flag, Share, Text};
 use super::calendar::WEEKDAYS;
 use super::values::{Given, Rejection};
-use super::{AlgorithmDef, Calendar, Mode, OnFull, OnUnavailable, Period, Portion};
+use super::{AlgorithmDef, Calendar, Mode, OnFull, OnUnavailable, Period, PlanLimit, Portion};
 use crate::ids::PolicyId;
 use crate::units::{Cost, Micros};
 
@@ -44,6 +44,10 @@ pub struct PolicyDef {
     pub block_for: Option<Micros>,
     /// Whether nodes include the policy's keys in their tracking of the busiest keys.
     pub track_keys: bool,
+    /// Whether shards keep each key's text and the totals of its ended windows, so that usage can be listed.
+    pub record_usage: bool,
+    /// The numbers of the plans that name this policy, in the order of the plans' names.
+    pub plans: Vec<PlanLimit>,
 }
 
 impl PolicyDef {
@@ -63,6 +67,8 @@ impl PolicyDef {
             caller_limit: false,
             block_for: None,
             track_keys: true,
+            record_usage: false,
+            plans: Vec::new(),
         }
     }
 
@@ -88,7 +94,7 @@ impl PolicyDef {
         FIELDS.iter().map(|row| (row.name, (row.show)(self)))
     }
 
-    /// Returns the options that differ from their defaults. Options are the fields that need cluster version 3, apart
+    /// Returns the options that differ from their defaults. Options are the fields that need cluster version 3 or 4, apart
     /// from the parameters of an algorithm.
     pub fn options(&self) -> impl Iterator<Item = (&'static str, SettingValue)> {
         self.written(Row::is_option).map(|(row, value)| (row.name, value))
@@ -139,6 +145,9 @@ pub(super) const ALGORITHMS: [&str; 6] =
     ["fixed_window", "sliding_log", "sliding_counter", "token_bucket", "leaky_bucket", "concurrency"];
 const WINDOWS_AND_BUCKET: &[&str] = &["token_bucket", "fixed_window", "sliding_counter", "sliding_log"];
 
+/// The setting that shows a policy's plans. A file has them in tables of their own.
+pub(super) const PLANS: &str = "plans";
+
 pub(super) const FIELDS: &[Row] = &[
     Row::parameter("algorithm", |policy| text(policy.algorithm.name())),
     Row::parameter("limit", |policy| units(policy, "limit")),
@@ -149,6 +158,7 @@ pub(super) const FIELDS: &[Row] = &[
     Row::parameter("calendar", |policy| text(policy.algorithm.calendar()?.period().name())),
     Row::parameter("timezone", |policy| text(policy.algorithm.calendar()?.timezone())),
     Row::parameter("starts_on", |policy| policy.algorithm.calendar().and_then(starts_on)),
+    Row::parameter("anchor", |policy| Some(Text(policy.algorithm.calendar()?.anchor()?.to_string()))),
     Row::parameter("ttl", |policy| {
         policy.algorithm.window().filter(|_| policy.algorithm.is_concurrency()).map(Duration)
     }),
@@ -202,6 +212,20 @@ pub(super) const FIELDS: &[Row] = &[
         },
     },
     Row {
+        name: "record_usage",
+        show: |policy| Some(Flag(policy.record_usage)),
+        role: Role::Option {
+            read: |given, policy| given.boolean().map(|it| policy.record_usage = it),
+            algorithms: &["fixed_window"],
+            excludes: &["escrow", "lease"],
+        },
+    },
+    Row {
+        name: PLANS,
+        show: plans,
+        role: Role::Option { read: |_, _| Ok(()), algorithms: &ALGORITHMS, excludes: &[] },
+    },
+    Row {
         name: "mode",
         show: |policy| text(policy.mode.name()),
         role: Role::Basic(|given, policy| given.choice(Mode::ALL, Mode::name).map(|it| policy.mode = it)),
@@ -253,10 +277,19 @@ fn portion(portion: Option<Portion>) -> Option<SettingValue> {
     portion.filter(|portion| !portion.is_zero()).map(SettingValue::Portion)
 }
 
+fn plans(policy: &PolicyDef) -> Option<SettingValue> {
+    let describe = |PlanLimit { plan, numbers }: &PlanLimit| {
+        let numbers = Vec::from_iter(numbers.settings().into_iter().map(|(name, value)| format!("{name} = {value}")));
+        if numbers.is_empty() { plan.clone() } else { format!("{plan} ({})", numbers.join(", ")) }
+    };
+    (!policy.plans.is_empty()).then(|| Text(policy.plans.iter().map(describe).collect::<Vec<_>>().join(", ")))
+}
+
 fn starts_on(calendar: &Calendar) -> Option<SettingValue> {
     match calendar.period() {
+        _ if calendar.anchor().is_some() => None,
         Period::Week { starts_on } => text(WEEKDAYS[usize::from(starts_on) - 1]),
         Period::Month { starts_on } => Some(Count(starts_on.into())),
-        Period::Day | Period::Year => None,
+        Period::Day | Period::Quarter | Period::Year => None,
     }
 }

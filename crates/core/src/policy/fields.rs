@@ -4,8 +4,8 @@
 //! The caller parses the source format (TOML or JSON), passes a boolean as the text `true` or `false`, and tracks line
 //! numbers. Range checks are left to [`PolicyDef::validate`], so that files and the wire protocol reject the same values.
 
-use super::def::{ALGORITHMS, FIELDS, Role};
-pub use super::override_fields::read_override;
+use super::def::{ALGORITHMS, FIELDS, PLANS, Role};
+pub use super::override_fields::{read_override, read_plan_limit};
 use super::validate::unsupported;
 pub use super::values::FieldValue;
 use super::values::{Given, Rejection};
@@ -55,7 +55,7 @@ const ALIASES: [(&str, &str); 3] = [
     ("sliding_window_log", "sliding_log"),
     ("sliding_window_counter", "sliding_counter"),
 ];
-const CALENDAR_FIELDS: [&str; 3] = ["calendar", "timezone", "starts_on"];
+const CALENDAR_FIELDS: [&str; 4] = ["calendar", "timezone", "starts_on", "anchor"];
 
 /// The type that a caller reads policies into.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -211,7 +211,7 @@ impl<'a> Reader<'a> {
             None => &["limit", "window", "capacity", "refill", "queue", "rate"],
         };
         let basic = FIELDS.iter().filter(|row| matches!(row.role, Role::Basic(_))).map(|row| row.name);
-        let options = FIELDS.iter().filter(|row| row.is_option()).map(|row| row.name);
+        let options = FIELDS.iter().filter(|row| row.is_option() && row.name != PLANS).map(|row| row.name);
         let later: Vec<&str> = CALENDAR_FIELDS.into_iter().chain(options).collect();
         let offered = own.iter().chain(later.iter().filter(|_| self.target == Target::Def)).copied();
         let known: Vec<&'static str> = ["name", "algorithm"].into_iter().chain(basic).chain(offered).collect();
@@ -229,6 +229,9 @@ impl<'a> Reader<'a> {
                     self.misnamed.push(if required_fields(owners[0])[0] == field.name { a } else { b });
                     let owners = owners.join(", ");
                     format!("{} belongs to {owners}; a {algorithm} takes {a} and {b}", field.name)
+                }
+                None if field.name == "plan" || field.name == PLANS => {
+                    "write each plan as a [[plan]] table that names its policies".to_owned()
                 }
                 None if field.name == "override" || field.name == "overrides" => {
                     "write each override as an [[override]] table that names its policy and key".to_owned()

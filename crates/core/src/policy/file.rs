@@ -1,9 +1,10 @@
 //! Parsing and writing of TOML policy files.
 //!
-//! A file is a list of `[[policy]]` and `[[override]]` tables. The parser reports all errors at once, each with its
+//! A file is a list of `[[policy]]`, `[[plan]]` and `[[override]]` tables. The parser reports all errors at once, each with its
 //! file and line, the allowed values, and a spelling suggestion if there is one. It never skips or guesses anything.
 
 mod parts;
+mod plans;
 
 use std::collections::{HashMap, HashSet};
 
@@ -11,6 +12,7 @@ use toml::Spanned;
 use toml::de::DeValue;
 
 use self::parts::Part;
+pub use self::plans::PlanSpec;
 use crate::caps;
 #[allow(deprecated)]
 pub use crate::compat::policy::{parse, parse_specs, specs_to_toml, to_toml};
@@ -26,13 +28,15 @@ use crate::text::diagnostics::{Diagnostics, Lines};
 #[non_exhaustive]
 #[allow(deprecated)]
 pub struct PolicyFile {
-    /// The policies, in the order of the file.
+    /// The policies, in the order of the file, with the numbers of the file's plans.
     pub defs: Vec<PolicyDef>,
     #[doc(hidden)]
     #[deprecated(note = "use `defs`")]
     pub policies: Vec<super::PolicySpec>,
     /// The overrides, in the order of the file. Their policies need not be in the same file.
     pub overrides: Vec<OverrideSpec>,
+    /// The plans, in the order of the file.
+    pub plans: Vec<PlanSpec>,
 }
 
 /// One error in a policy file.
@@ -78,24 +82,37 @@ pub(crate) fn parse_into(
     let (syntax_error_lines, problems) = Default::default();
     let mut file = File { target, file_name, lines: Lines::of(text), syntax_error_lines, problems };
     let parts = parts::split(text);
-    let (mut policy_list, mut override_list) = (List::default(), List::default());
+    let mut lists = Lists::default();
     for part in &parts {
         if file.syntax_error_lines.len() > caps::REPORTED_ERRORS {
             break;
         }
-        file.survey(part, takes_overrides, &mut policy_list, &mut override_list);
+        file.survey(part, takes_overrides, &mut lists);
     }
-    let policies = file.policies(&policy_list);
-    let overrides = file.overrides(&override_list, &policies);
+    let mut policies = file.policies(&lists.policies);
+    let plans = file.plans(&lists.plans, &mut policies);
+    let overrides = file.overrides(&lists.overrides, &policies);
     if file.problems.is_empty() {
         #[allow(deprecated)]
-        return Ok(PolicyFile { policies: policies.iter().map(Into::into).collect(), defs: policies, overrides });
+        return Ok(PolicyFile {
+            policies: policies.iter().map(Into::into).collect(),
+            defs: policies,
+            overrides,
+            plans,
+        });
     }
     let more = |first: Problem, more| Problem { message: format!("and {more} more errors"), ..first };
     let mut problems = file.problems.finish(more);
     let reported = problems.len().min(caps::REPORTED_ERRORS);
     problems[..reported].sort_by_key(|problem| problem.line);
     Err(problems)
+}
+
+#[derive(Default)]
+struct Lists<'a> {
+    policies: List<'a>,
+    plans: List<'a>,
+    overrides: List<'a>,
 }
 
 /// The tables under one top-level key.
@@ -146,7 +163,7 @@ impl File<'_> {
     }
 
     /// Reports the syntax errors and the wrong top-level keys of `part`, and adds it to the lists that it continues.
-    fn survey<'p>(&mut self, part: &'p Part, takes_overrides: bool, policies: &mut List<'p>, overrides: &mut List<'p>) {
+    fn survey<'p>(&mut self, part: &'p Part, takes_overrides: bool, lists: &mut Lists<'p>) {
         let (table, errors) = bounded_toml::parse(&part.text);
         for (at, message) in errors {
             // Further errors on a line follow from its first.
@@ -157,25 +174,29 @@ impl File<'_> {
             let at = part.locate(key.span().start);
             let name: &str = key.get_ref();
             match (name, value.get_ref()) {
-                ("policy", DeValue::Array(array)) => policies.add(part, at, array.len()),
+                ("policy", DeValue::Array(array)) => lists.policies.add(part, at, array.len()),
                 ("policy", _) => {
                     self.add(
                         at,
                         "write [[policy]] with double brackets, because policies form an array of tables".into(),
                     );
                 }
-                ("override", _) if !takes_overrides => {
-                    self.add(at, "overrides would be lost here; read the file with `policy::file::parse_file`".into());
+                ("override" | "plan", _) if !takes_overrides => {
+                    self.add(at, format!("{name}s would be lost here; read the file with `policy::file::parse_file`"));
                 }
-                ("override", DeValue::Array(array)) => overrides.add(part, at, array.len()),
-                ("override", _) => {
-                    let advice = "write [[override]] with double brackets, because overrides form an array of tables";
-                    self.add(at, advice.into());
+                ("plan", DeValue::Array(array)) => lists.plans.add(part, at, array.len()),
+                ("override", DeValue::Array(array)) => lists.overrides.add(part, at, array.len()),
+                ("override" | "plan", _) => {
+                    self.add(
+                        at,
+                        format!("write [[{name}]] with double brackets, because {name}s form an array of tables"),
+                    );
                 }
                 (_, value) => {
                     let shown: String = name.chars().take(64).collect();
                     let hint = match value {
                         _ if shown.to_ascii_lowercase().starts_with("over") => "did you mean [[override]]?",
+                        _ if shown.to_ascii_lowercase().starts_with("plan") => "did you mean [[plan]]?",
                         DeValue::Array(_) | DeValue::Table(_) => "did you mean [[policy]]?",
                         _ => "put a policy's fields below its [[policy]] header",
                     };
@@ -193,14 +214,14 @@ impl File<'_> {
         let (mut policies, mut first_lines) = (Vec::new(), HashMap::new());
         list.read("policy", |part, value| {
             policies.extend(self.policy(part, value));
-            self.reject_duplicate_name(part, value, &mut first_lines);
+            self.reject_duplicate_name(part, "policy", value, &mut first_lines);
         });
         policies
     }
 
     fn policy(&mut self, part: &Part, value: &Spanned<DeValue<'_>>) -> Option<PolicyDef> {
         let target = self.target;
-        self.read_table(part, value, "policy", "name", |fields, literals| {
+        self.read_table(part, value, "policy", labeled("policy", "name"), |fields, literals| {
             fields::read_with_literals(fields, literals, caps::UNITS, target)
         })
     }
@@ -224,7 +245,7 @@ impl File<'_> {
         policies: &HashMap<&str, &PolicyDef>,
     ) -> Option<OverrideSpec> {
         let line = self.lines.at(part.locate(value.span().start));
-        self.read_table(part, value, "override", "key", |fields, literals| {
+        self.read_table(part, value, "override", labeled("override", "key"), |fields, literals| {
             let spec = override_fields::read_with_literals(fields, literals)?;
             let mistake = |field: &str, message| Mistake {
                 field: fields.iter().position(|given| given.name == field),
@@ -252,14 +273,14 @@ impl File<'_> {
         }
     }
 
-    /// Converts the fields of a `noun`'s table with `read`, and records its errors. The field `label` names the table
-    /// in them.
+    /// Converts the fields of a `noun`'s table with `read`, and records its errors. They start with what `label`
+    /// makes of the fields.
     fn read_table<T>(
         &mut self,
         part: &Part,
         value: &Spanned<DeValue<'_>>,
         noun: &str,
-        label: &str,
+        label: impl FnOnce(&[Field<'_>]) -> String,
         read: impl FnOnce(&[Field<'_>], &[&str]) -> Result<T, Vec<Mistake>>,
     ) -> Option<T> {
         let DeValue::Table(table) = value.get_ref() else {
@@ -279,39 +300,44 @@ impl File<'_> {
             Ok(value) => return Some(value),
             Err(mistakes) => mistakes,
         };
-        let name = fields.iter().find_map(|field| match field.value {
-            FieldValue::Text(name) if field.name == label => {
-                Some(name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>())
-            }
-            _ => None,
-        });
+        let of = label(&fields);
         // If the file has syntax errors, do not report missing fields: they may be on a line that could not be parsed.
         let has_syntax_errors = !self.syntax_error_lines.is_empty();
         for mistake in mistakes.into_iter().filter(|mistake| !(has_syntax_errors && mistake.missing)) {
             let at = mistake.field.map_or(value.span().start, |i| offsets[i]);
-            let of = name.as_ref().map(|name| format!("{noun} {name:?}: ")).unwrap_or_default();
             self.add(part.locate(at), format!("{of}{}", mistake.message));
         }
         None
     }
 
-    /// Reports a policy whose name is in `first_lines`, and otherwise adds it.
+    /// Reports a policy or plan whose name is in `first_lines`, and otherwise adds it.
     fn reject_duplicate_name(
         &mut self,
         part: &Part,
-        policy: &Spanned<DeValue<'_>>,
+        noun: &str,
+        table: &Spanned<DeValue<'_>>,
         first_lines: &mut HashMap<String, usize>,
     ) {
-        let Some(value) = policy.get_ref().get("name") else { return };
+        let Some(value) = table.get_ref().get("name") else { return };
         let (Some(name), at) = (value.get_ref().as_str(), part.locate(value.span().start)) else { return };
         match first_lines.get(name) {
             Some(line) => {
-                self.add(at, format!("policy {name:?} is already defined on line {line}; policy names must be unique"));
+                self.add(at, format!("{noun} {name:?} is already defined on line {line}; {noun} names must be unique"));
             }
             None => {
                 first_lines.insert(name.to_owned(), self.lines.at(at));
             }
         }
+    }
+}
+
+/// Returns the function that names a `noun` in its errors by the field `label`.
+fn labeled(noun: &str, label: &str) -> impl FnOnce(&[Field<'_>]) -> String {
+    move |fields| match fields.iter().find(|field| field.name == label).map(|field| field.value) {
+        Some(FieldValue::Text(name)) => {
+            format!("{noun} {:?}: ", name.chars().take(caps::POLICY_NAME_BYTES).collect::<String>())
+        }
+        _ => String::new(),
     }
 }
 
@@ -333,7 +359,7 @@ fn field<'a>(name: &'a str, value: &'a DeValue<'_>, literal: &'a str) -> Field<'
         DeValue::Datetime(time) if ["window", "ttl", "block_for"].contains(&name) && time.date.is_none() => {
             FieldValue::Text(literal)
         }
-        DeValue::Datetime(_) if name == "until" => FieldValue::Text(literal),
+        DeValue::Datetime(_) if name == "until" || name == "anchor" => FieldValue::Text(literal),
         DeValue::Datetime(_) => FieldValue::Other("a date"),
         DeValue::Array(_) => FieldValue::Other("a list"),
         DeValue::Table(_) => FieldValue::Other("a table"),

@@ -1,11 +1,11 @@
-//! Builds an override from untyped name-value fields, as found in a policy file or a trace.
+//! Builds an override, or the numbers of a plan, from untyped name-value fields, as found in a policy file or a trace.
 
 use super::fields::{Field, Mistake, Reader, Target, unknown};
 use super::values::Given;
-use super::{Override, suggest};
+use super::{Override, PlanLimit, suggest};
 
-const FIELDS: [&str; 11] =
-    ["policy", "key", "limit", "window", "capacity", "refill", "queue", "rate", "unlimited", "until", "reason"];
+const NUMBERS: [&str; 9] =
+    ["limit", "window", "anchor", "starts_on", "capacity", "refill", "queue", "rate", "unlimited"];
 
 /// An override with the name of its policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,14 +38,7 @@ pub fn read_override(fields: &[Field<'_>]) -> Result<OverrideSpec, Vec<Mistake>>
 /// Like [`read_override`], given also the source text of each field's value.
 pub(super) fn read_with_literals(fields: &[Field<'_>], literals: &[&str]) -> Result<OverrideSpec, Vec<Mistake>> {
     let mut reader = Reader::new("override", fields, literals, Target::Def)?;
-    for (at, field) in fields.iter().enumerate() {
-        reader.reject_repetition(at);
-        if !FIELDS.contains(&field.name) {
-            let meant = if field.name == "for" { Some("until") } else { suggest::field(field.name, &FIELDS) };
-            reader.misnamed.extend(meant);
-            reader.add(field.name, unknown("field", field.name, &FIELDS, meant));
-        }
-    }
+    reader.allow_only(fields, &[&["policy", "key"][..], &NUMBERS, &["until", "reason"]].concat());
     let [policy, key] = ["policy", "key"].map(|name| {
         if reader.value(name).is_none() && !reader.misnamed.contains(&name) {
             reader.mistakes.push(Mistake {
@@ -58,18 +51,56 @@ pub(super) fn read_with_literals(fields: &[Field<'_>], literals: &[&str]) -> Res
     });
     let value = Override {
         key,
-        limit: reader.field("limit", false, Given::count),
-        window: reader.field("window", false, Given::duration),
-        capacity: reader.field("capacity", false, Given::count),
-        refill: reader.field("refill", false, Given::rate),
-        queue: reader.field("queue", false, Given::count),
-        rate: reader.field("rate", false, Given::rate),
-        unlimited: reader.field("unlimited", false, Given::boolean).unwrap_or(false),
         until: reader.field("until", false, Given::time),
         reason: reader.text("reason", false).unwrap_or_default().to_owned(),
+        ..reader.numbers()
     };
     for problem in value.text_problems() {
         reader.add(problem.field, problem.message);
     }
     if reader.mistakes.is_empty() { Ok(OverrideSpec { policy, value, line: 0 }) } else { Err(reader.mistakes) }
+}
+
+/// Builds the numbers that `plan` gives under one policy. Checks their types, but not whether they suit the policy: that
+/// is left to [`PolicyDef::validate`](crate::PolicyDef::validate).
+///
+/// # Errors
+/// Returns all errors.
+pub fn read_plan_limit(plan: &str, fields: &[Field<'_>]) -> Result<PlanLimit, Vec<Mistake>> {
+    read_numbers(fields, &[]).map(|numbers| PlanLimit::new(plan, numbers))
+}
+
+pub(super) fn read_numbers(fields: &[Field<'_>], literals: &[&str]) -> Result<Override, Vec<Mistake>> {
+    let mut reader = Reader::new("plan", fields, literals, Target::Def)?;
+    reader.allow_only(fields, &NUMBERS);
+    let numbers = reader.numbers();
+    if reader.mistakes.is_empty() { Ok(numbers) } else { Err(reader.mistakes) }
+}
+
+impl Reader<'_> {
+    fn allow_only(&mut self, fields: &[Field<'_>], known: &[&'static str]) {
+        for (at, field) in fields.iter().enumerate() {
+            self.reject_repetition(at);
+            if !known.contains(&field.name) {
+                let is_end = field.name == "for" && known.contains(&"until");
+                let meant = if is_end { Some("until") } else { suggest::field(field.name, known) };
+                self.misnamed.extend(meant);
+                self.add(field.name, unknown("field", field.name, known, meant));
+            }
+        }
+    }
+
+    fn numbers(&mut self) -> Override {
+        Override {
+            limit: self.field("limit", false, Given::count),
+            window: self.field("window", false, Given::duration),
+            anchor: self.anchor_or_first_day(),
+            capacity: self.field("capacity", false, Given::count),
+            refill: self.field("refill", false, Given::rate),
+            queue: self.field("queue", false, Given::count),
+            rate: self.field("rate", false, Given::rate),
+            unlimited: self.field("unlimited", false, Given::boolean).unwrap_or(false),
+            ..Override::default()
+        }
+    }
 }

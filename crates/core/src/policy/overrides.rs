@@ -1,6 +1,6 @@
 //! Overrides, which give one key of one policy other numbers.
 
-use super::FieldProblem;
+use super::{Anchor, FieldProblem};
 use crate::caps;
 use crate::units::{Micros, Rate, Stamp};
 
@@ -23,6 +23,8 @@ pub struct Override {
     pub limit: Option<u64>,
     /// The length of a window. Under a calendar policy it replaces the calendar.
     pub window: Option<Micros>,
+    /// The start of one window of a calendar policy. It needs cluster version 4.
+    pub anchor: Option<Anchor>,
     /// The capacity of a token bucket.
     pub capacity: Option<u64>,
     /// The refill rate of a token bucket.
@@ -31,7 +33,7 @@ pub struct Override {
     pub queue: Option<u64>,
     /// The rate of a leaky bucket.
     pub rate: Option<Rate>,
-    /// Whether the policy counts as disabled for the key. Excludes all numbers.
+    /// Whether the policy counts as disabled for the key. Excludes all numbers but the anchor.
     pub unlimited: bool,
     /// The time at which the override is gone, or `None` if it stays until it is removed.
     pub until: Option<Stamp>,
@@ -55,6 +57,7 @@ impl Override {
         let all = [
             ("limit", self.limit.map(|limit| limit.to_string())),
             ("window", self.window.map(|window| window.to_string())),
+            ("anchor", self.anchor.map(|anchor| anchor.to_string())),
             ("capacity", self.capacity.map(|capacity| capacity.to_string())),
             ("refill", self.refill.map(|refill| refill.to_string())),
             ("queue", self.queue.map(|queue| queue.to_string())),
@@ -62,6 +65,13 @@ impl Override {
             ("unlimited", self.unlimited.then(|| "true".to_owned())),
         ];
         all.into_iter().filter_map(|(name, value)| Some((name, value?))).collect()
+    }
+
+    /// Returns whether the override sets a number other than the anchor. It then limits a key whose plan is unlimited.
+    pub fn has_limits(&self) -> bool {
+        self.limit.or(self.capacity).or(self.queue).is_some()
+            || self.window.is_some()
+            || self.refill.or(self.rate).is_some()
     }
 
     /// Returns the problems with the fields that do not depend on the policy.
@@ -92,6 +102,6 @@ impl Override {
 
     /// Returns whether the override sets a window or a rate, which then does not change with the policy's.
     pub(crate) fn sets_pace(&self) -> bool {
-        self.window.is_some() || self.refill.is_some() || self.rate.is_some()
+        self.window.is_some() || self.anchor.is_some() || self.refill.is_some() || self.rate.is_some()
     }
 }

@@ -22,6 +22,7 @@ pub struct PolicyDefs {
     policies: Arc<[PolicyDef]>,
     /// The same policies, as they are encoded and hashed.
     stored: PolicyCatalog,
+    records_usage: bool,
 }
 
 impl PolicyDefs {
@@ -32,7 +33,11 @@ impl PolicyDefs {
         let specs = policies.iter().map(PolicySpec::from);
         let (options, plain): (Vec<_>, _) = specs.map(|spec| ((spec.policy.id, spec.options), spec.policy)).unzip();
         let stored = PolicyCatalog::new(PolicySet { version, policies: plain }, options);
-        PolicyDefs { policies: policies.into(), stored }
+        PolicyDefs::of(policies.into(), stored)
+    }
+
+    fn of(policies: Arc<[PolicyDef]>, stored: PolicyCatalog) -> Self {
+        PolicyDefs { records_usage: policies.iter().any(|policy| policy.record_usage), policies, stored }
     }
 
     /// Returns the version of the set.
@@ -67,10 +72,22 @@ impl PolicyDefs {
         self.stored.has_options()
     }
 
+    /// Returns whether any policy records usage.
+    #[inline]
+    pub fn records_usage(&self) -> bool {
+        self.records_usage
+    }
+
+    /// Returns whether any policy needs shard version 4.
+    pub(crate) fn needs_version_4(&self) -> bool {
+        self.has_options() && self.iter().any(PolicyDef::needs_version_4)
+    }
+
     /// Returns whether a shard can install the set: it is within the policy cap, its IDs ascend, and every policy is
     /// within the bounds of exact arithmetic and suits its options.
     pub(crate) fn is_installable(&self) -> bool {
         self.policies.len() <= caps::POLICIES
+            && self.plan_limits() <= caps::PLAN_LIMITS
             && self.policies.is_sorted_by(|a, b| a.id < b.id)
             && self.stored.specs().all(|spec| spec.validate_up_to(caps::EXACT_UNITS).is_ok())
     }
@@ -93,7 +110,7 @@ impl<'a> IntoIterator for &'a PolicyDefs {
 
 impl From<PolicyCatalog> for PolicyDefs {
     fn from(stored: PolicyCatalog) -> Self {
-        PolicyDefs { policies: stored.specs().map(PolicyDef::from).collect(), stored }
+        PolicyDefs::of(stored.specs().map(PolicyDef::from).collect(), stored)
     }
 }
 

@@ -10,7 +10,9 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use super::validate::unsupported;
-use super::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, PolicyDef, PolicyProblems, Portion};
+use super::{
+    AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, PlanLimit, PolicyDef, PolicyProblems, Portion,
+};
 use crate::ids::{PolicyId, PolicyVersion};
 use crate::units::{Cost, Micros, Rate};
 
@@ -50,6 +52,8 @@ pub struct PolicyOptions {
     /// Turns a sliding log into a concurrency limit, whose time to live is the window.
     pub concurrency: bool,
     pub untracked: bool,
+    pub record_usage: bool,
+    pub plans: Vec<PlanLimit>,
 }
 
 impl PolicyOptions {
@@ -61,6 +65,8 @@ impl PolicyOptions {
         block_for: None,
         concurrency: false,
         untracked: false,
+        record_usage: false,
+        plans: Vec::new(),
     };
 
     pub fn is_empty(&self) -> bool {
@@ -87,6 +93,8 @@ impl From<&PolicyDef> for PolicySpec {
             block_for: policy.block_for,
             concurrency: algorithm.is_concurrency(),
             untracked: !policy.track_keys,
+            record_usage: policy.record_usage,
+            plans: policy.plans.clone(),
         };
         let (name, algorithm, description) = (policy.name.clone(), algorithm.into(), policy.description.clone());
         let policy = Policy { id, name, algorithm, mode, max_cost, on_unavailable, on_full, description };
@@ -121,6 +129,8 @@ impl From<PolicySpec> for PolicyDef {
             caller_limit: options.caller_limit,
             block_for: options.block_for,
             track_keys: !options.untracked,
+            record_usage: options.record_usage,
+            plans: options.plans,
         }
     }
 }
@@ -196,6 +206,14 @@ impl PolicyDef {
     /// Returns the policy as release 0.1.0 would store it.
     pub(crate) fn without_options(&self) -> PolicyDef {
         PolicySpec::from(self).policy.into()
+    }
+
+    /// Returns the policy as release 0.2.0 could store it, so that it can verify a snapshot.
+    pub(crate) fn at_version_3(&self) -> PolicyDef {
+        let mut spec = PolicySpec::from(self);
+        spec.options.calendar = spec.options.calendar.map(|calendar| calendar.at_version_3());
+        (spec.options.record_usage, spec.options.plans) = (false, Vec::new());
+        spec.into()
     }
 }
 

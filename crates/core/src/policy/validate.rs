@@ -1,8 +1,9 @@
 //! Validation of a policy's values, and a warning about policy changes that discard usage.
 
-use super::def::{Role, Row};
+use super::def::{PLANS, Role, Row};
 use super::portion::PORTION_PPM;
-use super::{AlgorithmDef, FieldProblem, OnUnavailable, Override, PolicyDef, PolicyProblems, Portion, SettingValue};
+use super::{AlgorithmDef, FieldProblem, OnFull, OnUnavailable, Override, PlanLimit, PolicyDef, PolicyProblems};
+use super::{Portion, SettingValue};
 use crate::caps;
 use crate::units::{Cost, Micros, Rate};
 
@@ -47,6 +48,11 @@ impl PolicyDef {
             problems.add("description", format!("description has {value} bytes; the maximum is {max}"));
         }
         problems.options(self);
+        if self.record_usage && self.on_full == OnFull::Evict {
+            let message = "record_usage does not work together with on_full = \"evict\"; remove one of them";
+            problems.add("record_usage", message.to_owned());
+        }
+        problems.plans(self);
         PolicyProblems::check(problems.found)
     }
 
@@ -59,7 +65,13 @@ impl PolicyDef {
     }
 
     pub(crate) fn validate_override_up_to(&self, value: &Override, units: u64) -> Result<(), PolicyProblems> {
+        PolicyProblems::check(self.number_problems(value, units, value.is_empty()))
+    }
+
+    /// Returns the problems of the numbers of an override or a plan. With `lacks_numbers`, that is one of them.
+    pub(super) fn number_problems(&self, value: &Override, units: u64, lacks_numbers: bool) -> Vec<FieldProblem> {
         let own: &[&str] = match self.algorithm {
+            AlgorithmDef::CalendarWindow { .. } => &["limit", "window", "anchor"],
             AlgorithmDef::Concurrency { .. } => &["limit"],
             AlgorithmDef::TokenBucket { .. } => &["capacity", "refill"],
             AlgorithmDef::LeakyBucket { .. } => &["queue", "rate"],
@@ -68,11 +80,13 @@ impl PolicyDef {
         let (algorithm, allowed) = (self.algorithm.name(), own.join(", "));
         let mut found = value.text_problems();
         let mut add = |field, message| found.push(FieldProblem { field, message });
-        if value.is_empty() {
+        if lacks_numbers {
             add("key", format!("the override sets nothing; give {allowed} or unlimited"));
         }
         for (field, _) in value.settings().into_iter().filter(|(field, _)| *field != "unlimited") {
-            if value.unlimited {
+            if field == "anchor" && (value.window.is_some() || !own.contains(&field)) {
+                add(field, "anchor needs a policy with a calendar, and no window in its place; remove it".to_owned());
+            } else if value.unlimited && field != "anchor" {
                 add(field, format!("an unlimited key has no {field}; remove one of the two"));
             } else if !own.contains(&field) {
                 add(field, format!("a {algorithm} policy has no {field} to override; give {allowed} or unlimited"));
@@ -80,7 +94,7 @@ impl PolicyDef {
         }
         let mut problems = Validator::new(units);
         problems.algorithm(&self.algorithm.overridden(value));
-        PolicyProblems::check([found, problems.found].concat())
+        [found, problems.found].concat()
     }
 
     /// Returns a warning for the operator if replacing `old` with this policy discards recorded usage or permits.
@@ -99,6 +113,9 @@ impl PolicyDef {
                  discarded{}",
                 if old.is_concurrency() || new.is_concurrency() { "; so are its overrides" } else { "" }
             ),
+            _ if old.record_usage && !self.record_usage => {
+                format!("policy {name:?} stops recording usage: the totals of its ended windows are discarded")
+            }
             (AlgorithmDef::SlidingLog { window: long, .. }, AlgorithmDef::SlidingLog { window, .. })
                 if window < long =>
             {
@@ -116,6 +133,13 @@ impl PolicyDef {
             _ => return None,
         })
     }
+}
+
+/// Returns the problem with the name of a policy or plan, if it has one.
+pub(super) fn name_problem(name: &str) -> Option<String> {
+    let mut problems = Validator::new(0);
+    problems.name(name);
+    problems.found.pop().map(|problem| problem.message)
 }
 
 /// Returns the error for a `field` that works only with the `allowed` algorithms.
@@ -178,6 +202,26 @@ impl Validator {
                 SettingValue::Duration(span) => self.span(field, span),
                 _ => {}
             }
+        }
+    }
+
+    fn plans(&mut self, policy: &PolicyDef) {
+        if policy.plans.len() > caps::PLANS_PER_POLICY {
+            let (count, max) = (policy.plans.len(), caps::PLANS_PER_POLICY);
+            return self.add(PLANS, format!("{count} plans name the policy; the maximum is {max}"));
+        }
+        if !policy.plans.is_sorted_by(|one, next| one.plan < next.plan) {
+            self.add(PLANS, "the plans must be distinct and in the order of their names".to_owned());
+        }
+        for PlanLimit { plan, numbers } in &policy.plans {
+            let mut own = Validator::new(self.units);
+            own.name(plan);
+            if !numbers.key.is_empty() || !numbers.reason.is_empty() || numbers.until.is_some() {
+                own.add(PLANS, "its numbers can have no key, end or reason".to_owned());
+            }
+            own.found.extend(policy.number_problems(numbers, self.units, false));
+            let plan: String = plan.chars().take(caps::POLICY_NAME_BYTES).collect();
+            own.found.into_iter().for_each(|problem| self.add(PLANS, format!("plan {plan:?}: {}", problem.message)));
         }
     }
 

@@ -3,7 +3,7 @@
 use std::fmt;
 
 use super::portion::PORTION_PPM;
-use super::{Portion, suggest};
+use super::{Anchor, InvalidAnchor, Portion, suggest};
 use crate::text::decimal::Cause;
 use crate::text::{number, rate, time, word};
 use crate::units::{Cost, Micros, Rate, Stamp};
@@ -87,6 +87,10 @@ impl<'a> Given<'a> {
         let time = self.text().ok().and_then(|text| text.trim().parse::<jiff::Timestamp>().ok());
         let reason = "expected a date, a time and an offset from UTC, such as 2027-01-31T00:00:00Z";
         time.map(|time| Stamp(time.as_microsecond())).ok_or_else(|| Rejection(reason.into()))
+    }
+
+    pub(super) fn anchor(self) -> Result<Anchor, Rejection> {
+        self.text().unwrap_or_default().parse().map_err(|error: InvalidAnchor| Rejection(error.to_string()))
     }
 
     pub(super) fn window(self) -> Result<Micros, Rejection> {

@@ -1,6 +1,9 @@
 //! Writing of TOML policy files.
 
-use super::{PolicyDef, Portion, SettingValue};
+use std::collections::BTreeMap;
+
+use super::def::PLANS;
+use super::{Override, PlanLimit, PolicyDef, Portion, SettingValue};
 use crate::text::escape;
 
 /// Formats policies as a file that [`parse_file`](super::file::parse_file) reads back to the same policies, except for
@@ -14,12 +17,33 @@ use crate::text::escape;
 /// assert_eq!(policy::file::parse_file(&text, "p.toml").unwrap().defs, policies);
 /// ```
 pub fn write(policies: &[PolicyDef]) -> String {
-    policies.iter().map(table).collect::<Vec<_>>().join("\n")
+    let mut plans: BTreeMap<&str, String> = BTreeMap::new();
+    for policy in policies {
+        for PlanLimit { plan, numbers } in &policy.plans {
+            *plans.entry(plan).or_default() += &plan_limit(&policy.name, numbers);
+        }
+    }
+    let plans = plans.into_iter().map(|(name, limits)| format!("[[plan]]\nname = {}\n{limits}", quoted(name)));
+    policies.iter().map(table).chain(plans).collect::<Vec<_>>().join("\n")
+}
+
+fn quoted(text: &str) -> String {
+    format!("\"{}\"", escape::line(&text.replace('\\', "\\\\").replace('"', "\\\"")))
+}
+
+/// Formats the line of a plan's table that has its `numbers` under `policy`.
+fn plan_limit(policy: &str, numbers: &Override) -> String {
+    let is_bare = policy.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let field = |(name, value): (&str, String)| match name {
+        "window" | "anchor" | "refill" | "rate" => format!(" {name} = {}", quoted(&value)),
+        _ => format!(" {name} = {value}"),
+    };
+    let fields: Vec<String> = numbers.settings().into_iter().map(field).collect();
+    format!("limits.{} = {{{} }}\n", if is_bare { policy.to_owned() } else { quoted(policy) }, fields.join(","))
 }
 
 fn table(policy: &PolicyDef) -> String {
-    let quoted = |text: &str| format!("\"{}\"", escape::line(&text.replace('\\', "\\\\").replace('"', "\\\"")));
-    let lines = policy.written(|_| true).map(|(row, value)| match value {
+    let lines = policy.written(|row| row.name != PLANS).map(|(row, value)| match value {
         SettingValue::Count(_)
         | SettingValue::Portion(Portion::Units(_))
         | SettingValue::Share(_)

@@ -284,6 +284,8 @@ impl Shard {
                 answer(self.set_override(*policy, *key, value, *top_up, position))
             }
             ShardCommand::RemoveOverride { policy, key } => count(self.remove_override(*policy, *key, position)),
+            ShardCommand::Assign(change) => count(self.assign(change, position)),
+            ShardCommand::Named(named) => self.execute_named(named, receipt),
             ShardCommand::ChangePolicies(change) => self.install(change.plain_result(self.policy_defs()), receipt),
             ShardCommand::OpenSession | ShardCommand::OpenNextSession => {
                 if *command == ShardCommand::OpenSession {
@@ -315,7 +317,8 @@ impl Shard {
         if self.installed.needs_sweep(&set) {
             self.sweep_all();
         }
-        if self.installed.install(set, receipt.position(), receipt.stamp) {
+        self.trim_plan_histories();
+        if self.installed.install(set, self.assignments.sizes(), receipt.position(), receipt.stamp) {
             self.sweep.note(Stamp(0));
         }
         self.config_hash = sync::OnceLock::new();

@@ -17,7 +17,7 @@ use crate::key::Fingerprint;
 use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
 use crate::limit::{EffectiveLimit, State};
 use crate::policy::{AlgorithmDef, Mode};
-use crate::table::{Key, Origin};
+use crate::table::{Entry, Key, Origin};
 use crate::units::{Cost, Micros, Stamp};
 use crate::{caps, reasons};
 
@@ -183,7 +183,7 @@ impl Shard {
             let at = self.installed.find(limit.policy).ok_or(Refusal::UnknownPolicy(limit.policy))?;
             let key = Key { fingerprint: limit.key, policy: limit.policy };
             match resolved.iter_mut().find(|resolved| resolved.key == key) {
-                None => resolved.push(ResolvedLimit::new(at, key, limit.cost)),
+                None => resolved.push(self.resolved(at, key, limit.cost)),
                 Some(resolved) => {
                     resolved.cost = Cost::new(resolved.cost.get() + limit.cost.get()).ok_or(Refusal::CostTooLarge)?;
                 }
@@ -265,13 +265,19 @@ impl Shard {
 
     #[cold]
     fn is_unlimited(&self, resolved: &ResolvedLimit, t: Stamp) -> bool {
-        self.override_at(resolved.key, t).is_some_and(|value| value.unlimited)
+        self.effective(resolved).is_unlimited_with(self.override_at(resolved.key, t).as_deref())
     }
 
     #[inline]
     pub(super) fn effective(&self, resolved: &ResolvedLimit) -> EffectiveLimit<'_> {
         let ResolvedLimit { policy_index: at, caller_limit, .. } = *resolved;
-        EffectiveLimit { policy: self.installed.policy(at), caller_limit }
+        let (assignment, states_used) = (self.assignment(resolved), self.has_shares());
+        EffectiveLimit { policy: self.installed.policy(at), caller_limit, assignment, states_used }
+    }
+
+    /// Returns the numbers of a limit's key without its override and the caller's limit.
+    pub(super) fn base(&self, resolved: &ResolvedLimit) -> Cow<'_, AlgorithmDef> {
+        EffectiveLimit::of(self.installed.policy(resolved.policy_index), self.assignment(resolved)).base()
     }
 
     /// Evaluates the limits at `t` without charging them.
@@ -299,23 +305,53 @@ impl Shard {
     #[inline]
     pub(super) fn stored_state(&self, resolved: &ResolvedLimit, t: Stamp) -> Cow<'_, State> {
         match self.table.get(resolved.key) {
-            None => Cow::Borrowed(self.installed.default_state(resolved.policy_index).at(self.stamp)),
-            Some(entry) => self.installed.migrated(resolved.policy_index, entry.generation, entry.state, t),
+            None => self.default_state(resolved),
+            Some(entry) => self.migrated(resolved, entry, t),
         }
+    }
+
+    /// Returns the state of a limit's key if it is not in the table.
+    #[inline]
+    fn default_state(&self, resolved: &ResolvedLimit) -> Cow<'_, State> {
+        match self.assignment(resolved) {
+            None => Cow::Borrowed(self.installed.default_state(resolved.policy_index).at(self.stamp)),
+            Some(assignment) => {
+                Cow::Owned(self.installed.assigned_default(resolved.policy_index, assignment, self.stamp))
+            }
+        }
+    }
+
+    /// Returns the state in a limit's `entry`, migrated to the current policy and to time `t`. Copies the state only if
+    /// it needs migrating.
+    #[inline]
+    pub(super) fn migrated<'a>(&self, resolved: &ResolvedLimit, entry: Entry<'a>, t: Stamp) -> Cow<'a, State> {
+        let (at, Entry { generation, state }) = (resolved.policy_index, entry);
+        if self.installed.is_current(at, generation, &state, t) {
+            return state;
+        }
+        Cow::Owned(self.installed.migrate(at, self.assignment(resolved), generation, state.into_owned(), t))
     }
 
     /// Takes a limit's state from the table and migrates it to the current policy, or copies the policy's default. The
     /// caller must store it or put it back.
     pub(super) fn load(&mut self, resolved: &ResolvedLimit) -> Loaded {
-        match self.table.take(resolved.key) {
-            None => {
-                let default = self.installed.default_state(resolved.policy_index);
-                Loaded { state: default.at(self.stamp).clone(), origin: None }
-            }
-            Some((origin, state)) => Loaded {
-                state: self.installed.migrate_owned(resolved.policy_index, origin.generation, state, self.stamp),
-                origin: Some(origin),
-            },
+        let (at, t) = (resolved.policy_index, self.stamp);
+        let Some((origin, mut state)) = self.table.take(resolved.key) else {
+            return Loaded { state: self.default_state(resolved).into_owned(), origin: None };
+        };
+        if !self.installed.is_current(at, origin.generation, &state, t) {
+            state = self.installed.migrate(at, self.assignment(resolved), origin.generation, state, t);
+        }
+        Loaded { state, origin: Some(origin) }
+    }
+
+    /// Returns the time from which a limit's idle key can be dropped, or loses an annotation, if it has `state` in the
+    /// current generation.
+    #[inline]
+    pub(super) fn droppable_at(&self, resolved: &ResolvedLimit, state: &State, drops_equal: bool) -> Stamp {
+        match self.assignment(resolved) {
+            None => self.installed.droppable_at(resolved.policy_index, state, drops_equal),
+            Some(assignment) => self.installed.assigned_droppable_at(resolved.policy_index, state, assignment),
         }
     }
 
@@ -323,11 +359,11 @@ impl Shard {
     /// the state was loaded from.
     pub(super) fn store(&mut self, resolved: &ResolvedLimit, mut state: State, origin: Option<Origin>) {
         if state.annotations().is_some() {
-            state = state.tidy(&self.installed.policy(resolved.policy_index).algorithm, self.stamp);
+            state = state.tidy(&self.base(resolved), self.stamp);
         }
         let old_generation = origin.map(|origin| origin.generation);
         let drops_equal = origin.is_none() || !self.has_shares();
-        let droppable_at = self.installed.droppable_at(resolved.policy_index, &state, drops_equal);
+        let droppable_at = self.droppable_at(resolved, &state, drops_equal);
         if droppable_at <= self.stamp {
             if let Some(old_generation) = old_generation {
                 self.table.remove(resolved.key);

@@ -192,6 +192,7 @@ impl Shard {
         if self.installed.is_out_of_generations() {
             self.sweep_all();
         }
+        self.trim_plan_histories();
         if self.installed.forfeit(self.stamp, policies.as_deref()) {
             self.sweep.note(Stamp(0));
         }

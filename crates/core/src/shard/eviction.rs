@@ -14,7 +14,7 @@
 //! and only of one that has used its share too. Otherwise a policy that holds nothing could stay locked out by one
 //! that filled the shard before its upgrade.
 //!
-//! A key with an override is never evicted, because the override would go with it.
+//! A key with an override or a usage record is never evicted, because that would go with it.
 //!
 //! An unenforced policy never refuses a check and never evicts. It uses the capacity that enforced policies leave, and
 //! its charge is skipped if there is none.
@@ -46,6 +46,8 @@ pub(super) const MAX_LOG_GROWTH_BYTES: u64 = 1 << 10;
 const ENTRY_BYTES: u64 = 128;
 const FIRST_PERMIT_BYTES: u64 = 1024;
 const FIRST_ENTRY_BYTES: u64 = 320;
+/// The bytes that a charge is taken to add to a key that has no usage record yet, under a policy that records usage.
+const FIRST_RECORD_BYTES: u64 = 512;
 
 /// The outcome of securing capacity for a check's charges.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -128,7 +130,11 @@ impl Shard {
     /// Returns the log bytes that a charge must find space for, or 0 if it adds none. Without shares, any free byte
     /// will do.
     pub(super) fn log_growth(&self, resolved: &ResolvedLimit, reserve: bool) -> u64 {
-        let algorithm = &self.installed.policy(resolved.policy_index).algorithm;
+        let PolicyDef { algorithm, record_usage, .. } = self.installed.policy(resolved.policy_index);
+        if *record_usage {
+            let has_record = self.table.get(resolved.key).is_some_and(|entry| entry.state.record().is_some());
+            return if has_record { 0 } else { FIRST_RECORD_BYTES };
+        }
         let grows = match algorithm {
             AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. } => true,
             AlgorithmDef::TokenBucket { .. } => reserve,
@@ -167,10 +173,11 @@ impl Shard {
         if !decision.allowed {
             return Ok(Capacity::NotNeeded(decision));
         }
+        let records_usage = |at: u16| self.installed.policy(resolved[usize::from(at)].policy_index).record_usage;
         let charged = decision
             .limits
             .iter()
-            .filter(|answer| answer.allowed && answer.cost > Cost::ZERO)
+            .filter(|answer| answer.cost > Cost::ZERO && (answer.allowed || records_usage(answer.ordinal)))
             .map(|answer| usize::from(answer.ordinal))
             .filter(|&at| skip_mask & 1 << at == 0)
             .collect();
@@ -341,10 +348,11 @@ impl Shard {
         if is_enforced && !(evicts(incoming) && evicts(policy)) {
             return None;
         }
-        let state = self.installed.migrated(at, entry.generation, entry.state, self.stamp);
-        if state.overridden().is_some() {
+        let resolved = self.resolved(at, key, Cost::ZERO);
+        let state = self.migrated(&resolved, entry, self.stamp);
+        if state.overridden().is_some() || state.record().is_some() {
             return None;
         }
-        (!is_enforced || state.holds(self.stamp) == 0).then(|| (is_enforced, state.recovered_at(&policy.algorithm)))
+        (!is_enforced || state.holds(self.stamp) == 0).then(|| (is_enforced, state.recovered_at(&self.base(&resolved))))
     }
 }

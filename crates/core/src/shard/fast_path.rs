@@ -1,7 +1,7 @@
 //! The fast path for the common check: one enforced limit whose state fits in its table slot.
 //!
 //! Nearly all checks are of this kind, and every replica decides each of them. This path omits the work needed only for
-//! multiple limits, reservations, full tables, policy changes, options and overrides. All other checks take the general
+//! multiple limits, reservations, full tables, policy changes, options, plans and overrides. All other checks take the general
 //! path in [`check`](super::check). Both paths give the same results, which the tests against the model verify.
 
 use super::Shard;
@@ -29,11 +29,15 @@ impl Shard {
         let (policy, generation) = (self.installed.policy(at), self.installed.generation(at));
         if policy.mode != Mode::Enforce
             || policy.block_for.is_some()
+            || policy.record_usage
             || policy.max_cost.is_some_and(|max| limit.cost > max)
         {
             return None;
         }
         let key = Key { fingerprint: limit.key, policy: limit.policy };
+        if self.assigned(at, key).is_some() {
+            return None;
+        }
         let stored = match self.table.lookup(key) {
             Some(slot) if slot.generation() == generation => Some(slot.state()?),
             Some(_) => return None,
@@ -44,7 +48,7 @@ impl Shard {
         if !exists && !self.admits_key(at) {
             return None;
         }
-        let SingleOutcome { verdict, state, mark, status } =
+        let SingleOutcome { verdict, state, mut mark, status } =
             state.check_and_charge(&policy.algorithm, self.stamp, limit.cost, check.max_delay)?;
         if verdict.allowed {
             self.table.put_fitting(key, generation, &state);
@@ -53,6 +57,9 @@ impl Shard {
             }
             let recovered_at = self.stamp.0.saturating_add(status.reset_after.0).min(caps::LONGEST_US + 1);
             self.sweep.note(Stamp(recovered_at));
+        } else if state.may_exceed(status.limit) && self.has_shares() {
+            let answer = LimitAnswer { limit: status.limit, remaining: status.remaining, ..LimitAnswer::default() };
+            mark = answer.mark_for(state.used_units(&policy.algorithm, self.stamp));
         }
         Some(LimitAnswer {
             policy: limit.policy,

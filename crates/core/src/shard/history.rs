@@ -1,15 +1,18 @@
 //! The generations of one installed policy. [`installed`](super::installed) explains how keys use them.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 
 use super::default_state::DefaultState;
+use super::plan_history::PlanHistory;
 use crate::caps;
 use crate::codec::options::put_past_options;
+use crate::codec::plans::put_plan_history;
 use crate::codec::state::put_state;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
-use crate::limit::State;
-use crate::policy::{PolicyDef, Portion};
+use crate::limit::{EffectiveLimit, State};
+use crate::policy::{Assignment, PolicyDef, Portion};
 use crate::units::Stamp;
 
 /// The forfeit of a generation that a policy change has ended.
@@ -34,11 +37,11 @@ impl PastGeneration {
     }
 
     /// Charges the forfeit that ended this generation, if any, to a key's `state`.
-    pub(super) fn forfeit(&self, state: &mut State) {
-        if self.forfeited.is_zero() || state.is_unlimited() {
+    fn forfeit(&self, effective: &EffectiveLimit<'_>, state: &mut State) {
+        if self.forfeited.is_zero() || effective.is_unlimited(state) {
             return;
         }
-        let algorithm = state.algorithm(&self.policy.algorithm);
+        let algorithm = effective.algorithm(state);
         if crate::planted!(ForfeitIgnoresOverride) {
             let units = Portion::Units(self.forfeited.of(self.policy.algorithm.size()));
             return state.usage_mut().forfeit(&algorithm, self.until, units);
@@ -55,11 +58,33 @@ impl PastGeneration {
     }
 }
 
+/// Applies what a `state` has missed by `t`, in order: forfeits, policy changes, and the ends of its override and of
+/// recorded windows. `current` follows the `missed` generations.
+pub(super) fn catch_up<'a>(
+    missed: impl Iterator<Item = &'a PastGeneration> + Clone,
+    current: EffectiveLimit<'a>,
+    mut state: State,
+    t: Stamp,
+) -> State {
+    let successors = missed.clone().skip(1).map(|past| &past.policy).chain([current.policy]);
+    for (past, next) in missed.zip(successors) {
+        let [old, new] = [&past.policy, next].map(|policy| EffectiveLimit { policy, ..current });
+        old.advance(&mut state, past.until);
+        past.forfeit(&old, &mut state);
+        state = state.change_policy(&old.base(), &new.base(), past.until);
+        if let State::WithMetadata(annotated) = &mut state {
+            annotated.record.take_if(|_| !next.record_usage);
+        }
+    }
+    current.advance(&mut state, t);
+    state
+}
+
 /// The generation history and key counts of one installed policy.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PolicyHistory {
     pub(crate) id: PolicyId,
-    /// The current generation: the number of forfeits and of changes to the algorithm or its parameters.
+    /// The current generation: the number of forfeits and of changes that affect states.
     pub(crate) generation: u64,
     /// The number of keys whose state belongs to the current generation.
     pub(crate) keys: u64,
@@ -69,13 +94,14 @@ pub(crate) struct PolicyHistory {
     pub(crate) void_before: Position,
     /// The state of the keys that are not in the table.
     pub(crate) default: DefaultState,
+    pub(crate) plans: PlanHistory,
 }
 
 impl PolicyHistory {
     /// Creates the history of a policy that is installed at `position`.
     pub(crate) fn new(id: PolicyId, position: Position) -> Self {
         let (past, default) = (VecDeque::new(), DefaultState::NEW);
-        PolicyHistory { id, generation: 0, keys: 0, past, void_before: position, default }
+        PolicyHistory { id, generation: 0, keys: 0, past, void_before: position, default, plans: PlanHistory::NEW }
     }
 
     /// Returns whether any generation has keys.
@@ -115,24 +141,48 @@ impl PolicyHistory {
             self.past.iter().for_each(|past| put_past_options(&mut bytes, &past.policy));
             Hash::of(Part::PastOptions).word(self.id.0.into()).bytes(&bytes).end()
         });
-        forfeits.into_iter().chain(options)
+        let plans = (!self.plans.is_empty()).then(|| {
+            let mut bytes = Vec::new();
+            put_plan_history(&mut bytes, &self.plans);
+            Hash::of(Part::Plans).word(self.id.0.into()).bytes(&bytes).end()
+        });
+        forfeits.into_iter().chain(options).chain(plans)
     }
 
-    /// Replaces the policy `before` by `after`, at `position` and time `t`. Returns whether any key needs migrating.
-    pub(super) fn change(&mut self, before: &PolicyDef, after: &PolicyDef, position: Position, t: Stamp) -> bool {
+    /// Returns the log position before which the charges of the keys of `plan` are void.
+    pub(super) fn void_before_for(&self, plan: &str) -> Position {
+        self.plans.void_before.get(plan).copied().unwrap_or(self.void_before)
+    }
+
+    /// Replaces the policy `before` by `after`, at `position` and time `t`. `plans` are those that have keys. Returns
+    /// whether any key needs migrating.
+    pub(super) fn change<'a>(
+        &mut self,
+        (before, after): (&PolicyDef, &PolicyDef),
+        plans: impl Iterator<Item = &'a Arc<str>>,
+        position: Position,
+        t: Stamp,
+    ) -> bool {
         let (old, new) = (&before.algorithm, &after.algorithm);
-        if old == new {
+        if old == new && before.plans == after.plans && before.record_usage == after.record_usage {
             return false;
         }
         let affects_keys = self.has_keys();
-        self.end_generation(before, t, NO_FORFEIT);
+        self.end_generation((before, after), t, NO_FORFEIT);
         self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
         if crate::planted!(RefundSurvivesRateChange) {
             return affects_keys;
         }
+        let boundary = |plan: &Arc<str>| {
+            let key = Assignment::new("", Arc::clone(plan));
+            let has_same_pace = before.algorithm_for(&key).has_same_pace(&after.algorithm_for(&key));
+            (key.plan, if has_same_pace { self.void_before_for(plan) } else { position })
+        };
+        self.plans.void_before = plans.map(boundary).collect();
         if !old.has_same_pace(new) {
             self.void_before = position;
         }
+        self.plans.void_before.retain(|_, boundary| *boundary != self.void_before);
         affects_keys
     }
 
@@ -141,14 +191,17 @@ impl PolicyHistory {
         self.default.stored().is_some() || self.past.iter().any(|past| !past.forfeited.is_zero())
     }
 
-    /// Ends the current generation, that of `policy`, at `t`.
-    pub(super) fn end_generation(&mut self, policy: &PolicyDef, t: Stamp, forfeited: Portion) {
+    /// Ends the current generation, that of `policy`, at `t`. Call this before the default state changes.
+    pub(super) fn end_generation(&mut self, (policy, next): (&PolicyDef, &PolicyDef), t: Stamp, forfeited: Portion) {
+        let PolicyDef { algorithm, block_for, record_usage, plans, .. } = policy.clone();
+        let description = String::new();
+        let policy = PolicyDef { algorithm, block_for, record_usage, plans, description, ..policy.without_options() };
+        let past = PastGeneration { policy, until: t, forfeited, keys: 0 };
         // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
         if self.has_keys() {
-            let (algorithm, block_for) = (policy.algorithm.clone(), policy.block_for);
-            let policy = PolicyDef { algorithm, block_for, description: String::new(), ..policy.without_options() };
-            self.past.push_back(PastGeneration { policy, until: t, forfeited, keys: self.keys });
+            self.past.push_back(PastGeneration { keys: self.keys, ..past.clone() });
         }
+        self.plans.record(past, next, self.default.at(t));
         self.generation += 1;
         self.keys = 0;
     }

@@ -3,10 +3,11 @@
 use std::sync::Arc;
 
 use super::Shard;
+use super::listing::Cursor;
 use crate::caps;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::policy::{AlgorithmDef, Override};
+use crate::policy::{AlgorithmDef, Assignment, Override};
 use crate::table::Key;
 use crate::units::{Micros, Stamp};
 
@@ -17,7 +18,7 @@ use crate::units::{Micros, Stamp};
 pub struct KeyStatus {
     /// The policy.
     pub policy: PolicyId,
-    /// The key's effective numbers: the policy's, changed by the override.
+    /// The key's effective numbers: the policy's, changed by its plan and then by its override.
     pub effective: AlgorithmDef,
     #[doc(hidden)]
     #[deprecated(note = "use `effective`")]
@@ -37,6 +38,12 @@ pub struct KeyStatus {
     pub blocked_until: Option<Stamp>,
     /// The override that is in force.
     pub overridden: Option<Arc<Override>>,
+    /// The key's assignment, if its plan names the policy.
+    pub assignment: Option<Assignment>,
+    /// Whether the key's override or plan makes it unlimited.
+    pub unlimited: bool,
+    /// The units that count, even past the limit, if the algorithm [reports them](AlgorithmDef::reports_used).
+    pub used: Option<u64>,
     /// The effect of forfeits on the policy's keys in this shard, while it lasts.
     pub forfeit: Option<ForfeitStatus>,
 }
@@ -60,35 +67,7 @@ pub struct OverridePage {
     /// The overrides with their policies. There may be few or none even if more pages follow.
     pub overrides: Vec<(PolicyId, Arc<Override>)>,
     /// The start of the next page, or `None` if this is the last.
-    pub next: Option<OverrideCursor>,
-}
-
-/// A position in the list of a shard's overrides, valid on every replica. The default is the start.
-///
-/// ```
-/// use quorate_core::OverrideCursor;
-/// let start = OverrideCursor::default();
-/// assert_eq!(OverrideCursor::from_bytes(&start.to_bytes()), Some(start));
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct OverrideCursor(Key);
-
-impl OverrideCursor {
-    /// Encodes the cursor.
-    pub fn to_bytes(self) -> [u8; 20] {
-        let (Key { fingerprint, policy }, mut bytes) = (self.0, [0; 20]);
-        bytes[..8].copy_from_slice(&fingerprint.table.to_le_bytes());
-        bytes[8..16].copy_from_slice(&fingerprint.ring.to_le_bytes());
-        bytes[16..].copy_from_slice(&policy.0.to_le_bytes());
-        bytes
-    }
-
-    /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if the length is wrong.
-    pub fn from_bytes(bytes: &[u8]) -> Option<OverrideCursor> {
-        let ([table, ring], policy) = bytes.as_chunks::<8>() else { return None };
-        let fingerprint = Fingerprint { table: u64::from_le_bytes(*table), ring: u64::from_le_bytes(*ring) };
-        Some(OverrideCursor(Key { fingerprint, policy: PolicyId(u32::from_le_bytes(policy.try_into().ok()?)) }))
-    }
+    pub next: Option<Cursor>,
 }
 
 impl Shard {
@@ -102,10 +81,13 @@ impl Shard {
         Some(KeyStatus {
             policy,
             algorithm: (&algorithm).into(),
-            has_state: !state.is_recovered(&effective.policy.algorithm, t),
+            has_state: !state.is_recovered(&effective.base(), t),
             limit: status.limit,
             remaining: status.remaining,
             debt: state.usage().debt(&algorithm, t),
+            used: algorithm.reports_used().then(|| state.usage().used_units(&algorithm, t)),
+            assignment: effective.planned().cloned(),
+            unlimited: effective.is_unlimited(&state),
             effective: algorithm,
             reset_after: status.reset_after,
             blocked_until: state.blocked_until(t),
@@ -132,21 +114,23 @@ impl Shard {
         state.usage().permit_counts(&self.effective(&resolved).algorithm(&state), t, receipt)
     }
 
-    /// Returns the [status](Self::key_status) of one key under each policy for which it has state or an override.
+    /// Returns the [status](Self::key_status) of one key under each policy for which it has state, an override or a plan.
     /// `fingerprint` gives the key's fingerprint under a policy.
     pub fn explain(&self, stamp: Stamp, fingerprint: impl Fn(PolicyId) -> Fingerprint) -> Vec<KeyStatus> {
         let policies = self.policy_defs().iter();
         let statuses = policies.filter_map(|policy| self.key_status(stamp, policy.id, fingerprint(policy.id)));
-        statuses.filter(|status| status.has_state || status.overridden.is_some()).collect()
+        statuses
+            .filter(|status| status.has_state || status.overridden.is_some() || status.assignment.is_some())
+            .collect()
     }
 
     /// Lists the overrides that are in force at `stamp`, of one policy or of all, in the order of their fingerprints.
     /// Returns at most `max`, and examines at most [`caps::OVERRIDES_PER_PAGE`].
-    pub fn overrides(&self, stamp: Stamp, policy: Option<PolicyId>, from: OverrideCursor, max: usize) -> OverridePage {
+    pub fn overrides(&self, stamp: Stamp, policy: Option<PolicyId>, from: Cursor, max: usize) -> OverridePage {
         let (t, mut overrides) = (self.time_at(stamp), Vec::new());
         for (examined, key) in self.table.overridden_from(from.0).enumerate() {
             if overrides.len() >= max.max(1) || examined >= caps::OVERRIDES_PER_PAGE {
-                return OverridePage { overrides, next: Some(OverrideCursor(key)) };
+                return OverridePage { overrides, next: Some(Cursor(key)) };
             }
             if policy.is_none_or(|policy| policy == key.policy) && self.owns(key.fingerprint) {
                 overrides.extend(self.override_at(key, t).map(|value| (key.policy, value)));

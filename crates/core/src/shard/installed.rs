@@ -10,20 +10,21 @@
 //!
 //! Invariants:
 //! - A past generation is kept while any key of that or an older generation exists.
-//! - The generation advances only at a forfeit, or if the algorithm, its parameters or its calendar change. A new
-//!   mode, description or other option affects no state.
+//! - The generation advances only at a forfeit, or if the algorithm, its parameters, its calendar, its plans or
+//!   `record_usage` change. A new mode, description or other option affects no state.
 
-use std::borrow::Cow;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync;
 
+use super::assignments::Member;
 use super::default_state::DefaultState;
-use super::history::{PastGeneration, PolicyHistory};
+use super::history::{PastGeneration, PolicyHistory, catch_up};
+use super::plan_history::PlanHistory;
 use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
-use crate::limit::State;
-use crate::policy::{AlgorithmDef, Mode, Override, PolicyDef, PolicyDefs, Portion};
+use crate::limit::{EffectiveLimit, State};
+use crate::policy::{Assignment, Mode, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
 
 /// The maximum number of generations of one policy that can have keys. A key stores only 8 bits of its generation.
@@ -80,8 +81,7 @@ impl InstalledPolicies {
     ) -> bool {
         let Some(at) = self.find(id) else { return false };
         let (algorithm, default) = (self.policy(at).algorithm.clone(), default.unwrap_or(State::NEW));
-        let is_possible = default.is_possible(&algorithm, t)
-            && !matches!(default, State::HeldBucket(_) | State::Permits(_) | State::WithMetadata(_));
+        let is_possible = default.is_possible_default(&algorithm, t);
         let history = &mut self.histories[at];
         history.default = DefaultState::new(default, &algorithm);
         history.past.iter_mut().zip(forfeited).for_each(|(past, units)| past.forfeited = Portion::Units(*units));
@@ -98,6 +98,29 @@ impl InstalledPolicies {
             .filter(|(_, ppm)| **ppm > 0)
             .for_each(|(past, ppm)| past.forfeited = Portion::Ppm(*ppm));
         past.len() == fractions.len()
+    }
+
+    /// Adds a policy's plan history from a snapshot taken at `t`. Returns `false` if it does not fit the policy.
+    pub(crate) fn restore_plans(&mut self, id: PolicyId, plans: PlanHistory, t: Stamp) -> bool {
+        let is_possible =
+            |first: &PastGeneration| plans.initial.is_possible_default(&first.policy.algorithm, first.until);
+        let fits = plans.events.iter().all(|event| event.is_valid() && event.until <= t)
+            && plans.events.is_sorted_by_key(|event| event.until)
+            && plans.events.first().map_or(plans.recovered_at == Stamp(0), is_possible);
+        self.find(id).filter(|_| fits).map(|at| self.histories[at].plans = plans).is_some()
+    }
+
+    /// Forgets the forfeits of the policy's assigned keys, once each has a state of its own.
+    pub(crate) fn clear_plan_events(&mut self, at: usize) {
+        self.histories[at].plans.clear_events();
+    }
+
+    /// Returns whether an assignment can affect the state of a key of the policy.
+    pub(crate) fn is_planned(&self, at: usize) -> bool {
+        let history = &self.histories[at];
+        !self.policy(at).plans.is_empty()
+            || !history.plans.is_empty()
+            || history.past.iter().any(|past| !past.policy.plans.is_empty())
     }
 
     #[inline]
@@ -139,17 +162,32 @@ impl InstalledPolicies {
         }
     }
 
+    /// Returns the state at `t` of an assigned key that is not in the table.
+    pub(crate) fn assigned_default(&self, at: usize, assignment: &Assignment, t: Stamp) -> State {
+        let history = &self.histories[at];
+        history.plans.default_for(self.policy(at), assignment, t).unwrap_or_else(|| history.default.at(t).clone())
+    }
+
+    /// Like [`droppable_at`](Self::droppable_at), for an assigned key.
+    pub(crate) fn assigned_droppable_at(&self, at: usize, state: &State, assignment: &Assignment) -> Stamp {
+        if let Some(annotated) = state.annotations() {
+            return annotated.due;
+        }
+        let (history, algorithm) = (&self.histories[at], self.policy(at).algorithm_for(assignment));
+        history.default.droppable_at(state, &algorithm, false).max(history.plans.recovered_at)
+    }
+
     /// Returns the low 8 bits of the policy's current generation, which is what a key stores.
     pub(crate) fn generation(&self, at: usize) -> u8 {
         self.histories[at].generation as u8
     }
 
-    /// Returns the policy's algorithm as of `generation`, or `None` if that generation is not kept.
-    pub(crate) fn algorithm(&self, at: usize, generation: u8) -> Option<&AlgorithmDef> {
+    /// Returns the policy as of `generation`, or `None` if that generation is not kept.
+    pub(crate) fn policy_in(&self, at: usize, generation: u8) -> Option<&PolicyDef> {
         let past = &self.histories[at].past;
         match self.generation(at).wrapping_sub(generation) {
-            0 => Some(&self.policy(at).algorithm),
-            behind => Some(&past[past.len().checked_sub(behind.into())?].policy.algorithm),
+            0 => Some(self.policy(at)),
+            behind => Some(&past[past.len().checked_sub(behind.into())?].policy),
         }
     }
 
@@ -158,61 +196,51 @@ impl InstalledPolicies {
         self.histories[at].since(generation).all(|past| past.policy.algorithm.is_same_kind(&self.policy(at).algorithm))
     }
 
+    /// Returns the log position before which a key's charges are void, unless its state has a boundary of its own.
+    pub(crate) fn void_before(&self, at: usize, member: Option<&Member>) -> Position {
+        let history = &self.histories[at];
+        member.map_or(history.void_before, |it| history.void_before_for(&it.assignment.plan).max(it.void_before))
+    }
+
     /// Returns whether a charge to the key with `state` is void, because the key's algorithm, window or rate changed
     /// after it.
-    pub(crate) fn is_void(&self, at: usize, state: &State, receipt: Position, charged_at: Stamp) -> bool {
+    pub(crate) fn is_void(&self, at: usize, member: Option<&Member>, state: &State, charge: (Position, Stamp)) -> bool {
+        let (receipt, charged_at) = charge;
         match state.annotations().and_then(|annotated| annotated.void) {
             Some(void) => receipt < void.position || charged_at < void.stamp,
-            None => receipt < self.histories[at].void_before,
+            None => receipt < self.void_before(at, member),
         }
     }
 
     /// Sets, replaces or removes the override in a `state` of the current generation, for the command at `position`.
     pub(crate) fn set_override(
         &self,
-        at: usize,
+        (at, member): (usize, Option<&Member>),
         state: &mut State,
         value: Option<sync::Arc<Override>>,
         t: Stamp,
         position: Position,
     ) {
-        state.set_override(&self.policy(at).algorithm, value, t, position, self.histories[at].void_before);
+        let base = EffectiveLimit::of(self.policy(at), member.map(|member| &member.assignment)).base();
+        state.set_override(&base, value, t, position, self.void_before(at, member));
     }
 
-    /// Returns a read-only view of `state` migrated to the current policy and to time `t`. Copies the state only if it
-    /// needs migrating.
+    /// Returns whether a `state` of `generation` needs no [migration](Self::migrate) at `t`.
     #[inline]
-    pub(crate) fn migrated<'a>(&self, at: usize, generation: u8, state: Cow<'a, State>, t: Stamp) -> Cow<'a, State> {
-        if self.is_current(at, generation, &state, t) {
-            return state;
-        }
-        Cow::Owned(self.catch_up(at, generation, state.into_owned(), t))
+    pub(crate) fn is_current(&self, at: usize, generation: u8, state: &State, t: Stamp) -> bool {
+        generation == self.generation(at) && !state.may_have_ended(t)
     }
 
-    /// Migrates `state` from `generation` to the current policy and to time `t`.
-    #[inline]
-    pub(crate) fn migrate_owned(&self, at: usize, generation: u8, state: State, t: Stamp) -> State {
-        if self.is_current(at, generation, &state, t) { state } else { self.catch_up(at, generation, state, t) }
-    }
-
-    #[inline]
-    fn is_current(&self, at: usize, generation: u8, state: &State, t: Stamp) -> bool {
-        generation == self.generation(at) && state.override_end().is_none_or(|end| t < end)
-    }
-
-    /// Applies what a state has missed by `t`, in order: forfeits, policy changes, and the end of its override.
-    fn catch_up(&self, at: usize, generation: u8, mut state: State, t: Stamp) -> State {
-        let missed = self.histories[at].since(generation);
-        let current = &self.policy(at).algorithm;
-        let successors = missed.clone().skip(1).map(|past| &past.policy.algorithm).chain([current]);
-        for (past, new) in missed.zip(successors) {
-            let old = &past.policy.algorithm;
-            state.end_override(old, past.until);
-            past.forfeit(&mut state);
-            state = state.change_policy(old, new, past.until);
-        }
-        state.end_override(current, t);
-        state
+    /// Migrates the `state` of a key from `generation` to the current policy and to time `t`.
+    pub(crate) fn migrate(
+        &self,
+        at: usize,
+        assignment: Option<&Assignment>,
+        generation: u8,
+        state: State,
+        t: Stamp,
+    ) -> State {
+        catch_up(self.histories[at].since(generation), EffectiveLimit::of(self.policy(at), assignment), state, t)
     }
 
     /// Counts one more key in `generation` of the policy. Returns `false` if that generation is not kept.
@@ -279,9 +307,15 @@ impl InstalledPolicies {
         self.histories.iter().map(|history| history.past.len()).sum()
     }
 
-    /// Installs `set` at log position `position` and time `t`. Returns whether any existing key needs migrating or
-    /// dropping.
-    pub(crate) fn install(&mut self, set: PolicyDefs, position: Position, t: Stamp) -> bool {
+    /// Installs `set` at log position `position` and time `t`. `plans` has the number of assigned keys of each plan.
+    /// Returns whether any existing key needs migrating or dropping.
+    pub(crate) fn install(
+        &mut self,
+        set: PolicyDefs,
+        plans: &BTreeMap<sync::Arc<str>, u64>,
+        position: Position,
+        t: Stamp,
+    ) -> bool {
         let mut affects_keys = false;
         let mut histories = Vec::with_capacity(set.as_slice().len());
         let mut old = std::mem::take(&mut self.histories).into_iter().zip(&self.policies).peekable();
@@ -293,7 +327,7 @@ impl InstalledPolicies {
             histories.push(match kept {
                 None => PolicyHistory::new(policy.id, position),
                 Some((mut history, before)) => {
-                    affects_keys |= history.change(before, policy, position, t);
+                    affects_keys |= history.change((before, policy), plans.keys(), position, t);
                     history
                 }
             });
@@ -326,7 +360,7 @@ impl InstalledPolicies {
                 continue;
             }
             affects_keys |= history.has_keys();
-            history.end_generation(policy, t, escrow);
+            history.end_generation((policy, policy), t, escrow);
             if crate::planted!(ForfeitSkipsNewKeys) {
                 continue;
             }
@@ -356,6 +390,7 @@ impl InstalledPolicies {
 mod tests {
     use super::*;
     use crate::ids::PolicyVersion;
+    use crate::policy::AlgorithmDef;
     use crate::units::Micros;
 
     #[test]
@@ -367,7 +402,7 @@ mod tests {
         };
         let (mut installed, mut version) = (InstalledPolicies::new(), 1);
         while !installed.needs_sweep(&set(version)) {
-            installed.install(set(version), Position::default(), Stamp(1));
+            installed.install(set(version), &BTreeMap::new(), Position::default(), Stamp(1));
             for at in 0..caps::POLICIES {
                 installed.count_key(at, installed.generation(at));
             }

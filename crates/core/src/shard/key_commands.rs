@@ -37,12 +37,14 @@ impl Shard {
             return Err(MOVED);
         }
         let at = self.installed.find(policy).ok_or(Refusal::UnknownPolicy(policy))?;
-        Ok(ResolvedLimit::new(at, Key { fingerprint, policy }, Cost::ZERO))
+        Ok(self.resolved(at, Key { fingerprint, policy }, Cost::ZERO))
     }
 
     pub(super) fn lease(&mut self, check: &Check, ttl: Micros, position: Position) -> Answer {
         let mut limits = check.limits.iter().filter_map(|limit| self.resolve_key(limit.policy, limit.key).ok());
-        if limits.any(|limit| self.override_at(limit.key, self.stamp).is_some()) {
+        if limits.any(|limit| {
+            self.override_at(limit.key, self.stamp).is_some() || self.effective(&limit).planned().is_some()
+        }) {
             return Answer::Refused(Refusal::Invalid(reasons::LEASE_OVERRIDDEN));
         }
         self.reserve(check, ttl, position)
@@ -73,7 +75,7 @@ impl Shard {
         Ok(decision)
     }
 
-    fn adjust_state(&self, resolved: &ResolvedLimit, state: &mut State, units: i64) {
+    pub(super) fn adjust_state(&self, resolved: &ResolvedLimit, state: &mut State, units: i64) {
         let algorithm = self.effective(resolved).algorithm(state);
         let before = state.usage().recovered_at(&algorithm);
         state.usage_mut().adjust(&algorithm, self.stamp, units);
@@ -86,17 +88,14 @@ impl Shard {
     /// Returns a granted decision that charged nothing and shows the key's status.
     fn report(&self, resolved: &ResolvedLimit, state: &State, cost: Cost) -> Decision {
         let effective = self.effective(resolved);
-        let status = effective.status(state, self.stamp);
-        let limit = LimitAnswer {
+        let mut limit = LimitAnswer {
             policy: resolved.key.policy,
             allowed: true,
             shadow: effective.policy.mode == Mode::Shadow,
-            limit: status.limit,
-            remaining: status.remaining,
-            reset_after: status.reset_after,
             cost,
             ..LimitAnswer::default()
         };
+        effective.report(&mut limit, state, self.stamp);
         Decision::single(limit, self.policy_version())
     }
 
@@ -134,14 +133,20 @@ impl Shard {
         }
         let Loaded { mut state, origin } = self.load(&resolved);
         let size_before = self.effective(&resolved).algorithm(&state).size();
-        self.installed.set_override(resolved.policy_index, &mut state, Some(value.clone()), t, position);
+        self.installed.set_override(
+            (resolved.policy_index, self.member(&resolved)),
+            &mut state,
+            Some(value.clone()),
+            t,
+            position,
+        );
         let gain = match self.effective(&resolved).algorithm(&state) {
             AlgorithmDef::TokenBucket { capacity, .. } if top_up => capacity.saturating_sub(size_before),
             _ => 0,
         };
         self.adjust_state(&resolved, &mut state, -(gain as i64));
         let mut decision = self.report(&resolved, &state, Cost::new(gain).unwrap_or(Cost::MAX));
-        if value.unlimited {
+        if self.effective(&resolved).is_unlimited(&state) {
             decision.limits.clear();
         }
         self.store(&resolved, state, origin);
@@ -159,7 +164,13 @@ impl Shard {
         let Loaded { mut state, origin } = self.load(&resolved);
         let has_override = state.overridden().is_some();
         if has_override {
-            self.installed.set_override(resolved.policy_index, &mut state, None, self.stamp, position);
+            self.installed.set_override(
+                (resolved.policy_index, self.member(&resolved)),
+                &mut state,
+                None,
+                self.stamp,
+                position,
+            );
         }
         self.put_back(&resolved, state, origin);
         Ok(has_override)

@@ -7,25 +7,31 @@
 //! `apply` runs the commands of an entry, and `escrow` orders the entries with early grants and forfeits lost ones.
 //! `check` evaluates and charges checks, and `fast_path` does so for the common single-limit case. `undo` handles
 //! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
-//! `key_commands` adjusts and overrides keys, `blocking` locks keys out, and `inspect` describes keys.
-//! `idempotency` answers repeats, and `shares` divides the memory among policies and principals. `installed`, `resets`
-//! and `session` hold parts of the state, `snapshot` saves and restores it, and `split` divides it.
+//! `key_commands` adjusts and overrides keys, `blocking` locks keys out, and `inspect` describes keys. `plans`
+//! assigns keys to plans, `recording` starts their usage records, and `listing` lists both.
+//! `idempotency` answers repeats, and `shares` divides the memory among policies and principals. `installed`, `resets`,
+//! `assignments` and `session` hold parts of the state, `snapshot` saves and restores it, and `split` divides it.
 
 #[cfg(test)]
 mod amendment_tests;
 mod apply;
+pub(crate) mod assignments;
 mod blocking;
 mod check;
 mod default_state;
 pub(crate) mod escrow;
 mod eviction;
 mod fast_path;
-mod history;
+pub(crate) mod history;
 pub(crate) mod idempotency;
 pub(crate) mod inspect;
 mod installed;
 mod key_commands;
+pub(crate) mod listing;
 pub(crate) mod lookahead;
+pub(crate) mod plan_history;
+mod plans;
+mod recording;
 mod resets;
 mod resolved;
 mod session;
@@ -39,6 +45,7 @@ mod undo;
 
 use std::sync;
 
+use self::assignments::Assignments;
 use self::escrow::Escrow;
 use self::history::PolicyHistory;
 use self::idempotency::Records;
@@ -94,6 +101,7 @@ pub struct Shard {
     installed: InstalledPolicies,
     table: Table,
     resets: Resets,
+    assignments: Assignments,
     sessions: Sessions,
     records: Records,
     sweep: Sweep,
@@ -123,7 +131,7 @@ pub struct Usage {
     pub keys: u64,
     /// The number of reset records. They count against the bound on keys.
     pub resets: u64,
-    /// The bytes used by sliding logs, reservations, permits, overrides and blocks.
+    /// The bytes used by sliding logs, reservations, permits, overrides, blocks, assignments and usage records.
     pub log_bytes: u64,
     /// The number of open sessions.
     pub sessions: u64,
@@ -148,6 +156,7 @@ impl Shard {
             installed: InstalledPolicies::new(),
             table: Table::default(),
             resets: Resets::default(),
+            assignments: Assignments::default(),
             sessions: Sessions::new(shard),
             records: Records::default(),
             sweep: Sweep::default(),
@@ -167,6 +176,7 @@ impl Shard {
             installed: self.installed.clone(),
             table: self.table.clone(),
             resets: self.resets.clone(),
+            assignments: self.assignments.clone(),
             sessions: self.sessions.fork(),
             records: self.records.fork(),
             escrow: self.escrow.clone(),
@@ -236,7 +246,7 @@ impl Shard {
         Usage {
             keys: self.table.len(),
             resets: self.resets.len(),
-            log_bytes: self.table.log_bytes(),
+            log_bytes: self.table.log_bytes() + self.assignments.bytes(),
             sessions: self.sessions.len(),
             session_bytes: self.sessions.bytes(),
             evicted: self.evicted,
@@ -261,6 +271,7 @@ impl Shard {
         if !self.lineage.ancestors.is_empty() {
             sum.add(self.lineage.hash(Hash::of(Part::Lineage)).end());
         }
+        sum.add(self.assignments.digest());
         sum.add(self.records.sum().0);
         Digest(sum.0)
     }

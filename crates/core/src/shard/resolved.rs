@@ -14,12 +14,14 @@ pub(super) struct ResolvedLimit {
     pub(super) cost: Cost,
     /// The caller-supplied limit.
     pub(super) caller_limit: Option<u64>,
+    /// The table hash that identifies the key's assignment, if it has one that can affect this policy.
+    pub(super) assigned: Option<u64>,
 }
 
 impl ResolvedLimit {
     #[inline]
     pub(super) fn new(policy_index: usize, key: Key, cost: Cost) -> Self {
-        ResolvedLimit { policy_index, key, cost, caller_limit: None }
+        ResolvedLimit { policy_index, key, cost, caller_limit: None, assigned: None }
     }
 }
 

@@ -27,7 +27,8 @@ const MAX_REFUSALS: usize = 1024;
 pub enum Budget {
     /// The number of keys: [`Bounds::keys`](crate::Bounds::keys).
     Keys,
-    /// The bytes of sliding logs, holds, permits, overrides and blocks: [`Bounds::log_bytes`](crate::Bounds::log_bytes).
+    /// The bytes of sliding logs, holds, permits, overrides, blocks, assignments and usage records:
+    /// [`Bounds::log_bytes`](crate::Bounds::log_bytes).
     LogBytes,
     /// The bytes of the records of idempotency keys.
     IdempotencyKeys,
@@ -147,10 +148,10 @@ impl Shard {
 
     /// Returns the use and the bound of the budget of keys, or else of log bytes.
     #[inline]
-    fn table_use(&self, budget: Budget) -> (u64, u64) {
+    pub(super) fn table_use(&self, budget: Budget) -> (u64, u64) {
         match budget {
             Budget::Keys => (self.table.len() + self.resets.len(), self.max_keys()),
-            _ => (self.table.log_bytes(), self.bounds.log_bytes),
+            _ => (self.table.log_bytes() + self.assignments.bytes(), self.bounds.log_bytes),
         }
     }
 

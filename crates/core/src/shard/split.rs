@@ -88,6 +88,7 @@ impl Shard {
         (self.lineage.has_foreign_keys, self.lineage.has_foreign_resets) = (true, true);
         self.lineage.shares_records_until = self.records.last_expiry().unwrap_or_default();
         self.sweep.restart(self.stamp);
+        self.assignments.start_sweep();
         let mut upper = Shard {
             shard: child,
             sessions: Sessions::new(child),
@@ -152,7 +153,7 @@ impl Shard {
     /// Returns whether the sweep has yet to drop keys that a split has given to another shard. They count in
     /// [`usage`](Self::usage).
     pub fn has_foreign_keys(&self) -> bool {
-        self.lineage.has_foreign_keys || self.lineage.has_foreign_resets
+        self.lineage.has_foreign_keys || self.lineage.has_foreign_resets || self.assignments.sweep_cursor.is_some()
     }
 
     /// Returns `wanted`, but with the current bound for each budget that would shrink while it still counts state of the

@@ -11,7 +11,7 @@
 use smallvec::SmallVec;
 
 use super::Shard;
-use super::resolved::ResolvedLimit;
+use super::check::Loaded;
 use crate::digest::Hash;
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
@@ -115,8 +115,13 @@ impl Shard {
             return;
         }
         let elapsed = if self.sweeps_by_time { (self.stamp.0 - before.0).clamp(0, ROUND_DURATION.0) as u64 } else { 0 };
-        self.sweep.peak_len = self.sweep.peak_len.max(self.table.len() + self.resets.len());
-        let round = if self.lineage.has_foreign_keys { SPLIT_ROUND_DURATION } else { ROUND_DURATION };
+        let foreign_assignments = self.assignments.sweep_cursor.map_or(0, |_| self.assignments.len());
+        self.sweep.peak_len = self.sweep.peak_len.max(self.table.len() + self.resets.len()).max(foreign_assignments);
+        let round = if self.lineage.has_foreign_keys || foreign_assignments > 0 {
+            SPLIT_ROUND_DURATION
+        } else {
+            ROUND_DURATION
+        };
         let earned = KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / round.0 as u64 + 1;
         self.sweep.credit = self.sweep.credit.saturating_add(earned);
         if self.sweep.credit >= MIN_STEP_KEYS {
@@ -125,10 +130,14 @@ impl Shard {
         }
     }
 
-    /// Sweeps up to `count` keys and up to `count` reset records.
+    /// Sweeps up to `count` keys, reset records and foreign assignments each.
     pub(super) fn sweep_some(&mut self, count: u64) {
         self.sweep_keys(count.min(self.table.len() + 1));
         self.sweep_resets(count.min(self.resets.len() + 1));
+        self.assignments.sweep(count as usize, self.owned);
+        if self.assignments.sweep_cursor.is_some() {
+            self.sweep.note_reset(self.stamp);
+        }
     }
 
     /// Sweeps every key, migrating each to its policy's current generation: finishes the current round, then does a
@@ -143,9 +152,9 @@ impl Shard {
             self.table.start_halving();
         }
         let (now, installed, drops_equal) = (self.stamp, &self.installed, !self.has_shares());
-        let owned = self.owned;
-        // Keys for the slow path: those of past generations or deleted policies, and those whose state does not fit its
-        // slot.
+        let (owned, has_assignments) = (self.owned, self.assignments.len() > 0);
+        // Keys for the slow path: those of past generations or deleted policies, those whose state does not fit its
+        // slot, and those that may have a plan.
         let mut slow_path_keys = Vec::new();
         let mut visited_due = NEVER;
         // The number of dropped keys per policy. Nearly all keys belong to a few policies.
@@ -161,6 +170,10 @@ impl Shard {
                 }
                 return false;
             };
+            if has_assignments && installed.is_planned(at) {
+                slow_path_keys.push(key);
+                return false;
+            }
             let due = installed.droppable_at(at, &state, drops_equal);
             if due > now && is_owned {
                 visited_due = visited_due.min(due);
@@ -176,7 +189,7 @@ impl Shard {
             self.installed.uncount_current_keys(at, keys);
         }
         for key in slow_path_keys {
-            match self.table.get(key).and_then(|entry| self.droppable_at(key, &entry)) {
+            match self.table.get(key).and_then(|entry| self.due_of(key, &entry)) {
                 Some(due) if due > now => visited_due = visited_due.min(due),
                 _ => self.migrate_or_drop(key),
             }
@@ -194,28 +207,23 @@ impl Shard {
 
     /// Returns the time from which a key can be dropped, or `None` if it belongs to a past generation, a deleted
     /// policy or another shard.
-    fn droppable_at(&self, key: Key, entry: &Entry<'_>) -> Option<Stamp> {
+    fn due_of(&self, key: Key, entry: &Entry<'_>) -> Option<Stamp> {
         let at = self.installed.find(key.policy).filter(|_| self.owns(key.fingerprint))?;
         if entry.generation != self.installed.generation(at) {
             return None;
         }
-        Some(self.installed.droppable_at(at, &entry.state, !self.has_shares()))
+        Some(self.droppable_at(&self.resolved(at, key, Cost::ZERO), &entry.state, !self.has_shares()))
     }
 
     /// Migrates a key to its policy's current generation. Drops the key if it is due or foreign, or its policy was
     /// deleted.
     fn migrate_or_drop(&mut self, key: Key) {
-        let Some((origin, state)) = self.table.take(key) else { return };
-        let generation = origin.generation;
-        match self.installed.find(key.policy).filter(|_| self.owns(key.fingerprint)) {
-            Some(at) => {
-                let state = self.installed.migrate_owned(at, generation, state, self.stamp);
-                self.store(&ResolvedLimit::new(at, key, Cost::ZERO), state, Some(origin));
+        if let Ok(resolved) = self.resolve_key(key.policy, key.fingerprint) {
+            if let Loaded { state, origin: origin @ Some(_) } = self.load(&resolved) {
+                self.store(&resolved, state, origin);
             }
-            None => {
-                self.table.remove(key);
-                self.installed.uncount_key(key.policy, generation);
-            }
+        } else if let Some(generation) = self.table.remove(key) {
+            self.installed.uncount_key(key.policy, generation);
         }
     }
 

@@ -87,12 +87,12 @@ impl Shard {
     /// Discards a key's usage and lifts its block, but keeps its override. Returns whether it had either of the two.
     pub(super) fn reset(&mut self, policy: PolicyId, key: Fingerprint, position: Position) -> Result<bool, Refusal> {
         let resolved = self.resolve_key(policy, key)?;
-        let ResolvedLimit { policy_index: at, key, .. } = resolved;
-        if !self.has_capacity_for_reset(at, key) {
+        let key = resolved.key;
+        if !self.has_capacity_for_reset(&resolved) {
             return Err(Refusal::TableFull);
         }
         let Loaded { mut state, origin } = self.load(&resolved);
-        let recovered_at = state.recovered_at(&self.installed.policy(at).algorithm);
+        let recovered_at = state.recovered_at(&self.base(&resolved));
         let mut until = recovered_at;
         *state.usage_mut() = State::NEW;
         if let State::WithMetadata(annotated) = &mut state {
@@ -109,10 +109,13 @@ impl Shard {
 
     /// Returns whether a reset fits in the table. Its record normally takes the place of the key. But the key must be
     /// stored too if it keeps an annotation, or until the policy's default has recovered from a forfeit.
-    fn has_capacity_for_reset(&mut self, at: usize, key: Key) -> bool {
-        let stays = |annotated: &StateWithMetadata| annotated.overridden.is_some() || annotated.void.is_some();
+    fn has_capacity_for_reset(&mut self, resolved: &ResolvedLimit) -> bool {
+        let key = resolved.key;
+        let stays = |it: &StateWithMetadata| {
+            it.overridden.is_some() || it.void.is_some() || it.record.as_ref().is_some_and(|it| !it.ended.is_empty())
+        };
         let keeps_annotation = self.table.get(key).is_some_and(|entry| entry.state.annotations().is_some_and(stays));
-        if !keeps_annotation && self.installed.droppable_at(at, &State::NEW, true) <= self.stamp {
+        if !keeps_annotation && self.droppable_at(resolved, &State::NEW, true) <= self.stamp {
             return true;
         }
         let fits = |shard: &Shard| {
@@ -159,7 +162,8 @@ impl Shard {
         let Some(resolved) = self.charged_limit(charge) else { return false };
         let ResolvedLimit { policy_index: at, key, .. } = resolved;
         let Loaded { mut state, origin } = self.load(&resolved);
-        let is_void = self.installed.is_void(at, &state, receipt, charged_at) || self.resets.is_void(key, receipt);
+        let is_void = self.installed.is_void(at, self.member(&resolved), &state, (receipt, charged_at))
+            || self.resets.is_void(key, receipt);
         let algorithm = self.effective(&resolved).algorithm(&state);
         let usage = state.usage_mut();
         if *usage == State::NEW {

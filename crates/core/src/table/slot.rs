@@ -19,7 +19,7 @@ use super::pages::Slot;
 use crate::digest::{Hash, Part, hash_slot};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::limit::{HeldBucket, State, StateWithMetadata};
+use crate::limit::{HeldBucket, State, StateWithMetadata, UsageRecord};
 use crate::units::Stamp;
 
 /// The width of the `number` field, which takes the low bits of `head`.
@@ -147,16 +147,22 @@ fn halves(wide: u128) -> (u64, u64) {
 
 #[inline(never)]
 fn annotated_size_and_digest(annotated: &StateWithMetadata) -> (u64, u64) {
-    let StateWithMetadata { usage, overridden, blocked_until, void, refundable_until, due: _ } = annotated;
+    let StateWithMetadata { usage, overridden, blocked_until, void, refundable_until, record, due: _ } = annotated;
     let (kind, number, (low, high)) = words(usage);
     let (override_low, override_high) = halves(overridden.as_ref().map_or(0, |overridden| overridden.hash));
     let void = void.map_or([u64::MAX; 4], |void| {
         [void.position.index.0, void.position.place.into(), void.stamp.0 as u64, void.keep_until.0 as u64]
     });
     let all = [kind, number, low, high, override_low, override_high, blocked_until.0 as u64, refundable_until.0 as u64];
-    let digest = all.into_iter().chain(void).fold(Hash::of(Part::Annotations), Hash::word).end();
+    let digest = all
+        .into_iter()
+        .chain(void)
+        .chain(record.iter().map(UsageRecord::digest))
+        .fold(Hash::of(Part::Annotations), Hash::word)
+        .end();
     let override_bytes = annotated.value().map_or(0, |value| 224 + value.key.len() + value.reason.len());
-    (256 + override_bytes as u64 + if usage.is_boxed() { number } else { 0 }, digest as u64)
+    let record_bytes = record.as_ref().map_or(0, UsageRecord::bytes);
+    (256 + override_bytes as u64 + record_bytes + if usage.is_boxed() { number } else { 0 }, digest as u64)
 }
 
 fn held_digest(bucket: &HeldBucket) -> u128 {

@@ -18,6 +18,7 @@ mod option_files;
 mod options;
 mod other_limiters;
 mod overrides;
+mod plans;
 mod policy_files;
 mod replicas;
 mod shares;

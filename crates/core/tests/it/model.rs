@@ -161,11 +161,34 @@ fn operations_on_several_limits_in_any_mode() {
 }
 
 #[test]
+fn plans_under_each_algorithm() {
+    for kind in KINDS {
+        let tally = run_histories("plans_under_each_algorithm", |seed| {
+            let history = History::new(Random::new(seed), &[kind], false).with_operations().with_plans();
+            if seed % 3 == 0 { history.with_escrow() } else { history }
+        });
+        let is_one_seed = std::env::var_os("QUORATE_SEED").is_some();
+        assert!(is_one_seed || (tally.assignments > 1_000 && tally.plan_edits > 500), "{kind:?}: {tally:?}");
+    }
+}
+
+#[test]
+fn plans_of_several_limits_in_any_mode() {
+    run_histories("plans_of_several_limits_in_any_mode", |seed| {
+        let random = &mut Random::new(!seed);
+        let kinds: Vec<Kind> = (0..2 + random.up_to(1)).map(|_| random.pick(&KINDS)).collect();
+        let history = History::new(Random::new(seed), &kinds, true).with_operations().with_plans();
+        if seed % 3 == 0 { history.with_escrow() } else { history }
+    });
+}
+
+#[test]
 fn consecutive_calendar_windows_match_the_time_zone_database() {
     const YEAR_US: i64 = 365 * 86_400_000_000;
     let periods = [Period::Day, Period::Week { starts_on: 7 }, Period::Month { starts_on: 30 }, Period::Year];
     for (zone, period) in ZONES.into_iter().flat_map(|zone| periods.map(|period| (zone, period))) {
-        let (model, calendar) = (Calendar { period, zone }, quorate_core::Calendar::new(period, zone).unwrap());
+        let (model, calendar) =
+            (Calendar { period, zone, anchor: None }, quorate_core::Calendar::new(period, zone).unwrap());
         // The years 2011, 2027 and 2100.
         for start in [41, 57, 130].map(|years| years * YEAR_US) {
             let mut t = start;

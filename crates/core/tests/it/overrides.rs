@@ -12,10 +12,9 @@ fn remove(number: u64) -> ShardCommand {
 }
 
 fn listed(shard: &Shard, now: i64) -> Vec<String> {
-    let (mut keys, mut next) = (Vec::new(), Some(OverrideCursor::default()));
+    let (mut keys, mut next) = (Vec::new(), Some(Cursor::default()));
     while let Some(cursor) = next {
-        let page =
-            shard.overrides(Stamp(now), Some(POLICY), OverrideCursor::from_bytes(&cursor.to_bytes()).unwrap(), 7);
+        let page = shard.overrides(Stamp(now), Some(POLICY), Cursor::from_bytes(&cursor.to_bytes()).unwrap(), 7);
         assert!(page.overrides.len() <= 7);
         keys.extend(page.overrides.iter().map(|(_, value)| value.key.clone()));
         next = page.next;
@@ -168,7 +167,7 @@ fn listing_returns_each_override_once_and_a_capture_does_not_see_later_ones() {
     (300..400).for_each(|key| set(&mut shard, key));
     let keys = listed(&shard, 0);
     assert_eq!((keys.len(), keys.iter().collect::<BTreeSet<_>>().len()), (400, 400));
-    assert_eq!(shard.overrides(Stamp(0), Some(PolicyId(2)), OverrideCursor::default(), 7).overrides, []);
+    assert_eq!(shard.overrides(Stamp(0), Some(PolicyId(2)), Cursor::default(), 7).overrides, []);
     let mut written = Vec::new();
     captured.write(&mut written).unwrap();
     assert_eq!(written, before);

@@ -63,7 +63,7 @@ fn check_both(first: u64, second: u64) -> ShardCommand {
 }
 
 fn listed(fixture: &Fixture) -> Vec<String> {
-    let page = fixture.shard.overrides(Stamp(fixture.now), None, OverrideCursor::default(), 10);
+    let page = fixture.shard.overrides(Stamp(fixture.now), None, Cursor::default(), 10);
     page.overrides.iter().map(|(_, value)| value.key.clone()).collect()
 }
 

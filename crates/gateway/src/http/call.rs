@@ -5,6 +5,7 @@ use std::time::Duration;
 use quorate_client::{CheckSpec, Limit, limit};
 use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
 
+use super::billing::{self, BillingCall};
 use super::caps;
 use super::json::{Member, Members};
 use super::problem::Problem;
@@ -14,7 +15,7 @@ pub(super) struct Route {
     pub(super) path: &'static str,
     /// The members that the object may have.
     pub(super) members: &'static [&'static str],
-    decode: fn(&mut Members) -> Result<Call, Problem>,
+    pub(super) decode: fn(&mut Members) -> Result<Call, Problem>,
 }
 
 pub(super) const ROUTES: &[Route] = &[
@@ -54,6 +55,14 @@ pub(super) const ROUTES: &[Route] = &[
     },
     Route { path: "/v1/permits/renew", members: &["handle"], decode: |body| handle(body).map(Call::Renew) },
     Route { path: "/v1/permits/release", members: &["handle"], decode: |body| handle(body).map(Call::Release) },
+    billing::ASSIGN,
+    billing::UNASSIGN,
+    billing::LIST_PLANS,
+    billing::LIST_MEMBERS,
+    billing::SET_OVERRIDE,
+    billing::REMOVE_OVERRIDE,
+    billing::LIST_USAGE,
+    billing::GET_USAGE,
 ];
 
 /// The members that describe one limit, in the body itself or in an element of `limits`.
@@ -69,6 +78,7 @@ pub(super) enum Call {
     Reset { policy: String, key: String },
     Renew(String),
     Release(String),
+    Billing(Box<BillingCall>),
 }
 
 /// A call that results in a decision.
@@ -158,7 +168,7 @@ fn adjust(body: &mut Members) -> Result<Call, Problem> {
     Ok(Call::Adjust { policy, key, units })
 }
 
-fn policy_and_key(members: &mut Members) -> Result<(String, String), Problem> {
+pub(super) fn policy_and_key(members: &mut Members) -> Result<(String, String), Problem> {
     let policy = members.required("policy")?.word(POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION)?;
     Ok((policy, members.required("key")?.text(KEY_BYTES)?))
 }

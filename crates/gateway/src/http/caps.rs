@@ -19,8 +19,15 @@ pub(super) const QUOTED_CHARS: usize = 40;
 
 /// Maximum number of tokens that have a batching client. The checks of further tokens are sent one by one.
 pub(super) const CLIENTS: usize = 128;
-/// Maximum number of concurrent resets by tokens that have no batching client. Each opens connections of its own.
+/// Maximum number of concurrent calls that open connections of their own: those about plans, overrides and usage, and
+/// resets by tokens that have no batching client.
 pub(super) const TEMPORARY_CLIENTS: usize = 16;
+/// Time for which a call about plans, overrides or usage waits for one of [`TEMPORARY_CLIENTS`].
+pub(super) const BILLING_QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum length of an anchor or a rate.
+pub(super) const PARSED_BYTES: usize = 64;
+/// Maximum length of a page token.
+pub(super) const PAGE_TOKEN_BYTES: usize = 32 << 10;
 /// Time without a request after which a token's client is closed.
 pub(super) const CLIENT_IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// Pause between two verifications of a token that has a client.

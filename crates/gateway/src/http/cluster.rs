@@ -2,6 +2,7 @@
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quorate_client::admin::{Admin, ClusterPin};
 use quorate_client::limits::{Action, Limits};
 use quorate_client::{Client, ClientBuilder, ErrorKind, address};
 
@@ -16,6 +17,9 @@ pub(super) trait Cluster: Send + Sync {
     /// Returns the unary calls. All callers share their connections.
     fn limits(&self, token: Option<&str>) -> Result<Limits, Problem>;
 
+    /// Returns the calls about plans, overrides and usage. Each opens a connection.
+    fn admin(&self, token: Option<&str>) -> Result<Admin, Problem>;
+
     /// Asks one node whether it accepts the caller.
     fn verify<'a>(&'a self, token: Option<&'a str>) -> BoxFuture<'a, Result<Rights, Problem>>;
 
@@ -27,6 +31,7 @@ pub(super) trait Cluster: Send + Sync {
 pub(super) struct Remote {
     builder: ClientBuilder,
     limits: Limits,
+    admin: Admin,
     may_send_tokens: bool,
 }
 
@@ -41,7 +46,14 @@ impl Remote {
             .deadline(options.deadline);
         let builder = options.trust.clone().into_iter().fold(builder, ClientBuilder::tls);
         let has_tls = options.trust.is_some() || options.endpoints.iter().any(|list| address::is_https(list));
-        Ok(Remote { limits: builder.limits()?, builder, may_send_tokens: has_tls || options.allow_plaintext_token })
+        let admin = Admin::new(&options.endpoints)?.allow_plaintext_token(options.allow_plaintext_token);
+        let admin = options.trust.clone().into_iter().fold(admin, Admin::tls);
+        Ok(Remote {
+            limits: builder.limits()?,
+            admin,
+            builder,
+            may_send_tokens: has_tls || options.allow_plaintext_token,
+        })
     }
 }
 
@@ -57,6 +69,11 @@ impl Cluster for Remote {
                  header, or give the cluster certificates and the gateway QUORATE_TLS_CA",
             )),
         }
+    }
+
+    fn admin(&self, token: Option<&str>) -> Result<Admin, Problem> {
+        // A shared pin would outlast a restore.
+        Ok(token.into_iter().fold(self.admin.clone().within(&ClusterPin::default()), Admin::token))
     }
 
     fn verify<'a>(&'a self, token: Option<&'a str>) -> BoxFuture<'a, Result<Rights, Problem>> {

@@ -11,7 +11,9 @@ use quorate_client::{Decision, Error, ErrorKind};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 
+use super::billing::BillingCall;
 use super::call::{Call, Check, Kind};
 use super::callers::{Caller, Callers};
 use super::caps;
@@ -68,7 +70,10 @@ impl Executor {
             Call::Settle { handle, actual } => ok(&json!({ "changed": limits()?.settle(&handle, &actual).await? })),
             Call::Adjust { policy, key, units } => {
                 let after = limits()?.adjust(&policy, &key, units).await?;
-                ok(&AdjustedView { state: StateView::new(after.limit, after.remaining, after.reset_after) })
+                ok(&AdjustedView {
+                    state: StateView::new(after.limit, after.remaining, after.reset_after)
+                        .map(|state| state.using(after.used)),
+                })
             }
             Call::Reset { policy, key } => {
                 let had_state = Box::pin(self.reset(headers.token, &policy, key)).await?;
@@ -79,6 +84,7 @@ impl Executor {
                 ok(&RenewedView { held: renewed.held, handle: renewed.handle.as_ref().map(HandleView::new) })
             }
             Call::Release(handle) => ok(&json!({ "released": limits()?.release(&handle).await? })),
+            Call::Billing(call) => ok(&Box::pin(self.billing(headers.token, *call)).await?),
         };
         if cell.get().is_some_and(|limits| limits.as_ref().is_ok_and(Limits::was_replayed)) {
             response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
@@ -101,6 +107,15 @@ impl Executor {
         let had_state = client.reset(policy, key).had_state().await;
         client.close().await;
         Ok(had_state?)
+    }
+
+    async fn billing(&self, token: Option<&str>, call: BillingCall) -> Result<serde_json::Value, Problem> {
+        // A bad token must cost no connection.
+        drop(self.cluster.verify(token).await?);
+        let Ok(Ok(_permit)) = timeout(caps::BILLING_QUEUE_TIMEOUT, self.temporary_clients.acquire()).await else {
+            return Err(Problem::new(Code::Overloaded, "too many such calls are in progress; retry shortly"));
+        };
+        call.execute(&self.cluster.admin(token)?).await
     }
 
     fn limits(&self, headers: &Headers<'_>) -> Result<Limits, Problem> {

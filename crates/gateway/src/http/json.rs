@@ -91,6 +91,12 @@ impl Member {
         }
     }
 
+    /// Returns what `parse` makes of a short string. Its error says what was expected.
+    pub(super) fn parsed<T, E: fmt::Display>(self, parse: impl FnOnce(&str) -> Result<T, E>) -> Result<T, Problem> {
+        let path = self.path.clone();
+        parse(&self.text(caps::PARSED_BYTES)?).map_err(|why| Problem::malformed(format!("invalid `{path}`: {why}")))
+    }
+
     /// Returns a string of 1 to `max` ASCII letters, digits and characters of `others`.
     pub(super) fn word(self, max: usize, others: &str) -> Result<String, Problem> {
         let is_allowed = |one: char| one.is_ascii_alphanumeric() || others.contains(one);

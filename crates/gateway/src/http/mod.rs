@@ -2,13 +2,15 @@
 //!
 //! ```text
 //! request ──► headers, body ──► Call ──┬─ check, peek or reset ─► the token's `Client`: batching, leases, fallback
-//!                                      └─ key, handle or adjust ─► `Limits`: one call, on shared connections
+//!                                      ├─ key, handle or adjust ─► `Limits`: one call, on shared connections
+//!                                      └─ plans, overrides, usage ─► `Admin`: one call, on a connection of its own
 //! ```
 //!
 //! A check with an idempotency key that gets no answer is left to the fallback of the token's `Client`.
 //!
 //! Invariant: a caller acts under its own token, or anonymously. This module never sees the gateway's credentials.
 
+mod billing;
 mod call;
 mod callers;
 mod caps;

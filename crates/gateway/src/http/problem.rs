@@ -19,6 +19,7 @@ pub(super) enum Code {
     InvalidHandle,
     NotFound,
     UnknownPolicy,
+    UnknownPlan,
     MethodNotAllowed,
     /// The request is well-formed, but the policy or the reservation does not allow it.
     NotApplicable,
@@ -41,7 +42,7 @@ impl Code {
             Code::Malformed => StatusCode::BAD_REQUEST,
             Code::Unauthenticated => StatusCode::UNAUTHORIZED,
             Code::Forbidden | Code::InvalidHandle => StatusCode::FORBIDDEN,
-            Code::NotFound | Code::UnknownPolicy => StatusCode::NOT_FOUND,
+            Code::NotFound | Code::UnknownPolicy | Code::UnknownPlan => StatusCode::NOT_FOUND,
             Code::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
             Code::NotApplicable | Code::IdempotencyKeyReused | Code::HandleExpired | Code::HandleSpent => {
                 StatusCode::CONFLICT

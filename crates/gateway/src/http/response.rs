@@ -1,5 +1,6 @@
 //! Writes results as JSON. Times are in milliseconds, rounded up, and a member without a value is left out.
 
+use std::cmp::Reverse;
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
@@ -77,6 +78,8 @@ struct LimitView<'a> {
 pub(super) struct StateView {
     limit: u64,
     remaining: u64,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    used: Option<u64>,
     reset_after_ms: u64,
 }
 
@@ -108,9 +111,13 @@ pub(super) struct RenewedView<'a> {
 
 impl<'a> DecisionView<'a> {
     pub(super) fn new(decision: &'a Decision, handle: Option<&'a Handle>) -> Self {
+        let tightest =
+            decision.limits.iter().filter(|one| (one.limit, one.remaining) == (decision.limit, decision.remaining));
+        let used = tightest.min_by_key(|one| (one.shadow, Reverse(one.reset_after))).map(|one| one.used);
         DecisionView {
             allowed: decision.allowed,
-            state: StateView::new(decision.limit, decision.remaining, decision.reset_after),
+            state: StateView::new(decision.limit, decision.remaining, decision.reset_after)
+                .map(|state| StateView { used, ..state }),
             retry_after_ms: decision.retry_after.filter(|_| !decision.allowed).map(millis),
             delay_ms: decision.delay.map(millis),
             degraded: decision.degraded,
@@ -129,7 +136,7 @@ impl<'a> LimitView<'a> {
             allowed: one.allowed,
             charged: one.charged,
             shadow: one.shadow,
-            state: StateView::new(one.limit, one.remaining, one.reset_after),
+            state: StateView::new(one.limit, one.remaining, one.reset_after).map(|state| state.using(one.used)),
             retry_after_ms: one.retry_after.filter(|_| !one.allowed).map(millis),
             delay_ms: one.delay.map(millis),
         }
@@ -139,7 +146,11 @@ impl<'a> LimitView<'a> {
 impl StateView {
     /// Returns `None` if no limit applies, which the client marks with a number that JavaScript cannot represent.
     pub(super) fn new(limit: u64, remaining: u64, reset_after: Duration) -> Option<StateView> {
-        (limit != u64::MAX).then(|| StateView { limit, remaining, reset_after_ms: millis(reset_after) })
+        (limit != u64::MAX).then(|| StateView { limit, remaining, used: None, reset_after_ms: millis(reset_after) })
+    }
+
+    pub(super) fn using(self, used: u64) -> StateView {
+        StateView { used: Some(used), ..self }
     }
 }
 

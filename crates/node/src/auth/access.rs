@@ -144,7 +144,7 @@ impl Access {
     pub(crate) fn audit(&self, action: Action, policy: &str, key: &[u8], detail: &str) {
         let Some(call) = &self.0 else { return };
         let mut entry = self.entry(action, policy.to_owned(), detail.to_owned(), (call.context.now)());
-        if action == Action::KeyReset || self.principal().is_none_or(Principal::is_privileged) {
+        if action == Action::KeyReset || self.may(Permission::Override) {
             entry.key = String::from_utf8_lossy(key).into_owned();
         }
         self.queue_entry(entry);

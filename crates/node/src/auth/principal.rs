@@ -35,6 +35,7 @@ impl Principal {
             TokenRole::Viewer => Role::Viewer,
             TokenRole::Operator => Role::Operator,
             TokenRole::Admin => Role::Admin,
+            TokenRole::Billing => Role::Billing,
             TokenRole::Unspecified => return None,
         };
         let mut principal = Principal::new(format!("token:{}", info.name), role, &info.policies);

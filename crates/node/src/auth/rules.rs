@@ -1,7 +1,7 @@
 //! The table of which roles may make each call and each operation on keys.
 
 use quorate_proto::convert::CommandKind;
-use quorate_tls::Role::{self, Admin, Client, Node, Operator, Viewer};
+use quorate_tls::Role::{self, Admin, Billing, Client, Node, Operator, Viewer};
 
 use self::Subject::{Call, OnKeys};
 
@@ -37,9 +37,12 @@ enum Subject {
 
 // A node has every right, because it can propose any control command anyway.
 const ALL: &[Role] = &[Client, Viewer, Operator, Admin, Node];
+const ALL_AND_BILLING: &[Role] = &[Client, Billing, Viewer, Operator, Admin, Node];
 const CLIENTS: &[Role] = &[Client, Operator, Admin, Node];
 const VIEWERS: &[Role] = &[Viewer, Operator, Admin, Node];
 const OPERATORS: &[Role] = &[Operator, Admin, Node];
+const USAGE_READERS: &[Role] = &[Billing, Viewer, Operator, Admin, Node];
+const KEY_MANAGERS: &[Role] = &[Billing, Operator, Admin, Node];
 const ADMINS: &[Role] = &[Admin, Node];
 const NODES: &[Role] = &[Node];
 
@@ -49,7 +52,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Checks/Check"), ALL),
     (Call("/quorate.v1.Checks/ReportFalsePositive"), CLIENTS),
     (Call("/quorate.v1.Topology/Watch"), ALL),
-    (Call("/quorate.v1.Limits/Authenticate"), ALL),
+    (Call("/quorate.v1.Limits/Authenticate"), ALL_AND_BILLING),
     (Call("/quorate.v1.Limits/Check"), ALL),
     (Call("/quorate.v1.Limits/Reserve"), CLIENTS),
     (Call("/quorate.v1.Limits/Refund"), CLIENTS),
@@ -61,11 +64,17 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Keys/Renew"), CLIENTS),
     (Call("/quorate.v1.Keys/Release"), CLIENTS),
     (Call("/quorate.v1.Keys/Reset"), CLIENTS),
-    (Call("/quorate.v1.Keys/OverrideSet"), OPERATORS),
-    (Call("/quorate.v1.Keys/OverrideRemove"), OPERATORS),
-    (Call("/quorate.v1.Keys/OverrideList"), VIEWERS),
+    (Call("/quorate.v1.Keys/OverrideSet"), KEY_MANAGERS),
+    (Call("/quorate.v1.Keys/OverrideRemove"), KEY_MANAGERS),
+    (Call("/quorate.v1.Keys/OverrideList"), USAGE_READERS),
     (Call("/quorate.v1.Keys/Top"), VIEWERS),
     (Call("/quorate.v1.Keys/Explain"), VIEWERS),
+    (Call("/quorate.v1.Plans/Assign"), KEY_MANAGERS),
+    (Call("/quorate.v1.Plans/Unassign"), KEY_MANAGERS),
+    (Call("/quorate.v1.Plans/List"), USAGE_READERS),
+    (Call("/quorate.v1.Plans/Members"), USAGE_READERS),
+    (Call("/quorate.v1.Plans/UsageList"), USAGE_READERS),
+    (Call("/quorate.v1.Plans/UsageGet"), USAGE_READERS),
     (Call("/quorate.v1.Monitoring/Activity"), VIEWERS),
     (Call("/quorate.v1.Monitoring/Diagnostics"), VIEWERS),
     (Call("/quorate.v1.Monitoring/Memory"), VIEWERS),
@@ -98,10 +107,10 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Peer/Identify"), NODES),
     (Call("/quorate.v1.Peer/Assign"), NODES),
     (Call("/quorate.v1.Peer/Join"), NODES),
-    (Call("/grpc.health.v1.Health/Check"), ALL),
-    (Call("/grpc.health.v1.Health/Watch"), ALL),
-    (Call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"), ALL),
-    (Call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"), ALL),
+    (Call("/grpc.health.v1.Health/Check"), ALL_AND_BILLING),
+    (Call("/grpc.health.v1.Health/Watch"), ALL_AND_BILLING),
+    (Call("/grpc.reflection.v1.ServerReflection/ServerReflectionInfo"), ALL_AND_BILLING),
+    (Call("/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo"), ALL_AND_BILLING),
     (OnKeys(Permission::Session), ALL),
     (OnKeys(Permission::Peek), ALL),
     (OnKeys(Permission::Check), CLIENTS),
@@ -113,7 +122,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (OnKeys(Permission::Report), CLIENTS),
     (OnKeys(Permission::GiveBack), OPERATORS),
     (OnKeys(Permission::Reset), OPERATORS),
-    (OnKeys(Permission::Override), OPERATORS),
+    (OnKeys(Permission::Override), KEY_MANAGERS),
 ];
 
 /// Returns the roles that may call the method at `path`.

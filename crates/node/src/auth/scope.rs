@@ -1,7 +1,9 @@
 //! [`Scope`]: the policies that a principal is limited to.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use quorate_core::PolicyDefs;
 use quorate_proto::v1;
 use wildmatch::WildMatch;
 
@@ -24,6 +26,17 @@ impl Scope {
         self.0.as_ref().is_none_or(|patterns| {
             name.len() <= quorate_core::caps::POLICY_NAME_BYTES && patterns.iter().any(|pattern| pattern.matches(name))
         })
+    }
+
+    /// Returns the test of whether a plan is within the scope, which needs all of its policies to be.
+    pub(crate) fn plan_filter<'a>(&self, policies: &'a PolicyDefs) -> impl Fn(&str) -> bool + use<'a> {
+        let (mut covered, is_limited) = (BTreeMap::new(), self.is_limited());
+        for policy in policies.iter().filter(|_| is_limited) {
+            for limit in &policy.plans {
+                *covered.entry(limit.plan.as_str()).or_insert(true) &= self.covers(&policy.name);
+            }
+        }
+        move |plan| !is_limited || covered.get(plan) == Some(&true)
     }
 
     /// Removes the policies outside the scope from `set`.

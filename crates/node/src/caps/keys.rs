@@ -38,9 +38,9 @@ pub const RECENT_DENIAL_KEYS: usize = 4_096;
 pub const RECENT_DENIALS_PER_KEY: usize = 5;
 /// Maximum number of denials that a node logs per [`HOT_KEY_SLICE`], each of a different policy.
 pub const DENIAL_LOG_LINES: usize = 8;
-/// Maximum number of overrides in one request or page.
+/// Maximum number of overrides, assignments or keys with usage in one request or page.
 pub const OVERRIDES_PER_CALL: usize = 1_000;
-/// If a call changes more overrides of one policy than this, the audit log gets one entry for all of them.
+/// If a call changes more keys of one policy or plan than this, the audit log gets one entry for all of them.
 pub const OVERRIDES_AUDITED_SINGLY: usize = 100;
 /// Timeout of one attempt to reach a shard's leader, if the call can be repeated.
 pub const KEYS_ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -26,7 +26,9 @@ const BASIC_KINDS: usize = 4;
 
 /// Returns the index of the entry's kind.
 pub(crate) fn kind(entry: &AuditEntry) -> usize {
-    PREFIXES.iter().take_while(|prefix| !entry.action.starts_with(**prefix)).count()
+    // Assignments share the limit of overrides, which the same principals can set.
+    let action = if entry.action.starts_with("plan.") { "override." } else { &entry.action };
+    PREFIXES.iter().take_while(|prefix| !action.starts_with(**prefix)).count()
 }
 
 /// Truncates each field to [`caps::AUDIT_FIELD_BYTES`].

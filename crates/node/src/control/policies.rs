@@ -210,7 +210,15 @@ impl SetBuilder {
         }
         let changed = self.changes.iter().any(|change| change.kind != ChangeKind::Unchanged);
         let version = PolicyVersion(version.0 + u64::from(changed));
-        Ok((PolicyDefs::new(version, self.policies.into_values()), self.last_id, self.changes))
+        let set = PolicyDefs::new(version, self.policies.into_values());
+        if set.plan_limits() > caps::PLAN_LIMITS {
+            return Err(ControlRefusal::Invalid(format!(
+                "the plans would have {} limits together, but a cluster has at most {}: remove some first",
+                set.plan_limits(),
+                caps::PLAN_LIMITS
+            )));
+        }
+        Ok((set, self.last_id, self.changes))
     }
 }
 

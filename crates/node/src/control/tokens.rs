@@ -48,6 +48,9 @@ impl Token {
         if self.info.may_reset {
             return Feature::CLIENT_RESETS;
         }
+        if self.info.role() == TokenRole::Billing {
+            return Feature::PLANS;
+        }
         let is_of_team = matches!(self.info.role(), TokenRole::Viewer | TokenRole::Operator);
         if is_of_team && !self.info.policies.is_empty() { Feature::TEAMS } else { Feature::TOKENS }
     }
@@ -61,7 +64,7 @@ impl Token {
             return invalid(format!("a token's name must be 1 to {max} letters, digits, `-`, `_`, `.` or `@`"));
         }
         if info.role() == TokenRole::Unspecified {
-            return invalid("a token needs one of the roles client, viewer, operator and admin".into());
+            return invalid("a token needs one of the roles client, billing, viewer, operator and admin".into());
         }
         if info.role() != TokenRole::Client && info.may_give_back {
             return invalid("only the client role takes the permission to give units back".into());

@@ -50,6 +50,10 @@ impl Feature {
     pub(crate) const CLIENT_RESETS: Feature = Feature { version: 4, name: "allowing a client's token to reset keys" };
     /// Counting a client only under the policies that match its patterns.
     pub(crate) const CLIENT_GROUPS: Feature = Feature { version: 4, name: "counting clients by their patterns" };
+    /// Assigning keys to plans, reading usage, and tokens with the role billing.
+    pub(crate) const PLANS: Feature = Feature { version: 4, name: "using plans" };
+    /// Overrides with an anchor.
+    pub(crate) const ANCHORS: Feature = Feature { version: 4, name: "an anchor" };
     /// Revoked certificates.
     pub(crate) const REVOCATIONS: Feature = Feature { version: 4, name: "revoking certificates" };
     /// The authors, messages and earlier definitions in the history of policy changes.

@@ -52,6 +52,11 @@ impl KeyCollector {
         self.keys.push((hash, self.text.len()));
     }
 
+    /// Returns each key's table hash and text.
+    pub(crate) fn texts(&self) -> impl Iterator<Item = (u64, &[u8])> {
+        self.keys.iter().scan(0, |start, &(hash, end)| Some((hash, &self.text[std::mem::replace(start, end)..end])))
+    }
+
     /// Returns the keys of `frame`, which must be valid, or `None` if it has nothing to count.
     pub(crate) fn finish(
         self,

@@ -66,7 +66,8 @@ impl ShardMetrics {
     /// several shards. Early steps were counted when they were answered.
     pub(crate) fn count_steps(&self, index: Index, steps: &[ShardStep], applied: &Applied, in_force: &PolicyDefs) {
         let waited = steps.iter().zip(&applied.groups).filter(|(step, _)| !step.early);
-        let answered = waited.flat_map(|(step, answers)| step.group.commands.iter().map(|(_, it)| it).zip(answers));
+        let answered =
+            waited.flat_map(|(step, answers)| step.group.commands.iter().map(|(_, it)| it.unwrapped()).zip(answers));
         let decided = answered.filter(|(_, answer)| answer.receipt.index == index).filter(|&(command, answer)| {
             if let Some(kind) = operation_index(command) {
                 let was_applied = !matches!(answer.answer, Answer::Refused(_));

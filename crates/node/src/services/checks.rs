@@ -193,6 +193,7 @@ fn decision_to_wire(decision: &quorate_client::Decision, snapshot: &TopologySnap
         limit: one.limit,
         remaining: one.remaining,
         reset_after_us: us(one.reset_after),
+        used: Some(one.used),
         retry_after_us: one.retry_after.map(us),
         delay_us: one.delay.map(us),
         permit: permit(one, snapshot),

@@ -1,6 +1,7 @@
 //! Ingress: decodes and validates a frame, hashes its keys, and submits it to the shard's sequencer.
 //!
-//! The code behind ingress sees no protobuf. The text of keys goes only to key tracking. Nothing is logged per frame.
+//! The code behind ingress sees no protobuf. The text of keys goes only to key tracking, and to the policies that record
+//! usage. Nothing is logged per frame.
 
 #![allow(deprecated, reason = "released signatures pass the IDs and names of the policies as a `PolicySet`")]
 
@@ -12,7 +13,7 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use quorate_core::{
-    CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
+    CommandList, Epoch, Fingerprint, Micros, NodeId, PolicyDefs, PolicyId, PolicySet, RingSecret, ShardId, TableSecret,
 };
 use quorate_proto::convert::{UnpackError, unpack_commands, unpack_head};
 use quorate_proto::v1::{self, ErrorCode};
@@ -265,6 +266,7 @@ impl Ingress {
                 }
             })
         })?;
+        let commands = with_recorded_keys(commands, &keys, &handle.sequencer.reader().policies());
         let mut group = CommandList::new(head.frame, edit(commands)?);
         if !group.is_basic() && !handle.sequencer.has_version_3() {
             group.commands.iter_mut().for_each(|(_, command)| command.downgrade());
@@ -331,6 +333,18 @@ impl Ingress {
         };
         v1::Error { epoch, ..error }
     }
+}
+
+/// Adds to `commands` the text of the keys whose policies record usage.
+fn with_recorded_keys(commands: Commands, keys: &KeyCollector, policies: &PolicyDefs) -> Commands {
+    if !policies.records_usage() {
+        return commands;
+    }
+    let texts: BTreeMap<u64, &[u8]> = keys.texts().collect();
+    let text = |policy, key: Fingerprint| {
+        policies.get(policy).filter(|policy| policy.record_usage).and_then(|_| texts.get(&key.table).copied())
+    };
+    commands.into_iter().map(|(place, command)| (place, command.named(text))).collect()
 }
 
 pub(super) fn error(code: ErrorCode, message: impl Into<String>) -> v1::Error {

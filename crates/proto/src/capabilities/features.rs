@@ -10,7 +10,8 @@ use crate::v1::policy::Algorithm;
 ///
 /// - `stand-ins`: if the caller cannot read a policy, it keeps using the others and leaves that one to the leader.
 /// - Each of the others: the caller reads this option of a policy, and sends it back when it changes the policy.
-pub const CURRENT: &str = "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency";
+pub const CURRENT: &str =
+    "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency,record_usage,plans,anchor,quarter";
 
 /// An algorithm, field or enum value of a policy that release 0.1.0 does not have.
 #[derive(Debug)]
@@ -48,12 +49,36 @@ pub const FEATURES: &[Feature] = &[
         |policy| wire_options(policy).is_some_and(|options| options.untracked),
         |policy| remove_option(policy, |options| options.untracked = false),
     ),
+    Feature::option(
+        "record_usage",
+        4,
+        |policy| wire_options(policy).is_some_and(|options| options.record_usage),
+        |policy| remove_option(policy, |options| options.record_usage = false),
+    ),
+    // Like overrides, plans concern only the leader.
+    Feature::option(
+        "plans",
+        4,
+        |policy| !policy.plans.is_empty(),
+        |policy| {
+            policy.plans.clear();
+            remove_option(policy, |_| ());
+        },
+    ),
     // Windows that are aligned to the epoch would start again in the middle of a calendar's.
+    Feature::new("calendar", "calendar", 3, |policy| calendar(policy).is_some(), allow_nothing_per_window),
     Feature::new(
-        "calendar",
-        "calendar",
-        3,
-        |policy| wire_options(policy).is_some_and(|options| options.calendar.is_some()),
+        "anchor",
+        "anchor",
+        4,
+        |policy| calendar(policy).is_some_and(|calendar| calendar.anchor.is_some()),
+        allow_nothing_per_window,
+    ),
+    Feature::new(
+        "quarter",
+        "quarter",
+        4,
+        |policy| calendar(policy).is_some_and(|calendar| calendar.period() == v1::calendar::Period::Quarter),
         allow_nothing_per_window,
     ),
     Feature::new(
@@ -141,9 +166,12 @@ fn has_unknown_algorithm(policy: &v1::Policy) -> bool {
     }
 }
 
+fn calendar(policy: &v1::Policy) -> Option<v1::Calendar> {
+    wire_options(policy)?.calendar
+}
+
 fn has_unknown_calendar(policy: &v1::Policy) -> bool {
-    let calendar = wire_options(policy).and_then(|options| options.calendar);
-    calendar.is_some_and(|calendar| v1::calendar::Period::try_from(calendar.period).is_err())
+    calendar(policy).is_some_and(|calendar| v1::calendar::Period::try_from(calendar.period).is_err())
 }
 
 /// Sets a limit of 0. The window is the longest one, because rate limit headers pair it with the leader's real limit.
@@ -169,4 +197,5 @@ fn allow_nothing_per_window(policy: &mut v1::Policy) {
 fn set_empty_window(policy: &mut v1::Policy, window_us: i64) {
     policy.algorithm = Some(Algorithm::FixedWindow(v1::Window { limit: 0, window_us }));
     policy.time_zone = None;
+    policy.plans.clear();
 }

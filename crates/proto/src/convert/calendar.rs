@@ -4,7 +4,7 @@
 //! so that replicas and clients agree.
 
 use bytes::Bytes;
-use quorate_core::{Calendar, FieldProblem, Period};
+use quorate_core::{Anchor, Calendar, FieldProblem, Period};
 
 use super::Malformed;
 use super::options::wire_options;
@@ -32,10 +32,24 @@ pub(super) fn calendar_to_wire(calendar: &Calendar) -> v1::Calendar {
         Period::Week { starts_on } => (Wire::Week, starts_on),
         Period::Month { starts_on } => (Wire::Month, starts_on),
         Period::Year => (Wire::Year, 0),
+        Period::Quarter => (Wire::Quarter, 0),
         // The receiver rejects a calendar without a period.
         _ => (Wire::Unspecified, 0),
     };
-    v1::Calendar { period: period.into(), starts_on: starts_on.into() }
+    v1::Calendar { period: period.into(), starts_on: starts_on.into(), anchor: calendar.anchor().map(anchor_to_wire) }
+}
+
+pub(super) fn anchor_to_wire(anchor: Anchor) -> v1::Anchor {
+    v1::Anchor { seconds: anchor.seconds(), local: !anchor.is_instant() }
+}
+
+pub(super) fn anchor_from_wire(anchor: v1::Anchor) -> Result<Anchor, Malformed> {
+    Anchor::new(anchor.seconds, !anchor.local).ok_or_else(|| {
+        Malformed::new(
+            "anchor.seconds",
+            format!("{} is not in the years 1900 to 9998; give seconds since 1970", anchor.seconds),
+        )
+    })
 }
 
 pub(super) fn time_zone_to_wire(calendar: &Calendar) -> v1::TimeZone {
@@ -47,8 +61,9 @@ pub(super) fn calendar_from_wire(policy: &v1::Policy) -> Result<Option<Calendar>
         (None, None) => Ok(None),
         (None, Some(_)) => Err(Malformed::new("time_zone", "needs a calendar; set `with_options.calendar`")),
         (Some(calendar), Some(zone)) if !zone.rules.is_empty() => {
+            let anchor = calendar.anchor.map(anchor_from_wire).transpose()?;
             let calendar = Calendar::with_rules(period_from_wire(calendar)?, &zone.name, &zone.rules);
-            calendar.map(Some).map_err(|problem| invalid(&problem))
+            Ok(Some(anchor.into_iter().fold(calendar.map_err(|problem| invalid(&problem))?, Calendar::anchored)))
         }
         (Some(_), _) => Err(Malformed::new("time_zone.rules", "missing; call `resolve_time_zone` first")),
     }
@@ -67,9 +82,11 @@ fn period_from_wire(calendar: v1::Calendar) -> Result<Period, Malformed> {
         Wire::Week => starts_on(7).map(|starts_on| Period::Week { starts_on }),
         Wire::Month => starts_on(31).map(|starts_on| Period::Month { starts_on }),
         Wire::Year => starts_on(0).map(|_| Period::Year),
-        Wire::Unspecified => {
-            Err(Malformed::new("with_options.calendar.period", "missing or unknown; use a day, week, month or year"))
-        }
+        Wire::Quarter => starts_on(0).map(|_| Period::Quarter),
+        Wire::Unspecified => Err(Malformed::new(
+            "with_options.calendar.period",
+            "missing or unknown; use a day, week, month, quarter or year",
+        )),
     }
 }
 

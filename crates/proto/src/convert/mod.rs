@@ -32,6 +32,7 @@ pub use kinds::{CommandKind, FrameCommand, frame_commands, operation_kind};
 #[allow(deprecated)]
 pub use options::{catalog_from_wire, catalog_to_wire, spec_from_wire, spec_to_wire};
 pub use options::{def_from_wire, def_to_wire, defs_from_wire, defs_to_wire};
+pub use overrides::{assignment_from_wire, assignment_to_wire, numbers_from_wire, numbers_to_wire};
 pub use overrides::{override_from_wire, override_to_wire};
 #[allow(deprecated)]
 pub use policy::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, policy_to_wire};

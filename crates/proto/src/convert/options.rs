@@ -6,10 +6,11 @@
 
 #![allow(deprecated, reason = "the protocol has the stored form of a policy")]
 
-use quorate_core::{Micros, PolicyCatalog, PolicyDef, PolicyDefs, PolicyOptions, PolicySpec, Portion};
+use quorate_core::{Micros, PlanLimit, PolicyCatalog, PolicyDef, PolicyDefs, PolicyOptions, PolicySpec, Portion};
 
 use super::Malformed;
 use super::calendar::{calendar_from_wire, calendar_to_wire, time_zone_to_wire};
+use super::overrides::{numbers_from_wire, numbers_to_wire};
 use super::policy::{policy_from_wire, policy_set_from_wire, policy_to_wire};
 use crate::v1;
 use crate::v1::algorithm_with_options::Algorithm as Inner;
@@ -135,8 +136,10 @@ fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
         block_for_us: options.block_for.map_or(0, |span| span.0),
         concurrency: options.concurrency,
         untracked: options.untracked,
+        record_usage: options.record_usage,
     };
-    if wire == v1::AlgorithmWithOptions::default() {
+    // A node of release 0.1.0 would drop the plans of a plain policy.
+    if wire == v1::AlgorithmWithOptions::default() && options.plans.is_empty() {
         return policy;
     }
     let algorithm = policy.algorithm.and_then(|algorithm| match algorithm {
@@ -148,7 +151,10 @@ fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
         Outer::WithOptions(options) => options.algorithm,
     });
     let algorithm = Some(Outer::WithOptions(v1::AlgorithmWithOptions { algorithm, ..wire }));
-    v1::Policy { algorithm, time_zone: options.calendar.as_ref().map(time_zone_to_wire), ..policy }
+    let plan =
+        |limit: &PlanLimit| v1::PlanLimit { plan: limit.plan.clone(), numbers: Some(numbers_to_wire(&limit.numbers)) };
+    let plans = options.plans.iter().map(plan).collect();
+    v1::Policy { algorithm, time_zone: options.calendar.as_ref().map(time_zone_to_wire), plans, ..policy }
 }
 
 fn options_from_wire(policy: &v1::Policy) -> Result<PolicyOptions, Malformed> {
@@ -160,8 +166,13 @@ fn options_from_wire(policy: &v1::Policy) -> Result<PolicyOptions, Malformed> {
         options.block_for = (wire.block_for_us != 0).then_some(Micros(wire.block_for_us));
         options.concurrency = wire.concurrency;
         options.untracked = wire.untracked;
+        options.record_usage = wire.record_usage;
     }
     options.calendar = calendar_from_wire(policy)?;
+    for limit in &policy.plans {
+        options.plans.push(PlanLimit::new(&limit.plan, numbers_from_wire(limit.numbers.unwrap_or_default())?));
+    }
+    options.plans.sort_by(|one, other| one.plan.cmp(&other.plan));
     Ok(options)
 }
 

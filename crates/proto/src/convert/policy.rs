@@ -48,6 +48,7 @@ pub fn policy_to_wire(policy: &Policy) -> v1::Policy {
         on_full: on_full.into(),
         description: policy.description.clone(),
         time_zone: None,
+        plans: Vec::new(),
     }
 }
 

@@ -312,3 +312,57 @@ async fn dev_serves_the_api_at_the_address_in_its_banner() {
     let body = serde_json::from_str(body).expect("the body is JSON");
     assert_eq!(Caller { port, headers: String::new() }.ok("check", &body).await["allowed"], true);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn billing_token_manages_only_its_own_plans_overrides_and_usage() {
+    let cluster = Cluster::planned(1).with_tls().started();
+    let (gateway, admin) = (Gateway::start(&cluster), cluster.init(Some(FEW_SHARDS)).await);
+    let plans = "[[plan]]\nname = 'pro'\nlimits.api = { limit = 1000 }\n[[plan]]\nname = 'theirs'\nlimits.other = {}\n";
+    apply(&admin, &format!("{}record_usage = true\n{}{plans}", yearly("api", 100), yearly("other", 1))).await;
+    admin.plan_assign(quorate_client::Assignment::new("rival", "theirs")).await.expect("a key is assigned");
+    let mut new = NewToken::new("billing", Role::Billing);
+    new.policies = vec!["api".to_owned()];
+    let billing = gateway.caller(&admin.token_create(new).await.expect("a token can be created").token);
+    let (client, acme) =
+        (gateway.caller(&create_token(&admin, "app", &[]).await), json!({ "policy": "api", "key": "acme" }));
+
+    let pro = json!({ "key": "acme", "plan": "pro", "anchor": "2026-03-15T10:22:00Z" });
+    assert_eq!(billing.ok("plans/assign", &pro).await, json!({}));
+    let adjusted = client.keyed("a").ok("adjust", &json!({ "policy": "api", "key": "acme", "units": 1300 })).await;
+    let peeked = client.ok("peek", &acme).await;
+    assert_eq!(
+        [&adjusted["used"], &peeked["used"], &peeked["limits"][0]["used"], &peeked["limit"]],
+        [1300, 1300, 1300, 1000]
+    );
+    let listed = billing.ok("usage/list", &json!({ "policy": "api", "over_percent": 130 })).await;
+    assert_eq!(listed, billing.ok("usage/get", &acme).await);
+    assert_eq!((&listed["usage"][0]["plan"], &listed["usage"][0]["used"]), (&json!("pro"), &json!(1300)));
+    let more = json!({ "policy": "api", "key": "acme", "limit": 2000 });
+    assert_eq!(billing.ok("overrides/set", &more).await, json!({ "replaced": false }));
+    assert_eq!(billing.ok("usage/list", &json!({ "policy": "api", "over_percent": 80 })).await, json!({ "usage": [] }));
+    assert_eq!(billing.ok("overrides/remove", &acme).await, json!({ "removed": true }));
+    assert_eq!(billing.ok("plans/members", &json!({})).await, json!({ "members": [pro] }));
+    let own = json!([{ "name": "pro", "keys": 1, "limits": { "api": { "limit": 1000 } } }]);
+    assert_eq!(billing.ok("plans/list", &json!({})).await["plans"], own);
+
+    for (caller, route, body, refusal) in [
+        (&billing, "plans/assign", json!({ "key": "acme", "plan": "theirs" }), "403 forbidden"),
+        (&billing, "plans/assign", json!({ "key": "rival", "plan": "pro" }), "403 forbidden"),
+        (&billing, "plans/unassign", json!({ "key": "rival" }), "403 forbidden"),
+        (&billing, "plans/assign", json!({ "key": "acme", "plan": "gold" }), "404 unknown_plan"),
+        (&billing, "plans/assign", json!({ "key": "acme", "plan": "pro", "anchor": "3/4/26" }), "400 malformed"),
+        (&billing, "usage/list", json!({ "policy": "other" }), "403 forbidden"),
+        (&billing, "usage/list", json!({ "policy": "api", "page": "ab" }), "409 not_applicable"),
+        (&billing, "check", acme.clone(), "403 forbidden"),
+        (&client, "plans/assign", pro.clone(), "403 forbidden"),
+        (&client, "usage/get", acme.clone(), "403 forbidden"),
+    ] {
+        assert_eq!(caller.refused(route, &body).await, refusal, "{route} {body}");
+    }
+    assert_eq!(billing.ok("plans/unassign", &json!({ "key": "acme" })).await, json!({ "previous": pro }));
+    let entry = until("the change is audited", || async {
+        admin.audit(AuditQuery::default()).await.ok()?.into_iter().find(|entry| entry.action == "plan.unassign")
+    })
+    .await;
+    assert_eq!([entry.principal, entry.target, entry.key], ["token:billing", "pro", "acme"]);
+}

@@ -29,6 +29,7 @@ mod membership;
 mod metrics;
 mod monitoring;
 mod operator_errors;
+mod plans;
 mod policies;
 mod power_loss;
 mod quick_start;

@@ -1,4 +1,5 @@
-//! Follows `docs/tutorial.md`, taking the files, the commands and their output from the page. Needs `sh` and `curl`.
+//! Follows the tutorial and the pages on paid quotas, taking the files, the commands and their output from the page.
+//! Needs `sh` and `curl`.
 //!
 //! | block | what the test does |
 //! |---|---|
@@ -37,6 +38,11 @@ struct Reader {
 }
 
 impl Reader {
+    fn new() -> Reader {
+        let directory = tempfile::tempdir().expect("a temporary directory");
+        Reader { dev: None, service: None, service_address: format!("127.0.0.1:{}", three_ports()), directory }
+    }
+
     fn dev(&self) -> &Dev {
         self.dev.as_ref().expect("the page starts the cluster first")
     }
@@ -77,8 +83,8 @@ impl Reader {
         if line == "target/release/quorated dev" {
             let dev = self.dev.insert(Dev::start(self.directory.path(), three_ports()));
             until("dev prints its banner", || async { dev.printed().contains("Ctrl-C").then_some(()) }).await;
-        } else if line == format!("LISTEN={SERVICE} target/release/axum-api") {
-            let mut service = tokio::process::Command::from(command("axum-api"));
+        } else if let Some(program) = line.strip_prefix(&format!("LISTEN={SERVICE} target/release/")) {
+            let mut service = tokio::process::Command::from(command(program));
             service.env("QUORATE_ENDPOINTS", self.dev().endpoints()).env("DEADLINE_MS", DEADLINE_MS);
             service.env("LISTEN", &self.service_address).stdout(Stdio::null()).kill_on_drop(true);
             self.service = Some(service.spawn().expect("the example can be started"));
@@ -156,10 +162,7 @@ fn matches(pattern: &str, text: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tutorial_commands_print_what_the_page_shows() {
-    let directory = tempfile::tempdir().expect("a temporary directory");
-    let service_address = format!("127.0.0.1:{}", three_ports());
-    let mut reader = Reader { dev: None, service: None, service_address, directory };
-    let page = read("docs/tutorial.md");
+    let (mut reader, page) = (Reader::new(), read("docs/tutorial.md"));
     let (basics, forfeit) = page.split_once("See what a forfeit costs\n").expect("the page has this heading");
     reader.follow(basics).await.unwrap_or_else(|difference| panic!("{difference}"));
 
@@ -171,5 +174,14 @@ async fn tutorial_commands_print_what_the_page_shows() {
         assert!(differences.len() < FORFEIT_ATTEMPTS, "{}", differences.join("\n"));
         let removed = reader.dev().quorate(&["policy", "rm", "search", "--yes"]);
         assert_eq!(removed.code, 0, "{removed:?}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn pages_on_paid_quotas_print_what_they_show() {
+    for page in ["docs/recipes/paid-quotas.md", "examples/paid-quotas/README.md"] {
+        let page = read(page)
+            .replace("examples/paid-quotas/", concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/paid-quotas/"));
+        Reader::new().follow(&page).await.unwrap_or_else(|difference| panic!("{difference}"));
     }
 }

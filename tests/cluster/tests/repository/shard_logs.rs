@@ -7,6 +7,7 @@ use std::fs::{self, File};
 use flate2::write::GzEncoder;
 use quorate_core::*;
 use quorate_law::log_generator::{escrow_log, fingerprint, replacement};
+use quorate_law::subject;
 
 use crate::formats::{unpacked, written};
 
@@ -14,7 +15,9 @@ const ESCROW_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/e
 const IDEMPOTENCY_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/idempotency.tar.gz");
 const SHARES_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/shares.tar.gz");
 const SPLITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/splits.tar.gz");
+const PLANS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/plans.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
+const DAY_US: i64 = 86_400_000_000;
 
 fn encoded(entry: &ShardEntry) -> Vec<u8> {
     let mut bytes = Vec::new();
@@ -235,4 +238,57 @@ fn write_splits_fixture() {
         ShardEntry::Split { stamp, child: ShardId(2), at: SPLIT_AT },
     ];
     write(SPLITS_FIXTURE, &log);
+}
+
+#[test]
+fn snapshot_in_the_plans_fixture_has_assignments_and_totals() {
+    let (_, restored) = verified(PLANS_FIXTURE);
+    assert_eq!(Vec::from_iter(restored.plan_sizes()), [("max", 1), ("pro", 1)]);
+    let mut rows = restored.recorded_usage(restored.stamp(), PolicyId(1), Cursor::default(), 10).items;
+    rows.sort_by_key(|row| (row.key.clone(), row.end));
+    let rows = Vec::from_iter(rows.iter().map(|row| (row.end.0 / DAY_US, row.used, row.limit)));
+    assert_eq!(rows, [(45, 70, Some(100)), (134, 30, Some(100)), (90, 100, None), (94, 8, Some(10))]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/plans.tar.gz"]
+fn write_plans_fixture() {
+    let text = "policy = [
+            { name = 'q', algorithm = 'fixed_window', limit = 10, calendar = 'quarter', record_usage = true },
+            { name = 'd', algorithm = 'fixed_window', limit = 9, calendar = 'year', anchor = 1970-06-01, escrow = '10%' },
+        ]
+        plan = [{ name = 'pro', limits.q = { limit = 100 }, limits.d = { limit = 50 } }, { name = 'max', limits.q = { unlimited = true } }]";
+    let policies = |version, text: &str| {
+        let defs = policy::file::parse_file(text, "fixture").expect("the file is valid").defs;
+        replacement(&PolicyDefs::new(
+            PolicyVersion(version),
+            (1..).zip(defs).map(|(id, def)| def.with_id(PolicyId(id))),
+        ))
+    };
+    let (policy, day) = (PolicyId(1), |day| Stamp(day * DAY_US));
+    let batch =
+        |at, commands: Vec<ShardCommand>| ShardEntry::batch(ShardVersion::SHARES, day(at), [CommandList::of(commands)]);
+    let add = |key, units| {
+        let text = subject::key_text(key);
+        ShardCommand::Adjust { policy, key: subject::fingerprint(0, key), units }.named(|_, _| Some(text.as_bytes()))
+    };
+    let anchor = |date: &str| Some(date.parse().expect("the date is valid"));
+    let assign = |key, plan, anchor| {
+        subject::assign(key, Some(Assignment::new(subject::key_text(key), plan).with_anchor(anchor)), true)
+    };
+    let mut value = Override::new(subject::key_text(2));
+    value.anchor = anchor("1970-01-05");
+    let anchored =
+        ShardCommand::SetOverride { policy, key: subject::fingerprint(0, 2), value: value.into(), top_up: false };
+    let log = [
+        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Policies { stamp: day(0), change: policies(1, text) },
+        batch(1, vec![assign(0, "pro", anchor("1970-02-15T00:00:00Z")), assign(1, "max", None), anchored]),
+        batch(2, vec![add(0, 70), add(1, 50), add(2, 2)]),
+        ShardEntry::OpenEscrow { stamp: day(3) },
+        ShardEntry::Forfeit { stamp: day(3) },
+        ShardEntry::Policies { stamp: day(4), change: policies(2, &text.replace("limit = 50", "window = '90d'")) },
+        batch(50, vec![add(0, 30), add(1, 50), add(2, 8)]),
+    ];
+    write(PLANS_FIXTURE, &log);
 }

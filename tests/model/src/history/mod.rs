@@ -11,8 +11,11 @@ mod checks;
 mod escrow;
 mod operations;
 mod options;
+mod plans;
 
-use quorate_core::{AlgorithmDef, Cost, Micros, Mode, PolicyDef, PolicyId, Position, ShardVersion, Stamp, caps};
+use quorate_core::{
+    AlgorithmDef, Assignment, Cost, Micros, Mode, PolicyDef, PolicyId, Position, ShardVersion, Stamp, caps,
+};
 
 use crate::charge::Charge;
 use crate::key::Key;
@@ -64,6 +67,10 @@ pub struct Tally {
     pub overrides: u64,
     /// Overrides that ended while their key had usage.
     pub overrides_ended: u64,
+    /// Assignments set or removed.
+    pub assignments: u64,
+    /// Changes of a plan's numbers under one policy.
+    pub plan_edits: u64,
     /// Checks in which the caller brought a limit.
     pub callers_limits: u64,
     /// Adjustments that were not refused.
@@ -99,6 +106,10 @@ pub struct History {
     has_escrow: bool,
     /// Whether policies get the other options, and the events include overrides, adjustments and renewals.
     has_operations: bool,
+    /// Whether calendars get anchors and quarters, and the events include plans and assignments.
+    has_plans: bool,
+    /// The assignment of each key.
+    assignments: [Option<Assignment>; KEYS],
     /// The version to which the history has raised the shard.
     version: ShardVersion,
     keys: Vec<Vec<Key>>,
@@ -162,6 +173,8 @@ impl History {
             policies,
             has_escrow: false,
             has_operations: false,
+            has_plans: false,
+            assignments: Default::default(),
             version: ShardVersion::FIRST,
             keys,
             now,
@@ -182,6 +195,7 @@ impl History {
         match self.random.up_to(99) {
             0..=11 if self.has_escrow => self.escrow_event(tally),
             12..=35 if self.has_operations => self.operation(tally),
+            36..=47 if self.has_plans => self.plan_event(tally),
             0..=69 => self.check(tally, false),
             70..=79 => self.undo(tally),
             80..=89 => self.check(tally, true),
@@ -357,6 +371,9 @@ impl History {
             return assert!(decision.limits.is_empty(), "a disabled policy or an unlimited key must not be reported");
         }
         self.compare_status(policy, key, None, &decision.limits[0]);
+        if let Some((_, used)) = self.keys[policy][key].window_total().filter(|_| self.has_plans) {
+            assert_eq!(u128::from(decision.limits[0].used()), used, "used differs from the model");
+        }
     }
 
     fn compare_recovery(&mut self) {

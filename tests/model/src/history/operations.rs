@@ -7,6 +7,7 @@ use quorate_core::{
     caps, reasons,
 };
 
+use super::plans::random_anchor;
 use super::{History, KEYS, Tally, pace, plain};
 use crate::numbers::Time;
 use crate::random::{self, Kind};
@@ -35,13 +36,13 @@ impl History {
         self.compare_key(policy, key);
     }
 
-    fn operate(&mut self, operation: ShardCommand) -> Answer {
+    pub(super) fn operate(&mut self, operation: ShardCommand) -> Answer {
         self.trace.push(format!("{} {operation:?}", self.now));
         self.subject.operate(self.t(), operation).1
     }
 
     /// Draws an override that sets some of the policy's numbers, or is unlimited.
-    fn random_override(&mut self, policy: usize, key: usize) -> Override {
+    pub(super) fn random_override(&mut self, policy: usize, key: usize) -> Override {
         let (own, mut value) = (plain(&self.policies[policy].algorithm), Override::new(format!("key {key}")));
         let fields = if self.policies[policy].algorithm.is_concurrency() { 0 } else { self.random.up_to(2) };
         let (amount, pace_too) = (fields != 1, fields != 0);
@@ -61,6 +62,9 @@ impl History {
             value = Override::new(value.key);
             value.unlimited = true;
         }
+        if self.has_plans && self.policies[policy].algorithm.calendar().is_some() && self.random.one_in(3) {
+            (value.window, value.anchor) = (None, Some(random_anchor(&mut self.random)));
+        }
         if !self.random.one_in(3) {
             let lasts = self.random.spread(3 * pace(&own) as u64) as i64;
             value.until = Some(Stamp(self.now.saturating_add(lasts).min(caps::LONGEST_US)));
@@ -71,6 +75,9 @@ impl History {
 
     fn set_override(&mut self, policy: usize, key: usize) {
         let value = self.random_override(policy, key);
+        if !self.is_in_bounds(policy, key, &value) {
+            return;
+        }
         let top_up = self.random.one_in(2);
         self.note_other_limit(policy, key);
         self.keys[policy][key].set_override(Some(value.clone()), top_up);
@@ -81,6 +88,20 @@ impl History {
         decision.limits.iter().for_each(|answer| self.compare_status(policy, key, None, answer));
     }
 
+    /// Returns whether the numbers that `value` gives the key, on top of its plan, would be valid in a policy.
+    fn is_in_bounds(&self, policy: usize, key: usize, value: &Override) -> bool {
+        let (def, assignment) = (&self.policies[policy], self.assignments.get(key).and_then(Option::as_ref));
+        let base = assignment.map_or_else(|| def.algorithm.clone(), |assignment| def.algorithm_for(assignment));
+        PolicyDef::new("p", base.overridden(value)).validate().is_ok()
+    }
+
+    /// The semantics do not cover an override that a change of its policy or plan takes out of bounds.
+    pub(super) fn remove_override_unless_valid(&mut self, policy: usize, key: usize) {
+        if self.keys[policy][key].overridden().is_some_and(|value| !self.is_in_bounds(policy, key, value)) {
+            self.remove_override(policy, key);
+        }
+    }
+
     pub(super) fn remove_override(&mut self, policy: usize, key: usize) {
         let had_one = self.keys[policy][key].overridden().is_some();
         self.note_other_limit(policy, key);
@@ -89,7 +110,7 @@ impl History {
         assert_eq!(self.operate(remove), Answer::Undone(had_one.into()));
     }
 
-    fn note_other_limit(&mut self, policy: usize, key: usize) {
+    pub(super) fn note_other_limit(&mut self, policy: usize, key: usize) {
         let of_key = self.open.iter_mut().filter(|open| (open.policy, open.key) == (policy, key));
         of_key.for_each(|open| open.is_limit_lowered = true);
     }
@@ -131,7 +152,8 @@ impl History {
                 self.operate(ShardCommand::CheckWithLimits { check: check.clone(), limits: vec![Some(1)], ttl: None });
             assert_refused(&answer, reasons::NO_CALLER_LIMIT);
         }
-        if self.keys[policy][key].overridden().is_some() && self.kinds[policy] != Kind::LeakyBucket {
+        let model = &self.keys[policy][key];
+        if (model.overridden().is_some() || model.assignment().is_some()) && self.kinds[policy] != Kind::LeakyBucket {
             assert_refused(&self.operate(ShardCommand::Lease { check, ttl: Micros(1_000) }), reasons::LEASE_OVERRIDDEN);
         }
     }
@@ -145,6 +167,7 @@ impl History {
     pub(super) fn compare_explanation(&mut self, policy: usize, key: usize) {
         let (status, model) = (self.subject.status(&self.policies, self.t(), policy, key), &self.keys[policy][key]);
         assert_eq!(status.overridden.as_deref(), model.overridden(), "the override differs from the model");
+        assert_eq!(status.assignment.as_ref(), model.assignment(), "the assignment differs from the model");
         // A block ends at the latest time that a shard can represent.
         let blocked_until = model.blocked_until().map(|until| until.min(caps::LONGEST_US.into()));
         assert_eq!(status.blocked_until.map(|until| Time::from(until.0.min(caps::LONGEST_US))), blocked_until);
@@ -159,7 +182,7 @@ impl History {
     }
 }
 
-fn assert_refused(answer: &Answer, reason: &str) {
+pub(super) fn assert_refused(answer: &Answer, reason: &str) {
     assert!(
         matches!(answer, Answer::Refused(Refusal::Invalid(text)) if *text == reason),
         "{answer:?} is not {reason:?}"

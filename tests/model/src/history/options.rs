@@ -1,7 +1,8 @@
 //! The options of a history's policies: calendars, callers' limits, blocks and concurrency.
 
-use quorate_core::{AlgorithmDef, Calendar, Micros, Mode, Period, PolicyDef, caps};
+use quorate_core::{AlgorithmDef, Calendar, Micros, Mode, Period, caps};
 
+use super::plans::random_anchor;
 use super::{History, KEYS, LATEST_WITH_OPERATIONS, Tally, pace, plain};
 use crate::calendar::ZONES;
 use crate::random::Kind;
@@ -28,11 +29,14 @@ impl History {
         let period = match random.up_to(4) {
             0 => Period::Week { starts_on: 1 + random.up_to(6) as u8 },
             1 => Period::Month { starts_on: random.pick(&[1, 15, 28, 29, 30, 31]) },
+            2 if self.has_plans && random.one_in(2) => Period::Quarter,
             2 => Period::Year,
             _ => Period::Day,
         };
         let is_calendar = self.kinds[policy] == Kind::FixedWindow && random.one_in(2);
         let calendar = is_calendar.then(|| Calendar::new(period, random.pick(&ZONES)).unwrap());
+        let anchor = (self.has_plans && random.one_in(2)).then(|| random_anchor(random));
+        let calendar = calendar.map(|calendar| anchor.into_iter().fold(calendar, Calendar::anchored));
         let (has_permits, def) = (random.one_in(2), &mut self.policies[policy]);
         def.caller_limit = random.one_in(3);
         let block_for = random.up_to(2 * pace(&def.algorithm) as u64) as i64;
@@ -63,22 +67,23 @@ impl History {
         let is_exclusive = kind == Kind::LeakyBucket || def.algorithm.is_concurrency() || def.escrow.is_some();
         def.caller_limit &= !is_exclusive && kind != Kind::TokenBucket;
         def.block_for.take_if(|_| is_exclusive);
+        for limit in std::mem::take(&mut def.plans) {
+            def.plans.push(limit);
+            if def.validate().is_err() {
+                def.plans.pop();
+            }
+        }
         assert_eq!(def.validate(), Ok(()), "{def:?}");
     }
 
     /// Puts the changed `policy` in force in the shard and in the model, and compares its keys.
     pub(super) fn install(&mut self, policy: usize) {
         self.fit_options(policy);
-        let algorithm = self.policies[policy].algorithm.clone();
-        let rule = Rule::from(&algorithm);
+        let rule = Rule::from(&self.policies[policy].algorithm);
         for key in 0..=KEYS {
             self.keys[policy][key].pass(self.now.into());
-            // The semantics do not cover an override that a policy change takes out of bounds.
-            let effective = self.keys[policy][key].overridden().map(|value| algorithm.overridden(value));
-            if effective.is_some_and(|effective| PolicyDef::new("p", effective).validate().is_err()) {
-                self.remove_override(policy, key);
-            }
-            self.keys[policy][key].change_policy(rule);
+            self.remove_override_unless_valid(policy, key);
+            self.keys[policy][key].change_policy(&self.policies[policy]);
         }
         let options: Vec<_> = self.policies[policy].options().collect();
         self.trace.push(format!("{} install p{policy} {rule:?} {options:?}", self.now));

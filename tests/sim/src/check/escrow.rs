@@ -5,7 +5,7 @@
 //! - The grant's term had a committed escrow that was open for the policy, and the grant's time is within the committed
 //!   horizon.
 //! - The key's uncommitted early grants, including this one, add up to at most its own escrow.
-//! - No uncommitted command gave allowance back to the key or changed its override.
+//! - No uncommitted command gave allowance back to the key or changed its override or its plan.
 //! - The key has no override with an end.
 //! - The grant is committed before the escrow closes, or a forfeit follows it in time.
 //!
@@ -14,8 +14,8 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use quorate_core::{Fingerprint, Index, Limit, Override, Position, ShardCommand, ShardId};
-use quorate_law::Rule;
+use quorate_core::{Assignment, Fingerprint, Index, Limit, Override, PolicyId, Position, ShardCommand, ShardId};
+use quorate_law::{Key, Rule};
 
 use super::cluster_view::Committed;
 use super::periods::Period;
@@ -66,7 +66,7 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
     for Limit { policy, key, cost } in &grant.charged {
         let mut before = replay.executed.range(uncommitted..end);
         if let Some((position, _)) =
-            before.find(|(at, (_, it))| gives_back(replay.operations.get(at).unwrap_or(it), *key))
+            before.find(|(at, (_, it))| gives_back(replay.operations.get(at).unwrap_or(it), *policy, *key))
         {
             return Err(format!("the uncommitted command at {position:?} gives allowance back to the key"));
         }
@@ -83,7 +83,8 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
             return Err(format!("the escrow of {period:?} was not open for {policy:?}"));
         };
         let rule = Rule::from(&installed.algorithm);
-        let escrow = escrow.units(rule, overridden.map_or(rule, |value| rule.overridden(value)));
+        let planned = Key::planned(last_assignment(replay, uncommitted, *key).as_ref(), installed);
+        let escrow = escrow.units(rule, planned.iter().chain(overridden).fold(rule, Rule::overridden));
         if units > escrow {
             return Err(format!("{units} units of the key were uncommitted, but its escrow is {escrow}"));
         }
@@ -114,8 +115,17 @@ fn last_override(replay: &Replay, position: Position, key: Fingerprint) -> Optio
     last.flatten()
 }
 
+/// Returns the assignment that `key` had before `position`. No two assigned keys of a run share a ring hash.
+fn last_assignment(replay: &Replay, position: Position, key: Fingerprint) -> Option<Assignment> {
+    replay.operations.range(..position).rev().find_map(|(at, operation)| {
+        let ShardCommand::Assign(change) = operation else { return None };
+        let is_refused = change.assignment().is_some_and(|new| !replay.policies_at(*at).plans().contains(&*new.plan));
+        (!is_refused && operation.keys().any(|(_, of)| of.ring == key.ring)).then(|| change.assignment())
+    })?
+}
+
 /// Returns whether `command` may give allowance back to `key`.
-pub(super) fn gives_back(command: &ShardCommand, key: Fingerprint) -> bool {
+pub(super) fn gives_back(command: &ShardCommand, policy: PolicyId, key: Fingerprint) -> bool {
     match command.unwrapped() {
         ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. } => {
             charges.iter().any(|it| it.key == key)
@@ -125,6 +135,7 @@ pub(super) fn gives_back(command: &ShardCommand, key: Fingerprint) -> bool {
         | ShardCommand::Adjust { key: of, units: ..0, .. }
         | ShardCommand::SetOverride { key: of, .. }
         | ShardCommand::RemoveOverride { key: of, .. } => *of == key,
+        ShardCommand::Assign(change) => change.fingerprint_under(policy) == key,
         _ => false,
     }
 }

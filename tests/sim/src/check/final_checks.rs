@@ -103,10 +103,11 @@ pub fn run(
         Ok(results) => {
             report("never twice", never_twice::check(ops, &replays, &results.charged, &key_space));
             report("corrected", corrected::counts(ops, &results.changed_limits));
-            // These two need the calls behind every logged command, also behind those that a backup holds.
+            // These need the calls behind every logged command, also behind those that a backup holds.
             if seen.origin.is_none() {
                 report("leases", leases::check(history, &traffic, &replays, &results.charged, &key_space, coverage));
                 report("corrected", operations::check(ops, &seen.overrides, &replays, &results, &key_space));
+                report("usage", super::usage::check(&seen.exports, &results, &key_space));
             }
             report("never over", permits::check(&seen.idempotent, &once, &results, &logs, &replays, coverage));
             report("never twice", once.check_charges(&results, coverage));

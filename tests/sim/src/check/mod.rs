@@ -45,6 +45,7 @@ pub mod replay;
 pub mod time_forward;
 pub mod traffic;
 pub mod true_waits;
+pub mod usage;
 pub mod versions;
 pub mod whole;
 

@@ -115,6 +115,8 @@ pub struct Observations {
     pub flood: HandleFlood,
     /// The overrides that a node reported as set.
     pub overrides: Vec<OverrideRequest>,
+    /// The rows of each complete export of ended windows.
+    pub exports: Vec<Vec<quorate_proto::v1::WindowUsage>>,
     /// The calls with idempotency keys and handles.
     pub idempotent: IdempotentCalls,
     /// The times at which a fault could end a leadership without a hand-over, or fail a proposal.

@@ -89,7 +89,7 @@ pub fn unlogged(ops: &[Op], logs: &Logs, key_space: &KeySpace) -> CheckResult {
             let later = log.range(receipt.index.0 + 1..).take_while(|(_, entry)| entry.term == receipt.term.0);
             let overtaken = later.flat_map(|(_, entry)| entry.steps()).take_while(|step| step.stamp < receipt.stamp);
             let mut commands = overtaken.flat_map(|step| &step.group.commands);
-            let found = commands.find(|(_, it)| denied.iter().any(|(_, key)| gives_back(it, *key)));
+            let found = commands.find(|(_, it)| denied.iter().any(|(policy, key)| gives_back(it, *policy, *key)));
             if let Some(command) = found {
                 return Err(format!(
                     "call {number} was denied without the log at {receipt:?} while {command:?} was in flight"

@@ -93,6 +93,8 @@ pub enum Fault {
     OverrideSet,
     OverrideRemoved,
     OverrideEnded,
+    KeyAssigned,
+    TotalExported,
     LeaseRefused,
     CallersLimitUsed,
     Adjusted,

@@ -235,7 +235,7 @@ impl Theme {
         let operations =
             (random.random() && is_mixed) || matches!(self, Theme::Operations | Theme::Restores | Theme::Splits);
         let (floods, quotas) = (workload == Workload::Flood, workload == Workload::Steady);
-        OptionMix { escrow, leases: leases && is_mixed, operations, floods, quotas }
+        OptionMix { escrow, leases: leases && is_mixed, operations, plans: false, floods, quotas }
     }
 
     pub(super) fn workload(self) -> Workload {

@@ -29,6 +29,9 @@ pub struct OptionMix {
     /// Whether the run has additional policies with calendars, callers' limits, blocks and concurrency, clients that
     /// adjust keys and renew permits, and an operator who sets overrides.
     pub operations: bool,
+    /// Whether the policies of [`plans`](super::plans), which a run with operations has, get their plans. The operator
+    /// sets it from cluster version 4 on.
+    pub plans: bool,
     /// Whether the run has the additional policies of [`flood`](super::flood).
     pub floods: bool,
     /// Whether the run has the additional policies of [`quotas`](super::quotas).

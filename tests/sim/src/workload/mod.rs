@@ -9,6 +9,7 @@ pub mod idempotent;
 pub mod mix;
 mod operations;
 pub mod overrides;
+pub mod plans;
 pub mod policies;
 pub mod quotas;
 mod splits;

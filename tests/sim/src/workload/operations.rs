@@ -10,6 +10,7 @@ use rand::rngs::SmallRng;
 
 use super::application::{Application, SavedCharge};
 use super::history::{Call, LimitRequest, Outcome};
+use super::plans::PLANNED;
 use super::policies::{FAIL_OPEN, LEAKY, LOGINS, PERMITS, PLANS, QUOTA};
 
 /// The number of keys that these calls use. They are the first of the ordinary keys.
@@ -20,7 +21,8 @@ impl Application {
     pub(super) async fn operate(&self, client: &Client, random: &mut SmallRng) {
         let key = format!("{{k{}}}", random.random_range(0..OPERATION_KEYS));
         let one = LimitRequest { key, ..Self::random_limit(random) };
-        let one = match random.random_range(0..10) {
+        let one = match random.random_range(0..14) {
+            10.. => LimitRequest { policy: PLANNED[random.random_range(0..PLANNED.len())], ..one },
             0 | 1 => return self.renew_permit(client, LimitRequest { policy: PERMITS, ..one }, random).await,
             2 => return self.hold_permit(client, LimitRequest { policy: PERMITS, ..one }, random).await,
             3 | 4 => LimitRequest { policy: PLANS[random.random_range(0..2)], ..one },

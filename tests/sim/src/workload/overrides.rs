@@ -7,6 +7,7 @@ use rand::seq::IndexedRandom as _;
 
 use super::mix::OptionMix;
 use super::operations::OPERATION_KEYS;
+use super::plans::PLANNED;
 use super::policies::{
     FAIL_OPEN, LEAKY, LEASED, LOCAL_SHARE, LOGINS, PERMITS, PLANS, POLICIES, QUOTA, SHADOW, rate, secs,
 };
@@ -38,6 +39,7 @@ impl OverrideRequest {
             0 if mix.leases => (&LEASED, hot),
             0..3 => (&[FAIL_OPEN], hot),
             3..5 => (&POLICIES, ordinary),
+            5 => (&PLANNED, ordinary),
             _ => (&[QUOTA, PLANS[0], PLANS[1], LOGINS[0], LOGINS[1], PERMITS], ordinary),
         };
         let (policy, mut value) = (*policies.choose(random).unwrap_or(&QUOTA), Override::new(key));
@@ -49,7 +51,7 @@ impl OverrideRequest {
             LEAKY => (value.queue, value.rate) = (Some(amount), random.random::<bool>().then_some(rate((5, 1)))),
             // Each capacity has its own rate. At the same rate, a lower capacity would keep a charge refundable even
             // after a reset, which the reference model does not.
-            _ if [LOCAL_SHARE, SHADOW, LEASED[0], LOGINS[1]].contains(&policy) => {
+            _ if [LOCAL_SHARE, SHADOW, LEASED[0], LOGINS[1], PLANNED[1]].contains(&policy) => {
                 (value.capacity, value.refill) = (Some(amount), Some(rate((3 * amount + 1, 7))));
             }
             _ => {

@@ -214,12 +214,21 @@ pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef
         if with_options { policy } else { without_options(policy) }
     };
     let others = mix.operations.then(|| operation_policies(changes)).into_iter().flatten().map(with_own_options);
-    leased.chain(policies(changes)).zip(0..).map(with_turn_options).chain(others).chain(constant).collect()
+    let planned = mix.operations.then(|| super::plans::policies(changes / 2, mix)).into_iter().flatten();
+    leased
+        .chain(policies(changes))
+        .zip(0..)
+        .map(with_turn_options)
+        .chain(others)
+        .chain(planned)
+        .chain(constant)
+        .collect()
 }
 
 /// Returns whether `set` equals one of the sets that [`defs`] returns for `mix`, ignoring policy IDs.
 pub fn is_applied(set: &PolicyDefs, mix: OptionMix) -> bool {
     let has = |requested: &PolicyDef| set.iter().any(|policy| *policy == requested.clone().with_id(policy.id));
+    let mix = OptionMix { plans: set.records_usage(), ..mix };
     let mut sets = (0..PERIOD).map(|changes| defs(changes, mix, set.has_options()));
     sets.any(|all| all.len() == set.as_slice().len() && all.iter().all(has))
 }
@@ -236,7 +245,7 @@ mod tests {
 
     #[test]
     fn policy_sets_are_valid_and_repeat() {
-        let mix = OptionMix { escrow: true, leases: true, operations: true, floods: true, quotas: true };
+        let mix = OptionMix { escrow: true, leases: true, operations: true, plans: true, floods: true, quotas: true };
         for changes in 0..PERIOD {
             assert!(defs(changes, mix, true).iter().all(|policy| policy.validate().is_ok()));
             assert_eq!(defs(changes, mix, true), defs(changes + PERIOD, mix, true));

@@ -17,6 +17,7 @@ mod idempotent;
 mod nemesis;
 mod operator;
 mod overrides;
+mod plans;
 mod recovery;
 mod restore;
 mod result;

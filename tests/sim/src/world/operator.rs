@@ -27,6 +27,7 @@ use crate::common::coverage::Fault;
 use crate::common::layout::{MachineId, address, machine_of};
 use crate::schedule::action::Action;
 use crate::schedule::scenarios;
+use crate::workload::mix::OptionMix;
 use crate::workload::policies;
 
 /// The interval at which the operator checks its task, in microseconds.
@@ -38,6 +39,8 @@ const REQUEST_EXPIRY_US: i64 = 10_000_000;
 
 /// The first cluster version that allows policy options.
 const OPTIONS_VERSION: u32 = 3;
+/// The cluster version from which policies may have plans.
+const PLANS_VERSION: u32 = 4;
 
 /// A membership change or rolling restart that the operator is carrying out.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -109,8 +112,9 @@ impl World {
 
     /// Returns the request that applies the current policies, with their options if the cluster version allows them.
     pub(super) fn policy_request(&self) -> v1::PolicyApplyRequest {
-        let allows_options = self.control_state().is_some_and(|state| state.cluster_version >= OPTIONS_VERSION);
-        policies::apply_request(self.policy_changes, self.plan.mix, allows_options)
+        let version = self.control_state().map_or(0, |state| state.cluster_version);
+        let mix = OptionMix { plans: version >= PLANS_VERSION, ..self.plan.mix };
+        policies::apply_request(self.policy_changes, mix, version >= OPTIONS_VERSION)
     }
 
     /// Returns the members whose machines should still run a node.
@@ -270,6 +274,7 @@ impl World {
         }
         self.replace_lost_node();
         self.change_override();
+        self.use_plans();
         self.start_idempotent_calls();
         let Some(state) = self.control_state() else { return };
         self.raise_version(&state);

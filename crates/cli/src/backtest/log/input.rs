@@ -33,12 +33,12 @@ const WINDOWS_1252: &str = "€\u{81}‚ƒ„…†‡ˆ‰Š‹Œ\u{8d}Ž\u{8f}
 
 /// A line without its ending.
 #[derive(Debug, Default)]
-pub(super) struct Line {
+pub(crate) struct Line {
     /// The line number, starting at 1.
-    pub(super) number: u64,
+    pub(crate) number: u64,
     /// The text. Empty if the line is too long.
-    pub(super) text: String,
-    pub(super) too_long: bool,
+    pub(crate) text: String,
+    pub(crate) too_long: bool,
     /// The time that the line's wrapper gives. Empty if there is none.
     pub(super) wrapper_time: String,
 }
@@ -49,14 +49,14 @@ pub(super) trait ReadLine {
     fn read_line(&mut self, line: &mut Line) -> io::Result<bool>;
 }
 
-pub(super) struct Lines {
+pub(crate) struct Lines {
     source: Box<dyn ReadLine>,
     /// The lines that were read for [`sample`](Self::sample) and not yet returned.
     ahead: VecDeque<Line>,
 }
 
 impl Lines {
-    pub(super) fn new(source: Source) -> io::Result<Lines> {
+    pub(crate) fn new(source: Source) -> io::Result<Lines> {
         Splitter::new(source).map(Lines::over)
     }
 
@@ -79,7 +79,7 @@ impl Lines {
     }
 
     /// Replaces `line` by the next line that is not blank. Returns false at the end of the log.
-    pub(super) fn next_into(&mut self, line: &mut Line) -> io::Result<bool> {
+    pub(crate) fn next_into(&mut self, line: &mut Line) -> io::Result<bool> {
         match self.ahead.pop_front() {
             Some(next) => *line = next,
             None => return self.source.read_line(line),

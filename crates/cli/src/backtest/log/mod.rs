@@ -10,7 +10,7 @@ mod access;
 mod address;
 mod epoch;
 mod format;
-mod input;
+pub(super) mod input;
 mod json;
 mod names;
 mod pattern;

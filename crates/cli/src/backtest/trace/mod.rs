@@ -8,14 +8,16 @@
 //! booleans as strings or as 0 and 1, and numeric IDs as numbers. All of these are accepted.
 
 mod json;
+mod plans;
 mod values;
 
 use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue, Mistake};
-use quorate_core::policy::file::OverrideSpec;
+use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::text::number::parse_cost;
-use quorate_core::{Cost, Micros, Stamp, caps};
+use quorate_core::{Assignment, Cost, Micros, Stamp, caps};
 use serde_json::Value;
 
+use self::plans::{read_assignment, read_plan};
 use self::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, type_name};
 
 /// One event of a trace.
@@ -93,6 +95,10 @@ pub enum EventKind {
         /// The zero-based line number of the check.
         line: usize,
     },
+    /// Replaces a key's assignment, or removes it if the plan's name is empty.
+    Assign(Box<Assignment>),
+    /// Adds or replaces a plan.
+    Plan(Box<PlanSpec>),
 }
 
 /// A limit identified by policy name and key text.
@@ -130,6 +136,10 @@ impl Event {
             EventKind::Renew { line: read_line_number(&fields, "renew")? }
         } else if fields.contains_key("override") {
             EventKind::Override(Box::new(read_override(object(&fields, "override")?)?))
+        } else if fields.contains_key("assign") {
+            EventKind::Assign(Box::new(read_assignment(object(&fields, "assign")?)?))
+        } else if fields.get("plan").is_some_and(Value::is_object) {
+            EventKind::Plan(Box::new(read_plan(object(&fields, "plan")?)?))
         } else if fields.contains_key("adjust") {
             read_adjustment(object(&fields, "adjust")?)?
         } else if let Some(policy) = fields.get("apply") {
@@ -201,9 +211,10 @@ fn read_line_number(fields: &Fields, name: &str) -> Result<usize, String> {
 /// Returns the content of an event whose only field, `name`, is an object.
 fn object<'a>(fields: &'a Fields, name: &str) -> Result<&'a Fields, String> {
     reject_unknown_fields(fields, &["at_us", name])?;
+    let members = if name == "assign" { "key and plan" } else { "policy and key" };
     match fields.get(name).unwrap_or(&Value::Null) {
         Value::Object(fields) => Ok(fields),
-        other => Err(format!("{name} is {}; expected an object with policy and key", type_name(other))),
+        other => Err(format!("{name} is {}; expected an object with {members}", type_name(other))),
     }
 }
 
@@ -301,7 +312,7 @@ fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
     let (policy, key) = read_target(fields, |name| {
         format!(
             "the check has no {name}; an event needs either policy and key, or one of limits, refund, renew, adjust, \
-             override, apply and forfeit"
+             override, assign, plan, apply and forfeit"
         )
     })?;
     let cost = integer_field(fields, "cost", caps::EXACT_UNITS).map_err(|error| {

@@ -1,5 +1,7 @@
 //! `policy apply`, `policy rollback` and `policy rm`: previews a change, has any loss confirmed, and makes it.
 
+use std::collections::BTreeSet;
+
 use quorate_core::PolicyVersion;
 
 use super::compare_and_swap::{Preview, RetryOn, update};
@@ -15,13 +17,24 @@ use crate::output::{note, show};
 use crate::views::policy::{AppliedView, ChangeView, ChangesView, ResetView};
 use crate::{connect, policies};
 
-pub(super) async fn apply(global: &Global, args: ApplyArgs) -> Outcome {
-    let (name, file) = (policies::name(&args.file.file), policies::read_file(&args.file.file)?);
-    if file.defs.is_empty() && (file.overrides.is_empty() || args.prune) {
+pub(super) async fn apply(global: &Global, mut args: ApplyArgs) -> Outcome {
+    let (name, mut file) = (policies::name(&args.file.file), policies::read_file(&args.file.file)?);
+    if file.defs.is_empty() && ((file.overrides.is_empty() && file.plans.is_empty()) || args.prune) {
         return Err(Failure::failed(format!(
             "{name} contains no policies; to remove policies, use `quorate policy rm`"
         )));
     }
+    let active = if args.prune { None } else { Some(connect::admin(global)?.policies().list().await?) };
+    let mut merged = policies::merged(&file, active.as_ref().map_or(&[], |set| set.as_slice()), &name)?;
+    if let Some(active) = active.filter(|_| merged != file.defs || file.defs.is_empty() && !file.plans.is_empty()) {
+        // What is taken from the cluster must still be there when it is written back.
+        args.change.expect_version.get_or_insert(active.version().0);
+        if merged.is_empty() {
+            let named = file.plans.iter().flat_map(|plan| &plan.limits).map(|(policy, _)| policy.as_str());
+            merged.extend(BTreeSet::from_iter(named).into_iter().filter_map(|policy| active.named(policy)).cloned());
+        }
+    }
+    file.defs = merged;
     let overrides = OverridePlan::new(global, &name, &file, args.prune).await?;
     let apply = PolicyUpdate { policies: file.defs, prune: args.prune, dry_run: args.dry_run, ..Default::default() };
     if apply.policies.is_empty() && args.change.message.is_some() {

@@ -51,7 +51,13 @@ pub(super) async fn get(global: &Global, args: GetArgs) -> Outcome {
     wanted.sort_by(|a, b| a.name.cmp(&b.name));
     let view = PolicySetView::of(set.version().0, &wanted);
     match (global.output, &reports) {
-        (Format::Table, _) => print(&policy_file::write(&wanted))?,
+        (Format::Table, _) => {
+            // Applying part of a plan would replace all of it. Without the plan, the policy keeps it.
+            if !args.names.is_empty() {
+                wanted.iter_mut().for_each(|policy| policy.plans.clear());
+            }
+            print(&policy_file::write(&wanted))?;
+        }
         (format, Some(reports)) => show(format, &view.reported(&reports.false_positives))?,
         (format, None) => show(format, &view)?,
     }
@@ -131,8 +137,9 @@ pub(super) async fn before_last_change(admin: &Admin, version: u64) -> Result<u6
 
 /// Returns what applying the file would change. Unlike a dry run, this needs only the right to read.
 async fn diff_file(global: &Global, path: &Path, prune: bool) -> Result<DiffView, Failure> {
-    let (name, file) = (policies::name(path), policies::read_file(path)?);
+    let (name, mut file) = (policies::name(path), policies::read_file(path)?);
     let active = connect::admin(global)?.policies().list().await?;
+    file.defs = policies::merged(&file, if prune { &[] } else { active.as_slice() }, &name)?;
     let mut changes = EditView::between(active.as_slice(), &file.defs);
     changes.retain(|edit| prune || edit.change != "removed");
     let mut overrides = OverridePlan::new(global, &name, &file, prune).await?.edits;

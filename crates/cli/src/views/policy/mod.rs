@@ -130,7 +130,10 @@ impl From<&PolicyDef> for PolicyView {
             on_full: policy.on_full.name(),
             false_positives: None,
             description: policy.description.clone(),
-            summary: policy.options().fold(allows, |summary, (name, value)| summary + &option_text(name, &value)),
+            summary: policy.options().fold(allows, |summary, (name, value)| match name {
+                "plans" => format!("{summary}, plans: {}", policy.plans.len()),
+                _ => summary + &option_text(name, &value),
+            }),
         }
     }
 }
@@ -140,6 +143,7 @@ fn option_text(name: &str, value: &SettingValue) -> String {
     match name {
         "caller_limit" => ", or the caller's limit".to_owned(),
         "track_keys" => ", keys not tracked".to_owned(),
+        "record_usage" => ", usage recorded".to_owned(),
         _ => format!(", {} {}", name.replace('_', " "), value_text(value)),
     }
 }

@@ -15,6 +15,8 @@ pub struct OptionsView {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub starts_on: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    anchor: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_us: Option<i64>,
     #[serde(skip)]
     pub caller_limit: Option<bool>,
@@ -45,6 +47,7 @@ impl From<&PolicyDef> for OptionsView {
             calendar: calendar.map(|calendar| calendar.period().name()),
             timezone: calendar.map(|calendar| calendar.timezone().to_owned()),
             starts_on: starts_on.map(|day| day.to_string()),
+            anchor: calendar.and_then(|calendar| calendar.anchor()).map(|anchor| anchor.to_string()),
             ttl_us: algorithm.window().filter(|_| algorithm.is_concurrency()).map(|ttl| ttl.0),
             caller_limit: policy.caller_limit.then_some(true),
             block_for_us: policy.block_for.map(|span| span.0),
@@ -61,7 +64,8 @@ impl OptionsView {
             return Some(format!("at once, ttl {}", Micros(ttl)));
         }
         let start = match self.starts_on.as_deref() {
-            None | Some("1" | "monday") => String::new(),
+            None => self.anchor.as_ref().map(|anchor| format!(" from {anchor}")).unwrap_or_default(),
+            Some("1" | "monday") => String::new(),
             Some(day) if day.starts_with(|c: char| c.is_ascii_digit()) => format!(" from day {day}"),
             Some(weekday) => format!(" from {weekday}"),
         };

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use quorate_core::{AlgorithmDef, Override, PolicyDef, ShardId, Stamp};
+use quorate_core::{AlgorithmDef, Assignment, Override, PolicyDef, ShardId, Stamp};
 use quorate_proto::v1;
 use quorate_proto::v1::keys_client::KeysClient;
 
-use super::{on_old_nodes, overrides};
+use super::{on_old_nodes, overrides, plans};
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::admin::policies::policy_from_wire;
@@ -33,7 +33,7 @@ pub struct Explanation {
 pub struct KeyReport {
     /// The policy, with its own numbers.
     pub def: PolicyDef,
-    /// The numbers that apply to the key: the policy's, changed by any override.
+    /// The numbers that apply to the key: the policy's, changed by its plan and then by its override.
     pub effective: AlgorithmDef,
     #[doc(hidden)]
     #[deprecated(note = "use `def`")]
@@ -45,6 +45,10 @@ pub struct KeyReport {
     pub has_state: bool,
     /// The key's override, if it has one.
     pub key_override: Option<Override>,
+    /// The key's assignment, if its plan names the policy.
+    pub assignment: Option<Assignment>,
+    /// For a window or a log: the units that count, even past the limit. Nodes of releases before 0.3.0 do not report it.
+    pub used: Option<u64>,
     /// If the key is blocked, the time at which the block ends.
     pub blocked_until: Option<Stamp>,
     /// Whether the policy is disabled or the key is unlimited. The next four fields are then zero.
@@ -99,8 +103,8 @@ pub struct RecentDenial {
 }
 
 impl Admin {
-    /// Reports `key` under each policy for which it has usage, a block, an override, a forfeit or recent denials. If
-    /// `policy` is set, reports the key under that policy alone, even if it has none of these. Nothing is charged.
+    /// Reports `key` under each policy for which it has usage, a block, a plan, an override, a forfeit or recent denials.
+    /// If `policy` is set, reports the key under that policy alone, even if it has none of these. Nothing is charged.
     ///
     /// ```no_run
     /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
@@ -135,8 +139,9 @@ fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
         retry_after: denial.retry_after_us.map(Duration::from_micros),
         shadow: denial.shadow,
     };
-    let effective =
-        key_override.as_ref().map_or_else(|| def.algorithm.clone(), |value| def.algorithm.overridden(value));
+    let assignment = wire.assignment.as_ref().map(plans::from_wire).transpose()?;
+    let planned = assignment.as_ref().map_or_else(|| def.algorithm.clone(), |assignment| def.algorithm_for(assignment));
+    let effective = key_override.iter().fold(planned, |planned, value| planned.overridden(value));
     #[allow(deprecated)]
     Ok(KeyReport {
         policy: (&def).into(),
@@ -145,6 +150,8 @@ fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
         effective,
         has_state: wire.has_state,
         key_override,
+        assignment,
+        used: wire.used,
         blocked_until: wire.blocked_until_us.map(Stamp),
         unlimited: wire.unlimited,
         limit: wire.limit,

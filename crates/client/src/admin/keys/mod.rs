@@ -1,14 +1,18 @@
-//! Operator calls about single keys: overrides, the most active keys, and the state of one key.
+//! Operator calls about single keys: overrides, plans, usage, the most active keys, and the state of one key.
 //!
-//! Any node answers these for the whole cluster, through the `Keys` gRPC service.
+//! Any node answers these for the whole cluster, through the `Keys` and `Plans` gRPC services.
 
 mod explain;
 mod overrides;
+mod plans;
 mod top;
+mod usage;
 
 pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
+pub use self::plans::{Page, Plan};
 pub use self::top::{TopKey, TopKeys, TopQuery};
+pub use self::usage::{KeyUsage, UsageQuery};
 use crate::error::{Error, ErrorKind};
 
 /// Explains the error of a call that no node implements, and passes any other error on.

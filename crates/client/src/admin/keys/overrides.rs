@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_core::{Override, Rate};
+use quorate_core::{Anchor, Override, Rate};
 use quorate_proto::v1::keys_client::KeysClient;
 use quorate_proto::{convert, v1};
 
@@ -56,6 +56,12 @@ impl NewOverride {
     /// Sets the length of the window.
     pub fn window(mut self, window: Duration) -> Self {
         self.value.window = Some(to_micros(window));
+        self
+    }
+
+    /// Sets the start of one window of a calendar policy. It needs cluster version 4.
+    pub fn anchor(mut self, anchor: Anchor) -> Self {
+        self.value.anchor = Some(anchor);
         self
     }
 

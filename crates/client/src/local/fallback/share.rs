@@ -55,6 +55,7 @@ pub(super) fn scale_policy(policy: &PolicyDef, share: Share) -> ScaledPolicy {
     let on = |algorithm| {
         let mut scaled = policy.clone();
         (scaled.algorithm, scaled.description, scaled.escrow, scaled.lease) = (algorithm, String::new(), None, None);
+        (scaled.record_usage, scaled.plans) = (false, Vec::new());
         scaled
     };
     let is_valid = |small: &PolicyDef| small.validate_up_to(caps::EXACT_UNITS).is_ok();

@@ -154,6 +154,7 @@ impl Lease {
             }
         }
         let receipt = slice.receipt;
+        let remaining = self.status.remaining.saturating_add(self.unspent(clock)).min(self.status.limit);
         Some(LimitDecision {
             policy: Arc::clone(&self.terms.policy.name),
             key: String::new(),
@@ -163,7 +164,8 @@ impl Lease {
             leased: true,
             cost,
             limit: self.status.limit,
-            remaining: self.status.remaining.saturating_add(self.unspent(clock)).min(self.status.limit),
+            remaining,
+            used: self.status.limit - remaining,
             retry_after: None,
             reset_after: self.status.recovered_at.saturating_sub(clock),
             delay: None,

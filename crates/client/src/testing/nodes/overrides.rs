@@ -1,12 +1,12 @@
-//! Sets and removes overrides on the fake nodes, as the `Keys` service of a real node does.
+//! Changes overrides and plans, and reads usage, as the `Keys` and `Plans` services of a real node do.
 
 use std::sync::Arc;
 
-use quorate_core::{Answer, Fingerprint, ShardCommand};
+use quorate_core::{Answer, Assign, Assignment, Fingerprint, PolicyId, ShardCommand};
 
 use super::Nodes;
-use super::state::ClusterState;
-use crate::admin::NewOverride;
+use super::state::{ClusterState, RING, TABLE};
+use crate::admin::{KeyUsage, NewOverride};
 use crate::error::Error;
 use crate::time::to_micros;
 
@@ -37,6 +37,30 @@ impl Nodes {
         let mut state = self.lock();
         let (policy, key) = state.fingerprint(policy, key).ok_or_else(|| Error::unknown_policy(policy))?;
         Ok(state.operate(key, ShardCommand::RemoveOverride { policy, key })? == Some(Answer::Undone(1)))
+    }
+
+    /// Assigns a key to a plan, and tops up a token bucket whose capacity grows.
+    pub(crate) fn assign(&self, assignment: Assignment) -> Result<(), Error> {
+        let change = Assign::set(&RING, &TABLE, assignment).with_top_up(true);
+        self.lock().operate(change.fingerprint_under(PolicyId(0)), change.into()).map(drop)
+    }
+
+    /// Ends a key's assignment, and returns whether it had one.
+    pub(crate) fn unassign(&self, key: &str) -> bool {
+        let change = Assign::remove(&RING, &TABLE, key);
+        matches!(self.lock().operate(change.fingerprint_under(PolicyId(0)), change.into()), Ok(Some(Answer::Undone(1))))
+    }
+
+    /// Returns a key's ended windows, and then its running one.
+    pub(crate) fn usage(&self, name: &str, text: &str) -> Result<Vec<KeyUsage>, Error> {
+        let state = self.lock();
+        let (policy, key) = state.fingerprint(name, text).ok_or_else(|| Error::unknown_policy(name))?;
+        if state.policy(name).is_some_and(|policy| !policy.record_usage) {
+            return Err(Error::invalid(format!("policy {name:?} does not record usage; set record_usage = true")));
+        }
+        let shard = state.fake_shard(&key).map(|fake_shard| &fake_shard.shard);
+        let windows = shard.and_then(|shard| shard.key_usage(state.clock.stamp(), policy, key, text.as_bytes()));
+        Ok(windows.into_iter().flatten().map(KeyUsage::from_core).collect())
     }
 }
 

@@ -181,8 +181,17 @@ impl ClusterState {
     /// exist.
     pub(super) fn unpack(&mut self, frame: &v1::Frame) -> Result<(Option<FrameId>, Commands), String> {
         let head = convert::unpack_head(frame).map_err(|problem| problem.to_string())?;
-        let hash = |policy, key: &[u8]| Ok::<_, String>(Fingerprint::new(&RING, &TABLE, policy, key));
+        let mut recorded = HashMap::new();
+        let hash = |policy, text: &[u8]| {
+            let key = Fingerprint::new(&RING, &TABLE, policy, text);
+            if self.policies.get(policy).is_some_and(|policy| policy.record_usage) {
+                recorded.insert(key.table, text.to_vec());
+            }
+            Ok::<_, String>(key)
+        };
         let commands = convert::unpack_commands(frame, hash).map_err(|problem| format!("{problem:?}"))?;
+        let text = |_, key: Fingerprint| recorded.get(&key.table).map(Vec::as_slice);
+        let commands: Commands = commands.into_iter().map(|(place, command)| (place, command.named(text))).collect();
         let Some(fake_shard) = self.shards.get_mut(&frame.shard) else {
             return Err(format!("there is no shard {}", frame.shard));
         };

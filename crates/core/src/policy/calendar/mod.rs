@@ -1,8 +1,9 @@
-//! Calendar windows: days, weeks, months and years in a time zone.
+//! Calendar windows: days, weeks, months, quarters and years in a time zone.
 //!
 //! The time zone database is read once, when a [`Calendar`] is created from a zone's name. The zone's rules then travel
 //! with the policy, so replicas agree whatever database they were built with.
 
+mod anchor;
 mod date;
 #[cfg(test)]
 mod tests;
@@ -13,7 +14,8 @@ use std::sync::Arc;
 
 use jiff::tz::TimeZoneDatabase;
 
-use self::date::{DAY_SECONDS, first_of_month, first_of_year, month_of, year_of};
+pub use self::anchor::{Anchor, InvalidAnchor};
+use self::date::{DAY_SECONDS, first_of_month, month_of};
 use self::zone::Zone;
 use super::{FieldProblem, suggest};
 use crate::caps;
@@ -44,6 +46,8 @@ pub enum Period {
     },
     /// One year, from 1 January.
     Year,
+    /// Three months, from 1 January, April, July or October.
+    Quarter,
 }
 
 impl Period {
@@ -54,6 +58,7 @@ impl Period {
             Period::Week { .. } => "week",
             Period::Month { .. } => "month",
             Period::Year => "year",
+            Period::Quarter => "quarter",
         }
     }
 
@@ -64,6 +69,7 @@ impl Period {
             Period::Week { .. } => 7,
             Period::Month { .. } => 31,
             Period::Year => 366,
+            Period::Quarter => 92,
         };
         Micros(days * DAY_SECONDS * SECOND)
     }
@@ -72,7 +78,7 @@ impl Period {
         let (day, last, expected) = match self {
             Period::Week { starts_on } => (starts_on, 7, "1 (Monday) to 7 (Sunday)"),
             Period::Month { starts_on } => (starts_on, 31, "1 to 31"),
-            Period::Day | Period::Year => return Ok(()),
+            Period::Day | Period::Quarter | Period::Year => return Ok(()),
         };
         if (1..=last).contains(&day) {
             return Ok(());
@@ -80,26 +86,61 @@ impl Period {
         Err(FieldProblem { field: "starts_on", message: format!("starts_on is {day}; it must be {expected}") })
     }
 
-    /// Returns the first date of the window with this number.
-    fn first_day(self, number: i64) -> i64 {
-        match self {
-            Period::Day => number,
-            Period::Week { starts_on } => 7 * number + i64::from(starts_on) - THURSDAY,
-            Period::Month { starts_on } => {
-                (first_of_month(number) + i64::from(starts_on)).min(first_of_month(number + 1)) - 1
+    /// Returns the windows that repeat from the local time `anchor`, or else from the period's usual start.
+    fn grid(self, anchor: Option<Anchor>) -> Grid {
+        // 1970-01-01 starts a month, a quarter and a year.
+        let usual_day = match self {
+            Period::Week { starts_on } => i64::from(starts_on) - THURSDAY,
+            Period::Month { starts_on } => i64::from(starts_on) - 1,
+            _ => 0,
+        };
+        let start = anchor.map_or(usual_day * DAY_SECONDS, Anchor::seconds);
+        let step = match self {
+            Period::Day => Step::Days(1),
+            Period::Week { .. } => Step::Days(7),
+            Period::Month { .. } => Step::Months(1),
+            Period::Quarter => Step::Months(3),
+            Period::Year => Step::Months(12),
+        };
+        Grid { day: start.div_euclid(DAY_SECONDS), second: start.rem_euclid(DAY_SECONDS), step }
+    }
+}
+
+/// The local times at which windows start. Window 0 starts on `day` at `second`.
+#[derive(Clone, Copy)]
+struct Grid {
+    day: i64,
+    second: i64,
+    step: Step,
+}
+
+#[derive(Clone, Copy)]
+enum Step {
+    Days(i64),
+    Months(i64),
+}
+
+impl Grid {
+    /// Returns the local second at which the window with this number starts.
+    fn start(self, number: i64) -> i64 {
+        let day = match self.step {
+            Step::Days(days) => self.day + number * days,
+            Step::Months(months) => {
+                let (first, month) = (month_of(self.day), month_of(self.day) + number * months);
+                (first_of_month(month) + self.day - first_of_month(first)).min(first_of_month(month + 1) - 1)
             }
-            Period::Year => first_of_year(number),
-        }
+        };
+        day * DAY_SECONDS + self.second
     }
 
-    /// Returns the number of the window that contains `day`.
-    fn number_of(self, day: i64) -> i64 {
-        match self {
-            Period::Day => day,
-            Period::Week { .. } => (day - self.first_day(0)).div_euclid(7),
-            Period::Month { .. } => month_of(day) - i64::from(day < self.first_day(month_of(day))),
-            Period::Year => year_of(day),
-        }
+    /// Returns the number of the window that contains the `local` second.
+    fn number_of(self, local: i64) -> i64 {
+        let day = local.div_euclid(DAY_SECONDS);
+        let latest = match self.step {
+            Step::Days(days) => (day - self.day).div_euclid(days),
+            Step::Months(months) => (month_of(day) - month_of(self.day)).div_euclid(months),
+        };
+        latest - i64::from(local < self.start(latest))
     }
 }
 
@@ -111,7 +152,11 @@ impl Period {
 /// assert_eq!(calendar.next_reset(Stamp(0)), Stamp(15 * 3_600_000_000));
 /// ```
 #[derive(Clone, PartialEq, Eq)]
-pub struct Calendar(Arc<Parts>);
+pub struct Calendar {
+    parts: Arc<Parts>,
+    /// A local time. Keys with their own anchors share `parts`.
+    anchor: Option<Anchor>,
+}
 
 #[derive(PartialEq, Eq)]
 struct Parts {
@@ -154,27 +199,56 @@ impl Calendar {
             let message = "the timezone's name or rules are malformed; give only an IANA name".to_owned();
             return Err(FieldProblem { field: "timezone", message });
         };
-        Ok(Calendar(Arc::new(Parts { period, timezone: timezone.to_owned(), zone, rules: rules.to_vec() })))
+        let parts = Arc::new(Parts { period, timezone: timezone.to_owned(), zone, rules: rules.to_vec() });
+        Ok(Calendar { parts, anchor: None })
+    }
+
+    /// Returns the calendar with windows that repeat from `anchor`, which replaces the period's `starts_on`.
+    ///
+    /// ```
+    /// use quorate_core::{Calendar, Period, Stamp};
+    /// let days = Calendar::new(Period::Day, "UTC").unwrap().anchored("2024-01-31T09:00:00".parse().unwrap());
+    /// assert_eq!(days.next_reset(Stamp(0)), Stamp(9 * 3_600_000_000));
+    /// ```
+    #[must_use]
+    pub fn anchored(self, anchor: Anchor) -> Calendar {
+        Calendar { anchor: Some(anchor.to_local(|second| self.parts.zone.offset_at(second).0)), ..self }
+    }
+
+    /// Returns the anchor as a local time, if there is one.
+    pub fn anchor(&self) -> Option<Anchor> {
+        self.anchor
+    }
+
+    /// Returns the calendar without an anchor, and with years in place of quarters.
+    pub(super) fn at_version_3(&self) -> Calendar {
+        let period = if self.period() == Period::Quarter { Period::Year } else { self.period() };
+        Calendar::with_rules(period, self.timezone(), self.rules()).expect("the zone was valid before")
+    }
+
+    /// Returns whether the calendar has an anchor or quarters, which need shard version 4.
+    pub(crate) fn needs_version_4(&self) -> bool {
+        self.anchor.is_some() || self.period() == Period::Quarter
     }
 
     /// Returns the length of the windows.
     pub fn period(&self) -> Period {
-        self.0.period
+        self.parts.period
     }
 
     /// Returns the IANA name of the time zone.
     pub fn timezone(&self) -> &str {
-        &self.0.timezone
+        &self.parts.timezone
     }
 
     /// Returns the zone's encoded rules, for [`with_rules`](Self::with_rules).
     pub fn rules(&self) -> &[u8] {
-        &self.0.rules
+        &self.parts.rules
     }
 
     /// Returns the zone's offset from UTC at `t`, in seconds.
     pub fn utc_offset(&self, t: Stamp) -> i32 {
-        self.0.zone.offset_at(second_of(t)).0 as i32
+        self.parts.zone.offset_at(second_of(t)).0 as i32
     }
 
     /// Returns the end of the window that contains `t`, which is later than `t`.
@@ -185,21 +259,25 @@ impl Calendar {
     /// Returns the start and the end of the window that contains `t`.
     pub fn window_at(&self, t: Stamp) -> (Stamp, Stamp) {
         let (number, end) = self.locate(t);
-        (self.start_of(number), end)
+        (self.start_of(self.period().grid(self.anchor), number), end)
     }
 
     /// Returns whether the calendars have the same settings. Their rules differ if their databases did.
     pub(crate) fn has_same_settings(&self, other: &Calendar) -> bool {
-        (self.period(), self.timezone()) == (other.period(), other.timezone())
+        let has_same_starts = match self.anchor {
+            Some(_) => self.period().name() == other.period().name(),
+            None => self.period() == other.period(),
+        };
+        has_same_starts && (self.anchor, self.timezone()) == (other.anchor, other.timezone())
     }
 
     /// Returns the number and the end of the window that contains `t`.
     fn locate(&self, t: Stamp) -> (i64, Stamp) {
-        let second = second_of(t);
-        let mut number = self.0.period.number_of((second + self.0.zone.offset_at(second).0).div_euclid(DAY_SECONDS));
-        // A clock that is set back across midnight shows a date again after the next one has started.
+        let (second, grid) = (second_of(t), self.period().grid(self.anchor));
+        let mut number = grid.number_of(second + self.parts.zone.offset_at(second).0);
+        // A clock that is set back shows a time again after the next window has started.
         loop {
-            let end = self.start_of(number + 1);
+            let end = self.start_of(grid, number + 1);
             if end.0 > second * SECOND {
                 return (number, end);
             }
@@ -207,8 +285,8 @@ impl Calendar {
         }
     }
 
-    fn start_of(&self, number: i64) -> Stamp {
-        Stamp(self.0.zone.start_of(self.0.period.first_day(number)) * SECOND)
+    fn start_of(&self, grid: Grid, number: i64) -> Stamp {
+        Stamp(self.parts.zone.first_showing(grid.start(number)) * SECOND)
     }
 }
 
@@ -218,6 +296,6 @@ fn second_of(t: Stamp) -> i64 {
 
 impl fmt::Debug for Calendar {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Calendar").field(&self.0.period).field(&self.0.timezone).finish()
+        f.debug_tuple("Calendar").field(&self.parts.period).field(&self.parts.timezone).field(&self.anchor).finish()
     }
 }

@@ -121,13 +121,12 @@ impl Zone {
         (past.last().map_or(initial, |last| last.1), coming.first().map_or(end, |next| next.0 + shift))
     }
 
-    /// Returns the first second whose local date is `day` or later.
-    pub(super) fn start_of(&self, day: i64) -> i64 {
-        let midnight = day * DAY_SECONDS;
-        let mut from = midnight - MAX_OFFSET_SECONDS;
+    /// Returns the first second at which the clocks show `local` or a later time.
+    pub(super) fn first_showing(&self, local: i64) -> i64 {
+        let mut from = local - MAX_OFFSET_SECONDS;
         loop {
             let (offset, until) = self.offset_at(from);
-            let start = from.max(midnight - offset);
+            let start = from.max(local - offset);
             if start < until {
                 return start;
             }

@@ -46,11 +46,14 @@ pub(super) fn heap_bytes(state: &State) -> usize {
 
 /// Returns the escrow of a limit's key in units. With `per_key`, a fraction refers to the key's own limit.
 pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64 {
-    let may_differ = per_key && shard.override_count() > 0;
     let policy = shard.installed.policy(limit.policy_index);
-    match (policy.escrow, may_differ.then(|| shard.override_at(limit.key, shard.stamp)).flatten()) {
-        (Some(escrow), Some(value)) => escrow.of(policy.algorithm.overridden(&value).size()),
-        _ => policy.escrow_units(),
+    let may_differ = per_key && (shard.override_count() > 0 || limit.assigned.is_some());
+    match policy.escrow.filter(|_| may_differ) {
+        Some(escrow) => {
+            let (base, value) = (shard.base(limit), shard.override_at(limit.key, shard.stamp));
+            escrow.of(value.map_or(base.size(), |value| base.overridden(&value).size()))
+        }
+        None => policy.escrow_units(),
     }
 }
 

@@ -245,7 +245,9 @@ impl Lookahead {
         }
         match command {
             ShardCommand::Check(check) if check.peek => {}
-            ShardCommand::ChangePolicies(_) | ShardCommand::Bounds(_) => self.all_unknown_through = at.sequence,
+            ShardCommand::ChangePolicies(_) | ShardCommand::Bounds(_) | ShardCommand::Assign(_) => {
+                self.all_unknown_through = at.sequence;
+            }
             _ => command
                 .keys()
                 .for_each(|(policy, fingerprint)| self.overlay.mark_unknown(at.sequence, Key { fingerprint, policy })),

@@ -228,7 +228,7 @@ impl Overlay {
     ) {
         let Some(policy_index) = shard.installed.find(charge.policy) else { return };
         let key = Key::of(charge);
-        let limit = ResolvedLimit::new(policy_index, key, charge.cost);
+        let limit = shard.resolved(policy_index, key, charge.cost);
         let mut state = self.load(shard, &limit).state.into_owned();
         let algorithm = shard.effective(&limit).algorithm(&state);
         state.usage_mut().refund(&algorithm, t, receipt, at.min(t), charge);

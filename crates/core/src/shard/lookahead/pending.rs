@@ -32,13 +32,14 @@ impl Growth {
     pub(super) fn of(shard: &Shard, group: &CommandList, knows_policies: bool) -> Growth {
         let may_be_log = |limit: &&Limit| {
             let is_log = |at| {
-                let PolicyDef { algorithm, block_for, .. } = shard.installed.policy(at);
+                let PolicyDef { algorithm, block_for, record_usage, .. } = shard.installed.policy(at);
                 matches!(
                     algorithm,
                     AlgorithmDef::SlidingLog { .. }
                         | AlgorithmDef::Concurrency { .. }
                         | AlgorithmDef::CalendarWindow { .. }
                 ) || block_for.is_some()
+                    || *record_usage
             };
             !knows_policies || shard.installed.find(limit.policy).is_some_and(is_log)
         };

@@ -4,6 +4,7 @@ use std::io::{self, Write};
 
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::extended::{self, ExtendedKeys};
+use super::plans::{self, LaterKeys};
 use super::sections::{
     END, FRAMES, HEAD, KEYS, LATER_VERSION, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head, put_policies,
     put_session,
@@ -68,9 +69,12 @@ impl CapturedState {
         put_policies(&mut blocks.payload, &shard.installed);
         blocks.flush(POLICIES)?;
         let (mut sum, mut extended) = (Sum::default(), ExtendedKeys::default());
+        let (later, mut has_later) = (LaterKeys::of(shard), false);
         for (key, entry) in shard.table.from(Key::default()) {
             sum.add(Table::hash(key, &entry));
-            if entry.state.is_extended() {
+            let is_later = later.contains(key, &entry);
+            has_later |= is_later;
+            if is_later || entry.state.is_extended() {
                 extended.add(key, &entry);
                 continue;
             }
@@ -110,7 +114,7 @@ impl CapturedState {
             put_uint(&mut blocks.payload, ShardVersion::ESCROW.get().into());
             blocks.flush(VERSION)?;
             escrow::write(&mut blocks, shard)?;
-            extended::write(&mut blocks, shard, &extended)?;
+            extended::write(&mut blocks, shard, &extended, &later)?;
             idempotency::write(&mut blocks, shard)?;
         }
         if shard.has_shares() {
@@ -119,6 +123,7 @@ impl CapturedState {
             escrow::write_per_policy(&mut blocks, shard)?;
             idempotency::write_owned(&mut blocks, shard)?;
             lineage::write(&mut blocks, shard)?;
+            plans::write(&mut blocks, shard, has_later.then_some(&later))?;
         }
         blocks.payload.extend_from_slice(&extended.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -19,6 +19,7 @@ use crate::codec::options::{get_all_options, put_all_options};
 use crate::codec::state::{get_state, put_state};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::{PolicyId, Term};
+use crate::policy::{PolicyDef, PolicyDefs};
 use crate::shard::Shard;
 use crate::shard::escrow::Escrow;
 use crate::shard::history::PolicyHistory;
@@ -28,7 +29,8 @@ use crate::version::ShardVersion;
 
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     if shard.policy_defs().has_options() {
-        put_all_options(&mut blocks.payload, shard.policy_defs());
+        let policies = shard.policy_defs().iter().map(PolicyDef::at_version_3);
+        put_all_options(&mut blocks.payload, &PolicyDefs::new(shard.policy_version(), policies));
         blocks.flush(OPTIONS)?;
     }
     for history in shard.installed.histories().iter().filter(|history| history.has_forfeits()) {

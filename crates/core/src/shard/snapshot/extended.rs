@@ -12,13 +12,16 @@ use std::collections::BTreeMap;
 use std::io;
 
 use super::block::BlockWriter;
+use super::plans::LaterKeys;
 use super::sections::{EXTENDED_KEYS, PAST_OPTIONS};
 use crate::codec::options::{get_past_options, put_past_options};
 use crate::codec::state::put_entry;
 use crate::codec::{DecodeError, Reader};
 use crate::digest::{Digest, Sum};
 use crate::ids::PolicyId;
+use crate::policy::PolicyDef;
 use crate::shard::Shard;
+use crate::shard::history::PolicyHistory;
 use crate::table::{Entry, Key, Table};
 use crate::varint::put_uint;
 
@@ -53,18 +56,35 @@ impl ExtendedKeys {
     }
 }
 
-pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard, keys: &ExtendedKeys) -> io::Result<()> {
-    for history in shard.installed.histories().iter().filter(|history| history.has_past_options()) {
+/// Writes the past options of `histories`, as `view` has them, into `section`.
+pub(super) fn write_past_options<'a>(
+    blocks: &mut BlockWriter<'_>,
+    section: u32,
+    histories: impl Iterator<Item = &'a PolicyHistory>,
+    view: fn(&PolicyDef) -> PolicyDef,
+) -> io::Result<()> {
+    for history in histories {
         put_uint(&mut blocks.payload, history.id.0.into());
         put_uint(&mut blocks.payload, history.past.len() as u64);
         for past in &history.past {
-            put_past_options(&mut blocks.payload, &past.policy);
+            put_past_options(&mut blocks.payload, &view(&past.policy));
         }
-        blocks.flush_if_full(PAST_OPTIONS)?;
+        blocks.flush_if_full(section)?;
     }
-    blocks.flush(PAST_OPTIONS)?;
+    blocks.flush(section)
+}
+
+pub(super) fn write(
+    blocks: &mut BlockWriter<'_>,
+    shard: &Shard,
+    keys: &ExtendedKeys,
+    later: &LaterKeys,
+) -> io::Result<()> {
+    let histories = shard.installed.histories().iter().filter(|history| history.has_past_options());
+    write_past_options(blocks, PAST_OPTIONS, histories, PolicyDef::at_version_3)?;
     if !keys.counts.is_empty() {
-        for (key, entry) in shard.table.from(Key::default()).filter(|(_, entry)| entry.state.is_extended()) {
+        let belongs = |(key, entry): &(Key, Entry<'_>)| entry.state.is_extended() && !later.contains(*key, entry);
+        for (key, entry) in shard.table.from(Key::default()).filter(belongs) {
             put_entry(&mut blocks.payload, key, &entry);
             blocks.flush_if_full(EXTENDED_KEYS)?;
         }

@@ -31,6 +31,7 @@ mod escrow;
 mod extended;
 mod idempotency;
 mod lineage;
+mod plans;
 mod restore;
 mod sections;
 #[cfg(test)]

@@ -6,18 +6,19 @@ use super::block::{BlockReader, FIRST_STRICT_VERSION, FIRST_VERSION_WITH_CURRENT
 use super::error::SnapshotError;
 use super::extended::{ExtendedKeys, read_past_options};
 use super::sections::{
-    END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FORFEITED_FRACTIONS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_VERSION,
-    LINEAGE, OPTIONS, OWNED_RECORDS, PAST_OPTIONS, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head,
-    get_policies, get_session,
+    ASSIGNMENT_HEAD, ASSIGNMENTS, END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FORFEITED_FRACTIONS, FRAMES, HEAD,
+    IDEMPOTENCY, KEYS, LATER_KEYS, LATER_OPTIONS, LATER_PAST_OPTIONS, LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS,
+    PAST_OPTIONS, PLAN_HISTORIES, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
 };
-use super::{escrow, idempotency, lineage};
+use super::{escrow, idempotency, lineage, plans};
 use crate::codec::state::{get_entry, get_key, get_position};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::Digest;
+use crate::limit::EffectiveLimit;
 use crate::shard::Shard;
 use crate::shard::resets::Reset;
 use crate::shard::session::Session;
-use crate::units::Stamp;
+use crate::units::{Cost, Stamp};
 use crate::version::ShardVersion;
 
 impl Shard {
@@ -58,14 +59,22 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=LINEAGE).contains(&section) {
+        if (HEAD..=LATER_KEYS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
             }
             let is_single = matches!(
                 section,
-                HEAD | POLICIES | VERSION | OPTIONS | ESCROW | LATER_VERSION | ESCROW_POLICIES | LINEAGE
+                HEAD | POLICIES
+                    | VERSION
+                    | OPTIONS
+                    | ESCROW
+                    | LATER_VERSION
+                    | ESCROW_POLICIES
+                    | LINEAGE
+                    | LATER_OPTIONS
+                    | ASSIGNMENT_HEAD
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -85,7 +94,7 @@ impl Restorer {
             },
             KEYS => {
                 while from.left() > 0 {
-                    if !read_key(shard, from, None)? {
+                    if !read_key(shard, from, KEYS, &mut self.extended)? {
                         self.inconsistency = Some("invalid keys");
                     }
                 }
@@ -121,14 +130,15 @@ impl Restorer {
                     self.inconsistency = Some("invalid policy options or escrow");
                 }
             }
-            PAST_OPTIONS | EXTENDED_KEYS => {
+            PAST_OPTIONS | EXTENDED_KEYS | LATER_PAST_OPTIONS | LATER_KEYS => {
+                let version = if section > LATER_VERSION { ShardVersion::SHARES } else { ShardVersion::ESCROW };
                 let from = &mut Reader::strict(from.take(from.left())?);
                 while from.left() > 0 {
                     let fits = match section {
-                        PAST_OPTIONS => read_past_options(shard, from)?,
-                        _ => read_key(shard, from, Some(&mut self.extended))?,
+                        PAST_OPTIONS | LATER_PAST_OPTIONS => read_past_options(shard, from)?,
+                        _ => read_key(shard, from, section, &mut self.extended)?,
                     };
-                    if !fits || shard.version < ShardVersion::ESCROW {
+                    if !fits || shard.version < version {
                         self.inconsistency = Some("invalid calendar windows, permits or overrides");
                     }
                 }
@@ -143,6 +153,12 @@ impl Restorer {
                 let payload = from.take(from.left())?;
                 if !lineage::read(shard, payload)? {
                     self.inconsistency = Some("an invalid history of splits");
+                }
+            }
+            LATER_OPTIONS | PLAN_HISTORIES | ASSIGNMENT_HEAD | ASSIGNMENTS => {
+                let payload = from.take(from.left())?;
+                if !plans::read(shard, section, payload)? {
+                    self.inconsistency = Some("invalid plans or assignments");
                 }
             }
             END => {
@@ -179,28 +195,38 @@ impl Restorer {
     }
 }
 
-/// Loads one key and its state. Returns `false` if the key is a duplicate or impossible in this shard. The state
-/// must be extended exactly if it is to be added to `extended`.
+/// Loads one key and its state from `section`. Returns `false` if the key is a duplicate, impossible in this shard, or
+/// in the wrong section.
 fn read_key(
     shard: &mut Shard,
     from: &mut Reader<'_>,
-    extended: Option<&mut ExtendedKeys>,
+    section: u32,
+    extended: &mut ExtendedKeys,
 ) -> Result<bool, DecodeError> {
     let (key, entry) = get_entry(from)?;
     // A key of a deleted policy is valid, because it is swept before that ID can be reused. A key with an ID that was
     // never installed would not be swept in time, so it is invalid.
-    if shard.table.has(key) || key.policy > shard.installed.highest() || entry.state.is_extended() != extended.is_some()
+    if shard.table.has(key) || key.policy > shard.installed.highest() {
+        return Ok(false);
+    }
+    if section != LATER_KEYS
+        && (entry.state.needs_version_4() || entry.state.is_extended() != (section == EXTENDED_KEYS))
     {
         return Ok(false);
     }
     if let Some(at) = shard.installed.find(key.policy) {
-        let written_under = shard.installed.algorithm(at, entry.generation);
-        if !written_under.is_some_and(|algorithm| entry.state.is_possible(algorithm, shard.stamp)) {
+        let assignment = shard.assignment(&shard.resolved(at, key, Cost::ZERO));
+        // A foreign key is never evaluated, and its assignment may be gone.
+        let is_possible = |policy| {
+            !shard.owns(key.fingerprint)
+                || entry.state.is_possible(&EffectiveLimit::of(policy, assignment).base(), shard.stamp)
+        };
+        if !shard.installed.policy_in(at, entry.generation).is_some_and(is_possible) {
             return Ok(false);
         }
         shard.installed.count_key(at, entry.generation);
     }
-    if let Some(extended) = extended {
+    if section != KEYS {
         extended.add(key, &entry);
     }
     shard.table.put(key, entry.generation, entry.state.into_owned());

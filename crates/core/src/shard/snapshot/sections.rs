@@ -36,6 +36,12 @@ pub(super) const FORFEITED_FRACTIONS: u32 = 15;
 pub(super) const ESCROW_POLICIES: u32 = 16;
 pub(super) const OWNED_RECORDS: u32 = 17;
 pub(super) const LINEAGE: u32 = 18;
+pub(super) const LATER_OPTIONS: u32 = 19;
+pub(super) const LATER_PAST_OPTIONS: u32 = 20;
+pub(super) const PLAN_HISTORIES: u32 = 21;
+pub(super) const ASSIGNMENT_HEAD: u32 = 22;
+pub(super) const ASSIGNMENTS: u32 = 23;
+pub(super) const LATER_KEYS: u32 = 24;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {

@@ -19,7 +19,12 @@ fn with_key_of(policy: u32) -> Shard {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
     let algorithm = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000) };
     let policies = vec![PolicyDef::new("p", algorithm).with_id(PolicyId(2))];
-    shard.installed.install(PolicyDefs::new(PolicyVersion(1), policies), Position::default(), Stamp(0));
+    shard.installed.install(
+        PolicyDefs::new(PolicyVersion(1), policies),
+        &Default::default(),
+        Position::default(),
+        Stamp(0),
+    );
     let key = Key { policy: PolicyId(policy), ..Key::default() };
     shard.table.put(key, 0, State::FixedWindow { window: 0, used: 1 });
     shard

@@ -69,6 +69,10 @@ impl Cluster for Fake {
         Ok(Client::builder().endpoints([node.local_addr().unwrap().to_string()]).limits()?)
     }
 
+    fn admin(&self, _: Option<&str>) -> Result<quorate_client::admin::Admin, Problem> {
+        Err(Problem::new(Code::Unsupported, UNARY))
+    }
+
     fn verify<'a>(&'a self, token: Option<&'a str>) -> BoxFuture<'a, Result<Rights, Problem>> {
         self.verifications.fetch_add(1, SeqCst);
         let result: Result<Rights, Problem> = match token {

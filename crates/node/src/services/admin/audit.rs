@@ -138,7 +138,7 @@ pub(crate) async fn write_audit_log<C: Cluster>(cluster: Weak<C>, gate: Gate) {
 
 /// Waits up to `limit` until this node has applied every audited change that the control group's leader has, so that a
 /// caller reads what it has just written through another node.
-pub(super) async fn catch_up(cluster: &impl Cluster, limit: Duration) {
+pub(in crate::services) async fn catch_up(cluster: &impl Cluster, limit: Duration) {
     let Some(leader) = cluster.leadership().leader.filter(|leader| Some(*leader) != cluster.me()) else { return };
     let caught_up = async {
         let body = cluster.call(leader, Kind::Status, Default::default(), limit).await.ok()?;

@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 use tonic::Status;
 use tonic::metadata::MetadataValue;
 
+use super::Admin;
 use super::audit::attach;
 use super::cluster::Cluster;
 use super::replies::{change_to_wire, refusal_to_wire, reply_to_wire};
@@ -35,7 +36,7 @@ fn expected(version: u64) -> Option<PolicyVersion> {
 
 /// Applies policies, or performs a dry run, for a caller with the given capabilities. Only `scope` is pruned.
 pub(super) async fn apply(
-    cluster: &impl Cluster,
+    admin: &Admin<impl Cluster>,
     state: &ControlState,
     caller: &Capabilities,
     scope: &Scope,
@@ -43,12 +44,13 @@ pub(super) async fn apply(
     entry: v1::AuditEntry,
     timeout: Duration,
 ) -> Result<v1::PolicyApplyResponse, Status> {
-    let dry_run = request.dry_run;
+    let (cluster, dry_run) = (&*admin.cluster, request.dry_run);
     let mut put = apply_from_wire(request, cluster.now())?.by(caller, state.cluster_version);
     if put.prune && scope.is_limited() {
         put = prune_within(put, state, scope)?;
     }
     state.ensure_defs_allowed(put.defs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
+    admin.ensure_plans_in_use_stay(&put, timeout).await?;
     let mut done = if dry_run { preview(state, &put)? } else { put_policies(cluster, put, entry, timeout).await? };
     done.before = done.before.into_iter().map(|policy| caller.adapt(policy)).collect();
     Ok(done)

@@ -11,6 +11,7 @@ pub(crate) mod change;
 mod cluster;
 mod history;
 pub(crate) mod members;
+mod plans;
 pub(super) mod replies;
 mod security;
 #[cfg(test)]
@@ -42,6 +43,7 @@ use status::StatusQueries;
 pub use status::{assemble, cluster_status};
 
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
+use super::keys::Keys;
 use super::timeout::handler_timeout;
 use crate::auth::{Access, Action};
 use crate::caps;
@@ -57,11 +59,16 @@ pub struct Admin<C> {
     status_queries: StatusQueries,
     /// The slots for backups in progress, limited per client address.
     backup_slots: PerAddressBudget,
+    /// Counts the keys of plans. Without it, no plan can be removed.
+    keys: Option<Keys<C>>,
 }
 
 /// Adds the `Security`, `Certificates`, `Shards` and `PolicyHistory` services to `routes`.
-pub(crate) fn add_services<C: Cluster>(routes: Routes, cluster: &Arc<C>, random: Arc<dyn Random>) -> Routes {
-    let admin = || Admin::new(Arc::clone(cluster));
+pub(crate) fn add_services<C: Cluster>(
+    routes: Routes,
+    admin: impl Fn() -> Admin<C>,
+    random: Arc<dyn Random>,
+) -> Routes {
     routes
         .add_service(SecurityServer::new(Security { admin: admin(), random }))
         .add_service(CertificatesServer::new(admin()).max_decoding_message_size(caps::CLIENT_MESSAGE_BYTES))
@@ -81,7 +88,13 @@ impl<C: Cluster> Admin<C> {
             cluster,
             status_queries: StatusQueries::default(),
             backup_slots: PerAddressBudget::new(caps::BACKUP_SLOTS),
+            keys: None,
         }
+    }
+
+    /// Lets the service ask the shards through `keys`.
+    pub(crate) fn with_keys(self, keys: Keys<C>) -> Admin<C> {
+        Admin { keys: Some(keys), ..self }
     }
 
     /// Returns the control state. Fails if this node has none yet, or if the request is meant for a different cluster.
@@ -136,9 +149,7 @@ impl<C: Cluster> Admin<C> {
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let caller = Capabilities::of(request.metadata());
         let entry = self.entry(&request, Action::PolicyApply, String::new(), message);
-        let done =
-            change::apply(&*self.cluster, &state, &caller, &access.scope(), request.into_inner(), entry, timeout)
-                .await?;
+        let done = change::apply(self, &state, &caller, &access.scope(), request.into_inner(), entry, timeout).await?;
         Ok(self.respond(done))
     }
 
@@ -154,6 +165,7 @@ impl<C: Cluster> Admin<C> {
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let entry = self.entry(&request, Action::PolicyRemove, String::new(), message);
         let put = change::remove_from_wire(request.into_inner(), self.cluster.now())?;
+        self.ensure_plans_in_use_stay(&put, timeout).await?;
         change::put_policies(&*self.cluster, put, entry, timeout).await.map(|done| self.respond(done))
     }
 

@@ -55,6 +55,7 @@ pub(crate) fn refusal(error: &v1::Error) -> Status {
     let code = match error.code() {
         ErrorCode::Invalid | ErrorCode::CostAboveMax => Code::InvalidArgument,
         ErrorCode::UnknownPolicy => Code::NotFound,
+        ErrorCode::Forbidden => Code::PermissionDenied,
         ErrorCode::TableFull => Code::ResourceExhausted,
         _ => Code::Unknown,
     };

@@ -7,10 +7,12 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::{
-    Answer, Check, CommandResult, Cost, Fingerprint, KeyStatus, Limit, Micros, Mode, OverrideCursor, PolicyId, Refusal,
-    Shard, ShardCommand, ShardId, Stamp, reasons,
+    Answer, Check, CommandResult, Cost, Cursor, Fingerprint, KeyStatus, Limit, Micros, Mode, PolicyId, Refusal, Shard,
+    ShardCommand, ShardId, Stamp, reasons,
 };
-use quorate_proto::convert::{def_to_wire, override_from_wire, override_to_wire, pack_answers, refusal_to_wire};
+use quorate_proto::convert::{
+    assignment_to_wire, def_to_wire, override_from_wire, override_to_wire, pack_answers, refusal_to_wire,
+};
 use quorate_proto::v1::keys_call::Call;
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
@@ -33,7 +35,8 @@ impl<C: Cluster> Forwarder<C> {
 
     async fn try_serve(&self, request: v1::KeysCall) -> Result<v1::KeysReply, v1::Error> {
         let state = self.cluster.state().ok_or_else(|| error(ErrorCode::Unavailable, JOINING))?;
-        let v1::KeysCall { shard, policy_version, budget_us, call, also_policies, ring_hash } = request;
+        let v1::KeysCall { shard, policy_version, budget_us, call, also_policies, ring_hash, patterns, cursor } =
+            request;
         let (shard, budget) = (ShardId(shard), Micros(budget_us.clamp(1, caps::FRAME_TIMEOUT.0 as u64) as i64));
         let led = || {
             let handle = self.ingress.led_shard(shard)?;
@@ -85,6 +88,13 @@ impl<C: Cluster> Forwarder<C> {
                 };
                 reply.explanation = Some(read(&*led()?, explain)??);
             }
+            Call::Assign(request) => {
+                reply.assigned = self.change_assignments(&state, &*led()?, request, &patterns, budget).await?;
+            }
+            Call::Members(request) => reply = self.members(&*led()?, &request, &cursor, budget).await?,
+            Call::PlanSizes(_) => reply = self.plan_sizes(&*led()?, budget).await?,
+            Call::Usage(request) => reply = self.list_usage(&*led()?, &request, &cursor, budget).await?,
+            Call::KeyUsage(request) => reply.usage = self.key_usage(&state, &*led()?, &request, budget).await?,
             Call::HotKeys(request) => {
                 let policy = state.policy_defs().named(&request.policy);
                 if policy.is_none() && !request.policy.is_empty() {
@@ -132,7 +142,7 @@ impl<C: Cluster> Forwarder<C> {
     }
 
     /// Waits for the reply to a frame.
-    async fn answers(
+    pub(super) async fn answers(
         &self,
         shard: ShardId,
         mut replies: mpsc::UnboundedReceiver<Reply>,
@@ -152,7 +162,8 @@ impl<C: Cluster> Forwarder<C> {
         budget: Micros,
     ) -> Result<Vec<v1::OverrideOutcome>, v1::Error> {
         let (shard, now, reader) = (handle.sequencer.shard(), self.cluster.now(), handle.sequencer.reader());
-        if !handle.sequencer.has_version_3() {
+        let has_anchor = |wire: &v1::KeyOverride| wire.numbers.is_some_and(|numbers| numbers.anchor.is_some());
+        if !handle.sequencer.has_version_3() || (reader.is_upgrading() && request.overrides.iter().any(has_anchor)) {
             return Err(upgrading(shard));
         }
         let policies = reader.policies();
@@ -207,7 +218,7 @@ impl<C: Cluster> Forwarder<C> {
     }
 }
 
-fn read<R>(handle: &ShardHandle, read: impl FnOnce(&Shard) -> R) -> Result<R, v1::Error> {
+pub(super) fn read<R>(handle: &ShardHandle, read: impl FnOnce(&Shard) -> R) -> Result<R, v1::Error> {
     handle.sequencer.reader().read(read).ok_or_else(|| error(ErrorCode::Unavailable, "the replica cannot be read"))
 }
 
@@ -215,7 +226,7 @@ fn policy_id(policies: &quorate_core::PolicyDefs, name: &str) -> Option<PolicyId
     policies.named(name).map(|policy| policy.id)
 }
 
-fn fingerprint(state: &ControlState, policy: PolicyId, key: &str) -> Fingerprint {
+pub(super) fn fingerprint(state: &ControlState, policy: PolicyId, key: &str) -> Fingerprint {
     Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy, key.as_bytes())
 }
 
@@ -225,7 +236,7 @@ fn list(shard: &Shard, now: Stamp, request: &v1::OverrideListRequest) -> v1::Ove
     if policy.is_none() && !request.policy.is_empty() {
         return v1::OverrideListResponse::default();
     }
-    let from = OverrideCursor::from_bytes(&request.page_token).unwrap_or_default();
+    let from = Cursor::from_bytes(&request.page_token).unwrap_or_default();
     let page = shard.overrides(now, policy, from, (request.page_size as usize).min(caps::OVERRIDES_PER_CALL));
     let overrides = page.overrides.iter();
     let overrides =
@@ -248,7 +259,9 @@ fn explain(
     let status = |policy| shard.key_status(now, policy, key(policy));
     let mut statuses: Vec<KeyStatus> = if request.policy.is_empty() {
         let all = shard.policy_defs().iter().filter_map(|policy| status(policy.id));
-        let notable = all.filter(|status| status.has_state || status.overridden.is_some() || status.forfeit.is_some());
+        let notable = all.filter(|status| {
+            status.has_state || status.overridden.is_some() || status.assignment.is_some() || status.forfeit.is_some()
+        });
         notable.chain(also.iter().copied().map(PolicyId).filter_map(status)).collect()
     } else {
         policy_id(shard.policy_defs(), &request.policy).and_then(status).into_iter().collect()
@@ -266,7 +279,9 @@ fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Op
         has_state: status.has_state,
         key_override: status.overridden.as_ref().map(|value| override_to_wire(&policy.name, value)),
         blocked_until_us: status.blocked_until.map(|until| until.0),
-        unlimited: policy.mode == Mode::Disabled || status.overridden.as_ref().is_some_and(|value| value.unlimited),
+        unlimited: policy.mode == Mode::Disabled || status.unlimited,
+        assignment: status.assignment.as_ref().map(assignment_to_wire),
+        used: status.used,
         ..v1::KeyReport::default()
     };
     if !report.unlimited {

@@ -1,4 +1,4 @@
-//! Takes the calls of `Keys` and `Limits` from the node that receives them to the nodes that can answer them.
+//! Takes the calls of `Keys`, `Limits` and `Plans` from the node that receives them to the nodes that can answer them.
 //!
 //! ```text
 //!  caller ─► any node: authorize, validate ─► send, route ─► the shard's leader, or every node: local ─► sequencer
@@ -12,6 +12,7 @@
 
 pub(super) mod errors;
 mod local;
+mod local_plans;
 mod remainder;
 mod route;
 mod send;
@@ -26,13 +27,13 @@ use tonic::{Request, Response, Status};
 pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::route::Repeat;
 pub(super) use self::send::{Executed, Outgoing, RetrySafety, UNCONFIRMED};
-use super::admin::Cluster;
+use super::admin::{Cluster, audit};
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::ingress::Ingress;
 use super::timeout::handler_timeout;
 use crate::auth::Access;
 use crate::caps;
-use crate::control::{ControlState, ShardInfo};
+use crate::control::{ControlState, Feature, ShardInfo};
 use crate::server::memory_budget;
 use crate::server::per_address::Share;
 
@@ -43,7 +44,7 @@ pub(super) struct Forwarder<C> {
     pub(super) ingress: Arc<Ingress>,
 }
 
-/// One call of `Keys` or `Limits`, on the node that received it.
+/// One call of `Keys`, `Limits` or `Plans`, on the node that received it.
 pub(super) struct Call<C> {
     forwarder: Arc<Forwarder<C>>,
     pub(super) state: Arc<ControlState>,
@@ -61,6 +62,11 @@ impl<C> Clone for Call<C> {
 }
 
 impl<C: Cluster> Forwarder<C> {
+    /// Starts a call of the node's own, which has every right.
+    pub(super) fn own_call(self: &Arc<Self>, state: Arc<ControlState>, deadline: Instant) -> Call<C> {
+        Call { forwarder: Arc::clone(self), state, access: Access::default(), deadline, share: None }
+    }
+
     /// Runs `handler` to its end, even if the caller goes away. Until then the request counts against the caller's
     /// memory budget.
     pub(super) async fn handle<Q: Message, A: Send + 'static, F>(
@@ -119,6 +125,14 @@ impl<C: Cluster> Call<C> {
             }
         }
         Err(problem)
+    }
+
+    /// Replaces the call's control state by the newest, so that a caller reads its own changes of the policies.
+    pub(super) async fn catch_up(&mut self) {
+        audit::catch_up(&*self.forwarder.cluster, caps::CATCH_UP_TIMEOUT.min(self.time_left() / 4)).await;
+        if let Some(newest) = self.forwarder.cluster.state() {
+            self.state = newest;
+        }
     }
 
     /// Returns the ring hash of `key`.
@@ -189,4 +203,9 @@ pub(super) fn require_upgrade(state: &ControlState, feature: &str) -> Result<(),
         )));
     }
     Ok(())
+}
+
+/// Like [`require_upgrade`], for a feature of a later version.
+pub(super) fn require_feature(state: &ControlState, feature: Feature) -> Result<(), Status> {
+    feature.ensure_allowed(state.cluster_version).map_err(|disabled| Status::aborted(disabled.to_string()))
 }

@@ -24,8 +24,7 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Code, Status};
 
-use super::{Call, Forwarder, Outgoing, RetrySafety};
-use crate::auth::Access;
+use super::{Forwarder, Outgoing, RetrySafety};
 use crate::caps;
 use crate::sequencer::{Reply, ShardReader};
 use crate::services::admin::Cluster;
@@ -97,7 +96,7 @@ async fn forward<C: Cluster>(
 ) -> Result<u32, Status> {
     let forwarder = Arc::new(forwarder.ok_or_else(|| Status::unavailable("the node is stopping"))?);
     let state = forwarder.cluster.state().ok_or_else(|| Status::unavailable(JOINING))?;
-    let call = Call { forwarder, state, access: Access::default(), deadline, share: None };
+    let call = forwarder.own_call(state, deadline);
     let receipt = receipt_to_wire(&first);
     let hash = Sha256::new_with_prefix("remainder").chain_update(receipt.encode_to_vec()).finalize();
     let until = first.stamp.saturating_add(caps::STEP_RECORD_GRACE);

@@ -2,9 +2,12 @@
 //!
 //! Its calls reach the shards through `forward`.
 
+mod batch;
 mod inspect;
 mod operations;
 mod overrides;
+mod paging;
+mod plans;
 
 use std::sync::Arc;
 
@@ -20,7 +23,7 @@ use super::admin::Cluster;
 use super::forward::{Call, Forwarder, policy_named};
 use super::ingress::Ingress;
 
-/// The `Keys` gRPC service.
+/// The `Keys` and `Plans` gRPC services.
 #[derive(Debug)]
 pub struct Keys<C> {
     pub(super) forwarder: Arc<Forwarder<C>>,

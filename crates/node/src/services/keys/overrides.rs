@@ -1,28 +1,37 @@
 //! Sets, removes and lists overrides, which live in the shards that own their keys.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
-use bytes::Bytes;
-use futures::future::join_all;
-use quorate_core::{Micros, OverrideCursor, ShardId, Stamp};
+use quorate_core::{Micros, Stamp};
 use quorate_proto::convert::override_from_wire;
-use quorate_proto::v1::{self, ErrorCode, keys_call};
+use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
+use super::batch::{Audited, Batch, all_or_error, check_count};
 use super::check_key;
+use super::paging::{Remaining, page_size};
 use crate::auth::{Action, Permission};
-use crate::caps;
-use crate::control::ControlState;
+use crate::control::{ControlState, Feature};
 use crate::services::admin::Cluster;
-use crate::services::forward::errors::{mismatch, refusal};
-use crate::services::forward::{Call, Repeat, UNCONFIRMED, policy_named, require_upgrade};
+use crate::services::forward::{Call, policy_named, require_feature, require_upgrade};
 
-/// The outcome of one override of a request.
-#[derive(Clone)]
-struct Written {
-    change: Result<v1::OverrideChange, Status>,
-    /// True if an attempt that got no answer may have made the change.
-    had_lost_attempt: bool,
+impl Batch for v1::OverrideSetRequest {
+    type Change = v1::OverrideChange;
+    const NOUN: &str = "overrides";
+
+    fn keys(&self) -> Vec<&str> {
+        self.overrides.iter().map(|wire| wire.key.as_str()).collect()
+    }
+
+    fn part(&self, indexes: &[usize]) -> keys_call::Call {
+        let overrides = indexes.iter().map(|at| self.overrides[*at].clone()).collect();
+        keys_call::Call::Overrides(v1::OverrideSetRequest { overrides, top_up: self.top_up, dry_run: self.dry_run })
+    }
+
+    fn outcome(reply: &v1::KeysReply, nth: usize) -> Option<Result<v1::OverrideChange, &v1::Error>> {
+        let outcome = reply.changes.get(nth)?;
+        outcome.error.as_ref().map(Err).or_else(|| outcome.change.clone().map(Ok))
+    }
 }
 
 impl<C: Cluster> Call<C> {
@@ -38,7 +47,7 @@ impl<C: Cluster> Call<C> {
             request.overrides.iter().try_for_each(|wire| validate(state, wire))
         };
         self.validated(validate).await?;
-        Ok(v1::OverrideSetResponse { changes: self.write(request, Action::OverrideSet).await? })
+        Ok(v1::OverrideSetResponse { changes: self.write_overrides(request, Action::OverrideSet).await? })
     }
 
     pub(super) async fn remove_overrides(
@@ -53,17 +62,15 @@ impl<C: Cluster> Call<C> {
             overrides.iter().try_for_each(|wire| policy_named(state, &wire.policy).map(drop))
         };
         self.validated(validate).await?;
-        let changes =
-            self.write(v1::OverrideSetRequest { overrides, ..Default::default() }, Action::OverrideRemove).await?;
+        let changes = self
+            .write_overrides(v1::OverrideSetRequest { overrides, ..Default::default() }, Action::OverrideRemove)
+            .await?;
         Ok(v1::OverrideRemoveResponse { removed: changes.iter().map(|change| change.previous.is_some()).collect() })
     }
 
     /// Checks the number of overrides, their keys, and the caller's rights.
     fn check_keys(&self, overrides: &[v1::KeyOverride]) -> Result<(), Status> {
-        let (count, max) = (overrides.len(), caps::OVERRIDES_PER_CALL);
-        if !(1..=max).contains(&count) {
-            return Err(Status::invalid_argument(format!("the request has {count} overrides; send 1 to {max}")));
-        }
+        check_count(overrides.len(), "overrides")?;
         let mut seen = BTreeSet::new();
         for wire in overrides {
             self.access.permit(Permission::Override, &wire.policy)?;
@@ -75,138 +82,48 @@ impl<C: Cluster> Call<C> {
         Ok(())
     }
 
-    /// Sends each shard its part of the overrides at `indexes`. Returns the indexes of those that a split has moved.
-    async fn send_overrides(
-        &self,
-        request: &v1::OverrideSetRequest,
-        indexes: Vec<usize>,
-        written: &mut [Written],
-    ) -> Result<Vec<usize>, Status> {
-        let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
-        for at in indexes {
-            by_shard.entry(self.shard_of(&request.overrides[at].key)?.id).or_default().push(at);
-        }
-        let calls = by_shard.values().map(|indexes| {
-            let overrides: Vec<_> = indexes.iter().map(|at| request.overrides[*at].clone()).collect();
-            let hash = self.hash_of(&overrides[0].key);
-            let part = v1::OverrideSetRequest { overrides, top_up: request.top_up, dry_run: request.dry_run };
-            self.ask_leader(hash, self.request(keys_call::Call::Overrides(part)), Repeat::Allowed)
-        });
-        let mut moved = Vec::new();
-        for (indexes, routed) in by_shard.values().zip(join_all(calls).await) {
-            for (nth, &at) in indexes.iter().enumerate() {
-                written[at].had_lost_attempt |= routed.had_lost_attempt;
-                written[at].change =
-                    routed.reply.as_ref().map_err(Status::clone).and_then(|reply| match reply.changes.get(nth) {
-                        Some(v1::OverrideOutcome { error: Some(error), .. })
-                            if error.code() == ErrorCode::WrongShard =>
-                        {
-                            moved.push(at);
-                            Err(Status::unavailable("the key's shard is being split; retry"))
-                        }
-                        Some(v1::OverrideOutcome { error: Some(error), .. }) => Err(refusal(error)),
-                        outcome => outcome.and_then(|outcome| outcome.change.clone()).ok_or_else(mismatch),
-                    });
-            }
-        }
-        Ok(moved)
-    }
-
     /// Sends each shard its overrides, and audits those that changed.
-    async fn write(
+    async fn write_overrides(
         &mut self,
         request: v1::OverrideSetRequest,
         action: Action,
     ) -> Result<Vec<v1::OverrideChange>, Status> {
-        let mut written = vec![Written { change: Err(mismatch()), had_lost_attempt: false }; request.overrides.len()];
-        let mut unsent: Vec<usize> = (0..written.len()).collect();
-        loop {
-            unsent = self.send_overrides(&request, unsent, &mut written).await?;
-            if unsent.is_empty() || self.await_layout(self.state.layout() + 1).await.is_err() {
-                break;
-            }
-        }
-        if !request.dry_run {
-            self.audit_overrides(&request.overrides, &written, action);
-        }
-        let (count, done) = (written.len(), written.iter().filter(|one| one.change.is_ok()).count());
-        written.into_iter().map(|one| one.change).collect::<Result<_, _>>().map_err(|status| {
-            if done == 0 || request.dry_run {
-                return status;
-            }
-            Status::new(status.code(), format!("only {done} of {count} overrides were changed: {}", status.message()))
-        })
+        let written = self.write(&request).await?;
+        let changed = request.overrides.iter().zip(&written).filter(|(_, one)| {
+            !request.dry_run && (one.had_lost_attempt || one.change.as_ref().is_ok_and(|it| it.current != it.previous))
+        });
+        self.audit_changes(
+            action,
+            changed.map(|(wire, one)| Audited {
+                target: &wire.policy,
+                key: &wire.key,
+                detail: describe(wire, self.now()),
+                is_confirmed: one.change.is_ok(),
+            }),
+        );
+        all_or_error::<v1::OverrideSetRequest>(written, request.dry_run)
     }
 
-    fn audit_overrides(&self, overrides: &[v1::KeyOverride], written: &[Written], action: Action) {
-        let mut by_policy: BTreeMap<&str, Vec<(&v1::KeyOverride, bool)>> = BTreeMap::new();
-        for (wire, Written { change, had_lost_attempt }) in overrides.iter().zip(written) {
-            if *had_lost_attempt || change.as_ref().is_ok_and(|change| change.current != change.previous) {
-                by_policy.entry(&wire.policy).or_default().push((wire, change.is_ok()));
-            }
-        }
-        let note = |detail: String, is_confirmed: bool| match (is_confirmed, detail.is_empty()) {
-            (true, _) => detail,
-            (false, true) => UNCONFIRMED.to_owned(),
-            (false, false) => format!("{UNCONFIRMED}; {detail}"),
-        };
-        for (policy, changed) in by_policy {
-            // A large file must not push everything else out of the bounded audit log.
-            if changed.len() > caps::OVERRIDES_AUDITED_SINGLY {
-                let is_confirmed = changed.iter().all(|(_, is_confirmed)| *is_confirmed);
-                self.access.audit(action, policy, b"", &note(format!("{} keys", changed.len()), is_confirmed));
-                continue;
-            }
-            for (wire, is_confirmed) in changed {
-                self.access.audit(action, policy, wire.key.as_bytes(), &note(describe(wire, self.now()), is_confirmed));
-            }
-        }
-    }
-
-    /// Returns one page. A page token is the ID of a shard, followed by that shard's cursor if it has been started.
-    ///
-    /// A child has a higher ID than its parent, so a split between two pages omits no override, but may repeat some.
     pub(super) async fn list_overrides(
         mut self,
         request: v1::OverrideListRequest,
     ) -> Result<v1::OverrideListResponse, Status> {
         self.optional_policy(&request.policy).await?;
-        let (mut first, mut cursor) = match request.page_token.split_first_chunk() {
-            None if request.page_token.is_empty() => (ShardId(0), Bytes::new()),
-            Some((shard, cursor)) if cursor.is_empty() || OverrideCursor::from_bytes(cursor).is_some() => {
-                (ShardId(u32::from_be_bytes(*shard)), Bytes::copy_from_slice(cursor))
-            }
-            _ => return Err(Status::invalid_argument("invalid `page_token`; send the previous page's unchanged")),
-        };
-        let mut page = v1::OverrideListResponse::default();
+        let mut remaining = Remaining::from_token(&request.page_token)?;
         if require_upgrade(&self.state, "overrides").is_err() {
-            return Ok(page);
+            return Ok(v1::OverrideListResponse::default());
         }
-        let max = caps::OVERRIDES_PER_CALL;
-        let size = if request.page_size == 0 { max } else { max.min(request.page_size as usize) };
-        let (half_time, scope) = (self.time_left() / 2, self.access.scope());
-        while let Some(shard) = self.state.shards.iter().filter(|shard| shard.id >= first).min_by_key(|shard| shard.id)
-        {
-            let (id, range) = (shard.id, shard.arc);
-            if page.overrides.len() >= size || self.time_left() < half_time {
-                page.next_page_token = [&id.0.to_be_bytes()[..], &cursor[..]].concat().into();
-                break;
-            }
-            let (policy, page_size) = (request.policy.clone(), (size - page.overrides.len()) as u32);
-            let part = keys_call::Call::List(v1::OverrideListRequest { policy, page_size, page_token: cursor.clone() });
-            let reply = self.ask_leader(range.start, self.request(part), Repeat::Allowed).await.reply?;
-            if reply.current_range.is_some_and(|read| read.last < range.end_inclusive) {
-                self.await_layout(self.state.layout() + 1).await?;
-                continue;
-            }
-            let part = reply.page.ok_or_else(mismatch)?;
-            page.overrides.extend(part.overrides.into_iter().filter(|one| scope.covers(&one.policy)));
-            cursor = part.next_page_token;
-            if cursor.is_empty() {
-                first = ShardId(id.0.saturating_add(1));
-            }
-        }
-        Ok(page)
+        let (page_size, scope) = (page_size(request.page_size), self.access.scope());
+        let ask = |page_token| {
+            self.request(keys_call::Call::List(v1::OverrideListRequest { page_size, page_token, ..request.clone() }))
+        };
+        let take = |reply: v1::KeysReply| {
+            let mut page = reply.page.unwrap_or_default();
+            page.overrides.retain(|one| scope.covers(&one.policy));
+            (page.overrides, page.next_page_token)
+        };
+        let overrides = self.page(&mut remaining, page_size, ask, take).await?;
+        Ok(v1::OverrideListResponse { overrides, next_page_token: remaining.to_token().into() })
     }
 }
 
@@ -226,6 +143,9 @@ fn resolve_end(wire: &mut v1::KeyOverride, now: Stamp) -> Result<(), Status> {
 fn validate(state: &ControlState, wire: &v1::KeyOverride) -> Result<(), Status> {
     let policy = policy_named(state, &wire.policy)?;
     let value = override_from_wire(wire).map_err(|problem| invalid(wire, &problem.to_string()))?;
+    if value.anchor.is_some() {
+        require_feature(state, Feature::ANCHORS)?;
+    }
     policy.validate_override(&value).map_err(|problems| invalid(wire, &problems.to_string()))
 }
 

@@ -134,6 +134,7 @@ impl<C: Cluster> Call<C> {
             limit: after.map_or(u64::MAX, |after| after.limit),
             remaining: after.map_or(u64::MAX, |after| after.remaining),
             reset_after_us: after.map_or(0, |after| us(after.reset_after)),
+            used: Some(after.map_or(0, |after| after.used())),
             receipt: Some(receipt_to_wire(&receipt)),
         };
         Ok((response, replayed))

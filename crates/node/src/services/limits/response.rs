@@ -24,6 +24,7 @@ pub(super) fn merge(plan: &Plan, outcomes: &[Outcome]) -> v1::CheckResponse {
             let mut wire = limit_to_wire(limit, answer, decided);
             if matches!(outcome, Outcome::Refunded(_)) && std::mem::take(&mut wire.charged) {
                 wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
+                wire.used = wire.used.map(|used| used.saturating_sub(wire.cost));
             }
             if is_granted && decided.lost_permits.contains(&answer.ordinal.into()) {
                 (wire.allowed, wire.charged, wire.remaining) = (false, false, 0);
@@ -61,6 +62,7 @@ fn limit_to_wire(limit: &PlannedLimit, answer: &LimitAnswer, decided: &Decided) 
         limit: answer.limit,
         remaining: answer.remaining,
         reset_after_us: us(answer.reset_after),
+        used: Some(answer.used()),
         retry_after_us: answer.retry_after.map(us),
         delay_us: answer.delay.map(us),
         permit: None,

@@ -51,6 +51,9 @@ const STANDARD_CALLS: [&str; 4] = [
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 const ANY: &str = "client viewer operator admin node";
+const ANY_AND_BILLING: &str = "client billing viewer operator admin node";
+const READS_USAGE: &str = "billing viewer operator admin node";
+const MANAGES_KEYS: &str = "billing operator admin node";
 const CHECKS: &str = "client operator admin node";
 const READS: &str = "viewer operator admin node";
 const OPERATES: &str = "operator admin node";
@@ -74,19 +77,20 @@ fn calls() -> Vec<String> {
 }
 
 fn roles_for_call(path: &str) -> &'static str {
-    let Some(call) = path.strip_prefix("/quorate.v1.") else { return ANY };
+    let Some(call) = path.strip_prefix("/quorate.v1.") else { return ANY_AND_BILLING };
     match call.split_once('/').expect("a path has a service and a method") {
-        ("Checks", "Frames" | "Check") | ("Limits", "Check" | "Authenticate") | ("Topology", "Watch") => ANY,
+        ("Checks", "Frames" | "Check") | ("Limits", "Check") | ("Topology", "Watch") => ANY,
+        ("Limits", "Authenticate") => ANY_AND_BILLING,
+        ("Plans", "Assign" | "Unassign") | ("Keys", "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
+        ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
         | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
         | ("PolicyHistory", "List" | "Get")
         | ("Monitoring", "Activity" | "Diagnostics" | "Memory")
-        | ("Keys", "OverrideList" | "Top" | "Explain") => READS,
-        ("Admin", "PolicyApply" | "PolicyRemove")
-        | ("PolicyHistory", "Commit")
-        | ("Keys", "Reset" | "OverrideSet" | "OverrideRemove") => OPERATES,
+        | ("Keys", "Top" | "Explain") => READS,
+        ("Admin", "PolicyApply" | "PolicyRemove") | ("PolicyHistory", "Commit") | ("Keys", "Reset") => OPERATES,
         ("Admin", "ClusterInit" | "SnapshotSave" | "NodeRemove" | "NodeDrain" | "ShardMove" | "LeaderTransfer")
         | ("Shards", "Split")
         | ("Versions" | "Security" | "Certificates", _) => ADMINISTERS,
@@ -172,8 +176,11 @@ async fn assert_role_has_exactly_its_rights(caller: &Caller, role: &str) {
     }
     let unknown = caller.call(&connection, "/quorate.v1.Admin/Unlisted", Some(b"")).await;
     assert_eq!(unknown.err().map(|(code, _)| code), Some(PERMISSION_DENIED));
+    if !has_role(ANY) {
+        return assert!(caller.frames(true).await.is_err_and(|text| text.contains("has the role billing")));
+    }
     for is_framed in [false, true] {
-        let mut stream = caller.frames(is_framed).await.expect("every role may open a stream");
+        let mut stream = caller.frames(is_framed).await.expect("the role may open a stream");
         for (name, frame, roles) in commands(SHOP) {
             assert_eq!(is_forbidden(&mut stream, &name, &frame).await, !has_role(roles), "{role} sends {name}");
         }
@@ -270,7 +277,7 @@ async fn every_call_and_operation_is_allowed_to_exactly_its_roles() {
     for role in Role::ALL.map(Role::as_str) {
         assert_role_has_exactly_its_rights(&Caller { tls: pki.tls(role, role), ..anonymous.clone() }, role).await;
     }
-    for role in Role::CALLERS {
+    for &role in Role::TOKENS {
         let caller = with_token(NewToken::new(role.as_str(), role)).await;
         assert_role_has_exactly_its_rights(&caller, role.as_str()).await;
     }

@@ -12,7 +12,7 @@
 //! allowance than the model has. The model charges each forfeit to every key. It also tracks what callers were really
 //! granted, lost grants included, and checks that against the limit.
 //!
-//! The model also executes overrides, adjustments and renewals, so each decision is held to the numbers that its key had
+//! The model also executes overrides, assignments, adjustments and renewals, so each decision is held to the numbers that its key had
 //! at that time. Units that an adjustment gives back may be granted again.
 //!
 //! If a table is full, the model skips the commands that were rejected, and follows the shard's
@@ -25,7 +25,7 @@ mod model;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
-use quorate_core::{Index, Position, Receipt, ShardId};
+use quorate_core::{Fingerprint, Index, Position, Receipt, ShardId};
 use quorate_law::{Key, Time};
 
 use self::model::Model;
@@ -49,6 +49,8 @@ pub struct ModelResults {
     pub adjusted: HashMap<(ShardId, Position), Key>,
     /// The number of permits that each renewal moved, in log order, by the position of the original charge.
     pub renewed: HashMap<(ShardId, Position), Vec<usize>>,
+    /// The end and the total of each window of the keys whose usage is recorded.
+    pub totals: HashMap<Fingerprint, Vec<(Time, u128)>>,
     /// The rare events that the model met.
     pub coverage: Coverage,
     /// The first incorrect wait time. It is stored instead of returned, so that it does not hide other violations.
@@ -133,6 +135,13 @@ pub fn check(
         inherited.extend(children.map(|(_, child)| (child, model.child())));
         due.extend(unlogged);
         results.record_unlogged(due, &model, (END, i64::MAX), replay, key_space)?;
+        for ((_, key), state) in model.keys.iter().filter(|((_, key), _)| key_space.shard_of(*key) == Some(*shard)) {
+            let mut ended = state.reference.clone();
+            if let Some((end, _)) = ended.window_total() {
+                ended.pass(end + 60_000_000);
+                results.totals.insert(*key, ended.totals().to_vec());
+            }
+        }
         results.coverage.merge(&model.coverage);
         results.adjusted.extend(model.adjusted.into_iter().map(|(position, key)| ((*shard, position), key)));
         results.charged.extend(model.charged.into_iter().map(|position| (*shard, position)));

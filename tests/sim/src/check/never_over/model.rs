@@ -16,6 +16,7 @@ use crate::check::replay::{LostGrant, Replay};
 use crate::check::{CheckResult, KeySpace};
 use crate::common::coverage::{Coverage, Fault};
 use crate::workload::history::{Call, LimitRequest, Op};
+use crate::workload::plans::{METERED, PLANNED};
 use crate::workload::policies::LEASED;
 
 /// The reference model of one shard.
@@ -144,6 +145,17 @@ impl Model {
                 let Some(key) = self.key(*policy, *key, now) else { return false };
                 coverage.add(Fault::OverrideRemoved, key.reference.overridden().is_some().into());
                 key.update(|key| key.set_override(None, false));
+            }
+            ShardCommand::Assign(change) => {
+                let (set, assignment) = (self.set.clone(), change.assignment());
+                if assignment.as_ref().is_some_and(|new| !set.plans().contains(&*new.plan)) {
+                    return false;
+                }
+                for policy in set.iter().filter(|policy| PLANNED.contains(&policy.name.as_str())) {
+                    let Some(key) = self.key(policy.id, change.fingerprint_under(policy.id), now) else { continue };
+                    key.update(|key| key.assign(assignment.clone(), policy, change.tops_up()));
+                }
+                coverage.count(Fault::KeyAssigned);
             }
             _ => {}
         }
@@ -313,7 +325,9 @@ impl Model {
     /// Returns the state of a key, advanced to `now`.
     pub(super) fn key(&mut self, policy: PolicyId, key: Fingerprint, now: Time) -> Option<&mut KeyState> {
         let rule = Model::rule(&self.set, policy)?;
-        let unused = || self.defaults.get(&policy).cloned().unwrap_or_else(|| KeyState::new(Key::new(rule)));
+        let is_metered = self.set.get(policy).is_some_and(|policy| policy.name == METERED);
+        let new = || KeyState::new(if is_metered { Key::new(rule).with_totals() } else { Key::new(rule) });
+        let unused = || self.defaults.get(&policy).cloned().unwrap_or_else(new);
         let key = self.keys.entry((policy, key)).or_insert_with(unused);
         if key.reference.override_end().is_some_and(|end| end <= now) {
             self.coverage.count(Fault::OverrideEnded);
@@ -341,12 +355,10 @@ impl Model {
 
     pub(super) fn install(&mut self, set: &PolicyDefs, now: Time) {
         let old = std::mem::replace(&mut self.set, set.clone());
-        for policy in set {
-            let rule = Model::rule(set, policy.id);
-            let Some(rule) = rule.filter(|_| rule != Model::rule(&old, policy.id)) else { continue };
+        for policy in set.iter().filter(|policy| old.get(policy.id) != Some(*policy)) {
             for key in self.states_of(policy.id) {
                 key.update(|key| key.pass(now));
-                key.update(|key| key.change_policy(rule));
+                key.update(|key| key.change_policy(policy));
             }
         }
         self.keys.retain(|(id, _), _| set.get(*id).is_some());

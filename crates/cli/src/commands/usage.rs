@@ -1,0 +1,86 @@
+//! `quorate usage`: lists the usage that policies with `record_usage` have recorded.
+
+use clap::Subcommand;
+use quorate_client::admin::UsageQuery;
+use quorate_core::Portion;
+use quorate_core::text::number::parse_cost;
+
+use crate::connect;
+use crate::exit::{Code, Outcome};
+use crate::global::Global;
+use crate::listing::Listing;
+use crate::output::{Format, note};
+use crate::views::plans::UsageView;
+
+/// The subcommands of `usage`.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum UsageCommand {
+    /// List the keys with usage in their running window, or the totals of ended windows
+    #[command(alias = "list")]
+    #[non_exhaustive]
+    Ls {
+        /// Name of a policy with record_usage
+        policy: String,
+        /// List only usage of at least this, such as 80% of the key's limit, or 5000 units
+        #[arg(long, value_name = "AMOUNT", value_parser = parse_threshold)]
+        over: Option<Portion>,
+        /// List each key's last three ended windows, which are kept for 40 days
+        #[arg(long)]
+        ended: bool,
+        /// List only the usage under this plan
+        #[arg(long, value_name = "NAME")]
+        plan: Option<String>,
+    },
+    /// Show one key's ended windows and its running one
+    #[non_exhaustive]
+    Get {
+        /// Name of a policy with record_usage
+        policy: String,
+        /// Key whose usage to show
+        key: String,
+    },
+}
+
+fn parse_threshold(text: &str) -> Result<Portion, &'static str> {
+    let portion = match text.trim().strip_suffix('%') {
+        Some(percent) => {
+            let percent = percent.trim().parse::<f64>().ok().filter(|percent| (0.0..=100_000.0).contains(percent));
+            percent.map(|percent| Portion::Ppm((percent * 1e4).round() as u32))
+        }
+        None => parse_cost(text).ok().map(Portion::Units),
+    };
+    portion.ok_or("expected a percentage such as 80%, or a whole number of units")
+}
+
+pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
+    let (admin, mut listing) = (connect::admin(global)?, Listing::new(global.output));
+    let (query, mut next) = match command {
+        UsageCommand::Get { policy, key } => {
+            connect::validate_key(&policy, &key)?;
+            listing.add(admin.usage_get(&policy, &key).await?.into_iter().map(UsageView::from))?;
+            return listing.finish().map(|_| Code::Ok);
+        }
+        UsageCommand::Ls { policy, over, ended, plan } => {
+            let mut query = UsageQuery::new(policy);
+            (query.over, query.ended, query.plan) = (over, ended, plan);
+            (query, None)
+        }
+    };
+    loop {
+        let page = admin.usage_list(&query, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
+        listing.add(page.items.into_iter().map(UsageView::from))?;
+        next = page.next;
+        if next.is_none() {
+            break;
+        }
+    }
+    if listing.finish()? == 0 && global.output == Format::Table {
+        let such = if query.over.is_some() || query.plan.is_some() { "such " } else { "" };
+        note(&format!(
+            "no key has {such}usage in {}",
+            if query.ended { "an ended window" } else { "its running window" }
+        ));
+    }
+    Ok(Code::Ok)
+}

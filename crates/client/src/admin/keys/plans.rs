@@ -1,0 +1,128 @@
+//! Assigns keys to plans, and lists plans and their keys. Plans themselves are applied with the policies.
+
+use std::collections::BTreeMap;
+
+use quorate_core::{Assignment, Override};
+use quorate_proto::v1::plans_client::PlansClient;
+use quorate_proto::{convert, v1};
+
+use super::on_old_nodes;
+use crate::admin::Admin;
+use crate::admin::call::Idempotency;
+use crate::admin::policies::malformed;
+use crate::caps;
+use crate::error::{Error, ErrorKind};
+
+/// A plan, with the number of its keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Plan {
+    /// The plan's name.
+    pub name: String,
+    /// The numbers under each policy that the plan names, by the policy's name.
+    pub limits: BTreeMap<String, Override>,
+    /// The number of assigned keys. Shortly after a split, some are counted twice.
+    pub keys: u64,
+}
+
+/// One page of a listing, in no meaningful order. A key that exists throughout the listing is on exactly one page, also
+/// across a failover or a split.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Page<T> {
+    /// The items. There may be few or none even if more pages follow.
+    pub items: Vec<T>,
+    /// The token of the next page, or `None` if this is the last.
+    pub next: Option<String>,
+}
+
+impl<T> Page<T> {
+    pub(super) fn new(items: Vec<T>, next_page_token: String) -> Page<T> {
+        Page { items, next: Some(next_page_token).filter(|token| !token.is_empty()) }
+    }
+}
+
+impl Admin {
+    /// Assigns a key to a plan, and returns its previous assignment. The key keeps its usage. A token bucket whose
+    /// capacity grows also gets the difference, so that an upgrade helps at once.
+    ///
+    /// ```no_run
+    /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), Box<dyn std::error::Error>> {
+    /// use quorate_client::Assignment;
+    /// admin.plan_assign(Assignment::new("acme", "pro").with_anchor(Some("2026-03-15T10:22:00Z".parse()?))).await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::NotFound`] if the plan does not exist.
+    /// - [`ErrorKind::Conflict`] below cluster version 4.
+    pub async fn plan_assign(&self, assignment: Assignment) -> Result<Option<Assignment>, Error> {
+        Ok(self.plan_assign_all(&[assignment]).await?.pop().flatten())
+    }
+
+    /// Like [`plan_assign`](Self::plan_assign), for any number of distinct keys. The results are in the same order.
+    ///
+    /// # Errors
+    /// Same as [`plan_assign`](Self::plan_assign). Some of the keys may have been assigned, and the call is safe to repeat.
+    pub async fn plan_assign_all(&self, assignments: &[Assignment]) -> Result<Vec<Option<Assignment>>, Error> {
+        let mut all = Vec::with_capacity(assignments.len());
+        for chunk in assignments.chunks(caps::OVERRIDES_PER_CALL) {
+            let assignments = chunk.iter().map(convert::assignment_to_wire).collect();
+            let request = v1::PlanAssignRequest { assignments, top_up: true };
+            let answer = self.call(Idempotency::Idempotent, request, PlansClient::assign).await;
+            let answer =
+                answer.map_err(|error| if all.is_empty() { on_old_nodes(error) } else { error.charged(true) })?;
+            all.extend(previous(&answer, chunk.len())?);
+        }
+        Ok(all)
+    }
+
+    /// Ends a key's assignment, and returns it. The key keeps its usage.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] below cluster version 4.
+    pub async fn plan_unassign(&self, key: &str) -> Result<Option<Assignment>, Error> {
+        let request = v1::PlanUnassignRequest { keys: vec![key.to_owned()] };
+        let answer = self.call(Idempotency::Idempotent, request, PlansClient::unassign).await.map_err(on_old_nodes)?;
+        Ok(previous(&answer, 1)?.pop().flatten())
+    }
+
+    /// Returns the plans, in the order of their names.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Conflict`] below cluster version 4.
+    pub async fn plan_list(&self) -> Result<Vec<Plan>, Error> {
+        let answer = self.call(Idempotency::ReadOnly, v1::PlanListRequest {}, PlansClient::list).await;
+        let limit = |(policy, numbers)| Ok((policy, convert::numbers_from_wire(numbers).map_err(|it| malformed(&it))?));
+        let plan = |v1::Plan { name, limits, keys }| {
+            Ok(Plan { name, limits: limits.into_iter().map(limit).collect::<Result<_, Error>>()?, keys })
+        };
+        answer.map_err(on_old_nodes)?.plans.into_iter().map(plan).collect()
+    }
+
+    /// Returns one page of the assignments, of one plan or of all. `page` is the previous page's [`next`](Page::next).
+    ///
+    /// # Errors
+    /// Same as [`plan_assign`](Self::plan_assign).
+    pub async fn plan_members(&self, plan: Option<&str>, page: Option<&str>) -> Result<Page<Assignment>, Error> {
+        let [plan, page_token] = [plan, page].map(|text| text.unwrap_or_default().to_owned());
+        let request = v1::PlanMembersRequest { plan, page_token, page_size: 0 };
+        let answer = self.call(Idempotency::ReadOnly, request, PlansClient::members).await.map_err(on_old_nodes)?;
+        Ok(Page::new(answer.assignments.iter().map(from_wire).collect::<Result<_, _>>()?, answer.next_page_token))
+    }
+}
+
+pub(super) fn from_wire(wire: &v1::Assignment) -> Result<Assignment, Error> {
+    convert::assignment_from_wire(wire).map_err(|problem| malformed(&problem))
+}
+
+/// Returns the previous assignments of the `count` keys of a request.
+fn previous(answer: &v1::PlanAssignResponse, count: usize) -> Result<Vec<Option<Assignment>>, Error> {
+    if answer.changes.len() != count {
+        return Err(Error::new(
+            ErrorKind::Protocol,
+            "the node's response about plans is incomplete; check its version",
+        ));
+    }
+    answer.changes.iter().map(|change| change.previous.as_ref().map(from_wire).transpose()).collect()
+}

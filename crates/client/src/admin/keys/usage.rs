@@ -1,0 +1,118 @@
+//! Reads the usage that policies with `record_usage` have recorded.
+
+use quorate_core::{Portion, Stamp};
+use quorate_proto::v1;
+use quorate_proto::v1::plans_client::PlansClient;
+use quorate_proto::v1::portion::Amount;
+
+use super::{Page, on_old_nodes};
+use crate::admin::Admin;
+use crate::admin::call::Idempotency;
+use crate::error::Error;
+
+/// The windows that [`Admin::usage_list`] returns.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct UsageQuery {
+    /// The name of the policy.
+    pub policy: String,
+    /// Whether to list the ended windows, and not the running ones.
+    pub ended: bool,
+    /// The least usage to list. A share of the limit may exceed 100%, and matches no unlimited key.
+    pub over: Option<Portion>,
+    /// The only plan to list.
+    pub plan: Option<String>,
+}
+
+impl UsageQuery {
+    /// Creates the query for all running windows of `policy` that have usage.
+    pub fn new(policy: impl Into<String>) -> Self {
+        UsageQuery { policy: policy.into(), ended: false, over: None, plan: None }
+    }
+}
+
+/// The usage of one key in one window.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct KeyUsage {
+    /// The key.
+    pub key: String,
+    /// The key's plan, if it names the policy. For an ended window, that at its end.
+    pub plan: Option<String>,
+    /// The start of the window.
+    pub start: Stamp,
+    /// The end of the window, which is not part of it.
+    pub end: Stamp,
+    /// The units that count, even past the limit.
+    pub used: u64,
+    /// The key's limit, or `None` if it is unlimited. For an ended window, that at its end.
+    pub limit: Option<u64>,
+    /// Whether the window has ended. Its total is then final.
+    pub ended: bool,
+}
+
+impl KeyUsage {
+    fn from_wire(v1::WindowUsage { key, plan, start_us, end_us, used, limit, ended }: v1::WindowUsage) -> KeyUsage {
+        let plan = Some(plan).filter(|plan| !plan.is_empty());
+        KeyUsage { key, plan, start: Stamp(start_us), end: Stamp(end_us), used, limit, ended }
+    }
+
+    #[cfg(any(test, feature = "testing"))]
+    pub(crate) fn from_core(window: quorate_core::WindowUsage) -> KeyUsage {
+        let quorate_core::WindowUsage { key, plan, start, end, used, limit, has_ended: ended, .. } = window;
+        let (key, plan) = (String::from_utf8_lossy(&key).into_owned(), plan.map(|plan| plan.to_string()));
+        KeyUsage { key, plan, start, end, used, limit, ended }
+    }
+}
+
+impl Admin {
+    /// Returns one page of usage. `page` is the previous page's [`next`](Page::next). All windows of a key are on one
+    /// page.
+    ///
+    /// ```no_run
+    /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
+    /// let (mut query, mut next) = (quorate_client::admin::UsageQuery::new("monthly"), None);
+    /// query.ended = true;
+    /// loop {
+    ///     let page = admin.usage_list(&query, next.as_deref()).await?;
+    ///     page.items.iter().for_each(|row| println!("{} used {}", row.key, row.used));
+    ///     next = page.next;
+    ///     if next.is_none() {
+    ///         break;
+    ///     }
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the policy does not exist.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if it does not record usage.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 4.
+    pub async fn usage_list(&self, query: &UsageQuery, page: Option<&str>) -> Result<Page<KeyUsage>, Error> {
+        let amount = match query.over {
+            Some(Portion::Units(units)) => Some(Amount::Units(units)),
+            Some(Portion::Ppm(ppm)) => Some(Amount::Ppm(ppm)),
+            _ => None,
+        };
+        let request = v1::UsageListRequest {
+            policy: query.policy.clone(),
+            ended: query.ended,
+            over: Some(v1::Portion { amount }),
+            plan: query.plan.clone().unwrap_or_default(),
+            page_size: 0,
+            page_token: page.unwrap_or_default().to_owned(),
+        };
+        let answer = self.call(Idempotency::ReadOnly, request, PlansClient::usage_list).await.map_err(on_old_nodes)?;
+        Ok(Page::new(answer.usage.into_iter().map(KeyUsage::from_wire).collect(), answer.next_page_token))
+    }
+
+    /// Returns one key's ended windows, oldest first, and then its running one.
+    ///
+    /// # Errors
+    /// Same as [`usage_list`](Self::usage_list).
+    pub async fn usage_get(&self, policy: &str, key: &str) -> Result<Vec<KeyUsage>, Error> {
+        let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
+        let answer = self.call(Idempotency::ReadOnly, request, PlansClient::usage_get).await.map_err(on_old_nodes)?;
+        Ok(answer.usage.into_iter().map(KeyUsage::from_wire).collect())
+    }
+}

@@ -1,0 +1,76 @@
+//! The encodings of a policy's plan history and of an assigned key. Both exist from version 4 on.
+//!
+//! ```text
+//! plan history = count:uint  (plan:text  position)*  recovered at:int  state  count:uint  event*
+//! event        = until:int  units:uint  ppm:uint  part(policy)  options?
+//! member       = ring:fixed  key:text  plan:text  anchor?  position
+//! ```
+
+use super::extended_command::{get_anchor, put_anchor};
+use super::options::{get_past_options, put_past_options};
+use super::policy::{get_def, put_def};
+use super::state::{get_position, get_state, put_position, put_state};
+use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
+use crate::caps;
+use crate::policy::{Assignment, Portion};
+use crate::shard::assignments::Member;
+use crate::shard::history::PastGeneration;
+use crate::shard::plan_history::{MAX_EVENTS, PlanHistory};
+use crate::units::Stamp;
+use crate::varint::{put_int, put_uint};
+
+pub(crate) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
+    put_uint(out, history.void_before.len() as u64);
+    for (plan, position) in &history.void_before {
+        put_text(out, plan);
+        put_position(out, *position);
+    }
+    put_int(out, history.recovered_at.0);
+    put_state(out, &history.initial);
+    put_uint(out, history.events.len() as u64);
+    for event in &history.events {
+        let (units, ppm) = event.forfeit_parts();
+        put_int(out, event.until.0);
+        put_uint(out, units);
+        put_uint(out, ppm.into());
+        put_part(out, |out| put_def(out, &event.policy));
+        put_past_options(out, &event.policy);
+    }
+}
+
+pub(crate) fn get_plan_history(from: &mut Reader<'_>) -> Result<PlanHistory, DecodeError> {
+    let boundary = |from: &mut Reader<'_>| Ok((from.text("a plan")?.into(), get_position(from)?));
+    let void_before = (0..from.count(3)?).map(|_| boundary(from)).collect::<Result<_, DecodeError>>()?;
+    let (recovered_at, initial, count) = (Stamp(from.int()?), get_state(from)?, from.count(5)?);
+    if count > MAX_EVENTS {
+        return Err(DecodeError::OutOfBounds("the length of a plan history"));
+    }
+    let events = (0..count).map(|_| get_event(from)).collect::<Result<_, _>>()?;
+    Ok(PlanHistory { void_before, initial, events, recovered_at })
+}
+
+fn get_event(from: &mut Reader<'_>) -> Result<PastGeneration, DecodeError> {
+    let (until, units, ppm) = (Stamp(from.int()?), from.uint()?, from.uint32("a fraction")?);
+    let plain = from.record(get_def)?;
+    let policy = get_past_options(from, &plain)?.ok_or(DecodeError::OutOfBounds("a policy in a plan history"))?;
+    let forfeited = if ppm > 0 { Portion::Ppm(ppm) } else { Portion::Units(units) };
+    Ok(PastGeneration { policy, until, forfeited, keys: 0 })
+}
+
+pub(crate) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void_before }: &Member) {
+    put_fixed(out, ring);
+    put_text(out, &assignment.key);
+    put_text(out, &assignment.plan);
+    put_optional(out, assignment.anchor, put_anchor);
+    put_position(out, *void_before);
+}
+
+/// Decodes an assigned key, with its ring hash.
+pub(crate) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeError> {
+    let (ring, key, plan) = (from.fixed()?, from.text("an assigned key")?, from.text("a plan")?);
+    if key.len() > caps::KEY_BYTES || plan.len() > caps::POLICY_NAME_BYTES {
+        return Err(DecodeError::OutOfBounds("an assignment"));
+    }
+    let assignment = Assignment::new(key, plan).with_anchor(from.optional(get_anchor)?);
+    Ok((ring, Member { assignment, void_before: get_position(from)? }))
+}

@@ -1,0 +1,143 @@
+//! Paged, read-only listings of recorded usage and of assigned keys.
+//!
+//! Keys have the same order in every replica, and in both halves of a split shard. So a listing can continue on another
+//! leader, or on a child for its part of the ring.
+
+use std::sync::Arc;
+
+use super::Shard;
+use super::assignments::place;
+use super::resolved::ResolvedLimit;
+use crate::caps;
+use crate::ids::PolicyId;
+use crate::key::Fingerprint;
+use crate::limit::{EndedWindow, State};
+use crate::policy::Assignment;
+use crate::table::Key;
+use crate::units::{Cost, Stamp};
+
+/// A position in a listing, valid on every replica. The default is the start.
+///
+/// ```
+/// use quorate_core::Cursor;
+/// let start = Cursor::default();
+/// assert_eq!(Cursor::from_bytes(&start.to_bytes()), Some(start));
+/// ```
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Cursor(pub(super) Key);
+
+impl Cursor {
+    /// Encodes the cursor.
+    pub fn to_bytes(self) -> [u8; 20] {
+        let (Key { fingerprint, policy }, mut bytes) = (self.0, [0; 20]);
+        bytes[..8].copy_from_slice(&fingerprint.table.to_le_bytes());
+        bytes[8..16].copy_from_slice(&fingerprint.ring.to_le_bytes());
+        bytes[16..].copy_from_slice(&policy.0.to_le_bytes());
+        bytes
+    }
+
+    /// Decodes the output of [`to_bytes`](Self::to_bytes). Returns `None` if the length is wrong.
+    pub fn from_bytes(bytes: &[u8]) -> Option<Cursor> {
+        let ([table, ring], policy) = bytes.as_chunks::<8>() else { return None };
+        let fingerprint = Fingerprint { table: u64::from_le_bytes(*table), ring: u64::from_le_bytes(*ring) };
+        Some(Cursor(Key { fingerprint, policy: PolicyId(u32::from_le_bytes(policy.try_into().ok()?)) }))
+    }
+}
+
+/// One page of a listing, which has examined at most [`caps::KEYS_PER_PAGE`] keys.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Page<T> {
+    /// The items. There may be few or none even if more pages follow.
+    pub items: Vec<T>,
+    /// The start of the next page, or `None` if this is the last.
+    pub next: Option<Cursor>,
+}
+
+/// The usage of one key in one window of a policy that records it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct WindowUsage {
+    /// The key's text.
+    pub key: Arc<[u8]>,
+    /// The key's plan, if it names the policy. For an ended window, that at its end.
+    pub plan: Option<Arc<str>>,
+    /// The start of the window.
+    pub start: Stamp,
+    /// The end of the window, which is not part of it.
+    pub end: Stamp,
+    /// The units that count in the window, even past the limit.
+    pub used: u64,
+    /// The key's limit, or `None` if it is unlimited. For an ended window, that at its end.
+    pub limit: Option<u64>,
+    /// Whether the window has ended. Its total is final once the shard's time has reached `end`.
+    pub has_ended: bool,
+}
+
+impl WindowUsage {
+    fn new(key: &Arc<[u8]>, EndedWindow { start, end, used, limit, plan }: EndedWindow, has_ended: bool) -> Self {
+        WindowUsage { key: Arc::clone(key), plan, start, end, used, limit, has_ended }
+    }
+}
+
+impl Shard {
+    /// Returns a key's ended windows, oldest first, and then its running one, at `stamp` (or at the shard's time, if
+    /// later). `text` is the key's. Returns `None` if the policy is not installed, or a split has moved the key.
+    pub fn key_usage(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint, text: &[u8]) -> Option<Vec<WindowUsage>> {
+        let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        Some(self.windows(&resolved, &self.stored_state(&resolved, t), &text.into(), t).collect())
+    }
+
+    /// Lists the windows with usage of the keys that `policy` has recorded, at `stamp` (or at the shard's time, if later).
+    /// All windows of a key are on one page, and a page has at most `max_keys` keys.
+    pub fn recorded_usage(&self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<WindowUsage> {
+        let (t, at, mut items, mut keys) = (self.time_at(stamp), self.installed.find(policy), Vec::new(), 0);
+        for (examined, (key, entry)) in self.table.logs_from(from.0).enumerate() {
+            if keys >= max_keys.max(1) || examined >= caps::KEYS_PER_PAGE {
+                return Page { items, next: Some(Cursor(key)) };
+            }
+            let Some(at) = at.filter(|_| key.policy == policy && self.owns(key.fingerprint)) else { continue };
+            let resolved = self.resolved(at, key, Cost::ZERO);
+            let state = self.migrated(&resolved, entry, t);
+            if let Some(record) = state.record() {
+                items.extend(self.windows(&resolved, &state, &record.name, t).filter(|window| window.used > 0));
+                keys += 1;
+            }
+        }
+        Page { items, next: None }
+    }
+
+    fn windows(
+        &self,
+        resolved: &ResolvedLimit,
+        state: &State,
+        key: &Arc<[u8]>,
+        t: Stamp,
+    ) -> impl Iterator<Item = WindowUsage> {
+        let ended = state.record().into_iter().flat_map(|record| &record.ended).filter(move |it| it.expires_at() > t);
+        let running = self.effective(resolved).window_at(state, t).map(|window| WindowUsage::new(key, window, false));
+        ended.map(|window| WindowUsage::new(key, window.clone(), true)).chain(running)
+    }
+
+    /// Lists at most `max` assignments, of one plan or of all.
+    pub fn assignments(&self, plan: Option<&str>, from: Cursor, max: usize) -> Page<Assignment> {
+        let mut items = Vec::new();
+        if plan.is_some_and(|plan| !self.assignments.sizes().contains_key(plan)) {
+            return Page { items, next: None };
+        }
+        for (examined, (id, member)) in self.assignments.from(from.0).enumerate() {
+            if items.len() >= max.max(1) || examined >= caps::KEYS_PER_PAGE {
+                return Page { items, next: Some(Cursor(place(id))) };
+            }
+            if self.owns(id) && plan.is_none_or(|plan| *plan == *member.assignment.plan) {
+                items.push(member.assignment.clone());
+            }
+        }
+        Page { items, next: None }
+    }
+
+    /// Returns the number of keys of each plan that has any. It includes [foreign keys](Self::has_foreign_keys).
+    pub fn plan_sizes(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.assignments.sizes().iter().map(|(plan, keys)| (&**plan, *keys))
+    }
+}

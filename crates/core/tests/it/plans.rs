@@ -1,0 +1,235 @@
+//! Plans and recorded usage. `model` compares the numbers of assigned keys with the reference model.
+
+use std::collections::BTreeSet;
+
+use quorate_core::policy::file;
+use quorate_core::*;
+use quorate_law::log_generator::replacement;
+use quorate_law::random::Random;
+use quorate_law::subject::{assign, fingerprint, key_text};
+use quorate_law::{Key, Rule};
+
+use crate::fixture::{DAY, Fixture, MINUTE, POLICY, WINDOW, decision};
+
+const RECORDED: &str =
+    "policy = [{ name = 'p', algorithm = 'fixed_window', limit = 10, calendar = 'day', record_usage = true }]
+    plan = [{ name = 'pro', limits.p = { limit = 100 } }, { name = 'max', limits.p = { unlimited = true } }]
+";
+
+fn install(fixture: &mut Fixture, text: &str) -> PolicyDef {
+    let policy = file::parse_file(text, "test").unwrap().defs.remove(0).with_id(POLICY);
+    let set = PolicyDefs::new(PolicyVersion(fixture.shard.policy_defs().version().0 + 1), [policy.clone()]);
+    let entry = ShardEntry::Policies { stamp: Stamp(fixture.now), change: replacement(&set) };
+    assert_eq!(fixture.apply(entry)[0].answer, Answer::Done);
+    policy
+}
+
+fn with_policies(text: &str) -> Fixture {
+    let mut fixture = Fixture::new(WINDOW);
+    install(&mut fixture, text);
+    fixture
+}
+
+fn named(fixture: &mut Fixture, key: usize, command: ShardCommand) -> CommandResult {
+    let text = key_text(key);
+    fixture.run(command.named(|_, _| Some(text.as_bytes())))
+}
+
+fn check(key: usize, cost: u64) -> Check {
+    let limit = Limit { policy: POLICY, key: fingerprint(0, key), cost: Cost::new(cost).unwrap() };
+    Check { limits: [limit].into_iter().collect(), ..Check::default() }
+}
+
+fn charge(fixture: &mut Fixture, key: usize, cost: u64) -> Answer {
+    named(fixture, key, ShardCommand::Check(check(key, cost))).answer
+}
+
+fn join(fixture: &mut Fixture, key: usize, plan: &str) -> Answer {
+    fixture.operate(assign(key, Some(Assignment::new(key_text(key), plan)), true))
+}
+
+fn usage(fixture: &Fixture, key: usize) -> Vec<WindowUsage> {
+    fixture.shard.key_usage(Stamp(fixture.now), POLICY, fingerprint(0, key), key_text(key).as_bytes()).unwrap()
+}
+
+/// Returns the day of the start, the plan, the total and the limit of each of a key's windows.
+fn days(fixture: &Fixture, key: usize) -> Vec<String> {
+    let text = |it: WindowUsage| {
+        format!("{} {} {} {:?}", it.start.0 / DAY, it.plan.as_deref().unwrap_or("-"), it.used, it.limit)
+    };
+    usage(fixture, key).into_iter().map(text).collect()
+}
+
+#[test]
+fn ended_windows_keep_their_plan_and_limit_for_forty_days() {
+    let mut fixture = with_policies(RECORDED);
+    for (day, plan, cost) in [(0, None, 1), (1, None, 9), (2, Some("pro"), 70), (4, Some("max"), 5_000)] {
+        fixture.now = day * DAY;
+        plan.into_iter().for_each(|plan| assert_eq!(join(&mut fixture, 0, plan), Answer::Undone(1)));
+        assert_eq!(decision(charge(&mut fixture, 0, cost)).limits[0].used(), cost);
+    }
+    assert_eq!(days(&fixture, 0), ["0 - 1 Some(10)", "1 - 9 Some(10)", "2 pro 70 Some(100)", "4 max 5000 None"]);
+    fixture.now = 43 * DAY - 1;
+    fixture.operate(assign(0, None, false));
+    fixture.sweep();
+    assert_eq!(days(&fixture, 0), ["2 pro 70 Some(100)", "4 max 5000 None", "42 - 0 Some(10)"]);
+    fixture.now = 45 * DAY;
+    fixture.sweep();
+    assert_eq!(
+        (days(&fixture, 0), fixture.shard.keys(), fixture.shard.usage().log_bytes),
+        (vec!["45 - 0 Some(10)".into()], 0, 0)
+    );
+}
+
+#[test]
+fn shadow_mode_and_settlements_count_in_full() {
+    let mut fixture = with_policies(&RECORDED.replace("record_usage", "mode = 'shadow', record_usage"));
+    assert!(decision(charge(&mut fixture, 0, 25)).shadow_denied);
+    let ttl = Micros(MINUTE);
+    let Receipt { stamp: at, index, place, .. } =
+        named(&mut fixture, 1, ShardCommand::Reserve { check: check(1, 0), ttl }).receipt;
+    let charges =
+        [Charge { policy: POLICY, key: fingerprint(0, 1), cost: Cost::ZERO, mark: None }].into_iter().collect();
+    let actual = [Cost::new(40).unwrap()].into_iter().collect();
+    fixture.sweep();
+    fixture.operate(ShardCommand::Settle { receipt: Position { index, place }, at, ttl, charges, actual });
+    let page = fixture.shard.recorded_usage(Stamp(DAY), POLICY, Cursor::default(), 10);
+    let totals: BTreeSet<_> = page.items.iter().map(|it| (&*it.key, it.used, it.has_ended)).collect();
+    assert_eq!(totals, [(&b"key 0"[..], 25, true), (b"key 1", 40, true)].into());
+}
+
+#[test]
+fn full_shard_refuses_what_it_could_not_record_and_keeps_its_assignments() {
+    let mut fixture = with_policies(RECORDED);
+    fixture.operate(ShardCommand::Bounds(Bounds { log_bytes: 4_000, ..Bounds::default() }));
+    assert_eq!(join(&mut fixture, 0, "pro"), Answer::Undone(1));
+    let granted =
+        (0..100).take_while(|key| charge(&mut fixture, *key, 1) != Answer::Refused(Refusal::TableFull)).count();
+    assert!((5..100).contains(&granted), "{granted}");
+    let listed = fixture.shard.recorded_usage(Stamp(0), POLICY, Cursor::default(), 100).items;
+    assert_eq!(listed.len(), granted);
+    assert!((200..300).any(|key| join(&mut fixture, key, "pro") == Answer::Refused(Refusal::TableFull)));
+    assert_eq!(join(&mut fixture, 0, "max"), Answer::Undone(1), "a change of plan needs no memory");
+    assert_eq!(decision(charge(&mut fixture, 0, 500)).limits[0].used(), 501);
+}
+
+#[test]
+fn listings_name_each_key_once_across_a_split() {
+    const KEYS: usize = 40;
+    let mut fixture = with_policies(RECORDED);
+    for key in 0..KEYS {
+        join(&mut fixture, key, "pro");
+        charge(&mut fixture, key, 50);
+    }
+    let first = fixture.shard.recorded_usage(Stamp(0), POLICY, Cursor::default(), KEYS / 2);
+    let split = ShardEntry::Split { stamp: Stamp(0), child: ShardId(2), at: 1 << 63 };
+    fixture.shard.apply_log_entry(Term(1), Index(fixture.index + 1), &split, true).unwrap();
+    let halves = [fixture.shard.take_child().unwrap(), fixture.shard];
+    let rest = halves.iter().flat_map(|half| half.recorded_usage(Stamp(0), POLICY, first.next.unwrap(), KEYS).items);
+    let rows: Vec<_> = first.items.iter().cloned().chain(rest).collect();
+    assert!(rows.iter().all(|row| (row.used, row.limit) == (50, Some(100))));
+    assert_eq!((rows.len(), BTreeSet::from_iter(rows.iter().map(|row| &row.key)).len()), (KEYS, KEYS));
+    let members = halves.each_ref().map(|half| half.assignments(Some("pro"), Cursor::default(), KEYS).items.len());
+    assert!(members[0] > 0 && members[1] > 0 && members[0] + members[1] == KEYS, "{members:?}");
+}
+
+#[test]
+fn recorded_totals_equal_those_of_the_model() {
+    let mut ended = 0;
+    for seed in 0..60 {
+        let random = &mut Random::new(seed);
+        let draw = |random: &mut Random| {
+            let mut window = || random.pick(&["window = '1d'", "window = '7h'", "window = '20d'"]);
+            let (own, pro) = (window(), window());
+            let own = if random.one_in(2) { own } else { "calendar = 'week', timezone = 'Europe/London'" };
+            let pro = if random.one_in(2) { pro } else { "limit = 30" };
+            format!(
+                "policy = [{{ name = 'p', algorithm = 'fixed_window', limit = 10, {own}, record_usage = true }}]
+                 plan = [{{ name = 'pro', limits.p = {{ {pro} }} }}]"
+            )
+        };
+        let mut fixture = Fixture::new(WINDOW);
+        let mut policy = install(&mut fixture, &draw(random));
+        let mut model = Key::new(Rule::from(&policy.algorithm)).with_totals();
+        let key = fingerprint(0, 0);
+        for step in 0..150 {
+            fixture.now +=
+                random.spread(30 * DAY as u64) as i64 + random.up_to(1) as i64 * random.up_to(DAY as u64) as i64;
+            model.pass(fixture.now.into());
+            match random.up_to(19) {
+                0 | 1 => {
+                    policy = install(&mut fixture, &draw(random));
+                    model.change_policy(&policy);
+                }
+                2 | 3 => {
+                    let anchor = Anchor::new(random.up_to(1 << 30) as i64, true).filter(|_| random.one_in(2));
+                    let new = (!random.one_in(3)).then(|| Assignment::new(key_text(0), "pro").with_anchor(anchor));
+                    model.assign(new.clone(), &policy, false);
+                    fixture.operate(assign(0, new, false));
+                }
+                4 => {
+                    let mut value = Override::new(key_text(0));
+                    (value.window, value.until) = (Some(Micros(5 * 60 * MINUTE)), Some(Stamp(fixture.now + 3 * DAY)));
+                    model.set_override(Some(value.clone()), false);
+                    fixture.operate(ShardCommand::SetOverride {
+                        policy: POLICY,
+                        key,
+                        value: value.into(),
+                        top_up: false,
+                    });
+                }
+                5 => {
+                    model.reset();
+                    fixture.operate(ShardCommand::Reset { policy: POLICY, key });
+                }
+                6 | 7 => {
+                    let units = random.up_to(30) as i64 - 10;
+                    model.adjust(units);
+                    named(&mut fixture, 0, ShardCommand::Adjust { policy: POLICY, key, units });
+                }
+                8 => fixture.sweep(),
+                9..=12 => {}
+                _ => {
+                    let (cost, is_granted) = (3, model.grants(3, None));
+                    assert_eq!(decision(charge(&mut fixture, 0, cost)).allowed, is_granted);
+                    is_granted.then(|| model.charge(step, cost, None));
+                }
+            }
+            let kept = model
+                .totals()
+                .iter()
+                .rev()
+                .take(3)
+                .rev()
+                .filter(|(end, _)| end + i128::from(40 * DAY) > fixture.now.into());
+            let expected: Vec<_> = kept.copied().chain(model.window_total()).collect();
+            let found: Vec<_> = usage(&fixture, 0).iter().map(|it| (it.end.0.into(), it.used.into())).collect();
+            assert_eq!(found, expected, "seed {seed}, step {step}");
+        }
+        ended += model.totals().len();
+    }
+    assert!(ended > 500, "only {ended} windows ended");
+}
+
+#[test]
+fn file_changes_only_the_plans_that_it_defines() {
+    let parse = |text: &str| file::parse_file(text, "f").unwrap();
+    let (a, b) = (
+        "{ name = 'a', algorithm = 'fixed_window', limit = 1, window = '1m' }",
+        "{ name = 'b.c', algorithm = 'token_bucket', capacity = 1, refill = '1/s' }",
+    );
+    let plans = "plan = [{ name = 'x', limits.a = { limit = 2 }, limits.'b.c' = { refill = '2/s' } }, { name = 'y', limits.a = {} }]";
+    let active = parse(&format!("policy = [{a}, {b}]\n{plans}")).defs;
+    assert_eq!(parse(&file::write(&active)).defs, active);
+    assert_eq!(parse(&format!("policy = [{a}]")).merged_with(&active, "f").unwrap(), active[..1]);
+
+    let merged = parse("plan = [{ name = 'x', limits.'b.c' = { capacity = 9 } }]").merged_with(&active, "f").unwrap();
+    let limits =
+        |policy: &PolicyDef| Vec::from_iter(policy.plans.iter().map(|it| (it.plan.clone(), it.numbers.capacity)));
+    assert_eq!(Vec::from_iter(merged.iter().map(limits)), [[("y".into(), None)], [("x".into(), Some(9))]]);
+
+    let wrong = "\n[[plan]]\nname = 'x'\nlimits.z = {}\n[[plan]]\nname = 'y'\nlimits.a = { capacity = 1 }";
+    let problems = parse(wrong).merged_with(&active, "f").unwrap_err();
+    assert_eq!(problems[0].to_string(), "f:2: plan \"x\": there is no policy \"z\"");
+    assert!(problems[1].to_string().starts_with("f:5: plan \"y\": policy \"a\": "), "{}", problems[1]);
+}

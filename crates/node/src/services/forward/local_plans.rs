@@ -1,0 +1,186 @@
+//! Answers the part of a call of `Plans` that concerns a shard which this node leads.
+//!
+//! Invariant: usage is read at the shard's own time, never at a clock's. So no command can still be charged to a window
+//! that is reported as ended.
+
+use bytes::Bytes;
+use quorate_core::{Answer, Assign, Cursor, Micros, Page, PolicyId, Shard, ShardCommand, WindowUsage};
+use quorate_proto::convert::{assignment_from_wire, assignment_to_wire, refusal_to_wire};
+use quorate_proto::v1::portion::Amount;
+use quorate_proto::v1::{self, ErrorCode};
+use tokio::sync::mpsc;
+
+use super::Forwarder;
+use super::local::{fingerprint, read};
+use crate::auth::Scope;
+use crate::control::ControlState;
+use crate::services::admin::Cluster;
+use crate::services::ingress::{ShardHandle, error, upgrading};
+use crate::services::node_command::{ensure_owned, range_to_wire};
+
+impl<C: Cluster> Forwarder<C> {
+    /// Sets the assignments of `request`, and removes those that have no plan. `patterns` are the caller's.
+    pub(super) async fn change_assignments(
+        &self,
+        state: &ControlState,
+        handle: &ShardHandle,
+        request: v1::PlanAssignRequest,
+        patterns: &[String],
+        budget: Micros,
+    ) -> Result<Vec<v1::AssignmentOutcome>, v1::Error> {
+        let (shard, reader) = (handle.sequencer.shard(), handle.sequencer.reader());
+        if reader.is_upgrading() {
+            return Err(upgrading(shard));
+        }
+        let (ring, table, policies) = (state.ring_secret(), state.table_secret(), reader.policies());
+        let may_leave = Scope::new(patterns).plan_filter(&policies);
+        let (mut outcomes, mut commands) = (Vec::new(), Vec::new());
+        for (place, wire) in (0..).zip(&request.assignments) {
+            let assignment = assignment_from_wire(wire).map_err(|it| error(ErrorCode::Invalid, it.to_string()))?;
+            let change = match assignment.plan.is_empty() {
+                true => Assign::remove(&ring, &table, assignment.key),
+                false => Assign::set(&ring, &table, assignment),
+            };
+            let hash = Some(ring.hash(wire.key.as_bytes()));
+            let previous =
+                |shard: &Shard| ensure_owned(shard, hash).map(|()| shard.assignment_before(&change).cloned());
+            outcomes.push(match read(handle, previous)? {
+                Err(moved) => v1::AssignmentOutcome { previous: None, error: Some(moved) },
+                Ok(Some(previous)) if !may_leave(&previous.plan) => {
+                    let problem =
+                        format!("permission denied: key {:?} has a plan outside your policy patterns", wire.key);
+                    v1::AssignmentOutcome { previous: None, error: Some(error(ErrorCode::Forbidden, problem)) }
+                }
+                Ok(previous) => {
+                    // Only the leader lease shows that the assignment is still what was read.
+                    if previous != change.assignment() || !reader.has_lease() {
+                        commands.push((place, change.with_top_up(request.top_up).into()));
+                    }
+                    v1::AssignmentOutcome { previous: previous.as_ref().map(assignment_to_wire), error: None }
+                }
+            });
+        }
+        if !commands.is_empty() {
+            let (to, replies) = mpsc::unbounded_channel();
+            self.ingress.submit_own(handle, commands, budget, to);
+            for result in self.answers(shard, replies, budget).await? {
+                if let (Answer::Refused(refusal), Some(outcome)) =
+                    (result.answer, outcomes.get_mut(result.place as usize))
+                {
+                    outcome.error = Some(refusal_to_wire(&refusal));
+                }
+            }
+        }
+        Ok(outcomes)
+    }
+
+    pub(super) async fn members(
+        &self,
+        handle: &ShardHandle,
+        request: &v1::PlanMembersRequest,
+        cursor: &[u8],
+        budget: Micros,
+    ) -> Result<v1::KeysReply, v1::Error> {
+        self.confirm_leadership(handle, false, budget).await?;
+        let (plan, from) = (Some(&*request.plan).filter(|plan| !plan.is_empty()), Cursor::from_bytes(cursor));
+        let (page, reply) = read(handle, |shard| {
+            with_position(shard, shard.assignments(plan, from.unwrap_or_default(), request.page_size as usize))
+        })?;
+        Ok(v1::KeysReply { members: page.iter().map(assignment_to_wire).collect(), ..reply })
+    }
+
+    pub(super) async fn plan_sizes(&self, handle: &ShardHandle, budget: Micros) -> Result<v1::KeysReply, v1::Error> {
+        self.confirm_leadership(handle, false, budget).await?;
+        let plan = |(name, keys): (&str, u64)| v1::Plan { name: name.to_owned(), keys, ..Default::default() };
+        read(handle, |shard| v1::KeysReply {
+            plans: shard.plan_sizes().map(plan).collect(),
+            current_range: Some(range_to_wire(shard.arc())),
+            ..Default::default()
+        })
+    }
+
+    pub(super) async fn list_usage(
+        &self,
+        handle: &ShardHandle,
+        request: &v1::UsageListRequest,
+        cursor: &[u8],
+        budget: Micros,
+    ) -> Result<v1::KeysReply, v1::Error> {
+        let from = Cursor::from_bytes(cursor);
+        self.confirm_leadership(handle, from.is_none(), budget).await?;
+        let (page, reply) = read(handle, |shard| {
+            let (policy, max) = (recording_policy(shard, &request.policy)?, request.page_size as usize);
+            Ok(with_position(shard, shard.recorded_usage(shard.stamp(), policy, from.unwrap_or_default(), max)))
+        })??;
+        let wanted = page.iter().filter(|window| is_wanted(request, window));
+        Ok(v1::KeysReply { usage: wanted.map(usage_to_wire).collect(), ..reply })
+    }
+
+    pub(super) async fn key_usage(
+        &self,
+        state: &ControlState,
+        handle: &ShardHandle,
+        request: &v1::NamedKey,
+        budget: Micros,
+    ) -> Result<Vec<v1::WindowUsage>, v1::Error> {
+        self.confirm_leadership(handle, true, budget).await?;
+        read(handle, |shard| {
+            let policy = recording_policy(shard, &request.policy)?;
+            let key = fingerprint(state, policy, &request.key);
+            ensure_owned(shard, Some(key.ring))?;
+            let windows = shard.key_usage(shard.stamp(), policy, key, request.key.as_bytes());
+            Ok(windows.iter().flatten().map(usage_to_wire).collect())
+        })?
+    }
+
+    /// Makes sure that the applied state has every command that was answered before this call. With `advances_time`, or
+    /// without the leader lease, that takes a commit, which also brings the shard's time up to the present.
+    async fn confirm_leadership(
+        &self,
+        handle: &ShardHandle,
+        advances_time: bool,
+        budget: Micros,
+    ) -> Result<(), v1::Error> {
+        if advances_time || !handle.sequencer.reader().has_lease() {
+            let (to, replies) = mpsc::unbounded_channel();
+            self.ingress.submit_own(handle, vec![(0, ShardCommand::Tick)], budget, to);
+            self.answers(handle.sequencer.shard(), replies, budget).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Returns the items of `page`, and a reply that says where the listing continues.
+fn with_position<T>(shard: &Shard, page: Page<T>) -> (Vec<T>, v1::KeysReply) {
+    let next_cursor = page.next.map_or_else(Bytes::new, |next| Bytes::copy_from_slice(&next.to_bytes()));
+    (page.items, v1::KeysReply { next_cursor, current_range: Some(range_to_wire(shard.arc())), ..Default::default() })
+}
+
+fn recording_policy(shard: &Shard, name: &str) -> Result<PolicyId, v1::Error> {
+    let policy = shard.policy_defs().named(name).filter(|policy| policy.record_usage).map(|policy| policy.id);
+    policy.ok_or_else(|| error(ErrorCode::Invalid, format!("policy {name:?} has just stopped recording usage")))
+}
+
+fn is_wanted(request: &v1::UsageListRequest, window: &WindowUsage) -> bool {
+    let is_over = match request.over.and_then(|over| over.amount) {
+        None => true,
+        Some(Amount::Units(units)) => window.used >= units,
+        Some(Amount::Ppm(ppm)) => {
+            window.limit.is_some_and(|limit| u128::from(window.used) * 1_000_000 >= u128::from(limit) * u128::from(ppm))
+        }
+    };
+    let has_plan = request.plan.is_empty() || window.plan.as_deref() == Some(&*request.plan);
+    is_over && has_plan && window.has_ended == request.ended
+}
+
+fn usage_to_wire(window: &WindowUsage) -> v1::WindowUsage {
+    v1::WindowUsage {
+        key: String::from_utf8_lossy(&window.key).into_owned(),
+        plan: window.plan.as_deref().unwrap_or_default().to_owned(),
+        start_us: window.start.0,
+        end_us: window.end.0,
+        used: window.used,
+        limit: window.limit,
+        ended: window.has_ended,
+    }
+}

@@ -1,0 +1,59 @@
+//! The operator's assignments and exports of usage, through any running node while the clients make calls.
+
+use std::time::Duration;
+
+use quorate_node::services::Cluster as _;
+use quorate_proto::convert::assignment_to_wire;
+use quorate_proto::v1;
+use quorate_proto::v1::plans_server::Plans as _;
+use rand::rngs::SmallRng;
+use rand::{RngExt as _, SeedableRng as _};
+
+use super::World;
+use super::operator::with_capabilities;
+use crate::workload::plans::{METERED, draw_assignment};
+
+/// The pause between two pages of an export, which lets failovers and splits happen within it.
+const PAGE_INTERVAL: Duration = Duration::from_millis(300);
+
+impl World {
+    /// Sometimes changes an assignment or exports usage, if the run has operations. The choice depends only on the seed
+    /// and the time.
+    pub(super) fn use_plans(&mut self) {
+        let random = &mut SmallRng::seed_from_u64(!(self.options.seed << 32) ^ self.now as u64);
+        let is_due = self.plan.mix.operations && self.is_under_load();
+        let Some((machine_id, node)) = self.random_node(random).filter(|_| is_due) else { return };
+        let (observer, trace) = (self.shared.observer.clone(), self.shared.trace.clone());
+        let (kind, top_up, assignment) =
+            (random.random_range(0..12), random.random(), draw_assignment(random, node.now().0));
+        self.machines[machine_id].spawn(async move {
+            let plans = node.keys();
+            match kind {
+                0 => {
+                    let request = v1::PlanUnassignRequest { keys: vec![assignment.key.to_string()] };
+                    let result = plans.unassign(with_capabilities(request)).await.map(drop).map_err(|it| it.code());
+                    trace.line(format_args!("the operator unassigns {}: {result:?}", assignment.key));
+                }
+                1..4 => {
+                    let request = v1::PlanAssignRequest { assignments: vec![assignment_to_wire(&assignment)], top_up };
+                    let result = plans.assign(with_capabilities(request)).await.map(drop).map_err(|it| it.code());
+                    trace.line(format_args!("the operator assigns {assignment:?}: {result:?}"));
+                }
+                4 => {
+                    let (policy, mut rows) = (METERED.to_owned(), Vec::new());
+                    let mut request = v1::UsageListRequest { policy, ended: true, page_size: 1, ..Default::default() };
+                    while let Ok(page) = plans.usage_list(with_capabilities(request.clone())).await {
+                        let v1::UsageResponse { usage, next_page_token } = page.into_inner();
+                        rows.extend(usage);
+                        if next_page_token.is_empty() {
+                            return observer.observations().exports.push(rows);
+                        }
+                        request.page_token = next_page_token;
+                        tokio::time::sleep(PAGE_INTERVAL).await;
+                    }
+                }
+                _ => {}
+            }
+        });
+    }
+}
