@@ -89,6 +89,9 @@ bench-snapshot *args: (bench-cluster "snapshot" args)
 # Measures latency and memory while a shard of five million keys is split.
 bench-split *args: (bench-cluster "split" args)
 
+# Measures the memory of a million assigned keys, and latency while their plan is edited and their usage exported.
+bench-plans *args: (bench-cluster "plans" args)
+
 # Measures throughput and capacity on 3, 6 and 9 nodes with CPU quotas. Needs root, for cgroups.
 bench-scale *args: (bench-cluster "scale" args)
 

@@ -29,7 +29,7 @@ pub struct ShardStep {
     /// The commands.
     pub group: CommandList,
     /// Whether the leader has already granted the checks. They are then charged even if their session is gone or the
-    /// table is full. Only a [basic](CommandList::is_basic) list can be early.
+    /// table is full. Only [some lists](CommandList::can_be_early) can be early.
     pub early: bool,
 }
 
@@ -141,7 +141,13 @@ impl ShardEntry {
         match self {
             Self::Steps(StepList { form: Form::Batch(version, _), .. }) | Self::Upgrade(version) => *version,
             Self::Steps(StepList { steps, .. }) => {
-                steps.iter().map(|step| step.group.min_version()).fold(ShardVersion::ESCROW, Ord::max)
+                let version = |step: &ShardStep| match step.group.min_version() {
+                    ShardVersion::ESCROW if step.early && step.group.can_be_early(ShardVersion::SHARES) => {
+                        ShardVersion::SHARES
+                    }
+                    version => version,
+                };
+                steps.iter().map(version).fold(ShardVersion::ESCROW, Ord::max)
             }
             Self::Policies { change, .. } if change.needs_version_4() => ShardVersion::SHARES,
             Self::Policies { .. } | Self::OpenEscrow { .. } | Self::CloseEscrow { .. } | Self::Forfeit { .. } => {

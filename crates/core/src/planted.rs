@@ -285,6 +285,8 @@ faults! {
     ReplayedPermitNotChecked,
     /// A forfeit takes its percentage of the policy's limit instead of the key's overridden one. Breaks "Never over".
     ForfeitIgnoresOverride,
+    /// A forfeit takes nothing under a policy with caller-supplied limits. Breaks "Never over".
+    ForfeitSkipsCallerLimits,
     /// A check is granted early under a policy that the open escrow does not cover. Breaks "Never over".
     EarlyGrantOutsideOpening,
     /// A snapshot omits the policies that the open escrow covers. Breaks "It comes back".

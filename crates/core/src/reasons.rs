@@ -8,6 +8,11 @@ pub const NO_CALLER_LIMIT: &str =
 pub const CALLER_LIMIT_RANGE: &str = "a caller's limit must be at most 10^12, or 100000 for a sliding_log";
 /// The list of callers' limits is not as long as the check's list of limits.
 pub const CALLER_LIMIT_COUNT: &str = "a check with callers' limits must have one entry for each of its limits";
+/// A call brings a window for a policy without `caller_window`.
+pub const NO_CALLER_WINDOW: &str = "the policy does not take a window from the caller; set caller_window = true and \
+                                    align = \"first_use\" in the policy, or leave the window out";
+/// A caller's window is too short, or longer than the policy's.
+pub const CALLER_WINDOW_RANGE: &str = "a caller's window must be at least 1ms, and at most the policy's window";
 /// The policy's algorithm cannot be adjusted.
 pub const NOT_ADJUSTABLE: &str =
     "a leaky_bucket or a concurrency limit cannot be adjusted; reset the key, or give it an override";
@@ -25,8 +30,8 @@ pub const TOO_MANY_OVERRIDES: &str = "the shard has the maximum of 250000 overri
 pub const LEASE_OVERRIDDEN: &str = "a key with an override or a plan cannot be leased; send ordinary checks";
 /// The shard's version has no operations.
 pub const NEEDS_UPGRADE: &str = "the operation needs cluster version 3; run `quorate cluster upgrade`";
-/// The shard's version has no [`RecordOptions`](crate::RecordOptions).
-pub(crate) const NEEDS_SHARES: &str = "the operation needs cluster version 4; run `quorate cluster upgrade`";
+/// The command needs a later version than the shard's, which has operations.
+pub const NEEDS_SHARES: &str = "the operation needs cluster version 4; run `quorate cluster upgrade`";
 /// An idempotency key is repeated with another digest.
 pub const KEY_REUSED: &str = "the idempotency key was already used for another request; use a new key for each request";
 /// An idempotency key is used at or after the time in its [`Retention::KeyUntil`](crate::Retention::KeyUntil).

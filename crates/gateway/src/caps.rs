@@ -69,3 +69,8 @@ pub(crate) const KEY_PARTS: usize = 4;
 pub(crate) const PATTERN_BYTES: usize = 512;
 /// The size of a forwarded path, without its query.
 pub(crate) const PATH_BYTES: usize = 8 << 10;
+
+/// The time that a connection to an xDS server or a collector of traces may take to open, and an export to finish.
+pub(crate) const OUTBOUND_TIMEOUT: Duration = Duration::from_secs(10);
+/// The time between two pings of such a server. By default, gRPC servers close a connection that pings within 5 minutes.
+pub(crate) const OUTBOUND_PING_INTERVAL: Duration = Duration::from_secs(310);

@@ -25,6 +25,7 @@ use crate::http::{Api, Options};
 use crate::listen::{self, Routes};
 use crate::metrics::{self, Recorder};
 use crate::settings::Settings;
+use crate::traces::Traces;
 
 const DEBUG_INDEX: &str = "/healthcheck: readiness\n/livez: liveness\n/metrics: metrics for Prometheus\n\
                            /rlconfig: the rules of Envoy's rate limit service\n/stats: their counters\n";
@@ -36,6 +37,7 @@ const UNKNOWN_ROUTE: &str = "unknown route; this port serves:\n/v1/: the HTTP AP
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let mut signals = Signals::new()?;
     let (recorder, health, dialects) = (metrics::install(), Health::new().await, settings.dialects());
+    let traces = Traces::new(&settings.traces)?;
     let cluster = &settings.cluster;
     let trust = cluster.trust()?;
     let (builder, admin) = cluster.clients(trust.clone())?;
@@ -69,7 +71,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     };
     let (stop, stopped) = watch::channel(());
     let mut servers = JoinSet::new();
-    for (server, listener) in listen::bind(&settings.listeners, routes).await? {
+    for (server, listener) in listen::bind(&settings.listeners, routes, traces.as_ref()).await? {
         let mut stopped = stopped.clone();
         servers.spawn(server.run(listener, async move { _ = stopped.changed().await }));
     }
@@ -98,6 +100,9 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
         background.shutdown().await;
         // The cluster frees by itself whatever is not returned in time.
         let _ = timeout(caps::CLOSE_TIMEOUT, async { tokio::join!(api.close(), client.close()) }).await;
+        if let Some(traces) = traces {
+            traces.close().await;
+        }
     };
     tokio::select! {
         () = Box::pin(shut_down) => tracing::info!("stopped"),

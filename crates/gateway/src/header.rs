@@ -21,3 +21,6 @@ pub(crate) fn is_form_of_web_page(headers: &HeaderMap) -> bool {
     let media_type = headers.get(CONTENT_TYPE).and_then(|value| value.to_str().ok()?.split(';').next());
     headers.contains_key(ORIGIN) && !media_type.is_some_and(|name| name.trim().eq_ignore_ascii_case("application/json"))
 }
+
+/// The header with the code of a gRPC call that has failed.
+pub(crate) const GRPC_STATUS: http::HeaderName = http::HeaderName::from_static("grpc-status");

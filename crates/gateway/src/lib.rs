@@ -10,8 +10,9 @@
 //   settings                             flags and environment variables
 //   envoy, http, forward_auth            the three interfaces
 //   server, health, connect              listeners; health checks; the wait for the cluster
-//   reload, metrics                      files that are followed; metrics
-//   header, throttle, caps               small shared helpers
+//   traces                               OpenTelemetry
+//   reload, metrics, outbound            files that are followed; metrics; connections to other servers
+//   header, throttle, values, caps       small shared helpers
 //
 // `error` wraps the errors of all of them.
 
@@ -27,10 +28,13 @@ mod health;
 pub mod http;
 mod listen;
 mod metrics;
+mod outbound;
 mod reload;
 mod server;
 mod settings;
 mod throttle;
+mod traces;
+mod values;
 
 #[doc(hidden)]
 pub use commands::main;

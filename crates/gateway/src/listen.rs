@@ -8,6 +8,7 @@ use crate::caps;
 use crate::error::Error;
 use crate::server::{Acceptor, Listener, Server, connection_limit};
 use crate::settings::Listeners;
+use crate::traces::Traces;
 
 const HTTP_EXPOSURE: &str =
     "anyone who can reach it can use /v1 with their own token, or without one if the cluster requires none";
@@ -40,7 +41,11 @@ pub(crate) async fn acceptors(settings: &Listeners) -> Result<(Option<Acceptor>,
 }
 
 /// Binds every listener, and returns each with its server.
-pub(crate) async fn bind(settings: &Listeners, routes: Routes) -> Result<Vec<(Server, Listener)>, Error> {
+pub(crate) async fn bind(
+    settings: &Listeners,
+    routes: Routes,
+    traces: Option<&Traces>,
+) -> Result<Vec<(Server, Listener)>, Error> {
     let connections = connection_limit(settings.max_connections);
     if connections < settings.max_connections as usize {
         tracing::warn!(connections, "the limit on open files allows fewer connections than configured");
@@ -48,6 +53,7 @@ pub(crate) async fn bind(settings: &Listeners, routes: Routes) -> Result<Vec<(Se
     let (mut http, mut grpc) =
         (Server::new("http", routes.http, connections), Server::new("grpc", routes.grpc, connections));
     (http.tls, grpc.tls) = acceptors(settings).await?;
+    (http.traces, grpc.traces) = (traces.cloned(), traces.cloned());
     let or_never = |limit: Duration| if limit.is_zero() { caps::LONGEST_SETTING } else { limit };
     grpc.max_age = or_never(settings.grpc_max_connection_age);
     grpc.grace = or_never(settings.grpc_max_connection_age_grace);

@@ -159,11 +159,19 @@ pub(crate) const CACHED_DENIAL: Case = local("quorate cached denial, 128 in a ro
 pub(crate) const LEASED_KEY: Case = local("quorate leased key, 128 in a row", Load::Leased);
 pub(crate) const LEASED_SCARCE_KEY: Case =
     Case { load: Load::LeasedScarce, ..paced("quorate leased key, 16 clients, twice the limit", 16, 2 * SCARCE_LIMIT) };
-pub(crate) const RLS_UNIT: Case = case("quorate RLS, rule with a unit", CONNECTIONS, 1);
+/// A rule per hour, whose policy has an escrow.
+pub(crate) const RLS_UNIT: Case = escrowed("quorate RLS, rule with a unit", case("", CONNECTIONS, 1));
+pub(crate) const RLS_UNIT_1: Case = Case { name: "quorate RLS, rule with a unit, one caller", callers: 1, ..RLS_UNIT };
+/// A rule per day, whose policy has none.
+pub(crate) const RLS_EXACT: Case = case("quorate RLS, rule without escrow", CONNECTIONS, 1);
 pub(crate) const RLS_UNIT_HALF: Case =
     Case { name: "quorate RLS, rule with a unit, half of the peak", is_half_of_peak: true, ..RLS_UNIT };
-pub(crate) const RLS_ESCROW: Case = escrowed("quorate RLS, policy with escrow", RLS_UNIT);
-pub(crate) const RLS_ESCROW_HALF: Case = escrowed("quorate RLS, policy with escrow, half of the peak", RLS_UNIT_HALF);
+pub(crate) const HTTP_ESCROW: Case = escrowed("quorate HTTP check, escrow", RLS_EXACT);
+pub(crate) const HTTP_EXACT: Case = case("quorate HTTP check, no escrow", CONNECTIONS, 1);
+pub(crate) const HTTP_RESERVE: Case = case("quorate HTTP reserve and settle, pairs", CONNECTIONS, 1);
+pub(crate) const HTTP_LIVEZ: Case = case("quorate HTTP /livez", CONNECTIONS, 1);
+pub(crate) const OTHER_RLS: Case = escrowed("other RLS, rule with a unit", RLS_UNIT);
+pub(crate) const OTHER_RLS_1: Case = escrowed("other RLS, rule with a unit, one caller", RLS_UNIT_1);
 pub(crate) const REDIS: Case = case("redis lua", CONNECTIONS, 1);
 pub(crate) const REDIS_PIPELINED: Case = case("redis lua, pipelined by 16", CONNECTIONS, PIPELINE_DEPTH);
 pub(crate) const REDIS_FSYNC: Case = case("redis lua, fsync", CONNECTIONS, 1);

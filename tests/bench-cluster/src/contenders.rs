@@ -6,6 +6,7 @@ use std::time::Duration;
 use clap::ValueEnum;
 
 use crate::cases::{self, Case, Load};
+use crate::http::HttpCaller;
 use crate::keys::KeySequence;
 use crate::measure::{Caller, Measured, Timing, measure};
 use crate::servers::{Servers, is_installed};
@@ -23,6 +24,8 @@ pub(crate) struct Setup {
     pub(crate) shards: Option<u32>,
     pub(crate) keys: KeySequence,
     pub(crate) times: Timing,
+    /// The address of another rate limit service that is already running, and the processes that serve it.
+    pub(crate) other_rls: Option<(String, Vec<u32>)>,
 }
 
 impl Setup {
@@ -42,8 +45,10 @@ pub(crate) enum Contender {
     QuorateLease,
     /// Three Quorate nodes with their data on tmpfs.
     QuorateTmpfs,
-    /// Three Quorate nodes on disk, behind a gateway that serves Envoy's rate limit protocol.
+    /// Three Quorate nodes on disk, behind a gateway that serves Envoy's rate limit protocol and HTTP.
     QuorateGateway,
+    /// The rate limit service at --rls.
+    OtherRls,
     /// Redis without persistence.
     Redis,
     /// Redis with `appendfsync always`.
@@ -58,8 +63,9 @@ pub(crate) enum Contender {
 
 impl Contender {
     /// All contenders, in the order of a round. Those that are compared run close together.
-    pub(crate) const ALL: [Contender; 10] = [
+    pub(crate) const ALL: [Contender; 11] = [
         Contender::QuorateGateway,
+        Contender::OtherRls,
         Contender::Echo,
         Contender::QuorateEscrow,
         Contender::Redis,
@@ -92,7 +98,10 @@ impl Contender {
             }
             Contender::QuorateLease => &[CACHED_DENIAL, LEASED_KEY, LEASED_SCARCE_KEY],
             Contender::QuorateTmpfs => &[CHECK_1_TMPFS],
-            Contender::QuorateGateway => &[RLS_UNIT, RLS_UNIT_HALF, RLS_ESCROW, RLS_ESCROW_HALF],
+            Contender::QuorateGateway => {
+                &[RLS_UNIT, RLS_UNIT_HALF, RLS_UNIT_1, RLS_EXACT, HTTP_ESCROW, HTTP_LIVEZ, HTTP_EXACT, HTTP_RESERVE]
+            }
+            Contender::OtherRls => &[OTHER_RLS, OTHER_RLS_1],
             Contender::Redis => &[REDIS, REDIS_PIPELINED],
             Contender::RedisFsync => &[REDIS_FSYNC, REDIS_FSYNC_PIPELINED],
             Contender::RedisReplicas => &[REDIS_REPLICAS, REDIS_REPLICAS_PIPELINED, REDIS_REPLICAS_1],
@@ -108,6 +117,7 @@ impl Contender {
             Contender::QuorateLease => "quorate-lease",
             Contender::QuorateTmpfs => "quorate-tmpfs",
             Contender::QuorateGateway => "quorate-gateway",
+            Contender::OtherRls => "other-rls",
             Contender::Redis => "redis",
             Contender::RedisFsync => "redis-fsync",
             Contender::RedisReplicas => "redis-replicas",
@@ -128,6 +138,7 @@ impl Contender {
             Contender::Redis | Contender::RedisFsync | Contender::RedisReplicas if !is_installed("redis-server") => {
                 Some("redis-server not found (Debian: apt-get install redis-server)".to_owned())
             }
+            Contender::OtherRls if setup.other_rls.is_none() => Some("pass its address with --rls".to_owned()),
             Contender::Throttlecrab if !is_installed("throttlecrab-server") => Some(
                 "throttlecrab-server not found (cargo install throttlecrab-server --locked; it needs protoc)"
                     .to_owned(),
@@ -150,6 +161,14 @@ impl Contender {
                 round.quorate(cases).await?
             }
             Contender::QuorateGateway => round.gateway(cases).await?,
+            Contender::OtherRls => {
+                let (address, pids) = setup.other_rls.as_ref().ok_or("there is no --rls")?;
+                gateway::verify_rule(address).await?;
+                for &case in cases {
+                    let callers = gateway::RlsCaller::connect(address, case, false).await?;
+                    round.results.push((case, measure(callers, case, &setup.keys, setup.times, pids).await?));
+                }
+            }
             Contender::Redis => round.redis(redis::Durability::Memory, cases).await?,
             Contender::RedisFsync => round.redis(redis::Durability::Disk, cases).await?,
             Contender::RedisReplicas => round.redis(redis::Durability::Replicas, cases).await?,
@@ -195,21 +214,21 @@ impl Round<'_> {
 
     async fn gateway(&mut self, cases: &[Case]) -> Result<(), String> {
         let Setup { quorated, shards, .. } = self.setup;
-        let loads = std::iter::once(Load::Escrowed);
+        let loads = [Load::Escrowed, Load::Granted].into_iter();
         let (_, addresses) = quorate::start(&mut self.servers, quorated, *shards, false, loads).await?;
-        let port = gateway::start(&mut self.servers, &self.setup.gateway(), &addresses).await?;
+        let [grpc, http] = gateway::start(&mut self.servers, &self.setup.gateway(), &addresses).await?;
         self.first_warm_up = quorate::WARM_UP;
-        for cases in cases.chunk_by(|one, other| one.load == other.load) {
-            let callers = || gateway::RlsCaller::connect(port, cases[0]);
-            let peak = self.run(cases[0], callers().await?).await?;
-            for &case in cases {
-                let measured = if case.is_half_of_peak {
-                    self.run(Case { rate: Some(peak.per_second as u32 / 2), ..case }, callers().await?).await?
-                } else {
-                    peak.clone()
-                };
-                self.results.push((case, measured));
+        for &case in cases {
+            let callers = || gateway::RlsCaller::connect(&grpc, case, true);
+            let mut measured = match case.name.contains("HTTP") {
+                true => self.run(case, HttpCaller::connect(&http, case).await?).await?,
+                false => self.run(case, callers().await?).await?,
+            };
+            if case.is_half_of_peak {
+                measured =
+                    self.run(Case { rate: Some(measured.per_second as u32 / 2), ..case }, callers().await?).await?;
             }
+            self.results.push((case, measured));
         }
         Ok(())
     }

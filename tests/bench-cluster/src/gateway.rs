@@ -12,13 +12,12 @@ use crate::measure::Caller;
 use crate::quorate::START_TIMEOUT;
 use crate::servers::{Servers, free_ports};
 
-/// Starts a gateway for the nodes at `addresses`, and returns its gRPC port once it decides calls.
-pub(crate) async fn start(servers: &mut Servers, program: &Path, addresses: &[String]) -> Result<u16, String> {
+/// Starts a gateway for the nodes at `addresses`, and returns its gRPC and HTTP addresses once it decides calls.
+pub(crate) async fn start(servers: &mut Servers, program: &Path, addresses: &[String]) -> Result<[String; 2], String> {
     let rules = format!(
         "domain: bench\ndescriptors:\n\
-         - {{key: unit, rate_limit: {{unit: day, requests_per_unit: {CAPACITY}}}}}\n\
-         - {{key: policy, rate_limit: {{policy: {}}}}}\n",
-        Load::Escrowed.policy().name
+         - {{key: hourly, rate_limit: {{unit: hour, requests_per_unit: {CAPACITY}}}}}\n\
+         - {{key: daily, rate_limit: {{unit: day, requests_per_unit: {CAPACITY}}}}}\n",
     );
     let config = servers.directory().join("config");
     std::fs::create_dir(&config)
@@ -35,19 +34,20 @@ pub(crate) async fn start(servers: &mut Servers, program: &Path, addresses: &[St
     servers.start(command, ports[0]).await?;
 
     // The gateway first creates the policies of the units.
-    let mut caller = RlsCaller { client: connect(ports[0]).await?, key: "unit" };
+    let addresses = [ports[0], ports[1]].map(|port| format!("127.0.0.1:{port}"));
+    let mut caller = RlsCaller { client: connect(&addresses[0]).await?, key: "daily", needs_statuses: true };
     let until = Instant::now() + START_TIMEOUT;
     loop {
         match caller.ask(&["warm".to_owned()]).await {
-            Ok(_) => return Ok(ports[0]),
+            Ok(_) => return Ok(addresses),
             Err(problem) if Instant::now() > until => return Err(problem),
             Err(_) => tokio::time::sleep(std::time::Duration::from_millis(100)).await,
         }
     }
 }
 
-async fn connect(port: u16) -> Result<RateLimitServiceClient<Channel>, String> {
-    let endpoint = Endpoint::from_shared(format!("http://127.0.0.1:{port}")).map_err(|error| error.to_string())?;
+async fn connect(address: &str) -> Result<RateLimitServiceClient<Channel>, String> {
+    let endpoint = Endpoint::from_shared(format!("http://{address}")).map_err(|error| error.to_string())?;
     let channel = endpoint.tcp_nodelay(true).connect().await.map_err(|error| error.to_string())?;
     Ok(RateLimitServiceClient::new(channel))
 }
@@ -57,14 +57,16 @@ pub(crate) struct RlsCaller {
     client: RateLimitServiceClient<Channel>,
     /// The key of the descriptor's entry, which selects the rule.
     key: &'static str,
+    /// Whether the service reports each descriptor's limit, which shows that a rule has matched.
+    needs_statuses: bool,
 }
 
 impl RlsCaller {
     /// Creates the callers of `case`. They share one connection, like the requests of one Envoy worker.
-    pub(crate) async fn connect(port: u16, case: Case) -> Result<Vec<RlsCaller>, String> {
-        let client = connect(port).await?;
-        let key = if case.load == Load::Escrowed { "policy" } else { "unit" };
-        Ok((0..case.callers).map(|_| RlsCaller { client: client.clone(), key }).collect())
+    pub(crate) async fn connect(address: &str, case: Case, needs_statuses: bool) -> Result<Vec<RlsCaller>, String> {
+        let client = connect(address).await?;
+        let key = if case.load == Load::Escrowed { "hourly" } else { "daily" };
+        Ok((0..case.callers).map(|_| RlsCaller { client: client.clone(), key, needs_statuses }).collect())
     }
 }
 
@@ -77,11 +79,25 @@ impl Caller for RlsCaller {
             let request = RateLimitRequest { domain: "bench".to_owned(), descriptors, hits_addend: 0 };
             let response = self.client.should_rate_limit(request).await.map_err(|status| status.to_string())?;
             let response = response.into_inner();
-            if response.statuses.iter().any(|status| status.current_limit.is_none()) {
+            if self.needs_statuses && response.statuses.iter().any(|status| status.current_limit.is_none()) {
                 return Err("the descriptor matched no rule".to_owned());
             }
             granted += usize::from(response.overall_code() == Code::Ok);
         }
         Ok(granted)
+    }
+}
+
+/// Fails unless the service at `address` has the hourly rule, and so denies a cost above its limit.
+pub(crate) async fn verify_rule(address: &str) -> Result<(), String> {
+    let entries = vec![Entry { key: "hourly".to_owned(), value: "too much".to_owned() }];
+    let descriptors = vec![RateLimitDescriptor { entries, ..RateLimitDescriptor::default() }];
+    let request = RateLimitRequest { domain: "bench".to_owned(), descriptors, hits_addend: CAPACITY as u32 + 1 };
+    let response = connect(address).await?.should_rate_limit(request).await.map_err(|status| status.to_string())?;
+    match response.into_inner().overall_code() {
+        Code::OverLimit => Ok(()),
+        _ => Err(format!(
+            "{address} needs a limit of {CAPACITY} per hour for each value of `hourly` in the domain `bench`"
+        )),
     }
 }

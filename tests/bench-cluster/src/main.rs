@@ -20,6 +20,7 @@ mod echo;
 mod failover;
 mod fill;
 mod gateway;
+mod http;
 mod idle;
 mod keys;
 mod machine;
@@ -126,6 +127,13 @@ struct Peers {
     /// Path of the `quorated` to measure, with `quorate-gateway` next to it [default: next to this program]
     #[arg(long)]
     quorated: Option<PathBuf>,
+    /// Also load the Envoy rate limit service at this address. In the domain `bench`, it must allow each value of the
+    /// key `hourly` 1,000,000 calls per hour
+    #[arg(long, value_name = "HOST:PORT", requires = "rls_pids")]
+    rls: Option<String>,
+    /// The processes of that service and of its store, whose CPU time counts
+    #[arg(long, value_name = "PID", value_delimiter = ',', requires = "rls")]
+    rls_pids: Vec<u32>,
     /// Write all runs and medians to this file as JSON
     #[arg(long)]
     json: Option<PathBuf>,
@@ -178,6 +186,7 @@ fn run(args: Peers) -> Result<(), String> {
         shards: args.shards,
         keys: keys::KeySequence::drawn(args.keys),
         times: Timing { warm: measured / 5, measured },
+        other_rls: args.rls.clone().map(|address| (address, args.rls_pids.clone())),
     };
     let contenders = if args.only.is_empty() { Contender::ALL.to_vec() } else { args.only.clone() };
     let mut chosen: Vec<_> = contenders.into_iter().map(|contender| (contender, args.cases_of(contender))).collect();

@@ -46,6 +46,8 @@ pub(crate) struct Measured {
     pub(crate) client_us: f64,
     /// CPU time per decision of all servers together.
     pub(crate) servers_us: f64,
+    /// The part of that in the server that was started last, which is the gateway if there is one.
+    pub(crate) front_us: f64,
 }
 
 impl Measured {
@@ -91,6 +93,7 @@ pub(crate) async fn measure<C: Caller>(
         failed: RefCell::new(None),
     });
     let cpu_of_servers = || servers.iter().map(|pid| cpu::of(*pid).ok_or("a server exited")).sum::<Result<_, _>>();
+    let cpu_of_front = || servers.last().and_then(|pid| cpu::of(*pid)).unwrap_or_default();
     let local = LocalSet::new();
     let timed = local.run_until(async {
         let start = Instant::now();
@@ -103,16 +106,22 @@ pub(crate) async fn measure<C: Caller>(
             tokio::time::sleep(times.warm).await;
         }
         let before: (Duration, Duration, Instant) = (cpu::own(), cpu_of_servers()?, Instant::now());
+        let front_before = cpu_of_front();
         run.phase.set(Phase::Measured);
         tokio::time::sleep(times.measured).await;
         run.phase.set(Phase::Over);
-        let spent = (cpu::own() - before.0, cpu_of_servers()?.saturating_sub(before.1), before.2.elapsed());
+        let spent = (
+            cpu::own() - before.0,
+            cpu_of_servers()?.saturating_sub(before.1),
+            before.2.elapsed(),
+            cpu_of_front().saturating_sub(front_before),
+        );
         for caller in calling {
             caller.await.map_err(|error| error.to_string())?;
         }
         Ok::<_, String>(spent)
     });
-    let (client, servers, elapsed) = timed.await?;
+    let (client, servers, elapsed, front) = timed.await?;
     if let Some(failed) = run.failed.take() {
         return Err(failed);
     }
@@ -132,6 +141,7 @@ pub(crate) async fn measure<C: Caller>(
         p99_9_us: quantile(0.999),
         client_us: each(client),
         servers_us: each(servers),
+        front_us: each(front),
     })
 }
 

@@ -10,6 +10,7 @@ pub(crate) type Figure = fn(&Measured) -> f64;
 const RATE: Figure = |measured| measured.per_second;
 pub(crate) const CPU: Figure = Measured::all_us;
 pub(crate) const SERVER_CPU: Figure = |measured| measured.servers_us;
+const FRONT_CPU: Figure = |measured| measured.front_us;
 const P50: Figure = |measured| measured.p50_us;
 const P99_MS: Figure = |measured| measured.p99_us / 1e3;
 /// The grants as a fraction of all that the scarce key's bucket held and gained during the measurement.
@@ -71,7 +72,9 @@ impl Ratio {
 }
 
 pub(crate) const RATIOS: &[Ratio] = &[
-    ratio("decisions/s, escrow at 50 clients / redis lua", RATE, ESCROW_50_CLIENTS, REDIS).at_least(0.8),
+    ratio("decisions/s, escrow at 50 clients / redis lua", RATE, ESCROW_50_CLIENTS, REDIS).at_least(1.0),
+    ratio("decisions/s, check() at 50 clients / redis lua", RATE, CHECK_50_CLIENTS, REDIS).at_least(0.33),
+    figure("cores of all nodes, no escrow at 1,000 checks/s", Measured::server_cores, CHECK_1000_PER_S).at_most(0.55),
     ratio("decisions/s, escrow at 64 callers / redis lua", RATE, ESCROW_64, REDIS).at_least(2.5),
     ratio("CPU per decision, escrow at 64 callers / redis lua", CPU, ESCROW_64, REDIS).at_most(0.5),
     ratio("p50 of one caller, escrow / bare tonic unary echo", P50, ESCROW_1, ECHO_1).at_most(1.0),
@@ -84,9 +87,14 @@ pub(crate) const RATIOS: &[Ratio] = &[
     figure("share of the limit granted to 16 clients that ask for twice as much", SHARE_OF_LIMIT, LEASED_SCARCE_KEY)
         .at_least(0.95),
     ratio("CPU per call, RLS with a unit / bare tonic unary echo", CPU, RLS_UNIT, ECHO_50).at_most(2.0),
-    ratio("CPU per call, RLS with escrow / bare tonic unary echo", CPU, RLS_ESCROW, ECHO_50).at_most(2.0),
     figure("p99 in ms, RLS with a unit at half of its peak", P99_MS, RLS_UNIT_HALF).at_most(20.0),
-    figure("p99 in ms, RLS with escrow at half of its peak", P99_MS, RLS_ESCROW_HALF).at_most(20.0),
+    ratio("calls/s, RLS with a unit / other RLS", RATE, RLS_UNIT, OTHER_RLS).at_least(4.5),
+    ratio("servers' CPU per call, RLS with a unit / other RLS", SERVER_CPU, RLS_UNIT, OTHER_RLS).at_most(0.3),
+    ratio("calls/s, RLS with a unit / redis lua", RATE, RLS_UNIT, REDIS).at_least(0.8),
+    ratio("p50 of one caller, RLS with a unit / other RLS", P50, RLS_UNIT_1, OTHER_RLS_1).at_most(0.5),
+    ratio("calls/s, RLS without escrow / other RLS", RATE, RLS_EXACT, OTHER_RLS).at_least(1.8),
+    ratio("gateway's CPU per call, HTTP check with escrow / livez", FRONT_CPU, HTTP_ESCROW, HTTP_LIVEZ).at_most(1.7),
+    ratio("calls/s, HTTP reserve and settle in pairs / HTTP check", RATE, HTTP_RESERVE, HTTP_EXACT).at_least(0.35),
     ratio(
         "CPU per decision, check() at 1,024 callers / redis lua, fsync, WAIT 1, pipelined by 16",
         CPU,

@@ -157,6 +157,7 @@ fn medians(runs: &[Measured]) -> Measured {
         seconds: of(|run| run.seconds),
         per_second: of(|run| run.per_second),
         p50_us: of(|run| run.p50_us),
+        front_us: of(|run| run.front_us),
         p99_us: of(|run| run.p99_us),
         p99_9_us: of(|run| run.p99_9_us),
         client_us: of(|run| run.client_us),

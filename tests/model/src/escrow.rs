@@ -10,7 +10,7 @@ use crate::rule::Rule;
 /// use quorate_core::Portion;
 /// use quorate_law::{Escrow, Rule};
 /// let [policy, key] = [10_000, 90].map(|limit| Rule::FixedWindow { limit, window: 60 });
-/// let units = |is_per_key| Escrow { size: Portion::Ppm(50_000), is_per_key }.units(policy, key);
+/// let units = |is_per_key| Escrow { size: Portion::Ppm(50_000), is_per_key, has_caller_limits: false }.units(policy, key);
 /// assert_eq!([units(true), units(false)], [5, 500]);
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -20,6 +20,8 @@ pub struct Escrow {
     /// Whether a percentage refers to each key's own limit or capacity, as in an escrow that was opened at version 4 or
     /// later. Otherwise it refers to the policy's.
     pub is_per_key: bool,
+    /// Whether the policy has `caller_limit`. A percentage is then rounded down, and a forfeit changes no key's usage.
+    pub has_caller_limits: bool,
 }
 
 impl Escrow {
@@ -31,10 +33,11 @@ impl Escrow {
             | Rule::SlidingCounter { limit, .. }
             | Rule::Calendar { limit, .. } => limit,
             Rule::TokenBucket { capacity, .. } => capacity,
-            Rule::LeakyBucket { .. } | Rule::Concurrency { .. } => return 0,
+            Rule::LeakyBucket { .. } | Rule::Concurrency { .. } | Rule::FirstUse { .. } => return 0,
         };
         match self.size {
             Portion::Units(units) => units,
+            Portion::Ppm(ppm) if self.has_caller_limits => whole * u64::from(ppm) / 1_000_000,
             Portion::Ppm(ppm) => (whole * u64::from(ppm)).div_ceil(1_000_000),
             other => panic!("the model does not know the size {other:?}"),
         }

@@ -4,7 +4,7 @@
 //! when it is made. The implementation does both lazily.
 
 use num_bigint::BigInt;
-use quorate_core::{Assignment, Mode, Override, PolicyDef};
+use quorate_core::{Assignment, Mode, Override, PolicyDef, Portion};
 
 use crate::charge::Charge;
 use crate::escrow::Escrow;
@@ -42,6 +42,8 @@ pub struct Key {
     epoch: u64,
     /// The end and the total of each ended window that had usage, if they are kept.
     totals: Option<Vec<(Time, u128)>>,
+    /// The parts per million of each check's limit that forfeits have taken, and the end of that window.
+    forfeited: Option<(u64, Time)>,
 }
 
 impl Key {
@@ -58,6 +60,7 @@ impl Key {
             blocked_until,
             epoch: 0,
             totals,
+            forfeited: None,
         }
     }
 
@@ -91,8 +94,54 @@ impl Key {
             totals.extend(self.usage.window_total().filter(|(end, used)| *end <= t && *used > 0));
         }
         self.now = t;
-        self.usage.pass(t);
+        self.update(|usage| usage.pass(t));
         self.blocked_until.take_if(|until| *until <= t);
+        self.forfeited.take_if(|(_, until)| *until <= t);
+    }
+
+    /// Changes the usage. If that ends a first-use window, its charges become void.
+    fn update<T>(&mut self, change: impl FnOnce(&mut Limiter) -> T) -> T {
+        let was_running = matches!(self.policy, Rule::FirstUse { .. }) && !self.usage.is_new();
+        let result = change(&mut self.usage);
+        if was_running && self.usage.is_new() {
+            self.usage.pass(self.now);
+            self.epoch += 1;
+        }
+        result
+    }
+
+    /// Returns the usage that a check counts: the key's own, and the forfeited part of the limit.
+    fn counted(&self) -> Limiter {
+        let mut usage = self.usage.clone();
+        if let Some((ppm, _)) = self.forfeited.filter(|_| self.policy.preserves_charges_under(&self.rule())) {
+            let units = self.limit() * ppm / 1_000_000;
+            usage.charge(self.now, 0, u64::try_from(units).expect("a part of a limit fits"), None);
+        }
+        usage
+    }
+
+    /// Returns the end of the policy's fixed window that runs now.
+    fn policy_window_end(&self) -> Option<Time> {
+        Limiter::new(self.policy).idle_until(self.now).window_total().map(|(end, _)| end)
+    }
+
+    /// Returns the units that count in the running fixed window.
+    pub fn used(&self) -> Option<u128> {
+        self.counted().window_total().map(|(_, used)| used)
+    }
+
+    /// Returns whether forfeits have taken a part of every limit in the running window.
+    pub fn has_forfeited_fraction(&self) -> bool {
+        self.forfeited.is_some()
+    }
+
+    /// Gives the window that the next charge at this time starts the caller's `length`. The window of a plan or
+    /// override wins.
+    pub fn supply_window(&mut self, length: Option<Time>) {
+        let is_replaced = self.planned.iter().chain(&self.overridden).any(|value| value.window.is_some());
+        if let (Some(length), false, Limiter::FixedWindow(window)) = (length, is_replaced, &mut self.usage) {
+            window.plan_end(self.now + length);
+        }
     }
 
     /// Returns a copy of the key at `t` if its numbers stay as they are, which is what reported waits assume.
@@ -147,7 +196,7 @@ impl Key {
 
     /// Returns whether `cost` would be granted now. A leaky bucket also requires the delay to be at most `max_delay`.
     pub fn grants(&self, cost: u64, max_delay: Option<Time>) -> bool {
-        (cost == 0 || self.blocked_until.is_none()) && self.usage.grants(cost, max_delay)
+        (cost == 0 || self.blocked_until.is_none()) && self.counted().grants(cost, max_delay)
     }
 
     /// Returns whether `cost` would be granted after a long enough wait.
@@ -162,12 +211,17 @@ impl Key {
 
     /// Returns the number of unit-cost requests that would be granted now.
     pub fn remaining(&self) -> BigInt {
-        if self.blocked_until.is_some() { 0.into() } else { self.usage.remaining() }
+        if self.blocked_until.is_some() { 0.into() } else { self.counted().remaining() }
     }
 
-    /// Returns whether the key has neither usage nor a block.
+    /// Returns whether the key has its whole allowance.
     pub fn is_new(&self) -> bool {
-        self.blocked_until.is_none() && self.usage.is_new()
+        self.blocked_until.is_none() && self.counted().is_new()
+    }
+
+    /// Returns whether the key has usage or a block of its own, which a reset clears.
+    pub fn has_state(&self) -> bool {
+        self.blocked_until.is_some() || !self.usage.is_new()
     }
 
     /// Returns the queueing delay of a request granted now, rounded up. `None` unless this is a leaky bucket.
@@ -193,7 +247,10 @@ impl Key {
 
     /// Charges a forfeit of at most the key's units of `escrow`, unless the key is unlimited.
     pub fn forfeit(&mut self, escrow: Escrow) {
-        if self.mode(Mode::Enforce) != Mode::Disabled {
+        if let (true, Portion::Ppm(ppm)) = (escrow.has_caller_limits, escrow.size) {
+            let before = self.forfeited.map_or(0, |(ppm, _)| ppm);
+            self.forfeited = self.policy_window_end().map(|end| ((before + u64::from(ppm)).min(1_000_000), end));
+        } else if self.mode(Mode::Enforce) != Mode::Disabled {
             self.usage.forfeit(self.now, escrow.units(self.policy, self.rule()));
         }
     }
@@ -201,8 +258,14 @@ impl Key {
     /// Returns whether a leader may open `escrow`, if this is the state of the policy's unused keys: they must have
     /// something left, and be short of at most two escrows.
     pub fn allows_opening(&self, escrow: Escrow) -> bool {
-        let shortfall = self.limit() - self.remaining();
-        self.is_new() || (shortfall < self.limit() && shortfall <= (2 * escrow.units(self.policy, self.rule())).into())
+        if let (true, Portion::Ppm(ppm), Some((taken, _))) = (escrow.has_caller_limits, escrow.size, self.forfeited)
+            && (taken == 1_000_000 || taken > 2 * u64::from(ppm))
+        {
+            return false;
+        }
+        let shortfall = self.limit() - self.usage.remaining();
+        let units = Escrow { has_caller_limits: false, ..escrow }.units(self.policy, self.rule());
+        self.usage.is_new() || (shortfall < self.limit() && shortfall <= (2 * units).into())
     }
 
     /// Makes the key start again as `unused`, the state of its policy's unused keys. Unlike a reset, an eviction voids
@@ -225,13 +288,14 @@ impl Key {
     /// Refunds `charge`, or releases its permit.
     pub fn refund(&mut self, charge: &Charge) {
         if !self.is_void(charge) {
-            self.usage.refund(charge);
+            self.update(|usage| usage.refund(charge));
         }
     }
 
     /// Settles a reservation with its `actual` cost.
     pub fn settle(&mut self, charge: &Charge, actual: u64) {
-        self.usage.settle(self.now, charge, actual, self.is_void(charge));
+        let (now, is_void) = (self.now, self.is_void(charge));
+        self.update(|usage| usage.settle(now, charge, actual, is_void));
     }
 
     /// Moves the permit of `charge` to the current time. Returns whether there is such a permit that still counts.
@@ -241,7 +305,7 @@ impl Key {
 
     /// Records `units` of usage, or gives them back if they are negative. Returns `false` if that is refused.
     pub fn adjust(&mut self, units: i64) -> bool {
-        self.usage.adjust(units)
+        self.update(|usage| usage.adjust(units))
     }
 
     /// Clears the usage and the block, and keeps the override.
@@ -254,10 +318,11 @@ impl Key {
     pub fn change_policy(&mut self, policy: &PolicyDef) {
         let (rule, planned) = (Rule::from(&policy.algorithm), Key::planned(self.assignment.as_ref(), policy));
         if !rule.has_algorithm_of(&self.policy) {
-            (self.policy, self.planned, self.overridden) = (rule, planned, None);
+            (self.policy, self.planned, self.overridden, self.forfeited) = (rule, planned, None, None);
             return self.reset();
         }
         self.change(|key| (key.policy, key.planned) = (rule, planned));
+        self.forfeited = self.forfeited.zip(self.policy_window_end()).map(|((ppm, _), end)| (ppm, end));
     }
 
     /// Returns the numbers that `assignment` gives under `policy`, if its plan names that.

@@ -47,6 +47,9 @@ impl Limiter {
             Rule::FixedWindow { limit, window } => {
                 Limiter::FixedWindow(FixedWindow::new(limit, Windows::Aligned(window)))
             }
+            Rule::FirstUse { limit, window } => {
+                Limiter::FixedWindow(FixedWindow::new(limit, Windows::FirstUse(window)))
+            }
             Rule::Calendar { limit, calendar } => {
                 Limiter::FixedWindow(FixedWindow::new(limit, Windows::Calendar(calendar)))
             }

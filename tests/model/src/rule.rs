@@ -15,6 +15,7 @@ use crate::numbers::Time;
 #[allow(missing_docs, reason = "the variants and fields mirror the fields of a policy")]
 pub enum Rule {
     FixedWindow { limit: u64, window: Time },
+    FirstUse { limit: u64, window: Time },
     SlidingLog { limit: u64, window: Time },
     SlidingCounter { limit: u64, window: Time },
     TokenBucket { capacity: u64, units: u64, period: Time },
@@ -28,6 +29,7 @@ impl From<&AlgorithmDef> for Rule {
     fn from(algorithm: &AlgorithmDef) -> Rule {
         match *algorithm {
             AlgorithmDef::FixedWindow { limit, window } => Rule::FixedWindow { limit, window: window.0.into() },
+            AlgorithmDef::FirstUseWindow { limit, window } => Rule::FirstUse { limit, window: window.0.into() },
             AlgorithmDef::SlidingLog { limit, window } => Rule::SlidingLog { limit, window: window.0.into() },
             AlgorithmDef::SlidingCounter { limit, window } => Rule::SlidingCounter { limit, window: window.0.into() },
             AlgorithmDef::TokenBucket { capacity, refill } => {
@@ -55,6 +57,7 @@ impl Rule {
             Rule::FixedWindow { limit, window } => {
                 Rule::FixedWindow { limit: limit_or(limit), window: window_or(window) }
             }
+            Rule::FirstUse { limit, window } => Rule::FirstUse { limit: limit_or(limit), window: window_or(window) },
             Rule::SlidingLog { limit, window } => {
                 Rule::SlidingLog { limit: limit_or(limit), window: window_or(window) }
             }
@@ -77,9 +80,10 @@ impl Rule {
         }
     }
 
-    /// Returns whether both rules have the same algorithm. A calendar is a fixed window.
+    /// Returns whether both rules have the same algorithm. Calendar and first-use windows are fixed windows.
     pub fn has_algorithm_of(&self, other: &Rule) -> bool {
-        let is_fixed = |rule: &Rule| matches!(rule, Rule::FixedWindow { .. } | Rule::Calendar { .. });
+        let is_fixed =
+            |rule: &Rule| matches!(rule, Rule::FixedWindow { .. } | Rule::Calendar { .. } | Rule::FirstUse { .. });
         std::mem::discriminant(self) == std::mem::discriminant(other) || (is_fixed(self) && is_fixed(other))
     }
 
@@ -88,6 +92,7 @@ impl Rule {
     pub fn preserves_charges_under(&self, other: &Rule) -> bool {
         match (self, other) {
             (Rule::FixedWindow { window: a, .. }, Rule::FixedWindow { window: b, .. })
+            | (Rule::FirstUse { window: a, .. }, Rule::FirstUse { window: b, .. })
             | (Rule::Concurrency { ttl: a, .. }, Rule::Concurrency { ttl: b, .. })
             | (Rule::SlidingLog { window: a, .. }, Rule::SlidingLog { window: b, .. })
             | (Rule::SlidingCounter { window: a, .. }, Rule::SlidingCounter { window: b, .. }) => a == b,

@@ -52,6 +52,12 @@ pub fn key_text(key: usize) -> String {
     format!("key {key}")
 }
 
+/// Returns the window that a check brings together with its `limit`, if `policy` takes one.
+pub fn callers_window(policy: &PolicyDef, limit: Option<u64>) -> Option<Micros> {
+    let (longest, limit) = policy.algorithm.window().zip(limit).filter(|_| policy.caller_window)?;
+    Some(Micros((longest.0 / (1 + limit % 3) as i64).max(quorate_core::caps::SPAN_MIN_US)))
+}
+
 /// Returns the command that gives the key with the index `key` this assignment, or none.
 pub fn assign(key: usize, assignment: Option<Assignment>, top_up: bool) -> ShardCommand {
     let change = match assignment {
@@ -174,8 +180,14 @@ impl Subject {
         let check = Check { peek, max_delay, ..self.build_check(policies, limits, split) };
         let (position, answer) = match ttl {
             _ if limits.iter().any(|limit| limit.3.is_some()) => {
+                let window = |limit: &LimitSpec| callers_window(&policies[limit.0], limit.3);
+                let mut windows: Vec<_> =
+                    limits.iter().flat_map(|limit| vec![window(limit); 1 + usize::from(split)]).collect();
+                if windows.iter().all(Option::is_none) {
+                    windows.clear();
+                }
                 let limits = limits.iter().flat_map(|limit| vec![limit.3; 1 + usize::from(split)]).collect();
-                self.operate(stamp, ShardCommand::CheckWithLimits { check, limits, ttl })
+                self.operate(stamp, ShardCommand::CheckWithLimits { check, limits, windows, ttl })
             }
             None => self.apply(stamp, &ShardCommand::Check(check)),
             Some(ttl) => self.apply(stamp, &ShardCommand::Reserve { check, ttl }),

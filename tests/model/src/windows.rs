@@ -15,12 +15,15 @@ const ADJUSTED_LOG_MAX: u64 = 200_000;
 pub enum Windows {
     Aligned(Time),
     Calendar(Calendar),
+    /// A window of this length starts with a charge while none runs.
+    FirstUse(Time),
 }
 
 impl Windows {
     fn end_after(&self, t: Time) -> Time {
         match self {
             Windows::Aligned(window) => (t / window + 1) * window,
+            Windows::FirstUse(window) => t + window,
             Windows::Calendar(calendar) => calendar.end_after(t),
         }
     }
@@ -41,7 +44,7 @@ impl FixedWindow {
     }
 
     pub fn pass(&mut self, t: Time) {
-        if t >= self.end {
+        if t >= self.end || (self.used == 0 && matches!(self.windows, Windows::FirstUse(_))) {
             self.end = self.windows.end_after(t);
             self.used = 0;
         }
@@ -72,7 +75,8 @@ impl FixedWindow {
     }
 
     pub fn refund(&mut self, at: Time, units: u64) {
-        if self.windows.end_after(at) == self.end {
+        // The key voids the charges of a first-use window when that ends.
+        if matches!(self.windows, Windows::FirstUse(_)) || self.windows.end_after(at) == self.end {
             self.give_back(units);
         }
     }
@@ -87,6 +91,16 @@ impl FixedWindow {
 
     pub fn inherit(&mut self, old: &FixedWindow) {
         self.used = old.used;
+        if let Windows::FirstUse(_) = self.windows {
+            self.end = self.end.min(old.end);
+        }
+    }
+
+    /// Makes the window that the next charge starts, if none runs, end at `end`.
+    pub fn plan_end(&mut self, end: Time) {
+        if self.used == 0 {
+            self.end = end;
+        }
     }
 }
 

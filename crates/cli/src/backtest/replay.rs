@@ -20,6 +20,9 @@ use super::trace::NamedLimit;
 const RING: RingSecret = RingSecret(*b"a backtest: ring");
 const TABLE: TableSecret = TableSecret(*b"a backtest: keys");
 
+/// The limits and the windows that the caller of a check supplies. Each list is empty, or has an element per limit.
+pub(super) type Supplied = (Vec<Option<u64>>, Vec<Option<Micros>>);
+
 /// An in-memory shard, with a lookup of its policies by name.
 #[derive(Debug)]
 pub(super) struct Replay {
@@ -192,9 +195,16 @@ impl Replay {
     }
 
     /// Records `units` of usage, or gives them back if negative. Returns the key's state afterwards.
-    pub(super) fn adjust(&mut self, at: Stamp, policy: &str, key: &str, units: i64) -> Result<LimitAnswer, String> {
+    pub(super) fn adjust(
+        &mut self,
+        at: Stamp,
+        policy: &str,
+        key: &str,
+        units: i64,
+        window: Option<Micros>,
+    ) -> Result<LimitAnswer, String> {
         let policy = self.get(policy)?.id;
-        match self.apply(at, &ShardCommand::Adjust { policy, key: fingerprint(policy, key), units })? {
+        match self.apply(at, &ShardCommand::Adjust { policy, key: fingerprint(policy, key), units, window })? {
             Answer::Decision(decision) => decision.limits.into_iter().next(),
             _ => None,
         }
@@ -217,27 +227,31 @@ impl Replay {
         let limits = [Limit { policy, key: fingerprint(policy, request.key), cost }].into();
         let check = Check { limits, peek: false, max_delay: None };
         let command = match caller_limit {
-            Some(_) => ShardCommand::CheckWithLimits { check, limits: vec![caller_limit], ttl: None },
+            Some(_) => {
+                ShardCommand::CheckWithLimits { check, limits: vec![caller_limit], ttl: None, windows: Vec::new() }
+            }
             None => ShardCommand::Check(check),
         };
         decision(self.submit(Stamp(request.order as i64), &command).1)
     }
 
-    /// Runs a check. `caller_limits` is empty, or has the caller's limit for each of `named`. Fails if a policy is
-    /// unknown or the check is invalid.
+    /// Runs a check. Fails if a policy is unknown or the check is invalid.
     pub(super) fn check(
         &mut self,
         at: Stamp,
         named: Vec<NamedLimit>,
-        caller_limits: Vec<Option<u64>>,
+        (mut caller_limits, windows): Supplied,
         peek: bool,
         max_delay: Option<Micros>,
     ) -> Result<CheckResult, String> {
         let limits = named.iter().map(|limit| self.limit(limit)).collect::<Result<_, _>>()?;
         let check = Check { limits, peek, max_delay };
+        caller_limits.resize(caller_limits.len().max(windows.len()), None);
         let (receipt, answer) = match caller_limits.is_empty() {
             true => self.submit(at, &ShardCommand::Check(check)),
-            false => self.submit(at, &ShardCommand::CheckWithLimits { check, limits: caller_limits, ttl: None }),
+            false => {
+                self.submit(at, &ShardCommand::CheckWithLimits { check, limits: caller_limits, windows, ttl: None })
+            }
         };
         let limits = merge_duplicates(named);
         let Some(decision) = decision(answer)? else { return Ok(CheckResult::Refused(self.refused(limits))) };

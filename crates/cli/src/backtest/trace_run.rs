@@ -13,7 +13,7 @@ use super::jsonl;
 use super::ledger::{Entry, Ledger};
 use super::lines::{LineError, Lines};
 use super::progress::Progress;
-use super::replay::{CheckResult, RefusedLimit, Replay, validate_plans};
+use super::replay::{CheckResult, RefusedLimit, Replay, Supplied, validate_plans};
 use super::sort::{Record, Sorter};
 use super::source::Source;
 use super::spool::SpoolError;
@@ -136,12 +136,17 @@ impl Run {
                 "{event} must refer to an earlier line, but line {line} refers to line {target} (counting from 0)"
             )),
         };
+        let (kind, windows) = match kind {
+            EventKind::WithWindows(kind, windows) => (*kind, windows),
+            kind => (kind, Vec::new()),
+        };
         match kind {
+            EventKind::WithWindows(..) => Err("an event has only one list of windows".to_owned().into()),
             EventKind::Check { limits, list, peek, max_delay } => {
-                self.check(line, at, limits, Vec::new(), CheckOptions { list, peek, max_delay })
+                self.check(line, at, limits, (Vec::new(), windows), CheckOptions { list, peek, max_delay })
             }
             EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay } => {
-                self.check(line, at, limits, caller_limits, CheckOptions { list, peek, max_delay })
+                self.check(line, at, limits, (caller_limits, windows), CheckOptions { list, peek, max_delay })
             }
             EventKind::Refund { line: target } => {
                 let entry = self.ledger.take(earlier("refund", target)?)?;
@@ -154,9 +159,13 @@ impl Run {
                 let entry = self.ledger.get(earlier("renew", target)?)?;
                 Ok(jsonl::renewed(self.replay.renew(at, entry.granted())?)?)
             }
-            EventKind::Adjust { policy, key, units } => {
-                Ok(jsonl::adjusted(&self.replay.adjust(at, &policy, &key, units)?)?)
-            }
+            EventKind::Adjust { policy, key, units } => Ok(jsonl::adjusted(&self.replay.adjust(
+                at,
+                &policy,
+                &key,
+                units,
+                windows.first().copied().flatten(),
+            )?)?),
             EventKind::Override(spec) => {
                 self.replay.set_override(at, &spec)?;
                 Ok(jsonl::applied(None)?)
@@ -199,10 +208,10 @@ impl Run {
         line: usize,
         at: Stamp,
         limits: Vec<NamedLimit>,
-        caller_limits: Vec<Option<u64>>,
+        supplied: Supplied,
         CheckOptions { list, peek, max_delay }: CheckOptions,
     ) -> Result<String, StepError> {
-        match self.replay.check(at, limits, caller_limits, peek, max_delay)? {
+        match self.replay.check(at, limits, supplied, peek, max_delay)? {
             CheckResult::Decided(outcome) => {
                 if let Some(granted) = &outcome.granted {
                     self.ledger.insert(line, granted)?;

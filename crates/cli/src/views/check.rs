@@ -169,6 +169,7 @@ mod tests {
             cost: 3,
             limit: 1_000,
             remaining: if allowed { 997 } else { 0 },
+            used: if allowed { 3 } else { 1_000 },
             reset_after_us: 1_800_000,
             retry_after_us: (!allowed).then_some(600_000),
             ..LimitView::default()
@@ -195,7 +196,7 @@ decided by shard 4 at 2026-11-30 00:53:20.250000 UTC (log entry 57, term 2)
         );
         assert_eq!(
             serde_json::to_string(&view).unwrap(),
-            r#"{"allowed":true,"limits":[{"policy":"per-user","key":"alice","allowed":true,"charged":true,"cost":3,"limit":1000,"remaining":997,"reset_after_us":1800000}],"policy_version":2,"receipt":{"shard":4,"term":2,"index":57,"place":0,"stamp_us":1796000000250000}}"#
+            r#"{"allowed":true,"limits":[{"policy":"per-user","key":"alice","allowed":true,"charged":true,"cost":3,"limit":1000,"remaining":997,"used":3,"reset_after_us":1800000}],"policy_version":2,"receipt":{"shard":4,"term":2,"index":57,"place":0,"stamp_us":1796000000250000}}"#
         );
     }
 

@@ -110,6 +110,9 @@ struct ForfeitView {
     units: u64,
     recovers_after_us: u64,
     suspends_escrow: bool,
+    /// The part of each caller's limit that counts as used.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    fraction_ppm: Option<u32>,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -254,8 +257,22 @@ impl ReportView {
         if let Some(forfeit) = &self.forfeit {
             let (units, time) = (count(forfeit.units), duration(forfeit.recovers_after_us));
             let keys = if self.key_override.is_some() { "keys without an override" } else { "keys" };
-            lines.push(("forfeit", format!("after a leader's crash, unused {keys} of this shard are {units} short")));
-            lines.push(("", format!("they recover in {time}; a reset is faster, but also clears a key's own usage")));
+            if let Some(fraction) = forfeit.fraction_ppm.map(quorate_core::Portion::Ppm) {
+                lines.push((
+                    "forfeit",
+                    format!("after a leader's crash, {fraction} of every limit in this shard counts as used"),
+                ));
+                lines.push(("", format!("that ends in {time}; a reset does not change it")));
+            } else {
+                lines.push((
+                    "forfeit",
+                    format!("after a leader's crash, unused {keys} of this shard are {units} short"),
+                ));
+                lines.push((
+                    "",
+                    format!("they recover in {time}; a reset is faster, but also clears a key's own usage"),
+                ));
+            }
             if forfeit.suspends_escrow {
                 lines.push(("", "the escrow is suspended, so checks wait for their commit".to_owned()));
             }
@@ -272,8 +289,13 @@ impl ReportView {
 }
 
 impl From<ForfeitReport> for ForfeitView {
-    fn from(ForfeitReport { units, recovers_after, suspends_escrow, .. }: ForfeitReport) -> Self {
-        ForfeitView { units, recovers_after_us: micros(recovers_after), suspends_escrow }
+    fn from(ForfeitReport { units, recovers_after, suspends_escrow, fraction_ppm, .. }: ForfeitReport) -> Self {
+        ForfeitView {
+            units,
+            recovers_after_us: micros(recovers_after),
+            suspends_escrow,
+            fraction_ppm: Some(fraction_ppm).filter(|ppm| *ppm > 0),
+        }
     }
 }
 

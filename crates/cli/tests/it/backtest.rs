@@ -201,7 +201,7 @@ fn encodings_and_line_endings_give_the_same_results() {
     let check = "{\"at_us\": 0, \"policy\": \"user\", \"key\": \"\u{10a}\u{a01}\u{1f511}\"}";
     let plain = format!("\n{check}\n{{\"at_us\": 0, \"refund\": 1}}\n{check}");
     let granted = "{\"policy\":\"user\",\"key\":\"\u{10a}\u{a01}\u{1f511}\",\"allowed\":true,\"limit\":2,\"remaining\":1,\
-                   \"reset_after_us\":1000000}";
+                   \"used\":1,\"reset_after_us\":1000000}";
     let expected = format!("{granted}\n{{\"refunded\":true}}\n{granted}\n");
     let windows = format!("\u{feff}{}\r\n \t\r\n", plain.replace('\n', "\r\n"));
     let concatenated = plain.replace("\n{", "\n\u{feff}{");
@@ -227,7 +227,8 @@ fn file_that_is_not_text_is_rejected_with_the_cause() {
 
 #[test]
 fn exported_numbers_and_nulls_are_read_like_plain_ones() {
-    let expected = r#"{"policy":"user","key":"7","allowed":true,"limit":2,"remaining":0,"reset_after_us":749999}"#;
+    let expected =
+        r#"{"policy":"user","key":"7","allowed":true,"limit":2,"remaining":0,"used":2,"reset_after_us":749999}"#;
     for fields in [
         r#""at_us": 1772452800250001, "key": "7", "cost": 2"#,
         r#""at_us": 1772452800250001.0, "key": 7, "cost": 2.0"#,

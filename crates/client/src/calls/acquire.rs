@@ -82,6 +82,12 @@ impl<'a> Acquire<'a> {
         self
     }
 
+    /// Sets a caller-supplied window for the key. See [`Limit::window`](crate::Limit::window).
+    pub fn window(mut self, length: Duration) -> Self {
+        self.spec.set_caller_window(length);
+        self
+    }
+
     /// Sets the longest time to wait, counted from when the call is awaited. The default is 10 s and the maximum is one
     /// hour. The call can overrun this by the latency of the cluster's response.
     ///

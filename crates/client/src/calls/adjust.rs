@@ -57,6 +57,11 @@ impl<'a> Adjust<'a> {
         Adjust { dispatcher, limit, units, deadline: None }
     }
 
+    /// Sets a caller-supplied window, in case the adjustment starts one. See [`Limit::window`].
+    pub fn window(self, length: Duration) -> Self {
+        Adjust { limit: self.limit.window(length), ..self }
+    }
+
     /// Sets how long to wait for the adjustment, counted from when it is awaited. The default is three seconds, or the
     /// client's deadline if that is longer.
     pub fn deadline(mut self, deadline: Duration) -> Self {

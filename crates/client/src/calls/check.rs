@@ -85,6 +85,12 @@ impl<'a> Check<'a> {
         self
     }
 
+    /// Sets a caller-supplied window for every key in this check. See [`Limit::window`](crate::Limit::window).
+    pub fn window(mut self, length: Duration) -> Self {
+        self.spec.set_caller_window(length);
+        self
+    }
+
     /// For a leaky bucket, denies the check if its [`delay`](Decision::delay) would be longer than `wait`.
     #[inline]
     pub fn max_delay(mut self, wait: Duration) -> Self {

@@ -68,6 +68,12 @@ impl<'a> Reserve<'a> {
         self
     }
 
+    /// Sets a caller-supplied window for every key in this reservation. See [`Limit::window`](crate::Limit::window).
+    pub fn window(mut self, length: Duration) -> Self {
+        self.spec.set_caller_window(length);
+        self
+    }
+
     /// Sets how long the reservation can be settled, from 1 µs to one hour. The default is one minute. After that, the
     /// full reserved cost stays charged.
     pub fn ttl(mut self, ttl: Duration) -> Self {

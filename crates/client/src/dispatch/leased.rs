@@ -64,7 +64,9 @@ impl Dispatcher {
     /// Returns the table of leases, unless the limit's policy certainly has no lease, or the limit is caller-supplied.
     #[inline]
     fn leases_for(&self, limit: &Limit<'_>) -> Option<&Arc<Leases>> {
-        let may_have_lease = self.engine.policy_version.may_have_lease(limit.policy) && limit.caller_limit.is_none();
+        let may_have_lease = self.engine.policy_version.may_have_lease(limit.policy)
+            && limit.caller_limit.is_none()
+            && limit.caller_window.is_none();
         self.leases.as_ref().filter(|_| may_have_lease)
     }
 

@@ -41,6 +41,9 @@ fn of_limit(policy: &PolicyDef, limit: &LimitDecision, aged_by: Duration) -> Win
     if algorithm.is_concurrency() {
         return Window::Concurrent;
     }
+    if policy.caller_window {
+        return Window::Unknown;
+    }
     // A block lengthens `reset_after`, and a lease or the local share has its own.
     let is_comparable =
         !(is_local || limit.leased || limit.reset_after.is_zero()) && (limit.allowed || policy.block_for.is_none());
@@ -67,6 +70,7 @@ fn fits(algorithm: &AlgorithmDef, limit: &LimitDecision, reset_after: Micros) ->
             reset_after.0 == left + window.0 || (reset_after.0 == left && !limit.charged)
         }
         AlgorithmDef::SlidingLog { window, .. } => reset_after == window || (reset_after < window && !limit.charged),
+        AlgorithmDef::FirstUseWindow { window, .. } => reset_after <= window,
         // Debts and reservations lengthen the wait too, so only a short one proves another rate.
         AlgorithmDef::TokenBucket { refill: rate, .. } | AlgorithmDef::LeakyBucket { rate, .. } => {
             let used = limit.limit.saturating_sub(limit.remaining);

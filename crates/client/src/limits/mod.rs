@@ -20,7 +20,7 @@ use crate::time::to_micros;
 use crate::transport::pool::Pool;
 use crate::transport::token::Token;
 use crate::transport::unary::Idempotency;
-use crate::types::check_spec::{CheckSpec, limit};
+use crate::types::check_spec::{CheckSpec, Limit, limit};
 
 mod call;
 mod principal;
@@ -173,9 +173,21 @@ impl Limits {
 
     /// Records `units` of usage without a check, or gives them back if negative.
     pub async fn adjust(&self, policy: &str, key: &str, units: i64) -> Result<Adjusted, Error> {
-        CheckSpec::from(limit(policy, key)).validate()?;
-        let (idempotency_key, repeat) = self.key_of_charge()?;
-        let request = v1::LimitsAdjustRequest { policy: policy.into(), key: key.into(), units, idempotency_key };
+        self.adjust_in_window(policy, key, units, None).await
+    }
+
+    /// Like [`adjust`](Self::adjust), with the caller's window, if any. See [`Limit::window`](crate::Limit::window).
+    pub async fn adjust_in_window(
+        &self,
+        policy: &str,
+        key: &str,
+        units: i64,
+        window: Option<Duration>,
+    ) -> Result<Adjusted, Error> {
+        CheckSpec::from(window.into_iter().fold(limit(policy, key), Limit::window)).validate()?;
+        let ((idempotency_key, repeat), window_us) = (self.key_of_charge()?, window.map(micros));
+        let request =
+            v1::LimitsAdjustRequest { policy: policy.into(), key: key.into(), units, idempotency_key, window_us };
         adjusted(&self.call_with(repeat, request, |mut node, request| async move { node.adjust(request).await }).await?)
     }
 
@@ -260,6 +272,7 @@ fn limits_to_wire(spec: &mut CheckSpec<'_>) -> Result<Vec<v1::CallerLimit>, Erro
         key: one.key,
         cost: Some(one.cost),
         limit: one.caller_limit,
+        window_us: one.caller_window.map(|window| window.0.unsigned_abs()),
     });
     Ok(limits.collect())
 }

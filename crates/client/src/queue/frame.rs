@@ -103,6 +103,7 @@ impl FrameBuilder {
         } else {
             self.packer.check_with_limits(position, &limits, &caller_limits(spec), spec.peek, max_delay);
         }
+        self.packer.supply_windows(spec.windows());
     }
 
     pub(crate) fn operation(&mut self, operation: &KeyCommand<'_, '_>, version: u64, slot: ReplySlot) {
@@ -118,10 +119,12 @@ impl FrameBuilder {
             KeyCommand::Reserve { spec, ttl } if spec.is_lease => self.packer.lease(position, &limit_refs(spec), *ttl),
             KeyCommand::Reserve { spec, ttl } => {
                 self.packer.reserve_with_limits(position, &limit_refs(spec), &caller_limits(spec), *ttl);
+                self.packer.supply_windows(spec.windows());
             }
             KeyCommand::Adjust { spec, units } => {
                 for limit in &spec.limits {
                     self.packer.adjust(position, limit.policy_id(), limit.key.as_bytes(), *units);
+                    self.packer.supply_windows([limit.caller_window].into_iter());
                 }
             }
             KeyCommand::Reset(spec) => {
@@ -300,6 +303,7 @@ fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
             copy(&mut out.max_delays_us, &frame.max_delays_us, at..at + 1);
             copy(&mut out.costs, &frame.costs, limits.clone());
             copy(&mut out.caller_limits, &frame.caller_limits, limits.clone());
+            copy(&mut out.caller_windows_us, &frame.caller_windows_us, limits.clone());
             copy(&mut out.policies, &frame.policies, limits.clone());
             out.key_lengths.extend_from_slice(lengths);
             keys.extend_from_slice(frame.keys.get(key..key + bytes).unwrap_or_default());

@@ -5,12 +5,14 @@
 
 use std::time::Duration;
 
-use quorate_core::{Cost, PolicyId};
+use quorate_core::caps::{SPAN_MAX_US, SPAN_MIN_US};
+use quorate_core::{Cost, Micros, PolicyId};
 use smallvec::SmallVec;
 
 use super::policies::{Policies, ResolvedPolicy};
 use crate::caps;
 use crate::error::Error;
+use crate::time::to_micros;
 
 /// One limit of a check: a policy, a key and a cost. Created by [`limit`].
 ///
@@ -30,6 +32,8 @@ pub struct Limit<'a> {
     pub(crate) cost: u64,
     /// The caller-supplied limit, if any.
     pub(crate) caller_limit: Option<u64>,
+    /// The caller-supplied window, if any.
+    pub(crate) caller_window: Option<Micros>,
     /// The policy's ID in the cluster, once it has been looked up. Building a decision moves it out.
     pub(crate) resolved: Option<ResolvedPolicy>,
 }
@@ -45,7 +49,7 @@ pub struct Limit<'a> {
 /// assert_eq!(both.len(), 2);
 /// ```
 pub fn limit(policy: &str, key: impl Into<String>) -> Limit<'_> {
-    Limit { policy, key: key.into(), cost: 1, caller_limit: None, resolved: None }
+    Limit { policy, key: key.into(), cost: 1, caller_limit: None, caller_window: None, resolved: None }
 }
 
 impl Limit<'_> {
@@ -64,6 +68,16 @@ impl Limit<'_> {
     #[inline]
     pub fn limit(mut self, units: u64) -> Self {
         self.caller_limit = Some(units);
+        self
+    }
+
+    /// Sets the length of the key's window, in case this call starts one. A running window keeps its end.
+    ///
+    /// The check fails as [invalid](crate::ErrorKind::Invalid) unless the policy has `caller_window = true`, and
+    /// `length` is from 1 ms to the policy's `window`.
+    #[inline]
+    pub fn window(mut self, length: Duration) -> Self {
+        self.caller_window = Some(to_micros(length));
         self
     }
 }
@@ -166,9 +180,9 @@ impl<'a> CheckSpec<'a> {
         let mut joined: SmallVec<[Limit<'_>; 1]> = SmallVec::with_capacity(self.limits.len());
         for limit in self.limits.drain(..) {
             match joined.iter_mut().find(|one| one.policy == limit.policy && one.key == limit.key) {
-                Some(one) if one.caller_limit != limit.caller_limit => {
+                Some(one) if (one.caller_limit, one.caller_window) != (limit.caller_limit, limit.caller_window) => {
                     return Err(Error::invalid(format!(
-                        "the check names a key of policy {} twice, with different limits; supply the same one",
+                        "the check names a key of policy {} twice, with different limits or windows; supply the same ones",
                         limit.policy
                     )));
                 }
@@ -183,6 +197,16 @@ impl<'a> CheckSpec<'a> {
     /// Sets the caller's limit for every limit of the check.
     pub(crate) fn set_caller_limit(&mut self, units: u64) {
         self.limits.iter_mut().for_each(|limit| limit.caller_limit = Some(units));
+    }
+
+    /// Sets the caller's window for every limit of the check.
+    pub(crate) fn set_caller_window(&mut self, length: Duration) {
+        self.limits.iter_mut().for_each(|limit| limit.caller_window = Some(to_micros(length)));
+    }
+
+    /// Returns the caller's window of each limit.
+    pub(crate) fn windows(&self) -> impl Iterator<Item = Option<Micros>> + Clone {
+        self.limits.iter().map(|limit| limit.caller_window)
     }
 
     /// Returns the total length of the keys in bytes.
@@ -225,6 +249,10 @@ impl Limit<'_> {
         }
         if let Some(units) = self.caller_limit.filter(|units| Cost::new(*units).is_none()) {
             let text = format!("the limit {units} for policy {} is above {}, the maximum", self.policy, Cost::MAX);
+            return Err(Error::invalid(text));
+        }
+        if let Some(window) = self.caller_window.filter(|window| !(SPAN_MIN_US..=SPAN_MAX_US).contains(&window.0)) {
+            let text = format!("the window {window} for policy {} is not between 1ms and 366d", self.policy);
             return Err(Error::invalid(text));
         }
         self.validate_cost()

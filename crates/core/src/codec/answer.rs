@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 21] = [
+    const ALL: [&str; 23] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -395,6 +395,8 @@ pub(crate) mod invalid {
         reasons::UNKNOWN_PLAN,
         reasons::TOO_MANY_ASSIGNMENTS,
         reasons::ASSIGNMENT,
+        reasons::NO_CALLER_WINDOW,
+        reasons::CALLER_WINDOW_RANGE,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

@@ -8,6 +8,7 @@
 //! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
 //! assign     = key:text  ring:fixed  secret:16  top up:byte  (plan:text  anchor?)?                     version 4
 //! named      = item  (name:part)?*                                                one name per key     version 4
+//! windows    = (window:int)?*     after a check with limits: one per limit. After an adjustment: one   version 4
 //! anchor     = seconds:int  is instant:byte                                                            version 4
 //! value?     = 0  |  1 value
 //! ```
@@ -95,19 +96,21 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
         },
     );
     put_part(out, |out| match command {
-        ShardCommand::CheckWithLimits { check, limits, ttl } => {
+        ShardCommand::CheckWithLimits { check, limits, windows, ttl } => {
             put_check(out, check);
             put_uint(out, limits.len() as u64);
             limits.iter().for_each(|limit| put_optional(out, *limit, put_uint));
             put_optional(out, ttl.map(|ttl| ttl.0), put_int);
+            windows.iter().for_each(|window| put_optional(out, window.map(|window| window.0), put_int));
         }
         ShardCommand::Lease { check, ttl } => {
             put_check(out, check);
             put_int(out, ttl.0);
         }
-        ShardCommand::Adjust { policy, key, units } => {
+        ShardCommand::Adjust { policy, key, units, window } => {
             put_target(out, *policy, *key);
             put_int(out, *units);
+            window.iter().for_each(|window| put_optional(out, Some(window.0), put_int));
         }
         ShardCommand::Renew { receipt, charges } => {
             put_position(out, *receipt);
@@ -139,9 +142,15 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
             check: get_check(body)?,
             limits: (0..body.count(1)?).map(|_| body.optional(Reader::uint)).collect::<Result<_, _>>()?,
             ttl: body.optional(Reader::int)?.map(Micros),
+            windows: get_windows(body)?,
         },
         LEASE => ShardCommand::Lease { check: get_check(body)?, ttl: Micros(body.int()?) },
-        ADJUST => ShardCommand::Adjust { policy: get_policy_id(body)?, key: get_key(body)?, units: body.int()? },
+        ADJUST => ShardCommand::Adjust {
+            policy: get_policy_id(body)?,
+            key: get_key(body)?,
+            units: body.int()?,
+            window: if body.left() > 0 { get_window(body)? } else { None },
+        },
         RENEW => ShardCommand::Renew { receipt: get_position(body)?, charges: get_charges(body)?.into_vec() },
         RESET => ShardCommand::ResetAndCount { policy: get_policy_id(body)?, key: get_key(body)? },
         SET_OVERRIDE => ShardCommand::SetOverride {
@@ -164,6 +173,14 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
     })
 }
 
+fn get_window(body: &mut Reader<'_>) -> Result<Option<Micros>, DecodeError> {
+    Ok(body.optional(Reader::int)?.map(Micros))
+}
+
+fn get_windows(body: &mut Reader<'_>) -> Result<Vec<Option<Micros>>, DecodeError> {
+    std::iter::from_fn(|| (body.left() > 0).then(|| get_window(body))).collect()
+}
+
 /// Appends a command that another one wraps.
 fn put_item(out: &mut Vec<u8>, command: &ShardCommand) {
     if command.min_version() == ShardVersion::FIRST {
@@ -177,9 +194,10 @@ fn put_item(out: &mut Vec<u8>, command: &ShardCommand) {
 
 /// Decodes the output of [`put_item`] after its `tag`. The `refused` kinds are not decoded, which bounds the recursion.
 fn get_item(tag: u8, body: &mut Reader<'_>, refused: &[u64]) -> Result<Option<ShardCommand>, DecodeError> {
-    match (tag, body.uint()?) {
-        (1, kind) => body.record(|body| get_command(kind, body)).map(Some),
-        (2, kind) if !refused.contains(&kind) => body.record(|body| get_one(kind, body)).map(Some),
+    let kind = if matches!(tag, 1 | 2) { body.uint()? } else { 0 };
+    match tag {
+        1 => body.record(|body| get_command(kind, body)).map(Some),
+        2 if !refused.contains(&kind) => body.record(|body| get_one(kind, body)).map(Some),
         _ => Ok(None),
     }
 }

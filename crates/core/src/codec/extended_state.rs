@@ -2,6 +2,7 @@
 //!
 //! ```text
 //! calendar  = end:int  used:uint
+//! first use = start:int  end:int  used:uint                                                          version 4
 //! permits   = count:uint  (receipt  (time - the previous one):uint  units:uint)*
 //! annotated = state  override?  void?  blocked until:int  refundable until:int  due:int
 //! recorded  = annotated  name:part  count:uint  (start:int  end:int  used:uint  limit?  plan?)*      version 4
@@ -26,6 +27,14 @@ fn get_time(from: &mut Reader<'_>) -> Result<Stamp, DecodeError> {
 
 pub(super) fn get_calendar(from: &mut Reader<'_>) -> Result<State, DecodeError> {
     Ok(State::Calendar { end: get_time(from)?, used: from.uint()? })
+}
+
+pub(super) fn get_first_use(from: &mut Reader<'_>) -> Result<State, DecodeError> {
+    let (start, end, used) = (get_time(from)?, get_time(from)?, from.uint()?);
+    if !(1..=caps::SPAN_MAX_US).contains(&(end.0 - start.0)) {
+        return Err(DecodeError::OutOfBounds("the length of a key's window"));
+    }
+    Ok(State::FirstUse { start, end, used })
 }
 
 pub(super) fn put_permits(out: &mut Vec<u8>, permits: &Permits) {

@@ -12,7 +12,6 @@ pub(crate) mod extended_command;
 mod extended_state;
 mod group;
 pub(crate) mod options;
-pub(crate) mod plans;
 pub(crate) mod policy;
 pub(crate) mod state;
 

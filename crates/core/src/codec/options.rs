@@ -35,6 +35,8 @@ const LATER: u8 = 128;
 const RECORD_USAGE: u8 = 1;
 const ANCHOR: u8 = 2;
 const PLANS: u8 = 4;
+const FIRST_USE: u8 = 8;
+const CALLER_WINDOW: u8 = 16;
 
 pub(super) fn put_change(out: &mut Vec<u8>, change: &PolicyChange) {
     out.push((change_kind(change) == AMEND).into());
@@ -99,8 +101,13 @@ fn get_options_list(from: &mut Reader<'_>) -> Result<Vec<(PolicyId, PolicyOption
 fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
     let PolicyOptions { escrow, lease, ref calendar, caller_limit, block_for, concurrency, untracked, .. } = *options;
     let anchor = calendar.as_ref().and_then(Calendar::anchor);
-    let later =
-        sum_of([(RECORD_USAGE, options.record_usage), (ANCHOR, anchor.is_some()), (PLANS, !options.plans.is_empty())]);
+    let later = sum_of([
+        (RECORD_USAGE, options.record_usage),
+        (ANCHOR, anchor.is_some()),
+        (PLANS, !options.plans.is_empty()),
+        (FIRST_USE, options.first_use),
+        (CALLER_WINDOW, options.caller_window),
+    ]);
     let flags = [
         (ESCROW, escrow.is_some()),
         (LEASE, lease.is_some()),
@@ -154,7 +161,9 @@ fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
         untracked: has(UNTRACKED),
         ..PolicyOptions::default()
     };
-    let later = if has(LATER) { from.flags(RECORD_USAGE | ANCHOR | PLANS, "a policy's options")? } else { 0 };
+    let known = RECORD_USAGE | ANCHOR | PLANS | FIRST_USE | CALLER_WINDOW;
+    let later = if has(LATER) { from.flags(known, "a policy's options")? } else { 0 };
+    (options.first_use, options.caller_window) = (later & FIRST_USE != 0, later & CALLER_WINDOW != 0);
     options.record_usage = later & RECORD_USAGE != 0;
     if later & ANCHOR != 0 {
         let calendar = options.calendar.ok_or(DecodeError::OutOfBounds("an anchor without a calendar"))?;

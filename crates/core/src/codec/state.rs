@@ -3,7 +3,7 @@
 use std::borrow::Cow;
 
 use super::extended_state::{
-    get_annotated, get_calendar, get_permits, get_record, put_annotated, put_permits, put_record,
+    get_annotated, get_calendar, get_first_use, get_permits, get_record, put_annotated, put_permits, put_record,
 };
 use super::{DecodeError, Reader, put_fixed};
 use crate::caps;
@@ -21,6 +21,8 @@ const PERMITS: u8 = 7;
 pub(super) const ANNOTATED: u8 = 8;
 /// The kind of an annotated state with a usage record, which needs shard version 4.
 pub(super) const RECORDED: u8 = 9;
+/// The kind of a first-use window, which needs shard version 4.
+const FIRST_USE: u8 = 10;
 
 pub(crate) fn put_bounds(out: &mut Vec<u8>, bounds: &Bounds) {
     for bound in [bounds.keys, bounds.log_bytes, bounds.sessions, bounds.session_bytes] {
@@ -98,6 +100,12 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
             put_int(out, end.0);
             put_uint(out, *used);
         }
+        State::FirstUse { start, end, used } => {
+            out.push(FIRST_USE);
+            put_int(out, start.0);
+            put_int(out, end.0);
+            put_uint(out, *used);
+        }
         State::Permits(permits) => {
             out.push(PERMITS);
             put_permits(out, permits);
@@ -125,6 +133,7 @@ pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
         4 => State::SlidingLog(Box::new(get_log(from)?)),
         5 => State::HeldBucket(Box::new(get_held(from)?)),
         CALENDAR => get_calendar(from)?,
+        FIRST_USE => get_first_use(from)?,
         PERMITS => State::Permits(Box::new(get_permits(from)?)),
         ANNOTATED => State::WithMetadata(Box::new(get_annotated(from)?)),
         RECORDED => {

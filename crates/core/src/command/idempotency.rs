@@ -124,6 +124,11 @@ impl IdempotencyKey {
 }
 
 impl Idempotent {
+    pub(super) fn min_version(&self) -> crate::ShardVersion {
+        let own = if self.options.is_some() { crate::ShardVersion::SHARES } else { crate::ShardVersion::ESCROW };
+        self.command().map_or(own, |command| command.min_version().max(own))
+    }
+
     pub(super) fn new(key: IdempotencyKey, command: Option<ShardCommand>) -> Self {
         Idempotent { key, command, options: None, released: ReleasedItem::default() }
     }

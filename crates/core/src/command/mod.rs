@@ -157,9 +157,17 @@ impl CommandList {
         self.commands.iter().map(|(_, command)| command.min_version()).fold(ShardVersion::FIRST, Ord::max)
     }
 
-    /// Returns whether every shard version accepts the commands. No other list is answered before its commit.
+    /// Returns whether every shard version accepts the commands.
     #[inline]
     pub fn is_basic(&self) -> bool {
         self.min_version() == ShardVersion::FIRST
+    }
+
+    /// Returns whether the list can be an [early step](crate::ShardStep::early) in a shard of `version`: its commands
+    /// are basic, or from [`ShardVersion::SHARES`] on checks with caller-supplied limits.
+    #[inline]
+    pub fn can_be_early(&self, version: ShardVersion) -> bool {
+        let is_early = |command: &ShardCommand| version >= ShardVersion::SHARES && command.as_early_check().is_some();
+        self.commands.iter().all(|(_, command)| command.min_version() == ShardVersion::FIRST || is_early(command))
     }
 }

@@ -18,7 +18,7 @@ use crate::version::ShardVersion;
 ///
 /// ```
 /// use quorate_core::{Fingerprint, PolicyId, ShardCommand, ShardVersion};
-/// let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -5 };
+/// let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -5, window: None };
 /// assert!(adjust.may_restore_allowance());
 /// assert_eq!((ShardCommand::Tick.min_version(), adjust.min_version()), (ShardVersion::FIRST, ShardVersion::ESCROW));
 /// ```
@@ -76,12 +76,15 @@ pub enum ShardCommand {
     Bounds(Bounds),
     /// Opens a session with an ID from a range that belongs to the current Raft term.
     OpenSession,
-    /// A check, a peek or a reservation with caller-supplied limits. Answers with a decision.
+    /// A check, a peek or a reservation with caller-supplied limits or windows. Answers with a decision.
     CheckWithLimits {
         /// The check to evaluate.
         check: Check,
         /// The caller's limit, if any, for each of the check's limits. Of several for one key, the smallest counts.
         limits: Vec<Option<u64>>,
+        /// The caller's window, if any, for each of the check's limits. Empty if there is none. Of several for one key,
+        /// the longest counts.
+        windows: Vec<Option<Micros>>,
         /// The time to live if the check is a reservation.
         ttl: Option<Micros>,
     },
@@ -101,6 +104,8 @@ pub enum ShardCommand {
         key: Fingerprint,
         /// The units to record, or to give back if negative: at most 10^12 either way.
         units: i64,
+        /// The caller's window, in case the adjustment starts one.
+        window: Option<Micros>,
     },
     /// Moves the permits of a granted check to the current time. Answers with the number that still counted.
     Renew {
@@ -214,15 +219,15 @@ impl ShardCommand {
             }
             Self::Reset { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => ShardVersion::FIRST,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
-            Self::Idempotent(command) if command.options.is_some() => ShardVersion::SHARES,
-            Self::Idempotent(command) if matches!(command.command(), Some(Self::Named(_))) => ShardVersion::SHARES,
+            Self::CheckWithLimits { windows, .. } if !windows.is_empty() => ShardVersion::SHARES,
+            Self::Adjust { window: Some(_), .. } => ShardVersion::SHARES,
             Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
             Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
             Self::CheckWithLimits { .. } | Self::Lease { .. } | Self::Adjust { .. } | Self::Renew { .. } => {
                 ShardVersion::ESCROW
             }
             Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::ESCROW,
-            Self::Idempotent(_) => ShardVersion::ESCROW,
+            Self::Idempotent(command) => command.min_version(),
         }
     }
 
@@ -242,6 +247,21 @@ impl ShardCommand {
             | Self::Reserve { check, .. }
             | Self::CheckWithLimits { check, .. }
             | Self::Lease { check, .. } => Some(check),
+            _ => None,
+        }
+    }
+
+    /// Returns the check and its caller-supplied limits, if this is a check or peek that a leader can answer before its
+    /// commit. The limits are empty if the caller supplies none.
+    #[inline]
+    pub fn as_early_check(&self) -> Option<(&Check, &[Option<u64>])> {
+        match self {
+            Self::Check(check) => Some((check, &[])),
+            Self::CheckWithLimits { check, limits, windows, ttl: None }
+                if windows.is_empty() && limits.len() == check.limits.len() =>
+            {
+                Some((check, limits))
+            }
             _ => None,
         }
     }
@@ -302,7 +322,7 @@ impl ShardCommand {
         };
         let more = match self.unwrapped() {
             Self::Settle { actual, .. } => 10 * actual.len(),
-            Self::CheckWithLimits { limits, .. } => 11 * limits.len(),
+            Self::CheckWithLimits { limits, .. } => 22 * limits.len(),
             Self::Assign(assign) => 64 + assign.key.len() + assign.plan.as_deref().map_or(0, str::len),
             Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
             _ => 0,

@@ -34,16 +34,43 @@ pub enum Command {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Operation {
-    Check { check: Check, limits: Vec<Option<u64>>, ttl: Option<Micros> },
-    Lease { check: Check, ttl: Micros },
-    Adjust { policy: PolicyId, key: Fingerprint, units: i64 },
-    Renew { receipt: Position, charges: Vec<Charge> },
-    Reset { policy: PolicyId, key: Fingerprint },
-    SetOverride { policy: PolicyId, key: Fingerprint, value: Arc<Override>, top_up: bool },
-    RemoveOverride { policy: PolicyId, key: Fingerprint },
+    Check {
+        check: Check,
+        limits: Vec<Option<u64>>,
+        ttl: Option<Micros>,
+    },
+    Lease {
+        check: Check,
+        ttl: Micros,
+    },
+    Adjust {
+        policy: PolicyId,
+        key: Fingerprint,
+        units: i64,
+    },
+    Renew {
+        receipt: Position,
+        charges: Vec<Charge>,
+    },
+    Reset {
+        policy: PolicyId,
+        key: Fingerprint,
+    },
+    SetOverride {
+        policy: PolicyId,
+        key: Fingerprint,
+        value: Arc<Override>,
+        top_up: bool,
+    },
+    RemoveOverride {
+        policy: PolicyId,
+        key: Fingerprint,
+    },
     Idempotent(Box<Idempotent>),
     Assign(Box<Assign>),
     Named(Box<Named>),
+    /// A command with a caller-supplied window, for which the variants above have no field.
+    Windowed(Box<ShardCommand>),
 }
 
 #[deprecated(note = "use `ShardCommand`")]
@@ -119,16 +146,19 @@ impl From<Command> for ShardCommand {
 impl From<Operation> for ShardCommand {
     fn from(operation: Operation) -> Self {
         match operation {
-            Operation::Check { check, limits, ttl } => Self::CheckWithLimits { check, limits, ttl },
+            Operation::Check { check, limits, ttl } => {
+                Self::CheckWithLimits { check, limits, windows: Vec::new(), ttl }
+            }
             Operation::Reset { policy, key } => Self::ResetAndCount { policy, key },
             Operation::Lease { check, ttl } => Self::Lease { check, ttl },
-            Operation::Adjust { policy, key, units } => Self::Adjust { policy, key, units },
+            Operation::Adjust { policy, key, units } => Self::Adjust { policy, key, units, window: None },
             Operation::Renew { receipt, charges } => Self::Renew { receipt, charges },
             Operation::SetOverride { policy, key, value, top_up } => Self::SetOverride { policy, key, value, top_up },
             Operation::RemoveOverride { policy, key } => Self::RemoveOverride { policy, key },
             Operation::Idempotent(command) => Self::Idempotent(command),
             Operation::Assign(command) => Self::Assign(command),
             Operation::Named(command) => Self::Named(command),
+            Operation::Windowed(command) => *command,
         }
     }
 }
@@ -158,10 +188,13 @@ pub(super) fn split(command: ShardCommand) -> Result<Command, Operation> {
         S::OpenSession => Command::OpenSession,
         S::ChangePolicies(PolicyChange::Install(set)) => Command::Install(PolicySet::clone(&set)),
         S::ChangePolicies(PolicyChange::Amend { amendment, .. }) => Command::Amend(amendment),
-        S::CheckWithLimits { check, limits, ttl } => return Err(Operation::Check { check, limits, ttl }),
+        S::CheckWithLimits { .. } | S::Adjust { .. } if command.min_version() > ShardVersion::ESCROW => {
+            return Err(Operation::Windowed(Box::new(command)));
+        }
+        S::CheckWithLimits { check, limits, ttl, .. } => return Err(Operation::Check { check, limits, ttl }),
         S::ResetAndCount { policy, key } => return Err(Operation::Reset { policy, key }),
         S::Lease { check, ttl } => return Err(Operation::Lease { check, ttl }),
-        S::Adjust { policy, key, units } => return Err(Operation::Adjust { policy, key, units }),
+        S::Adjust { policy, key, units, .. } => return Err(Operation::Adjust { policy, key, units }),
         S::Renew { receipt, charges } => return Err(Operation::Renew { receipt, charges }),
         S::SetOverride { policy, key, value, top_up } => {
             return Err(Operation::SetOverride { policy, key, value, top_up });

@@ -1,6 +1,7 @@
 //! Changes of one key's usage that no check asks for: adjustments and forfeits.
 
 use super::calendar_window::CalendarWindow;
+use super::first_use::FirstUseWindow;
 use super::fixed_window::FixedWindow;
 use super::sliding_counter::SlidingCounter;
 use super::sliding_log;
@@ -56,6 +57,9 @@ impl State {
             }
             AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
                 CalendarWindow { limit, calendar }.add(self, t, units.into());
+            }
+            AlgorithmDef::FirstUseWindow { limit, window } => {
+                FirstUseWindow { limit, window }.add(self, t, units.into());
             }
             AlgorithmDef::SlidingCounter { limit, window } => {
                 *self = SlidingCounter { limit, window: window.0 }.give_back(self.counts(), t, size.get()).into();

@@ -1,6 +1,7 @@
 //! Evaluates and charges a key's state with its policy's algorithm.
 
 use super::calendar_window::CalendarWindow;
+use super::first_use::FirstUseWindow;
 use super::fixed_window::FixedWindow;
 use super::permits::Permits;
 use super::sliding_counter::SlidingCounter;
@@ -37,6 +38,7 @@ impl State {
             AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
                 CalendarWindow { limit, calendar }.verdict(self, t, cost)
             }
+            AlgorithmDef::FirstUseWindow { limit, window } => FirstUseWindow { limit, window }.verdict(self, t, cost),
             AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => {
                 self.read_log(|log| sliding_log::Rule { limit, window: window.0 }.verdict(log, t, cost))
             }
@@ -62,6 +64,7 @@ impl State {
             AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
                 CalendarWindow { limit, calendar }.status(self, t)
             }
+            AlgorithmDef::FirstUseWindow { limit, window } => FirstUseWindow { limit, window }.status(self, t),
             AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => {
                 self.read_log(|log| sliding_log::Rule { limit, window: window.0 }.status(log, t))
             }
@@ -125,6 +128,9 @@ impl State {
             AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
                 CalendarWindow { limit, calendar }.add(self, t, cost.get().into());
             }
+            AlgorithmDef::FirstUseWindow { limit, window } => {
+                FirstUseWindow { limit, window }.add(self, t, cost.get().into());
+            }
             AlgorithmDef::SlidingLog { limit, window } => {
                 sliding_log::Rule { limit, window: window.0 }.charge(self.log(), t, cost.get());
             }
@@ -159,8 +165,8 @@ impl State {
     }
 
     /// Evaluates one limit and charges it if granted: [`verdict`](State::verdict), [`charge`](State::charge) and
-    /// [`status`](State::status) in one step. Returns `None` for a calendar window, and for the states that do
-    /// not fit in a table slot.
+    /// [`status`](State::status) in one step. Returns `None` for a calendar or first-use window, and for the states
+    /// that do not fit in a table slot.
     #[inline]
     pub(crate) fn check_and_charge(
         &self,

@@ -1,10 +1,11 @@
-//! Everything that decides one limit of a check: the policy, a caller-supplied limit, and the key's plan, override and
-//! block. The numbers of each replace those before it.
+//! Everything that decides one limit of a check: the policy, a caller-supplied limit and window, and the key's plan,
+//! override and block. The numbers of each replace those before it.
 //!
 //! Most limits have only a policy. Each method tests for that first, and then calls the algorithm directly.
 
 use std::borrow::Cow;
 
+use super::forfeited::{ForfeitedFraction, fraction_of};
 use super::state::State;
 use super::verdict::{LimitStatus, Verdict};
 use crate::answer::LimitAnswer;
@@ -17,6 +18,9 @@ use crate::units::{Cost, Micros, Stamp};
 pub(crate) struct EffectiveLimit<'a> {
     pub(crate) policy: &'a PolicyDef,
     pub(crate) caller_limit: Option<u64>,
+    pub(crate) caller_window: Option<Micros>,
+    /// The policy's forfeited fraction, unless it has ended.
+    pub(crate) forfeited: Option<&'a ForfeitedFraction>,
     /// The key's assignment. Its plan need not name the policy.
     pub(crate) assignment: Option<&'a Assignment>,
     /// Whether the shard's version has answers that state the units used past the limit.
@@ -27,12 +31,24 @@ impl<'a> EffectiveLimit<'a> {
     /// Creates the limit that applies to a key outside any check.
     #[inline]
     pub(crate) fn of(policy: &'a PolicyDef, assignment: Option<&'a Assignment>) -> Self {
-        EffectiveLimit { policy, caller_limit: None, assignment, states_used: false }
+        EffectiveLimit {
+            policy,
+            caller_limit: None,
+            caller_window: None,
+            forfeited: None,
+            assignment,
+            states_used: false,
+        }
     }
 
     #[inline]
     fn is_plain(&self, state: &State) -> bool {
-        self.caller_limit.is_none() && self.assignment.is_none() && state.annotations().is_none()
+        self.has_policy_numbers() && self.forfeited.is_none() && state.annotations().is_none()
+    }
+
+    #[inline]
+    fn has_policy_numbers(&self) -> bool {
+        self.caller_limit.is_none() && self.caller_window.is_none() && self.assignment.is_none()
     }
 
     /// Returns the key's assignment, if its plan names the policy.
@@ -63,16 +79,42 @@ impl<'a> EffectiveLimit<'a> {
     /// Returns the key's numbers without its override.
     #[inline]
     pub(crate) fn base(&self) -> Cow<'a, AlgorithmDef> {
-        if self.caller_limit.is_none() && self.assignment.is_none() {
+        if self.has_policy_numbers() {
             return Cow::Borrowed(&self.policy.algorithm);
         }
         let algorithm = self.caller_limit.into_iter().fold(self.policy.algorithm.clone(), AlgorithmDef::with_units);
+        let algorithm = self.caller_window.into_iter().fold(algorithm, AlgorithmDef::with_first_use_window);
         Cow::Owned(self.assignment.into_iter().fold(algorithm, |algorithm, it| self.policy.planned(algorithm, it)))
     }
 
     /// Returns the key's effective algorithm.
     pub(crate) fn algorithm(&self, state: &State) -> AlgorithmDef {
         state.algorithm(&self.base())
+    }
+
+    /// Returns whether the key's plan or override sets a window or a rate of its own.
+    pub(crate) fn has_own_pace(&self, state: &State) -> bool {
+        let sets_pace =
+            |it: &Assignment| it.anchor.is_some() || self.policy.plan(&it.plan).is_some_and(Override::sets_pace);
+        self.planned().is_some_and(sets_pace) || state.overridden().is_some_and(|value| value.sets_pace())
+    }
+
+    /// Returns the usage that counts at `t` under the key's `algorithm`: its own, and the forfeited part of its limit.
+    fn counted<'s>(&self, state: &'s State, algorithm: &AlgorithmDef, t: Stamp) -> Cow<'s, State> {
+        let Some(forfeited) = self.forfeited else { return Cow::Borrowed(state.usage()) };
+        let own = EffectiveLimit::of(self.policy, self.assignment).algorithm(state);
+        let mut usage = state.usage().clone();
+        if own.has_same_pace(&self.policy.algorithm) {
+            let units = fraction_of(algorithm.size(), forfeited.ppm_at(t));
+            usage.adjust(&algorithm.clone().with_first_use_window(Micros(forfeited.until.0 - t.0)), t, units as i64);
+        }
+        Cow::Owned(usage)
+    }
+
+    /// Returns the units that count at `t`, even past the limit. The algorithm must not be a bucket.
+    pub(crate) fn used_units(&self, state: &State, t: Stamp) -> u64 {
+        let algorithm = self.algorithm(state);
+        self.counted(state, &algorithm, t).used_units(&algorithm, t)
     }
 
     /// Applies what time alone changes by `t`, in order: the ends of the key's override and of a recorded window.
@@ -90,7 +132,7 @@ impl<'a> EffectiveLimit<'a> {
         let status = self.status(state, t);
         (answer.limit, answer.remaining, answer.reset_after) = (status.limit, status.remaining, status.reset_after);
         if status.remaining == 0 && self.states_used && self.policy.algorithm.reports_used() {
-            answer.mark = answer.mark_for(state.usage().used_units(&self.algorithm(state), t));
+            answer.mark = answer.mark_for(self.used_units(state, t));
         }
     }
 
@@ -104,7 +146,8 @@ impl<'a> EffectiveLimit<'a> {
 
     #[inline(never)]
     fn general_verdict(&self, state: &State, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
-        let usual = state.usage().verdict(&self.algorithm(state), t, cost, max_delay);
+        let algorithm = self.algorithm(state);
+        let usual = self.counted(state, &algorithm, t).verdict(&algorithm, t, cost, max_delay);
         let Some(until) = state.blocked_until(t).filter(|_| cost > Cost::ZERO) else { return usual };
         let usual_wait = if usual.allowed { Some(Micros(0)) } else { usual.retry_after };
         Verdict::denied(usual_wait.map(|wait| wait.max(Micros(until.0 - t.0))))
@@ -120,7 +163,8 @@ impl<'a> EffectiveLimit<'a> {
 
     #[inline(never)]
     fn general_status(&self, state: &State, t: Stamp) -> LimitStatus {
-        let usual = state.usage().status(&self.algorithm(state), t);
+        let algorithm = self.algorithm(state);
+        let usual = self.counted(state, &algorithm, t).status(&algorithm, t);
         let Some(until) = state.blocked_until(t) else { return usual };
         LimitStatus { remaining: 0, reset_after: usual.reset_after.max(Micros(until.0 - t.0)), ..usual }
     }

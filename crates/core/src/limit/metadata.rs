@@ -168,7 +168,19 @@ impl State {
 
     /// Returns whether the state needs shard version 4.
     pub(crate) fn needs_version_4(&self) -> bool {
-        self.record().is_some() || self.overridden().is_some_and(|value| value.anchor.is_some())
+        self.record().is_some()
+            || self.overridden().is_some_and(|value| value.anchor.is_some())
+            || matches!(self.usage(), State::FirstUse { .. })
+    }
+
+    /// Voids the charges before `position`, where the key's first-use window has lost its last unit. The next window may
+    /// start at the same time, so times cannot tell their charges apart. Only an adjustment leaves charges that can still
+    /// be refunded then, and it annotates the key.
+    pub(crate) fn void_ended_window(&mut self, position: Position) {
+        if let State::WithMetadata(annotated) = self {
+            let keep_until = annotated.void.unwrap_or_default().keep_until.max(annotated.refundable_until);
+            annotated.void = Some(VoidBefore { position, stamp: Stamp(0), keep_until });
+        }
     }
 
     /// Returns the end of the key's override, if it has one that ends.

@@ -18,7 +18,10 @@ impl AlgorithmDef {
     pub(crate) fn has_same_pace(&self, other: &AlgorithmDef) -> bool {
         match (self.calendar(), other.calendar()) {
             (Some(one), Some(other)) => one.has_same_settings(other),
-            (None, None) => self.is_same_kind(other) && (self.window(), self.rate()) == (other.window(), other.rate()),
+            (None, None) => {
+                let pace = |it: &AlgorithmDef| (it.window(), it.rate(), it.is_first_use());
+                self.is_same_kind(other) && pace(self) == pace(other)
+            }
             _ => false,
         }
     }
@@ -46,11 +49,20 @@ impl State {
         }
         if !old.is_same_kind(new) || self.is_recovered(old, t) {
             // The two empty states decide alike, but replicas must agree on which one a key stores.
-            let is_extended = |algorithm: &A| matches!(algorithm, A::CalendarWindow { .. } | A::Concurrency { .. });
+            let is_extended = |algorithm: &A| {
+                matches!(algorithm, A::CalendarWindow { .. } | A::FirstUseWindow { .. } | A::Concurrency { .. })
+            };
             return if is_extended(old) || is_extended(new) { State::NEW } else { State::new(new) };
         }
         // The key has not recovered, so a fixed window's units are those of the current window.
-        let used = if let State::FixedWindow { used, .. } | State::Calendar { used, .. } = self { used } else { 0 };
+        let used = match self {
+            State::FixedWindow { used, .. } | State::Calendar { used, .. } | State::FirstUse { used, .. } => used,
+            _ => 0,
+        };
+        if let A::FirstUseWindow { window, .. } = new {
+            let start = if let State::FirstUse { start, .. } = self { start } else { t };
+            return State::FirstUse { start, end: self.recovered_at(old).min(Stamp(t.0 + window.0)), used };
+        }
         match (old, new, &mut self) {
             (_, &A::FixedWindow { limit, window }, _) => {
                 return WindowUsage { window: FixedWindow { limit, window: window.0 }.window_of(t), used }.into();

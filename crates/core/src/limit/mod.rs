@@ -13,8 +13,8 @@
 //! Each algorithm has its own file. `state` holds a key's state, and these modules pass it to its algorithm: `dispatch`
 //! for checks, `undo` for refunds, settlements and renewals, `adjust` for adjustments and forfeits, `migrate` for policy
 //! changes, and `recovery` for the sweep. They take a key's usage, which `metadata` wraps with its override and block.
-//! `record` keeps ended windows there. `effective` combines those with a plan and a caller-supplied limit,
-//! and `composite` decides a check of several limits. `pace` is
+//! `record` keeps ended windows there. `effective` combines those with a plan, a caller-supplied limit and
+//! the fraction in `forfeited`, and `composite` decides a check of several limits. `pace` is
 //! the arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
 
 mod adjust;
@@ -23,7 +23,9 @@ pub(crate) mod composite;
 mod dispatch;
 mod effective;
 mod exact;
+mod first_use;
 mod fixed_window;
+mod forfeited;
 mod leaky_bucket;
 mod log;
 mod metadata;
@@ -44,6 +46,7 @@ mod verdict;
 pub(crate) use adjust::AdjustError;
 pub(crate) use dispatch::SingleOutcome;
 pub(crate) use effective::EffectiveLimit;
+pub(crate) use forfeited::{ForfeitedFraction, fraction_of};
 pub(crate) use log::SlidingLog;
 pub(crate) use metadata::{HashedOverride, StateWithMetadata, VoidBefore};
 pub(crate) use permits::Permits;

@@ -7,9 +7,11 @@
 use std::sync::Arc;
 
 use super::effective::EffectiveLimit;
+use super::first_use::FirstUseWindow;
 use super::state::State;
 use crate::caps;
 use crate::digest::{Hash, Part};
+use crate::policy::AlgorithmDef;
 use crate::units::Stamp;
 
 /// The accounted size of a record without its name. It includes all ended windows, so that ending one needs no memory.
@@ -66,7 +68,13 @@ impl EffectiveLimit<'_> {
     /// Returns the key's total in the window that contains `t`, or `None` unless its algorithm is a fixed window.
     pub(crate) fn window_at(&self, state: &State, t: Stamp) -> Option<EndedWindow> {
         let algorithm = self.algorithm(state);
-        let (start, end) = algorithm.window_at(t)?;
+        let (start, end) = match algorithm {
+            AlgorithmDef::FirstUseWindow { limit, window } => {
+                let (start, end, _) = FirstUseWindow { limit, window }.at(state.usage(), t);
+                (start, end)
+            }
+            _ => algorithm.window_at(t)?,
+        };
         Some(EndedWindow {
             start,
             end,

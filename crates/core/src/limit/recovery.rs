@@ -49,7 +49,8 @@ impl State {
     #[inline(never)]
     fn extended_recovered_at_us(&self, algorithm: &AlgorithmDef) -> i128 {
         match (algorithm, self) {
-            (AlgorithmDef::CalendarWindow { .. }, State::Calendar { end, used: 1.. }) => end.0.into(),
+            (AlgorithmDef::CalendarWindow { .. }, State::Calendar { end, used: 1.. })
+            | (AlgorithmDef::FirstUseWindow { .. }, State::FirstUse { end, used: 1.., .. }) => end.0.into(),
             (&AlgorithmDef::Concurrency { limit, ttl }, State::Permits(permits)) => {
                 sliding_log::Rule { limit, window: ttl.0 }.recovered_at_us(permits.log())
             }

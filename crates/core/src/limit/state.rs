@@ -47,6 +47,13 @@ pub(crate) enum State {
         /// The units used in that window.
         used: u64,
     },
+    /// The state of a fixed window that started at the key's first use.
+    FirstUse {
+        start: Stamp,
+        /// Later than `start`, by at most the longest window.
+        end: Stamp,
+        used: u64,
+    },
     /// The state of a sliding log.
     SlidingLog(Box<SlidingLog>),
     /// The state of a token bucket with open reservations.
@@ -78,7 +85,7 @@ impl State {
             }
             AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. } => State::SlidingLog(Box::default()),
             AlgorithmDef::SlidingCounter { .. } => State::SlidingCounter { window: 0, prev: 0, curr: 0 },
-            AlgorithmDef::TokenBucket { .. } => State::TokenBucket { full_at: 0 },
+            AlgorithmDef::TokenBucket { .. } | AlgorithmDef::FirstUseWindow { .. } => State::NEW,
             AlgorithmDef::LeakyBucket { .. } => State::LeakyBucket { next: 0 },
         }
     }
@@ -89,9 +96,9 @@ impl State {
         matches!(self, State::SlidingLog(_) | State::HeldBucket(_) | State::Permits(_) | State::WithMetadata(_))
     }
 
-    /// Returns whether the state needs shard version 3.
+    /// Returns whether the state needs shard version 3 or later.
     pub(crate) fn is_extended(&self) -> bool {
-        matches!(self, State::Calendar { .. } | State::Permits(_) | State::WithMetadata(_))
+        matches!(self, State::Calendar { .. } | State::FirstUse { .. } | State::Permits(_) | State::WithMetadata(_))
     }
 
     /// Returns whether this state could have been written by time `t`: it must not refer to a future window or log
@@ -109,6 +116,7 @@ impl State {
             (AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. }, State::SlidingLog(log)) => {
                 log.newest() <= t
             }
+            (_, State::FirstUse { start, .. }) => *start <= t,
             (_, State::Permits(permits)) => permits.log().newest() <= t,
             (_, State::WithMetadata(annotated)) => annotated.usage.is_possible(&annotated.algorithm(algorithm), t),
             _ => true,

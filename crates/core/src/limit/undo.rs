@@ -5,6 +5,7 @@
 //! reservation that [is held](State::is_held) is never void.
 
 use super::calendar_window::CalendarWindow;
+use super::first_use::FirstUseWindow;
 use super::fixed_window::FixedWindow;
 use super::sliding_counter::SlidingCounter;
 use super::sliding_log;
@@ -112,6 +113,9 @@ impl State {
             }
             AlgorithmDef::CalendarWindow { limit, ref calendar, .. } => {
                 return CalendarWindow { limit, calendar }.refund(self, t, at, units);
+            }
+            AlgorithmDef::FirstUseWindow { limit, window } => {
+                return FirstUseWindow { limit, window }.refund(self, t, at, units);
             }
             AlgorithmDef::SlidingCounter { limit, window } => {
                 SlidingCounter { limit, window: window.0 }.refund(self.counts(), t, at, units).into()

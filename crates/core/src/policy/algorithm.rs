@@ -30,6 +30,13 @@ pub enum AlgorithmDef {
         /// The window that a client without calendars sees. It affects no decision.
         nominal_window: Micros,
     },
+    /// A fixed window that starts with a key's first charge, like a counter with an expiry. It needs cluster version 4.
+    FirstUseWindow {
+        /// The units per window: 0 to 10^12.
+        limit: u64,
+        /// The window length: 1 ms to 366 days.
+        window: Micros,
+    },
     /// Grants at most `limit` units in any interval of length `window`, exactly.
     SlidingLog {
         /// The units per window: 0 to 100,000.
@@ -76,7 +83,7 @@ impl AlgorithmDef {
     /// Returns the algorithm's name as written in a policy file.
     pub fn name(&self) -> &'static str {
         match self {
-            Self::FixedWindow { .. } | Self::CalendarWindow { .. } => "fixed_window",
+            Self::FixedWindow { .. } | Self::CalendarWindow { .. } | Self::FirstUseWindow { .. } => "fixed_window",
             Self::SlidingLog { .. } => "sliding_log",
             Self::SlidingCounter { .. } => "sliding_counter",
             Self::TokenBucket { .. } => "token_bucket",
@@ -90,6 +97,7 @@ impl AlgorithmDef {
         match *self {
             Self::FixedWindow { limit, .. }
             | Self::CalendarWindow { limit, .. }
+            | Self::FirstUseWindow { limit, .. }
             | Self::SlidingLog { limit, .. }
             | Self::SlidingCounter { limit, .. }
             | Self::Concurrency { limit, .. } => ("limit", limit),
@@ -103,6 +111,7 @@ impl AlgorithmDef {
     pub fn with_units(mut self, units: u64) -> Self {
         let (Self::FixedWindow { limit: own, .. }
         | Self::CalendarWindow { limit: own, .. }
+        | Self::FirstUseWindow { limit: own, .. }
         | Self::SlidingLog { limit: own, .. }
         | Self::SlidingCounter { limit: own, .. }
         | Self::Concurrency { limit: own, .. }
@@ -123,6 +132,7 @@ impl AlgorithmDef {
         match *self {
             Self::FixedWindow { window, .. }
             | Self::CalendarWindow { nominal_window: window, .. }
+            | Self::FirstUseWindow { window, .. }
             | Self::SlidingLog { window, .. }
             | Self::SlidingCounter { window, .. }
             | Self::Concurrency { ttl: window, .. } => Some(window),
@@ -143,6 +153,16 @@ impl AlgorithmDef {
         if let Self::CalendarWindow { calendar, .. } = self { Some(calendar) } else { None }
     }
 
+    /// Returns whether windows start at a key's first use.
+    pub fn is_first_use(&self) -> bool {
+        matches!(self, Self::FirstUseWindow { .. })
+    }
+
+    /// Returns a [`FirstUseWindow`](Self::FirstUseWindow) with another length, and any other algorithm unchanged.
+    pub(crate) fn with_first_use_window(self, window: Micros) -> Self {
+        if let Self::FirstUseWindow { limit, .. } = self { Self::FirstUseWindow { limit, window } } else { self }
+    }
+
     /// Returns whether grants are permits.
     pub fn is_concurrency(&self) -> bool {
         matches!(self, Self::Concurrency { .. })
@@ -156,7 +176,7 @@ impl AlgorithmDef {
         Micros(i64::try_from(work.div_ceil(units.max(1).into())).unwrap_or(i64::MAX))
     }
 
-    /// Returns the end of the fixed window that contains `t`, or `None` for another algorithm.
+    /// Returns the end of the fixed window that contains `t`, or `None` for another algorithm or if each key has its own.
     pub fn next_reset(&self, t: Stamp) -> Option<Stamp> {
         match self {
             Self::CalendarWindow { calendar, .. } => Some(calendar.next_reset(t)),
@@ -178,7 +198,7 @@ impl AlgorithmDef {
         }
     }
 
-    /// Returns the start and the end of the fixed window that contains `t`, or `None` for another algorithm.
+    /// Returns the start and the end of the window that [`next_reset`](Self::next_reset) ends.
     pub fn window_at(&self, t: Stamp) -> Option<(Stamp, Stamp)> {
         match self {
             Self::CalendarWindow { calendar, .. } => Some(calendar.window_at(t)),
@@ -201,6 +221,7 @@ impl AlgorithmDef {
         match &mut algorithm {
             Self::FixedWindow { limit, window }
             | Self::CalendarWindow { limit, nominal_window: window, .. }
+            | Self::FirstUseWindow { limit, window }
             | Self::SlidingLog { limit, window }
             | Self::SlidingCounter { limit, window }
             | Self::Concurrency { limit, ttl: window } => {

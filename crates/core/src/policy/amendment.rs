@@ -102,15 +102,11 @@ impl PolicyChange {
         PolicyChange::Amend { amendment, options: changed.map(|id| (id, new.options(id).clone())).collect() }
     }
 
-    /// Returns whether the change has an anchor, quarters, plans or recorded usage, which need shard version 4.
+    /// Returns whether the change has options that need shard version 4.
     pub(crate) fn needs_version_4(&self) -> bool {
-        let needs = |options: &PolicyOptions| {
-            let has_later_calendar = options.calendar.as_ref().is_some_and(|calendar| calendar.needs_version_4());
-            has_later_calendar || options.record_usage || !options.plans.is_empty()
-        };
         match self {
-            PolicyChange::Install(catalog) => catalog.all_options().any(|(_, options)| needs(options)),
-            PolicyChange::Amend { options, .. } => options.iter().any(|(_, options)| needs(options)),
+            PolicyChange::Install(catalog) => catalog.all_options().any(|(_, options)| options.needs_version_4()),
+            PolicyChange::Amend { options, .. } => options.iter().any(|(_, options)| options.needs_version_4()),
         }
     }
 

@@ -40,6 +40,8 @@ pub struct PolicyDef {
     pub lease: Option<Portion>,
     /// Whether a check may have a caller-supplied limit.
     pub caller_limit: bool,
+    /// Whether a call that starts a key's window may supply its length, up to the policy's.
+    pub caller_window: bool,
     /// The time for which a key is locked out after a denial.
     pub block_for: Option<Micros>,
     /// Whether nodes include the policy's keys in their tracking of the busiest keys.
@@ -65,6 +67,7 @@ impl PolicyDef {
             escrow: None,
             lease: None,
             caller_limit: false,
+            caller_window: false,
             block_for: None,
             track_keys: true,
             record_usage: false,
@@ -81,6 +84,19 @@ impl PolicyDef {
     /// Returns the escrow of a key without an override in units, or 0 if there is none.
     pub fn escrow_units(&self) -> u64 {
         self.escrow.map_or(0, |escrow| escrow.of(self.algorithm.size()))
+    }
+
+    /// Returns the escrow in parts per million if it refers to the limit of each check, as it does with `caller_limit`.
+    pub(crate) fn caller_escrow_ppm(&self) -> Option<u32> {
+        match self.escrow {
+            Some(Portion::Ppm(ppm @ 1..)) if self.caller_limit => Some(ppm),
+            _ => None,
+        }
+    }
+
+    /// Returns whether a leader can grant any check early.
+    pub(crate) fn has_escrow(&self) -> bool {
+        self.escrow_units() > 0 || self.caller_escrow_ppm().is_some()
     }
 
     /// Returns the largest lease in units, or 0 if leases are off.
@@ -145,6 +161,9 @@ pub(super) const ALGORITHMS: [&str; 6] =
     ["fixed_window", "sliding_log", "sliding_counter", "token_bucket", "leaky_bucket", "concurrency"];
 const WINDOWS_AND_BUCKET: &[&str] = &["token_bucket", "fixed_window", "sliding_counter", "sliding_log"];
 
+/// The value of `align` for windows that start at a key's first use.
+pub(super) const FIRST_USE: &str = "first_use";
+
 /// The setting that shows a policy's plans. A file has them in tables of their own.
 pub(super) const PLANS: &str = "plans";
 
@@ -155,6 +174,7 @@ pub(super) const FIELDS: &[Row] = &[
         AlgorithmDef::CalendarWindow { .. } | AlgorithmDef::Concurrency { .. } => None,
         algorithm => algorithm.window().map(Duration),
     }),
+    Row::parameter("align", |policy| text(FIRST_USE).filter(|_| policy.algorithm.is_first_use())),
     Row::parameter("calendar", |policy| text(policy.algorithm.calendar()?.period().name())),
     Row::parameter("timezone", |policy| text(policy.algorithm.calendar()?.timezone())),
     Row::parameter("starts_on", |policy| policy.algorithm.calendar().and_then(starts_on)),
@@ -190,7 +210,16 @@ pub(super) const FIELDS: &[Row] = &[
         role: Role::Option {
             read: |given, policy| given.boolean().map(|it| policy.caller_limit = it),
             algorithms: &["fixed_window", "sliding_counter", "sliding_log"],
-            excludes: &["escrow", "lease"],
+            excludes: &["lease"],
+        },
+    },
+    Row {
+        name: "caller_window",
+        show: |policy| Some(Flag(policy.caller_window)),
+        role: Role::Option {
+            read: |given, policy| given.boolean().map(|it| policy.caller_window = it),
+            algorithms: &["fixed_window"],
+            excludes: &[],
         },
     },
     Row {

@@ -4,7 +4,7 @@
 //! The caller parses the source format (TOML or JSON), passes a boolean as the text `true` or `false`, and tracks line
 //! numbers. Range checks are left to [`PolicyDef::validate`], so that files and the wire protocol reject the same values.
 
-use super::def::{ALGORITHMS, FIELDS, PLANS, Role};
+use super::def::{ALGORITHMS, FIELDS, FIRST_USE, PLANS, Role};
 pub use super::override_fields::{read_override, read_plan_limit};
 use super::validate::unsupported;
 pub use super::values::FieldValue;
@@ -55,7 +55,8 @@ const ALIASES: [(&str, &str); 3] = [
     ("sliding_window_log", "sliding_log"),
     ("sliding_window_counter", "sliding_counter"),
 ];
-const CALENDAR_FIELDS: [&str; 4] = ["calendar", "timezone", "starts_on", "anchor"];
+/// The fields that place the windows of a `fixed_window`.
+const WINDOW_FIELDS: [&str; 5] = ["calendar", "timezone", "starts_on", "anchor", "align"];
 
 /// The type that a caller reads policies into.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -125,7 +126,8 @@ pub(crate) fn read_with_literals(
         let options = policy.options().map(|(name, _)| (name, name));
         let calendar = policy.algorithm.calendar().map(|_| ("calendar", "calendar"));
         let permits = policy.algorithm.is_concurrency().then_some(("algorithm", "concurrency"));
-        for (field, lost) in calendar.into_iter().chain(options).chain(permits) {
+        let align = policy.algorithm.is_first_use().then_some(("align", "align"));
+        for (field, lost) in calendar.into_iter().chain(align).chain(options).chain(permits) {
             reader.add(
                 field,
                 format!("{lost} would be lost, because a `Policy` cannot hold it; call `{instead}` instead"),
@@ -212,7 +214,7 @@ impl<'a> Reader<'a> {
         };
         let basic = FIELDS.iter().filter(|row| matches!(row.role, Role::Basic(_))).map(|row| row.name);
         let options = FIELDS.iter().filter(|row| row.is_option() && row.name != PLANS).map(|row| row.name);
-        let later: Vec<&str> = CALENDAR_FIELDS.into_iter().chain(options).collect();
+        let later: Vec<&str> = WINDOW_FIELDS.into_iter().chain(options).collect();
         let offered = own.iter().chain(later.iter().filter(|_| self.target == Target::Def)).copied();
         let known: Vec<&'static str> = ["name", "algorithm"].into_iter().chain(basic).chain(offered).collect();
         for (i, field) in self.fields.iter().enumerate() {
@@ -258,6 +260,7 @@ impl<'a> Reader<'a> {
             (Some(_), algorithm) => self.add("calendar", unsupported("calendar", algorithm, &["fixed_window"]).message),
             (None, _) => {}
         }
+        self.align(&mut policy.algorithm);
         for row in FIELDS {
             if row.name == "share" {
                 self.require_local_for_share(&policy);
@@ -267,6 +270,21 @@ impl<'a> Reader<'a> {
             }
         }
         policy
+    }
+
+    fn align(&mut self, algorithm: &mut AlgorithmDef) {
+        let read = |given: Given<'_>| given.choice(&["epoch", FIRST_USE], |name| name);
+        let Some(align) = self.field("align", false, read) else { return };
+        match *algorithm {
+            AlgorithmDef::FixedWindow { limit, window } if align == FIRST_USE => {
+                *algorithm = AlgorithmDef::FirstUseWindow { limit, window };
+            }
+            AlgorithmDef::FixedWindow { .. } => {}
+            AlgorithmDef::CalendarWindow { .. } => {
+                self.add("align", "align and calendar both set the start of a window; remove one of them".into());
+            }
+            _ => self.add("align", unsupported("align", algorithm, &["fixed_window"]).message),
+        }
     }
 
     fn read_algorithm(&mut self) -> Option<AlgorithmDef> {

@@ -86,11 +86,6 @@ impl PolicyDef {
         }
     }
 
-    /// Returns whether the policy uses anything that needs shard version 4.
-    pub(crate) fn needs_version_4(&self) -> bool {
-        self.record_usage || !self.plans.is_empty() || self.algorithm.calendar().is_some_and(|it| it.needs_version_4())
-    }
-
     fn plan_index(&self, name: &str) -> Result<usize, usize> {
         self.plans.binary_search_by(|limit| limit.plan.as_str().cmp(name))
     }

@@ -53,6 +53,9 @@ pub struct PolicyOptions {
     pub concurrency: bool,
     pub untracked: bool,
     pub record_usage: bool,
+    /// Makes a fixed window start at a key's first use.
+    pub first_use: bool,
+    pub caller_window: bool,
     pub plans: Vec<PlanLimit>,
 }
 
@@ -66,8 +69,19 @@ impl PolicyOptions {
         concurrency: false,
         untracked: false,
         record_usage: false,
+        first_use: false,
+        caller_window: false,
         plans: Vec::new(),
     };
+
+    /// Returns whether any option, or their combination, needs shard version 4.
+    pub(crate) fn needs_version_4(&self) -> bool {
+        self.calendar.as_ref().is_some_and(Calendar::needs_version_4)
+            || self.record_usage
+            || self.first_use
+            || !self.plans.is_empty()
+            || (self.caller_limit && self.escrow.is_some())
+    }
 
     pub fn is_empty(&self) -> bool {
         self == Self::NONE
@@ -94,6 +108,8 @@ impl From<&PolicyDef> for PolicySpec {
             concurrency: algorithm.is_concurrency(),
             untracked: !policy.track_keys,
             record_usage: policy.record_usage,
+            first_use: algorithm.is_first_use(),
+            caller_window: policy.caller_window,
             plans: policy.plans.clone(),
         };
         let (name, algorithm, description) = (policy.name.clone(), algorithm.into(), policy.description.clone());
@@ -102,13 +118,16 @@ impl From<&PolicyDef> for PolicySpec {
     }
 }
 
-/// Ignores a calendar or permits that do not suit the algorithm. [`PolicySpec::validate`] reports them.
+/// Ignores a calendar, an alignment or permits that do not suit the algorithm. [`PolicySpec::validate`] reports them.
 impl From<PolicySpec> for PolicyDef {
     fn from(PolicySpec { policy, options }: PolicySpec) -> Self {
         let Policy { id, name, algorithm, mode, max_cost, on_unavailable, on_full, description } = policy;
         let algorithm = match (algorithm, options.calendar) {
             (Algorithm::FixedWindow { limit, window }, Some(calendar)) => {
                 AlgorithmDef::CalendarWindow { limit, calendar, nominal_window: window }
+            }
+            (Algorithm::FixedWindow { limit, window }, None) if options.first_use => {
+                AlgorithmDef::FirstUseWindow { limit, window }
             }
             (Algorithm::SlidingLog { limit, window }, _) if options.concurrency => {
                 AlgorithmDef::Concurrency { limit, ttl: window }
@@ -127,6 +146,7 @@ impl From<PolicySpec> for PolicyDef {
             escrow: options.escrow,
             lease: options.lease,
             caller_limit: options.caller_limit,
+            caller_window: options.caller_window,
             block_for: options.block_for,
             track_keys: !options.untracked,
             record_usage: options.record_usage,
@@ -139,6 +159,7 @@ impl From<&AlgorithmDef> for Algorithm {
     fn from(algorithm: &AlgorithmDef) -> Self {
         match *algorithm {
             AlgorithmDef::FixedWindow { limit, window }
+            | AlgorithmDef::FirstUseWindow { limit, window }
             | AlgorithmDef::CalendarWindow { limit, nominal_window: window, .. } => Self::FixedWindow { limit, window },
             AlgorithmDef::SlidingLog { limit, window } | AlgorithmDef::Concurrency { limit, ttl: window } => {
                 Self::SlidingLog { limit, window }
@@ -190,6 +211,10 @@ impl PolicySpec {
         if self.options.calendar.is_some() && policy.algorithm.calendar().is_none() {
             found.push(unsupported("calendar", &policy.algorithm, &["fixed_window"]));
         }
+        if self.options.first_use && !policy.algorithm.is_first_use() {
+            let message = "align = \"first_use\" needs a fixed_window without a calendar".to_owned();
+            found.push(FieldProblem { field: "align", message });
+        }
         PolicyProblems::check(found)
     }
 }
@@ -208,11 +233,18 @@ impl PolicyDef {
         PolicySpec::from(self).policy.into()
     }
 
+    /// Returns whether the policy uses anything that needs shard version 4.
+    pub(crate) fn needs_version_4(&self) -> bool {
+        PolicySpec::from(self).options.needs_version_4()
+    }
+
     /// Returns the policy as release 0.2.0 could store it, so that it can verify a snapshot.
     pub(crate) fn at_version_3(&self) -> PolicyDef {
         let mut spec = PolicySpec::from(self);
         spec.options.calendar = spec.options.calendar.map(|calendar| calendar.at_version_3());
         (spec.options.record_usage, spec.options.plans) = (false, Vec::new());
+        (spec.options.first_use, spec.options.caller_window) = (false, false);
+        spec.options.escrow.take_if(|_| self.caller_limit);
         spec.into()
     }
 }

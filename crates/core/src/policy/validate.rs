@@ -48,10 +48,7 @@ impl PolicyDef {
             problems.add("description", format!("description has {value} bytes; the maximum is {max}"));
         }
         problems.options(self);
-        if self.record_usage && self.on_full == OnFull::Evict {
-            let message = "record_usage does not work together with on_full = \"evict\"; remove one of them";
-            problems.add("record_usage", message.to_owned());
-        }
+        problems.combinations(self);
         problems.plans(self);
         PolicyProblems::check(problems.found)
     }
@@ -203,6 +200,48 @@ impl Validator {
                 _ => {}
             }
         }
+    }
+
+    /// Checks the rules that depend on the values of several fields.
+    fn combinations(&mut self, policy: &PolicyDef) {
+        let (is_first_use, is_fixed) = (policy.algorithm.is_first_use(), policy.algorithm.name() == "fixed_window");
+        let is_set = |portion: Option<Portion>| portion.is_some_and(|portion| !portion.is_zero());
+        let rules = [
+            (
+                policy.record_usage && policy.on_full == OnFull::Evict,
+                "record_usage",
+                "record_usage does not work together with on_full = \"evict\"; remove one of them",
+            ),
+            (
+                policy.caller_limit && is_set(policy.escrow) && !is_fixed,
+                "caller_limit",
+                "caller_limit does not work together with escrow, except in a fixed_window; remove one of them",
+            ),
+            (
+                policy.caller_limit && is_fixed && matches!(policy.escrow, Some(Portion::Units(1..))),
+                "escrow",
+                "with caller_limit, escrow must be a percentage such as \"2%\", because each check has its own limit",
+            ),
+            (
+                is_first_use && is_set(policy.escrow),
+                "escrow",
+                "escrow does not work together with align = \"first_use\"; remove one of them",
+            ),
+            (
+                is_first_use && is_set(policy.lease),
+                "lease",
+                "lease does not work together with align = \"first_use\"; remove one of them",
+            ),
+            (
+                policy.caller_window && is_fixed && !is_first_use,
+                "caller_window",
+                "caller_window needs align = \"first_use\"; set that, or remove caller_window",
+            ),
+        ];
+        rules
+            .into_iter()
+            .filter(|(is_broken, ..)| *is_broken)
+            .for_each(|(_, field, text)| self.add(field, text.into()));
     }
 
     fn plans(&mut self, policy: &PolicyDef) {

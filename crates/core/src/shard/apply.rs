@@ -13,6 +13,7 @@ use super::Shard;
 use super::check::answer;
 use super::session::{Admitted, find_in_run};
 use super::split::MOVED;
+use super::supplied::Supplied;
 use crate::answer::{Answer, Applied, CommandResult, Decision, Receipt, Refusal};
 use crate::codec::answer::{RunWriter, invalid};
 use crate::codec::entry::EntryError;
@@ -120,7 +121,7 @@ impl Shard {
             receipt.stamp = self.stamp;
             let mut answers = want_answers.then(|| Vec::with_capacity(group.commands.len()));
             match group.frame {
-                _ if *early && group.is_basic() => self.apply_early(group, &mut receipt, &mut answers),
+                _ if *early && group.can_be_early(self.version) => self.apply_early(group, &mut receipt, &mut answers),
                 None => self.apply_without_session(group, &mut receipt, &mut answers),
                 Some(frame) => self.apply_frame(frame, group, &mut receipt, &mut answers),
             }
@@ -263,19 +264,21 @@ impl Shard {
             ShardCommand::Idempotent(command) => return self.execute_once(command, receipt),
             ShardCommand::Tick => Answer::Done,
             ShardCommand::Check(check) => self.check(check, position),
-            ShardCommand::CheckWithLimits { check, limits, ttl } => {
-                answer(self.check_with_limits(check, limits, *ttl, position))
+            ShardCommand::CheckWithLimits { check, limits, windows, ttl } => {
+                answer(self.check_with_limits(check, Supplied { limits, windows }, *ttl, position))
             }
             ShardCommand::Reserve { check, ttl } => self.reserve(check, *ttl, position),
             ShardCommand::Lease { check, ttl } => self.lease(check, *ttl, position),
-            ShardCommand::Refund { receipt: of, at, charges } => self.refund(*of, *at, charges),
+            ShardCommand::Refund { receipt: of, at, charges } => self.refund(*of, *at, charges, position),
             ShardCommand::Settle { receipt: of, at, ttl, charges, actual } => {
                 self.settle(*of, *at, *ttl, charges, actual, position)
             }
             ShardCommand::Renew { receipt: of, charges } => {
                 Answer::Undone(charges.iter().fold(0, |sum, charge| sum.saturating_add(self.renew(*of, charge).into())))
             }
-            ShardCommand::Adjust { policy, key, units } => answer(self.adjust(*policy, *key, *units)),
+            ShardCommand::Adjust { policy, key, units, window } => {
+                answer(self.adjust(*policy, *key, *units, *window, position))
+            }
             ShardCommand::Reset { policy, key } => {
                 self.reset(*policy, *key, position).map_or_else(Answer::Refused, |_| Answer::Done)
             }

@@ -9,6 +9,7 @@ use super::Shard;
 use super::eviction::Capacity;
 use super::resolved::{ResolvedLimit, ResolvedLimits};
 use super::split::MOVED;
+use super::supplied::Supplied;
 use crate::answer::{Answer, Decision, Refusal};
 use crate::codec::answer::invalid;
 use crate::command::Check;
@@ -40,35 +41,38 @@ impl Shard {
     pub(super) fn check(&mut self, check: &Check, position: Position) -> Answer {
         match self.check_fast_path(check) {
             Some(limit) => Answer::Decision(Decision::single(limit, self.policy_version())),
-            None => answer(self.try_check(check, &[], position, Purpose::Check)),
+            None => answer(self.try_check(check, Supplied::NONE, position, Purpose::Check)),
         }
     }
 
     /// Charges a check that the leader has already granted. The leader made sure of the capacity, as far as it could
     /// foresee, and the grant cannot be taken back, so the shard's bounds do not apply.
-    pub(super) fn check_granted_early(&mut self, check: &Check, position: Position) -> Answer {
-        match self.check_fast_path(check) {
+    pub(super) fn check_granted_early(&mut self, check: &Check, limits: &[Option<u64>], position: Position) -> Answer {
+        match limits.is_empty().then(|| self.check_fast_path(check)).flatten() {
             Some(limit) => Answer::Decision(Decision::single(limit, self.policy_version())),
-            None => answer(self.try_check(check, &[], position, Purpose::EarlyGrant)),
+            None => answer(self.try_check(check, Supplied::limits(limits), position, Purpose::EarlyGrant)),
         }
     }
 
     pub(super) fn reserve(&mut self, check: &Check, ttl: Micros, position: Position) -> Answer {
-        answer(self.try_reserve(check, &[], ttl, position))
+        answer(self.try_reserve(check, Supplied::NONE, ttl, position))
     }
 
     /// Decides a check, or a reservation if it has a `ttl`, with caller-supplied limits.
     pub(super) fn check_with_limits(
         &mut self,
         check: &Check,
-        limits: &[Option<u64>],
+        supplied: Supplied<'_>,
         ttl: Option<Micros>,
         position: Position,
     ) -> Result<Decision, Refusal> {
+        let count = check.limits.len();
         match ttl {
-            _ if limits.len() != check.limits.len() => Err(Refusal::Invalid(reasons::CALLER_LIMIT_COUNT)),
-            Some(ttl) => self.try_reserve(check, limits, ttl, position),
-            None => self.try_check(check, limits, position, Purpose::Check),
+            _ if supplied.limits.len() != count || ![0, count].contains(&supplied.windows.len()) => {
+                Err(Refusal::Invalid(reasons::CALLER_LIMIT_COUNT))
+            }
+            Some(ttl) => self.try_reserve(check, supplied, ttl, position),
+            None => self.try_check(check, supplied, position, Purpose::Check),
         }
     }
 
@@ -84,7 +88,7 @@ impl Shard {
     fn try_reserve(
         &mut self,
         check: &Check,
-        caller_limits: &[Option<u64>],
+        supplied: Supplied<'_>,
         ttl: Micros,
         position: Position,
     ) -> Result<Decision, Refusal> {
@@ -94,13 +98,13 @@ impl Shard {
         if ttl.0 <= 0 || ttl > caps::RESERVATION {
             return Err(Refusal::Invalid(invalid::TTL));
         }
-        self.try_check(check, caller_limits, position, Purpose::Reservation { expires: self.stamp.saturating_add(ttl) })
+        self.try_check(check, supplied, position, Purpose::Reservation { expires: self.stamp.saturating_add(ttl) })
     }
 
     fn try_check(
         &mut self,
         check: &Check,
-        caller_limits: &[Option<u64>],
+        supplied: Supplied<'_>,
         position: Position,
         purpose: Purpose,
     ) -> Result<Decision, Refusal> {
@@ -110,8 +114,8 @@ impl Shard {
             Purpose::Reservation { expires } => (Some(expires), true),
         };
         let mut resolved = self.resolve(check, self.stamp)?;
-        if !caller_limits.is_empty() {
-            self.add_caller_limits(&mut resolved, check, caller_limits)?;
+        if !supplied.limits.is_empty() {
+            self.add_supplied(&mut resolved, check, supplied)?;
         }
         let cannot_hold = if expires.is_some() { self.check_reservable(&resolved)? } else { 0 };
         if check.peek {
@@ -209,31 +213,6 @@ impl Shard {
         self.owns(key)
     }
 
-    /// Validates the caller-supplied limits, one for each of the check's, and adds them to the resolved limits.
-    fn add_caller_limits(
-        &self,
-        resolved: &mut [ResolvedLimit],
-        check: &Check,
-        caller_limits: &[Option<u64>],
-    ) -> Result<(), Refusal> {
-        for resolved in resolved {
-            let own = check.limits.iter().zip(caller_limits);
-            let own = own.filter(|(limit, _)| Key { fingerprint: limit.key, policy: limit.policy } == resolved.key);
-            let given = own.filter_map(|(_, given)| *given);
-            let Some(largest) = given.clone().max() else { continue };
-            let policy = self.installed.policy(resolved.policy_index);
-            if !policy.caller_limit {
-                return Err(Refusal::Invalid(reasons::NO_CALLER_LIMIT));
-            }
-            let is_log = matches!(policy.algorithm, AlgorithmDef::SlidingLog { .. });
-            if largest > if is_log { caps::SLIDING_LOG_LIMIT } else { caps::UNITS } {
-                return Err(Refusal::Invalid(reasons::CALLER_LIMIT_RANGE));
-            }
-            resolved.caller_limit = given.min();
-        }
-        Ok(())
-    }
-
     /// Refuses a reservation that one of its enforced limits cannot hold. Shadow-mode limits never refuse: those that
     /// cannot hold it are returned as a bitmask of limit indexes to skip.
     fn check_reservable(&self, resolved: &[ResolvedLimit]) -> Result<u32, Refusal> {
@@ -270,12 +249,20 @@ impl Shard {
 
     #[inline]
     pub(super) fn effective(&self, resolved: &ResolvedLimit) -> EffectiveLimit<'_> {
-        let ResolvedLimit { policy_index: at, caller_limit, .. } = *resolved;
+        let ResolvedLimit { policy_index: at, caller_limit, caller_window, .. } = *resolved;
         let (assignment, states_used) = (self.assignment(resolved), self.has_shares());
-        EffectiveLimit { policy: self.installed.policy(at), caller_limit, assignment, states_used }
+        let forfeited = self.installed.forfeited(at, self.stamp);
+        EffectiveLimit {
+            policy: self.installed.policy(at),
+            caller_limit,
+            caller_window,
+            forfeited,
+            assignment,
+            states_used,
+        }
     }
 
-    /// Returns the numbers of a limit's key without its override and the caller's limit.
+    /// Returns the numbers of a limit's key without its override and the caller's.
     pub(super) fn base(&self, resolved: &ResolvedLimit) -> Cow<'_, AlgorithmDef> {
         EffectiveLimit::of(self.installed.policy(resolved.policy_index), self.assignment(resolved)).base()
     }

@@ -23,7 +23,7 @@ use super::session::Admitted;
 use crate::answer::{Answer, CommandResult, Receipt};
 use crate::caps;
 use crate::codec::answer::RunWriter;
-use crate::command::{CommandList, ShardCommand};
+use crate::command::CommandList;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position, Term};
 use crate::limit::State;
@@ -122,12 +122,18 @@ impl Shard {
     /// than two escrows, or with nothing. So they are never short of more than three.
     pub fn may_open_escrow(&self, stamp: Stamp, policy: PolicyId) -> bool {
         let Some(at) = self.installed.find(policy) else { return false };
-        self.installed.policy(at).escrow_units() > 0 && !self.is_escrow_suspended(at, self.time_at(stamp))
+        self.installed.policy(at).has_escrow() && !self.is_escrow_suspended(at, self.time_at(stamp))
     }
 
     pub(super) fn is_escrow_suspended(&self, at: usize, t: Stamp) -> bool {
         if crate::planted!(ForfeitsUnbounded) {
             return false;
+        }
+        if let Some((forfeited, ppm)) =
+            self.installed.forfeited(at, t).zip(self.installed.policy(at).caller_escrow_ppm())
+            && (forfeited.is_all_at(t) || u64::from(forfeited.ppm) > MAX_OPEN_SHORTFALL * u64::from(ppm))
+        {
+            return true;
         }
         let default = self.installed.default_state(at).at(t);
         if !self.has_shares() || *default == State::NEW {
@@ -165,9 +171,9 @@ impl Shard {
         bytes.clear();
         let mut run = RunWriter::begin(&mut bytes, receipt);
         for (place, command) in &group.commands {
-            let answer = match command {
-                ShardCommand::Check(check) => self.check_granted_early(check, receipt.position()),
-                command => self.execute(command, receipt).1,
+            let answer = match command.as_early_check() {
+                Some((check, limits)) => self.check_granted_early(check, limits, receipt.position()),
+                None => self.execute(command, receipt).1,
             };
             run.add(&mut bytes, *place, receipt.place, &answer);
             if let Some(answers) = answers {

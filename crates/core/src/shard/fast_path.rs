@@ -30,6 +30,7 @@ impl Shard {
         if policy.mode != Mode::Enforce
             || policy.block_for.is_some()
             || policy.record_usage
+            || self.installed.forfeited(at, self.stamp).is_some()
             || policy.max_cost.is_some_and(|max| limit.cost > max)
         {
             return None;

@@ -4,14 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use super::default_state::DefaultState;
+use super::plan_codec::put_plan_history;
 use super::plan_history::PlanHistory;
 use crate::caps;
 use crate::codec::options::put_past_options;
-use crate::codec::plans::put_plan_history;
 use crate::codec::state::put_state;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
-use crate::limit::{EffectiveLimit, State};
+use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
 use crate::policy::{Assignment, PolicyDef, Portion};
 use crate::units::Stamp;
 
@@ -95,13 +95,23 @@ pub(crate) struct PolicyHistory {
     /// The state of the keys that are not in the table.
     pub(crate) default: DefaultState,
     pub(crate) plans: PlanHistory,
+    pub(crate) forfeited: ForfeitedFraction,
 }
 
 impl PolicyHistory {
     /// Creates the history of a policy that is installed at `position`.
     pub(crate) fn new(id: PolicyId, position: Position) -> Self {
         let (past, default) = (VecDeque::new(), DefaultState::NEW);
-        PolicyHistory { id, generation: 0, keys: 0, past, void_before: position, default, plans: PlanHistory::NEW }
+        PolicyHistory {
+            id,
+            generation: 0,
+            keys: 0,
+            past,
+            void_before: position,
+            default,
+            plans: PlanHistory::NEW,
+            forfeited: ForfeitedFraction::default(),
+        }
     }
 
     /// Returns whether any generation has keys.
@@ -146,7 +156,11 @@ impl PolicyHistory {
             put_plan_history(&mut bytes, &self.plans);
             Hash::of(Part::Plans).word(self.id.0.into()).bytes(&bytes).end()
         });
-        forfeits.into_iter().chain(options).chain(plans)
+        let ForfeitedFraction { ppm, until } = self.forfeited;
+        let fraction = (ppm > 0).then(|| {
+            Hash::of(Part::ForfeitedFraction).word(self.id.0.into()).word(ppm.into()).word(until.0 as u64).end()
+        });
+        forfeits.into_iter().chain(options).chain(plans).chain(fraction)
     }
 
     /// Returns the log position before which the charges of the keys of `plan` are void.
@@ -170,6 +184,7 @@ impl PolicyHistory {
         let affects_keys = self.has_keys();
         self.end_generation((before, after), t, NO_FORFEIT);
         self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
+        self.forfeited.migrate(new, t);
         if crate::planted!(RefundSurvivesRateChange) {
             return affects_keys;
         }

@@ -7,6 +7,7 @@ use super::listing::Cursor;
 use crate::caps;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
+use crate::limit::EffectiveLimit;
 use crate::policy::{AlgorithmDef, Assignment, Override};
 use crate::table::Key;
 use crate::units::{Micros, Stamp};
@@ -54,6 +55,9 @@ pub struct KeyStatus {
 pub struct ForfeitStatus {
     /// The units that an unused key without an override is short of. A key that was reset since has them back.
     pub units: u64,
+    /// Under a policy with `caller_limit`, the part of each check's limit that counts as used, in parts per million. A
+    /// reset does not return it.
+    pub fraction_ppm: u32,
     /// The time until such a key has fully recovered.
     pub recovers_after: Micros,
     /// Whether the leader keeps the policy's escrow closed, so that checks wait for their commit.
@@ -85,7 +89,7 @@ impl Shard {
             limit: status.limit,
             remaining: status.remaining,
             debt: state.usage().debt(&algorithm, t),
-            used: algorithm.reports_used().then(|| state.usage().used_units(&algorithm, t)),
+            used: algorithm.reports_used().then(|| effective.used_units(&state, t)),
             assignment: effective.planned().cloned(),
             unlimited: effective.is_unlimited(&state),
             effective: algorithm,
@@ -97,11 +101,14 @@ impl Shard {
     }
 
     fn forfeit_status(&self, at: usize, t: Stamp) -> Option<ForfeitStatus> {
-        let status = self.installed.default_state(at).at(t).status(&self.installed.policy(at).algorithm, t);
-        (status.remaining < status.limit).then(|| ForfeitStatus {
+        let forfeited = self.installed.forfeited(at, t);
+        let unused = EffectiveLimit { forfeited, ..EffectiveLimit::of(self.installed.policy(at), None) };
+        let status = unused.status(self.installed.default_state(at).at(t), t);
+        (status.remaining < status.limit || forfeited.is_some()).then(|| ForfeitStatus {
             units: status.limit - status.remaining,
-            recovers_after: status.reset_after,
-            suspends_escrow: self.installed.policy(at).escrow_units() > 0 && self.is_escrow_suspended(at, t),
+            fraction_ppm: forfeited.map_or(0, |forfeited| forfeited.ppm),
+            recovers_after: forfeited.map_or(status.reset_after, |it| status.reset_after.max(Micros(it.until.0 - t.0))),
+            suspends_escrow: self.installed.policy(at).has_escrow() && self.is_escrow_suspended(at, t),
         })
     }
 

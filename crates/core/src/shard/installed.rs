@@ -6,7 +6,7 @@
 //! is indistinguishable from migrating eagerly, because an untouched state does not change.
 //!
 //! A forfeit also affects all keys, and ends a generation in the same way. Keys without state get it through their
-//! policy's [`DefaultState`].
+//! policy's [`DefaultState`]. Under caller-supplied limits it only adds to the policy's [`ForfeitedFraction`].
 //!
 //! Invariants:
 //! - A past generation is kept while any key of that or an older generation exists.
@@ -23,7 +23,7 @@ use super::plan_history::PlanHistory;
 use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
-use crate::limit::{EffectiveLimit, State};
+use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
 use crate::policy::{Assignment, Mode, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
 
@@ -100,6 +100,11 @@ impl InstalledPolicies {
         past.len() == fractions.len()
     }
 
+    /// Adds a policy's forfeited fraction from a snapshot. Returns `false` if the policy is not installed.
+    pub(crate) fn restore_caller_forfeits(&mut self, id: PolicyId, forfeited: ForfeitedFraction) -> bool {
+        self.find(id).map(|at| self.histories[at].forfeited = forfeited).is_some()
+    }
+
     /// Adds a policy's plan history from a snapshot taken at `t`. Returns `false` if it does not fit the policy.
     pub(crate) fn restore_plans(&mut self, id: PolicyId, plans: PlanHistory, t: Stamp) -> bool {
         let is_possible =
@@ -150,6 +155,12 @@ impl InstalledPolicies {
     #[inline]
     pub(crate) fn default_state(&self, at: usize) -> &DefaultState {
         &self.histories[at].default
+    }
+
+    /// Returns the policy's forfeited fraction, unless it has ended by `t`.
+    #[inline]
+    pub(crate) fn forfeited(&self, at: usize, t: Stamp) -> Option<&ForfeitedFraction> {
+        Some(&self.histories[at].forfeited).filter(|forfeited| t < forfeited.until)
     }
 
     /// Returns the time from which an idle key with this `state` of the current generation can be dropped, or loses
@@ -357,6 +368,13 @@ impl InstalledPolicies {
                 (None, _) => Portion::Units(policy.escrow_units()),
             };
             if escrow.is_zero() || policy.mode == Mode::Disabled {
+                continue;
+            }
+            if crate::planted!(ForfeitSkipsCallerLimits) && policy.caller_limit {
+                continue;
+            }
+            if let Some(ppm) = policy.caller_escrow_ppm() {
+                history.forfeited.add(&policy.algorithm, t, ppm);
                 continue;
             }
             affects_keys |= history.has_keys();

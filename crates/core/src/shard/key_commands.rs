@@ -50,8 +50,16 @@ impl Shard {
         self.reserve(check, ttl, position)
     }
 
-    pub(super) fn adjust(&mut self, policy: PolicyId, key: Fingerprint, units: i64) -> Result<Decision, Refusal> {
-        let (resolved, t) = (self.resolve_key(policy, key)?, self.stamp);
+    pub(super) fn adjust(
+        &mut self,
+        policy: PolicyId,
+        key: Fingerprint,
+        units: i64,
+        window: Option<Micros>,
+        position: Position,
+    ) -> Result<Decision, Refusal> {
+        let (mut resolved, t) = (self.resolve_key(policy, key)?, self.stamp);
+        window.into_iter().try_for_each(|window| self.add_caller_window(&mut resolved, window))?;
         let size = Cost::new(units.unsigned_abs()).ok_or(Refusal::Invalid(reasons::ADJUSTMENT_RANGE))?;
         let state = self.stored_state(&resolved, t);
         let algorithm = self.effective(&resolved).algorithm(&state);
@@ -70,6 +78,9 @@ impl Shard {
         }
         let Loaded { mut state, origin } = self.load(&resolved);
         self.adjust_state(&resolved, &mut state, units);
+        if has_usage && algorithm.is_first_use() && state.usage().is_recovered(&algorithm, t) {
+            state.void_ended_window(position);
+        }
         let decision = self.report(&resolved, &state, size);
         self.store(&resolved, state, origin);
         Ok(decision)
@@ -79,7 +90,9 @@ impl Shard {
         let algorithm = self.effective(resolved).algorithm(state);
         let before = state.usage().recovered_at(&algorithm);
         state.usage_mut().adjust(&algorithm, self.stamp, units);
-        if state.usage().recovered_at(&algorithm).max(self.stamp) < before {
+        // A later refund may end a first-use window in which other charges remain.
+        let may_end_early = units < 0 && algorithm.is_first_use() && self.stamp < before;
+        if may_end_early || state.usage().recovered_at(&algorithm).max(self.stamp) < before {
             let annotated = state.annotate();
             annotated.refundable_until = annotated.refundable_until.max(before);
         }

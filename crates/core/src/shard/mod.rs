@@ -5,7 +5,7 @@
 //! clock, and never goes backward.
 //!
 //! `apply` runs the commands of an entry, and `escrow` orders the entries with early grants and forfeits lost ones.
-//! `check` evaluates and charges checks, and `fast_path` does so for the common single-limit case. `undo` handles
+//! `check` evaluates and charges checks, with the numbers in `supplied`, and `fast_path` does so for the common single-limit case. `undo` handles
 //! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
 //! `key_commands` adjusts and overrides keys, `blocking` locks keys out, and `inspect` describes keys. `plans`
 //! assigns keys to plans, `recording` starts their usage records, and `listing` lists both.
@@ -29,7 +29,8 @@ mod installed;
 mod key_commands;
 pub(crate) mod listing;
 pub(crate) mod lookahead;
-pub(crate) mod plan_history;
+mod plan_codec;
+mod plan_history;
 mod plans;
 mod recording;
 mod resets;
@@ -38,6 +39,7 @@ mod session;
 pub(crate) mod shares;
 pub(crate) mod snapshot;
 mod split;
+mod supplied;
 mod sweep;
 #[cfg(test)]
 mod tests;

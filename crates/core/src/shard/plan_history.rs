@@ -42,9 +42,15 @@ impl PlanHistory {
     /// Returns the state at `t` of a key with `assignment` that is not in the table, or `None` if it is the policy's
     /// default.
     pub(super) fn default_for(&self, policy: &PolicyDef, assignment: &Assignment, t: Stamp) -> Option<State> {
-        let replay =
-            || catch_up(self.events.iter(), EffectiveLimit::of(policy, Some(assignment)), self.initial.clone(), t);
-        (t < self.recovered_at).then(replay)
+        (t < self.recovered_at).then(|| self.replay(policy, assignment, t))
+    }
+
+    /// Returns the state at `t` of a key with `assignment` that only the events have charged.
+    fn replay(&self, policy: &PolicyDef, assignment: &Assignment, t: Stamp) -> State {
+        // `initial` is in the policy's own numbers. A key that had others has recovered by then, or has a stored state.
+        let shares_default = |first: &PastGeneration| first.policy.algorithm_for(assignment) == first.policy.algorithm;
+        let initial = if self.events.first().is_some_and(shares_default) { self.initial.clone() } else { State::NEW };
+        catch_up(self.events.iter(), EffectiveLimit::of(policy, Some(assignment)), initial, t)
     }
 
     pub(super) fn clear_events(&mut self) {
@@ -89,10 +95,7 @@ impl PlanHistory {
             AlgorithmDef::CalendarWindow { calendar, .. } => {
                 Stamp(t.0 + calendar.period().nominal_window().0 + MAX_OFFSET_CHANGE_US)
             }
-            _ => {
-                let effective = EffectiveLimit::of(policy, Some(key));
-                catch_up(self.events.iter(), effective, self.initial.clone(), t).recovered_at(&algorithm)
-            }
+            _ => self.replay(policy, key, t).recovered_at(&algorithm),
         }
     }
 }

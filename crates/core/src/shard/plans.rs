@@ -99,7 +99,11 @@ impl Shard {
         if self.policy_defs().plan(&assignment.plan).next().is_none() {
             return Err(Refusal::Invalid(reasons::UNKNOWN_PLAN));
         }
-        if self.assignments.with_ring(id.ring).filter(|(other, _)| *other != id).count() >= caps::ASSIGNMENTS_PER_TAG {
+        // A change of plan must work on a full shard, so that a customer can be upgraded.
+        if self.assignments.get(id).is_some() {
+            return Ok(());
+        }
+        if self.assignments.with_ring(id.ring).count() >= caps::ASSIGNMENTS_PER_TAG {
             return Err(Refusal::Invalid(reasons::TOO_MANY_ASSIGNMENTS));
         }
         let has_free_space = |budget| matches!(self.table_use(budget), (used, bound) if used < bound);

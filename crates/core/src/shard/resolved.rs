@@ -3,7 +3,7 @@
 use smallvec::SmallVec;
 
 use crate::table::Key;
-use crate::units::Cost;
+use crate::units::{Cost, Micros};
 
 /// One limit of a check, with its policy looked up and duplicates merged.
 #[derive(Clone, Copy, Debug)]
@@ -14,6 +14,8 @@ pub(super) struct ResolvedLimit {
     pub(super) cost: Cost,
     /// The caller-supplied limit.
     pub(super) caller_limit: Option<u64>,
+    /// The caller-supplied window.
+    pub(super) caller_window: Option<Micros>,
     /// The table hash that identifies the key's assignment, if it has one that can affect this policy.
     pub(super) assigned: Option<u64>,
 }
@@ -21,7 +23,7 @@ pub(super) struct ResolvedLimit {
 impl ResolvedLimit {
     #[inline]
     pub(super) fn new(policy_index: usize, key: Key, cost: Cost) -> Self {
-        ResolvedLimit { policy_index, key, cost, caller_limit: None, assigned: None }
+        ResolvedLimit { policy_index, key, cost, caller_limit: None, caller_window: None, assigned: None }
     }
 }
 

@@ -22,7 +22,7 @@ use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
 
 impl Shard {
-    pub(super) fn refund(&mut self, receipt: Position, at: Stamp, charges: &[Charge]) -> Answer {
+    pub(super) fn refund(&mut self, receipt: Position, at: Stamp, charges: &[Charge], position: Position) -> Answer {
         if self.escrow.is_lost(receipt, at) {
             return Answer::Undone(0);
         }
@@ -32,7 +32,7 @@ impl Shard {
             if !self.can_return_units(charge) {
                 continue;
             }
-            let changed = self.correct(charge, receipt, at, |algorithm, state, is_void| {
+            let changed = self.correct(charge, (receipt, at), position, |algorithm, state, is_void| {
                 !is_void && state.refund(algorithm, t, receipt, at, charge)
             });
             undone += u16::from(changed);
@@ -67,7 +67,7 @@ impl Shard {
                 continue;
             }
             let reservation = Reservation { receipt, at, expires, cost: charge.cost };
-            let changed = self.correct(charge, receipt, at, |algorithm, state, is_void| match is_void {
+            let changed = self.correct(charge, (receipt, at), position, |algorithm, state, is_void| match is_void {
                 false => state.settle(algorithm, t, reservation, actual, position),
                 true => state.charge_overrun(algorithm, t, reservation, actual, position),
             });
@@ -151,12 +151,12 @@ impl Shard {
     }
 
     /// Applies `correction` to the usage that `charge` was made to at `charged_at`, passing it the key's algorithm and
-    /// whether the charge is void. Returns whether the state changed.
+    /// whether the charge is void. `position` is that of the correction. Returns whether the state changed.
     fn correct(
         &mut self,
         charge: &Charge,
-        receipt: Position,
-        charged_at: Stamp,
+        (receipt, charged_at): (Position, Stamp),
+        position: Position,
         correction: impl FnOnce(&AlgorithmDef, &mut State, bool) -> bool,
     ) -> bool {
         let Some(resolved) = self.charged_limit(charge) else { return false };
@@ -172,6 +172,9 @@ impl Shard {
         }
         let is_void = is_void && !usage.is_held(self.stamp, receipt);
         let changed = correction(&algorithm, usage, is_void);
+        if changed && algorithm.is_first_use() && usage.is_recovered(&algorithm, self.stamp) {
+            state.void_ended_window(position);
+        }
         if changed {
             self.store(&resolved, state, origin);
         } else {

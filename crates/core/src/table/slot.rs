@@ -12,7 +12,8 @@
 //! depends on the contents and not on allocations, or replicas would diverge.
 //!
 //! So are permits and annotated states, but their digest takes only the first word. The second is the time before which
-//! the sweep has nothing to do for them. A calendar window has the units used and the window's end in the two words.
+//! the sweep has nothing to do for them. A calendar window has the units used and the window's end in the two words. So
+//! has a first-use window, whose `number` is its length and never 0.
 
 use super::key::Key;
 use super::pages::Slot;
@@ -86,6 +87,11 @@ impl Packed {
             SLIDING_COUNTER => State::SlidingCounter { window, prev: self.low, curr: self.high },
             TOKEN_BUCKET => State::TokenBucket { full_at: wide },
             LEAKY_BUCKET => State::LeakyBucket { next: wide },
+            CALENDAR if window > 0 => State::FirstUse {
+                start: Stamp(self.high as i64 - window),
+                end: Stamp(self.high as i64),
+                used: self.low,
+            },
             CALENDAR => State::Calendar { end: Stamp(self.high as i64), used: self.low },
             _ => return None,
         })
@@ -129,6 +135,7 @@ fn words(state: &State) -> (u64, u64, (u64, u64)) {
         State::TokenBucket { full_at } => (TOKEN_BUCKET, 0, halves(*full_at as u128)),
         State::LeakyBucket { next } => (LEAKY_BUCKET, 0, halves(*next as u128)),
         State::Calendar { end, used } => (CALENDAR, 0, (*used, end.0 as u64)),
+        State::FirstUse { start, end, used } => (CALENDAR, (end.0 - start.0) as u64, (*used, end.0 as u64)),
         State::SlidingLog(log) => (SLIDING_LOG, 256 + 2 * log.coded_len() as u64, halves(log.digest())),
         State::HeldBucket(bucket) => (HELD_BUCKET, 256 + 64 * bucket.holds.len() as u64, halves(held_digest(bucket))),
         State::Permits(permits) => {

@@ -111,10 +111,10 @@ fn operations_act_like_shard_commands() {
     let pairs = [
         (
             Operation::Check { check: check(1, 2), limits: vec![Some(5)], ttl: None },
-            ShardCommand::CheckWithLimits { check: check(1, 2), limits: vec![Some(5)], ttl: None },
+            ShardCommand::CheckWithLimits { check: check(1, 2), limits: vec![Some(5)], ttl: None, windows: Vec::new() },
         ),
         (Operation::Lease { check: check(1, 2), ttl }, ShardCommand::Lease { check: check(1, 2), ttl }),
-        (adjust.clone(), ShardCommand::Adjust { policy, key, units: -1 }),
+        (adjust.clone(), ShardCommand::Adjust { policy, key, units: -1, window: None }),
         (
             Operation::Renew { receipt, charges: vec![charge(1, 1)] },
             ShardCommand::Renew { receipt, charges: vec![charge(1, 1)] },
@@ -129,7 +129,7 @@ fn operations_act_like_shard_commands() {
         (token(2).wrap(Item::Command(&plain)).unwrap(), ShardCommand::Check(check(1, 1)).once(token(2)).unwrap()),
         (
             token(3).wrap(Item::Operation(&adjust)).unwrap(),
-            ShardCommand::Adjust { policy, key, units: -1 }.once(token(3)).unwrap(),
+            ShardCommand::Adjust { policy, key, units: -1, window: None }.once(token(3)).unwrap(),
         ),
     ];
     let [mut current, mut released] = [(); 2].map(|()| Fixture::new(&format!("{WINDOW}, caller_limit = true")));

@@ -135,7 +135,7 @@ impl Fixture {
     }
 
     pub(crate) fn adjust(&mut self, number: u64, units: i64) -> Answer {
-        self.operate(ShardCommand::Adjust { policy: POLICY, key: key(number), units })
+        self.operate(ShardCommand::Adjust { policy: POLICY, key: key(number), units, window: None })
     }
 
     pub(crate) fn reset(&mut self, number: u64) -> Answer {

@@ -125,7 +125,7 @@ fn repeat_in_a_retried_frame_keeps_the_original_receipt() {
 fn leader_sees_the_keys_and_the_effect_of_the_wrapped_item() {
     let wrap = |command: ShardCommand| command.once(token(1, 0, Retention::Key)).unwrap();
     let (refund, adjust) =
-        (refund(Receipt::default(), 1), ShardCommand::Adjust { policy: POLICY, key: key(1), units: -1 });
+        (refund(Receipt::default(), 1), ShardCommand::Adjust { policy: POLICY, key: key(1), units: -1, window: None });
     for (operation, restores) in [(keyed_check(1, 1), false), (wrap(refund), true), (wrap(adjust), true)] {
         assert_eq!(operation.keys().collect::<Vec<_>>(), [(POLICY, key(1))]);
         assert_eq!(operation.may_restore_allowance(), restores, "{operation:?}");
@@ -214,8 +214,8 @@ fn random_operation(random: &mut Random, now: i64, receipt: Receipt) -> ShardCom
         2 => ShardCommand::Reserve { check, ttl },
         3 => refund(receipt, cost),
         4 => settle(receipt, cost, random.up_to(6)),
-        5 => ShardCommand::CheckWithLimits { check, limits: vec![Some(12)], ttl: Some(ttl) },
-        6 => ShardCommand::Adjust { policy: POLICY, key: key(1), units: cost as i64 - 2 },
+        5 => ShardCommand::CheckWithLimits { check, limits: vec![Some(12)], ttl: Some(ttl), windows: Vec::new() },
+        6 => ShardCommand::Adjust { policy: POLICY, key: key(1), units: cost as i64 - 2, window: None },
         _ => ShardCommand::Renew { receipt: receipt.position(), charges: vec![charge(1, 1)] },
     };
     command.once(token).unwrap()

@@ -23,4 +23,5 @@ mod policy_files;
 mod replicas;
 mod shares;
 mod splits;
+mod supplied;
 mod versions;

@@ -173,6 +173,16 @@ fn plans_under_each_algorithm() {
 }
 
 #[test]
+fn fixed_windows_with_what_callers_supply() {
+    let tally = run_histories("fixed_windows_with_what_callers_supply", |seed| {
+        let history = History::new(Random::new(!seed), &[Kind::FixedWindow], false).with_operations().with_plans();
+        if seed % 2 == 0 { history.with_escrow() } else { history }
+    });
+    let is_one_seed = std::env::var_os("QUORATE_SEED").is_some();
+    assert!(is_one_seed || (tally.callers_windows > 100 && tally.forfeited_fractions > 100), "{tally:?}");
+}
+
+#[test]
 fn plans_of_several_limits_in_any_mode() {
     run_histories("plans_of_several_limits_in_any_mode", |seed| {
         let random = &mut Random::new(!seed);

@@ -5,7 +5,7 @@ use quorate_core::*;
 use crate::fixture::*;
 
 fn with_limit(cost: u64, limit: u64) -> ShardCommand {
-    ShardCommand::CheckWithLimits { check: check(1, cost), limits: vec![Some(limit)], ttl: None }
+    ShardCommand::CheckWithLimits { check: check(1, cost), limits: vec![Some(limit)], ttl: None, windows: Vec::new() }
 }
 
 #[test]
@@ -66,8 +66,10 @@ fn frame_runs_in_index_order_and_its_retry_changes_nothing() {
     let mut fixture = Fixture::new(WINDOW);
     let Answer::SessionOpened(session) = fixture.run(ShardCommand::OpenSession).answer else { panic!("no session") };
     let frame = Some(FrameId { session, sequence: Sequence(1), lowest_unanswered: Sequence(1) });
-    let (single, adjust) =
-        (ShardCommand::Check(check(1, 1)), ShardCommand::Adjust { policy: POLICY, key: key(1), units: 5 });
+    let (single, adjust) = (
+        ShardCommand::Check(check(1, 1)),
+        ShardCommand::Adjust { policy: POLICY, key: key(1), units: 5, window: None },
+    );
     let commands = vec![(0, single.clone()), (1, adjust), (2, single), (3, with_limit(1, 1))];
     let entry = fixture.batch(CommandList::new(frame, commands));
     let results = fixture.apply(entry.clone());

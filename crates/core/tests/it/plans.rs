@@ -185,7 +185,7 @@ fn recorded_totals_equal_those_of_the_model() {
                 6 | 7 => {
                     let units = random.up_to(30) as i64 - 10;
                     model.adjust(units);
-                    named(&mut fixture, 0, ShardCommand::Adjust { policy: POLICY, key, units });
+                    named(&mut fixture, 0, ShardCommand::Adjust { policy: POLICY, key, units, window: None });
                 }
                 8 => fixture.sweep(),
                 9..=12 => {}

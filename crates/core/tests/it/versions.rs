@@ -85,7 +85,7 @@ pub(crate) fn fixed_encodings() -> [(ShardEntry, Vec<u8>); 8] {
     let step = |stamp, early| ShardStep::new(Stamp(stamp), CommandList::new(None, Vec::new()), early);
     let steps = vec![step(5, true), step(6, false)];
     let tick = |version| ShardEntry::batch(version, Stamp(5), [CommandList::of([ShardCommand::Tick])]);
-    let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -3 };
+    let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: Fingerprint::default(), units: -3, window: None };
     [
         (tick(ShardVersion::FIRST), entry(&[1], 0, &[])),
         (tick(v3()), entry(&[3, 0], 0, &[])),
@@ -120,7 +120,7 @@ fn version_3_entry_refuses_what_it_does_not_know() {
         (vec![3, 8], "entry kind 8"),
         (vec![3, 7, 1, 0, 2, 0, 0, 1, 0, 99, 3, 0, 0, 0], "an operation's kind"),
         (vec![3, 2, 0, 2], "the kind of a policy change"),
-        (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 1, 128], "a policy's options"),
+        (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 2, 128, 128], "a policy's options"),
         (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 3, 1, 2, 0], "the kind of a portion"),
         (vec![3, 2, 0, 1, 0, 1, 0, 0, 1, 1, 2, 0, 0], "a trailing field"),
         (vec![3, 4, 1, 1, 0, 4, 0, 0], "a step's flags"),

@@ -11,6 +11,7 @@ use std::{env, fs};
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use clap_complete::Shell;
 use quorate_core::text::escape;
+use tokio::runtime::Builder;
 
 use crate::error::Error;
 use crate::settings::{Listeners, Settings, unsupported};
@@ -106,14 +107,14 @@ fn run(cli: Cli) -> Result<(), Error> {
     match cli.command {
         None => {
             cli.settings.logging.install();
-            review_environment()?;
-            block_on(gateway::run(cli.settings))
+            review_environment();
+            block_on(cli.settings.threads(), gateway::run(cli.settings))
         }
         Some(Command::Validate { paths, policies, settings }) => {
             settings.logging.install();
-            block_on(validate::run(&settings, &paths, &policies))
+            block_on(1, validate::run(&settings, &paths, &policies))
         }
-        Some(Command::Healthcheck(listeners)) => block_on(healthcheck::run(&listeners)),
+        Some(Command::Healthcheck(listeners)) => block_on(1, healthcheck::run(&listeners)),
         Some(Command::Policies) => print(envoy::POLICIES.as_bytes()),
         Some(Command::Completions { shell }) => {
             let mut script = Vec::new();
@@ -126,17 +127,17 @@ fn run(cli: Cli) -> Result<(), Error> {
     }
 }
 
-/// Logs the variables that have no effect, and fails on those that cannot be ignored.
-fn review_environment() -> Result<(), Error> {
+/// Logs the variables that have no effect.
+fn review_environment() {
     let text = |text: &std::ffi::OsStr| text.to_string_lossy().into_owned();
     let variables: Vec<_> = env::vars_os().map(|(name, value)| (text(&name), text(&value))).collect();
     let known: Vec<_> = Cli::command().get_arguments().filter_map(|arg| arg.get_env().map(text)).collect();
-    unsupported::review(&variables, &known)?.iter().for_each(|warning| tracing::warn!("{warning}"));
-    Ok(())
+    unsupported::review(&variables, &known).iter().for_each(|warning| tracing::warn!("{warning}"));
 }
 
-fn block_on(command: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
-    let runtime = tokio::runtime::Runtime::new().map_err(Error::io("start the async runtime"))?;
+fn block_on(threads: usize, command: impl Future<Output = Result<(), Error>>) -> Result<(), Error> {
+    let mut builder = if threads == 1 { Builder::new_current_thread() } else { Builder::new_multi_thread() };
+    let runtime = builder.worker_threads(threads).enable_all().build().map_err(Error::io("start the async runtime"))?;
     let result = runtime.block_on(Box::pin(command));
     // A name lookup that hangs must not delay the exit.
     runtime.shutdown_background();

@@ -26,12 +26,14 @@ pub(super) async fn run(settings: &Settings, paths: &[PathBuf], policies: &[Path
     let mut results = Vec::new();
     if paths.is_empty() {
         rules.extend(settings.rules.clone());
-        results.push(review_environment());
+        review_environment();
         results.push(settings.cluster.trust().and_then(|trust| settings.cluster.clients(trust)).map(drop));
         results.push(listen::acceptors(&settings.listeners).await.map(drop));
     }
+    if paths.is_empty() && settings.envoy.uses_xds() {
+        results.push(check_xds(&settings.envoy));
     // A gateway that only does forward auth has no directory for Envoy.
-    if !yaml.is_empty() || (paths.is_empty() && (rules.is_empty() || settings.envoy.directory().exists())) {
+    } else if !yaml.is_empty() || (paths.is_empty() && (rules.is_empty() || settings.envoy.directory().exists())) {
         results.push(check_envoy(&settings.envoy, &yaml, known.as_ref()));
     }
     for path in &rules {
@@ -46,6 +48,11 @@ fn check_envoy(settings: &envoy::Settings, paths: &[PathBuf], known: Option<&Nam
     let named = summary.policy_places.iter().map(|(policy, (file, line))| (policy.as_str(), file.as_str(), *line));
     check_policies(named, known)?;
     report(&summary.to_string(), &summary.warnings)
+}
+
+fn check_xds(settings: &envoy::Settings) -> Result<(), Error> {
+    settings.subscription()?;
+    print(b"valid: the settings for xDS; the server was not contacted\n")
 }
 
 async fn check_rules(path: &Path, known: Option<&Names>) -> Result<(), Error> {

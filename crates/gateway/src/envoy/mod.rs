@@ -1,8 +1,8 @@
 //! Envoy's rate limit service (RLS v3), compatible with envoyproxy/ratelimit.
 //!
 //! ```text
-//!  files ──► config ─┐
-//!                    ▼
+//!  files, xDS ─► config
+//!                  ▼
 //!  request ──────► plan ──► charge ──► response
 //!            descriptors    checks     statuses, headers,
 //!            become hits    on the     metadata, statistics
@@ -27,6 +27,7 @@ mod stats;
 #[cfg(test)]
 mod tests;
 mod window;
+mod xds;
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -59,6 +60,8 @@ struct Shared {
     client: Client,
     /// `None` until a valid configuration has been read.
     config: ArcSwapOption<Config>,
+    /// Set if the rules come from an xDS server.
+    subscription: Option<xds::Subscription>,
     /// The files as they were at the start, until [`Rls::run`] takes them.
     first_snapshot: Mutex<Option<reload::Snapshot>>,
     /// Whether the client has ever known the policies of all windows that the rules use.
@@ -69,19 +72,45 @@ struct Shared {
     failure_log: Throttle,
 }
 
+impl Settings {
+    pub(crate) fn uses_xds(&self) -> bool {
+        self.xds.is_on()
+    }
+
+    /// Returns the subscription that the settings describe, if they use xDS.
+    pub(crate) fn subscription(&self) -> Result<Option<xds::Subscription>, ConfigError> {
+        let subscription = self.uses_xds().then(|| xds::Subscription::new(&self.xds)).transpose();
+        subscription.map_err(|error| ConfigError::of_path("xDS".as_ref(), error.to_string()))
+    }
+}
+
 impl Rls {
     /// Loads the configuration. If its [directory](Settings::directory) does not exist, calls fail until it does.
     ///
     /// # Errors
-    /// Returns the mistakes in the files, unless `force_start_without_initial_config` is set.
+    /// Returns the mistakes in the files, unless `force_start_without_initial_config` is set, or those in the settings
+    /// for xDS.
     pub fn new(settings: Settings, client: Client) -> Result<Rls, ConfigError> {
-        let (directory, snapshot) = (settings.directory(), reload::read(&settings));
+        let subscription = settings.subscription()?;
+        let directory = settings.directory();
+        let snapshot = if subscription.is_some() { Ok(Vec::new()) } else { reload::read(&settings) };
         let is_absent = directory.try_exists().is_ok_and(|exists| !exists);
         let (config, first_snapshot, has_windows, stats, failure_log) = Default::default();
         let steps = Arc::new(Semaphore::new(caps::DESCRIPTORS_IN_STEPS));
-        let rls =
-            Rls(Arc::new(Shared { settings, client, config, first_snapshot, has_windows, steps, stats, failure_log }));
-        if !is_absent {
+        let rls = Rls(Arc::new(Shared {
+            settings,
+            client,
+            config,
+            subscription,
+            first_snapshot,
+            has_windows,
+            steps,
+            stats,
+            failure_log,
+        }));
+        if rls.0.subscription.is_some() {
+            tracing::info!("Envoy's rate limit service waits for its rules from the xDS server");
+        } else if !is_absent {
             match rls.install(&snapshot) {
                 Err(error) if rls.0.settings.force_start_without_initial_config => reload::log_refusal(&error),
                 result => result?,
@@ -92,7 +121,8 @@ impl Rls {
             tracing::warn!(?directory, "{}", reload::absence_warning(&rls.0.settings));
         }
         // A gateway that may run without rules is ready now, and rules that come later must not fail its health check.
-        let needs_windows = rls.has_domains() || rls.0.settings.healthy_with_at_least_one_config_loaded;
+        let needs_windows =
+            rls.has_domains() || rls.0.settings.healthy_with_at_least_one_config_loaded || rls.awaits_xds();
         rls.0.has_windows.store(!needs_windows, Ordering::Relaxed);
         rls.survey();
         *rls.0.first_snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
@@ -107,19 +137,31 @@ impl Rls {
     /// Reloads the configuration when it changes, and creates the missing [`POLICIES`] through `admin`. Never returns.
     pub async fn run(self, admin: Admin) {
         let seen = self.0.first_snapshot.lock().unwrap_or_else(PoisonError::into_inner).take();
-        tokio::join!(self.watch_files(seen.unwrap_or(Ok(Vec::new()))), self.watch_policies(&admin));
+        let rules = async {
+            match self.0.subscription.clone() {
+                Some(subscription) => subscription.run(&self).await,
+                None => self.watch_files(seen.unwrap_or(Ok(Vec::new()))).await,
+            }
+        };
+        tokio::join!(rules, self.watch_policies(&admin));
     }
 
     /// Returns whether the health check should pass: the policies of the rules' units exist, and a domain is loaded if
-    /// the settings require one.
+    /// the settings require one. With xDS, it also waits for the first set, unless `force_start_without_initial_config`
+    /// is set.
     pub fn is_ready(&self) -> bool {
-        self.0.has_windows.load(Ordering::Relaxed)
+        let has_no_rules = || self.0.config.load().is_some() && !self.has_domains();
+        (self.0.has_windows.load(Ordering::Relaxed) || (self.0.subscription.is_some() && has_no_rules()))
             && (!self.0.settings.healthy_with_at_least_one_config_loaded || self.has_domains())
     }
 
     /// Appends the metrics `ratelimit_service_*` in the Prometheus text format.
     pub fn write_metrics(&self, out: &mut String) {
         let _ = self.0.stats.write_prometheus(out, self.0.settings.prometheus_response_time_as_milliseconds);
+    }
+
+    fn awaits_xds(&self) -> bool {
+        self.0.subscription.is_some() && !self.0.settings.force_start_without_initial_config
     }
 
     fn has_domains(&self) -> bool {
@@ -167,6 +209,10 @@ impl RateLimitService for Rls {
         let start = Instant::now();
         let result = self.decide(request.get_ref()).await;
         self.0.stats.record_call(start.elapsed());
-        result.map(|answer| Response::new(answer.response)).map_err(|error| Status::unknown(error.to_string()))
+        let mut response = Response::new(result.map_err(|error| Status::unknown(error.to_string()))?.response);
+        if response.get_ref().overall_code() == proto::Code::OverLimit {
+            response.extensions_mut().insert(crate::traces::Denied);
+        }
+        Ok(response)
     }
 }

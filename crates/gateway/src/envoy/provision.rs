@@ -85,11 +85,18 @@ struct Warned {
 
 async fn create_missing(admin: &Admin) -> Result<(), Error> {
     let (policies, current) = (admin.policies(), admin.policies().list().await?);
-    let missing: Vec<_> = Window::policies().iter().filter(|policy| current.named(&policy.name).is_none()).collect();
+    let missing = Window::policies().iter().filter(|policy| current.named(&policy.name).is_none());
+    let mut missing: Vec<_> = missing.cloned().collect();
     if missing.is_empty() {
         return Ok(());
     }
-    match policies.apply(missing).expect_version(current.version()).await {
+    let mut applied = policies.apply(&missing).expect_version(current.version()).await;
+    // Below cluster version 4, a node refuses an escrow together with callers' limits, as invalid or as too early.
+    if applied.as_ref().is_err_and(|error| matches!(error.kind(), ErrorKind::Invalid | ErrorKind::Conflict)) {
+        missing.iter_mut().for_each(|policy| policy.escrow = None);
+        applied = policies.apply(&missing).expect_version(current.version()).await;
+    }
+    match applied {
         Ok(applied) => tracing::info!(version = %applied.version, "created the policies envoy/*"),
         // Another gateway or an operator was faster. The next survey shows what is still missing.
         Err(error) if error.kind() == ErrorKind::Conflict && policies.list().await?.version() != current.version() => {}

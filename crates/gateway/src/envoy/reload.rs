@@ -87,7 +87,7 @@ impl Rls {
     }
 
     /// Runs `work` on a thread that may block.
-    async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Rls) -> T + Send + 'static) -> T {
+    pub(super) async fn blocking<T: Send + 'static>(&self, work: impl FnOnce(&Rls) -> T + Send + 'static) -> T {
         let rls = self.clone();
         #[expect(clippy::disallowed_methods, reason = "reading and parsing files must not delay calls")]
         match tokio::task::spawn_blocking(move || work(&rls)).await.map_err(tokio::task::JoinError::try_into_panic) {

@@ -90,6 +90,9 @@ pub struct Settings {
     // Accepted without effect: both kinds of change that it chooses between cause a reload.
     #[arg(long, env = "RUNTIME_WATCH_ROOT", value_parser = boolean, hide = true)]
     runtime_watch_root: bool,
+
+    #[command(flatten)]
+    pub(super) xds: super::xds::Settings,
 }
 
 const LIMIT: &str = "RateLimit-Limit";

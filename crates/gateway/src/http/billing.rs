@@ -97,11 +97,14 @@ fn name(member: Member) -> Result<String, Problem> {
     member.word(POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION)
 }
 
-fn flag(body: &mut Members, name: &str) -> Result<bool, Problem> {
+fn flag(body: &mut Members, name: &'static str) -> Result<bool, Problem> {
     Ok(body.optional(name).map(Member::bool).transpose()?.unwrap_or_default())
 }
 
-fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(body: &mut Members, name: &str) -> Result<Option<T>, Problem> {
+fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(
+    body: &mut Members,
+    name: &'static str,
+) -> Result<Option<T>, Problem> {
     body.optional(name).map(|member| member.parsed(str::parse)).transpose()
 }
 

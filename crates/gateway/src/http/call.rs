@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{CheckSpec, Limit, limit};
+use quorate_client::{CheckSpec, Client, Decision, Error, Limit, limit};
 use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
 
 use super::billing::{self, BillingCall};
@@ -21,7 +21,7 @@ pub(super) struct Route {
 pub(super) const ROUTES: &[Route] = &[
     Route {
         path: "/v1/check",
-        members: &["policy", "key", "cost", "limit", "limits", "max_delay_ms", "refundable"],
+        members: &["policy", "key", "cost", "limit", "window_ms", "limits", "max_delay_ms", "refundable"],
         decode: |body| {
             let is_refundable = body.optional("refundable").map(Member::bool).transpose()?.unwrap_or_default();
             decide(body, if is_refundable { Kind::Refundable } else { Kind::Check })
@@ -29,20 +29,20 @@ pub(super) const ROUTES: &[Route] = &[
     },
     Route {
         path: "/v1/peek",
-        members: &["policy", "key", "cost", "limit", "limits", "max_delay_ms"],
+        members: &["policy", "key", "cost", "limit", "window_ms", "limits", "max_delay_ms"],
         decode: |body| decide(body, Kind::Peek),
     },
     Route { path: "/v1/refund", members: &["handle"], decode: |body| handle(body).map(Call::Refund) },
     Route {
         path: "/v1/reserve",
-        members: &["policy", "key", "cost", "limit", "limits", "ttl_ms"],
+        members: &["policy", "key", "cost", "limit", "window_ms", "limits", "ttl_ms"],
         decode: |body| {
             let ttl = body.number("ttl_ms", 1..=caps::RESERVATION_MS)?.map(Duration::from_millis);
             decide(body, Kind::Reserve { ttl })
         },
     },
     Route { path: "/v1/settle", members: &["handle", "actual"], decode: settle },
-    Route { path: "/v1/adjust", members: &["policy", "key", "units"], decode: adjust },
+    Route { path: "/v1/adjust", members: &["policy", "key", "units", "window_ms"], decode: adjust },
     Route {
         path: "/v1/reset",
         members: &["policy", "key"],
@@ -50,7 +50,7 @@ pub(super) const ROUTES: &[Route] = &[
     },
     Route {
         path: "/v1/permits/take",
-        members: &["policy", "key", "cost", "limit", "limits", "max_delay_ms"],
+        members: &["policy", "key", "cost", "limit", "window_ms", "limits", "max_delay_ms"],
         decode: |body| decide(body, Kind::Permit),
     },
     Route { path: "/v1/permits/renew", members: &["handle"], decode: |body| handle(body).map(Call::Renew) },
@@ -66,7 +66,7 @@ pub(super) const ROUTES: &[Route] = &[
 ];
 
 /// The members that describe one limit, in the body itself or in an element of `limits`.
-pub(super) const LIMIT_MEMBERS: &[&str] = &["policy", "key", "cost", "limit"];
+pub(super) const LIMIT_MEMBERS: &[&str] = &["policy", "key", "cost", "limit", "window_ms"];
 
 /// A decoded request body. The strings of `Refund`, `Renew` and `Release` are handles.
 #[derive(Debug)]
@@ -74,7 +74,7 @@ pub(super) enum Call {
     Decide(Check),
     Refund(String),
     Settle { handle: String, actual: Vec<u64> },
-    Adjust { policy: String, key: String, units: i64 },
+    Adjust { policy: String, key: String, units: i64, window: Option<Duration> },
     Reset { policy: String, key: String },
     Renew(String),
     Release(String),
@@ -107,6 +107,7 @@ struct OwnedLimit {
     key: String,
     cost: u64,
     caller_limit: Option<u64>,
+    window: Option<Duration>,
 }
 
 impl Route {
@@ -120,6 +121,15 @@ impl Check {
         self.limits.iter().map(|one| one.policy.as_str())
     }
 
+    /// Decides a plain check or a peek through `client`.
+    pub(super) async fn send(&self, client: &Client, deadline: Duration) -> Option<Result<Decision, Error>> {
+        if self.kind == Kind::Peek {
+            return client.check_many([self.spec()]).deadline(deadline).await.pop();
+        }
+        let check = client.check_all(self.limits.iter().map(OwnedLimit::borrowed)).deadline(deadline);
+        Some(self.max_delay.into_iter().fold(check, quorate_client::Check::max_delay).await)
+    }
+
     pub(super) fn spec(&self) -> CheckSpec<'_> {
         let spec: CheckSpec<'_> = self.limits.iter().map(OwnedLimit::borrowed).collect();
         let spec = self.max_delay.into_iter().fold(spec, CheckSpec::max_delay);
@@ -131,11 +141,18 @@ impl OwnedLimit {
     fn decode(members: &mut Members) -> Result<OwnedLimit, Problem> {
         let (policy, key) = policy_and_key(members)?;
         let cost = members.number("cost", 0..=UNITS)?.unwrap_or(1);
-        Ok(OwnedLimit { policy, key, cost, caller_limit: members.number("limit", 0..=UNITS)? })
+        Ok(OwnedLimit {
+            policy,
+            key,
+            cost,
+            caller_limit: members.number("limit", 0..=UNITS)?,
+            window: window(members)?,
+        })
     }
 
     fn borrowed(&self) -> Limit<'_> {
-        self.caller_limit.into_iter().fold(limit(&self.policy, &self.key).cost(self.cost), Limit::limit)
+        let limited = self.caller_limit.into_iter().fold(limit(&self.policy, &self.key).cost(self.cost), Limit::limit);
+        self.window.into_iter().fold(limited, Limit::window)
     }
 }
 
@@ -165,7 +182,11 @@ fn settle(body: &mut Members) -> Result<Call, Problem> {
 fn adjust(body: &mut Members) -> Result<Call, Problem> {
     let (policy, key) = policy_and_key(body)?;
     let units = body.required("units")?.integer(-UNITS.cast_signed()..=UNITS.cast_signed())?;
-    Ok(Call::Adjust { policy, key, units })
+    Ok(Call::Adjust { policy, key, units, window: window(body)? })
+}
+
+fn window(members: &mut Members) -> Result<Option<Duration>, Problem> {
+    Ok(members.number("window_ms", 1..=caps::WINDOW_MS)?.map(Duration::from_millis))
 }
 
 pub(super) fn policy_and_key(members: &mut Members) -> Result<(String, String), Problem> {

@@ -43,3 +43,5 @@ pub(super) const RETRY_AFTER_SECONDS: u64 = 1;
 
 // A revocation takes effect within 5 s.
 const _: () = assert!(VERIFY_INTERVAL.as_millis() + 2 * VERIFY_TIMEOUT.as_millis() <= 5_000);
+/// The longest window that a caller may supply, in milliseconds.
+pub(super) const WINDOW_MS: u64 = quorate_core::caps::SPAN_MAX_US as u64 / 1_000;

@@ -45,7 +45,16 @@ impl Executor {
     }
 
     pub(super) async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
-        self.dispatch(&headers, call).await.map_err(|problem| match problem.code {
+        let result = match call {
+            // Most calls are these. Every request moves its future several times, so the others have theirs in a box.
+            Call::Decide(check) if check.kind == Kind::Check && headers.idempotency_key.is_none() => {
+                let cell = OnceLock::new();
+                let limits = || cell.get_or_init(|| self.limits(&headers)).as_ref().map_err(Problem::clone);
+                self.decide(&headers, &check, limits).await
+            }
+            other => Box::pin(self.dispatch(&headers, other)).await,
+        };
+        result.map_err(|problem| match problem.code {
             // The node's own advice is meant for users of the CLI.
             Code::Unauthenticated if headers.token.is_none() => Problem::new(
                 Code::Unauthenticated,
@@ -68,8 +77,8 @@ impl Executor {
             Call::Decide(check) => self.decide(headers, &check, limits).await?,
             Call::Refund(handle) => ok(&json!({ "changed": limits()?.refund(&handle).await? })),
             Call::Settle { handle, actual } => ok(&json!({ "changed": limits()?.settle(&handle, &actual).await? })),
-            Call::Adjust { policy, key, units } => {
-                let after = limits()?.adjust(&policy, &key, units).await?;
+            Call::Adjust { policy, key, units, window } => {
+                let after = limits()?.adjust_in_window(&policy, &key, units, window).await?;
                 ok(&AdjustedView {
                     state: StateView::new(after.limit, after.remaining, after.reset_after)
                         .map(|state| state.using(after.used)),
@@ -144,7 +153,7 @@ impl Executor {
             (None, Some(caller)) if may_fall_back && !is_plain => {
                 Box::pin(self.keyed(caller, limits()?, check)).await.map(|decision| (decision, None))
             }
-            (None, _) => unary(limits()?, check).await,
+            (None, _) => Box::pin(unary(limits()?, check)).await,
         };
         let responder = caller.as_ref().map_or(&self.responder, |caller| &caller.responder);
         match result {
@@ -179,7 +188,7 @@ impl Executor {
         }
         let is_connecting = caller.client.topology().shards.is_empty();
         let deadline = if is_connecting { self.deadline.max(caps::CONNECT_TIMEOUT) } else { self.deadline };
-        match caller.client.check_many([check.spec()]).deadline(deadline).await.pop()? {
+        match check.send(&caller.client, deadline).await? {
             Err(error) if error.kind() == ErrorKind::Forbidden && !error.may_have_charged() => None,
             result => Some(result),
         }

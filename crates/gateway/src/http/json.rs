@@ -2,6 +2,7 @@
 //!
 //! Unknown and repeated members are refused, and so is `null`: each could silently change what is charged.
 
+use std::borrow::Cow;
 use std::fmt;
 use std::ops::RangeInclusive;
 
@@ -25,7 +26,7 @@ pub(super) enum Json {
 
 /// A value and its place in the body, such as `limits[1].cost`.
 pub(super) struct Member {
-    path: String,
+    path: Cow<'static, str>,
     value: Json,
 }
 
@@ -44,20 +45,21 @@ impl Members {
         }
         let value = serde_json::from_slice(body);
         let value = value.map_err(|why| Problem::malformed(format!("the body is not valid JSON: {why}")))?;
-        Member { path: String::new(), value }.object(known)
+        Member { path: Cow::Borrowed(""), value }.object(known)
     }
 
-    pub(super) fn optional(&mut self, name: &str) -> Option<Member> {
+    pub(super) fn optional(&mut self, name: &'static str) -> Option<Member> {
         let at = self.members.iter().position(|(other, _)| other == name)?;
-        Some(Member { path: format!("{}{name}", self.prefix), value: self.members.swap_remove(at).1 })
+        let path = if self.prefix.is_empty() { name.into() } else { format!("{}{name}", self.prefix).into() };
+        Some(Member { path, value: self.members.swap_remove(at).1 })
     }
 
-    pub(super) fn required(&mut self, name: &str) -> Result<Member, Problem> {
+    pub(super) fn required(&mut self, name: &'static str) -> Result<Member, Problem> {
         self.optional(name).ok_or_else(|| Problem::malformed(format!("the member `{}{name}` is missing", self.prefix)))
     }
 
     /// Takes an optional member that is a whole number in `range`.
-    pub(super) fn number(&mut self, name: &str, range: RangeInclusive<u64>) -> Result<Option<u64>, Problem> {
+    pub(super) fn number(&mut self, name: &'static str, range: RangeInclusive<u64>) -> Result<Option<u64>, Problem> {
         self.optional(name).map(|member| member.integer(range)).transpose()
     }
 }
@@ -113,7 +115,7 @@ impl Member {
             Json::Array(values) if (1..=max).contains(&values.len()) => Ok(values
                 .into_iter()
                 .enumerate()
-                .map(move |(at, value)| Member { path: format!("{path}[{at}]"), value })),
+                .map(move |(at, value)| Member { path: format!("{path}[{at}]").into(), value })),
             _ => Err(must_be(&path, format_args!("an array of 1 to {max} elements"))),
         }
     }
@@ -121,7 +123,7 @@ impl Member {
     /// Returns the members of an object that has none but the `known` ones, and none twice.
     pub(super) fn object(self, known: &[&str]) -> Result<Members, Problem> {
         let Json::Object(members) = self.value else { return Err(must_be(&self.path, "a JSON object")) };
-        let prefix = if self.path.is_empty() { self.path } else { self.path + "." };
+        let prefix = if self.path.is_empty() { String::new() } else { format!("{}.", self.path) };
         // The loop ends within `known.len() + 1` rounds, however many members there are.
         for (at, (name, _)) in members.iter().enumerate() {
             if !known.contains(&name.as_str()) {

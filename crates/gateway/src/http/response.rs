@@ -13,6 +13,9 @@ use quorate_client::{Decision, LimitDecision};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
+/// The size that the decision on one limit fits in.
+const USUAL_BYTES: usize = 512;
+
 /// Returns `body` as JSON, or as problem details if `status` is not a success.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
     let media_type = if status.is_success() { "application/json" } else { "application/problem+json" };
@@ -36,8 +39,9 @@ pub(super) fn extend(response: http::Response<Bytes>, members: &impl Serialize) 
 }
 
 fn encode(body: &impl Serialize) -> Body {
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
     // Serializing strings and numbers cannot fail.
-    let mut bytes = serde_json::to_vec(body).unwrap_or_default();
+    let _ = serde_json::to_writer(&mut bytes, body);
     bytes.push(b'\n');
     Body::from(bytes)
 }

@@ -2,12 +2,16 @@
 
 mod recorder;
 
+use std::sync::OnceLock;
 use std::time::Duration;
 
-use http::Response;
-use metrics::{SharedString, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram};
+use http::{Response, StatusCode};
+use metrics::{
+    Counter, Histogram, SharedString, counter, describe_counter, describe_gauge, describe_histogram, gauge, histogram,
+};
 
 pub(crate) use self::recorder::Recorder;
+use crate::header::GRPC_STATUS;
 
 const REQUESTS: &str = "quorate_gateway_requests_total";
 const REQUEST_SECONDS: &str = "quorate_gateway_request_seconds";
@@ -17,6 +21,7 @@ const READY: &str = "quorate_gateway_ready";
 const RELOAD_FAILING: &str = "quorate_gateway_reload_failing";
 const CERTIFICATE_EXPIRY: &str = "quorate_gateway_certificate_expiry_timestamp_seconds";
 const BUILD_INFO: &str = "quorate_gateway_build_info";
+const XDS_CONNECTED: &str = "quorate_gateway_xds_connected";
 
 /// The HTTP paths that are their own label value.
 const ROUTES: [&str; 13] = [
@@ -48,28 +53,59 @@ pub(crate) fn install() -> Recorder {
     describe_gauge!(READY, "1 if the health check passes");
     describe_gauge!(RELOAD_FAILING, "1 if a changed file is unusable, so that its previous contents are in use");
     describe_gauge!(CERTIFICATE_EXPIRY, "The earliest expiry in the certificate chain that a listener presents");
+    describe_gauge!(XDS_CONNECTED, "1 if the stream from the xDS server is open and has delivered rules");
     describe_gauge!(BUILD_INFO, "The gateway's version");
     gauge!(BUILD_INFO, "version" => env!("CARGO_PKG_VERSION")).set(1);
     recorder
 }
 
-/// Returns the label value for a request's path.
-pub(crate) fn route(path: &str) -> &'static str {
-    match path {
-        "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit" => "rls",
-        _ => ROUTES.into_iter().find(|route| *route == path).unwrap_or("other"),
+/// A kind of request: one of [`ROUTES`], a call of the rate limit service, or any other.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) struct Route(usize);
+
+impl Route {
+    pub(crate) const RLS: Route = Route(ROUTES.len());
+    pub(crate) const OTHER: Route = Route(ROUTES.len() + 1);
+
+    pub(crate) fn of(path: &str) -> Route {
+        match path {
+            "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit" => Route::RLS,
+            _ => ROUTES.iter().position(|route| *route == path).map_or(Route::OTHER, Route),
+        }
+    }
+
+    pub(crate) fn label(self) -> &'static str {
+        ROUTES.get(self.0).copied().unwrap_or(if self == Route::RLS { "rls" } else { "other" })
     }
 }
 
-/// Counts a response. A failed gRPC call has its code in the headers, and a successful one in the trailers.
-pub(crate) fn responded<B>(route: &'static str, response: &Response<B>, elapsed: Duration) {
-    let code: SharedString = match response.headers().get("grpc-status") {
-        Some(status) => format!("{:?}", tonic::Code::from_bytes(status.as_bytes())).into(),
-        None if route == "rls" && response.status().is_success() => "Ok".into(),
-        None => response.status().as_str().to_owned().into(),
-    };
-    counter!(REQUESTS, "route" => route, "code" => code).increment(1);
-    histogram!(REQUEST_SECONDS, "route" => route).record(elapsed);
+/// The series of one listener's responses. It keeps those that most responses need, so that they cost no lookup.
+#[derive(Default)]
+pub(crate) struct Responses([UsualSeries; Route::OTHER.0 + 1]);
+
+#[derive(Default)]
+struct UsualSeries {
+    ok: OnceLock<Counter>,
+    denied: OnceLock<Counter>,
+    seconds: OnceLock<Histogram>,
+}
+
+impl Responses {
+    /// Counts a response. A failed gRPC call has its code in the headers, and a successful one in the trailers.
+    pub(crate) fn record<B>(&self, route: Route, response: &Response<B>, elapsed: Duration) {
+        let (usual, label) = (&self.0[route.0], route.label());
+        let series = |code: SharedString| counter!(REQUESTS, "route" => label, "code" => code);
+        let ok = if route == Route::RLS { "Ok" } else { "200" };
+        match (response.headers().get(GRPC_STATUS), response.status()) {
+            (Some(status), _) => {
+                series(format!("{:?}", tonic::Code::from_bytes(status.as_bytes())).into()).increment(1)
+            }
+            (None, StatusCode::OK) => usual.ok.get_or_init(|| series(ok.into())).increment(1),
+            (None, StatusCode::TOO_MANY_REQUESTS) => usual.denied.get_or_init(|| series("429".into())).increment(1),
+            (None, status) => series(status.as_str().to_owned().into()).increment(1),
+        }
+        usual.seconds.get_or_init(|| histogram!(REQUEST_SECONDS, "route" => label)).record(elapsed);
+    }
 }
 
 pub(crate) fn connections_changed(listener: &'static str, change: i8) {
@@ -82,6 +118,10 @@ pub(crate) fn connection_refused(listener: &'static str, reason: &'static str) {
 
 pub(crate) fn ready(is_ready: bool) {
     gauge!(READY).set(u8::from(is_ready));
+}
+
+pub(crate) fn xds_connected(is_connected: bool) {
+    gauge!(XDS_CONNECTED).set(u8::from(is_connected));
 }
 
 pub(crate) fn reload_failing(file: &'static str, is_failing: bool) {

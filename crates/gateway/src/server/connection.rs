@@ -85,7 +85,8 @@ async fn respond(
     peer: Option<SocketAddr>,
     request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
-    let (start, route) = (Instant::now(), metrics::route(request.uri().path()));
+    let (start, route) = (Instant::now(), metrics::Route::of(request.uri().path()));
+    let span = server.traces.as_ref().and_then(|traces| traces.start(route, &request));
     let mut request = request.map(|body| TimedBody::new(body, start, Arc::clone(&server.body_budget)));
     if let Some(peer) = peer {
         request.extensions_mut().insert(Peer(peer));
@@ -97,7 +98,10 @@ async fn respond(
             (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], "too many requests in flight\n").into_response()
         }
     };
-    metrics::responded(route, &response, start.elapsed());
+    server.responses.record(route, &response, start.elapsed());
+    if let Some(span) = span {
+        span.finish(&response);
+    }
     Ok(response)
 }
 

@@ -24,6 +24,7 @@ pub(crate) use self::file_limit::connection_limit;
 pub(crate) use self::listener::Listener;
 pub(crate) use self::tls::{Acceptor, TlsFiles};
 use crate::throttle::Throttle;
+use crate::traces::Traces;
 use crate::{caps, metrics};
 
 /// A router, and the terms on which it is served.
@@ -38,6 +39,8 @@ pub(crate) struct Server {
     pub(crate) max_age: Duration,
     /// The time that the requests of a closing connection get to finish.
     pub(crate) grace: Duration,
+    pub(crate) traces: Option<Traces>,
+    responses: metrics::Responses,
     router: Router,
     requests: Semaphore,
     body_budget: Arc<Semaphore>,
@@ -56,6 +59,8 @@ impl Server {
             idle_timeout: caps::IDLE_TIMEOUT,
             max_age: caps::LONGEST_SETTING,
             grace: caps::LONGEST_SETTING,
+            traces: None,
+            responses: metrics::Responses::default(),
             // This builds the routes once, instead of for each request.
             router: router.with_state(()),
             requests: Semaphore::new(caps::REQUESTS),

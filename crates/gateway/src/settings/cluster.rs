@@ -8,8 +8,8 @@ use clap::Args;
 use quorate_client::admin::Admin;
 use quorate_client::{Client, ClientBuilder, Tls, Token, address};
 
-use super::values;
 use crate::error::Error;
+use crate::values;
 
 #[derive(Debug, Args)]
 pub(crate) struct Cluster {

@@ -6,10 +6,10 @@ use std::time::Duration;
 use clap::Args;
 use rustls::pki_types::ServerName;
 
-use super::values;
 use crate::caps;
 use crate::error::Error;
 use crate::server::{Address, TlsFiles};
+use crate::values;
 
 #[derive(Debug, Args)]
 pub(crate) struct Listeners {

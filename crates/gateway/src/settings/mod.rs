@@ -4,8 +4,8 @@ mod cluster;
 mod listeners;
 mod logging;
 pub(crate) mod unsupported;
-mod values;
 
+use std::num::NonZero;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -15,7 +15,7 @@ use quorate_client::layer::Dialect;
 pub(crate) use self::cluster::Cluster;
 pub(crate) use self::listeners::Listeners;
 use self::logging::Logging;
-use crate::envoy;
+use crate::{envoy, traces, values};
 
 // Clap would show a doc comment here as the description of the program.
 #[derive(Debug, Args)]
@@ -46,8 +46,15 @@ pub(crate) struct Settings {
     )]
     headers: Vec<Headers>,
 
+    #[command(flatten, next_help_heading = "Traces")]
+    pub(crate) traces: traces::Settings,
+
     #[command(flatten, next_help_heading = "Process")]
     pub(crate) logging: Logging,
+
+    /// Threads that serve calls [default: half of the CPUs]
+    #[arg(long, env = "QUORATE_GATEWAY_THREADS", value_name = "COUNT", help_heading = "Process")]
+    threads: Option<NonZero<u8>>,
 
     /// Time to keep accepting calls after SIGTERM, while the health check fails
     #[arg(long, env = "QUORATE_GATEWAY_SHUTDOWN_DELAY", value_name = "DURATION", default_value = "0s")]
@@ -72,6 +79,12 @@ enum Headers {
 }
 
 impl Settings {
+    /// Returns the number of threads that serve calls. Fewer threads make larger batches, and wake each other less.
+    pub(crate) fn threads(&self) -> usize {
+        let half = || std::thread::available_parallelism().map_or(1, |cpus| cpus.get().div_ceil(2));
+        self.threads.map_or_else(half, |threads| threads.get().into())
+    }
+
     /// Returns the formats of the rate limit headers.
     pub(crate) fn dialects(&self) -> Vec<Dialect> {
         let dialect = |headers: &Headers| match headers {

@@ -5,11 +5,10 @@
 use quorate_core::text::escape;
 use wildmatch::WildMatch;
 
-use super::values;
-use crate::error::Error;
+use crate::values;
 
 /// Variables that have no effect, as patterns, and the reason. Each group gets one notice.
-const GROUPS: [(&[&str], &str); 8] = [
+const GROUPS: [(&[&str], &str); 7] = [
     (&["REDIS_*", "MEMCACHE_*", "BACKEND_TYPE"], "counters are kept in the Quorate cluster at QUORATE_ENDPOINTS"),
     (
         &[
@@ -25,8 +24,10 @@ const GROUPS: [(&[&str], &str); 8] = [
         ],
         "metrics are served only to Prometheus, under fixed names, at /metrics on DEBUG_PORT or with USE_PROMETHEUS",
     ),
-    (&["TRACING_*"], "traces are not exported"),
-    (&["CONFIG_GRPC_XDS_*", "XDS_CLIENT_*"], "configuration by xDS is not supported"),
+    (
+        &["CONFIG_GRPC_XDS_SERVER_CONNECT_RETRY_INTERVAL", "XDS_CLIENT_BACKOFF_*"],
+        "the wait for the xDS server doubles, with jitter, from XDS_CLIENT_BACKOFF_INITIAL_INTERVAL",
+    ),
     (&["EXPIRATION_JITTER_MAX_SECONDS"], "the cluster removes expired counters gradually"),
     (&["LOCAL_CACHE_SIZE_IN_BYTES"], "denials are always cached, for up to a second"),
     (&["STOP_CACHE_KEY_INCREMENT_WHEN_OVERLIMIT"], "a denied request never charges its descriptors"),
@@ -34,11 +35,10 @@ const GROUPS: [(&[&str], &str); 8] = [
 ];
 
 /// Switches for features that the gateway lacks. Turning one off asks for what the gateway does anyway.
-const SWITCHES: [&str; 6] = [
+const SWITCHES: [&str; 5] = [
     "USE_STATSD",
     "USE_DOG_STATSD",
     "DISABLE_STATS",
-    "TRACING_ENABLED",
     "SANITIZE_DESCRIPTOR_METRIC_DOTS",
     "LIMIT_PER_UNIT_HEADERS_ENABLED",
 ];
@@ -46,15 +46,10 @@ const SWITCHES: [&str; 6] = [
 /// Variables that Kubernetes sets in every pod, for a Service whose name starts with `quorate-gateway`.
 const SERVICE_LINKS: [&str; 3] = ["*_PORT", "*_PORT_*", "*_SERVICE_HOST"];
 
-/// Returns the warnings about `variables`, of which the gateway reads those in `known`. Fails if the gateway cannot do
-/// its job without one of them.
-pub(crate) fn review(variables: &[(String, String)], known: &[String]) -> Result<Vec<String>, Error> {
+/// Returns the warnings about `variables`, of which the gateway reads those in `known`.
+pub(crate) fn review(variables: &[(String, String)], known: &[String]) -> Vec<String> {
     let mut names = Vec::new();
     for (name, value) in variables.iter().filter(|(name, value)| !value.is_empty() && !known.contains(name)) {
-        if name == "CONFIG_TYPE" && !value.eq_ignore_ascii_case("FILE") {
-            let problem = "only FILE is supported, not configuration by xDS; mount the YAML files under RUNTIME_ROOT";
-            return Err(Error::setting("CONFIG_TYPE", problem));
-        }
         if !(SWITCHES.contains(&name.as_str()) && values::boolean(value).is_ok_and(|is_on| !is_on)) {
             names.push(name.as_str());
         }
@@ -73,41 +68,34 @@ pub(crate) fn review(variables: &[(String, String)], known: &[String]) -> Result
         let closest = known.iter().min_by_key(|known| strsim::levenshtein(known, name)).map_or("", String::as_str);
         warnings.push(format!("ignoring {}: there is no such setting; the closest is {closest}", escape::line(name)));
     }
-    Ok(warnings)
+    warnings
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn reviewed(variables: &[(&str, &str)]) -> Result<Vec<String>, Error> {
+    fn reviewed(variables: &[(&str, &str)]) -> Vec<String> {
         let variables: Vec<_> = variables.iter().map(|&(name, value)| (name.to_owned(), value.to_owned())).collect();
         review(&variables, &["PORT".to_owned(), "QUORATE_GATEWAY_RULES".to_owned()])
     }
 
     #[test]
     fn redis_settings_get_one_notice_without_their_values() {
-        let warnings = reviewed(&[("REDIS_URL", "redis:6379"), ("REDIS_AUTH", "secret"), ("PORT", "1")]).unwrap();
+        let warnings = reviewed(&[("REDIS_URL", "redis:6379"), ("REDIS_AUTH", "secret"), ("PORT", "1")]);
         assert_eq!(warnings, [format!("ignoring REDIS_AUTH, REDIS_URL: {}", GROUPS[0].1)]);
     }
 
     #[test]
     fn switch_is_reported_only_if_it_is_on() {
-        assert!(reviewed(&[("USE_STATSD", "false"), ("TRACING_ENABLED", ""), ("HOME", "/")]).unwrap().is_empty());
-        assert!(reviewed(&[("USE_STATSD", "T")]).unwrap()[0].starts_with("ignoring USE_STATSD: "));
-    }
-
-    #[test]
-    fn xds_is_refused() {
-        assert!(reviewed(&[("CONFIG_TYPE", "FILE")]).unwrap().is_empty());
-        let error = reviewed(&[("CONFIG_TYPE", "GRPC_XDS_SOTW")]).unwrap_err();
-        assert!(error.to_string().starts_with("CONFIG_TYPE: only FILE"));
+        assert!(reviewed(&[("USE_STATSD", "false"), ("DISABLE_STATS", ""), ("HOME", "/")]).is_empty());
+        assert!(reviewed(&[("USE_STATSD", "T")])[0].starts_with("ignoring USE_STATSD: "));
     }
 
     #[test]
     fn misspelled_setting_is_reported_but_a_service_link_is_not() {
         let variables = [("QUORATE_GATEWAY_RULE", "x"), ("QUORATE_GATEWAY_PORT_8080_TCP", "tcp://10.0.0.1:8080")];
         let expected = "ignoring QUORATE_GATEWAY_RULE: there is no such setting; the closest is QUORATE_GATEWAY_RULES";
-        assert_eq!(reviewed(&variables).unwrap(), [expected]);
+        assert_eq!(reviewed(&variables), [expected]);
     }
 }

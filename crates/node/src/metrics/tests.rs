@@ -138,7 +138,12 @@ fn steps_are_counted_unless_they_were_answered_early() {
 #[test]
 fn operations_are_counted_by_kind_and_only_checks_as_decisions() {
     let mut leader = LeaderShard::with(&[("api", Mode::Enforce)]);
-    let adjust = |policy, units| ShardCommand::Adjust { policy: PolicyId(policy), key: Fingerprint::default(), units };
+    let adjust = |policy, units| ShardCommand::Adjust {
+        policy: PolicyId(policy),
+        key: Fingerprint::default(),
+        units,
+        window: None,
+    };
     let plain = check(&[1], false);
     let ShardCommand::Check(check) = plain.clone() else { unreachable!() };
     let lease = ShardCommand::Lease { check, ttl: Micros(1_000_000) };

@@ -21,7 +21,7 @@
 //! While the shard's escrow is open, checks of policies with escrow are also granted at once, and logged within 100 ms.
 //! See `early::escrow`.
 //!
-//! A frame with a command of a later version, such as an adjustment or a check with a caller-supplied limit, always waits for its commit.
+//! A frame with any command other than a check, such as an adjustment or a reservation, always waits for its commit.
 //!
 //! `term` decides what to propose and never waits; `leader` is the task that drives it.
 //!
@@ -55,7 +55,7 @@ mod tests;
 use std::sync::Arc;
 
 use quorate_core::{
-    Answer, Bounds, CommandResult, NodeId, PolicyDefs, Receipt, Refusal, ShardId, ShardVersion, reasons,
+    Answer, Bounds, CommandList, CommandResult, NodeId, PolicyDefs, Receipt, Refusal, ShardId, ShardVersion, reasons,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -105,13 +105,14 @@ impl Sequencer {
     }
 
     /// Submits a frame. The reply arrives through its [`ReplySlot`]. If the frame is rejected or answered early, that can
-    /// happen before this call returns. Below shard version 3, each command that needs it is refused and the others are
+    /// happen before this call returns. Each command that needs a later shard version is refused, and the others are
     /// decided as usual.
     pub(crate) fn enqueue(&self, mut frame: QueuedFrame) {
-        if !frame.group.is_basic() && !self.has_version_3() {
+        if let Some(version) = self.version_below(&frame.group) {
+            let reason = if version < ShardVersion::ESCROW { reasons::NEEDS_UPGRADE } else { reasons::NEEDS_SHARES };
             let receipt = Receipt { shard: self.shard, place: Receipt::UNLOGGED, ..Receipt::default() };
-            for (place, _) in frame.group.commands.extract_if(.., |(_, it)| it.min_version() > ShardVersion::FIRST) {
-                let answer = Answer::Refused(Refusal::Invalid(reasons::NEEDS_UPGRADE));
+            for (place, _) in frame.group.commands.extract_if(.., |(_, it)| it.min_version() > version) {
+                let answer = Answer::Refused(Refusal::Invalid(reason));
                 frame.reply.add_early_answer(CommandResult { place, receipt, answer });
             }
             if frame.commands() == 0 {
@@ -121,9 +122,10 @@ impl Sequencer {
         self.queue.push(frame);
     }
 
-    /// Returns whether the shard has applied version 3. A version never decreases.
-    pub(crate) fn has_version_3(&self) -> bool {
-        self.reader.version() >= ShardVersion::ESCROW
+    /// Returns the shard's version, if it is below the one that `group` needs. A version never decreases.
+    pub(crate) fn version_below(&self, group: &CommandList) -> Option<ShardVersion> {
+        let needed = group.min_version();
+        (needed > ShardVersion::FIRST).then(|| self.reader.version()).filter(|version| *version < needed)
     }
 
     /// Returns read access to the replica's applied state.

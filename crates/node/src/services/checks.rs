@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use futures::future::ready;
 use futures::{Stream, StreamExt, stream};
-use quorate_client::{CheckSpec, Client, ErrorKind, Fallback, LimitDecision, limit};
+use quorate_client::{CheckSpec, Client, ErrorKind, Fallback, LimitDecision};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::{framing, v1};
 use tonic::metadata::MetadataValue;
@@ -120,14 +120,7 @@ impl v1::checks_server::Checks for Checks {
             access.permit(if request.peek { Permission::Peek } else { Permission::Check }, &one.policy)?;
         }
         let client = self.client()?;
-        let limits = limits.iter().map(|one| {
-            let named = limit(&one.policy, one.key.as_str()).cost(one.cost.unwrap_or(1));
-            match one.limit {
-                Some(units) => named.limit(units),
-                None => named,
-            }
-        });
-        let mut spec: CheckSpec<'_> = limits.collect();
+        let mut spec: CheckSpec<'_> = limits.iter().map(super::limits::describe).collect();
         if request.peek {
             spec = spec.peek();
         }
@@ -159,7 +152,8 @@ impl v1::checks_server::Checks for Checks {
 /// Returns the limits of a request, from whichever of its two fields has them.
 fn take_limits(request: &mut v1::CheckRequest) -> Result<Vec<v1::CallerLimit>, Status> {
     if request.caller_limits.is_empty() {
-        let widen = |v1::NamedLimit { policy, key, cost }| v1::CallerLimit { policy, key, cost, limit: None };
+        let widen =
+            |v1::NamedLimit { policy, key, cost }| v1::CallerLimit { policy, key, cost, limit: None, window_us: None };
         return Ok(request.limits.drain(..).map(widen).collect());
     }
     if !request.limits.is_empty() {

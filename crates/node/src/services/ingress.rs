@@ -268,9 +268,11 @@ impl Ingress {
         })?;
         let commands = with_recorded_keys(commands, &keys, &handle.sequencer.reader().policies());
         let mut group = CommandList::new(head.frame, edit(commands)?);
-        if !group.is_basic() && !handle.sequencer.has_version_3() {
-            group.commands.iter_mut().for_each(|(_, command)| command.downgrade());
-            if !group.is_basic() && handle.sequencer.reader().is_upgrading() {
+        if let Some(version) = handle.sequencer.version_below(&group) {
+            if version < quorate_core::ShardVersion::ESCROW {
+                group.commands.iter_mut().for_each(|(_, command)| command.downgrade());
+            }
+            if group.min_version() > version && handle.sequencer.reader().is_upgrading() {
                 return Err(with_epoch(upgrading(head.shard)));
             }
         }

@@ -10,8 +10,8 @@ use crate::v1::policy::Algorithm;
 ///
 /// - `stand-ins`: if the caller cannot read a policy, it keeps using the others and leaves that one to the leader.
 /// - Each of the others: the caller reads this option of a policy, and sends it back when it changes the policy.
-pub const CURRENT: &str =
-    "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency,record_usage,plans,anchor,quarter";
+pub const CURRENT: &str = "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency,record_usage,plans,anchor,quarter,\
+     caller_escrow,first_use,caller_window";
 
 /// An algorithm, field or enum value of a policy that release 0.1.0 does not have.
 #[derive(Debug)]
@@ -31,6 +31,16 @@ pub struct Feature {
 
 /// The features that a caller may lack. The `unknown` rows let a client survive a policy that is newer than itself.
 pub const FEATURES: &[Feature] = &[
+    // Release 0.2.0 knows both options, but rejects them together.
+    Feature {
+        name: "escrow together with caller_limit",
+        ..Feature::option(
+            "caller_escrow",
+            4,
+            |policy| wire_options(policy).is_some_and(|options| options.caller_limit && options.escrow.is_some()),
+            |policy| remove_option(policy, |options| options.escrow = None),
+        )
+    },
     Feature::option(
         "escrow",
         3,
@@ -80,6 +90,19 @@ pub const FEATURES: &[Feature] = &[
         4,
         |policy| calendar(policy).is_some_and(|calendar| calendar.period() == v1::calendar::Period::Quarter),
         allow_nothing_per_window,
+    ),
+    Feature::new(
+        "align = \"first_use\"",
+        "first_use",
+        4,
+        |policy| wire_options(policy).is_some_and(|options| options.first_use),
+        allow_nothing_per_window,
+    ),
+    Feature::option(
+        "caller_window",
+        4,
+        |policy| wire_options(policy).is_some_and(|options| options.caller_window),
+        |policy| remove_option(policy, |options| options.caller_window = false),
     ),
     Feature::new(
         "block_for",

@@ -173,6 +173,7 @@ fn options_that_change_the_limit_get_placeholders_that_allow_no_more() {
     let bucket = AlgorithmDef::TokenBucket { capacity: 6, refill: Rate { units: 2, period: second } };
     for (name, real, placeholder) in [
         ("calendar", monthly("Europe/Paris"), nothing(month)),
+        ("first_use", def(&AlgorithmDef::FirstUseWindow { limit: 5, window: second }, |_| {}), nothing(second)),
         ("block_for", def(&log, |policy| policy.block_for = Some(second)), nothing(second)),
         ("block_for", def(&bucket, |policy| policy.block_for = Some(second)), nothing(Micros(3_000_000))),
         ("caller_limit", def(&log, |policy| policy.caller_limit = true), log.clone()),
@@ -181,7 +182,7 @@ fn options_that_change_the_limit_get_placeholders_that_allow_no_more() {
         let wire = def_to_wire(&real);
         assert_eq!(def_from_wire(&announcing(&[name]).adapt(wire.clone())), Ok(real), "{name}");
         for caller in [announcing(&[]), announcing(&[CURRENT, WITHOUT_OPTIONS])] {
-            assert_eq!(caller.missing_for(&wire).map(|feature| feature.name), Some(name));
+            assert_eq!(caller.missing_for(&wire).and_then(|feature| feature.capability), Some(name));
             let mut expected = PolicyDef::new("p", placeholder.clone()).with_id(PolicyId(1));
             expected.description = STAND_IN_PREFIX.into();
             assert_eq!(caller.adapt(wire.clone()), def_to_wire(&expected), "{name}");
@@ -190,6 +191,15 @@ fn options_that_change_the_limit_get_placeholders_that_allow_no_more() {
     let untracked = def(&log, |policy| policy.track_keys = false);
     assert_eq!(def_from_wire(&def_to_wire(&untracked)).as_ref(), Ok(&untracked));
     assert_eq!(announcing(&[]).adapt(def_to_wire(&untracked)), def_to_wire(&def(&log, |_| {})));
+}
+
+#[test]
+fn caller_of_the_second_release_gets_caller_limits_without_their_escrow() {
+    let window = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000_000) };
+    let real = def(&window, |policy| (policy.caller_limit, policy.escrow) = (true, Some(Portion::Ppm(20_000))));
+    let seen = announcing(&["stand-ins,escrow,lease,caller_limit"]).adapt(def_to_wire(&real));
+    assert_eq!(def_from_wire(&seen), Ok(def(&window, |policy| policy.caller_limit = true)));
+    assert_eq!(def_from_wire(&Capabilities::current().adapt(def_to_wire(&real))), Ok(real));
 }
 
 #[test]
@@ -216,10 +226,11 @@ fn values_of<E: TryFrom<i32>>() -> Vec<i32> {
 /// If you extend these lists, add a row to `FEATURES`.
 #[test]
 fn every_field_and_value_of_a_policy_is_released_or_a_feature() {
-    assert_eq!(v1::Policy::SHAPE.numbers, [1, 2, 3, 4, 5, 6, 7, 14, 8, 9, 10, 11, 12, 13, 16]);
-    assert_eq!(v1::AlgorithmWithOptions::SHAPE.numbers, [3, 4, 5, 6, 7, 1, 2, 8, 9, 10, 11, 12]);
-    assert_eq!([v1::Calendar::SHAPE.numbers, v1::TimeZone::SHAPE.numbers], [[1, 2]; 2]);
-    assert_eq!(values_of::<v1::calendar::Period>(), [0, 1, 2, 3, 4]);
+    assert_eq!(v1::Policy::SHAPE.numbers, [1, 2, 3, 4, 5, 6, 7, 14, 8, 9, 10, 11, 12, 13, 16, 17]);
+    assert_eq!(v1::AlgorithmWithOptions::SHAPE.numbers, [3, 4, 5, 6, 7, 1, 2, 8, 9, 10, 11, 12, 13, 14, 15]);
+    assert_eq!(v1::Calendar::SHAPE.numbers, [1, 2, 3]);
+    assert_eq!(v1::TimeZone::SHAPE.numbers, [1, 2]);
+    assert_eq!(values_of::<v1::calendar::Period>(), [0, 1, 2, 3, 4, 5]);
     assert_eq!(v1::Portion::SHAPE.numbers, [1, 2]);
     for shape in [v1::Window::SHAPE, v1::TokenBucket::SHAPE, v1::LeakyBucket::SHAPE, v1::Rate::SHAPE] {
         assert_eq!(shape.numbers, [1, 2]);

@@ -13,6 +13,8 @@ use crate::v1::{self, operation::Operation};
 pub(super) const PEEK: u32 = 1;
 /// The bit of `Frame.flags` that marks a check with elements in `Frame.caller_limits`.
 pub(super) const HAS_CALLER_LIMITS: u32 = 2;
+/// The bit of `Frame.flags` that marks a check with elements in `Frame.caller_windows_us`.
+pub(super) const HAS_CALLER_WINDOWS: u32 = 4;
 
 /// The header of a frame: the fields that apply to all its commands.
 ///
@@ -83,6 +85,8 @@ pub struct FramePacker {
     frame: v1::Frame,
     keys: Vec<u8>,
     checks: usize,
+    /// Whether the command that was added last is a check.
+    ends_with_check: bool,
 }
 
 /// Appends to a column that stays empty while all values equal `default`. `len` is the number of values appended so
@@ -118,7 +122,7 @@ impl FramePacker {
     pub fn with_capacity(checks: usize, key_bytes: usize) -> FramePacker {
         let (policies, key_lengths) = (Vec::with_capacity(checks), Vec::with_capacity(checks));
         let frame = v1::Frame { policies, key_lengths, ..v1::Frame::default() };
-        FramePacker { frame, keys: Vec::with_capacity(key_bytes), checks: 0 }
+        FramePacker { frame, keys: Vec::with_capacity(key_bytes), checks: 0, ends_with_check: false }
     }
 
     /// Returns the number of commands added.
@@ -164,7 +168,37 @@ impl FramePacker {
             frame.key_lengths.push(limit.key.len() as u32);
             self.keys.extend_from_slice(limit.key);
         }
-        self.checks += 1;
+        if !frame.caller_windows_us.is_empty() {
+            frame.caller_windows_us.resize(frame.policies.len(), 0);
+        }
+        (self.checks, self.ends_with_check) = (self.checks + 1, true);
+    }
+
+    /// Gives each limit of the check, reservation or adjustment that was added last the window that the caller
+    /// supplies, if any.
+    pub fn supply_windows(&mut self, windows: impl Iterator<Item = Option<Micros>> + Clone) {
+        if windows.clone().flatten().next().is_none() {
+            return;
+        }
+        let frame = &mut self.frame;
+        if self.ends_with_check {
+            let first = frame.policies.len() - frame.limit_counts.last().map_or(1, |count| *count as usize);
+            frame.flags.resize(self.checks, 0);
+            frame.flags[self.checks - 1] |= HAS_CALLER_WINDOWS;
+            frame.caller_windows_us.resize(frame.policies.len(), 0);
+            frame.caller_windows_us[first..].iter_mut().zip(windows).for_each(|(to, it)| *to = encode_duration(it));
+            return;
+        }
+        let mut windows = windows.map(|window| window.map(|window| window.0.max(0) as u64));
+        let Some(last) = frame.operations.last_mut() else { return };
+        match &mut last.operation {
+            Some(Operation::Adjust(adjust)) => adjust.caller_window_us = windows.next().flatten(),
+            Some(Operation::Reserve(reserve) | Operation::ReserveWithLimits(reserve)) => {
+                reserve.limits.iter_mut().zip(windows).for_each(|(limit, window)| limit.caller_window_us = window);
+                last.operation = Some(Operation::ReserveWithLimits(std::mem::take(reserve)));
+            }
+            _ => {}
+        }
     }
 
     /// Adds a refund of a granted check.
@@ -198,7 +232,7 @@ impl FramePacker {
 
     /// Adds an adjustment, which charges `units` without asking, or gives them back if they are negative.
     pub fn adjust(&mut self, place: u32, policy: PolicyId, key: &[u8], units: i64) {
-        let adjust = v1::Adjust { policy: policy.0, key: Bytes::copy_from_slice(key), units };
+        let adjust = v1::Adjust { policy: policy.0, key: Bytes::copy_from_slice(key), units, caller_window_us: None };
         self.operation(place, Operation::Adjust(adjust));
     }
 
@@ -246,6 +280,7 @@ impl FramePacker {
 
     fn operation(&mut self, place: u32, operation: Operation) {
         self.frame.operations.push(v1::Operation { place, operation: Some(operation) });
+        self.ends_with_check = false;
     }
 
     /// Finishes the frame with the header `head`.
@@ -274,6 +309,7 @@ fn reserve_to_wire(limits: &[LimitRef<'_>], caller_limits: &[Option<u64>], ttl: 
         key: Bytes::copy_from_slice(limit.key),
         cost: limit.cost.get(),
         caller_limit: caller_limits.get(at).copied().flatten(),
+        caller_window_us: None,
     };
     v1::Reserve { limits: limits.iter().enumerate().map(limit).collect(), ttl_us: ttl.0, lease: false }
 }

@@ -51,13 +51,29 @@ fn operations_round_trip_beside_commands() {
     let charges = vec![Charge { policy: PolicyId(6), key: KEY, cost: Cost::ONE, mark: None }];
     let expected = [
         (0, ShardCommand::Check(check(&[1], false))),
-        (1, ShardCommand::CheckWithLimits { check: check(&[2, 3], true), limits: vec![None, Some(0)], ttl: None }),
+        (
+            1,
+            ShardCommand::CheckWithLimits {
+                check: check(&[2, 3], true),
+                limits: vec![None, Some(0)],
+                ttl: None,
+                windows: Vec::new(),
+            },
+        ),
         (2, ShardCommand::Check(check(&[1], false))),
-        (3, ShardCommand::CheckWithLimits { check: check(&[4], false), limits: vec![Some(8)], ttl: Some(TTL) }),
+        (
+            3,
+            ShardCommand::CheckWithLimits {
+                check: check(&[4], false),
+                limits: vec![Some(8)],
+                ttl: Some(TTL),
+                windows: Vec::new(),
+            },
+        ),
         (4, ShardCommand::Lease { check: check(&[5], false), ttl: TTL }),
         (5, ShardCommand::Renew { receipt: receipt().position(), charges }),
         (6, ShardCommand::ResetAndCount { policy: PolicyId(1), key: KEY }),
-        (7, ShardCommand::Adjust { policy: PolicyId(7), key: KEY, units: -3 }),
+        (7, ShardCommand::Adjust { policy: PolicyId(7), key: KEY, units: -3, window: None }),
     ];
     assert_eq!(unpack(&mixed()).unwrap(), expected);
 }
@@ -131,4 +147,32 @@ mod compat {
         assert_eq!(plain(&frame), Ok(expected));
         assert!(plain(&mixed()).is_err());
     }
+}
+
+#[test]
+fn windows_reach_only_the_command_that_they_follow() {
+    let (mut packer, second) = (FramePacker::default(), Some(Micros(1_000_000)));
+    let limit = |policy| LimitRef { policy: PolicyId(policy), key: b"k", cost: Cost::ONE };
+    packer.check(0, &[limit(1)], false, None);
+    packer.check(1, &[limit(2), limit(3)], true, None);
+    packer.supply_windows([None, second].into_iter());
+    packer.check(2, &[limit(1)], false, None);
+    packer.reserve(3, &[limit(4)], TTL);
+    packer.supply_windows([second].into_iter());
+    packer.adjust(4, PolicyId(7), b"k", 3);
+    packer.supply_windows([second].into_iter());
+    let supplied = |check, windows: Vec<_>, ttl| ShardCommand::CheckWithLimits {
+        check,
+        limits: vec![None; windows.len()],
+        windows,
+        ttl,
+    };
+    let expected = [
+        (0, ShardCommand::Check(check(&[1], false))),
+        (1, supplied(check(&[2, 3], true), vec![None, second], None)),
+        (2, ShardCommand::Check(check(&[1], false))),
+        (3, supplied(check(&[4], false), vec![second], Some(TTL))),
+        (4, ShardCommand::Adjust { policy: PolicyId(7), key: KEY, units: 3, window: second }),
+    ];
+    assert_eq!(unpack(&packer.pack(&FrameHead::default())).unwrap(), expected);
 }

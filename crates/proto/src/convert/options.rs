@@ -137,6 +137,8 @@ fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
         concurrency: options.concurrency,
         untracked: options.untracked,
         record_usage: options.record_usage,
+        first_use: options.first_use,
+        caller_window: options.caller_window,
     };
     // A node of release 0.1.0 would drop the plans of a plain policy.
     if wire == v1::AlgorithmWithOptions::default() && options.plans.is_empty() {
@@ -167,6 +169,8 @@ fn options_from_wire(policy: &v1::Policy) -> Result<PolicyOptions, Malformed> {
         options.concurrency = wire.concurrency;
         options.untracked = wire.untracked;
         options.record_usage = wire.record_usage;
+        options.first_use = wire.first_use;
+        options.caller_window = wire.caller_window;
     }
     options.calendar = calendar_from_wire(policy)?;
     for limit in &policy.plans {

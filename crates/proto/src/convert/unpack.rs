@@ -3,6 +3,8 @@
 //! Commands are built in one pass over the columns. Each key is hashed by a caller-supplied function; the key's text is
 //! not kept.
 
+use std::ops::Range;
+
 use quorate_core::{
     Charge, Check, Cost, Epoch, Fingerprint, FrameId, Limit, Micros, PolicyId, PolicyVersion, Position, Sequence,
     SessionId, ShardCommand, ShardId, Stamp, caps,
@@ -10,7 +12,7 @@ use quorate_core::{
 use smallvec::SmallVec;
 
 use super::common::{cost, decode_duration, mark_from_wire, receipt_from_wire};
-use super::frame::{HAS_CALLER_LIMITS, PEEK};
+use super::frame::{HAS_CALLER_LIMITS, HAS_CALLER_WINDOWS, PEEK};
 use super::{FrameHead, Malformed};
 use crate::v1::{self, operation::Operation as Wire};
 
@@ -139,6 +141,7 @@ fn count_checks(frame: &v1::Frame) -> Result<usize, Malformed> {
     check_length("key_lengths", frame.key_lengths.len(), limits)?;
     check_optional_length("costs", frame.costs.len(), limits)?;
     check_optional_length("caller_limits", frame.caller_limits.len(), limits)?;
+    check_optional_length("caller_windows_us", frame.caller_windows_us.len(), limits)?;
     let checks = if frame.limit_counts.is_empty() {
         limits
     } else {
@@ -204,8 +207,8 @@ fn unpack_checks<E>(
         let place = frame.places.get(at).copied().unwrap_or(at as u32);
         places.insert("places", at, place)?;
         let flags = frame.flags.get(at).copied().unwrap_or(0);
-        if flags > PEEK | HAS_CALLER_LIMITS {
-            let problem = format!("unknown flag in {flags}; expected 0 to 3");
+        if flags > PEEK | HAS_CALLER_LIMITS | HAS_CALLER_WINDOWS {
+            let problem = format!("unknown flag in {flags}; expected 0 to 7");
             return Err(Malformed::at("flags", at, problem).into());
         }
         let max_delay = decode_duration("max_delays_us", at, frame.max_delays_us.get(at).copied().unwrap_or(0))?;
@@ -225,20 +228,44 @@ fn unpack_checks<E>(
             limit_at += 1;
         }
         let check = Check { limits, peek: flags & PEEK != 0, max_delay };
-        let supplied = frame.caller_limits.get(limit_at - count as usize..limit_at).unwrap_or_default();
-        let has_limits = supplied.iter().any(|plus_one| *plus_one != 0);
-        if has_limits != (flags & HAS_CALLER_LIMITS != 0) {
-            return Err(Malformed::at("flags", at, "flag 2 must be set exactly if the check has caller_limits").into());
-        }
-        if has_limits {
-            let limits: Vec<_> = supplied.iter().map(|plus_one| plus_one.checked_sub(1)).collect();
-            limits.iter().flatten().try_for_each(|units| cost("caller_limits", at, *units).map(drop))?;
-            out.push((place, ShardCommand::CheckWithLimits { check, limits, ttl: None }));
-        } else {
+        if flags <= PEEK && frame.caller_limits.is_empty() && frame.caller_windows_us.is_empty() {
             out.push((place, ShardCommand::Check(check)));
+        } else {
+            out.push((place, with_supplied(frame, (at, flags), limit_at - count as usize..limit_at, check)?));
         }
     }
     Ok(())
+}
+
+/// Returns the command for the check number `at`, with what its caller supplies for the limits in `range`.
+fn with_supplied(
+    frame: &v1::Frame,
+    (at, flags): (usize, u32),
+    range: Range<usize>,
+    check: Check,
+) -> Result<ShardCommand, Malformed> {
+    let column = |name: &str, values: &[u64], flag: u32| {
+        let values = values.get(range.clone()).unwrap_or_default();
+        match (values.iter().any(|plus_one| *plus_one != 0), flags & flag != 0) {
+            (true, true) => Ok(values.iter().map(|plus_one| plus_one.checked_sub(1)).collect()),
+            (false, false) => Ok(Vec::new()),
+            _ => Err(Malformed::at("flags", at, format!("flag {flag} must be set exactly if the check has {name}"))),
+        }
+    };
+    let mut limits: Vec<Option<u64>> = column("caller_limits", &frame.caller_limits, HAS_CALLER_LIMITS)?;
+    let windows = column("caller_windows_us", &frame.caller_windows_us, HAS_CALLER_WINDOWS)?;
+    if flags <= PEEK {
+        return Ok(ShardCommand::Check(check));
+    }
+    limits.iter().flatten().try_for_each(|units| cost("caller_limits", at, *units).map(drop))?;
+    limits.resize(range.len(), None);
+    let windows = windows.into_iter().map(window).collect();
+    Ok(ShardCommand::CheckWithLimits { check, limits, windows, ttl: None })
+}
+
+/// Converts a caller's window. The shard refuses one that is out of range.
+fn window(us: Option<u64>) -> Option<Micros> {
+    us.map(|us| Micros(us.min(caps::LONGEST_US as u64) as i64))
 }
 
 fn unpack_operation<E>(
@@ -279,7 +306,12 @@ fn unpack_operation<E>(
         Some(Wire::Adjust(adjust)) => {
             let (policy, units) = (PolicyId(adjust.policy), adjust.units);
             cost("adjust.units", 0, units.unsigned_abs())?;
-            ShardCommand::Adjust { policy, key: hash(policy, &adjust.key)?, units }
+            ShardCommand::Adjust {
+                policy,
+                key: hash(policy, &adjust.key)?,
+                units,
+                window: window(adjust.caller_window_us),
+            }
         }
         Some(Wire::OpenSession(_)) => {
             outside_session("open_session")?;
@@ -305,7 +337,9 @@ fn unpack_reserve<E>(
     }
     let (check, ttl) = (Check { limits, peek: false, max_delay: None }, ttl(reserve.ttl_us)?);
     let supplied = reserve.limits.iter().map(|limit| limit.caller_limit);
-    if supplied.clone().flatten().next().is_none() {
+    let windows = reserve.limits.iter().map(|limit| window(limit.caller_window_us));
+    let windows: Vec<_> = if windows.clone().any(|window| window.is_some()) { windows.collect() } else { Vec::new() };
+    if supplied.clone().flatten().next().is_none() && windows.is_empty() {
         return Ok(if reserve.lease {
             ShardCommand::Lease { check, ttl }
         } else {
@@ -318,7 +352,7 @@ fn unpack_reserve<E>(
     }
     let limits =
         supplied.map(|limit| limit.map(|units| cost("limits.caller_limit", 0, units).map(Cost::get)).transpose());
-    Ok(ShardCommand::CheckWithLimits { check, limits: limits.collect::<Result<_, _>>()?, ttl: Some(ttl) })
+    Ok(ShardCommand::CheckWithLimits { check, limits: limits.collect::<Result<_, _>>()?, windows, ttl: Some(ttl) })
 }
 
 fn receipt(receipt: Option<&v1::Receipt>) -> Result<(Position, Stamp), Malformed> {

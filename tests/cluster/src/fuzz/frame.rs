@@ -66,17 +66,21 @@ impl Texts {
                 ShardCommand::OpenSession => packer.open_session(*place),
                 ShardCommand::CloseSession(session) => packer.close_session(*place, *session),
 
-                ShardCommand::CheckWithLimits { check, limits: brought, ttl } => {
+                ShardCommand::CheckWithLimits { check, limits: brought, windows, ttl } => {
                     let limits: Vec<_> = check.limits.iter().map(limit).collect();
                     match ttl {
                         Some(ttl) => packer.reserve_with_limits(*place, &limits, brought, *ttl),
                         None => packer.check_with_limits(*place, &limits, brought, check.peek, check.max_delay),
                     }
+                    packer.supply_windows(windows.iter().copied());
                 }
                 ShardCommand::Lease { check, ttl } => {
                     packer.lease(*place, &check.limits.iter().map(limit).collect::<Vec<_>>(), *ttl);
                 }
-                ShardCommand::Adjust { policy, key, units } => packer.adjust(*place, *policy, text(*key), *units),
+                ShardCommand::Adjust { policy, key, units, window } => {
+                    packer.adjust(*place, *policy, text(*key), *units);
+                    packer.supply_windows([*window].into_iter());
+                }
                 ShardCommand::Renew { receipt, charges } => {
                     packer.renew(
                         *place,

@@ -12,12 +12,15 @@ use quorate_tests::wait::until;
 const EVERY_FIELD: &str = r#"policy = [
     { name = "bucket", algorithm = "token_bucket", capacity = 900, refill = "5/s", escrow = "2%", lease = 40 },
     { name = "counter", algorithm = "sliding_counter", limit = 9, window = "1m", caller_limit = true, block_for = "1h" },
+    { name = "first", algorithm = "fixed_window", limit = 8, window = "1d", align = "first_use", caller_window = true },
     { name = "leaky", algorithm = "leaky_bucket", queue = 4, rate = "1/s", mode = "shadow", max_cost = 2 },
     { name = "log", algorithm = "sliding_log", limit = 3, window = "1s", on_unavailable = "local", share = 0.25 },
     { name = "month", algorithm = "fixed_window", limit = 7, calendar = "month", timezone = "Asia/Tokyo", starts_on = 15 },
     { name = "permits", algorithm = "concurrency", limit = 2, ttl = "30s", track_keys = false },
+    { name = "quarter", algorithm = "fixed_window", limit = 6, calendar = "quarter", anchor = "2024-01-31T09:30:00", record_usage = true },
     { name = "window", algorithm = "fixed_window", limit = 5, window = "1h", on_full = "evict", description = "Hourly" },
-]"#;
+]
+plan = [{ name = "pro", limits.quarter = { limit = 60 } }]"#;
 
 fn parse(text: &str) -> Vec<PolicyDef> {
     policy_file::parse_file(text, "policies.toml").expect("the file is valid").defs

@@ -94,8 +94,13 @@ fn packaged_sources_read_only_packaged_files() {
 fn copies_in_packages_match_their_originals() {
     let root = files::root();
     let licences = packages().into_iter().map(|package| ("LICENSE", package.join("LICENSE")));
-    let starter = ("deploy/starter-policies.toml", root.join("crates/node/src/bin/quorated/dev/starter-policies.toml"));
-    for (original, copy) in licences.chain([starter]) {
+    let others = [
+        ("deploy/starter-policies.toml", "crates/node/src/bin/quorated/dev/starter-policies.toml"),
+        ("deploy/adapter-policy.toml", "crates/node/src/bin/quorated/dev/adapter-policy.toml"),
+        ("LICENSE", "clients/python/LICENSE"),
+        ("LICENSE", "clients/node/LICENSE"),
+    ];
+    for (original, copy) in licences.chain(others.map(|(original, copy)| (original, root.join(copy)))) {
         assert!(read(&root.join(original)) == read(&copy), "run `cp {original} {}`", copy.display());
     }
 }

@@ -16,6 +16,7 @@ const IDEMPOTENCY_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtu
 const SHARES_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/shares.tar.gz");
 const SPLITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/splits.tar.gz");
 const PLANS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/plans.tar.gz");
+const SUPPLIED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/supplied.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -106,12 +107,13 @@ fn write_idempotency_fixture() {
     let token = |number: u8, retention| IdempotencyKey::new([number * 31; 16], [number; 16], retention);
     let settle = ShardCommand::Settle { receipt: receipt(1), at, ttl, charges: charges(), actual };
     let refund = ShardCommand::Refund { receipt: receipt(0), at, charges: charges() };
-    let denied = ShardCommand::CheckWithLimits { check: check.clone(), limits: vec![Some(1)], ttl: None };
+    let denied =
+        ShardCommand::CheckWithLimits { check: check.clone(), limits: vec![Some(1)], ttl: None, windows: Vec::new() };
     let commands = [
         ShardCommand::Check(check.clone()).once(token(1, Retention::Key)),
         ShardCommand::Reserve { check, ttl }.once(token(2, Retention::KeyUntil(until))),
         denied.once(token(3, Retention::Key)),
-        ShardCommand::Adjust { policy, key, units: 5 }.once(token(4, Retention::Key)),
+        ShardCommand::Adjust { policy, key, units: 5, window: None }.once(token(4, Retention::Key)),
         refund.once(token(5, Retention::Handle(until))),
         settle.once(token(6, Retention::Handle(until))),
         Some(ShardCommand::claim(token(7, Retention::Key))),
@@ -270,7 +272,8 @@ fn write_plans_fixture() {
         |at, commands: Vec<ShardCommand>| ShardEntry::batch(ShardVersion::SHARES, day(at), [CommandList::of(commands)]);
     let add = |key, units| {
         let text = subject::key_text(key);
-        ShardCommand::Adjust { policy, key: subject::fingerprint(0, key), units }.named(|_, _| Some(text.as_bytes()))
+        ShardCommand::Adjust { policy, key: subject::fingerprint(0, key), units, window: None }
+            .named(|_, _| Some(text.as_bytes()))
     };
     let anchor = |date: &str| Some(date.parse().expect("the date is valid"));
     let assign = |key, plan, anchor| {
@@ -291,4 +294,44 @@ fn write_plans_fixture() {
         batch(50, vec![add(0, 30), add(1, 50), add(2, 8)]),
     ];
     write(PLANS_FIXTURE, &log);
+}
+
+#[test]
+fn stored_first_use_windows_and_forfeited_fractions_are_reproduced() {
+    let (_, restored) = verified(SUPPLIED_FIXTURE);
+    let status = |policy: usize, key| {
+        let status = restored.key_status(Stamp(5), PolicyId(policy as u32 + 1), subject::fingerprint(policy, key));
+        status.map(|status| (status.remaining, status.reset_after.0))
+    };
+    let rest_of_day = DAY_US - 5;
+    let expected = [(8, 1_000_000), (6, 1_000_000), (89, rest_of_day), (90, rest_of_day)].map(Some);
+    assert_eq!([status(0, 0), status(0, 1), status(1, 0), status(1, 1)], expected);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/supplied.tar.gz"]
+fn write_supplied_fixture() {
+    let text = "policy = [
+        { name = 'f', algorithm = 'fixed_window', limit = 9, window = '1d', align = 'first_use', caller_window = true },
+        { name = 'e', algorithm = 'fixed_window', limit = 100, window = '1d', caller_limit = true, escrow = '10%' },
+    ]";
+    let defs = policy::file::parse_file(text, "fixture").expect("the file is valid").defs;
+    let defs = PolicyDefs::new(PolicyVersion(1), (1..).zip(defs).map(|(id, def)| def.with_id(PolicyId(id))));
+    let (stamp, window) = (Stamp(5), Some(Micros(1_000_000)));
+    let supplied = |policy: usize, limit, windows| {
+        let (id, key) = (PolicyId(policy as u32 + 1), subject::fingerprint(policy, 0));
+        let check = Check { limits: [Limit { policy: id, key, cost: Cost::ONE }].into(), ..Check::default() };
+        ShardCommand::CheckWithLimits { check, limits: vec![limit], windows, ttl: None }
+    };
+    let adjust = ShardCommand::Adjust { policy: PolicyId(1), key: subject::fingerprint(0, 1), units: 3, window };
+    let early = ShardStep::new(stamp, CommandList::of([supplied(1, Some(50), Vec::new())]), true);
+    let log = [
+        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Policies { stamp, change: replacement(&defs) },
+        ShardEntry::batch(ShardVersion::SHARES, stamp, [CommandList::of([supplied(0, None, vec![window]), adjust])]),
+        ShardEntry::OpenEscrow { stamp },
+        ShardEntry::escrowed(1, vec![early]),
+        ShardEntry::Forfeit { stamp },
+    ];
+    write(SUPPLIED_FIXTURE, &log);
 }

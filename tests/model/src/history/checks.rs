@@ -5,7 +5,7 @@ use quorate_core::{Cost, Decision, LimitAnswer, Micros, Mode, Position, Stamp, c
 use super::{History, KEYS, OpenCharge, Tally, pace};
 use crate::numbers::Time;
 use crate::random::Kind;
-use crate::subject::LimitSpec;
+use crate::subject::{LimitSpec, callers_window};
 
 impl History {
     /// Draws a cost for a key whose limit is `max`.
@@ -126,6 +126,9 @@ impl History {
             }
             if granted && enforced && !is_peek && (cost > Cost::ZERO || expires.is_some()) {
                 assert!(answer.charged);
+                let window = callers_window(&self.policies[policy], callers);
+                tally.callers_windows += u64::from(window.is_some());
+                self.keys[policy][key].supply_window(window.map(|window| window.0.into()));
                 let model = self.keys[policy][key].charge(self.events, cost.get(), expires.map(|stamp| stamp.0.into()));
                 tally.reservations += u64::from(expires.is_some());
                 // The end of an override may lower the limit.

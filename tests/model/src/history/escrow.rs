@@ -68,9 +68,11 @@ impl History {
         for at in 0..self.policies.len() {
             let (id, mode) = (self.policies[at].id, self.policies[at].mode);
             let size = self.policies[at].escrow.filter(|_| mode != Mode::Disabled);
-            let escrow = size.map(|size| Escrow { size, is_per_key });
+            let escrow =
+                size.map(|size| Escrow { size, is_per_key, has_caller_limits: self.policies[at].caller_limit });
             let is_open = named.as_ref().is_none_or(|named| named.contains(&id));
             tally.spared += u64::from(escrow.is_some() && !is_open);
+            tally.forfeited_fractions += u64::from(is_open && escrow.is_some_and(|escrow| escrow.has_caller_limits));
             for key in 0..=KEYS {
                 escrow.filter(|_| is_open).into_iter().for_each(|escrow| self.keys[at][key].forfeit(escrow));
                 self.compare_key(at, key);

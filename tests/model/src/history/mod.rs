@@ -81,6 +81,10 @@ pub struct Tally {
     pub renewals: u64,
     /// Calendar windows that ended while their key had usage.
     pub calendar_resets: u64,
+    /// Charges with a window of the caller's.
+    pub callers_windows: u64,
+    /// Forfeits under a policy with callers' limits.
+    pub forfeited_fractions: u64,
 }
 
 /// A charge that can still be refunded or settled.
@@ -106,7 +110,7 @@ pub struct History {
     has_escrow: bool,
     /// Whether policies get the other options, and the events include overrides, adjustments and renewals.
     has_operations: bool,
-    /// Whether calendars get anchors and quarters, and the events include plans and assignments.
+    /// Whether policies get the options of shard version 4, and the events include plans and assignments.
     has_plans: bool,
     /// The assignment of each key.
     assignments: [Option<Assignment>; KEYS],
@@ -124,12 +128,13 @@ pub struct History {
     pub trace: Vec<String>,
 }
 
-/// Returns the algorithm of the same [`Kind`] that has no calendar and no permits.
+/// Returns the algorithm of the same [`Kind`] that has no calendar, alignment or permits.
 fn plain(algorithm: &AlgorithmDef) -> AlgorithmDef {
     match *algorithm {
         AlgorithmDef::CalendarWindow { limit, nominal_window, .. } => {
             AlgorithmDef::FixedWindow { limit, window: nominal_window }
         }
+        AlgorithmDef::FirstUseWindow { limit, window } => AlgorithmDef::FixedWindow { limit, window },
         AlgorithmDef::Concurrency { limit, ttl } => AlgorithmDef::SlidingLog { limit, window: ttl },
         ref other => other.clone(),
     }
@@ -339,7 +344,7 @@ impl History {
         if self.has_operations && self.random.one_in(2) {
             self.draw_options(i);
         } else {
-            self.refine(i, old.calendar().cloned(), old.is_concurrency());
+            self.refine(i, old.calendar().cloned(), old.is_concurrency() || old.is_first_use());
         }
         self.install(i);
     }
@@ -349,7 +354,7 @@ impl History {
         let place = self.random.up_to(KEYS as u64 - 1) as usize;
         self.trace.push(format!("{} reset of p{i} {place}", self.now));
         tally.resets += 1;
-        let had_state = !self.keys[i][place].is_new();
+        let had_state = self.keys[i][place].has_state();
         self.keys[i][place].reset();
         if (self.has_escrow || self.has_operations) && self.kinds[i] == Kind::TokenBucket {
             // `docs/semantics.md` lets such a charge stay refundable after a reset, which these histories make visible.
@@ -371,7 +376,7 @@ impl History {
             return assert!(decision.limits.is_empty(), "a disabled policy or an unlimited key must not be reported");
         }
         self.compare_status(policy, key, None, &decision.limits[0]);
-        if let Some((_, used)) = self.keys[policy][key].window_total().filter(|_| self.has_plans) {
+        if let Some(used) = self.keys[policy][key].used().filter(|_| self.has_plans) {
             assert_eq!(u128::from(decision.limits[0].used()), used, "used differs from the model");
         }
     }

@@ -11,7 +11,7 @@ use super::plans::random_anchor;
 use super::{History, KEYS, Tally, pace, plain};
 use crate::numbers::Time;
 use crate::random::{self, Kind};
-use crate::subject::fingerprint;
+use crate::subject::{callers_window, fingerprint};
 
 impl History {
     /// Runs one random operation.
@@ -118,8 +118,11 @@ impl History {
     fn adjust(&mut self, policy: usize, key: usize, tally: &mut Tally) {
         let max = self.keys[policy][key].limit().try_into().unwrap();
         let units = self.cost(max).get() as i64 * self.random.pick(&[1, -1]);
+        let window = callers_window(&self.policies[policy], Some(units.unsigned_abs()).filter(|units| units % 2 == 1));
+        self.keys[policy][key].supply_window(window.map(|window| window.0.into()));
         let is_applied = self.keys[policy][key].adjust(units);
-        let adjust = ShardCommand::Adjust { policy: self.policies[policy].id, key: fingerprint(policy, key), units };
+        let adjust =
+            ShardCommand::Adjust { policy: self.policies[policy].id, key: fingerprint(policy, key), units, window };
         let answer = self.operate(adjust);
         if !is_applied {
             let is_log = self.kinds[policy] == Kind::SlidingLog && !self.policies[policy].algorithm.is_concurrency();
@@ -148,8 +151,12 @@ impl History {
         let limit = Limit { policy: self.policies[policy].id, key: fingerprint(policy, key), cost: Cost::ONE };
         let check = Check { limits: [limit].into_iter().collect(), ..Check::default() };
         if !self.policies[policy].caller_limit {
-            let answer =
-                self.operate(ShardCommand::CheckWithLimits { check: check.clone(), limits: vec![Some(1)], ttl: None });
+            let answer = self.operate(ShardCommand::CheckWithLimits {
+                check: check.clone(),
+                limits: vec![Some(1)],
+                ttl: None,
+                windows: Vec::new(),
+            });
             assert_refused(&answer, reasons::NO_CALLER_LIMIT);
         }
         let model = &self.keys[policy][key];
@@ -171,7 +178,7 @@ impl History {
         // A block ends at the latest time that a shard can represent.
         let blocked_until = model.blocked_until().map(|until| until.min(caps::LONGEST_US.into()));
         assert_eq!(status.blocked_until.map(|until| Time::from(until.0.min(caps::LONGEST_US))), blocked_until);
-        assert_eq!(status.has_state, !model.is_new(), "has_state differs from the model");
+        assert_eq!(status.has_state, model.has_state(), "has_state differs from the model");
         let (limit, remaining, reset_after) = (status.limit, status.remaining, status.reset_after);
         self.compare_status(
             policy,

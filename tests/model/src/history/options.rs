@@ -1,6 +1,6 @@
 //! The options of a history's policies: calendars, callers' limits, blocks and concurrency.
 
-use quorate_core::{AlgorithmDef, Calendar, Micros, Mode, Period, caps};
+use quorate_core::{AlgorithmDef, Calendar, Micros, Mode, Period, Portion, caps};
 
 use super::plans::random_anchor;
 use super::{History, KEYS, LATEST_WITH_OPERATIONS, Tally, pace, plain};
@@ -37,21 +37,24 @@ impl History {
         let calendar = is_calendar.then(|| Calendar::new(period, random.pick(&ZONES)).unwrap());
         let anchor = (self.has_plans && random.one_in(2)).then(|| random_anchor(random));
         let calendar = calendar.map(|calendar| anchor.into_iter().fold(calendar, Calendar::anchored));
-        let (has_permits, def) = (random.one_in(2), &mut self.policies[policy]);
-        def.caller_limit = random.one_in(3);
+        let (is_variant, def) = (random.one_in(2), &mut self.policies[policy]);
+        def.caller_limit = random.one_in(if self.has_plans { 2 } else { 3 });
         let block_for = random.up_to(2 * pace(&def.algorithm) as u64) as i64;
         def.block_for = random.one_in(3).then_some(Micros(block_for.clamp(caps::SPAN_MIN_US, caps::SPAN_MAX_US)));
-        self.refine(policy, calendar, has_permits);
+        self.refine(policy, calendar, is_variant);
     }
 
-    /// Gives the policy the `calendar` if it is a fixed window, and makes it a concurrency limit if it is a sliding log
-    /// and `has_permits`.
-    pub(super) fn refine(&mut self, policy: usize, calendar: Option<Calendar>, has_permits: bool) {
+    /// Gives the policy the `calendar` if it is a fixed window, and otherwise its algorithm's variant if `is_variant`: a
+    /// first-use window, or a concurrency limit.
+    pub(super) fn refine(&mut self, policy: usize, calendar: Option<Calendar>, is_variant: bool) {
         let algorithm = &mut self.policies[policy].algorithm;
         *algorithm = match (plain(algorithm), calendar) {
             (AlgorithmDef::FixedWindow { limit, .. }, Some(calendar)) => AlgorithmDef::calendar_window(limit, calendar),
-            (AlgorithmDef::SlidingLog { limit, window }, _) if has_permits => {
+            (AlgorithmDef::SlidingLog { limit, window }, _) if is_variant => {
                 AlgorithmDef::Concurrency { limit, ttl: window }
+            }
+            (AlgorithmDef::FixedWindow { limit, window }, None) if is_variant && self.has_plans => {
+                AlgorithmDef::FirstUseWindow { limit, window }
             }
             (other, _) => other,
         };
@@ -61,11 +64,15 @@ impl History {
     fn fit_options(&mut self, policy: usize) {
         let (kind, def) = (self.kinds[policy], &mut self.policies[policy]);
         def.escrow.take_if(|_| kind == Kind::LeakyBucket);
-        if def.algorithm.is_concurrency() && def.escrow.is_some() {
+        // The semantics do not say what a forfeited fraction means for windows that differ by key.
+        let has_fraction = self.keys[policy][KEYS].has_forfeited_fraction() && def.algorithm.is_first_use();
+        if has_fraction || (def.escrow.is_some() && (def.algorithm.is_concurrency() || def.algorithm.is_first_use())) {
             def.algorithm = plain(&def.algorithm);
         }
+        def.caller_window = def.algorithm.is_first_use();
+        let is_fraction = self.has_plans && kind == Kind::FixedWindow && matches!(def.escrow, Some(Portion::Ppm(_)));
         let is_exclusive = kind == Kind::LeakyBucket || def.algorithm.is_concurrency() || def.escrow.is_some();
-        def.caller_limit &= !is_exclusive && kind != Kind::TokenBucket;
+        def.caller_limit &= (is_fraction || !is_exclusive) && kind != Kind::TokenBucket;
         def.block_for.take_if(|_| is_exclusive);
         for limit in std::mem::take(&mut def.plans) {
             def.plans.push(limit);

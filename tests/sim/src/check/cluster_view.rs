@@ -31,7 +31,10 @@ pub fn locate_early_answers(
         if let Some(logged) = replay.early.get(&(term.0, stamp.0, exchange.id)) {
             committed.insert((*shard, *position), *logged);
         } else if !exchange.charged.is_empty() {
-            replay.lost.insert(*position, LostGrant { at: stamp.0, charged: exchange.charged.clone() });
+            replay.lost.insert(
+                *position,
+                LostGrant { at: stamp.0, charged: exchange.charged.clone(), callers: exchange.callers.clone() },
+            );
         } else if matches!(&exchange.command, ShardCommand::Check(check) if check.peek) {
             replay.unlogged_peeks.insert(*position);
         }

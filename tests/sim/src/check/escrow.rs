@@ -4,7 +4,8 @@
 //!
 //! - The grant's term had a committed escrow that was open for the policy, and the grant's time is within the committed
 //!   horizon.
-//! - The key's uncommitted early grants, including this one, add up to at most its own escrow.
+//! - The key's uncommitted early grants, including this one, add up to at most its own escrow. With a caller's
+//!   limit, that is the percentage of this limit, rounded down.
 //! - No uncommitted command gave allowance back to the key or changed its override or its plan.
 //! - The key has no override with an end.
 //! - The grant is committed before the escrow closes, or a forfeit follows it in time.
@@ -20,7 +21,7 @@ use quorate_law::{Key, Rule};
 use super::cluster_view::Committed;
 use super::periods::Period;
 use super::replay::Replay;
-use super::traffic::{Exchange, Traffic};
+use super::traffic::{Exchange, Traffic, limit_of};
 use super::{CheckResult, Logs};
 
 /// The distance from a shard's committed time to its horizon, in microseconds.
@@ -84,7 +85,10 @@ fn check_grant(grant: &Exchange, logged: Option<Position>, replay: &Replay, gran
         };
         let rule = Rule::from(&installed.algorithm);
         let planned = Key::planned(last_assignment(replay, uncommitted, *key).as_ref(), installed);
-        let escrow = escrow.units(rule, planned.iter().chain(overridden).fold(rule, Rule::overridden));
+        let mut callers = Override::default();
+        callers.limit = limit_of(&grant.callers, *key);
+        let escrow =
+            escrow.units(rule, [&callers].into_iter().chain(&planned).chain(overridden).fold(rule, Rule::overridden));
         if units > escrow {
             return Err(format!("{units} units of the key were uncommitted, but its escrow is {escrow}"));
         }
@@ -196,7 +200,8 @@ mod tests {
             let (key, cost) = (Fingerprint { table: 7, ring: 7 }, Cost::new(cost).unwrap());
             let (command, charged) =
                 (ShardCommand::Check(Check::default()), vec![Limit { policy: PolicyId(1), key, cost }]);
-            let exchange = Exchange { client: 1, id: (1, 1, 0), first_sent_at: 0, command, receipt, charged };
+            let exchange =
+                Exchange { client: 1, id: (1, 1, 0), first_sent_at: 0, command, receipt, charged, callers: Vec::new() };
             traffic.unlogged.insert((SHARD, receipt.position()), exchange);
         }
         check_grants(&traffic, &Committed::new(), &replays(period))

@@ -230,7 +230,15 @@ mod tests {
     #[test]
     fn lease_must_cover_its_grants_and_be_settled_with_them() {
         let (command, receipt) = (ShardCommand::Check(Check::default()), Receipt::default());
-        let reservation = &Exchange { client: 1, id: (1, 1, 0), first_sent_at: 0, command, receipt, charged: vec![] };
+        let reservation = &Exchange {
+            client: 1,
+            id: (1, 1, 0),
+            first_sent_at: 0,
+            command,
+            receipt,
+            charged: vec![],
+            callers: Vec::new(),
+        };
         let limit = Limit { policy: PolicyId(1), key: Fingerprint { table: 7, ring: 7 }, cost: Cost::new(5).unwrap() };
         let check = |granted, refunded, settled| {
             let grants = vec![(0, granted)];

@@ -47,7 +47,7 @@ fn check_adjustments(ops: &[Op], replays: &Replays, model: &ModelResults, key_sp
         *requested.entry((key, *units)).or_default() += u64::from(may_have_run);
         let Outcome::Adjusted { receipt, limit, remaining, reset_after } = op.outcome else { continue };
         let found = replays.get(&receipt.shard).and_then(|replay| replay.operations.get(&receipt.position()));
-        let is_as_requested = found == Some(&ShardCommand::Adjust { policy, key, units: *units });
+        let is_as_requested = found == Some(&ShardCommand::Adjust { policy, key, units: *units, window: None });
         let Some(after) = model.adjusted.get(&(receipt.shard, receipt.position())).filter(|_| is_as_requested) else {
             return Err(format!("call {number}, {op:?}, is logged as {found:?}"));
         };
@@ -137,7 +137,8 @@ mod tests {
         let run = |logged: &[i64], remaining| {
             let one = LimitRequest { policy: "window", key: "alice".to_owned(), cost: 1, limit: None };
             let ops = [op(Call::Adjust(one, 2), Outcome::Adjusted { receipt, limit: 5, remaining, reset_after: 60 })];
-            let logged = logged.iter().map(|units| ShardCommand::Adjust { policy, key, units: *units }).collect();
+            let logged =
+                logged.iter().map(|units| ShardCommand::Adjust { policy, key, units: *units, window: None }).collect();
             check(&ops, &[], &replays(logged), &model, &key_space)
         };
         assert_eq!(run(&[2], 3), Ok(()));

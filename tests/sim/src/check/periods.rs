@@ -32,7 +32,8 @@ impl Period {
     pub fn escrow(&self, policies: &PolicyDefs, policy: PolicyId) -> Option<Escrow> {
         let is_covered = self.policies.as_ref().is_none_or(|named| named.contains(&policy));
         let size = policies.get(policy)?.escrow.filter(|_| is_covered)?;
-        Some(Escrow { size, is_per_key: self.version >= ShardVersion::SHARES })
+        let has_caller_limits = policies.get(policy)?.caller_limit;
+        Some(Escrow { size, is_per_key: self.version >= ShardVersion::SHARES, has_caller_limits })
     }
 }
 

@@ -25,6 +25,8 @@ pub struct LostGrant {
     pub at: i64,
     /// The limits that it reported as charged.
     pub charged: Vec<Limit>,
+    /// The limits that its caller brought.
+    pub callers: Vec<(quorate_core::Fingerprint, u64)>,
 }
 
 /// A shard's log after deduplication.

@@ -34,6 +34,8 @@ pub struct Exchange {
     pub receipt: Receipt,
     /// The limits that the decision reports as charged.
     pub charged: Vec<Limit>,
+    /// The limit that the caller brought for each of those keys that has one.
+    pub callers: Vec<(Fingerprint, u64)>,
 }
 
 /// The decoded messages of a run.
@@ -49,6 +51,16 @@ pub struct Traffic {
     pub versions: BTreeMap<(u32, i64), PolicyVersion>,
 }
 
+/// Returns the limit in `callers` that belongs to `key`.
+pub fn limit_of(callers: &[(Fingerprint, u64)], key: Fingerprint) -> Option<u64> {
+    callers.iter().find(|(of, _)| *of == key).map(|(_, limit)| *limit)
+}
+
+fn callers_limits(command: &ShardCommand) -> Vec<(Fingerprint, u64)> {
+    let ShardCommand::CheckWithLimits { check, limits, .. } = command else { return Vec::new() };
+    check.limits.iter().zip(limits).filter_map(|(limit, units)| Some((limit.key, (*units)?))).collect()
+}
+
 /// Decodes `messages`. Fails if one is malformed, or if two unlogged decisions have the same receipt.
 pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, String> {
     let mut traffic = Traffic::default();
@@ -58,6 +70,8 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
         let hash = |id, key: &[u8]| Ok::<_, Infallible>(Fingerprint::new(&key_space.ring, &key_space.table, id, key));
         let commands = unpack_commands(&sent.frame, hash)
             .map_err(|error| format!("a client sent a malformed frame: {error:?}"))?;
+        let callers: HashMap<_, _> =
+            commands.iter().map(|(place, command)| (*place, callers_limits(command))).collect();
         let commands: Vec<_> = commands.iter().map(|(place, command)| (*place, stand_in(command))).collect();
         for (place, command) in &commands {
             first_sent.entry((head.shard, command_id(head.frame, *place))).or_insert(sent.sent_at);
@@ -71,7 +85,7 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
         let known = traffic.versions.range((sent.client, 0)..=(sent.client, sent.sent_at)).next_back();
         let newest = known.map_or(head.policy_version, |(_, version)| head.policy_version.max(*version));
         traffic.versions.insert((sent.client, sent.sent_at), newest);
-        frames.insert((sent.channel, head.tag), (sent.client, head.frame, commands));
+        frames.insert((sent.channel, head.tag), (sent.client, head.frame, commands, callers));
     }
     for (channel, answer) in messages.answers.iter().filter(|(_, answer)| answer.error.is_none()) {
         let outcomes = unpack_answer(answer).map_err(|error| format!("a node sent a malformed answer: {error}"))?;
@@ -79,7 +93,7 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
             let (Outcome::Answer(Answer::Decision(decision)), receipt) = (&outcome.outcome, outcome.receipt) else {
                 continue;
             };
-            let request = frames.get(&(*channel, answer.tag)).and_then(|(client, frame, commands)| {
+            let request = frames.get(&(*channel, answer.tag)).and_then(|(client, frame, commands, _)| {
                 Some((*client, *frame, &commands.iter().find(|(place, _)| *place == outcome.place)?.1))
             });
             // An adjustment is answered like a check.
@@ -100,7 +114,8 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
             let charged = charged.filter_map(|limit| check.limits.get(usize::from(limit.ordinal)).copied()).collect();
             let (id, place) = (command_id(frame, outcome.place), (receipt.shard, receipt.position()));
             let first_sent_at = first_sent[&(receipt.shard, id)];
-            let exchange = Exchange { client, id, first_sent_at, command: command.clone(), receipt, charged };
+            let callers = frames[&(*channel, answer.tag)].3[&outcome.place].clone();
+            let exchange = Exchange { client, id, first_sent_at, command: command.clone(), receipt, charged, callers };
             if receipt.is_logged() {
                 traffic.reservations.insert(place, exchange);
             } else if let Some(other) = traffic.unlogged.insert(place, exchange) {

@@ -97,6 +97,8 @@ pub enum Fault {
     TotalExported,
     LeaseRefused,
     CallersLimitUsed,
+    CallersWindowUsed,
+    FractionForfeited,
     Adjusted,
     KeyBlocked,
     PermitRenewed,

@@ -31,7 +31,7 @@ const OPERATIONS_ONE_IN: u32 = 4;
 fn to_client_limits(requested: &[LimitRequest]) -> impl Iterator<Item = Limit<'_>> {
     requested.iter().map(|one| {
         let plain = limit(one.policy, one.key.as_str()).cost(one.cost);
-        if let Some(callers) = one.limit { plain.limit(callers) } else { plain }
+        one.window().into_iter().fold(one.limit.into_iter().fold(plain, Limit::limit), Limit::window)
     })
 }
 

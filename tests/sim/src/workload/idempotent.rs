@@ -169,7 +169,7 @@ impl Request {
 }
 
 pub(super) fn limit(policy: &str, key: String, cost: u64) -> v1::CallerLimit {
-    v1::CallerLimit { policy: policy.to_owned(), key, cost: Some(cost), limit: None }
+    v1::CallerLimit { policy: policy.to_owned(), key, cost: Some(cost), limit: None, window_us: None }
 }
 
 impl IdempotentCalls {
@@ -265,7 +265,7 @@ impl Call {
             }
             Call::Send(Request { key: idempotency_key, method: Method::Adjust, mut limits }) => {
                 let v1::CallerLimit { policy, key, .. } = limits.remove(0);
-                let adjust = v1::LimitsAdjustRequest { policy, key, units: 1, idempotency_key };
+                let adjust = v1::LimitsAdjustRequest { window_us: None, policy, key, units: 1, idempotency_key };
                 let (response, is_replayed) = open(service.adjust(within(timeout, adjust)).await?);
                 (Reply::Adjusted(response), is_replayed)
             }

@@ -13,3 +13,4 @@ pub mod plans;
 pub mod policies;
 pub mod quotas;
 mod splits;
+mod supplied;

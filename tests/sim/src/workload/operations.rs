@@ -12,6 +12,7 @@ use super::application::{Application, SavedCharge};
 use super::history::{Call, LimitRequest, Outcome};
 use super::plans::PLANNED;
 use super::policies::{FAIL_OPEN, LEAKY, LOGINS, PERMITS, PLANS, QUOTA};
+use super::supplied::{ESCROWED, FIRST_USE};
 
 /// The number of keys that these calls use. They are the first of the ordinary keys.
 pub(super) const OPERATION_KEYS: usize = 3;
@@ -21,7 +22,10 @@ impl Application {
     pub(super) async fn operate(&self, client: &Client, random: &mut SmallRng) {
         let key = format!("{{k{}}}", random.random_range(0..OPERATION_KEYS));
         let one = LimitRequest { key, ..Self::random_limit(random) };
-        let one = match random.random_range(0..14) {
+        let one = match random.random_range(0..19) {
+            18 => return self.check_escrowed(client, random).await,
+            17 => LimitRequest { policy: ESCROWED, key: "{k0}0".to_owned(), ..one },
+            14.. => LimitRequest { policy: FIRST_USE, ..one },
             10.. => LimitRequest { policy: PLANNED[random.random_range(0..PLANNED.len())], ..one },
             0 | 1 => return self.renew_permit(client, LimitRequest { policy: PERMITS, ..one }, random).await,
             2 => return self.hold_permit(client, LimitRequest { policy: PERMITS, ..one }, random).await,
@@ -49,7 +53,8 @@ impl Application {
         random: &mut SmallRng,
     ) {
         let deadline = random_deadline(random);
-        let brings_limit = PLANS.contains(&one.policy) && random.random_range(0..4) > 0;
+        let brings_limit =
+            [PLANS[0], PLANS[1], FIRST_USE, ESCROWED].contains(&one.policy) && random.random_range(0..4) > 0;
         let limited = LimitRequest { limit: brings_limit.then(|| random.random_range(0..12)), ..one.clone() };
         match random.random_range(0..20) {
             0 => self.reset(client, one, deadline).await,

@@ -221,6 +221,7 @@ pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef
         .map(with_turn_options)
         .chain(others)
         .chain(planned)
+        .chain(mix.operations.then(|| super::supplied::policies(changes / 2, mix)).into_iter().flatten())
         .chain(constant)
         .collect()
 }

@@ -24,10 +24,10 @@ impl World {
         let is_due = self.plan.mix.operations && self.is_under_load();
         let Some((machine_id, node)) = self.random_node(random).filter(|_| is_due) else { return };
         let (observer, trace) = (self.shared.observer.clone(), self.shared.trace.clone());
-        let (kind, top_up, assignment) =
-            (random.random_range(0..12), random.random(), draw_assignment(random, node.now().0));
+        let (kind, top_up, mut random) = (random.random_range(0..12), random.random(), random.clone());
         self.machines[machine_id].spawn(async move {
-            let plans = node.keys();
+            // A node's clock is simulated only on its own machine.
+            let (plans, assignment) = (node.keys(), draw_assignment(&mut random, node.now().0));
             match kind {
                 0 => {
                     let request = v1::PlanUnassignRequest { keys: vec![assignment.key.to_string()] };

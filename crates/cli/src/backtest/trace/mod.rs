@@ -99,6 +99,8 @@ pub enum EventKind {
     Assign(Box<Assignment>),
     /// Adds or replaces a plan.
     Plan(Box<PlanSpec>),
+    /// A check or an adjustment in which the caller supplies a window, with the window for each of its limits.
+    WithWindows(Box<EventKind>, Vec<Option<Micros>>),
 }
 
 /// A limit identified by policy name and key text.
@@ -236,7 +238,7 @@ fn read_override(fields: &Fields) -> Result<OverrideSpec, String> {
 }
 
 fn read_adjustment(fields: &Fields) -> Result<EventKind, String> {
-    reject_unknown_fields(fields, &["policy", "key", "units"])?;
+    reject_unknown_fields(fields, &["policy", "key", "units", "window_us"])?;
     let (policy, key) = read_target(fields, |name| format!("the adjustment has no {name}"))?;
     let value = fields.get("units").ok_or("the adjustment has no units")?;
     let units = match value {
@@ -247,14 +249,17 @@ fn read_adjustment(fields: &Fields) -> Result<EventKind, String> {
         _ => value.as_f64(),
     };
     match units.filter(|units| units.fract() == 0.0 && units.abs() <= caps::UNITS as f64) {
-        Some(units) => Ok(EventKind::Adjust { policy, key, units: units as i64 }),
+        Some(units) => {
+            Ok(with_windows(EventKind::Adjust { policy, key, units: units as i64 }, vec![read_window(fields)?]))
+        }
         None => Err(format!("units is {}; expected an integer from -{1} to {1}", shown(value), caps::UNITS)),
     }
 }
 
 fn read_check(fields: &Fields) -> Result<EventKind, String> {
-    let mut caller_limits = Vec::new();
+    let (mut caller_limits, mut windows) = (Vec::new(), Vec::new());
     let mut read = |place: usize, fields: &Fields| {
+        windows.push(read_window(fields)?);
         if let Some(limit) = integer_field(fields, "limit", caps::UNITS)? {
             caller_limits.resize(place, None);
             caller_limits.push(Some(limit));
@@ -263,7 +268,10 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
     };
     let (limits, list) = match fields.get("limits") {
         None => {
-            reject_unknown_fields(fields, &["at_us", "policy", "key", "cost", "limit", "peek", "max_delay_us"])?;
+            reject_unknown_fields(
+                fields,
+                &["at_us", "policy", "key", "cost", "limit", "window_us", "peek", "max_delay_us"],
+            )?;
             (vec![read(0, fields)?], false)
         }
         Some(Value::Array(limits)) => {
@@ -272,8 +280,10 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
                 return Err(format!("limits has {} entries; expected 1 to {}", limits.len(), caps::LIMITS_PER_CHECK));
             }
             let limits = limits.iter().enumerate().map(|(place, limit)| match limit {
-                Value::Object(fields) => reject_unknown_fields(fields, &["policy", "key", "cost", "limit"])
-                    .and_then(|()| read(place, fields)),
+                Value::Object(fields) => {
+                    reject_unknown_fields(fields, &["policy", "key", "cost", "limit", "window_us"])
+                        .and_then(|()| read(place, fields))
+                }
                 other => Err(format!("a limit is {}; expected an object with policy, key and cost", type_name(other))),
             });
             (limits.collect::<Result<Vec<_>, _>>()?, true)
@@ -286,10 +296,18 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
     };
     let max_delay = integer_field(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Micros(us as i64));
     if caller_limits.is_empty() {
-        return Ok(EventKind::Check { limits, list, peek, max_delay });
+        return Ok(with_windows(EventKind::Check { limits, list, peek, max_delay }, windows));
     }
     caller_limits.resize(limits.len(), None);
-    Ok(EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay })
+    Ok(with_windows(EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay }, windows))
+}
+
+fn read_window(fields: &Fields) -> Result<Option<Micros>, String> {
+    Ok(integer_field(fields, "window_us", caps::SPAN_MAX_US as u64)?.map(|us| Micros(us as i64)))
+}
+
+fn with_windows(kind: EventKind, windows: Vec<Option<Micros>>) -> EventKind {
+    if windows.iter().any(Option::is_some) { EventKind::WithWindows(Box::new(kind), windows) } else { kind }
 }
 
 /// Returns the fields `policy` and `key`. `missing` gives the message for one that is absent.

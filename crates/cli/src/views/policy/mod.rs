@@ -107,7 +107,8 @@ impl From<&PolicyDef> for PolicyView {
             AlgorithmDef::LeakyBucket { rate, .. } => format!("{rate}, queue {}", count(units)),
             _ => {
                 let period = window.map(|window| format!("in {window}")).or_else(|| options.period_text());
-                format!("{} {}", count(units), period.unwrap_or_default())
+                let start = if algorithm.is_first_use() { " from the first use" } else { "" };
+                format!("{} {}{start}", count(units), period.unwrap_or_default())
             }
         };
         PolicyView {
@@ -142,6 +143,7 @@ impl From<&PolicyDef> for PolicyView {
 fn option_text(name: &str, value: &SettingValue) -> String {
     match name {
         "caller_limit" => ", or the caller's limit".to_owned(),
+        "caller_window" => ", or the caller's window".to_owned(),
         "track_keys" => ", keys not tracked".to_owned(),
         "record_usage" => ", usage recorded".to_owned(),
         _ => format!(", {} {}", name.replace('_', " "), value_text(value)),

@@ -17,6 +17,8 @@ pub struct OptionsView {
     #[serde(skip_serializing_if = "Option::is_none")]
     anchor: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
+    align: Option<&'static str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
     pub ttl_us: Option<i64>,
     #[serde(skip)]
     pub caller_limit: Option<bool>,
@@ -48,6 +50,7 @@ impl From<&PolicyDef> for OptionsView {
             timezone: calendar.map(|calendar| calendar.timezone().to_owned()),
             starts_on: starts_on.map(|day| day.to_string()),
             anchor: calendar.and_then(|calendar| calendar.anchor()).map(|anchor| anchor.to_string()),
+            align: algorithm.is_first_use().then_some("first_use"),
             ttl_us: algorithm.window().filter(|_| algorithm.is_concurrency()).map(|ttl| ttl.0),
             caller_limit: policy.caller_limit.then_some(true),
             block_for_us: policy.block_for.map(|span| span.0),

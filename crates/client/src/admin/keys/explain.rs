@@ -82,6 +82,9 @@ pub struct ForfeitReport {
     pub recovers_after: Duration,
     /// Whether the leader keeps the policy's escrow closed, so that checks wait for their commit.
     pub suspends_escrow: bool,
+    /// Under a policy with `caller_limit`, the part of each check's limit that counts as used, in parts per million. A
+    /// reset does not return it.
+    pub fraction_ppm: u32,
 }
 
 /// One denial of a key.
@@ -165,6 +168,7 @@ fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
             units: forfeit.units,
             recovers_after: Duration::from_micros(forfeit.recovers_after_us),
             suspends_escrow: forfeit.suspends_escrow,
+            fraction_ppm: forfeit.fraction_ppm,
         }),
     })
 }

@@ -128,10 +128,12 @@ impl LocalLimiter {
             let policy = policies.set.get(limit.policy_id())?;
             Some(share_of(policy, topology.clients_of(policy.id)).units(limit.caller_limit?))
         };
+        let has_windows = wanted().any(|limit| limit.caller_window.is_some());
         let CommandResult { receipt, answer, .. } = match ttl {
-            _ if wanted().any(|limit| limit.caller_limit.is_some()) => {
+            _ if has_windows || wanted().any(|limit| limit.caller_limit.is_some()) => {
+                let windows = wanted().filter(|_| has_windows).map(|limit| limit.caller_window).collect();
                 let limits = wanted().map(caller_share).collect();
-                table.apply(stamp, &ShardCommand::CheckWithLimits { check, limits, ttl })
+                table.apply(stamp, &ShardCommand::CheckWithLimits { check, limits, windows, ttl })
             }
             Some(ttl) => table.apply(stamp, &ShardCommand::Reserve { check, ttl }),
             None => table.apply(stamp, &ShardCommand::Check(check)),
@@ -215,7 +217,8 @@ impl Table {
             zero_share: HashSet::new(),
         };
         let bounds = Bounds { keys: caps::LOCAL_KEYS, log_bytes: caps::LOCAL_LOG_BYTES, ..Bounds::default() };
-        // The table serves one application, so a single policy may fill it. Later versions would divide it into shares.
+        // The table serves one application, so a single policy may fill it. Later versions divide it into shares, so
+        // the table gets one only when a policy needs it.
         table.apply_entry(&ShardEntry::Upgrade(ShardVersion::ESCROW));
         table.apply(origin, &ShardCommand::Bounds(bounds));
         table
@@ -272,7 +275,11 @@ impl Table {
         }
         let change =
             PolicyChange::new(self.shard.policy_defs(), &PolicyDefs::new(PolicyVersion(self.installs), policies));
-        self.apply_entry(&ShardEntry::Policies { stamp, change });
+        let entry = ShardEntry::Policies { stamp, change };
+        if entry.version() > self.shard.version() {
+            self.apply_entry(&ShardEntry::Upgrade(entry.version()));
+        }
+        self.apply_entry(&entry);
     }
 
     fn is_denied(&self, limit: &Limit) -> bool {
@@ -287,7 +294,7 @@ impl Table {
     fn apply_entry(&mut self, entry: &ShardEntry) {
         self.index += 1;
         let applied = self.shard.apply_log_entry(self.id, Index(self.index), entry, false);
-        debug_assert!(applied.is_ok(), "the local shard has the newest version");
+        debug_assert!(applied.is_ok(), "the local shard has the version of the entry");
     }
 }
 

@@ -10,9 +10,10 @@ use crate::caps;
 use crate::command::Check;
 use crate::ids::Position;
 use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
-use crate::limit::{Hold, State};
+use crate::limit::{Hold, State, fraction_of};
 use crate::shard::Shard;
 use crate::shard::resolved::{ResolvedLimit, ResolvedLimits};
+use crate::shard::supplied::Supplied;
 use crate::units::{Micros, Stamp};
 
 /// A valid check, with its limits resolved and the time at which the shard will execute it.
@@ -44,28 +45,41 @@ pub(super) fn heap_bytes(state: &State) -> usize {
     }
 }
 
-/// Returns the escrow of a limit's key in units. With `per_key`, a fraction refers to the key's own limit.
+/// Returns the escrow of a limit's key in units. With `per_key`, a fraction refers to the key's own limit. With
+/// `caller_limit` it always refers to the limit in force, and is rounded down.
 pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64 {
     let policy = shard.installed.policy(limit.policy_index);
-    let may_differ = per_key && (shard.override_count() > 0 || limit.assigned.is_some());
-    match policy.escrow.filter(|_| may_differ) {
-        Some(escrow) => {
-            let (base, value) = (shard.base(limit), shard.override_at(limit.key, shard.stamp));
-            escrow.of(value.map_or(base.size(), |value| base.overridden(&value).size()))
-        }
-        None => policy.escrow_units(),
+    let size = || {
+        let value = (shard.override_count() > 0).then(|| shard.override_at(limit.key, shard.stamp)).flatten();
+        let base = shard.effective(limit).base();
+        value.map_or(base.size(), |value| base.overridden(&value).size())
+    };
+    if let Some(ppm) = policy.caller_escrow_ppm() {
+        return fraction_of(size(), ppm);
     }
+    let may_differ = per_key && (shard.override_count() > 0 || limit.assigned.is_some());
+    policy.escrow.filter(|_| may_differ).map_or_else(|| policy.escrow_units(), |escrow| escrow.of(size()))
+}
+
+/// Resolves a check with the `supplied` limits, or returns `None` if the shard refuses it at `t`.
+#[inline]
+pub(super) fn resolve(shard: &Shard, check: &Check, supplied: &[Option<u64>], t: Stamp) -> Option<ResolvedLimits> {
+    let mut limits = shard.resolve(check, t).ok()?;
+    if !supplied.is_empty() {
+        shard.add_supplied(&mut limits, check, Supplied::limits(supplied)).ok()?;
+    }
+    Some(limits)
 }
 
 impl ResolvedCheck {
     /// Resolves `check`, or returns `None` if the shard refuses it under the overrides that it has applied.
-    pub(super) fn new(shard: &Shard, check: &Check, t: Stamp) -> Option<Self> {
-        let limits = shard.resolve(check, t).ok()?;
+    pub(super) fn new(shard: &Shard, check: &Check, supplied: &[Option<u64>], t: Stamp) -> Option<Self> {
+        let limits = resolve(shard, check, supplied, t)?;
         let is_open = |limit: &ResolvedLimit| {
             if crate::planted!(EarlyGrantOutsideOpening) {
-                return shard.installed.policy(limit.policy_index).escrow_units() > 0;
+                return shard.installed.policy(limit.policy_index).has_escrow();
             }
-            shard.installed.policy(limit.policy_index).escrow_units() > 0 && shard.escrow.covers(limit.key.policy)
+            shard.installed.policy(limit.policy_index).has_escrow() && shard.escrow.covers(limit.key.policy)
         };
         let has_escrow = limits.iter().all(|limit| is_open(limit) || shard.is_disabled(limit));
         Some(ResolvedCheck { limits, is_peek: check.peek, has_escrow, max_delay: check.max_delay, t })
@@ -76,14 +90,20 @@ impl ResolvedCheck {
     ///
     /// Fails, charging nothing, for a grant that the overlay does not follow. It follows no policy without escrow,
     /// whose denials must not depend on charges that a crash can lose. Also fails for a denial that starts a
-    /// block, and for a key whose override has an end, which would shrink the forfeit.
+    /// block, for a key whose override has an end, which would shrink the forfeit, and for a key with a window of its own
+    /// under caller-supplied limits, which no forfeit covers.
     pub(super) fn evaluate(
         &self,
         shard: &Shard,
         loaded: &mut [Loaded<'_>],
         other_bytes: usize,
     ) -> Result<Decision, WaitReason> {
-        if loaded.iter().any(|loaded| loaded.state.override_end().is_some()) {
+        let is_uncovered = |(limit, loaded): (&ResolvedLimit, &Loaded<'_>)| {
+            loaded.state.override_end().is_some()
+                || (shard.installed.policy(limit.policy_index).caller_escrow_ppm().is_some()
+                    && shard.effective(limit).has_own_pace(&loaded.state))
+        };
+        if self.limits.iter().zip(&*loaded).any(is_uncovered) {
             return Err(WaitReason::NoEscrow);
         }
         let bytes: usize = loaded.iter().map(|loaded| heap_bytes(&loaded.state)).sum();

@@ -24,7 +24,7 @@ mod pending;
 mod tests;
 
 pub use self::early_decision::{EarlyDecision, WaitReason};
-use self::evaluate::{ResolvedCheck, escrow};
+use self::evaluate::{ResolvedCheck, escrow, resolve};
 use self::overlay::Overlay;
 use self::pending::{Growth, Pending};
 use super::Shard;
@@ -65,8 +65,8 @@ impl Lookahead {
     ///
     /// The leader must pass every group from the proposal of `OpenEscrow` on, in log order. It may set `may_answer`
     /// only if `shard` has applied that entry, no close was proposed, `stamp` is within the horizon, the leader lease
-    /// is valid, and the frame was never sent before. A group that is not [basic](CommandList::is_basic) always waits, and
-    /// its keys are unknown until it is applied.
+    /// is valid, and the frame was never sent before. A group that [cannot be early](CommandList::can_be_early) always
+    /// waits, and its keys are unknown until it is applied.
     pub fn decide(
         &mut self,
         shard: &Shard,
@@ -75,8 +75,8 @@ impl Lookahead {
         group: &mut CommandList,
         may_answer: bool,
     ) -> EarlyDecision {
-        let is_basic = group.is_basic();
-        self.is_open |= may_answer && is_basic;
+        let can_be_early = group.can_be_early(shard.version);
+        self.is_open |= may_answer && can_be_early;
         let at @ At { t, is_current, .. } = self.locate(shard, sequence, stamp);
         let growth = Growth::of(shard, group, is_current);
         if !self.can_follow(growth) {
@@ -85,7 +85,7 @@ impl Lookahead {
             self.stamp = t;
             return EarlyDecision::Wait(WaitReason::Capacity);
         }
-        let decision = if is_basic {
+        let decision = if can_be_early {
             self.foresee(at, group, growth, may_answer)
         } else {
             group.commands.iter().for_each(|(_, command)| self.mark_unknown(at, command));
@@ -123,17 +123,20 @@ impl Lookahead {
     pub fn could_answer(shard: &Shard, group: &CommandList) -> bool {
         let mut may_charge = false;
         let is_covered = |(_, command): &(u32, ShardCommand)| {
-            let ShardCommand::Check(check) = command else { return false };
-            let Ok(limits) = shard.resolve(check, shard.stamp) else { return false };
+            let Some((check, supplied)) = command.as_early_check() else { return false };
+            let Some(limits) = resolve(shard, check, supplied, shard.stamp) else { return false };
             let mut enabled = limits.iter().filter(|limit| !shard.is_disabled(limit));
             may_charge |= !check.peek && enabled.clone().any(|limit| limit.cost.get() > 0);
             let has_end = |key| shard.override_at(key, shard.stamp).is_some_and(|value| value.until.is_some());
             enabled.all(|limit| {
-                shard.installed.policy(limit.policy_index).escrow_units() > 0
+                shard.installed.policy(limit.policy_index).has_escrow()
                     && (check.peek || limit.cost.get() <= escrow(shard, limit, shard.has_shares()))
             }) && (shard.override_count() == 0 || !limits.iter().any(|limit| has_end(limit.key)))
         };
-        shard.policy_defs().has_options() && group.commands.iter().all(is_covered) && may_charge
+        shard.policy_defs().has_options()
+            && group.can_be_early(shard.version)
+            && group.commands.iter().all(is_covered)
+            && may_charge
     }
 
     /// Forgets the entries that `shard` has applied. Returns whether it is known to have this escrow open.
@@ -185,7 +188,7 @@ impl Lookahead {
         }
         let mut allowed = answers.iter().map(|(_, answer)| matches!(answer, Answer::Decision(check) if check.allowed));
         group.commands.retain(|(_, command)| {
-            allowed.next() == Some(true) && matches!(command, ShardCommand::Check(check) if !check.peek)
+            allowed.next() == Some(true) && command.as_early_check().is_some_and(|(check, _)| !check.peek)
         });
         EarlyDecision::Early { answers, running_low }
     }
@@ -197,11 +200,11 @@ impl Lookahead {
         command: &ShardCommand,
         running_low: &mut bool,
     ) -> Result<Decision, WaitReason> {
-        let ShardCommand::Check(check) = command else {
+        let Some((check, supplied)) = command.as_early_check() else {
             self.mark_unknown(at, command);
             return Err(WaitReason::NoEscrow);
         };
-        let Some(check) = ResolvedCheck::new(at.shard, check, at.t) else {
+        let Some(check) = ResolvedCheck::new(at.shard, check, supplied, at.t) else {
             // An uncommitted override may make a key unlimited, and so exempt it from `max_cost`.
             let mut keys = check.limits.iter().map(|limit| Key { fingerprint: limit.key, policy: limit.policy });
             if keys.any(|key| self.overlay.is_unknown(key)) {
@@ -244,7 +247,7 @@ impl Lookahead {
             return;
         }
         match command {
-            ShardCommand::Check(check) if check.peek => {}
+            ShardCommand::Check(check) | ShardCommand::CheckWithLimits { check, .. } if check.peek => {}
             ShardCommand::ChangePolicies(_) | ShardCommand::Bounds(_) | ShardCommand::Assign(_) => {
                 self.all_unknown_through = at.sequence;
             }

@@ -46,7 +46,9 @@ impl Growth {
         let (mut keys, mut logs, mut sessions) = (0, 0, 0);
         for (_, command) in &group.commands {
             let (more_keys, more_logs) = match command {
-                ShardCommand::Check(check) => (check.limits.len(), check.limits.iter().filter(may_be_log).count()),
+                ShardCommand::Check(check) | ShardCommand::CheckWithLimits { check, ttl: None, .. } => {
+                    (check.limits.len(), check.limits.iter().filter(may_be_log).count())
+                }
                 ShardCommand::Reserve { check, .. } => (check.limits.len(), check.limits.len()),
                 ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. } => {
                     (charges.len(), charges.len())
@@ -86,10 +88,7 @@ impl Growth {
                 mode => mode == Mode::Disabled,
             })
         };
-        let mut checks = group.commands.iter().filter_map(|(_, command)| match command {
-            ShardCommand::Check(check) => Some(check),
-            _ => None,
-        });
+        let mut checks = group.commands.iter().filter_map(|(_, command)| Some(command.as_early_check()?.0));
         fits(&|budget, more| shard.admits_all(budget, more))
             || (shard.has_shares() && checks.all(|check| check.limits.iter().all(is_safe)))
     }

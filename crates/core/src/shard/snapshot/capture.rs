@@ -124,6 +124,7 @@ impl CapturedState {
             idempotency::write_owned(&mut blocks, shard)?;
             lineage::write(&mut blocks, shard)?;
             plans::write(&mut blocks, shard, has_later.then_some(&later))?;
+            escrow::write_caller_forfeits(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&extended.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -7,18 +7,20 @@
 //!
 //! forfeited fractions = (policy:uint  count:uint  ppm:uint*)*    one per past generation; its `units` above are 0
 //! escrow policies     = count:uint  policy:uint*
+//! caller forfeits     = (policy:uint  ppm:uint  until:int)*
 //! ```
 
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{ESCROW, ESCROW_POLICIES, FORFEITED_FRACTIONS, FORFEITS, OPTIONS, get_count};
+use super::sections::{CALLER_FORFEITS, ESCROW, ESCROW_POLICIES, FORFEITED_FRACTIONS, FORFEITS, OPTIONS, get_count};
 use crate::caps;
 use crate::codec::entry::{get_policy_ids, put_policy_ids};
 use crate::codec::options::{get_all_options, put_all_options};
 use crate::codec::state::{get_state, put_state};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::{PolicyId, Term};
+use crate::limit::ForfeitedFraction;
 use crate::policy::{PolicyDef, PolicyDefs};
 use crate::shard::Shard;
 use crate::shard::escrow::Escrow;
@@ -65,6 +67,16 @@ pub(super) fn write_per_policy(blocks: &mut BlockWriter<'_>, shard: &Shard) -> i
     blocks.flush(ESCROW_POLICIES)
 }
 
+pub(super) fn write_caller_forfeits(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    for history in shard.installed.histories().iter().filter(|history| history.forfeited.ppm > 0) {
+        put_uint(&mut blocks.payload, history.id.0.into());
+        put_uint(&mut blocks.payload, history.forfeited.ppm.into());
+        put_int(&mut blocks.payload, history.forfeited.until.0);
+        blocks.flush_if_full(CALLER_FORFEITS)?;
+    }
+    blocks.flush(CALLER_FORFEITS)
+}
+
 /// Loads one block of `section`, strictly whatever the snapshot's label. Returns `false` if it contradicts the earlier
 /// sections.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
@@ -86,6 +98,15 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
                 let fractions =
                     (0..from.count(1)?).map(|_| from.uint32("a fraction")).collect::<Result<Vec<_>, _>>()?;
                 is_valid &= shard.has_shares() && shard.installed.restore_forfeited_fractions(policy, &fractions);
+            }
+        }
+        CALLER_FORFEITS => {
+            while from.left() > 0 {
+                let policy = PolicyId(from.uint32("a policy ID")?);
+                let forfeited = ForfeitedFraction { ppm: from.uint32("a fraction")?, until: Stamp(from.int()?) };
+                let is_possible = forfeited.ppm > 0 && forfeited.until.0 <= shard.stamp.0 + 2 * caps::SPAN_MAX_US;
+                is_valid &=
+                    shard.has_shares() && is_possible && shard.installed.restore_caller_forfeits(policy, forfeited);
             }
         }
         ESCROW_POLICIES => {

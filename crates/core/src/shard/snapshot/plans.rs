@@ -3,7 +3,7 @@
 //! ```text
 //! later options      = list                                     as in the section of the options
 //! later past options = (policy:uint  count:uint  options?*)*    likewise
-//! plan histories     = (policy:uint  plan history)*             see `codec::plans`
+//! plan histories     = (policy:uint  plan history)*             see `shard::plan_codec`
 //! assignment head    = secret:16  cursor?
 //! assignments        = member*
 //! later keys         = entry*
@@ -18,7 +18,6 @@ use super::block::BlockWriter;
 use super::extended::write_past_options;
 use super::sections::{ASSIGNMENT_HEAD, ASSIGNMENTS, LATER_KEYS, LATER_OPTIONS, LATER_PAST_OPTIONS, PLAN_HISTORIES};
 use crate::codec::options::{get_all_options, put_all_options};
-use crate::codec::plans::{get_member, get_plan_history, put_member, put_plan_history};
 use crate::codec::state::{get_key, put_entry, put_key};
 use crate::codec::{DecodeError, Reader, put_optional};
 use crate::command::Assign;
@@ -26,6 +25,7 @@ use crate::ids::PolicyId;
 use crate::key::{Fingerprint, TableSecret};
 use crate::policy::PolicyDef;
 use crate::shard::Shard;
+use crate::shard::plan_codec::{get_member, get_plan_history, put_member, put_plan_history};
 use crate::table::{Entry, Key};
 use crate::varint::put_uint;
 

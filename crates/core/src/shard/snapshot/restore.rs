@@ -6,9 +6,10 @@ use super::block::{BlockReader, FIRST_STRICT_VERSION, FIRST_VERSION_WITH_CURRENT
 use super::error::SnapshotError;
 use super::extended::{ExtendedKeys, read_past_options};
 use super::sections::{
-    ASSIGNMENT_HEAD, ASSIGNMENTS, END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FORFEITED_FRACTIONS, FRAMES, HEAD,
-    IDEMPOTENCY, KEYS, LATER_KEYS, LATER_OPTIONS, LATER_PAST_OPTIONS, LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS,
-    PAST_OPTIONS, PLAN_HISTORIES, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
+    ASSIGNMENT_HEAD, ASSIGNMENTS, CALLER_FORFEITS, END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FORFEITED_FRACTIONS,
+    FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_KEYS, LATER_OPTIONS, LATER_PAST_OPTIONS, LATER_VERSION, LINEAGE, OPTIONS,
+    OWNED_RECORDS, PAST_OPTIONS, PLAN_HISTORIES, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head,
+    get_policies, get_session,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::state::{get_entry, get_key, get_position};
@@ -59,7 +60,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=LATER_KEYS).contains(&section) {
+        if (HEAD..=CALLER_FORFEITS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -124,7 +125,7 @@ impl Restorer {
                 let number = from.uint()?;
                 shard.version = ShardVersion::from_stored(number).ok_or(DecodeError::Version(number))?;
             }
-            OPTIONS..=ESCROW | FORFEITED_FRACTIONS | ESCROW_POLICIES => {
+            OPTIONS..=ESCROW | FORFEITED_FRACTIONS | ESCROW_POLICIES | CALLER_FORFEITS => {
                 let payload = from.take(from.left())?;
                 if !escrow::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid policy options or escrow");

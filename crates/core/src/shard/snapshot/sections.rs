@@ -42,6 +42,7 @@ pub(super) const PLAN_HISTORIES: u32 = 21;
 pub(super) const ASSIGNMENT_HEAD: u32 = 22;
 pub(super) const ASSIGNMENTS: u32 = 23;
 pub(super) const LATER_KEYS: u32 = 24;
+pub(super) const CALLER_FORFEITS: u32 = 25;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {

@@ -10,8 +10,8 @@ use crate::envoy::caps;
 /// The contents of one configuration file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(in crate::envoy) struct Source {
-    pub(super) path: PathBuf,
-    pub(super) bytes: Vec<u8>,
+    pub(in crate::envoy) path: PathBuf,
+    pub(in crate::envoy) bytes: Vec<u8>,
 }
 
 /// Reads each of `paths`: a file, or every file below a directory in the order of their names.

@@ -12,10 +12,10 @@ async fn form_post_is_checked_and_gets_the_decision() {
         post(&api, "/v1/check", &form, "\u{feff}{\"policy\": \"api\", \"key\": \"alice\", \"cost\": 2.0}\r\n").await;
     let limit = json!({
         "policy": "api", "key": "alice", "allowed": true, "charged": true, "shadow": false,
-        "limit": 3, "remaining": 1, "reset_after_ms": 3_600_000,
+        "limit": 3, "remaining": 1, "used": 2, "reset_after_ms": 3_600_000,
     });
     let decision = json!({
-        "allowed": true, "limit": 3, "remaining": 1, "reset_after_ms": 3_600_000,
+        "allowed": true, "limit": 3, "remaining": 1, "used": 2, "reset_after_ms": 3_600_000,
         "degraded": false, "decided_by": "cluster", "limits": [limit],
     });
     assert_eq!((answer.status, answer.body), (200, decision));

@@ -45,6 +45,7 @@ async fn document_states_the_bounds_that_are_enforced() {
         ("/Key/maxLength", core::KEY_BYTES as u64),
         ("/Cost/maximum", core::UNITS),
         ("/CallerLimit/maximum", core::UNITS),
+        ("/CallerWindow/maximum", caps::WINDOW_MS),
         ("/Limits/maxItems", core::LIMITS_PER_CHECK as u64),
         ("/Handle/maxLength", caps::HANDLE_BYTES as u64),
         ("/MaxDelay/maximum", caps::DELAY_MS),

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{CommandList, Lookahead, Mode, PolicyId, Shard, ShardCommand, Stamp};
+use quorate_core::{CommandList, Lookahead, Mode, PolicyId, Shard, Stamp};
 use tokio::time::Instant;
 
 use crate::caps;
@@ -73,9 +73,7 @@ impl ActivePolicies {
 
 /// Returns the policy of each limit that the group's checks name.
 pub(super) fn checked_policies(group: &CommandList) -> impl Iterator<Item = PolicyId> {
-    let limits = group.commands.iter().flat_map(|(_, command)| match command {
-        ShardCommand::Check(check) => &check.limits[..],
-        _ => &[],
-    });
+    let limits =
+        group.commands.iter().filter_map(|(_, command)| command.as_early_check()).flat_map(|(check, _)| &check.limits);
     limits.map(|limit| limit.policy)
 }

@@ -148,7 +148,7 @@ impl Escrow {
         }
         let time @ (now, _) = context.stamp();
         context.shard.read(|shard, _| {
-            let plain = batch.iter().filter(|frame| frame.first && frame.group.is_basic());
+            let plain = batch.iter().filter(|frame| frame.first && frame.group.can_be_early(shard.version()));
             plain.for_each(|frame| self.demand.record(shard, time, &frame.group));
         });
         self.demand.is_high(now)

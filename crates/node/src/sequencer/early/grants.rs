@@ -101,7 +101,10 @@ impl Steps {
                 let obstacle = conditions.into_iter().find(|(holds, _)| !holds).map(|(_, wait)| wait);
                 let peeks = peeks(group);
                 let decision = self.lookahead.decide(shard, self.sequence, stamp, group, obstacle.is_none());
-                if *first && decision == EarlyDecision::Wait(WaitReason::NoEscrow) && group.is_basic() {
+                if *first
+                    && decision == EarlyDecision::Wait(WaitReason::NoEscrow)
+                    && group.can_be_early(shard.version())
+                {
                     self.demand.record(shard, (now, stamp), group);
                 }
                 Foreseen { decision, obstacle, peeks }
@@ -257,6 +260,6 @@ impl Steps {
 }
 
 fn peeks(group: &CommandList) -> Vec<u32> {
-    let is_peek = |command: &ShardCommand| matches!(command, ShardCommand::Check(check) if check.peek);
+    let is_peek = |command: &ShardCommand| command.as_early_check().is_some_and(|(check, _)| check.peek);
     group.commands.iter().filter(|(_, command)| is_peek(command)).map(|(place, _)| *place).collect()
 }

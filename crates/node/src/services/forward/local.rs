@@ -122,7 +122,7 @@ impl<C: Cluster> Forwarder<C> {
         budget: Micros,
     ) -> Result<v1::KeysReply, v1::Error> {
         let shard = handle.sequencer.shard();
-        if !handle.sequencer.has_version_3() {
+        if handle.sequencer.reader().version() < quorate_core::ShardVersion::ESCROW {
             return Err(upgrading(shard));
         }
         let record = node_command::Record::of(&command, home, shard, handle.sequencer.reader().version())?;
@@ -163,7 +163,9 @@ impl<C: Cluster> Forwarder<C> {
     ) -> Result<Vec<v1::OverrideOutcome>, v1::Error> {
         let (shard, now, reader) = (handle.sequencer.shard(), self.cluster.now(), handle.sequencer.reader());
         let has_anchor = |wire: &v1::KeyOverride| wire.numbers.is_some_and(|numbers| numbers.anchor.is_some());
-        if !handle.sequencer.has_version_3() || (reader.is_upgrading() && request.overrides.iter().any(has_anchor)) {
+        if handle.sequencer.reader().version() < quorate_core::ShardVersion::ESCROW
+            || (reader.is_upgrading() && request.overrides.iter().any(has_anchor))
+        {
             return Err(upgrading(shard));
         }
         let policies = reader.policies();
@@ -293,6 +295,7 @@ fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Op
             units: forfeit.units,
             recovers_after_us: us(forfeit.recovers_after),
             suspends_escrow: forfeit.suspends_escrow,
+            fraction_ppm: forfeit.fraction_ppm,
         });
         let limits = [Limit { policy: policy.id, key, cost: Cost::ONE }].into_iter().collect();
         if let Answer::Decision(decision) = shard.evaluate(now, &Check { limits, peek: true, max_delay: None }) {

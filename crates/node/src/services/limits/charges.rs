@@ -12,7 +12,9 @@ use quorate_proto::v1::node_command::Command;
 use tonic::Status;
 
 use super::multi_shard::Outcome;
-use super::plan::{Decided, NO_POLICY, Part, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize};
+use super::plan::{
+    Decided, NO_POLICY, Part, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize, window,
+};
 use super::records::Protection;
 use super::response::{is_replayed, merge, us};
 use super::{Answered, handle};
@@ -89,9 +91,15 @@ impl<C: Cluster> Call<C> {
         mut request: v1::LimitsAdjustRequest,
     ) -> Answered<v1::LimitsAdjustResponse> {
         let record = self.key_record(&take(&mut request.idempotency_key), "Adjust", &request)?;
-        let v1::LimitsAdjustRequest { policy: name, key, units, .. } = &request;
+        let v1::LimitsAdjustRequest { policy: name, key, units, window_us, .. } = &request;
         self.access.permit(if *units < 0 { Permission::GiveBack } else { Permission::Charge }, name)?;
-        normalize(vec![v1::CallerLimit { policy: name.clone(), key: key.clone(), cost: None, limit: None }])?;
+        normalize(vec![v1::CallerLimit {
+            policy: name.clone(),
+            key: key.clone(),
+            cost: None,
+            limit: None,
+            window_us: *window_us,
+        }])?;
         check_units(*units)?;
         let missing_policy = self.find_policies([name.as_str()].into_iter(), record).await?;
         loop {
@@ -117,6 +125,7 @@ impl<C: Cluster> Call<C> {
         let policy = policy_named(&self.state, name).map_or(NO_POLICY, |policy| policy.id);
         let mut packer = FramePacker::default();
         packer.adjust(0, policy, key.as_bytes(), *units);
+        packer.supply_windows([window(request.window_us)].into_iter());
         let result = self.send(to, wrap(self.frame(packer), safety)).await;
         let result = result.map_err(|status| name_missing_policy(status, missing_policy));
         if *units < 0 {

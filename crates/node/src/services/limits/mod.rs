@@ -25,6 +25,7 @@ use quorate_proto::v1::{self, limits_server};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
+pub(crate) use self::plan::describe;
 pub(crate) use self::records::correction_id;
 use super::admin::Cluster;
 use super::forward::{Call, Forwarder, errors, require_upgrade};

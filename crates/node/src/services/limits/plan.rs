@@ -1,6 +1,8 @@
 //! Validates the limits of a check or a reservation, and divides them among their shards.
 
-use quorate_client::{CheckSpec, limit};
+use std::time::Duration;
+
+use quorate_client::{CheckSpec, Limit, limit};
 use quorate_core::{
     AlgorithmDef, Answer, Cost, Decision, Fingerprint, IdempotencyKey, LimitAnswer, Micros, Mode, PolicyDef, PolicyId,
     ShardId,
@@ -102,12 +104,21 @@ impl Part {
     }
 }
 
+/// Returns a limit of a request in the form that the client takes.
+pub(crate) fn describe(one: &v1::CallerLimit) -> Limit<'_> {
+    let described = limit(&one.policy, one.key.as_str()).cost(one.cost.unwrap_or(1));
+    let described = one.limit.into_iter().fold(described, Limit::limit);
+    one.window_us.map(Duration::from_micros).into_iter().fold(described, Limit::window)
+}
+
+/// Converts a window that [`normalize`] has accepted.
+pub(super) fn window(us: Option<u64>) -> Option<Micros> {
+    us.map(|us| Micros(us as i64))
+}
+
 /// Validates `limits` as the client does, fills in the default cost, and merges duplicates.
 pub(super) fn normalize(limits: Vec<v1::CallerLimit>) -> Result<Vec<v1::CallerLimit>, Status> {
-    let described = limits.iter().map(|one| {
-        let described = limit(&one.policy, one.key.as_str()).cost(one.cost.unwrap_or(1));
-        one.limit.into_iter().fold(described, quorate_client::Limit::limit)
-    });
+    let described = limits.iter().map(describe);
     described.collect::<CheckSpec<'_>>().validate().map_err(|error| Status::invalid_argument(error.to_string()))?;
     let mut merged: Vec<v1::CallerLimit> = Vec::with_capacity(limits.len());
     for one in limits {
@@ -204,6 +215,7 @@ impl<C: Cluster> Call<C> {
             PlanKind::Check { max_delay } => packer.check_with_limits(0, &limits, &caller_limits, peek, max_delay),
             PlanKind::Reserve { ttl } => packer.reserve_with_limits(0, &limits, &caller_limits, ttl),
         }
+        packer.supply_windows(part.limits.iter().map(|limit| window(limit.request.window_us)));
         let permits = (0..).zip(&part.limits).filter(|(_, limit)| limit.is_concurrency).map(|(index, limit)| {
             let Fingerprint { ring: ring_hash, table: table_hash } = limit.fingerprint;
             v1::HashedCharge { ring_hash, table_hash, index, ..v1::HashedCharge::default() }

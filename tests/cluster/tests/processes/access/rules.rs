@@ -119,7 +119,7 @@ fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
     let limits = vec![v1::Limit { policy, key: key(), cost: 1, ..Default::default() }];
     let reserve = v1::Reserve { limits, ttl_us: 1_000_000, ..Default::default() };
     let settle = v1::Settle { receipt, charges, ttl_us: 1_000_000, actual: vec![1] };
-    let adjust = |units| frame_of(Operation::Adjust(v1::Adjust { policy, key: key(), units }));
+    let adjust = |units| frame_of(Operation::Adjust(v1::Adjust { policy, key: key(), units, caller_window_us: None }));
     let mut commands = vec![
         ("check".to_owned(), checks(&[policy]), CHECKS),
         ("peek".to_owned(), v1::Frame { flags: vec![1], ..checks(&[policy]) }, ANY),

@@ -14,6 +14,8 @@ pub(super) struct Request<'a> {
     pub(super) check: &'a Check,
     /// The limits that the caller brings, by ordinal. It may be empty.
     pub(super) callers: &'a [Option<u64>],
+    /// The windows that the caller brings, likewise.
+    pub(super) windows: &'a [Option<Micros>],
     /// The time to live of a reservation.
     pub(super) ttl: Option<Micros>,
 }
@@ -24,6 +26,7 @@ struct Expected<'p> {
     key: Fingerprint,
     cost: Cost,
     callers: Option<u64>,
+    window: Option<Time>,
     /// The policy's mode for this key.
     mode: Mode,
     granted: bool,
@@ -36,7 +39,7 @@ impl Model {
         &mut self,
         at: Position,
         now: Time,
-        Request { check, callers, ttl }: Request<'_>,
+        Request { check, callers, windows, ttl }: Request<'_>,
         part: Option<&Part<'_>>,
     ) -> Comparison {
         let max_delay = check.max_delay.map(|duration| Time::from(duration.0));
@@ -52,12 +55,17 @@ impl Model {
             return if part.is_some() { violation() } else { Ok(Ok(())) };
         }
         self.coverage.add(Fault::CallersLimitUsed, callers.iter().flatten().count() as u64);
+        self.coverage.add(Fault::CallersWindowUsed, windows.iter().flatten().count() as u64);
         let mut expectations = Vec::new();
         for (ordinal, limit) in check.limits.iter().enumerate() {
             let (Some(policy), Some(key)) = (set.get(limit.policy), self.key(limit.policy, limit.key, now)) else {
                 continue;
             };
             let (cost, callers) = (limit.cost, callers.get(ordinal).copied().flatten());
+            let window = windows.get(ordinal).copied().flatten().map(|window| Time::from(window.0));
+            if policy.caller_limit {
+                key.note_limit(callers);
+            }
             let seen = key.reference.with_limit(callers);
             let (mode, granted) = (seen.mode(policy.mode), seen.grants(cost.get(), max_delay));
             let delay = seen.delay(cost.get()).and_then(|delay| i64::try_from(delay).ok());
@@ -68,7 +76,7 @@ impl Model {
                 }
                 self.coverage.add(Fault::KeyBlocked, is_blocked.into());
             }
-            expectations.push(Expected { policy, key: limit.key, cost, callers, mode, granted, delay });
+            expectations.push(Expected { policy, key: limit.key, cost, callers, window, mode, granted, delay });
         }
         let allowed = expectations.iter().all(|expected| expected.granted || expected.mode != Mode::Enforce);
         let mismatch = |problem: &str, reference: &dyn std::fmt::Debug| {
@@ -92,12 +100,13 @@ impl Model {
                 self.charged.insert(at);
                 let expires = ttl.map(|ttl| now + Time::from(ttl.0));
                 if let Some(key) = self.keys.get_mut(&place) {
-                    if !key.has_room_for(expected.cost.get(), expected.callers) {
+                    if !key.has_room_for(expected.cost.get()) {
                         return Err(format!(
                             "with the lost early grants, a key of {} is over its limit",
                             expected.policy.name
                         ));
                     }
+                    key.update(|key| key.supply_window(expected.window));
                     let charge = key.update(|key| key.charge(self.events, expected.cost.get(), expires));
                     self.open.insert((at, place.0, place.1), charge);
                 }

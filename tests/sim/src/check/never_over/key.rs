@@ -10,11 +10,13 @@ pub(super) struct KeyState {
     /// The state that results from what callers were granted: with the lost early grants, and without forfeits. `None`
     /// while it equals `reference`.
     granted: Option<Key>,
+    /// The end of a fixed window with callers' limits, and the largest limit of any check in it. That limit is the promise.
+    largest: Option<(Time, u64)>,
 }
 
 impl KeyState {
     pub(super) fn new(reference: Key) -> KeyState {
-        KeyState { reference, granted: None }
+        KeyState { reference, granted: None, largest: None }
     }
 
     /// Applies `update` to both states, and returns its result for the shard's state.
@@ -25,9 +27,17 @@ impl KeyState {
         result
     }
 
+    /// Records the limit in force for a check, under a policy that takes `callers` limits.
+    pub(super) fn note_limit(&mut self, callers: Option<u64>) {
+        let limit = u64::try_from(self.reference.with_limit(callers).limit()).expect("a limit fits");
+        let earlier = |end| self.largest.filter(|(of, _)| *of == end).map_or(0, |(_, limit)| limit);
+        self.largest = self.reference.window_total().map(|(end, _)| (end, limit.max(earlier(end))));
+    }
+
     /// Returns whether granting `cost` keeps the callers' grants within the limit.
-    pub(super) fn has_room_for(&self, cost: u64, callers: Option<u64>) -> bool {
-        self.granted.as_ref().is_none_or(|granted| granted.with_limit(callers).grants(cost, None))
+    pub(super) fn has_room_for(&self, cost: u64) -> bool {
+        let largest = self.largest.map(|(_, limit)| limit);
+        self.granted.as_ref().is_none_or(|granted| granted.with_limit(largest).grants(cost, None))
     }
 
     /// Applies an operator's change that gives units back. Those are outside the promise, so the callers' grants count
@@ -40,9 +50,9 @@ impl KeyState {
     /// Adds an early grant that the shard never saw. Returns whether it was within the limit.
     pub(super) fn add_lost_grant(&mut self, now: Time, cost: u64) -> bool {
         self.update(|key| key.pass(now));
-        let granted = self.granted.get_or_insert_with(|| self.reference.clone());
-        let is_within = granted.grants(cost, None);
-        granted.charge(0, cost, None);
+        self.granted.get_or_insert_with(|| self.reference.clone());
+        let is_within = self.has_room_for(cost);
+        self.granted.as_mut().map(|granted| granted.charge(0, cost, None));
         is_within
     }
 
@@ -64,8 +74,8 @@ mod tests {
     fn forfeit_that_is_too_small_leaves_no_room_for_later_grants() {
         let mut key = KeyState::new(Key::new(Rule::FixedWindow { limit: 5, window: 60 }));
         assert!(key.add_lost_grant(1, 3));
-        key.forfeit(2, Escrow { size: quorate_core::Portion::Units(2), is_per_key: true });
-        assert!(key.reference.grants(3, None) && !key.has_room_for(3, None) && key.has_room_for(2, None));
+        key.forfeit(2, Escrow { size: quorate_core::Portion::Units(2), is_per_key: true, has_caller_limits: false });
+        assert!(key.reference.grants(3, None) && !key.has_room_for(3) && key.has_room_for(2));
         assert!(!key.add_lost_grant(3, 3));
     }
 }

@@ -13,6 +13,7 @@ use super::key::KeyState;
 use super::{CallPart, Comparison};
 use crate::check::periods::Period;
 use crate::check::replay::{LostGrant, Replay};
+use crate::check::traffic::limit_of;
 use crate::check::{CheckResult, KeySpace};
 use crate::common::coverage::{Coverage, Fault};
 use crate::workload::history::{Call, LimitRequest, Op};
@@ -70,8 +71,10 @@ impl Model {
         key_space: &KeySpace,
     ) -> Comparison {
         self.now = now;
-        let callers =
-            if let Some(ShardCommand::CheckWithLimits { limits, .. }) = operation { &limits[..] } else { &[] };
+        let (callers, windows) = match operation {
+            Some(ShardCommand::CheckWithLimits { limits, windows, .. }) => (&limits[..], &windows[..]),
+            _ => Default::default(),
+        };
         if let Some((_, op, part)) = answer {
             self.check_request(command, callers, op, &part.receipt, key_space)?;
         }
@@ -80,9 +83,11 @@ impl Model {
         }
         let part = answer.map(|(_, _, part)| part);
         match command {
-            ShardCommand::Check(check) => return self.check(at, now, Request { check, callers, ttl: None }, part),
+            ShardCommand::Check(check) => {
+                return self.check(at, now, Request { check, callers, windows, ttl: None }, part);
+            }
             ShardCommand::Reserve { check, ttl } => {
-                return self.check(at, now, Request { check, callers, ttl: Some(*ttl) }, part);
+                return self.check(at, now, Request { check, callers, windows, ttl: Some(*ttl) }, part);
             }
             ShardCommand::Refund { receipt, charges, .. } => {
                 charges.iter().for_each(|charge| self.correct(*receipt, charge, Key::refund));
@@ -116,7 +121,7 @@ impl Model {
                 coverage.add(Fault::LeaseRefused, is_refused.into());
                 return !is_refused;
             }
-            ShardCommand::Adjust { policy, key, units } => {
+            ShardCommand::Adjust { policy, key, units, .. } => {
                 let Some(key) = self.key(*policy, *key, now) else { return false };
                 match units {
                     ..0 => key.give_back(|key| _ = key.adjust(*units)),
@@ -223,7 +228,7 @@ impl Model {
         for limit in &check.limits {
             model.keys.extend(self.state(limit.policy, limit.key).map(|key| ((limit.policy, limit.key), key.clone())));
         }
-        let request = Request { check: &check, callers: &callers, ttl: None };
+        let request = Request { check: &check, callers: &callers, windows: &[], ttl: None };
         model.check(position, Time::from(part.receipt.stamp.0), request, Some(part))
     }
 
@@ -236,7 +241,8 @@ impl Model {
             let Some(key) = self.state(policy, key) else { continue };
             let mut key = key.reference.clone();
             key.pass(Time::from(part.receipt.stamp.0));
-            let remaining = key.remaining();
+            let takes_limit = self.policy(policy).is_some_and(|policy| policy.caller_limit);
+            let remaining = key.with_limit(takes_limit.then_some(result.limit)).remaining();
             if remaining < result.remaining.into() {
                 return Err(format!(
                     "even without the lost commands, only {remaining} units of {} remain",
@@ -260,7 +266,12 @@ impl Model {
             let at = Time::from(grant.at).clamp(self.now, now);
             self.now = at;
             for Limit { policy, key, cost } in &grant.charged {
-                if self.key(*policy, *key, at).is_some_and(|key| !key.add_lost_grant(at, cost.get())) {
+                let takes_limit = self.policy(*policy).is_some_and(|policy| policy.caller_limit);
+                let Some(state) = self.key(*policy, *key, at) else { continue };
+                if takes_limit {
+                    state.note_limit(limit_of(&grant.callers, *key));
+                }
+                if !state.add_lost_grant(at, cost.get()) {
                     return Err(format!("a lost early grant exceeded its limit: {grant:?}"));
                 }
             }
@@ -271,6 +282,7 @@ impl Model {
                 let new = || KeyState::new(Key::new(Rule::from(&policy.algorithm)));
                 self.defaults.entry(policy.id).or_insert_with(new);
                 self.states_of(policy.id).for_each(|key| key.forfeit(now, escrow));
+                self.coverage.add(Fault::FractionForfeited, escrow.has_caller_limits.into());
                 let is_suspended = self.unused(policy.id, now).is_some_and(|unused| !unused.allows_opening(escrow));
                 self.coverage.add(Fault::EscrowSuspended, (is_suspended && escrow.is_per_key).into());
             }

@@ -19,6 +19,8 @@ use crate::report::print_notice;
 
 /// The policies applied to a new cluster: a copy of `deploy/starter-policies.toml`, which is outside this package.
 const STARTER: &str = include_str!("starter-policies.toml");
+/// The policy for the adapters of other languages: a copy of `deploy/adapter-policy.toml`.
+const ADAPTERS: &str = include_str!("adapter-policy.toml");
 /// Total time for which a call is retried, and the delay before leaderless shards are reported. Restarted nodes may
 /// need this long to replay their logs.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -99,8 +101,12 @@ async fn policies(admin: &Admin, is_resumed: bool) -> Result<Vec<String>, DevErr
 
 /// Returns the starter policies. A cluster whose first start was interrupted under an older release gets no options.
 fn starter_policies(cluster_version: u32) -> Vec<PolicyDef> {
-    let file = policy_file::parse_file(STARTER, "starter-policies.toml");
-    let mut policies = file.expect("a unit test checks that the starter policies parse").defs;
+    let parse =
+        |text| policy_file::parse_file(text, "starter").expect("a unit test checks that the policies parse").defs;
+    let mut policies = parse(STARTER);
+    if ShardVersion::for_cluster(cluster_version) >= ShardVersion::SHARES {
+        policies.extend(parse(ADAPTERS));
+    }
     if ShardVersion::for_cluster(cluster_version) < ShardVersion::ESCROW {
         policies.iter_mut().for_each(|policy| policy.escrow = None);
     }
@@ -143,6 +149,12 @@ mod tests {
         let mut algorithms: Vec<&str> = policies.iter().map(|policy| policy.algorithm.name()).collect();
         algorithms.sort_unstable();
         assert_eq!(algorithms, ["fixed_window", "leaky_bucket", "sliding_counter", "sliding_log", "token_bucket"]);
+    }
+
+    #[test]
+    fn adapters_get_their_policy_if_the_cluster_version_allows_it() {
+        let has_it = |version| starter_policies(version).iter().any(|policy| policy.caller_window);
+        assert_eq!([has_it(3), has_it(4)], [false, true]);
     }
 
     #[test]

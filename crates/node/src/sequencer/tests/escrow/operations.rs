@@ -9,7 +9,7 @@ fn override_of(policy: PolicyId, key: u64, limit: u64) -> ShardCommand {
 }
 
 fn adjust(policy: PolicyId, key: u64, units: i64) -> ShardCommand {
-    ShardCommand::Adjust { policy, key: fingerprint(key), units }
+    ShardCommand::Adjust { policy, key: fingerprint(key), units, window: None }
 }
 
 impl Leader {

@@ -39,7 +39,13 @@ async fn key_with_other_content_is_refused_on_any_shard_and_by_any_call() {
         {
             assert_eq!(reason(cluster.check(&other, &key).await), "key_reused");
         }
-        let adjust = v1::LimitsAdjustRequest { policy: "api".into(), key: b.clone(), units: 1, idempotency_key: key };
+        let adjust = v1::LimitsAdjustRequest {
+            window_us: None,
+            policy: "api".into(),
+            key: b.clone(),
+            units: 1,
+            idempotency_key: key,
+        };
         assert_eq!(reason(cluster.service().adjust(Request::new(adjust)).await), "key_reused");
         assert_eq!((cluster.used("api", &a), cluster.used("api", &b)), (1, 0));
     }
@@ -55,7 +61,13 @@ async fn lost_reply_is_retried_only_under_a_key() {
             _ => PROMPT,
         });
         let (policy, idempotency_key) = ("api".into(), key.to_owned());
-        Request::new(v1::LimitsAdjustRequest { policy, key: "alice".into(), units: 4, idempotency_key })
+        Request::new(v1::LimitsAdjustRequest {
+            window_us: None,
+            policy,
+            key: "alice".into(),
+            units: 4,
+            idempotency_key,
+        })
     };
     assert_eq!(cluster.service().adjust(adjust("once")).await.unwrap().get_ref().remaining, 6);
     assert!(may_have_charged(&cluster.service().adjust(adjust("")).await.unwrap_err()));

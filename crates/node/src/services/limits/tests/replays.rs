@@ -29,6 +29,7 @@ async fn only_a_stored_answer_is_marked_as_replayed() {
         let cluster = MemoryCluster::new();
         let (service, limits) = (cluster.service(), cluster.keys().map(|key| limit("api", &key, 1)));
         let adjust = v1::LimitsAdjustRequest {
+            window_us: None,
             policy: "api".into(),
             key: "b".into(),
             units: 1,
@@ -132,8 +133,13 @@ async fn repeat_gets_its_answer_after_its_policy_is_removed() {
         let [a, b] = cluster.keys();
         let (one, two) = ([limit("api", &a, 3)], [limit("api", &a, 2), limit("bucket", &b, 7)]);
         let adjust = |key: &str| {
-            let request =
-                v1::LimitsAdjustRequest { policy: "api".into(), key: a.clone(), units: 1, idempotency_key: key.into() };
+            let request = v1::LimitsAdjustRequest {
+                window_us: None,
+                policy: "api".into(),
+                key: a.clone(),
+                units: 1,
+                idempotency_key: key.into(),
+            };
             async { cluster.service().adjust(Request::new(request)).await.map(Response::into_inner) }
         };
         let (second, third) = (format!("{key}-2"), format!("{key}-3"));

@@ -8,7 +8,7 @@ use quorate_core::{Micros, UnitsError};
 use crate::caps;
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum ValueError {
+pub(crate) enum ValueError {
     #[error(transparent)]
     Units(#[from] UnitsError),
     #[error("it must be {0}")]
@@ -16,17 +16,17 @@ pub(super) enum ValueError {
 }
 
 /// Parses a duration such as `250ms` or `1h30m`.
-pub(super) fn duration(text: &str) -> Result<Duration, ValueError> {
+pub(crate) fn duration(text: &str) -> Result<Duration, ValueError> {
     Ok(Duration::from_micros(Micros::parse(text)?.0.unsigned_abs()).min(caps::LONGEST_SETTING))
 }
 
 /// Parses a duration other than zero.
-pub(super) fn nonzero_duration(text: &str) -> Result<Duration, ValueError> {
+pub(crate) fn nonzero_duration(text: &str) -> Result<Duration, ValueError> {
     Some(duration(text)?).filter(|duration| !duration.is_zero()).ok_or(ValueError::Expected("greater than zero"))
 }
 
 /// Parses a boolean, also in Go's spellings `t` and `f`.
-pub(super) fn boolean(text: &str) -> Result<bool, ValueError> {
+pub(crate) fn boolean(text: &str) -> Result<bool, ValueError> {
     match text.trim() {
         "1" | "t" | "T" => Ok(true),
         "0" | "f" | "F" => Ok(false),
@@ -35,7 +35,7 @@ pub(super) fn boolean(text: &str) -> Result<bool, ValueError> {
 }
 
 /// Parses the path of a route.
-pub(super) fn route(text: &str) -> Result<String, ValueError> {
+pub(crate) fn route(text: &str) -> Result<String, ValueError> {
     let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"/-_.~".contains(&byte);
     let is_valid = text.starts_with('/') && text.bytes().all(is_plain);
     is_valid.then(|| text.to_owned()).ok_or(ValueError::Expected("a path such as /metrics"))

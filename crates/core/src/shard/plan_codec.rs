@@ -6,20 +6,20 @@
 //! member       = ring:fixed  key:text  plan:text  anchor?  position
 //! ```
 
-use super::extended_command::{get_anchor, put_anchor};
-use super::options::{get_past_options, put_past_options};
-use super::policy::{get_def, put_def};
-use super::state::{get_position, get_state, put_position, put_state};
-use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
+use super::assignments::Member;
+use super::history::PastGeneration;
+use super::plan_history::{MAX_EVENTS, PlanHistory};
 use crate::caps;
+use crate::codec::extended_command::{get_anchor, put_anchor};
+use crate::codec::options::{get_past_options, put_past_options};
+use crate::codec::policy::{get_def, put_def};
+use crate::codec::state::{get_position, get_state, put_position, put_state};
+use crate::codec::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
 use crate::policy::{Assignment, Portion};
-use crate::shard::assignments::Member;
-use crate::shard::history::PastGeneration;
-use crate::shard::plan_history::{MAX_EVENTS, PlanHistory};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 
-pub(crate) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
+pub(super) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
     put_uint(out, history.void_before.len() as u64);
     for (plan, position) in &history.void_before {
         put_text(out, plan);
@@ -38,7 +38,7 @@ pub(crate) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
     }
 }
 
-pub(crate) fn get_plan_history(from: &mut Reader<'_>) -> Result<PlanHistory, DecodeError> {
+pub(super) fn get_plan_history(from: &mut Reader<'_>) -> Result<PlanHistory, DecodeError> {
     let boundary = |from: &mut Reader<'_>| Ok((from.text("a plan")?.into(), get_position(from)?));
     let void_before = (0..from.count(3)?).map(|_| boundary(from)).collect::<Result<_, DecodeError>>()?;
     let (recovered_at, initial, count) = (Stamp(from.int()?), get_state(from)?, from.count(5)?);
@@ -57,7 +57,7 @@ fn get_event(from: &mut Reader<'_>) -> Result<PastGeneration, DecodeError> {
     Ok(PastGeneration { policy, until, forfeited, keys: 0 })
 }
 
-pub(crate) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void_before }: &Member) {
+pub(super) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void_before }: &Member) {
     put_fixed(out, ring);
     put_text(out, &assignment.key);
     put_text(out, &assignment.plan);
@@ -66,7 +66,7 @@ pub(crate) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void
 }
 
 /// Decodes an assigned key, with its ring hash.
-pub(crate) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeError> {
+pub(super) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeError> {
     let (ring, key, plan) = (from.fixed()?, from.text("an assigned key")?, from.text("a plan")?);
     if key.len() > caps::KEY_BYTES || plan.len() > caps::POLICY_NAME_BYTES {
         return Err(DecodeError::OutOfBounds("an assignment"));

@@ -1,0 +1,75 @@
+//! The OTLP exporter, over gRPC or HTTP. The SDK's own thread batches the spans, and the runtime does the I/O.
+
+use std::path::Path;
+
+use bytes::Bytes;
+use http::{Request, Response, Uri};
+use http_body_util::{BodyExt as _, Full, Limited};
+use opentelemetry_http::{HttpClient, HttpError};
+use opentelemetry_otlp::{SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _};
+use tokio::runtime::Handle;
+
+use super::settings::{Protocol, Settings, otlp_variable};
+use crate::caps;
+use crate::error::Error;
+use crate::outbound::{Server, client_tls};
+
+const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
+/// The maximum size of a collector's response.
+const RESPONSE_BYTES: usize = 1 << 20;
+
+pub(super) fn exporter(settings: &Settings) -> Result<SpanExporter, Error> {
+    let protocol = settings.protocol()?;
+    let collector = collector(protocol)?;
+    tracing::info!(collector = collector.authority(), "exporting traces");
+    let built = match protocol {
+        Protocol::Grpc => SpanExporter::builder().with_tonic().with_channel(collector.channel()).build(),
+        Protocol::Http => {
+            let builder = SpanExporter::builder().with_http().with_protocol(opentelemetry_otlp::Protocol::HttpBinary);
+            builder.with_http_client(Poster { collector, runtime: Handle::current() }).build()
+        }
+    };
+    built.map_err(|error| Error::setting("OTEL_EXPORTER_OTLP_*", error))
+}
+
+fn collector(protocol: Protocol) -> Result<Server, Error> {
+    let default = if protocol == Protocol::Grpc { "http://localhost:4317" } else { "http://localhost:4318" };
+    let uri = otlp_variable("ENDPOINT").as_deref().unwrap_or(default).parse::<Uri>().unwrap_or_default();
+    let (is_secure, host) = match (uri.scheme_str(), uri.host()) {
+        (Some(scheme @ ("http" | "https")), Some(host)) => (scheme == "https", host),
+        _ => return Err(Error::setting(ENDPOINT, "it must be a URL such as http://collector:4318")),
+    };
+    let [ca, certificate, key] = ["CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"].map(otlp_variable);
+    let identity = certificate.as_ref().map(Path::new).zip(key.as_ref().map(Path::new));
+    let tls = is_secure.then(|| client_tls(ca.as_ref().map(Path::new), identity)).transpose()?;
+    let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
+    Server::new(&format!("{host}:{port}"), tls, None).map_err(|problem| Error::setting(ENDPOINT, problem))
+}
+
+/// Sends each export on an HTTP/1.1 connection of its own.
+#[derive(Debug)]
+struct Poster {
+    collector: Server,
+    runtime: Handle,
+}
+
+#[tonic::async_trait]
+impl HttpClient for Poster {
+    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        let posting = Box::pin(post(self.collector.clone(), request));
+        self.runtime.spawn(async { tokio::time::timeout(caps::OUTBOUND_TIMEOUT, posting).await? }).await?
+    }
+}
+
+async fn post(collector: Server, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+    let mut request = request.map(Full::new);
+    *request.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
+    request.headers_mut().insert(http::header::HOST, collector.authority().parse()?);
+    let (mut sender, connection) = hyper::client::conn::http1::handshake(collector.connect(b"http/1.1").await?).await?;
+    // The connection ends when the sender is dropped.
+    let exchange = async move {
+        let (head, body) = sender.send_request(request).await?.into_parts();
+        Ok(Response::from_parts(head, Limited::new(body, RESPONSE_BYTES).collect().await?.to_bytes()))
+    };
+    tokio::join!(exchange, connection).0
+}

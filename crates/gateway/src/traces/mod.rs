@@ -1,0 +1,90 @@
+//! OpenTelemetry traces: one span for each sampled call, which continues the caller's `traceparent`.
+//!
+//! A span names the route and the result. It never has keys or descriptors, which may identify people.
+
+mod export;
+mod settings;
+
+use http::{HeaderValue, Request, Response, StatusCode};
+use opentelemetry::propagation::TextMapPropagator as _;
+use opentelemetry::trace::{Span as _, SpanKind, Status, Tracer as _, TracerProvider as _};
+use opentelemetry::{Context, KeyValue};
+use opentelemetry_http::HeaderExtractor;
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
+
+pub(crate) use self::settings::Settings;
+use crate::caps;
+use crate::error::Error;
+use crate::header::GRPC_STATUS;
+use crate::metrics::Route;
+
+const RLS_METHOD: &str = "envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
+
+/// The source of spans. Clones share their exporter.
+#[derive(Clone)]
+pub(crate) struct Traces {
+    provider: SdkTracerProvider,
+    tracer: SdkTracer,
+}
+
+/// The span of a sampled call. It ends when it is dropped, also if the caller cancels.
+pub(crate) struct CallSpan(Box<opentelemetry_sdk::trace::Span>, Route);
+
+/// Marks a response of the rate limit service as a denial, which its status does not show.
+#[derive(Clone, Copy)]
+pub(crate) struct Denied;
+
+impl Traces {
+    /// Starts the exporter, or returns `None` if traces are off. Must be called within a tokio runtime.
+    pub(crate) fn new(settings: &Settings) -> Result<Option<Traces>, Error> {
+        if !settings.is_on() {
+            return Ok(None);
+        }
+        let builder = SdkTracerProvider::builder().with_resource(settings.resource());
+        let builder = settings.sampler().into_iter().fold(builder, |builder, sampler| builder.with_sampler(sampler));
+        let provider = builder.with_batch_exporter(export::exporter(settings)?).build();
+        Ok(Some(Traces { tracer: provider.tracer("quorate-gateway"), provider }))
+    }
+
+    /// Starts the span of `request`, unless it is not sampled or is no call, such as a health check.
+    pub(crate) fn start<B>(&self, route: Route, request: &Request<B>) -> Option<CallSpan> {
+        if route == Route::OTHER {
+            return None;
+        }
+        let parent =
+            TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(request.headers()));
+        let name = if route == Route::RLS { RLS_METHOD } else { route.label() };
+        let mut span =
+            self.tracer.span_builder(name).with_kind(SpanKind::Server).start_with_context(&self.tracer, &parent);
+        span.is_recording().then(|| {
+            span.set_attribute(KeyValue::new(if route == Route::RLS { "rpc.method" } else { "http.route" }, name));
+            CallSpan(Box::new(span), route)
+        })
+    }
+
+    /// Exports the remaining spans.
+    pub(crate) async fn close(self) {
+        #[expect(clippy::disallowed_methods, reason = "the exporter needs the runtime while this waits for it")]
+        let closing = tokio::task::spawn_blocking(move || self.provider.shutdown_with_timeout(caps::CLOSE_TIMEOUT));
+        if let Ok(Err(error)) = closing.await {
+            tracing::warn!(%error, "some spans were not exported");
+        }
+    }
+}
+
+impl CallSpan {
+    pub(crate) fn finish<B>(self, response: &Response<B>) {
+        let (CallSpan(mut span, route), status) = (self, response.status());
+        let code = response.headers().get(GRPC_STATUS).map(HeaderValue::as_bytes).map(tonic::Code::from_bytes);
+        span.set_attribute(match route {
+            Route::RLS => KeyValue::new("rpc.grpc.status_code", code.unwrap_or(tonic::Code::Ok) as i64),
+            _ => KeyValue::new("http.response.status_code", i64::from(status.as_u16())),
+        });
+        if code.is_some() || status.is_server_error() {
+            span.set_status(Status::error(""));
+        } else if status == StatusCode::TOO_MANY_REQUESTS || response.extensions().get::<Denied>().is_some() {
+            span.set_attribute(KeyValue::new("quorate.denied", true));
+        }
+    }
+}
