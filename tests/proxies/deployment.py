@@ -190,7 +190,7 @@ class Deployment:
         leader = Counter(shard["leader"] for shard in status["shards"] if shard["leader"]).most_common(1)[0][0]
         return next(self.nodes[node["address"]] for node in status["nodes"] if node["id"] == leader)
 
-    def start_gateways(self) -> None:
+    def start_gateways(self, more_variables: Mapping[str, str] | None = None) -> None:
         for number in range(2):
             variables = {
                 "QUORATE_ENDPOINTS": self.endpoints,
@@ -205,6 +205,7 @@ class Deployment:
                 "GRPC_PORT": str(self.grpc_ports[number]),
                 "DEBUG_HOST": HOST,
                 "DEBUG_PORT": str(self.debug_ports[number]),
+                **(more_variables or {}),
             }
             self.gateways.append(self.spawn(f"gateway-{number}", [str(self.binaries / "quorate-gateway")], variables))
 

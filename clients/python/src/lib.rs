@@ -1,1 +1,41 @@
-//! The native module.
+//! `quorate._native`: the Rust client, for the Python package in `../python`.
+//!
+//! ```text
+//!  Python's threads and event loops                     one background thread per process
+//!  Connection.check(…) ──► Call ── poll ──► queues ◄──► the client's engine ◄──► the nodes
+//!                           ▲                               │
+//!                           └── unpark, or a Poller ◄───────┘
+//! ```
+//!
+//! The background thread never runs Python code, so it needs no GIL and cannot delay the interpreter's exit.
+
+mod arguments;
+mod call;
+mod connection;
+mod decision;
+mod error;
+mod fake;
+mod grants;
+mod plans;
+mod process;
+mod responses;
+
+#[pyo3::pymodule]
+mod _native {
+    #[pymodule_export]
+    use crate::call::{Call, Poller, sleep};
+    #[pymodule_export]
+    use crate::connection::Connection;
+    #[pymodule_export]
+    use crate::decision::{Adjusted, Decision, LimitDecision};
+    #[pymodule_export]
+    use crate::error::Failure;
+    #[pymodule_export]
+    use crate::fake::FakeCluster;
+    #[pymodule_export]
+    use crate::grants::{Permit, Reservation};
+    #[pymodule_export]
+    use crate::plans::{Assignment, Billing, Plan, Usage};
+    #[pymodule_export]
+    use crate::responses::{ClientIp, Responder};
+}

@@ -176,7 +176,7 @@ fn plans_under_each_algorithm() {
 fn fixed_windows_with_what_callers_supply() {
     let tally = run_histories("fixed_windows_with_what_callers_supply", |seed| {
         let history = History::new(Random::new(!seed), &[Kind::FixedWindow], false).with_operations().with_plans();
-        if seed % 2 == 0 { history.with_escrow() } else { history }
+        if seed % 3 != 0 { history.with_escrow() } else { history }
     });
     let is_one_seed = std::env::var_os("QUORATE_SEED").is_some();
     assert!(is_one_seed || (tally.callers_windows > 100 && tally.forfeited_fractions > 100), "{tally:?}");

@@ -72,6 +72,10 @@ struct Shared {
     failure_log: Throttle,
 }
 
+/// Marks a response of the rate limit service as a denial, which its status does not show.
+#[derive(Clone, Copy)]
+pub(crate) struct Denied;
+
 impl Settings {
     pub(crate) fn uses_xds(&self) -> bool {
         self.xds.is_on()
@@ -79,8 +83,7 @@ impl Settings {
 
     /// Returns the subscription that the settings describe, if they use xDS.
     pub(crate) fn subscription(&self) -> Result<Option<xds::Subscription>, ConfigError> {
-        let subscription = self.uses_xds().then(|| xds::Subscription::new(&self.xds)).transpose();
-        subscription.map_err(|error| ConfigError::of_path("xDS".as_ref(), error.to_string()))
+        self.uses_xds().then(|| xds::Subscription::new(&self.xds)).transpose()
     }
 }
 
@@ -211,7 +214,7 @@ impl RateLimitService for Rls {
         self.0.stats.record_call(start.elapsed());
         let mut response = Response::new(result.map_err(|error| Status::unknown(error.to_string()))?.response);
         if response.get_ref().overall_code() == proto::Code::OverLimit {
-            response.extensions_mut().insert(crate::traces::Denied);
+            response.extensions_mut().insert(Denied);
         }
         Ok(response)
     }

@@ -15,6 +15,7 @@ use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
 
 pub(crate) use self::settings::Settings;
 use crate::caps;
+use crate::envoy::Denied;
 use crate::error::Error;
 use crate::header::GRPC_STATUS;
 use crate::metrics::Route;
@@ -30,10 +31,6 @@ pub(crate) struct Traces {
 
 /// The span of a sampled call. It ends when it is dropped, also if the caller cancels.
 pub(crate) struct CallSpan(Box<opentelemetry_sdk::trace::Span>, Route);
-
-/// Marks a response of the rate limit service as a denial, which its status does not show.
-#[derive(Clone, Copy)]
-pub(crate) struct Denied;
 
 impl Traces {
     /// Starts the exporter, or returns `None` if traces are off. Must be called within a tokio runtime.

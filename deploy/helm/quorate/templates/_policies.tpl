@@ -1,7 +1,9 @@
 {{/* The policy file that the Job applies. It is empty if there is nothing to apply. */}}
 {{- define "quorate.policyFile" -}}
 {{- if and .Values.gateway.enabled (include "quorate.envoyConfigMap" .) }}
-{{ .Files.Get "files/envoy-policies.toml" }}
+{{- /* The Job runs at every upgrade, which must not change what a crash costs. */}}
+{{- $counters := .Files.Get "files/envoy-policies.toml" }}
+{{ ternary $counters (regexReplaceAll "(?m)^escrow = .*\n" $counters "") .Values.gateway.envoy.escrow }}
 {{- end }}
 {{- range $name, $fields := .Values.policies.definitions }}
 {{- if $fields }}

@@ -21,7 +21,6 @@ use self::proto::{DiscoveryRequest, DiscoveryResponse, Node, Rejection};
 pub(super) use self::settings::Settings;
 use super::config::{ConfigError, Source};
 use super::{Rls, caps, reload};
-use crate::error::Error;
 use crate::metrics;
 use crate::outbound::Server;
 
@@ -52,7 +51,7 @@ pub(crate) struct Subscription {
 }
 
 impl Subscription {
-    pub(super) fn new(settings: &Settings) -> Result<Subscription, Error> {
+    pub(super) fn new(settings: &Settings) -> Result<Subscription, ConfigError> {
         Ok(Subscription {
             server: settings.server()?,
             headers: settings.headers()?,

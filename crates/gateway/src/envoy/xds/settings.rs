@@ -7,7 +7,7 @@ use clap::{Args, ValueEnum};
 use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};
 
 use crate::envoy::caps;
-use crate::error::Error;
+use crate::envoy::config::ConfigError;
 use crate::outbound::{Server, client_tls};
 use crate::values::{self, ValueError};
 
@@ -86,6 +86,10 @@ fn pair(text: &str) -> Result<(String, String), ValueError> {
     Ok((key.trim().to_owned(), value.trim().to_owned()))
 }
 
+fn invalid_setting(variable: &str, problem: &str) -> ConfigError {
+    ConfigError::of_path(variable.as_ref(), problem.to_owned())
+}
+
 impl Settings {
     pub(in crate::envoy) fn is_on(&self) -> bool {
         self.config_type == ConfigType::GrpcXdsSotw
@@ -95,20 +99,21 @@ impl Settings {
         self.xds_max_message_bytes.filter(|bytes| *bytes > 0).unwrap_or(usize::MAX).min(caps::CONFIG_BYTES)
     }
 
-    pub(super) fn server(&self) -> Result<Server, Error> {
+    pub(super) fn server(&self) -> Result<Server, ConfigError> {
         let identity = self.xds_tls_cert.as_deref().zip(self.xds_tls_key.as_deref());
-        let tls = self.xds_use_tls.then(|| client_tls(self.xds_tls_ca.as_deref(), identity)).transpose()?;
+        let tls = self.xds_use_tls.then(|| client_tls(self.xds_tls_ca.as_deref(), identity)).transpose();
+        let tls = tls.map_err(|error| invalid_setting("CONFIG_GRPC_XDS_SERVER_USE_TLS", &error.to_string()))?;
         let address = self.xds_server.trim_start_matches("dns:///");
         let server = Server::new(address, tls, self.xds_tls_name.as_deref());
-        server.map_err(|problem| Error::setting("CONFIG_GRPC_XDS_SERVER_URL", problem))
+        server.map_err(|problem| invalid_setting("CONFIG_GRPC_XDS_SERVER_URL", problem))
     }
 
-    pub(super) fn headers(&self) -> Result<Vec<(AsciiMetadataKey, AsciiMetadataValue)>, Error> {
+    pub(super) fn headers(&self) -> Result<Vec<(AsciiMetadataKey, AsciiMetadataValue)>, ConfigError> {
         let parse = |Header(text): &Header| {
             let (name, value) = text.split_once(':')?;
             Some((name.trim().parse().ok()?, value.trim().parse().ok()?))
         };
-        let invalid = || Error::setting("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", "each header must be NAME:VALUE");
+        let invalid = || invalid_setting("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", "each header must be NAME:VALUE");
         self.xds_headers.iter().map(parse).collect::<Option<_>>().ok_or_else(invalid)
     }
 }

@@ -1,4 +1,4 @@
-//! The conversion of resources to rules. `tests/proxies/xds.py` tests the stream, with an independent server.
+//! The conversion of resources to rules. `tests/proxies/discovery.py` tests the stream, with an independent server.
 
 use prost::Message as _;
 use serde_json::{Value, json};

@@ -1,0 +1,208 @@
+// The calls of the HTTP API. `types.d.ts` documents them.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+/** @import { Answer, Call } from "./transport.js" */
+
+const { QuorateError } = require("./error.js");
+const { Transport } = require("./transport.js");
+
+/** The least default timeout of calls that wait for a commit. It covers the election of a leader. */
+const OPERATION_TIMEOUT_MS = 5000;
+const OUTAGE_RETRY_AFTER_SECONDS = 1;
+/** The members of a denial that name no key. */
+const PROBLEM_MEMBERS = ["type", "title", "status", "detail", "policies", "retry_after_seconds", "violated-policies"];
+
+/**
+ * @param {unknown} key
+ * @returns {string}
+ */
+function keyText(key) {
+  // Anything else, such as `undefined` for a missing user, would put many callers on one key.
+  if (typeof key === "string" || typeof key === "bigint" || Number.isFinite(key)) return String(key);
+  throw new TypeError(`a key must be a string or a number, not ${key === null ? "null" : typeof key}`);
+}
+
+/**
+ * @param {Api.Limit} limit
+ * @returns {object}
+ */
+function limitBody({ policy, key, cost, limit, windowMs }) {
+  return { policy, key: keyText(key), cost, limit, window_ms: windowMs };
+}
+
+/**
+ * @param {Record<string, any>} body
+ * @returns {any}
+ */
+function camelCased(body) {
+  const entries = Object.entries(body).filter(([name]) => !PROBLEM_MEMBERS.includes(name));
+  return Object.fromEntries(entries.map(([name, value]) => [name.replace(/_(.)/g, (_, c) => c.toUpperCase()), value]));
+}
+
+/**
+ * @param {Answer} answer
+ * @returns {Api.Decision}
+ */
+function decision({ body, headers }) {
+  if (typeof body.allowed !== "boolean" || !Array.isArray(body.limits)) {
+    throw new QuorateError("protocol", "the answer is no decision; check the gateway's URL", { mayHaveCharged: true });
+  }
+  const problem = Object.entries(body).filter(([name]) => PROBLEM_MEMBERS.includes(name));
+  return {
+    ...camelCased(body),
+    limits: body.limits.map(camelCased),
+    headers: Object.fromEntries([...headers].filter(([name]) => /^(retry-after$|(x-)?ratelimit)/.test(name))),
+    ...(problem.length > 0 && { problem: Object.fromEntries(problem) }),
+  };
+}
+
+/**
+ * @param {unknown} choice
+ * @returns {Api.OnUnavailable}
+ */
+function outageChoice(choice) {
+  if (choice === "throw" || choice === "allow" || choice === "deny") return choice;
+  throw new TypeError(`onUnavailable must be "throw", "allow" or "deny", not ${JSON.stringify(choice)}`);
+}
+
+/**
+ * @param {boolean} allowed
+ * @param {QuorateError} cause
+ * @returns {Api.Decision}
+ */
+function outageDecision(allowed, cause) {
+  /** @type {Api.Decision} */
+  const result = { allowed, degraded: true, decidedBy: "on_unavailable", limits: [], headers: {}, cause };
+  if (allowed) return result;
+  const seconds = OUTAGE_RETRY_AFTER_SECONDS;
+  return { ...result, retryAfterMs: seconds * 1000, headers: { "retry-after": String(seconds) } };
+}
+
+/** @implements {Api.Client} */
+class Client {
+  #transport;
+  #timeoutMs;
+  #onUnavailable;
+
+  /** @param {Api.ClientOptions | string} [options] */
+  constructor(options = {}) {
+    const settings = typeof options === "string" ? { url: options } : options;
+    this.#transport = new Transport(settings);
+    this.#timeoutMs = settings.timeoutMs ?? 1000;
+    this.#onUnavailable = outageChoice(settings.onUnavailable ?? "throw");
+  }
+
+  /** @type {Api.Client["check"]} */
+  async check(policy, key, options = {}) {
+    return this.checkAll([{ ...options, policy, key }], options);
+  }
+
+  /** @type {Api.Client["checkAll"]} */
+  async checkAll(limits, options = {}) {
+    const body = { limits: limits.map(limitBody), max_delay_ms: options.maxDelayMs, refundable: options.refundable };
+    // A key would keep a plain check from being batched.
+    const idempotencyKey = options.idempotencyKey ?? (options.refundable ? crypto.randomUUID() : undefined);
+    return this.#decide({ route: "check", body, idempotencyKey }, options);
+  }
+
+  /** @type {Api.Client["peek"]} */
+  async peek(policy, key, options = {}) {
+    const body = { ...limitBody({ ...options, policy, key }), max_delay_ms: options.maxDelayMs };
+    return this.#decide({ route: "peek", body, isRepeatable: true }, options);
+  }
+
+  /** @type {Api.Client["reserve"]} */
+  async reserve(policy, key, options = {}) {
+    return this.reserveAll([{ ...options, policy, key }], options);
+  }
+
+  /** @type {Api.Client["reserveAll"]} */
+  async reserveAll(limits, options = {}) {
+    return decision(await this.#once("reserve", { limits: limits.map(limitBody), ttl_ms: options.ttlMs }, options));
+  }
+
+  /** @type {Api.Client["settle"]} */
+  async settle(handle, actual, options = {}) {
+    return (await this.#withHandle("settle", { handle, actual }, options)).changed;
+  }
+
+  /** @type {Api.Client["refund"]} */
+  async refund(handle, options = {}) {
+    return (await this.#withHandle("refund", { handle }, options)).changed;
+  }
+
+  /** @type {Api.Client["takePermit"]} */
+  async takePermit(policy, key, options = {}) {
+    return decision(await this.#once("permits/take", limitBody({ ...options, policy, key }), options));
+  }
+
+  /** @type {Api.Client["renewPermit"]} */
+  async renewPermit(handle, options = {}) {
+    const renewed = await this.#withHandle("permits/renew", { handle }, options);
+    return renewed.held ? (renewed.handle ?? handle) : undefined;
+  }
+
+  /** @type {Api.Client["releasePermit"]} */
+  async releasePermit(handle, options = {}) {
+    return Boolean((await this.#withHandle("permits/release", { handle }, options)).released);
+  }
+
+  /** @type {Api.Client["adjust"]} */
+  async adjust(policy, key, units, options = {}) {
+    const body = { policy, key: keyText(key), units, window_ms: options.windowMs };
+    return camelCased((await this.#once("adjust", body, options)).body);
+  }
+
+  /** @type {Api.Client["reset"]} */
+  async reset(policy, key, options = {}) {
+    const answer = await this.#operate({ route: "reset", body: { policy, key: keyText(key) } }, options);
+    return Boolean(answer.body.had_state);
+  }
+
+  /**
+   * @param {Omit<Call, "timeoutMs">} call
+   * @param {Api.PeekOptions} options
+   * @returns {Promise<Api.Decision>}
+   */
+  async #decide(call, { timeoutMs = this.#timeoutMs, onUnavailable = this.#onUnavailable, signal }) {
+    const choice = outageChoice(onUnavailable);
+    try {
+      return decision(await this.#transport.send({ ...call, timeoutMs, signal }));
+    } catch (error) {
+      if (choice === "throw" || !(error instanceof QuorateError && error.isUnavailable)) throw error;
+      return outageDecision(choice === "allow", error);
+    }
+  }
+
+  /**
+   * @param {Omit<Call, "timeoutMs">} call
+   * @param {Api.CallOptions} options
+   * @returns {Promise<Answer>}
+   */
+  #operate(call, { timeoutMs = Math.max(this.#timeoutMs, OPERATION_TIMEOUT_MS), signal }) {
+    return this.#transport.send({ ...call, timeoutMs, signal });
+  }
+
+  /**
+   * @param {string} route
+   * @param {object} body
+   * @param {Api.KeyedOptions} options
+   * @returns {Promise<Answer>}
+   */
+  #once(route, body, options) {
+    return this.#operate({ route, body, idempotencyKey: options.idempotencyKey ?? crypto.randomUUID() }, options);
+  }
+
+  /**
+   * @param {string} route
+   * @param {{ handle: string, actual?: unknown }} body
+   * @param {Api.CallOptions} options
+   * @returns {Promise<Record<string, any>>}
+   */
+  async #withHandle(route, body, options) {
+    if (typeof body.handle !== "string") throw new TypeError("there is no handle; a denied call has none");
+    return (await this.#operate({ route, body, isRepeatable: true }, options)).body;
+  }
+}
+
+module.exports = { Client };

@@ -1,0 +1,9 @@
+"use strict";
+
+const { Client } = require("./client.js");
+const { QuorateError } = require("./error.js");
+const { expressMiddleware } = require("./express.js");
+const { QuorateStore } = require("./store.js");
+
+/** @satisfies {Record<keyof typeof import("../types.d.ts"), unknown>} */
+module.exports = { Client, QuorateError, QuorateStore, expressMiddleware };

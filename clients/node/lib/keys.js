@@ -1,0 +1,34 @@
+// Keys that come from requests, whose content a caller chooses.
+"use strict";
+
+const LONGEST_BYTES = 1024;
+
+/**
+ * Returns `key`, or its hash if the cluster would refuse its length.
+ * @param {string} key
+ * @returns {Promise<string>}
+ */
+async function bounded(key) {
+  const bytes = new TextEncoder().encode(key);
+  if (bytes.length <= LONGEST_BYTES) return key.toWellFormed();
+  const hash = new Uint8Array(await crypto.subtle.digest("SHA-256", bytes));
+  return `sha256:${Array.from(hash, (byte) => byte.toString(16).padStart(2, "0")).join("")}`;
+}
+
+/**
+ * Returns the key of an IP address, as the other clients write it. One IPv6 user usually controls a whole /64.
+ * @param {string | undefined} address
+ * @returns {string | undefined}
+ */
+function addressKey(address) {
+  const literal = `http://[${address?.split("%")[0]}]`;
+  if (!URL.canParse(literal)) return address?.replace(/^([\d.]+):\d+$/, "$1");
+  const [head, tail = []] = new URL(literal).hostname.slice(1, -1).split("::").map((half) => half.match(/\w+/g) ?? []);
+  const groups = [...head, ...Array(8 - head.length - tail.length).fill("0"), ...tail];
+  if (groups.slice(0, 6).join(":") === "0:0:0:0:0:ffff") {
+    return groups.slice(6).flatMap((group) => [parseInt(group, 16) >> 8, parseInt(group, 16) & 255]).join(".");
+  }
+  return `${new URL(`http://[${groups.slice(0, 4).join(":")}::]`).hostname.slice(1, -1)}/64`;
+}
+
+module.exports = { addressKey, bounded };

@@ -1,0 +1,83 @@
+// A store for express-rate-limit. That library compares the count with its limit, so the cluster only counts.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+
+const { Client } = require("./client.js");
+const { QuorateError } = require("./error.js");
+const { bounded } = require("./keys.js");
+
+/** The largest limit that a caller may supply. Checks are batched, and adjustments are not. */
+const NO_LIMIT = 1e12;
+
+/**
+ * @param {Api.Decision} decision
+ * @returns {Api.Hits}
+ */
+function hits({ allowed, decidedBy, used, resetAfterMs = 0 }) {
+  if (decidedBy === "local" || decidedBy === "fail_open") {
+    throw new QuorateError("unavailable", "the cluster gave no count", { mayHaveCharged: true });
+  }
+  // Only an operator's override denies. A key that no limit applies to has no count, and the library needs at least 1.
+  return { totalHits: allowed ? (used ?? 1) : NO_LIMIT, resetTime: new Date(Date.now() + resetAfterMs) };
+}
+
+/** @implements {Api.QuorateStore} */
+class QuorateStore {
+  #client;
+  #policy;
+  /** @type {number | undefined} */
+  #windowMs;
+
+  /** @param {Api.StoreOptions | string} [options] */
+  constructor(options = {}) {
+    const settings = typeof options === "string" ? { url: options } : options;
+    this.#client = settings.client ?? new Client(settings);
+    this.#policy = settings.policy ?? "counters";
+    this.prefix = settings.prefix ?? "rl:";
+  }
+
+  /** @type {Api.QuorateStore["init"]} */
+  init({ windowMs }) {
+    this.#windowMs = Math.ceil(windowMs);
+  }
+
+  /** @type {Api.QuorateStore["get"]} */
+  async get(key) {
+    const decision = await this.#client.peek(this.#policy, await this.#key(key), { cost: 0, onUnavailable: "throw" });
+    const found = hits(decision);
+    return decision.used ? found : undefined;
+  }
+
+  /** @type {Api.QuorateStore["increment"]} */
+  async increment(key) {
+    const windowMs = this.#windowMs;
+    if (windowMs === undefined) throw new TypeError("the store has no window; pass it to rateLimit(), or call init()");
+    const name = await this.#key(key);
+    return hits(await this.#client.check(this.#policy, name, { limit: NO_LIMIT, windowMs, onUnavailable: "throw" }));
+  }
+
+  /** @type {Api.QuorateStore["decrement"]} */
+  async decrement(key) {
+    try {
+      await this.#client.adjust(this.#policy, await this.#key(key), -1);
+    } catch (error) {
+      // The library calls this after the response and ignores the promise, so a rejection would end the process.
+      console.warn(`quorate: a request stays counted, because it could not be given back: ${error}`);
+    }
+  }
+
+  /** @type {Api.QuorateStore["resetKey"]} */
+  async resetKey(key) {
+    await this.#client.reset(this.#policy, await this.#key(key));
+  }
+
+  /**
+   * @param {string} key
+   * @returns {Promise<string>}
+   */
+  #key(key) {
+    return bounded(this.prefix + key);
+  }
+}
+
+module.exports = { QuorateStore };

@@ -1,0 +1,179 @@
+// Sends a call to one of the gateways, and repeats it until its deadline if that cannot execute it twice.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+
+const { QuorateError } = require("./error.js");
+
+const FIRST_BACKOFF_MS = 20;
+const LONGEST_BACKOFF_MS = 500;
+const LONGEST_TIMEOUT_MS = 3_600_000;
+/** The errors that occur before any byte of a request is sent. */
+const NOT_SENT = new Set(["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"]);
+/** Failed verifications of the gateway's certificate. They are no outage, so they must not fail open. */
+const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
+
+/**
+ * @typedef {object} Call
+ * @property {string} route
+ * @property {object} body
+ * @property {number} timeoutMs
+ * @property {boolean} [isRepeatable] Whether a repeat is harmless even without an idempotency key.
+ * @property {string} [idempotencyKey]
+ * @property {AbortSignal} [signal]
+ */
+
+/** @typedef {{ body: Record<string, any>, headers: Headers }} Answer */
+
+/**
+ * @param {number} ms
+ * @param {AbortSignal} [signal] Ends the wait early.
+ * @returns {Promise<void>}
+ */
+function sleep(ms, signal) {
+  return new Promise((resolve) => {
+    const end = () => {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", end);
+      resolve();
+    };
+    const timer = setTimeout(end, ms);
+    signal?.addEventListener("abort", end);
+  });
+}
+
+/**
+ * @param {string} text
+ * @returns {string} The URL to which routes are appended.
+ */
+function baseUrl(text) {
+  const url = URL.canParse(text) ? new URL(text) : undefined;
+  if (!url || !["http:", "https:"].includes(url.protocol) || url.username || url.password || url.search) {
+    throw new TypeError("a gateway's URL must have the form http://HOST:PORT or https://HOST:PORT");
+  }
+  return `${url.origin}${url.pathname.replace(/\/+$/, "")}/v1/`;
+}
+
+/**
+ * @param {string} url
+ * @param {any} error An error of `fetch`.
+ * @returns {QuorateError}
+ */
+function networkError(url, error) {
+  const code = String(error.cause?.code);
+  const message = `cannot call ${url}: ${error.cause?.message || error.cause?.code || error.message}`;
+  if (UNTRUSTED.test(code)) return new QuorateError("forbidden", message, { cause: error });
+  return new QuorateError("unavailable", message, { mayHaveCharged: !NOT_SENT.has(code), cause: error });
+}
+
+/**
+ * @param {string} url
+ * @param {Response} response
+ * @param {string} text
+ * @returns {Answer | QuorateError}
+ */
+function read(url, { status, headers }, text) {
+  let body;
+  try {
+    body = JSON.parse(text);
+  } catch {
+    body = undefined;
+  }
+  if (typeof body?.code === "string" && typeof body.may_have_charged === "boolean") {
+    return new QuorateError(body.code, body.detail, { mayHaveCharged: body.may_have_charged });
+  }
+  if ((status === 200 && body instanceof Object) || (status === 429 && body?.allowed === false)) return { body, headers };
+  // A load balancer sends these if it reaches no gateway.
+  const code = [502, 503, 504].includes(status) ? "unavailable" : "protocol";
+  return new QuorateError(code, `${url} answered ${status}, but not as a gateway does`, { mayHaveCharged: true });
+}
+
+class Transport {
+  #urls;
+  #token;
+  /** The index of the gateway in use. */
+  #current = 0;
+
+  /** @param {Api.ClientOptions} options */
+  constructor({ url = "http://127.0.0.1:8080", token }) {
+    this.#urls = (typeof url === "string" ? url.split(",") : url).map((one) => baseUrl(one.trim()));
+    this.#token = token;
+    if (this.#urls.length === 0) throw new TypeError("the list of gateways is empty");
+  }
+
+  /**
+   * @param {Call} call
+   * @returns {Promise<Answer>}
+   */
+  async send(call) {
+    const { timeoutMs, signal } = call;
+    if (!(timeoutMs > 0 && timeoutMs <= LONGEST_TIMEOUT_MS)) {
+      throw new RangeError(`timeoutMs must be above 0 and at most ${LONGEST_TIMEOUT_MS}, not ${timeoutMs}`);
+    }
+    signal?.throwIfAborted();
+    const stop = new AbortController();
+    const abort = () => stop.abort();
+    const timer = setTimeout(abort, timeoutMs);
+    signal?.addEventListener("abort", abort);
+    try {
+      return await this.#retry(call, stop.signal);
+    } catch (error) {
+      signal?.throwIfAborted();
+      throw error;
+    } finally {
+      clearTimeout(timer);
+      signal?.removeEventListener("abort", abort);
+    }
+  }
+
+  /**
+   * @param {Call} call
+   * @param {AbortSignal} stop
+   * @returns {Promise<Answer>}
+   */
+  async #retry(call, stop) {
+    const request = { method: "POST", headers: await this.#headers(call), body: JSON.stringify(call.body) };
+    const isRepeatable = call.isRepeatable || call.idempotencyKey !== undefined;
+    let mayHaveCharged = false;
+    for (let attempt = 1; ; attempt++) {
+      const index = this.#current;
+      const url = this.#urls[index] + call.route;
+      const result = await fetch(url, { ...request, redirect: "manual", signal: stop })
+        .then(async (response) => read(url, response, await response.text()))
+        .catch((error) => {
+          if (!stop.aborted) return networkError(url, error);
+          return new QuorateError("deadline", `${url} gave no answer in ${call.timeoutMs} ms`, { mayHaveCharged: true });
+        });
+      if (!(result instanceof QuorateError)) return result;
+      mayHaveCharged ||= result.mayHaveCharged && call.route !== "peek";
+      result.mayHaveCharged = mayHaveCharged;
+      if (!result.isUnavailable) throw result;
+      this.#current = (index + 1) % this.#urls.length;
+      if (mayHaveCharged && !isRepeatable) throw result;
+      if (attempt >= this.#urls.length && !stop.aborted) {
+        const backoff = Math.min(FIRST_BACKOFF_MS * 2 ** (attempt - this.#urls.length), LONGEST_BACKOFF_MS);
+        await sleep(backoff * (0.5 + Math.random() / 2), stop);
+      }
+      if (stop.aborted) throw result;
+    }
+  }
+
+  /**
+   * @param {Call} call
+   * @returns {Promise<Record<string, string>>}
+   */
+  async #headers({ idempotencyKey }) {
+    const token = (typeof this.#token === "function" ? await this.#token() : this.#token)?.trim();
+    // `fetch` would quote a bad value in its error, which would also pass for an outage.
+    if (token !== undefined && !/^[!-~]+$/.test(token)) throw new TypeError("the token is empty or malformed");
+    if (idempotencyKey !== undefined && !/^[ -~]+$/.test(idempotencyKey)) {
+      throw new TypeError("an idempotency key must consist of printable ASCII characters");
+    }
+    return {
+      "content-type": "application/json",
+      ...(token && { authorization: `Bearer ${token}` }),
+      ...(idempotencyKey && { "idempotency-key": idempotencyKey }),
+    };
+  }
+}
+
+module.exports = { Transport, sleep };

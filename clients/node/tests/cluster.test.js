@@ -1,0 +1,121 @@
+// The client, the middleware and the store, against real nodes.
+"use strict";
+
+const assert = require("node:assert/strict");
+const { spawn } = require("node:child_process");
+const { once } = require("node:events");
+const path = require("node:path");
+const { after, before, test } = require("node:test");
+const express = require("express");
+const { Client, QuorateStore, expressMiddleware } = require("..");
+const { serve, startCluster } = require("./cluster.js");
+
+const POLICIES = `policy = [
+    { name = "two", algorithm = "sliding_log", limit = 2, window = "1h", max_cost = 2 },
+    { name = "fifty", algorithm = "sliding_log", limit = 50, window = "1h" },
+    { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1m" },
+]`;
+
+/** @type {Awaited<ReturnType<typeof startCluster>>} */
+let cluster;
+/** @type {Client} */
+let client;
+
+before(async () => {
+  cluster = await startCluster(POLICIES);
+  client = new Client({ url: cluster.url, timeoutMs: 20_000 });
+});
+after(() => cluster.stop());
+
+test("checks, peeks, refunds and resets", async () => {
+  const granted = await client.check("two", "a", { cost: 2, refundable: true });
+  assert.deepEqual([granted.allowed, granted.remaining, granted.used, granted.resetAfterMs], [true, 0, 2, 3_600_000]);
+  const denied = await client.checkAll([{ policy: "fifty", key: "a" }, { policy: "two", key: "a" }]);
+  assert.deepEqual(denied.limits.map((one) => [one.allowed, one.charged]), [[true, false], [false, false]]);
+  assert.equal(await client.refund(granted.handle), 1);
+  assert.equal((await client.adjust("fifty", "a", 60)).used, 60);
+  assert.equal((await client.peek("fifty", "a")).allowed, false);
+  assert.deepEqual([await client.reset("fifty", "a"), await client.reset("fifty", "a")], [true, false]);
+  await assert.rejects(client.check("tow", "a"), { code: "unknown_policy", mayHaveCharged: false });
+});
+
+test("reservations and permits", async () => {
+  assert.equal(await client.settle((await client.reserve("fifty", "b", { cost: 40 })).handle, 12), 1);
+  assert.equal((await client.peek("fifty", "b", { cost: 0 })).used, 12);
+  const handle = await client.renewPermit((await client.takePermit("jobs", "b")).handle);
+  assert.equal((await client.takePermit("jobs", "b")).allowed, false);
+  assert.equal(await client.releasePermit(handle), true);
+  assert.equal((await client.takePermit("jobs", "b")).allowed, true);
+});
+
+test("the middleware answers as the tower layer does", async (context) => {
+  const limit = expressMiddleware({
+    client,
+    policy: (request) => request.query.policy,
+    key: (request) => request.query.user,
+    cost: (request) => Number(request.query.cost ?? 1),
+  });
+  const app = express().set("env", "test").use(limit);
+  const url = await serve(context, app.get("/", (_, response) => response.json(response.locals.quorate?.used)));
+  const user = "secret".repeat(300);
+  const get = (query) => fetch(`${url}/?${query}`);
+
+  const granted = await get(`policy=two&user=${user}&cost=2`);
+  assert.deepEqual([await granted.json(), granted.headers.get("x-ratelimit-remaining")], [2, "0"]);
+  const denied = await get(`policy=two&user=${user}`);
+  const wait = Number(denied.headers.get("retry-after"));
+  assert.deepEqual([denied.status, denied.headers.get("content-type")], [429, "application/problem+json"]);
+  assert.deepEqual(await denied.json(), {
+    status: 429,
+    title: "Too Many Requests",
+    detail: `the limit two is used up; try again in ${wait} s`,
+    policies: ["two"],
+    retry_after_seconds: wait,
+  });
+  for (const [query, status] of [["", 200], ["policy=two", 400], ["policy=two&user=c&cost=3", 429], ["policy=x&user=c", 500]]) {
+    assert.equal((await get(query)).status, status, query);
+  }
+});
+
+test("the store counts past any limit, in windows that start at the first use", async () => {
+  const store = new QuorateStore({ client });
+  store.init({ windowMs: 90_000 });
+  assert.equal(await store.get("d"), undefined);
+  const start = Date.now();
+  const first = await store.increment("d");
+  assert.equal(first.totalHits, 1);
+  assert.ok(first.resetTime >= start + 90_000 && first.resetTime <= Date.now() + 90_000);
+  await client.adjust("counters", "rl:d", 5000);
+  assert.equal((await store.increment("d")).totalHits, 5002);
+  await store.decrement("d");
+  assert.equal((await store.get("d")).totalHits, 5001);
+  await store.resetKey("d");
+  assert.equal(await store.get("d"), undefined);
+});
+
+test("two Express processes share a limit, also while a leader is killed", async (context) => {
+  const start = async () => {
+    const app = spawn(process.execPath, [path.join(__dirname, "app.js"), cluster.url], { stdio: ["ignore", "pipe", 2] });
+    context.after(() => app.kill());
+    return Number((await once(app.stdout, "data"))[0]);
+  };
+  const ports = await Promise.all([start(), start()]);
+  /** Sends 200 requests, 20 at a time. Returns the number of grants. */
+  const burst = async (route, afterTenGrants) => {
+    let grants = 0;
+    const worker = async (_, number) => {
+      for (let sent = 0; sent < 10; sent++) {
+        const { status } = await fetch(`http://127.0.0.1:${ports[number % 2]}${route}`, { method: "HEAD" });
+        if (status === 200 && ++grants === 10) afterTenGrants?.();
+      }
+    };
+    await Promise.all(Array.from({ length: 20 }, worker));
+    return grants;
+  };
+  assert.deepEqual([await burst("/store/e"), await burst("/middleware/e")], [50, 50]);
+
+  let kill;
+  const killed = new Promise((resolve) => (kill = () => resolve(cluster.killLeaderOf("{f}"))));
+  const grants = await Promise.all([burst("/store/{f}", kill), killed.then(() => burst("/middleware/{f}"))]);
+  assert.ok(grants[0] >= 10 && grants.every((count) => count <= 50), `${grants}`);
+});

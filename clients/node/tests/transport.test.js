@@ -1,0 +1,101 @@
+// Retries, deadlines and outages, against scripted gateways.
+"use strict";
+
+const assert = require("node:assert/strict");
+const { test } = require("node:test");
+const { Client, QuorateStore } = require("..");
+const { addressKey } = require("../lib/keys.js");
+const { serve } = require("./cluster.js");
+
+const GRANT = [200, { allowed: true, degraded: false, decided_by: "cluster", limits: [] }];
+const NOT_CHARGED = [503, { code: "overloaded", detail: "busy", may_have_charged: false }];
+const UNKNOWN = [503, { code: "unavailable", detail: "no answer", may_have_charged: true }];
+
+/**
+ * Starts a gateway that gives `answers` in order. "drop" closes the connection, and then it hangs.
+ * @param {import("node:test").TestContext} context
+ * @param {...(unknown[] | "drop")} answers
+ * @returns {Promise<{ url: string, seen: object[] }>}
+ */
+async function scripted(context, ...answers) {
+  const seen = [];
+  const url = await serve(context, (request, response) => {
+    const answer = answers[seen.push(request.headers) - 1];
+    if (answer === "drop") request.socket.destroy();
+    else if (answer) response.writeHead(answer[0]).end(JSON.stringify(answer[1]));
+  });
+  return { url, seen };
+}
+
+test("a plain check is repeated only while nothing was charged", async (context) => {
+  for (const last of [UNKNOWN, "drop", [504, "a load balancer's page"]]) {
+    const { url, seen } = await scripted(context, NOT_CHARGED, last, GRANT);
+    const check = new Client({ url, timeoutMs: 60_000 }).check("p", "k");
+    await assert.rejects(check, { code: "unavailable", mayHaveCharged: true, isUnavailable: true });
+    assert.deepEqual(seen.map((headers) => headers["idempotency-key"]), [undefined, undefined]);
+  }
+});
+
+test("a reservation is repeated under one key", async (context) => {
+  const { url, seen } = await scripted(context, UNKNOWN, "drop", GRANT);
+  assert.equal((await new Client({ url, token: "t\n" }).reserve("p", "k")).allowed, true);
+  assert.equal(seen.length, 3);
+  assert.match(seen[0]["idempotency-key"], /^[\w-]{36}$/);
+  assert.equal(new Set(seen.map((headers) => headers["idempotency-key"])).size, 1);
+  assert.equal(seen[2].authorization, "Bearer t");
+});
+
+test("an error remembers that an earlier attempt may have charged", async (context) => {
+  const { url } = await scripted(context, UNKNOWN, [403, { code: "forbidden", detail: "no", may_have_charged: false }]);
+  await assert.rejects(new Client(url).adjust("p", "k", 1), { code: "forbidden", mayHaveCharged: true });
+});
+
+test("calls move to the next gateway", async (context) => {
+  const [first, second] = [await scripted(context, NOT_CHARGED), await scripted(context, GRANT, GRANT)];
+  const client = new Client({ url: [first.url, `${second.url}/`], timeoutMs: 60_000 });
+  assert.deepEqual([(await client.check("p", 1)).allowed, (await client.check("p", 2n)).allowed], [true, true]);
+  assert.deepEqual([first.seen.length, second.seen.length], [1, 2]);
+});
+
+test("onUnavailable decides after the deadline, but not after a refusal", async (context) => {
+  const client = new Client({ url: (await scripted(context)).url, timeoutMs: 30, onUnavailable: "allow" });
+  const { allowed, degraded, cause } = await client.check("p", "k");
+  assert.deepEqual([allowed, degraded, cause.code], [true, true, "deadline"]);
+  const denied = await client.check("p", "k", { onUnavailable: "deny" });
+  assert.deepEqual([denied.allowed, denied.retryAfterMs], [false, 1000]);
+  await assert.rejects(client.peek("p", "k", { onUnavailable: "throw" }), { code: "deadline", mayHaveCharged: false });
+
+  const { url } = await scripted(context, [401, { code: "unauthenticated", detail: "no", may_have_charged: false }], [200, {}]);
+  const refused = new Client({ url, timeoutMs: 60_000, onUnavailable: "allow" });
+  await assert.rejects(refused.check("p", "k"), { code: "unauthenticated" });
+  await assert.rejects(refused.check("p", "k"), { code: "protocol" });
+});
+
+test("a signal cancels a call", async (context) => {
+  const client = new Client({ url: (await scripted(context)).url, timeoutMs: 60_000, onUnavailable: "allow" });
+  await assert.rejects(client.check("p", "k", { signal: AbortSignal.timeout(10) }), { name: "TimeoutError" });
+});
+
+test("the store invents no count in an outage", async (context) => {
+  const { url } = await scripted(context, [200, { ...GRANT[1], degraded: true, decided_by: "fail_open" }]);
+  const store = new QuorateStore({ url, timeoutMs: 60_000 });
+  store.init({ windowMs: 1000 });
+  await assert.rejects(store.increment("k"), { code: "unavailable" });
+});
+
+test("bad arguments are named, and no token is quoted", async (context) => {
+  const { url, seen } = await scripted(context);
+  assert.throws(() => new Client("a:8080"), /http:\/\/HOST:PORT/);
+  assert.throws(() => new Client({ onUnavailable: "open" }), /not "open"/);
+  await assert.rejects(new Client(url).check("p", undefined), /not undefined/);
+  await assert.rejects(new Client(url).settle(undefined, 1), /no handle/);
+  await assert.rejects(new Client(url).check("p", "k", { timeoutMs: NaN }), /timeoutMs/);
+  await assert.rejects(new Client({ url, token: "se\ncret" }).check("p", "k"), { message: "the token is empty or malformed" });
+  assert.equal(seen.length, 0);
+});
+
+test("addresses have one key for each IPv4 address and IPv6 /64", () => {
+  const keys = ["::ffff:203.0.113.7", "203.0.113.7:4711", "2001:DB8:0:1:a:b:c:d", "fe80::1%eth0", "::1", undefined];
+  const expected = ["203.0.113.7", "203.0.113.7", "2001:db8:0:1::/64", "fe80::/64", "::/64", undefined];
+  assert.deepEqual(keys.map(addressKey), expected);
+});

@@ -1,0 +1,199 @@
+/** Who or what is limited, in 1 to 1,024 bytes. */
+export type Key = string | number | bigint;
+
+/** The outcome of a check or peek that gets no decision in time. */
+export type OnUnavailable = "throw" | "allow" | "deny";
+
+export interface ClientOptions {
+  /** One gateway, or several to fail over between. The default is `http://127.0.0.1:8080`. */
+  url?: string | readonly string[];
+  /** A bearer token, or a function that returns the current one. */
+  token?: string | (() => string | Promise<string>);
+  /** How long a check or peek may take, with all retries. The default is 1,000. Other calls get at least 5,000. */
+  timeoutMs?: number;
+  /** Applies if the gateway is unreachable or the policy fails closed. The default is "throw". */
+  onUnavailable?: OnUnavailable;
+}
+
+export interface CallOptions {
+  /** Replaces the client's timeout. */
+  timeoutMs?: number;
+  /** Cancels the call, which then rejects with the signal's reason. It may still be charged. */
+  signal?: AbortSignal;
+}
+
+export interface KeyedOptions extends CallOptions {
+  /** Makes a repeat within 10 minutes return the first answer. Every call but a plain check gets a random one. */
+  idempotencyKey?: string;
+}
+
+export interface Amounts {
+  /** The units to charge. The default is 1. */
+  cost?: number;
+  /** The key's limit, under a policy with `caller_limit = true`. */
+  limit?: number;
+  /** The length of the window that this call may start, under a policy with `caller_window = true`. */
+  windowMs?: number;
+}
+
+export interface Limit extends Amounts {
+  policy: string;
+  key: Key;
+}
+
+export interface PeekOptions extends CallOptions {
+  /** Under a leaky bucket, the longest `delayMs` to accept. */
+  maxDelayMs?: number;
+  /** Replaces the client's choice. */
+  onUnavailable?: OnUnavailable;
+}
+
+export interface CheckOptions extends PeekOptions, KeyedOptions {
+  /** Asks for a `handle` for `refund`. */
+  refundable?: boolean;
+}
+
+export interface ReserveOptions extends KeyedOptions {
+  /** How long the reservation can be settled. The default is 60,000. */
+  ttlMs?: number;
+}
+
+/** The state of a limit. Its members are absent if no limit applies. */
+export interface Allowance {
+  limit?: number;
+  remaining?: number;
+  /** The units that count. Under a window or a log, they can exceed the limit. */
+  used?: number;
+  /** The time until the key has fully recovered. */
+  resetAfterMs?: number;
+}
+
+export interface Verdict extends Allowance {
+  allowed: boolean;
+  /** For a denial, the wait until the same check would be allowed. It is absent if waiting cannot help. */
+  retryAfterMs?: number;
+  /** Under a leaky bucket, how long an allowed request must wait. */
+  delayMs?: number;
+}
+
+export interface LimitDecision extends Verdict {
+  policy: string;
+  key: string;
+  charged: boolean;
+  shadow: boolean;
+}
+
+/** The result of a check. Its allowance is that of the limit with the least remaining. */
+export interface Decision extends Verdict {
+  /** Whether the decision is weaker than the policy promises, as in an outage. */
+  degraded: boolean;
+  /** "on_unavailable" means this client's own option. */
+  decidedBy: "cluster" | "lease" | "local" | "fail_open" | "on_unavailable";
+  limits: LimitDecision[];
+  /** For a granted reservation, permit or refundable check, the text that corrects it. */
+  handle?: string;
+  handleExpiresAtMs?: number;
+  /** `Retry-After` and the rate limit headers, to pass on to the caller. */
+  headers: Record<string, string>;
+  /** For a denial, the body of a 429. It contains no key. */
+  problem?: Record<string, unknown>;
+  /** The error that `onUnavailable` replaced. */
+  cause?: QuorateError;
+}
+
+/** A call has no result. A denial is not an error. */
+export class QuorateError extends Error {
+  constructor(code: string, message: string, details?: { mayHaveCharged?: boolean; cause?: unknown });
+  /** A code of the HTTP API, "deadline", or "protocol". */
+  readonly code: string;
+  /** If this is false, the call changed nothing. */
+  readonly mayHaveCharged: boolean;
+  /** Whether the cluster gave no answer. Respond with 503, not 429. */
+  readonly isUnavailable: boolean;
+}
+
+/** A client of the gateway's HTTP API. It retries only if that cannot charge twice. */
+export class Client {
+  constructor(options?: ClientOptions | string);
+  /** Checks a limit, and charges it if the request is allowed. */
+  check(policy: string, key: Key, options?: Amounts & CheckOptions): Promise<Decision>;
+  /** Checks 1 to 16 limits together. Either all of them are charged, or none is. */
+  checkAll(limits: readonly Limit[], options?: CheckOptions): Promise<Decision>;
+  /** Returns the decision that `check` would return, and charges nothing. */
+  peek(policy: string, key: Key, options?: Amounts & PeekOptions): Promise<Decision>;
+  /** Charges an estimate. Pass the decision's `handle` to `settle` or `refund`. */
+  reserve(policy: string, key: Key, options?: Amounts & ReserveOptions): Promise<Decision>;
+  reserveAll(limits: readonly Limit[], options?: ReserveOptions): Promise<Decision>;
+  /** Corrects a reservation to one amount, or one for each limit. Returns the number of limits that changed. */
+  settle(handle: string, actual: number | readonly number[], options?: CallOptions): Promise<number>;
+  /** Undoes a reservation or a refundable check. Returns the number of limits that changed. */
+  refund(handle: string, options?: CallOptions): Promise<number>;
+  /** Takes a place under a concurrency limit. It lasts for the policy's `ttl` unless it is renewed. */
+  takePermit(policy: string, key: Key, options?: Amounts & KeyedOptions): Promise<Decision>;
+  /** Returns a later handle, or undefined if the permit no longer counts. */
+  renewPermit(handle: string, options?: CallOptions): Promise<string | undefined>;
+  /** Returns whether the permit still counted. */
+  releasePermit(handle: string, options?: CallOptions): Promise<boolean>;
+  /** Records usage without checking the limit. Negative units give usage back, which needs the right to. */
+  adjust(policy: string, key: Key, units: number, options?: { windowMs?: number } & KeyedOptions): Promise<Allowance>;
+  /** Clears a key's usage and block, and returns whether it had any. It needs the right to reset. */
+  reset(policy: string, key: Key, options?: CallOptions): Promise<boolean>;
+}
+
+/** The parts of Express's request that the middleware uses. */
+export interface ExpressRequest {
+  ip?: string;
+}
+
+/** The parts of Express's response that the middleware uses. */
+export interface ExpressResponse {
+  statusCode: number;
+  locals?: Record<string, unknown>;
+  getHeader(name: string): unknown;
+  setHeader(name: string, value: string): unknown;
+  end(body: string): unknown;
+}
+
+export interface MiddlewareOptions<Request> {
+  client: Client;
+  /** The policy's name, or a function that returns it. Undefined exempts a request. */
+  policy: string | ((request: Request) => string | undefined);
+  /** A request without a key gets 400. The default is `request.ip`, with IPv6 addresses grouped by /64. */
+  key?: (request: Request) => Key | null | undefined | Promise<Key | null | undefined>;
+  cost?: number | ((request: Request) => number);
+}
+
+/**
+ * Returns middleware that answers a denial with 429 and an outage with 503, and passes other errors to `next`. The
+ * decision is in `response.locals.quorate`.
+ */
+export function expressMiddleware<Request extends ExpressRequest = ExpressRequest>(
+  options: MiddlewareOptions<Request>,
+): (request: Request, response: ExpressResponse, next: (error?: unknown) => void) => void;
+
+export interface StoreOptions extends Omit<ClientOptions, "onUnavailable"> {
+  /** A client to use in place of a new one. */
+  client?: Client;
+  /** The default is "counters". */
+  policy?: string;
+  /** Precedes every key. Give each limiter its own. The default is "rl:". */
+  prefix?: string;
+}
+
+export interface Hits {
+  totalHits: number;
+  resetTime: Date;
+}
+
+/** A store for express-rate-limit. In an outage `increment` rejects, and `passOnStoreError` decides. */
+export class QuorateStore {
+  constructor(options?: StoreOptions | string);
+  readonly prefix: string;
+  init(options: { windowMs: number }): void;
+  get(key: string): Promise<Hits | undefined>;
+  increment(key: string): Promise<Hits>;
+  /** Needs a token that may give units back. A failure is logged, and the request stays counted. */
+  decrement(key: string): Promise<void>;
+  /** Needs a token that may reset. */
+  resetKey(key: string): Promise<void>;
+}

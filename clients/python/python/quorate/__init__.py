@@ -1,0 +1,57 @@
+"""The client for Quorate, a replicated rate limiter.
+
+    limiter = quorate.Client("a:7600,b:7600,c:7600")
+    if limiter.check("per-user", user).allowed:
+        ...
+
+A denial is a `Decision` that is not `allowed`. An `Error` means that there is no decision. Times are in seconds.
+
+The integrations are in `quorate.asgi`, `quorate.wsgi`, `quorate.fastapi`, `quorate.drf` and `quorate.limits`, and the
+fake cluster is in `quorate.testing`.
+"""
+
+from ._clients import AsyncClient, Client
+from ._errors import (
+    ClosedError,
+    CostAboveMaxError,
+    Error,
+    ForbiddenError,
+    FullError,
+    InvalidError,
+    NotFoundError,
+    RateLimited,
+    UnavailableError,
+    UnknownPolicyError,
+    UnsupportedError,
+)
+from ._grants import AsyncPermit, AsyncReservation, Permit, Reservation
+from ._native import Adjusted, Assignment, Decision, LimitDecision, Plan, Usage
+from ._types import Fallback, Limit
+
+__all__ = [
+    "Adjusted",
+    "Assignment",
+    "AsyncClient",
+    "AsyncPermit",
+    "AsyncReservation",
+    "Client",
+    "ClosedError",
+    "CostAboveMaxError",
+    "Decision",
+    "Error",
+    "Fallback",
+    "ForbiddenError",
+    "FullError",
+    "InvalidError",
+    "Limit",
+    "LimitDecision",
+    "NotFoundError",
+    "Permit",
+    "Plan",
+    "RateLimited",
+    "Reservation",
+    "UnavailableError",
+    "UnknownPolicyError",
+    "UnsupportedError",
+    "Usage",
+]

@@ -1,0 +1,87 @@
+"""The settings and the connection that both clients have."""
+
+import atexit
+import os
+import weakref
+from collections.abc import Iterable, Mapping
+from typing import TypeAlias
+
+from ._native import Connection, FakeCluster
+from ._types import Fallback, Seconds
+
+File: TypeAlias = str | os.PathLike[str]
+
+_clients: weakref.WeakSet["BaseClient"] = weakref.WeakSet()
+
+
+def _variable(name: str) -> str | None:
+    return os.environ.get(f"QUORATE_{name}") or None
+
+
+class BaseClient:
+    def __init__(
+        self,
+        endpoints: str | Iterable[str] | None = None,
+        *,
+        timeout: Seconds = 0.05,
+        connect_timeout: Seconds = 5,
+        on_unavailable: Mapping[str, Fallback] | None = None,
+        remember_denials: Seconds = 1,
+        tls_ca: File | None = None,
+        tls_cert: File | None = None,
+        tls_key: File | None = None,
+        token: str | None = None,
+        token_file: File | None = None,
+        allow_plaintext_token: bool = False,
+        _fake: FakeCluster | None = None,
+    ) -> None:
+        """Validates the settings. Each process connects at its first call.
+
+        Args:
+            endpoints: Nodes as "host:port,host:port". With "https://", the system's CAs are trusted. The default is
+                QUORATE_ENDPOINTS, or "127.0.0.1:7600".
+            timeout: How long a check waits for its decision before `on_unavailable` applies.
+            connect_timeout: How much longer the first calls of a process wait for the first connection.
+            on_unavailable: The outcome in an outage, by policy. It replaces the policies' own settings.
+            remember_denials: The longest time for which a denial is repeated from memory.
+            tls_ca: A PEM file of the CAs to trust. The default is QUORATE_TLS_CA.
+            tls_cert: A client certificate. The default is QUORATE_TLS_CERT.
+            tls_key: Its private key. The default is QUORATE_TLS_KEY.
+            token: A bearer token. The default is QUORATE_TOKEN.
+            token_file: A file with a token, which may be replaced at any time. The default is QUORATE_TOKEN_FILE.
+            allow_plaintext_token: Whether to send the token without TLS.
+        """
+        if _fake is None:
+            if endpoints is None:
+                endpoints = _variable("ENDPOINTS") or "127.0.0.1:7600"
+            tls_ca = tls_ca or _variable("TLS_CA")
+            if (tls_cert, tls_key, token, token_file) == (None, None, None, None):
+                tls_cert, tls_key, token, token_file = map(_variable, ["TLS_CERT", "TLS_KEY", "TOKEN", "TOKEN_FILE"])
+        self._connection = Connection(
+            {
+                "endpoints": [endpoints] if isinstance(endpoints, str) else list(endpoints or ()),
+                "timeout": timeout,
+                "connect_timeout": connect_timeout,
+                "on_unavailable": dict(on_unavailable or {}),
+                "remember_denials": remember_denials,
+                "tls_ca": tls_ca,
+                "tls_cert": tls_cert,
+                "tls_key": tls_key,
+                "token": token,
+                "token_file": token_file,
+                "allow_plaintext_token": allow_plaintext_token,
+                "fake": _fake,
+            }
+        )
+        _clients.add(self)
+
+    def _close(self) -> None:
+        if call := self._connection.close():
+            call.wait()
+
+
+@atexit.register
+def _close_all() -> None:
+    """Returns the unused parts of leases, and finishes the releases that run in the background."""
+    for client in list(_clients):
+        client._close()

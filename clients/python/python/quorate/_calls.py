@@ -1,0 +1,223 @@
+"""The operations of both clients. Each returns a native call, which a client waits for or awaits."""
+
+from collections.abc import Iterable
+from datetime import datetime
+
+from . import _native
+from ._base import BaseClient
+from ._native import Adjusted, Call, Decision, Plan, Usage
+from ._types import Fallback, Key, Limit, Seconds
+
+
+def check(
+    self: BaseClient,
+    policy: str,
+    key: Key,
+    cost: int = 1,
+    *,
+    limit: int | None = None,
+    window: Seconds | None = None,
+    max_delay: Seconds | None = None,
+    timeout: Seconds | None = None,
+    on_unavailable: Fallback | None = None,
+) -> Call[Decision]:
+    """Checks `key` against the limit of `policy`, and charges `cost` if the request is allowed.
+
+    Args:
+        policy: The policy's name.
+        key: Who or what is limited, in 1 to 1,024 bytes.
+        cost: The units to charge.
+        limit: The key's limit, under a policy with `caller_limit = true`.
+        window: The length of the window that this call may start, under a policy with `caller_window = true`.
+        max_delay: Under a leaky bucket, the longest `delay` to accept.
+        timeout: Replaces the client's timeout.
+        on_unavailable: Replaces the policy's outcome for an outage.
+    """
+    return self._connection.check(((policy, key, cost, limit, window),), max_delay, timeout, on_unavailable)
+
+
+def check_all(
+    self: BaseClient,
+    limits: Iterable[Limit],
+    *,
+    max_delay: Seconds | None = None,
+    timeout: Seconds | None = None,
+    on_unavailable: Fallback | None = None,
+) -> Call[Decision]:
+    """Checks 1 to 16 limits together. Either all of them are charged, or none is."""
+    return self._connection.check([Limit(*one) for one in limits], max_delay, timeout, on_unavailable)
+
+
+def peek(
+    self: BaseClient,
+    policy: str,
+    key: Key,
+    cost: int = 1,
+    *,
+    limit: int | None = None,
+    window: Seconds | None = None,
+    timeout: Seconds | None = None,
+    on_unavailable: Fallback | None = None,
+) -> Call[Decision]:
+    """Returns the decision that `check` would return, and charges nothing."""
+    return self._connection.peek((policy, key, cost, limit, window), timeout, on_unavailable)
+
+
+def acquire(
+    self: BaseClient,
+    policy: str,
+    key: Key,
+    cost: int = 1,
+    *,
+    wait: Seconds = 10,
+    limit: int | None = None,
+    window: Seconds | None = None,
+    on_unavailable: Fallback | None = None,
+) -> Call[Decision]:
+    """Waits up to `wait` until the limit allows the request. Returns a denial as soon as that is known to be too short.
+
+    If the call is interrupted or canceled, its charge is refunded.
+    """
+    return self._connection.acquire((policy, key, cost, limit, window), wait, on_unavailable)
+
+
+def reserve(
+    self: BaseClient,
+    policy: str,
+    key: Key,
+    cost: int = 1,
+    *,
+    ttl: Seconds = 60,
+    limit: int | None = None,
+    window: Seconds | None = None,
+    timeout: Seconds | None = None,
+    on_unavailable: Fallback | None = None,
+) -> Call[tuple[Decision, _native.Reservation]]:
+    """Charges an estimate that can be corrected once, within `ttl`. A `with` block raises `RateLimited` if denied."""
+    return self._connection.reserve(((policy, key, cost, limit, window),), ttl, timeout, on_unavailable)
+
+
+def reserve_all(
+    self: BaseClient,
+    limits: Iterable[Limit],
+    *,
+    ttl: Seconds = 60,
+    timeout: Seconds | None = None,
+    on_unavailable: Fallback | None = None,
+) -> Call[tuple[Decision, _native.Reservation]]:
+    """Like `reserve`, for several limits that are charged together or not at all."""
+    return self._connection.reserve([Limit(*one) for one in limits], ttl, timeout, on_unavailable)
+
+
+def permit(
+    self: BaseClient,
+    policy: str,
+    key: Key,
+    cost: int = 1,
+    *,
+    wait: Seconds | None = None,
+    timeout: Seconds | None = None,
+    on_unavailable: Fallback | None = None,
+) -> Call[tuple[Decision, _native.Permit]]:
+    """Takes a place under a concurrency limit, within `wait` if given. A `with` block raises `RateLimited` if denied."""
+    return self._connection.permit(((policy, key, cost, None, None),), wait, timeout, on_unavailable)
+
+
+def permit_all(
+    self: BaseClient,
+    limits: Iterable[Limit],
+    *,
+    wait: Seconds | None = None,
+    timeout: Seconds | None = None,
+    on_unavailable: Fallback | None = None,
+) -> Call[tuple[Decision, _native.Permit]]:
+    """Like `check_all`, but holds the concurrency limits among `limits` as one permit. The others stay charged."""
+    return self._connection.permit([Limit(*one) for one in limits], wait, timeout, on_unavailable)
+
+
+def refund(self: BaseClient, decision: Decision, *, timeout: Seconds | None = None) -> Call[int]:
+    """Undoes the charge of a check, and returns the number of limits that changed. A second refund does nothing."""
+    return self._connection.refund(decision, timeout)
+
+
+def adjust(
+    self: BaseClient,
+    policy: str,
+    key: Key,
+    units: int,
+    *,
+    window: Seconds | None = None,
+    timeout: Seconds | None = None,
+) -> Call[Adjusted]:
+    """Records usage without checking the limit. Negative `units` give usage back, which needs the right to."""
+    return self._connection.adjust(policy, key, units, window, timeout)
+
+
+def reset(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = None) -> Call[bool | None]:
+    """Clears a key's usage and lifts its block, and returns whether it had any. It needs the right to reset."""
+    return self._connection.reset(policy, key, timeout)
+
+
+def _anchor(anchor: datetime | str | None) -> str | None:
+    return anchor.isoformat(timespec="seconds") if isinstance(anchor, datetime) else anchor
+
+
+def assign_plan(self: BaseClient, key: Key, plan: str, *, anchor: datetime | str | None = None) -> Call[None]:
+    """Assigns a key to a plan. The key keeps its usage.
+
+    Its billing periods start at `anchor`, which is in each policy's time zone unless it has its own. Without one, the
+    key loses the anchor that it had.
+    """
+    return self._connection.billing().assign(key, plan, _anchor(anchor))
+
+
+def unassign_plan(self: BaseClient, key: Key) -> Call[bool]:
+    """Ends a key's assignment, and returns whether it had one."""
+    return self._connection.billing().unassign(key)
+
+
+def plans(self: BaseClient) -> Call[list[Plan]]:
+    """Returns the plans, in the order of their names."""
+    return self._connection.billing().plans()
+
+
+def usage(self: BaseClient, policy: str, key: Key) -> Call[list[Usage]]:
+    """Returns a key's ended windows, oldest first, and then its running one. The policy must record usage."""
+    return self._connection.billing().usage(policy, key)
+
+
+def set_override(
+    self: BaseClient,
+    policy: str,
+    key: Key,
+    *,
+    limit: int | None = None,
+    window: Seconds | None = None,
+    anchor: datetime | str | None = None,
+    capacity: int | None = None,
+    refill: str | None = None,
+    queue: int | None = None,
+    rate: str | None = None,
+    unlimited: bool = False,
+    ttl: Seconds | None = None,
+    reason: str = "",
+) -> Call[None]:
+    """Gives one key other numbers, for `ttl` or until they are removed. Rates are written as "100/m"."""
+    fields = {
+        "limit": limit,
+        "window": window,
+        "anchor": _anchor(anchor),
+        "capacity": capacity,
+        "refill": refill,
+        "queue": queue,
+        "rate": rate,
+        "unlimited": unlimited,
+        "ttl": ttl,
+        "reason": reason,
+    }
+    return self._connection.billing().set_override(policy, key, fields)
+
+
+def remove_override(self: BaseClient, policy: str, key: Key) -> Call[bool]:
+    """Removes a key's override, and returns whether it had one."""
+    return self._connection.billing().remove_override(policy, key)

@@ -1,0 +1,126 @@
+"""The two clients."""
+
+from collections.abc import AsyncIterator, Callable, Iterator
+from functools import partial
+from typing import TYPE_CHECKING, TypeAlias, TypeVar
+
+from . import _calls
+from ._base import BaseClient
+from ._grants import AsyncPermit, AsyncReservation, Permit, Reservation, blocking_grant, pending_grant
+from ._native import Assignment, Call, Usage
+from ._run import awaitable, blocking, finish
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
+
+T = TypeVar("T")
+# Takes the token of a page, and returns that page's items and the next token.
+Pages: TypeAlias = Callable[[str | None], Call[tuple[list[T], str | None]]]
+
+
+def _items(pages: Pages[T]) -> Iterator[T]:
+    token = None
+    while True:
+        items, token = pages(token).wait()
+        yield from items
+        if token is None:
+            return
+
+
+async def _async_items(pages: Pages[T]) -> AsyncIterator[T]:
+    token = None
+    while True:
+        items, token = await finish(pages(token))
+        for item in items:
+            yield item
+        if token is None:
+            return
+
+
+class Client(BaseClient):
+    """A client of a Quorate cluster. Create one when the program starts, and share it between threads.
+
+    Calls release the GIL, and concurrent ones are batched. The client may be created before a fork: each process gets
+    its own connections.
+    """
+
+    check = blocking(_calls.check)
+    check_all = blocking(_calls.check_all)
+    peek = blocking(_calls.peek)
+    acquire = blocking(_calls.acquire)
+    reserve = blocking_grant(_calls.reserve, Reservation)
+    reserve_all = blocking_grant(_calls.reserve_all, Reservation)
+    permit = blocking_grant(_calls.permit, Permit)
+    permit_all = blocking_grant(_calls.permit_all, Permit)
+    refund = blocking(_calls.refund)
+    adjust = blocking(_calls.adjust)
+    reset = blocking(_calls.reset)
+    assign_plan = blocking(_calls.assign_plan)
+    unassign_plan = blocking(_calls.unassign_plan)
+    plans = blocking(_calls.plans)
+    usage = blocking(_calls.usage)
+    set_override = blocking(_calls.set_override)
+    remove_override = blocking(_calls.remove_override)
+
+    def plan_members(self, plan: str | None = None) -> Iterator[Assignment]:
+        """Yields the assignments of one plan or of all, a page at a time."""
+        return _items(partial(self._connection.billing().members, plan))
+
+    def list_usage(
+        self, policy: str, *, ended: bool = False, over_percent: float | None = None, plan: str | None = None
+    ) -> Iterator[Usage]:
+        """Yields the running or the `ended` windows of every key, a page at a time."""
+        return _items(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
+
+    def close(self) -> None:
+        """Returns the unused parts of leases, and disconnects. This also happens when the program exits."""
+        self._close()
+
+    def __enter__(self) -> "Self":
+        return self
+
+    def __exit__(self, *exception: object) -> None:
+        self.close()
+
+
+class AsyncClient(BaseClient):
+    """A `Client` for asyncio. It belongs to no event loop, so it can be created at import time."""
+
+    check = awaitable(_calls.check)
+    check_all = awaitable(_calls.check_all)
+    peek = awaitable(_calls.peek)
+    acquire = awaitable(_calls.acquire)
+    reserve = pending_grant(_calls.reserve, AsyncReservation)
+    reserve_all = pending_grant(_calls.reserve_all, AsyncReservation)
+    permit = pending_grant(_calls.permit, AsyncPermit)
+    permit_all = pending_grant(_calls.permit_all, AsyncPermit)
+    refund = awaitable(_calls.refund)
+    adjust = awaitable(_calls.adjust)
+    reset = awaitable(_calls.reset)
+    assign_plan = awaitable(_calls.assign_plan)
+    unassign_plan = awaitable(_calls.unassign_plan)
+    plans = awaitable(_calls.plans)
+    usage = awaitable(_calls.usage)
+    set_override = awaitable(_calls.set_override)
+    remove_override = awaitable(_calls.remove_override)
+
+    def plan_members(self, plan: str | None = None) -> AsyncIterator[Assignment]:
+        """Yields the assignments of one plan or of all, a page at a time."""
+        return _async_items(partial(self._connection.billing().members, plan))
+
+    def list_usage(
+        self, policy: str, *, ended: bool = False, over_percent: float | None = None, plan: str | None = None
+    ) -> AsyncIterator[Usage]:
+        """Yields the running or the `ended` windows of every key, a page at a time."""
+        return _async_items(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
+
+    async def close(self) -> None:
+        """Returns the unused parts of leases, and disconnects. This also happens when the program exits."""
+        if call := self._connection.close():
+            await finish(call)
+
+    async def __aenter__(self) -> "Self":
+        return self
+
+    async def __aexit__(self, *exception: object) -> None:
+        await self.close()

@@ -1,0 +1,167 @@
+"""Reservations and permits."""
+
+from collections.abc import Callable, Coroutine, Generator, Sequence
+from typing import Any, Generic, ParamSpec, TypeVar
+
+from typing_extensions import Self
+
+from . import _native
+from ._errors import RateLimited
+from ._native import Call, Decision
+from ._run import awaitable, blocking, describe, finish
+from ._types import Seconds
+
+P = ParamSpec("P")
+N = TypeVar("N")
+G = TypeVar("G", bound="_Grant[Any]")
+
+
+class _Grant(Generic[N]):
+    def __init__(self, decision: Decision, native: N) -> None:
+        self.decision = decision
+        self._native = native
+
+    @property
+    def allowed(self) -> bool:
+        """Whether it was granted."""
+        return self.decision.allowed
+
+    def __bool__(self) -> bool:
+        return self.decision.allowed
+
+    def __repr__(self) -> str:
+        return f"{type(self).__name__}({self.decision!r})"
+
+    def _enter(self) -> Self:
+        if not self.allowed:
+            raise RateLimited(self.decision)
+        return self
+
+    def _exit(self) -> None:
+        pass
+
+
+class _WithBlock(_Grant[N]):
+    def __enter__(self) -> Self:
+        return self._enter()
+
+    def __exit__(self, *exception: object) -> None:
+        self._exit()
+
+
+class _AsyncWithBlock(_Grant[N]):
+    async def __aenter__(self) -> Self:
+        return self._enter()
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._exit()
+
+
+def settle(
+    self: _Grant[_native.Reservation], actual: int | Sequence[int], *, timeout: Seconds | None = None
+) -> Call[int]:
+    """Corrects the charge to `actual`, and returns the number of limits that changed.
+
+    If limits were reserved at different costs, pass one amount for each of `decision.limits`.
+    """
+    if isinstance(actual, list | tuple):
+        return self._native.settle_each(actual, timeout)
+    return self._native.settle(actual, timeout)  # type: ignore[arg-type]  # The native module rejects other types.
+
+
+def refund(self: _Grant[_native.Reservation], *, timeout: Seconds | None = None) -> Call[int]:
+    """Returns the whole reserved cost, and the number of limits that changed."""
+    return self._native.refund(timeout)
+
+
+def release(self: _Grant[_native.Permit], *, timeout: Seconds | None = None) -> Call[int]:
+    """Releases the permit and waits for that. Returns the number of its limits that still counted it."""
+    return self._native.release(timeout)
+
+
+class Reservation(_WithBlock[_native.Reservation]):
+    """Reserved units, or a denial. Unless it is settled or refunded, the whole cost stays charged."""
+
+    settle = blocking(settle)
+    refund = blocking(refund)
+
+
+class AsyncReservation(_AsyncWithBlock[_native.Reservation]):
+    """A `Reservation` for asyncio."""
+
+    settle = awaitable(settle)
+    refund = awaitable(refund)
+
+
+class _Permit(_Grant[_native.Permit]):
+    @property
+    def lost(self) -> bool:
+        """Whether the cluster may have stopped counting the permit, as after a long outage. Stop the work if so."""
+        return self._native.is_lost()
+
+    def _exit(self) -> None:
+        self._native.discard()
+
+
+class Permit(_Permit, _WithBlock[_native.Permit]):
+    """A place under a concurrency limit, or a denial.
+
+    It renews itself. It is released in the background when its `with` block ends or it is garbage collected.
+    """
+
+    release = blocking(release)
+
+
+class AsyncPermit(_Permit, _AsyncWithBlock[_native.Permit]):
+    """A `Permit` for asyncio."""
+
+    release = awaitable(release)
+
+
+class Pending(Coroutine[Any, Any, G]):
+    """A reservation or permit that is yet to be asked for. Use it with `await` or `async with`."""
+
+    _grant: G
+
+    def __init__(self, coroutine: Coroutine[Any, Any, G]) -> None:
+        self._coroutine = coroutine
+
+    def send(self, value: Any) -> Any:
+        return self._coroutine.send(value)
+
+    def throw(self, *exception: Any) -> Any:
+        return self._coroutine.throw(*exception)
+
+    def close(self) -> None:
+        self._coroutine.close()
+
+    def __await__(self) -> Generator[Any, None, G]:
+        return self._coroutine.__await__()
+
+    async def __aenter__(self) -> G:
+        self._grant = await self._coroutine
+        return self._grant._enter()
+
+    async def __aexit__(self, *exception: object) -> None:
+        self._grant._exit()
+
+
+def blocking_grant(start: Callable[P, Call[tuple[Decision, N]]], wrap: Callable[[Decision, N], G]) -> Callable[P, G]:
+    def method(*arguments: P.args, **options: P.kwargs) -> G:
+        return wrap(*start(*arguments, **options).wait())
+
+    describe(method, start, wrap)
+    return method
+
+
+def pending_grant(
+    start: Callable[P, Call[tuple[Decision, N]]], wrap: Callable[[Decision, N], G]
+) -> Callable[P, Pending[G]]:
+    async def take(*arguments: P.args, **options: P.kwargs) -> G:
+        return wrap(*await finish(start(*arguments, **options)))
+
+    def method(*arguments: P.args, **options: P.kwargs) -> Pending[G]:
+        return Pending(take(*arguments, **options))
+
+    describe(method, start, wrap)
+    return method

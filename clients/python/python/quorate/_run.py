@@ -1,0 +1,112 @@
+"""Runs native calls on a thread or on an event loop, so that each operation is written once for both."""
+
+import asyncio
+import functools
+import inspect
+import itertools
+import os
+import weakref
+from collections.abc import Callable, Coroutine, Generator
+from typing import Any, ParamSpec, TypeAlias, TypeVar, cast, get_args
+
+from ._errors import Error
+from ._native import Call, Poller
+
+T = TypeVar("T")
+P = ParamSpec("P")
+
+# An operation of several calls. It yields each call, and receives its result or its `Error`.
+Steps: TypeAlias = Generator[Call[Any], Any, T]
+
+
+class _Waiters:
+    """The tasks of one event loop that wait for calls."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
+        self.poller = Poller()
+        self.futures: dict[int, asyncio.Future[None]] = {}
+        self.tokens = itertools.count()
+        loop.add_reader(self.poller.fileno(), self._wake)
+
+    def _wake(self) -> None:
+        for token in self.poller.take():
+            future = self.futures.pop(token, None)
+            if future is not None and not future.done():
+                future.set_result(None)
+
+
+_waiters: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Waiters] = weakref.WeakKeyDictionary()
+# A child that goes on with its parent's loop must not share the parent's socket.
+os.register_at_fork(after_in_child=_waiters.clear)
+
+
+async def finish(call: Call[T]) -> T:
+    """Awaits a call. Canceling the task cancels it."""
+    loop = asyncio.get_running_loop()
+    waiters = _waiters.get(loop) or _waiters.setdefault(loop, _Waiters(loop))
+    poller, token = waiters.poller, next(waiters.tokens)
+    try:
+        while (result := call.poll(poller, token)) is poller:
+            future = waiters.futures[token] = loop.create_future()
+            await future
+    except BaseException:
+        waiters.futures.pop(token, None)
+        call.cancel()
+        raise
+    return cast("T", result)
+
+
+def wait_for_steps(steps: Steps[T]) -> T:
+    try:
+        call = next(steps)
+        while True:
+            try:
+                result = call.wait()
+            except Error as error:
+                call = steps.throw(error)
+            else:
+                call = steps.send(result)
+    except StopIteration as end:
+        return cast("T", end.value)
+
+
+async def finish_steps(steps: Steps[T]) -> T:
+    try:
+        call = next(steps)
+        while True:
+            try:
+                result = await finish(call)
+            except Error as error:
+                call = steps.throw(error)
+            else:
+                call = steps.send(result)
+    except StopIteration as end:
+        return cast("T", end.value)
+
+
+def describe(method: Callable[..., object], start: Callable[..., object], returns: object = None) -> None:
+    """Gives `method` the name, docstring and parameters of `start`, and the result of its call."""
+    functools.update_wrapper(method, start)
+    signature = inspect.signature(start)
+    returns = returns or get_args(signature.return_annotation)[0]
+    method.__dict__["__signature__"] = signature.replace(return_annotation=returns)
+
+
+def blocking(start: Callable[P, Call[T]]) -> Callable[P, T]:
+    """Returns a method that starts a call and waits for it."""
+
+    def method(*arguments: P.args, **options: P.kwargs) -> T:
+        return start(*arguments, **options).wait()
+
+    describe(method, start)
+    return method
+
+
+def awaitable(start: Callable[P, Call[T]]) -> Callable[P, Coroutine[Any, Any, T]]:
+    """Returns a coroutine method that starts a call and awaits it."""
+
+    async def method(*arguments: P.args, **options: P.kwargs) -> T:
+        return await finish(start(*arguments, **options))
+
+    describe(method, start)
+    return method

@@ -1,0 +1,82 @@
+"""Middleware for ASGI applications, such as those of Starlette, FastAPI, Quart and Django."""
+
+from collections.abc import Awaitable, Callable, MutableMapping, Sequence
+from typing import Any, TypeAlias
+
+from ._clients import AsyncClient, Client
+from ._guard import DECISION, Guard, Headers, Rejected, asgi_origin
+from ._run import finish_steps
+from ._types import Key
+
+__all__ = ["RateLimitMiddleware"]
+
+Scope: TypeAlias = MutableMapping[str, Any]
+Message: TypeAlias = MutableMapping[str, Any]
+Receive: TypeAlias = Callable[[], Awaitable[Message]]
+Send: TypeAlias = Callable[[Message], Awaitable[None]]
+
+_TRY_AGAIN_LATER = 1013
+
+
+def _encoded(headers: Headers) -> list[tuple[bytes, bytes]]:
+    return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
+
+
+async def _reject(scope: Scope, send: Send, rejected: Rejected) -> None:
+    prefix = "" if scope["type"] == "http" else "websocket."
+    if prefix and "websocket.http.response" not in (scope.get("extensions") or {}):
+        return await send({"type": "websocket.close", "code": _TRY_AGAIN_LATER})
+    headers = _encoded([*rejected.headers, ("content-length", str(len(rejected.body)))])
+    await send({"type": f"{prefix}http.response.start", "status": rejected.status, "headers": headers})
+    await send({"type": f"{prefix}http.response.body", "body": rejected.body})
+
+
+class RateLimitMiddleware:
+    """Checks a limit before each request or WebSocket handshake, and answers denials with 429.
+
+    The application finds the decision in `scope["quorate.decision"]`. A concurrency limit is held until it returns.
+
+    Args:
+        app: The application.
+        client: The client.
+        policy: The policy's name, or a function of the scope that returns it. None exempts a request.
+        key: A function of the scope that returns the key. None gets 400. The default is the client's IP address.
+        cost: The cost, or a function of the scope that returns it.
+        trusted_proxies: The networks whose X-Forwarded-For the default key believes.
+        headers: The kinds of rate limit headers: "x-ratelimit", "x-ratelimit-epoch", "draft6", or "draft8" to
+            "draft10".
+    """
+
+    def __init__(
+        self,
+        app: Callable[[Scope, Receive, Send], Awaitable[None]],
+        client: AsyncClient | Client,
+        policy: str | Callable[[Scope], str | None],
+        *,
+        key: Callable[[Scope], Key | None] | None = None,
+        cost: int | Callable[[Scope], int] = 1,
+        trusted_proxies: Sequence[str] = (),
+        headers: Sequence[str] = ("x-ratelimit",),
+    ) -> None:
+        self._app = app
+        self._guard: Guard[Scope] = Guard(client, policy, key, cost, trusted_proxies, headers, asgi_origin)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        is_request = scope["type"] in ("http", "websocket")
+        verdict = await finish_steps(self._guard.admit(scope)) if is_request else None
+        if verdict is None:
+            return await self._app(scope, receive, send)
+        if isinstance(verdict, Rejected):
+            return await _reject(scope, send, verdict)
+
+        async def send_with_headers(message: Message) -> None:
+            if message["type"] == "http.response.start":
+                own = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message.get("headers", ())]
+                message = {**message, "headers": _encoded(verdict.all_headers(message["status"], own))}
+            await send(message)
+
+        scope[DECISION] = verdict.decision
+        try:
+            await self._app(scope, receive, send_with_headers)
+        finally:
+            verdict.permit.discard()

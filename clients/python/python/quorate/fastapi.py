@@ -1,0 +1,65 @@
+"""A FastAPI dependency that limits single routes or routers."""
+
+import json
+from collections.abc import AsyncIterator, Callable, Sequence
+
+from fastapi import HTTPException, Request, Response
+
+from ._clients import AsyncClient, Client
+from ._guard import Guard, Rejected, asgi_origin, combined
+from ._native import Decision
+from ._run import finish_steps
+from ._types import Key
+
+__all__ = ["RateLimit"]
+
+
+class _Rejection(HTTPException):
+    """Has the right status and headers even if its own handler does not run."""
+
+    def __init__(self, rejected: Rejected) -> None:
+        headers = {name: value for name, value in rejected.headers if name != "content-type"}
+        super().__init__(rejected.status, json.loads(rejected.body)["detail"], headers)
+        self.response = Response(rejected.body, rejected.status, dict(rejected.headers))
+
+
+async def _respond(_: Request, rejection: _Rejection) -> Response:
+    return rejection.response
+
+
+class RateLimit:
+    """Checks a limit before the route runs, and answers denials with 429. Its value is the decision.
+
+        @app.get("/search", dependencies=[Depends(RateLimit(limiter, "per-address"))])
+
+    The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the `Request`. FastAPI adds no
+    headers to a `Response` that the route builds itself.
+    """
+
+    def __init__(
+        self,
+        client: AsyncClient | Client,
+        policy: str | Callable[[Request], str | None],
+        *,
+        key: Callable[[Request], Key | None] | None = None,
+        cost: int | Callable[[Request], int] = 1,
+        trusted_proxies: Sequence[str] = (),
+        headers: Sequence[str] = ("x-ratelimit",),
+    ) -> None:
+        self._guard: Guard[Request] = Guard(client, policy, key, cost, trusted_proxies, headers, asgi_origin)
+
+    async def __call__(self, request: Request, response: Response) -> AsyncIterator[Decision | None]:
+        verdict = await finish_steps(self._guard.admit(request))
+        if verdict is None:
+            yield None
+        elif isinstance(verdict, Rejected):
+            # Starlette keeps its handlers in the scope. Adding one there saves every application a line of set-up.
+            by_class, _ = request.scope.get("starlette.exception_handlers", ({}, {}))
+            by_class.setdefault(_Rejection, _respond)
+            raise _Rejection(verdict)
+        else:
+            response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
+            try:
+                yield verdict.decision
+            finally:
+                verdict.permit.discard()

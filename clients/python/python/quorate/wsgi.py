@@ -1,0 +1,72 @@
+"""Middleware for WSGI applications, such as those of Flask and Django."""
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from http import HTTPStatus
+from typing import Any, TypeAlias
+
+from ._clients import Client
+from ._guard import DECISION, Guard, Headers, Rejected, wsgi_origin
+from ._native import Permit
+from ._run import wait_for_steps
+from ._types import Key
+
+__all__ = ["RateLimitMiddleware"]
+
+Environ: TypeAlias = dict[str, Any]
+StartResponse: TypeAlias = Callable[..., Any]
+
+
+class _Body:
+    """A response body that holds a permit until the server closes it."""
+
+    def __init__(self, body: Iterable[bytes], permit: Permit) -> None:
+        self._body, self._permit = body, permit
+
+    def __iter__(self) -> Iterator[bytes]:
+        return iter(self._body)
+
+    def close(self) -> None:
+        self._permit.discard()
+        if hasattr(self._body, "close"):
+            self._body.close()
+
+
+class RateLimitMiddleware:
+    """Checks a limit before each request, and answers denials with 429.
+
+    The application finds the decision in `environ["quorate.decision"]`. A concurrency limit is held until the response
+    is sent. The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the WSGI environment.
+    """
+
+    def __init__(
+        self,
+        app: Callable[[Environ, StartResponse], Iterable[bytes]],
+        client: Client,
+        policy: str | Callable[[Environ], str | None],
+        *,
+        key: Callable[[Environ], Key | None] | None = None,
+        cost: int | Callable[[Environ], int] = 1,
+        trusted_proxies: Sequence[str] = (),
+        headers: Sequence[str] = ("x-ratelimit",),
+    ) -> None:
+        self._app = app
+        self._guard: Guard[Environ] = Guard(client, policy, key, cost, trusted_proxies, headers, wsgi_origin)
+
+    def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
+        verdict = wait_for_steps(self._guard.admit(environ))
+        if verdict is None:
+            return self._app(environ, start_response)
+        if isinstance(verdict, Rejected):
+            headers = [*verdict.headers, ("content-length", str(len(verdict.body)))]
+            start_response(f"{verdict.status} {HTTPStatus(verdict.status).phrase}", headers)
+            return [] if environ.get("REQUEST_METHOD") == "HEAD" else [verdict.body]
+
+        def start_with_headers(status: str, own: Headers, *exception: object) -> Any:
+            return start_response(status, verdict.all_headers(int(status[:3]), own), *exception)
+
+        environ[DECISION] = verdict.decision
+        try:
+            return _Body(self._app(environ, start_with_headers), verdict.permit)
+        except BaseException:
+            verdict.permit.discard()
+            raise

@@ -1,0 +1,83 @@
+//! Reservations and permits: grants that the caller finishes later, once.
+
+use pyo3::prelude::*;
+use quorate_client::{Release, Settle};
+
+use crate::arguments::{Any, With as _, optional_duration, units};
+use crate::call::Call;
+use crate::decision::Decision;
+use crate::error::invalid;
+use crate::process::{Process, ProcessBound};
+
+fn finished() -> PyErr {
+    invalid("the reservation was already settled or refunded")
+}
+
+#[pyclass(frozen, module = "quorate._native")]
+pub(crate) struct Reservation(ProcessBound<quorate_client::Reservation>);
+
+impl Reservation {
+    pub(crate) fn new(process: &'static Process, inner: quorate_client::Reservation) -> (Decision, Reservation) {
+        (Decision::copy_of(process, inner.decision()), Reservation(ProcessBound::new(process, Some(inner))))
+    }
+
+    fn finish(
+        &self,
+        timeout: Option<Any<'_>>,
+        how: impl FnOnce(quorate_client::Reservation) -> Settle,
+    ) -> PyResult<Call> {
+        let timeout = optional_duration("the timeout", timeout)?;
+        let reservation = self.0.lock()?.take();
+        let settle = how(reservation.ok_or_else(finished)?).with(timeout, Settle::deadline);
+        Ok(Call::new(self.0.process, async { settle.await }))
+    }
+}
+
+#[pymethods]
+impl Reservation {
+    fn settle(&self, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let actual = units("the actual cost", &actual)?;
+        self.finish(timeout, |reservation| reservation.settle(actual))
+    }
+
+    fn settle_each(&self, actual: Vec<Any<'_>>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let actual = actual.iter().map(|one| units("the actual cost", one)).collect::<PyResult<Vec<_>>>()?;
+        self.finish(timeout, |reservation| reservation.settle_each(&actual))
+    }
+
+    fn refund(&self, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        self.finish(timeout, quorate_client::Reservation::refund)
+    }
+}
+
+#[pyclass(frozen, module = "quorate._native")]
+pub(crate) struct Permit(ProcessBound<quorate_client::Permit>);
+
+impl Permit {
+    pub(crate) fn new(process: &'static Process, inner: quorate_client::Permit) -> (Decision, Permit) {
+        (Decision::copy_of(process, inner.decision()), Permit(ProcessBound::new(process, Some(inner))))
+    }
+}
+
+#[pymethods]
+impl Permit {
+    fn is_lost(&self) -> PyResult<bool> {
+        Ok(self.0.lock()?.as_ref().is_some_and(quorate_client::Permit::is_lost))
+    }
+
+    fn release(&self, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let timeout = optional_duration("the timeout", timeout)?;
+        let permit = self.0.lock()?.take();
+        Ok(Call::new(self.0.process, async move {
+            match permit {
+                Some(permit) => permit.release().with(timeout, Release::deadline).await,
+                None => Ok(0),
+            }
+        }))
+    }
+
+    /// Releases the permit in the background.
+    fn discard(&self) {
+        self.0.clear();
+    }
+}

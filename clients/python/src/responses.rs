@@ -1,0 +1,108 @@
+//! The tower layer's responses and client addresses, for Python's middleware.
+
+use std::net::{IpAddr, SocketAddr};
+
+use bytes::Bytes;
+use http::{HeaderMap, HeaderName, Request, Response};
+use pyo3::prelude::*;
+use quorate_client::identity::{self, Identify as _, Peer};
+use quorate_client::layer::{self, Dialect};
+
+use crate::arguments::With as _;
+use crate::connection::Connection;
+use crate::decision::Decision;
+use crate::error::{Failure, invalid};
+
+const DIALECTS: [(&str, Dialect); 6] = [
+    ("x-ratelimit", Dialect::XRateLimit),
+    ("x-ratelimit-epoch", Dialect::XRateLimitEpoch),
+    ("draft6", Dialect::Draft6),
+    ("draft8", Dialect::Draft8),
+    ("draft9", Dialect::Draft9),
+    ("draft10", Dialect::Draft10),
+];
+
+type Headers = Vec<(String, String)>;
+/// The status, headers and body.
+type Parts = (u16, Headers, Vec<u8>);
+
+fn headers(map: &HeaderMap) -> Headers {
+    map.iter().map(|(name, value)| (name.to_string(), String::from_utf8_lossy(value.as_bytes()).into_owned())).collect()
+}
+
+fn parts(response: &Response<Bytes>) -> Parts {
+    (response.status().as_u16(), headers(response.headers()), response.body().to_vec())
+}
+
+#[pyclass(frozen, module = "quorate._native")]
+pub(crate) struct Responder {
+    inner: layer::Responder,
+    connection: Py<Connection>,
+}
+
+impl Responder {
+    fn with_policies(&self) -> layer::Responder {
+        self.inner.clone().with(self.connection.get().client(), layer::Responder::with_policies)
+    }
+}
+
+#[pymethods]
+impl Responder {
+    #[new]
+    fn new(connection: Py<Connection>, dialects: Vec<String>) -> PyResult<Responder> {
+        let find = |name: &String| {
+            let found = DIALECTS.iter().find(|(known, _)| known == name).map(|(_, dialect)| *dialect);
+            let known = || DIALECTS.map(|(name, _)| name).join(", ");
+            found.ok_or_else(|| invalid(format!("unknown kind of headers {name:?}; the kinds are {}", known())))
+        };
+        let dialects = dialects.iter().map(find).collect::<PyResult<Vec<_>>>()?;
+        Ok(Responder { inner: layer::Responder::new(dialects), connection })
+    }
+
+    /// Returns the rate limit headers of a response with `status`, to which inner limits have added `present`.
+    fn headers(&self, decision: &Decision, status: u16, present: Headers) -> Headers {
+        let valid = |(name, value): (String, String)| Some((HeaderName::try_from(name).ok()?, value.parse().ok()?));
+        let mut response = Response::new(());
+        *response.status_mut() = status.try_into().unwrap_or_default();
+        *response.headers_mut() = present.into_iter().filter_map(valid).collect();
+        self.with_policies().add_headers(&decision.inner, &mut response);
+        headers(response.headers())
+    }
+
+    fn denied(&self, decision: &Decision) -> Parts {
+        parts(&self.with_policies().denied(&decision.inner))
+    }
+
+    fn failed(&self, policy: &str, failure: &Failure) -> Parts {
+        parts(&self.inner.failed(&[policy], &failure.0))
+    }
+
+    fn missing_key(&self, policy: &str) -> Parts {
+        parts(&self.inner.missing_key(policy))
+    }
+}
+
+#[pyclass(frozen, module = "quorate._native")]
+pub(crate) struct ClientIp(identity::ClientIp);
+
+#[pymethods]
+impl ClientIp {
+    #[new]
+    fn new(trusted_proxies: Vec<String>) -> PyResult<ClientIp> {
+        if trusted_proxies.is_empty() {
+            return Ok(ClientIp(identity::ClientIp::peer()));
+        }
+        identity::ClientIp::trusted(trusted_proxies).map(ClientIp).map_err(invalid)
+    }
+
+    /// Returns the key of the client behind `peer`, or `None` if that is no IP address.
+    fn key(&self, peer: &str, forwarded_for: Vec<String>) -> Option<String> {
+        let address: IpAddr = peer.split('%').next()?.parse().ok()?;
+        let mut request = Request::builder().extension(Peer(SocketAddr::new(address, 0)));
+        for value in forwarded_for {
+            // A caller must not lose its key by sending a header that cannot be represented.
+            request = request.header("x-forwarded-for", value.replace(|it: char| it.is_control() && it != '\t', "?"));
+        }
+        self.0.identify(&request.body(()).ok()?.into_parts().0)
+    }
+}

@@ -1,0 +1,61 @@
+import os
+from collections.abc import Iterator
+
+import pytest
+
+from processes import Cluster, dev_cluster
+from quorate import Client
+from quorate.testing import ADAPTER_POLICY, FakeCluster
+
+POLICIES = """
+[[policy]]
+name = "two"
+algorithm = "sliding_log"
+limit = 2
+window = "1h"
+max_cost = 2
+
+[[policy]]
+name = "monthly"
+algorithm = "fixed_window"
+limit = 5000
+calendar = "month"
+record_usage = true
+
+[[policy]]
+name = "jobs"
+algorithm = "concurrency"
+limit = 1
+ttl = "1h"
+
+[[policy]]
+name = "paced"
+algorithm = "leaky_bucket"
+queue = 5
+rate = "1/m"
+
+[[plan]]
+name = "pro"
+limits.monthly = { limit = 90_000 }
+"""
+
+# Nothing of the user's own setup may reach the clients.
+for name in [name for name in os.environ if name.startswith("QUORATE_") and name != "QUORATE_BINARIES"]:
+    del os.environ[name]
+
+
+@pytest.fixture
+def fake() -> FakeCluster:
+    return FakeCluster(POLICIES + ADAPTER_POLICY)
+
+
+@pytest.fixture
+def client(fake: FakeCluster) -> Iterator[Client]:
+    with fake.client(timeout=20, remember_denials=0) as client:
+        yield client
+
+
+@pytest.fixture(scope="session")
+def cluster() -> Iterator[Cluster]:
+    with dev_cluster(24100, POLICIES) as cluster:
+        yield cluster

@@ -1,0 +1,68 @@
+"""Real processes for the tests and the benchmark."""
+
+import contextlib
+import json
+import os
+import re
+import signal
+import subprocess
+import tempfile
+from collections.abc import Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any
+
+BINARIES = Path(os.environ.get("QUORATE_BINARIES", Path(__file__).parents[3] / "target" / "debug"))
+
+
+@contextlib.contextmanager
+def running(
+    command: Sequence[object], environment: Mapping[str, str], **options: Any
+) -> Iterator[subprocess.Popen[str]]:
+    """Runs a command, and finally kills it with all its children."""
+    words = [str(word) for word in command]
+    with subprocess.Popen(words, env=environment, text=True, start_new_session=True, **options) as process:
+        try:
+            yield process
+        finally:
+            process.terminate()
+            with contextlib.suppress(subprocess.TimeoutExpired):
+                process.wait(20)
+            with contextlib.suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+class Cluster:
+    """The nodes of `quorated dev`."""
+
+    def __init__(self, directory: Path, pids: dict[str, int]) -> None:
+        self.pids, self.endpoints, self.certificates = pids, ",".join(pids), directory / "data" / "certs"
+        files = {"CA": "ca.crt", "CERT": "admin.crt", "KEY": "admin.key"} if self.certificates.exists() else {}
+        self._environment = {f"QUORATE_TLS_{name}": str(self.certificates / file) for name, file in files.items()}
+
+    def quorate(self, *words: str, text: str = "") -> Any:
+        command = [BINARIES / "quorate", "--endpoints", self.endpoints, "--timeout", "30s", "--output", "json", *words]
+        return json.loads(subprocess.check_output(command, env=self._environment, input=text, text=True))
+
+    def leader_of(self, key: str) -> int:
+        """Returns the ID of the process that decides the key."""
+        shard = self.quorate("check", "counters", key, "--cost", "0")["receipt"]["shard"]
+        status = self.quorate("cluster", "status")
+        leader = next(one["leader"] for one in status["shards"] if one["id"] == shard)
+        return self.pids[next(node["address"] for node in status["nodes"] if node["id"] == leader)]
+
+
+@contextlib.contextmanager
+def dev_cluster(port: int, policies: str = "", *options: str) -> Iterator[Cluster]:
+    with tempfile.TemporaryDirectory() as directory:
+        command = [BINARIES / "quorated", "dev", "--data-dir", f"{directory}/data", "--port", port, "--http", "off"]
+        with running([*command, *options], {}, stdout=subprocess.PIPE) as dev:
+            pids: dict[str, int] = {}
+            for line in dev.stdout or ():
+                pids.update((address, int(pid)) for address, pid in re.findall(r"(127\.0\.0\.1:\d+) +pid (\d+)", line))
+                if len(pids) == 3:
+                    break
+            assert len(pids) == 3, "quorated dev has exited"
+            cluster = Cluster(Path(directory), pids)
+            if policies:
+                cluster.quorate("policy", "apply", "-f", "-", text=policies)
+            yield cluster

@@ -1,0 +1,103 @@
+"""The storages for `limits`. The fake cluster's clock is far from this machine's, so they must follow the cluster's."""
+
+import asyncio
+from concurrent.futures import ThreadPoolExecutor
+from typing import Any
+
+import pytest
+from limits import aio, parse, strategies
+from limits.errors import ConfigurationError, StorageError
+from limits.storage import storage_from_string
+
+import quorate.limits
+from quorate import Client
+from quorate._counters import Counters
+from quorate.testing import FakeCluster
+
+TEN = parse("10/minute")
+
+
+@pytest.fixture
+def storage(client: Client) -> Any:
+    return storage_from_string("quorate://", client=client)
+
+
+def test_fixed_window_starts_at_the_first_hit(fake: FakeCluster, storage: Any) -> None:
+    limiter = strategies.FixedWindowRateLimiter(storage)
+    fake.advance(45)
+    assert [limiter.hit(TEN, "k" * 2000, cost=4) for _ in range(3)] == [True, True, False]
+    fake.advance(59)
+    assert storage.get(TEN.key_for("k" * 2000)) == 12
+    fake.advance(1)
+    assert limiter.get_window_stats(TEN, "k" * 2000).remaining == 10
+
+
+def test_sliding_window_weighs_the_previous_period(fake: FakeCluster, storage: Any) -> None:
+    limiter = strategies.SlidingWindowCounterRateLimiter(storage)
+    with ThreadPoolExecutor(8) as pool:
+        assert sum(pool.map(lambda _: limiter.hit(TEN, "}k{"), range(40))) == 10
+    fake.advance(60 + 18)
+    assert [limiter.hit(TEN, "}k{") for _ in range(4)] == [True, True, True, False]
+    assert storage.get_sliding_window(TEN.key_for("}k{"), 60) == (10, 42, 3, 102)
+    limiter.clear(TEN, "}k{")
+    assert limiter.get_window_stats(TEN, "}k{").remaining == 10
+
+
+def test_hit_that_arrives_after_its_period_counts_in_the_next(fake: FakeCluster, client: Client) -> None:
+    steps = Counters(client, "counters", "").take("k", 10, 60, 4)
+    call = next(steps)
+    # The first peek corrects the clock, and the second reads the previous period.
+    for _ in range(2):
+        call = steps.send(call.wait())
+    fake.advance(60)
+    with pytest.raises(StopIteration) as end:
+        while True:
+            call = steps.send(call.wait())
+    assert end.value.value is True
+    assert [fake.granted("counters", f"{{k}}/{period}") for period in (30_000_000, 30_000_001)] == [4, 4]
+    assert [fake.remaining("counters", f"{{k}}/{period}") for period in (30_000_000, 30_000_001)] == [1000, 996]
+
+
+@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+def test_async_storage_admits_exactly_the_limit(client: Client, strategy: str) -> None:
+    limiter = aio.strategies.STRATEGIES[strategy](storage_from_string("async+quorate://", client=client))
+
+    async def burst() -> tuple[int, int, bool]:
+        granted = sum(await asyncio.gather(*(limiter.hit(TEN, "k") for _ in range(40))))
+        remaining = (await limiter.get_window_stats(TEN, "k")).remaining
+        await limiter.clear(TEN, "k")
+        return granted, remaining, await limiter.test(TEN, "k")
+
+    assert asyncio.run(burst()) == (10, 0, True)
+
+
+def test_unsupported_calls_are_errors(storage: Any) -> None:
+    with pytest.raises(NotImplementedError, match="MovingWindow"):
+        strategies.MovingWindowRateLimiter(storage)
+    with pytest.raises(NotImplementedError, match="cannot reset all keys"):
+        storage.reset()
+    with pytest.raises(quorate.InvalidError, match="366d"):
+        storage.incr("k", 400 * 86_400)
+
+
+def test_outage_gives_no_count_even_if_the_policy_fails_open(fake: FakeCluster) -> None:
+    fake.set_unavailable()
+    client = fake.client(timeout=0.01, connect_timeout=0, on_unavailable={"counters": "fail_open"})
+    storage: Any = storage_from_string("quorate://", client=client, wrap_exceptions=True)
+    assert not storage.check()
+    with pytest.raises(StorageError):
+        storage.get("k")
+
+
+@pytest.mark.parametrize(
+    ("uri", "message"),
+    [
+        ("quorate://a:1?tiemout=1", "no option 'tiemout'"),
+        ("quorate://a:1?timeout=soon", "soon"),
+        ("quorate://:secret@a:1", "no user or password"),
+        ("quorate://a:port", "a:port"),
+    ],
+)
+def test_bad_uri_is_a_configuration_error(uri: str, message: str) -> None:
+    with pytest.raises(ConfigurationError, match=message):
+        storage_from_string(uri)

@@ -1,0 +1,163 @@
+"""The four web integrations give the same responses."""
+
+from collections.abc import Callable, Iterator
+from typing import Any, TypeAlias
+
+import django.conf
+import fastapi
+import flask
+import httpx
+import pytest
+from fastapi.testclient import TestClient
+from starlette.testclient import WebSocketDenialResponse
+
+import quorate.asgi
+import quorate.fastapi
+import quorate.wsgi
+from quorate import Client, InvalidError
+from quorate.testing import FakeCluster
+from test_client import eventually
+
+django.conf.settings.configure(ALLOWED_HOSTS=["*"], REST_FRAMEWORK={"UNAUTHENTICATED_USER": None})
+django.setup()
+
+# Builds an application with the given limits, outermost first, and returns a client whose address is 10.0.0.1.
+Build: TypeAlias = Callable[..., httpx.Client]
+Limits: TypeAlias = dict[str, Any]
+
+
+def over_wsgi(app: Any) -> httpx.Client:
+    return httpx.Client(transport=httpx.WSGITransport(app, remote_addr="10.0.0.1"), base_url="http://test")
+
+
+def wsgi(*limits: Limits) -> httpx.Client:
+    app = flask.Flask(__name__)
+    app.get("/")(lambda: "hello")
+    for limit in reversed(limits):
+        app.wsgi_app = quorate.wsgi.RateLimitMiddleware(app.wsgi_app, **limit)
+    return over_wsgi(app)
+
+
+def asgi(*limits: Limits) -> httpx.Client:
+    app = fastapi.FastAPI()
+    app.get("/")(lambda: "hello")
+    for limit in reversed(limits):
+        app.add_middleware(quorate.asgi.RateLimitMiddleware, **limit)
+    return TestClient(app, client=("10.0.0.1", 4711))
+
+
+def dependency(*limits: Limits) -> httpx.Client:
+    app = fastapi.FastAPI(dependencies=[fastapi.Depends(quorate.fastapi.RateLimit(**limit)) for limit in limits])
+    app.get("/")(lambda: "hello")
+    return TestClient(app, client=("10.0.0.1", 4711))
+
+
+def drf(*limits: Limits) -> httpx.Client:
+    from django.core.handlers.wsgi import WSGIRequest
+    from rest_framework.response import Response
+    from rest_framework.views import APIView
+
+    from quorate.drf import throttle
+
+    class Hello(APIView):
+        authentication_classes = ()
+        throttle_classes = tuple(throttle(**limit) for limit in limits)
+
+        def get(self, _: object) -> Response:
+            return Response("hello")
+
+    def app(environ: dict[str, Any], start: Any) -> Iterator[bytes]:
+        response = Hello.as_view()(WSGIRequest(environ))
+        response = response.render() if hasattr(response, "render") else response
+        start(f"{response.status_code} {response.reason_phrase}", list(response.items()))
+        yield response.content
+
+    return over_wsgi(app)
+
+
+@pytest.fixture(params=[wsgi, asgi, dependency, drf])
+def build(request: pytest.FixtureRequest) -> Build:
+    return request.param
+
+
+def limit_headers(response: httpx.Response) -> dict[str, str]:
+    return {name: value for name, value in response.headers.items() if "ratelimit" in name or name == "retry-after"}
+
+
+def test_denial_is_that_of_the_tower_layer(build: Build, client: Client) -> None:
+    web = build({"client": client, "policy": "two", "cost": 2})
+    granted, denied = web.get("/"), web.get("/")
+    headers = {"x-ratelimit-limit": "2", "x-ratelimit-remaining": "0", "x-ratelimit-reset": "3600"}
+    assert (granted.status_code, limit_headers(granted)) == (200, headers)
+    assert (denied.status_code, limit_headers(denied)) == (429, {**headers, "retry-after": "3600"})
+    assert (denied.headers["content-type"], denied.headers["cache-control"]) == ("application/problem+json", "no-store")
+    assert denied.json() == {
+        "status": 429,
+        "title": "Too Many Requests",
+        "detail": "the limit two is used up; try again in 3600 s",
+        "policies": ["two"],
+        "retry_after_seconds": 3600,
+    }
+
+
+@pytest.mark.parametrize(
+    ("settings", "status"),
+    [
+        ({"key": lambda _: None}, 400),
+        ({"key": lambda _: "k" * 5000}, 200),
+        ({"cost": lambda _: 3}, 429),
+        ({"policy": "unknown"}, 500),
+        ({"policy": lambda _: None, "cost": 3}, 200),
+    ],
+)
+def test_status_names_the_cause(build: Build, client: Client, settings: Limits, status: int) -> None:
+    assert build({"client": client, "policy": "two", **settings}).get("/").status_code == status
+
+
+def test_outage_gets_503(build: Build, fake: FakeCluster) -> None:
+    fake.set_unavailable()
+    response = build({"client": fake.client(timeout=0.01, connect_timeout=0), "policy": "two"}).get("/")
+    assert (response.status_code, response.headers["retry-after"]) == (503, "1")
+
+
+def test_only_trusted_proxies_name_the_client(build: Build, fake: FakeCluster, client: Client) -> None:
+    forwarded = {"x-forwarded-for": "192.0.2.1, 2001:db8::7"}
+    build({"client": client, "policy": "two"}).get("/", headers=forwarded)
+    build({"client": client, "policy": "two", "trusted_proxies": ["10.0.0.0/8"]}).get("/", headers=forwarded)
+    assert [fake.granted("two", key) for key in ["10.0.0.1", "2001:db8::/64", "192.0.2.1"]] == [1, 1, 0]
+
+
+@pytest.mark.parametrize("policies", [("two", "monthly"), ("monthly", "two")])
+def test_nested_limits_report_the_tightest(build: Build, client: Client, policies: tuple[str, str]) -> None:
+    limits = [{"client": client, "policy": name, "headers": ["x-ratelimit", "draft10"]} for name in policies]
+    headers = build(*limits).get("/").headers
+    assert (headers["x-ratelimit-limit"], headers["x-ratelimit-remaining"]) == ("2", "1")
+    assert '"two";q=2;w=3600' in headers["ratelimit-policy"]
+    assert '"monthly";q=5000' in headers["ratelimit-policy"]
+
+
+def test_rejected_request_is_not_charged_by_inner_limits(build: Build, fake: FakeCluster, client: Client) -> None:
+    fake.deny("two")
+    web = build({"client": client, "policy": "two"}, {"client": client, "policy": "monthly"})
+    assert (web.get("/").status_code, fake.granted("monthly", "10.0.0.1")) == (429, 0)
+
+
+def test_permit_ends_with_the_response(build: Build, fake: FakeCluster, client: Client) -> None:
+    assert build({"client": client, "policy": "jobs"}).get("/").headers["x-ratelimit-remaining"] == "0"
+    eventually(lambda: fake.remaining("jobs", "10.0.0.1") == 1)
+
+
+def test_websocket_handshake_is_denied(fake: FakeCluster, client: Client) -> None:
+    fake.deny("two")
+    with (
+        pytest.raises(WebSocketDenialResponse) as denial,
+        asgi({"client": client, "policy": "two"}).websocket_connect("/"),
+    ):
+        pytest.fail("the handshake succeeded")
+    assert denial.value.status_code == 429
+
+
+def test_bad_settings_fail_at_the_start(client: Client) -> None:
+    for settings, message in [({"headers": "draft7"}, "draft7"), ({"trusted_proxies": ["10.0.0/8"]}, "10.0.0/8")]:
+        with pytest.raises(InvalidError, match=message):
+            wsgi({"client": client, "policy": "two", **settings})
