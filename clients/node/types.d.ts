@@ -9,7 +9,7 @@ export interface ClientOptions {
   url?: string | readonly string[];
   /** A bearer token, or a function that returns the current one. */
   token?: string | (() => string | Promise<string>);
-  /** How long a check or peek may take, with all retries. The default is 1,000. Other calls get at least 5,000. */
+  /** How long a check or peek may take, with all retries. The default is 1,500. Other calls get at least 5,000. */
   timeoutMs?: number;
   /** Applies if the gateway is unreachable or the policy fails closed. The default is "throw". */
   onUnavailable?: OnUnavailable;

@@ -6,6 +6,8 @@
 const { QuorateError } = require("./error.js");
 const { Transport } = require("./transport.js");
 
+/** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
+const CHECK_TIMEOUT_MS = 1500;
 /** The least default timeout of calls that wait for a commit. It covers the election of a leader. */
 const OPERATION_TIMEOUT_MS = 5000;
 const OUTAGE_RETRY_AFTER_SECONDS = 1;
@@ -88,7 +90,7 @@ class Client {
   constructor(options = {}) {
     const settings = typeof options === "string" ? { url: options } : options;
     this.#transport = new Transport(settings);
-    this.#timeoutMs = settings.timeoutMs ?? 1000;
+    this.#timeoutMs = settings.timeoutMs ?? CHECK_TIMEOUT_MS;
     this.#onUnavailable = outageChoice(settings.onUnavailable ?? "throw");
   }
 
