@@ -68,7 +68,7 @@ async fn report(Extension(customer): Extension<Customer>, decided: Decided) -> J
     let mut body = json!({ "report": customer.name });
     if let Some(quota) = decided.limits.iter().find(|limit| &*limit.policy == MONTHLY) {
         body["used"] = quota.used.into();
-        // The limit of an unlimited customer is reported, but not enforced.
+        // An unlimited customer is only counted, like a limit in shadow mode.
         if !quota.shadow && quota.used * 100 >= quota.limit * WARNING_PERCENT {
             body["warning"] =
                 format!("you have used {} of your {} requests this month", quota.used, quota.limit).into();

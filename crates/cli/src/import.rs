@@ -157,7 +157,7 @@ fn csv_rows(text: &str, mut add: impl FnMut(u64, Result<[&str; 3], String>)) {
     let Some(header) = find_header(text) else {
         return add(
             1,
-            Err("there is no header; add a first row that names the columns key, plan and optionally anchor".into()),
+            Err("there is no header; the first row must call its columns key, plan and optionally anchor".into()),
         );
     };
     let body = text.splitn(header.line + 2, '\n').nth(header.line + 1).unwrap_or_default();

@@ -81,9 +81,13 @@ class Counters:
         raise _too_slow(expiry)
 
     def periods(self, key: str, expiry: int) -> Steps[tuple[int, float, int, float]]:
-        period, previous, left = yield from self._previous(key, expiry)
-        current: Decision = yield self._peek(self._period_key(key, period))
-        return previous, left if previous else 0.0, current.used, left + expiry
+        for _ in range(_ATTEMPTS):
+            period, previous, _left = yield from self._previous(key, expiry)
+            current: Decision = yield self._peek(self._period_key(key, period))
+            left = (period + 1) * expiry - current.decided_at
+            if left > 0:
+                return previous, left if previous else 0.0, current.used, left + expiry
+        raise _too_slow(expiry)
 
     def clear_periods(self, key: str, expiry: int) -> Steps[None]:
         period, _, _ = yield from self._previous(key, expiry)

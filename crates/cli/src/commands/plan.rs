@@ -156,7 +156,11 @@ async fn import(admin: &Admin, path: &Path, dry_run: bool) -> Result<ImportedVie
         })?;
         for (new, previous) in batch.iter().zip(previous) {
             view.added += u64::from(previous.is_none());
-            view.changed += u64::from(previous.is_some_and(|previous| previous != *new));
+            view.changed += u64::from(previous.as_ref().is_some_and(|previous| previous != new));
+            // Each is listed, because nothing else remembers the old anchor.
+            if let Some(lost) = previous.and_then(|previous| previous.anchor).filter(|_| new.anchor.is_none()) {
+                note(&format!("quorate: warning: the key {:?} has lost its anchor {lost}", new.key));
+            }
         }
     }
     Ok(view)

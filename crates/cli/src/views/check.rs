@@ -139,6 +139,7 @@ impl LimitView {
         let verdict = match (self.allowed, self.shadow) {
             (true, false) => "allowed",
             (false, false) => "denied",
+            (true, true) if self.limit == u64::MAX => "allowed",
             (true, true) => "allowed (shadow)",
             (false, true) => "denied (shadow)",
         };
@@ -147,8 +148,8 @@ impl LimitView {
             self.key.clone(),
             verdict.into(),
             count(self.cost),
-            count(self.limit),
-            count(self.remaining),
+            if self.limit == u64::MAX { "unlimited".into() } else { count(self.limit) },
+            or_dash((self.limit != u64::MAX).then(|| count(self.remaining))),
             or_dash(self.retry_after_us.map(duration)),
             duration(self.reset_after_us),
             or_dash(self.delay_us.map(duration)),

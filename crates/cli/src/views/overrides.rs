@@ -200,7 +200,7 @@ pub(crate) struct OverrideRemovedView {
 
 impl View for OverrideRemovedView {
     fn table(&self) -> String {
-        format!("{} {} follows the policy again\n", escape::line(&self.policy), escape::line(&self.key))
+        format!("{} {} has no override now\n", escape::line(&self.policy), escape::line(&self.key))
     }
 }
 

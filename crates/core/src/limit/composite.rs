@@ -5,7 +5,7 @@
 //! cannot deny the check. A disabled policy is not evaluated, and neither is an unlimited key.
 //!
 //! A policy that records usage counts every granted check: also if it would have denied it in shadow mode, and also for
-//! an unlimited key, which it reports like a shadow-mode limit that allows.
+//! an unlimited key, which it reports like a shadow-mode limit of `u64::MAX` that allows.
 //!
 //! Invariant: a state is modified only if its answer has `charged` set.
 

@@ -131,7 +131,11 @@ impl<'a> EffectiveLimit<'a> {
     pub(crate) fn report(&self, answer: &mut LimitAnswer, state: &State, t: Stamp) {
         let status = self.status(state, t);
         (answer.limit, answer.remaining, answer.reset_after) = (status.limit, status.remaining, status.reset_after);
-        if status.remaining == 0 && self.states_used && self.policy.algorithm.reports_used() {
+        let is_only_counted = self.policy.record_usage && self.is_unlimited(state);
+        if is_only_counted {
+            (answer.limit, answer.remaining) = (u64::MAX, u64::MAX);
+        }
+        if (status.remaining == 0 || is_only_counted) && self.states_used && self.policy.algorithm.reports_used() {
             answer.mark = answer.mark_for(self.used_units(state, t));
         }
     }

@@ -82,6 +82,16 @@ fn ended_windows_keep_their_plan_and_limit_for_forty_days() {
 }
 
 #[test]
+fn unlimited_key_reports_its_usage_and_no_limit() {
+    let mut fixture = with_policies(RECORDED);
+    assert_eq!(join(&mut fixture, 0, "max"), Answer::Undone(1));
+    for (cost, used) in [(3, 3), (5_000, 5_003)] {
+        let answer = &decision(charge(&mut fixture, 0, cost)).limits[0];
+        assert_eq!((answer.allowed, answer.limit, answer.remaining, answer.used()), (true, u64::MAX, u64::MAX, used));
+    }
+}
+
+#[test]
 fn shadow_mode_and_settlements_count_in_full() {
     let mut fixture = with_policies(&RECORDED.replace("record_usage", "mode = 'shadow', record_usage"));
     assert!(decision(charge(&mut fixture, 0, 25)).shadow_denied);

@@ -80,8 +80,7 @@ impl Executor {
             Call::Adjust { policy, key, units, window } => {
                 let after = limits()?.adjust_in_window(&policy, &key, units, window).await?;
                 ok(&AdjustedView {
-                    state: StateView::new(after.limit, after.remaining, after.reset_after)
-                        .map(|state| state.using(after.used)),
+                    state: StateView::new(after.limit, after.remaining, after.used, after.reset_after),
                 })
             }
             Call::Reset { policy, key } => {

@@ -80,10 +80,11 @@ struct LimitView<'a> {
 /// The usage of a limit.
 #[derive(Serialize)]
 pub(super) struct StateView {
-    limit: u64,
-    remaining: u64,
     #[serde(skip_serializing_if = "Option::is_none")]
-    used: Option<u64>,
+    limit: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    remaining: Option<u64>,
+    used: u64,
     reset_after_ms: u64,
 }
 
@@ -120,8 +121,7 @@ impl<'a> DecisionView<'a> {
         let used = tightest.min_by_key(|one| (one.shadow, Reverse(one.reset_after))).map(|one| one.used);
         DecisionView {
             allowed: decision.allowed,
-            state: StateView::new(decision.limit, decision.remaining, decision.reset_after)
-                .map(|state| StateView { used, ..state }),
+            state: StateView::new(decision.limit, decision.remaining, used.unwrap_or_default(), decision.reset_after),
             retry_after_ms: decision.retry_after.filter(|_| !decision.allowed).map(millis),
             delay_ms: decision.delay.map(millis),
             degraded: decision.degraded,
@@ -140,7 +140,7 @@ impl<'a> LimitView<'a> {
             allowed: one.allowed,
             charged: one.charged,
             shadow: one.shadow,
-            state: StateView::new(one.limit, one.remaining, one.reset_after).map(|state| state.using(one.used)),
+            state: StateView::new(one.limit, one.remaining, one.used, one.reset_after),
             retry_after_ms: one.retry_after.filter(|_| !one.allowed).map(millis),
             delay_ms: one.delay.map(millis),
         }
@@ -148,13 +148,12 @@ impl<'a> LimitView<'a> {
 }
 
 impl StateView {
-    /// Returns `None` if no limit applies, which the client marks with a number that JavaScript cannot represent.
-    pub(super) fn new(limit: u64, remaining: u64, reset_after: Duration) -> Option<StateView> {
-        (limit != u64::MAX).then(|| StateView { limit, remaining, used: None, reset_after_ms: millis(reset_after) })
-    }
-
-    pub(super) fn using(self, used: u64) -> StateView {
-        StateView { used: Some(used), ..self }
+    /// Returns `None` if no limit applies and nothing is counted. The client marks a missing limit with a number that
+    /// JavaScript cannot represent.
+    pub(super) fn new(limit: u64, remaining: u64, used: u64, reset_after: Duration) -> Option<StateView> {
+        let limit = Some(limit).filter(|limit| *limit != u64::MAX);
+        let (remaining, reset_after_ms) = (limit.and(Some(remaining)), millis(reset_after));
+        (limit.is_some() || used > 0).then_some(StateView { limit, remaining, used, reset_after_ms })
     }
 }
 

@@ -13,7 +13,7 @@ use clap::{Args, Subcommand};
 use quorate_core::Stamp;
 use quorate_core::text::number::whole_in;
 
-use self::warnings::{key_warnings, option_warnings, warn};
+use self::warnings::{key_warnings, option_warnings, plan_warnings, warn};
 use crate::commands::runtime::block_on;
 use crate::consent::Consent;
 use crate::exit::{Code, Outcome};
@@ -151,6 +151,7 @@ pub fn run(global: &Global, command: PolicyCommand) -> Outcome {
             show(global.output, &CheckedView::new(policies::name(&args.file), &file, now()))?;
             warn(&option_warnings(&file.defs));
             warn(&key_warnings(&file.overrides));
+            warn(&plan_warnings(&file));
             Ok(Code::Ok)
         }
         PolicyCommand::Ls => block_on(inspect::list(global)),

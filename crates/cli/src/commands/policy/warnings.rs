@@ -1,7 +1,7 @@
 //! The warnings about a policy file and about the changes that it makes.
 
 use quorate_core::PolicyDef;
-use quorate_core::policy::file::OverrideSpec;
+use quorate_core::policy::file::{OverrideSpec, PolicyFile};
 
 use super::compare_and_swap::join_capped;
 use crate::caps::LISTED_ITEMS;
@@ -66,4 +66,12 @@ pub(super) fn raised_capacities(view: &ChangesView, applied: &[PolicyDef]) -> Ve
         policies::raised_capacity_warning(before.capacity?, applied.iter().find(|new| new.name == before.name)?)
     };
     view.changes.iter().filter_map(|change| warning(change.before.as_ref()?)).take(LISTED_ITEMS).collect()
+}
+
+/// Returns a warning for each policy that a plan names and the file lacks. Only a cluster can tell if it is misspelled.
+pub(super) fn plan_warnings(file: &PolicyFile) -> Vec<String> {
+    let named = file.plans.iter().flat_map(|plan| plan.limits.iter().map(move |(policy, _)| (plan, policy)));
+    let absent = named.filter(|(_, policy)| file.defs.iter().all(|def| def.name != **policy)).take(LISTED_ITEMS);
+    let text = "which is not in this file; the cluster must have it";
+    absent.map(|(plan, policy)| format!("line {}: plan {} names the policy {policy:?}, {text}", plan.line, plan.name)).collect()
 }

@@ -5,7 +5,7 @@ mod list;
 mod options;
 mod outcome;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_client::admin::PolicyRecord;
 use quorate_core::text::escape;
@@ -225,11 +225,31 @@ fn comparable(policy: &PolicyDef) -> impl Iterator<Item = (&'static str, Option<
     policy.settings().filter(move |(name, _)| *name != other)
 }
 
+/// Lists the plans that differ, as in `plan pro (limit = 5) → (limit = 6), plan free removed`.
+fn plan_differences(old: &PolicyDef, updated: &PolicyDef) -> String {
+    let names: BTreeSet<&str> = old.plans.iter().chain(&updated.plans).map(|limit| &*limit.plan).collect();
+    let numbers = |policy: &PolicyDef, plan: &str| {
+        let settings = policy.plans.iter().find(|limit| limit.plan == plan)?.numbers.settings();
+        Some(settings.iter().map(|(name, value)| format!("{name} = {value}")).collect::<Vec<_>>().join(", "))
+    };
+    let text = |plan| match (numbers(old, plan), numbers(updated, plan)) {
+        (before, after) if before == after => None,
+        (_, None) => Some(format!("plan {plan} removed")),
+        (None, Some(after)) => Some(format!("plan {plan} added ({after})")),
+        (Some(before), Some(after)) => Some(format!("plan {plan} ({before}) → ({after})")),
+    };
+    names.into_iter().filter_map(text).collect::<Vec<_>>().join(", ")
+}
+
 /// Lists the settings that differ, as in `capacity 200 → 20, mode shadow → enforce`.
 fn differences(old: &PolicyDef, updated: &PolicyDef) -> String {
     let differ = comparable(old).zip(comparable(updated)).filter(|(old, updated)| old.1 != updated.1);
     let text = |value: Option<SettingValue>| or_dash(value.as_ref().map(value_text));
-    let texts = differ.map(|((old_name, old), (name, updated))| {
+    let texts = differ.map(|((old_name, before), (name, after))| {
+        if name == "plans" {
+            return plan_differences(old, updated);
+        }
+        let (old, updated) = (before, after);
         format!("{} {} → {}", if updated.is_some() { name } else { old_name }, text(old), text(updated))
     });
     texts.collect::<Vec<_>>().join(", ")

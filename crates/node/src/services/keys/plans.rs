@@ -80,14 +80,7 @@ impl<C: Cluster> Call<C> {
 
     /// Fails unless the cluster has plans, all of `names` exist, and the caller may use them.
     async fn permit_plans(&mut self, names: BTreeSet<&str>) -> Result<(), Status> {
-        self.validated(|state| {
-            require_feature(state, Feature::PLANS)?;
-            names.difference(&state.policy_defs().plans()).next().map_or(Ok(()), |name| {
-                let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
-                Err(Status::not_found(format!("no plan is named {shown:?}; list the plans to see their names")))
-            })
-        })
-        .await?;
+        self.validated(|state| ensure_plans(state, &names)).await?;
         let mut policies = names.iter().flat_map(|name| self.state.policy_defs().plan(name));
         policies.try_for_each(|(policy, _)| self.access.permit_policy(&policy.name))
     }
@@ -160,6 +153,10 @@ impl<C: Cluster> Call<C> {
     async fn list_usage(mut self, request: v1::UsageListRequest) -> Result<v1::UsageResponse, Status> {
         self.access.permit_policy(&request.policy)?;
         self.validated(|state| ensure_recorded(state, &request.policy)).await?;
+        // Ended windows can name a plan that has been removed since.
+        if !request.plan.is_empty() && !request.ended {
+            self.validated(|state| ensure_plans(state, &BTreeSet::from([request.plan.as_str()]))).await?;
+        }
         let mut remaining = Remaining::from_token(request.page_token.as_bytes())?;
         let part =
             v1::UsageListRequest { page_size: page_size(request.page_size), page_token: String::new(), ..request };
@@ -177,6 +174,15 @@ impl<C: Cluster> Call<C> {
             self.ask_leader(hash, self.request(keys_call::Call::KeyUsage(request)), Repeat::Allowed).await.reply?;
         Ok(v1::UsageResponse { usage: reply.usage, next_page_token: String::new() })
     }
+}
+
+/// Fails unless the cluster has plans, and all of `names` exist.
+fn ensure_plans(state: &ControlState, names: &BTreeSet<&str>) -> Result<(), Status> {
+    require_feature(state, Feature::PLANS)?;
+    names.difference(&state.policy_defs().plans()).next().map_or(Ok(()), |name| {
+        let shown: String = name.chars().take(quorate_core::caps::POLICY_NAME_BYTES).collect();
+        Err(Status::not_found(format!("no plan is named {shown:?}; `quorate plan ls` lists them")))
+    })
 }
 
 /// Checks the number of assignments, their keys and their anchors.
