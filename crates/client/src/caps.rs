@@ -175,6 +175,10 @@ pub(crate) const LIMITS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 pub(crate) const LIMITS_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The time that a call of `Limits` waits for a connection before it tries the next endpoint. The dial goes on.
 pub(crate) const LIMITS_DIAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The maximum size of the calls in one batch of `Limits`. Nodes accept 64 KiB.
+pub(crate) const LIMITS_BATCH_BYTES: usize = 60 << 10;
+/// How long calls of `Limits` go one by one after a node has refused a batch.
+pub(crate) const LIMITS_BATCH_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum overrides in one admin call. More are split into several calls.
 pub(crate) const OVERRIDES_PER_CALL: usize = 1_000;
 /// Maximum bytes of an admin message.

@@ -31,6 +31,8 @@ pub const ANONYMOUS: &str = "Anonymous";
 pub const IDEMPOTENCY_KEY_BYTES: usize = 255;
 /// The maximum length of a handle's text, in bytes.
 pub const HANDLE_BYTES: usize = 4096;
+/// The maximum number of calls in a `LimitsBatch`.
+pub const BATCHED_CALLS: usize = 64;
 
 /// The generated `Shaped` impls, which the codec uses to count the parts of a message.
 mod shapes {

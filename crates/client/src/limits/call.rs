@@ -6,7 +6,9 @@
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 
+use prost::Message;
 use quorate_proto::trailers;
+use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::limits_client::LimitsClient;
 use rand::TryRng as _;
 use rand::rngs::SysRng;
@@ -16,10 +18,11 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use super::Limits;
+use super::batch::request;
 use super::status::{classify, is_unsent};
 use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
-use crate::transport::grpc::{self, connection_error, status_message};
+use crate::transport::grpc::{connection_error, status_message};
 use crate::transport::token::Token;
 use crate::transport::unary::{Failover, Idempotency};
 
@@ -81,25 +84,22 @@ impl Failures<'_> {
 
 impl Limits {
     /// Sends a call that is safe to repeat.
-    pub(super) async fn call<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
+    pub(super) async fn call<Q: Clone, A: Message + Default, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
         message: Q,
+        batched: Option<fn(Q) -> Method>,
         send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
     ) -> Result<A, Error> {
-        self.call_with(Idempotency::Idempotent, message, send).await
-    }
-
-    /// Returns a response's message, and notes whether it was replayed.
-    fn take_answer<A>(&self, response: Response<A>) -> A {
-        self.replayed.store(response.metadata().contains_key(trailers::REPLAYED), Ordering::Relaxed);
-        response.into_inner()
+        self.call_with(Idempotency::Idempotent, message, batched, send).await
     }
 
     /// Tries the endpoints until one succeeds, an error is final, `idempotency` forbids it, or the deadline passes.
-    pub(super) async fn call_with<Q: Clone, A, F: Future<Output = Result<Response<A>, Status>>>(
+    /// `batched` makes the message a part of a batch, and `send` sends it by itself.
+    pub(super) async fn call_with<Q: Clone, A: Message + Default, F: Future<Output = Result<Response<A>, Status>>>(
         &self,
         idempotency: Idempotency,
         message: Q,
+        batched: Option<fn(Q) -> Method>,
         send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
     ) -> Result<A, Error> {
         let failover = Failover::new(idempotency, self.deadline);
@@ -121,10 +121,25 @@ impl Limits {
                     Ok(Err(why)) => why.to_string(),
                     Ok(Ok(channel)) => {
                         let attempt_deadline = deadline.min(Instant::now() + share);
-                        let request = request(message.clone(), authorization.clone(), attempt_deadline);
-                        let status = match timeout_at(attempt_deadline, send(LimitsClient::new(channel), request)).await
-                        {
-                            Ok(Ok(response)) => return Ok(self.take_answer(response)),
+                        let (message, authorization, send) = (message.clone(), authorization.clone(), &send);
+                        let attempt = async move {
+                            if let Some(method) = batched.map(|batched| batched(message.clone())) {
+                                let to = ((index, authorization.clone()), &channel);
+                                if let Some(result) = self.batcher.call(to, method, attempt_deadline).await {
+                                    return result;
+                                }
+                            }
+                            let request = request(message, authorization, attempt_deadline);
+                            // Only a call that goes by itself needs this large future.
+                            let response = Box::pin(send(LimitsClient::new(channel), request)).await?;
+                            let is_replayed = response.metadata().contains_key(trailers::REPLAYED);
+                            Ok((response.into_inner(), is_replayed))
+                        };
+                        let status = match timeout_at(attempt_deadline, attempt).await {
+                            Ok(Ok((answer, is_replayed))) => {
+                                self.replayed.store(is_replayed, Ordering::Relaxed);
+                                return Ok(answer);
+                            }
                             Ok(Err(status)) => status,
                             Err(_) => Status::deadline_exceeded("no response in time"),
                         };
@@ -166,15 +181,6 @@ impl Limits {
         }
         token.header().map_err(|problem| Error::new(ErrorKind::Unauthenticated, problem.to_string()))
     }
-}
-
-fn request<Q>(message: Q, authorization: Option<AsciiMetadataValue>, deadline: Instant) -> Request<Q> {
-    let mut request = grpc::request(message);
-    if let Some(authorization) = authorization {
-        request.metadata_mut().insert("authorization", authorization);
-    }
-    request.set_timeout(deadline.saturating_duration_since(Instant::now()));
-    request
 }
 
 /// Returns an idempotency key that no other call has.

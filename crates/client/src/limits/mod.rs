@@ -8,7 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use quorate_proto::v1;
+use quorate_proto::v1::batched_call::Method;
 
+use self::batch::Batcher;
 use self::call::Caller;
 pub use self::principal::{Action, Principal};
 pub use self::results::{Checked, Handle, Renewed, Reserved};
@@ -22,6 +24,7 @@ use crate::transport::token::Token;
 use crate::transport::unary::Idempotency;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
 
+mod batch;
 mod call;
 mod principal;
 mod results;
@@ -30,10 +33,10 @@ mod status;
 /// A client for calls that another process may repeat, with an idempotency key, or correct, with a [`Handle`].
 ///
 /// Prefer it to a [`Client`](crate::Client) if a retried job must be charged only once, if one process reserves and
-/// another settles, or if each call acts under its own caller's token. Otherwise use a `Client`: here each call is a
-/// round trip of its own, and there are no leases, cached denials or fallbacks.
+/// another settles, or if each call acts under its own caller's token. Otherwise use a `Client`: here each call waits
+/// for a commit and may take one more hop, and there are no leases, cached denials or fallbacks.
 ///
-/// [`ClientBuilder::limits`](crate::ClientBuilder::limits) creates one. Clones are cheap and share their connections,
+/// [`ClientBuilder::limits`](crate::ClientBuilder::limits) creates one. Clones share their connections and batches,
 /// so clone it to change the token, the idempotency key or the deadline for one call.
 ///
 /// A call fails over between the endpoints until its deadline, and is executed only once. For that, a check, reservation
@@ -60,6 +63,7 @@ mod status;
 #[derive(Clone)]
 pub struct Limits {
     pool: Arc<Pool>,
+    batcher: Batcher,
     caller: Caller,
     idempotency_key: Option<Arc<str>>,
     /// Whether the latest answer was replayed.
@@ -74,6 +78,7 @@ impl Limits {
         let deadline = caps::LIMITS_TIMEOUT;
         Limits {
             pool: Arc::new(pool),
+            batcher: Batcher::default(),
             caller: Caller::Builder,
             idempotency_key: None,
             replayed: Arc::default(),
@@ -147,15 +152,20 @@ impl Limits {
         }
         let (limits, (idempotency_key, repeat)) = (limits_to_wire(&mut spec)?, self.key_of_charge()?);
         let request = v1::ReserveRequest { limits, ttl_us: ttl.map(micros), idempotency_key };
-        let response =
-            self.call_with(repeat, request, |mut node, request| async move { node.reserve(request).await }).await?;
+        let response = self
+            .call_with(repeat, request, Some(Method::Reserve), |mut node, request| async move {
+                node.reserve(request).await
+            })
+            .await?;
         Ok(Reserved { decision: decision(response.decision)?, handle: response.handle.map(Handle::from_wire) })
     }
 
     /// Undoes a refundable check or a reservation. Returns the number of limits that changed.
     pub async fn refund(&self, handle: &str) -> Result<usize, Error> {
         let request = self.handle_request(handle)?;
-        let response = self.call(request, |mut node, request| async move { node.refund(request).await }).await?;
+        let response = self
+            .call(request, Some(Method::Refund), |mut node, request| async move { node.refund(request).await })
+            .await?;
         Ok(response.changed as usize)
     }
 
@@ -167,7 +177,9 @@ impl Limits {
     pub async fn settle(&self, handle: &str, actual: &[u64]) -> Result<usize, Error> {
         let v1::HandleRequest { handle, idempotency_key } = self.handle_request(handle)?;
         let request = v1::SettleRequest { handle, actual: actual.to_vec(), idempotency_key };
-        let response = self.call(request, |mut node, request| async move { node.settle(request).await }).await?;
+        let response = self
+            .call(request, Some(Method::Settle), |mut node, request| async move { node.settle(request).await })
+            .await?;
         Ok(response.changed as usize)
     }
 
@@ -188,27 +200,39 @@ impl Limits {
         let ((idempotency_key, repeat), window_us) = (self.key_of_charge()?, window.map(micros));
         let request =
             v1::LimitsAdjustRequest { policy: policy.into(), key: key.into(), units, idempotency_key, window_us };
-        adjusted(&self.call_with(repeat, request, |mut node, request| async move { node.adjust(request).await }).await?)
+        adjusted(
+            &self
+                .call_with(repeat, request, Some(Method::Adjust), |mut node, request| async move {
+                    node.adjust(request).await
+                })
+                .await?,
+        )
     }
 
     /// Restarts the `ttl` of a handle's permits.
     pub async fn renew(&self, handle: &str) -> Result<Renewed, Error> {
         let request = self.handle_request(handle)?;
-        let response = self.call(request, |mut node, request| async move { node.renew(request).await }).await?;
+        let response = self
+            .call(request, Some(Method::Renew), |mut node, request| async move { node.renew(request).await })
+            .await?;
         Ok(Renewed { held: response.held, handle: response.handle.map(Handle::from_wire) })
     }
 
     /// Releases a handle's permits. Returns whether any of them was still held.
     pub async fn release(&self, handle: &str) -> Result<bool, Error> {
         let request = self.handle_request(handle)?;
-        Ok(self.call(request, |mut node, request| async move { node.release(request).await }).await?.released)
+        Ok(self
+            .call(request, Some(Method::Release), |mut node, request| async move { node.release(request).await })
+            .await?
+            .released)
     }
 
     /// Verifies the credentials, and returns the caller's rights. One node answers alone, so this works while the
     /// cluster has no leader.
     pub async fn authenticate(&self) -> Result<Principal, Error> {
         let request = v1::AuthenticateRequest {};
-        let response = self.call(request, |mut node, request| async move { node.authenticate(request).await }).await;
+        let response =
+            self.call(request, None, |mut node, request| async move { node.authenticate(request).await }).await;
         response.map(Principal::from_wire).map_err(|error| error.charged(false))
     }
 
@@ -218,7 +242,10 @@ impl Limits {
             if peek { (self.key()?, Idempotency::Idempotent) } else { self.key_of_charge()? };
         let request = v1::LimitsCheckRequest { limits, peek, max_delay_us, idempotency_key, ..options };
         let response =
-            self.call_with(repeat, request, |mut node, request| async move { node.check(request).await }).await;
+            self.call_with(repeat, request, Some(Method::Check), |mut node, request| async move {
+                node.check(request).await
+            })
+            .await;
         let response = response.map_err(|error| if peek { error.charged(false) } else { error })?;
         Ok(Checked {
             decision: decision(response.decision)?,

@@ -133,3 +133,30 @@ async fn invalid_input_and_plaintext_tokens_are_never_sent() {
     assert_eq!(limits.with_token("secret").authenticate().await.unwrap_err().kind(), ErrorKind::Unauthenticated);
     assert!(received.lock().unwrap().is_empty());
 }
+
+#[tokio::test]
+async fn concurrent_calls_share_a_request_and_its_unknown_outcome() {
+    let (endpoints, received) = nodes(lost_then_refused).await;
+    let limits = limits(&endpoints).without_generated_keys();
+    let (checked, adjusted) = tokio::join!(limits.check(limit("api", "alice")), limits.adjust("api", "bob", 1));
+    assert!(checked.unwrap_err().may_have_charged() && adjusted.unwrap_err().may_have_charged());
+    let received = received.lock().unwrap();
+    let sizes = received.iter().map(|body| v1::LimitsBatch::decode(body.slice(5..)).unwrap().calls.len());
+    assert_eq!(sizes.collect::<Vec<_>>(), [2]);
+}
+
+#[tokio::test]
+async fn node_without_batches_gets_the_calls_one_by_one() {
+    let open: fn(usize) -> Status =
+        |number| if number == 0 { Status::unimplemented("") } else { Status::not_found("") };
+    let secured = |number| if number == 0 { Status::permission_denied("") } else { Status::not_found("") };
+    for script in [open, secured] {
+        let (endpoints, received) = nodes(script).await;
+        let limits = limits(&endpoints).without_generated_keys();
+        for requests in [3, 5] {
+            let (one, other) = tokio::join!(limits.check(limit("api", "alice")), limits.check(limit("api", "bob")));
+            let errors = [one, other].map(Result::unwrap_err).map(|error| (error.kind(), error.may_have_charged()));
+            assert_eq!((errors, received.lock().unwrap().len()), ([(ErrorKind::UnknownPolicy, false); 2], requests));
+        }
+    }
+}

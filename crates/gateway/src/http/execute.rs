@@ -79,9 +79,7 @@ impl Executor {
             Call::Settle { handle, actual } => ok(&json!({ "changed": limits()?.settle(&handle, &actual).await? })),
             Call::Adjust { policy, key, units, window } => {
                 let after = limits()?.adjust_in_window(&policy, &key, units, window).await?;
-                ok(&AdjustedView {
-                    state: StateView::new(after.limit, after.remaining, after.used, after.reset_after),
-                })
+                ok(&AdjustedView { state: StateView::new(after.limit, after.remaining, after.used, after.reset_after) })
             }
             Call::Reset { policy, key } => {
                 let had_state = Box::pin(self.reset(headers.token, &policy, key)).await?;

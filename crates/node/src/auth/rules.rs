@@ -60,6 +60,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Limits/Adjust"), CLIENTS),
     (Call("/quorate.v1.Limits/Renew"), CLIENTS),
     (Call("/quorate.v1.Limits/Release"), CLIENTS),
+    (Call("/quorate.v1.LimitsBatches/Run"), ALL),
     (Call("/quorate.v1.Keys/Adjust"), CLIENTS),
     (Call("/quorate.v1.Keys/Renew"), CLIENTS),
     (Call("/quorate.v1.Keys/Release"), CLIENTS),

@@ -265,7 +265,7 @@ fn default_columns_are_omitted() {
 #[test]
 fn malformed_frames_get_specific_errors() {
     type Corrupt = fn(&mut v1::Frame);
-    let cases: [(Corrupt, &str); 17] = [
+    let cases: [(Corrupt, &str); 18] = [
         (|f| f.policies.clear(), "key_lengths: 2 elements; expected 0 to match the other columns"),
         (|f| f.key_lengths[1] = 1025, "key_lengths[1]: key of 1025 bytes; expected at most 1024"),
         (|f| f.key_lengths[1] = u32::MAX, "key_lengths[1]: key of 4294967295 bytes; expected at most 1024"),

@@ -123,3 +123,38 @@ async fn keys_handles_and_rights_belong_to_the_caller_and_not_to_the_connection(
         "{entry:?}"
     );
 }
+
+/// On one thread, calls that start together always share a batch.
+#[tokio::test]
+async fn batched_calls_keep_their_own_rights_errors_and_replays() {
+    let cluster = Cluster::planned(1).with_tls().started();
+    let admin = cluster.init(Some(FEW_SHARDS)).await;
+    apply(&admin, POLICIES).await;
+    let token = async |new: NewToken| admin.token_create(new).await.expect("the token is valid").token;
+    let all = limits_at(&cluster.endpoints(), Some(cluster.pki().tls("admin", "admin")));
+    let mut limited = NewToken::new("shop", Role::Client);
+    limited.policies = vec!["bucket".into()];
+    let client = all.clone().with_token(token(limited).await);
+    let viewer = all.clone().with_token(token(NewToken::new("watch", Role::Viewer)).await);
+    let keyed = |key| client.clone().idempotency_key(key);
+    let (repeat, fresh, reused) = (keyed("first"), keyed("second"), keyed("first"));
+    let handle = keyed("first").reserve(limit("bucket", "alice").cost(5), None).await.unwrap().handle.unwrap().text;
+
+    let (repeated, charged, reused, settled, damaged, outside, give_back, peeked, read_only) = tokio::join!(
+        repeat.reserve(limit("bucket", "alice").cost(5), None),
+        fresh.adjust("bucket", "bob", 3),
+        reused.check(limit("bucket", "alice")),
+        client.settle(&handle, &[2]),
+        client.refund(&handle[1..]),
+        client.permit(limit("jobs", "alice")),
+        client.adjust("bucket", "bob", -1),
+        viewer.check(CheckSpec::from(limit("bucket", "carol")).peek()),
+        viewer.reserve(limit("bucket", "carol"), None),
+    );
+    assert_eq!((repeated.unwrap().handle.unwrap().text, repeat.was_replayed()), (handle, true));
+    assert_eq!((charged.unwrap().remaining, fresh.was_replayed()), (7, false));
+    assert_eq!((settled.unwrap(), peeked.unwrap().decision.remaining), (1, 10));
+    assert_eq!([kind(reused), kind(damaged)], [ErrorKind::KeyReused, ErrorKind::InvalidHandle]);
+    assert_eq!([kind(outside), kind(give_back), kind(read_only)], [ErrorKind::Forbidden; 3]);
+    assert_eq!([remaining(&all, "alice").await, remaining(&all, "bob").await], [8, 7]);
+}

@@ -73,5 +73,7 @@ pub(super) fn plan_warnings(file: &PolicyFile) -> Vec<String> {
     let named = file.plans.iter().flat_map(|plan| plan.limits.iter().map(move |(policy, _)| (plan, policy)));
     let absent = named.filter(|(_, policy)| file.defs.iter().all(|def| def.name != **policy)).take(LISTED_ITEMS);
     let text = "which is not in this file; the cluster must have it";
-    absent.map(|(plan, policy)| format!("line {}: plan {} names the policy {policy:?}, {text}", plan.line, plan.name)).collect()
+    absent
+        .map(|(plan, policy)| format!("line {}: plan {} names the policy {policy:?}, {text}", plan.line, plan.name))
+        .collect()
 }

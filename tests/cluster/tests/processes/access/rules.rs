@@ -79,7 +79,7 @@ fn calls() -> Vec<String> {
 fn roles_for_call(path: &str) -> &'static str {
     let Some(call) = path.strip_prefix("/quorate.v1.") else { return ANY_AND_BILLING };
     match call.split_once('/').expect("a path has a service and a method") {
-        ("Checks", "Frames" | "Check") | ("Limits", "Check") | ("Topology", "Watch") => ANY,
+        ("Checks", "Frames" | "Check") | ("Limits", "Check") | ("LimitsBatches", "Run") | ("Topology", "Watch") => ANY,
         ("Limits", "Authenticate") => ANY_AND_BILLING,
         ("Plans", "Assign" | "Unassign") | ("Keys", "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList") => READS_USAGE,

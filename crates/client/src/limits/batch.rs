@@ -1,0 +1,208 @@
+//! Sends the calls that are ready at the same moment, for one endpoint and with the same credentials, in one request.
+//!
+//! No call waits for others: a batch leaves as soon as the runtime has run the tasks that are ready. A call that is alone,
+//! or whose node knows no batches, is handed back to go by itself.
+
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+
+use prost::Message;
+use quorate_proto::v1::batched_call::Method;
+use quorate_proto::v1::limits_batches_client::LimitsBatchesClient;
+use quorate_proto::{BATCHED_CALLS, trailers, v1};
+use tokio::sync::oneshot;
+use tokio::time::{Instant, timeout_at};
+use tonic::metadata::{AsciiMetadataValue, MetadataValue};
+use tonic::transport::Channel;
+use tonic::{Code, Request, Status};
+
+use crate::caps;
+use crate::transport::grpc::{self, connection_error};
+
+/// The index of an endpoint, and the value of the `authorization` header.
+pub(super) type Destination = (usize, Option<AsciiMetadataValue>);
+
+/// The result of a call, or `None` if it was not executed and must go by itself.
+type Outcome = Option<Result<v1::BatchedResult, Status>>;
+
+struct Queued {
+    method: Method,
+    deadline: Instant,
+    reply: oneshot::Sender<Outcome>,
+}
+
+#[derive(Default)]
+struct State {
+    /// The calls whose task has yet to send them.
+    queued: HashMap<Destination, Vec<Queued>>,
+    paused_until: Option<Instant>,
+}
+
+#[derive(Clone, Default)]
+pub(super) struct Batcher(Arc<Mutex<State>>);
+
+/// Sends the queued calls of one destination. If its runtime stops first, it hands them back.
+struct Flush {
+    batcher: Batcher,
+    destination: Option<Destination>,
+}
+
+impl Flush {
+    fn take(&mut self) -> Option<(Destination, Vec<Queued>)> {
+        self.batcher.lock().queued.remove_entry(&self.destination.take()?)
+    }
+
+    async fn run(mut self, channel: Channel) {
+        tokio::task::yield_now().await;
+        let Some(((_, authorization), calls)) = self.take() else { return };
+        let send = |batch| self.batcher.send(channel.clone(), authorization.clone(), batch);
+        futures::future::join_all(divide(calls).into_iter().map(send)).await;
+    }
+}
+
+impl Drop for Flush {
+    fn drop(&mut self) {
+        self.take().into_iter().for_each(|(_, calls)| hand_back(calls.into_iter().map(|call| call.reply)));
+    }
+}
+
+impl Batcher {
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the response, and whether it was replayed. Returns `None` if the caller must send the call by itself.
+    pub(super) async fn call<A: Message + Default>(
+        &self,
+        (destination, channel): (Destination, &Channel),
+        method: Method,
+        deadline: Instant,
+    ) -> Option<Result<(A, bool), Status>> {
+        let (reply, outcome) = oneshot::channel();
+        let is_first = {
+            let mut state = self.lock();
+            if state.paused_until.is_some_and(|until| Instant::now() < until) {
+                return None;
+            }
+            let queued = state.queued.entry(destination.clone()).or_default();
+            queued.push(Queued { method, deadline, reply });
+            queued.len() == 1
+        };
+        if is_first {
+            tokio::spawn(Flush { batcher: self.clone(), destination: Some(destination) }.run(channel.clone()));
+        }
+        let result = outcome.await.unwrap_or_else(|_| Some(Err(Status::unknown("the node sent no result"))))?;
+        Some(result.and_then(decode))
+    }
+
+    async fn send(&self, channel: Channel, authorization: Option<AsciiMetadataValue>, batch: Vec<Queued>) {
+        let (now, latest) = (Instant::now(), batch.iter().map(|call| call.deadline).max());
+        let Some(latest) = latest.filter(|_| batch.len() > 1) else {
+            return hand_back(batch.into_iter().map(|call| call.reply));
+        };
+        let split = |Queued { method, deadline, reply }| {
+            let timeout_us = deadline.saturating_duration_since(now).as_micros() as u64;
+            (v1::BatchedCall { timeout_us, method: Some(method) }, Some(reply))
+        };
+        let (calls, mut replies): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
+        let request = request(v1::LimitsBatch { calls }, authorization, latest);
+        let exchange = async {
+            let mut results = match LimitsBatchesClient::new(channel).run(request).await {
+                Ok(response) => response.into_inner(),
+                // A node that authenticates its callers forbids the calls that it does not know.
+                Err(status) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                    self.lock().paused_until = Some(now + caps::LIMITS_BATCH_RETRY_INTERVAL);
+                    hand_back(replies.drain(..).flatten());
+                    return Ok(());
+                }
+                Err(status) => return Err(status),
+            };
+            // From here on, a failure leaves the outcome of the remaining calls unknown, whatever its code.
+            let unknown = |status: Status| match connection_error(&status) {
+                Some(_) => status,
+                None => Status::unknown(status.message()),
+            };
+            while let Some(result) = results.message().await.map_err(unknown)? {
+                if let Some(reply) = replies.get_mut(result.index as usize).and_then(Option::take) {
+                    let _ = reply.send(Some(Ok(result)));
+                }
+            }
+            Ok(())
+        };
+        if let Ok(Err(status)) = timeout_at(latest, exchange).await {
+            replies.into_iter().flatten().for_each(|reply| drop(reply.send(Some(Err(status.clone())))));
+        }
+    }
+}
+
+fn hand_back(replies: impl Iterator<Item = oneshot::Sender<Outcome>>) {
+    replies.for_each(|reply| drop(reply.send(None)));
+}
+
+/// Divides the calls that are still awaited into batches that a node accepts.
+fn divide(calls: Vec<Queued>) -> Vec<Vec<Queued>> {
+    let (mut batches, mut bytes): (Vec<Vec<Queued>>, _) = (Vec::new(), 0);
+    for call in calls.into_iter().filter(|call| !call.reply.is_closed()) {
+        let size = call.method.encoded_len();
+        bytes += size;
+        match batches.last_mut() {
+            Some(batch) if batch.len() < BATCHED_CALLS && bytes <= caps::LIMITS_BATCH_BYTES => batch.push(call),
+            _ => {
+                batches.push(vec![call]);
+                bytes = size;
+            }
+        }
+    }
+    batches
+}
+
+/// Returns what the call would have got by itself.
+fn decode<A: Message + Default>(result: v1::BatchedResult) -> Result<(A, bool), Status> {
+    if result.code == 0 {
+        let malformed = |_| Status::unknown("the node sent a malformed response");
+        return Ok((A::decode(result.response).map_err(malformed)?, result.replayed));
+    }
+    let mut status = Status::new(result.code.into(), result.message);
+    if let Some(reason) = result.reason.parse().ok().filter(|_| !result.reason.is_empty()) {
+        status.metadata_mut().insert::<&str>(trailers::REASON, reason);
+    }
+    if result.may_have_charged {
+        status.metadata_mut().insert(trailers::MAY_HAVE_CHARGED, MetadataValue::from_static("true"));
+    }
+    Err(status)
+}
+
+pub(super) fn request<Q>(message: Q, authorization: Option<AsciiMetadataValue>, deadline: Instant) -> Request<Q> {
+    let mut request = grpc::request(message);
+    if let Some(authorization) = authorization {
+        request.metadata_mut().insert("authorization", authorization);
+    }
+    request.set_timeout(deadline.saturating_duration_since(Instant::now()));
+    request
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn batches_fit_a_request_and_leave_out_canceled_calls() {
+        let sizes = |count: usize, bytes, canceled: usize| {
+            let call = |_| {
+                let method = Method::Refund(v1::HandleRequest { handle: "h".repeat(bytes), ..Default::default() });
+                let (reply, outcome) = oneshot::channel();
+                (Queued { method, deadline: Instant::now(), reply }, outcome)
+            };
+            let (calls, mut outcomes): (Vec<_>, Vec<_>) = (0..count).map(call).unzip();
+            outcomes.truncate(count - canceled);
+            let batches = divide(calls);
+            for batch in &batches {
+                let wire = |call: &Queued| v1::BatchedCall { timeout_us: u64::MAX, method: Some(call.method.clone()) };
+                assert!(v1::LimitsBatch { calls: batch.iter().map(wire).collect() }.encoded_len() <= 64 << 10);
+            }
+            batches.iter().map(Vec::len).collect::<Vec<_>>()
+        };
+        assert_eq!(sizes(140, 950, 10), [64, 64, 2]);
+        assert_eq!(sizes(20, 4_096, 0), [14, 6]);
+    }
+}
