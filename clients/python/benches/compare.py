@@ -25,7 +25,7 @@ import quorate.limits
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 from processes import dev_cluster, running
 
-SECONDS, RUNS, TASKS, REDIS_PORT = 2, 5, 50, 24139
+SECONDS, RUNS, TASKS, REDIS_PORT = 1, 5, 50, 24139
 KEYS = itertools.cycle([f"user-{number}" for number in range(100_000)])
 POLICIES = """policy = [
     { name = "escrow", algorithm = "fixed_window", limit = 1_000_000, window = "1h", escrow = "2%" },
@@ -75,7 +75,8 @@ def main() -> None:
     with dev_cluster(24130, POLICIES) as cluster, running(server, os.environ, stdout=subprocess.DEVNULL):
         client, async_client = (kind(cluster.endpoints, timeout=5) for kind in (quorate.Client, quorate.AsyncClient))
         script, async_script = (
-            kind("127.0.0.1", REDIS_PORT).register_script(SCRIPT) for kind in (redis.Redis, redis.asyncio.Redis)
+            kind(host="127.0.0.1", port=REDIS_PORT).register_script(SCRIPT)
+            for kind in (redis.Redis, redis.asyncio.Redis)
         )
         loop = asyncio.new_event_loop()
         print("| calls/s | Quorate | Redis | ratio |\n|---|---|---|---|")
