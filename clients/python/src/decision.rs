@@ -77,11 +77,7 @@ impl Decision {
 
     #[getter]
     fn used(&self) -> u64 {
-        let quorate_client::Decision { limit, remaining, reset_after, .. } = self.inner;
-        let mut limits = self.inner.limits.iter();
-        let described =
-            limits.find(|one| (one.limit, one.remaining, one.reset_after) == (limit, remaining, reset_after));
-        described.or(self.inner.limits.first()).map_or(0, |one| one.used)
+        self.inner.used()
     }
 
     #[getter]

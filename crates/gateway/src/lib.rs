@@ -5,7 +5,7 @@
 
 // Each module imports only from its own line and later ones:
 //
-//   commands                             the command line
+//   commands, fuzzing                    the command line; entry points for the fuzzer
 //   gateway, listen                      assembly, startup and shutdown
 //   settings                             flags and environment variables
 //   envoy, http, forward_auth            the three interfaces
@@ -22,6 +22,9 @@ mod connect;
 pub mod envoy;
 mod error;
 mod forward_auth;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod gateway;
 mod header;
 mod health;

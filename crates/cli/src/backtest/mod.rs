@@ -7,6 +7,9 @@
 mod caps;
 mod denials;
 mod error;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod jsonl;
 mod ledger;
 mod lines;

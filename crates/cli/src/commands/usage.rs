@@ -75,7 +75,14 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
             break;
         }
     }
-    if listing.finish()? == 0 && global.output == Format::Table {
+    let is_empty = listing.finish()? == 0;
+    // Ended windows can name a plan that has been removed, so the cluster accepts any name for them.
+    if let Some(name) = query.plan.as_deref().filter(|_| is_empty && query.ended)
+        && admin.plan_list().await.is_ok_and(|plans| plans.iter().all(|plan| plan.name != name))
+    {
+        note(&format!("quorate: warning: no plan is named {name:?}; `quorate plan ls` lists them"));
+    }
+    if is_empty && global.output == Format::Table {
         let such = if query.over.is_some() || query.plan.is_some() { "such " } else { "" };
         note(&format!(
             "no key has {such}usage in {}",

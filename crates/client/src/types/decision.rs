@@ -214,6 +214,12 @@ impl Decision {
         self.cause.as_ref()
     }
 
+    /// Returns the units that count under the limit that [`remaining`](Self::remaining) describes, or 0 if there is
+    /// none. See [`LimitDecision::used`].
+    pub fn used(&self) -> u64 {
+        self.tightest_limit().map_or(0, |one| one.used)
+    }
+
     /// Returns one receipt for each shard that took part in the decision, in the order of the limits. Most checks have
     /// exactly one.
     ///
@@ -247,13 +253,16 @@ impl Decision {
         waits.chain([&mut self.retry_after]).flatten().for_each(|wait| *wait = longest.min(*wait));
     }
 
-    /// Copies `limit`, `remaining` and `reset_after` from the limit with the least remaining. Enforced limits come
-    /// before shadow ones, and the longest `reset_after` breaks ties.
+    /// Returns the limit with the least remaining. Enforced limits come before shadow ones, and the longest
+    /// `reset_after` breaks ties.
+    fn tightest_limit(&self) -> Option<&LimitDecision> {
+        self.limits.iter().min_by_key(|one| (one.shadow, one.remaining, Reverse(one.reset_after)))
+    }
+
+    /// Copies `limit`, `remaining` and `reset_after` from the [tightest limit](Self::tightest_limit).
     pub(crate) fn summarize_limits(&mut self) {
-        let tightest = self.limits.iter().min_by_key(|one| (one.shadow, one.remaining, Reverse(one.reset_after)));
-        self.limit = tightest.map_or(u64::MAX, |one| one.limit);
-        self.remaining = tightest.map_or(u64::MAX, |one| one.remaining);
-        self.reset_after = tightest.map_or(Duration::ZERO, |one| one.reset_after);
+        let tightest = self.tightest_limit().map(|one| (one.limit, one.remaining, one.reset_after));
+        (self.limit, self.remaining, self.reset_after) = tightest.unwrap_or((u64::MAX, u64::MAX, Duration::ZERO));
     }
 
     /// Returns the decision for a check of one limit, which a lease has granted.

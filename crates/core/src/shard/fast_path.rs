@@ -1,8 +1,8 @@
 //! The fast path for the common check: one enforced limit whose state fits in its table slot.
 //!
 //! Nearly all checks are of this kind, and every replica decides each of them. This path omits the work needed only for
-//! multiple limits, reservations, full tables, policy changes, options, plans and overrides. All other checks take the general
-//! path in [`check`](super::check). Both paths give the same results, which the tests against the model verify.
+//! multiple limits, reservations, full tables, policy changes, options, plans and overrides. All other checks take the
+//! general path in [`check`](super::check). Both give the same results, which the tests against the model verify.
 
 use super::Shard;
 use super::shares::Budget;

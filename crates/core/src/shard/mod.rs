@@ -1,16 +1,18 @@
 //! The complete state of one shard, and the application of commands to it.
 //!
-//! [`Shard::apply_log_entry`] takes log entries in order and cannot fail: every replica reaches the same state for any entry, and
-//! an invalid command is answered with a [`Refusal`](crate::Refusal). Time comes from the entry's stamp, never from a
-//! clock, and never goes backward.
+//! [`Shard::apply_log_entry`] takes log entries in order and cannot fail: every replica reaches the same state for any
+//! entry, and an invalid command is answered with a [`Refusal`](crate::Refusal). Time comes from the entry's stamp,
+//! never from a clock, and never goes backward.
 //!
-//! `apply` runs the commands of an entry, and `escrow` orders the entries with early grants and forfeits lost ones.
-//! `check` evaluates and charges checks, with the numbers in `supplied`, and `fast_path` does so for the common single-limit case. `undo` handles
-//! refunds, settlements and resets, `eviction` frees capacity in a full table, and `sweep` drops fully recovered keys.
-//! `key_commands` adjusts and overrides keys, `blocking` locks keys out, and `inspect` describes keys. `plans`
-//! assigns keys to plans, `recording` starts their usage records, and `listing` lists both.
-//! `idempotency` answers repeats, and `shares` divides the memory among policies and principals. `installed`, `resets`,
-//! `assignments` and `session` hold parts of the state, `snapshot` saves and restores it, and `split` divides it.
+//! - `apply` runs the commands of an entry, and `escrow` orders the entries with early grants and forfeits lost ones.
+//! - `check` evaluates and charges checks, with the numbers in `supplied`. `fast_path` does so for the common case.
+//! - `undo` handles refunds, settlements and resets, and `idempotency` answers repeats.
+//! - `key_commands` adjusts and overrides keys, `blocking` locks keys out, and `inspect` describes keys.
+//! - `plans` assigns keys to plans, `recording` starts their usage records, and `listing` lists both.
+//! - `shares` divides the memory among policies and principals, `eviction` frees capacity in a full table, and `sweep`
+//!   drops fully recovered keys.
+//! - `installed`, `resets`, `assignments` and `session` hold parts of the state, `snapshot` saves and restores it, and
+//!   `split` divides it.
 
 #[cfg(test)]
 mod amendment_tests;

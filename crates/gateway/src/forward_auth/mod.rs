@@ -31,6 +31,8 @@ use quorate_client::layer::Responder;
 use quorate_client::{Client, ErrorKind, Limit, Mode, limit};
 
 pub(crate) use self::file::parse;
+#[cfg(feature = "fuzzing")]
+pub(crate) use self::path::Readings;
 use self::rules::{Found, RuleLimit, Rules};
 use self::target::Target;
 use crate::caps;

@@ -9,11 +9,11 @@ use percent_encoding::percent_decode_str;
 
 /// A path, with and without normalization.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Readings {
+pub(crate) struct Readings {
     /// The path as it was sent.
     pub(super) literal: String,
     /// The distinct results of normalizing it. The first is that of [`normalize`].
-    pub(super) normalized: Vec<String>,
+    pub(crate) normalized: Vec<String>,
 }
 
 /// The treatment of `.` and `..`.
@@ -25,7 +25,7 @@ enum Dots {
 
 impl Readings {
     /// Returns the readings of a path without a query, or `None` if it is too ambiguous.
-    pub(super) fn of(path: &str) -> Option<Readings> {
+    pub(crate) fn of(path: &str) -> Option<Readings> {
         let mut normalized = vec![normalize(path)];
         if path.contains(['%', '\\', ';', '#']) || path.contains("/.") {
             if is_ambiguous(path) {

@@ -1,6 +1,5 @@
 //! Writes results as JSON. Times are in milliseconds, rounded up, and a member without a value is left out.
 
-use std::cmp::Reverse;
 use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Body;
@@ -116,12 +115,9 @@ pub(super) struct RenewedView<'a> {
 
 impl<'a> DecisionView<'a> {
     pub(super) fn new(decision: &'a Decision, handle: Option<&'a Handle>) -> Self {
-        let tightest =
-            decision.limits.iter().filter(|one| (one.limit, one.remaining) == (decision.limit, decision.remaining));
-        let used = tightest.min_by_key(|one| (one.shadow, Reverse(one.reset_after))).map(|one| one.used);
         DecisionView {
             allowed: decision.allowed,
-            state: StateView::new(decision.limit, decision.remaining, used.unwrap_or_default(), decision.reset_after),
+            state: StateView::new(decision.limit, decision.remaining, decision.used(), decision.reset_after),
             retry_after_ms: decision.retry_after.filter(|_| !decision.allowed).map(millis),
             delay_ms: decision.delay.map(millis),
             degraded: decision.degraded,

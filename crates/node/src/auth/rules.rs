@@ -46,21 +46,22 @@ const KEY_MANAGERS: &[Role] = &[Billing, Operator, Admin, Node];
 const ADMINS: &[Role] = &[Admin, Node];
 const NODES: &[Role] = &[Node];
 
-/// A call that operates on keys must pass twice: as a call, and then for each of its operations.
+/// A call that operates on keys must pass twice: as a call, and then for each of its operations. Every role may send a
+/// batch, because a client that is refused one stops batching for all its callers.
 const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Checks/Frames"), ALL),
     (Call("/quorate.v1.Checks/Check"), ALL),
     (Call("/quorate.v1.Checks/ReportFalsePositive"), CLIENTS),
     (Call("/quorate.v1.Topology/Watch"), ALL),
     (Call("/quorate.v1.Limits/Authenticate"), ALL_AND_BILLING),
-    (Call("/quorate.v1.Limits/Check"), ALL),
+    (Call("/quorate.v1.Limits/Check"), ALL_AND_BILLING),
     (Call("/quorate.v1.Limits/Reserve"), CLIENTS),
     (Call("/quorate.v1.Limits/Refund"), CLIENTS),
     (Call("/quorate.v1.Limits/Settle"), CLIENTS),
     (Call("/quorate.v1.Limits/Adjust"), CLIENTS),
     (Call("/quorate.v1.Limits/Renew"), CLIENTS),
     (Call("/quorate.v1.Limits/Release"), CLIENTS),
-    (Call("/quorate.v1.LimitsBatches/Run"), ALL),
+    (Call("/quorate.v1.LimitsBatches/Run"), ALL_AND_BILLING),
     (Call("/quorate.v1.Keys/Adjust"), CLIENTS),
     (Call("/quorate.v1.Keys/Renew"), CLIENTS),
     (Call("/quorate.v1.Keys/Release"), CLIENTS),

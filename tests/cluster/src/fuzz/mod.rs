@@ -8,6 +8,7 @@
 //! fuzzer cannot guess them. Checksum validation is tested separately, by flipping each bit of the seeds and calling
 //! [`Target::load`].
 
+mod access_log;
 mod answer;
 mod apply;
 mod backup;
@@ -22,14 +23,21 @@ mod member;
 mod message;
 mod model;
 mod request;
+mod rules;
 mod snapshot;
 mod snapshot_file;
+mod spelling;
 mod text;
 mod topology;
 
 use std::future::Future;
+use std::io::Write as _;
 
 use quorate_node::disk::{Disk, MemoryDisk};
+use tempfile::NamedTempFile;
+
+/// Maximum length of one diagnostic in bytes.
+const MAX_DIAGNOSTIC_BYTES: usize = 4096;
 
 /// Reads a file and returns its contents as text, or `None` if the reader rejects it.
 pub type Load = fn(&[u8]) -> Option<String>;
@@ -49,6 +57,7 @@ pub struct Target {
 
 /// All fuzz targets.
 pub const TARGETS: &[Target] = &[
+    access_log::TARGET,
     answer::TARGET,
     apply::TARGET,
     backup::TARGET,
@@ -61,8 +70,10 @@ pub const TARGETS: &[Target] = &[
     member::TARGET,
     message::TARGET,
     request::TARGET,
+    rules::TARGET,
     snapshot::TARGET,
     snapshot_file::TARGET,
+    spelling::TARGET,
     text::TARGET,
     topology::TARGET,
 ];
@@ -74,6 +85,13 @@ pub const TARGETS: &[Target] = &[
 pub fn run(name: &str, bytes: &[u8]) {
     let target = TARGETS.iter().find(|target| target.name == name);
     (target.unwrap_or_else(|| panic!("there is no target {name}")).run)(bytes);
+}
+
+/// Returns a temporary file with `bytes`, for a parser that takes a path.
+fn file_with(bytes: &[u8]) -> NamedTempFile {
+    let mut file = NamedTempFile::new().expect("a temporary file");
+    file.write_all(bytes).expect("the file can be written");
+    file
 }
 
 /// Splits the input into chunks, each prefixed with a two-byte length. The last chunk may be truncated.

@@ -8,13 +8,11 @@ use quorate_core::text::diagnostics;
 use quorate_core::{AlgorithmDef, Cost, Micros, Mode, OnFull, OnUnavailable, PolicyDef, Rate, caps};
 use quorate_node::settings::{self, Sources};
 
-use super::Target;
+use super::{MAX_DIAGNOSTIC_BYTES, Target};
 
 pub(super) const TARGET: Target = Target { name: "text", run, seeds, load: None };
 
 const FILE: &str = "a.toml";
-/// Maximum length of one diagnostic in bytes.
-const MAX_DIAGNOSTIC_BYTES: usize = 4096;
 
 fn run(bytes: &[u8]) {
     let Ok(text) = diagnostics::text(bytes) else { return };

@@ -359,6 +359,8 @@ async fn billing_token_manages_only_its_own_plans_overrides_and_usage() {
     ] {
         assert_eq!(caller.refused(route, &body).await, refusal, "{route} {body}");
     }
+    let (_, refusal) = billing.post("check", &acme).await;
+    assert!(refusal.to_string().contains("a check needs the role client, operator or admin"), "{refusal}");
     assert_eq!(billing.ok("plans/unassign", &json!({ "key": "acme" })).await, json!({ "previous": pro }));
     let entry = until("the change is audited", || async {
         admin.audit(AuditQuery::default()).await.ok()?.into_iter().find(|entry| entry.action == "plan.unassign")

@@ -132,7 +132,8 @@ async fn command_line_imports_lists_and_protects_plans() {
         assert_eq!(output.code, 0, "{output:?}");
         output
     };
-    assert_eq!(with_file(&["policy", "apply"], PLANS).code, 0);
+    let applied = with_file(&["policy", "apply"], PLANS);
+    assert!(applied.code == 0 && applied.stdout.contains("with the plans max, pro\n"), "{applied:?}");
     let rows: String = (0..2_500).map(|number| format!("c{number},pro\n")).collect();
     let refused = with_file(&["plan", "import"], &format!("key,plan\n{rows}a,gold\nb,\n"));
     assert!(
@@ -155,9 +156,13 @@ async fn command_line_imports_lists_and_protects_plans() {
     // A file changes only the plans that it defines.
     let policy = PLANS.split("[[plan]]").next().expect("the policy comes first");
     assert_eq!(with_file(&["policy", "apply"], policy).code, 0);
-    for _ in 0..2 {
-        let output = with_file(&["policy", "apply"], "[[plan]]\nname = 'pro'\nlimits.monthly = { limit = 7 }");
-        assert_eq!(output.code, 0, "{output:?}");
+    let edit = "[[plan]]\nname = 'pro'\nlimits.monthly = { limit = 7 }";
+    let validated = with_file(&["policy", "validate"], edit);
+    let warning = "line 1: plan pro names the policy \"monthly\", which is not in this file";
+    assert!(validated.code == 0 && validated.stderr.contains(warning), "{validated:?}");
+    for expected in ["plan pro (limit = 1000000) → (limit = 7)\n", "nothing to change"] {
+        let output = with_file(&["policy", "apply"], edit);
+        assert!(output.code == 0 && output.stdout.contains(expected), "{output:?}");
     }
     assert_eq!(
         ok(&["plan", "ls"]).stdout,
@@ -176,6 +181,12 @@ async fn command_line_imports_lists_and_protects_plans() {
         explained.contains("limit 7 (plan), calendar month (policy), anchor 2026-03-15T00:00:00 (override)"),
         "{explained}"
     );
+    let misspelled = ok(&["usage", "ls", "monthly", "--ended", "--plan", "por", "-o", "csv"]);
+    assert!(misspelled.stderr.contains("no plan is named \"por\""), "{misspelled:?}");
+
+    ok(&["plan", "assign", "c2", "pro", "--anchor", "2026-03-15"]);
+    let imported = with_file(&["plan", "import"], "key,plan\nc2,pro\n");
+    assert_eq!(imported.stderr, "quorate: warning: the key \"c2\" has lost its anchor 2026-03-15T00:00:00\n");
     ok(&["plan", "unassign", "c1"]);
     assert_eq!(quorate(&cluster, &["plan", "unassign", "c1"]).code, 6);
 }

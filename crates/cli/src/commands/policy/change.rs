@@ -26,8 +26,9 @@ pub(super) async fn apply(global: &Global, mut args: ApplyArgs) -> Outcome {
     }
     let active = if args.prune { None } else { Some(connect::admin(global)?.policies().list().await?) };
     let mut merged = policies::merged(&file, active.as_ref().map_or(&[], |set| set.as_slice()), &name)?;
-    if let Some(active) = active.filter(|_| merged != file.defs || file.defs.is_empty() && !file.plans.is_empty()) {
-        // What is taken from the cluster must still be there when it is written back.
+    let has_only_plans = file.defs.is_empty() && !file.plans.is_empty();
+    if let Some(active) = active.filter(|_| merged != file.defs || has_only_plans) {
+        // The update includes policies or plans that were read from the cluster, so it must fail if they have changed.
         args.change.expect_version.get_or_insert(active.version().0);
         if merged.is_empty() {
             let named = file.plans.iter().flat_map(|plan| &plan.limits).map(|(policy, _)| policy.as_str());
@@ -164,7 +165,8 @@ async fn confirm_loss(global: &Global, consent: Consent, what: &str) -> Result<(
 }
 
 /// Prints the changes, and the warnings about them. `apply` holds the new definitions.
-fn show_changes(global: &Global, policies: ChangesView, overrides: OverridePlan, apply: &PolicyUpdate) -> Outcome {
+fn show_changes(global: &Global, mut policies: ChangesView, overrides: OverridePlan, apply: &PolicyUpdate) -> Outcome {
+    policies.list_new_plans(&apply.policies);
     let view = AppliedView { policies, overrides: overrides.edits, resets: ResetView::of_all(&apply.policies, now()) };
     show(global.output, &view)?;
     warn(&view.policies.warnings);

@@ -206,7 +206,7 @@ pub struct ChangeView {
     /// For a changed policy: its previous definition.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub before: Option<PolicyView>,
-    /// For a changed policy: the differences as text, for the table.
+    /// The details for the table: the differences of a changed policy, or the plans of an added one.
     #[serde(skip)]
     pub differences: String,
 }
@@ -249,13 +249,21 @@ fn differences(old: &PolicyDef, updated: &PolicyDef) -> String {
         if name == "plans" {
             return plan_differences(old, updated);
         }
-        let (old, updated) = (before, after);
-        format!("{} {} → {}", if updated.is_some() { name } else { old_name }, text(old), text(updated))
+        format!("{} {} → {}", if after.is_some() { name } else { old_name }, text(before), text(after))
     });
     texts.collect::<Vec<_>>().join(", ")
 }
 
 impl ChangesView {
+    /// Adds to the details of each added policy the plans that name it in `defs`.
+    pub(crate) fn list_new_plans(&mut self, defs: &[PolicyDef]) {
+        for policy in defs.iter().filter(|policy| !policy.plans.is_empty()) {
+            let plans = Vec::from_iter(policy.plans.iter().map(|limit| &*limit.plan)).join(", ");
+            let added = self.changes.iter_mut().find(|change| change.change == "added" && change.name == policy.name);
+            added.into_iter().for_each(|change| change.differences = format!("with the plans {plans}"));
+        }
+    }
+
     /// Returns the kind, the subject and the details of each change.
     fn rows(&self) -> impl Iterator<Item = Row> {
         self.changes.iter().map(|change| (change.change, change.name.clone(), change.differences.clone()))

@@ -22,6 +22,7 @@ mod status;
 pub(super) mod tests;
 mod upgrade;
 
+use std::panic::AssertUnwindSafe;
 use std::sync::Arc;
 
 use quorate_core::{GroupId, NodeId};
@@ -59,8 +60,9 @@ pub struct Admin<C> {
     status_queries: StatusQueries,
     /// The slots for backups in progress, limited per client address.
     backup_slots: PerAddressBudget,
-    /// Counts the keys of plans. Without it, no plan can be removed.
-    keys: Option<Keys<C>>,
+    /// Counts the keys of plans. Without it, no plan can be removed. It is wrapped so that the service stays
+    /// `UnwindSafe`, as released. Counting changes nothing.
+    keys: Option<AssertUnwindSafe<Keys<C>>>,
 }
 
 /// Adds the `Security`, `Certificates`, `Shards` and `PolicyHistory` services to `routes`.
@@ -94,7 +96,7 @@ impl<C: Cluster> Admin<C> {
 
     /// Lets the service ask the shards through `keys`.
     pub(crate) fn with_keys(self, keys: Keys<C>) -> Admin<C> {
-        Admin { keys: Some(keys), ..self }
+        Admin { keys: Some(AssertUnwindSafe(keys)), ..self }
     }
 
     /// Returns the control state. Fails if this node has none yet, or if the request is meant for a different cluster.

@@ -79,8 +79,8 @@ fn calls() -> Vec<String> {
 fn roles_for_call(path: &str) -> &'static str {
     let Some(call) = path.strip_prefix("/quorate.v1.") else { return ANY_AND_BILLING };
     match call.split_once('/').expect("a path has a service and a method") {
-        ("Checks", "Frames" | "Check") | ("Limits", "Check") | ("LimitsBatches", "Run") | ("Topology", "Watch") => ANY,
-        ("Limits", "Authenticate") => ANY_AND_BILLING,
+        ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
+        ("Limits", "Authenticate" | "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
         ("Plans", "Assign" | "Unassign") | ("Keys", "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
@@ -176,10 +176,11 @@ async fn assert_role_has_exactly_its_rights(caller: &Caller, role: &str) {
     }
     let unknown = caller.call(&connection, "/quorate.v1.Admin/Unlisted", Some(b"")).await;
     assert_eq!(unknown.err().map(|(code, _)| code), Some(PERMISSION_DENIED));
-    if !has_role(ANY) {
-        return assert!(caller.frames(true).await.is_err_and(|text| text.contains("has the role billing")));
-    }
     for is_framed in [false, true] {
+        if !has_role(ANY) {
+            assert!(caller.frames(is_framed).await.is_err_and(|text| text.contains("has the role billing")));
+            continue;
+        }
         let mut stream = caller.frames(is_framed).await.expect("the role may open a stream");
         for (name, frame, roles) in commands(SHOP) {
             assert_eq!(is_forbidden(&mut stream, &name, &frame).await, !has_role(roles), "{role} sends {name}");
