@@ -55,6 +55,10 @@ def check_manifests() -> None:
     manifests = namespace.helm("template", "quorate", CHART, "--values", VALUES / "everything.yaml")
     expect(manifests.count("\nimmutable: true\n") == 2, "applying the rendered chart again would replace its Secrets")
     expect('replacement: "${1}/dry-run/quorate"' in manifests, "the Prometheus job is not that of the release")
+    for escrow, count in (("false", 0), ("true", 3)):
+        setting = f"--set=gateway.envoy.configMap=rules,gateway.envoy.escrow={escrow}"
+        manifests = namespace.helm("template", "quorate", CHART, setting)
+        expect(manifests.count("escrow = ") == count, f"gateway.envoy.escrow={escrow} has the wrong effect")
     for mistake, message in MISTAKES.items():
         done = attempt(*INSIDE, "helm", "template", CHART, "--set", mistake)
         expect(done.returncode != 0 and message in done.stderr, f"{mistake} is not refused clearly: {done.stderr}")
