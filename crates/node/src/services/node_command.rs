@@ -157,6 +157,16 @@ fn lost_permits(shard: &Shard, result: &CommandResult, permits: &[v1::HashedChar
     permits.iter().filter(is_lost).map(|permit| permit.index).collect()
 }
 
+/// Returns whether the sender, which has listed `permits`, disagrees with `shard` on which limits of the decision in
+/// `result` are concurrency limits.
+fn has_other_permits(shard: &Shard, result: &CommandResult, permits: &[v1::HashedCharge]) -> bool {
+    let Answer::Decision(decision) = &result.answer else { return false };
+    decision.limits.iter().any(|answer| {
+        let is_listed = permits.iter().any(|permit| permit.index == u32::from(answer.ordinal));
+        shard.policy_defs().get(answer.policy).is_some_and(|policy| policy.algorithm.is_concurrency() != is_listed)
+    })
+}
+
 /// Returns the indexes of the charges of `grant` whose permits do not count in `shard` at `now`.
 pub(super) fn lost_permits_of(shard: &Shard, now: Stamp, grant: &v1::Grant) -> Result<Vec<u32>, v1::Error> {
     let (receipt, charges) = unpack_grant(grant)?;
@@ -215,6 +225,7 @@ pub(super) fn reply(
         replayed,
         range: Some(range_to_wire(shard.range_at(result.receipt.index))),
         current_range: Some(range_to_wire(shard.arc())),
+        has_other_permits: has_other_permits(shard, result, &command.permits),
         ..v1::KeysReply::default()
     };
     if replayed {

@@ -1,12 +1,14 @@
 //! Checker `corrected`: a refund or settlement that was reported as successful is in the log of every shard that made
 //! the charge, however often it was retried. A settlement is logged with the costs that its caller gave. A correction
-//! that was reported as not executed is not in the log. The caller learns the exact number of limits that changed.
+//! that was reported as not executed is not in the log, unless a full shard has refused its overrun there. The caller
+//! learns the exact number of limits that changed.
 //! [`never_twice`](super::never_twice) checks that no correction is executed twice.
 //!
 //! A client corrects charges to its local share by itself, and those corrections are not in any log.
 
 use std::collections::{BTreeMap, HashMap};
 
+use quorate_client::ErrorKind;
 use quorate_core::{Position, Receipt, ShardCommand, ShardId};
 
 use super::CheckResult;
@@ -38,6 +40,12 @@ fn is_part_of(part: &[u64], whole: &[u64]) -> bool {
     part.is_empty() == whole.is_empty() && part.iter().all(|units| rest.any(|other| other == units))
 }
 
+/// Returns whether `call` settles a limit at more than it has reserved.
+fn has_overrun(call: &Call) -> bool {
+    let Call::Settle(limits, actual, _) = call else { return false };
+    limits.iter().zip(actual).any(|(limit, actual)| *actual > limit.cost)
+}
+
 fn sorted<'a>(costs: impl IntoIterator<Item = &'a u64>) -> Vec<u64> {
     let mut costs: Vec<u64> = costs.into_iter().copied().collect();
     costs.sort_unstable();
@@ -65,6 +73,7 @@ pub fn check(ops: &[Op], replays: &BTreeMap<ShardId, Replay>) -> CheckResult {
                 found.len() == charged.len()
                     && (!op.call.is_shard_correction() || sorted(parts().flatten()) == sorted(expected))
             }
+            Outcome::Failed { kind: ErrorKind::TableFull, .. } if has_overrun(&op.call) => true,
             // A correction for several shards may have reached some that had nothing left to refund.
             Outcome::Failed { may_have_charged: false, .. } => found.is_empty() || found.len() < charged.len(),
             _ => true,

@@ -48,6 +48,8 @@ pub(crate) struct Executed<A = Answer> {
     pub(crate) replayed: bool,
     /// The indexes of the limits whose permits a replayed grant no longer holds.
     pub(crate) lost_permits: Vec<u32>,
+    /// Whether the shard's policies have other concurrency limits than those that the command listed.
+    pub(crate) has_other_permits: bool,
     /// The layout with which a claim was first made.
     pub(crate) layout: u32,
     /// The range that the shard owned when it executed the command.
@@ -99,9 +101,9 @@ impl Outgoing {
 impl Executed {
     /// Replaces the answer by what `select` finds in it. Fails if the answer is of another kind.
     pub(crate) fn narrow<A>(self, select: impl FnOnce(Answer) -> Option<A>) -> Result<Executed<A>, Status> {
-        let Executed { receipt, answer, replayed, lost_permits, layout, range, owned_now } = self;
+        let Executed { receipt, answer, replayed, lost_permits, has_other_permits, layout, range, owned_now } = self;
         let answer = select(answer).ok_or_else(|| charged(mismatch(), true))?;
-        Ok(Executed { receipt, answer, replayed, lost_permits, layout, range, owned_now })
+        Ok(Executed { receipt, answer, replayed, lost_permits, has_other_permits, layout, range, owned_now })
     }
 }
 
@@ -139,7 +141,7 @@ impl<C: Cluster> Call<C> {
         let result = outcomes.and_then(|mut outcomes| outcomes.pop()).ok_or_else(|| charged(mismatch(), true))?;
         let status = match result.outcome {
             Outcome::Answer(answer) => {
-                let v1::KeysReply { replayed, lost_permits, range, current_range, .. } = reply;
+                let v1::KeysReply { replayed, lost_permits, has_other_permits, range, current_range, .. } = reply;
                 let layout = if replayed { reply.layout } else { layout };
                 let [range, owned_now] = [range, current_range].map(range_from_wire);
                 return Ok(Executed {
@@ -147,6 +149,7 @@ impl<C: Cluster> Call<C> {
                     answer,
                     replayed,
                     lost_permits,
+                    has_other_permits,
                     layout,
                     range,
                     owned_now,

@@ -45,10 +45,14 @@ impl<C: Cluster> Call<C> {
         }
         let (plan, outcomes) =
             if request.peek { self.peek(plan).await? } else { self.execute(plan, key, &*random).await? };
-        // A policy that seems removed may instead be new to this node, which then cannot tell if it has permits.
+        // A node whose policies are behind may not know which limits have permits: a policy that seems removed may be
+        // new, and another may have changed its algorithm.
         let known = self.state.policy_defs().version();
-        let is_newer = |decided: &Decided| decided.answer.version > known;
-        if plan.missing_policy.is_some() && outcomes.iter().filter_map(Outcome::decided).any(is_newer) {
+        let is_misread = |decided: &Decided| {
+            decided.answer.version > known
+                && (plan.missing_policy.is_some() || (decided.has_other_permits && !request.peek))
+        };
+        if outcomes.iter().filter_map(Outcome::decided).any(is_misread) {
             let problem =
                 "this node has not yet received the policies under which the call was decided; repeat the call";
             return Err(charged(Status::unavailable(problem), true));

@@ -122,9 +122,16 @@ impl MemoryCluster {
     }
 
     pub(super) fn remove_policy(&self, name: &str) {
+        self.change_policies(PutPolicies { remove: vec![name.to_owned()], ..PutPolicies::default() });
+    }
+
+    pub(super) fn apply_policies(&self, file: &str) {
+        self.change_policies(put_of(&quorate_core::policy::file::parse_file(file, "policies").unwrap().defs));
+    }
+
+    fn change_policies(&self, put: PutPolicies) {
         let mut world = self.world();
         let (before, stamp) = (world.state.policy_defs().clone(), world.now);
-        let put = PutPolicies { remove: vec![name.to_owned()], ..PutPolicies::default() };
         let answer = Arc::make_mut(&mut world.state).apply(ControlCommand::PutPolicies(put));
         assert!(matches!(answer, ControlAnswer::Policies { .. }), "{answer:?}");
         let change = PolicyChange::new(&before, world.state.policy_defs());

@@ -127,6 +127,25 @@ async fn node_that_lacks_a_new_policy_does_not_replay_its_permit() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn node_that_lacks_a_new_algorithm_issues_no_wrong_permit_handle() {
+    for (policy, algorithm, has_permit) in
+        [("api", "'concurrency', ttl = '1h'", true), ("jobs", "'sliding_log', window = '1h'", false)]
+    {
+        let cluster = MemoryCluster::new();
+        let (limits, behind) = ([limit(policy, "a", 1)], std::sync::Arc::clone(&cluster.world().state));
+        cluster.apply_policies(&format!("policy = [{{ name = '{policy}', limit = 1, algorithm = {algorithm} }}]"));
+        let current = std::mem::replace(&mut cluster.world().state, behind);
+        let status = cluster.check(&limits, "k").await.unwrap_err();
+        assert!(status.message().contains("has not yet received the policies"), "{status}");
+        assert!(is_allowed(&cluster.check(&[limit("bucket", "a", 1)], "").await.unwrap()), "other policies work");
+
+        cluster.world().state = current;
+        let repeat = cluster.check(&limits, "k").await.unwrap();
+        assert_eq!((is_allowed(&repeat), repeat.permit_handle.is_some()), (true, has_permit));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn repeat_gets_its_answer_after_its_policy_is_removed() {
     for key in (0..4).map(|number| format!("request-{number}")) {
         let cluster = MemoryCluster::new();
