@@ -59,7 +59,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let arguments = ["--auto-split=false".to_owned(), format!("--memory-state-bytes={}", 8_u64 << 30)];
         let (admin, addresses) =
             Nodes { arguments: &arguments, ..Nodes::with_defaults(&quorated) }.start(&mut servers).await?;
-        admin.policies().apply(policies(fill::LIMIT)?).await.map_err(client_error)?;
+        admin.policies().apply(policies(fill::LIMIT / 2)?).await.map_err(client_error)?;
         let client = connect(Client::builder().deadline(paced::DEADLINE), &addresses).await?;
         wait_until_ready(&client, POLICY).await?;
         println!("{} keys of {} bytes, {} checks/s, {}", args.keys, text(0).len(), args.rate, machine::describe());
@@ -71,7 +71,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         export.args(["--endpoints", &addresses.join(","), "usage", "ls", POLICY, "-o", "csv"]).stdout(Stdio::null());
         phase(&paced, "before", sleep(BASELINE).map(Ok)).await?;
         phase(&paced, "editing the plan", async {
-            admin.policies().apply(policies(2 * fill::LIMIT)?).await.map_err(client_error)?;
+            admin.policies().apply(policies(fill::LIMIT)?).await.map_err(client_error)?;
             sleep(BASELINE).await;
             Ok(())
         })

@@ -38,12 +38,20 @@ pub struct Connection {
 }
 
 impl Connection {
+    /// Returns the certificates that the node has presented, or `None` in plaintext.
+    #[doc(hidden)]
+    pub fn certificates(&self) -> Chain {
+        match &self.stream {
+            Stream::Plain(_) => None,
+            Stream::Tls(tls) => tls.get_ref().1.peer_certificates().map(<[_]>::to_vec),
+        }
+    }
+
     fn report_first_read(&mut self, read: Result<&[u8], &io::Error>) {
         let response = match (&self.stream, read) {
             (Stream::Plain(_), Err(_)) | (_, Ok([])) => return,
             (Stream::Plain(_), Ok(bytes)) if bytes.starts_with(&TLS_ALERT) => Err(HandshakeError::plaintext_to_tls()),
-            (Stream::Plain(_), Ok(_)) => Ok(None),
-            (Stream::Tls(tls), Ok(_)) => Ok(tls.get_ref().1.peer_certificates().map(<[_]>::to_vec)),
+            (_, Ok(_)) => Ok(self.certificates()),
             (Stream::Tls(_), Err(error)) => Err(HandshakeError::from_client_io(error)),
         };
         if let Some(responded) = self.responded.take() {

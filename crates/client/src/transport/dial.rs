@@ -94,7 +94,8 @@ impl Connector {
 
     /// Opens a connection to the node at `address` that carries no HTTP/2. The caller bounds the wait, because the name
     /// lookup has no timeout.
-    pub(super) async fn connect(mut self, address: &str) -> Result<Connection, StdError> {
+    #[doc(hidden)]
+    pub async fn connect(mut self, address: &str) -> Result<Connection, StdError> {
         let uri = format!("http://{address}").parse()?;
         Ok(self.call(uri).await?.into_inner())
     }

@@ -67,8 +67,7 @@ impl Grpc {
         let (metadata, dialed) = (request.metadata().clone(), dial(address, &self.credentials).await?);
         let mut client = ChecksClient::new(dialed.channel.clone()).max_decoding_message_size(MESSAGE_BYTES);
         let response = client.frames(request).await.map_err(|e| call_error(dialed, &e))?;
-        let offer = response.metadata().get(framing::OFFER).and_then(|offer| offer.to_str().ok());
-        let is_offered = offer.is_some_and(|offer| offer.split(',').any(|version| version.trim() == framing::VERSION));
+        let is_offered = framing::is_offered(response.metadata());
         let answers = response.into_inner().map(|answer| answer.map_err(|e| wire_error(&e))).boxed();
         Ok((answers, is_offered.then_some(metadata)))
     }

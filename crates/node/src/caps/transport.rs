@@ -25,6 +25,10 @@ pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 pub const LINK_PING_INTERVAL: Duration = Duration::from_secs(2);
 /// Timeout for the response to a ping on a link.
 pub const LINK_PING_TIMEOUT: Duration = Duration::from_secs(2);
+/// The keepalive interval of a link that uses the framing. Two and a half of them equal a ping's interval and timeout.
+pub(crate) const LINK_KEEPALIVE_INTERVAL: Duration = Duration::from_millis(1_600);
+/// Timeout for opening a link's framed connection. Calls wait meanwhile, and afterward the link stays on gRPC.
+pub(crate) const LINK_FRAMING_TIMEOUT: Duration = Duration::from_millis(250);
 /// Initial backoff after a failed attempt to connect to another node.
 pub const RECONNECT_MIN_BACKOFF: Duration = Duration::from_millis(50);
 /// Maximum backoff between attempts to connect to another node.

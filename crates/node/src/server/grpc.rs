@@ -2,12 +2,13 @@
 //! limits and the graceful shutdown. Connections that begin with the framing's preface go to [`framed`].
 
 use std::convert::Infallible;
-use std::future::{Future, ready};
+use std::future::{Future, poll_fn, ready};
 use std::pin::pin;
 use std::sync::Arc;
 
-use futures::future::BoxFuture;
+use futures::future::{self, BoxFuture};
 use futures::{FutureExt as _, StreamExt as _, stream};
+use quorate_proto::framing::WakeFlag;
 use quorate_tls::Tls;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -116,7 +117,14 @@ impl Port {
             Status::unauthenticated(reason)
         };
         if is_framed {
-            framed::serve(connection, caller, self.services.clone(), ended.boxed()).boxed().await;
+            let cut_off = async {
+                drop(stopping.wait_for(|stopping| *stopping).await);
+                sleep(caps::CONNECTION_END_GRACE).await;
+            };
+            // The flag keeps the polls of `cut_off` off the path of every frame.
+            let (mut cut_off, mut is_woken) = (pin!(cut_off), WakeFlag::default());
+            let serving = framed::serve(connection, caller, self.services.clone(), ended.boxed()).boxed();
+            future::select(serving, poll_fn(|cx| is_woken.poll(cx, |cx| cut_off.as_mut().poll(cx)))).await;
         } else {
             serve_http2(connection, self.services.clone(), ended.boxed(), stopping).boxed().await;
         }

@@ -9,8 +9,7 @@ use futures::future::ready;
 use futures::{Stream, StreamExt, stream};
 use quorate_client::{CheckSpec, Client, ErrorKind, Fallback, LimitDecision};
 use quorate_proto::convert::receipt_to_wire;
-use quorate_proto::{framing, v1};
-use tonic::metadata::MetadataValue;
+use quorate_proto::v1;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::errors::{NO_CLUSTER, check_cluster_id};
@@ -103,10 +102,7 @@ impl v1::checks_server::Checks for Checks {
         let trailing_error =
             stream::once(ready(input_error)).filter_map(|input_error| ready(input_error.get().cloned().map(Err)));
         let mut response = Response::<Self::FramesStream>::new(Box::pin(answers.chain(trailing_error)));
-        // A gRPC caller sees the offer. If this call is the handshake of a framed connection, the server takes the
-        // upgrade instead.
-        response.metadata_mut().insert(framing::OFFER, MetadataValue::from_static(framing::VERSION));
-        response.extensions_mut().insert(upgrade);
+        upgrade.offer(&mut response);
         Ok(response)
     }
 

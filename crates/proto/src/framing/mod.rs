@@ -1,4 +1,5 @@
-//! The framing: length-prefixed messages on a byte stream, which carry a frame stream more cheaply than gRPC does.
+//! The framing: length-prefixed messages on a byte stream, which carry a streaming call more cheaply than gRPC does.
+//! The call is a client's `Checks/Frames`, or a node's `Peer/Exchange`.
 //!
 //! ```text
 //!  client ─► PREFACE, headers ─► data (Frame) …
@@ -30,9 +31,11 @@ use tokio::time::{Instant, Sleep, sleep};
 pub use self::wake_flag::WakeFlag;
 use crate::codec::{self, Shaped};
 
-/// Metadata key on the response to `Checks/Frames`. Its value lists the versions of the framing that the node accepts
-/// on the same port, separated by commas.
+/// Metadata key on the response to a call that can be framed. Its value lists the versions of the framing that the node
+/// accepts on the same port, separated by commas.
 pub const OFFER: &str = "quorate-framing";
+/// The header of a handshake that has the path of its call. Without it, the call is `Checks/Frames`.
+pub const CALL: &str = "quorate-call";
 /// The version that this module implements.
 pub const VERSION: &str = "1";
 /// The first bytes that a client sends. They are as long as HTTP/2's preface and differ from it in the first byte, so
@@ -56,6 +59,12 @@ const CLOSE: u8 = 4;
 
 /// The kind and the payload of a message.
 type RawMessage<'a> = (u8, &'a [u8]);
+
+/// Returns whether the `metadata` of a response offers this version of the framing.
+pub fn is_offered(metadata: &tonic::metadata::MetadataMap) -> bool {
+    let offer = metadata.get(OFFER).and_then(|offer| offer.to_str().ok());
+    offer.is_some_and(|offer| offer.split(',').any(|version| version.trim() == VERSION))
+}
 
 /// The reason why a framed connection cannot be used any more.
 #[derive(Debug, thiserror::Error)]
@@ -121,6 +130,11 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Framed<T> {
             tick: Box::pin(sleep(keepalive_interval / TICKS_PER_INTERVAL)),
             silent_ticks: 0,
         }
+    }
+
+    /// Changes the maximum size of the data messages that are accepted.
+    pub fn set_max_data_bytes(&mut self, bytes: usize) {
+        self.max_data_bytes = bytes;
     }
 
     /// Queues a data message. The caller bounds the queue by [`unsent_bytes`](Self::unsent_bytes).

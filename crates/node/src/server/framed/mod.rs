@@ -1,8 +1,8 @@
 //! Serves a connection that uses [the framing](quorate_proto::framing) instead of HTTP/2.
 //!
-//! The handshake becomes a call of `Checks/Frames` with the client's headers and no messages. It passes through the
-//! same layers and handler as a gRPC call, so both are admitted by the same rules. The handler returns an [`Upgrade`],
-//! which then receives the frames.
+//! The handshake becomes a call of `Checks/Frames` or `Peer/Exchange`, with the caller's headers and no messages. It
+//! passes through the same layers and handler as a gRPC call, so both are admitted by the same rules. The handler
+//! returns an [`Upgrade`], which then receives the frames. On a link between nodes, a frame is a batch of calls.
 //!
 //! Invariants:
 //! - One task reads the frames, submits them and writes the answers. Answers that are ready together share a write.
@@ -21,29 +21,32 @@ use std::task::{Context, Poll, ready};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::{Extensions, HeaderMap, Method, Request, Response, Uri};
-use quorate_proto::framing::{Framed, FramingError, WakeFlag};
+use prost::Message;
+use quorate_proto::codec::Shaped;
+use quorate_proto::framing::{self, Framed, FramingError, WakeFlag};
 use quorate_proto::v1;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tonic::body::Body;
+use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 use tower::{Service, ServiceExt as _};
 
 use super::connections::Caller;
-use super::memory_budget::{self, FRAMES_PATH};
+use super::memory_budget::{self, EXCHANGE_PATH, FRAMES_PATH};
 use super::per_address::Share;
 use crate::caps;
 
 /// Answers the frames of one connection.
-pub(crate) trait FrameHandler: Send {
+pub(crate) trait FrameHandler<Frame = v1::Frame, Answer = v1::FrameAnswer>: Send {
     /// Returns whether another frame may be submitted.
     fn has_space(&self) -> bool;
 
     /// Starts handling `frame`, which it may modify.
-    fn submit(&mut self, frame: &mut v1::Frame);
+    fn submit(&mut self, frame: &mut Frame);
 
     /// Returns the next answer, or `None` if every submitted frame has been answered.
-    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Option<v1::FrameAnswer>>;
+    fn poll_answer(&mut self, cx: &mut Context<'_>) -> Poll<Option<Answer>>;
 
     /// Resolves when the caller has lost the right to send frames. The connection is then closed with this reason.
     fn poll_refusal(&mut self, _: &mut Context<'_>) -> Poll<Status> {
@@ -53,11 +56,20 @@ pub(crate) trait FrameHandler: Send {
 
 /// A response extension with which a service accepts a framed connection.
 #[derive(Clone)]
-pub(crate) struct Upgrade {
+pub(crate) struct Upgrade<Frame = v1::Frame, Answer = v1::FrameAnswer> {
     /// The extensions of the request, which identify the caller's memory budget.
     pub(crate) call: Extensions,
     /// Creates the connection's handler, given a share of that budget.
-    pub(crate) handler: Arc<dyn Fn(Share) -> Box<dyn FrameHandler> + Send + Sync>,
+    pub(crate) handler: Arc<dyn Fn(Share) -> Box<dyn FrameHandler<Frame, Answer>> + Send + Sync>,
+}
+
+impl<Frame: Clone + 'static, Answer: Clone + 'static> Upgrade<Frame, Answer> {
+    /// Adds the upgrade to `response`. A gRPC caller then sees the offer of the framing. If the call is the handshake of
+    /// a framed connection, the server takes the upgrade instead.
+    pub(crate) fn offer<T>(self, response: &mut tonic::Response<T>) {
+        response.metadata_mut().insert(framing::OFFER, MetadataValue::from_static(framing::VERSION));
+        response.extensions_mut().insert(self);
+    }
 }
 
 /// Serves the framed connection `io` until it ends. If `ended` resolves first, it reads no more frames, answers the
@@ -69,13 +81,7 @@ where
 {
     let mut framed = Framed::new(io, caps::CLIENT_MESSAGE_BYTES, caps::KEEPALIVE_INTERVAL);
     let from = caller.address;
-    let reason = match accept(&mut framed, caller, services, ended).await {
-        Ok(mut connection) => match poll_fn(|cx| connection.poll(&mut framed, cx)).await {
-            Ok(()) => return,
-            Err(reason) => reason,
-        },
-        Err(reason) => reason,
-    };
+    let Err(reason) = run(&mut framed, caller, services, ended).await else { return };
     tracing::debug!(%from, %reason, "closing a framed connection");
     framed.send_close(&reason.to_string());
     // The buffers are no longer reserved, so do not wait for a client that is not reading.
@@ -96,26 +102,49 @@ fn refusal_prefix(status: &Status) -> &'static str {
     if matches!(status.code(), Code::Unauthenticated | Code::PermissionDenied) { "access refused: " } else { "" }
 }
 
-/// Performs the node's side of the handshake.
-async fn accept<T, S>(
+/// Performs the node's side of the handshake, and then serves the call.
+async fn run<T, S>(
     framed: &mut Framed<T>,
     caller: Caller,
     services: S,
     ended: BoxFuture<'static, Status>,
-) -> Result<OpenConnection, CloseReason>
+) -> Result<(), CloseReason>
 where
     T: AsyncRead + AsyncWrite + Unpin,
     S: Service<Request<Body>, Response = Response<Body>, Error = Infallible>,
 {
     let received = timeout(caps::PREFACE_TIMEOUT, framed.receive_request()).await;
-    let headers = received.map_err(|_| Status::deadline_exceeded("timed out waiting for the handshake"))??;
+    let mut headers = received.map_err(|_| Status::deadline_exceeded("timed out waiting for the handshake"))??;
+    let path = match headers.remove(framing::CALL) {
+        None => FRAMES_PATH,
+        Some(path) if path == EXCHANGE_PATH => EXCHANGE_PATH,
+        Some(_) => return Err(Status::unimplemented("this call is served only by gRPC").into()),
+    };
     let mut request = Request::new(Body::empty());
-    (*request.method_mut(), *request.uri_mut()) = (Method::POST, Uri::from_static(FRAMES_PATH));
+    (*request.method_mut(), *request.uri_mut()) = (Method::POST, Uri::from_static(path));
     *request.headers_mut() = headers;
     request.extensions_mut().insert(caller);
     let Ok(response) = services.oneshot(request).await;
+    if path == EXCHANGE_PATH {
+        framed.set_max_data_bytes(caps::PEER_MESSAGE_BYTES);
+        upgrade::<T, v1::PeerRequests, v1::PeerResponses>(framed, response, ended).await
+    } else {
+        upgrade::<T, v1::Frame, v1::FrameAnswer>(framed, response, ended).await
+    }
+}
+
+/// Serves the connection with the [`Upgrade`] in the `response` to its handshake. Fails if that is a refusal.
+async fn upgrade<
+    T: AsyncRead + AsyncWrite + Unpin,
+    Frame: Message + Default + Shaped + 'static,
+    Answer: Message + 'static,
+>(
+    framed: &mut Framed<T>,
+    response: Response<Body>,
+    ended: BoxFuture<'static, Status>,
+) -> Result<(), CloseReason> {
     let (response, call) = response.into_parts();
-    let upgrade = response.extensions.get::<Upgrade>();
+    let upgrade = response.extensions.get::<Upgrade<Frame, Answer>>();
     let share = || memory_budget::share(&upgrade?.call);
     let (Some(upgrade), Some(answers), Some(buffers)) = (upgrade, share(), share()) else {
         let refusal = Status::from_header_map(&response.headers);
@@ -123,12 +152,14 @@ where
     };
     framed.send_headers(&HeaderMap::new());
     let (handler, refusals_woken) = ((upgrade.handler)(answers), WakeFlag::default());
-    Ok(OpenConnection { handler, buffers, ended, refusals_woken, input_end: None, _call: call })
+    let mut connection = OpenConnection { handler, buffers, ended, refusals_woken, input_end: None, _call: call };
+    drop(response);
+    poll_fn(|cx| connection.poll(framed, cx)).await
 }
 
 /// The state of a connection after its handshake.
-struct OpenConnection {
-    handler: Box<dyn FrameHandler>,
+struct OpenConnection<Frame, Answer> {
+    handler: Box<dyn FrameHandler<Frame, Answer>>,
     /// The bytes reserved for the connection's buffers.
     buffers: Share,
     /// Resolves when the connection's certificate is no longer accepted.
@@ -141,7 +172,7 @@ struct OpenConnection {
     _call: Body,
 }
 
-impl OpenConnection {
+impl<Frame: Message + Default + Shaped, Answer: Message> OpenConnection<Frame, Answer> {
     fn poll<T>(&mut self, framed: &mut Framed<T>, cx: &mut Context<'_>) -> Poll<Result<(), CloseReason>>
     where
         T: AsyncRead + AsyncWrite + Unpin,

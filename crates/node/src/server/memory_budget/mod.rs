@@ -40,16 +40,18 @@ use crate::mutex::locked;
 
 /// The method that carries a client's frames.
 pub(super) const FRAMES_PATH: &str = "/quorate.v1.Checks/Frames";
+/// The method that carries one node's calls to another.
+pub(crate) const EXCHANGE_PATH: &str = "/quorate.v1.Peer/Exchange";
 /// The methods whose requests are streams.
 const STREAMING_PATHS: [&str; 5] = [
     FRAMES_PATH,
-    "/quorate.v1.Peer/Exchange",
+    EXCHANGE_PATH,
     "/quorate.v1.Peer/InstallSnapshot",
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/grpc.reflection.v1alpha.ServerReflection/ServerReflectionInfo",
 ];
 /// The methods between nodes that queue extra response data inside the node, and so reserve more bytes.
-const PEER_PATHS: [&str; 2] = ["/quorate.v1.Peer/Exchange", "/quorate.v1.Peer/FetchSnapshot"];
+const PEER_PATHS: [&str; 2] = [EXCHANGE_PATH, "/quorate.v1.Peer/FetchSnapshot"];
 /// Path prefixes of the calls from nodes, operators and health checkers, which use the privileged budget. So do client
 /// calls that a node makes, marked with [`NODE`].
 const PRIVILEGED_PATHS: [&str; 8] = [

@@ -18,10 +18,11 @@
 use std::collections::HashMap;
 
 use bytes::Bytes;
+use futures::future::OptionFuture;
 use futures::stream::{self, BoxStream};
 use futures::{FutureExt as _, Stream, StreamExt};
 use quorate_core::NodeId;
-use quorate_proto::v1;
+use quorate_proto::{framing, v1};
 use quorate_tls::Tls;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Duration, Instant};
@@ -29,6 +30,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 use super::connection::{add_identity, client, connect, status_message};
+use super::framed;
 use crate::caps;
 use crate::identity::Identity;
 use crate::tls::NodeTls;
@@ -117,7 +119,7 @@ async fn open(
     let mut request = tonic::Request::new(ReceiverStream::new(requests));
     add_identity(request.metadata_mut(), me, to);
     let unreachable = |problem: String| CallError::Unreachable { node: to, problem };
-    let mut client = client(channel);
+    let (mut client, metadata) = (client(channel), request.metadata().clone());
     let response = tokio::time::timeout(caps::PEER_CONNECT_TIMEOUT, client.exchange(request)).await;
     let response = response.map_err(|_| {
         unreachable(format!(
@@ -135,8 +137,15 @@ async fn open(
             _ => unreachable(status_message(&status)),
         }
     })?;
+    let address = directory.address(to).filter(|_| framing::is_offered(response.metadata()));
+    let framed = OptionFuture::from(address.as_deref().map(|address| framed::open(address, metadata, &tls, &chain)));
+    let log = |problem| tracing::debug!(to = to.0, %problem, "cannot open a framed link; staying on gRPC");
+    let (outgoing, responses) = match framed.await.and_then(|opened| opened.map_err(log).ok()) {
+        Some(framed) => framed,
+        None => (outgoing, response.into_inner().boxed()),
+    };
     let end = |problem: &str| Err(Status::unavailable(problem));
-    let responses = response.into_inner().chain(stream::iter([end(STREAM_ENDED)]));
+    let responses = responses.chain(stream::iter([end(STREAM_ENDED)]));
     let distrusted = tls.distrusted(chain, Tls::trusts_server).boxed();
     let after_distrust =
         stream::iter([end("the peer's certificate has expired or been revoked, or its CA is no longer trusted")]);

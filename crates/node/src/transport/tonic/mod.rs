@@ -1,9 +1,10 @@
 //! The production transport: gRPC between nodes.
 //!
-//! Each node keeps one connection with one stream to every other node, opened on first use. HTTP/2 pings detect a
-//! silently vanished peer within seconds.
+//! Each node keeps one connection with one stream to every other node, opened on first use. It starts on gRPC, and moves
+//! to the cheaper framing if the peer offers that. Pings detect a silently vanished peer within seconds.
 
 mod connection;
+mod framed;
 mod join;
 mod link;
 mod server;

@@ -24,9 +24,11 @@ use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::connection::{TO, cluster_of, metadata_value};
+use super::framed::FramedCalls;
 use super::snapshot::{next_part, snapshot_from_wire, snapshot_to_wire};
 use crate::caps;
 use crate::identity::Identity;
+use crate::server::framed::Upgrade;
 use crate::transport::{Call, Handler};
 
 /// The future response to a call.
@@ -51,8 +53,13 @@ impl PeerService {
     ) -> Result<Response<ReceiverStream<Result<v1::PeerResponses, Status>>>, Status> {
         self.admit(request.metadata())?;
         let (outgoing, responses) = mpsc::channel(caps::LINK_MESSAGES);
+        let (handler, mut response) = (Arc::clone(&self.handler), Response::new(ReceiverStream::new(responses)));
+        let framed = move |_| {
+            Box::new(FramedCalls::new(|incoming, outgoing| serve(Arc::clone(&handler), incoming, outgoing))) as _
+        };
+        Upgrade { call: request.extensions().clone(), handler: Arc::new(framed) }.offer(&mut response);
         tokio::spawn(serve(self.handler.clone(), request.into_inner(), outgoing));
-        Ok(Response::new(ReceiverStream::new(responses)))
+        Ok(response)
     }
 
     /// Receives a snapshot from a peer and installs it.

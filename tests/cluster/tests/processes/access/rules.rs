@@ -176,6 +176,8 @@ async fn assert_role_has_exactly_its_rights(caller: &Caller, role: &str) {
     }
     let unknown = caller.call(&connection, "/quorate.v1.Admin/Unlisted", Some(b"")).await;
     assert_eq!(unknown.err().map(|(code, _)| code), Some(PERMISSION_DENIED));
+    let refusal = caller.refusal_of_framed_link().await;
+    assert_eq!(refusal.contains("needs a node certificate"), role != "node", "{role}: {refusal}");
     for is_framed in [false, true] {
         if !has_role(ANY) {
             assert!(caller.frames(is_framed).await.is_err_and(|text| text.contains("has the role billing")));

@@ -95,6 +95,13 @@ impl Caller {
         }
     }
 
+    /// Returns the reason for which the node refuses a framed link. The handshake names no cluster, so it always does.
+    pub(super) async fn refusal_of_framed_link(&self) -> String {
+        let (mut framed, mut headers) = (Framed::new(self.connect().await, 0, Duration::from_secs(60)), self.headers());
+        headers.insert(quorate_proto::framing::CALL, http::HeaderValue::from_static("/quorate.v1.Peer/Exchange"));
+        framed.request(&headers).await.expect_err("the link is refused").to_string()
+    }
+
     /// Opens a stream of frames, over the framing or else over gRPC. Fails with the node's reason.
     pub(super) async fn frames(&self, is_framed: bool) -> Result<Frames, String> {
         if !is_framed {
