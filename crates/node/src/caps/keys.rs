@@ -40,6 +40,10 @@ pub const RECENT_DENIALS_PER_KEY: usize = 5;
 pub const DENIAL_LOG_LINES: usize = 8;
 /// Maximum number of overrides, assignments or keys with usage in one request or page.
 pub const OVERRIDES_PER_CALL: usize = 1_000;
+/// Maximum number of keys that a leader lists in one step. It decides no checks meanwhile.
+pub(crate) const LISTING_STEP_KEYS: usize = 100;
+/// Pause between two steps of a listing within a shard, which leaves most of the CPU time to checks.
+pub(crate) const LISTING_STEP_DELAY: Duration = Duration::from_millis(1);
 /// If a call changes more keys of one policy or plan than this, the audit log gets one entry for all of them.
 pub const OVERRIDES_AUDITED_SINGLY: usize = 100;
 /// Timeout of one attempt to reach a shard's leader, if the call can be repeated.

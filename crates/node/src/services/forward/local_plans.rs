@@ -13,6 +13,7 @@ use tokio::sync::mpsc;
 use super::Forwarder;
 use super::local::{fingerprint, read};
 use crate::auth::Scope;
+use crate::caps;
 use crate::control::ControlState;
 use crate::services::admin::Cluster;
 use crate::services::ingress::{ShardHandle, error, upgrading};
@@ -84,7 +85,7 @@ impl<C: Cluster> Forwarder<C> {
         self.confirm_leadership(handle, false, budget).await?;
         let (plan, from) = (Some(&*request.plan).filter(|plan| !plan.is_empty()), Cursor::from_bytes(cursor));
         let (page, reply) = read(handle, |shard| {
-            with_position(shard, shard.assignments(plan, from.unwrap_or_default(), request.page_size as usize))
+            with_position(shard, shard.assignments(plan, from.unwrap_or_default(), step_size(request.page_size)))
         })?;
         Ok(v1::KeysReply { members: page.iter().map(assignment_to_wire).collect(), ..reply })
     }
@@ -109,7 +110,7 @@ impl<C: Cluster> Forwarder<C> {
         let from = Cursor::from_bytes(cursor);
         self.confirm_leadership(handle, from.is_none(), budget).await?;
         let (page, reply) = read(handle, |shard| {
-            let (policy, max) = (recording_policy(shard, &request.policy)?, request.page_size as usize);
+            let (policy, max) = (recording_policy(shard, &request.policy)?, step_size(request.page_size));
             Ok(with_position(shard, shard.recorded_usage(shard.stamp(), policy, from.unwrap_or_default(), max)))
         })??;
         let wanted = page.iter().filter(|window| is_wanted(request, window));
@@ -148,6 +149,10 @@ impl<C: Cluster> Forwarder<C> {
         }
         Ok(())
     }
+}
+
+fn step_size(page_size: u32) -> usize {
+    caps::LISTING_STEP_KEYS.min(page_size as usize)
 }
 
 /// Returns the items of `page`, and a reply that says where the listing continues.

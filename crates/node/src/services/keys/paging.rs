@@ -102,8 +102,9 @@ impl<C: Cluster> Call<C> {
             if items.len() >= size || (is_mid_shard && 2 * items.len() > size) || self.time_left() < half_time {
                 break;
             }
-            // A local leader answers without waiting, and checks share this thread.
-            tokio::task::yield_now().await;
+            if is_mid_shard {
+                tokio::time::sleep(caps::LISTING_STEP_DELAY).await;
+            }
         }
         Ok(items)
     }

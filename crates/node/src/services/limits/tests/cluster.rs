@@ -126,7 +126,8 @@ impl MemoryCluster {
     }
 
     pub(super) fn apply_policies(&self, file: &str) {
-        self.change_policies(put_of(&quorate_core::policy::file::parse_file(file, "policies").unwrap().defs));
+        let put = put_of(&quorate_core::policy::file::parse_file(file, "policies").unwrap().defs);
+        self.change_policies(put.by(&quorate_proto::capabilities::Capabilities::current(), ShardVersion::NEWEST.get()));
     }
 
     fn change_policies(&self, put: PutPolicies) {
