@@ -4,6 +4,7 @@
 /** @import { Answer, Call } from "./transport.js" */
 
 const { QuorateError } = require("./error.js");
+const { AMOUNTS, CALL, CHECK, CLIENT, KEYED, PEEK, RESERVE, only } = require("./options.js");
 const { Transport } = require("./transport.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
@@ -25,11 +26,26 @@ function keyText(key) {
 }
 
 /**
- * @param {Api.Limit} limit
+ * @param {Api.Limit} one
  * @returns {object}
  */
-function limitBody({ policy, key, cost, limit, windowMs }) {
+function limitBody(one) {
+  const { policy, key, cost, limit, windowMs } = only(one, ["policy", "key"], AMOUNTS);
   return { policy, key: keyText(key), cost, limit, window_ms: windowMs };
+}
+
+/**
+ * Divides the options of a call about one key into its limit and the others, which must be among `names`.
+ * @template {Api.Amounts} T
+ * @param {string} policy
+ * @param {Api.Key} key
+ * @param {T} options
+ * @param {string[]} names
+ * @returns {[Api.Limit, Omit<T, keyof Api.Amounts>]}
+ */
+function single(policy, key, options, names) {
+  const { cost, limit, windowMs, ...others } = only(options, AMOUNTS, names);
+  return [{ policy, key, cost, limit, windowMs }, others];
 }
 
 /**
@@ -88,7 +104,7 @@ class Client {
 
   /** @param {Api.ClientOptions | string} [options] */
   constructor(options = {}) {
-    const settings = typeof options === "string" ? { url: options } : options;
+    const settings = typeof options === "string" ? { url: options } : only(options, CLIENT);
     this.#transport = new Transport(settings);
     this.#timeoutMs = settings.timeoutMs ?? CHECK_TIMEOUT_MS;
     this.#onUnavailable = outageChoice(settings.onUnavailable ?? "throw");
@@ -96,11 +112,13 @@ class Client {
 
   /** @type {Api.Client["check"]} */
   async check(policy, key, options = {}) {
-    return this.checkAll([{ ...options, policy, key }], options);
+    const [limit, others] = single(policy, key, options, CHECK);
+    return this.checkAll([limit], others);
   }
 
   /** @type {Api.Client["checkAll"]} */
   async checkAll(limits, options = {}) {
+    only(options, CHECK);
     const body = { limits: limits.map(limitBody), max_delay_ms: options.maxDelayMs, refundable: options.refundable };
     // A key would keep a plain check from being batched.
     const idempotencyKey = options.idempotencyKey ?? (options.refundable ? crypto.randomUUID() : undefined);
@@ -109,17 +127,20 @@ class Client {
 
   /** @type {Api.Client["peek"]} */
   async peek(policy, key, options = {}) {
-    const body = { ...limitBody({ ...options, policy, key }), max_delay_ms: options.maxDelayMs };
+    const [limit] = single(policy, key, options, PEEK);
+    const body = { ...limitBody(limit), max_delay_ms: options.maxDelayMs };
     return this.#decide({ route: "peek", body, isRepeatable: true }, options);
   }
 
   /** @type {Api.Client["reserve"]} */
   async reserve(policy, key, options = {}) {
-    return this.reserveAll([{ ...options, policy, key }], options);
+    const [limit, others] = single(policy, key, options, RESERVE);
+    return this.reserveAll([limit], others);
   }
 
   /** @type {Api.Client["reserveAll"]} */
   async reserveAll(limits, options = {}) {
+    only(options, RESERVE);
     return decision(await this.#once("reserve", { limits: limits.map(limitBody), ttl_ms: options.ttlMs }, options));
   }
 
@@ -135,7 +156,8 @@ class Client {
 
   /** @type {Api.Client["takePermit"]} */
   async takePermit(policy, key, options = {}) {
-    return decision(await this.#once("permits/take", limitBody({ ...options, policy, key }), options));
+    const [limit] = single(policy, key, options, KEYED);
+    return decision(await this.#once("permits/take", limitBody(limit), options));
   }
 
   /** @type {Api.Client["renewPermit"]} */
@@ -151,12 +173,14 @@ class Client {
 
   /** @type {Api.Client["adjust"]} */
   async adjust(policy, key, units, options = {}) {
+    only(options, KEYED, ["windowMs"]);
     const body = { policy, key: keyText(key), units, window_ms: options.windowMs };
     return camelCased((await this.#once("adjust", body, options)).body);
   }
 
   /** @type {Api.Client["reset"]} */
   async reset(policy, key, options = {}) {
+    only(options, CALL);
     const answer = await this.#operate({ route: "reset", body: { policy, key: keyText(key) } }, options);
     return Boolean(answer.body.had_state);
   }
@@ -203,7 +227,7 @@ class Client {
    */
   async #withHandle(route, body, options) {
     if (typeof body.handle !== "string") throw new TypeError("there is no handle; a denied call has none");
-    return (await this.#operate({ route, body, isRepeatable: true }, options)).body;
+    return (await this.#operate({ route, body, isRepeatable: true }, only(options, CALL))).body;
   }
 }
 

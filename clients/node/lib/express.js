@@ -4,6 +4,7 @@
 
 const { QuorateError } = require("./error.js");
 const { addressKey, bounded } = require("./keys.js");
+const { only } = require("./options.js");
 const { sleep } = require("./transport.js");
 
 /** @typedef {Record<string, unknown>} Problem */
@@ -66,7 +67,8 @@ function clientAddress(request) {
 }
 
 /** @type {typeof Api.expressMiddleware} */
-function expressMiddleware({ client, policy, key = clientAddress, cost = 1 }) {
+function expressMiddleware(settings) {
+  const { client, policy, key = clientAddress, cost = 1 } = only(settings, ["client", "policy", "key", "cost"]);
   if (!client || !policy) throw new TypeError("expressMiddleware needs the options client and policy");
 
   /**

@@ -5,6 +5,7 @@
 const { Client } = require("./client.js");
 const { QuorateError } = require("./error.js");
 const { bounded } = require("./keys.js");
+const { CLIENT, only } = require("./options.js");
 
 /** The largest limit that a caller may supply. Checks are batched, and adjustments are not. */
 const NO_LIMIT = 1e12;
@@ -31,9 +32,10 @@ class QuorateStore {
   /** @param {Api.StoreOptions | string} [options] */
   constructor(options = {}) {
     const settings = typeof options === "string" ? { url: options } : options;
-    this.#client = settings.client ?? new Client(settings);
-    this.#policy = settings.policy ?? "counters";
-    this.prefix = settings.prefix ?? "rl:";
+    const { client, policy, prefix, ...others } = only(settings, CLIENT, ["client", "policy", "prefix"]);
+    this.#client = client ?? new Client(others);
+    this.#policy = policy ?? "counters";
+    this.prefix = prefix ?? "rl:";
   }
 
   /** @type {Api.QuorateStore["init"]} */

@@ -62,6 +62,10 @@ function networkError(url, error) {
   const code = String(error.cause?.code);
   const message = `cannot call ${url}: ${error.cause?.message || error.cause?.code || error.message}`;
   if (UNTRUSTED.test(code)) return new QuorateError("forbidden", message, { cause: error });
+  if (code === "HPE_INVALID_CONSTANT") {
+    const advice = "use the port of the HTTP API, such as 8080, and not a node's";
+    return new QuorateError("protocol", `${message}; ${advice}`, { mayHaveCharged: true, cause: error });
+  }
   return new QuorateError("unavailable", message, { mayHaveCharged: !NOT_SENT.has(code), cause: error });
 }
 

@@ -3,7 +3,7 @@
 
 const assert = require("node:assert/strict");
 const { test } = require("node:test");
-const { Client, QuorateStore } = require("..");
+const { Client, QuorateStore, expressMiddleware } = require("..");
 const { addressKey } = require("../lib/keys.js");
 const { serve } = require("./cluster.js");
 
@@ -98,4 +98,26 @@ test("addresses have one key for each IPv4 address and IPv6 /64", () => {
   const keys = ["::ffff:203.0.113.7", "203.0.113.7:4711", "2001:DB8:0:1:a:b:c:d", "fe80::1%eth0", "::1", undefined];
   const expected = ["203.0.113.7", "203.0.113.7", "2001:db8:0:1::/64", "fe80::/64", "::/64", undefined];
   assert.deepEqual(keys.map(addressKey), expected);
+});
+
+test("an option that would be ignored is refused before anything is sent", async (context) => {
+  const { url, seen } = await scripted(context);
+  const client = new Client(url);
+  for (const method of ["check", "peek", "reserve", "takePermit"]) {
+    await assert.rejects(client[method]("p", "k", 3), /options must be an object, not number; they are cost, /);
+    await assert.rejects(client[method]("p", "k", { cots: 3 }), /unknown option "cots"/);
+  }
+  await assert.rejects(client.checkAll([{ policy: "p", key: "k" }], { cost: 3 }), /unknown option "cost"/);
+  await assert.rejects(client.reserveAll([{ policy: "p", key: "k", units: 3 }]), /unknown option "units"/);
+  await assert.rejects(client.refund("handle", { ttlMs: 1 }), /unknown option "ttlMs"/);
+  for (const create of [(it) => new Client(it), (it) => new QuorateStore(it), expressMiddleware]) {
+    assert.throws(() => create({ endpoints: url }), /unknown option "endpoints"/);
+  }
+  assert.equal(seen.length, 0);
+});
+
+test("a port that does not speak HTTP/1.1 is no outage", async (context) => {
+  const url = await serve(context, (request) => request.socket.end("\0\0\0\x04\0\0\0\0\0"));
+  const check = new Client({ url, onUnavailable: "allow" }).check("p", "k");
+  await assert.rejects(check, { code: "protocol", message: /use the port of the HTTP API/ });
 });

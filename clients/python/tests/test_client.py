@@ -3,10 +3,11 @@
 import asyncio
 import inspect
 import pickle
+import socket
 import time
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
-from datetime import datetime, timedelta, timezone
+from datetime import date, datetime, timedelta, timezone
 from pathlib import Path
 
 import pytest
@@ -88,9 +89,19 @@ def test_plans_overrides_and_usage(fake: FakeCluster, client: Client) -> None:
     assert (running.start, running.used, running.ended) == (row.end, 0, False)
     assert (row.plan, row.used, row.limit, row.ended) == ("pro", 6000, 90_000, True)
     assert row.end == datetime(2027, 2, 10, 10, 22, tzinfo=timezone.utc)
+    client.assign_plan("beta", "pro", anchor=date(2026, 3, 15))
+    assert client.usage("monthly", "beta")[-1].end == datetime(2027, 2, 15, tzinfo=timezone.utc)
     client.set_override("two", "acme", unlimited=True, ttl=60)
     assert client.check("two", "acme").limit is None
     assert (client.remove_override("two", "acme"), client.unassign_plan("acme")) == (True, True)
+
+
+def test_client_that_has_never_connected_names_the_cause() -> None:
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{closed.getsockname()[1]}"
+        with pytest.raises(quorate.UnavailableError, match=f"{address}.*refused"):
+            Client(address, connect_timeout=1).check("two", "alice")
 
 
 def test_outage_raises_unless_a_fallback_decides(fake: FakeCluster) -> None:

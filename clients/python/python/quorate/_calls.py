@@ -1,7 +1,7 @@
 """The operations of both clients. Each returns a native call, which a client waits for or awaits."""
 
 from collections.abc import Iterable
-from datetime import datetime
+from datetime import date
 
 from . import _native
 from ._base import BaseClient
@@ -158,11 +158,11 @@ def reset(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = 
     return self._connection.reset(policy, key, timeout)
 
 
-def _anchor(anchor: datetime | str | None) -> str | None:
-    return anchor.isoformat(timespec="seconds") if isinstance(anchor, datetime) else anchor
+def _anchor(anchor: date | str | None) -> str | None:
+    return anchor.isoformat() if isinstance(anchor, date) else anchor
 
 
-def assign_plan(self: BaseClient, key: Key, plan: str, *, anchor: datetime | str | None = None) -> Call[None]:
+def assign_plan(self: BaseClient, key: Key, plan: str, *, anchor: date | str | None = None) -> Call[None]:
     """Assigns a key to a plan. The key keeps its usage.
 
     Its billing periods start at `anchor`, which is in each policy's time zone unless it has its own. Without one, the
@@ -193,7 +193,7 @@ def set_override(
     *,
     limit: int | None = None,
     window: Seconds | None = None,
-    anchor: datetime | str | None = None,
+    anchor: date | str | None = None,
     capacity: int | None = None,
     refill: str | None = None,
     queue: int | None = None,

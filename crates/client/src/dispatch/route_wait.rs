@@ -36,9 +36,14 @@ impl Dispatcher {
             return Failure::Final(errors.refusal_error());
         }
         if is_late {
-            return Failure::Final(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()));
+            return Failure::Final(self.unreachable());
         }
         Failure::StaleRoute(Error::new(ErrorKind::Unavailable, NO_TOPOLOGY.to_owned()))
+    }
+
+    /// Returns the error that says why no endpoint has sent a topology.
+    fn unreachable(&self) -> Error {
+        Error::new(ErrorKind::Unavailable, format!("{NO_TOPOLOGY} ({})", self.engine.endpoint_errors.summary()))
     }
 
     /// Waits for the first topology, if none has arrived yet.
@@ -73,8 +78,7 @@ impl Dispatcher {
                 if self.engine.endpoint_errors.suggests_refusal() {
                     return Err(self.engine.endpoint_errors.refusal_error());
                 }
-                let endpoint_errors = self.engine.endpoint_errors.summary();
-                Err(Error::new(ErrorKind::Unavailable, format!("{NO_TOPOLOGY} ({endpoint_errors})")))
+                Err(self.unreachable())
             }
             Err(_) => {
                 self.record_unknown_policy(&error);
