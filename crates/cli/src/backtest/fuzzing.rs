@@ -8,13 +8,16 @@ use quorate_client::identity::ClientIp;
 use super::log::{self, Selection};
 use super::progress::Progress;
 
-/// Returns the time, the key and the cost of each request in the log at `path`. `key` and `cost` name its fields.
+/// The time, the key and the cost of a request.
+pub type Request = (u64, String, u64);
+
+/// Returns the requests in the log at `path`. `key` and `cost` name its fields.
 pub fn requests(
     path: &Path,
     key: &str,
     cost: Option<&str>,
     proxies: Option<ClientIp>,
-) -> Result<Vec<(u64, String, u64)>, Box<dyn Error>> {
+) -> Result<Vec<Request>, Box<dyn Error>> {
     let selection = Selection { key: vec![key.into()], cost: cost.map(Into::into), proxies, ..Selection::default() };
     let logs = log::read(&[path.into()], &selection, &mut Progress::new(false))?;
     let (mut reader, mut requests) = (logs.requests.reader()?, Vec::new());

@@ -3,7 +3,7 @@
 //! The first byte chooses the fields and whether proxies are trusted, and the rest is the log. Requests must be sorted
 //! and valid for a shard, and an error must be bounded.
 
-use quorate_cli::backtest::fuzzing::requests;
+use quorate_cli::backtest::fuzzing::{Request, requests};
 use quorate_client::identity::ClientIp;
 use quorate_core::caps;
 
@@ -15,7 +15,7 @@ const KEYS: [&str; 4] = ["ip", "c-ip", "forwarded_for", "request.client_ip"];
 const WITH_COST: u8 = 4;
 const WITH_PROXIES: u8 = 8;
 
-fn read(options: u8, log: &[u8]) -> Result<Vec<(u64, String, u64)>, String> {
+fn read(options: u8, log: &[u8]) -> Result<Vec<Request>, String> {
     let proxies = (options & WITH_PROXIES != 0).then(|| ClientIp::trusted(["10.0.0.0/8"]).expect("it is a network"));
     let (key, cost) = (KEYS[usize::from(options) % KEYS.len()], (options & WITH_COST != 0).then_some("bytes"));
     requests(file_with(log).path(), key, cost, proxies).map_err(|error| error.to_string())
