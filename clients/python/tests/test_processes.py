@@ -128,3 +128,9 @@ def test_workers_share_a_limit_also_while_a_leader_is_killed(server: str, strate
             statuses = burst(port, "{bob}", lambda: os.kill(leader, signal.SIGKILL))
             assert 10 <= statuses[200] <= 50, statuses
             assert statuses[429] >= 100, statuses
+
+
+def test_package_needs_only_the_standard_library() -> None:
+    # -S leaves out the site packages.
+    imports = "import quorate.asgi, quorate.testing, quorate.wsgi"
+    subprocess.run([sys.executable, "-B", "-S", "-c", imports], cwd=Path(quorate.__file__).parents[1], check=True)

@@ -1,15 +1,16 @@
 """Reservations and permits."""
 
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from typing import Any, Generic, ParamSpec, TypeVar
-
-from typing_extensions import Self
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from . import _native
 from ._errors import RateLimited
 from ._native import Call, Decision
 from ._run import awaitable, blocking, describe, finish
 from ._types import Seconds
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 P = ParamSpec("P")
 N = TypeVar("N")
@@ -32,7 +33,7 @@ class _Grant(Generic[N]):
     def __repr__(self) -> str:
         return f"{type(self).__name__}({self.decision!r})"
 
-    def _enter(self) -> Self:
+    def _enter(self) -> "Self":
         if not self.allowed:
             raise RateLimited(self.decision)
         return self
@@ -42,7 +43,7 @@ class _Grant(Generic[N]):
 
 
 class _WithBlock(_Grant[N]):
-    def __enter__(self) -> Self:
+    def __enter__(self) -> "Self":
         return self._enter()
 
     def __exit__(self, *exception: object) -> None:
@@ -50,7 +51,7 @@ class _WithBlock(_Grant[N]):
 
 
 class _AsyncWithBlock(_Grant[N]):
-    async def __aenter__(self) -> Self:
+    async def __aenter__(self) -> "Self":
         return self._enter()
 
     async def __aexit__(self, *exception: object) -> None:
