@@ -69,7 +69,11 @@ impl World {
     /// Applies the current policy set to every shard through the node on machine `via`. Returns whether that finished
     /// in time.
     pub(super) fn apply_policies(&mut self, via: MachineId) -> bool {
-        let request = self.policy_request();
+        self.apply_until_done(via, &self.policy_request())
+    }
+
+    /// Retries `request` on the node on machine `via`. Returns whether it succeeded in time.
+    pub(super) fn apply_until_done(&mut self, via: MachineId, request: &v1::PolicyApplyRequest) -> bool {
         self.request_until_done(&[via], |node, applied| retry_apply(node, applied, request.clone()).boxed())
     }
 

@@ -51,9 +51,11 @@ impl World {
         let Some([victim, via]) = members.sample_array(&mut self.random) else { return };
         self.shared.coverage.count(Fault::NodeKeptDown);
         self.shared.trace.line(format_args!("machine {victim} is kept down"));
-        self.machines[victim].stop(false);
         self.policy_changes += 1;
-        if !self.apply_policies(via) {
+        // The request depends on the cluster version, and the victim may be the only node that has started.
+        let request = self.policy_request();
+        self.machines[victim].stop(false);
+        if !self.apply_until_done(via, &request) {
             self.violation("it comes back", &format!("a policy change timed out while machine {victim} was down"));
         } else if !self.serve_new_client_under_load() {
             self.violation("it comes back", &format!("a new client was not served while machine {victim} was down"));
