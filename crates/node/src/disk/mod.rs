@@ -19,6 +19,7 @@ mod error;
 pub mod memory;
 pub mod real;
 mod torn;
+mod worker;
 
 use std::fmt;
 use std::io;

@@ -1,6 +1,7 @@
 //! The real disk: an operating system directory, locked for use by one process.
 //!
-//! Jobs run on tokio's blocking threads. Only this file and the control store may block.
+//! Jobs run on the disk's own thread, or on tokio's blocking pool while that thread is busy. Only these jobs and the
+//! control store may block.
 
 use std::fs;
 use std::io;
@@ -13,6 +14,7 @@ use async_trait::async_trait;
 use rustix::io::Errno;
 
 use super::entry::sync_ancestors;
+use super::worker::Worker;
 use super::{Device, Disk, File, Files, Job, Space};
 use crate::mutex::locked;
 use crate::{caps, platform};
@@ -26,7 +28,10 @@ const SPARSE_READ_BLOCK_BYTES: usize = 256 << 10;
 
 /// A data directory on a real disk.
 #[derive(Debug)]
-pub struct RealDisk(Arc<Directory>);
+pub struct RealDisk {
+    directory: Arc<Directory>,
+    worker: Worker,
+}
 
 #[derive(Debug)]
 struct Directory {
@@ -78,7 +83,8 @@ impl RealDisk {
 
     async fn open_with(root: PathBuf, read_only: bool) -> io::Result<Disk> {
         let directory = blocking(move || Directory::open(root, read_only)).await??;
-        Ok(Disk::new(RealDisk(Arc::new(directory))))
+        let worker = Worker::spawn().map_err(|error| with_context(error, "start a thread for", &directory.root))?;
+        Ok(Disk::new(RealDisk { directory: Arc::new(directory), worker }))
     }
 }
 
@@ -157,12 +163,15 @@ pub fn lock_holder(lock: &Path) -> Option<u32> {
 #[async_trait]
 impl Device for RealDisk {
     async fn submit(&self, job: Job) -> io::Result<()> {
-        let directory = self.0.clone();
-        blocking(move || job(&*directory)).await
+        let directory = self.directory.clone();
+        match self.worker.try_start(Box::new(move || job(&*directory))) {
+            Ok(finished) => finished.await.map_err(|_| io::Error::other("a disk job panicked")),
+            Err(work) => blocking(work).await,
+        }
     }
 
     async fn submit_at_leisure(&self, job: Job) -> io::Result<()> {
-        let directory = self.0.clone();
+        let directory = self.directory.clone();
         // Use a dedicated thread, because a thread cannot raise its priority again after lowering it.
         let thread = std::thread::Builder::new().name("disk-background".into()).spawn(move || {
             static WARNED: Once = Once::new();
@@ -173,7 +182,7 @@ impl Device for RealDisk {
             }
             job(&*directory);
         });
-        thread.map(drop).map_err(|error| with_context(error, "start a thread for", &self.0.root))
+        thread.map(drop).map_err(|error| with_context(error, "start a thread for", &self.directory.root))
     }
 }
 
@@ -423,6 +432,31 @@ mod tests {
             assert_eq!(file.read_at(3, &mut buffer).unwrap(), contents.len() - 3);
             assert!(buffer == [&contents[3..], &[stale; 3]].concat());
         }
+    }
+
+    #[tokio::test]
+    async fn a_stalled_job_does_not_delay_the_next() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path()).await.unwrap();
+        let (release, released) = std::sync::mpsc::channel();
+        let stalled = disk.run(move |_| Ok((released.recv().is_ok(), on_the_disk_thread())));
+        let next = disk.run(move |_| Ok((release.send(()).is_ok(), on_the_disk_thread())));
+        let (stalled, next) = tokio::join!(biased; stalled, next);
+        assert_eq!((stalled.unwrap(), next.unwrap()), ((true, true), (true, false)));
+        assert!(disk.run(|_| Ok(on_the_disk_thread())).await.unwrap());
+    }
+
+    fn on_the_disk_thread() -> bool {
+        std::thread::current().name() == Some("disk")
+    }
+
+    #[tokio::test]
+    async fn a_job_that_panics_fails_alone() {
+        let dir = tempfile::tempdir().unwrap();
+        let disk = RealDisk::open(dir.path()).await.unwrap();
+        let failed = disk.run(|_| -> io::Result<()> { panic!("on purpose") }).await.unwrap_err();
+        assert_eq!(failed.to_string(), "a disk job panicked");
+        assert_eq!(disk.run(|files| files.list("")).await.unwrap(), [LOCK]);
     }
 
     #[tokio::test]
