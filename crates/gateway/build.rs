@@ -16,6 +16,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .compile_fds(protox::compile([root.join("xds.proto")], [&root])?)?;
     tonic_prost_build::configure()
         .extern_path(".envoy.extensions.common.ratelimit.v3.RateLimitDescriptor.Entry", "crate::envoy::proto::Entry")
+        .codec_path("crate::envoy::proto::codec::SmallCodec")
         .include_file("packages.rs")
         .compile_fds(descriptors)?;
     Ok(())

@@ -1,5 +1,6 @@
 //! The code generated from `proto/`: the messages, server and client of Envoy's rate limit protocol.
 
+mod codec;
 mod entry;
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
