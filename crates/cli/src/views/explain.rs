@@ -5,7 +5,7 @@ use quorate_core::text::escape;
 use quorate_core::{AlgorithmDef, Mode, Override, PolicyDef};
 use serde::Serialize;
 
-use super::keys::{spelling_hint, takes_caller_limit, units_used};
+use super::keys::{forfeited_ppm, spelling_hint, takes_caller_limit, units_used};
 use super::overrides::{NumbersView, OverrideView};
 use super::plans::AssignmentView;
 use super::policy::PolicyView;
@@ -63,6 +63,9 @@ struct ReportView {
     /// Whether a check may bring a limit that replaces `limit`.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     takes_caller_limit: bool,
+    /// The part of such a limit that forfeits take from this key.
+    #[serde(skip)]
+    forfeited_ppm: u32,
     #[serde(skip)]
     is_concurrency: bool,
 }
@@ -190,15 +193,25 @@ impl From<&KeyReport> for ReportView {
             recent_denials: report.recent_denials.iter().map(DenialView::from).collect(),
             remarks: remarks.into_iter().filter_map(|(applies, remark)| applies.then_some(remark)).collect(),
             takes_caller_limit: takes_caller_limit(report),
+            forfeited_ppm: forfeited_ppm(report),
             is_concurrency: policy.algorithm.is_concurrency(),
         }
     }
 }
 
+/// Returns the largest limit that has no unit left after `used` units and a forfeit of `ppm`, or `None` if none has any.
+fn largest_denied_limit(used: u64, ppm: u32) -> Option<u64> {
+    const WHOLE: u128 = 1_000_000;
+    (u128::from(used) * WHOLE).checked_div(WHOLE.saturating_sub(ppm.into()))?.try_into().ok()
+}
+
 impl ReportView {
     fn verdict(&self, now_us: i64) -> String {
         if let (Some(used), None) = (self.used.filter(|_| self.takes_caller_limit), self.blocked_until_us) {
-            return format!("would be allowed if its caller supplies a limit above {}", count(used));
+            return match largest_denied_limit(used, self.forfeited_ppm) {
+                Some(limit) => format!("would be allowed if its caller supplies a limit above {}", count(limit)),
+                None => "would be denied, because forfeits took its allowance".to_owned(),
+            };
         }
         let cause = match (self.allowed, self.blocked_until_us, self.limit) {
             (true, _, None) => return "not limited".to_owned(),
@@ -325,5 +338,21 @@ impl DenialView {
             count(self.limit),
             if self.shadow { " (shadow)" } else { "" }
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn largest_denied_limit_is_the_last_without_a_unit_left() {
+        for ppm in [0, 20_000, 60_000, 333_333, 900_000] {
+            for used in 0..120 {
+                let last = (0..1_300).rfind(|limit| used + limit * u64::from(ppm) / 1_000_000 >= *limit);
+                assert_eq!(largest_denied_limit(used, ppm), last, "{used} used, {ppm} ppm");
+            }
+        }
+        assert_eq!(largest_denied_limit(0, 1_000_000), None);
     }
 }

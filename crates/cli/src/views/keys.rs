@@ -143,14 +143,24 @@ impl View for AdjustView {
 
 /// Returns whether a check of the key may bring its own limit. The report's figures then say little about a verdict.
 pub(crate) fn takes_caller_limit(report: &KeyReport) -> bool {
-    let has_own_limit = report.key_override.as_ref().is_some_and(|value| value.limit.is_some());
+    let plan = report.assignment.as_ref().and_then(|assignment| report.def.plan(&assignment.plan));
+    let has_own_limit = report.key_override.iter().chain(plan).any(|numbers| numbers.limit.is_some());
     report.def.caller_limit && !report.unlimited && !has_own_limit
 }
 
-/// Returns the usage of a key whose callers supply the limit. Returns `None` for other keys, and if a block hides it.
+/// Returns the part of a caller's limit that forfeits take from the key, in parts per million. They spare a key that has
+/// its own window.
+pub(crate) fn forfeited_ppm(report: &KeyReport) -> u32 {
+    report.forfeit.filter(|_| report.effective == report.def.algorithm).map_or(0, |forfeit| forfeit.fraction_ppm)
+}
+
+/// Returns the usage of a key whose callers supply the limit, without the forfeited part, which depends on that limit.
+/// Returns `None` for other keys, and if a block hides it.
 pub(crate) fn units_used(report: &KeyReport) -> Option<u64> {
     let is_known = takes_caller_limit(report) && (report.blocked_until.is_none() || report.debt > 0);
-    is_known.then(|| report.limit.saturating_sub(report.remaining).saturating_add(report.debt))
+    let counted = report.limit.saturating_sub(report.remaining).saturating_add(report.debt);
+    let forfeited = report.limit.saturating_mul(forfeited_ppm(report).into()) / 1_000_000;
+    is_known.then(|| counted.saturating_sub(forfeited))
 }
 
 /// Returns the line that helps an operator who named a key without state. `similar` are keys that may have been meant.

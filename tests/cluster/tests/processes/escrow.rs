@@ -256,3 +256,42 @@ fn assert_explains_forfeit(cluster: &Cluster, units: u64) {
     let line = format!("forfeit    after a leader's crash, unused keys of this shard are {units} short");
     assert!(text.contains(&line), "{text}");
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn explain_separates_a_keys_usage_from_the_forfeited_part_of_its_callers_limit() {
+    let mut cluster = Cluster::start(1);
+    let admin = init_cluster(cluster.endpoints(), Some(1)).await;
+    let window = "algorithm = 'fixed_window'\nlimit = 4294967295\nwindow = '366d'\ncaller_limit = true\nescrow = '2%'";
+    let plans = format!(
+        "[[plan]]\nname = 'small'\nlimits.{POLICY} = {{ limit = 500 }}\n\
+         [[plan]]\nname = 'short'\nlimits.{POLICY} = {{ window = '365d' }}\n"
+    );
+    apply(&admin, &format!("[[policy]]\nname = '{POLICY}'\n{window}\n{plans}")).await;
+    let client = connect(&cluster).await;
+    for (key, plan) in [("acme", "small"), ("initech", "short")] {
+        let assigned = backup::quorate(&cluster, &["plan", "assign", key, plan]);
+        assert_eq!(assigned.code, 0, "{assigned:?}");
+    }
+    for key in ["globex", "acme", "initech"] {
+        client.adjust(POLICY, key, 98).await.expect("an adjustment");
+    }
+    for _ in 0..ATTEMPTS {
+        let is_early = || async { !client.check(POLICY, "busy").await.expect("a decision").receipt.is_logged() };
+        until("a grant skips the commit", || async { is_early().await.then_some(()) }).await;
+        cluster.kill(0);
+        cluster.restart(0);
+        if remaining(&client, "unused").await < u64::from(u32::MAX) {
+            break;
+        }
+    }
+    for (line, expected) in [
+        ("explain globex", "a limit above 100\n"),
+        ("explain globex", "used       98\n"),
+        ("explain acme", "remaining  392 of 500\n"),
+        ("explain initech", "a limit above 98\n"),
+        ("adjust drip globex 1", "; 99 used;"),
+    ] {
+        let text = backup::quorate(&cluster, &Vec::from_iter(line.split(' '))).stdout;
+        assert!(text.contains(expected), "{line}: {text}");
+    }
+}
