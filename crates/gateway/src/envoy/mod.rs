@@ -81,6 +81,11 @@ impl Settings {
         self.xds.is_on()
     }
 
+    /// Logs the settings that have no effect.
+    pub(crate) fn review(&self) {
+        self.xds.warnings().for_each(|warning| tracing::warn!("{warning}"));
+    }
+
     /// Returns the subscription that the settings describe, if they use xDS.
     pub(crate) fn subscription(&self) -> Result<Option<xds::Subscription>, ConfigError> {
         self.uses_xds().then(|| xds::Subscription::new(&self.xds)).transpose()
@@ -94,6 +99,7 @@ impl Rls {
     /// Returns the mistakes in the files, unless `force_start_without_initial_config` is set, or those in the settings
     /// for xDS.
     pub fn new(settings: Settings, client: Client) -> Result<Rls, ConfigError> {
+        settings.review();
         let subscription = settings.subscription()?;
         let directory = settings.directory();
         let snapshot = if subscription.is_some() { Ok(Vec::new()) } else { reload::read(&settings) };

@@ -57,7 +57,11 @@ struct Poster {
 impl HttpClient for Poster {
     async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
         let posting = Box::pin(post(self.collector.clone(), request));
-        self.runtime.spawn(async { tokio::time::timeout(caps::OUTBOUND_TIMEOUT, posting).await? }).await?
+        let posted = self.runtime.spawn(async { tokio::time::timeout(caps::OUTBOUND_TIMEOUT, posting).await? }).await?;
+        // The SDK logs the failure too, but without its cause.
+        posted.inspect_err(|error| {
+            tracing::warn!(collector = self.collector.authority(), "cannot export traces over HTTP: {error}");
+        })
     }
 }
 

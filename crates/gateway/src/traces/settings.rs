@@ -67,7 +67,12 @@ impl Settings {
 
     /// Returns the sampler, or `None` to leave it to the standard variables.
     pub(super) fn sampler(&self) -> Option<Sampler> {
-        self.tracing_sampling_rate.map(|rate| Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(rate))))
+        let rate = self.tracing_sampling_rate?;
+        if !(0.0..=1.0).contains(&rate) {
+            let sampled = if rate > 1.0 { "every" } else { "no" };
+            tracing::warn!("TRACING_SAMPLING_RATE is a fraction from 0 to 1, so {rate} samples {sampled} new trace");
+        }
+        Some(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(rate))))
     }
 
     pub(super) fn resource(&self) -> Resource {

@@ -52,21 +52,37 @@ impl<'a> Fields<'a> {
 pub(super) struct Reader {
     /// The file that is being read.
     pub(super) file: Arc<str>,
+    /// In an xDS resource, the path of the descriptor that is being read. Messages have it instead of a line.
+    pub(super) descriptor: Option<String>,
     pub(super) errors: Problems,
     pub(super) warnings: Problems,
 }
 
 impl Reader {
     pub(super) fn place(&self, line: usize) -> Place {
-        Place { file: self.file.clone(), line }
+        Place { file: self.file.clone(), line: if self.descriptor.is_some() { 0 } else { line } }
+    }
+
+    /// Notes that the descriptor at `path` is read next.
+    pub(super) fn enter(&mut self, path: &str) {
+        if let Some(descriptor) = &mut self.descriptor {
+            path.clone_into(descriptor);
+        }
+    }
+
+    fn located(&self, message: String) -> String {
+        match self.descriptor.as_deref() {
+            None | Some("") => message,
+            Some(path) => format!("in {path}: {message}"),
+        }
     }
 
     pub(super) fn error(&mut self, line: usize, message: impl Into<String>) {
-        self.errors.add(self.place(line), message);
+        self.errors.add(self.place(line), self.located(message.into()));
     }
 
     pub(super) fn warn(&mut self, line: usize, message: impl Into<String>) {
-        self.warnings.add(self.place(line), message);
+        self.warnings.add(self.place(line), self.located(message.into()));
     }
 
     /// Returns the fields of `node`, or `None` if it is no mapping.

@@ -12,6 +12,8 @@ use crate::envoy::caps;
 pub(in crate::envoy) struct Source {
     pub(in crate::envoy) path: PathBuf,
     pub(in crate::envoy) bytes: Vec<u8>,
+    /// Whether this was converted from an xDS resource, so that its line numbers mean nothing to the user.
+    pub(in crate::envoy) is_resource: bool,
 }
 
 /// Reads each of `paths`: a file, or every file below a directory in the order of their names.
@@ -71,7 +73,7 @@ impl Reader {
             return Err(ConfigError::of_path(path, text));
         }
         self.bytes += bytes.len();
-        self.sources.push(Source { path: path.to_owned(), bytes });
+        self.sources.push(Source { path: path.to_owned(), bytes, is_resource: false });
         Ok(())
     }
 }

@@ -37,7 +37,8 @@ pub(in crate::envoy) fn load(
     }
     let warnings = reader.warnings.listed.into_iter().collect();
     let (files, domains, rules) = (sources.len(), config.domains.len(), config.rules.len());
-    Ok((config, Summary { files, domains, rules, policy_places, warnings }))
+    let source = if sources.iter().any(|source| source.is_resource) { "resource" } else { "file" };
+    Ok((config, Summary { source, files, domains, rules, policy_places, warnings }))
 }
 
 struct Loader<'a> {
@@ -57,6 +58,7 @@ impl Loader<'_> {
             return;
         }
         self.reader.file = source.path.to_string_lossy().into();
+        self.reader.descriptor = source.is_resource.then(String::new);
         let text = match diagnostics::text(&source.bytes) {
             Ok(text) => text,
             Err(error) => return self.reader.error(error.line, error.to_string()),
@@ -122,11 +124,13 @@ impl Loader<'_> {
 
     /// Adds a descriptor to `level`. `path` and `metric` describe the levels above it.
     fn descriptor(&mut self, node: &yaml::Node, level: &mut Level, path: &str, metric: Metric) {
+        self.reader.enter(path);
         let Some(fields) = self.reader.fields(node, &fields::DESCRIPTOR) else { return };
         let (key, value) = (self.required_text(&fields, "key", node.line), self.reader.text(&fields, "value"));
         let is_named = key.is_some() && value.is_some();
         let (key, value) = (key.unwrap_or_default(), value.unwrap_or_default());
         let path = stats::metric_name(path, [(key, value)]);
+        self.reader.enter(&path);
         let key_bytes = if level.has_key(key) { 0 } else { budget::DESCRIPTOR_BYTES };
         if !self.allocate(key_bytes + 2 * (key.len() + value.len()) + rule_bytes(&fields, &path), node.line) {
             return;
@@ -148,6 +152,7 @@ impl Loader<'_> {
 
         let mut below = Level::default();
         self.descriptors(&fields, &mut below, &path, metric);
+        self.reader.enter(&path);
         if let Some(first) = level.get(key, value) {
             let value = if value.is_empty() { "no value".to_owned() } else { format!("value {}", quoted(value)) };
             let text = format!("the descriptor with key {} and {value} is also at {}", quoted(key), first.place);
@@ -210,7 +215,8 @@ impl Loader<'_> {
                 return Some(Limit::Window(window, size.unwrap_or(0)));
             }
             None if unit.is_empty() => {
-                (line, format!("rate_limit needs a unit ({UNITS}), a policy, or unlimited: true"))
+                let or_policy = if self.reader.descriptor.is_some() { "" } else { ", a policy," };
+                (line, format!("rate_limit needs a unit ({UNITS}){or_policy} or unlimited: true"))
             }
             None => (line_of("unit"), format!("unknown unit {}; use {UNITS}", quoted(unit))),
         };

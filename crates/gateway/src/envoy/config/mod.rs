@@ -29,6 +29,8 @@ use super::stats::Stats;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Summary {
+    /// What `files` counts: `file` or `resource`.
+    source: &'static str,
     files: usize,
     domains: usize,
     rules: usize,
@@ -42,7 +44,7 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counted = |count, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         let (domains, rules) = (counted(self.domains, "domain"), counted(self.rules, "rule"));
-        write!(f, "{domains} with {rules} in {}", counted(self.files, "file"))
+        write!(f, "{domains} with {rules} in {}", counted(self.files, self.source))
     }
 }
 

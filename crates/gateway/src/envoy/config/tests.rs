@@ -7,8 +7,11 @@ use crate::envoy::caps;
 use crate::envoy::proto::Entry;
 
 fn load_with(settings: &Settings, texts: &[&str]) -> Result<(Config, Summary), ConfigError> {
-    let source =
-        |(at, text): (usize, &&str)| Source { path: format!("{at}.yaml").into(), bytes: text.as_bytes().into() };
+    let source = |(at, text): (usize, &&str)| Source {
+        path: format!("{at}.yaml").into(),
+        bytes: text.as_bytes().into(),
+        is_resource: false,
+    };
     load(&texts.iter().enumerate().map(source).collect::<Vec<_>>(), settings, &Stats::default())
 }
 

@@ -106,6 +106,7 @@ impl Subscription {
                 }
                 Err(error) => {
                     reload::log_refusal(&error);
+                    tracing::error!("rejected version {:?} of the xDS server's rules", shortened(&version));
                     // Some servers answer a rejection with the same set at once.
                     tokio::time::sleep(caps::RELOAD_INTERVAL).await;
                     let problems: Vec<_> = error.problems().take(REJECTED_PROBLEMS).map(ToString::to_string).collect();
@@ -135,7 +136,11 @@ impl Subscription {
 fn cause(status: &Status) -> String {
     let sources = std::iter::successors(std::error::Error::source(status), |error| error.source());
     let text = sources.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
-    escape::line(&text.chars().take(caps::QUOTED_CHARS).collect::<String>()).to_string()
+    escape::line(&shortened(&text)).to_string()
+}
+
+fn shortened(text: &str) -> String {
+    text.chars().take(caps::QUOTED_CHARS).collect()
 }
 
 /// Converts each resource to a file of one line, named after the resource.
@@ -145,17 +150,16 @@ fn sources(response: DiscoveryResponse) -> reload::Snapshot {
             ConfigError::of_path(format!("xDS resource {at}").as_ref(), format!("it is no RateLimitConfig: {problem}"))
         };
         if resource.type_url != TYPE_URL {
-            return Err(invalid(&"it has another type"));
+            return Err(invalid(&format_args!("its type is {:?}, not {TYPE_URL:?}", shortened(&resource.type_url))));
         }
         let mut message =
             DynamicMessage::decode(RULES.clone(), &resource.value[..]).map_err(|error| invalid(&error))?;
         let name = message.take_field_by_name("name");
-        let name: String =
-            name.iter().filter_map(|name| name.as_str()).flat_map(str::chars).take(caps::QUOTED_CHARS).collect();
+        let name = shortened(name.as_ref().and_then(|name| name.as_str()).unwrap_or_default());
         let (mut json, options) =
             (serde_json::Serializer::new(Vec::new()), SerializeOptions::new().use_proto_field_name(true));
         message.serialize_with_options(&mut json, &options).map_err(|error| invalid(&error))?;
-        Ok(Source { path: format!("xDS resource {at} ({name})").into(), bytes: json.into_inner() })
+        Ok(Source { path: format!("xDS resource {at} ({name})").into(), bytes: json.into_inner(), is_resource: true })
     };
     response.resources.into_iter().enumerate().map(convert).collect()
 }

@@ -11,6 +11,8 @@ use crate::envoy::config::ConfigError;
 use crate::outbound::{Server, client_tls};
 use crate::values::{self, ValueError};
 
+const DEFAULT_SERVER: &str = "localhost:18000";
+
 #[derive(Clone, Debug, Args)]
 #[command(next_help_heading = "Envoy's rules by xDS", about = None, long_about = None)]
 #[group(id = "xds")]
@@ -19,7 +21,7 @@ pub(in crate::envoy) struct Settings {
     #[arg(long, env = "CONFIG_TYPE", value_name = "TYPE", default_value = "FILE", ignore_case = true)]
     config_type: ConfigType,
     /// Address of the xDS server
-    #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_URL", value_name = "HOST:PORT", default_value = "localhost:18000")]
+    #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_URL", value_name = "HOST:PORT", default_value = DEFAULT_SERVER)]
     xds_server: String,
     /// Node ID for which the server has the rules
     #[arg(long, env = "CONFIG_GRPC_XDS_NODE_ID", value_name = "ID", default_value = "default")]
@@ -82,7 +84,9 @@ impl std::fmt::Debug for Header {
 }
 
 fn pair(text: &str) -> Result<(String, String), ValueError> {
-    let (key, value) = text.split_once('=').or(text.split_once(':')).ok_or(ValueError::Expected("KEY=VALUE"))?;
+    let is_json = text.trim_start().starts_with('{');
+    let parts = text.split_once('=').or(text.split_once(':')).filter(|_| !is_json);
+    let (key, value) = parts.ok_or(ValueError::Expected("KEY=VALUE"))?;
     Ok((key.trim().to_owned(), value.trim().to_owned()))
 }
 
@@ -93,6 +97,26 @@ fn invalid_setting(variable: &str, problem: &str) -> ConfigError {
 impl Settings {
     pub(in crate::envoy) fn is_on(&self) -> bool {
         self.config_type == ConfigType::GrpcXdsSotw
+    }
+
+    /// Returns a warning for each setting that has no effect.
+    pub(in crate::envoy) fn warnings(&self) -> impl Iterator<Item = &'static str> {
+        let has_tls_settings = self.xds_tls_ca.is_some() || self.xds_tls_name.is_some() || self.xds_tls_cert.is_some();
+        let warnings = [
+            (
+                !self.is_on() && self.xds_server != DEFAULT_SERVER,
+                "ignoring CONFIG_GRPC_XDS_SERVER_URL: rules come from files, unless CONFIG_TYPE=GRPC_XDS_SOTW",
+            ),
+            (
+                self.is_on() && has_tls_settings && !self.xds_use_tls,
+                "the xDS server is reached in plaintext: its TLS settings need CONFIG_GRPC_XDS_SERVER_USE_TLS=true",
+            ),
+            (
+                self.is_on() && self.xds_max_message_bytes > Some(caps::CONFIG_BYTES),
+                "ignoring XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES: the maximum is 16 MiB",
+            ),
+        ];
+        warnings.into_iter().filter_map(|(applies, warning)| applies.then_some(warning))
     }
 
     pub(super) fn max_message_bytes(&self) -> usize {

@@ -1,5 +1,6 @@
 //! The conversion of resources to rules. `tests/proxies/discovery.py` tests the stream, with an independent server.
 
+use clap::{Args as _, FromArgMatches as _};
 use prost::Message as _;
 use serde_json::{Value, json};
 
@@ -39,7 +40,58 @@ fn resources_load_like_files_and_their_text_stays_text() {
 fn mistake_names_its_resource() {
     let resource = |name, unit| json!({"name": name, "domain": name, "descriptors": [rule("", json!({"unit": unit}))]});
     let error = loaded(&[resource("good", 1), resource("bad", 99)]).unwrap_err();
-    assert!(error.starts_with("xDS resource 1 (bad):1") && error.contains("unknown unit"), "{error}");
+    assert!(error.starts_with("xDS resource 1 (bad): in bad.user: unknown unit"), "{error}");
+}
+
+#[test]
+fn mistakes_name_their_descriptors() {
+    let below = [rule("a\n", json!({})), json!({"value": "keyless"})];
+    let descriptors = json!([{"key": "route"}, {"key": "route", "descriptors": below}]);
+    let expected = r#"xDS resource 0 (one): in edge.route.user_a\n: rate_limit needs a unit (second, minute, hour, day, week, month or year) or unlimited: true
+xDS resource 0 (one): in edge.route: key is missing or empty
+xDS resource 0 (one): in edge.route: the descriptor with key "route" and no value is also at xDS resource 0 (one)
+xDS resource 1 (two): domain is missing or empty"#;
+    let resources = [json!({"name": "one", "domain": "edge", "descriptors": descriptors}), json!({"name": "two"})];
+    assert_eq!(loaded(&resources).unwrap_err(), expected);
+}
+
+#[test]
+fn resource_of_another_type_names_both_types() {
+    let resources = vec![prost_types::Any { type_url: "example/Other".into(), value: Vec::new() }];
+    let error = sources(DiscoveryResponse { resources, ..Default::default() }).unwrap_err().to_string();
+    assert!(error.ends_with(&format!(r#"its type is "example/Other", not "{TYPE_URL}""#)), "{error}");
+}
+
+fn settings(flags: &str) -> Result<Settings, clap::Error> {
+    let command = Settings::augment_args(clap::Command::new("test").no_binary_name(true)).mut_args(|arg| arg.env(None));
+    Settings::from_arg_matches(&command.try_get_matches_from(flags.split_whitespace())?)
+}
+
+#[test]
+fn settings_without_effect_are_reported() {
+    for (flags, expected) in [
+        ("", None),
+        ("--xds-server a:1", Some("ignoring CONFIG_GRPC_XDS_SERVER_URL")),
+        ("--config-type GRPC_XDS_SOTW --xds-server a:1 --xds-use-tls --xds-tls-ca ca.pem", None),
+        ("--config-type GRPC_XDS_SOTW --xds-tls-ca ca.pem", Some("the xDS server is reached in plaintext")),
+        ("--config-type GRPC_XDS_SOTW --xds-max-message-bytes 16777216", None),
+        (
+            "--config-type GRPC_XDS_SOTW --xds-max-message-bytes 16777217",
+            Some("ignoring XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES"),
+        ),
+    ] {
+        let settings = settings(flags).unwrap();
+        let starts = Vec::from_iter(settings.warnings().filter_map(|warning| warning.split(':').next()));
+        assert_eq!(starts, Vec::from_iter(expected), "{flags}");
+    }
+}
+
+#[test]
+fn metadata_is_pairs_and_not_json() {
+    let pairs = settings("--xds-node-metadata a=b,c:d").unwrap().xds_node_metadata;
+    assert_eq!(pairs, [("a".into(), "b".into()), ("c".into(), "d".into())]);
+    let error = settings(r#"--xds-node-metadata {"a":"b"}"#).unwrap_err().to_string();
+    assert!(error.contains("it must be KEY=VALUE"), "{error}");
 }
 
 #[test]
