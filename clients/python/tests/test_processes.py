@@ -50,7 +50,8 @@ def test_child_has_its_own_session_and_leaves_its_parents_permit_alone(cluster: 
 
 def test_ctrl_c_ends_a_wait_and_the_exit_releases_permits(cluster: Cluster) -> None:
     body = """
-        import threading
+        import signal, threading
+        signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background job inherits SIG_IGN
         threading.Thread(target=lambda: [client.peek("two", "k") for _ in iter(int, 1)], daemon=True).start()
         threading.excepthook = lambda _: None
         with client.permit("jobs", "interrupt"):
