@@ -13,6 +13,7 @@ use super::settings::{Protocol, Settings, otlp_variable};
 use crate::caps;
 use crate::error::Error;
 use crate::outbound::{Server, client_tls};
+use crate::throttle::Throttle;
 
 const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// The maximum size of a collector's response.
@@ -26,7 +27,9 @@ pub(super) fn exporter(settings: &Settings) -> Result<SpanExporter, Error> {
         Protocol::Grpc => SpanExporter::builder().with_tonic().with_channel(collector.channel()).build(),
         Protocol::Http => {
             let builder = SpanExporter::builder().with_http().with_protocol(opentelemetry_otlp::Protocol::HttpBinary);
-            builder.with_http_client(Poster { collector, runtime: Handle::current() }).build()
+            builder
+                .with_http_client(Poster { collector, runtime: Handle::current(), failure_log: Throttle::default() })
+                .build()
         }
     };
     built.map_err(|error| Error::setting("OTEL_EXPORTER_OTLP_*", error))
@@ -51,6 +54,7 @@ fn collector(protocol: Protocol) -> Result<Server, Error> {
 struct Poster {
     collector: Server,
     runtime: Handle,
+    failure_log: Throttle,
 }
 
 #[tonic::async_trait]
@@ -59,9 +63,10 @@ impl HttpClient for Poster {
         let posting = Box::pin(post(self.collector.clone(), request));
         let posted = self.runtime.spawn(async { tokio::time::timeout(caps::OUTBOUND_TIMEOUT, posting).await? }).await?;
         // The SDK logs the failure too, but without its cause.
-        posted.inspect_err(|error| {
+        if let Some(error) = posted.as_ref().err().filter(|_| self.failure_log.admits()) {
             tracing::warn!(collector = self.collector.authority(), "cannot export traces over HTTP: {error}");
-        })
+        }
+        posted
     }
 }
 
