@@ -403,7 +403,8 @@ pub(crate) fn is_zone(text: &str) -> bool {
 }
 
 fn is_filter(text: &str) -> bool {
-    !text.trim().is_empty() && tracing_subscriber::EnvFilter::try_new(text).is_ok() && directives_have_levels(text)
+    // `EnvFilter` comes last, because it compiles each field pattern to a DFA, which can take exponential time.
+    !text.trim().is_empty() && directives_have_levels(text) && tracing_subscriber::EnvFilter::try_new(text).is_ok()
 }
 
 /// Returns whether every directive is a level or ends in `=level`. Without this check, a misspelled level such as
