@@ -225,3 +225,8 @@ impl RateLimitService for Rls {
         Ok(response)
     }
 }
+
+/// Truncates text from a request or an xDS server for use in a message.
+fn shortened(text: &str) -> String {
+    text.chars().take(caps::QUOTED_CHARS).collect()
+}

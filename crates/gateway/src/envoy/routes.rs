@@ -14,7 +14,7 @@ use quorate_core::text::escape;
 
 use super::error::CallError;
 use super::proto::{self, Code, RateLimitRequest, RateLimitResponse};
-use super::{Rls, caps};
+use super::{Rls, caps, shortened};
 use crate::header::{FORM_REFUSAL, is_form_of_web_page};
 
 static POOL: LazyLock<DescriptorPool> =
@@ -81,10 +81,6 @@ impl JsonError {
         };
         plain(status, format!("{}\n", escape::line(&self.to_string())))
     }
-}
-
-fn shortened(text: &str) -> String {
-    text.chars().take(caps::QUOTED_CHARS).collect()
 }
 
 fn plain(status: StatusCode, text: String) -> Response {

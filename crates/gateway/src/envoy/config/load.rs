@@ -36,9 +36,9 @@ pub(in crate::envoy) fn load(
         return Err(ConfigError(reader.errors));
     }
     let warnings = reader.warnings.listed.into_iter().collect();
-    let (files, domains, rules) = (sources.len(), config.domains.len(), config.rules.len());
-    let source = if sources.iter().any(|source| source.is_resource) { "resource" } else { "file" };
-    Ok((config, Summary { source, files, domains, rules, policy_places, warnings }))
+    let (domains, rules) = (config.domains.len(), config.rules.len());
+    let source_kind = if sources.iter().any(|source| source.is_resource) { "resource" } else { "file" };
+    Ok((config, Summary { source_kind, sources: sources.len(), domains, rules, policy_places, warnings }))
 }
 
 struct Loader<'a> {

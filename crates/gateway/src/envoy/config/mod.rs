@@ -29,9 +29,9 @@ use super::stats::Stats;
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct Summary {
-    /// What `files` counts: `file` or `resource`.
-    source: &'static str,
-    files: usize,
+    /// The kind of the sources: "file", or "resource" with xDS.
+    source_kind: &'static str,
+    sources: usize,
     domains: usize,
     rules: usize,
     /// The file and line that first name each policy.
@@ -44,7 +44,7 @@ impl fmt::Display for Summary {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let counted = |count, noun| format!("{count} {noun}{}", if count == 1 { "" } else { "s" });
         let (domains, rules) = (counted(self.domains, "domain"), counted(self.rules, "rule"));
-        write!(f, "{domains} with {rules} in {}", counted(self.files, self.source))
+        write!(f, "{domains} with {rules} in {}", counted(self.sources, self.source_kind))
     }
 }
 

@@ -20,7 +20,7 @@ use self::proto::aggregated_discovery_service_client::AggregatedDiscoveryService
 use self::proto::{DiscoveryRequest, DiscoveryResponse, Node, Rejection};
 pub(super) use self::settings::Settings;
 use super::config::{ConfigError, Source};
-use super::{Rls, caps, reload};
+use super::{Rls, caps, reload, shortened};
 use crate::metrics;
 use crate::outbound::Server;
 
@@ -137,10 +137,6 @@ fn cause(status: &Status) -> String {
     let sources = std::iter::successors(std::error::Error::source(status), |error| error.source());
     let text = sources.last().map_or_else(|| status.message().to_owned(), ToString::to_string);
     escape::line(&shortened(&text)).to_string()
-}
-
-fn shortened(text: &str) -> String {
-    text.chars().take(caps::QUOTED_CHARS).collect()
 }
 
 /// Converts each resource to a file of one line, named after the resource.
