@@ -63,9 +63,8 @@ impl Server {
         let mut config = Arc::unwrap_or_clone(config);
         config.alpn_protocols = vec![protocol.to_vec()];
         let secured = Box::pin(TlsConnector::from(Arc::new(config)).connect(name, stream)).await;
-        // These messages are worded for a peer that is a node.
-        let explain = |error| HandshakeError::from_client_io(&error).to_string().replace("the node", "the server");
-        Ok(TokioIo::new(Box::new(secured.map_err(|error| io::Error::other(explain(error)))?)))
+        let explain = |error| io::Error::other(HandshakeError::from_external_client_io(&error));
+        Ok(TokioIo::new(Box::new(secured.map_err(explain)?)))
     }
 
     /// Returns a gRPC channel that connects on demand.

@@ -60,27 +60,35 @@ pub struct HandshakeError {
     message: String,
 }
 
+const CLUSTER_CA: &str = "the cluster's CA";
+
 /// The two ends of a connection, as a message names them.
 #[derive(Clone, Copy)]
 struct Sides {
     own: &'static str,
     peer: &'static str,
+    /// The CA that the peer is expected to trust.
+    ca: &'static str,
 }
 
 impl HandshakeError {
     /// Classifies an error that the dialing side got during the handshake, or from its first read.
     pub fn from_client_io(error: &io::Error) -> HandshakeError {
-        let plaintext = || {
-            let text = "TLS to a plaintext port: the node does not speak TLS; give it certificates, or connect \
-                        without TLS";
-            HandshakeError::new(Cause::TlsToPlaintext, text)
-        };
-        classify(error, Sides { own: "this caller", peer: "the node" }, plaintext)
+        classify_dialed(error, Sides { own: "this caller", peer: "the node", ca: CLUSTER_CA })
+    }
+
+    /// Like [`from_client_io`](Self::from_client_io), for a server that is not one of the cluster's nodes.
+    pub fn from_external_client_io(error: &io::Error) -> HandshakeError {
+        classify_dialed(error, Sides { own: "this caller", peer: "the server", ca: "a CA that it trusts" })
     }
 
     /// Classifies an error that the accepting side got during the handshake.
     pub fn from_server_io(error: &io::Error) -> HandshakeError {
-        classify(error, Sides { own: "this node", peer: "the caller" }, HandshakeError::plaintext_to_tls)
+        classify(
+            error,
+            Sides { own: "this node", peer: "the caller", ca: CLUSTER_CA },
+            HandshakeError::plaintext_to_tls,
+        )
     }
 
     /// Returns the error for a client that spoke plaintext to a TLS port.
@@ -109,6 +117,14 @@ impl HandshakeError {
     }
 }
 
+fn classify_dialed(error: &io::Error, sides: Sides) -> HandshakeError {
+    classify(error, sides, || {
+        let remedy = "give it certificates, or connect without TLS";
+        let text = format!("TLS to a plaintext port: {} does not speak TLS; {remedy}", sides.peer);
+        HandshakeError::new(Cause::TlsToPlaintext, text)
+    })
+}
+
 fn classify(error: &io::Error, sides: Sides, plaintext: impl FnOnce() -> HandshakeError) -> HandshakeError {
     let interrupted = || HandshakeError::new(Cause::Interrupted, format!("the TLS handshake was interrupted: {error}"));
     match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
@@ -126,7 +142,7 @@ fn incompatible(detail: impl std::fmt::Display, Sides { peer, .. }: Sides) -> Ha
 }
 
 /// Explains why this side rejected the peer's certificate.
-fn rejected_peer(why: &CertificateError, Sides { own, peer }: Sides) -> HandshakeError {
+fn rejected_peer(why: &CertificateError, Sides { own, peer, .. }: Sides) -> HandshakeError {
     let (cause, text) = match why {
         // A CA that has the name of a trusted one and another key gives a bad signature.
         CertificateError::UnknownIssuer | CertificateError::BadSignature => (
@@ -168,12 +184,12 @@ fn bare_host(name: &str) -> &str {
 /// Explains the peer's alert. Returns `None` if the alert is no rejection, such as an internal error.
 fn rejected_by_peer(alert: AlertDescription, sides: Sides) -> Option<HandshakeError> {
     use AlertDescription as Alert;
-    let Sides { own, peer } = sides;
+    let Sides { own, peer, ca } = sides;
     let (cause, text) = match alert {
         Alert::UnknownCA | Alert::DecryptError => (
             Cause::UnknownCa,
             format!(
-                "unknown CA: {peer} does not trust the issuer of {own}'s certificate; use one from the cluster's CA, \
+                "unknown CA: {peer} does not trust the issuer of {own}'s certificate; use one from {ca}, \
                  append any intermediate certificates to it, or add its CA to {peer}'s CA file{}",
                 // This alert also stands for a signature that cannot be verified.
                 if alert == Alert::DecryptError { ". Or its signature is unsupported, such as P-521's" } else { "" }

@@ -101,7 +101,7 @@ impl Tls {
     pub fn from_system_roots() -> Result<Tls, Error> {
         let named = std::env::var_os("SSL_CERT_FILE").filter(|path| !path.is_empty()).map(PathBuf::from);
         let path = named.or_else(|| SYSTEM_BUNDLES.iter().map(Path::new).find(|path| path.exists()).map(Into::into));
-        let path = path.ok_or_else(|| Error::new("this system has no CA bundle; specify the cluster's CA file"))?;
+        let path = path.ok_or_else(|| Error::new("this system has no CA bundle; specify a CA file"))?;
         Tls::load(Usage::Caller, Input { source: None, ..Input::open("CA", Source::File(path))? }, None)
     }
 

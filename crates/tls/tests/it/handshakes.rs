@@ -58,6 +58,20 @@ async fn rejected_certificates_are_classified_on_both_sides() {
     }
 }
 
+#[test]
+fn errors_about_an_external_server_mention_no_node_and_no_cluster() {
+    let unknown_ca = "unknown CA: the server does not trust the issuer of this caller's certificate; use one from a CA \
+                      that it trusts, append any intermediate certificates to it, or add its CA to the server's CA file";
+    let plaintext =
+        "TLS to a plaintext port: the server does not speak TLS; give it certificates, or connect without TLS";
+    for (error, expected) in [
+        (rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA), unknown_ca),
+        (rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType), plaintext),
+    ] {
+        assert_eq!(HandshakeError::from_external_client_io(&std::io::Error::other(error)).to_string(), expected);
+    }
+}
+
 #[tokio::test]
 async fn plaintext_is_a_refusal_and_a_cut_handshake_is_not() {
     let pki = Pki::new();
