@@ -37,7 +37,7 @@ const UNKNOWN_ROUTE: &str = "unknown route; this port serves:\n/v1/: the HTTP AP
 pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let mut signals = Signals::new()?;
     let (recorder, health, dialects) = (metrics::install(), Health::new().await, settings.dialects());
-    let traces = Traces::new(&settings.traces)?;
+    let traces = Traces::new(&settings.traces);
     let cluster = &settings.cluster;
     let trust = cluster.trust()?;
     let (builder, admin) = cluster.clients(trust.clone())?;

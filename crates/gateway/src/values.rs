@@ -1,5 +1,8 @@
 //! Parsers for the values of settings.
 
+use std::ffi::OsString;
+use std::fmt;
+use std::path::Path;
 use std::time::Duration;
 
 use quorate_core::text::word;
@@ -13,6 +16,41 @@ pub(crate) enum ValueError {
     Units(#[from] UnitsError),
     #[error("it must be {0}")]
     Expected(&'static str),
+}
+
+/// The value of an optional feature's setting, which is parsed only if the feature is on.
+///
+/// An environment may hold such variables for other programs, so clap must accept any value. The value may be a
+/// password, so neither errors nor `Debug` show it.
+#[derive(Clone, PartialEq, Eq)]
+pub(crate) struct Deferred(OsString);
+
+impl Deferred {
+    pub(crate) fn parse<T>(&self, parser: impl FnOnce(&str) -> Result<T, ValueError>) -> Result<T, ValueError> {
+        parser(self.0.to_str().ok_or(ValueError::Expected("UTF-8"))?)
+    }
+
+    pub(crate) fn as_path(&self) -> &Path {
+        self.0.as_ref()
+    }
+}
+
+impl From<OsString> for Deferred {
+    fn from(value: OsString) -> Deferred {
+        Deferred(value)
+    }
+}
+
+impl fmt::Debug for Deferred {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Deferred")
+    }
+}
+
+/// Accepts any text.
+#[expect(clippy::unnecessary_wraps, reason = "it has the signature of a parser")]
+pub(crate) fn text(text: &str) -> Result<String, ValueError> {
+    Ok(text.to_owned())
 }
 
 /// Parses a duration such as `250ms` or `1h30m`.

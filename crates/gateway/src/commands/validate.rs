@@ -28,6 +28,7 @@ pub(super) async fn run(settings: &Settings, paths: &[PathBuf], policies: &[Path
         rules.extend(settings.rules.clone());
         review_environment();
         settings.envoy.review();
+        settings.traces.review();
         results.push(settings.cluster.trust().and_then(|trust| settings.cluster.clients(trust)).map(drop));
         results.push(listen::acceptors(&settings.listeners).await.map(drop));
     }

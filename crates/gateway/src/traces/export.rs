@@ -19,10 +19,11 @@ const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// The maximum size of a collector's response.
 const RESPONSE_BYTES: usize = 1 << 20;
 
-pub(super) fn exporter(settings: &Settings) -> Result<SpanExporter, Error> {
+/// Returns the exporter, and the address of its collector. It connects when it has spans.
+pub(super) fn exporter(settings: &Settings) -> Result<(SpanExporter, String), Error> {
     let protocol = settings.protocol()?;
     let collector = collector(protocol)?;
-    tracing::info!(collector = collector.authority(), "exporting traces");
+    let address = collector.authority().to_owned();
     let built = match protocol {
         Protocol::Grpc => SpanExporter::builder().with_tonic().with_channel(collector.channel()).build(),
         Protocol::Http => {
@@ -32,7 +33,7 @@ pub(super) fn exporter(settings: &Settings) -> Result<SpanExporter, Error> {
                 .build()
         }
     };
-    built.map_err(|error| Error::setting("OTEL_EXPORTER_OTLP_*", error))
+    Ok((built.map_err(|error| Error::setting("OTEL_EXPORTER_OTLP_*", error))?, address))
 }
 
 fn collector(protocol: Protocol) -> Result<Server, Error> {

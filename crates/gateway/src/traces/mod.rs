@@ -10,8 +10,10 @@ use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::{Span as _, SpanKind, Status, Tracer as _, TracerProvider as _};
 use opentelemetry::{Context, KeyValue};
 use opentelemetry_http::HeaderExtractor;
+use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
-use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider};
+use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, TracerProviderBuilder};
+use quorate_core::text::escape;
 
 pub(crate) use self::settings::Settings;
 use crate::caps;
@@ -32,16 +34,46 @@ pub(crate) struct Traces {
 /// The span of a sampled call. It ends when it is dropped, also if the caller cancels.
 pub(crate) struct CallSpan(Box<opentelemetry_sdk::trace::Span>, Route);
 
-impl Traces {
-    /// Starts the exporter, or returns `None` if traces are off. Must be called within a tokio runtime.
-    pub(crate) fn new(settings: &Settings) -> Result<Option<Traces>, Error> {
-        if !settings.is_on() {
+/// The parts of [`Traces`], before the exporter is started.
+struct Pipeline {
+    builder: TracerProviderBuilder,
+    exporter: SpanExporter,
+    collector: String,
+}
+
+impl Pipeline {
+    /// Returns `None` if traces are off. A mistake in their settings turns them off with a warning: the variables are
+    /// often set for a whole fleet, and limits must not depend on them.
+    fn new(settings: &Settings) -> Option<Pipeline> {
+        let warn = |error: &Error| tracing::warn!("traces are off: {}", escape::line(&error.to_string()));
+        Pipeline::try_new(settings).inspect_err(warn).ok().flatten()
+    }
+
+    fn try_new(settings: &Settings) -> Result<Option<Pipeline>, Error> {
+        if !settings.is_on()? {
             return Ok(None);
         }
-        let builder = SdkTracerProvider::builder().with_resource(settings.resource());
-        let builder = settings.sampler().into_iter().fold(builder, |builder, sampler| builder.with_sampler(sampler));
-        let provider = builder.with_batch_exporter(export::exporter(settings)?).build();
-        Ok(Some(Traces { tracer: provider.tracer("quorate-gateway"), provider }))
+        let builder = SdkTracerProvider::builder().with_resource(settings.resource()?);
+        let builder = settings.sampler()?.into_iter().fold(builder, TracerProviderBuilder::with_sampler);
+        let (exporter, collector) = export::exporter(settings)?;
+        Ok(Some(Pipeline { builder, exporter, collector }))
+    }
+}
+
+impl Settings {
+    /// Logs the mistakes that [`Traces::new`] would log. Must be called within a tokio runtime.
+    pub(crate) fn review(&self) {
+        Pipeline::new(self);
+    }
+}
+
+impl Traces {
+    /// Starts the exporter, or returns `None` if traces are off. Must be called within a tokio runtime.
+    pub(crate) fn new(settings: &Settings) -> Option<Traces> {
+        let Pipeline { builder, exporter, collector } = Pipeline::new(settings)?;
+        tracing::info!(collector, "exporting traces");
+        let provider = builder.with_batch_exporter(exporter).build();
+        Some(Traces { tracer: provider.tracer("quorate-gateway"), provider })
     }
 
     /// Starts the span of `request`, unless it is not sampled or is no call, such as a health check.

@@ -8,30 +8,30 @@ use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::Sampler;
 
 use crate::error::Error;
-use crate::values;
+use crate::values::{self, Deferred, ValueError};
 
 #[derive(Debug, Args)]
 #[group(id = "traces")]
 pub(crate) struct Settings {
     /// Export a span for each sampled call by OTLP [default: if OTEL_EXPORTER_OTLP_ENDPOINT is set]
-    #[arg(long, env = "TRACING_ENABLED", value_name = "BOOL", value_parser = values::boolean)]
+    #[arg(long, env = "TRACING_ENABLED", value_name = "BOOL")]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
-    tracing_enabled: Option<bool>,
-    /// Transport to the collector [default: OTEL_EXPORTER_OTLP_PROTOCOL, or http]
-    #[arg(long, env = "TRACING_EXPORTER_PROTOCOL", value_name = "PROTOCOL", ignore_case = true)]
-    tracing_exporter_protocol: Option<Protocol>,
+    tracing_enabled: Option<Deferred>,
+    /// Transport to the collector: http or grpc [default: OTEL_EXPORTER_OTLP_PROTOCOL, or http]
+    #[arg(long, env = "TRACING_EXPORTER_PROTOCOL", value_name = "PROTOCOL")]
+    tracing_exporter_protocol: Option<Deferred>,
     /// Fraction of the calls without a traceparent to sample [default: OTEL_TRACES_SAMPLER, or 1]
     #[arg(long, env = "TRACING_SAMPLING_RATE", value_name = "FRACTION")]
-    tracing_sampling_rate: Option<f64>,
+    tracing_sampling_rate: Option<Deferred>,
     /// The spans' service.name [default: OTEL_SERVICE_NAME, or RateLimit]
     #[arg(long, env = "TRACING_SERVICE_NAME", value_name = "NAME")]
-    tracing_service_name: Option<String>,
+    tracing_service_name: Option<Deferred>,
     /// The spans' service.namespace
     #[arg(long, env = "TRACING_SERVICE_NAMESPACE", value_name = "NAME")]
-    tracing_service_namespace: Option<String>,
+    tracing_service_namespace: Option<Deferred>,
     /// The spans' service.instance.id [default: a random one]
     #[arg(long, env = "TRACING_SERVICE_INSTANCE_ID", value_name = "ID")]
-    tracing_service_instance_id: Option<String>,
+    tracing_service_instance_id: Option<Deferred>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -51,42 +51,63 @@ pub(super) fn otlp_variable(suffix: &str) -> Option<String> {
         .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{suffix}")))
 }
 
+fn parse<T>(
+    variable: &'static str,
+    value: Option<&Deferred>,
+    parser: fn(&str) -> Result<T, ValueError>,
+) -> Result<Option<T>, Error> {
+    value.map(|value| value.parse(parser)).transpose().map_err(|error| Error::setting(variable, error))
+}
+
+fn protocol(text: &str) -> Result<Protocol, ValueError> {
+    Protocol::from_str(text.trim(), true).map_err(|_| ValueError::Expected("http/protobuf or grpc"))
+}
+
 impl Settings {
-    pub(super) fn is_on(&self) -> bool {
+    pub(super) fn is_on(&self) -> Result<bool, Error> {
         let is = |name, word| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(word));
         let is_asked = otlp_variable("ENDPOINT").is_some() || is("OTEL_TRACES_EXPORTER", "otlp");
-        self.tracing_enabled
-            .unwrap_or(is_asked && !is("OTEL_SDK_DISABLED", "true") && !is("OTEL_TRACES_EXPORTER", "none"))
+        let is_enabled = parse("TRACING_ENABLED", self.tracing_enabled.as_ref(), values::boolean)?;
+        Ok(is_enabled.unwrap_or(is_asked && !is("OTEL_SDK_DISABLED", "true") && !is("OTEL_TRACES_EXPORTER", "none")))
     }
 
     pub(super) fn protocol(&self) -> Result<Protocol, Error> {
-        let standard = || otlp_variable("PROTOCOL").map_or(Ok(Protocol::Http), |name| Protocol::from_str(&name, true));
-        let protocol = self.tracing_exporter_protocol.map_or_else(standard, Ok);
-        protocol.map_err(|_| Error::setting("OTEL_EXPORTER_OTLP_PROTOCOL", "it must be http/protobuf or grpc"))
+        let standard = || {
+            let parsed = otlp_variable("PROTOCOL").map_or(Ok(Protocol::Http), |name| protocol(&name));
+            parsed.map_err(|error| Error::setting("OTEL_EXPORTER_OTLP_PROTOCOL", error))
+        };
+        parse("TRACING_EXPORTER_PROTOCOL", self.tracing_exporter_protocol.as_ref(), protocol)?.map_or_else(standard, Ok)
     }
 
     /// Returns the sampler, or `None` to leave it to the standard variables.
-    pub(super) fn sampler(&self) -> Option<Sampler> {
-        let rate = self.tracing_sampling_rate?;
+    pub(super) fn sampler(&self) -> Result<Option<Sampler>, Error> {
+        let fraction =
+            |text: &str| text.trim().parse::<f64>().map_err(|_| ValueError::Expected("a number from 0 to 1"));
+        let Some(rate) = parse("TRACING_SAMPLING_RATE", self.tracing_sampling_rate.as_ref(), fraction)? else {
+            return Ok(None);
+        };
         if !(0.0..=1.0).contains(&rate) {
             let sampled = if rate > 1.0 { "every" } else { "no" };
             tracing::warn!("TRACING_SAMPLING_RATE is a fraction from 0 to 1, so {rate} samples {sampled} new trace");
         }
-        Some(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(rate))))
+        Ok(Some(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(rate)))))
     }
 
-    pub(super) fn resource(&self) -> Resource {
+    pub(super) fn resource(&self) -> Result<Resource, Error> {
         let standard = Resource::builder().build();
         let text = |key: &'static str| standard.get(&key.into()).map(|value| value.to_string());
+        let given = |variable, value: &Option<Deferred>| parse(variable, value.as_ref(), values::text);
         let name = text("service.name").filter(|name| !name.starts_with("unknown_service"));
+        let name = given("TRACING_SERVICE_NAME", &self.tracing_service_name)?.or(name);
+        let instance = given("TRACING_SERVICE_INSTANCE_ID", &self.tracing_service_instance_id)?;
         #[expect(clippy::disallowed_methods, reason = "the gateway is not simulated")]
-        let instance = text("service.instance.id").unwrap_or_else(|| format!("{:032x}", rand::random::<u128>()));
+        let instance = instance.or(text("service.instance.id")).unwrap_or(format!("{:032x}", rand::random::<u128>()));
         let own = [
-            ("service.name", self.tracing_service_name.clone().or(name).or_else(|| Some("RateLimit".to_owned()))),
-            ("service.namespace", self.tracing_service_namespace.clone()),
-            ("service.instance.id", self.tracing_service_instance_id.clone().or(Some(instance))),
+            ("service.name", name.or_else(|| Some("RateLimit".to_owned()))),
+            ("service.namespace", given("TRACING_SERVICE_NAMESPACE", &self.tracing_service_namespace)?),
+            ("service.instance.id", Some(instance)),
         ];
         let own = own.into_iter().filter_map(|(key, value)| Some(KeyValue::new(key, value?)));
-        Resource::builder().with_attributes(own).build()
+        Ok(Resource::builder().with_attributes(own).build())
     }
 }

@@ -21,6 +21,7 @@ mod fixtures;
 mod flood;
 mod footprint;
 mod forming;
+mod gateway_environment;
 mod http_api;
 mod idempotency;
 mod keys;

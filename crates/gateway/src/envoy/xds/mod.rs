@@ -13,16 +13,15 @@ use std::sync::LazyLock;
 use futures::channel::mpsc;
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor, SerializeOptions};
 use quorate_core::text::escape;
-use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};
 use tonic::{Code, Request, Status};
 
 use self::proto::aggregated_discovery_service_client::AggregatedDiscoveryServiceClient;
 use self::proto::{DiscoveryRequest, DiscoveryResponse, Node, Rejection};
+use self::settings::Options;
 pub(super) use self::settings::Settings;
 use super::config::{ConfigError, Source};
 use super::{Rls, caps, reload, shortened};
 use crate::metrics;
-use crate::outbound::Server;
 
 #[allow(missing_docs, unreachable_pub, clippy::all, reason = "generated code")]
 mod proto {
@@ -42,8 +41,7 @@ static RULES: LazyLock<MessageDescriptor> = LazyLock::new(|| {
 /// The xDS server, and what it has sent so far.
 #[derive(Clone, Debug)]
 pub(crate) struct Subscription {
-    server: Server,
-    headers: Vec<(AsciiMetadataKey, AsciiMetadataValue)>,
+    options: Options,
     /// The version of the rules in force.
     version: String,
     /// The streams that have ended since a set was last accepted.
@@ -52,24 +50,18 @@ pub(crate) struct Subscription {
 
 impl Subscription {
     pub(super) fn new(settings: &Settings) -> Result<Subscription, ConfigError> {
-        Ok(Subscription {
-            server: settings.server()?,
-            headers: settings.headers()?,
-            version: String::new(),
-            failures: 0,
-        })
+        Ok(Subscription { options: settings.options()?, version: String::new(), failures: 0 })
     }
 
     /// Keeps the rules of `rls` up to date. Never returns.
     pub(super) async fn run(mut self, rls: &Rls) {
-        let settings = &rls.0.settings.xds;
         loop {
-            let Err(status) = Box::pin(self.follow(rls, settings)).await;
+            let Err(status) = Box::pin(self.follow(rls)).await;
             metrics::xds_connected(false);
-            let longest = settings.xds_backoff.saturating_mul(1 << self.failures.min(20)).min(settings.xds_max_backoff);
+            let longest = self.options.backoff.saturating_mul(1 << self.failures.min(20)).min(self.options.max_backoff);
             let wait = longest.mul_f64(rand::random_range(0.5..=1.0));
             self.failures = self.failures.saturating_add(1);
-            let (server, cause) = (self.server.authority(), cause(&status));
+            let (server, cause) = (self.options.server.authority(), cause(&status));
             tracing::warn!(
                 server,
                 "no stream from the xDS server ({cause}); the rules stay as they are; retrying in {wait:.1?}"
@@ -79,17 +71,17 @@ impl Subscription {
     }
 
     /// Opens a stream, and answers its responses until it ends.
-    async fn follow(&mut self, rls: &Rls, settings: &Settings) -> Result<Infallible, Status> {
+    async fn follow(&mut self, rls: &Rls) -> Result<Infallible, Status> {
         // A request is sent only after a response. A server that does not read them loses its stream.
         let (mut requests, sent) = mpsc::channel(16);
         let unread = |_| Status::unavailable("the server does not read requests");
-        requests.try_send(self.request(settings)).map_err(unread)?;
+        requests.try_send(self.request()).map_err(unread)?;
         let mut call = Request::new(sent);
-        for (name, value) in self.headers.clone() {
+        for (name, value) in self.options.headers.clone() {
             call.metadata_mut().append(name, value);
         }
-        let client = AggregatedDiscoveryServiceClient::new(self.server.channel());
-        let mut client = client.max_decoding_message_size(settings.max_message_bytes());
+        let client = AggregatedDiscoveryServiceClient::new(self.options.server.channel());
+        let mut client = client.max_decoding_message_size(self.options.max_message_bytes);
         let mut responses = client.stream_aggregated_resources(call).await?.into_inner();
         loop {
             let response =
@@ -113,17 +105,15 @@ impl Subscription {
                     Some(Rejection { code: Code::InvalidArgument as i32, message: problems.join("\n") })
                 }
             };
-            requests
-                .try_send(DiscoveryRequest { response_nonce, error_detail, ..self.request(settings) })
-                .map_err(unread)?;
+            requests.try_send(DiscoveryRequest { response_nonce, error_detail, ..self.request() }).map_err(unread)?;
         }
     }
 
-    fn request(&self, settings: &Settings) -> DiscoveryRequest {
+    fn request(&self) -> DiscoveryRequest {
         let fields =
-            settings.xds_node_metadata.iter().map(|(key, value)| (key.clone(), value.clone().into())).collect();
+            self.options.node_metadata.iter().map(|(key, value)| (key.clone(), value.clone().into())).collect();
         let node = Node {
-            id: settings.xds_node_id.clone(),
+            id: self.options.node_id.clone(),
             metadata: Some(prost_types::Struct { fields }),
             user_agent_name: "quorate-gateway".to_owned(),
         };

@@ -1,143 +1,178 @@
 //! The settings of configuration by xDS. Their variables are those of envoyproxy/ratelimit.
 
-use std::path::PathBuf;
+use std::fmt::Display;
 use std::time::Duration;
 
-use clap::{Args, ValueEnum};
+use clap::Args;
+use clap::ValueHint::FilePath;
 use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};
 
 use crate::envoy::caps;
 use crate::envoy::config::ConfigError;
 use crate::outbound::{Server, client_tls};
-use crate::values::{self, ValueError};
+use crate::values::{self, Deferred, ValueError};
 
-const DEFAULT_SERVER: &str = "localhost:18000";
-
-#[derive(Clone, Debug, Args)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Envoy's rules by xDS", about = None, long_about = None)]
 #[group(id = "xds")]
 pub(in crate::envoy) struct Settings {
-    /// Source of the rules
-    #[arg(long, env = "CONFIG_TYPE", value_name = "TYPE", default_value = "FILE", ignore_case = true)]
-    config_type: ConfigType,
-    /// Address of the xDS server
-    #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_URL", value_name = "HOST:PORT", default_value = DEFAULT_SERVER)]
-    xds_server: String,
-    /// Node ID for which the server has the rules
-    #[arg(long, env = "CONFIG_GRPC_XDS_NODE_ID", value_name = "ID", default_value = "default")]
-    pub(super) xds_node_id: String,
+    /// Source of the rules: FILE or GRPC_XDS_SOTW [default: FILE]
+    #[arg(long, env = "CONFIG_TYPE", value_name = "TYPE")]
+    config_type: Option<Deferred>,
+    /// Address of the xDS server [default: localhost:18000]
+    #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_URL", value_name = "HOST:PORT")]
+    xds_server: Option<Deferred>,
+    /// Node ID for which the server has the rules [default: default]
+    #[arg(long, env = "CONFIG_GRPC_XDS_NODE_ID", value_name = "ID")]
+    xds_node_id: Option<Deferred>,
     /// Metadata of the node, separated by commas
-    #[arg(long, env = "CONFIG_GRPC_XDS_NODE_METADATA", value_name = "KEY=VALUE", value_delimiter = ',', value_parser = pair)]
-    pub(super) xds_node_metadata: Vec<(String, String)>,
+    #[arg(long, env = "CONFIG_GRPC_XDS_NODE_METADATA", value_name = "KEY=VALUE", value_delimiter = ',')]
+    xds_node_metadata: Vec<Deferred>,
     /// Headers for the server, separated by commas
     #[arg(long, env = "CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", value_name = "NAME:VALUE", value_delimiter = ',')]
-    xds_headers: Vec<Header>,
+    xds_headers: Vec<Deferred>,
     /// Connect with TLS
-    #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_USE_TLS", value_parser = values::boolean)]
-    xds_use_tls: bool,
+    #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_USE_TLS", value_name = "BOOL")]
+    #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    xds_use_tls: Option<Deferred>,
     /// CAs of the server's certificate [default: the system's]
-    #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_TLS_CACERT", value_name = "FILE")]
-    xds_tls_ca: Option<PathBuf>,
+    #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_TLS_CACERT", value_name = "FILE", value_hint = FilePath)]
+    xds_tls_ca: Option<Deferred>,
     /// Name for which that certificate must be valid [default: the server's host]
     #[arg(long, env = "CONFIG_GRPC_XDS_SERVER_TLS_SAN", value_name = "NAME")]
-    xds_tls_name: Option<String>,
+    xds_tls_name: Option<Deferred>,
     /// Client certificate
-    #[arg(long, env = "CONFIG_GRPC_XDS_CLIENT_TLS_CERT", value_name = "FILE", requires = "xds_tls_key")]
-    xds_tls_cert: Option<PathBuf>,
+    #[arg(long, env = "CONFIG_GRPC_XDS_CLIENT_TLS_CERT", value_name = "FILE", value_hint = FilePath)]
+    xds_tls_cert: Option<Deferred>,
     /// Key of the client certificate
-    #[arg(long, env = "CONFIG_GRPC_XDS_CLIENT_TLS_KEY", value_name = "FILE", requires = "xds_tls_cert")]
-    xds_tls_key: Option<PathBuf>,
-    /// First wait before connecting again; it doubles after each failure
-    #[arg(long, env = "XDS_CLIENT_BACKOFF_INITIAL_INTERVAL", value_name = "DURATION", default_value = "1s")]
-    #[arg(value_parser = values::nonzero_duration)]
-    pub(super) xds_backoff: Duration,
-    /// Longest such wait
-    #[arg(long, env = "XDS_CLIENT_BACKOFF_MAX_INTERVAL", value_name = "DURATION", default_value = "60s")]
-    #[arg(value_parser = values::nonzero_duration)]
-    pub(super) xds_max_backoff: Duration,
+    #[arg(long, env = "CONFIG_GRPC_XDS_CLIENT_TLS_KEY", value_name = "FILE", value_hint = FilePath)]
+    xds_tls_key: Option<Deferred>,
+    /// First wait before connecting again; it doubles after each failure [default: 1s]
+    #[arg(long, env = "XDS_CLIENT_BACKOFF_INITIAL_INTERVAL", value_name = "DURATION")]
+    xds_backoff: Option<Deferred>,
+    /// Longest such wait [default: 60s]
+    #[arg(long, env = "XDS_CLIENT_BACKOFF_MAX_INTERVAL", value_name = "DURATION")]
+    xds_max_backoff: Option<Deferred>,
     /// Largest response, up to 16 MiB [default: 16 MiB]
     #[arg(long, env = "XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", value_name = "BYTES")]
-    xds_max_message_bytes: Option<usize>,
+    xds_max_message_bytes: Option<Deferred>,
 }
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-#[value(rename_all = "SCREAMING_SNAKE_CASE")]
-enum ConfigType {
-    File,
-    GrpcXdsSotw,
-}
-
-/// A header as it was given. It may hold a password, so it is parsed where no error quotes it.
-#[derive(Clone)]
-struct Header(String);
-
-impl From<String> for Header {
-    fn from(text: String) -> Header {
-        Header(text)
-    }
-}
-
-impl std::fmt::Debug for Header {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Header")
-    }
-}
-
-fn pair(text: &str) -> Result<(String, String), ValueError> {
-    let is_json = text.trim_start().starts_with('{');
-    let parts = text.split_once('=').or(text.split_once(':')).filter(|_| !is_json);
-    let (key, value) = parts.ok_or(ValueError::Expected("KEY=VALUE"))?;
-    Ok((key.trim().to_owned(), value.trim().to_owned()))
-}
-
-fn invalid_setting(variable: &str, problem: &str) -> ConfigError {
-    ConfigError::of_path(variable.as_ref(), problem.to_owned())
+/// The parsed [`Settings`].
+#[derive(Clone, Debug)]
+pub(super) struct Options {
+    pub(super) server: Server,
+    pub(super) node_id: String,
+    pub(super) node_metadata: Vec<(String, String)>,
+    pub(super) headers: Vec<(AsciiMetadataKey, AsciiMetadataValue)>,
+    pub(super) backoff: Duration,
+    pub(super) max_backoff: Duration,
+    pub(super) max_message_bytes: usize,
 }
 
 impl Settings {
+    /// Returns whether the rules come from something other than files. [`Settings::options`] rejects an unknown source.
     pub(in crate::envoy) fn is_on(&self) -> bool {
-        self.config_type == ConfigType::GrpcXdsSotw
+        !matches!(self.is_xds(), Ok(None | Some(false)))
     }
 
     /// Returns a warning for each setting that has no effect.
     pub(in crate::envoy) fn warnings(&self) -> impl Iterator<Item = &'static str> {
+        let has_settings = *self != Settings { config_type: self.config_type.clone(), ..Settings::default() };
         let has_tls_settings = self.xds_tls_ca.is_some() || self.xds_tls_name.is_some() || self.xds_tls_cert.is_some();
         let warnings = [
             (
-                !self.is_on() && self.xds_server != DEFAULT_SERVER,
-                "ignoring CONFIG_GRPC_XDS_SERVER_URL: rules come from files, unless CONFIG_TYPE=GRPC_XDS_SOTW",
+                !self.is_on() && has_settings,
+                "ignoring CONFIG_GRPC_XDS_* and XDS_CLIENT_*: rules come from files, unless CONFIG_TYPE=GRPC_XDS_SOTW",
             ),
             (
-                self.is_on() && has_tls_settings && !self.xds_use_tls,
+                self.is_on() && has_tls_settings && self.uses_tls() == Ok(false),
                 "the xDS server is reached in plaintext: its TLS settings need CONFIG_GRPC_XDS_SERVER_USE_TLS=true",
             ),
             (
-                self.is_on() && self.xds_max_message_bytes > Some(caps::CONFIG_BYTES),
+                self.is_on() && self.max_message_bytes().is_ok_and(|bytes| bytes > caps::CONFIG_BYTES),
                 "ignoring XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES: the maximum is 16 MiB",
             ),
         ];
         warnings.into_iter().filter_map(|(applies, warning)| applies.then_some(warning))
     }
 
-    pub(super) fn max_message_bytes(&self) -> usize {
-        self.xds_max_message_bytes.filter(|bytes| *bytes > 0).unwrap_or(usize::MAX).min(caps::CONFIG_BYTES)
+    /// Parses the settings, and loads their certificates.
+    pub(super) fn options(&self) -> Result<Options, ConfigError> {
+        self.is_xds()?;
+        let node_id = parse("CONFIG_GRPC_XDS_NODE_ID", self.xds_node_id.as_ref(), values::text)?;
+        let backoff =
+            parse("XDS_CLIENT_BACKOFF_INITIAL_INTERVAL", self.xds_backoff.as_ref(), values::nonzero_duration)?;
+        let longest =
+            parse("XDS_CLIENT_BACKOFF_MAX_INTERVAL", self.xds_max_backoff.as_ref(), values::nonzero_duration)?;
+        Ok(Options {
+            server: self.server()?,
+            node_id: node_id.unwrap_or_else(|| "default".to_owned()),
+            node_metadata: parse_all("CONFIG_GRPC_XDS_NODE_METADATA", &self.xds_node_metadata, pair)?,
+            headers: parse_all("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", &self.xds_headers, header)?,
+            backoff: backoff.unwrap_or(Duration::from_secs(1)),
+            max_backoff: longest.unwrap_or(Duration::from_secs(60)),
+            max_message_bytes: self.max_message_bytes()?.min(caps::CONFIG_BYTES),
+        })
     }
 
-    pub(super) fn server(&self) -> Result<Server, ConfigError> {
-        let identity = self.xds_tls_cert.as_deref().zip(self.xds_tls_key.as_deref());
-        let tls = self.xds_use_tls.then(|| client_tls(self.xds_tls_ca.as_deref(), identity)).transpose();
-        let tls = tls.map_err(|error| invalid_setting("CONFIG_GRPC_XDS_SERVER_USE_TLS", &error.to_string()))?;
-        let address = self.xds_server.trim_start_matches("dns:///");
-        let server = Server::new(address, tls, self.xds_tls_name.as_deref());
-        server.map_err(|problem| invalid_setting("CONFIG_GRPC_XDS_SERVER_URL", problem))
+    fn is_xds(&self) -> Result<Option<bool>, ConfigError> {
+        parse("CONFIG_TYPE", self.config_type.as_ref(), |text| match text.to_ascii_uppercase().as_str() {
+            "" | "FILE" => Ok(false),
+            "GRPC_XDS_SOTW" => Ok(true),
+            _ => Err(ValueError::Expected("FILE or GRPC_XDS_SOTW")),
+        })
     }
 
-    pub(super) fn headers(&self) -> Result<Vec<(AsciiMetadataKey, AsciiMetadataValue)>, ConfigError> {
-        let parse = |Header(text): &Header| {
-            let (name, value) = text.split_once(':')?;
-            Some((name.trim().parse().ok()?, value.trim().parse().ok()?))
-        };
-        let invalid = || invalid_setting("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", "each header must be NAME:VALUE");
-        self.xds_headers.iter().map(parse).collect::<Option<_>>().ok_or_else(invalid)
+    fn uses_tls(&self) -> Result<bool, ConfigError> {
+        Ok(parse("CONFIG_GRPC_XDS_SERVER_USE_TLS", self.xds_use_tls.as_ref(), values::boolean)? == Some(true))
     }
+
+    /// Returns the requested size. Zero asks for the default.
+    fn max_message_bytes(&self) -> Result<usize, ConfigError> {
+        let number = |text: &str| text.trim().parse().map_err(|_| ValueError::Expected("a number of bytes"));
+        let bytes = parse("XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", self.xds_max_message_bytes.as_ref(), number)?;
+        Ok(bytes.filter(|bytes| *bytes > 0).unwrap_or(caps::CONFIG_BYTES))
+    }
+
+    fn server(&self) -> Result<Server, ConfigError> {
+        let [ca, certificate, key] =
+            [&self.xds_tls_ca, &self.xds_tls_cert, &self.xds_tls_key].map(|file| file.as_ref().map(Deferred::as_path));
+        if certificate.is_some() != key.is_some() {
+            let problem = "it and CONFIG_GRPC_XDS_CLIENT_TLS_KEY must be set together";
+            return Err(invalid_setting("CONFIG_GRPC_XDS_CLIENT_TLS_CERT", problem));
+        }
+        let tls = self.uses_tls()?.then(|| client_tls(ca, certificate.zip(key))).transpose();
+        let tls = tls.map_err(|error| invalid_setting("CONFIG_GRPC_XDS_SERVER_USE_TLS", error))?;
+        let name = parse("CONFIG_GRPC_XDS_SERVER_TLS_SAN", self.xds_tls_name.as_ref(), values::text)?;
+        let address = parse("CONFIG_GRPC_XDS_SERVER_URL", self.xds_server.as_ref(), values::text)?;
+        let address = address.as_deref().unwrap_or("localhost:18000").trim_start_matches("dns:///");
+        Server::new(address, tls, name.as_deref()).map_err(|why| invalid_setting("CONFIG_GRPC_XDS_SERVER_URL", why))
+    }
+}
+
+type Parser<T> = fn(&str) -> Result<T, ValueError>;
+
+fn parse<T>(variable: &str, value: Option<&Deferred>, parser: Parser<T>) -> Result<Option<T>, ConfigError> {
+    value.map(|value| value.parse(parser)).transpose().map_err(|error| invalid_setting(variable, error))
+}
+
+fn parse_all<T>(variable: &str, values: &[Deferred], parser: Parser<T>) -> Result<Vec<T>, ConfigError> {
+    values.iter().map(|value| value.parse(parser).map_err(|error| invalid_setting(variable, error))).collect()
+}
+
+fn invalid_setting(variable: &str, problem: impl Display) -> ConfigError {
+    ConfigError::of_path(variable.as_ref(), problem.to_string())
+}
+
+fn pair(text: &str) -> Result<(String, String), ValueError> {
+    let is_json = text.trim_start().starts_with('{');
+    let parts = text.split_once('=').or(text.split_once(':')).filter(|_| !is_json);
+    let (key, value) = parts.ok_or(ValueError::Expected("KEY=VALUE pairs, separated by commas"))?;
+    Ok((key.trim().to_owned(), value.trim().to_owned()))
+}
+
+fn header(text: &str) -> Result<(AsciiMetadataKey, AsciiMetadataValue), ValueError> {
+    let header = text.split_once(':').and_then(|(name, value)| name.trim().parse().ok().zip(value.trim().parse().ok()));
+    header.ok_or(ValueError::Expected("NAME:VALUE pairs, separated by commas"))
 }

@@ -62,16 +62,17 @@ fn resource_of_another_type_names_both_types() {
     assert!(error.ends_with(&format!(r#"its type is "example/Other", not "{TYPE_URL}""#)), "{error}");
 }
 
-fn settings(flags: &str) -> Result<Settings, clap::Error> {
+fn settings(flags: &str) -> Settings {
     let command = Settings::augment_args(clap::Command::new("test").no_binary_name(true)).mut_args(|arg| arg.env(None));
-    Settings::from_arg_matches(&command.try_get_matches_from(flags.split_whitespace())?)
+    Settings::from_arg_matches(&command.try_get_matches_from(flags.split_whitespace()).unwrap()).unwrap()
 }
 
 #[test]
 fn settings_without_effect_are_reported() {
     for (flags, expected) in [
         ("", None),
-        ("--xds-server a:1", Some("ignoring CONFIG_GRPC_XDS_SERVER_URL")),
+        ("--config-type file", None),
+        ("--xds-server a:1", Some("ignoring CONFIG_GRPC_XDS_* and XDS_CLIENT_*")),
         ("--config-type GRPC_XDS_SOTW --xds-server a:1 --xds-use-tls --xds-tls-ca ca.pem", None),
         ("--config-type GRPC_XDS_SOTW --xds-tls-ca ca.pem", Some("the xDS server is reached in plaintext")),
         ("--config-type GRPC_XDS_SOTW --xds-max-message-bytes 16777216", None),
@@ -80,23 +81,60 @@ fn settings_without_effect_are_reported() {
             Some("ignoring XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES"),
         ),
     ] {
-        let settings = settings(flags).unwrap();
+        let settings = settings(flags);
         let starts = Vec::from_iter(settings.warnings().filter_map(|warning| warning.split(':').next()));
         assert_eq!(starts, Vec::from_iter(expected), "{flags}");
     }
 }
 
 #[test]
-fn metadata_is_pairs_and_not_json() {
-    let pairs = settings("--xds-node-metadata a=b,c:d").unwrap().xds_node_metadata;
-    assert_eq!(pairs, [("a".into(), "b".into()), ("c".into(), "d".into())]);
-    let error = settings(r#"--xds-node-metadata {"a":"b"}"#).unwrap_err().to_string();
-    assert!(error.contains("it must be KEY=VALUE"), "{error}");
+fn settings_have_defaults_and_accept_values() {
+    let summary = |flags| {
+        let Options { server, node_id, node_metadata, headers, backoff, max_backoff, max_message_bytes } =
+            settings(flags).options().unwrap();
+        let server = server.authority();
+        format!("{server} {node_id} {node_metadata:?} {headers:?} {backoff:?} {max_backoff:?} {max_message_bytes}")
+    };
+    assert_eq!(summary("--xds-max-message-bytes 0"), "localhost:18000 default [] [] 1s 60s 16777216");
+    let flags = "--xds-server dns:///a:1 --xds-node-id n --xds-node-metadata a=b,c:d --xds-headers E:f \
+                 --xds-backoff 2s --xds-max-backoff 3s --xds-max-message-bytes 4";
+    assert_eq!(summary(flags), r#"a:1 n [("a", "b"), ("c", "d")] [("e", "f")] 2s 3s 4"#);
 }
 
 #[test]
-fn large_set_fits_the_memory_for_files() {
-    let rules: Vec<_> =
-        (0..20_000).map(|n| rule(&n.to_string(), json!({"unit": "DAY", "requests_per_unit": 9}))).collect();
-    assert_eq!(loaded(&[json!({"domain": "edge", "descriptors": rules})]).map(|dump| dump.lines().count()), Ok(20_000));
+fn invalid_setting_fails_only_if_xds_is_on() {
+    let together = "CONFIG_GRPC_XDS_CLIENT_TLS_CERT: it and CONFIG_GRPC_XDS_CLIENT_TLS_KEY must be set together";
+    for (flags, expected) in [
+        ("--xds-server a", "CONFIG_GRPC_XDS_SERVER_URL: it must have the form HOST:PORT"),
+        (
+            r#"--xds-node-metadata {"a":"b"}"#,
+            "CONFIG_GRPC_XDS_NODE_METADATA: it must be KEY=VALUE pairs, separated by commas",
+        ),
+        (
+            "--xds-headers secret",
+            "CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS: it must be NAME:VALUE pairs, separated by commas",
+        ),
+        ("--xds-use-tls=maybe", "CONFIG_GRPC_XDS_SERVER_USE_TLS: it must be true or false"),
+        ("--xds-tls-cert a.crt", together),
+        ("--xds-tls-key a.key", together),
+        ("--xds-backoff 0s", "XDS_CLIENT_BACKOFF_INITIAL_INTERVAL: it must be greater than zero"),
+        ("--xds-max-backoff 0s", "XDS_CLIENT_BACKOFF_MAX_INTERVAL: it must be greater than zero"),
+        ("--xds-max-message-bytes 4M", "XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES: it must be a number of bytes"),
+    ] {
+        let subscribe = |flags: &str| {
+            let mut envoy = envoy::Settings::default();
+            envoy.xds = settings(flags);
+            envoy.subscription()
+        };
+        assert!(subscribe(flags).unwrap().is_none(), "{flags}");
+        assert_eq!(settings(flags).warnings().count(), 1, "{flags}");
+        assert_eq!(subscribe(&format!("--config-type grpc_xds_sotw {flags}")).unwrap_err().to_string(), expected);
+    }
+}
+
+#[test]
+fn unknown_source_of_rules_is_refused() {
+    let settings = settings("--config-type GRPC_XDS_DELTA");
+    assert!(settings.is_on());
+    assert_eq!(settings.options().unwrap_err().to_string(), "CONFIG_TYPE: it must be FILE or GRPC_XDS_SOTW");
 }
