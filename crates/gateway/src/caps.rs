@@ -74,3 +74,5 @@ pub(crate) const PATH_BYTES: usize = 8 << 10;
 pub(crate) const OUTBOUND_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time between two pings of such a server. By default, gRPC servers close a connection that pings within 5 minutes.
 pub(crate) const OUTBOUND_PING_INTERVAL: Duration = Duration::from_secs(310);
+/// The spans that may wait for export. The SDK allocates the whole queue at its start, at about 370 bytes for each.
+pub(crate) const QUEUED_SPANS: u64 = 100_000;

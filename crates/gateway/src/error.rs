@@ -7,10 +7,12 @@ use std::path::PathBuf;
 use quorate_core::policy::file::Problem;
 use quorate_tls::format_time;
 
+use crate::values::InvalidSetting;
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Error {
-    #[error("{name}: {problem}")]
-    Setting { name: &'static str, problem: String },
+    #[error(transparent)]
+    Setting(#[from] InvalidSetting),
     #[error("cannot read {}: {source}", path.display())]
     Read { path: PathBuf, source: io::Error },
     #[error("{}", lines(.0))]
@@ -39,7 +41,7 @@ pub(crate) enum Error {
 
 impl Error {
     pub(crate) fn setting(name: &'static str, problem: impl Display) -> Error {
-        Error::Setting { name, problem: problem.to_string() }
+        InvalidSetting::new(name, problem).into()
     }
 
     /// Returns a function that wraps the failure of `action`, a phrase that follows "cannot".

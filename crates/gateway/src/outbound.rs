@@ -13,6 +13,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::caps;
+use crate::values::InvalidSetting;
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -27,25 +28,31 @@ pub(crate) struct Server {
     tls: Option<(Tls, ServerName<'static>)>,
 }
 
+/// The variable that names a file, and its value.
+pub(crate) type FileSetting<'a> = (&'static str, Option<&'a Path>);
+
 /// Loads a client's configuration. Without `ca`, it trusts the system's CAs.
-pub(crate) fn client_tls(ca: Option<&Path>, identity: Option<(&Path, &Path)>) -> Result<Tls, quorate_tls::Error> {
-    let tls = ca.map_or_else(Tls::from_system_roots, Tls::from_ca_file)?;
-    identity.into_iter().try_fold(tls, |tls, (certificate, key)| tls.with_identity_files(certificate, key))
+pub(crate) fn client_tls([ca, certificate, key]: [FileSetting<'_>; 3]) -> Result<Tls, InvalidSetting> {
+    let needs = |set, missing| Err(InvalidSetting::new(set, format_args!("it needs {missing}")));
+    let identity = match (certificate.1, key.1) {
+        (Some(_), None) => return needs(certificate.0, key.0),
+        (None, Some(_)) => return needs(key.0, certificate.0),
+        (certificate, key) => certificate.zip(key),
+    };
+    let tls = ca.1.map_or_else(Tls::from_system_roots, Tls::from_ca_file);
+    let tls = tls.map_err(|error| InvalidSetting::new(ca.0, error))?;
+    let tls = identity.into_iter().try_fold(tls, |tls, (certificate, key)| tls.with_identity_files(certificate, key));
+    tls.map_err(|error| InvalidSetting::new(certificate.0, error))
 }
 
 impl Server {
-    /// Describes the server at `authority`. With `tls`, its certificate must be valid for `name`, or else its host.
-    pub(crate) fn new(authority: &str, tls: Option<Tls>, name: Option<&str>) -> Result<Server, &'static str> {
-        const EXPECTED: &str = "it must have the form HOST:PORT";
-        let authority: http::uri::Authority = authority.parse().map_err(|_| EXPECTED)?;
-        if authority.port_u16().is_none() || authority.host().is_empty() || authority.as_str().contains('@') {
-            return Err(EXPECTED);
-        }
-        let name = name.unwrap_or(authority.host().trim_matches(['[', ']'])).to_owned();
-        let named = |tls| {
-            name.try_into().map(|name| (tls, name)).map_err(|_| "no certificate can be valid for the server's name")
-        };
-        Ok(Server { tls: tls.map(named).transpose()?, authority })
+    /// Describes the server at `authority`, or returns `None` if that is not `host:port`. With `tls`, its certificate
+    /// must be valid for `name`, or else its host.
+    pub(crate) fn new(authority: &str, tls: Option<Tls>, name: Option<ServerName<'static>>) -> Option<Server> {
+        let authority: http::uri::Authority = authority.parse().ok()?;
+        let host = ServerName::try_from(authority.host().trim_matches(['[', ']']).to_owned()).ok()?;
+        let is_valid = authority.port_u16().is_some() && !authority.as_str().contains('@');
+        is_valid.then(|| Server { tls: tls.map(|tls| (tls, name.unwrap_or(host))), authority })
     }
 
     pub(crate) fn authority(&self) -> &str {

@@ -18,6 +18,20 @@ pub(crate) enum ValueError {
     Expected(&'static str),
 }
 
+/// A mistake in a setting, which is named by its variable.
+#[derive(Debug, thiserror::Error)]
+#[error("{variable}: {problem}")]
+pub(crate) struct InvalidSetting {
+    pub(crate) variable: &'static str,
+    pub(crate) problem: String,
+}
+
+impl InvalidSetting {
+    pub(crate) fn new(variable: &'static str, problem: impl fmt::Display) -> InvalidSetting {
+        InvalidSetting { variable, problem: problem.to_string() }
+    }
+}
+
 /// The value of an optional feature's setting, which is parsed only if the feature is on.
 ///
 /// An environment may hold such variables for other programs, so clap must accept any value. The value may be a
@@ -25,9 +39,21 @@ pub(crate) enum ValueError {
 #[derive(Clone, PartialEq, Eq)]
 pub(crate) struct Deferred(OsString);
 
+type Parser<T> = fn(&str) -> Result<T, ValueError>;
+
+/// Parses the value of `variable`, if it has one.
+pub(crate) fn parse<T>(
+    variable: &'static str,
+    value: Option<&Deferred>,
+    parser: Parser<T>,
+) -> Result<Option<T>, InvalidSetting> {
+    value.map(|value| value.parse(variable, parser)).transpose()
+}
+
 impl Deferred {
-    pub(crate) fn parse<T>(&self, parser: impl FnOnce(&str) -> Result<T, ValueError>) -> Result<T, ValueError> {
-        parser(self.0.to_str().ok_or(ValueError::Expected("UTF-8"))?)
+    pub(crate) fn parse<T>(&self, variable: &'static str, parser: Parser<T>) -> Result<T, InvalidSetting> {
+        let text = self.0.to_str().ok_or(ValueError::Expected("UTF-8"));
+        text.and_then(parser).map_err(|error| InvalidSetting::new(variable, error))
     }
 
     pub(crate) fn as_path(&self) -> &Path {

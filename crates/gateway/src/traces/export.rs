@@ -9,18 +9,18 @@ use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _};
 use tokio::runtime::Handle;
 
-use super::settings::{Protocol, Settings, otlp_variable};
+use super::settings::{Protocol, Settings};
+use super::standard;
 use crate::caps;
-use crate::error::Error;
 use crate::outbound::{Server, client_tls};
 use crate::throttle::Throttle;
+use crate::values::InvalidSetting;
 
-const ENDPOINT: &str = "OTEL_EXPORTER_OTLP_ENDPOINT";
 /// The maximum size of a collector's response.
 const RESPONSE_BYTES: usize = 1 << 20;
 
 /// Returns the exporter, and the address of its collector. It connects when it has spans.
-pub(super) fn exporter(settings: &Settings) -> Result<(SpanExporter, String), Error> {
+pub(super) fn exporter(settings: &Settings) -> Result<(SpanExporter, String), InvalidSetting> {
     let protocol = settings.protocol()?;
     let collector = collector(protocol)?;
     let address = collector.authority().to_owned();
@@ -33,21 +33,24 @@ pub(super) fn exporter(settings: &Settings) -> Result<(SpanExporter, String), Er
                 .build()
         }
     };
-    Ok((built.map_err(|error| Error::setting("OTEL_EXPORTER_OTLP_*", error))?, address))
+    Ok((built.map_err(|error| InvalidSetting::new("OTEL_EXPORTER_OTLP_*", error))?, address))
 }
 
-fn collector(protocol: Protocol) -> Result<Server, Error> {
+fn collector(protocol: Protocol) -> Result<Server, InvalidSetting> {
     let default = if protocol == Protocol::Grpc { "http://localhost:4317" } else { "http://localhost:4318" };
-    let uri = otlp_variable("ENDPOINT").as_deref().unwrap_or(default).parse::<Uri>().unwrap_or_default();
-    let (is_secure, host) = match (uri.scheme_str(), uri.host()) {
-        (Some(scheme @ ("http" | "https")), Some(host)) => (scheme == "https", host),
-        _ => return Err(Error::setting(ENDPOINT, "it must be a URL such as http://collector:4318")),
+    let (variable, endpoint) = standard::otlp(standard::ENDPOINT);
+    let invalid = || InvalidSetting::new(variable, "it must be a URL such as http://collector:4318");
+    let uri = endpoint.as_deref().unwrap_or(default).parse::<Uri>().unwrap_or_default();
+    let (Some(scheme @ ("http" | "https")), Some(authority)) = (uri.scheme_str(), uri.authority()) else {
+        return Err(invalid());
     };
-    let [ca, certificate, key] = ["CERTIFICATE", "CLIENT_CERTIFICATE", "CLIENT_KEY"].map(otlp_variable);
-    let identity = certificate.as_ref().map(Path::new).zip(key.as_ref().map(Path::new));
-    let tls = is_secure.then(|| client_tls(ca.as_ref().map(Path::new), identity)).transpose()?;
-    let port = uri.port_u16().unwrap_or(if is_secure { 443 } else { 80 });
-    Server::new(&format!("{host}:{port}"), tls, None).map_err(|problem| Error::setting(ENDPOINT, problem))
+    let is_secure = scheme == "https";
+    let files = standard::TLS_FILES.map(standard::otlp);
+    let files = files.each_ref().map(|(variable, file)| (*variable, file.as_ref().map(Path::new)));
+    let tls = is_secure.then(|| client_tls(files)).transpose()?;
+    let default_port = if is_secure { ":443" } else { ":80" };
+    let port = if authority.as_str() == authority.host() { default_port } else { "" };
+    Server::new(&format!("{authority}{port}"), tls, None).ok_or_else(invalid)
 }
 
 /// Sends each export on an HTTP/1.1 connection of its own.

@@ -4,6 +4,7 @@
 
 mod export;
 mod settings;
+mod standard;
 
 use http::{HeaderValue, Request, Response, StatusCode};
 use opentelemetry::propagation::TextMapPropagator as _;
@@ -18,9 +19,9 @@ use quorate_core::text::escape;
 pub(crate) use self::settings::Settings;
 use crate::caps;
 use crate::envoy::Denied;
-use crate::error::Error;
 use crate::header::GRPC_STATUS;
 use crate::metrics::Route;
+use crate::values::InvalidSetting;
 
 const RLS_METHOD: &str = "envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 
@@ -45,14 +46,15 @@ impl Pipeline {
     /// Returns `None` if traces are off. A mistake in their settings turns them off with a warning: the variables are
     /// often set for a whole fleet, and limits must not depend on them.
     fn new(settings: &Settings) -> Option<Pipeline> {
-        let warn = |error: &Error| tracing::warn!("traces are off: {}", escape::line(&error.to_string()));
+        let warn = |error: &InvalidSetting| tracing::warn!("traces are off: {}", escape::line(&error.to_string()));
         Pipeline::try_new(settings).inspect_err(warn).ok().flatten()
     }
 
-    fn try_new(settings: &Settings) -> Result<Option<Pipeline>, Error> {
+    fn try_new(settings: &Settings) -> Result<Option<Pipeline>, InvalidSetting> {
         if !settings.is_on()? {
             return Ok(None);
         }
+        standard::check()?;
         let builder = SdkTracerProvider::builder().with_resource(settings.resource()?);
         let builder = settings.sampler()?.into_iter().fold(builder, TracerProviderBuilder::with_sampler);
         let (exporter, collector) = export::exporter(settings)?;

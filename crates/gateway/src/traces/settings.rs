@@ -1,14 +1,12 @@
-//! The settings of traces: envoyproxy/ratelimit's `TRACING_*`, which win, and OpenTelemetry's standard variables.
-
-use std::env;
+//! The settings of traces: envoyproxy/ratelimit's `TRACING_*`, which win over OpenTelemetry's standard variables.
 
 use clap::{Args, ValueEnum};
 use opentelemetry::KeyValue;
 use opentelemetry_sdk::Resource;
 use opentelemetry_sdk::trace::Sampler;
 
-use crate::error::Error;
-use crate::values::{self, Deferred, ValueError};
+use super::standard;
+use crate::values::{self, Deferred, InvalidSetting, ValueError, parse};
 
 #[derive(Debug, Args)]
 #[group(id = "traces")]
@@ -41,46 +39,25 @@ pub(super) enum Protocol {
     Grpc,
 }
 
-fn variable(name: &str) -> Option<String> {
-    env::var(name).ok().filter(|value| !value.is_empty())
-}
-
-/// Returns an exporter's standard variable for traces, or else the one for all signals.
-pub(super) fn otlp_variable(suffix: &str) -> Option<String> {
-    variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{suffix}"))
-        .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{suffix}")))
-}
-
-fn parse<T>(
-    variable: &'static str,
-    value: Option<&Deferred>,
-    parser: fn(&str) -> Result<T, ValueError>,
-) -> Result<Option<T>, Error> {
-    value.map(|value| value.parse(parser)).transpose().map_err(|error| Error::setting(variable, error))
-}
-
 fn protocol(text: &str) -> Result<Protocol, ValueError> {
-    Protocol::from_str(text.trim(), true).map_err(|_| ValueError::Expected("http/protobuf or grpc"))
+    Protocol::from_str(text.trim(), true).map_err(|_| ValueError::Expected("http, http/protobuf or grpc"))
 }
 
 impl Settings {
-    pub(super) fn is_on(&self) -> Result<bool, Error> {
-        let is = |name, word| variable(name).is_some_and(|value| value.eq_ignore_ascii_case(word));
-        let is_asked = otlp_variable("ENDPOINT").is_some() || is("OTEL_TRACES_EXPORTER", "otlp");
-        let is_enabled = parse("TRACING_ENABLED", self.tracing_enabled.as_ref(), values::boolean)?;
-        Ok(is_enabled.unwrap_or(is_asked && !is("OTEL_SDK_DISABLED", "true") && !is("OTEL_TRACES_EXPORTER", "none")))
+    pub(super) fn is_on(&self) -> Result<bool, InvalidSetting> {
+        parse("TRACING_ENABLED", self.tracing_enabled.as_ref(), values::boolean)?.map_or_else(standard::is_on, Ok)
     }
 
-    pub(super) fn protocol(&self) -> Result<Protocol, Error> {
+    pub(super) fn protocol(&self) -> Result<Protocol, InvalidSetting> {
         let standard = || {
-            let parsed = otlp_variable("PROTOCOL").map_or(Ok(Protocol::Http), |name| protocol(&name));
-            parsed.map_err(|error| Error::setting("OTEL_EXPORTER_OTLP_PROTOCOL", error))
+            let (variable, name) = standard::otlp(standard::PROTOCOL);
+            protocol(name.as_deref().unwrap_or("http")).map_err(|error| InvalidSetting::new(variable, error))
         };
         parse("TRACING_EXPORTER_PROTOCOL", self.tracing_exporter_protocol.as_ref(), protocol)?.map_or_else(standard, Ok)
     }
 
     /// Returns the sampler, or `None` to leave it to the standard variables.
-    pub(super) fn sampler(&self) -> Result<Option<Sampler>, Error> {
+    pub(super) fn sampler(&self) -> Result<Option<Sampler>, InvalidSetting> {
         let fraction =
             |text: &str| text.trim().parse::<f64>().map_err(|_| ValueError::Expected("a number from 0 to 1"));
         let Some(rate) = parse("TRACING_SAMPLING_RATE", self.tracing_sampling_rate.as_ref(), fraction)? else {
@@ -93,7 +70,7 @@ impl Settings {
         Ok(Some(Sampler::ParentBased(Box::new(Sampler::TraceIdRatioBased(rate)))))
     }
 
-    pub(super) fn resource(&self) -> Result<Resource, Error> {
+    pub(super) fn resource(&self) -> Result<Resource, InvalidSetting> {
         let standard = Resource::builder().build();
         let text = |key: &'static str| standard.get(&key.into()).map(|value| value.to_string());
         let given = |variable, value: &Option<Deferred>| parse(variable, value.as_ref(), values::text);

@@ -60,19 +60,63 @@ fn commands_accept_any_value() {
     }
 }
 
+/// Returns the log of `validate`, with a collector's address and these variables.
+fn validate_traces(variables: &[(&str, &str)]) -> String {
+    let root = tempfile::tempdir().expect("a temporary directory can be made");
+    let mut gateway = gateway(root.path());
+    gateway.arg("validate").env("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector");
+    let output = end(gateway.envs(variables.iter().copied()));
+    assert_eq!(output.code, 0, "{output:?}");
+    output.stderr
+}
+
+#[test]
+fn usual_settings_of_traces_get_no_warning() {
+    for variable in [
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://[::1]/prefix"),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://otel_collector.monitoring.svc.:4318/v1/traces"),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "Authorization=Basic%20YQ==, x-team = a,"),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/protobuf"),
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "100000"),
+        ("OTEL_TRACES_EXPORTER", "console, otlp"),
+        ("OTEL_TRACES_EXPORTER", "none"),
+        ("TRACING_EXPORTER_PROTOCOL", "GRPC"),
+    ] {
+        assert_eq!(validate_traces(&[variable]), "", "{variable:?}");
+    }
+}
+
 #[test]
 fn mistake_in_the_settings_of_traces_is_a_warning() {
-    let root = tempfile::tempdir().expect("a temporary directory can be made");
+    const URL: &str = "a URL such as http://collector:4318";
     for (name, value, expected) in [
         ("TRACING_ENABLED", "maybe", "true or false"),
         ("TRACING_SAMPLING_RATE", "10%", "a number from 0 to 1"),
-        ("TRACING_EXPORTER_PROTOCOL", "zipkin", "http/protobuf or grpc"),
-        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json", "http/protobuf or grpc"),
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4317", "a URL such as http://collector:4318"),
+        ("TRACING_EXPORTER_PROTOCOL", "zipkin", "http, http/protobuf or grpc"),
+        ("OTEL_EXPORTER_OTLP_PROTOCOL", "http/json", "http, http/protobuf or grpc"),
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", "collector:4317", URL),
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", "http://collector:431800", URL),
+        ("OTEL_EXPORTER_OTLP_TRACES_ENDPOINT", "http://$(HOST_IP):4318", URL),
+        ("OTEL_EXPORTER_OTLP_HEADERS", "Authorization: Basic YQ==", "NAME=VALUE pairs, separated by commas"),
+        ("OTEL_EXPORTER_OTLP_TIMEOUT", "10s", "a number of milliseconds from 0 to 86400000"),
+        ("OTEL_BSP_SCHEDULE_DELAY", "0", "a number of milliseconds from 1 to 86400000"),
+        ("OTEL_BSP_MAX_QUEUE_SIZE", "2147483647", "a number of spans from 1 to 100000"),
+        ("OTEL_BSP_MAX_EXPORT_BATCH_SIZE", "0", "a number of spans from 1 to 100000"),
+        ("OTEL_TRACES_EXPORTER", "console", "otlp or none"),
     ] {
-        let output = end(gateway(root.path()).arg("validate").env("TRACING_ENABLED", "true").env(name, value));
-        let warning = format!("traces are off: {name}: it must be {expected}\n");
-        assert!(output.code == 0 && output.stderr.ends_with(&warning), "{output:?}");
+        let log = validate_traces(&[(name, value)]);
+        assert!(log.ends_with(&format!("traces are off: {name}: it must be {expected}\n")), "{name}: {log}");
+    }
+}
+
+#[test]
+fn mistake_in_a_file_for_the_collector_names_its_variable() {
+    for (name, expected) in [
+        ("OTEL_EXPORTER_OTLP_CERTIFICATE", "cannot read the CA file /missing"),
+        ("OTEL_EXPORTER_OTLP_CLIENT_KEY", "it needs OTEL_EXPORTER_OTLP_CLIENT_CERTIFICATE"),
+    ] {
+        let log = validate_traces(&[("OTEL_EXPORTER_OTLP_ENDPOINT", "https://collector"), (name, "/missing")]);
+        assert!(log.contains(&format!("traces are off: {name}: {expected}")), "{name}: {log}");
     }
 }
 

@@ -7,6 +7,7 @@ use std::sync::Arc;
 use quorate_core::text::escape;
 
 use crate::envoy::caps;
+use crate::values::InvalidSetting;
 
 /// A mistake in a configuration file, or a warning about one. It displays as `file:line: message`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,6 +63,15 @@ impl ConfigError {
     pub(in crate::envoy) fn of_path(path: &std::path::Path, message: impl Into<String>) -> Self {
         let mut problems = Problems::default();
         problems.add(Place { file: path.to_string_lossy().into(), line: 0 }, message);
+        ConfigError(problems)
+    }
+
+    /// Returns the error for settings. Each variable takes the place of a file.
+    pub(in crate::envoy) fn of_settings(mistakes: Vec<InvalidSetting>) -> Self {
+        let mut problems = Problems::default();
+        for InvalidSetting { variable, problem } in mistakes {
+            problems.add(Place { file: variable.into(), line: 0 }, problem);
+        }
         ConfigError(problems)
     }
 

@@ -1,16 +1,16 @@
 //! The settings of configuration by xDS. Their variables are those of envoyproxy/ratelimit.
 
-use std::fmt::Display;
 use std::time::Duration;
 
 use clap::Args;
 use clap::ValueHint::FilePath;
+use rustls::pki_types::ServerName;
 use tonic::metadata::{AsciiMetadataKey, AsciiMetadataValue};
 
 use crate::envoy::caps;
 use crate::envoy::config::ConfigError;
 use crate::outbound::{Server, client_tls};
-use crate::values::{self, Deferred, ValueError};
+use crate::values::{self, Deferred, InvalidSetting, ValueError, parse};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Args)]
 #[command(next_help_heading = "Envoy's rules by xDS", about = None, long_about = None)]
@@ -79,14 +79,16 @@ impl Settings {
     /// Returns a warning for each setting that has no effect.
     pub(in crate::envoy) fn warnings(&self) -> impl Iterator<Item = &'static str> {
         let has_settings = *self != Settings { config_type: self.config_type.clone(), ..Settings::default() };
-        let has_tls_settings = self.xds_tls_ca.is_some() || self.xds_tls_name.is_some() || self.xds_tls_cert.is_some();
+        let has_tls_settings = [&self.xds_tls_ca, &self.xds_tls_name, &self.xds_tls_cert, &self.xds_tls_key]
+            .iter()
+            .any(|tls| tls.is_some());
         let warnings = [
             (
                 !self.is_on() && has_settings,
                 "ignoring CONFIG_GRPC_XDS_* and XDS_CLIENT_*: rules come from files, unless CONFIG_TYPE=GRPC_XDS_SOTW",
             ),
             (
-                self.is_on() && has_tls_settings && self.uses_tls() == Ok(false),
+                self.is_on() && has_tls_settings && matches!(self.uses_tls(), Ok(false)),
                 "the xDS server is reached in plaintext: its TLS settings need CONFIG_GRPC_XDS_SERVER_USE_TLS=true",
             ),
             (
@@ -99,24 +101,35 @@ impl Settings {
 
     /// Parses the settings, and loads their certificates.
     pub(super) fn options(&self) -> Result<Options, ConfigError> {
-        self.is_xds()?;
-        let node_id = parse("CONFIG_GRPC_XDS_NODE_ID", self.xds_node_id.as_ref(), values::text)?;
-        let backoff =
-            parse("XDS_CLIENT_BACKOFF_INITIAL_INTERVAL", self.xds_backoff.as_ref(), values::nonzero_duration)?;
-        let longest =
-            parse("XDS_CLIENT_BACKOFF_MAX_INTERVAL", self.xds_max_backoff.as_ref(), values::nonzero_duration)?;
+        let (metadata, headers) = (self.xds_node_metadata.iter(), self.xds_headers.iter());
+        let metadata = metadata.map(|value| value.parse("CONFIG_GRPC_XDS_NODE_METADATA", pair));
+        let headers = headers.map(|value| value.parse("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", header));
+        let wait = |variable, value: &Option<Deferred>| parse(variable, value.as_ref(), values::nonzero_duration);
+
+        let mut mistakes = Mistakes::default();
+        mistakes.or_default(self.is_xds());
+        let server = mistakes.or_default(self.server().map(Some));
+        let node_id = mistakes.or_default(parse("CONFIG_GRPC_XDS_NODE_ID", self.xds_node_id.as_ref(), values::text));
+        let node_metadata = mistakes.or_default(metadata.collect());
+        let headers = mistakes.or_default(headers.collect());
+        let backoff = mistakes.or_default(wait("XDS_CLIENT_BACKOFF_INITIAL_INTERVAL", &self.xds_backoff));
+        let max_backoff = mistakes.or_default(wait("XDS_CLIENT_BACKOFF_MAX_INTERVAL", &self.xds_max_backoff));
+        let max_message_bytes = mistakes.or_default(self.max_message_bytes());
+        let Some(server) = server.filter(|_| mistakes.0.is_empty()) else {
+            return Err(ConfigError::of_settings(mistakes.0));
+        };
         Ok(Options {
-            server: self.server()?,
+            server,
             node_id: node_id.unwrap_or_else(|| "default".to_owned()),
-            node_metadata: parse_all("CONFIG_GRPC_XDS_NODE_METADATA", &self.xds_node_metadata, pair)?,
-            headers: parse_all("CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS", &self.xds_headers, header)?,
+            node_metadata,
+            headers,
             backoff: backoff.unwrap_or(Duration::from_secs(1)),
-            max_backoff: longest.unwrap_or(Duration::from_secs(60)),
-            max_message_bytes: self.max_message_bytes()?.min(caps::CONFIG_BYTES),
+            max_backoff: max_backoff.unwrap_or(Duration::from_secs(60)),
+            max_message_bytes: max_message_bytes.min(caps::CONFIG_BYTES),
         })
     }
 
-    fn is_xds(&self) -> Result<Option<bool>, ConfigError> {
+    fn is_xds(&self) -> Result<Option<bool>, InvalidSetting> {
         parse("CONFIG_TYPE", self.config_type.as_ref(), |text| match text.to_ascii_uppercase().as_str() {
             "" | "FILE" => Ok(false),
             "GRPC_XDS_SOTW" => Ok(true),
@@ -124,45 +137,43 @@ impl Settings {
         })
     }
 
-    fn uses_tls(&self) -> Result<bool, ConfigError> {
+    fn uses_tls(&self) -> Result<bool, InvalidSetting> {
         Ok(parse("CONFIG_GRPC_XDS_SERVER_USE_TLS", self.xds_use_tls.as_ref(), values::boolean)? == Some(true))
     }
 
     /// Returns the requested size. Zero asks for the default.
-    fn max_message_bytes(&self) -> Result<usize, ConfigError> {
+    fn max_message_bytes(&self) -> Result<usize, InvalidSetting> {
         let number = |text: &str| text.trim().parse().map_err(|_| ValueError::Expected("a number of bytes"));
         let bytes = parse("XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES", self.xds_max_message_bytes.as_ref(), number)?;
         Ok(bytes.filter(|bytes| *bytes > 0).unwrap_or(caps::CONFIG_BYTES))
     }
 
-    fn server(&self) -> Result<Server, ConfigError> {
-        let [ca, certificate, key] =
-            [&self.xds_tls_ca, &self.xds_tls_cert, &self.xds_tls_key].map(|file| file.as_ref().map(Deferred::as_path));
-        if certificate.is_some() != key.is_some() {
-            let problem = "it and CONFIG_GRPC_XDS_CLIENT_TLS_KEY must be set together";
-            return Err(invalid_setting("CONFIG_GRPC_XDS_CLIENT_TLS_CERT", problem));
-        }
-        let tls = self.uses_tls()?.then(|| client_tls(ca, certificate.zip(key))).transpose();
-        let tls = tls.map_err(|error| invalid_setting("CONFIG_GRPC_XDS_SERVER_USE_TLS", error))?;
-        let name = parse("CONFIG_GRPC_XDS_SERVER_TLS_SAN", self.xds_tls_name.as_ref(), values::text)?;
-        let address = parse("CONFIG_GRPC_XDS_SERVER_URL", self.xds_server.as_ref(), values::text)?;
+    fn server(&self) -> Result<Server, InvalidSetting> {
+        const ADDRESS: &str = "CONFIG_GRPC_XDS_SERVER_URL";
+        let files = [
+            ("CONFIG_GRPC_XDS_SERVER_TLS_CACERT", &self.xds_tls_ca),
+            ("CONFIG_GRPC_XDS_CLIENT_TLS_CERT", &self.xds_tls_cert),
+            ("CONFIG_GRPC_XDS_CLIENT_TLS_KEY", &self.xds_tls_key),
+        ];
+        let files = files.map(|(variable, file)| (variable, file.as_ref().map(Deferred::as_path)));
+        let tls = self.uses_tls()?.then(|| client_tls(files)).transpose()?;
+        let name = parse("CONFIG_GRPC_XDS_SERVER_TLS_SAN", self.xds_tls_name.as_ref(), |text| {
+            ServerName::try_from(text.to_owned()).map_err(|_| ValueError::Expected("a DNS name or an IP address"))
+        })?;
+        let address = parse(ADDRESS, self.xds_server.as_ref(), values::text)?;
         let address = address.as_deref().unwrap_or("localhost:18000").trim_start_matches("dns:///");
-        Server::new(address, tls, name.as_deref()).map_err(|why| invalid_setting("CONFIG_GRPC_XDS_SERVER_URL", why))
+        Server::new(address, tls, name).ok_or_else(|| InvalidSetting::new(ADDRESS, "it must have the form HOST:PORT"))
     }
 }
 
-type Parser<T> = fn(&str) -> Result<T, ValueError>;
+/// Collects mistakes, so that all are reported at once.
+#[derive(Default)]
+struct Mistakes(Vec<InvalidSetting>);
 
-fn parse<T>(variable: &str, value: Option<&Deferred>, parser: Parser<T>) -> Result<Option<T>, ConfigError> {
-    value.map(|value| value.parse(parser)).transpose().map_err(|error| invalid_setting(variable, error))
-}
-
-fn parse_all<T>(variable: &str, values: &[Deferred], parser: Parser<T>) -> Result<Vec<T>, ConfigError> {
-    values.iter().map(|value| value.parse(parser).map_err(|error| invalid_setting(variable, error))).collect()
-}
-
-fn invalid_setting(variable: &str, problem: impl Display) -> ConfigError {
-    ConfigError::of_path(variable.as_ref(), problem.to_string())
+impl Mistakes {
+    fn or_default<T: Default>(&mut self, result: Result<T, InvalidSetting>) -> T {
+        result.map_err(|mistake| self.0.push(mistake)).unwrap_or_default()
+    }
 }
 
 fn pair(text: &str) -> Result<(String, String), ValueError> {

@@ -103,8 +103,8 @@ fn settings_have_defaults_and_accept_values() {
 
 #[test]
 fn invalid_setting_fails_only_if_xds_is_on() {
-    let together = "CONFIG_GRPC_XDS_CLIENT_TLS_CERT: it and CONFIG_GRPC_XDS_CLIENT_TLS_KEY must be set together";
     for (flags, expected) in [
+        ("--xds-server $(HOST):1", "CONFIG_GRPC_XDS_SERVER_URL: it must have the form HOST:PORT"),
         ("--xds-server a", "CONFIG_GRPC_XDS_SERVER_URL: it must have the form HOST:PORT"),
         (
             r#"--xds-node-metadata {"a":"b"}"#,
@@ -115,8 +115,9 @@ fn invalid_setting_fails_only_if_xds_is_on() {
             "CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS: it must be NAME:VALUE pairs, separated by commas",
         ),
         ("--xds-use-tls=maybe", "CONFIG_GRPC_XDS_SERVER_USE_TLS: it must be true or false"),
-        ("--xds-tls-cert a.crt", together),
-        ("--xds-tls-key a.key", together),
+        ("--xds-use-tls --xds-tls-cert a", "CONFIG_GRPC_XDS_CLIENT_TLS_CERT: it needs CONFIG_GRPC_XDS_CLIENT_TLS_KEY"),
+        ("--xds-use-tls --xds-tls-key a", "CONFIG_GRPC_XDS_CLIENT_TLS_KEY: it needs CONFIG_GRPC_XDS_CLIENT_TLS_CERT"),
+        ("--xds-tls-name a/b", "CONFIG_GRPC_XDS_SERVER_TLS_SAN: it must be a DNS name or an IP address"),
         ("--xds-backoff 0s", "XDS_CLIENT_BACKOFF_INITIAL_INTERVAL: it must be greater than zero"),
         ("--xds-max-backoff 0s", "XDS_CLIENT_BACKOFF_MAX_INTERVAL: it must be greater than zero"),
         ("--xds-max-message-bytes 4M", "XDS_CLIENT_MAX_MSG_SIZE_IN_BYTES: it must be a number of bytes"),
@@ -130,6 +131,18 @@ fn invalid_setting_fails_only_if_xds_is_on() {
         assert_eq!(settings(flags).warnings().count(), 1, "{flags}");
         assert_eq!(subscribe(&format!("--config-type grpc_xds_sotw {flags}")).unwrap_err().to_string(), expected);
     }
+}
+
+#[test]
+fn every_invalid_setting_is_reported() {
+    let error = settings("--xds-use-tls --xds-tls-ca /missing --xds-backoff 0s --xds-headers a").options().unwrap_err();
+    let error = error.to_string();
+    let expected = [
+        "CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS",
+        "CONFIG_GRPC_XDS_SERVER_TLS_CACERT",
+        "XDS_CLIENT_BACKOFF_INITIAL_INTERVAL",
+    ];
+    assert_eq!(Vec::from_iter(error.lines().filter_map(|line| line.split(':').next())), expected);
 }
 
 #[test]
