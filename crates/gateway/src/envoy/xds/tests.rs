@@ -151,3 +151,10 @@ fn unknown_source_of_rules_is_refused() {
     assert!(settings.is_on());
     assert_eq!(settings.options().unwrap_err().to_string(), "CONFIG_TYPE: it must be FILE or GRPC_XDS_SOTW");
 }
+
+#[test]
+fn large_set_fits_the_memory_for_files() {
+    let rules: Vec<_> =
+        (0..20_000).map(|n| rule(&n.to_string(), json!({"unit": "DAY", "requests_per_unit": 9}))).collect();
+    assert_eq!(loaded(&[json!({"domain": "edge", "descriptors": rules})]).map(|dump| dump.lines().count()), Ok(20_000));
+}
