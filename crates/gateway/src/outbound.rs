@@ -1,7 +1,6 @@
 //! Connections to servers other than the cluster's nodes: an xDS server, and a collector of traces.
 
 use std::io;
-use std::path::Path;
 use std::sync::Arc;
 
 use hyper_util::rt::TokioIo;
@@ -13,7 +12,7 @@ use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::caps;
-use crate::values::InvalidSetting;
+use crate::values::{FileSetting, InvalidSetting, identity_files};
 
 pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
 
@@ -28,17 +27,9 @@ pub(crate) struct Server {
     tls: Option<(Tls, ServerName<'static>)>,
 }
 
-/// The variable that names a file, and its value.
-pub(crate) type FileSetting<'a> = (&'static str, Option<&'a Path>);
-
 /// Loads a client's configuration. Without `ca`, it trusts the system's CAs.
 pub(crate) fn client_tls([ca, certificate, key]: [FileSetting<'_>; 3]) -> Result<Tls, InvalidSetting> {
-    let needs = |set, missing| Err(InvalidSetting::new(set, format_args!("it needs {missing}")));
-    let identity = match (certificate.1, key.1) {
-        (Some(_), None) => return needs(certificate.0, key.0),
-        (None, Some(_)) => return needs(key.0, certificate.0),
-        (certificate, key) => certificate.zip(key),
-    };
+    let identity = identity_files(certificate, key)?;
     let tls = ca.1.map_or_else(Tls::from_system_roots, Tls::from_ca_file);
     let tls = tls.map_err(|error| InvalidSetting::new(ca.0, error))?;
     let tls = identity.into_iter().try_fold(tls, |tls, (certificate, key)| tls.with_identity_files(certificate, key));

@@ -32,6 +32,21 @@ impl InvalidSetting {
     }
 }
 
+/// The variable that names a file, and its value.
+pub(crate) type FileSetting<'a> = (&'static str, Option<&'a Path>);
+
+/// Returns the files of a client's certificate and key, if both are set. One without the other is a mistake.
+pub(crate) fn identity_files<'a>(
+    (certificate_variable, certificate): FileSetting<'a>,
+    (key_variable, key): FileSetting<'a>,
+) -> Result<Option<(&'a Path, &'a Path)>, InvalidSetting> {
+    match (certificate, key) {
+        (Some(_), None) => Err(InvalidSetting::new(certificate_variable, format_args!("it needs {key_variable}"))),
+        (None, Some(_)) => Err(InvalidSetting::new(key_variable, format_args!("it needs {certificate_variable}"))),
+        _ => Ok(certificate.zip(key)),
+    }
+}
+
 /// The value of an optional feature's setting, which is parsed only if the feature is on.
 ///
 /// An environment may hold such variables for other programs, so clap must accept any value. The value may be a

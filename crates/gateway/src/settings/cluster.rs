@@ -58,11 +58,10 @@ impl Cluster {
 
     /// Returns a client builder and an admin that have the gateway's credentials. `trust` is from [`Cluster::trust`].
     pub(crate) fn clients(&self, trust: Option<Tls>) -> Result<(ClientBuilder, Admin), Error> {
-        let tls = match (&self.tls_cert, &self.tls_key) {
-            (Some(certificate), Some(key)) => trust.map(|tls| tls.with_identity_files(certificate, key)).transpose()?,
-            (Some(_), None) => return Err(Error::setting("QUORATE_TLS_CERT", "it needs QUORATE_TLS_KEY")),
-            (None, Some(_)) => return Err(Error::setting("QUORATE_TLS_KEY", "it needs QUORATE_TLS_CERT")),
-            (None, None) => trust,
+        let certificate = ("QUORATE_TLS_CERT", self.tls_cert.as_deref());
+        let tls = match values::identity_files(certificate, ("QUORATE_TLS_KEY", self.tls_key.as_deref()))? {
+            Some((certificate, key)) => trust.map(|tls| tls.with_identity_files(certificate, key)).transpose()?,
+            None => trust,
         };
         let token = match (&self.token, &self.token_file) {
             (Some(_), Some(_)) => {

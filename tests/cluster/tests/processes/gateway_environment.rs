@@ -8,11 +8,12 @@ use std::path::Path;
 use std::process::Command;
 
 use quorate_tests::harness::command;
-use quorate_tests::harness::ports::three_ports;
 use quorate_tests::harness::tool::end;
 use quorate_tests::wait::until;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
+
+use crate::http_api::listen_on_free_ports;
 
 const XDS_AND_TRACES: [&str; 19] = [
     "CONFIG_GRPC_XDS_CLIENT_ADDITIONAL_HEADERS",
@@ -135,14 +136,12 @@ fn mistake_in_the_settings_of_xds_is_an_error_only_if_xds_is_on() {
 #[tokio::test]
 async fn gateway_serves_despite_invalid_values() {
     let root = tempfile::tempdir().expect("a temporary directory can be made");
-    let (log, port) = (root.path().join("log"), three_ports());
+    let log = root.path().join("log");
     // The gateway listens before its cluster answers.
     let cluster = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let mut gateway = gateway(root.path());
     gateway.env("QUORATE_ENDPOINTS", cluster.local_addr().expect("the listener has an address").to_string());
-    for (prefix, port) in [("", port), ("GRPC_", port + 1), ("DEBUG_", port + 2)] {
-        gateway.env(format!("{prefix}HOST"), "127.0.0.1").env(format!("{prefix}PORT"), port.to_string());
-    }
+    let port = listen_on_free_ports(&mut gateway);
     gateway.envs(XDS_AND_TRACES.map(|name| (name, "{10%"))).env("TRACING_ENABLED", "true");
     gateway.stderr(File::create(&log).expect("the log can be created"));
     let _gateway = tokio::process::Command::from(gateway).kill_on_drop(true).spawn().expect("the gateway starts");

@@ -1,7 +1,7 @@
 //! The gateway's HTTP API on real processes: idempotency keys, handles and tokens.
 
 use std::net::TcpListener;
-use std::process::{Child, Stdio};
+use std::process::{Child, Command, Stdio};
 
 use futures::{StreamExt as _, stream};
 use quorate_client::Role;
@@ -19,6 +19,15 @@ use crate::metrics;
 
 const EXPORTS: &str = "[[policy]]\nname = \"exports\"\nalgorithm = \"concurrency\"\nlimit = 1\nttl = \"1h\"\n";
 
+/// Gives the gateway's three listeners free local ports, and returns the one for HTTP.
+pub(crate) fn listen_on_free_ports(gateway: &mut Command) -> u16 {
+    let port = three_ports();
+    for (prefix, port) in [("", port), ("GRPC_", port + 1), ("DEBUG_", port + 2)] {
+        gateway.env(format!("{prefix}HOST"), "127.0.0.1").env(format!("{prefix}PORT"), port.to_string());
+    }
+    port
+}
+
 /// A `quorate-gateway` process with the admin's certificate, killed on drop.
 struct Gateway {
     process: Child,
@@ -32,12 +41,9 @@ impl Gateway {
 
     /// Starts a gateway whose own `token` takes the place of the certificate.
     fn start_as(cluster: &Cluster, token: Option<&str>) -> Gateway {
-        let port = three_ports();
         let mut gateway = command("quorate-gateway");
         gateway.envs(cluster.pki().env("admin", "admin")).env("QUORATE_ENDPOINTS", cluster.endpoints().join(","));
-        for (prefix, port) in [("", port), ("GRPC_", port + 1), ("DEBUG_", port + 2)] {
-            gateway.env(format!("{prefix}HOST"), "127.0.0.1").env(format!("{prefix}PORT"), port.to_string());
-        }
+        let port = listen_on_free_ports(&mut gateway);
         gateway.envs(token.map(|token| ("QUORATE_TOKEN", token)));
         gateway.env("QUORATE_GATEWAY_DEADLINE", "30s").stdin(Stdio::null()).stderr(Stdio::null());
         Gateway { process: gateway.spawn().expect("the gateway can be started"), port }

@@ -73,7 +73,7 @@ pub(super) struct Options {
 impl Settings {
     /// Returns whether the rules come from something other than files. [`Settings::options`] rejects an unknown source.
     pub(in crate::envoy) fn is_on(&self) -> bool {
-        !matches!(self.is_xds(), Ok(None | Some(false)))
+        self.is_xds().unwrap_or(true)
     }
 
     /// Returns a warning for each setting that has no effect.
@@ -129,12 +129,13 @@ impl Settings {
         })
     }
 
-    fn is_xds(&self) -> Result<Option<bool>, InvalidSetting> {
-        parse("CONFIG_TYPE", self.config_type.as_ref(), |text| match text.to_ascii_uppercase().as_str() {
+    fn is_xds(&self) -> Result<bool, InvalidSetting> {
+        let is_xds = |text: &str| match text.to_ascii_uppercase().as_str() {
             "" | "FILE" => Ok(false),
             "GRPC_XDS_SOTW" => Ok(true),
             _ => Err(ValueError::Expected("FILE or GRPC_XDS_SOTW")),
-        })
+        };
+        Ok(parse("CONFIG_TYPE", self.config_type.as_ref(), is_xds)? == Some(true))
     }
 
     fn uses_tls(&self) -> Result<bool, InvalidSetting> {
