@@ -1,4 +1,8 @@
-//! The names that the constants had in release 0.1.0.
+//! The constants of earlier releases, and the names that they had.
+
+#[doc(hidden)]
+#[deprecated(note = "a follower answers a heartbeat without waiting")]
+pub const HEARTBEAT_WAIT_DIVISOR: u32 = 10;
 
 renamed! {
     super::admin::ADMIN_MESSAGE_BYTES as ADMIN_MESSAGE;

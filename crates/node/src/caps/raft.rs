@@ -9,9 +9,6 @@ pub const TIMER_TICK_PER_HEARTBEAT: f64 = 1.1;
 /// Timers shorter than this are not aligned to the shared timer tick: openraft uses a one-microsecond timer to batch
 /// the log's completions.
 pub const TIMER_ALIGNMENT_THRESHOLD: Duration = Duration::from_micros(100);
-/// A follower waits for this fraction of the heartbeat interval before it answers a heartbeat without waiting for its
-/// disk.
-pub const HEARTBEAT_WAIT_DIVISOR: u32 = 10;
 /// Number of syncs that one step of an election may take: the one in progress, a checkpoint, and the vote's own.
 pub const ELECTION_HOLD_SYNCS: u32 = 3;
 /// An election also waits for a pause in the new leader's heartbeats, but for at most the time of this many syncs.

@@ -19,8 +19,7 @@ pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, Str
     let mut config = Config {
         cluster_name: cluster.to_owned(),
         heartbeat_interval: heartbeat,
-        // openraft ticks five times per heartbeat interval, so a suppressed heartbeat is never delayed beyond the
-        // minimum election timeout.
+        // An acknowledged append replaces a heartbeat, so heartbeats are at most two intervals apart.
         heartbeat_min_interval: Some(heartbeat),
         election_timeout_min: min,
         election_timeout_max: max,
@@ -36,8 +35,6 @@ pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, Str
         max_payload_entries: caps::APPEND_ENTRIES,
         // `Group::run_compaction` triggers snapshots instead, based on the log's size.
         snapshot_policy: SnapshotPolicy::Never,
-        // Send a follower a snapshot only if the entries that it needs have been purged.
-        replication_lag_threshold: u64::MAX,
         // `Group::run_compaction` also purges the log, after each snapshot.
         max_in_snapshot_log_to_keep: u64::MAX,
         purge_batch_size: caps::PURGE_BATCH_ENTRIES,

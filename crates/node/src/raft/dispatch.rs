@@ -16,9 +16,8 @@ use quorate_core::{GroupId, Index};
 use quorate_proto::v1::peer_request::Kind;
 
 use super::group::{Diverged, Group};
-use super::messages::{Appended, Message, MessageError, WithLatency};
+use super::messages::{AppendEntriesResponse, Appended, Message, MessageError, WithLatency};
 use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
-use super::workarounds;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::transport::{Call, Handler, SnapshotOut};
 
@@ -37,7 +36,7 @@ enum DispatchError {
     UnknownKind,
     #[error("this node has just started and does not grant votes yet")]
     WithholdingVotes,
-    #[error("this node's disk hangs, so it could not store a vote")]
+    #[error("this node's disk hangs, so it could store neither a vote nor an entry")]
     DiskHung,
     #[error(transparent)]
     Message(#[from] MessageError),
@@ -144,18 +143,27 @@ where
             Kind::PreVote if self.node_log().is_hung() => failed(DispatchError::DiskHung),
             Kind::Append => start_now(async move {
                 let mut request = AppendEntriesRequest::<TypeConfig>::decode(body)?;
-                workarounds::drop_foreign_commit(&mut request);
+                drop_foreign_commit(&mut request);
                 let entries = request.entries.iter().map(|entry| entry.log_id);
                 self.check_consistency(&request.vote, request.prev_log_id.into_iter().chain(entries))?;
-                let response = workarounds::append_entries(self.raft(), self.node_log(), request).await;
-                let response = response.map_err(DispatchError::raft)?;
+                let is_heartbeat = request.entries.is_empty();
+                let result = self.raft().append_entries(request).await.map_err(DispatchError::raft)?;
+                let response = AppendEntriesResponse::of(result);
                 if response.is_success() {
+                    // A leader must not keep its quorum through followers that can store nothing.
+                    if is_heartbeat && self.node_log().is_hung() {
+                        return Err(DispatchError::DiskHung);
+                    }
                     self.hold().release_if_fast();
                 }
                 Ok(Appended { response, patience: Some(self.vote_timeout()) })
             }),
             Kind::Vote => respond(async move {
-                let WithLatency(request, latency) = WithLatency::<VoteRequest<TypeConfig>>::decode(body)?;
+                let WithLatency(mut request, latency) = WithLatency::<VoteRequest<TypeConfig>>::decode(body)?;
+                if request.leadership_transfer_from.is_some() {
+                    let (own, _) = self.read_vote().await.map_err(DispatchError::raft)?;
+                    request.leadership_transfer_from = transferring_leader(own, request.vote);
+                }
                 let response = self.raft().vote(request).await.map_err(DispatchError::raft)?;
                 if response.vote_granted {
                     self.hold().extend(latency);
@@ -206,6 +214,23 @@ where
     }
 }
 
+/// Returns this replica's `own` vote if that is for the leader that has told the `candidate` to take over. The target of
+/// a transfer campaigns in the next term, and a term has at most one leader.
+fn transferring_leader(own: Vote, candidate: Vote) -> Option<Vote> {
+    let is_previous_term = own.leader_id.term.checked_add(1) == Some(candidate.leader_id.term);
+    (own.committed && is_previous_term).then_some(own)
+}
+
+/// Removes an append's commit index if it is from a later term than the append.
+///
+/// A node of release 0.1.0 that is deposed and elected again can pair entries that have since been replaced with a
+/// commit index that covers them. A leader publishes a commit index only at an entry of its own term, so the term
+/// reveals every such append.
+fn drop_foreign_commit(append: &mut AppendEntriesRequest<TypeConfig>) {
+    let term = append.vote.leader_id.term;
+    append.leader_commit.take_if(|commit| commit.committed_leader_id().term > term);
+}
+
 fn failed<T: Send + 'static>(error: DispatchError) -> BoxFuture<'static, Result<T, String>> {
     into_response(ready(Err(error)))
 }
@@ -229,5 +254,21 @@ fn start_now<R: Message>(work: impl Future<Output = Result<R, DispatchError>> + 
     match (&mut response).now_or_never() {
         Some(result) => ready(result).boxed(),
         None => response,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_core::NodeId;
+
+    use super::*;
+
+    #[test]
+    fn transfer_overrides_only_the_lease_of_the_previous_terms_leader() {
+        let (candidate, leader) = (Vote::new(5, NodeId(2)), |term| Vote::new_committed(term, NodeId(1)));
+        assert_eq!(transferring_leader(leader(4), candidate), Some(leader(4)));
+        for own in [leader(3), leader(5), leader(u64::MAX), Vote::new(4, NodeId(1))] {
+            assert_eq!(transferring_leader(own, candidate), None, "{own}");
+        }
     }
 }

@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendError, AppendResult, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use quorate_core::{Micros, NodeId};
 
@@ -238,7 +238,53 @@ impl Message for AppendEntriesRequest<TypeConfig> {
     }
 }
 
-impl Message for AppendEntriesResponse<TypeConfig> {
+/// A follower's verdict on an append.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum AppendEntriesResponse {
+    /// The follower has stored all entries.
+    Success,
+    /// The follower has stored the entries up to this one.
+    PartialSuccess(Option<LogId>),
+    /// The follower lacks the entry that precedes the append.
+    Conflict,
+    /// The follower has a higher vote than the sender.
+    HigherVote(Vote),
+}
+
+impl AppendEntriesResponse {
+    /// Converts the result of `Raft::append_entries`, which accepts an append as a whole or not at all.
+    pub(super) fn of(result: AppendResult<TypeConfig>) -> Self {
+        match result {
+            Ok(_) => Self::Success,
+            Err(AppendError::Conflict { .. }) => Self::Conflict,
+            Err(AppendError::HigherVote(vote)) => Self::HigherVote(vote),
+        }
+    }
+
+    /// Returns the result of an append whose entries follow `prev` and end at `last`.
+    pub(super) fn into_result(self, prev: Option<LogId>, last: Option<LogId>) -> Read<AppendResult<TypeConfig>> {
+        match (self, prev) {
+            (Self::Success, _) => Ok(Ok(last)),
+            (Self::PartialSuccess(upto), _) => Ok(Ok(upto)),
+            (Self::Conflict, Some(log_id)) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
+            (Self::Conflict, None) => Err(MessageError::Malformed("a conflict before the first entry")),
+            (Self::HigherVote(vote), _) => Ok(Err(AppendError::HigherVote(vote))),
+        }
+    }
+
+    /// Returns true if the follower has stored all entries.
+    pub fn is_success(&self) -> bool {
+        *self == Self::Success
+    }
+
+    /// Returns true if the follower lacks the entry that precedes the append.
+    pub fn is_conflict(&self) -> bool {
+        *self == Self::Conflict
+    }
+}
+
+impl Message for AppendEntriesResponse {
     fn put(&self, out: &mut BytesMut) {
         match self {
             AppendEntriesResponse::Success => 0u8.put(out),
@@ -268,8 +314,8 @@ impl Message for AppendEntriesResponse<TypeConfig> {
 /// A follower's response to an append.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Appended {
-    /// openraft's response.
-    pub response: AppendEntriesResponse<TypeConfig>,
+    /// The verdict.
+    pub response: AppendEntriesResponse,
     /// The follower's vote timeout: how long it refuses votes after hearing from a leader. `None` if the follower runs
     /// an older release that does not report it.
     pub patience: Option<Micros>,
@@ -310,12 +356,14 @@ impl Message for VoteRequest<TypeConfig> {
     fn put(&self, out: &mut BytesMut) {
         self.vote.put(out);
         self.last_log_id.put(out);
-        self.leadership_transfer.put(out);
+        self.leadership_transfer_from.is_some().put(out);
     }
 
     fn read(from: &mut Bytes) -> Read<Self> {
         let (vote, last_log_id) = (Vote::read(from)?, Option::read(from)?);
-        Ok(VoteRequest { vote, last_log_id, leadership_transfer: bool::read(from)? })
+        // The message says only that this is a transfer. The candidate's own vote marks that, and overrides no lease
+        // until the receiver replaces it by the vote of the leader that made the transfer.
+        Ok(VoteRequest { vote, last_log_id, leadership_transfer_from: bool::read(from)?.then_some(vote) })
     }
 }
 
@@ -406,13 +454,13 @@ mod tests {
 
     #[test]
     fn vote_timeout_in_append_response_is_compatible_with_older_releases() {
-        let response = AppendEntriesResponse::<TypeConfig>::PartialSuccess(Some(log_id(3, 7)));
+        let response = AppendEntriesResponse::PartialSuccess(Some(log_id(3, 7)));
         let before = Appended::decode(response.encode());
         assert_eq!(before, Ok(Appended { response: response.clone(), patience: None }));
         let appended = Appended { response: response.clone(), patience: Some(Micros(700_000)) };
         assert_eq!(Appended::decode(appended.encode()), Ok(appended.clone()));
         assert_eq!(
-            AppendEntriesResponse::<TypeConfig>::decode(appended.encode()),
+            AppendEntriesResponse::decode(appended.encode()),
             Ok(response),
             "an older release ignores the trailing vote timeout"
         );

@@ -19,7 +19,6 @@ pub mod runtime;
 pub mod shard_machine;
 pub mod snapshots;
 pub mod types;
-mod workarounds;
 
 pub use applied::Applied;
 pub(crate) use children::{Children, Seed};

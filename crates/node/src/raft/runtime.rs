@@ -4,7 +4,7 @@
 //! reproducible sequence; every other thread uses the operating system's randomness. A single-threaded simulator is
 //! therefore deterministic, while production stays unpredictable.
 //!
-//! Each group has its own timer, which openraft deliberately staggers against the others. After [`align_timers`], all
+//! Each group has its own timers, for its next heartbeat and for its next election. After [`align_timers`], all
 //! of a process's timers fire on a common tick instead. The process then wakes once for all its groups, and their
 //! messages to another node are sent together. Very short timers are not aligned.
 
@@ -18,7 +18,6 @@ use openraft_rt::{AsyncRuntime, Instant as _, OptionalSend};
 use openraft_rt_tokio::TokioRuntime;
 use rand::{Rng, SeedableRng, TryRng, rngs::SmallRng, rngs::ThreadRng};
 
-use super::workarounds::late_votes::Timeout;
 use crate::caps;
 
 thread_local! {
@@ -41,6 +40,11 @@ static TICK: OnceLock<(Instant, Duration)> = OnceLock::new();
 /// call has an effect. Simulations must not call it, because they should see timers fire in any order.
 pub fn align_timers(tick: Duration) {
     let _first = TICK.get_or_init(|| (Instant::now(), tick));
+}
+
+/// Returns the time at which a timer for `deadline` fires in this process.
+fn aligned(deadline: Instant) -> Instant {
+    TICK.get().map_or(deadline, |tick| round_up_to_tick(deadline, Instant::now(), *tick))
 }
 
 /// Rounds `at` up to the next tick. Returns `at` unchanged if it is in the past or imminent.
@@ -98,7 +102,7 @@ impl AsyncRuntime for Runtime {
     type Sleep = <TokioRuntime as AsyncRuntime>::Sleep;
     type Instant = Instant;
     type TimeoutError = <TokioRuntime as AsyncRuntime>::TimeoutError;
-    type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
+    type Timeout<R, T: Future<Output = R> + OptionalSend> = <TokioRuntime as AsyncRuntime>::Timeout<R, T>;
     type ThreadLocalRng = ThreadSource;
     type Mpsc = <TokioRuntime as AsyncRuntime>::Mpsc;
     type Watch = <TokioRuntime as AsyncRuntime>::Watch;
@@ -118,15 +122,15 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        TokioRuntime::sleep_until(TICK.get().map_or(deadline, |tick| round_up_to_tick(deadline, Instant::now(), *tick)))
+        TokioRuntime::sleep_until(aligned(deadline))
     }
 
     fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout(duration, future).into()
+        TokioRuntime::timeout(duration, future)
     }
 
     fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Self::Instant, future: F) -> Self::Timeout<R, F> {
-        TokioRuntime::timeout_at(deadline, future).into()
+        TokioRuntime::timeout_at(aligned(deadline), future)
     }
 
     fn is_panic(join_error: &Self::JoinError) -> bool {

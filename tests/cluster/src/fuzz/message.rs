@@ -6,12 +6,10 @@
 use std::fmt::Debug;
 
 use bytes::Bytes;
-use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse,
-};
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest, VoteResponse};
 use quorate_core::NodeId;
 use quorate_node::raft::codec::{from_log, to_log};
-use quorate_node::raft::messages::{Appended, Message};
+use quorate_node::raft::messages::{AppendEntriesResponse, Appended, Message};
 use quorate_node::raft::{
     Entry, Membership, Payload, Proposal, SnapshotMeta, StoredMembership, TypeConfig, Vote, log_id,
 };
@@ -63,14 +61,14 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         entry(73, Payload::Membership(membership.clone())),
     ];
     let append = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id: last, entries, leader_commit: last };
-    let asked = VoteRequest::<TypeConfig> { vote, last_log_id: last, leadership_transfer: true };
+    let asked = VoteRequest::<TypeConfig> { vote, last_log_id: last, leadership_transfer_from: Some(vote) };
     let answered = VoteResponse::<TypeConfig> { vote, last_log_id: last, vote_granted: true };
     let meta = SnapshotMeta { last_log_id: last, last_membership: StoredMembership::new(last, membership) };
     let of_kind = |kind: u8, message: Bytes| [&[kind][..], &message].concat();
     vec![
         ("append", of_kind(0, append.encode())),
-        ("appended", of_kind(1, AppendEntriesResponse::<TypeConfig>::PartialSuccess(last).encode())),
-        ("refused", of_kind(1, AppendEntriesResponse::<TypeConfig>::HigherVote(vote).encode())),
+        ("appended", of_kind(1, AppendEntriesResponse::PartialSuccess(last).encode())),
+        ("refused", of_kind(1, AppendEntriesResponse::HigherVote(vote).encode())),
         ("vote", of_kind(2, asked.encode())),
         ("voted", of_kind(3, answered.encode())),
         ("transfer", of_kind(4, TransferLeaderRequest::<TypeConfig>::new(vote, NodeId(3), last).encode())),

@@ -23,7 +23,6 @@ use crate::caps;
 use crate::raft::runtime::{Instant, Runtime};
 use crate::raft::snapshots::SnapshotHandle;
 use crate::raft::types::TypeConfig;
-use crate::raft::workarounds::read_vote;
 use crate::transport::{Call, CallError, Transport};
 
 /// A follower's last contact with its leader.
@@ -48,7 +47,7 @@ where
     pub(crate) async fn campaign_after(self, term: Term) {
         let mut delay = caps::CHILD_CAMPAIGN_DELAY;
         while delay < Duration::from_millis(self.raft.config().election_timeout_max)
-            && read_vote(&self.raft).await.is_ok_and(|(vote, _)| vote.leader_id.term <= term.0)
+            && self.read_vote().await.is_ok_and(|(vote, _)| vote.leader_id.term <= term.0)
             && self.raft.trigger().elect(true).await.is_ok()
         {
             sleep(delay).await;
@@ -90,7 +89,7 @@ where
 
     /// Returns the last contact with the leader, or `None` if this replica follows no leader.
     async fn last_contact(&self) -> Result<Option<Contact>, Fatal<TypeConfig>> {
-        let (vote, at) = read_vote(&self.raft).await?;
+        let (vote, at) = self.read_vote().await?;
         let leader = vote.leader_id.voted_for;
         Ok(at.filter(|_| vote.committed && leader != self.me).map(|at| Contact { leader, at }))
     }

@@ -13,7 +13,6 @@ use super::Group;
 use crate::caps;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::raft::types::TypeConfig;
-use crate::raft::workarounds::failed_transfers::step_down;
 
 /// This node's view of a group's leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -96,17 +95,18 @@ where
     }
 
     /// Offers leadership to each candidate in turn. The leader stops proposing after the first offer, so an unreachable
-    /// candidate must not block the others.
+    /// candidate must not block the others. If none takes over, this node campaigns again.
     async fn offer_leadership(&self, successors: Vec<NodeId>) {
         let mut leadership = self.leadership.clone();
-        let Some(&first) = successors.first().filter(|_| leadership.borrow().is_self) else { return };
+        if successors.is_empty() || !leadership.borrow().is_self {
+            return;
+        }
         let _handover = self.handover.begin().await;
         self.revoke_lease_for_transfer();
         let term = leadership.borrow().term;
-        self.spawn_transfer_timeout(term, first);
         let offered = async {
             for target in successors.iter().cycle() {
-                // If this node is elected again meanwhile, the new term has neither a revoked lease nor a timeout.
+                // If this node is elected again meanwhile, the lease of the new term is not revoked.
                 if leadership.borrow().term == term {
                     tracing::info!(node = self.me.0, group = self.id.0, heir = target.0, "transferring leadership");
                     if self.raft.trigger().transfer_leader(*target).await.is_err() {
@@ -120,23 +120,6 @@ where
             }
         };
         let _ = tokio::time::timeout(caps::LEADER_TRANSFER_TIMEOUT, offered).await;
-    }
-
-    /// Steps down if this node still leads in `term` when the transfer to `target` has timed out. This is a task of its
-    /// own, because the transfer's caller may stop waiting.
-    fn spawn_transfer_timeout(&self, term: Term, target: NodeId) {
-        let (me, id, raft, mut leadership) = (self.me, self.id, self.raft.clone(), self.leadership.clone());
-        tokio::spawn(async move {
-            let ended = leadership.wait_for(|now| now.term != term || now.leader != Some(me));
-            if tokio::time::timeout(caps::LEADER_TRANSFER_TIMEOUT, ended).await.is_err() {
-                tracing::warn!(
-                    node = me.0,
-                    group = id.0,
-                    "no voter took over the leadership; the group will elect a leader"
-                );
-                step_down(&raft, term, target).await;
-            }
-        });
     }
 
     /// Revokes the leader lease, because voters grant the target of a leadership transfer their votes immediately.

@@ -21,7 +21,7 @@ use openraft::impls::ProgressResponder;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine};
 use openraft::{Config, Raft};
 use quorate_core::{GroupId, Index, Micros, NodeId, Term};
-use tokio::sync::watch;
+use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
 pub use leadership::Leadership;
@@ -34,6 +34,7 @@ use super::handover::Handover;
 use super::leader_lease::LeaderLease;
 use super::log_storage::LogStorage;
 use super::network::Peers;
+use super::runtime;
 use super::types::{LogId, Proposal, TypeConfig, Vote};
 use crate::clock::Clock;
 use crate::log::{EntryId, GroupLog, Log};
@@ -225,6 +226,14 @@ where
     /// Returns how long this node refuses votes after hearing from a leader.
     pub(super) fn vote_timeout(&self) -> Micros {
         self.lease.vote_timeout()
+    }
+
+    /// Returns the replica's vote, and the time at which it was last confirmed. Unlike `Raft::with_raft_state`, this logs
+    /// no error if the caller stops waiting.
+    pub(super) async fn read_vote(&self) -> Result<(Vote, Option<runtime::Instant>), Fatal<TypeConfig>> {
+        let (sender, receiver) = oneshot::channel();
+        self.raft.external_request(|state| _ = sender.send((*state.vote_ref(), state.vote_last_modified()))).await?;
+        receiver.await.map_err(|_| Fatal::Stopped)
     }
 
     /// Returns true while this replica refuses to vote because it has just restarted.

@@ -114,10 +114,7 @@ impl RaftLogReader<TypeConfig> for LogStorage {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, caps::LOG_READ_BYTES).await?;
-        // A purge can overtake a replication task that openraft has closed. That task would send the entries after the
-        // purged ones as if they began at `start`. For an empty result, it sends a heartbeat.
-        Ok(if entries.first().is_some_and(|first| first.log_id.index == start) { entries } else { Vec::new() })
+        self.read(start, end, caps::LOG_READ_BYTES).await
     }
 
     async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend

@@ -23,8 +23,7 @@ use futures::stream::{BoxStream, Stream, StreamExt};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, NetBackoff, NetSnapshot, NetStreamAppend, NetTransferLeader, NetVote, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory};
 use quorate_core::{GroupId, NodeId, Term};
@@ -33,10 +32,7 @@ use quorate_proto::v1::peer_request::Kind;
 use super::election_hold::ElectionHold;
 use super::leader_lease::LeaderLease;
 use super::messages::{Appended, Message, MessageError, WithLatency};
-use super::types::{LogId, Snapshot, TypeConfig, Vote};
-use super::workarounds::drop_foreign_commit;
-use super::workarounds::late_votes::outlast_timeout;
-use super::workarounds::reversions::{Exchange, FollowerLog, FollowerLogs, OutdatedAck};
+use super::types::{Snapshot, TypeConfig, Vote};
 use crate::caps;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::transport::{Call, CallError, SnapshotOut, Transport};
@@ -44,7 +40,7 @@ use commit_throttle::CommitThrottle;
 use recoveries::Recoveries;
 
 type RpcError = RPCError<TypeConfig>;
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
+type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RpcError>;
 
 /// Creates one group's network client for each peer.
 #[derive(Clone, Debug)]
@@ -54,7 +50,6 @@ pub struct Peers {
     lease: LeaderLease,
     hold: ElectionHold,
     recoveries: Recoveries,
-    logs: FollowerLogs,
 }
 
 /// One group's network client for one peer.
@@ -67,14 +62,14 @@ pub struct Peer {
     lease: LeaderLease,
     hold: ElectionHold,
     recoveries: Recoveries,
-    log: FollowerLog,
+    sends_heartbeats: bool,
 }
 
 impl Peers {
     /// Creates the client factory of `group`. Its clients report accepted appends to `lease`.
     pub fn new(group: GroupId, transport: Arc<dyn Transport>, lease: LeaderLease) -> Self {
-        let (hold, recoveries, logs) = Default::default();
-        Peers { group, transport, lease, hold, recoveries, logs }
+        let (hold, recoveries) = Default::default();
+        Peers { group, transport, lease, hold, recoveries }
     }
 
     /// Returns the detector of followers that become reachable again.
@@ -92,9 +87,12 @@ impl RaftNetworkFactory<TypeConfig> for Peers {
     type Network = Peer;
 
     async fn new_client(&mut self, target: NodeId, _node: &openraft::EmptyNode) -> Peer {
-        let log = self.logs.of(target);
-        let Peers { group, transport, lease, hold, recoveries, logs: _ } = self.clone();
-        Peer { group, to: target, transport, lease, hold, recoveries, log }
+        let Peers { group, transport, lease, hold, recoveries } = self.clone();
+        Peer { group, to: target, transport, lease, hold, recoveries, sends_heartbeats: false }
+    }
+
+    async fn new_heartbeat_client(&mut self, target: NodeId, node: &openraft::EmptyNode) -> Peer {
+        Peer { sends_heartbeats: true, ..self.new_client(target, node).await }
     }
 }
 
@@ -114,9 +112,13 @@ impl Peer {
         A::decode(answer).map_err(decode_error)
     }
 
-    /// Waits for link capacity if the append has entries, puts it on the link, and returns a future for the response.
-    async fn append(&self, mut request: AppendEntriesRequest<TypeConfig>) -> BoxFuture<'static, (AppendResult, bool)> {
-        drop_foreign_commit(&mut request);
+    /// Waits for link capacity if the append has entries, puts it on the link, and returns a future for the response
+    /// and for whether the pipeline may continue.
+    async fn append(
+        &self,
+        request: AppendEntriesRequest<TypeConfig>,
+        timeout: Duration,
+    ) -> BoxFuture<'static, (AppendResult, bool)> {
         let prev = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id).or(prev);
         let term = Term(request.vote.leader_id.term);
@@ -124,7 +126,7 @@ impl Peer {
         drop(request);
         let permit = if is_empty { None } else { self.transport.room(self.to, body.len()).await };
         let (lease, to, sent) = (self.lease.clone(), self.to, self.lease.now());
-        let answer = self.call(Kind::Append, body, caps::APPEND_TIMEOUT);
+        let answer = self.call(Kind::Append, body, timeout);
         let recoveries = is_empty.then(|| self.recoveries.clone());
         async move {
             let answer = answer.await;
@@ -133,68 +135,39 @@ impl Peer {
             }
             drop(permit);
             let answer = answer.map_err(unreachable).and_then(|answer| Appended::decode(answer).map_err(decode_error));
-            let response = answer.map(|Appended { response, patience }| {
-                if let AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) = response {
+            let result = answer.and_then(|Appended { response, patience }| {
+                let result = response.into_result(prev, last).map_err(decode_error)?;
+                if result.is_ok() {
                     lease.accepted(term, to, sent, patience);
                 }
-                response
+                Ok(result)
             });
-            to_stream_result(response, prev, last)
+            let is_complete = matches!(result, Ok(Ok(upto)) if upto == last);
+            (result, is_complete)
         }
         .boxed()
     }
-}
-
-/// Converts an append's response to openraft's stream result. The second value is true if the pipeline may continue.
-fn to_stream_result(
-    response: Result<AppendEntriesResponse<TypeConfig>, RpcError>,
-    prev: Option<LogId>,
-    last: Option<LogId>,
-) -> (AppendResult, bool) {
-    match response {
-        Err(error) => (Err(error), false),
-        Ok(AppendEntriesResponse::Conflict) if prev.is_none() => {
-            (Err(decode_error(MessageError::Malformed("a conflict before the first entry"))), false)
-        }
-        Ok(response) => {
-            let is_complete = match &response {
-                AppendEntriesResponse::Success => true,
-                AppendEntriesResponse::PartialSuccess(upto) => *upto == last,
-                _ => false,
-            };
-            (Ok(response.into_stream_result(prev, last)), is_complete)
-        }
-    }
-}
-
-/// Records the result of an append in `exchange`, and turns an outdated acknowledgment into an error.
-fn screen(exchange: &Exchange, result: AppendResult) -> AppendResult {
-    match &result {
-        Ok(Ok(last)) => exchange.acknowledge(*last).map_err(outdated)?,
-        Ok(Err(StreamAppendError::Conflict(missing))) => exchange.conflict(*missing),
-        _ => {}
-    }
-    result
 }
 
 impl NetStreamAppend<TypeConfig> for Peer {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        _option: RPCOption,
+        option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let mut throttle = CommitThrottle::new(self.group);
         let input = input.filter_map(move |request| ready(throttle.filter(request)));
+        // openraft sends no heartbeat while the previous one is in flight, so a lost one must time out by then.
+        let timeout = if self.sends_heartbeats { option.hard_ttl() } else { caps::APPEND_TIMEOUT };
         let peer = &*self;
-        let answers = input.then(move |request| peer.append(request)).buffered(caps::APPENDS_IN_FLIGHT);
+        let answers = input.then(move |request| peer.append(request, timeout)).buffered(caps::APPENDS_IN_FLIGHT);
         // Deliver the response that ends the pipeline, but none after it.
-        let exchange = self.log.begin();
         let answers = answers.scan(true, move |continues, (answer, is_complete)| {
-            let delivered = continues.then(|| screen(&exchange, answer));
-            *continues = is_complete && matches!(delivered, Some(Ok(_)));
+            let delivered = continues.then_some(answer);
+            *continues &= is_complete;
             ready(delivered)
         });
         ready(Ok(answers.boxed())).boxed()
@@ -209,7 +182,7 @@ impl NetVote<TypeConfig> for Peer {
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         self.hold.extend_for_voter(self.to);
         let request = WithLatency(request, self.hold.own_latency());
-        outlast_timeout(self.request_response(Kind::Vote, &request, option.hard_ttl().max(caps::VOTE_TIMEOUT))).await
+        self.request_response(Kind::Vote, &request, option.hard_ttl().max(caps::VOTE_TIMEOUT)).await
     }
 
     async fn pre_vote(
@@ -273,17 +246,12 @@ impl NetSnapshot<TypeConfig> for Peer {
             length: handle.len(),
             blocks: handle.blocks(),
         };
-        let exchange = self.log.begin();
         let sent = self.transport.send_snapshot(self.to, out);
         tokio::select! {
             closed = cancel => Err(StreamingError::Closed(closed)),
             answer = sent => {
                 let answer = answer.map_err(unreachable)?;
-                let response = SnapshotResponse::decode(answer).map_err(decode_error)?;
-                if response.vote == vote {
-                    exchange.acknowledge(snapshot.meta.last_log_id).map_err(outdated)?;
-                }
-                Ok(response)
+                Ok(SnapshotResponse::decode(answer).map_err(decode_error)?)
             }
         }
     }
@@ -294,10 +262,6 @@ fn unreachable(error: CallError) -> RpcError {
         CallError::Unreachable { .. } | CallError::WrongPeer { .. } => RPCError::Unreachable(Unreachable::new(&error)),
         CallError::Lost { .. } | CallError::Remote { .. } => RPCError::Network(NetworkError::new(&error)),
     }
-}
-
-fn outdated(error: OutdatedAck) -> RpcError {
-    RPCError::Network(NetworkError::new(&error))
 }
 
 fn decode_error(error: MessageError) -> RpcError {

@@ -1,4 +1,4 @@
-//! Tests of link backpressure, of commit index throttling, and of late acknowledgments.
+//! Tests of link backpressure and of commit index throttling.
 
 use std::sync::Mutex;
 
@@ -8,6 +8,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 
 use super::*;
 use crate::clock::ManualClock;
+use crate::raft::messages::AppendEntriesResponse;
 use crate::raft::types::{Entry, Payload, Proposal, log_id};
 
 /// A fake transport that records requests, and responds only when the test makes it.
@@ -69,7 +70,7 @@ fn peer(group: u32, transport: &Arc<StalledTransport>) -> Peer {
         lease,
         hold: ElectionHold::default(),
         recoveries: Recoveries::default(),
-        log: FollowerLog::default(),
+        sends_heartbeats: false,
     }
 }
 
@@ -91,7 +92,7 @@ async fn only_appends_with_entries_wait_for_link_capacity() {
     let mut beats = other.stream_append(futures::stream::iter([append(Vec::new())]), option()).await.unwrap();
     assert!(beats.next().now_or_never().is_none());
     let vote =
-        VoteRequest::<TypeConfig> { vote: Vote::new(2, NodeId(1)), last_log_id: None, leadership_transfer: false };
+        VoteRequest::<TypeConfig> { vote: Vote::new(2, NodeId(1)), last_log_id: None, leadership_transfer_from: None };
     let mut voted = std::pin::pin!(third.vote(vote, option()));
     assert!((&mut voted).now_or_never().is_none());
     assert_eq!(transport.pending()[2..], [(Kind::Append, false), (Kind::Vote, false)]);
@@ -106,18 +107,6 @@ async fn only_appends_with_entries_wait_for_link_capacity() {
         Some(&(Kind::Append, true)),
         "the response freed capacity for the third append"
     );
-}
-
-#[tokio::test]
-async fn append_is_sent_without_the_commit_index_of_a_later_term() {
-    for (commit, expected) in [(log_id(1, 8), Some(log_id(1, 8))), (log_id(3, 13), None)] {
-        let transport =
-            Arc::new(StalledTransport { calls: Mutex::default(), capacity: Arc::new(Semaphore::new(1 << 20)) });
-        let request = AppendEntriesRequest { leader_commit: Some(commit), ..append(vec![entry(9, 40)]) };
-        let _response = peer(1, &transport).append(request).await;
-        let (_, body, _) = transport.calls.lock().unwrap().remove(0);
-        assert_eq!(AppendEntriesRequest::<TypeConfig>::decode(body).unwrap().leader_commit, expected);
-    }
 }
 
 #[tokio::test]
@@ -154,49 +143,4 @@ async fn shard_followers_receive_the_commit_index_periodically() {
     let all =
         [(2, 1), (3, 2), (0, 3), (4, 3), (5, 4), (6, 5), (7, 6), (8, 7), (9, 8), (10, 9), (11, 10), (12, 11), (13, 12)];
     assert_eq!(sent(GroupId::CONTROL.0, 1).await, all);
-}
-
-/// Sends an append of `entries` entries after index `prev`, and returns a future for its result. `response` reaches the
-/// leader when that future is polled.
-async fn exchange<'p>(
-    peer: &'p mut Peer,
-    transport: &StalledTransport,
-    (prev, entries): (u64, u64),
-    response: AppendEntriesResponse<TypeConfig>,
-) -> impl Future<Output = AppendResult> + use<'p> {
-    let entries = (1..=entries).map(|offset| entry(prev + offset, 40)).collect();
-    let request = AppendEntriesRequest { prev_log_id: Some(log_id(1, prev)), ..append(entries) };
-    let mut results = peer.stream_append(futures::stream::iter([request]), option()).await.unwrap();
-    assert!(results.next().now_or_never().is_none());
-    let (_, _, answer) = transport.calls.lock().unwrap().pop().unwrap();
-    async move {
-        answer.send(Appended { response, patience: None }.encode()).unwrap();
-        results.next().await.unwrap()
-    }
-}
-
-#[tokio::test]
-async fn acknowledgment_from_before_a_follower_lost_entries_is_discarded() {
-    use AppendEntriesResponse::{Conflict, Success};
-
-    let transport = Arc::new(StalledTransport { calls: Mutex::default(), capacity: Arc::new(Semaphore::new(1 << 20)) });
-    let lease = LeaderLease::new(Arc::new(ManualClock::default()), Duration::from_secs(1));
-    let mut peers = Peers::new(GroupId::CONTROL, transport.clone(), lease);
-    let mut client = async |node| peers.new_client(NodeId(node), &openraft::EmptyNode {}).await;
-    let (mut replication, mut heartbeats, mut other) = (client(2).await, client(2).await, client(3).await);
-    let matched = |result: AppendResult| result.ok()?.ok()?.map(|id| id.index());
-    assert_eq!(matched(exchange(&mut replication, &transport, (4, 1), Success).await.await), Some(5));
-
-    // A conflict beyond the acknowledged entries is an ordinary step in the search for the follower's last entry.
-    let late = exchange(&mut replication, &transport, (5, 1), Success).await;
-    assert!(matches!(exchange(&mut heartbeats, &transport, (9, 0), Conflict).await.await, Ok(Err(_))));
-    assert_eq!(matched(late.await), Some(6));
-
-    let late = exchange(&mut replication, &transport, (6, 3), Success).await;
-    let unrelated = exchange(&mut other, &transport, (6, 3), Success).await;
-    assert!(matches!(exchange(&mut heartbeats, &transport, (6, 0), Conflict).await.await, Ok(Err(_))));
-    let late = late.await;
-    assert!(matches!(late, Err(RPCError::Network(_))), "the follower no longer has these entries: {late:?}");
-    assert_eq!(matched(unrelated.await), Some(9));
-    assert_eq!(matched(exchange(&mut replication, &transport, (2, 7), Success).await.await), Some(9));
 }

@@ -1,9 +1,9 @@
 //! Tests of elections and heartbeats on slow and hung disks, and after a leader's crash.
 
-use openraft::raft::AppendEntriesResponse;
 use tokio::time::{sleep, timeout};
 
 use super::*;
+use crate::raft::messages::AppendEntriesResponse;
 use crate::raft::messages::Appended;
 use crate::raft::runtime::seed_thread;
 use crate::raft::types::log_id;
@@ -216,7 +216,7 @@ fn send_append(
     term: u64,
     indexes: std::ops::Range<u64>,
     leader_commit: Option<LogId>,
-) -> impl Future<Output = AppendEntriesResponse<TypeConfig>> + use<> {
+) -> impl Future<Output = AppendEntriesResponse> + use<> {
     let prev_log_id = indexes.start.checked_sub(1).map(|index| log_id(1, index));
     let entries = indexes.map(|index| RaftEntry::new_blank(log_id(1, index))).collect();
     let vote = Vote::new_committed(term, NodeId(2));

@@ -312,13 +312,13 @@ async fn entries_count_toward_a_snapshot_when_applied_not_when_appended() {
     let id = |index| LogId::new(vote.leader_id.to_committed(), index);
     let entries = (0..=SNAPSHOT_ENTRIES).map(|index| RaftEntry::new_blank(id(index))).collect();
     let appended = AppendEntriesRequest { vote, prev_log_id: None, entries, leader_commit: Some(id(1)) };
-    assert!(group.raft().append_entries(appended).await.unwrap().is_success());
+    assert!(group.raft().append_entries(appended).await.unwrap().is_ok());
     tokio::time::sleep(3 * caps::SNAPSHOT_CHECK_INTERVAL).await;
     let early = group.status().snapshot;
 
     let last = Some(id(SNAPSHOT_ENTRIES));
     let committed = AppendEntriesRequest { vote, prev_log_id: last, entries: Vec::new(), leader_commit: last };
-    assert!(group.raft().append_entries(committed).await.unwrap().is_success());
+    assert!(group.raft().append_entries(committed).await.unwrap().is_ok());
     has_snapshot_up_to(&group, SNAPSHOT_ENTRIES).await;
     assert_eq!(early, Index(0), "unapplied entries do not trigger a snapshot");
 }
