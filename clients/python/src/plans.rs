@@ -59,18 +59,19 @@ pub(crate) struct Usage {
     used: u64,
     limit: Option<u64>,
     ended: bool,
+    incomplete: bool,
 }
 
 #[pymethods]
 impl Usage {
     fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
-        repr(this, &["key", "plan", "start", "end", "used", "limit", "ended"])
+        repr(this, &["key", "plan", "start", "end", "used", "limit", "ended", "incomplete"])
     }
 }
 
 fn rows(rows: Vec<KeyUsage>) -> Vec<Usage> {
     let time = |stamp: Stamp| SystemTime::UNIX_EPOCH + Duration::from_micros(stamp.0.max(0).unsigned_abs());
-    let row = |KeyUsage { key, plan, start, end, used, limit, ended, .. }| Usage {
+    let row = |KeyUsage { key, plan, start, end, used, limit, ended, incomplete, .. }| Usage {
         key,
         plan,
         start: time(start),
@@ -78,6 +79,7 @@ fn rows(rows: Vec<KeyUsage>) -> Vec<Usage> {
         used,
         limit,
         ended,
+        incomplete,
     };
     rows.into_iter().map(row).collect()
 }

@@ -27,3 +27,5 @@ pub(crate) const TOP_QUEUED_EVENTS: usize = 64;
 
 /// How much of a backup's control state is searched for the cluster version, which is stored at its start.
 pub(crate) const CONTROL_HEAD_BYTES: u64 = 64 << 10;
+/// Longest pause before `snapshot save --every` retries a failed backup.
+pub(crate) const BACKUP_RETRY: std::time::Duration = std::time::Duration::from_secs(60);

@@ -64,12 +64,21 @@ impl WaitOptions {
         if self.no_wait {
             return Ok(WaitOutcome::NotWaited);
         }
-        let report = |line: &str| note(&format!("quorate: {line}"));
-        let outcome = until_done(self.wait, async || connect::cluster(global).await, progress, report).await?;
+        let outcome = self.poll(global, progress).await?;
         if matches!(outcome, WaitOutcome::TimedOut(_)) {
             note("quorate: --wait expired; the operation continues in the background");
         }
         Ok(outcome)
+    }
+
+    /// Like [`wait`](Self::wait), for an event that the command needs before it can start its operation.
+    pub(crate) async fn poll(
+        self,
+        global: &Global,
+        progress: impl FnMut(&StatusView) -> Progress,
+    ) -> Result<WaitOutcome, Failure> {
+        let report = |line: &str| note(&format!("quorate: {line}"));
+        until_done(self.wait, async || connect::cluster(global).await, progress, report).await
     }
 }
 

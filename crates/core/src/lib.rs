@@ -19,6 +19,7 @@ mod compat;
 mod digest;
 mod entry;
 pub mod ids;
+mod invariant;
 pub mod key;
 mod limit;
 #[cfg(feature = "planted")]
@@ -44,6 +45,7 @@ pub use compat::names::*;
 pub use digest::Digest;
 pub use entry::{ShardEntry, ShardStep, StepList};
 pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, Sequence, SessionId, ShardId, Term};
+pub use invariant::InvariantError;
 pub use key::{Fingerprint, RingSecret, TableSecret};
 pub use policy::amendment::PolicyChange;
 pub use policy::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, Override, Period};

@@ -265,6 +265,10 @@ faults! {
     KeyedTimeoutHidesCharge,
     /// A handle's lifetime counts from each answer instead of the grant, so a repeat gets a later expiry.
     RepeatExtendsHandle,
+    /// Each shard decides by itself whether a handle is settled or refunded. Breaks "Never twice".
+    HandleVerdictPerShard,
+    /// A reservation's handle lasts as long as its last part, so a settlement skips the others. Breaks "Never twice".
+    HandleOutlivesPart,
     /// A refund and a settlement of one handle use separate records, so both are applied.
     HandleRefundsAndSettles,
     /// Empty nodes bootstrap a cluster once a majority of their contacts answer, instead of all of them.
@@ -287,6 +291,8 @@ faults! {
     ForfeitIgnoresOverride,
     /// A forfeit takes nothing under a policy with caller-supplied limits. Breaks "Never over".
     ForfeitSkipsCallerLimits,
+    /// A key that leaves its policy's window loses the forfeited fraction. Breaks "Never over".
+    ForfeitStaysWithPolicy,
     /// A check is granted early under a policy that the open escrow does not cover. Breaks "Never over".
     EarlyGrantOutsideOpening,
     /// A snapshot omits the policies that the open escrow covers. Breaks "It comes back".
@@ -345,6 +351,9 @@ faults! {
     ChildNeverReleased,
     /// The remainder of a divided settlement gets the amounts of its first keys. Breaks "Never twice".
     RemainderTakesFirstAmounts,
+    /// A forfeited fraction that follows a key into a longer window still ends with the old window. Breaks "Never
+    /// over".
+    CarriedForfeitEndsEarly,
 }
 
 impl Planted {

@@ -21,8 +21,10 @@ impl ShardVersion {
     /// The first version in which owners get [shares](crate::MemoryShare) of the memory, corrections have reserved
     /// space, the escrow opens per policy, and a shard can split.
     pub const SHARES: ShardVersion = ShardVersion(4);
+    /// The first version in which a key keeps its forfeited fraction when its window changes.
+    pub const KEY_FORFEITS: ShardVersion = ShardVersion(5);
     /// The newest version that this build supports.
-    pub const NEWEST: ShardVersion = ShardVersion(4);
+    pub const NEWEST: ShardVersion = ShardVersion(5);
 
     /// Returns the newest version that this build may give a shard in a cluster at `cluster_version`.
     pub fn for_cluster(cluster_version: u32) -> ShardVersion {

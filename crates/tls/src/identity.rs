@@ -34,6 +34,8 @@ pub enum Role {
     Node,
     /// Assigns plans, sets overrides and reads usage. Only a token can have this role.
     Billing,
+    /// Takes backups. Only a token can have this role.
+    Backup,
 }
 
 impl Role {
@@ -42,7 +44,7 @@ impl Role {
     /// The roles of the certificates of services and people.
     pub const CALLERS: [Role; 4] = [Role::Client, Role::Viewer, Role::Operator, Role::Admin];
     /// The roles of tokens.
-    pub const TOKENS: &[Role] = &[Role::Client, Role::Billing, Role::Viewer, Role::Operator, Role::Admin];
+    pub const TOKENS: &[Role] = &[Role::Client, Role::Billing, Role::Viewer, Role::Operator, Role::Admin, Role::Backup];
 
     /// Returns the role's name in lowercase.
     pub fn as_str(self) -> &'static str {
@@ -53,6 +55,7 @@ impl Role {
             Role::Admin => "admin",
             Role::Node => "node",
             Role::Billing => "billing",
+            Role::Backup => "backup",
         }
     }
 }

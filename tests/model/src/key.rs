@@ -4,7 +4,7 @@
 //! when it is made. The implementation does both lazily.
 
 use num_bigint::BigInt;
-use quorate_core::{Assignment, Mode, Override, PolicyDef, Portion};
+use quorate_core::{Assignment, Mode, Override, PolicyDef, Portion, ShardVersion};
 
 use crate::charge::Charge;
 use crate::escrow::Escrow;
@@ -42,8 +42,12 @@ pub struct Key {
     epoch: u64,
     /// The end and the total of each ended window that had usage, if they are kept.
     totals: Option<Vec<(Time, u128)>>,
-    /// The parts per million of each check's limit that forfeits have taken, and the end of that window.
+    /// The parts per million of each check's limit that forfeits have taken in the policy's window, and its end.
     forfeited: Option<(u64, Time)>,
+    /// The same for this key, in its own window.
+    key_forfeited: Option<(u64, Time)>,
+    /// The version of the key's shard.
+    version: ShardVersion,
 }
 
 impl Key {
@@ -61,6 +65,8 @@ impl Key {
             epoch: 0,
             totals,
             forfeited: None,
+            key_forfeited: None,
+            version: ShardVersion::FIRST,
         }
     }
 
@@ -80,6 +86,11 @@ impl Key {
         self.usage.window_total()
     }
 
+    /// Makes the key follow the rules of `version` from now on.
+    pub fn upgrade(&mut self, version: ShardVersion) {
+        self.version = version;
+    }
+
     /// Advances the key's time to `t`.
     pub fn pass(&mut self, t: Time) {
         if let Some(until) = self.override_end().filter(|until| *until <= t) {
@@ -97,6 +108,7 @@ impl Key {
         self.update(|usage| usage.pass(t));
         self.blocked_until.take_if(|until| *until <= t);
         self.forfeited.take_if(|(_, until)| *until <= t);
+        self.key_forfeited.take_if(|(_, until)| *until <= t);
     }
 
     /// Changes the usage. If that ends a first-use window, its charges become void.
@@ -113,16 +125,24 @@ impl Key {
     /// Returns the usage that a check counts: the key's own, and the forfeited part of the limit.
     fn counted(&self) -> Limiter {
         let mut usage = self.usage.clone();
-        if let Some((ppm, _)) = self.forfeited.filter(|_| self.policy.preserves_charges_under(&self.rule())) {
+        if let Some((ppm, _)) = self.key_forfeited {
             let units = self.limit() * ppm / 1_000_000;
             usage.charge(self.now, 0, u64::try_from(units).expect("a part of a limit fits"), None);
         }
         usage
     }
 
-    /// Returns the end of the policy's fixed window that runs now.
-    fn policy_window_end(&self) -> Option<Time> {
-        Limiter::new(self.policy).idle_until(self.now).window_total().map(|(end, _)| end)
+    /// Returns a forfeit of `ppm` that lasts until the running fixed window of `rule` ends.
+    fn forfeit_under(&self, rule: Rule, ppm: u64) -> Option<(u64, Time)> {
+        if ppm == 0 {
+            return None;
+        }
+        let (end, _) = Limiter::new(rule).idle_until(self.now).window_total()?;
+        Some((ppm.min(1_000_000), end))
+    }
+
+    fn is_in_policy_window(&self) -> bool {
+        self.policy.preserves_charges_under(&self.rule())
     }
 
     /// Returns the units that count in the running fixed window.
@@ -132,7 +152,7 @@ impl Key {
 
     /// Returns whether forfeits have taken a part of every limit in the running window.
     pub fn has_forfeited_fraction(&self) -> bool {
-        self.forfeited.is_some()
+        self.forfeited.or(self.key_forfeited).is_some()
     }
 
     /// Gives the window that the next charge at this time starts the caller's `length`. The window of a plan or
@@ -248,8 +268,10 @@ impl Key {
     /// Charges a forfeit of at most the key's units of `escrow`, unless the key is unlimited.
     pub fn forfeit(&mut self, escrow: Escrow) {
         if let (true, Portion::Ppm(ppm)) = (escrow.has_caller_limits, escrow.size) {
-            let before = self.forfeited.map_or(0, |(ppm, _)| ppm);
-            self.forfeited = self.policy_window_end().map(|end| ((before + u64::from(ppm)).min(1_000_000), end));
+            self.forfeited = self.forfeit_under(self.policy, ppm_of(self.forfeited) + u64::from(ppm));
+            if self.is_in_policy_window() {
+                self.key_forfeited = self.forfeit_under(self.policy, ppm_of(self.key_forfeited) + u64::from(ppm));
+            }
         } else if self.mode(Mode::Enforce) != Mode::Disabled {
             self.usage.forfeit(self.now, escrow.units(self.policy, self.rule()));
         }
@@ -271,7 +293,7 @@ impl Key {
     /// Makes the key start again as `unused`, the state of its policy's unused keys. Unlike a reset, an eviction voids
     /// no charge.
     pub fn evict(&mut self, unused: &Key) {
-        *self = Key { epoch: self.epoch, ..unused.clone() };
+        *self = Key { epoch: self.epoch, version: self.version, ..unused.clone() };
     }
 
     /// Returns whether the key has the same usage as `other`.
@@ -319,10 +341,11 @@ impl Key {
         let (rule, planned) = (Rule::from(&policy.algorithm), Key::planned(self.assignment.as_ref(), policy));
         if !rule.has_algorithm_of(&self.policy) {
             (self.policy, self.planned, self.overridden, self.forfeited) = (rule, planned, None, None);
+            self.key_forfeited = None;
             return self.reset();
         }
         self.change(|key| (key.policy, key.planned) = (rule, planned));
-        self.forfeited = self.forfeited.zip(self.policy_window_end()).map(|((ppm, _), end)| (ppm, end));
+        self.forfeited = self.forfeit_under(rule, ppm_of(self.forfeited));
     }
 
     /// Returns the numbers that `assignment` gives under `policy`, if its plan names that.
@@ -370,5 +393,12 @@ impl Key {
             self.usage = self.usage.clone().change(self.now, after);
             self.epoch += u64::from(!before.preserves_charges_under(&after));
         }
+        let kept = if self.version >= ShardVersion::KEY_FORFEITS { ppm_of(self.key_forfeited) } else { 0 };
+        let shared = if self.is_in_policy_window() { ppm_of(self.forfeited) } else { 0 };
+        self.key_forfeited = self.forfeit_under(after, kept.max(shared));
     }
+}
+
+fn ppm_of(forfeited: Option<(u64, Time)>) -> u64 {
+    forfeited.map_or(0, |(ppm, _)| ppm)
 }

@@ -249,6 +249,7 @@ impl Subject {
         is_recovered: bool,
         sweep: bool,
     ) {
+        assert_eq!(self.shard.verify(), Ok(()));
         assert!(self.shard.keys() <= (policies.len() * self.keys) as u64);
         // A disabled policy and an unlimited key report nothing.
         if let Some(peeked) = self.peek_at(policies, t, &[(policy, key, Cost::ZERO, None)], None).limits.first() {

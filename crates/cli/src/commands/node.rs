@@ -1,7 +1,7 @@
 //! `quorate node`: lists, inspects, drains, removes and replaces nodes.
 
 use clap::{Args, Subcommand};
-use quorate_client::admin::NodeRemoval;
+use quorate_client::admin::{MembershipState, NodeRemoval};
 use quorate_core::NodeId;
 
 use super::revoke::NodeCertificate;
@@ -12,7 +12,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::names::NodeName;
 use crate::output::show;
-use crate::progress::{DrainTracker, RemovalTracker, still_holds};
+use crate::progress::{DrainTracker, Progress, RemovalTracker, still_holds};
 use crate::views::cluster::{NodeView, StatusView};
 use crate::views::node::{NodeInfoView, NodeOutcome, NodeOutcomeView, NodesView};
 use crate::wait::{WaitOptions, WaitOutcome};
@@ -28,7 +28,7 @@ pub enum NodeCommand {
     Drain(DrainArgs),
     /// Permanently remove a node, running or not: its replicas move to other nodes, then it stops
     Remove(RemoveArgs),
-    /// Permanently remove a node and move its replicas to a node that has already joined
+    /// Permanently remove a node and move its replicas to another node
     Replace(ReplaceArgs),
 }
 
@@ -89,6 +89,9 @@ pub struct ReplaceArgs {
     /// Node that takes over the replicas, as n4, 4 or host:port
     #[arg(long, value_name = "NEW")]
     with: NodeName,
+    /// Wait for NEW to join, so that the cluster does not take it for growth and split shards; start NEW afterward
+    #[arg(long, conflicts_with = "no_wait")]
+    await_join: bool,
     #[command(flatten)]
     options: RemovalOptions,
 }
@@ -111,6 +114,7 @@ pub async fn run(global: &Global, command: NodeCommand) -> Outcome {
         NodeCommand::Drain(args) => drain(global, args).await,
         NodeCommand::Remove(args) if args.undo => cancel_removal(global, &args.node).await,
         NodeCommand::Remove(args) => remove(global, &args.node, None, args.options).await,
+        NodeCommand::Replace(args) if args.await_join => replace_on_join(global, args).await,
         NodeCommand::Replace(args) => remove(global, &args.old, Some(&args.with), args.options).await,
     }
 }
@@ -162,7 +166,7 @@ async fn cancel_removal(global: &Global, node: &NodeName) -> Outcome {
 }
 
 async fn remove(global: &Global, node: &NodeName, replacement: Option<&NodeName>, options: RemovalOptions) -> Outcome {
-    let RemovalOptions { revoke_cert, consent, wait_options } = options;
+    let RemovalOptions { revoke_cert, consent, .. } = options;
     consent.ensure_possible()?;
     let status = connect::cluster(global).await?;
     let node = node.find(&status)?;
@@ -170,20 +174,59 @@ async fn remove(global: &Global, node: &NodeName, replacement: Option<&NodeName>
     if replacement.is_some_and(|replacement| replacement.id == node.id) {
         return Err(Failure::usage(format!("n{} cannot replace itself", node.id)));
     }
-    let certificate = NodeCertificate::of(&status, node);
     if revoke_cert {
-        certificate.ensure_revocable(global).await?;
+        NodeCertificate::of(&status, node).ensure_revocable(global).await?;
     }
     consent.ask(&status.name, &removal_plan(&status, node, replacement))?;
+    carry_out_removal(global, &status, node, replacement, options).await
+}
+
+/// Replaces a node by one that has yet to join. It asks first, so that the removal starts right after the join.
+async fn replace_on_join(global: &Global, ReplaceArgs { old, with, options, .. }: ReplaceArgs) -> Outcome {
+    options.consent.ensure_possible()?;
+    let status = connect::cluster(global).await?;
+    if with.find(&status).is_ok() {
+        return remove(global, &old, Some(&with), options).await;
+    }
+    let node = old.find(&status)?;
+    if options.revoke_cert {
+        NodeCertificate::of(&status, node).ensure_revocable(global).await?;
+    }
+    options.consent.ask(
+        &status.name,
+        &format!("{} will be removed permanently as soon as its replacement has joined", node.name()),
+    )?;
+    let joined = options.wait_options.poll(global, |status| match with.find(status) {
+        Ok(new) if new.standing == MembershipState::Member => Progress::Done,
+        _ => Progress::Pending("waiting for the new node to join; start it now".to_owned()),
+    });
+    if joined.await? != WaitOutcome::Done {
+        return Err(Failure::new(
+            Code::NotFound,
+            "the new node has not joined within --wait; nothing was changed: check its log and its address",
+        ));
+    }
+    let status = connect::cluster(global).await?;
+    carry_out_removal(global, &status, old.find(&status)?, Some(with.find(&status)?), options).await
+}
+
+async fn carry_out_removal(
+    global: &Global,
+    status: &StatusView,
+    node: &NodeView,
+    replacement: Option<&NodeView>,
+    options: RemovalOptions,
+) -> Outcome {
+    let RemovalOptions { revoke_cert, consent, wait_options } = options;
     // Prefer the other nodes as endpoints, because this one stops when the removal completes.
-    let global = connect::prefer_other_nodes(global, &status, node);
+    let global = connect::prefer_other_nodes(global, status, node);
     let replacement = replacement.map(|replacement| NodeId(replacement.id));
     connect::admin(&global)?.node_remove(NodeRemoval { node: NodeId(node.id), heir: replacement, undo: false }).await?;
     let mut tracker = RemovalTracker::new(node.id);
     let outcome = wait_options.wait(&global, |status| tracker.progress(status)).await?;
     let (code, is_gone) = (outcome.code(), outcome == WaitOutcome::Done);
-    show(global.output, &removal_outcome(&status, node, outcome))?;
-    certificate.offer(&global, is_gone, revoke_cert, consent).await?;
+    show(global.output, &removal_outcome(status, node, outcome))?;
+    NodeCertificate::of(status, node).offer(&global, is_gone, revoke_cert, consent).await?;
     Ok(code)
 }
 
@@ -229,6 +272,12 @@ fn removal_plan(status: &StatusView, node: &NodeView, replacement: Option<&NodeV
     };
     let stops = if node.reachable { ", then it will stop" } else { "" };
     let (name, count) = (node.name(), replica_count(node.replicas));
+    if blocker.is_empty()
+        && node.replicas > 0
+        && status.shards_on(node.id).all(|shard| shard.replicas.len() == status.nodes.len())
+    {
+        return format!("{name} will be removed permanently: its {count} will be dropped, not replaced{stops}");
+    }
     format!("{name} will be removed permanently: its {count} will move to {to}{stops}{blocker}")
 }
 

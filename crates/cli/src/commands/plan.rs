@@ -94,7 +94,9 @@ pub(super) async fn run(global: &Global, command: PlanCommand) -> Outcome {
         PlanCommand::Ls => {
             let plans = admin.plan_list().await?;
             if plans.is_empty() && global.output == Format::Table {
-                note("there are no plans; add [[plan]] tables to a policy file, and run `quorate policy apply`");
+                note(
+                    "there are no plans that you may use; add [[plan]] tables to a policy file, and run `quorate policy apply`",
+                );
             }
             show(global.output, &PlansView::new(&plans))?;
         }

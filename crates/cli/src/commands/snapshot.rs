@@ -5,10 +5,12 @@
 use std::fs::File;
 use std::io::{BufReader, BufWriter, Read as _, Write as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use quorate_backup::{BackupError, Reader};
+use quorate_client::ErrorKind;
 use quorate_core::text::number::whole_in;
 use quorate_core::{GroupId, ShardVersion};
 use quorate_proto::convert::stored_cluster_version;
@@ -22,7 +24,7 @@ use crate::output::{note, show};
 use crate::signals::Termination;
 use crate::views::hex;
 use crate::views::snapshot::{GroupView, SnapshotView, VersionedSnapshotView};
-use crate::{caps, connect, retention};
+use crate::{caps, connect, duration, retention};
 
 /// The subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
@@ -42,9 +44,12 @@ pub struct SaveArgs {
     /// Overwrite an existing file; it is replaced only once the new backup is complete
     #[arg(long)]
     force: bool,
-    /// Write quorate-TIME.backup into the directory, then delete all but the newest COUNT files with such names
+    /// Write quorate-TIME.backup into the directory, then delete all but the newest COUNT such backups of this cluster
     #[arg(long, value_name = "COUNT", value_parser = whole_in(1..=u32::MAX))]
     keep: Option<u32>,
+    /// Keep running, and take a backup at this interval, such as 24h; a failed one is retried within a minute
+    #[arg(long, value_name = "DURATION", value_parser = duration::parse_nonzero, requires = "keep")]
+    every: Option<Duration>,
 }
 
 /// Arguments of `snapshot inspect`.
@@ -70,14 +75,43 @@ pub fn run(global: &Global, command: SnapshotCommand) -> Outcome {
 }
 
 async fn save(global: &Global, args: SaveArgs) -> Outcome {
+    if args.keep.is_some() && !args.file.is_dir() {
+        return Err(Failure::failed(format!("{} is not a directory, which --keep needs", args.file.display())));
+    }
+    // Install the signal handlers before there is a temporary file to clean up.
+    let mut termination = Termination::listen();
+    let Some(interval) = args.every else { return save_once(global, &args, termination.received()).await };
+    if interval < Duration::from_secs(1) {
+        return Err(Failure::usage("--every must be at least 1s, because a backup is named after its second"));
+    }
+    let schedule = async {
+        loop {
+            let pause = match save_once(global, &args, std::future::pending()).await {
+                Ok(_) => interval,
+                Err(failure) if matches!(failure.code, Code::Usage | Code::NotPermitted) => return Err(failure),
+                Err(failure) => {
+                    note(&format!("quorate: warning: the backup failed, and will be retried: {}", failure.message));
+                    interval.min(caps::BACKUP_RETRY)
+                }
+            };
+            tokio::time::sleep(pause).await;
+        }
+    };
+    tokio::select! {
+        () = termination.received() => Ok(Code::Ok),
+        failed = schedule => failed,
+    }
+}
+
+/// Takes one backup, unless `interrupted` completes before it is verified.
+async fn save_once(global: &Global, args: &SaveArgs, interrupted: impl Future<Output = ()>) -> Outcome {
     let path = if args.keep.is_some() { retention::path_at(&args.file, Timestamp::now()) } else { args.file.clone() };
     let destination = Destination::new(&path, args.force)?;
     let file_error = |error| destination.error(error);
-    // Install the signal handlers before there is a temporary file to clean up.
-    let mut termination = Termination::listen();
+    let admin = connect::admin(global)?;
     let written = async {
         let mut to = BufWriter::new(destination.create()?);
-        let mut backup = connect::admin(global)?.snapshot_save().await?;
+        let mut backup = admin.snapshot_save().await?;
         while let Some(chunk) = backup.next().await? {
             to.write_all(&chunk).map_err(file_error)?;
         }
@@ -88,15 +122,31 @@ async fn save(global: &Global, args: SaveArgs) -> Outcome {
     };
     let (new, view) = tokio::select! {
         biased;
-        () = termination.received() => return Err(Failure::failed("interrupted by a signal; nothing was saved")),
+        () = interrupted => return Err(Failure::failed("interrupted by a signal; nothing was saved")),
         written = written => written?,
     };
     destination.persist(new)?;
     show(global.output, &view)?;
+    // Nodes of earlier releases keep no record of backups.
+    if let Err(error) = admin.snapshot_confirm().await
+        && error.kind() != ErrorKind::Protocol
+    {
+        note(&format!("quorate: warning: the backup is saved, but the cluster's metrics may not show it: {error}"));
+    }
     if let Some(keep) = args.keep {
         note(&format!("saved {}", path.display()));
-        for deleted in retention::prune(&args.file, &path, keep as usize)? {
-            note(&format!("deleted {}", deleted.display()));
+        let pruned = retention::prune(&args.file, &path, keep as usize)?;
+        pruned.deleted.iter().for_each(|deleted| note(&format!("deleted {}", deleted.display())));
+        for file in &pruned.unreadable {
+            note(&format!("quorate: warning: {} cannot be read as a backup, and was kept", file.display()));
+        }
+        if let Some(newest) = pruned.foreign.last() {
+            note(&format!(
+                "quorate: warning: backups of another cluster were kept ({}, the newest is {}); if \
+                 this cluster has lost its data, restore that one, and otherwise delete them when they are no longer needed",
+                pruned.foreign.len(),
+                newest.display()
+            ));
         }
     }
     Ok(Code::Ok)

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::builder::{PossibleValuesParser, TypedValueParser as _};
 use clap::{Args, Subcommand};
 use quorate_client::Role;
-use quorate_client::admin::NewToken;
+use quorate_client::admin::{Admin, AuthMode, NewToken};
 
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
@@ -31,14 +31,14 @@ pub struct CreateArgs {
     /// Name of the service or person, as the audit log will show it
     #[arg(value_name = "NAME")]
     name: String,
-    /// Role of the token: check limits, manage plans and usage, read, also change limits, or everything
+    /// Role of the token: check limits, manage plans and usage, read, also change limits, everything, or take backups
     #[arg(
         long,
         value_name = "ROLE",
         value_parser = PossibleValuesParser::new(Role::TOKENS.iter().map(|role| role.as_str())).try_map(|name| Role::TOKENS.iter().copied().find(|role| role.as_str() == name).ok_or("unknown role"))
     )]
     role: Role,
-    /// Limit any role but admin to policies that match, such as 'shop-*'; may be repeated
+    /// Limit any role but admin and backup to policies that match, such as 'shop-*'; may be repeated
     #[arg(long = "policy", alias = "policies", value_name = "PATTERN", value_delimiter = ',')]
     policies: Vec<String>,
     /// Let the token expire after this time, such as 12h or 90d [default: never]
@@ -89,6 +89,9 @@ pub async fn run(global: &Global, command: TokenCommand) -> Outcome {
             if let Some(warning) = view.rotation_warning(existing.into_iter().map(TokenView::from)) {
                 note(&warning);
             }
+            if let Some(warning) = open_access_warning(&admin).await {
+                note(&format!("quorate: warning: {warning}"));
+            }
         }
         TokenCommand::Ls => {
             let tokens = admin.token_list().await?.into_iter().map(TokenView::from).collect();
@@ -100,4 +103,20 @@ pub async fn run(global: &Global, command: TokenCommand) -> Outcome {
         }
     }
     Ok(Code::Ok)
+}
+
+/// Returns a warning if some node serves callers that have no credentials.
+async fn open_access_warning(admin: &Admin) -> Option<&'static str> {
+    let status = admin.status().await.ok()?;
+    let reachable = status.nodes.iter().filter(|node| node.reachable);
+    let modes: Vec<_> = reachable.map(|node| node.security.as_ref().map(|security| security.auth)).collect();
+    if modes.contains(&None) {
+        return Some(
+            "this token protects nothing yet: nodes without TLS ignore tokens, and let every caller do everything; \
+             start with `quorate cert init`",
+        );
+    }
+    modes
+        .contains(&Some(AuthMode::Optional))
+        .then_some("callers without credentials may still do everything; set `auth = \"required\"` on all nodes")
 }

@@ -53,13 +53,22 @@ fn parse_threshold(text: &str) -> Result<Portion, &'static str> {
     portion.ok_or("expected a percentage such as 80%, or a whole number of units")
 }
 
+const INCOMPLETE: &str = "quorate: warning: the cluster was restored from a backup, so some totals may be incomplete \
+    (`?` in the table, `incomplete` in JSON) and keys may be missing; see `quorate audit --action cluster.restore`";
+
 pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
     let (admin, mut listing) = (connect::admin(global)?, Listing::new(global.output));
     let (query, mut next) = match command {
         UsageCommand::Get { policy, key } => {
             connect::validate_key(&policy, &key)?;
-            listing.add(admin.usage_get(&policy, &key).await?.into_iter().map(UsageView::from))?;
-            return listing.finish().map(|_| Code::Ok);
+            let windows = admin.usage_get(&policy, &key).await?;
+            let is_incomplete = windows.iter().any(|window| window.incomplete);
+            listing.add(windows.into_iter().map(UsageView::from))?;
+            listing.finish()?;
+            if is_incomplete {
+                note(INCOMPLETE);
+            }
+            return Ok(Code::Ok);
         }
         UsageCommand::Ls { policy, over, ended, plan } => {
             let mut query = UsageQuery::new(policy);
@@ -67,8 +76,10 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
             (query, None)
         }
     };
+    let mut is_incomplete = false;
     loop {
         let page = admin.usage_list(&query, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
+        is_incomplete |= page.items.iter().any(|window| window.incomplete);
         listing.add(page.items.into_iter().map(UsageView::from))?;
         next = page.next;
         if next.is_none() {
@@ -76,6 +87,9 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
         }
     }
     let is_empty = listing.finish()? == 0;
+    if is_incomplete {
+        note(INCOMPLETE);
+    }
     // Ended windows can name a plan that has been removed, so the cluster accepts any name for them.
     if let Some(name) = query.plan.as_deref().filter(|_| is_empty && query.ended)
         && admin.plan_list().await.is_ok_and(|plans| plans.iter().all(|plan| plan.name != name))

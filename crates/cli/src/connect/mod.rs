@@ -14,5 +14,7 @@ pub(crate) use self::bench::ClusterChecker;
 pub(crate) use self::checks::{check, reset};
 pub(crate) use self::clients::{admin, admin_at, prefer_other_nodes, rotate_endpoints, with_all_nodes};
 pub(crate) use self::keys::*;
-pub(crate) use self::operations::{PolicyUpdate, cluster, cluster_init, policy_apply, policy_remove};
+pub(crate) use self::operations::{
+    PolicyUpdate, cluster, cluster_init, keep_shared_plans, policy_apply, policy_remove,
+};
 pub(crate) use self::probes::probe;

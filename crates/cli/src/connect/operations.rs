@@ -36,9 +36,31 @@ pub(crate) struct PolicyUpdate {
 
 /// Applies policies, or performs a dry run.
 pub(crate) async fn policy_apply(global: &Global, update: PolicyUpdate) -> Result<ChangesView, Failure> {
-    let (admin, PolicyUpdate { policies, prune, dry_run, expected_version, message }) = (admin(global)?, update);
+    let (admin, PolicyUpdate { mut policies, prune, dry_run, expected_version, message }) = (admin(global)?, update);
     let apply = admin.policies().apply(&policies).prune(prune).dry_run(dry_run).expect_version(expected_version);
-    Ok(changes(message.into_iter().fold(apply, ApplyPolicies::message).await?, &policies, dry_run))
+    let applied = message.into_iter().fold(apply, ApplyPolicies::message).await?;
+    // The change is made, so a failure only leaves its description less exact.
+    let _ = keep_shared_plans(global, &mut policies, &applied.previous).await;
+    Ok(changes(applied, &policies, dry_run))
+}
+
+/// Gives `policies` the limits that the cluster keeps from the `old` ones, because other teams share those plans.
+pub(crate) async fn keep_shared_plans(
+    global: &Global,
+    policies: &mut [PolicyDef],
+    old: &[PolicyDef],
+) -> Result<(), Failure> {
+    if old.iter().all(|policy| policy.plans.is_empty()) {
+        return Ok(());
+    }
+    let shared = admin(global)?.policies().shared_plans().await?;
+    let old = by_name(old);
+    for policy in policies {
+        if let Some(old) = old.get(&*policy.name) {
+            policy.keep_plans(old, &shared);
+        }
+    }
+    Ok(())
 }
 
 /// Removes the named policies if the active policy set has the version `expected`.

@@ -8,7 +8,7 @@ use super::quorum::{count_voters, has_quorum, is_pending, is_up, lagging_voters}
 use super::removal::removal_blocker;
 use super::wording::{group_names, node_names};
 use crate::views::cluster::{ReplicaView, ShardView, StatusView};
-use crate::views::health::Problem;
+use crate::views::health::{NO_FAULT_TOLERANCE, Problem};
 
 /// Reports groups without a leader: one problem for those that can elect one, and one for those without a quorum.
 pub(super) fn leaderless(status: &StatusView, down: &BTreeSet<u64>) -> Vec<Problem> {
@@ -94,6 +94,20 @@ pub(super) fn lagging(status: &StatusView, down: &BTreeSet<u64>) -> impl Iterato
     })
 }
 
+/// Returns advice about groups with two voters, which need both.
+pub(super) fn without_fault_tolerance(status: &StatusView) -> Option<Problem> {
+    let has_two_voters =
+        |group: &&ShardView| group.moving_to.is_empty() && count_voters(group, &BTreeSet::new()).1 == 2;
+    let groups: Vec<&ShardView> = status.groups().filter(has_two_voters).collect();
+    (!groups.is_empty()).then(|| {
+        Problem::new(
+            NO_FAULT_TOLERANCE,
+            format!("the loss or restart of either of two nodes stops {}", group_names(&groups)),
+            "add a third node with --join, or go back to one with `quorate node remove`",
+        )
+    })
+}
+
 /// The replicas that a group is missing.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Shortage {
@@ -120,11 +134,15 @@ pub(super) fn under_replicated(status: &StatusView, down: &BTreeSet<u64>) -> Vec
     let problem = |(shortage, groups): (Shortage, Vec<&ShardView>)| {
         let Shortage { missing, total, .. } = &shortage;
         let which = if missing.is_empty() { String::new() } else { format!(" (down: {})", node_names(missing)) };
-        let no_quorum = if shortage.has_quorum_after(0) { "" } else { "; unavailable without a quorum" };
+        let quorum = match shortage.voters {
+            _ if !shortage.has_quorum_after(0) => "; unavailable without a quorum",
+            (up, all) if up == all => "; all voters are up",
+            _ => "",
+        };
         let up = total - missing.len();
         Problem::new(
             "under_replicated",
-            format!("{}: {up} of {total} replicas are up{which}{no_quorum}", group_names(&groups)),
+            format!("{}: {up} of {total} replicas are up{which}{quorum}", group_names(&groups)),
             shortage.remedy(status),
         )
     };

@@ -32,6 +32,9 @@ pub(super) fn node_problems(status: &StatusView, node: &NodeView) -> Vec<Problem
     let (id, name) = (node.id, node.name());
     let cause = if node.problem.is_empty() { String::new() } else { format!(": {}", node.problem) };
     let if_lost = || match status.control.as_ref().is_none_or(|control| has_quorum(control, &status.unreachable())) {
+        true if node.replicas == 0 => {
+            format!("it holds no shard, so if it is permanently lost, run: quorate node remove n{id}")
+        }
         true => format!(
             "if it is permanently lost, start a new node with --join, then run: quorate node replace n{id} --with NODE"
         ),

@@ -65,6 +65,9 @@ fn no_destination(status: &StatusView, node: u64, shards: &[&ShardView]) -> Opti
     if shards.iter().any(|shard| !shard.moving_to.is_empty()) || candidates.iter().any(is_ready) {
         return None;
     }
+    if candidates.is_empty() && shards.iter().all(|shard| can_spare_replica(shard)) {
+        return None;
+    }
     Some(match candidates.first() {
         Some(candidate) if candidate.standing == MembershipState::Joining => blocked(
             format!("n{} could receive the replicas but has not finished joining", candidate.id),
@@ -85,4 +88,9 @@ fn no_destination(status: &StatusView, node: u64, shards: &[&ShardView]) -> Opti
             blocked(format!("every other node already has a replica of {which}"), "start another node with --join")
         }
     })
+}
+
+/// Returns whether the shard tolerates as many failures with one replica fewer.
+fn can_spare_replica(shard: &ShardView) -> bool {
+    shard.replicas.len().is_multiple_of(2)
 }

@@ -3,6 +3,7 @@
 use quorate_client::admin::{ClusterStatus, MembershipState};
 
 use super::capacity::nearly_full_shards;
+use super::groups::without_fault_tolerance;
 use super::node_messages::advice;
 use super::nodes::reported_problems;
 use super::problems::problems;
@@ -46,7 +47,13 @@ impl From<&StatusView> for HealthView {
         let problems = problems(status);
         let node_advice = status.nodes.iter().flat_map(|node| reported_problems(node, advice(node)));
         let memory_advice = shares::advice(status).into_iter().chain(nearly_full_shards(status));
-        let advice = node_advice.chain(memory_advice).chain(security::advice(status)).collect();
+        let advice = without_fault_tolerance(status)
+            .filter(|_| problems.is_empty())
+            .into_iter()
+            .chain(node_advice)
+            .chain(memory_advice)
+            .chain(security::advice(status))
+            .collect();
         HealthView { healthy: problems.is_empty(), problems, advice, probes: Vec::new() }
     }
 }

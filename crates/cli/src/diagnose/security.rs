@@ -121,7 +121,8 @@ mod tests {
 
     /// Returns two nodes that require authentication, with certificates from day 0 to day 365, on day 100.
     fn cluster(change: impl Fn(u64, &mut v1::SecurityStatus)) -> v1::ClusterStatusResponse {
-        let mut status = status(2, &[&[1, 2]]);
+        let mut status = status(2, &[&[1]]);
+        status.control.as_mut().unwrap().replicas.truncate(1);
         for node in &mut status.nodes {
             let security = node.security.insert(v1::SecurityStatus {
                 mode: Mode::Required.into(),

@@ -270,11 +270,10 @@ impl ReportView {
         if let Some(forfeit) = &self.forfeit {
             let (units, time) = (count(forfeit.units), duration(forfeit.recovers_after_us));
             let keys = if self.key_override.is_some() { "keys without an override" } else { "keys" };
-            if let Some(fraction) = forfeit.fraction_ppm.map(quorate_core::Portion::Ppm) {
-                lines.push((
-                    "forfeit",
-                    format!("after a leader's crash, {fraction} of every limit in this shard counts as used"),
-                ));
+            let own = Some(self.forfeited_ppm).filter(|ppm| *ppm > 0 && Some(*ppm) != forfeit.fraction_ppm);
+            if let Some(fraction) = own.or(forfeit.fraction_ppm).map(quorate_core::Portion::Ppm) {
+                let limits = if own.is_some() { "this key's limit" } else { "every limit in this shard" };
+                lines.push(("forfeit", format!("after a leader's crash, {fraction} of {limits} counts as used")));
                 lines.push(("", format!("that ends in {time}; a reset does not change it")));
             } else {
                 lines.push((

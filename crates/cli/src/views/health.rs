@@ -8,6 +8,9 @@ use serde::Serialize;
 use crate::human::duration;
 use crate::output::{View, columns};
 
+/// The code of the advice that qualifies the verdict.
+pub(crate) const NO_FAULT_TOLERANCE: &str = "no_fault_tolerance";
+
 /// The health of a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct HealthView {
@@ -91,7 +94,9 @@ impl ProbeView {
 impl View for HealthView {
     fn table(&self) -> String {
         let lines = |one: &Problem| format!("{}\n  → {}\n", escape::line(&one.problem), escape::line(&one.what_to_do));
-        let healthy = self.healthy.then(|| "healthy\n".to_owned());
+        let is_fragile = self.advice.iter().any(|advice| advice.code == NO_FAULT_TOLERANCE);
+        let verdict = if is_fragile { "serving, but not fault tolerant\n" } else { "healthy\n" };
+        let healthy = self.healthy.then(|| verdict.to_owned());
         let probes = (!self.probes.is_empty()).then(|| {
             let rows = self.probes.iter().map(ProbeView::row).collect();
             format!("\n{}", columns(["SHARD", "RESPONSE"], &["SHARD"], rows))

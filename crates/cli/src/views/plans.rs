@@ -145,12 +145,14 @@ pub(crate) struct UsageView {
     end: String,
     used: u64,
     limit: Option<u64>,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    incomplete: bool,
 }
 
 impl From<KeyUsage> for UsageView {
-    fn from(KeyUsage { key, plan, start, end, used, limit, .. }: KeyUsage) -> Self {
+    fn from(KeyUsage { key, plan, start, end, used, limit, incomplete, .. }: KeyUsage) -> Self {
         let time = |at: Stamp| jiff::Timestamp::from_microsecond(at.0).unwrap_or(jiff::Timestamp::MAX).to_string();
-        UsageView { key, plan, start: time(start), end: time(end), used, limit }
+        UsageView { key, plan, start: time(start), end: time(end), used, limit, incomplete }
     }
 }
 
@@ -176,7 +178,8 @@ impl Row for UsageView {
     fn cells(&self) -> Vec<String> {
         let (start, end, limit) = (self.start.clone(), self.end.clone(), self.limit.map_or("unlimited".into(), count));
         let share = or_dash(self.share().map(|ppm| format!("{}%", ppm / 10_000)));
-        vec![self.key.clone(), or_dash(self.plan.clone()), start, end, count(self.used), limit, share]
+        let used = count(self.used) + if self.incomplete { "?" } else { "" };
+        vec![self.key.clone(), or_dash(self.plan.clone()), start, end, used, limit, share]
     }
 
     fn order(&self, other: &Self) -> Ordering {

@@ -2,6 +2,7 @@
 
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
+use quorate_proto::v1::backups_client::BackupsClient;
 use tonic::Streaming;
 
 use super::Admin;
@@ -59,5 +60,13 @@ impl Admin {
         let request = v1::SnapshotSaveRequest {};
         let chunks = self.call(Idempotency::ReadOnly, request, AdminClient::snapshot_save);
         Ok(Backup { chunks: chunks.await? })
+    }
+
+    /// Tells the cluster that a backup is verified and stored, which sets the metric `quorate_last_backup_timestamp_seconds`.
+    ///
+    /// # Errors
+    /// [`ErrorKind::Protocol`] if the nodes run a release before 0.4.0.
+    pub async fn snapshot_confirm(&self) -> Result<(), Error> {
+        self.call(Idempotency::Idempotent, v1::BackupConfirmRequest {}, BackupsClient::confirm).await.map(drop)
     }
 }

@@ -1,6 +1,7 @@
 //! The gRPC clients of the services for operators, each with its limits on the size of a message.
 
 use quorate_proto::v1::admin_client::AdminClient;
+use quorate_proto::v1::backups_client::BackupsClient;
 use quorate_proto::v1::certificates_client::CertificatesClient;
 use quorate_proto::v1::keys_client::KeysClient;
 use quorate_proto::v1::monitoring_client::MonitoringClient;
@@ -67,6 +68,12 @@ impl Service for ShardsClient<Channel> {
 }
 
 impl Service for VersionsClient<Channel> {
+    fn on(channel: Channel) -> Self {
+        Self::new(channel)
+    }
+}
+
+impl Service for BackupsClient<Channel> {
     fn on(channel: Channel) -> Self {
         Self::new(channel)
     }

@@ -12,12 +12,13 @@ use super::Admin;
 use super::call::Idempotency;
 use crate::error::{Error, ErrorKind};
 
-const ROLES: [(Role, TokenRole); 5] = [
+const ROLES: [(Role, TokenRole); 6] = [
     (Role::Client, TokenRole::Client),
     (Role::Viewer, TokenRole::Viewer),
     (Role::Operator, TokenRole::Operator),
     (Role::Admin, TokenRole::Admin),
     (Role::Billing, TokenRole::Billing),
+    (Role::Backup, TokenRole::Backup),
 ];
 
 /// A request for [`Admin::token_create`].
@@ -136,8 +137,9 @@ impl Admin {
     pub async fn token_create(&self, new: NewToken) -> Result<CreatedToken, Error> {
         let NewToken { name, role, policies, may_give_back, may_reset, ttl, rotate } = new;
         let Some((_, role)) = ROLES.into_iter().find(|(known, _)| *known == role) else {
-            let text =
-                format!("a token cannot have the role {role}; choose client, billing, viewer, operator or admin");
+            let text = format!(
+                "a token cannot have the role {role}; choose client, billing, backup, viewer, operator or admin"
+            );
             return Err(Error::new(ErrorKind::Invalid, text));
         };
         // On the wire, 0 means that the token never expires.

@@ -6,16 +6,20 @@
 //! permits   = count:uint  (receipt  (time - the previous one):uint  units:uint)*
 //! annotated = state  override?  void?  blocked until:int  refundable until:int  due:int
 //! recorded  = annotated  name:part  count:uint  (start:int  end:int  used:uint  limit?  plan?)*      version 4
+//! forfeited = fraction  state                                  an annotated or recorded one          version 5
+//! fraction  = ppm:uint  until:int
 //! void      = position  stamp:int  keep until:int
 //! ```
 
 use std::sync::Arc;
 
 use super::extended_command::{get_name, get_override, put_name, put_override};
-use super::state::{ANNOTATED, RECORDED, get_position, get_state, put_position, put_state};
+use super::state::{ANNOTATED, FORFEITED, RECORDED, get_position, get_state, put_position, put_state};
 use super::{DecodeError, Reader, put_optional, put_text};
 use crate::caps;
-use crate::limit::{EndedWindow, HashedOverride, Permits, State, StateWithMetadata, UsageRecord, VoidBefore};
+use crate::limit::{
+    EndedWindow, ForfeitedFraction, HashedOverride, Permits, State, StateWithMetadata, UsageRecord, VoidBefore,
+};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 
@@ -78,7 +82,7 @@ pub(super) fn put_annotated(out: &mut Vec<u8>, annotated: &StateWithMetadata) {
 }
 
 pub(super) fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError> {
-    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED])) {
+    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED | FORFEITED])) {
         return Err(DecodeError::OutOfBounds("the nesting of a key's state"));
     }
     let (usage, value) = (get_state(from)?, from.optional(get_override)?);
@@ -95,6 +99,7 @@ pub(super) fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, 
         refundable_until: get_time(from)?,
         due: Stamp(from.int()?),
         record: None,
+        fraction: ForfeitedFraction::NONE,
     })
 }
 
@@ -122,4 +127,23 @@ pub(super) fn get_record(from: &mut Reader<'_>) -> Result<UsageRecord, DecodeErr
         ended.push(EndedWindow { start, end, used, limit, plan });
     }
     Ok(UsageRecord { name, ended })
+}
+
+pub(crate) fn put_fraction(out: &mut Vec<u8>, fraction: ForfeitedFraction) {
+    put_uint(out, fraction.ppm.into());
+    put_int(out, fraction.until.0);
+}
+
+pub(crate) fn get_fraction(from: &mut Reader<'_>) -> Result<ForfeitedFraction, DecodeError> {
+    Ok(ForfeitedFraction { ppm: from.uint32("a fraction")?, until: get_time(from)? })
+}
+
+pub(super) fn get_forfeited(from: &mut Reader<'_>) -> Result<State, DecodeError> {
+    let fraction = get_fraction(from)?;
+    if fraction.ppm == 0 || !matches!(from.peek(), Some(&[ANNOTATED | RECORDED])) {
+        return Err(DecodeError::OutOfBounds("a key's forfeited fraction"));
+    }
+    let mut state = get_state(from)?;
+    state.annotate().fraction = fraction;
+    Ok(state)
 }

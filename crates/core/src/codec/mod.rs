@@ -9,7 +9,7 @@
 pub(crate) mod answer;
 pub(crate) mod entry;
 pub(crate) mod extended_command;
-mod extended_state;
+pub(crate) mod extended_state;
 mod group;
 pub(crate) mod options;
 pub(crate) mod policy;

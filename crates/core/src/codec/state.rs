@@ -3,7 +3,8 @@
 use std::borrow::Cow;
 
 use super::extended_state::{
-    get_annotated, get_calendar, get_first_use, get_permits, get_record, put_annotated, put_permits, put_record,
+    get_annotated, get_calendar, get_first_use, get_forfeited, get_permits, get_record, put_annotated, put_fraction,
+    put_permits, put_record,
 };
 use super::{DecodeError, Reader, put_fixed};
 use crate::caps;
@@ -23,6 +24,8 @@ pub(super) const ANNOTATED: u8 = 8;
 pub(super) const RECORDED: u8 = 9;
 /// The kind of a first-use window, which needs shard version 4.
 const FIRST_USE: u8 = 10;
+/// The kind of a state with a forfeited fraction of its own, which needs shard version 5.
+pub(super) const FORFEITED: u8 = 11;
 
 pub(crate) fn put_bounds(out: &mut Vec<u8>, bounds: &Bounds) {
     for bound in [bounds.keys, bounds.log_bytes, bounds.sessions, bounds.session_bytes] {
@@ -111,6 +114,10 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
             put_permits(out, permits);
         }
         State::WithMetadata(annotated) => {
+            if state.needs_version_5() {
+                out.push(FORFEITED);
+                put_fraction(out, annotated.fraction);
+            }
             out.push(if annotated.record.is_some() { RECORDED } else { ANNOTATED });
             put_annotated(out, annotated);
             annotated.record.iter().for_each(|record| put_record(out, record));
@@ -134,6 +141,7 @@ pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
         5 => State::HeldBucket(Box::new(get_held(from)?)),
         CALENDAR => get_calendar(from)?,
         FIRST_USE => get_first_use(from)?,
+        FORFEITED => get_forfeited(from)?,
         PERMITS => State::Permits(Box::new(get_permits(from)?)),
         ANNOTATED => State::WithMetadata(Box::new(get_annotated(from)?)),
         RECORDED => {

@@ -19,7 +19,7 @@ pub(crate) struct EffectiveLimit<'a> {
     pub(crate) policy: &'a PolicyDef,
     pub(crate) caller_limit: Option<u64>,
     pub(crate) caller_window: Option<Micros>,
-    /// The policy's forfeited fraction, unless it has ended.
+    /// The policy's forfeited fraction, if it has one.
     pub(crate) forfeited: Option<&'a ForfeitedFraction>,
     /// The key's assignment. Its plan need not name the policy.
     pub(crate) assignment: Option<&'a Assignment>,
@@ -101,13 +101,13 @@ impl<'a> EffectiveLimit<'a> {
 
     /// Returns the usage that counts at `t` under the key's `algorithm`: its own, and the forfeited part of its limit.
     fn counted<'s>(&self, state: &'s State, algorithm: &AlgorithmDef, t: Stamp) -> Cow<'s, State> {
-        let Some(forfeited) = self.forfeited else { return Cow::Borrowed(state.usage()) };
-        let own = EffectiveLimit::of(self.policy, self.assignment).algorithm(state);
-        let mut usage = state.usage().clone();
-        if own.has_same_pace(&self.policy.algorithm) {
-            let units = fraction_of(algorithm.size(), forfeited.ppm_at(t));
-            usage.adjust(&algorithm.clone().with_first_use_window(Micros(forfeited.until.0 - t.0)), t, units as i64);
+        let forfeited = self.fraction(state, t);
+        if forfeited.ppm == 0 {
+            return Cow::Borrowed(state.usage());
         }
+        let mut usage = state.usage().clone();
+        let units = fraction_of(algorithm.size(), forfeited.ppm);
+        usage.adjust(&algorithm.clone().with_first_use_window(Micros(forfeited.until.0 - t.0)), t, units as i64);
         Cow::Owned(usage)
     }
 
@@ -121,7 +121,9 @@ impl<'a> EffectiveLimit<'a> {
     pub(crate) fn advance(&self, state: &mut State, t: Stamp) {
         if let Some(end) = state.override_end().filter(|end| *end <= t) {
             self.end_window(state, end);
+            let fraction = self.fraction(state, end);
             state.end_override(&self.base(), t);
+            self.carry_fraction(state, fraction, end);
         }
         self.end_window(state, t);
     }

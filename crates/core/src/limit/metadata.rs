@@ -1,5 +1,5 @@
-//! The facts about one key besides its usage: an override, a block, a usage record, and which of its charges can be
-//! refunded.
+//! The facts about one key besides its usage: an override, a block, a usage record, a forfeited fraction, and which of
+//! its charges can be refunded.
 //!
 //! They wrap the key's usage in the table. A key without them therefore pays nothing for them, and they are migrated,
 //! swept, bounded and copied on write like any state.
@@ -8,6 +8,7 @@
 
 use std::sync::Arc;
 
+use super::forfeited::ForfeitedFraction;
 use super::record::UsageRecord;
 use super::state::State;
 use crate::caps;
@@ -30,6 +31,8 @@ pub(crate) struct StateWithMetadata {
     /// recorded that long.
     pub(crate) refundable_until: Stamp,
     pub(crate) record: Option<UsageRecord>,
+    /// The key's own forfeited fraction.
+    pub(crate) fraction: ForfeitedFraction,
     /// The time from which [`State::tidy`] has something to drop, as of its last call.
     pub(crate) due: Stamp,
 }
@@ -130,6 +133,7 @@ impl State {
                 void: None,
                 refundable_until: none,
                 record: None,
+                fraction: ForfeitedFraction::NONE,
                 due: none,
             }));
         }
@@ -171,6 +175,11 @@ impl State {
         self.record().is_some()
             || self.overridden().is_some_and(|value| value.anchor.is_some())
             || matches!(self.usage(), State::FirstUse { .. })
+    }
+
+    /// Returns whether the state needs shard version 5.
+    pub(crate) fn needs_version_5(&self) -> bool {
+        self.own_fraction().ppm > 0
     }
 
     /// Voids the charges before `position`, where the key's first-use window has lost its last unit. The next window may
@@ -254,7 +263,8 @@ impl State {
         annotated.void.take_if(|void| !has_override && void.keep_until <= t);
         let void_until = annotated.void.filter(|_| !has_override).map(|void| void.keep_until);
         let mut due = void_until.into_iter().chain(annotated.value().and_then(|value| value.until)).min();
-        for until in [&mut annotated.blocked_until, &mut annotated.refundable_until] {
+        annotated.fraction.ppm = annotated.fraction.ppm_at(t);
+        for until in [&mut annotated.blocked_until, &mut annotated.refundable_until, &mut annotated.fraction.until] {
             if *until <= t {
                 *until = Stamp(0);
             } else {

@@ -118,7 +118,11 @@ impl State {
             }
             (_, State::FirstUse { start, .. }) => *start <= t,
             (_, State::Permits(permits)) => permits.log().newest() <= t,
-            (_, State::WithMetadata(annotated)) => annotated.usage.is_possible(&annotated.algorithm(algorithm), t),
+            (_, State::WithMetadata(annotated)) => {
+                let is_fixed_window = || algorithm.is_first_use() || algorithm.next_reset(t).is_some();
+                (annotated.fraction.ppm == 0 || is_fixed_window())
+                    && annotated.usage.is_possible(&annotated.algorithm(algorithm), t)
+            }
             _ => true,
         }
     }

@@ -60,6 +60,15 @@ impl Assignment {
 }
 
 impl PolicyDef {
+    /// Copies from `old` its limits under those of `plans` that this policy has none for.
+    pub fn keep_plans(&mut self, old: &PolicyDef, plans: &[String]) {
+        for limit in old.plans.iter().filter(|limit| plans.contains(&limit.plan)) {
+            if self.plan(&limit.plan).is_none() {
+                self.set_plan(limit.clone());
+            }
+        }
+    }
+
     /// Returns the numbers of the plan called `name`, if it names this policy.
     pub fn plan(&self, name: &str) -> Option<&Override> {
         self.plan_index(name).ok().map(|at| &self.plans[at].numbers)

@@ -47,7 +47,7 @@ impl Shard {
         let (is_open, expected) = (self.escrow.is_open(), self.escrow.expected);
         let result = match entry {
             ShardEntry::Upgrade(version) => {
-                self.version = self.version.max(*version);
+                self.set_version(self.version.max(*version));
                 return Ok(NO_ANSWERS);
             }
             _ if entry.version() > self.version => {

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use crate::digest::{Hash, Part, Sum};
 use crate::ids::{PolicyId, Position};
+use crate::invariant::{InvariantError, ensure_equal};
 use crate::key::{Fingerprint, TableSecret};
 use crate::policy::Assignment;
 use crate::ring::HashRange;
@@ -149,6 +150,22 @@ impl Assignments {
             Some(size @ 2..) => *size -= 1,
             _ => drop(self.sizes.remove(&member.assignment.plan)),
         }
+    }
+
+    /// Checks the totals against the entries.
+    pub(super) fn verify(&self) -> Result<(), InvariantError> {
+        let mut sizes = BTreeMap::new();
+        let mut sum = Sum::default();
+        let mut bytes = 0;
+        for (id, member) in self.from(Key::default()) {
+            *sizes.entry(Arc::clone(&member.assignment.plan)).or_default() += 1;
+            sum.add(member.hash(id));
+            bytes += member.bytes();
+        }
+        ensure_equal("the number of assignments", self.len(), sizes.values().sum())?;
+        ensure_equal("the keys of each plan", &self.sizes, &sizes)?;
+        ensure_equal("the bytes of the assignments", self.bytes, bytes)?;
+        ensure_equal("the digest of the assignments", self.sum, sum)
     }
 
     /// Starts to drop the keys that a split has given away.

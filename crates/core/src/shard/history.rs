@@ -14,6 +14,7 @@ use crate::ids::{PolicyId, Position};
 use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
 use crate::policy::{Assignment, PolicyDef, Portion};
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// The forfeit of a generation that a policy change has ended.
 pub(crate) const NO_FORFEIT: Portion = Portion::Units(0);
@@ -27,6 +28,8 @@ pub(crate) struct PastGeneration {
     pub(crate) until: Stamp,
     /// The escrow that was forfeited at `until`, or [`NO_FORFEIT`]. A fraction refers to each key's own limit.
     pub(crate) forfeited: Portion,
+    /// The policy's forfeited fraction during this generation, from shard version 5 on.
+    pub(crate) fraction: ForfeitedFraction,
     /// The number of keys whose state still belongs to this generation.
     pub(crate) keys: u64,
 }
@@ -68,10 +71,15 @@ pub(super) fn catch_up<'a>(
 ) -> State {
     let successors = missed.clone().skip(1).map(|past| &past.policy).chain([current.policy]);
     for (past, next) in missed.zip(successors) {
-        let [old, new] = [&past.policy, next].map(|policy| EffectiveLimit { policy, ..current });
+        let forfeited = (past.fraction.ppm > 0).then_some(&past.fraction);
+        let [old, new] = [&past.policy, next].map(|policy| EffectiveLimit { policy, forfeited, ..current });
         old.advance(&mut state, past.until);
         past.forfeit(&old, &mut state);
+        let fraction = old.fraction(&state, past.until);
         state = state.change_policy(&old.base(), &new.base(), past.until);
+        if past.policy.algorithm.is_same_kind(&next.algorithm) {
+            new.carry_fraction(&mut state, fraction, past.until);
+        }
         if let State::WithMetadata(annotated) = &mut state {
             annotated.record.take_if(|_| !next.record_usage);
         }
@@ -160,7 +168,25 @@ impl PolicyHistory {
         let fraction = (ppm > 0).then(|| {
             Hash::of(Part::ForfeitedFraction).word(self.id.0.into()).word(ppm.into()).word(until.0 as u64).end()
         });
-        forfeits.into_iter().chain(options).chain(plans).chain(fraction)
+        let past_fractions = self.has_past_fractions().then(|| {
+            let add = |hash: Hash, it: ForfeitedFraction| hash.word(it.ppm.into()).word(it.until.0 as u64);
+            self.past_fractions().fold(Hash::of(Part::ForfeitedFraction).word(0).word(self.id.0.into()), add).end()
+        });
+        forfeits.into_iter().chain(options).chain(plans).chain(fraction).chain(past_fractions)
+    }
+
+    /// Returns the fraction of each past generation, and then of each event in the plan history.
+    pub(crate) fn past_fractions(&self) -> impl Iterator<Item = ForfeitedFraction> {
+        self.past.iter().chain(&self.plans.events).map(|past| past.fraction)
+    }
+
+    pub(crate) fn has_past_fractions(&self) -> bool {
+        self.past_fractions().any(|fraction| fraction.ppm > 0)
+    }
+
+    /// Returns the policy's fraction, if it has one that follows a key out of the policy's window at `version`.
+    pub(super) fn carried_fraction(&self, version: ShardVersion) -> Option<&ForfeitedFraction> {
+        (version >= ShardVersion::KEY_FORFEITS && self.forfeited.ppm > 0).then_some(&self.forfeited)
     }
 
     /// Returns the log position before which the charges of the keys of `plan` are void.
@@ -176,13 +202,14 @@ impl PolicyHistory {
         plans: impl Iterator<Item = &'a Arc<str>>,
         position: Position,
         t: Stamp,
+        version: ShardVersion,
     ) -> bool {
         let (old, new) = (&before.algorithm, &after.algorithm);
         if old == new && before.plans == after.plans && before.record_usage == after.record_usage {
             return false;
         }
         let affects_keys = self.has_keys();
-        self.end_generation((before, after), t, NO_FORFEIT);
+        self.end_generation((before, after), t, NO_FORFEIT, version);
         self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
         self.forfeited.migrate(new, t);
         if crate::planted!(RefundSurvivesRateChange) {
@@ -207,17 +234,41 @@ impl PolicyHistory {
     }
 
     /// Ends the current generation, that of `policy`, at `t`. Call this before the default state changes.
-    pub(super) fn end_generation(&mut self, (policy, next): (&PolicyDef, &PolicyDef), t: Stamp, forfeited: Portion) {
+    pub(super) fn end_generation(
+        &mut self,
+        (policy, next): (&PolicyDef, &PolicyDef),
+        t: Stamp,
+        forfeited: Portion,
+        version: ShardVersion,
+    ) {
+        let past = self.retire(policy, t, forfeited, version);
+        self.plans.record(past, next, self.default.at(t), version);
+    }
+
+    /// Adds `ppm` to the policy's forfeited fraction at `t`. Returns whether any key needs migrating.
+    pub(super) fn forfeit_fraction(&mut self, policy: &PolicyDef, t: Stamp, ppm: u32, version: ShardVersion) -> bool {
+        // An override ends lazily, and then needs the fraction of that moment. So each generation has only one.
+        let affects_keys = version >= ShardVersion::KEY_FORFEITS && self.has_keys();
+        if affects_keys {
+            self.retire(policy, t, NO_FORFEIT, version);
+        }
+        self.forfeited.add(&policy.algorithm, t, ppm);
+        affects_keys
+    }
+
+    /// Starts the next generation for the stored keys, and returns the one that ends.
+    fn retire(&mut self, policy: &PolicyDef, t: Stamp, forfeited: Portion, version: ShardVersion) -> PastGeneration {
         let PolicyDef { algorithm, block_for, record_usage, plans, .. } = policy.clone();
         let description = String::new();
         let policy = PolicyDef { algorithm, block_for, record_usage, plans, description, ..policy.without_options() };
-        let past = PastGeneration { policy, until: t, forfeited, keys: 0 };
+        let fraction = self.carried_fraction(version).copied().unwrap_or_default();
+        let past = PastGeneration { policy, until: t, forfeited, fraction, keys: 0 };
         // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
         if self.has_keys() {
             self.past.push_back(PastGeneration { keys: self.keys, ..past.clone() });
         }
-        self.plans.record(past, next, self.default.at(t));
         self.generation += 1;
         self.keys = 0;
+        past
     }
 }

@@ -7,7 +7,7 @@ use super::listing::Cursor;
 use crate::caps;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::limit::EffectiveLimit;
+use crate::limit::{EffectiveLimit, ForfeitedFraction};
 use crate::policy::{AlgorithmDef, Assignment, Override};
 use crate::table::Key;
 use crate::units::{Micros, Stamp};
@@ -58,6 +58,8 @@ pub struct ForfeitStatus {
     /// Under a policy with `caller_limit`, the part of each check's limit that counts as used, in parts per million. A
     /// reset does not return it.
     pub fraction_ppm: u32,
+    /// The part that counts for this key. It can differ if the key has, or has had, a window of its own.
+    pub key_fraction_ppm: u32,
     /// The time until such a key has fully recovered.
     pub recovers_after: Micros,
     /// Whether the leader keeps the policy's escrow closed, so that checks wait for their commit.
@@ -96,18 +98,20 @@ impl Shard {
             reset_after: status.reset_after,
             blocked_until: state.blocked_until(t),
             overridden: state.overridden().cloned(),
-            forfeit: self.forfeit_status(resolved.policy_index, t),
+            forfeit: self.forfeit_status(resolved.policy_index, effective.fraction(&state, t), t),
         })
     }
 
-    fn forfeit_status(&self, at: usize, t: Stamp) -> Option<ForfeitStatus> {
+    fn forfeit_status(&self, at: usize, of_key: ForfeitedFraction, t: Stamp) -> Option<ForfeitStatus> {
         let forfeited = self.installed.forfeited(at, t);
         let unused = EffectiveLimit { forfeited, ..EffectiveLimit::of(self.installed.policy(at), None) };
         let status = unused.status(self.installed.default_state(at).at(t), t);
-        (status.remaining < status.limit || forfeited.is_some()).then(|| ForfeitStatus {
+        let shown = if of_key.ppm > 0 { Some(&of_key) } else { forfeited };
+        (status.remaining < status.limit || shown.is_some()).then(|| ForfeitStatus {
             units: status.limit - status.remaining,
             fraction_ppm: forfeited.map_or(0, |forfeited| forfeited.ppm),
-            recovers_after: forfeited.map_or(status.reset_after, |it| status.reset_after.max(Micros(it.until.0 - t.0))),
+            key_fraction_ppm: of_key.ppm,
+            recovers_after: shown.map_or(status.reset_after, |it| status.reset_after.max(Micros(it.until.0 - t.0))),
             suspends_escrow: self.installed.policy(at).has_escrow() && self.is_escrow_suspended(at, t),
         })
     }

@@ -26,6 +26,7 @@ use crate::ids::{PolicyId, Position};
 use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
 use crate::policy::{Assignment, Mode, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// The maximum number of generations of one policy that can have keys. A key stores only 8 bits of its generation.
 pub(crate) const MAX_GENERATIONS: usize = 250;
@@ -41,11 +42,18 @@ pub(crate) struct InstalledPolicies {
     histories: Vec<PolicyHistory>,
     /// The highest policy ID ever installed.
     highest: PolicyId,
+    /// The shard's version.
+    version: ShardVersion,
 }
 
 impl InstalledPolicies {
     pub(crate) fn new() -> Self {
-        InstalledPolicies { policies: PolicyDefs::default(), histories: Vec::new(), highest: PolicyId(0) }
+        InstalledPolicies {
+            policies: PolicyDefs::default(),
+            histories: Vec::new(),
+            highest: PolicyId(0),
+            version: ShardVersion::FIRST,
+        }
     }
 
     /// Rebuilds the installed policies from a snapshot. Returns `None` if the parts are inconsistent.
@@ -57,7 +65,11 @@ impl InstalledPolicies {
                 .iter()
                 .all(|history| history.past.len() < MAX_GENERATIONS && history.past.len() as u64 <= history.generation)
             && histories.iter().flat_map(|history| &history.past).all(PastGeneration::is_valid);
-        fits.then_some(InstalledPolicies { policies, histories, highest })
+        fits.then_some(InstalledPolicies { policies, histories, highest, version: ShardVersion::FIRST })
+    }
+
+    pub(super) fn set_version(&mut self, version: ShardVersion) {
+        self.version = version;
     }
 
     /// Replaces the policies by the same ones with their options from a snapshot. Returns `false` if those do not fit.
@@ -103,6 +115,14 @@ impl InstalledPolicies {
     /// Adds a policy's forfeited fraction from a snapshot. Returns `false` if the policy is not installed.
     pub(crate) fn restore_caller_forfeits(&mut self, id: PolicyId, forfeited: ForfeitedFraction) -> bool {
         self.find(id).map(|at| self.histories[at].forfeited = forfeited).is_some()
+    }
+
+    /// Adds a policy's [past fractions](PolicyHistory::past_fractions) from a snapshot. Returns `false` if they do not fit.
+    pub(crate) fn restore_past_fractions(&mut self, id: PolicyId, fractions: &[ForfeitedFraction]) -> bool {
+        let Some(at) = self.find(id) else { return false };
+        let PolicyHistory { past, plans, .. } = &mut self.histories[at];
+        past.iter_mut().chain(&mut plans.events).zip(fractions).for_each(|(past, fraction)| past.fraction = *fraction);
+        past.len() + plans.events.len() == fractions.len()
     }
 
     /// Adds a policy's plan history from a snapshot taken at `t`. Returns `false` if it does not fit the policy.
@@ -223,6 +243,12 @@ impl InstalledPolicies {
         }
     }
 
+    /// Returns the limit under which a key's state changes to or from the policy's present numbers.
+    pub(super) fn limit_for_change<'a>(&'a self, at: usize, assignment: Option<&'a Assignment>) -> EffectiveLimit<'a> {
+        let forfeited = self.histories[at].carried_fraction(self.version);
+        EffectiveLimit { forfeited, ..EffectiveLimit::of(self.policy(at), assignment) }
+    }
+
     /// Sets, replaces or removes the override in a `state` of the current generation, for the command at `position`.
     pub(crate) fn set_override(
         &self,
@@ -232,8 +258,10 @@ impl InstalledPolicies {
         t: Stamp,
         position: Position,
     ) {
-        let base = EffectiveLimit::of(self.policy(at), member.map(|member| &member.assignment)).base();
-        state.set_override(&base, value, t, position, self.void_before(at, member));
+        let limit = self.limit_for_change(at, member.map(|member| &member.assignment));
+        let fraction = limit.fraction(state, t);
+        state.set_override(&limit.base(), value, t, position, self.void_before(at, member));
+        limit.carry_fraction(state, fraction, t);
     }
 
     /// Returns whether a `state` of `generation` needs no [migration](Self::migrate) at `t`.
@@ -251,7 +279,7 @@ impl InstalledPolicies {
         state: State,
         t: Stamp,
     ) -> State {
-        catch_up(self.histories[at].since(generation), EffectiveLimit::of(self.policy(at), assignment), state, t)
+        catch_up(self.histories[at].since(generation), self.limit_for_change(at, assignment), state, t)
     }
 
     /// Counts one more key in `generation` of the policy. Returns `false` if that generation is not kept.
@@ -338,7 +366,7 @@ impl InstalledPolicies {
             histories.push(match kept {
                 None => PolicyHistory::new(policy.id, position),
                 Some((mut history, before)) => {
-                    affects_keys |= history.change((before, policy), plans.keys(), position, t);
+                    affects_keys |= history.change((before, policy), plans.keys(), position, t, self.version);
                     history
                 }
             });
@@ -374,11 +402,11 @@ impl InstalledPolicies {
                 continue;
             }
             if let Some(ppm) = policy.caller_escrow_ppm() {
-                history.forfeited.add(&policy.algorithm, t, ppm);
+                affects_keys |= history.forfeit_fraction(policy, t, ppm, self.version);
                 continue;
             }
             affects_keys |= history.has_keys();
-            history.end_generation((policy, policy), t, escrow);
+            history.end_generation((policy, policy), t, escrow, self.version);
             if crate::planted!(ForfeitSkipsNewKeys) {
                 continue;
             }

@@ -12,7 +12,7 @@
 //! - `shares` divides the memory among policies and principals, `eviction` frees capacity in a full table, and `sweep`
 //!   drops fully recovered keys.
 //! - `installed`, `resets`, `assignments` and `session` hold parts of the state, `snapshot` saves and restores it, and
-//!   `split` divides it.
+//!   `split` divides it. `verify` recounts its totals.
 
 #[cfg(test)]
 mod amendment_tests;
@@ -46,6 +46,7 @@ mod sweep;
 #[cfg(test)]
 mod tests;
 mod undo;
+mod verify;
 
 use std::sync;
 
@@ -206,6 +207,11 @@ impl Shard {
     /// Returns the shard's version.
     pub fn version(&self) -> ShardVersion {
         self.version
+    }
+
+    fn set_version(&mut self, version: ShardVersion) {
+        self.version = version;
+        self.installed.set_version(version);
     }
 
     /// Returns the shard's logical time: the latest stamp applied.

@@ -12,6 +12,7 @@ use crate::ids::Position;
 use crate::limit::{EffectiveLimit, State};
 use crate::policy::{AlgorithmDef, Assignment, PolicyDef};
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// The maximum number of events. Before one more, the shard stores a state for every assigned key.
 pub(crate) const MAX_EVENTS: usize = 32;
@@ -58,11 +59,12 @@ impl PlanHistory {
     }
 
     /// Records the end of a generation, after which `next` is in force. `default` is the policy's default state before it.
-    pub(super) fn record(&mut self, event: PastGeneration, next: &PolicyDef, default: &State) {
+    pub(super) fn record(&mut self, event: PastGeneration, next: &PolicyDef, default: &State, version: ShardVersion) {
         let t = event.until;
+        let fraction = event.fraction;
         if t >= self.recovered_at {
             self.clear_events();
-            let has_charges = !event.forfeited.is_zero() || *default != State::NEW;
+            let has_charges = !event.forfeited.is_zero() || *default != State::NEW || fraction.ppm_at(t) > 0;
             if !has_charges || next.plans.is_empty() {
                 return;
             }
@@ -75,15 +77,20 @@ impl PlanHistory {
             plans.map(|limit| &*limit.plan).chain([""]).map(|plan| Assignment::new("", plan)).collect();
         keys.sort_unstable_by(|one, other| one.plan.cmp(&other.plan));
         keys.dedup();
-        let recovered_at = keys.iter().map(|key| self.recovery_of(next, key, t)).max();
-        self.recovered_at = self.recovered_at.max(recovered_at.unwrap_or_default());
+        let recovered_at = keys.iter().map(|key| self.recovery_of(next, key, t, version)).max();
+        self.recovered_at = self.recovered_at.max(recovered_at.unwrap_or_default()).max(fraction.until);
     }
 
     /// Returns a time by which the keys of the plan of `key` have recovered from the last event, whatever their anchors.
-    fn recovery_of(&self, policy: &PolicyDef, key: &Assignment, t: Stamp) -> Stamp {
+    fn recovery_of(&self, policy: &PolicyDef, key: &Assignment, t: Stamp, version: ShardVersion) -> Stamp {
         let algorithm = policy.algorithm_for(key);
         let keeps_windows = |last: &PastGeneration| {
-            last.forfeited.is_zero() && last.policy.algorithm_for(key).has_same_pace(&algorithm)
+            // A key's anchor applies only while its plan names the policy.
+            let keeps_anchors = last.policy.plan(&key.plan).is_some() == policy.plan(&key.plan).is_some();
+            last.forfeited.is_zero()
+                && last.fraction.ppm_at(t) == 0
+                && last.policy.algorithm_for(key).has_same_pace(&algorithm)
+                && (keeps_anchors || version < ShardVersion::KEY_FORFEITS)
         };
         match algorithm {
             AlgorithmDef::FixedWindow { .. } | AlgorithmDef::CalendarWindow { .. }

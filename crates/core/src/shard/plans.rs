@@ -13,7 +13,7 @@ use crate::answer::Refusal;
 use crate::command::Assign;
 use crate::ids::Position;
 use crate::key::Fingerprint;
-use crate::limit::{EffectiveLimit, VoidBefore};
+use crate::limit::{EffectiveLimit, ForfeitedFraction, VoidBefore};
 use crate::policy::{AlgorithmDef, Assignment};
 use crate::table::Key;
 use crate::units::Cost;
@@ -26,6 +26,7 @@ struct Reassigned {
     old: AlgorithmDef,
     new: AlgorithmDef,
     old_boundary: Position,
+    old_fraction: ForfeitedFraction,
 }
 
 impl Shard {
@@ -124,6 +125,10 @@ impl Shard {
                 old: self.effective(&resolved).algorithm(&loaded.state),
                 new: EffectiveLimit::of(self.installed.policy(at), next).algorithm(&loaded.state),
                 old_boundary: self.installed.void_before(at, self.member(&resolved)),
+                old_fraction: self
+                    .installed
+                    .limit_for_change(at, self.assignment(&resolved))
+                    .fraction(&loaded.state, self.stamp),
                 resolved,
                 loaded,
             });
@@ -134,7 +139,8 @@ impl Shard {
     /// Migrates and stores a state after its key's assignment has changed. With the `position` of that change, the
     /// state itself records which charges are void.
     fn store_reassigned(&mut self, reassigned: Reassigned, position: Option<Position>, top_up: bool) {
-        let Reassigned { resolved, loaded: Loaded { mut state, origin }, old, new, old_boundary } = reassigned;
+        let Reassigned { resolved, loaded: Loaded { mut state, origin }, old, new, old_boundary, old_fraction } =
+            reassigned;
         let void = |position| VoidBefore { position, ..VoidBefore::default() };
         if let Some(position) = position {
             let annotated = state.annotate();
@@ -143,8 +149,10 @@ impl Shard {
             }
             annotated.change_numbers(&old, &new, self.stamp, void(position));
         } else {
-            state = state.migrate(&old, &new, self.stamp);
+            state = state.change_policy(&old, &new, self.stamp);
         }
+        let limit = self.installed.limit_for_change(resolved.policy_index, self.assignment(&resolved));
+        limit.carry_fraction(&mut state, old_fraction, self.stamp);
         if top_up && matches!(new, AlgorithmDef::TokenBucket { .. }) {
             self.adjust_state(&resolved, &mut state, -(new.size().saturating_sub(old.size()) as i64));
         }

@@ -28,6 +28,7 @@ use crate::codec::answer::RunReader;
 use crate::command::{Bounds, FrameId};
 use crate::digest::{Hash, Part, Sum};
 use crate::ids::{Index, PolicyId, Sequence, SessionId, ShardId, Term};
+use crate::invariant::{InvariantError, ensure_equal};
 use crate::key::Fingerprint;
 use crate::table::Key;
 use crate::table::pages::{Pages, Slot};
@@ -177,6 +178,12 @@ impl Sessions {
         self.idle.insert((session.lru_index, session.id), session.used_at);
         self.insert(session);
         true
+    }
+
+    /// Checks the accounted size against the sessions.
+    pub(super) fn verify(&self) -> Result<(), InvariantError> {
+        let recounted = self.sorted().iter().map(|session| session.accounted_bytes()).sum();
+        ensure_equal("the bytes of the sessions", self.bytes, recounted)
     }
 
     pub(crate) fn len(&self) -> u64 {

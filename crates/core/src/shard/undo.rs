@@ -112,7 +112,10 @@ impl Shard {
     fn has_capacity_for_reset(&mut self, resolved: &ResolvedLimit) -> bool {
         let key = resolved.key;
         let stays = |it: &StateWithMetadata| {
-            it.overridden.is_some() || it.void.is_some() || it.record.as_ref().is_some_and(|it| !it.ended.is_empty())
+            it.overridden.is_some()
+                || it.void.is_some()
+                || it.fraction.ppm > 0
+                || it.record.as_ref().is_some_and(|it| !it.ended.is_empty())
         };
         let keeps_annotation = self.table.get(key).is_some_and(|entry| entry.state.annotations().is_some_and(stays));
         if !keeps_annotation && self.droppable_at(resolved, &State::NEW, true) <= self.stamp {

@@ -14,6 +14,7 @@ pub(crate) mod pages;
 mod slot;
 
 use std::borrow::Cow;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 pub(crate) use self::key::Key;
@@ -22,6 +23,7 @@ use self::slot::Packed;
 use crate::command::{CommandList, ShardCommand};
 use crate::digest::Sum;
 use crate::ids::PolicyId;
+use crate::invariant::{InvariantError, ensure_equal};
 use crate::limit::State;
 
 /// A key's state and the policy generation that it was written under.
@@ -293,6 +295,30 @@ impl Table {
     /// Iterates in key order, starting at `key`, over the entries that count against the memory budget for logs.
     pub(crate) fn logs_from(&self, key: Key) -> impl Iterator<Item = (Key, Entry<'_>)> {
         self.overflow.from(key).filter_map(|overflow| Some((overflow.key, self.get(overflow.key)?)))
+    }
+
+    /// Checks the table's invariants against the states themselves.
+    pub(crate) fn verify(&self) -> Result<(), InvariantError> {
+        let (mut keys, mut boxed) = (0, 0);
+        let mut sum = Sum::default();
+        let mut bytes = BTreeMap::new();
+        let mut overridden = Vec::new();
+        for (key, entry) in self.from(Key::default()) {
+            let slot = Packed::new(key, entry.generation, &entry.state);
+            keys += 1;
+            sum.add(slot.hash());
+            if entry.state.is_boxed() {
+                boxed += 1;
+                *bytes.entry(key.policy).or_default() += slot.log_bytes();
+            }
+            overridden.extend(entry.state.overridden().map(|_| key));
+        }
+        ensure_equal("the number of keys", self.len(), keys)?;
+        ensure_equal("the number of states outside their slots", self.overflow.len(), boxed)?;
+        ensure_equal("the bytes of all keys", self.log_bytes, bytes.values().sum())?;
+        ensure_equal("the bytes of each policy", &self.policy_log_bytes, &bytes.into_iter().collect())?;
+        ensure_equal("the overridden keys", self.overridden_from(Key::default()).collect(), overridden)?;
+        ensure_equal("the digest of the keys", self.sum, sum)
     }
 
     /// Recomputes an entry's contribution to the digest from its state.

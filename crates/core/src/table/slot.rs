@@ -154,17 +154,20 @@ fn halves(wide: u128) -> (u64, u64) {
 
 #[inline(never)]
 fn annotated_size_and_digest(annotated: &StateWithMetadata) -> (u64, u64) {
-    let StateWithMetadata { usage, overridden, blocked_until, void, refundable_until, record, due: _ } = annotated;
+    let StateWithMetadata { usage, overridden, blocked_until, void, refundable_until, record, fraction, due: _ } =
+        annotated;
     let (kind, number, (low, high)) = words(usage);
     let (override_low, override_high) = halves(overridden.as_ref().map_or(0, |overridden| overridden.hash));
     let void = void.map_or([u64::MAX; 4], |void| {
         [void.position.index.0, void.position.place.into(), void.stamp.0 as u64, void.keep_until.0 as u64]
     });
     let all = [kind, number, low, high, override_low, override_high, blocked_until.0 as u64, refundable_until.0 as u64];
+    let fraction = (fraction.ppm > 0).then_some([fraction.ppm.into(), fraction.until.0 as u64]);
     let digest = all
         .into_iter()
         .chain(void)
         .chain(record.iter().map(UsageRecord::digest))
+        .chain(fraction.into_iter().flatten())
         .fold(Hash::of(Part::Annotations), Hash::word)
         .end();
     let override_bytes = annotated.value().map_or(0, |value| 224 + value.key.len() + value.reason.len());

@@ -81,6 +81,7 @@ impl Fixture {
         assert_eq!(ShardEntry::decode(&bytes).as_ref(), Ok(&entry));
         self.index += 1;
         let results = self.shard.apply_log_entry(Term(1), Index(self.index), &entry, true).unwrap().groups.concat();
+        assert_eq!(self.shard.verify(), Ok(()));
         let restored = Shard::restore(&mut snapshot(&self.shard).as_slice()).unwrap();
         assert_eq!((restored.digest(), restored.usage()), (self.shard.digest(), self.shard.usage()));
         assert_eq!(restored.idempotency_usage(), self.shard.idempotency_usage());

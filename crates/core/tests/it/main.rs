@@ -12,6 +12,7 @@ mod fixture;
 mod follow_ups;
 mod forfeit_bounds;
 mod idempotency;
+mod key_forfeits;
 mod model;
 mod operations;
 mod option_files;

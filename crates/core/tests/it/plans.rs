@@ -16,7 +16,7 @@ const RECORDED: &str =
     plan = [{ name = 'pro', limits.p = { limit = 100 } }, { name = 'max', limits.p = { unlimited = true } }]
 ";
 
-fn install(fixture: &mut Fixture, text: &str) -> PolicyDef {
+pub(crate) fn install(fixture: &mut Fixture, text: &str) -> PolicyDef {
     let policy = file::parse_file(text, "test").unwrap().defs.remove(0).with_id(POLICY);
     let set = PolicyDefs::new(PolicyVersion(fixture.shard.policy_defs().version().0 + 1), [policy.clone()]);
     let entry = ShardEntry::Policies { stamp: Stamp(fixture.now), change: replacement(&set) };
@@ -24,7 +24,7 @@ fn install(fixture: &mut Fixture, text: &str) -> PolicyDef {
     policy
 }
 
-fn with_policies(text: &str) -> Fixture {
+pub(crate) fn with_policies(text: &str) -> Fixture {
     let mut fixture = Fixture::new(WINDOW);
     install(&mut fixture, text);
     fixture

@@ -203,8 +203,11 @@ fn plan(plan: &Plan) -> Value {
     json!({ "name": plan.name, "keys": plan.keys, "limits": limits })
 }
 
-fn usage(KeyUsage { key, plan, start, end, used, limit, ended, .. }: &KeyUsage) -> Value {
+fn usage(KeyUsage { key, plan, start, end, used, limit, ended, incomplete, .. }: &KeyUsage) -> Value {
     let [start, end] =
         [start, end].map(|at| jiff::Timestamp::from_microsecond(at.0).unwrap_or(jiff::Timestamp::MAX).to_string());
-    json!({ "key": key, "plan": plan, "start": start, "end": end, "used": used, "limit": limit, "ended": ended })
+    json!({
+        "key": key, "plan": plan, "start": start, "end": end, "used": used, "limit": limit, "ended": ended,
+        "incomplete": incomplete.then_some(true),
+    })
 }

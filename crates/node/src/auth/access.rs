@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::Extensions;
 use quorate_core::Stamp;
 use quorate_proto::v1::AuditEntry;
-use quorate_tls::Role;
+use quorate_tls::{KeyFingerprint, Role};
 use tokio::time::sleep;
 use tonic::Status;
 
@@ -30,6 +30,8 @@ pub(super) struct Admitted {
     /// `None` if the caller is anonymous.
     pub(super) principal: Option<Principal>,
     pub(super) address: Option<IpAddr>,
+    /// The key of the certificate that the caller's connection presented.
+    pub(super) certificate: Option<KeyFingerprint>,
 }
 
 impl From<Admitted> for Access {
@@ -56,6 +58,24 @@ impl Access {
     /// Returns whether the caller has credentials, and is thus bound by the rules.
     pub(crate) fn is_authenticated(&self) -> bool {
         self.principal().is_some()
+    }
+
+    /// Returns whether the caller has the role client.
+    pub(crate) fn is_client(&self) -> bool {
+        self.principal().is_some_and(|principal| principal.role == Role::Client)
+    }
+
+    /// Checks the caller's certificate and token again, against this node's present control state.
+    pub(crate) fn ensure_still_valid(&self) -> Result<(), Status> {
+        let Some(call) = &self.0 else { return Ok(()) };
+        if let Some(key) = &call.certificate {
+            call.context.ensure_not_revoked(key)?;
+        }
+        self.token().map_or(Ok(()), |id| call.context.ensure_still_valid(id))
+    }
+
+    fn token(&self) -> Option<u64> {
+        self.principal()?.token
     }
 
     /// Returns whether the caller has `permission`.
@@ -109,7 +129,7 @@ impl Access {
     /// Returns a future that resolves once the caller's token has been revoked or has expired, or `None` if the caller
     /// has no token.
     pub(crate) fn ended(&self) -> Option<impl Future<Output = Status> + Send + Sync + use<>> {
-        let (id, context) = (self.principal()?.token?, Arc::clone(&self.0.as_ref()?.context));
+        let (id, context) = (self.token()?, Arc::clone(&self.0.as_ref()?.context));
         Some(async move {
             loop {
                 sleep(caps::TOKEN_CHECK_INTERVAL).await;
@@ -128,6 +148,7 @@ impl Access {
     /// Returns the audit entry of an action that the caller takes at time `at`.
     pub(crate) fn entry(&self, action: Action, target: String, detail: String, at: Stamp) -> AuditEntry {
         let address = self.0.as_ref().and_then(|call| call.address);
+        let certificate = self.0.as_ref().and_then(|call| call.certificate);
         AuditEntry {
             at_us: at.0,
             principal: self.name().to_owned(),
@@ -135,6 +156,8 @@ impl Access {
             action: action.as_str().to_owned(),
             target,
             detail,
+            token_id: self.token().unwrap_or_default(),
+            certificate: certificate.map(|key| key.as_bytes().to_vec().into()).unwrap_or_default(),
             ..AuditEntry::default()
         }
     }

@@ -2,7 +2,7 @@
 //!
 //! Actions on keys happen in the data path, which must not wait for the control group. Their entries are queued. While
 //! the queue is full of one kind, further entries of that kind are only counted, and one entry per principal and action
-//! then reports the count.
+//! then reports the count. A reserve of the same size takes the first few entries of other principals.
 
 use std::sync::Mutex;
 
@@ -12,6 +12,7 @@ use tokio::sync::Notify;
 
 use crate::caps;
 use crate::control::audit::{KINDS, kind, truncate};
+use crate::control::backups::BACKUP_STORED;
 use crate::mutex::locked;
 
 /// A kind of change that is audited.
@@ -33,12 +34,15 @@ pub(crate) enum Action {
     NodeReplace,
     NodeKeep,
     NodeDrain,
+    NodeLost,
+    NodeReturn,
     ShardMove,
     ShardSplit,
     LeaderTransfer,
     ClusterInit,
     ClusterUpgrade,
     BackupSave,
+    BackupStored,
 }
 
 impl Action {
@@ -61,12 +65,15 @@ impl Action {
             Action::NodeReplace => "node.replace",
             Action::NodeKeep => "node.keep",
             Action::NodeDrain => "node.drain",
+            Action::NodeLost => "node.lost",
+            Action::NodeReturn => "node.return",
             Action::ShardMove => "shard.move",
             Action::ShardSplit => "shard.split",
             Action::LeaderTransfer => "leader.transfer",
             Action::ClusterInit => "cluster.init",
             Action::ClusterUpgrade => "cluster.upgrade",
             Action::BackupSave => "backup.save",
+            Action::BackupStored => BACKUP_STORED,
         }
     }
 }
@@ -115,11 +122,10 @@ impl AuditQueue {
     /// Queues and logs `entry`, or counts it if the queue is full.
     pub(super) fn push(&self, entry: AuditEntry) {
         let mut waiting = locked(&self.waiting);
-        let length = &mut waiting.lengths[kind(&entry)];
-        if *length >= caps::AUDIT_QUEUE_ENTRIES {
+        if !waiting.has_space_for(&entry) {
             return waiting.count(entry);
         }
-        *length += 1;
+        waiting.lengths[kind(&entry)] += 1;
         waiting.entries.push(truncate(entry.clone()));
         drop(waiting);
         log_entry(&entry);
@@ -144,6 +150,13 @@ impl AuditQueue {
 }
 
 impl Waiting {
+    fn has_space_for(&self, entry: &AuditEntry) -> bool {
+        let length = self.lengths[kind(entry)];
+        let similar = self.entries.iter().filter(|it| it.action == entry.action && it.principal == entry.principal);
+        length < caps::AUDIT_QUEUE_ENTRIES
+            || (length < 2 * caps::AUDIT_QUEUE_ENTRIES && similar.count() < caps::AUDIT_QUEUE_RESERVE_ENTRIES)
+    }
+
     fn count(&mut self, mut entry: AuditEntry) {
         let position = |counts: &[(AuditEntry, u64)], entry: &AuditEntry| {
             counts.iter().position(|(first, _)| first.action == entry.action && first.principal == entry.principal)
@@ -175,7 +188,7 @@ mod tests {
         };
         (0..5_000).map(reset).for_each(|entry| queue.push(entry));
         let entries = queue.take().now_or_never().unwrap();
-        let (listed, counted) = entries.split_at(caps::AUDIT_QUEUE_ENTRIES);
+        let (listed, counted) = entries.split_at(2 * caps::AUDIT_QUEUE_ENTRIES);
         let count = |entry: &AuditEntry| entry.detail.split(' ').next().unwrap().parse::<usize>().unwrap();
         assert_eq!(counted.len(), caps::AUDIT_QUEUE_COUNTS + 1);
         assert_eq!(listed.len() + counted.iter().map(count).sum::<usize>(), 5_000);
@@ -188,8 +201,9 @@ mod tests {
             |action: Action| AuditEntry { action: action.as_str().into(), key: "k".into(), ..Default::default() };
         let queue = AuditQueue::default();
         (0..2 * caps::AUDIT_QUEUE_ENTRIES).for_each(|_| queue.push(entry(Action::KeyGiveBack)));
-        let others = [Action::KeyReset, Action::OverrideSet, Action::NodeJoin].map(entry);
+        let mut others = [Action::KeyReset, Action::OverrideSet, Action::NodeJoin].map(entry).to_vec();
+        others.push(AuditEntry { principal: "token:other-team".into(), ..entry(Action::KeyGiveBack) });
         others.iter().for_each(|other| queue.push(other.clone()));
-        assert_eq!(queue.take().now_or_never().unwrap()[caps::AUDIT_QUEUE_ENTRIES..][..3], others);
+        assert_eq!(queue.take().now_or_never().unwrap()[caps::AUDIT_QUEUE_ENTRIES..][..4], others);
     }
 }

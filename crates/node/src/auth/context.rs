@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_core::Stamp;
+use quorate_tls::KeyFingerprint;
 use tonic::Status;
 
 use super::audit::AuditQueue;
@@ -33,6 +34,16 @@ impl Context {
         Err(Status::unauthenticated(format!(
             "the token {name:?} expired at {at}; create a new one with `quorate token create`"
         )))
+    }
+
+    /// Checks that the certificate with `key` has not been revoked.
+    pub(super) fn ensure_not_revoked(&self, key: &KeyFingerprint) -> Result<(), Status> {
+        if (self.state)().is_some_and(|state| state.revocations.get(key).is_some()) {
+            return Err(Status::unauthenticated(
+                "the certificate has been revoked; issue one with a new key, with `quorate cert`",
+            ));
+        }
+        Ok(())
     }
 
     /// Checks that the token `id`, which was valid before, still is.

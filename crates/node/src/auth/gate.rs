@@ -12,6 +12,7 @@ use http::{Extensions, HeaderMap, Request, Response};
 use quorate_core::Stamp;
 use quorate_proto::v1::security_status::Mode;
 use quorate_proto::{ANONYMOUS, NODE, v1};
+use quorate_tls::KeyFingerprint;
 use tokio::time::{Instant, sleep};
 use tonic::body::Body;
 use tonic::service::Routes;
@@ -38,7 +39,6 @@ const MALFORMED_TOKEN: &str = "invalid token: it does not have the form of a Quo
     output of `quorate token create`: with --token or --token-file, or in gRPC as `authorization: Bearer TOKEN`";
 const UNKNOWN_TOKEN: &str =
     "invalid token: this cluster did not issue it; check that it is unchanged, and meant for this cluster";
-const REVOKED_CERTIFICATE: &str = "the certificate has been revoked; issue one with a new key, with `quorate cert`";
 const NO_STATE: &str = "cannot verify the token: this node is starting, or is in no cluster; retry shortly, ask \
     another node, or use a client certificate";
 const BEHIND: &str =
@@ -138,10 +138,8 @@ impl Gate {
         if self.mode == AuthMode::Off {
             return Ok(None);
         }
-        if let Some(key) = extensions.get::<Caller>().and_then(|caller| caller.key.as_ref())
-            && (self.context.state)().is_some_and(|state| state.revocations.get(key).is_some())
-        {
-            return Err(Status::unauthenticated(REVOKED_CERTIFICATE).into());
+        if let Some(key) = certificate_key(extensions) {
+            self.context.ensure_not_revoked(&key)?;
         }
         let certificate = match headers.get(AUTHORIZATION) {
             Some(authorization) if authorization == ANONYMOUS => None,
@@ -237,7 +235,12 @@ impl Gate {
         };
         call.headers.remove(AUTHORIZATION);
         let open = self.note_insecure(&call, principal.is_none());
-        let access = Access::from(Admitted { context: self.context, principal, address: address(&call.extensions) });
+        let access = Access::from(Admitted {
+            context: self.context,
+            principal,
+            address: address(&call.extensions),
+            certificate: certificate_key(&call.extensions),
+        });
         let ended = || access.ended().map(|ended| ended.boxed());
         let (body, ended) = (guard_request(body, ended()), ended());
         call.extensions.insert(access);
@@ -248,8 +251,12 @@ impl Gate {
     /// Returns the access of an anonymous call that this gate has admitted.
     #[cfg(test)]
     pub(crate) fn anonymous(&self) -> Access {
-        Access::from(Admitted { context: Arc::clone(&self.context), principal: None, address: None })
+        Access::from(Admitted { context: Arc::clone(&self.context), principal: None, address: None, certificate: None })
     }
+}
+
+fn certificate_key(extensions: &Extensions) -> Option<KeyFingerprint> {
+    extensions.get::<Caller>()?.key
 }
 
 fn address(extensions: &Extensions) -> Option<IpAddr> {

@@ -14,6 +14,8 @@
 //! - A caller is refused only if this node is certain. A token that it may not have received yet is an outage.
 //! - A token's text is never stored, logged or put into an error.
 //! - The node that receives a call authorizes and audits it. It then forwards the call under its own certificate.
+//! - The gate reads this node's control state, which may be behind. A handler that changes anything but a client's
+//!   counters first catches up with the control group, and checks the caller again.
 
 mod access;
 mod audit;

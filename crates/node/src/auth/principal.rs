@@ -36,6 +36,7 @@ impl Principal {
             TokenRole::Operator => Role::Operator,
             TokenRole::Admin => Role::Admin,
             TokenRole::Billing => Role::Billing,
+            TokenRole::Backup => Role::Backup,
             TokenRole::Unspecified => return None,
         };
         let mut principal = Principal::new(format!("token:{}", info.name), role, &info.policies);

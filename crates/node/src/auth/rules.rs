@@ -1,7 +1,7 @@
 //! The table of which roles may make each call and each operation on keys.
 
 use quorate_proto::convert::CommandKind;
-use quorate_tls::Role::{self, Admin, Billing, Client, Node, Operator, Viewer};
+use quorate_tls::Role::{self, Admin, Backup, Billing, Client, Node, Operator, Viewer};
 
 use self::Subject::{Call, OnKeys};
 
@@ -43,6 +43,7 @@ const VIEWERS: &[Role] = &[Viewer, Operator, Admin, Node];
 const OPERATORS: &[Role] = &[Operator, Admin, Node];
 const USAGE_READERS: &[Role] = &[Billing, Viewer, Operator, Admin, Node];
 const KEY_MANAGERS: &[Role] = &[Billing, Operator, Admin, Node];
+const BACKUP_TAKERS: &[Role] = &[Backup, Admin, Node];
 const ADMINS: &[Role] = &[Admin, Node];
 const NODES: &[Role] = &[Node];
 
@@ -70,7 +71,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Keys/OverrideRemove"), KEY_MANAGERS),
     (Call("/quorate.v1.Keys/OverrideList"), USAGE_READERS),
     (Call("/quorate.v1.Keys/Top"), VIEWERS),
-    (Call("/quorate.v1.Keys/Explain"), VIEWERS),
+    (Call("/quorate.v1.Keys/Explain"), USAGE_READERS),
     (Call("/quorate.v1.Plans/Assign"), KEY_MANAGERS),
     (Call("/quorate.v1.Plans/Unassign"), KEY_MANAGERS),
     (Call("/quorate.v1.Plans/List"), USAGE_READERS),
@@ -87,7 +88,8 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Admin/PolicyApply"), OPERATORS),
     (Call("/quorate.v1.Admin/PolicyRemove"), OPERATORS),
     (Call("/quorate.v1.Admin/ClusterInit"), ADMINS),
-    (Call("/quorate.v1.Admin/SnapshotSave"), ADMINS),
+    (Call("/quorate.v1.Admin/SnapshotSave"), BACKUP_TAKERS),
+    (Call("/quorate.v1.Backups/Confirm"), BACKUP_TAKERS),
     (Call("/quorate.v1.Admin/NodeRemove"), ADMINS),
     (Call("/quorate.v1.Admin/NodeDrain"), ADMINS),
     (Call("/quorate.v1.Admin/ShardMove"), ADMINS),

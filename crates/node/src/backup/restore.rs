@@ -168,6 +168,7 @@ fn check(contents: &Contents, plan: &Plan) -> Result<(NodeId, ControlState), Pla
     let nodes = members.iter().enumerate();
     let nodes = nodes.map(|(at, address)| NodeInfo::new(NodeId(at as u64 + 1), address.clone(), zone(at)));
     let mut state = contents.control().for_restore(name, nodes.collect(), replicas);
+    state.begin_gap(contents.head().saved_at_us);
     state.cluster_id = cluster_id(contents, &state, &plan.token);
     Ok((me, state))
 }
@@ -183,6 +184,7 @@ fn cluster_id(contents: &Contents, initial: &ControlState, token: &str) -> [u8; 
         hasher.write(bytes);
     };
     put(&contents.head().cluster_id);
+    put(&contents.head().saved_at_us.to_le_bytes());
     for group in contents.groups() {
         put(&group.id.0.to_le_bytes());
         put(&group.term.0.to_le_bytes());

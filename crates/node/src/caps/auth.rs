@@ -21,6 +21,8 @@ pub const TOKEN_END_GRACE: Duration = Duration::from_millis(500);
 /// Time that a node waits to catch up with the control group, for a new token or before it lists policies, tokens or
 /// the audit log.
 pub const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time for which a change waits for the control group to confirm that its caller is not revoked. It covers an election.
+pub(crate) const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval at which a node checks whether it has caught up.
 pub const CATCH_UP_INTERVAL: Duration = Duration::from_millis(10);
 /// Minimum interval between log lines about refused calls.
@@ -37,6 +39,8 @@ pub const AUDIT_BYTES: usize = 512 << 10;
 pub const AUDIT_FIELD_BYTES: usize = 1_280;
 /// Maximum number of audit entries of each kind that a node queues between two commits. Further ones are only counted.
 pub const AUDIT_QUEUE_ENTRIES: usize = 128;
+/// Number of entries with one principal and action that are still queued while others have filled the queue.
+pub(crate) const AUDIT_QUEUE_RESERVE_ENTRIES: usize = 16;
 /// Maximum number of principals and actions that have their own count while the queue is full.
 pub const AUDIT_QUEUE_COUNTS: usize = 16;
 /// Average interval between a node's commits of queued audit entries, while entries keep arriving.

@@ -4,7 +4,11 @@
 //! changed a policy, a node or a token. Clients that give units back must not push out the record of any operator.
 //! Policy changes, which need only the operator role, must not push out what an admin did, and nothing but other
 //! tokens may push out the record of a token.
+//!
+//! Within a kind, the principal and action with the most entries give way first, so one team cannot push out another's.
 
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -31,8 +35,14 @@ pub(crate) fn kind(entry: &AuditEntry) -> usize {
     PREFIXES.iter().take_while(|prefix| !action.starts_with(**prefix)).count()
 }
 
-/// Truncates each field to [`caps::AUDIT_FIELD_BYTES`].
-pub(crate) fn truncate(mut entry: AuditEntry) -> AuditEntry {
+/// Removes the credentials, which only a command needs.
+pub(crate) fn without_credentials(entry: AuditEntry) -> AuditEntry {
+    AuditEntry { token_id: 0, certificate: Default::default(), ..entry }
+}
+
+/// Returns the entry as it is stored: without credentials, and with each field cut to [`caps::AUDIT_FIELD_BYTES`].
+pub(crate) fn truncate(entry: AuditEntry) -> AuditEntry {
+    let mut entry = without_credentials(entry);
     let AuditEntry { principal, address, action, target, key, detail, .. } = &mut entry;
     for field in [principal, address, action, target, key, detail] {
         if field.len() > caps::AUDIT_FIELD_BYTES {
@@ -75,18 +85,36 @@ impl AuditLog {
         let kinds = if Feature::AUDIT_KINDS.ensure_allowed(cluster_version).is_ok() { KINDS } else { BASIC_KINDS };
         let mut used = [(0, 0); KINDS];
         log.reverse();
+        if Feature::AUDIT_SHARES.ensure_allowed(cluster_version).is_ok() {
+            interleave(log);
+        }
         log.retain(|entry| {
             let (count, bytes) = &mut used[kind(entry).min(kinds - 1)];
             (*count, *bytes) = (*count + 1, *bytes + entry.encoded_len());
             *count <= caps::AUDIT_ENTRIES && *bytes <= caps::AUDIT_BYTES
         });
-        log.reverse();
+        log.sort_by_key(|entry| entry.sequence);
+        debug_assert_eq!(self.last_sequence(), last, "the newest entry must stay, because it numbers the next");
     }
 
     fn contains(&self, entry: &AuditEntry) -> bool {
         let is_same = |old: &AuditEntry| *old == AuditEntry { sequence: old.sequence, ..entry.clone() };
         self.iter().any(|old| old.at_us == entry.at_us && is_same(old))
     }
+}
+
+/// Reorders `log`, which is newest first, so that the newest entry of each principal and action precedes all second
+/// newest ones, and so on.
+fn interleave(log: &mut Vec<Arc<AuditEntry>>) {
+    let mut counts: BTreeMap<(&str, &str), usize> = BTreeMap::new();
+    let mut ranked = Vec::with_capacity(log.len());
+    for entry in log.iter() {
+        let count = counts.entry((&entry.principal, &entry.action)).or_default();
+        *count += 1;
+        ranked.push((*count, Arc::clone(entry)));
+    }
+    ranked.sort_by_key(|(rank, entry)| (*rank, Reverse(entry.sequence)));
+    *log = ranked.into_iter().map(|(_, entry)| entry).collect();
 }
 
 #[cfg(test)]
@@ -108,6 +136,18 @@ mod tests {
         let actions: Vec<&str> = log.iter().take(3).map(|entry| &*entry.action).collect();
         assert_eq!(actions, ["token.create", "override.set", "key.reset"]);
         assert_eq!((log.iter().len(), log.last_sequence()), (caps::AUDIT_ENTRIES + 2, count as u64 + 2));
+    }
+
+    #[test]
+    fn one_teams_assignments_discard_only_its_own() {
+        let by = |principal: &str, action, at| AuditEntry { principal: principal.into(), ..entry(action, at, "k") };
+        for (version, first_kept) in [(Feature::AUDIT_SHARES.version(), [1, 2, 205]), (VERSION, [203, 204, 205])] {
+            let mut log = AuditLog::default();
+            log.append(vec![by("token:search", "plan.assign", 0), by("token:shop", "override.set", 0)], version);
+            log.append((0..1_200).map(|at| by("token:shop", "plan.assign", at)).collect(), version);
+            assert_eq!(Vec::from_iter(log.iter().take(3).map(|entry| entry.sequence)), first_kept);
+            assert_eq!((log.iter().len(), log.last_sequence()), (caps::AUDIT_ENTRIES, 1_202));
+        }
     }
 
     #[test]

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  node:   AddNode ─► joining ─ NodeArrived ─► member ─ RemoveNode ─► leaving ─ ForgetNode ─► removed (ID retired)
+//!          member ─ NodeLost ─► member whose replicas are rebuilt elsewhere ─ NodeReturned ─► member
 //!  shard:  stable ─ PlaceShard ─► moving: old and new replicas run ─ ShardPlaced ─► stable: old replicas stop
 //! ```
 //!
@@ -33,6 +34,16 @@ impl ControlState {
             }
             ControlCommand::RemoveNode { node, heir, undo } => self.remove_node(node, heir, undo),
             ControlCommand::ForgetNode(node) => self.forget_node(node),
+            ControlCommand::NodeLost(node) => {
+                if self.node_mut(node)?.standing != MembershipState::Joining {
+                    self.lost.insert(node);
+                }
+                Ok(ControlAnswer::Done)
+            }
+            ControlCommand::NodeReturned(node) => {
+                self.lost.remove(&node);
+                Ok(ControlAnswer::Done)
+            }
             ControlCommand::PlaceShard(shard, replicas) => self.place_shard(shard, replicas),
             ControlCommand::ShardPlaced(shard, replicas) => {
                 let info = self.shard_mut(shard)?;
@@ -101,7 +112,7 @@ impl ControlState {
         let info = self.node_mut(node)?;
         match (info.standing, undo) {
             (MembershipState::Joining, true) => {}
-            (MembershipState::Joining, false) => drop(self.nodes.remove(&node)),
+            (MembershipState::Joining, false) => self.delete_node(node),
             (_, true) => info.standing = MembershipState::Member,
             (_, false) if others == 0 => {
                 return Err(ControlRefusal::Conflict(format!(
@@ -120,8 +131,13 @@ impl ControlState {
                 "cannot forget {node}: it is not leaving, or still holds replicas"
             )));
         }
-        self.nodes.remove(&node);
+        self.delete_node(node);
         Ok(ControlAnswer::Done)
+    }
+
+    fn delete_node(&mut self, node: NodeId) {
+        self.nodes.remove(&node);
+        self.lost.remove(&node);
     }
 
     fn place_shard(&mut self, shard: ShardId, replicas: Vec<NodeId>) -> Answer {

@@ -9,6 +9,7 @@
 //! cluster version determines which [`Feature`]s may be used.
 
 pub(crate) mod audit;
+pub(crate) mod backups;
 pub mod command;
 mod compat;
 mod membership;

@@ -74,6 +74,8 @@ impl ControlState {
             splits: self.splits.to_wire().count() as u32,
             initial_nodes: self.splits.initial_nodes,
             revoked_certificates: self.revocations.iter().len() as u32,
+            initial_version: self.initial_version,
+            lost_nodes: self.lost.iter().map(|node| node.0).collect(),
         };
         parts.insert(HEAD.to_owned(), head.encode_to_vec().into());
         for node in self.nodes.values() {
@@ -157,6 +159,9 @@ impl ControlState {
         if policies.iter().any(|policy| policy.id > head.last_policy) {
             return Err("a policy has an ID above the last assigned policy ID".to_owned());
         }
+        if head.lost_nodes.iter().any(|lost| nodes.iter().all(|node| node.id != *lost)) {
+            return Err("a node that is marked as lost is not in the cluster".to_owned());
+        }
         let mut shards: Vec<ShardInfo> = shards.into_iter().map(ShardInfo::from_wire).collect();
         shards.sort_by_key(|shard| shard.arc.start);
         let splits =
@@ -190,6 +195,8 @@ impl ControlState {
             revocations: Revocations::restore(revoked)?,
             audit: AuditLog::restore(audit),
             splits,
+            lost: head.lost_nodes.into_iter().map(NodeId).collect(),
+            initial_version: head.initial_version,
             cluster_version: head.cluster_version,
             last_node: NodeId(last_node),
             replicas,

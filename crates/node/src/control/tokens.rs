@@ -45,6 +45,9 @@ impl Token {
 
     /// Returns the newest feature that the token uses.
     pub(crate) fn feature(&self) -> Feature {
+        if self.info.role() == TokenRole::Backup {
+            return Feature::BACKUP_TOKENS;
+        }
         if self.info.may_reset {
             return Feature::CLIENT_RESETS;
         }
@@ -64,7 +67,9 @@ impl Token {
             return invalid(format!("a token's name must be 1 to {max} letters, digits, `-`, `_`, `.` or `@`"));
         }
         if info.role() == TokenRole::Unspecified {
-            return invalid("a token needs one of the roles client, billing, viewer, operator and admin".into());
+            return invalid(
+                "a token needs one of the roles client, billing, backup, viewer, operator and admin".into(),
+            );
         }
         if info.role() != TokenRole::Client && info.may_give_back {
             return invalid("only the client role takes the permission to give units back".into());
@@ -76,6 +81,9 @@ impl Token {
             return invalid(
                 "policy patterns cannot limit an admin, who can create tokens; use the role operator".into(),
             );
+        }
+        if info.role() == TokenRole::Backup && !info.policies.is_empty() {
+            return invalid("policy patterns cannot limit the role backup, because a backup holds all policies".into());
         }
         if info.policies.len() > caps::TOKEN_PATTERNS {
             return invalid(format!("a token has at most {} policy patterns", caps::TOKEN_PATTERNS));

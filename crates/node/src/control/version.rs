@@ -12,7 +12,7 @@ use super::topology::{MembershipState, NodeInfo};
 use crate::caps;
 
 /// The newest cluster version that this build supports.
-pub const COMMANDS_VERSION: u32 = 4;
+pub const COMMANDS_VERSION: u32 = 5;
 
 /// The highest version that a cluster reaches by itself, which is that of release 0.1.0. Each later version ends the
 /// rollback to a release, so only an operator raises it.
@@ -56,6 +56,14 @@ impl Feature {
     pub(crate) const ANCHORS: Feature = Feature { version: 4, name: "an anchor" };
     /// Revoked certificates.
     pub(crate) const REVOCATIONS: Feature = Feature { version: 4, name: "revoking certificates" };
+    /// Rebuilding the replicas of a lost node.
+    pub(crate) const REPAIR: Feature = Feature { version: 5, name: "automatic repair" };
+    /// Tokens with the role backup.
+    pub(crate) const BACKUP_TOKENS: Feature = Feature { version: 5, name: "the role backup" };
+    /// Checking a command's credentials when it is applied.
+    pub(crate) const COMMAND_CREDENTIALS: Feature = Feature { version: 5, name: "credentials in a command" };
+    /// Equal shares of the audit log for all principals.
+    pub(super) const AUDIT_SHARES: Feature = Feature { version: 5, name: "shares of the audit log" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 

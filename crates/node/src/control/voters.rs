@@ -8,6 +8,7 @@
 //!   go to the lowest node IDs, so that a joining node changes little.
 //! - A leaving node stays a voter while it holds replicas and has no replacement, so that the control group never
 //!   tolerates fewer failures than the shards do.
+//! - A lost node stays a voter only if too few others are left.
 //!
 //! The leader moves toward the target with [`ControlState::next_voters`], which takes reachability into account. The
 //! target may be reached late or never, so code that needs a majority, such as the cluster clock, must ask the Raft
@@ -21,7 +22,7 @@ use std::collections::BTreeSet;
 use quorate_core::NodeId;
 
 use super::state::ControlState;
-use super::topology::{MembershipState, NodeInfo, spread};
+use super::topology::{NodeInfo, spread};
 use crate::caps;
 
 impl ControlState {
@@ -32,12 +33,12 @@ impl ControlState {
 
     /// Returns the next voter set, given the `current` voters and a test for whether a node is reachable.
     ///
-    /// An unreachable node is never promoted. An unreachable voter keeps its vote unless it is leaving, because it may
-    /// be back soon.
+    /// An unreachable node is never promoted. An unreachable voter keeps its vote unless it is leaving or lost, because
+    /// it may be back soon.
     pub fn next_voters(&self, current: &BTreeSet<NodeId>, is_reachable: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
         let next = self.voters_among(|node| current.contains(&node) || is_reachable(node));
         let live = next.iter().filter(|node| is_reachable(**node)).count();
-        let stays = |node: &NodeId| self.nodes.get(node).is_some_and(|node| node.standing == MembershipState::Member);
+        let stays = |node: &NodeId| self.live_members().any(|member| member.id == *node);
         // If no voter is leaving and the set does not grow, postpone the change until all new voters are reachable.
         // Otherwise the quorum would depend on one more specific node.
         let can_wait = next.len() <= current.len() && current.iter().all(stays);
@@ -48,12 +49,13 @@ impl ControlState {
 
     /// Returns the target voter set, considering only the nodes that pass the filter.
     fn voters_among(&self, is_candidate: impl Fn(NodeId) -> bool) -> BTreeSet<NodeId> {
-        let members: Vec<&NodeInfo> = self.members().filter(|node| is_candidate(node.id)).collect();
+        let members: Vec<&NodeInfo> = self.live_members().filter(|node| is_candidate(node.id)).collect();
         let replica_target = self.replicas.max(caps::DEFAULT_REPLICAS) as usize;
         let missing = replica_target.saturating_sub(members.len());
         let leaving = self.nodes.values().filter(|node| node.is_leaving() && is_candidate(node.id));
+        let lost = self.members().filter(|node| self.lost.contains(&node.id) && is_candidate(node.id));
         let still_needed: Vec<&NodeInfo> =
-            leaving.filter(|node| self.shards_of(node.id).next().is_some()).take(missing).collect();
+            leaving.filter(|node| self.shards_of(node.id).next().is_some()).chain(lost).take(missing).collect();
         let count = match (members.len() + still_needed.len()).min(caps::CONTROL_VOTERS) {
             even if even > 2 && even.is_multiple_of(2) => even - 1,
             count => count,
@@ -73,6 +75,7 @@ fn is_in_one_zone(nodes: &[&NodeInfo]) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use super::super::MembershipState;
     use quorate_core::{HashRange, ShardId};
 
     use super::super::topology::ShardInfo;

@@ -193,6 +193,12 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
         gauge(status.old_clients.unwrap_or_default()),
     );
     registry.register("members", "Number of nodes in the cluster, running or not", gauge(status.members.into()));
+    registry.register_with_unit(
+        "last_backup_timestamp",
+        "Time at which the cluster's last backup was stored, since the Unix epoch, or 0",
+        Unit::Seconds,
+        ConstGauge::new(status.last_backup_us / 1_000_000),
+    );
     let splits = "Splits of shards that have finished since the cluster was created";
     registry.register("splits", splits, ConstCounter::new(u64::from(status.splits)));
     let splitting = "1 while a split has started and not finished, otherwise 0";

@@ -8,13 +8,31 @@ use futures::future::{BoxFuture, FutureExt, ready};
 use quorate_core::{GroupId, Index, NodeId, ShardId, Stamp};
 use quorate_proto::v1;
 use quorate_proto::v1::peer_request::Kind;
+use tokio::time::Instant;
 use tonic::Status;
 
 use super::{Node, bootstrap, upgrade};
+use crate::auth::{Access, Action};
+use crate::caps;
 use crate::control::{ControlAnswer, ControlCommand, ControlState};
 use crate::raft::{Leadership, ProposeError};
-use crate::services::admin::Cluster;
+use crate::services::admin::{Cluster, audit};
 use crate::transport::{CallError, SnapshotOut};
+
+impl Node {
+    /// Commits a change that the rebalancer makes by itself, together with its audit entry.
+    pub(super) async fn commit_own_change(
+        &self,
+        command: ControlCommand,
+        action: Action,
+        target: String,
+        detail: String,
+    ) -> Result<(), Status> {
+        let entry = Access::default().entry(action, target, detail, self.now());
+        let entry = v1::AuditEntry { principal: "rebalancer".to_owned(), ..entry };
+        audit::commit_audited(self, command, &entry, true, Instant::now() + caps::FORWARD_TIMEOUT).await.map(drop)
+    }
+}
 
 #[tonic::async_trait]
 impl Cluster for Node {
@@ -28,6 +46,17 @@ impl Cluster for Node {
 
     fn leadership(&self) -> Leadership {
         self.member().map(|member| member.control_leadership()).unwrap_or_default()
+    }
+
+    fn confirm_leadership(&self) -> BoxFuture<'static, bool> {
+        match self.member() {
+            Some(member) => async move { member.confirm_control_leadership().await }.boxed(),
+            None => ready(false).boxed(),
+        }
+    }
+
+    fn is_starting(&self) -> bool {
+        self.member().is_some_and(|member| member.is_starting())
     }
 
     async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError> {
@@ -78,7 +107,7 @@ impl Cluster for Node {
             false_positives: self.reports.counts().into_iter().collect(),
             ..self.member().map(|member| member.status()).unwrap_or_default()
         };
-        if let Some(advice) = self.advice_on_shards() {
+        for advice in self.advice_on_shards().into_iter().chain(self.advice_on_repair()) {
             status.advice.push(advice.to_string());
             status.advice_details.push(advice);
         }

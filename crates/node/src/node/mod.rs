@@ -46,6 +46,7 @@ mod peer;
 pub mod process;
 mod readiness;
 mod rebalancer;
+mod repair;
 mod replacement;
 mod replica;
 mod serving;
@@ -70,6 +71,7 @@ use self::readiness::{Readiness, Stage};
 use crate::auth::{Access, Gate};
 use crate::caps;
 use crate::clock::Monotonic;
+use crate::control::placement::repair::Obstacle;
 use crate::identity::{ClusterId, Identity};
 use crate::log::Log;
 use crate::metrics::Reading;
@@ -99,6 +101,10 @@ pub struct Node {
     forming: Forming,
     /// The `auto_split` setting.
     auto_split: Option<bool>,
+    /// The `repair_after_ms` setting.
+    repair_after: Option<std::time::Duration>,
+    /// The reason why the last rebalancing round of this node could not repair a shard.
+    repair_obstacle: std::sync::Mutex<Option<Obstacle>>,
     tls: NodeTls,
     gate: Gate,
     member: OnceLock<Arc<Member>>,

@@ -14,6 +14,7 @@ use super::admission::admit;
 use super::assignment::AssignError;
 use crate::auth::{Access, Action};
 use crate::identity::ClusterId;
+use crate::services::admin::{Cluster as _, catch_up};
 use crate::transport::tonic::{PeerService, announcement_of, cluster_of};
 
 /// The error for a member that calls this node although it is in no cluster. Released tools match the text `in no
@@ -87,6 +88,9 @@ impl v1::peer_server::Peer for Peers {
     async fn join(&self, request: Request<v1::JoinRequest>) -> Result<Response<v1::JoinResponse>, Status> {
         let (access, request) = (Access::of(request.extensions()), request.into_inner());
         let new_address = (request.node_id == 0).then(|| request.address.clone());
+        if self.node.state().is_some() {
+            catch_up::before_change(&*self.node, &access, crate::caps::CONFIRM_TIMEOUT).await?;
+        }
         let admitted = admit(&self.node, request, &access).await?;
         if let Some(address) = new_address {
             access.audit(Action::NodeJoin, &NodeId(admitted.node_id).to_string(), b"", &address);

@@ -1,7 +1,7 @@
 //! The rebalancer, which moves replicas and leaderships while this node leads the control group.
 //!
 //! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also starts the
-//! splits that the cluster needs, and publishes the cluster-wide client count.
+//! repairs and splits that the cluster needs, records the end of a restore, and publishes the cluster-wide client count.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};
@@ -14,14 +14,15 @@ use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::{Instant, sleep};
 
 use super::Node;
+use super::repair::Repair;
 use super::splits::Growth;
 use crate::caps;
 use crate::control::command::node_from_wire;
 use crate::control::placement::{self, CrashBackoff, Step};
 use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, Feature};
 use crate::raft::ProposeError;
-use crate::services::admin::cluster_status;
 use crate::services::admin::members::{LeaderCallError, change_membership, transfer_leadership};
+use crate::services::admin::{audit, cluster_status};
 use crate::services::{Cluster as _, client_groups};
 
 /// The reason why a rebalancing step failed.
@@ -39,6 +40,7 @@ enum StepError {
 pub(super) async fn run(node: Weak<Node>) {
     let (mut pause, mut clients) = (caps::REBALANCE_INTERVAL, ClientCounter::default());
     let (mut backoff, mut growth) = (CrashBackoff::default(), Growth::default());
+    let mut repair = Repair::default();
     loop {
         sleep(pause).await;
         let Some(node) = node.upgrade() else { return };
@@ -67,11 +69,14 @@ pub(super) async fn run(node: Weak<Node>) {
                 "a node keeps crashing, and receives no leaderships until it has run this long; see that node's log"
             );
         }
-        let has_split = growth.advance(&node, &state, &status).await;
-        if has_split || state.splits.pending.is_some() {
+        if let Some(entry) = state.end_of_gap(node.now().0) {
+            audit::record(&node, entry).await;
+        }
+        let has_changed = repair.advance(&node, &state, &status).await || growth.advance(&node, &state, &status).await;
+        if has_changed || state.splits.pending.is_some() {
             pause = caps::REBALANCE_ACTIVE_INTERVAL;
         }
-        let state = node.state().filter(|_| has_split).unwrap_or(state);
+        let state = node.state().filter(|_| has_changed).unwrap_or(state);
         for step in placement::next_with_backoff(&state, &status, &backoff) {
             tracing::debug!(?step, "executing a rebalancing step");
             let result = execute(&node, &step).await;

@@ -8,12 +8,11 @@ use quorate_proto::v1::{self, NodeProblem};
 use tokio::time::{Instant, sleep};
 
 use super::Node;
-use crate::auth::{Access, Action};
+use crate::auth::Action;
 use crate::caps;
 use crate::control::placement::growth;
 use crate::control::{ControlCommand, ControlState, Feature};
 use crate::services::Cluster as _;
-use crate::services::admin::audit::commit_audited;
 use crate::services::admin::change::commit_command;
 use crate::services::admin::members::group_name;
 
@@ -58,8 +57,11 @@ impl Growth {
         state: &ControlState,
         status: &v1::ClusterStatusResponse,
     ) -> bool {
-        let members = state.members().count();
-        let known = self.members.filter(|(known, _)| *known == members);
+        let members = state.live_members().count();
+        // A node that joins while another is down is probably its replacement.
+        let is_down = |id: u64| status.nodes.iter().any(|node| node.id == id && !node.reachable);
+        let are_all_up = state.live_members().all(|node| !is_down(node.id.0));
+        let known = self.members.filter(|(known, _)| *known == members && are_all_up);
         let (_, since) = *self.members.insert(known.unwrap_or((members, Instant::now())));
         let is_allowed = Feature::SPLITS.ensure_allowed(state.cluster_version).is_ok();
         if !is_allowed || !node.auto_split.unwrap_or(state.splits.initial_nodes > 0) {
@@ -70,10 +72,8 @@ impl Growth {
         let Some((shard, why)) = growth::next_split(state, status, has_grown) else { return false };
         let child = state.next_shard();
         let (target, detail) = (group_name(GroupId::from(shard)), format!("new shard {}, because {why}", child.0));
-        let entry = Access::default().entry(Action::ShardSplit, target, detail, node.now());
-        let entry = v1::AuditEntry { principal: "rebalancer".to_owned(), ..entry };
-        let (command, deadline) = (ControlCommand::SplitShard { shard, child }, Instant::now() + caps::FORWARD_TIMEOUT);
-        if let Err(status) = commit_audited(node, command, &entry, true, deadline).await {
+        let command = ControlCommand::SplitShard { shard, child };
+        if let Err(status) = node.commit_own_change(command, Action::ShardSplit, target, detail).await {
             tracing::info!(%shard, problem = status.message(), "cannot start a split; it will be retried");
         }
         true
@@ -85,7 +85,8 @@ impl Node {
     pub(super) fn advice_on_shards(&self) -> Option<NodeProblem> {
         let state = self.state().filter(|state| state.splits.initial_nodes == 0 && self.auto_split.is_none())?;
         Feature::SPLITS.ensure_allowed(state.cluster_version).ok().filter(|()| self.leadership().is_self)?;
-        let (shards, needed, members) = (state.shards.len(), growth::shards_needed(&state), state.members().count());
+        let (shards, needed, members) =
+            (state.shards.len(), growth::shards_needed(&state), state.live_members().count());
         (needed > shards).then(|| {
             NodeProblem::new(
                 "too_few_shards",

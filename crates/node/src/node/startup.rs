@@ -58,7 +58,7 @@ impl Node {
     }
 
     async fn open(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
-        let Config { settings, forming, auto_split, .. } = config;
+        let Config { settings, forming, auto_split, repair_after, .. } = config;
         clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
         let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
         let health = Health::default();
@@ -71,6 +71,8 @@ impl Node {
             readiness,
             forming: Forming::new(forming),
             auto_split,
+            repair_after,
+            repair_obstacle: Default::default(),
             gate: serving::gate(me, &tls),
             tls,
             member: OnceLock::new(),

@@ -13,9 +13,9 @@ use quorate_proto::v1;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::peer_request::Kind;
 
-use super::admin::Cluster;
 use super::admin::members::stop;
 use super::admin::replies::reply_to_wire;
+use super::admin::{Cluster, catch_up};
 use crate::clock::{Clock, clock_to_wire};
 use crate::control::{COMMANDS_VERSION, ControlCommand};
 
@@ -28,7 +28,12 @@ pub fn answer<C: Cluster>(
 ) -> BoxFuture<'static, Result<Bytes, String>> {
     match kind {
         Kind::Clock => ready(Ok(clock_to_wire(clock))).boxed(),
-        Kind::Status => ready(Ok(cluster.status().encode_to_vec().into())).boxed(),
+        Kind::Status if body.is_empty() => ready(Ok(cluster.status().encode_to_vec().into())).boxed(),
+        Kind::Status => {
+            let cluster = Arc::clone(cluster);
+            let not_leader = || "this node does not lead the control group".to_owned();
+            async move { catch_up::answer(&*cluster).await.ok_or_else(not_leader) }.boxed()
+        }
         Kind::Control => {
             let command = match ControlCommand::decode(&body, COMMANDS_VERSION) {
                 Ok(command) => command,

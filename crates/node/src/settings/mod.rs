@@ -41,6 +41,9 @@ pub struct Config {
     /// Whether the cluster splits shards by itself while this node leads its control group. If `None`, it does so
     /// unless it was created below cluster version 4.
     pub auto_split: Option<bool>,
+    /// The downtime after which a node's replicas are rebuilt elsewhere while this node leads the control group. Zero
+    /// means never. If `None`, it is 10 minutes, unless the cluster was created below cluster version 5.
+    pub repair_after: Option<Duration>,
     /// Whether the sampled log of denials includes the key.
     pub log_denied_keys: bool,
     /// The settings that were given, with their sources, for diagnostics. The caller of [`load_with_given`] sets this.
@@ -55,6 +58,7 @@ impl From<Settings> for Config {
             security: SecuritySettings::default(),
             forming: FormingSettings::default(),
             auto_split: None,
+            repair_after: None,
             log_denied_keys: false,
             given: Vec::new(),
         }

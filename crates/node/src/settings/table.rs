@@ -114,6 +114,15 @@ pub const SETTINGS: &[Setting] = &[
         set: |config, value| config.auto_split = Some(value.bool()),
     },
     Setting {
+        name: "repair_after_ms",
+        kind: Kind::Whole(0, 2_592_000_000),
+        default: "",
+        meaning: "Rebuild the replicas of a node on other nodes once it has been down for this many milliseconds; 0 turns \
+            that off. Defaults to 600000, or to 0 if the cluster was created below cluster version 5. Give every node \
+            the same value.",
+        set: |config, value| config.repair_after = Some(Duration::from_millis(value.whole())),
+    },
+    Setting {
         name: "rejoin",
         kind: Kind::Bool,
         default: "false",

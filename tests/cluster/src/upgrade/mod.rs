@@ -44,7 +44,7 @@ pub enum Step {
 pub fn steps(release: Release) -> &'static [Step] {
     match release {
         Release::V0_1_0 => FROM_0_1_0,
-        Release::V0_2_0 => FROM_0_2_0,
+        Release::V0_2_0 | Release::V0_3_0 => FROM_LATER_RELEASES,
     }
 }
 
@@ -69,7 +69,7 @@ const FROM_0_1_0: &[Step] = &[
 ];
 
 /// This release has escrows, handles and idempotency keys, so its [`Trial`] uses them throughout.
-const FROM_0_2_0: &[Step] = &[
+const FROM_LATER_RELEASES: &[Step] = &[
     Step::VersionIsUnchanged,
     Step::Restart(Build::Current),
     Step::OldClientsAreCounted,

@@ -24,6 +24,9 @@ pub enum Release {
     /// Commit 63bd9d34, with cluster version 3
     #[value(name = "0.2.0")]
     V0_2_0,
+    /// Commit ff4b472d, with cluster version 4
+    #[value(name = "0.3.0")]
+    V0_3_0,
 }
 
 impl Release {
@@ -32,6 +35,7 @@ impl Release {
         match self {
             Release::V0_1_0 => 2,
             Release::V0_2_0 => 3,
+            Release::V0_3_0 => 4,
         }
     }
 
@@ -39,6 +43,7 @@ impl Release {
         match self {
             Release::V0_1_0 => "6b87269159665728983c15b73efd8df884052c87",
             Release::V0_2_0 => "63bd9d3430a113a42903d447fe6d0e09e3a3c257",
+            Release::V0_3_0 => "ff4b472ddf7c0c7597dbd09cad01ce8ef92f3b47",
         }
     }
 
@@ -46,7 +51,9 @@ impl Release {
     fn packages(self) -> &'static [&'static str] {
         match self {
             Release::V0_1_0 => &["backup", "cli", "client", "core", "node", "proto"],
-            Release::V0_2_0 => &["backup", "cli", "client", "core", "gateway", "node", "proto", "tls"],
+            Release::V0_2_0 | Release::V0_3_0 => {
+                &["backup", "cli", "client", "core", "gateway", "node", "proto", "tls"]
+            }
         }
     }
 }
@@ -70,7 +77,7 @@ impl Released {
             return Err(io::Error::other(format!("{} does not exist; {advice}", missing.display())));
         }
         let released = Released { release, directory: std::path::absolute(directory)? };
-        // Both releases report the version 0.1.0, and only the later one prints its cluster version.
+        // The first two releases report the version 0.1.0, and only the later one prints its cluster version.
         let shown = released.run("quorated", ["--version"]).stdout;
         let supported = shown.split_once("cluster versions up to ").map_or("2", |(_, version)| version.trim());
         if supported != release.cluster_version().to_string() {
@@ -104,7 +111,7 @@ impl Released {
         cargo.env("CARGO_BUILD_BUILD_DIR", target).arg("--target-dir").arg(&root);
         cargo.args(["--package=quorate-node", "--package=quorate-cli", "--package=quorate-tests"]);
         cargo.args(PROGRAMS.map(|name| format!("--bin={name}")));
-        // The packages of both releases have the same names, versions and relative paths. A profile of their own keeps
+        // The packages of two releases can have the same names, versions and paths. A profile of their own keeps
         // cargo from taking the artifacts of one for the other.
         let units = 15 - release as u32;
         let profile = |name| format!("--config=profile.release.package.quorate-{name}.codegen-units={units}");

@@ -34,7 +34,7 @@ async fn cluster() -> (Cluster, Admin, Client) {
     (cluster, admin, client)
 }
 
-async fn connect(cluster: &Cluster) -> Client {
+pub(crate) async fn connect(cluster: &Cluster) -> Client {
     let builder = Client::builder().endpoints(cluster.endpoints()).connect_timeout(TIMEOUT).deadline(TIMEOUT);
     builder.connect().await.expect("the cluster can be reached")
 }
@@ -135,8 +135,8 @@ async fn backup_taken_under_load_restores_into_new_clusters() {
     let shown = run("quorate", ["snapshot", "inspect", path, "-o", "json"]);
     assert_eq!(shown.code, 0, "{shown:?}");
     assert_eq!(shown.json()["groups"].as_array().map(Vec::len), Some(13));
-    assert_eq!(shown.json()["cluster_version"], 4);
-    assert!(saved.stdout.contains("cluster version 4, which the quorated that restores it must support"), "{saved:?}");
+    assert_eq!(shown.json()["cluster_version"], 5);
+    assert!(saved.stdout.contains("cluster version 5, which the quorated that restores it must support"), "{saved:?}");
 
     for nodes in [1, 3] {
         let mut other = restored(nodes, &file);

@@ -4,6 +4,7 @@
 
 mod access;
 mod backup;
+mod backup_schedule;
 mod bootstrap;
 mod chaos;
 mod check_config;
@@ -34,6 +35,7 @@ mod plans;
 mod policies;
 mod power_loss;
 mod quick_start;
+mod repair;
 mod reports;
 mod restarts;
 mod rollout;

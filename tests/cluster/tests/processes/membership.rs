@@ -9,8 +9,9 @@ use quorate_client::Client;
 use quorate_client::admin::{Admin, NodeRemoval};
 use quorate_core::NodeId;
 use quorate_tests::harness::Cluster;
-use quorate_tests::harness::health::{agree, member, spread};
+use quorate_tests::harness::health::{agree, healthy, member, spread};
 use quorate_tests::harness::operator::{apply, init_cluster, yearly};
+use quorate_tests::harness::tool::run;
 use quorate_tests::load::batch::{Tally, ask};
 use quorate_tests::wait::until;
 
@@ -85,4 +86,40 @@ async fn cluster_grows_replaces_a_dead_node_and_shrinks_under_load() {
         assert_eq!(tally.granted.get(key), Some(&LIMIT), "{key}");
     }
     agree(&admin).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn one_node_gets_a_second_loses_it_again_and_is_replaced() {
+    let mut cluster = Cluster::planned(3);
+    cluster.restart(0);
+    let (admin, all) = (cluster.admin(), cluster.endpoints());
+    apply(&init_cluster(all[..1].to_vec(), Some(2)).await, &yearly("yearly", LIMIT)).await;
+    let quorate = |arguments: &str| {
+        let output = run("quorate", ["--endpoints", &all.join(",")].into_iter().chain(arguments.split(' ')));
+        assert_eq!(output.code, 0, "{arguments}: {output:?}");
+        output
+    };
+    quorate("check yearly k --cost 7");
+    cluster.join(1, &all[..1]);
+    until("both nodes vote in every group", || async {
+        let status = admin.status().await.ok()?;
+        let replicas = status.shards.iter().chain(&status.control).flat_map(|group| &group.replicas);
+        (replicas.filter(|replica| replica.voter).count() == 6).then_some(())
+    })
+    .await;
+    healthy(&admin).await;
+    let health = quorate("cluster health").stdout;
+    assert!(health.starts_with("serving, but not fault tolerant\nthe loss or restart of either"), "{health}");
+    quorate("node remove n2 --yes --wait 2m");
+    assert_eq!(cluster.ended(1).await, Some(3));
+
+    let replace = format!("node replace n1 --with {} --await-join --yes", all[2]);
+    let unmet = run("quorate", format!("--endpoints {} {replace} --wait 1s", all[0]).split(' '));
+    assert!(unmet.code != 0 && unmet.stderr.contains("nothing was changed"), "{unmet:?}");
+    std::thread::scope(|scope| {
+        scope.spawn(|| quorate(&format!("{replace} --wait 2m")));
+        cluster.join(2, &all[..1]);
+    });
+    assert_eq!(cluster.ended(0).await, Some(3));
+    assert_eq!(quorate("check yearly k -o json").json()["limits"][0]["remaining"], LIMIT - 8);
 }

@@ -17,6 +17,7 @@ const SHARES_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/s
 const SPLITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/splits.tar.gz");
 const PLANS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/plans.tar.gz");
 const SUPPLIED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/supplied.tar.gz");
+const KEY_FORFEITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/key-forfeits.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -334,4 +335,41 @@ fn write_supplied_fixture() {
         ShardEntry::Forfeit { stamp },
     ];
     write(SUPPLIED_FIXTURE, &log);
+}
+
+#[test]
+fn fractions_in_the_key_forfeits_fixture_outlast_the_policys_window() {
+    let (_, restored) = verified(KEY_FORFEITS_FIXTURE);
+    let status = |key| restored.key_status(Stamp(DAY_US), PolicyId(1), subject::fingerprint(0, key)).expect("a status");
+    assert_eq!([0, 1, 2].map(|key| status(key).remaining), [90, 90, 100]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/key-forfeits.tar.gz"]
+fn write_key_forfeits_fixture() {
+    let (stamp, version) = (Stamp(5), ShardVersion::KEY_FORFEITS);
+    let install = |number, window: &str| {
+        let text = format!(
+            "[[policy]]\nname = 'e'\nalgorithm = 'fixed_window'\nlimit = 100\nwindow = '1d'\ncaller_limit = true\n\
+             escrow = '10%'\n[[plan]]\nname = 'weekly'\nlimits.e.window = '7d'\n\
+             [[plan]]\nname = 'edited'\nlimits.e.window = '{window}'"
+        );
+        let def = policy::file::parse_file(&text, "fixture").expect("the file is valid").defs.remove(0);
+        let defs = PolicyDefs::new(PolicyVersion(number), [def.with_id(PolicyId(1))]);
+        ShardEntry::Policies { stamp, change: replacement(&defs) }
+    };
+    let assign = |key, plan| {
+        let command = subject::assign(key, Some(Assignment::new(subject::key_text(key), plan)), false);
+        ShardEntry::batch(version, stamp, [CommandList::of([command])])
+    };
+    let log = [
+        ShardEntry::Upgrade(version),
+        install(1, "1d"),
+        assign(0, "edited"),
+        ShardEntry::OpenEscrow { stamp },
+        ShardEntry::Forfeit { stamp },
+        assign(1, "weekly"),
+        install(2, "2d"),
+    ];
+    write(KEY_FORFEITS_FIXTURE, &log);
 }

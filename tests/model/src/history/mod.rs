@@ -252,6 +252,7 @@ impl History {
         self.trace.push(format!("{} upgrade to version {version}", self.now));
         self.version = self.version.max(version);
         self.subject.upgrade(version);
+        self.keys.iter_mut().flatten().for_each(|key| key.upgrade(self.version));
     }
 
     /// Raises the shard to a random version that has policy options, unless it already has one.

@@ -65,7 +65,8 @@ impl History {
         let (kind, def) = (self.kinds[policy], &mut self.policies[policy]);
         def.escrow.take_if(|_| kind == Kind::LeakyBucket);
         // The semantics do not say what a forfeited fraction means for windows that differ by key.
-        let has_fraction = self.keys[policy][KEYS].has_forfeited_fraction() && def.algorithm.is_first_use();
+        let has_fraction =
+            self.keys[policy].iter().any(|key| key.has_forfeited_fraction()) && def.algorithm.is_first_use();
         if has_fraction || (def.escrow.is_some() && (def.algorithm.is_concurrency() || def.algorithm.is_first_use())) {
             def.algorithm = plain(&def.algorithm);
         }

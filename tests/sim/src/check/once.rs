@@ -5,7 +5,7 @@
 //! new after its lifetime, which only a jump of the clocks reaches within a run. A restored cluster gives the same
 //! answers with other handles. [`permits`](super::permits) checks the repeats of a permit that no longer counts.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{Fingerprint, Index, Position, ShardCommand, ShardId, ShardVersion};
 use quorate_proto::{trailers, v1};
@@ -47,6 +47,15 @@ pub struct Once<'a> {
 fn place(receipt: Option<v1::Receipt>) -> Place {
     let v1::Receipt { shard, index, place, .. } = receipt.unwrap_or_default();
     (ShardId(shard), Position { index: Index(index), place })
+}
+
+/// Returns the place of each part of a grant, with the time from which it can no longer be corrected.
+fn expiries(grant: &Grant, method: Method) -> BTreeMap<Place, i64> {
+    let expiry = |receipt: Option<v1::Receipt>| match method {
+        Method::Reserve(ttl) => receipt.unwrap_or_default().stamp_us + ttl as i64,
+        _ => grant.handle.expires_us,
+    };
+    grant.decision.limits.iter().map(|limit| (place(limit.receipt), expiry(limit.receipt))).collect()
 }
 
 fn is_success(reply: &&Reply) -> bool {
@@ -208,9 +217,12 @@ impl<'a> Once<'a> {
             }
         }
         for attempt in &self.calls.attempts {
-            if let (Call::Spend(grant, actual), Some(Reply::Corrected(changed))) = (&attempt.call, &attempt.reply) {
-                self.check_spend(grant, *actual, *changed, model)
-                    .map_err(|problem| format!("{attempt:?}: {problem}"))?;
+            let Call::Spend(grant, actual) = &attempt.call else { continue };
+            let described = |problem: String| format!("{attempt:?}: {problem}");
+            let method = self.calls.requests[attempt.request].method;
+            self.check_handle(grant, method).map_err(described)?;
+            if let Some(Reply::Corrected(changed)) = attempt.reply {
+                self.check_spend(grant, method, *actual, changed, model).map_err(described)?;
             }
         }
         Ok(())
@@ -255,18 +267,44 @@ impl<'a> Once<'a> {
         Ok(())
     }
 
-    /// Checks that a successful use of a handle is in the log of every shard that charged, as it was requested.
-    fn check_spend(&self, grant: &Grant, actual: Option<u64>, changed: u32, model: &ModelResults) -> CheckResult {
-        let mut places: Vec<Place> = grant.decision.limits.iter().map(|limit| place(limit.receipt)).collect();
-        places.sort();
-        places.dedup();
-        for place in &places {
+    /// Checks that a handle outlasts none of its parts, and that all its corrected parts have one verdict, whatever the
+    /// callers were told.
+    fn check_handle(&self, grant: &Grant, method: Method) -> CheckResult {
+        let parts = expiries(grant, method);
+        if let Some((place, expiry)) = parts.iter().find(|(_, expiry)| **expiry < grant.handle.expires_us) {
+            return Err(format!("{place:?} expires at {expiry}, before its handle"));
+        }
+        let verdicts: BTreeSet<u64> =
+            parts.keys().filter_map(|place| Some(self.corrections.get(place)?.actual)).collect();
+        if verdicts.len() > 1 {
+            return Err(format!("its shards were corrected to different amounts: {verdicts:?}"));
+        }
+        Ok(())
+    }
+
+    /// Checks that a successful use of a handle is in the log of every shard that charged, as it was requested. It must
+    /// begin before the handle expires, and reach each part before that does.
+    fn check_spend(
+        &self,
+        grant: &Grant,
+        method: Method,
+        actual: Option<u64>,
+        changed: u32,
+        model: &ModelResults,
+    ) -> CheckResult {
+        let places = expiries(grant, method);
+        let mut began = i64::MAX;
+        for (place, expiry) in &places {
             let correction = self.corrections.get(place).ok_or_else(|| format!("{place:?} was never corrected"))?;
-            if correction.actual != actual.unwrap_or(0) || correction.at >= grant.handle.expires_us {
+            if correction.actual != actual.unwrap_or(0) || correction.at >= *expiry {
                 return Err(format!("{place:?} was corrected to {} at time {}", correction.actual, correction.at));
             }
+            began = began.min(correction.at);
         }
-        match places.iter().filter_map(|place| model.changed_limits.get(place)).sum::<usize>() {
+        if began >= grant.handle.expires_us {
+            return Err(format!("it was spent at time {began}, after its expiry"));
+        }
+        match places.keys().filter_map(|place| model.changed_limits.get(place)).sum::<usize>() {
             expected if expected == changed as usize => Ok(()),
             expected => Err(format!("it changed {expected} limits according to the reference model")),
         }

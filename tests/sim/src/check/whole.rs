@@ -10,6 +10,9 @@ use super::lineage::Lineage;
 use super::losses::{self, Loss};
 use super::{CheckResult, Entry, KeySpace, Logs};
 
+/// The number of entries between two recounts of a small shard. A wrong total stays wrong, so few are needed.
+const VERIFY_INTERVAL: u64 = 32;
+
 /// The memory that a command was refused for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Full {
@@ -26,7 +29,7 @@ pub struct Whole {
     /// The digest of the state after each entry, by index.
     pub digests: BTreeMap<u64, Digest>,
     /// The first violation of the `bounded` invariant: the shard exceeded its bounds or an owner its share, or the shard
-    /// refused a command or evicted a key although it had capacity.
+    /// refused a command or evicted a key although it had capacity, or one of its totals differs from a recount.
     pub within: CheckResult,
     /// The commands that were refused for lack of memory.
     pub refusals: BTreeMap<Position, Full>,
@@ -56,6 +59,7 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
     let (digests, refusals, shrunk, losses) = Default::default();
     let mut whole = Whole { digests, within: Ok(()), refusals, shrunk, losses, evicted: 0 };
     let (mut keys, mut bounds, mut is_shrunk) = (BTreeSet::new(), BoundsCheck::default(), false);
+    let last = log.iter().rfind(|(_, entry)| entry.proposal.is_some()).map(|(index, _)| index);
     for (index, entry) in log {
         if let Some(proposal) = &entry.proposal {
             let capacity = shard.bounds().keys;
@@ -67,6 +71,9 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
             whole.shrunk.extend(is_shrunk.then_some(*index));
             let refusals = refusals_of(&applied, *index);
             let mut found = bounds.poll(&shard);
+            if index.is_multiple_of(VERIFY_INTERVAL.max(shard.keys() / 8)) || Some(index) == last {
+                found = found.and_then(|()| shard.verify().map_err(|error| error.to_string()));
+            }
             if let Some(before) = before {
                 let full: Vec<Full> = refusals.iter().map(|(_, full)| *full).collect();
                 found = found.and_then(|()| capacity::check_entry(&before, &Room::of(&shard), entry, &applied, &full));

@@ -77,6 +77,7 @@ pub enum Fault {
     TransferUnanswered,
     DurabilityChecked,
     NodeKeptDown,
+    NodeRepaired,
     OptionsChanged,
     GrantedEarly,
     EarlyGrantLost,

@@ -50,6 +50,8 @@ pub struct Plan {
     pub rejoins: bool,
     /// Whether the operator splits shards, and the cluster may do so by itself.
     pub splits: bool,
+    /// The nodes' `repair_after_ms`, if it is short enough to take effect in the run.
+    pub repair_after: Option<Duration>,
     /// The mix of calls that the clients make.
     pub workload: Workload,
     /// The options that the policies get.
@@ -137,8 +139,8 @@ impl Plan {
                 theme,
                 Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::SplitRaces | Theme::FullSplits
             );
-        // Odd seeds start on one of the two previous releases, and their first rolling restart is an upgrade.
-        let release = COMMANDS_VERSION - [0, 2, 0, 1][(options.seed % 4) as usize];
+        // Odd seeds start on one of the three previous releases, and their first rolling restart is an upgrade.
+        let release = COMMANDS_VERSION - [0, 3, 0, 2, 0, 1, 0, 1][(options.seed % 8) as usize];
         let has_short_queue = random.random_range(0..3) == 0 && !large && theme != Theme::Floods;
         Plan {
             nodes,
@@ -148,6 +150,7 @@ impl Plan {
             splits: matches!(theme, Theme::Splits | Theme::SplitRaces | Theme::FullSplits)
                 || (options.seed.is_multiple_of(3)
                     && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::Absence)),
+            repair_after: (options.seed % 5 < 3).then(|| Duration::from_secs(1 + 2 * (options.seed % 5))),
             workload: theme.workload(),
             mix: theme.draw_options(&mut SmallRng::seed_from_u64(!options.seed)),
             release: release.max(theme.oldest_version().get()),

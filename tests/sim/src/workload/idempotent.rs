@@ -150,7 +150,8 @@ impl Request {
             _ => Method::Permit,
         };
         let mut limits = Vec::new();
-        for part in 0..if method == Method::Check { random.random_range(1..=3) } else { 1 } {
+        for part in 0..if matches!(method, Method::Check | Method::Reserve(_)) { random.random_range(1..=3) } else { 1 }
+        {
             // These limits are shared with the clients, so they are often used up, and have early grants in flight.
             let shared = Application::random_limit(random);
             // This policy comes and goes, so some repeats find it removed, or added again under another ID.

@@ -11,6 +11,7 @@ use super::plans::PLANNED;
 use super::policies::{
     FAIL_OPEN, LEAKY, LEASED, LOCAL_SHARE, LOGINS, PERMITS, PLANS, POLICIES, QUOTA, SHADOW, rate, secs,
 };
+use super::supplied::ESCROWED;
 
 /// An override that the operator asks for.
 #[derive(Clone, Debug)]
@@ -29,6 +30,14 @@ impl OverrideRequest {
         let mut value = Override::new(format!("{{c{}}}", random.random_range(0..8)));
         (value.limit, value.reason) = (Some(random.random_range(0..30)), format!("{:x}", random.random::<u64>()));
         OverrideRequest { policy: POLICIES[2], value, lifetime: Some(Micros(random.random_range(100_000..2_000_000))) }
+    }
+
+    /// Draws an override that takes a key out of the window of a policy whose forfeits are fractions.
+    pub fn draw_own_window(random: &mut SmallRng) -> OverrideRequest {
+        let mut value = Override::new(format!("{{k0}}{}", random.random_range(0..3)));
+        value.window = Some(secs(random.random_range(4..12)));
+        value.reason = format!("{:x}", random.random::<u64>());
+        OverrideRequest { policy: ESCROWED, value, lifetime: Some(Micros(random.random_range(300_000..3_000_000))) }
     }
 
     /// Draws an override of a key that the clients use often.

@@ -15,10 +15,13 @@ use super::{PHASE_TIMEOUT_US, World};
 use crate::check::it_comes_back;
 use crate::cluster::machine::Role;
 use crate::common::coverage::Fault;
-use crate::common::layout::{MachineId, NODE_MACHINES};
+use crate::common::layout::{MachineId, NODE_MACHINES, machine_of};
 use crate::environment::net::NetworkProfile;
 use crate::schedule::action::Action;
 use crate::workload::history::{Op, Outcome};
+
+/// The first cluster version with automatic repair.
+const REPAIR_VERSION: u32 = 5;
 
 impl World {
     /// Ends all faults, cancels the scheduled ones, and restarts the nodes that are down.
@@ -40,11 +43,14 @@ impl World {
         }
     }
 
-    /// Checks that a majority is enough. In half of the runs that can spare a node, keeps one node down until the
+    /// Checks that a majority is enough. In most runs that can spare a node, keeps one node down until the
     /// others have changed the policies and served a new client.
     pub(super) fn check_majority_suffices(&mut self) {
         self.random = SmallRng::seed_from_u64(self.options.seed);
-        let Some(state) = self.control_state().filter(|state| self.random.random() && self.can_lose_one(state)) else {
+        let Some(state) = self
+            .control_state()
+            .filter(|state| (self.random.random() || self.plan.repair_after.is_some()) && self.can_lose_one(state))
+        else {
             return;
         };
         let members: Vec<MachineId> = self.members(&state).into_iter().map(|(machine_id, _)| machine_id).collect();
@@ -59,8 +65,29 @@ impl World {
             self.violation("it comes back", &format!("a policy change timed out while machine {victim} was down"));
         } else if !self.serve_new_client_under_load() {
             self.violation("it comes back", &format!("a new client was not served while machine {victim} was down"));
+        } else {
+            self.check_repair(victim);
         }
         self.apply_action(Action::Start(victim));
+    }
+
+    /// Checks that other nodes take over all replicas and votes of `victim`, which is down, if the cluster can repair.
+    fn check_repair(&mut self, victim: MachineId) {
+        let Some(state) = self.control_state() else { return };
+        let is_on = self.plan.repair_after.is_some() && state.cluster_version >= REPAIR_VERSION;
+        let has_spare_capacity = state.members().count() > state.replicas as usize && self.plan.state_bytes().is_none();
+        let found = state.members().find(|node| machine_of(&node.address) == Some(victim));
+        let Some(lost) = found.map(|node| node.id).filter(|_| is_on && has_spare_capacity) else { return };
+        let is_repaired = |world: &World| {
+            let holds_nothing = world.control_state().is_some_and(|state| state.shards_of(lost).next().is_none());
+            holds_nothing
+                && world.shared.observer.observations().voters.values().flatten().all(|set| !set.contains(&lost))
+        };
+        if self.run_until(PHASE_TIMEOUT_US, is_repaired) {
+            self.shared.coverage.count(Fault::NodeRepaired);
+        } else {
+            self.violation("it comes back", &format!("{lost} is down, and still has replicas or votes"));
+        }
     }
 
     /// Checks that every client is served and all replicas converge.

@@ -140,6 +140,7 @@ async fn diff_file(global: &Global, path: &Path, prune: bool) -> Result<DiffView
     let (name, mut file) = (policies::name(path), policies::read_file(path)?);
     let active = connect::admin(global)?.policies().list().await?;
     file.defs = policies::merged(&file, if prune { &[] } else { active.as_slice() }, &name)?;
+    connect::keep_shared_plans(global, &mut file.defs, active.as_slice()).await?;
     let mut changes = EditView::between(active.as_slice(), &file.defs);
     changes.retain(|edit| prune || edit.change != "removed");
     let mut overrides = OverridePlan::new(global, &name, &file, prune).await?.edits;

@@ -85,6 +85,8 @@ pub struct ForfeitReport {
     /// Under a policy with `caller_limit`, the part of each check's limit that counts as used, in parts per million. A
     /// reset does not return it.
     pub fraction_ppm: u32,
+    /// The part that counts for this key, which can have a window of its own. Nodes before release 0.4.0 do not report it.
+    pub key_fraction_ppm: Option<u32>,
 }
 
 /// One denial of a key.
@@ -169,6 +171,7 @@ fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
             recovers_after: Duration::from_micros(forfeit.recovers_after_us),
             suspends_escrow: forfeit.suspends_escrow,
             fraction_ppm: forfeit.fraction_ppm,
+            key_fraction_ppm: forfeit.key_fraction_ppm,
         }),
     })
 }

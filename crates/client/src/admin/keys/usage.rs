@@ -49,19 +49,23 @@ pub struct KeyUsage {
     pub limit: Option<u64>,
     /// Whether the window has ended. Its total is then final.
     pub ended: bool,
+    /// Whether the cluster was restored from a backup that may lack some of the window's usage.
+    pub incomplete: bool,
 }
 
 impl KeyUsage {
-    fn from_wire(v1::WindowUsage { key, plan, start_us, end_us, used, limit, ended }: v1::WindowUsage) -> KeyUsage {
+    fn from_wire(
+        v1::WindowUsage { key, plan, start_us, end_us, used, limit, ended, incomplete }: v1::WindowUsage,
+    ) -> KeyUsage {
         let plan = Some(plan).filter(|plan| !plan.is_empty());
-        KeyUsage { key, plan, start: Stamp(start_us), end: Stamp(end_us), used, limit, ended }
+        KeyUsage { key, plan, start: Stamp(start_us), end: Stamp(end_us), used, limit, ended, incomplete }
     }
 
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn from_core(window: quorate_core::WindowUsage) -> KeyUsage {
         let quorate_core::WindowUsage { key, plan, start, end, used, limit, has_ended: ended, .. } = window;
         let (key, plan) = (String::from_utf8_lossy(&key).into_owned(), plan.map(|plan| plan.to_string()));
-        KeyUsage { key, plan, start, end, used, limit, ended }
+        KeyUsage { key, plan, start, end, used, limit, ended, incomplete: false }
     }
 }
 

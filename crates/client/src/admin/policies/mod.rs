@@ -108,6 +108,14 @@ impl<'a> Policies<'a> {
         Ok(PolicyReports { defs, false_positives, unheard: list.unheard, policies, catalog })
     }
 
+    /// Returns the plans that name both the caller's policies and others. A policy that the caller applies stays in them.
+    ///
+    /// # Errors
+    /// Same as [`Admin::status`].
+    pub async fn shared_plans(self) -> Result<Vec<String>, Error> {
+        Ok(self.fetch(false).await?.shared_plans)
+    }
+
     async fn fetch(self, false_positives: bool) -> Result<v1::PolicyListResponse, Error> {
         let request = v1::PolicyListRequest { false_positives };
         self.admin.call(Idempotency::ReadOnly, request, AdminClient::policy_list).await

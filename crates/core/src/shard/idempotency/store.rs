@@ -10,6 +10,7 @@ use std::sync::Arc;
 use super::record::{Pool, Record};
 use crate::digest::Sum;
 use crate::ids::PolicyId;
+use crate::invariant::{InvariantError, ensure_equal};
 use crate::key::Fingerprint;
 use crate::shard::shares::Share;
 use crate::table::Key;
@@ -92,6 +93,22 @@ impl Records {
         let mut sum = Sum::default();
         self.iter().for_each(|record| sum.add(record.hash()));
         sum == self.sum
+    }
+
+    /// Checks each pool's index and totals against the records.
+    pub(crate) fn verify(&self) -> Result<(), InvariantError> {
+        let mut pools: [PoolIndex; 2] = Default::default();
+        for record in self.iter() {
+            let pool = &mut pools[record.pool as usize];
+            pool.by_expiry.insert((record.until, record.id));
+            *pool.by_owner.entry(record.owner.clone().unwrap_or_default()).or_default() += record.bytes();
+        }
+        for (kept, recounted) in self.pools.iter().zip(&pools) {
+            ensure_equal("the bytes of the records", kept.bytes, recounted.by_owner.values().sum())?;
+            ensure_equal("the bytes of each principal", &kept.by_owner, &recounted.by_owner)?;
+            ensure_equal("the records in order of expiry", &kept.by_expiry, &recounted.by_expiry)?;
+        }
+        Ok(())
     }
 
     pub(super) fn usage(&self) -> IdempotencyUsage {

@@ -36,7 +36,7 @@ const _: () = assert!(
         < BLOCK_MAX_BYTES as usize
 );
 
-/// Labels a snapshot of format 3 or 4, whose first bytes are `start`, as format 2. Leaves any other data unchanged.
+/// Labels a snapshot of format 3 or later, whose first bytes are `start`, as format 2. Leaves any other data unchanged.
 ///
 /// `quorate snapshot save` of an earlier release discards a backup whose shards it cannot read. With this label it
 /// verifies them and skips the sections that it does not know, from which [`Shard::restore`](crate::Shard::restore)

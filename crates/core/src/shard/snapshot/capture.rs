@@ -6,10 +6,10 @@ use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::extended::{self, ExtendedKeys};
 use super::plans::{self, LaterKeys};
 use super::sections::{
-    END, FRAMES, HEAD, KEYS, LATER_VERSION, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head, put_policies,
-    put_session,
+    END, FINAL_VERSION, FRAMES, HEAD, KEYS, LATER_VERSION, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head,
+    put_policies, put_session,
 };
-use super::{escrow, idempotency, lineage};
+use super::{escrow, fractions, idempotency, lineage};
 use crate::codec::state::{put_entry, put_key, put_position};
 use crate::digest::{Digest, Sum};
 use crate::shard::Shard;
@@ -70,10 +70,12 @@ impl CapturedState {
         blocks.flush(POLICIES)?;
         let (mut sum, mut extended) = (Sum::default(), ExtendedKeys::default());
         let (later, mut has_later) = (LaterKeys::of(shard), false);
+        let mut has_forfeited = false;
         for (key, entry) in shard.table.from(Key::default()) {
             sum.add(Table::hash(key, &entry));
             let is_later = later.contains(key, &entry);
             has_later |= is_later;
+            has_forfeited |= entry.state.needs_version_5();
             if is_later || entry.state.is_extended() {
                 extended.add(key, &entry);
                 continue;
@@ -118,13 +120,18 @@ impl CapturedState {
             idempotency::write(&mut blocks, shard)?;
         }
         if shard.has_shares() {
-            put_uint(&mut blocks.payload, shard.version.get().into());
+            put_uint(&mut blocks.payload, ShardVersion::SHARES.get().into());
             blocks.flush(LATER_VERSION)?;
             escrow::write_per_policy(&mut blocks, shard)?;
             idempotency::write_owned(&mut blocks, shard)?;
             lineage::write(&mut blocks, shard)?;
             plans::write(&mut blocks, shard, has_later.then_some(&later))?;
             escrow::write_caller_forfeits(&mut blocks, shard)?;
+        }
+        if shard.version >= ShardVersion::KEY_FORFEITS {
+            put_uint(&mut blocks.payload, shard.version.get().into());
+            blocks.flush(FINAL_VERSION)?;
+            fractions::write(&mut blocks, shard, has_forfeited)?;
         }
         blocks.payload.extend_from_slice(&extended.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -16,11 +16,11 @@ use super::block::BlockWriter;
 use super::sections::{CALLER_FORFEITS, ESCROW, ESCROW_POLICIES, FORFEITED_FRACTIONS, FORFEITS, OPTIONS, get_count};
 use crate::caps;
 use crate::codec::entry::{get_policy_ids, put_policy_ids};
+use crate::codec::extended_state::{get_fraction, put_fraction};
 use crate::codec::options::{get_all_options, put_all_options};
 use crate::codec::state::{get_state, put_state};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::{PolicyId, Term};
-use crate::limit::ForfeitedFraction;
 use crate::policy::{PolicyDef, PolicyDefs};
 use crate::shard::Shard;
 use crate::shard::escrow::Escrow;
@@ -70,8 +70,7 @@ pub(super) fn write_per_policy(blocks: &mut BlockWriter<'_>, shard: &Shard) -> i
 pub(super) fn write_caller_forfeits(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     for history in shard.installed.histories().iter().filter(|history| history.forfeited.ppm > 0) {
         put_uint(&mut blocks.payload, history.id.0.into());
-        put_uint(&mut blocks.payload, history.forfeited.ppm.into());
-        put_int(&mut blocks.payload, history.forfeited.until.0);
+        put_fraction(&mut blocks.payload, history.forfeited);
         blocks.flush_if_full(CALLER_FORFEITS)?;
     }
     blocks.flush(CALLER_FORFEITS)
@@ -103,7 +102,7 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
         CALLER_FORFEITS => {
             while from.left() > 0 {
                 let policy = PolicyId(from.uint32("a policy ID")?);
-                let forfeited = ForfeitedFraction { ppm: from.uint32("a fraction")?, until: Stamp(from.int()?) };
+                let forfeited = get_fraction(from)?;
                 let is_possible = forfeited.ppm > 0 && forfeited.until.0 <= shard.stamp.0 + 2 * caps::SPAN_MAX_US;
                 is_valid &=
                     shard.has_shares() && is_possible && shard.installed.restore_caller_forfeits(policy, forfeited);

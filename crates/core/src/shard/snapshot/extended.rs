@@ -83,7 +83,9 @@ pub(super) fn write(
     let histories = shard.installed.histories().iter().filter(|history| history.has_past_options());
     write_past_options(blocks, PAST_OPTIONS, histories, PolicyDef::at_version_3)?;
     if !keys.counts.is_empty() {
-        let belongs = |(key, entry): &(Key, Entry<'_>)| entry.state.is_extended() && !later.contains(*key, entry);
+        let belongs = |(key, entry): &(Key, Entry<'_>)| {
+            entry.state.is_extended() && !entry.state.needs_version_5() && !later.contains(*key, entry)
+        };
         for (key, entry) in shard.table.from(Key::default()).filter(belongs) {
             put_entry(&mut blocks.payload, key, &entry);
             blocks.flush_if_full(EXTENDED_KEYS)?;

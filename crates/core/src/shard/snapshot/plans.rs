@@ -42,7 +42,8 @@ impl LaterKeys {
     }
 
     pub(super) fn contains(&self, key: Key, entry: &Entry<'_>) -> bool {
-        entry.state.needs_version_4() || self.planned.binary_search(&key.policy).is_ok()
+        (entry.state.needs_version_4() || self.planned.binary_search(&key.policy).is_ok())
+            && !entry.state.needs_version_5()
     }
 }
 

@@ -5,11 +5,12 @@ use std::io::Read;
 use super::block::{BlockReader, FIRST_STRICT_VERSION, FIRST_VERSION_WITH_CURRENT_DIGEST};
 use super::error::SnapshotError;
 use super::extended::{ExtendedKeys, read_past_options};
+use super::fractions::read_past_fractions;
 use super::sections::{
-    ASSIGNMENT_HEAD, ASSIGNMENTS, CALLER_FORFEITS, END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FORFEITED_FRACTIONS,
-    FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_KEYS, LATER_OPTIONS, LATER_PAST_OPTIONS, LATER_VERSION, LINEAGE, OPTIONS,
-    OWNED_RECORDS, PAST_OPTIONS, PLAN_HISTORIES, POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head,
-    get_policies, get_session,
+    ASSIGNMENT_HEAD, ASSIGNMENTS, CALLER_FORFEITS, END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FINAL_VERSION,
+    FORFEITED_FRACTIONS, FORFEITED_KEYS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_KEYS, LATER_OPTIONS,
+    LATER_PAST_OPTIONS, LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS, PAST_FRACTIONS, PAST_OPTIONS, PLAN_HISTORIES,
+    POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::state::{get_entry, get_key, get_position};
@@ -60,7 +61,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=CALLER_FORFEITS).contains(&section) {
+        if (HEAD..=FORFEITED_KEYS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -76,6 +77,7 @@ impl Restorer {
                     | LINEAGE
                     | LATER_OPTIONS
                     | ASSIGNMENT_HEAD
+                    | FINAL_VERSION
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -121,9 +123,9 @@ impl Restorer {
                     }
                 }
             }
-            VERSION | LATER_VERSION => {
+            VERSION | LATER_VERSION | FINAL_VERSION => {
                 let number = from.uint()?;
-                shard.version = ShardVersion::from_stored(number).ok_or(DecodeError::Version(number))?;
+                shard.set_version(ShardVersion::from_stored(number).ok_or(DecodeError::Version(number))?);
             }
             OPTIONS..=ESCROW | FORFEITED_FRACTIONS | ESCROW_POLICIES | CALLER_FORFEITS => {
                 let payload = from.take(from.left())?;
@@ -131,12 +133,17 @@ impl Restorer {
                     self.inconsistency = Some("invalid policy options or escrow");
                 }
             }
-            PAST_OPTIONS | EXTENDED_KEYS | LATER_PAST_OPTIONS | LATER_KEYS => {
-                let version = if section > LATER_VERSION { ShardVersion::SHARES } else { ShardVersion::ESCROW };
+            PAST_OPTIONS | EXTENDED_KEYS | LATER_PAST_OPTIONS | LATER_KEYS | PAST_FRACTIONS | FORFEITED_KEYS => {
+                let version = match section {
+                    FINAL_VERSION.. => ShardVersion::KEY_FORFEITS,
+                    LATER_VERSION.. => ShardVersion::SHARES,
+                    _ => ShardVersion::ESCROW,
+                };
                 let from = &mut Reader::strict(from.take(from.left())?);
                 while from.left() > 0 {
                     let fits = match section {
                         PAST_OPTIONS | LATER_PAST_OPTIONS => read_past_options(shard, from)?,
+                        PAST_FRACTIONS => read_past_fractions(shard, from)?,
                         _ => read_key(shard, from, section, &mut self.extended)?,
                     };
                     if !fits || shard.version < version {
@@ -210,7 +217,10 @@ fn read_key(
     if shard.table.has(key) || key.policy > shard.installed.highest() {
         return Ok(false);
     }
-    if section != LATER_KEYS
+    if entry.state.needs_version_5() != (section == FORFEITED_KEYS) {
+        return Ok(false);
+    }
+    if section < LATER_KEYS
         && (entry.state.needs_version_4() || entry.state.is_extended() != (section == EXTENDED_KEYS))
     {
         return Ok(false);

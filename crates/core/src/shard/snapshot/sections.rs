@@ -43,6 +43,9 @@ pub(super) const ASSIGNMENT_HEAD: u32 = 22;
 pub(super) const ASSIGNMENTS: u32 = 23;
 pub(super) const LATER_KEYS: u32 = 24;
 pub(super) const CALLER_FORFEITS: u32 = 25;
+pub(super) const FINAL_VERSION: u32 = 26;
+pub(super) const PAST_FRACTIONS: u32 = 27;
+pub(super) const FORFEITED_KEYS: u32 = 28;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
@@ -107,7 +110,13 @@ pub(super) fn get_policies(from: &mut Reader<'_>) -> Result<Option<InstalledPoli
         let mut past = std::collections::VecDeque::new();
         for _ in 0..part.count(4)? {
             let (until, policy) = part.record(|part| Ok((Stamp(part.int()?), part.record(get_def)?)))?;
-            past.push_back(PastGeneration { until, policy, forfeited: NO_FORFEIT, keys: 0 });
+            past.push_back(PastGeneration {
+                until,
+                policy,
+                forfeited: NO_FORFEIT,
+                fraction: Default::default(),
+                keys: 0,
+            });
         }
         part.end_record()?;
         histories.push(PolicyHistory { generation, past, ..PolicyHistory::new(policy.id, void_before) });

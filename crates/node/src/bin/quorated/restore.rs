@@ -107,6 +107,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let of = contents.control();
     let text = format!(
         "{} is now {}, at {}: {} of {} shards, {} policies (set {}).\n\
+         Usage, assignments and other changes after {} are missing.\n\
          Restore the other nodes with the same files, --members, --token, --zones, --name and --replicas, then start \
          all nodes with their usual settings.\n",
         args.data_dir.display(),
@@ -115,7 +116,8 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         shards.len(),
         of.shards.len(),
         of.policy_defs().as_slice().len(),
-        of.policy_defs().version().0
+        of.policy_defs().version().0,
+        quorate_tls::format_time(contents.head().saved_at_us / 1_000_000)
     );
     // A closed standard output is not an error.
     let _ = std::io::stdout().lock().write_all(text.as_bytes());

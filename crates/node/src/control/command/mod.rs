@@ -88,6 +88,12 @@ pub enum ControlCommand {
     ShardSplit(ShardId),
     /// Makes all nodes refuse a certificate. The ID is ignored. Repeating the command changes nothing.
     RevokeCertificate(v1::RevokedCertificate),
+    /// Marks a node as lost: its replicas and its vote go to other nodes, but it stays a member.
+    #[non_exhaustive]
+    NodeLost(NodeId),
+    /// Removes the mark of a lost node.
+    #[non_exhaustive]
+    NodeReturned(NodeId),
 }
 
 /// The initial state of a new cluster.
@@ -182,8 +188,11 @@ impl ControlCommand {
             ControlCommand::RevokeCertificate(_) => Some(Feature::REVOCATIONS),
             ControlCommand::AppendAudit(_) => Some(Feature::AUDIT),
             ControlCommand::SplitShard { .. } | ControlCommand::ShardSplit(_) => Some(Feature::SPLITS),
-            ControlCommand::Audited { command, .. } => {
-                command.feature().filter(|own| own.version() >= Feature::AUDIT.version()).or(Some(Feature::AUDIT))
+            ControlCommand::NodeLost(_) | ControlCommand::NodeReturned(_) => Some(Feature::REPAIR),
+            ControlCommand::Audited { command, entry } => {
+                let has_credentials = entry.token_id != 0 || !entry.certificate.is_empty();
+                let of_entry = if has_credentials { Feature::COMMAND_CREDENTIALS } else { Feature::AUDIT };
+                command.feature().filter(|own| own.version() >= of_entry.version()).or(Some(of_entry))
             }
         }
     }
@@ -237,6 +246,8 @@ impl ControlCommand {
             }
             ControlCommand::ShardSplit(child) => Command::ShardSplit(child.0),
             ControlCommand::RevokeCertificate(record) => Command::RevokeCertificate(record.clone()),
+            ControlCommand::NodeLost(node) => Command::NodeLost(node.0),
+            ControlCommand::NodeReturned(node) => Command::NodeReturned(node.0),
         }
     }
 
@@ -277,6 +288,8 @@ impl ControlCommand {
             }
             Some(Command::ShardSplit(child)) => Ok(ControlCommand::ShardSplit(ShardId(child))),
             Some(Command::RevokeCertificate(record)) => Ok(ControlCommand::RevokeCertificate(record)),
+            Some(Command::NodeLost(node)) => Ok(ControlCommand::NodeLost(NodeId(node))),
+            Some(Command::NodeReturned(node)) => Ok(ControlCommand::NodeReturned(NodeId(node))),
         }?;
         let command = match (wire.audit, command) {
             (None, command) => command,

@@ -14,7 +14,7 @@ use crate::control::{ControlState, ShardInfo};
 /// Returns the fewest shards with which every member can lead some, and none has to lead more than
 /// [`caps::MAX_LEADER_LOAD_PERCENT`] of an even share. It is the current number if that suffices.
 pub(crate) fn shards_needed(state: &ControlState) -> usize {
-    shards_for(state.shards.iter().map(ShardInfo::weight).collect(), state.members().count())
+    shards_for(state.shards.iter().map(ShardInfo::weight).collect(), state.live_members().count())
 }
 
 fn shards_for(mut weights: Vec<u64>, nodes: usize) -> usize {
@@ -47,7 +47,7 @@ fn can_be_shared(weights: &[u64], nodes: usize, even: u64) -> bool {
 /// Returns the widest shard of a set of nodes that share shards only with each other, and cannot share the deciding of
 /// those evenly enough without a split. Leaderships never leave such a set.
 fn widest_of_uneven_island(state: &ControlState) -> Option<&ShardInfo> {
-    let even = state.shards.iter().map(ShardInfo::weight).sum::<u64>() / state.members().count().max(1) as u64;
+    let even = state.shards.iter().map(ShardInfo::weight).sum::<u64>() / state.live_members().count().max(1) as u64;
     let mut islands: Vec<(BTreeSet<NodeId>, Vec<&ShardInfo>)> = Vec::new();
     for shard in &state.shards {
         let (mut nodes, mut shards) = (BTreeSet::from_iter(shard.replicas.iter().copied()), vec![shard]);
@@ -94,7 +94,7 @@ pub(crate) fn next_split(
     let is_placed = || {
         let backoff = CrashBackoff::default();
         let planner = Planner::new(state, status, &backoff);
-        state.members().all(|node| planner.is_healthy(node.id))
+        state.live_members().all(|node| planner.is_healthy(node.id))
             && state.shards.iter().all(|shard| can_split(state, status, shard))
             && planner.placement().is_none()
     };

@@ -10,7 +10,8 @@
 //! 5. Balance the share of the ring that each node leads, even while a move waits for an unreachable node. A node that
 //!    keeps crashing receives leaderships only after a growing delay.
 //!
-//! `growth` decides when to split. A shard that is being split is not moved.
+//! `growth` decides when to split. A shard that is being split is not moved. `repair` plans the moves away from lost
+//! nodes, and priorities 3 and 4 wait for those.
 //!
 //! While one replica of a shard is down or lagging, the shard's other replicas stay in place unless their node is
 //! leaving: the move's target would be one more node that the shard's quorum depends on.
@@ -22,6 +23,7 @@
 mod backoff;
 pub(crate) mod growth;
 mod leaders;
+pub(crate) mod repair;
 
 use std::collections::BTreeMap;
 
@@ -142,6 +144,16 @@ impl<'a> Planner<'a> {
         self.replaced(shard, at, self.replacement_for(shard, *node)?)
     }
 
+    /// Returns the shard's replicas without a leaving node that no other could replace, if their number is even. One
+    /// replica fewer then tolerates as many failures.
+    fn drop_leaving(&self, shard: &ShardInfo) -> Option<(ShardId, Vec<NodeId>)> {
+        let leaving = *shard.replicas.iter().find(|node| self.is_leaving(**node))?;
+        let is_on_all = self.state.nodes.values().all(|node| node.is_leaving() || shard.replicas.contains(&node.id));
+        let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| *node != leaving).collect();
+        let are_others_up = others.iter().all(|node| self.is_reachable(*node));
+        (shard.replicas.len().is_multiple_of(2) && is_on_all && are_others_up).then_some((shard.id, others))
+    }
+
     /// Returns a step that raises the cluster version, as far as it rises without an operator.
     fn version(&self) -> Option<Step> {
         let all = self.state.nodes.values().filter(|node| node.standing != MembershipState::Joining);
@@ -169,7 +181,10 @@ impl<'a> Planner<'a> {
     fn placement(&self) -> Option<(ShardId, Vec<NodeId>)> {
         // A shard's membership can only change through its leader.
         let movable = || self.state.shards.iter().filter(|shard| self.is_at_rest(shard));
-        let leave = movable().find_map(|shard| self.replace_leaving(shard));
+        let leave = movable().find_map(|shard| self.replace_leaving(shard).or_else(|| self.drop_leaving(shard)));
+        if leave.is_some() || self.is_repairing() {
+            return leave;
+        }
         let wanted = (self.state.replicas as usize).min(self.state.members().count());
         let grow = || {
             movable().filter(|shard| self.is_fully_healthy(shard, None)).find_map(|shard| {
@@ -183,7 +198,7 @@ impl<'a> Planner<'a> {
                 (replicas.len() > shard.replicas.len()).then_some((shard.id, replicas))
             })
         };
-        leave.or_else(grow).or_else(|| self.balance_replicas(movable().collect()))
+        grow().or_else(|| self.balance_replicas(movable().collect()))
     }
 
     /// Returns the best move of a single replica: one that reduces zone sharing within its shard, or else one to a node
@@ -265,13 +280,18 @@ impl<'a> Planner<'a> {
         heir.filter(can).or_else(|| self.least_loaded(&shard.replicas, Some(&others)))
     }
 
-    /// Selects a healthy member that is not in `holders`. Prefers the zone with the fewest of `others` (default:
-    /// `holders`), then the node that holds the least of the ring.
+    /// Selects the best of the [`candidates`](Self::candidates). `others` defaults to `holders`.
     fn least_loaded(&self, holders: &[NodeId], others: Option<&[NodeId]>) -> Option<NodeId> {
-        let others = others.unwrap_or(holders);
-        let free = self.state.members().filter(|node| self.is_healthy(node.id) && !holders.contains(&node.id));
-        free.min_by_key(|node| (self.zone_peers(node.id, others), self.state.held_by(node.id), node.id))
-            .map(|node| node.id)
+        self.candidates(holders, others.unwrap_or(holders)).first().copied()
+    }
+
+    /// Returns the healthy members that are not in `holders`: first those whose zone has the fewest of `others`, and among
+    /// them those that hold the least of the ring.
+    fn candidates(&self, holders: &[NodeId], others: &[NodeId]) -> Vec<NodeId> {
+        let members = self.state.live_members().map(|node| node.id);
+        let mut free: Vec<NodeId> = members.filter(|node| self.is_healthy(*node) && !holders.contains(node)).collect();
+        free.sort_by_cached_key(|node| (self.zone_peers(*node, others), self.state.held_by(*node), *node));
+        free
     }
 
     fn replaced(&self, shard: &ShardInfo, at: usize, to: NodeId) -> Option<(ShardId, Vec<NodeId>)> {

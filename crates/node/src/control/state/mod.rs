@@ -14,6 +14,7 @@ use quorate_core::{
     TableSecret,
 };
 use quorate_proto::v1::{AuditEntry, RevokedCertificate};
+use quorate_tls::KeyFingerprint;
 
 use super::audit::{AuditLog, truncate};
 use super::command::{ControlCommand, FIRST_EPOCH, Genesis, PutPolicies};
@@ -62,6 +63,10 @@ pub struct ControlState {
     pub(crate) revocations: Revocations,
     pub(crate) audit: AuditLog,
     pub(crate) splits: Splits,
+    /// The nodes that have been down for so long that their replicas are rebuilt elsewhere. All are in `nodes`.
+    pub(crate) lost: BTreeSet<NodeId>,
+    /// The cluster version at which the cluster was created, or 0 if that was before [`Feature::REPAIR`].
+    pub(crate) initial_version: u32,
     pub(super) ring_secret: [u8; 16],
     pub(super) table_secret: [u8; 16],
 }
@@ -192,6 +197,11 @@ impl ControlState {
         self.nodes.values().filter(|node| node.standing == MembershipState::Member)
     }
 
+    /// Returns the active members that are not marked as lost.
+    pub(crate) fn live_members(&self) -> impl Iterator<Item = &NodeInfo> {
+        self.members().filter(|node| !self.lost.contains(&node.id))
+    }
+
     /// Returns the initial state of a cluster restored from this one: the same policies, shards and secrets on
     /// different nodes, with `replicas` as the target replica count. The caller must set the new cluster ID.
     pub(crate) fn for_restore(&self, name: String, nodes: Vec<NodeInfo>, replicas: u32) -> ControlState {
@@ -204,6 +214,7 @@ impl ControlState {
             last_node: nodes.iter().map(|node| node.id).max().unwrap_or_default(),
             replicas,
             nodes: nodes.into_iter().map(|node| (node.id, node)).collect(),
+            lost: BTreeSet::new(),
             ..self.clone()
         }
     }
@@ -224,6 +235,11 @@ impl ControlState {
                 self.audit.append(entries, self.cluster_version);
                 ControlAnswer::Done
             }
+            ControlCommand::Audited { entry, .. } if self.has_revoked_author_of(&entry) => {
+                ControlAnswer::Refused(ControlRefusal::Invalid(
+                    "the credentials of this call have been revoked; nothing was changed".to_owned(),
+                ))
+            }
             ControlCommand::Audited { command, entry } => self.apply_audited(*command, truncate(entry)),
             ControlCommand::RaiseVersion(version) => {
                 self.cluster_version = self.cluster_version.max(version);
@@ -237,6 +253,12 @@ impl ControlState {
                 Err(refusal) => ControlAnswer::Refused(refusal),
             },
         }
+    }
+
+    fn has_revoked_author_of(&self, entry: &AuditEntry) -> bool {
+        let certificate = KeyFingerprint::from_bytes(&entry.certificate);
+        certificate.is_some_and(|key| self.revocations.get(&key).is_some())
+            || (entry.token_id != 0 && self.tokens.get(entry.token_id).is_none())
     }
 
     fn apply_audited(&mut self, command: ControlCommand, entry: AuditEntry) -> ControlAnswer {
@@ -285,6 +307,7 @@ impl ControlState {
             ring_secret: genesis.ring_secret,
             table_secret: genesis.table_secret,
             splits,
+            initial_version: if genesis.version >= Feature::REPAIR.version() { genesis.version } else { 0 },
             ..ControlState::default()
         };
         ControlAnswer::Done

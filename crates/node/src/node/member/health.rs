@@ -50,6 +50,7 @@ impl Member {
             // A node that replaces its former self is listed twice for a while.
             members: state.nodes.values().map(|node| &node.address).collect::<BTreeSet<_>>().len() as u32,
             splits: state.layout(),
+            last_backup_us: state.last_backup_us().unwrap_or_default(),
             splitting: state.splits.pending.is_some(),
             stops: self.is_stopping.load(Ordering::Relaxed),
             ..v1::NodeStatus::default()

@@ -22,7 +22,7 @@ mod replicas;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
@@ -79,6 +79,8 @@ pub(super) struct Member {
     /// Whether the control state is at least as recent as it was before the restart. Until then no replica may be
     /// deleted: the state may show a shard as moved away although it has since moved back.
     is_current: AtomicBool,
+    /// The time at which the control group was started.
+    started: Instant,
     disk_guard: Mutex<DiskGuard>,
     metrics: Arc<ShardMetrics>,
     /// Whether the node is about to stop.
@@ -169,6 +171,7 @@ impl Member {
             fetching_snapshots: Mutex::default(),
             reconcile_now: Notify::new(),
             is_current: AtomicBool::new(false),
+            started: Instant::now(),
             disk_guard,
             metrics: Arc::default(),
             is_stopping: AtomicBool::new(false),
@@ -253,6 +256,17 @@ impl Member {
         }
     }
 
+    /// Returns whether a quorum confirms that this node leads the control group. Its state is then up to date.
+    pub(super) async fn confirm_control_leadership(&self) -> bool {
+        let confirmed = self.control.raft().ensure_linearizable(openraft::ReadPolicy::ReadIndex);
+        matches!(tokio::time::timeout(caps::CATCH_UP_TIMEOUT, confirmed).await, Ok(Ok(_)))
+    }
+
+    /// Returns whether the control state may still be that from before a restart of a moment ago.
+    pub(super) fn is_starting(&self) -> bool {
+        !self.is_current.load(Ordering::Relaxed) && self.started.elapsed() < caps::CONFIRM_TIMEOUT
+    }
+
     /// Sends a call to another member.
     pub(super) fn call(
         &self,
@@ -284,7 +298,7 @@ impl Member {
     }
 
     /// Returns the memory budget for the state of all shards on this node.
-    fn state_bytes(&self) -> u64 {
+    pub(super) fn state_bytes(&self) -> u64 {
         self.settings.memory.state_bytes.unwrap_or_else(|| memory::default_state_bytes(self.env.memory))
     }
 

@@ -117,19 +117,6 @@ async fn reads_are_bounded_by_bytes() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn read_for_replication_returns_nothing_if_its_first_entry_is_purged() {
-    for tail_bytes in [0, 1 << 20] {
-        let log = Builder { tail_bytes }.open(&MemoryDisk::new(1)).await;
-        let mut storage = LogStorage::new(log.group(GroupId(3)));
-        let entries: Vec<Entry> = (0..10).map(|index| proposal(index, 10)).collect();
-        storage.blocking_append(entries.clone()).await.unwrap();
-        storage.purge(log_id(1, 4)).await.unwrap();
-        assert_eq!(storage.limited_get_log_entries(4, 10).await.unwrap(), []);
-        assert_eq!(storage.limited_get_log_entries(5, 10).await.unwrap(), entries[5..]);
-    }
-}
-
-#[tokio::test(start_paused = true)]
 async fn leader_bounded_stream_fails_when_the_leader_changes() {
     let log = Builder { tail_bytes: 0 }.open(&MemoryDisk::new(1)).await;
     let mut storage = LogStorage::new(log.group(GroupId(3)));

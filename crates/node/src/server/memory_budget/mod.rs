@@ -54,11 +54,12 @@ const STREAMING_PATHS: [&str; 5] = [
 const PEER_PATHS: [&str; 2] = [EXCHANGE_PATH, "/quorate.v1.Peer/FetchSnapshot"];
 /// Path prefixes of the calls from nodes, operators and health checkers, which use the privileged budget. So do client
 /// calls that a node makes, marked with [`NODE`].
-const PRIVILEGED_PATHS: [&str; 8] = [
+const PRIVILEGED_PATHS: [&str; 9] = [
     "/quorate.v1.Peer/",
     "/quorate.v1.Admin/",
     "/quorate.v1.Versions/",
     "/quorate.v1.Shards/",
+    "/quorate.v1.Backups/",
     "/quorate.v1.Security/",
     "/quorate.v1.Certificates/",
     "/quorate.v1.PolicyHistory/",

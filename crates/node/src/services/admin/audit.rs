@@ -4,10 +4,9 @@
 //! is recorded separately, and is not held up if that fails. Below cluster version 3, entries are only logged.
 
 use std::sync::{Arc, Weak};
-use std::time::Duration;
 
+use quorate_proto::v1::AuditEntry;
 use quorate_proto::v1::control_reply::Reply;
-use quorate_proto::v1::{self, AuditEntry, peer_request::Kind};
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 use tonic::{Code, Status};
 
@@ -16,6 +15,7 @@ use super::cluster::Cluster;
 use super::status::gather;
 use crate::auth::{Access, Gate, log_entry};
 use crate::caps;
+use crate::control::audit::without_credentials;
 use crate::control::{ControlCommand, ControlState, Feature};
 
 fn has_audit_log(cluster: &impl Cluster) -> bool {
@@ -24,10 +24,12 @@ fn has_audit_log(cluster: &impl Cluster) -> bool {
 
 /// Attaches `entry` to `command`, if the cluster version allows that.
 pub(super) fn attach(cluster: &impl Cluster, command: ControlCommand, entry: &AuditEntry) -> ControlCommand {
-    match has_audit_log(cluster) {
-        true => ControlCommand::Audited { command: Box::new(command), entry: entry.clone() },
-        false => command,
+    let allows = |feature: Feature| cluster.state().is_some_and(|state| state.cluster_version >= feature.version());
+    if !allows(Feature::AUDIT) {
+        return command;
     }
+    let entry = if allows(Feature::COMMAND_CREDENTIALS) { entry.clone() } else { without_credentials(entry.clone()) };
+    ControlCommand::Audited { command: Box::new(command), entry }
 }
 
 /// Like [`commit_command`], together with the command's audit entry.
@@ -108,7 +110,7 @@ fn with_unknown_outcome(mut entry: AuditEntry) -> AuditEntry {
 
 /// Appends `entries` to the audit log, if the cluster has one. Retries until that is confirmed or the node is gone.
 async fn append(cluster: &Weak<impl Cluster>, entries: Vec<AuditEntry>) {
-    let command = ControlCommand::AppendAudit(entries);
+    let command = ControlCommand::AppendAudit(entries.into_iter().map(without_credentials).collect());
     while let Some(cluster) = cluster.upgrade().filter(|cluster| has_audit_log(&**cluster)) {
         let deadline = Instant::now() + caps::FORWARD_TIMEOUT;
         if let Ok(Ok(_)) = timeout_at(deadline, commit_command(&*cluster, &command, true, deadline)).await {
@@ -134,22 +136,6 @@ pub(crate) async fn write_audit_log<C: Cluster>(cluster: Weak<C>, gate: Gate) {
             sleep_until(next).await;
         }
     }
-}
-
-/// Waits up to `limit` until this node has applied every audited change that the control group's leader has, so that a
-/// caller reads what it has just written through another node.
-pub(in crate::services) async fn catch_up(cluster: &impl Cluster, limit: Duration) {
-    let Some(leader) = cluster.leadership().leader.filter(|leader| Some(*leader) != cluster.me()) else { return };
-    let caught_up = async {
-        let body = cluster.call(leader, Kind::Status, Default::default(), limit).await.ok()?;
-        let target = <v1::NodeStatus as prost::Message>::decode(body).ok()?.security?.last_audit_entry;
-        while cluster.state()?.audit.last_sequence() < target {
-            sleep(caps::CATCH_UP_INTERVAL).await;
-        }
-        Some(())
-    };
-    // A node that cannot catch up answers from the state that it has.
-    let _ = timeout(limit, caught_up).await;
 }
 
 /// Waits briefly until every reachable node has applied the newest audit entry that any of them had at the first poll.

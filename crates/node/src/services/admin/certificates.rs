@@ -22,6 +22,7 @@ impl<C: Cluster> certificates_server::Certificates for Admin<C> {
         request: Request<v1::CertificateRevokeRequest>,
     ) -> Result<Response<v1::RevokedCertificate>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
+        self.confirmed_state(&request).await?;
         let state = self.current_state_with(&request, Feature::REVOCATIONS).await?;
         let (cluster, access) = (&*self.cluster, Access::of(request.extensions()));
         let own_key = request.extensions().get::<Caller>().and_then(|caller| caller.key);

@@ -5,8 +5,9 @@
 //!            policies        (locally, or forwarded to it)      (polled until the deadline)
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::time::Duration;
 
 use prost::Message;
@@ -17,15 +18,15 @@ use quorate_proto::v1::control_refusal::Kind as RefusalKind;
 use quorate_proto::v1::control_reply::Reply;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::{Instant, sleep};
-use tonic::Status;
 use tonic::metadata::MetadataValue;
+use tonic::{Code, Status};
 
-use super::Admin;
 use super::audit::attach;
 use super::cluster::Cluster;
 use super::replies::{change_to_wire, refusal_to_wire, reply_to_wire};
 use super::status::gather;
-use crate::auth::{Scope, log_entry};
+use super::{Admin, catch_up, teams};
+use crate::auth::{Access, Scope, log_entry};
 use crate::caps;
 use crate::control::{ControlCommand, ControlState, PutPolicies};
 use crate::transport::CallError;
@@ -34,10 +35,10 @@ fn expected(version: u64) -> Option<PolicyVersion> {
     (version > 0).then_some(PolicyVersion(version))
 }
 
-/// Applies policies, or performs a dry run, for a caller with the given capabilities. Only `scope` is pruned.
+/// Applies policies, or performs a dry run, for a caller with the given capabilities. The change stays within `scope`.
 pub(super) async fn apply(
     admin: &Admin<impl Cluster>,
-    state: &ControlState,
+    mut state: Arc<ControlState>,
     caller: &Capabilities,
     scope: &Scope,
     request: v1::PolicyApplyRequest,
@@ -45,33 +46,29 @@ pub(super) async fn apply(
     timeout: Duration,
 ) -> Result<v1::PolicyApplyResponse, Status> {
     let (cluster, dry_run) = (&*admin.cluster, request.dry_run);
-    let mut put = apply_from_wire(request, cluster.now())?.by(caller, state.cluster_version);
-    if put.prune && scope.is_limited() {
-        put = prune_within(put, state, scope)?;
-    }
-    state.ensure_defs_allowed(put.defs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
-    admin.ensure_plans_in_use_stay(&put, timeout).await?;
-    let mut done = if dry_run { preview(state, &put)? } else { put_policies(cluster, put, entry, timeout).await? };
+    let requested = apply_from_wire(request, cluster.now())?.by(caller, state.cluster_version);
+    let deadline = Instant::now() + timeout;
+    let mut done = loop {
+        let put = teams::confine(requested.clone(), state.policy_defs(), scope)?;
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        state.ensure_defs_allowed(put.defs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
+        admin.ensure_plans_in_use_stay(&put, time_left()).await?;
+        if dry_run {
+            break preview(&state, &put)?;
+        }
+        let is_own_condition = put.expected_version != requested.expected_version;
+        match put_policies(cluster, put, entry.clone(), time_left()).await {
+            // The caller has set no condition, so a concurrent change must not fail its call.
+            Err(conflict) if is_own_condition && conflict.code() == Code::Aborted && !time_left().is_zero() => {
+                catch_up::before_read(cluster, &Access::default(), time_left()).await?;
+                let known = state.policy_defs().version();
+                state = cluster.state().filter(|newest| newest.policy_defs().version() > known).ok_or(conflict)?;
+            }
+            done => break done?,
+        }
+    };
     done.before = done.before.into_iter().map(|policy| caller.adapt(policy)).collect();
     Ok(done)
-}
-
-/// Replaces `prune` by the removal of the unlisted policies within `scope`.
-fn prune_within(put: PutPolicies, state: &ControlState, scope: &Scope) -> Result<PutPolicies, Status> {
-    let current = state.policy_defs();
-    // The leader would accept the expected version, although the removals were derived from an older set.
-    if put.expected_version.is_some_and(|expected| expected > current.version()) {
-        return Err(Status::aborted(format!(
-            "the policies are at {} on this node, which is below the expected version: list them again and reapply the \
-             change",
-            current.version()
-        )));
-    }
-    let listed: BTreeSet<String> = put.defs().map(|policy| policy.name).collect();
-    let unlisted = current.iter().map(|policy| &policy.name).filter(|name| !listed.contains(*name));
-    let mut remove: Vec<String> = unlisted.filter(|name| scope.covers(name)).cloned().collect();
-    remove.sort();
-    Ok(PutPolicies { prune: false, remove, ..put })
 }
 
 /// Validates an apply request. The error lists the problems of all invalid policies together.

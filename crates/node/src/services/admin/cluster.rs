@@ -22,6 +22,14 @@ pub trait Cluster: Send + Sync + 'static {
     fn state(&self) -> Option<Arc<ControlState>>;
     /// Returns the control group's leadership.
     fn leadership(&self) -> Leadership;
+    /// Returns whether this node leads the control group, and has applied all that was committed before this call.
+    fn confirm_leadership(&self) -> BoxFuture<'static, bool> {
+        Box::pin(std::future::ready(self.leadership().is_self))
+    }
+    /// Returns whether this node has just started, and has not caught up with the control group yet.
+    fn is_starting(&self) -> bool {
+        false
+    }
     /// Proposes a command to the control group. Fails unless this node is its leader.
     async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError>;
     /// Calls another node, and waits at most `timeout` for the response.

@@ -6,6 +6,7 @@
 
 pub(crate) mod audit;
 mod backup;
+pub(crate) mod catch_up;
 mod certificates;
 pub(crate) mod change;
 mod cluster;
@@ -18,6 +19,7 @@ mod security;
 mod security_tests;
 mod shards;
 mod status;
+mod teams;
 #[cfg(test)]
 pub(super) mod tests;
 mod upgrade;
@@ -28,6 +30,7 @@ use std::sync::Arc;
 use quorate_core::{GroupId, NodeId};
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::convert::{def_to_wire, defs_to_wire};
+use quorate_proto::v1::backups_server::{Backups, BackupsServer};
 use quorate_proto::v1::certificates_server::CertificatesServer;
 use quorate_proto::v1::policy_history_server::PolicyHistoryServer;
 use quorate_proto::v1::security_server::SecurityServer;
@@ -65,7 +68,7 @@ pub struct Admin<C> {
     keys: Option<AssertUnwindSafe<Keys<C>>>,
 }
 
-/// Adds the `Security`, `Certificates`, `Shards` and `PolicyHistory` services to `routes`.
+/// Adds the `Security`, `Certificates`, `Shards`, `Backups` and `PolicyHistory` services to `routes`.
 pub(crate) fn add_services<C: Cluster>(
     routes: Routes,
     admin: impl Fn() -> Admin<C>,
@@ -75,6 +78,7 @@ pub(crate) fn add_services<C: Cluster>(
         .add_service(SecurityServer::new(Security { admin: admin(), random }))
         .add_service(CertificatesServer::new(admin()).max_decoding_message_size(caps::CLIENT_MESSAGE_BYTES))
         .add_service(ShardsServer::new(admin()))
+        .add_service(BackupsServer::new(admin()))
         .add_service(PolicyHistoryServer::new(admin()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES))
 }
 
@@ -113,7 +117,15 @@ impl<C: Cluster> Admin<C> {
         self.state(request)?;
         // A silent leader must not use up the caller's deadline.
         let limit = handler_timeout(request.metadata(), 2 * caps::CATCH_UP_TIMEOUT) / 2;
-        audit::catch_up(&*self.cluster, limit).await;
+        catch_up::before_read(&*self.cluster, &Access::of(request.extensions()), limit).await?;
+        self.state(request)
+    }
+
+    /// Like [`state`](Self::state), for a change: also fails unless the control group confirms the caller's credentials.
+    async fn confirmed_state<Q: Sync>(&self, request: &Request<Q>) -> Result<Arc<ControlState>, Status> {
+        self.state(request)?;
+        let limit = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT) / 2;
+        catch_up::before_change(&*self.cluster, &Access::of(request.extensions()), limit).await?;
         self.state(request)
     }
 
@@ -145,13 +157,11 @@ impl<C: Cluster> Admin<C> {
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
         let access = Access::of(request.extensions());
         request.get_ref().policies.iter().try_for_each(|policy| access.permit_policy(&policy.name))?;
-        // This node decides which of a team's policies are pruned, so it must know the newest ones.
-        let prunes_scope = access.has_patterns() && request.get_ref().prune;
-        let state = if prunes_scope { self.current_state(&request).await? } else { self.state(&request)? };
+        let state = self.confirmed_state(&request).await?;
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let caller = Capabilities::of(request.metadata());
         let entry = self.entry(&request, Action::PolicyApply, String::new(), message);
-        let done = change::apply(self, &state, &caller, &access.scope(), request.into_inner(), entry, timeout).await?;
+        let done = change::apply(self, state, &caller, &access.scope(), request.into_inner(), entry, timeout).await?;
         Ok(self.respond(done))
     }
 
@@ -163,7 +173,7 @@ impl<C: Cluster> Admin<C> {
     ) -> Result<Response<v1::PolicyApplyResponse>, Status> {
         let access = Access::of(request.extensions());
         request.get_ref().names.iter().try_for_each(|name| access.permit_policy(name))?;
-        self.state(&request)?;
+        self.confirmed_state(&request).await?;
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let entry = self.entry(&request, Action::PolicyRemove, String::new(), message);
         let put = change::remove_from_wire(request.into_inner(), self.cluster.now())?;
@@ -241,7 +251,8 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let access = Access::of(request.extensions());
         let policies = access.scope().restrict(defs_to_wire(state.policy_defs()));
         let policies = Capabilities::of(request.metadata()).adapt_set(policies);
-        let mut list = v1::PolicyListResponse { policies: Some(policies), ..Default::default() };
+        let shared_plans = teams::shared_plans(state.policy_defs(), &access.scope());
+        let mut list = v1::PolicyListResponse { policies: Some(policies), shared_plans, ..Default::default() };
         if request.into_inner().false_positives {
             (list.false_positives, list.unheard) = status::false_positives(&state, self.status_for(&access).await);
         }
@@ -285,7 +296,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::NodeRemoveRequest>,
     ) -> Result<Response<v1::NodeRemoveResponse>, Status> {
-        self.state(&request)?;
+        self.confirmed_state(&request).await?;
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let v1::NodeRemoveRequest { node, heir, undo } = *request.get_ref();
         let action = if undo { Action::NodeKeep } else { Action::NodeRemove };
@@ -299,7 +310,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::NodeDrainRequest>,
     ) -> Result<Response<v1::NodeDrainResponse>, Status> {
-        let state = self.state(&request)?;
+        let state = self.confirmed_state(&request).await?;
         let v1::NodeDrainRequest { node, force } = *request.get_ref();
         let detail = if force { "forced" } else { "" }.to_owned();
         let pending = self.pending_entry(&request, Action::NodeDrain, NodeId(node).to_string(), detail);
@@ -312,7 +323,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::ShardMoveRequest>,
     ) -> Result<Response<v1::ShardMoveResponse>, Status> {
-        let state = self.state(&request)?;
+        let state = self.confirmed_state(&request).await?;
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let v1::ShardMoveRequest { shard, from, to } = *request.get_ref();
         let detail = format!("from {} to {}", NodeId(from), NodeId(to));
@@ -325,7 +336,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::LeaderTransferRequest>,
     ) -> Result<Response<v1::LeaderTransferResponse>, Status> {
-        self.state(&request)?;
+        self.confirmed_state(&request).await?;
         let v1::LeaderTransferRequest { shard, to } = *request.get_ref();
         let detail = format!("to {}", NodeId(to));
         let pending = self.pending_entry(&request, Action::LeaderTransfer, members::group_name(GroupId(shard)), detail);
@@ -340,7 +351,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         &self,
         request: Request<v1::SnapshotSaveRequest>,
     ) -> Result<Response<Self::SnapshotSaveStream>, Status> {
-        self.state(&request)?;
+        self.confirmed_state(&request).await?;
         let timeout = handler_timeout(request.metadata(), caps::BACKUP_QUORUM_TIMEOUT);
         let slot = self.backup_slots.take(remote_address(request.extensions())).ok_or_else(|| {
             // UNAVAILABLE makes a client with other endpoints try those next.
@@ -352,5 +363,17 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         // The entry comes first, so that no part of a backup leaves unrecorded, and the backup includes it.
         audit::record(&self.cluster, self.entry(&request, Action::BackupSave, String::new(), String::new())).await;
         Ok(self.respond(backup::save(Arc::clone(&self.cluster), timeout, slot)))
+    }
+}
+
+#[tonic::async_trait]
+impl<C: Cluster> Backups for Admin<C> {
+    async fn confirm(
+        &self,
+        request: Request<v1::BackupConfirmRequest>,
+    ) -> Result<Response<v1::BackupConfirmResponse>, Status> {
+        self.confirmed_state(&request).await?;
+        audit::record(&self.cluster, self.entry(&request, Action::BackupStored, String::new(), String::new())).await;
+        Ok(self.respond(v1::BackupConfirmResponse {}))
     }
 }

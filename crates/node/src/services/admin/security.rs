@@ -31,6 +31,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
         request: Request<v1::TokenCreateRequest>,
     ) -> Result<Response<v1::TokenCreateResponse>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
+        self.admin.confirmed_state(&request).await?;
         let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
         let (cluster, access) = (&*self.admin.cluster, Access::of(request.extensions()));
         let v1::TokenCreateRequest { name, role, policies, may_give_back, may_reset, ttl_us, rotate } =
@@ -83,6 +84,7 @@ impl<C: Cluster> security_server::Security for Security<C> {
         request: Request<v1::TokenRevokeRequest>,
     ) -> Result<Response<v1::TokenRevokeResponse>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
+        self.admin.confirmed_state(&request).await?;
         let state = self.admin.current_state_with(&request, Feature::TOKENS).await?;
         let (cluster, access) = (&*self.admin.cluster, Access::of(request.extensions()));
         let request = request.into_inner();

@@ -17,7 +17,7 @@ use super::tests::{FakeCluster, LEADER, fake_cluster, window};
 use super::{Admin, Security};
 use crate::auth::{AuthMode, Gate};
 use crate::caps;
-use crate::control::ControlCommand;
+use crate::control::{ControlAnswer, ControlCommand};
 use crate::random::SystemRandom;
 
 fn services(cluster_version: u32) -> (Arc<FakeCluster>, Security<FakeCluster>) {
@@ -249,4 +249,33 @@ async fn older_cluster_stores_nothing_new_and_names_the_upgrade() {
     let released = ["head", "node/", "shard/", "policy/", "history/"];
     let parts = cluster.state.lock().unwrap().to_parts();
     assert!(parts.keys().all(|name| released.iter().any(|kind| name.starts_with(kind))), "{:?}", parts.keys());
+}
+
+#[tokio::test]
+async fn command_is_refused_if_its_author_is_revoked_before_it_is_applied() {
+    let (cluster, security) = services(crate::control::COMMANDS_VERSION);
+    let token_id = security.token_create(new_token(0)).await.unwrap().into_inner().info.unwrap().id;
+    let fingerprint = bytes::Bytes::from_static(&[7; 32]);
+    let by_token = v1::AuditEntry { token_id, ..Default::default() };
+    let by_certificate = v1::AuditEntry { certificate: fingerprint.clone(), ..Default::default() };
+    for (entry, revocation) in [
+        (by_token, ControlCommand::RevokeTokens(v1::TokenRevokeRequest { name: "ci".into(), id: 0 })),
+        (
+            by_certificate,
+            ControlCommand::RevokeCertificate(v1::RevokedCertificate { fingerprint, ..Default::default() }),
+        ),
+    ] {
+        let command = super::audit::attach(&*cluster, ControlCommand::NodeArrived(LEADER), &entry);
+        assert_eq!(command.required_version(), 5);
+        assert_eq!(
+            super::audit::attach(&*services(4).0, ControlCommand::NodeArrived(LEADER), &entry).required_version(),
+            3
+        );
+        let mut state = cluster.state.lock().unwrap();
+        assert_eq!([state.apply(command.clone()), state.apply(revocation)], [ControlAnswer::Done, ControlAnswer::Done]);
+        let before = state.clone();
+        assert!(matches!(state.apply(command), ControlAnswer::Refused(_)));
+        assert_eq!(*state, before);
+        assert!(state.audit.iter().all(|entry| entry.token_id == 0 && entry.certificate.is_empty()));
+    }
 }

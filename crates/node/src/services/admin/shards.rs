@@ -19,6 +19,7 @@ use crate::services::timeout::handler_timeout;
 impl<C: Cluster> shards_server::Shards for Admin<C> {
     async fn split(&self, request: Request<v1::ShardSplitRequest>) -> Result<Response<v1::ShardSplitResponse>, Status> {
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
+        self.confirmed_state(&request).await?;
         let state = self.current_state(&request).await?;
         let allowed = Feature::SPLITS.ensure_allowed(state.cluster_version);
         allowed.map_err(|disabled| Status::failed_precondition(disabled.to_string()))?;

@@ -28,7 +28,7 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
         &self,
         request: Request<v1::ClusterUpgradeRequest>,
     ) -> Result<Response<v1::ClusterUpgradeResponse>, Status> {
-        let state = self.state(&request)?;
+        let state = self.confirmed_state(&request).await?;
         let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let v1::ClusterUpgradeRequest { version, dry_run } = *request.get_ref();
         let nodes = self.query_status().await.nodes;

@@ -296,6 +296,7 @@ fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Op
             recovers_after_us: us(forfeit.recovers_after),
             suspends_escrow: forfeit.suspends_escrow,
             fraction_ppm: forfeit.fraction_ppm,
+            key_fraction_ppm: Some(forfeit.key_fraction_ppm),
         });
         let limits = [Limit { policy: policy.id, key, cost: Cost::ONE }].into_iter().collect();
         if let Answer::Decision(decision) = shard.evaluate(now, &Check { limits, peek: true, max_delay: None }) {

@@ -187,5 +187,6 @@ fn usage_to_wire(window: &WindowUsage) -> v1::WindowUsage {
         used: window.used,
         limit: window.limit,
         ended: window.has_ended,
+        incomplete: false,
     }
 }

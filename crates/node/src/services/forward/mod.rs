@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status};
 pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::route::Repeat;
 pub(super) use self::send::{Executed, Outgoing, RetrySafety, UNCONFIRMED};
-use super::admin::{Cluster, audit};
+use super::admin::{Cluster, catch_up};
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::ingress::Ingress;
 use super::timeout::handler_timeout;
@@ -91,7 +91,10 @@ impl<C: Cluster> Forwarder<C> {
             return Err(Status::resource_exhausted(problem));
         }
         let (access, share) = (Access::of(request.extensions()), share.map(Arc::new));
-        let call = Call { forwarder: Arc::clone(self), state, access, deadline, share };
+        let mut call = Call { forwarder: Arc::clone(self), state, access, deadline, share };
+        if call.access.is_authenticated() && self.cluster.is_starting() {
+            Box::pin(call.catch_up()).await?;
+        }
         let ended = tokio::spawn(handler(call, request.into_inner())).await;
         let mut response = Response::new(ended.map_err(|_| Status::unknown("the node stopped during the call"))??);
         if let Ok(cluster) = cluster.to_string().parse() {
@@ -128,11 +131,22 @@ impl<C: Cluster> Call<C> {
     }
 
     /// Replaces the call's control state by the newest, so that a caller reads its own changes of the policies.
-    pub(super) async fn catch_up(&mut self) {
-        audit::catch_up(&*self.forwarder.cluster, caps::CATCH_UP_TIMEOUT.min(self.time_left() / 4)).await;
+    pub(super) async fn catch_up(&mut self) -> Result<(), Status> {
+        let limit = caps::CATCH_UP_TIMEOUT.min(self.time_left() / 2);
+        catch_up::before_read(&*self.forwarder.cluster, &self.access, limit).await?;
         if let Some(newest) = self.forwarder.cluster.state() {
             self.state = newest;
         }
+        Ok(())
+    }
+
+    /// Fails unless the control group confirms that the caller of an audited change is not revoked. A client's calls are in
+    /// the data path, which must work without the control group.
+    pub(super) async fn confirm_caller(&self) -> Result<(), Status> {
+        if self.access.is_client() {
+            return Ok(());
+        }
+        Box::pin(catch_up::before_change(&*self.forwarder.cluster, &self.access, self.time_left() / 2)).await
     }
 
     /// Returns the ring hash of `key`.

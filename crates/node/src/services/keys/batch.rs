@@ -72,6 +72,7 @@ pub(super) fn all_or_error<B: Batch>(
 impl<C: Cluster> Call<C> {
     /// Sends each shard its part of `batch`, and follows splits.
     pub(super) async fn write<B: Batch>(&mut self, batch: &B) -> Result<Vec<Written<B::Change>>, Status> {
+        self.confirm_caller().await?;
         let mut written = vec![Written { change: Err(mismatch()), had_lost_attempt: false }; batch.keys().len()];
         let mut unsent: Vec<usize> = (0..written.len()).collect();
         loop {

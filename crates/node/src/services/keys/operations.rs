@@ -39,6 +39,7 @@ impl<C: Cluster> Call<C> {
     pub(super) async fn reset(mut self, request: v1::ResetRequest) -> Result<v1::ResetResponse, Status> {
         let v1::ResetRequest { policy: name, key } = request;
         self.access.permit(Permission::Reset, &name)?;
+        self.confirm_caller().await?;
         check_key(&key)?;
         let policy = self.validated(|state| Ok(policy_named(state, &name)?.id)).await?;
         let mut packer = FramePacker::default();

@@ -122,7 +122,7 @@ impl<C: Cluster> Call<C> {
 
     async fn list_plans(mut self) -> Result<v1::PlanListResponse, Status> {
         self.permit_plans(BTreeSet::new()).await?;
-        self.catch_up().await;
+        self.catch_up().await?;
         let (sizes, policies) = (self.plan_sizes().await?, self.state.policy_defs());
         let is_covered = self.access.scope().plan_filter(policies);
         let mut names = policies.plans();
@@ -162,7 +162,7 @@ impl<C: Cluster> Call<C> {
             v1::UsageListRequest { page_size: page_size(request.page_size), page_token: String::new(), ..request };
         let ask = |cursor| v1::KeysCall { cursor, ..self.request(keys_call::Call::Usage(part.clone())) };
         let usage = self.page(&mut remaining, part.page_size, ask, |reply| (reply.usage, reply.next_cursor)).await?;
-        Ok(v1::UsageResponse { usage, next_page_token: remaining.to_token() })
+        Ok(v1::UsageResponse { usage: mark_gaps(&self.state, usage), next_page_token: remaining.to_token() })
     }
 
     async fn get_usage(mut self, request: v1::NamedKey) -> Result<v1::UsageResponse, Status> {
@@ -172,8 +172,17 @@ impl<C: Cluster> Call<C> {
         let hash = self.hash_of(&request.key);
         let reply =
             self.ask_leader(hash, self.request(keys_call::Call::KeyUsage(request)), Repeat::Allowed).await.reply?;
-        Ok(v1::UsageResponse { usage: reply.usage, next_page_token: String::new() })
+        Ok(v1::UsageResponse { usage: mark_gaps(&self.state, reply.usage), next_page_token: String::new() })
     }
+}
+
+/// Marks the windows that a restore may have taken usage from.
+fn mark_gaps(state: &ControlState, mut usage: Vec<v1::WindowUsage>) -> Vec<v1::WindowUsage> {
+    let gaps = state.gaps();
+    for window in &mut usage {
+        window.incomplete = gaps.iter().any(|gap| window.start_us < gap.end && gap.start < window.end_us);
+    }
+    usage
 }
 
 /// Fails unless the cluster has plans, and all of `names` exist.

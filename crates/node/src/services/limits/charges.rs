@@ -126,6 +126,9 @@ impl<C: Cluster> Call<C> {
         missing_policy: Option<&Status>,
     ) -> Answered<v1::LimitsAdjustResponse> {
         let v1::LimitsAdjustRequest { policy: name, key, units, .. } = request;
+        if *units < 0 {
+            self.confirm_caller().await?;
+        }
         let policy = policy_named(&self.state, name).map_or(NO_POLICY, |policy| policy.id);
         let mut packer = FramePacker::default();
         packer.adjust(0, policy, key.as_bytes(), *units);
@@ -168,9 +171,15 @@ impl<C: Cluster> Call<C> {
             }
             Some(grant)
         };
+        let stamps = || parts().map(|(_, decided)| decided.receipt.stamp.0);
+        // Each part of a reservation expires by its own shard's time, and the handle must not outlast any.
+        let mut issued_us = if kind == Kind::Reservation { stamps().min() } else { stamps().max() };
+        if quorate_core::planted!(HandleOutlivesPart) {
+            issued_us = stamps().max();
+        }
         let contents = v1::HandleContents {
             kind: kind.into(),
-            issued_us: parts().map(|(_, decided)| decided.receipt.stamp.0).max().unwrap_or_default(),
+            issued_us: issued_us.unwrap_or_default(),
             lifetime_us: lifetime.0,
             grants: parts().filter_map(grant).collect(),
             limits: parts().map(|(_, decided)| decided.answer.limits.len() as u32).sum(),

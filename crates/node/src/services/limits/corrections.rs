@@ -1,4 +1,9 @@
 //! The calls that take a handle: refunds, settlements, and the renewal and release of permits.
+//!
+//! A handle may have grants on several shards, and callers may race to spend it in different ways. So the grant that
+//! expires first is corrected first, and its record decides for all.
+//!
+//! Invariant: a call reaches the other grants only if that record holds its own content.
 
 use std::mem::take;
 
@@ -20,20 +25,18 @@ use crate::services::forward::errors::{charged, has_reason, may_have_charged};
 use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
 
 const RELEASE: &str = "release";
+/// The content of a refund. That of a settlement is its amounts.
+const REFUND: &[u8] = b"refund";
 
 impl<C: Cluster> Call<C> {
     pub(super) async fn refund(mut self, mut request: v1::HandleRequest) -> Answered<v1::CorrectionResponse> {
         let contents = self.open(&request.handle, &[Kind::Check, Kind::Reservation], Permission::Refund).await?;
         self.claim_key(&take(&mut request.idempotency_key), "Refund", &request).await?;
-        let refunds = contents.grants.iter().map(|grant| {
-            let command = match contents.kind() {
-                Kind::Reservation => settlement(&contents, grant, |_| 0),
-                _ => Command::Refund(grant.clone()),
-            };
-            let record = self.grant_record(CORRECTION, grant, b"refund", handle::expiry(&contents));
-            self.correct(Outgoing::new(command, RetrySafety::Deduplicated(record)).following(grant.receipt))
-        });
-        all(refunds.collect()).await.map(|results| corrected(&results))
+        let refund = |grant: &v1::Grant| match contents.kind() {
+            Kind::Reservation => settlement(&contents, grant, |_| 0),
+            _ => Command::Refund(grant.clone()),
+        };
+        self.spend(&contents, REFUND, refund).await
     }
 
     pub(super) async fn settle(mut self, mut request: v1::SettleRequest) -> Answered<v1::CorrectionResponse> {
@@ -60,17 +63,45 @@ impl<C: Cluster> Call<C> {
         request.actual.resize(limits, request.actual.first().copied().unwrap_or_default());
         self.claim_key(&take(&mut request.idempotency_key), "Settle", &request).await?;
         let content: Vec<u8> = request.actual.iter().flat_map(|units| units.to_be_bytes()).collect();
-        let settlements = contents.grants.iter().map(|grant| {
-            let actual = |charge: &v1::HashedCharge| request.actual.get(charge.index as usize).copied();
-            let command = settlement(&contents, grant, |charge| actual(charge).unwrap_or(charge.cost));
-            if quorate_core::planted!(HandleRefundsAndSettles) {
-                let record = self.grant_record("settlement", grant, &content, handle::expiry(&contents));
-                return self.correct(Outgoing::new(command, RetrySafety::Deduplicated(record)));
+        let actual =
+            |charge: &v1::HashedCharge| request.actual.get(charge.index as usize).copied().unwrap_or(charge.cost);
+        self.spend(&contents, &content, |grant| settlement(&contents, grant, actual)).await
+    }
+
+    /// Corrects each grant of a handle with its `command`, unless the handle was spent with other `content`.
+    async fn spend(
+        &self,
+        contents: &v1::HandleContents,
+        content: &[u8],
+        command: impl Fn(&v1::Grant) -> Command,
+    ) -> Answered<v1::CorrectionResponse> {
+        let record = |grant| self.grant_record(CORRECTION, grant, content, handle::expiry_of(contents, grant));
+        let correct = |grant| {
+            if quorate_core::planted!(HandleRefundsAndSettles) && content != REFUND {
+                let record = self.grant_record("settlement", grant, content, handle::expiry(contents));
+                return self.correct(Outgoing::new(command(grant), RetrySafety::Deduplicated(record)));
             }
-            let record = self.grant_record(CORRECTION, grant, &content, handle::expiry(&contents));
-            self.correct(Outgoing::new(command, RetrySafety::Deduplicated(record)).following(grant.receipt))
-        });
-        all(settlements.collect()).await.map(|results| corrected(&results))
+            self.correct(
+                Outgoing::new(command(grant), RetrySafety::Deduplicated(record(grant))).following(grant.receipt),
+            )
+        };
+        if quorate_core::planted!(HandleVerdictPerShard) {
+            return all(contents.grants.iter().map(correct).collect()).await.map(|results| corrected(&results));
+        }
+        let mut grants: Vec<&v1::Grant> = contents.grants.iter().collect();
+        grants.sort_by_key(|grant| handle::expiry_of(contents, grant));
+        let Some((&first, others)) = grants.split_first() else { return Ok(corrected(&[])) };
+        let decided = match (correct(first).await, first.charges.first()) {
+            // An overrun without memory stores nothing, and must not keep the other shards from being settled.
+            (Err(full), Some(charge)) if has_reason(&full, trailers::TABLE_FULL) && !others.is_empty() => {
+                self.send(charge.ring_hash, Outgoing::claim(record(first)).following(first.receipt)).await?;
+                Err(full)
+            }
+            (decided, _) => Ok(decided?),
+        };
+        let mut results = all(others.iter().copied().map(correct).collect()).await.map_err(unfinished)?;
+        results.push(decided.map_err(unfinished)?);
+        Ok(corrected(&results))
     }
 
     pub(super) async fn renew(mut self, mut request: v1::HandleRequest) -> Answered<v1::RenewResponse> {
@@ -170,6 +201,12 @@ async fn all<T>(corrections: Vec<impl Future<Output = Result<T, Status>>>) -> Re
     let results = join_all(corrections).await;
     let may_have_changed = results.iter().any(|result| result.as_ref().err().is_none_or(may_have_charged));
     results.into_iter().collect::<Result<_, _>>().map_err(|status| charged(status, may_have_changed))
+}
+
+/// Marks the failure of one shard's correction after the handle has been spent.
+fn unfinished(status: Status) -> Status {
+    let message = format!("the handle is spent, but one of its shards is not corrected: {}", status.message());
+    charged(Status::with_metadata(status.code(), message, status.metadata().clone()), true)
 }
 
 fn corrected(results: &[Executed<u32>]) -> (v1::CorrectionResponse, bool) {

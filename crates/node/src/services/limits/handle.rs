@@ -63,6 +63,17 @@ pub(super) fn expiry(contents: &v1::HandleContents) -> Stamp {
     Stamp(contents.issued_us.saturating_add(contents.lifetime_us))
 }
 
+/// Returns the time from which the shard of `grant` refuses its correction. A settlement would do nothing from then on.
+pub(super) fn expiry_of(contents: &v1::HandleContents, grant: &v1::Grant) -> Stamp {
+    if quorate_core::planted!(HandleOutlivesPart) {
+        return expiry(contents);
+    }
+    match (contents.kind(), grant.receipt) {
+        (Kind::Reservation, Some(receipt)) => Stamp(receipt.stamp_us.saturating_add(contents.lifetime_us)),
+        _ => expiry(contents),
+    }
+}
+
 /// Returns the handle with which `principal` can correct the grants in `contents`.
 pub(super) fn seal(state: &ControlState, principal: &str, contents: v1::HandleContents) -> v1::Handle {
     let contents = v1::HandleContents { owner: owner(state, principal), ..contents };

@@ -44,7 +44,8 @@ fn create_token(cluster: &Cluster, arguments: &str) -> String {
 /// Returns the audit log, oldest first, without the times and addresses.
 async fn audit_log(admin: &Admin) -> Vec<String> {
     let entries = until("the audit log is read", || async { admin.audit(AuditQuery::default()).await.ok() }).await;
-    assert!(entries.iter().all(|entry| entry.from == "127.0.0.1" && entry.at.0 > 0), "{entries:?}");
+    let source = |principal: &str| if principal == "restore" { "" } else { "127.0.0.1" };
+    assert!(entries.iter().all(|entry| entry.from == source(&entry.principal) && entry.at.0 > 0), "{entries:?}");
     let lines = entries.iter().rev().map(|one| [&one.principal, &one.action, &one.target, &one.key, &one.detail]);
     lines.map(|fields| fields.map(String::as_str).join("|")).collect()
 }
@@ -147,6 +148,7 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
         "token:kept|key.give_back|api||1 unit",
         "token:ann|key.reset|api|user-2|",
         "cert:admin|backup.save|||",
+        "cert:admin|backup.stored|||",
     ];
     assert_eq!(audit_log(&admin).await, expected);
     let shown = succeeds(&cluster, None, "audit --principal ann --since 1h -o json").json();
@@ -166,7 +168,11 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
     (0..3).for_each(|node| cluster.kill(node));
     let restored = restored(1, &file);
     let restored_admin = restored.admin();
-    assert_eq!(audit_log(&restored_admin).await, expected);
+    let has_both_marks = || async { Some(audit_log(&restored_admin).await).filter(|log| log.len() > expected.len()) };
+    let log = until("the restore is audited", has_both_marks).await;
+    let [saved @ .., point, restore] = &log[..] else { panic!("{log:?}") };
+    assert_eq!(saved, &expected[..expected.len() - 1], "the backup precedes its own confirmation");
+    assert!(point.starts_with("restore|restore.point|") && restore.starts_with("restore|cluster.restore|"), "{log:?}");
     let tokens = restored_admin.token_list().await.expect("the tokens are listed");
     assert_eq!(tokens.iter().map(|token| &*token.name).collect::<Vec<_>>(), ["kept", "ann"]);
 }

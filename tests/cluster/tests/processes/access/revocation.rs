@@ -1,9 +1,10 @@
 //! Revoked certificates of clients and nodes.
 
 use quorate_client::admin::Admin;
-use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::{healthy, member};
 use quorate_tests::harness::operator::{apply, yearly};
+use quorate_tests::harness::tool::end;
+use quorate_tests::harness::{Cluster, command};
 use quorate_tests::wait::until;
 
 use super::wire::{Caller, UNAUTHENTICATED};
@@ -84,4 +85,41 @@ async fn revoked_certificate_is_refused_by_every_node_and_after_a_restart() {
     assert!(is_revoked(&caller(&cluster, 2, "shop", "client")).await);
     (0..3).for_each(|node| cluster.kill(node));
     assert_eq!(revoked_names(&restored(1, &file).admin()).await, names);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn node_that_was_down_during_a_revocation_passes_on_no_change() {
+    let mut cluster = Cluster::planned(3).with_tls().started();
+    let admin = cluster.init(Some(1)).await;
+    apply(&admin, &yearly("api", 1_000)).await;
+    let (token, dir) = (create_token(&cluster, "leaked --role admin"), cluster.pki().dir().display().to_string());
+    let mut calls = Vec::new();
+    for arguments in ["token create back-door --role admin", "override set api k --limit 5000", "adjust api k -5"] {
+        for (name, token) in [("stolen", None), ("admin", Some(("QUORATE_TOKEN", &token)))] {
+            let mut call = command("quorate");
+            call.envs(cluster.pki().env(name, "admin")).envs(token);
+            call.args(["--endpoints", &cluster.endpoints()[2]]).args(arguments.split(' '));
+            calls.push(call);
+        }
+    }
+    healthy(&admin).await;
+    assert!(cluster.stopped(2).await);
+    succeeds(&cluster, None, &format!("cert revoke stolen --dir {dir}"));
+    succeeds(&cluster, None, "token revoke leaked");
+
+    // The calls reach the restarted node before any other node does.
+    (0..2).for_each(|node| cluster.pause(node));
+    cluster.restart(2);
+    let address = cluster.endpoints().remove(2);
+    until("the node listens", || async { tokio::net::TcpStream::connect(&address).await.ok() }).await;
+    let calls = Vec::from_iter(calls.into_iter().map(|mut call| std::thread::spawn(move || end(&mut call))));
+    tokio::time::sleep(std::time::Duration::from_secs(2)).await;
+    (0..2).for_each(|node| cluster.resume(node));
+    for call in calls {
+        let output = call.join().expect("the tool ends");
+        assert_ne!(output.code, 0, "{output:?}");
+    }
+    healthy(&admin).await;
+    assert_eq!(admin.token_list().await.expect("the tokens"), []);
+    assert!(admin.override_list(None).await.expect("the overrides").is_empty());
 }

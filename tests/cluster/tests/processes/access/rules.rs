@@ -57,6 +57,7 @@ const MANAGES_KEYS: &str = "billing operator admin node";
 const CHECKS: &str = "client operator admin node";
 const READS: &str = "viewer operator admin node";
 const OPERATES: &str = "operator admin node";
+const BACKS_UP: &str = "backup admin node";
 const ADMINISTERS: &str = "admin node";
 /// The IDs of the policies `shop-cart` and `billing`.
 const SHOP: u32 = 1;
@@ -82,16 +83,17 @@ fn roles_for_call(path: &str) -> &'static str {
         ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
         ("Limits", "Authenticate" | "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
         ("Plans", "Assign" | "Unassign") | ("Keys", "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
-        ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList") => READS_USAGE,
+        ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
         | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
         | ("PolicyHistory", "List" | "Get")
         | ("Monitoring", "Activity" | "Diagnostics" | "Memory")
-        | ("Keys", "Top" | "Explain") => READS,
+        | ("Keys", "Top") => READS,
         ("Admin", "PolicyApply" | "PolicyRemove") | ("PolicyHistory", "Commit") | ("Keys", "Reset") => OPERATES,
-        ("Admin", "ClusterInit" | "SnapshotSave" | "NodeRemove" | "NodeDrain" | "ShardMove" | "LeaderTransfer")
+        ("Admin", "SnapshotSave") | ("Backups", "Confirm") => BACKS_UP,
+        ("Admin", "ClusterInit" | "NodeRemove" | "NodeDrain" | "ShardMove" | "LeaderTransfer")
         | ("Shards", "Split")
         | ("Versions" | "Security" | "Certificates", _) => ADMINISTERS,
         ("Peer", _) => "node",
@@ -180,7 +182,7 @@ async fn assert_role_has_exactly_its_rights(caller: &Caller, role: &str) {
     assert_eq!(refusal.contains("needs a node certificate"), role != "node", "{role}: {refusal}");
     for is_framed in [false, true] {
         if !has_role(ANY) {
-            assert!(caller.frames(is_framed).await.is_err_and(|text| text.contains("has the role billing")));
+            assert!(caller.frames(is_framed).await.is_err_and(|text| text.contains(&format!("has the role {role}"))));
             continue;
         }
         let mut stream = caller.frames(is_framed).await.expect("the role may open a stream");

@@ -140,3 +140,45 @@ async fn client_with_patterns_takes_an_outage_share_of_only_those_policies() {
     }
     assert_eq!(shares, [15, 30, 15, 30, 0]);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn team_neither_joins_another_teams_plan_nor_prunes_a_shared_one() {
+    let cluster = Cluster::planned(1).with_tls().started();
+    let admin = cluster.init(Some(1)).await;
+    let plan = |name: &str, limits: &str| format!("\n[[plan]]\nname = '{name}'\n{limits}\n");
+    let plans = plan("pro", "limits.search.limit = 50")
+        + &plan("suite", "limits.search.limit = 60\nlimits.shop.limit = 70000")
+        + &plan("shop-old", "limits.shop.limit = 2");
+    apply(&admin, &(yearly("shop", 1_000) + &yearly("search", 10) + &plans)).await;
+    succeeds(&cluster, None, "plan assign acme suite");
+    let team = create_token(&cluster, "shop --role operator --policy shop*");
+    let file = tempfile::NamedTempFile::new().expect("a file can be made");
+    let run = |command: &str, text: String| {
+        std::fs::write(&file, text).expect("a file can be written");
+        quorate(&cluster, Some(&team), &format!("policy {command} -f {}", file.path().display()))
+    };
+    let plans_of_shop = async || {
+        let (policy, _) = admin.policies().get("shop").await.expect("the policy");
+        Vec::from_iter(policy.plans.iter().map(|limit| format!("{}={:?}", limit.plan, limit.numbers.limit)))
+    };
+
+    for command in ["diff --prune", "apply --prune --dry-run", "apply --prune --yes"] {
+        let pruned = run(command, yearly("shop", 2_000));
+        assert!(
+            pruned.code == 0 && pruned.stdout.contains("shop-old") && !pruned.stdout.contains("suite"),
+            "{pruned:?}"
+        );
+    }
+    assert_eq!(plans_of_shop().await, ["suite=Some(70000)"]);
+    for command in ["apply --dry-run", "apply", "apply --prune --yes"] {
+        let joined = run(command, yearly("shop", 2_000) + &plan("pro", "limits.shop.limit = 5"));
+        assert!(joined.code == 4 && joined.stderr.contains("give your plan another name"), "{joined:?}");
+    }
+    assert_eq!(run("apply", plan("suite", "limits.shop.limit = 80000")).code, 0);
+    assert_eq!(plans_of_shop().await, ["suite=Some(80000)"]);
+
+    let billing = create_token(&cluster, "billing --role billing --policy shop*");
+    succeeds(&cluster, Some(&billing), "override set shop acme --limit 10x");
+    assert_eq!(succeeds(&cluster, None, "check shop acme -o json").json()["limits"][0]["limit"], 800_000);
+    assert_ne!(quorate(&cluster, Some(&billing), "override set search acme --limit 10x").code, 0);
+}

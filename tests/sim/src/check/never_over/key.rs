@@ -15,16 +15,27 @@ pub(super) struct KeyState {
 }
 
 impl KeyState {
-    pub(super) fn new(reference: Key) -> KeyState {
+    pub(super) fn new(mut reference: Key) -> KeyState {
+        reference.upgrade(quorate_core::ShardVersion::NEWEST);
         KeyState { reference, granted: None, largest: None }
     }
 
     /// Applies `update` to both states, and returns its result for the shard's state.
     pub(super) fn update<T>(&mut self, update: impl Fn(&mut Key) -> T) -> T {
         self.granted.as_mut().map(&update);
+        let rule = self.reference.rule();
+        let running = self.largest.filter(|(end, _)| Some(*end) == self.window_end());
         let result = update(&mut self.reference);
+        if self.reference.rule() != rule {
+            // The usage has moved into another window, and with it the limit under which it was granted.
+            self.largest = self.window_end().zip(running.map(|(_, limit)| limit));
+        }
         self.granted.take_if(|granted| *granted == self.reference);
         result
+    }
+
+    fn window_end(&self) -> Option<Time> {
+        self.reference.window_total().map(|(end, _)| end)
     }
 
     /// Records the limit in force for a check, under a policy that takes `callers` limits.

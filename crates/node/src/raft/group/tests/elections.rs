@@ -217,12 +217,21 @@ fn send_append(
     indexes: std::ops::Range<u64>,
     leader_commit: Option<LogId>,
 ) -> impl Future<Output = AppendEntriesResponse> + use<> {
+    try_append(net, term, indexes, leader_commit).map(Result::unwrap)
+}
+
+fn try_append(
+    net: &FakeNetwork,
+    term: u64,
+    indexes: std::ops::Range<u64>,
+    leader_commit: Option<LogId>,
+) -> impl Future<Output = Result<AppendEntriesResponse, String>> + use<> {
     let prev_log_id = indexes.start.checked_sub(1).map(|index| log_id(1, index));
     let entries = indexes.map(|index| RaftEntry::new_blank(log_id(1, index))).collect();
     let vote = Vote::new_committed(term, NodeId(2));
     let body = AppendEntriesRequest::<TypeConfig> { vote, prev_log_id, entries, leader_commit }.encode();
     let response = net.nodes.lock().unwrap()[&NodeId(1)].handle(Call { group: GROUP, kind: Kind::Append, body });
-    response.map(|response| Appended::decode(response.unwrap()).unwrap().response)
+    response.map(|response| Ok(Appended::decode(response?).unwrap().response))
 }
 
 #[tokio::test(start_paused = true)]
@@ -238,7 +247,8 @@ async fn heartbeat_is_answered_during_a_sync_only_if_it_acknowledges_durable_sta
     let current = Vote::new_committed(1, NodeId(2));
     assert_eq!(response(0, 2..2).await, Some(AppendEntriesResponse::HigherVote(current)));
     sleep(caps::HUNG_SYNC_THRESHOLD).await;
-    assert_eq!(response(1, 2..2).await, None, "a hung follower must not count toward a quorum");
+    let refusal = try_append(&net, 1, 2..2, None).await.expect_err("a hung follower must not count toward a quorum");
+    assert!(refusal.contains("disk hangs"), "{refusal}");
 }
 
 #[tokio::test(start_paused = true)]

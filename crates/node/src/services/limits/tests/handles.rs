@@ -1,5 +1,8 @@
 //! Refunds, settlements and permits through their handles.
 
+use std::time::Duration;
+
+use super::cluster::{Delivery, PROMPT};
 use super::*;
 
 pub(super) fn with(handle: &str, idempotency_key: &str) -> Request<v1::HandleRequest> {
@@ -140,4 +143,50 @@ async fn permit_handle_outlasts_renewals_and_releases_only_its_own_permit() {
     cluster.advance(600);
     assert!(!cluster.release(&latest).await);
     assert_eq!((cluster.used("jobs", "a"), cluster.used("api", "a")), (1, 2));
+}
+
+#[tokio::test(start_paused = true)]
+async fn racing_settlement_and_refund_reach_one_verdict_on_both_shards() {
+    let cluster = MemoryCluster::new();
+    let [a, b] = cluster.keys();
+    let handle = cluster.reserve(&[limit("api", &a, 10), limit("api", &b, 10)], None).await.unwrap();
+    // Shard 1 would hear of the settlement first, and shard 2 of the refund.
+    cluster.set_network(|shard, command| {
+        let is_refund = matches!(&command.command, Some(v1::node_command::Command::Settle(it)) if it.actual == [0]);
+        if is_refund == (shard.0 == 1) { Delivery::After(Duration::from_millis(5)) } else { PROMPT }
+    });
+    let (settled, refunded) = tokio::join!(cluster.settle(&handle, &[6]), cluster.refund(&handle));
+    assert_eq!([cluster.used("api", &a), cluster.used("api", &b)], [6, 6]);
+    assert_eq!((settled.unwrap(), &*reason(refunded)), (2, "handle_spent"));
+}
+
+#[tokio::test(start_paused = true)]
+async fn interrupted_settlement_can_be_finished_but_not_refunded() {
+    let cluster = MemoryCluster::new();
+    let [a, b] = cluster.keys();
+    let handle = cluster.reserve(&[limit("api", &a, 10), limit("api", &b, 10)], None).await.unwrap();
+    cluster.set_network(|shard, _| if shard.0 == 2 { Delivery::Unreachable } else { PROMPT });
+    assert!(cluster.settle(&handle, &[6]).await.unwrap_err().metadata().contains_key(trailers::MAY_HAVE_CHARGED));
+    cluster.set_network(|_, _| PROMPT);
+    assert_eq!(reason(cluster.refund(&handle).await), "handle_spent");
+    assert_eq!(cluster.settle(&handle, &[6]).await.unwrap(), 2);
+    assert_eq!([cluster.used("api", &a), cluster.used("api", &b)], [6, 6]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservation_with_a_slow_shard_expires_with_its_first_part() {
+    for (seconds_later, used) in [(5, [1, 1]), (6, [9, 9])] {
+        let cluster = MemoryCluster::new();
+        let [a, b] = cluster.keys();
+        cluster.set_network(|shard, _| if shard.0 == 1 { Delivery::After(Duration::from_millis(20)) } else { PROMPT });
+        let limits = [limit("api", &a, 9), limit("api", &b, 9)];
+        let (handle, ()) = tokio::join!(cluster.reserve(&limits, Some(10_000_000)), async {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+            cluster.advance(4);
+        });
+        cluster.advance(seconds_later);
+        let settled = cluster.settle(&handle.unwrap(), &[1]).await;
+        assert_eq!([cluster.used("api", &a), cluster.used("api", &b)], used);
+        assert_eq!(settled.is_ok(), used == [1, 1]);
+    }
 }

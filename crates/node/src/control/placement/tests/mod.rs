@@ -1,5 +1,7 @@
 //! Tests of the placement planner against a model cluster.
 
+mod repairs;
+
 use std::collections::BTreeSet;
 
 use quorate_core::Ring;
@@ -463,4 +465,14 @@ fn grown_cluster_leaves_no_node_far_above_an_even_share_of_the_leaderships() {
             assert!(loads.iter().all(|load| load * 100 <= even * 145), "{nodes} nodes of {steps:?}: {shards:?}");
         }
     }
+}
+
+#[test]
+fn second_of_two_nodes_can_be_removed_again() {
+    let mut cluster = model(3, 1);
+    cluster.join(2);
+    cluster.settle();
+    cluster.state.apply(ControlCommand::RemoveNode { node: NodeId(2), heir: None, undo: false });
+    cluster.settle();
+    assert_eq!(cluster.spread(), [(1, 3, 3)]);
 }

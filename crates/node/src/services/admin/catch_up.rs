@@ -1,0 +1,71 @@
+//! Brings this node's control state up to date for a call.
+//!
+//! A node that was down or cut off does not know of recent changes, revocations among them. Each of those has an audit
+//! entry, so the node asks the control group's leader for the newest entry, and waits until it has applied that one.
+//! The leader answers only after a quorum has confirmed its leadership, as in Raft's ReadIndex.
+
+use std::time::Duration;
+
+use bytes::Bytes;
+use prost::Message as _;
+use quorate_proto::v1::{self, peer_request::Kind};
+use tokio::time::{sleep, timeout};
+use tonic::Status;
+
+use super::Cluster;
+use crate::auth::Access;
+use crate::caps;
+
+const UNCONFIRMED: &str = "cannot confirm that the credentials are not revoked, because this node has no contact with a \
+    majority of the control group; nothing was changed: retry, or ask another node";
+
+/// Prepares a read: tries for up to `limit` to catch up, so that the caller reads what it wrote through another node.
+/// Fails only if that shows the caller to be revoked.
+pub(crate) async fn before_read(cluster: &impl Cluster, access: &Access, limit: Duration) -> Result<(), Status> {
+    // A node that cannot catch up answers from the state that it has.
+    if access.is_authenticated() && cluster.is_starting() {
+        let _ = timeout(limit, catch_up(cluster)).await;
+    } else if !cluster.leadership().is_self {
+        let _ = timeout(limit, try_catch_up(cluster)).await;
+    }
+    access.ensure_still_valid()
+}
+
+/// Prepares a change: fails unless the control group confirms within `limit` that the caller is not revoked.
+pub(crate) async fn before_change(cluster: &impl Cluster, access: &Access, limit: Duration) -> Result<(), Status> {
+    if access.is_authenticated() {
+        timeout(limit.min(caps::CONFIRM_TIMEOUT), catch_up(cluster))
+            .await
+            .map_err(|_| Status::unavailable(UNCONFIRMED))?;
+    }
+    access.ensure_still_valid()
+}
+
+async fn catch_up(cluster: &impl Cluster) {
+    while try_catch_up(cluster).await.is_none() {
+        sleep(caps::ADMIN_RETRY_DELAY).await;
+    }
+}
+
+async fn try_catch_up(cluster: &impl Cluster) -> Option<()> {
+    let leader = cluster.leadership().leader?;
+    if Some(leader) == cluster.me() {
+        return cluster.confirm_leadership().await.then_some(());
+    }
+    let body = cluster.call(leader, Kind::Status, Bytes::from_static(&[1]), caps::CATCH_UP_TIMEOUT).await.ok()?;
+    // A leader of release 0.1.0 has no audit log.
+    let target = v1::NodeStatus::decode(body).ok()?.security.unwrap_or_default().last_audit_entry;
+    while cluster.state()?.audit_sequence() < target {
+        sleep(caps::CATCH_UP_INTERVAL).await;
+    }
+    Some(())
+}
+
+/// Returns the leader's answer to a node that catches up, or `None` if this node does not lead the control group.
+pub(in crate::services) async fn answer(cluster: &impl Cluster) -> Option<Bytes> {
+    if !cluster.confirm_leadership().await {
+        return None;
+    }
+    let security = v1::SecurityStatus { last_audit_entry: cluster.state()?.audit_sequence(), ..Default::default() };
+    Some(v1::NodeStatus { security: Some(security), ..Default::default() }.encode_to_vec().into())
+}
