@@ -3,8 +3,8 @@
 #   docker compose -f deploy/compose.yaml up -d --wait
 #   curl -d '{"policy": "per-user", "key": "alice"}' http://127.0.0.1:8080/v1/check
 #
-# `--profile full` adds Prometheus, Grafana and Envoy. Nothing here uses TLS or authentication, so ports are published
-# only on loopback. docs/operations/docker.md has the details.
+# `--profile backup` adds daily backups, and `--profile full` also Prometheus, Grafana and Envoy. Nothing here uses TLS
+# or authentication, so ports are published only on loopback. docs/operations/docker.md has the details.
 
 x-restricted: &restricted
   read_only: true
@@ -85,6 +85,26 @@ services:
     depends_on:
       policies: {condition: service_completed_successfully}
 
+  # Takes a backup when it starts and then at each interval, and keeps the newest ones.
+  backup:
+    <<: *quorate
+    profiles: [backup, full]
+    command:
+      - quorate
+      - snapshot
+      - save
+      - --every=${QUORATE_BACKUP_EVERY:-24h}
+      - --keep=${QUORATE_BACKUP_KEEP:-7}
+      - /var/lib/quorate
+    environment:
+      QUORATE_ENDPOINTS: *endpoints
+    volumes: ["backups:/var/lib/quorate"]
+    depends_on:
+      policies: {condition: service_completed_successfully}
+    # The image's health check is for servers, and `up --wait` fails for a running service that disables it.
+    healthcheck:
+      test: [CMD, quorate, --version]
+
   prometheus:
     <<: *restricted
     profiles: [full]
@@ -125,5 +145,6 @@ volumes:
   node1:
   node2:
   node3:
+  backups:
   prometheus:
   grafana:

@@ -195,3 +195,28 @@ tests:
         exp_alerts:
           - exp_labels: {job: shop, policy: api, severity: critical}
             exp_annotations: {summary: Clients decide policy api without the cluster}
+
+  - name: an old backup and a missing one fire, and a node that lags behind does not
+    interval: 5m
+    input_series:
+      - series: quorate_last_backup_timestamp_seconds{job="stopped", instance="a"}
+        values: 60x330
+      - series: quorate_last_backup_timestamp_seconds{job="never", instance="a"}
+        values: 0x330
+      - series: quorate_last_backup_timestamp_seconds{job="daily", instance="a"}
+        values: 60x288 86460x42
+      - series: quorate_last_backup_timestamp_seconds{job="daily", instance="b"}
+        values: 0x330
+    alert_rule_test:
+      - {alertname: QuorateBackupOld, eval_time: 25h, exp_alerts: []}
+      - {alertname: QuorateNoBackup, eval_time: 25h, exp_alerts: []}
+      - alertname: QuorateBackupOld
+        eval_time: 27h
+        exp_alerts:
+          - exp_labels: {job: stopped, severity: warning}
+            exp_annotations: {summary: The last backup is more than 26 hours old}
+      - alertname: QuorateNoBackup
+        eval_time: 27h
+        exp_alerts:
+          - exp_labels: {job: never, severity: warning}
+            exp_annotations: {summary: The cluster has never been backed up}

@@ -73,6 +73,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Node {{ $labels.instance }} has a disk, clock or network problem"
+      - alert: QuorateBackupOld
+        # For a daily schedule.
+        expr: time() - max by (job) (quorate_last_backup_timestamp_seconds > 0) > 26 * 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The last backup is more than 26 hours old"
+      - alert: QuorateNoBackup
+        expr: max by (job) (quorate_last_backup_timestamp_seconds) == 0
+        for: 26h
+        labels: {severity: warning}
+        annotations:
+          summary: "The cluster has never been backed up"
       - alert: QuorateCertificate
         # Shorten the week if your certificates live less than a month.
         expr: >
