@@ -35,9 +35,9 @@ impl OverrideRequest {
     /// Draws an override that takes a key out of the window of a policy whose forfeits are fractions.
     pub fn draw_own_window(random: &mut SmallRng) -> OverrideRequest {
         let mut value = Override::new(format!("{{k0}}{}", random.random_range(0..3)));
-        value.window = Some(secs(random.random_range(4..12)));
+        value.window = Some(secs(random.random_range(4..40)));
         value.reason = format!("{:x}", random.random::<u64>());
-        OverrideRequest { policy: ESCROWED, value, lifetime: Some(Micros(random.random_range(300_000..3_000_000))) }
+        OverrideRequest { policy: ESCROWED, value, lifetime: Some(Micros(random.random_range(300_000..12_000_000))) }
     }
 
     /// Draws an override of a key that the clients use often.

@@ -103,8 +103,10 @@ impl<C: Cluster> Call<C> {
                 Outcome::Failed(status) => Some(status),
                 _ => None,
             });
-            // Any other failure may hide a denial, which would end the check in this round.
-            let failure = failures.min_by_key(|status| has_reason(status, DIVIDED)).cloned();
+            // A divided part or a full shard has no stored answer. Any other failure may hide a denial, which would end the
+            // check in this round, so it takes precedence.
+            let reasons = [DIVIDED, trailers::IDEMPOTENCY_FULL, trailers::TABLE_FULL];
+            let failure = failures.min_by_key(|status| reasons.map(|reason| has_reason(status, reason))).cloned();
             let failure = match failure {
                 Some(failure) => Some(failure),
                 None => match round.record_verdict(Step::Commit).await {

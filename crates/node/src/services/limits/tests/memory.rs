@@ -66,6 +66,25 @@ async fn check_on_two_shards_is_all_or_nothing_whenever_the_memory_fills() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn full_shard_is_not_blamed_while_the_shard_with_the_stored_denial_is_silent() {
+    let cluster = MemoryCluster::new();
+    let [a, b] = cluster.keys();
+    let limits = [limit("bucket", &a, 10), limit("bucket", &b, 101)];
+    let silence = |silent| {
+        cluster.set_network(move |shard, command| {
+            if shard.0 == silent && command.command.is_some() { Delivery::Unreachable } else { PROMPT }
+        });
+    };
+    silence(1);
+    assert!(!is_allowed(&cluster.check(&limits, "k").await.unwrap()));
+    cluster.set_bounds(no_memory());
+    silence(2);
+    assert_eq!(reason(cluster.check(&limits, "k").await), "Unavailable");
+    cluster.set_network(|_, _| PROMPT);
+    assert!(!is_allowed(&cluster.check(&limits, "k").await.unwrap()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn later_round_of_a_check_is_committed_although_the_memory_fills() {
     let cluster = MemoryCluster::new();
     let limits = cluster.keys().map(|key| limit("bucket", &key, 10));
