@@ -112,11 +112,11 @@ async fn node_that_was_down_during_a_revocation_passes_on_no_change() {
     cluster.restart(2);
     let address = cluster.endpoints().remove(2);
     until("the node listens", || async { tokio::net::TcpStream::connect(&address).await.ok() }).await;
-    let calls = Vec::from_iter(calls.into_iter().map(|mut call| std::thread::spawn(move || end(&mut call))));
+    let calls = Vec::from_iter(calls.into_iter().map(|mut call| tokio::task::spawn_blocking(move || end(&mut call))));
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     (0..2).for_each(|node| cluster.resume(node));
     for call in calls {
-        let output = call.join().expect("the tool ends");
+        let output = call.await.expect("the tool ends");
         assert_ne!(output.code, 0, "{output:?}");
     }
     healthy(&admin).await;
