@@ -112,6 +112,7 @@ async fn node_that_was_down_during_a_revocation_passes_on_no_change() {
     cluster.restart(2);
     let address = cluster.endpoints().remove(2);
     until("the node listens", || async { tokio::net::TcpStream::connect(&address).await.ok() }).await;
+    #[expect(clippy::disallowed_methods, reason = "the test waits for real processes, outside the simulator")]
     let calls = Vec::from_iter(calls.into_iter().map(|mut call| tokio::task::spawn_blocking(move || end(&mut call))));
     tokio::time::sleep(std::time::Duration::from_secs(2)).await;
     (0..2).for_each(|node| cluster.resume(node));
