@@ -1,4 +1,4 @@
-//! The README's quick start: `quorated dev`, the CLI and the Rust example.
+//! The quick start: `quorated dev`, the CLI and the Rust example.
 
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
@@ -185,12 +185,12 @@ async fn dev_continues_without_a_corrupt_node_and_can_replace_it() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn readme_example_runs() {
+async fn client_readme_example_runs() {
     let root = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../.."));
-    let readme = fs::read_to_string(root.join("README.md")).expect("there is a README");
+    let readme = fs::read_to_string(root.join("crates/client/README.md")).expect("there is a README");
     let example = fs::read_to_string(root.join("crates/client/examples/quickstart.rs")).expect("there is an example");
     let block = readme
-        .split("```rust\n")
+        .split("```rust,no_run\n")
         .nth(1)
         .and_then(|rest| rest.split("```").next())
         .expect("the README has a Rust block");

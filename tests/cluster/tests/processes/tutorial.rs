@@ -1,10 +1,10 @@
-//! Follows the tutorial and the pages on paid quotas, taking the files, the commands and their output from the page.
-//! Needs `sh` and `curl`.
+//! Follows the README, the tutorial and the pages on paid quotas, taking the files, the commands and their output from
+//! the page. Needs `sh`, `curl` and `python3`.
 //!
 //! | block | what the test does |
 //! |---|---|
 //! | `sh` | starts the cluster or the service, on free ports |
-//! | `toml` | writes the file that the first line names |
+//! | `toml`, `python` | writes the file that the first line names |
 //! | `console` | runs each `$ ` line, and compares its output with the lines below it, in which `…` is any text |
 //! | `text` | nothing: these blocks show output that differs from run to run |
 
@@ -56,10 +56,10 @@ impl Reader {
                         self.start(line).await;
                     }
                 }
-                ("toml", text) => {
+                ("toml" | "python", text) => {
                     let name = text.lines().next().and_then(|line| line.strip_prefix("# "));
                     let file = self.directory.path().join(name.expect("the first line names the file"));
-                    fs::write(file, text).expect("a file can be written");
+                    fs::write(file, self.with_test_ports(text)).expect("a file can be written");
                 }
                 ("console", transcript) => {
                     for step in format!("\n{transcript}").split("\n$ ").skip(1) {
@@ -105,7 +105,7 @@ impl Reader {
         let printed = until_ok("the answer is current", || async {
             let printed = self.shell(&script);
             let is_unexpected = |status| printed.starts_with(status) && !shown.starts_with(status);
-            if is_unexpected("HTTP/1.1 429") || is_unexpected("HTTP/1.1 503") {
+            if ["HTTP/1.1 429", "HTTP/1.1 503", "no decision: 503"].into_iter().any(is_unexpected) {
                 Err(differs(&printed))
             } else {
                 Ok(printed)
@@ -115,12 +115,17 @@ impl Reader {
         if matches(shown.trim(), printed.trim()) { Ok(()) } else { Err(differs(&printed)) }
     }
 
-    /// Runs `script` against the test's ports, and returns what a terminal would show.
-    fn shell(&self, script: &str) -> String {
+    /// Returns `text` with the test's addresses in place of the page's.
+    fn with_test_ports(&self, text: &str) -> String {
         let banner = self.dev().printed();
         let http_api = banner.split_once("/v1/check").and_then(|(before, _)| before.rsplit_once("http://"));
-        let script = script.replace(SERVICE, &self.service_address);
-        let script = script.replace(HTTP_API, http_api.expect("the banner shows the HTTP API").1);
+        let text = text.replace(SERVICE, &self.service_address);
+        text.replace(HTTP_API, http_api.expect("the banner shows the HTTP API").1)
+    }
+
+    /// Runs `script` against the test's ports, and returns what a terminal would show.
+    fn shell(&self, script: &str) -> String {
+        let script = self.with_test_ports(script);
         let programs = binary("quorate").with_file_name("");
         let path = format!("{}:{}", programs.display(), std::env::var("PATH").unwrap_or_default());
         let mut shell = Command::new("sh");
@@ -158,6 +163,23 @@ fn matches(pattern: &str, text: &str) -> bool {
     let Some((start, rest)) = pattern.split_once('…') else { return pattern == text };
     let Some(text) = text.strip_prefix(start) else { return false };
     (0..=text.len()).any(|skipped| text.get(skipped..).is_some_and(|text| matches(rest, text)))
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn readme_commands_get_a_429() {
+    let (mut reader, page) = (Reader::new(), read("README.md"));
+    let block = page.split("```").find_map(|block| block.strip_prefix("console\n$ "));
+    let (line, shown) = block.and_then(|block| block.split_once('\n')).expect("the README shows a command");
+    reader.start("target/release/quorated dev").await;
+
+    // A check can time out on a busy machine, so each attempt starts with an unused key.
+    until_ok("the output is the README's", || async {
+        reader.shell("quorate reset login alice");
+        let printed = reader.shell(line);
+        let grants = printed.matches("HTTP/1.1 200").count();
+        if grants == 5 && matches(shown.trim(), printed.trim()) { Ok(()) } else { Err(printed) }
+    })
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
