@@ -25,7 +25,7 @@ fix:
 book *args:
     mdbook build {{args}}
 
-# Builds release archives with checksums, completions and man pages in target/archives.
+# Builds the release files and their checksums in target/archives; see `just dist --help`.
 dist *args:
     deploy/dist {{args}}
 
@@ -54,13 +54,17 @@ programs:
 
 # Runs Compose through faults, and the Helm chart on a real Kubernetes; see `tests/deploy/chart.py --help`.
 test-deploy:
-    cargo build --profile dist --locked --bins
+    cargo build --profile dist --locked --bin quorated --bin quorate --bin quorate-gateway
     tests/deploy/compose.py target/dist
     tests/deploy/chart.py target/dist
 
 # Installs the programs from their packages and from a git URL, and runs them.
 test-install *args:
     tests/deploy/install {{args}}
+
+# Installs and runs the files of `just dist`: all, or the named parts.
+test-dist *parts:
+    tests/deploy/release "${CARGO_TARGET_DIR:-target}/archives" {{parts}}
 
 # Puts load on a running cluster.
 bench *args:

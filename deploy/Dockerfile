@@ -26,7 +26,8 @@ COPY . /
 FROM ${RUST_IMAGE} AS build
 WORKDIR /source
 COPY . .
-RUN cargo build --profile dist --locked --bins && deploy/image/assemble target/dist /image
+RUN cargo build --profile dist --locked --bin quorated --bin quorate --bin quorate-gateway \
+    && deploy/image/assemble target/dist /image
 
 FROM base AS source
 COPY --from=build /image /
