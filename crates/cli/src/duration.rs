@@ -2,19 +2,20 @@
 
 use std::time::Duration;
 
+use crate::argument_error::ArgumentError;
 use quorate_core::Micros;
 
 /// Parses a nonzero duration such as `250ms`, `10s` or `5m`.
-pub(crate) fn parse_nonzero(text: &str) -> Result<Duration, String> {
+pub(crate) fn parse_nonzero(text: &str) -> Result<Duration, ArgumentError> {
     let micros = parse(text)?;
     if micros.0 == 0 {
-        Err("must be greater than zero".into())
+        Err(ArgumentError::Rule("must be greater than zero".into()))
     } else {
         Ok(Duration::from_micros(micros.0.unsigned_abs()))
     }
 }
 
 /// Parses a duration such as `250ms`, `10s` or `5m`. Accepts `0s`.
-pub(crate) fn parse(text: &str) -> Result<Micros, String> {
-    Micros::parse(text).map_err(|error| error.to_string())
+pub(crate) fn parse(text: &str) -> Result<Micros, ArgumentError> {
+    Micros::parse(text).map_err(ArgumentError::Syntax)
 }

@@ -5,6 +5,7 @@
 //! `quorate_core`.
 
 pub mod args;
+mod argument_error;
 pub mod backtest;
 pub mod bench;
 mod bundle;

@@ -6,6 +6,7 @@ use quorate_client::address;
 use quorate_core::ShardId;
 use quorate_core::caps::CLUSTER_NAME_BYTES;
 
+use crate::argument_error::ArgumentError;
 use crate::exit::{Code, Failure};
 use crate::views::cluster::{NodeView, StatusView};
 
@@ -74,26 +75,28 @@ impl NodeName {
 }
 
 /// Validates a cluster name.
-pub(crate) fn cluster(text: &str) -> Result<String, String> {
+pub(crate) fn cluster(text: &str) -> Result<String, ArgumentError> {
     let letters = text.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
     match letters && (1..=CLUSTER_NAME_BYTES).contains(&text.len()) {
         true => Ok(text.into()),
-        false => Err(format!("must be 1 to {CLUSTER_NAME_BYTES} letters, digits or hyphens")),
+        false => {
+            Err(ArgumentError::Rule(format!("must be 1 to {CLUSTER_NAME_BYTES} letters, digits or hyphens").into()))
+        }
     }
 }
 
 /// Parses a shard number: `7` or `s7`.
-pub(crate) fn shard(text: &str) -> Result<ShardId, String> {
+pub(crate) fn shard(text: &str) -> Result<ShardId, ArgumentError> {
     let number = numbered(text, 's').and_then(|digits| digits.parse().ok());
-    number.map(ShardId).ok_or_else(|| "must be a shard number".into())
+    number.map(ShardId).ok_or_else(|| ArgumentError::Rule("must be a shard number".into()))
 }
 
 /// Parses a shard number, or `control` for the control group (shard 0).
-pub(crate) fn group(text: &str) -> Result<ShardId, String> {
+pub(crate) fn group(text: &str) -> Result<ShardId, ArgumentError> {
     if text.eq_ignore_ascii_case("control") {
         return Ok(ShardId(0));
     }
-    shard(text).map_err(|_| "must be a shard number or `control`".into())
+    shard(text).map_err(|_| ArgumentError::Rule("must be a shard number or `control`".into()))
 }
 
 #[cfg(test)]
@@ -114,7 +117,7 @@ mod tests {
     fn cluster_name_follows_the_rules_that_nodes_enforce() {
         assert_eq!(cluster("eu-2"), Ok("eu-2".into()));
         for bad in ["", "a b", "a_b", "ä", &"a".repeat(65)] {
-            assert_eq!(cluster(bad), Err("must be 1 to 64 letters, digits or hyphens".into()), "{bad:?}");
+            assert_eq!(cluster(bad).unwrap_err().to_string(), "must be 1 to 64 letters, digits or hyphens", "{bad:?}");
         }
     }
 

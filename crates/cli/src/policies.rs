@@ -114,11 +114,11 @@ fn slow_recovery(algorithm: &AlgorithmDef) -> Option<String> {
     }
 }
 
-/// Returns warnings about an `escrow` or `lease` that is valid but probably a mistake.
+/// Returns warnings about settings that are valid but probably a mistake.
 pub(crate) fn option_warnings(policy: &PolicyDef) -> Vec<String> {
     let (field, limit) = policy.algorithm.units();
-    let mut warnings = Vec::new();
-    // A limit of 0 blocks every key on purpose, so neither option matters.
+    let mut warnings = policy.combination_warnings();
+    // A limit of 0 blocks every key on purpose, so the size of its escrow or lease does not matter.
     if limit == 0 {
         return warnings;
     }

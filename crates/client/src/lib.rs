@@ -167,6 +167,8 @@ pub mod layer;
 pub mod limits;
 mod local;
 mod queue;
+#[doc(hidden)]
+pub mod task;
 mod telemetry;
 #[cfg(feature = "testing")]
 pub mod testing;

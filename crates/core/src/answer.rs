@@ -5,6 +5,7 @@
 use smallvec::SmallVec;
 
 use crate::ids::{Index, PolicyId, PolicyVersion, Position, SessionId, ShardId, Term};
+use crate::reasons::Reason;
 use crate::units::{Cost, Micros, Stamp};
 
 /// The result for one limit of a check. `docs/semantics.md` defines each field.
@@ -56,8 +57,10 @@ impl LimitAnswer {
     /// assert_eq!(LimitAnswer { limit: 5, remaining: 0, ..Default::default() }.with_used(8).used(), 8);
     /// ```
     pub fn used(&self) -> u64 {
-        let stated = self.mark.and_then(|mark| u64::try_from(!mark).ok());
-        stated.unwrap_or(self.limit.saturating_sub(self.remaining))
+        match self.mark.map(Mark::decode) {
+            Some(Mark::Used(used)) => used,
+            _ => self.limit.saturating_sub(self.remaining),
+        }
     }
 
     /// Returns the answer of a window with these units [used](Self::used). Set `limit` and `remaining` first.
@@ -70,7 +73,34 @@ impl LimitAnswer {
     }
 
     pub(crate) fn mark_for(&self, used: u64) -> Option<i128> {
-        (used != self.limit.saturating_sub(self.remaining)).then(|| !i128::from(used))
+        (used != self.limit.saturating_sub(self.remaining)).then(|| Mark::Used(used).encode())
+    }
+}
+
+/// The meaning of a [`LimitAnswer::mark`]. Not part of the stable API.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Mark {
+    /// The time at which a leaky bucket's queue drains, in 1/R microseconds. It is never negative.
+    Drains(i128),
+    /// The units that count in a window. They are stored as their bitwise complement.
+    Used(u64),
+}
+
+impl Mark {
+    /// ```
+    /// use quorate_core::Mark;
+    /// assert_eq!([0, -1, -9].map(Mark::decode), [Mark::Drains(0), Mark::Used(0), Mark::Used(8)]);
+    /// ```
+    pub fn decode(mark: i128) -> Mark {
+        u64::try_from(!mark).map_or(Mark::Drains(mark), Mark::Used)
+    }
+
+    fn encode(self) -> i128 {
+        match self {
+            Mark::Drains(time) => time,
+            Mark::Used(used) => !i128::from(used),
+        }
     }
 }
 
@@ -163,6 +193,14 @@ pub enum Refusal {
     Invalid(&'static str),
 }
 
+impl Refusal {
+    /// Returns the reason for an invalid command, if a node has to act on it.
+    #[doc(hidden)]
+    pub fn reason(&self) -> Option<Reason> {
+        if let Refusal::Invalid(text) = self { Reason::of(text) } else { None }
+    }
+}
+
 /// A shard's answer to one command.
 ///
 /// ```
@@ -182,6 +220,14 @@ pub enum Answer {
     Done,
     /// The command was rejected, and nothing was decided.
     Refused(Refusal),
+}
+
+impl Answer {
+    /// Returns whether the command was refused because a split has moved one of its keys.
+    #[doc(hidden)]
+    pub fn is_moved(&self) -> bool {
+        matches!(self, Answer::Refused(refusal) if refusal.reason() == Some(Reason::Moved))
+    }
 }
 
 /// The log position and the time at which a command was decided.

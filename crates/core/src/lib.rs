@@ -35,11 +35,11 @@ pub mod units;
 mod varint;
 mod version;
 
-pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Receipt, Refusal};
+pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Mark, Receipt, Refusal};
 pub use codec::DecodeError;
 pub use codec::entry::EntryError;
 pub use command::{Assign, Bounds, Charge, Check, CommandList, FrameId, Limit, Named, ShardCommand};
-pub use command::{IdempotencyKey, Idempotent, RecordOptions, Retention};
+pub use command::{CheckCommand, CheckKind, IdempotencyKey, Idempotent, LimitOptions, RecordOptions, Retention};
 #[allow(deprecated)]
 pub use compat::names::*;
 pub use digest::Digest;
@@ -53,11 +53,12 @@ pub use policy::{Anchor, Assignment, InvalidAnchor, PlanLimit};
 pub use policy::{PolicyDef, PolicyDefs, PolicyProblems, Portion, SettingValue};
 pub use ring::{HashRange, Ring, RingError};
 pub use shard::escrow::OpenEscrow;
+pub use shard::forfeit::shortfall::ForfeitStatus;
 pub use shard::idempotency::IdempotencyUsage;
-pub use shard::inspect::{ForfeitStatus, KeyStatus, OverridePage};
+pub use shard::inspect::{KeyStatus, OverridePage};
+pub use shard::keys::shares::{Budget, MemoryShare, Owner};
 pub use shard::listing::{Cursor, Page, WindowUsage};
 pub use shard::lookahead::{EarlyDecision, Lookahead, WaitReason};
-pub use shard::shares::{Budget, MemoryShare, Owner};
 pub use shard::snapshot::{CapturedState, SnapshotError, label_snapshot_for_backup, snapshot_range};
 pub use shard::{Shard, Usage};
 pub use units::{Cost, Micros, Rate, Stamp, UnitsError};

@@ -59,3 +59,30 @@ pub const TOO_MANY_ASSIGNMENTS: &str =
     "1000 keys with the same {tag} are already assigned to plans, which is the maximum; use keys without that tag";
 /// An assignment's key is too long, or its secret is not that of the earlier ones.
 pub(crate) const ASSIGNMENT: &str = "the assignment's key is too long, or belongs to another cluster";
+
+/// A reason on which a node acts. [`Refusal`](crate::Refusal) cannot gain variants, so this is the one place that tells
+/// them apart by their constants. Not part of the stable API.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    Moved,
+    PartlyCorrected,
+    KeyReused,
+    HandleSpent,
+    HandleExpired,
+    RecordsFull,
+}
+
+impl Reason {
+    pub(crate) fn of(text: &str) -> Option<Reason> {
+        Some(match text {
+            MOVED => Reason::Moved,
+            PARTLY_CORRECTED => Reason::PartlyCorrected,
+            KEY_REUSED => Reason::KeyReused,
+            HANDLE_SPENT => Reason::HandleSpent,
+            HANDLE_EXPIRED => Reason::HandleExpired,
+            KEYS_FULL | HANDLES_FULL => Reason::RecordsFull,
+            _ => return None,
+        })
+    }
+}

@@ -1,42 +1,8 @@
-//! The limits and timeouts of the listeners, and of the files that the process reads.
+//! The limits and timeouts of the process, its rules and its outbound connections.
 
 use std::time::Duration;
 
-/// The size of a request's line and headers.
-pub(crate) const HEADER_BYTES: usize = 64 << 10;
-/// The number of headers of an HTTP/1 request.
-pub(crate) const HEADERS: usize = 256;
-/// The concurrent requests of one HTTP/2 connection.
-pub(crate) const STREAMS: u32 = 1024;
-/// The concurrent requests of one listener.
-pub(crate) const REQUESTS: usize = 16_384;
-/// The memory of one listener's unfinished request bodies, apart from the first [`SMALL_BODY_BYTES`] of each.
-pub(crate) const UNFINISHED_BODY_BYTES: usize = 64 << 20;
-/// The size of a body that is always accepted.
-pub(crate) const SMALL_BODY_BYTES: usize = 4 << 10;
-/// The connections of the debug listener, and of the Prometheus listener.
-pub(crate) const DEBUG_CONNECTIONS: usize = 64;
-/// The default number of connections of the HTTP listener, and of the gRPC listener.
-pub(crate) const CONNECTIONS: u32 = 8192;
-/// The open files that are kept for the cluster, the configuration and the debug listeners.
-pub(crate) const RESERVED_FILES: u64 = 384;
-/// The connections that the kernel queues until they are accepted.
-pub(crate) const BACKLOG: u32 = 4096;
-
-/// The time for a TLS handshake, and then for the headers of a connection's first request.
-pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time for a request's body.
-pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(10);
-/// The time that an HTTP connection may go without a request. Proxies close theirs sooner, so they never race with it.
-pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
-/// The time that a closing connection gets to send its last response.
-pub(crate) const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
-/// The time between the HTTP/2 pings that find dead peers.
-pub(crate) const PING_INTERVAL: Duration = Duration::from_secs(300);
-/// The pause after a failed `accept`, which usually means that the process is out of files.
-pub(crate) const ACCEPT_RETRY_INTERVAL: Duration = Duration::from_millis(100);
-/// The longest duration that a setting may state.
-pub(crate) const LONGEST_SETTING: Duration = Duration::from_secs(366 * 86_400);
+pub(crate) use quorate_http::caps::{CLOSE_TIMEOUT, CONNECTIONS, LONGEST_SETTING, RELOAD_INTERVAL};
 
 /// The time between looks at the parts that decide the gateway's health.
 pub(crate) const HEALTH_INTERVAL: Duration = Duration::from_millis(50);
@@ -46,15 +12,7 @@ pub(crate) const HEALTHCHECK_TIMEOUT: Duration = Duration::from_secs(3);
 pub(crate) const CONNECT_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// The time between further such reports.
 pub(crate) const CONNECT_REPORT_INTERVAL: Duration = Duration::from_secs(5);
-/// The time that the clients get at exit to return their leases.
-pub(crate) const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The shortest time between two log lines about the same kind of failed request.
-pub(crate) const LOG_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The size of a rules file or a PEM file.
-pub(crate) const FILE_BYTES: u64 = 1 << 20;
-/// The time between reads of those files.
-pub(crate) const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// The rules in a rules file.
 pub(crate) const RULES: usize = 1024;
 /// The pairs of values that are compared to find rules that an earlier one hides.

@@ -2,10 +2,8 @@
 
 use std::fmt::Display;
 use std::io;
-use std::path::PathBuf;
 
 use quorate_core::policy::file::Problem;
-use quorate_tls::format_time;
 
 use crate::values::InvalidSetting;
 
@@ -13,24 +11,18 @@ use crate::values::InvalidSetting;
 pub(crate) enum Error {
     #[error(transparent)]
     Setting(#[from] InvalidSetting),
-    #[error("cannot read {}: {source}", path.display())]
-    Read { path: PathBuf, source: io::Error },
     #[error("{}", lines(.0))]
     Rules(Vec<Problem>),
     #[error(transparent)]
     Envoy(#[from] crate::envoy::ConfigError),
     #[error(transparent)]
-    Api(#[from] crate::http::SetupError),
+    Api(#[from] quorate_http::api::SetupError),
     #[error(transparent)]
     Client(#[from] quorate_client::Error),
     #[error(transparent)]
     Tls(#[from] quorate_tls::Error),
-    #[error("the certificate file {} expired at {}; issue a new one", path.display(), format_time(*at))]
-    Expired { path: PathBuf, at: i64 },
-    #[error("the certificate file {} is not valid before {}; check the clock", path.display(), format_time(*at))]
-    NotValidYet { path: PathBuf, at: i64 },
-    #[error("cannot listen on {address}: {source}; change {setting}")]
-    Listen { address: String, setting: &'static str, source: io::Error },
+    #[error(transparent)]
+    Server(#[from] quorate_http::error::Error),
     #[error("cannot {action}: {source}")]
     Io { action: String, source: io::Error },
     #[error("the gateway at {0} is not ready")]

@@ -9,6 +9,8 @@ use http::StatusCode;
 use http::header::CONTENT_TYPE;
 use quorate_client::admin::ClusterPin;
 use quorate_client::layer::Responder;
+use quorate_http::api::{Api, Options};
+use quorate_http::metrics::Recorder;
 use sd_notify::NotifyState;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::sync::watch;
@@ -21,9 +23,8 @@ use crate::envoy::Rls;
 use crate::error::Error;
 use crate::forward_auth::ForwardAuth;
 use crate::health::Health;
-use crate::http::{Api, Options};
 use crate::listen::{self, Routes};
-use crate::metrics::{self, Recorder};
+use crate::metrics;
 use crate::settings::Settings;
 use crate::traces::Traces;
 
@@ -72,8 +73,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     let (stop, stopped) = watch::channel(());
     let mut servers = JoinSet::new();
     for (server, listener) in listen::bind(&settings.listeners, routes, traces.as_ref()).await? {
-        let mut stopped = stopped.clone();
-        servers.spawn(server.run(listener, async move { _ = stopped.changed().await }));
+        servers.spawn(server.run_until(listener, stopped.clone()));
     }
     notify(NotifyState::Ready);
 

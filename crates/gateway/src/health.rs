@@ -8,8 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use axum::Router;
-use axum::routing::any;
-use http::StatusCode;
+use quorate_http::server::probes;
 use tonic_health::ServingStatus;
 use tonic_health::pb::health_server::HealthServer;
 use tonic_health::server::{HealthReporter, HealthService};
@@ -47,14 +46,9 @@ impl Health {
         true
     }
 
-    /// Returns `/healthcheck`, for readiness, and `/livez`, which passes as long as the process answers.
     pub(crate) fn routes(&self) -> Router {
         let is_ready = Arc::clone(&self.is_ready);
-        let readiness = move || {
-            let failing = (StatusCode::INTERNAL_SERVER_ERROR, "not ready");
-            std::future::ready(if is_ready.load(Ordering::Relaxed) { (StatusCode::OK, "OK") } else { failing })
-        };
-        Router::new().route("/healthcheck", any(readiness)).route("/livez", any(async || "OK"))
+        probes(Arc::new(move || is_ready.load(Ordering::Relaxed)))
     }
 
     pub(crate) fn grpc(&self) -> HealthServer<HealthService> {

@@ -5,20 +5,21 @@
 
 // Each module imports only from its own line and later ones:
 //
-//   commands, fuzzing                    the command line; entry points for the fuzzer
+//   commands, fuzzing, embed             the command line; entry points for the fuzzer, and for other programs
 //   gateway, listen                      assembly, startup and shutdown
 //   settings                             flags and environment variables
-//   envoy, http, forward_auth            the three interfaces
-//   server, health, connect              listeners; health checks; the wait for the cluster
+//   envoy, forward_auth                  two of the interfaces; the HTTP API and the server are in `quorate-http`
+//   health, connect                      health checks; the wait for the cluster
 //   traces                               OpenTelemetry
-//   reload, metrics, outbound            files that are followed; metrics; connections to other servers
-//   header, throttle, values, caps       small shared helpers
+//   metrics, outbound                    metrics; connections to other servers
+//   values, caps                         small shared helpers
 //
 // `error` wraps the errors of all of them.
 
 mod caps;
 mod commands;
 mod connect;
+mod embed;
 pub mod envoy;
 mod error;
 mod forward_auth;
@@ -26,19 +27,19 @@ mod forward_auth;
 #[doc(hidden)]
 pub mod fuzzing;
 mod gateway;
-mod header;
 mod health;
-pub mod http;
 mod listen;
 mod metrics;
 mod outbound;
-mod reload;
-mod server;
 mod settings;
-mod throttle;
 mod traces;
 mod values;
 
 #[doc(hidden)]
 pub use commands::main;
-pub use server::serve_router;
+pub use embed::serve_router;
+
+/// The HTTP/JSON API under `/v1/`, and its OpenAPI document.
+pub mod http {
+    pub use crate::embed::{Api, Options, SetupError};
+}

@@ -1,12 +1,13 @@
 //! Opens the listeners that the settings ask for, and says in the log who can use each.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
+use quorate_http::server::{Acceptor, Listener, Server, connection_limit};
 
 use crate::caps;
 use crate::error::Error;
-use crate::server::{Acceptor, Listener, Server, connection_limit};
 use crate::settings::Listeners;
 use crate::traces::Traces;
 
@@ -53,7 +54,8 @@ pub(crate) async fn bind(
     let (mut http, mut grpc) =
         (Server::new("http", routes.http, connections), Server::new("grpc", routes.grpc, connections));
     (http.tls, grpc.tls) = acceptors(settings).await?;
-    (http.traces, grpc.traces) = (traces.cloned(), traces.cloned());
+    http.traces = traces.map(|traces| Arc::new(traces.clone()) as _);
+    grpc.traces = http.traces.clone();
     let or_never = |limit: Duration| if limit.is_zero() { caps::LONGEST_SETTING } else { limit };
     grpc.max_age = or_never(settings.grpc_max_connection_age);
     grpc.grace = or_never(settings.grpc_max_connection_age_grace);

@@ -4,19 +4,15 @@ use std::io;
 use std::sync::Arc;
 
 use hyper_util::rt::TokioIo;
+use quorate_http::server::Io;
 use quorate_tls::{HandshakeError, Tls};
 use rustls::pki_types::ServerName;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
 use crate::caps;
 use crate::values::{FileSetting, InvalidSetting, identity_files};
-
-pub(crate) trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
 
 /// A server, and the way to reach it.
 #[derive(Clone, Debug)]

@@ -122,8 +122,17 @@ impl Tls {
     }
 
     fn with_identity(self, certificate: Source, key: Source) -> Result<Tls, Error> {
-        let ca = Input { first: self.0.config.load().files.ca.clone(), ..self.0.ca.clone() };
-        Tls::load(self.0.usage.clone(), ca, Some(Input::pair(certificate, key)?))
+        Tls::load(self.0.usage.clone(), self.current_ca(), Some(Input::pair(certificate, key)?))
+    }
+
+    /// Returns a caller's configuration that trusts the same CAs, and presents no certificate.
+    #[doc(hidden)]
+    pub fn without_identity(&self) -> Result<Tls, Error> {
+        Tls::load(Usage::Caller, self.current_ca(), None)
+    }
+
+    fn current_ca(&self) -> Input {
+        Input { first: self.0.config.load().files.ca.clone(), ..self.0.ca.clone() }
     }
 
     /// Loads the files of a node, which both accepts and opens connections.

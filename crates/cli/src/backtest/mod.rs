@@ -176,7 +176,7 @@ impl Job {
         }
         if let Some(name) = names.iter().find(|name| !file.defs.iter().any(|policy| policy.name == **name)) {
             let known = file.defs.iter();
-            return Err(RunError::UnknownPolicy(replay::unknown_policy(name, known)));
+            return Err(RunError::UnknownPolicy(replay::unknown_policy(name, known).to_string()));
         }
         if !names.is_empty() {
             file.defs.retain(|policy| names.contains(&policy.name));
@@ -187,9 +187,9 @@ impl Job {
 
     fn install(&self, file: &PolicyFile) -> Result<Replay, BacktestError> {
         let rejected = |line, message| BacktestError::Trace { file: self.policies.clone(), line, message };
-        let mut replay = Replay::new(file.defs.clone()).map_err(|message| rejected(1, message))?;
+        let mut replay = Replay::new(file.defs.clone()).map_err(|error| rejected(1, error.to_string()))?;
         for spec in &file.overrides {
-            replay.set_override(Stamp(0), spec).map_err(|message| rejected(spec.line, message))?;
+            replay.set_override(Stamp(0), spec).map_err(|error| rejected(spec.line, error.to_string()))?;
         }
         Ok(replay)
     }

@@ -8,17 +8,52 @@ use std::sync::Arc;
 
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::{
-    Answer, Assign, Assignment, Bounds, Charge, Check, Cost, Decision, Fingerprint, HashRange, Index, Limit,
-    LimitAnswer, Micros, Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, Receipt,
-    Refusal, RingSecret, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
+    Answer, Assign, Assignment, Bounds, Charge, Check, CheckKind, Cost, Decision, EntryError, Fingerprint, HashRange,
+    Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId,
+    PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard, ShardCommand, ShardEntry, ShardId,
+    ShardVersion, Stamp, TableSecret, Term, caps,
 };
 
 use super::caps::LISTED_NAMES;
+use super::error::RunError;
 use super::sort::Record;
 use super::trace::NamedLimit;
 
 const RING: RingSecret = RingSecret(*b"a backtest: ring");
 const TABLE: TableSecret = TableSecret(*b"a backtest: keys");
+
+/// The reason why an event cannot be replayed.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ReplayError {
+    #[error("unknown {kind} {name:?}; known {kinds}: {known}")]
+    Unknown { kind: &'static str, kinds: &'static str, name: String, known: String },
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(transparent)]
+    Entry(#[from] EntryError),
+    #[error(transparent)]
+    Override(#[from] PolicyProblems),
+    #[error("policy {name:?}: {problems}")]
+    Policy { name: String, problems: PolicyProblems },
+    #[error("{0}")]
+    Plan(String),
+    #[error("the shard returned no decision")]
+    NoDecision,
+}
+
+impl From<ReplayError> for RunError {
+    fn from(error: ReplayError) -> Self {
+        RunError::Replay(error.to_string())
+    }
+}
+
+impl ReplayError {
+    fn unknown<'a>(kind: &'static str, kinds: &'static str, name: &str, known: impl Iterator<Item = &'a str>) -> Self {
+        let known: Vec<&str> = known.take(LISTED_NAMES).collect();
+        let known = if known.is_empty() { "none".into() } else { known.join(", ") };
+        ReplayError::Unknown { kind, kinds, name: name.chars().take(128).collect(), known }
+    }
+}
 
 /// The limits and the windows that the caller of a check supplies. Each list is empty, or has an element per limit.
 pub(super) type Supplied = (Vec<Option<u64>>, Vec<Option<Micros>>);
@@ -68,7 +103,7 @@ pub(super) struct CheckOutcome {
 
 impl Replay {
     /// Creates a shard with `policies` installed.
-    pub(super) fn new(policies: Vec<PolicyDef>) -> Result<Replay, String> {
+    pub(super) fn new(policies: Vec<PolicyDef>) -> Result<Replay, ReplayError> {
         let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         shard.sweep_by_commands_only();
         let mut replay = Replay { shard, last_index: 0, index_by_name: HashMap::new() };
@@ -95,7 +130,7 @@ impl Replay {
     }
 
     /// Like [`find`](Self::find), with an error that lists the policies.
-    fn get(&self, name: &str) -> Result<&PolicyDef, String> {
+    fn get(&self, name: &str) -> Result<&PolicyDef, ReplayError> {
         self.find(name).ok_or_else(|| unknown_policy(name, self.policies().iter()))
     }
 
@@ -111,33 +146,32 @@ impl Replay {
         (result.receipt, result.answer)
     }
 
-    /// Applies a command. A rejection becomes an error message.
-    fn apply(&mut self, at: Stamp, command: &ShardCommand) -> Result<Answer, String> {
+    /// Applies a command. Fails if the shard refuses it.
+    fn apply(&mut self, at: Stamp, command: &ShardCommand) -> Result<Answer, ReplayError> {
         match self.submit(at, command) {
-            (_, Answer::Refused(refusal)) => Err(refusal.to_string()),
+            (_, Answer::Refused(refusal)) => Err(refusal.into()),
             (_, answer) => Ok(answer),
         }
     }
 
     /// Like [`apply`](Self::apply), for an entry that is not a batch of commands.
-    fn apply_entry(&mut self, entry: &ShardEntry) -> Result<(), String> {
+    fn apply_entry(&mut self, entry: &ShardEntry) -> Result<(), ReplayError> {
         self.last_index += 1;
-        let applied = self.shard.apply_log_entry(Term(1), Index(self.last_index), entry, true);
-        let applied = applied.map_err(|error| error.to_string())?;
+        let applied = self.shard.apply_log_entry(Term(1), Index(self.last_index), entry, true)?;
         match applied.groups.iter().flatten().next().map(|result| &result.answer) {
-            Some(Answer::Refused(refusal)) => Err(refusal.to_string()),
+            Some(Answer::Refused(refusal)) => Err(refusal.clone().into()),
             _ => Ok(()),
         }
     }
 
     /// Forfeits the escrow, as a leader does that finds it open.
-    pub(super) fn forfeit(&mut self, stamp: Stamp) -> Result<(), String> {
+    pub(super) fn forfeit(&mut self, stamp: Stamp) -> Result<(), ReplayError> {
         self.apply_entry(&ShardEntry::OpenEscrow { stamp })?;
         self.apply_entry(&ShardEntry::Forfeit { stamp })
     }
 
     /// Installs `policies`, replacing those with the same names. Returns warnings about key state that is discarded.
-    pub(super) fn install(&mut self, at: Stamp, policies: Vec<PolicyDef>) -> Result<Vec<String>, String> {
+    pub(super) fn install(&mut self, at: Stamp, policies: Vec<PolicyDef>) -> Result<Vec<String>, ReplayError> {
         let (mut all, mut warnings) = (self.policies().to_vec(), Vec::new());
         for policy in policies {
             let index = *self.index_by_name.entry(policy.name.clone()).or_insert(all.len());
@@ -157,39 +191,32 @@ impl Replay {
     }
 
     /// Sets or replaces a key's override, or removes it if `spec` sets nothing. No tokens are added.
-    pub(super) fn set_override(&mut self, at: Stamp, spec: &OverrideSpec) -> Result<(), String> {
+    pub(super) fn set_override(&mut self, at: Stamp, spec: &OverrideSpec) -> Result<(), ReplayError> {
         let target = self.get(&spec.policy)?;
         let (policy, key) = (target.id, fingerprint(target.id, &spec.value.key));
         if spec.value.is_empty() {
             return self.apply(at, &ShardCommand::RemoveOverride { policy, key }).map(drop);
         }
-        target.validate_override(&spec.value).map_err(|problems| problems.to_string())?;
+        target.validate_override(&spec.value)?;
         let value = Arc::new(spec.value.clone());
         self.apply(at, &ShardCommand::SetOverride { policy, key, value, top_up: false }).map(drop)
     }
 
     /// Replaces a key's assignment, or removes it if the plan's name is empty. No tokens are added.
-    pub(super) fn assign(&mut self, at: Stamp, assignment: Assignment) -> Result<(), String> {
+    pub(super) fn assign(&mut self, at: Stamp, assignment: Assignment) -> Result<(), ReplayError> {
         let plans = self.shard.policy_defs().plans();
         let change = match &*assignment.plan {
             "" => Assign::remove(&RING, &TABLE, assignment.key),
             plan if plans.contains(plan) => Assign::set(&RING, &TABLE, assignment),
-            plan => {
-                let (plan, known) =
-                    (String::from_iter(plan.chars().take(128)), Vec::from_iter(plans.into_iter().take(LISTED_NAMES)));
-                return Err(format!(
-                    "unknown plan {plan:?}; known plans: {}",
-                    if known.is_empty() { "none".into() } else { known.join(", ") }
-                ));
-            }
+            plan => return Err(ReplayError::unknown("plan", "plans", plan, plans.iter().copied())),
         };
         self.apply(at, &change.into()).map(drop)
     }
 
     /// Adds or replaces a plan.
-    pub(super) fn set_plan(&mut self, at: Stamp, plan: &PlanSpec) -> Result<(), String> {
+    pub(super) fn set_plan(&mut self, at: Stamp, plan: &PlanSpec) -> Result<(), ReplayError> {
         let mut policies = self.policies().to_vec();
-        plan.apply_to(&mut policies).map_err(|problem| problem.message)?;
+        plan.apply_to(&mut policies).map_err(|problem| ReplayError::Plan(problem.message))?;
         policies.iter().try_for_each(validate_plans)?;
         self.install(at, policies).map(drop)
     }
@@ -202,17 +229,17 @@ impl Replay {
         key: &str,
         units: i64,
         window: Option<Micros>,
-    ) -> Result<LimitAnswer, String> {
+    ) -> Result<LimitAnswer, ReplayError> {
         let policy = self.get(policy)?.id;
         match self.apply(at, &ShardCommand::Adjust { policy, key: fingerprint(policy, key), units, window })? {
             Answer::Decision(decision) => decision.limits.into_iter().next(),
             _ => None,
         }
-        .ok_or_else(|| "the shard returned no result for the adjustment".into())
+        .ok_or(ReplayError::NoDecision)
     }
 
     /// Renews the permits of a check. Returns false if none of them still counts.
-    pub(super) fn renew(&mut self, at: Stamp, granted: Option<Granted>) -> Result<bool, String> {
+    pub(super) fn renew(&mut self, at: Stamp, granted: Option<Granted>) -> Result<bool, ReplayError> {
         let Some(Granted { receipt, charges, .. }) = granted else {
             return self.apply(at, &ShardCommand::Tick).map(|_| false);
         };
@@ -221,17 +248,17 @@ impl Replay {
 
     /// Checks one request against the policy with the index `policy`. The request's limit counts only if the policy
     /// accepts one. Returns `None` if the cost is above the policy's `max_cost`.
-    pub(super) fn check_request(&mut self, policy: usize, request: &Record<'_>) -> Result<Option<Decision>, String> {
+    pub(super) fn check_request(
+        &mut self,
+        policy: usize,
+        request: &Record<'_>,
+    ) -> Result<Option<Decision>, ReplayError> {
         let caller_limit = request.limit.filter(|_| self.policies()[policy].caller_limit);
         let (policy, cost) = (self.policies()[policy].id, Cost::exact(request.value).unwrap_or(Cost::MAX));
         let limits = [Limit { policy, key: fingerprint(policy, request.key), cost }].into();
         let check = Check { limits, peek: false, max_delay: None };
-        let command = match caller_limit {
-            Some(_) => {
-                ShardCommand::CheckWithLimits { check, limits: vec![caller_limit], ttl: None, windows: Vec::new() }
-            }
-            None => ShardCommand::Check(check),
-        };
+        let options = LimitOptions { limit: caller_limit, ..LimitOptions::default() };
+        let command = ShardCommand::from_check(check, CheckKind::Check, &[options]);
         decision(self.submit(Stamp(request.order as i64), &command).1)
     }
 
@@ -240,19 +267,16 @@ impl Replay {
         &mut self,
         at: Stamp,
         named: Vec<NamedLimit>,
-        (mut caller_limits, windows): Supplied,
+        (caller_limits, windows): Supplied,
         peek: bool,
         max_delay: Option<Micros>,
-    ) -> Result<CheckResult, String> {
+    ) -> Result<CheckResult, ReplayError> {
         let limits = named.iter().map(|limit| self.limit(limit)).collect::<Result<_, _>>()?;
         let check = Check { limits, peek, max_delay };
-        caller_limits.resize(caller_limits.len().max(windows.len()), None);
-        let (receipt, answer) = match caller_limits.is_empty() {
-            true => self.submit(at, &ShardCommand::Check(check)),
-            false => {
-                self.submit(at, &ShardCommand::CheckWithLimits { check, limits: caller_limits, windows, ttl: None })
-            }
-        };
+        let mut options = vec![LimitOptions::default(); named.len()];
+        options.iter_mut().zip(caller_limits).for_each(|(options, limit)| options.limit = limit);
+        options.iter_mut().zip(windows).for_each(|(options, window)| options.window = window);
+        let (receipt, answer) = self.submit(at, &ShardCommand::from_check(check, CheckKind::Check, &options));
         let limits = merge_duplicates(named);
         let Some(decision) = decision(answer)? else { return Ok(CheckResult::Refused(self.refused(limits))) };
         let charged = decision.limits.iter().filter(|answer| answer.charged);
@@ -278,13 +302,13 @@ impl Replay {
         limits.into_iter().filter_map(refused).collect()
     }
 
-    fn limit(&self, named: &NamedLimit) -> Result<Limit, String> {
+    fn limit(&self, named: &NamedLimit) -> Result<Limit, ReplayError> {
         let policy = self.get(&named.policy)?.id;
         Ok(Limit { policy, key: fingerprint(policy, &named.key), cost: named.cost })
     }
 
     /// Refunds the part of a charge that has not expired. If `granted` is `None`, only advances time to `at`.
-    pub(super) fn refund(&mut self, at: Stamp, granted: Option<Granted>) -> Result<(), String> {
+    pub(super) fn refund(&mut self, at: Stamp, granted: Option<Granted>) -> Result<(), ReplayError> {
         let command = granted.map_or(ShardCommand::Tick, |Granted { receipt, at, charges }| ShardCommand::Refund {
             receipt,
             at,
@@ -295,12 +319,12 @@ impl Replay {
 }
 
 /// Checks that a policy's plans suit it.
-pub(super) fn validate_plans(policy: &PolicyDef) -> Result<(), String> {
+pub(super) fn validate_plans(policy: &PolicyDef) -> Result<(), ReplayError> {
     match policy.plans.is_empty() {
         true => Ok(()),
-        false => {
-            policy.validate_up_to(caps::EXACT_UNITS).map_err(|problems| format!("policy {:?}: {problems}", policy.name))
-        }
+        false => policy
+            .validate_up_to(caps::EXACT_UNITS)
+            .map_err(|problems| ReplayError::Policy { name: policy.name.clone(), problems }),
     }
 }
 
@@ -309,20 +333,18 @@ fn fingerprint(policy: PolicyId, key: &str) -> Fingerprint {
 }
 
 /// Returns the decision of a check, or `None` if its cost is above a `max_cost`.
-fn decision(answer: Answer) -> Result<Option<Decision>, String> {
+fn decision(answer: Answer) -> Result<Option<Decision>, ReplayError> {
     match answer {
         Answer::Decision(decision) => Ok(Some(decision)),
         Answer::Refused(Refusal::CostAboveMax { .. }) => Ok(None),
-        Answer::Refused(refusal) => Err(refusal.to_string()),
-        _ => Err("the shard returned no decision for the check".into()),
+        Answer::Refused(refusal) => Err(refusal.into()),
+        _ => Err(ReplayError::NoDecision),
     }
 }
 
-/// Returns the message for a policy `name` that is not among `known`.
-pub(super) fn unknown_policy<'a>(name: &str, known: impl Iterator<Item = &'a PolicyDef>) -> String {
-    let names: Vec<&str> = known.map(|policy| policy.name.as_str()).take(LISTED_NAMES).collect();
-    let name: String = name.chars().take(128).collect();
-    format!("unknown policy {name:?}; known policies: {}", names.join(", "))
+/// Returns the error for a policy `name` that is not among `known`.
+pub(super) fn unknown_policy<'a>(name: &str, known: impl Iterator<Item = &'a PolicyDef>) -> ReplayError {
+    ReplayError::unknown("policy", "policies", name, known.map(|policy| policy.name.as_str()))
 }
 
 /// Merges limits with the same policy and key as the shard does: the first keeps its position and the costs add up.

@@ -155,13 +155,13 @@ impl Search<'_> {
         while largest > 0 && self.spec_with(largest).validate_up_to(caps::EXACT_UNITS).is_err() {
             largest /= 2;
         }
-        let mut replay = Replay::new(vec![self.spec_with(largest)]).map_err(RunError::Replay)?;
+        let mut replay = Replay::new(vec![self.spec_with(largest)])?;
         let (mut reader, mut requests, mut best) = (all.reader()?, 0, Candidate { value: 0, denied: 0 });
         self.progress.start(&format!("sizing {}", self.spec.name), Some(all.records()));
         while let Some(request) = reader.next_record()? {
             self.progress.step(|done| done);
             let Some(slot) = self.slot(&request) else { continue };
-            let decision = replay.check_request(0, &request).map_err(RunError::Replay)?;
+            let decision = replay.check_request(0, &request)?;
             let need = match decision.as_ref().and_then(|decision| decision.limits.first()) {
                 Some(answer) if !answer.allowed => u64::MAX,
                 Some(answer) if request.value > 0 => largest.saturating_sub(answer.remaining),
@@ -178,13 +178,13 @@ impl Search<'_> {
 
     /// Returns the number of requests that `value` denies, or `None` if it is above `budget`.
     fn denials(&mut self, requests: &Sorted, value: u64, budget: u64) -> Result<Option<u64>, RunError> {
-        let mut replay = Replay::new(vec![self.spec_with(value)]).map_err(RunError::Replay)?;
+        let mut replay = Replay::new(vec![self.spec_with(value)])?;
         let (mut reader, mut denied) = (requests.reader()?, 0);
         self.progress.start(&format!("sizing {}: trying {value}", self.spec.name), Some(requests.records()));
         while let Some(request) = reader.next_record()? {
             self.progress.step(|done| done);
             if self.may_exceed(&request, value) {
-                let decision = replay.check_request(0, &request).map_err(RunError::Replay)?;
+                let decision = replay.check_request(0, &request)?;
                 denied += u64::from(decision.is_some_and(|decision| !decision.allowed));
                 if denied > budget {
                     return Ok(None);

@@ -13,7 +13,7 @@ use super::jsonl;
 use super::ledger::{Entry, Ledger};
 use super::lines::{LineError, Lines};
 use super::progress::Progress;
-use super::replay::{CheckResult, RefusedLimit, Replay, Supplied, validate_plans};
+use super::replay::{CheckResult, RefusedLimit, Replay, ReplayError, Supplied, validate_plans};
 use super::sort::{Record, Sorter};
 use super::source::Source;
 use super::spool::SpoolError;
@@ -90,6 +90,12 @@ enum StepError {
 impl From<String> for StepError {
     fn from(message: String) -> Self {
         StepError::Invalid(message)
+    }
+}
+
+impl From<ReplayError> for StepError {
+    fn from(error: ReplayError) -> Self {
+        StepError::Invalid(error.to_string())
     }
 }
 

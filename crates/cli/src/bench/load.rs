@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
+use quorate_client::task;
 use tokio::time::Instant;
 
 use crate::bench::keys::Keys;
@@ -19,7 +20,7 @@ pub trait Checker: Clone + Send + Sync + 'static {
 
 /// The shape of the load and the conditions that end the run.
 #[derive(Clone, Debug)]
-pub struct Plan {
+pub struct Workload {
     /// Number of concurrent callers; at least 1.
     pub callers: usize,
     /// Number of checks per call; at least 1.
@@ -32,13 +33,18 @@ pub struct Plan {
     pub checks: Option<u64>,
 }
 
+// A name from earlier releases.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `Workload`")]
+pub use self::Workload as Plan;
+
 /// The state that all callers of a run share.
 #[derive(Debug, Default)]
 pub struct Run {
     /// The results so far.
     pub tallies: Tallies,
     stop: Stop,
-    /// Number of checks that callers have claimed from [`Plan::checks`].
+    /// Number of checks that callers have claimed from [`Workload::checks`].
     claimed: AtomicU64,
 }
 
@@ -49,7 +55,7 @@ impl Run {
     }
 
     /// Claims up to `plan.batch` of the remaining checks and returns the number claimed.
-    fn claim(&self, plan: &Plan) -> usize {
+    fn claim(&self, plan: &Workload) -> usize {
         let Some(checks) = plan.checks else { return plan.batch };
         let before = self.claimed.fetch_add(plan.batch as u64, Ordering::Relaxed);
         usize::try_from(checks.saturating_sub(before)).unwrap_or(usize::MAX).min(plan.batch)
@@ -57,21 +63,21 @@ impl Run {
 }
 
 /// Runs all callers to completion and returns the elapsed time. `keys` creates each caller's key generator.
-pub async fn run(run: &Arc<Run>, plan: &Plan, ask: impl Checker, keys: impl Fn(usize) -> Keys) -> Duration {
+pub async fn run(run: &Arc<Run>, plan: &Workload, ask: impl Checker, keys: impl Fn(usize) -> Keys) -> Duration {
     run_on(run, plan, &[ask], keys).await
 }
 
 /// Like [`run`], but divides the callers evenly among `checkers`.
 pub(crate) async fn run_on(
     run: &Arc<Run>,
-    plan: &Plan,
+    plan: &Workload,
     checkers: &[impl Checker],
     keys: impl Fn(usize) -> Keys,
 ) -> Duration {
     let start = Instant::now();
     let callers: Vec<_> = (0..plan.callers)
         .zip(checkers.iter().cloned().cycle())
-        .map(|(caller, ask)| tokio::spawn(run_caller(Arc::clone(run), plan.clone(), ask, keys(caller), caller, start)))
+        .map(|(caller, ask)| task::spawn(run_caller(Arc::clone(run), plan.clone(), ask, keys(caller), caller, start)))
         .collect();
     for caller in callers {
         // A join error means that the caller panicked, which the panic hook has already reported.
@@ -80,7 +86,7 @@ pub(crate) async fn run_on(
     start.elapsed()
 }
 
-async fn run_caller(run: Arc<Run>, plan: Plan, ask: impl Checker, mut keys: Keys, caller: usize, start: Instant) {
+async fn run_caller(run: Arc<Run>, plan: Workload, ask: impl Checker, mut keys: Keys, caller: usize, start: Instant) {
     let ends = plan.duration.map(|duration| start + duration);
     let mut turn = 0;
     while !run.stop.is_set() {
@@ -115,7 +121,7 @@ async fn run_caller(run: Arc<Run>, plan: Plan, ask: impl Checker, mut keys: Keys
 }
 
 /// Returns the number of checks scheduled before call number `turn` of `caller`. Callers go in round-robin order.
-fn checks_before(plan: &Plan, caller: usize, turn: u64) -> u128 {
+fn checks_before(plan: &Workload, caller: usize, turn: u64) -> u128 {
     let call = u128::from(turn) * plan.callers as u128 + caller as u128;
     call * plan.batch as u128
 }
@@ -148,7 +154,7 @@ mod tests {
         }
     }
 
-    fn run_plan(plan: Plan, slow: Duration) -> (Arc<Run>, Duration) {
+    fn run_plan(plan: Workload, slow: Duration) -> (Arc<Run>, Duration) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
         let state = Arc::new(Run::default());
         let keys = |caller| Keys::new("k", 4, Distribution::Uniform, 1.0, caller as u64);
@@ -156,11 +162,11 @@ mod tests {
         (state, took)
     }
 
-    const PLAN: Plan = Plan { callers: 4, batch: 1, rate: None, duration: None, checks: None };
+    const PLAN: Workload = Workload { callers: 4, batch: 1, rate: None, duration: None, checks: None };
 
     #[test]
     fn run_sends_exactly_the_planned_number_of_checks() {
-        let (run, took) = run_plan(Plan { checks: Some(103), batch: 5, ..PLAN }, Duration::from_millis(10));
+        let (run, took) = run_plan(Workload { checks: Some(103), batch: 5, ..PLAN }, Duration::from_millis(10));
         let total = run.tallies.total();
         assert_eq!(total.decided(), 103);
         assert!(total.denied > 0 && total.granted > total.denied);
@@ -170,7 +176,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn callers_are_divided_evenly_among_the_checkers() {
         let state = Arc::new(Run::default());
-        let plan = Plan { duration: Some(Duration::from_secs(1)), ..PLAN };
+        let plan = Workload { duration: Some(Duration::from_secs(1)), ..PLAN };
         let keys = |caller| Keys::new("k", 4, Distribution::Uniform, 1.0, caller as u64);
         run_on(&state, &plan, &[Slow(Duration::from_millis(10)), Slow(Duration::from_millis(100))], keys).await;
         assert_eq!(state.tallies.total().decided(), 2 * 100 + 2 * 10);
@@ -178,14 +184,15 @@ mod tests {
 
     #[test]
     fn run_ends_after_the_planned_duration() {
-        let (run, took) = run_plan(Plan { duration: Some(Duration::from_secs(1)), ..PLAN }, Duration::from_millis(100));
+        let (run, took) =
+            run_plan(Workload { duration: Some(Duration::from_secs(1)), ..PLAN }, Duration::from_millis(100));
         assert_eq!(run.tallies.total().decided(), 40);
         assert_eq!(took, Duration::from_secs(1));
     }
 
     #[test]
     fn rate_is_kept_and_latency_counts_from_the_scheduled_time() {
-        let plan = Plan { rate: Some(100), duration: Some(Duration::from_secs(1)), ..PLAN };
+        let plan = Workload { rate: Some(100), duration: Some(Duration::from_secs(1)), ..PLAN };
         let (run, _) = run_plan(plan.clone(), Duration::from_millis(1));
         assert_eq!(run.tallies.total().decided(), 100);
         let (run, _) = run_plan(plan, Duration::from_millis(80));
@@ -196,7 +203,7 @@ mod tests {
 
     #[test]
     fn callers_do_not_wait_for_calls_beyond_the_check_limit() {
-        let plan = Plan { callers: 64, rate: Some(10), checks: Some(100), ..PLAN };
+        let plan = Workload { callers: 64, rate: Some(10), checks: Some(100), ..PLAN };
         let (run, took) = run_plan(plan, Duration::from_millis(1));
         assert_eq!(run.tallies.total().decided(), 100);
         assert!(took < Duration::from_secs(10), "{took:?}");
@@ -205,7 +212,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn stop_wakes_callers_waiting_for_their_next_call() {
         let state = Arc::new(Run::default());
-        let plan = Plan { rate: Some(1), ..PLAN };
+        let plan = Workload { rate: Some(1), ..PLAN };
         let keys = |caller| Keys::new("k", 4, Distribution::Uniform, 1.0, caller as u64);
         let stops = async {
             tokio::time::sleep(Duration::from_millis(3_500)).await;

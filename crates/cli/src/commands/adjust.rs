@@ -4,6 +4,7 @@ use clap::Args;
 use quorate_core::Cost;
 use quorate_core::text::number::parse_whole;
 
+use crate::argument_error::ArgumentError;
 use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
@@ -25,14 +26,16 @@ pub struct AdjustArgs {
     pub units: i64,
 }
 
-fn parse_units(text: &str) -> Result<i64, String> {
+fn parse_units(text: &str) -> Result<i64, ArgumentError> {
     let (sign, digits) = match text.strip_prefix(['-', '−']) {
         Some(digits) => (-1, digits),
         None => (1, text.strip_prefix('+').unwrap_or(text)),
     };
-    let units = Cost::new(parse_whole(digits).map_err(|error| error.to_string())?);
+    let units = Cost::new(parse_whole(digits)?);
     let units = units.and_then(|units| i64::try_from(units.get()).ok());
-    units.map(|units| sign * units).ok_or_else(|| format!("must be at most {} in either direction", Cost::MAX))
+    units
+        .map(|units| sign * units)
+        .ok_or_else(|| ArgumentError::Rule(format!("must be at most {} in either direction", Cost::MAX).into()))
 }
 
 /// Adjusts the key and prints its allowance afterwards.

@@ -10,8 +10,9 @@ use indicatif::{ProgressBar, ProgressStyle};
 use quorate_core::Rate;
 use quorate_core::text::number::{parse_cost, parse_whole, whole_in};
 
+use crate::argument_error::ArgumentError;
 use crate::bench::keys::{Distribution, Keys};
-use crate::bench::load::{self, Plan, Run};
+use crate::bench::load::{self, Run, Workload};
 use crate::bench::url::target::Template;
 use crate::bench::{cpu, url};
 use crate::connect;
@@ -97,27 +98,27 @@ const CLUSTER_ONLY_OPTIONS: [&str; 10] =
     ["policy", "clients", "keys", "key_prefix", "distribution", "skew", "cost", "rate", "batch", "cpu_of"];
 
 /// Parses `--rate`: a number of checks per second, or a rate such as `6000/min` that amounts to a whole one.
-fn checks_per_second(text: &str) -> Result<u64, String> {
+fn checks_per_second(text: &str) -> Result<u64, ArgumentError> {
     let per_second = match parse_whole(text) {
         Ok(number) => Some(number),
-        Err(error) if !text.contains(|c: char| c.is_alphabetic()) => return Err(error.to_string()),
+        Err(error) if !text.contains(|c: char| c.is_alphabetic()) => return Err(error.into()),
         Err(_) => {
-            let rate = Rate::parse(text).map_err(|error| error.to_string())?;
+            let rate = Rate::parse(text)?;
             let (units, period) = (u128::from(rate.units) * 1_000_000, u128::from(rate.period.0.unsigned_abs()));
             u64::try_from(units / period).ok().filter(|_| units.is_multiple_of(period))
         }
     };
-    per_second
-        .filter(|rate| (1..=100_000_000).contains(rate))
-        .ok_or_else(|| "must amount to a whole number of checks per second, from 1 to 100000000".into())
+    per_second.filter(|rate| (1..=100_000_000).contains(rate)).ok_or_else(|| {
+        ArgumentError::Rule("must amount to a whole number of checks per second, from 1 to 100000000".into())
+    })
 }
 
-fn skew(text: &str) -> Result<f64, String> {
+fn skew(text: &str) -> Result<f64, ArgumentError> {
     text.trim()
         .parse()
         .ok()
         .filter(|skew| (0.01..=10.0).contains(skew))
-        .ok_or_else(|| "must be a number from 0.01 to 10".into())
+        .ok_or_else(|| ArgumentError::Rule("must be a number from 0.01 to 10".into()))
 }
 
 impl BenchArgs {
@@ -175,7 +176,7 @@ async fn bench_url(global: &Global, url: String, args: &BenchArgs) -> Outcome {
         );
     }
     let duration = args.duration.unwrap_or(Duration::from_secs(10));
-    let plan = url::Plan { duration, requests: args.checks, timeout: global.timeout };
+    let plan = url::UrlWorkload { duration, requests: args.checks, timeout: global.timeout };
     let state = Arc::new(url::Run::default());
     let so_far = || state.tally(|tally| (tally.answered(), tally.failed()));
     let elapsed = tokio::select! {
@@ -195,7 +196,7 @@ async fn bench_url(global: &Global, url: String, args: &BenchArgs) -> Outcome {
 async fn bench(global: &Global, policy: String, args: &BenchArgs) -> Outcome {
     let clients = args.clients()?;
     let unbounded = args.duration.is_none() && args.checks.is_none();
-    let plan = Plan {
+    let plan = Workload {
         callers: args.callers(),
         batch: args.batch as usize,
         rate: args.rate,

@@ -10,6 +10,7 @@ use quorate_tls::issue::{self, Authority, Request};
 
 use super::revoke;
 use super::runtime::block_on;
+use crate::argument_error::ArgumentError;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
@@ -105,7 +106,7 @@ fn parse_role(text: String) -> Result<Role, quorate_tls::UnknownRole> {
 }
 
 /// Parses a duration. Days are read here, because the durations of policies have a lower maximum.
-fn parse_lifetime(text: &str) -> Result<Duration, String> {
+fn parse_lifetime(text: &str) -> Result<Duration, ArgumentError> {
     match text.strip_suffix('d').and_then(|days| days.parse::<u32>().ok()).filter(|days| *days > 0) {
         Some(days) => Ok(Duration::from_secs(u64::from(days) * 86_400)),
         None => crate::duration::parse_nonzero(text),

@@ -7,6 +7,7 @@ use quorate_core::text::number::{parse_whole, whole_in};
 use quorate_core::{NodeId, ShardId, caps};
 
 use super::split::{ReshardArgs, reshard};
+use crate::argument_error::ArgumentError;
 use crate::connect;
 use crate::consent::Consent;
 use crate::endpoints::Nodes;
@@ -56,12 +57,12 @@ pub struct InitArgs {
     replicas: Option<u32>,
 }
 
-fn replicas(text: &str) -> Result<u32, String> {
+fn replicas(text: &str) -> Result<u32, ArgumentError> {
     let count = parse_whole(text)
         .ok()
         .and_then(|count| u32::try_from(count).ok())
         .filter(|count: &u32| caps::REPLICA_COUNTS.contains(&(*count as usize)));
-    count.ok_or_else(|| format!("must be {}", caps::REPLICA_COUNTS_TEXT))
+    count.ok_or_else(|| ArgumentError::Rule(format!("must be {}", caps::REPLICA_COUNTS_TEXT).into()))
 }
 
 /// Arguments of `cluster health`.

@@ -5,6 +5,7 @@ use std::path::Path;
 use clap::Subcommand;
 use quorate_client::Token;
 
+use crate::argument_error::ArgumentError;
 use crate::caps;
 use crate::credentials::contexts::Contexts;
 use crate::credentials::{Environment, Settings};
@@ -39,12 +40,12 @@ pub enum ContextCommand {
     },
 }
 
-fn parse_name(text: &str) -> Result<String, String> {
+fn parse_name(text: &str) -> Result<String, ArgumentError> {
     let is_allowed = |c: char| c.is_alphanumeric() || "-_.@:/".contains(c);
     if (1..=caps::CONTEXT_NAME_BYTES).contains(&text.len()) && text.chars().all(is_allowed) {
         return Ok(text.to_owned());
     }
-    Err(format!("use 1 to {} letters, digits and `-_.@:/`", caps::CONTEXT_NAME_BYTES))
+    Err(ArgumentError::Rule(format!("use 1 to {} letters, digits and `-_.@:/`", caps::CONTEXT_NAME_BYTES).into()))
 }
 
 /// Runs `quorate context`. `global` must hold only the flags, so that no variable is saved by accident.

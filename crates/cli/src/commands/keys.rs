@@ -6,6 +6,7 @@ use clap::{Args, Subcommand};
 use quorate_client::admin::TopQuery;
 use quorate_core::text::number::whole_in;
 
+use crate::argument_error::ArgumentError;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
@@ -41,10 +42,10 @@ pub struct TopArgs {
     pub count: u32,
 }
 
-pub(super) fn parse_window(text: &str) -> Result<Duration, String> {
+pub(super) fn parse_window(text: &str) -> Result<Duration, ArgumentError> {
     let window = duration::parse_nonzero(text)?;
     if window > connect::TOP_WINDOW_MAX {
-        Err("must be at most 1h; nodes keep no older counts".into())
+        Err(ArgumentError::Rule("must be at most 1h; nodes keep no older counts".into()))
     } else {
         Ok(window)
     }

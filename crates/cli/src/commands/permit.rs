@@ -17,6 +17,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::timeout;
 
+use crate::argument_error::ArgumentError;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
@@ -51,9 +52,9 @@ pub struct PermitArgs {
     pub command: Vec<OsString>,
 }
 
-fn parse_wait(text: &str) -> Result<Duration, String> {
+fn parse_wait(text: &str) -> Result<Duration, ArgumentError> {
     let wait = duration::parse_nonzero(text)?;
-    if wait > WAIT_MAX { Err("must be at most 1h".into()) } else { Ok(wait) }
+    if wait > WAIT_MAX { Err(ArgumentError::Rule("must be at most 1h".into())) } else { Ok(wait) }
 }
 
 /// Takes the permit and runs the command, or prints the denial. If the command fails, this process exits with its code.

@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_core::text::number::parse_whole;
 use quorate_core::{Micros, Override, PolicyDef, Rate, Stamp};
 
+use crate::argument_error::ArgumentError;
 use crate::exit::Failure;
 use crate::human::count;
 
@@ -46,31 +47,33 @@ impl<T> Amount<T> {
 }
 
 /// Parses a whole number or a multiple.
-pub(super) fn parse_units(text: &str) -> Result<Amount<u64>, String> {
+pub(super) fn parse_units(text: &str) -> Result<Amount<u64>, ArgumentError> {
     match Factor::parse(text)? {
         Some(factor) => Ok(Amount::Times(factor)),
-        None => parse_whole(text).map(Amount::Exact).map_err(|error| error.to_string()),
+        None => parse_whole(text).map(Amount::Exact).map_err(ArgumentError::Syntax),
     }
 }
 
 /// Parses a rate or a multiple.
-pub(super) fn parse_rate(text: &str) -> Result<Amount<Rate>, String> {
+pub(super) fn parse_rate(text: &str) -> Result<Amount<Rate>, ArgumentError> {
     match Factor::parse(text)? {
         Some(factor) => Ok(Amount::Times(factor)),
-        None => Rate::parse(text).map(Amount::Exact).map_err(|error| error.to_string()),
+        None => Rate::parse(text).map(Amount::Exact).map_err(ArgumentError::Syntax),
     }
 }
 
 impl Factor {
     /// Parses `10x` or `1.5x`. Returns `None` if the text does not end in `x`.
-    fn parse(text: &str) -> Result<Option<Factor>, String> {
+    fn parse(text: &str) -> Result<Option<Factor>, ArgumentError> {
         let Some(number) = text.trim().strip_suffix(['x', 'X', '×']) else { return Ok(None) };
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         match format!("{whole}{fraction:0<2}").parse::<u64>() {
             Ok(hundredths) if hundredths > 0 && fraction.len() <= 2 && !whole.starts_with('+') => {
                 Ok(Some(Factor(hundredths)))
             }
-            _ => Err("a multiple must be above 0 and have at most two decimals, such as 10x or 1.5x".to_owned()),
+            _ => Err(ArgumentError::Rule(
+                "a multiple must be above 0 and have at most two decimals, such as 10x or 1.5x".into(),
+            )),
         }
     }
 

@@ -8,6 +8,7 @@ use std::time::Duration;
 use clap::Args;
 
 use super::keys::parse_window;
+use crate::argument_error::ArgumentError;
 use crate::duration;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
@@ -37,9 +38,13 @@ pub struct TopArgs {
     once: bool,
 }
 
-fn parse_interval(text: &str) -> Result<Duration, String> {
+fn parse_interval(text: &str) -> Result<Duration, ArgumentError> {
     let interval = duration::parse_nonzero(text)?;
-    if INTERVALS.contains(&interval) { Ok(interval) } else { Err("must be between 100ms and 1h".into()) }
+    if INTERVALS.contains(&interval) {
+        Ok(interval)
+    } else {
+        Err(ArgumentError::Rule("must be between 100ms and 1h".into()))
+    }
 }
 
 /// Runs `quorate top`.

@@ -9,113 +9,77 @@
 //! calls.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_proto::CLUSTER;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tonic::transport::Channel;
-use tonic::{Code, Response, Status};
+use tonic::{Code, Status};
 
 use super::Admin;
 use super::dials::Dials;
 use super::failures::Failures;
-use super::service::Service;
+use super::service::{Answer, ErasedCall, Method, Service, downcast, erase};
 use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::transport::dial;
 use crate::transport::grpc::{self, connection_error, responsive_channel, status_message};
 pub(super) use crate::transport::unary::Idempotency;
+use crate::transport::unary::{Attempts, Failover, Step, fail_over};
 use crate::transport::wire::WireError;
 
 impl Admin {
     /// Tries the endpoints in rounds until one succeeds, a failure is not retryable, or the deadline expires.
     /// `call` is a method of a service's client, such as `AdminClient::node_remove`.
-    pub(super) async fn call<S: Service, Q: Clone, A>(
+    pub(super) async fn call<S: Service, Q: Clone + Send + Sync, A: Send + 'static>(
         &self,
         idempotency: Idempotency,
         request: Q,
-        call: impl AsyncFn(&mut S, tonic::Request<Q>) -> Result<Response<A>, Status>,
+        call: impl for<'s> Method<'s, S, Q, A>,
     ) -> Result<A, Error> {
         self.run_rounds(idempotency, request, call).await.map(|(_, answer)| answer)
     }
 
     /// Like [`call`](Self::call), and also returns the address that responded.
-    pub(super) async fn run_rounds<S: Service, Q: Clone, A>(
+    pub(super) async fn run_rounds<S: Service, Q: Clone + Send + Sync, A: Send + 'static>(
         &self,
         idempotency: Idempotency,
         request: Q,
-        call: impl AsyncFn(&mut S, tonic::Request<Q>) -> Result<Response<A>, Status>,
-    ) -> Result<(&str, A), Error> {
-        let mut failures = Failures::new(idempotency, self.deadline);
-        let deadline = failures.failover.deadline;
-        // If a token's provider hangs, the call fails at its deadline below.
-        let _ = timeout_at(deadline, self.credentials.refresh()).await;
-        self.credentials.validate()?;
-        let (request, call) = (&request, &call);
-        let mut dials =
-            Dials::new(&self.cluster, &self.credentials, dial::stagger(self.deadline, self.endpoints.len()));
-        loop {
-            // Another node may succeed where this one cannot: it may have left the cluster, or run an older release.
-            let mut node_specific_error = None;
-            let (mut asked, mut hedge_at) = (FuturesUnordered::new(), Instant::now());
-            dials.start_round(self.endpoints_in_order());
-            loop {
-                let is_idle = asked.is_empty();
-                let may_send = is_idle || (idempotency == Idempotency::ReadOnly && dials.remaining() > 0);
-                // A silent endpoint must not delay the retry at a node that is only waiting for an election.
-                let waits_for_all = !(is_idle && failures.any_node_responded());
-                let next_dial = async {
-                    if !is_idle {
-                        sleep_until(hedge_at).await;
-                    }
-                    dials.next(waits_for_all).await
-                };
-                let (address, answer) = tokio::select! {
-                    biased;
-                    Some(answered) = asked.next() => answered,
-                    () = sleep_until(deadline), if is_idle => {
-                        dials.pending().for_each(|address| failures.record_silence(address));
-                        let refusal = node_specific_error.filter(|_| !failures.any_node_responded());
-                        return Err(refusal.unwrap_or_else(|| failures.into_error()));
-                    }
-                    dialed = next_dial, if may_send => match dialed {
-                        None => break,
-                        Some((address, Err(why))) => (address, Err(AttemptError::Unreachable(why))),
-                        Some((address, Ok(channel))) => {
-                            asked.push(async move { (address, self.send(address, channel, deadline, request, call).await) });
-                            hedge_at = Instant::now() + hedge_delay(deadline, dials.remaining());
-                            continue;
-                        }
-                    },
-                };
-                match answer {
-                    Ok(answer) => return Ok((address, answer)),
-                    Err(AttemptError::Unreachable(why)) => failures.record_unreachable(address, why),
-                    Err(AttemptError::ConnectionLost(status)) => failures.record_lost_connection(address, status)?,
-                    Err(AttemptError::Timeout) => return Err(failures.into_timeout_error(address)),
-                    Err(AttemptError::Status(status)) if status.code() == Code::Unavailable => {
-                        failures.record(address, ErrorKind::NoLeader, status_message(&status));
-                    }
-                    Err(AttemptError::Status(status))
-                        if matches!(status.code(), Code::FailedPrecondition | Code::Unimplemented) =>
-                    {
-                        node_specific_error.get_or_insert(failures.refused(address, status));
-                    }
-                    Err(AttemptError::Status(status)) if status.code() == Code::Unknown => {
-                        failures.record_unknown(address, status)?
-                    }
-                    Err(AttemptError::Status(status)) => return Err(failures.refused(address, status)),
-                }
-            }
-            let any_node_responded = failures.any_node_responded();
-            if let Some(error) = node_specific_error.filter(|_| !any_node_responded) {
-                return Err(error);
-            }
-            if !failures.failover.next_round(any_node_responded).await {
-                return Err(failures.into_error());
-            }
-        }
+        call: impl for<'s> Method<'s, S, Q, A>,
+    ) -> Result<(String, A), Error> {
+        let (address, answer) = self.run_erased(idempotency, erase(&request, &call)).await?;
+        Ok((address, downcast(answer)))
+    }
+
+    /// Does the work of [`run_rounds`](Self::run_rounds). The box keeps it from being compiled for each caller.
+    #[inline(never)]
+    fn run_erased<'a>(
+        &'a self,
+        idempotency: Idempotency,
+        call: Arc<ErasedCall<'a>>,
+    ) -> BoxFuture<'a, Result<(String, Answer), Error>> {
+        Box::pin(async move {
+            let failures = Failures::new(idempotency, self.deadline);
+            // If a token's provider hangs, the call fails at its deadline below.
+            let _ = timeout_at(failures.failover.deadline, self.credentials.refresh()).await;
+            self.credentials.validate()?;
+            let stagger = dial::stagger(self.deadline, self.endpoints.len());
+            let dials = Dials::new(&self.cluster, &self.credentials, stagger);
+            let asked = FuturesUnordered::new();
+            fail_over(&mut AdminAttempts {
+                admin: self,
+                call,
+                failures,
+                dials,
+                asked,
+                hedge_at: None,
+                node_specific_error: None,
+            })
+            .await
+        })
     }
 
     /// Returns the endpoints in the order in which to try them: those that did not respond earlier come last.
@@ -127,34 +91,33 @@ impl Admin {
     }
 
     /// Makes a single attempt against one node. Returns `None` if it fails.
-    pub(super) async fn attempt<S: Service, Q: Clone, A>(
+    pub(super) async fn attempt<S: Service, Q: Clone + Send + Sync, A: Send + 'static>(
         &self,
         address: &str,
         deadline: Instant,
         request: &Q,
-        call: &impl AsyncFn(&mut S, tonic::Request<Q>) -> Result<Response<A>, Status>,
+        call: &impl for<'s> Method<'s, S, Q, A>,
     ) -> Option<A> {
         self.cluster.unresponsive().insert(address.to_owned());
         let channel = timeout_at(deadline, responsive_channel(address, &self.credentials)).await.ok()?.ok()?;
-        self.send(address, channel, deadline, request, call).await.ok()
+        self.send(address, channel, deadline, &*erase(request, call)).await.ok().map(downcast)
     }
 
     /// Sends the request to the node at `address`, on its open `channel`.
-    async fn send<S: Service, Q: Clone, A>(
+    async fn send(
         &self,
         address: &str,
         channel: Channel,
         deadline: Instant,
-        request: &Q,
-        call: &impl AsyncFn(&mut S, tonic::Request<Q>) -> Result<Response<A>, Status>,
-    ) -> Result<A, AttemptError> {
-        let mut request = grpc::request(request.clone());
+        call: &ErasedCall<'_>,
+    ) -> Result<Answer, AttemptError> {
+        let mut request = grpc::request(());
         self.credentials.authorize(&mut request).map_err(AttemptError::Unreachable)?;
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         if let Some(cluster) = self.cluster.id().and_then(|cluster| cluster.parse().ok()) {
             request.metadata_mut().insert(CLUSTER, cluster);
         }
-        let answer = match timeout_at(deadline, call(&mut S::on(channel), request)).await {
+        let answer = match timeout_at(deadline, call(channel, request)).await {
             Ok(Ok(answer)) => Ok(answer),
             Ok(Err(status)) if timed_out(&status) => return Err(AttemptError::Timeout),
             Ok(Err(status)) if connection_error(&status).is_some() => return Err(AttemptError::ConnectionLost(status)),
@@ -167,6 +130,99 @@ impl Admin {
             self.cluster.pin_to(cluster);
         }
         Ok(answer.into_inner())
+    }
+}
+
+/// The attempts of one admin call.
+struct AdminAttempts<'a> {
+    admin: &'a Admin,
+    call: Arc<ErasedCall<'a>>,
+    failures: Failures,
+    dials: Dials<'a>,
+    asked: FuturesUnordered<BoxFuture<'a, (&'a str, Result<Answer, AttemptError>)>>,
+    /// The time at which a read-only call also goes to the next node, or `None` before a round.
+    hedge_at: Option<Instant>,
+    /// A refusal in this round that another node may not share: this one may have left the cluster, or run an older
+    /// release.
+    node_specific_error: Option<Error>,
+}
+
+impl Attempts for AdminAttempts<'_> {
+    type Answer = (String, Answer);
+
+    fn failover(&mut self) -> &mut Failover {
+        &mut self.failures.failover
+    }
+
+    async fn step(&mut self) -> Result<Step<Self::Answer>, Error> {
+        let Failover { idempotency, deadline, .. } = self.failures.failover;
+        let admin = self.admin;
+        if self.hedge_at.is_none() {
+            self.dials.start_round(admin.endpoints_in_order());
+            self.hedge_at = Some(Instant::now());
+        }
+        loop {
+            let is_idle = self.asked.is_empty();
+            let may_send = is_idle || (idempotency == Idempotency::ReadOnly && self.dials.remaining() > 0);
+            let any_node_responded = self.failures.any_node_responded();
+            let next_dial = async {
+                if !is_idle && let Some(hedge_at) = self.hedge_at {
+                    sleep_until(hedge_at).await;
+                }
+                // A silent endpoint must not delay the retry at a node that is only waiting for an election.
+                self.dials.next(!(is_idle && any_node_responded)).await
+            };
+            let dialed = tokio::select! {
+                biased;
+                Some((address, answer)) = self.asked.next() => return self.record(address, answer),
+                () = sleep_until(deadline), if is_idle => {
+                    self.dials.pending().for_each(|address| self.failures.record_silence(address));
+                    None
+                }
+                dialed = next_dial, if may_send => dialed,
+            };
+            match dialed {
+                Some((address, Ok(channel))) => {
+                    let call = Arc::clone(&self.call);
+                    self.asked
+                        .push(Box::pin(async move { (address, admin.send(address, channel, deadline, &*call).await) }));
+                    self.hedge_at = Some(Instant::now() + hedge_delay(deadline, self.dials.remaining()));
+                }
+                Some((address, Err(why))) => return self.record(address, Err(AttemptError::Unreachable(why))),
+                None => {
+                    self.hedge_at = None;
+                    return match self.node_specific_error.take() {
+                        Some(error) if !any_node_responded => Err(error),
+                        _ => Ok(Step::RoundEnded { any_node_responded }),
+                    };
+                }
+            }
+        }
+    }
+
+    fn error(&self) -> Error {
+        self.failures.error()
+    }
+}
+
+impl AdminAttempts<'_> {
+    fn record(&mut self, address: &str, answer: Result<Answer, AttemptError>) -> Result<Step<(String, Answer)>, Error> {
+        let failures = &mut self.failures;
+        match answer {
+            Ok(answer) => return Ok(Step::Answered((address.to_owned(), answer))),
+            Err(AttemptError::Unreachable(why)) => failures.record_unreachable(address, why),
+            Err(AttemptError::ConnectionLost(status)) => failures.record_lost_connection(address, status)?,
+            Err(AttemptError::Timeout) => return Err(failures.timeout_error(address)),
+            Err(AttemptError::Status(status)) => match status.code() {
+                Code::Unavailable => failures.record(address, ErrorKind::NoLeader, status_message(&status)),
+                Code::FailedPrecondition | Code::Unimplemented => {
+                    self.node_specific_error.get_or_insert(failures.refused(address, status));
+                }
+                Code::Unknown => failures.record_unknown(address, status)?,
+                _ => return Err(failures.refused(address, status)),
+            },
+        }
+        Ok(Step::Failed)
     }
 }
 

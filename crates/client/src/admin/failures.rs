@@ -89,7 +89,7 @@ impl Failures {
 
     /// Builds the error for a deadline that expired during an attempt at `address`. Earlier failures take precedence
     /// over the timeout.
-    pub(super) fn into_timeout_error(mut self, address: &str) -> Error {
+    pub(super) fn timeout_error(&mut self, address: &str) -> Error {
         let deadline = self.deadline;
         self.failover.record_unknown_outcome();
         if !self.any_node_responded() {
@@ -103,11 +103,11 @@ impl Failures {
             return Error::new(ErrorKind::Deadline, text).charged(self.failover.may_have_run);
         }
         self.record_silence(address);
-        self.into_error()
+        self.error()
     }
 
     /// Builds the error for a call that no node could complete before the deadline.
-    pub(super) fn into_error(self) -> Error {
+    pub(super) fn error(&self) -> Error {
         let (deadline, tried) = (self.deadline, self.text());
         let done = if self.failover.may_have_run { "; it may have been done" } else { "" };
         if let Some(refusal) = self.refusals.values().next().filter(|_| !self.any_node_responded()) {
@@ -176,10 +176,10 @@ mod tests {
     /// Returns the error for a deadline that expires after the request was `sent` to `address`, or during the dial.
     fn timed_out(mut failures: Failures, address: &str, sent: bool) -> Error {
         if sent {
-            return failures.into_timeout_error(address);
+            return failures.timeout_error(address);
         }
         failures.record_silence(address);
-        failures.into_error()
+        failures.error()
     }
 
     const NO_MAJORITY: (&str, ErrorKind, &str) = ("a:1", ErrorKind::NoLeader, "no majority");
@@ -200,16 +200,16 @@ mod tests {
 
     #[test]
     fn timeout_is_reported_if_no_node_responded() {
-        let error = failures(Idempotency::NonIdempotent, &[CONNECTION_REFUSED]).into_timeout_error("b:1");
+        let error = failures(Idempotency::NonIdempotent, &[CONNECTION_REFUSED]).timeout_error("b:1");
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, true));
         assert!(error.to_string().starts_with("b:1 did not finish within 2s (a:1: connection refused)"), "{error}");
-        let error = failures(Idempotency::ReadOnly, &[]).into_timeout_error("b:1");
+        let error = failures(Idempotency::ReadOnly, &[]).timeout_error("b:1");
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Deadline, false));
     }
 
     #[test]
     fn only_the_last_failure_of_a_node_is_reported() {
-        let error = failures(Idempotency::Idempotent, &[NO_MAJORITY, CONNECTION_REFUSED]).into_error();
+        let error = failures(Idempotency::Idempotent, &[NO_MAJORITY, CONNECTION_REFUSED]).error();
         assert_eq!(error.kind(), ErrorKind::Unavailable);
         assert!(!error.to_string().contains("no majority"), "{error}");
     }
@@ -220,7 +220,7 @@ mod tests {
         for (idempotency, maybe_applied) in [(Idempotency::ReadOnly, false), (Idempotency::Idempotent, true)] {
             let mut failures = failures(idempotency, &[]);
             assert!(failures.record_lost_connection("a:1", broken()).is_ok());
-            let error = failures.into_error();
+            let error = failures.error();
             assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::Unavailable, maybe_applied));
             assert!(error.to_string().contains("a:1: connection lost during the call (broken pipe)"), "{error}");
         }
@@ -238,7 +238,7 @@ mod tests {
         assert!(failures.record_unknown("a:1", unknown()).is_ok());
         let refused = failures.refused("b:1", Status::not_found("no such node"));
         assert_eq!((refused.kind(), refused.may_have_charged()), (ErrorKind::NotFound, true));
-        let error = failures.into_error();
+        let error = failures.error();
         assert_eq!((error.kind(), error.may_have_charged()), (ErrorKind::NoLeader, true));
     }
 

@@ -83,13 +83,13 @@ impl<'a> CheckMany<'a> {
         let mut results = Vec::with_capacity(self.specs.len());
         let (mut single_shard, multi_shard) = (Vec::new(), FuturesUnordered::new());
         for (at, spec) in self.specs.iter_mut().enumerate() {
-            results.push(match Plan::of(dispatcher, spec, now, (deadline, self.options)) {
-                Plan::Done(result) => Some(result),
-                Plan::SingleShard(context) => {
+            results.push(match Routing::of(dispatcher, spec, now, (deadline, self.options)) {
+                Routing::Done(result) => Some(result),
+                Routing::SingleShard(context) => {
                     single_shard.push((at, context));
                     None
                 }
-                Plan::MultiShard(context) => {
+                Routing::MultiShard(context) => {
                     // Keep the original spec, because the fallback may need it.
                     let mut spec = spec.clone();
                     multi_shard.push(async move { (at, context.decide(dispatcher, &mut spec, None).await) });
@@ -159,7 +159,7 @@ impl<'a> CheckMany<'a> {
 }
 
 /// The route of one check in a `check_many` call: answered locally, or sent to one shard or to several.
-enum Plan {
+enum Routing {
     /// The result is already known: the check is invalid, a lease granted it, or its denial was cached.
     Done(Result<Decision, Error>),
     /// The check is one command for one shard.
@@ -168,23 +168,25 @@ enum Plan {
     MultiShard(CheckContext),
 }
 
-impl Plan {
+impl Routing {
     fn of(
         dispatcher: &Arc<Dispatcher>,
         spec: &mut CheckSpec<'_>,
         now: Instant,
         (deadline, options): (Instant, FallbackOptions),
-    ) -> Plan {
+    ) -> Routing {
         if let Err(error) = spec.validate() {
-            return Plan::Done(Err(error));
+            return Routing::Done(Err(error));
         }
         if let Some(granted) = dispatcher.leased_decision(spec, now) {
-            return Plan::Done(Ok(granted));
+            return Routing::Done(Ok(granted));
         }
         match dispatcher.cached_denial(spec, now) {
-            Ok(denial) => Plan::Done(Ok(denial)),
-            Err(miss) if dispatcher.needs_slow_path(spec) => Plan::MultiShard(CheckContext { deadline, options, miss }),
-            Err(miss) => Plan::SingleShard(CheckContext { deadline, options, miss }),
+            Ok(denial) => Routing::Done(Ok(denial)),
+            Err(miss) if dispatcher.needs_slow_path(spec) => {
+                Routing::MultiShard(CheckContext { deadline, options, miss })
+            }
+            Err(miss) => Routing::SingleShard(CheckContext { deadline, options, miss }),
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Sends false-positive reports, which mark a denial as mistaken, to any reachable node.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1;
@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::error::{Error, ErrorKind};
+use crate::transport::unary::{Attempts, Failover, Idempotency, Step, fail_over};
 use crate::transport::wire::ReportError;
 use crate::types::decision::Decision;
 use crate::types::topology::Topology;
@@ -18,30 +19,12 @@ use crate::types::topology::Topology;
 pub(crate) async fn send(dispatcher: &Dispatcher, decision: &Decision, note: &str) -> Result<(), Error> {
     let report = report(decision, note)?;
     let topology = dispatcher.topology();
-    let deliver = async {
-        let mut problem = "no topology received yet".to_owned();
-        let mut is_refused = false;
-        for address in addresses(&topology, decision) {
-            match dispatcher.wire.report(address, report.clone()).await {
-                Ok(()) => return Ok(()),
-                Err(ReportError::NotReached(why)) => {
-                    is_refused = why.is_refusal();
-                    problem = format!("{address}: {why}");
-                }
-                Err(ReportError::Refused(why)) if why.is_refusal() => {
-                    return Err(Error::new(ErrorKind::Forbidden, why.to_string()));
-                }
-                Err(ReportError::Refused(why)) => return Err(Error::invalid(why.to_string())),
-                Err(ReportError::Unknown(why)) => {
-                    let text = format!("{address}: {why}; the false-positive report may or may not have been counted");
-                    return Err(Error::new(ErrorKind::Unavailable, text));
-                }
-            }
-        }
-        Err(Error::new(
-            if is_refused { ErrorKind::Forbidden } else { ErrorKind::Unavailable },
-            format!("the false-positive report could not be delivered to any node; last error: {problem}"),
-        ))
+    let mut attempts = ReportAttempts {
+        dispatcher,
+        report,
+        addresses: addresses(&topology, decision).collect(),
+        failover: Failover::new(Idempotency::NonIdempotent, caps::REPORT_TIMEOUT),
+        last: (ErrorKind::Unavailable, "no topology received yet".to_owned()),
     };
     let late = |_| {
         let text = format!(
@@ -50,7 +33,53 @@ pub(crate) async fn send(dispatcher: &Dispatcher, decision: &Decision, note: &st
         );
         Err(Error::new(ErrorKind::Deadline, text))
     };
-    timeout(caps::REPORT_TIMEOUT, deliver).await.unwrap_or_else(late)
+    timeout(caps::REPORT_TIMEOUT, fail_over(&mut attempts)).await.unwrap_or_else(late)
+}
+
+/// The one round of attempts of a report.
+struct ReportAttempts<'a> {
+    dispatcher: &'a Dispatcher,
+    report: v1::FalsePositiveReport,
+    addresses: VecDeque<&'a str>,
+    failover: Failover,
+    last: (ErrorKind, String),
+}
+
+impl Attempts for ReportAttempts<'_> {
+    type Answer = ();
+
+    fn failover(&mut self) -> &mut Failover {
+        &mut self.failover
+    }
+
+    async fn step(&mut self) -> Result<Step<()>, Error> {
+        let address = self.addresses.pop_front().ok_or_else(|| self.error())?;
+        let (kind, why) = match self.dispatcher.wire.report(address, self.report.clone()).await {
+            Ok(()) => return Ok(Step::Answered(())),
+            Err(ReportError::Refused(why)) if why.is_refusal() => {
+                return Err(Error::new(ErrorKind::Forbidden, why.to_string()));
+            }
+            Err(ReportError::Refused(why)) => return Err(Error::invalid(why.to_string())),
+            Err(ReportError::NotReached(why)) if why.is_refusal() => (ErrorKind::Forbidden, why),
+            Err(ReportError::NotReached(why)) => (ErrorKind::Unavailable, why),
+            Err(ReportError::Unknown(why)) => {
+                self.failover.record_unknown_outcome();
+                (ErrorKind::Unavailable, why)
+            }
+        };
+        self.last = (kind, format!("{address}: {why}"));
+        Ok(Step::Failed)
+    }
+
+    fn error(&self) -> Error {
+        let (kind, problem) = &self.last;
+        let text = if self.failover.may_have_run {
+            format!("{problem}; the false-positive report may or may not have been counted")
+        } else {
+            format!("the false-positive report could not be delivered to any node; last error: {problem}")
+        };
+        Error::new(*kind, text)
+    }
 }
 
 fn report(decision: &Decision, note: &str) -> Result<v1::FalsePositiveReport, Error> {

@@ -61,12 +61,10 @@ impl Dispatcher {
         decision.limits.iter().any(|limit| !limit.allowed && is_leased(&limit.policy))
     }
 
-    /// Returns the table of leases, unless the limit's policy certainly has no lease, or the limit is caller-supplied.
+    /// Returns the table of leases, unless the limit's policy certainly has no lease, or the limit has options.
     #[inline]
     fn leases_for(&self, limit: &Limit<'_>) -> Option<&Arc<Leases>> {
-        let may_have_lease = self.engine.policy_version.may_have_lease(limit.policy)
-            && limit.caller_limit.is_none()
-            && limit.caller_window.is_none();
+        let may_have_lease = self.engine.policy_version.may_have_lease(limit.policy) && limit.options.is_empty();
         self.leases.as_ref().filter(|_| may_have_lease)
     }
 

@@ -246,7 +246,7 @@ impl Dispatcher {
                     let block_for = routes.as_ref().and_then(|routes| routes.policies.set.get(limit.id)?.block_for);
                     wait.min(block_for.map(to_duration).unwrap_or_default())
                 }
-                None if limit.limit == 0 && spec.limits.iter().all(|limit| limit.caller_limit != Some(0)) => {
+                None if limit.limit == 0 && spec.limits.iter().all(|limit| limit.options.limit != Some(0)) => {
                     caps::LOCAL_ZERO_LIMIT_TTL
                 }
                 _ => continue,

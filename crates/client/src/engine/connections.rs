@@ -24,6 +24,7 @@ use tokio::time::{Instant, timeout};
 use super::Event;
 use crate::backoff::Jitter;
 use crate::caps;
+use crate::task;
 use crate::transport::grpc::STILL_RESOLVING;
 use crate::transport::wire::{FrameStream, Refusal, Wire, WireError};
 use crate::types::topology::Topology;
@@ -178,7 +179,7 @@ impl Connections {
         self.next_generation += 1;
         let to = (node, connection.address.clone(), self.cluster.clone());
         let dial = dial(self.wire.clone(), self.dial_timeout, to, generation, self.events.clone());
-        connection.state = State::Connecting(Dial { generation, task: tokio::spawn(dial).abort_handle() });
+        connection.state = State::Connecting(Dial { generation, task: task::spawn(dial).abort_handle() });
         Reachability::Connecting
     }
 

@@ -38,6 +38,7 @@ use crate::error::Error;
 use crate::queue::breaker::SlowCallThreshold;
 use crate::queue::routes::{Routes, TopologyError};
 use crate::queue::{CloseReason, Queue};
+use crate::task;
 use crate::time::ClusterTime;
 use crate::transport::dial;
 use crate::transport::wire::{FrameStream, Wire, WireError};
@@ -193,8 +194,8 @@ pub(crate) fn start(
         slow_call_threshold: slow_call_threshold.clone(),
         tag: 0,
     };
-    tokio::spawn(watch.run());
-    tokio::spawn(engine.run());
+    task::spawn(watch.run());
+    task::spawn(engine.run());
     EngineHandle {
         routes,
         changes,

@@ -177,7 +177,9 @@ impl Rules {
             key => key?,
         };
         let caller_limit = rule.limit.as_ref().and_then(|choose| choose(request));
-        Some(Limit { caller_limit, ..limit(policy, bound_key(key)).cost(self.cost(rule, request)) })
+        let mut limit = limit(policy, bound_key(key)).cost(self.cost(rule, request));
+        limit.options.limit = caller_limit;
+        Some(limit)
     }
 
     /// Returns whether the policy is in shadow mode or disabled.

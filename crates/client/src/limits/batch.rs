@@ -17,6 +17,7 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use crate::caps;
+use crate::task;
 use crate::transport::grpc::{self, connection_error};
 
 /// The index of an endpoint, and the value of the `authorization` header.
@@ -89,7 +90,7 @@ impl Batcher {
             queued.len() == 1
         };
         if is_first {
-            tokio::spawn(Flush { batcher: self.clone(), destination: Some(destination) }.run(channel.clone()));
+            task::spawn(Flush { batcher: self.clone(), destination: Some(destination) }.run(channel.clone()));
         }
         let result = outcome.await.unwrap_or_else(|_| Some(Err(Status::unknown("the node sent no result"))))?;
         Some(result.and_then(decode))

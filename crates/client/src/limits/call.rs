@@ -4,7 +4,9 @@
 //! no idempotency key is not safe to repeat, so it also ends with the first attempt that may have been executed.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use prost::Message;
 use quorate_proto::trailers;
@@ -23,8 +25,9 @@ use super::status::{classify, is_unsent};
 use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
 use crate::transport::grpc::{connection_error, status_message};
+use crate::transport::pool::Pool;
 use crate::transport::token::Token;
-use crate::transport::unary::{Failover, Idempotency};
+use crate::transport::unary::{Attempts, Failover, Idempotency, Step, fail_over};
 
 /// The credentials under which a call acts.
 #[derive(Clone)]
@@ -64,7 +67,7 @@ impl Failures<'_> {
         Ok(status_message(status))
     }
 
-    fn into_error(self) -> Error {
+    fn error(&self) -> Error {
         let unserved = if self.is_unsupported { ErrorKind::Unsupported } else { ErrorKind::Unavailable };
         let kind = self.transient.unwrap_or(unserved);
         let errors = group_by_error(self.errors.iter().map(|(address, error)| (*address, error)));
@@ -82,83 +85,123 @@ impl Failures<'_> {
     }
 }
 
+/// The attempts of one call, one at a time, on the connections of a pool.
+struct PooledAttempts<'a, S> {
+    pool: &'a Pool,
+    /// Sends the call to the endpoint with this index, on its connection and with a deadline.
+    attempt: S,
+    attempt_timeout: Duration,
+    /// The endpoints that are left in this round, or `None` before a round.
+    round: Option<Range<usize>>,
+    failures: Failures<'a>,
+}
+
+impl<A: Send, F, S> Attempts for PooledAttempts<'_, S>
+where
+    S: Fn(usize, Channel, Instant) -> F + Send,
+    F: Future<Output = Result<A, Status>> + Send,
+{
+    type Answer = A;
+
+    fn failover(&mut self) -> &mut Failover {
+        &mut self.failures.failover
+    }
+
+    async fn step(&mut self) -> Result<Step<A>, Error> {
+        let (pool, deadline) = (self.pool, self.failures.failover.deadline);
+        let (index, address) = match self.round.get_or_insert_with(|| pool.round()).next() {
+            Some(turn) if Instant::now() < deadline => pool.endpoint(turn),
+            _ => {
+                self.round = None;
+                return Ok(Step::RoundEnded { any_node_responded: self.failures.transient.is_some() });
+            }
+        };
+        let dial = pool.connect(index);
+        let error = match timeout_at(deadline.min(Instant::now() + caps::LIMITS_DIAL_TIMEOUT), dial.clone()).await {
+            Err(_) => "no response to the connection attempt".to_owned(),
+            Ok(Err(why)) => why.to_string(),
+            Ok(Ok(channel)) => {
+                let deadline = deadline.min(Instant::now() + self.attempt_timeout);
+                let status = match timeout_at(deadline, (self.attempt)(index, channel, deadline)).await {
+                    Ok(Ok(answer)) => return Ok(Step::Answered(answer)),
+                    Ok(Err(status)) => status,
+                    Err(_) => Status::deadline_exceeded("no response in time"),
+                };
+                if connection_error(&status).is_some() {
+                    pool.discard(index, &dial);
+                }
+                self.failures.record(&status)?
+            }
+        };
+        self.failures.errors.insert(address, error);
+        pool.avoid(index);
+        Ok(Step::Failed)
+    }
+
+    fn error(&self) -> Error {
+        self.failures.error()
+    }
+}
+
 impl Limits {
     /// Sends a call that is safe to repeat.
-    pub(super) async fn call<Q: Clone, A: Message + Default, F: Future<Output = Result<Response<A>, Status>>>(
+    pub(super) async fn call<
+        Q: Clone + Send + Sync,
+        A: Message + Default,
+        F: Future<Output = Result<Response<A>, Status>> + Send,
+    >(
         &self,
         message: Q,
         batched: Option<fn(Q) -> Method>,
-        send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
+        send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F + Sync,
     ) -> Result<A, Error> {
         self.call_with(Idempotency::Idempotent, message, batched, send).await
     }
 
     /// Tries the endpoints until one succeeds, an error is final, `idempotency` forbids it, or the deadline passes.
     /// `batched` makes the message a part of a batch, and `send` sends it by itself.
-    pub(super) async fn call_with<Q: Clone, A: Message + Default, F: Future<Output = Result<Response<A>, Status>>>(
+    pub(super) async fn call_with<
+        Q: Clone + Send + Sync,
+        A: Message + Default,
+        F: Future<Output = Result<Response<A>, Status>> + Send,
+    >(
         &self,
         idempotency: Idempotency,
         message: Q,
         batched: Option<fn(Q) -> Method>,
-        send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F,
+        send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F + Sync,
     ) -> Result<A, Error> {
         let failover = Failover::new(idempotency, self.deadline);
         let deadline = failover.deadline;
         let late = |_| Error::new(ErrorKind::Deadline, "the token could not be read in time; nothing was changed");
         let authorization = timeout_at(deadline, self.authorization()).await.map_err(late)??;
-        let share = match idempotency {
+        let send = &send;
+        let attempt = |index, channel: Channel, deadline| {
+            let (message, authorization) = (message.clone(), authorization.clone());
+            async move {
+                if let Some(method) = batched.map(|batched| batched(message.clone())) {
+                    let to = ((index, authorization.clone()), &channel);
+                    if let Some(result) = self.batcher.call(to, method, deadline).await {
+                        return result;
+                    }
+                }
+                let request = request(message, authorization, deadline);
+                // Only a call that goes by itself needs this large future.
+                let response = Box::pin(send(LimitsClient::new(channel), request)).await?;
+                let is_replayed = response.metadata().contains_key(trailers::REPLAYED);
+                Ok((response.into_inner(), is_replayed))
+            }
+        };
+        let attempt_timeout = match idempotency {
             Idempotency::NonIdempotent => self.deadline,
             // A node that hangs must leave time for the others.
             _ => (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN),
         };
-        let mut failures = Failures { failover, errors: BTreeMap::new(), transient: None, is_unsupported: false };
-        loop {
-            for (index, address) in self.pool.round().take_while(|_| Instant::now() < deadline) {
-                let dial = self.pool.connect(index);
-                let dial_deadline = deadline.min(Instant::now() + caps::LIMITS_DIAL_TIMEOUT);
-                let error = match timeout_at(dial_deadline, dial.clone()).await {
-                    Err(_) => "no response to the connection attempt".to_owned(),
-                    Ok(Err(why)) => why.to_string(),
-                    Ok(Ok(channel)) => {
-                        let attempt_deadline = deadline.min(Instant::now() + share);
-                        let (message, authorization, send) = (message.clone(), authorization.clone(), &send);
-                        let attempt = async move {
-                            if let Some(method) = batched.map(|batched| batched(message.clone())) {
-                                let to = ((index, authorization.clone()), &channel);
-                                if let Some(result) = self.batcher.call(to, method, attempt_deadline).await {
-                                    return result;
-                                }
-                            }
-                            let request = request(message, authorization, attempt_deadline);
-                            // Only a call that goes by itself needs this large future.
-                            let response = Box::pin(send(LimitsClient::new(channel), request)).await?;
-                            let is_replayed = response.metadata().contains_key(trailers::REPLAYED);
-                            Ok((response.into_inner(), is_replayed))
-                        };
-                        let status = match timeout_at(attempt_deadline, attempt).await {
-                            Ok(Ok((answer, is_replayed))) => {
-                                self.replayed.store(is_replayed, Ordering::Relaxed);
-                                return Ok(answer);
-                            }
-                            Ok(Err(status)) => status,
-                            Err(_) => Status::deadline_exceeded("no response in time"),
-                        };
-                        if connection_error(&status).is_some() {
-                            self.pool.discard(index, &dial);
-                        }
-                        failures.record(&status)?
-                    }
-                };
-                failures.errors.insert(address, error);
-                self.pool.avoid(index);
-                if !failures.failover.may_retry() {
-                    return Err(failures.into_error());
-                }
-            }
-            if !failures.failover.next_round(failures.transient.is_some()).await {
-                return Err(failures.into_error());
-            }
-        }
+        let failures = Failures { failover, errors: BTreeMap::new(), transient: None, is_unsupported: false };
+        let mut attempts = PooledAttempts { pool: &self.pool, attempt, attempt_timeout, round: None, failures };
+        let (answer, is_replayed) = fail_over(&mut attempts).await?;
+        self.replayed.store(is_replayed, Ordering::Relaxed);
+        Ok(answer)
     }
 
     /// Returns the value of the `authorization` header, if the call needs one.

@@ -294,13 +294,10 @@ impl fmt::Debug for Limits {
 /// Validates `spec`, and moves its limits out.
 fn limits_to_wire(spec: &mut CheckSpec<'_>) -> Result<Vec<v1::CallerLimit>, Error> {
     spec.validate()?;
-    let limits = spec.limits.drain(..).map(|one| v1::CallerLimit {
-        policy: one.policy.to_owned(),
-        key: one.key,
-        cost: Some(one.cost),
-        limit: one.caller_limit,
-        window_us: one.caller_window.map(|window| window.0.unsigned_abs()),
-    });
+    let limits = spec
+        .limits
+        .drain(..)
+        .map(|one| v1::CallerLimit::new(one.policy.to_owned(), one.key, Some(one.cost), one.options));
     Ok(limits.collect())
 }
 

@@ -133,7 +133,7 @@ impl DenialCache {
         let denial = CachedDenial {
             decision,
             max_delay: spec.max_delay,
-            caller_limits: spec.limits.iter().map(|limit| limit.caller_limit).collect(),
+            caller_limits: spec.limits.iter().map(|limit| limit.options.limit).collect(),
             invalidations: miss.invalidations.clone(),
             received,
             until,
@@ -160,7 +160,7 @@ impl DenialCache {
             invalidations.push(self.counter(hasher.finish()).load(Ordering::Acquire));
             hasher.write_u64(all);
             hash_cost(&mut hasher, limit.cost);
-            if let Some(units) = limit.caller_limit {
+            if let Some(units) = limit.options.limit {
                 hasher.write_u64(units);
             }
             hasher.write(limit.policy.as_bytes());
@@ -203,7 +203,7 @@ impl CachedDenial {
             && !spec.peek
             && self.decision.limits.len() == spec.limits.len()
             && limits().all(|(cached, wanted)| is_same_cost(cached.cost, wanted.cost) && cached.is_for(wanted))
-            && self.caller_limits.iter().zip(&spec.limits).all(|(cached, wanted)| *cached == wanted.caller_limit)
+            && self.caller_limits.iter().zip(&spec.limits).all(|(cached, wanted)| *cached == wanted.options.limit)
     }
 
     /// Returns a copy of the denial, with its wait times reduced by the time since it was received.

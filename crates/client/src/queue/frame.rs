@@ -98,12 +98,8 @@ impl FrameBuilder {
         self.bytes += spec.bytes();
         let position = self.push_slot(version, slot);
         let max_delay = spec.max_delay.map(to_micros);
-        if spec.limits.iter().all(|limit| limit.caller_limit.is_none()) {
-            self.packer.check(position, &limits, spec.peek, max_delay);
-        } else {
-            self.packer.check_with_limits(position, &limits, &caller_limits(spec), spec.peek, max_delay);
-        }
-        self.packer.supply_windows(spec.windows());
+        self.packer.check(position, &limits, spec.peek, max_delay);
+        self.packer.supply(spec.options());
     }
 
     pub(crate) fn operation(&mut self, operation: &KeyCommand<'_, '_>, version: u64, slot: ReplySlot) {
@@ -118,13 +114,13 @@ impl FrameBuilder {
             KeyCommand::Renew(part) => self.packer.renew(position, &part.receipt, &part.charges()),
             KeyCommand::Reserve { spec, ttl } if spec.is_lease => self.packer.lease(position, &limit_refs(spec), *ttl),
             KeyCommand::Reserve { spec, ttl } => {
-                self.packer.reserve_with_limits(position, &limit_refs(spec), &caller_limits(spec), *ttl);
-                self.packer.supply_windows(spec.windows());
+                self.packer.reserve(position, &limit_refs(spec), *ttl);
+                self.packer.supply(spec.options());
             }
             KeyCommand::Adjust { spec, units } => {
                 for limit in &spec.limits {
                     self.packer.adjust(position, limit.policy_id(), limit.key.as_bytes(), *units);
-                    self.packer.supply_windows([limit.caller_window].into_iter());
+                    self.packer.supply([limit.options].into_iter());
                 }
             }
             KeyCommand::Reset(spec) => {
@@ -277,10 +273,6 @@ fn limit_refs<'a>(spec: &'a CheckSpec<'_>) -> SmallVec<[LimitRef<'a>; 1]> {
     spec.limits.iter().map(limit).collect()
 }
 
-fn caller_limits(spec: &CheckSpec<'_>) -> SmallVec<[Option<u64>; 1]> {
-    spec.limits.iter().map(|limit| limit.caller_limit).collect()
-}
-
 /// Returns a copy of `frame` with only the commands whose position passes `keep`. The positions are listed explicitly,
 /// so they stay the same.
 fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
@@ -302,8 +294,7 @@ fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
             copy(&mut out.flags, &frame.flags, at..at + 1);
             copy(&mut out.max_delays_us, &frame.max_delays_us, at..at + 1);
             copy(&mut out.costs, &frame.costs, limits.clone());
-            copy(&mut out.caller_limits, &frame.caller_limits, limits.clone());
-            copy(&mut out.caller_windows_us, &frame.caller_windows_us, limits.clone());
+            out.copy_options(frame, limits.clone());
             copy(&mut out.policies, &frame.policies, limits.clone());
             out.key_lengths.extend_from_slice(lengths);
             keys.extend_from_slice(frame.keys.get(key..key + bytes).unwrap_or_default());

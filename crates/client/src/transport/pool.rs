@@ -2,6 +2,7 @@
 //!
 //! A dial runs in a task of its own, so callers share it, and one with a short deadline does not cancel it.
 
+use std::ops::Range;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
@@ -14,6 +15,7 @@ use super::credentials::{Credentials, Version};
 use super::grpc::responsive_channel;
 use super::wire::WireError;
 use crate::caps;
+use crate::task;
 
 /// A connection that may still be opening. It resolves once the node has responded on it.
 pub(crate) type Dial = Shared<BoxFuture<'static, Result<Channel, WireError>>>;
@@ -46,10 +48,16 @@ impl Pool {
         Pool { credentials, endpoints, preferred }
     }
 
-    /// Returns the index and the address of each endpoint, starting with the preferred one.
-    pub(crate) fn round(&self) -> impl Iterator<Item = (usize, &String)> {
-        let all = self.endpoints.iter().map(|endpoint| &endpoint.address).enumerate();
-        all.cycle().skip(self.preferred.load(Ordering::Relaxed)).take(self.endpoints.len())
+    /// Returns one turn for each [endpoint](Self::endpoint), starting with the preferred one.
+    pub(crate) fn round(&self) -> Range<usize> {
+        let first = self.preferred.load(Ordering::Relaxed);
+        first..first + self.endpoints.len()
+    }
+
+    /// Returns the index and the address of the endpoint whose `turn` it is.
+    pub(crate) fn endpoint(&self, turn: usize) -> (usize, &String) {
+        let index = turn % self.endpoints.len();
+        (index, &self.endpoints[index].address)
     }
 
     /// Makes later calls start at another endpoint than the one at `index`.
@@ -86,7 +94,7 @@ impl Pool {
             timeout(caps::DIAL_TIMEOUT_MAX, connect).await.map_err(silent)?
         };
         let dial = dial.boxed().shared();
-        tokio::spawn(dial.clone());
+        task::spawn(dial.clone());
         dial
     }
 }

@@ -1,4 +1,7 @@
-//! The failover of a unary call. The call tries its endpoints in rounds, and [`Failover`] decides whether it goes on.
+//! The one loop in which unary calls fail over. It tries the endpoints in rounds; the [`Attempts`] of each kind of call
+//! say how to reach them.
+//!
+//! Invariant: a call that is not idempotent is never sent again after an attempt that may have been executed.
 
 use std::time::Duration;
 
@@ -8,6 +11,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::backoff::Jitter;
 use crate::caps;
+use crate::error::Error;
 
 /// The effect of executing a call twice, which determines whether it may be hedged or retried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +50,7 @@ impl Failover {
 
     /// Backs off after a failed round, or returns false if the call must give up. If no node responds, that is after a
     /// few rounds instead of at the deadline, so that the caller learns it quickly.
-    pub(crate) async fn next_round(&mut self, any_node_responded: bool) -> bool {
+    async fn next_round(&mut self, any_node_responded: bool) -> bool {
         self.rounds += 1;
         let backoff = Jitter::seeded(SysRng.try_next_u64().unwrap_or_default()).backoff(self.rounds + 3);
         let retry_at = Instant::now() + backoff;
@@ -55,5 +59,44 @@ impl Failover {
         }
         sleep_until(retry_at).await;
         true
+    }
+}
+
+/// The outcome of one step of a call, other than a final error.
+pub(crate) enum Step<T> {
+    Answered(T),
+    /// An attempt has failed, and another endpoint may succeed.
+    Failed,
+    /// Every endpoint has failed. The next step starts another round.
+    RoundEnded {
+        any_node_responded: bool,
+    },
+}
+
+/// The attempts of one call.
+pub(crate) trait Attempts {
+    type Answer;
+
+    fn failover(&mut self) -> &mut Failover;
+
+    /// Waits for the next attempt to finish. Fails if the call must end.
+    fn step(&mut self) -> impl Future<Output = Result<Step<Self::Answer>, Error>> + Send;
+
+    /// Returns the error of a call that no endpoint has completed.
+    fn error(&self) -> Error;
+}
+
+/// Makes attempts until one succeeds, an error is final, a repeat is not safe, or the deadline passes.
+pub(crate) async fn fail_over<A: Attempts>(attempts: &mut A) -> Result<A::Answer, Error> {
+    loop {
+        let any_node_responded = match attempts.step().await? {
+            Step::Answered(answer) => return Ok(answer),
+            Step::Failed if attempts.failover().may_retry() => continue,
+            Step::Failed => return Err(attempts.error()),
+            Step::RoundEnded { any_node_responded } => any_node_responded,
+        };
+        if !attempts.failover().next_round(any_node_responded).await {
+            return Err(attempts.error());
+        }
     }
 }

@@ -1,6 +1,6 @@
 //! [`Charge`]: a token for what a check charged. Refunding consumes the token, so nothing is refunded twice.
 
-use quorate_core::{Answer, CommandResult, Cost, PolicyId, Receipt, Stamp};
+use quorate_core::{Answer, CommandResult, Cost, Mark, PolicyId, Receipt, Stamp};
 use quorate_proto::convert::ChargeRef;
 
 use super::decision::{Decision, LimitDecision};
@@ -131,8 +131,9 @@ impl ShardCharge {
     /// expires.
     pub(crate) fn is_undone(&self, refund: &CommandResult) -> bool {
         let Answer::Undone(undone) = refund.answer else { return false };
-        let may_stay =
-            |item: &LimitCharge| item.mark.is_some_and(|mark| mark >= 0) && refund.receipt.stamp < item.recovered_at;
+        let may_stay = |item: &LimitCharge| {
+            matches!(item.mark.map(Mark::decode), Some(Mark::Drains(_))) && refund.receipt.stamp < item.recovered_at
+        };
         usize::from(undone) == self.items.len() || !self.items.iter().any(may_stay)
     }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_core::caps::{SPAN_MAX_US, SPAN_MIN_US};
-use quorate_core::{Cost, Micros, PolicyId};
+use quorate_core::{Cost, LimitOptions, PolicyId};
 use smallvec::SmallVec;
 
 use super::policies::{Policies, ResolvedPolicy};
@@ -30,10 +30,7 @@ pub struct Limit<'a> {
     pub(crate) policy: &'a str,
     pub(crate) key: String,
     pub(crate) cost: u64,
-    /// The caller-supplied limit, if any.
-    pub(crate) caller_limit: Option<u64>,
-    /// The caller-supplied window, if any.
-    pub(crate) caller_window: Option<Micros>,
+    pub(crate) options: LimitOptions,
     /// The policy's ID in the cluster, once it has been looked up. Building a decision moves it out.
     pub(crate) resolved: Option<ResolvedPolicy>,
 }
@@ -49,7 +46,7 @@ pub struct Limit<'a> {
 /// assert_eq!(both.len(), 2);
 /// ```
 pub fn limit(policy: &str, key: impl Into<String>) -> Limit<'_> {
-    Limit { policy, key: key.into(), cost: 1, caller_limit: None, caller_window: None, resolved: None }
+    Limit { policy, key: key.into(), cost: 1, options: LimitOptions::default(), resolved: None }
 }
 
 impl Limit<'_> {
@@ -67,7 +64,7 @@ impl Limit<'_> {
     /// The check fails as [invalid](crate::ErrorKind::Invalid) unless the policy has `caller_limit = true`.
     #[inline]
     pub fn limit(mut self, units: u64) -> Self {
-        self.caller_limit = Some(units);
+        self.options.limit = Some(units);
         self
     }
 
@@ -77,8 +74,15 @@ impl Limit<'_> {
     /// `length` is from 1 ms to the policy's `window`.
     #[inline]
     pub fn window(mut self, length: Duration) -> Self {
-        self.caller_window = Some(to_micros(length));
+        self.options.window = Some(to_micros(length));
         self
+    }
+
+    /// Replaces all optional members. Not part of the stable API.
+    #[doc(hidden)]
+    #[inline]
+    pub fn with_options(self, options: LimitOptions) -> Self {
+        Limit { options, ..self }
     }
 }
 
@@ -180,7 +184,7 @@ impl<'a> CheckSpec<'a> {
         let mut joined: SmallVec<[Limit<'_>; 1]> = SmallVec::with_capacity(self.limits.len());
         for limit in self.limits.drain(..) {
             match joined.iter_mut().find(|one| one.policy == limit.policy && one.key == limit.key) {
-                Some(one) if (one.caller_limit, one.caller_window) != (limit.caller_limit, limit.caller_window) => {
+                Some(one) if one.options != limit.options => {
                     return Err(Error::invalid(format!(
                         "the check names a key of policy {} twice, with different limits or windows; supply the same ones",
                         limit.policy
@@ -196,17 +200,17 @@ impl<'a> CheckSpec<'a> {
 
     /// Sets the caller's limit for every limit of the check.
     pub(crate) fn set_caller_limit(&mut self, units: u64) {
-        self.limits.iter_mut().for_each(|limit| limit.caller_limit = Some(units));
+        self.limits.iter_mut().for_each(|limit| limit.options.limit = Some(units));
     }
 
     /// Sets the caller's window for every limit of the check.
     pub(crate) fn set_caller_window(&mut self, length: Duration) {
-        self.limits.iter_mut().for_each(|limit| limit.caller_window = Some(to_micros(length)));
+        self.limits.iter_mut().for_each(|limit| limit.options.window = Some(to_micros(length)));
     }
 
-    /// Returns the caller's window of each limit.
-    pub(crate) fn windows(&self) -> impl Iterator<Item = Option<Micros>> + Clone {
-        self.limits.iter().map(|limit| limit.caller_window)
+    /// Returns the options of each limit.
+    pub(crate) fn options(&self) -> impl Iterator<Item = LimitOptions> + Clone {
+        self.limits.iter().map(|limit| limit.options)
     }
 
     /// Returns the total length of the keys in bytes.
@@ -247,11 +251,11 @@ impl Limit<'_> {
                 caps::KEY_BYTES
             )));
         }
-        if let Some(units) = self.caller_limit.filter(|units| Cost::new(*units).is_none()) {
+        if let Some(units) = self.options.limit.filter(|units| Cost::new(*units).is_none()) {
             let text = format!("the limit {units} for policy {} is above {}, the maximum", self.policy, Cost::MAX);
             return Err(Error::invalid(text));
         }
-        if let Some(window) = self.caller_window.filter(|window| !(SPAN_MIN_US..=SPAN_MAX_US).contains(&window.0)) {
+        if let Some(window) = self.options.window.filter(|window| !(SPAN_MIN_US..=SPAN_MAX_US).contains(&window.0)) {
             let text = format!("the window {window} for policy {} is not between 1ms and 366d", self.policy);
             return Err(Error::invalid(text));
         }

@@ -310,7 +310,7 @@ fn get_limit_answer(from: &mut Reader<'_>) -> Result<LimitAnswer, DecodeError> {
         shadow: flags & SHADOW != 0,
         limit: from.uint()?,
         remaining: from.uint()?,
-        cost: super::state::get_cost(from)?,
+        cost: super::fields::get_cost(from)?,
         reset_after: Micros(from.int()?),
         retry_after: get_duration(from, flags & RETRY != 0)?,
         delay: get_duration(from, flags & DELAY != 0)?,

@@ -20,8 +20,9 @@
 //! unknown kind, flag or trailing field is an error. A later build can therefore add any of these, and a replica that
 //! does not know them stops instead of diverging.
 
-use super::extended_command::{get_extended, put_extended};
-use super::group::{get_group, get_policy_id, put_group};
+use super::fields::get_policy_id;
+use super::group::{get_group, put_group};
+use super::operation::{get_operations, put_operations};
 use super::options::{get_change, put_change};
 use super::{DecodeError, Reader, put_fixed};
 use crate::caps;
@@ -47,7 +48,7 @@ const SPLIT: u64 = 9;
 
 /// The flags of a step.
 const EARLY: u8 = 1;
-const EXTENDED: u8 = 2;
+const HAS_OPERATIONS: u8 = 2;
 
 const MIN_GROUP_BYTES: usize = 2;
 const MIN_STEP_BYTES: usize = 4;
@@ -235,11 +236,11 @@ fn put_steps(out: &mut Vec<u8>, steps: &[ShardStep]) {
         put_int(out, step.stamp.0.wrapping_sub(before));
         before = step.stamp.0;
         let commands = &step.group.commands;
-        let extended = commands.iter().filter(|(_, command)| command.min_version() > ShardVersion::FIRST).count();
-        out.push(if step.early { EARLY } else { 0 } | if extended > 0 { EXTENDED } else { 0 });
-        put_group(out, &step.group, commands.len() - extended);
-        if extended > 0 {
-            put_extended(out, commands, extended);
+        let operations = commands.iter().filter(|(_, command)| command.min_version() > ShardVersion::FIRST).count();
+        out.push(if step.early { EARLY } else { 0 } | if operations > 0 { HAS_OPERATIONS } else { 0 });
+        put_group(out, &step.group, commands.len() - operations);
+        if operations > 0 {
+            put_operations(out, commands, operations);
         }
     }
 }
@@ -253,10 +254,10 @@ fn get_steps(reader: &mut Reader<'_>) -> Result<Vec<ShardStep>, DecodeError> {
     let (mut stamp, mut commands_left) = (0_i64, caps::COMMANDS_PER_DECODED_BATCH);
     for _ in 0..count {
         stamp = stamp.wrapping_add(reader.int()?);
-        let flags = reader.flags(EARLY | EXTENDED, "a step's flags")?;
+        let flags = reader.flags(EARLY | HAS_OPERATIONS, "a step's flags")?;
         let mut step = ShardStep::new(Stamp(stamp), get_group(reader, &mut commands_left)?, flags & EARLY != 0);
-        if flags & EXTENDED != 0 {
-            step.group.commands = get_extended(reader, step.group.commands, &mut commands_left)?;
+        if flags & HAS_OPERATIONS != 0 {
+            step.group.commands = get_operations(reader, step.group.commands, &mut commands_left)?;
         }
         steps.push(step);
     }

@@ -10,9 +10,12 @@
 
 use smallvec::SmallVec;
 
+use super::check::{MIN_LIMIT_BYTES, SINGLE, get_basic_check, put_check_command};
+use super::fields::{
+    get_bounds, get_cost, get_fingerprint, get_policy_id, get_position, put_bounds, put_fingerprint, put_position,
+};
 use super::policy::{AMEND, INSTALL, change_kind, get_plain_change, put_plain_change};
-use super::state::{get_bounds, get_cost, get_position, put_bounds, put_position};
-use super::{DecodeError, Reader, put_fixed, put_part};
+use super::{DecodeError, Reader, put_part};
 use crate::command::{Charge, Check, CommandList, FrameId, Limit, ShardCommand};
 use crate::ids::{PolicyId, Position, Sequence, SessionId};
 use crate::key::Fingerprint;
@@ -20,18 +23,12 @@ use crate::units::{Cost, Micros, Stamp};
 use crate::varint::{put_int, put_uint, put_wide_int};
 use crate::version::ShardVersion;
 
-const PEEK: u8 = 1;
-const MAX_DELAY: u8 = 2;
-/// Flag: the check has exactly one limit, so the limit count is omitted.
-const SINGLE: u8 = 4;
-
 /// The encoded size of a *compact* check: one limit, the next command index, and a policy ID and cost below 128. Nearly
 /// all commands are compact, so they are encoded and decoded as one fixed-size array.
 const COMPACT_BYTES: usize = 22;
 /// The first four bytes of a compact check: index delta, kind, body length and flags.
 const COMPACT_HEADER: [u8; 4] = [0, 1, COMPACT_BYTES as u8 - 3, SINGLE];
 
-const MIN_LIMIT_BYTES: usize = 18;
 const MIN_COMMAND_BYTES: usize = 3;
 
 /// Appends the frame and the basic commands of `group`, of which there are `count`.
@@ -118,13 +115,14 @@ fn decode_compact(bytes: &[u8; COMPACT_BYTES]) -> Option<Limit> {
     Some(Limit { policy: PolicyId(policy.into()), key, cost: Cost::new(cost.into())? })
 }
 
-/// Appends a command that every shard version has. Kinds never change, and 10 to 13 are unused.
+/// Appends a command that every shard version has. Kinds never change: checks have 1 and 3, and 10 to 13 are unused.
 pub(super) fn put_command(out: &mut Vec<u8>, command: &ShardCommand) {
+    if let Some(check) = command.as_check() {
+        return put_check_command(out, check);
+    }
     out.push(match command {
         ShardCommand::Tick => 0,
-        ShardCommand::Check(_) => 1,
         ShardCommand::Refund { .. } => 2,
-        ShardCommand::Reserve { .. } => 3,
         ShardCommand::Settle { .. } => 4,
         ShardCommand::Reset { .. } => 5,
         ShardCommand::ChangePolicies(change) => change_kind(change) as u8,
@@ -132,17 +130,12 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &ShardCommand) {
         ShardCommand::CloseSession(_) => 8,
         ShardCommand::Bounds(_) => 9,
         ShardCommand::OpenSession => 14,
-        _ => unreachable!("`extended_command` encodes the commands of later versions"),
+        _ => unreachable!("`operation` encodes the commands of later versions"),
     });
     put_part(out, |out| match command {
-        ShardCommand::Check(check) => put_check(out, check),
         ShardCommand::Refund { receipt, at, charges } => {
             put_receipt(out, *receipt, *at);
             put_charges(out, charges);
-        }
-        ShardCommand::Reserve { check, ttl } => {
-            put_int(out, ttl.0);
-            put_check(out, check);
         }
         ShardCommand::Settle { receipt, at, ttl, charges, actual } => {
             put_receipt(out, *receipt, *at);
@@ -153,7 +146,7 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &ShardCommand) {
         }
         ShardCommand::Reset { policy, key } => {
             put_uint(out, policy.0.into());
-            put_key(out, *key);
+            put_fingerprint(out, *key);
         }
         ShardCommand::ChangePolicies(change) => put_plain_change(out, change),
         ShardCommand::CloseSession(session) => put_uint(out, session.0),
@@ -165,14 +158,9 @@ pub(super) fn put_command(out: &mut Vec<u8>, command: &ShardCommand) {
 pub(super) fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     Ok(match kind {
         0 => ShardCommand::Tick,
-        1 => ShardCommand::Check(get_check(body)?),
         2 => {
             let (receipt, at) = get_receipt(body)?;
             ShardCommand::Refund { receipt, at, charges: get_charges(body)? }
-        }
-        3 => {
-            let ttl = Micros(body.int()?);
-            ShardCommand::Reserve { check: get_check(body)?, ttl }
         }
         4 => {
             let (receipt, at) = get_receipt(body)?;
@@ -182,49 +170,21 @@ pub(super) fn get_command(kind: u64, body: &mut Reader<'_>) -> Result<ShardComma
             let actual = (0..count).map(|_| get_cost(body)).collect::<Result<_, _>>()?;
             ShardCommand::Settle { receipt, at, ttl, charges, actual }
         }
-        5 => ShardCommand::Reset { policy: get_policy_id(body)?, key: get_key(body)? },
+        5 => ShardCommand::Reset { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
         INSTALL | AMEND => ShardCommand::ChangePolicies(get_plain_change(kind, body)?),
         7 => ShardCommand::OpenNextSession,
         8 => ShardCommand::CloseSession(SessionId(body.uint()?)),
         9 => ShardCommand::Bounds(get_bounds(body)?),
         14 => ShardCommand::OpenSession,
-        other => return Err(DecodeError::UnknownKind(other)),
+        _ => get_basic_check(kind, body)?,
     })
-}
-
-pub(super) fn put_check(out: &mut Vec<u8>, check: &Check) {
-    let flag = |set: bool, flag: u8| if set { flag } else { 0 };
-    let single = check.limits.len() == 1;
-    out.push(flag(check.peek, PEEK) | flag(check.max_delay.is_some(), MAX_DELAY) | flag(single, SINGLE));
-    if let Some(delay) = check.max_delay {
-        put_int(out, delay.0);
-    }
-    if !single {
-        put_uint(out, check.limits.len() as u64);
-    }
-    for limit in &check.limits {
-        put_uint(out, limit.policy.0.into());
-        put_key(out, limit.key);
-        put_uint(out, limit.cost.get());
-    }
-}
-
-pub(super) fn get_check(body: &mut Reader<'_>) -> Result<Check, DecodeError> {
-    let flags = body.flags(PEEK | MAX_DELAY | SINGLE, "a check's flags")?;
-    let max_delay = if flags & MAX_DELAY != 0 { Some(Micros(body.int()?)) } else { None };
-    let count = if flags & SINGLE != 0 { 1 } else { body.count(MIN_LIMIT_BYTES)? };
-    let mut limits = SmallVec::with_capacity(count);
-    for _ in 0..count {
-        limits.push(Limit { policy: get_policy_id(body)?, key: get_key(body)?, cost: get_cost(body)? });
-    }
-    Ok(Check { limits, peek: flags & PEEK != 0, max_delay })
 }
 
 pub(super) fn put_charges(out: &mut Vec<u8>, charges: &[Charge]) {
     put_uint(out, charges.len() as u64);
     for charge in charges {
         put_uint(out, charge.policy.0.into());
-        put_key(out, charge.key);
+        put_fingerprint(out, charge.key);
         put_uint(out, charge.cost.get());
         match charge.mark {
             None => out.push(0),
@@ -240,7 +200,7 @@ pub(super) fn get_charges(body: &mut Reader<'_>) -> Result<SmallVec<[Charge; 1]>
     let count = body.count(MIN_LIMIT_BYTES + 1)?;
     let mut charges = SmallVec::with_capacity(count);
     for _ in 0..count {
-        let (policy, key, cost) = (get_policy_id(body)?, get_key(body)?, get_cost(body)?);
+        let (policy, key, cost) = (get_policy_id(body)?, get_fingerprint(body)?, get_cost(body)?);
         let mark = match body.flags(1, "a charge's flags")? {
             0 => None,
             _ => Some(body.wide_int()?),
@@ -257,19 +217,6 @@ fn put_receipt(out: &mut Vec<u8>, receipt: Position, at: Stamp) {
 
 fn get_receipt(body: &mut Reader<'_>) -> Result<(Position, Stamp), DecodeError> {
     Ok((get_position(body)?, Stamp(body.int()?)))
-}
-
-pub(super) fn put_key(out: &mut Vec<u8>, key: Fingerprint) {
-    put_fixed(out, key.table);
-    put_fixed(out, key.ring);
-}
-
-pub(super) fn get_key(body: &mut Reader<'_>) -> Result<Fingerprint, DecodeError> {
-    Ok(Fingerprint { table: body.fixed()?, ring: body.fixed()? })
-}
-
-pub(super) fn get_policy_id(body: &mut Reader<'_>) -> Result<PolicyId, DecodeError> {
-    Ok(PolicyId(body.uint32("a policy ID")?))
 }
 
 #[cfg(test)]

@@ -7,13 +7,16 @@
 //! Invariant: decoding malicious input never panics, and allocates at most a small multiple of the input size.
 
 pub(crate) mod answer;
+mod check;
 pub(crate) mod entry;
-pub(crate) mod extended_command;
-pub(crate) mod extended_state;
+pub(crate) mod fields;
 mod group;
+mod operation;
 pub(crate) mod options;
+mod overrides;
 pub(crate) mod policy;
 pub(crate) mod state;
+mod usage;
 
 use crate::varint::put_uint;
 

@@ -11,7 +11,8 @@
 
 #![allow(deprecated, reason = "policies are encoded in their stored form")]
 
-use super::extended_command::{get_anchor, get_override, put_anchor, put_override};
+use super::fields::{get_anchor, put_anchor};
+use super::overrides::{get_override, put_override};
 use super::policy::{AMEND, INSTALL, change_kind, get_plain_change, put_plain_change};
 use super::{DecodeError, Reader, put_optional, put_part, put_text};
 use crate::caps;

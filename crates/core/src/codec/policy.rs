@@ -2,7 +2,7 @@
 
 #![allow(deprecated, reason = "policies are encoded in their stored form")]
 
-use super::group::get_policy_id;
+use super::fields::get_policy_id;
 use super::{DecodeError, Reader, put_part, put_text};
 use crate::caps;
 use crate::ids::{PolicyId, PolicyVersion};

@@ -1,11 +1,14 @@
 //! The commands that a shard's log carries, and their parts.
 
+mod check;
 mod idempotency;
 mod plans;
 mod shard_command;
 
 use smallvec::SmallVec;
 
+pub use self::check::{CheckCommand, CheckKind, LimitOptions};
+pub(crate) use self::check::{StoredOptions, any_check};
 pub(crate) use self::idempotency::follow_up_id;
 pub use self::idempotency::{IdempotencyKey, Idempotent, RecordOptions, Retention};
 pub use self::plans::{Assign, Named};
@@ -167,7 +170,7 @@ impl CommandList {
     /// are basic, or from [`ShardVersion::SHARES`] on checks with caller-supplied limits.
     #[inline]
     pub fn can_be_early(&self, version: ShardVersion) -> bool {
-        let is_early = |command: &ShardCommand| version >= ShardVersion::SHARES && command.as_early_check().is_some();
+        let is_early = |command: &ShardCommand| version >= ShardVersion::SHARES && command.early_check().is_some();
         self.commands.iter().all(|(_, command)| command.min_version() == ShardVersion::FIRST || is_early(command))
     }
 }

@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
 use super::plans::{Assign, Named};
-use super::{Bounds, Charge, Check};
+use super::{Bounds, Charge, Check, any_check};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
 use crate::policy::Override;
@@ -160,17 +160,13 @@ impl ShardCommand {
     /// Returns a command that executes this one at most once, or `None` unless this is a check, reservation, refund,
     /// settlement, adjustment or renewal.
     pub fn once(self, key: IdempotencyKey) -> Option<ShardCommand> {
-        let is_allowed = matches!(
-            self,
-            Self::Check(_)
-                | Self::CheckWithLimits { .. }
-                | Self::Reserve { .. }
-                | Self::Refund { .. }
-                | Self::Settle { .. }
-                | Self::Adjust { .. }
-                | Self::Renew { .. }
-                | Self::Named(_)
-        );
+        let is_allowed = match self {
+            any_check!() => self.expect_check().can_be_wrapped(),
+            Self::Refund { .. } | Self::Settle { .. } | Self::Adjust { .. } | Self::Renew { .. } | Self::Named(_) => {
+                true
+            }
+            _ => false,
+        };
         is_allowed.then(|| Self::Idempotent(Box::new(Idempotent::new(key, Some(self)))))
     }
 
@@ -195,9 +191,9 @@ impl ShardCommand {
     }
 
     pub(crate) fn takes_names(&self) -> bool {
-        match self {
-            Self::Check(check) | Self::CheckWithLimits { check, .. } | Self::Reserve { check, .. } => !check.peek,
-            _ => matches!(self, Self::Adjust { .. }),
+        match self.as_check() {
+            Some(command) => command.can_be_wrapped() && !command.check().peek,
+            None => matches!(self, Self::Adjust { .. }),
         }
     }
 
@@ -214,18 +210,14 @@ impl ShardCommand {
     #[inline]
     pub fn min_version(&self) -> ShardVersion {
         match self {
-            Self::Tick | Self::Check(_) | Self::Refund { .. } | Self::Reserve { .. } | Self::Settle { .. } => {
-                ShardVersion::FIRST
-            }
+            any_check!() => self.expect_check().min_version(),
+            Self::Tick | Self::Refund { .. } | Self::Settle { .. } => ShardVersion::FIRST,
             Self::Reset { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => ShardVersion::FIRST,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
-            Self::CheckWithLimits { windows, .. } if !windows.is_empty() => ShardVersion::SHARES,
             Self::Adjust { window: Some(_), .. } => ShardVersion::SHARES,
             Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
             Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
-            Self::CheckWithLimits { .. } | Self::Lease { .. } | Self::Adjust { .. } | Self::Renew { .. } => {
-                ShardVersion::ESCROW
-            }
+            Self::Adjust { .. } | Self::Renew { .. } => ShardVersion::ESCROW,
             Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::ESCROW,
             Self::Idempotent(command) => command.min_version(),
         }
@@ -242,28 +234,7 @@ impl ShardCommand {
 
     /// Returns the check that the command evaluates, if any.
     pub fn check(&self) -> Option<&Check> {
-        match self.unwrapped() {
-            Self::Check(check)
-            | Self::Reserve { check, .. }
-            | Self::CheckWithLimits { check, .. }
-            | Self::Lease { check, .. } => Some(check),
-            _ => None,
-        }
-    }
-
-    /// Returns the check and its caller-supplied limits, if this is a check or peek that a leader can answer before its
-    /// commit. The limits are empty if the caller supplies none.
-    #[inline]
-    pub fn as_early_check(&self) -> Option<(&Check, &[Option<u64>])> {
-        match self {
-            Self::Check(check) => Some((check, &[])),
-            Self::CheckWithLimits { check, limits, windows, ttl: None }
-                if windows.is_empty() && limits.len() == check.limits.len() =>
-            {
-                Some((check, limits))
-            }
-            _ => None,
-        }
+        Some(self.unwrapped().as_check()?.check())
     }
 
     /// Returns the policies and keys that the command names. An assignment's key has the policy ID 0.
@@ -286,7 +257,7 @@ impl ShardCommand {
     /// Returns whether the command may turn a denial into a grant.
     pub fn may_restore_allowance(&self) -> bool {
         match self.unwrapped() {
-            Self::Check(_) | Self::CheckWithLimits { .. } | Self::Reserve { .. } | Self::Lease { .. } => false,
+            any_check!() => false,
             Self::Tick | Self::Renew { .. } | Self::Idempotent(_) | Self::Named(_) => false,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
             Self::Assign(_) => true,
@@ -304,11 +275,11 @@ impl ShardCommand {
             Self::Refund { charges, .. } => 48 + 56 * charges.len(),
             Self::Settle { charges, .. } => 64 + 64 * charges.len(),
             _ if self.min_version() == ShardVersion::FIRST => 48,
-            _ => self.max_extended_bytes(),
+            _ => self.max_operation_bytes(),
         }
     }
 
-    fn max_extended_bytes(&self) -> usize {
+    fn max_operation_bytes(&self) -> usize {
         let wrapper = match self {
             Self::Idempotent(command) => 80 + command.options().map_or(0, |options| 48 + options.owner.len()),
             _ => 0,
@@ -322,7 +293,7 @@ impl ShardCommand {
         };
         let more = match self.unwrapped() {
             Self::Settle { actual, .. } => 10 * actual.len(),
-            Self::CheckWithLimits { limits, .. } => 22 * limits.len(),
+            command @ any_check!() => command.expect_check().max_options_bytes(),
             Self::Assign(assign) => 64 + assign.key.len() + assign.plan.as_deref().map_or(0, str::len),
             Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
             _ => 0,

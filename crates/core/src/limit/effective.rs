@@ -9,6 +9,7 @@ use super::forfeited::{ForfeitedFraction, fraction_of};
 use super::state::State;
 use super::verdict::{LimitStatus, Verdict};
 use crate::answer::LimitAnswer;
+use crate::command::LimitOptions;
 use crate::ids::Position;
 use crate::policy::{AlgorithmDef, Assignment, Mode, Override, PolicyDef};
 use crate::units::{Cost, Micros, Stamp};
@@ -17,8 +18,7 @@ use crate::units::{Cost, Micros, Stamp};
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct EffectiveLimit<'a> {
     pub(crate) policy: &'a PolicyDef,
-    pub(crate) caller_limit: Option<u64>,
-    pub(crate) caller_window: Option<Micros>,
+    pub(crate) options: LimitOptions,
     /// The policy's forfeited fraction, if it has one.
     pub(crate) forfeited: Option<&'a ForfeitedFraction>,
     /// The key's assignment. Its plan need not name the policy.
@@ -31,14 +31,7 @@ impl<'a> EffectiveLimit<'a> {
     /// Creates the limit that applies to a key outside any check.
     #[inline]
     pub(crate) fn of(policy: &'a PolicyDef, assignment: Option<&'a Assignment>) -> Self {
-        EffectiveLimit {
-            policy,
-            caller_limit: None,
-            caller_window: None,
-            forfeited: None,
-            assignment,
-            states_used: false,
-        }
+        EffectiveLimit { policy, options: LimitOptions::default(), forfeited: None, assignment, states_used: false }
     }
 
     #[inline]
@@ -48,7 +41,7 @@ impl<'a> EffectiveLimit<'a> {
 
     #[inline]
     fn has_policy_numbers(&self) -> bool {
-        self.caller_limit.is_none() && self.caller_window.is_none() && self.assignment.is_none()
+        self.options.limit.is_none() && self.options.window.is_none() && self.assignment.is_none()
     }
 
     /// Returns the key's assignment, if its plan names the policy.
@@ -82,8 +75,8 @@ impl<'a> EffectiveLimit<'a> {
         if self.has_policy_numbers() {
             return Cow::Borrowed(&self.policy.algorithm);
         }
-        let algorithm = self.caller_limit.into_iter().fold(self.policy.algorithm.clone(), AlgorithmDef::with_units);
-        let algorithm = self.caller_window.into_iter().fold(algorithm, AlgorithmDef::with_first_use_window);
+        let algorithm = self.options.limit.into_iter().fold(self.policy.algorithm.clone(), AlgorithmDef::with_units);
+        let algorithm = self.options.window.into_iter().fold(algorithm, AlgorithmDef::with_first_use_window);
         Cow::Owned(self.assignment.into_iter().fold(algorithm, |algorithm, it| self.policy.planned(algorithm, it)))
     }
 

@@ -49,10 +49,10 @@ impl State {
         }
         if !old.is_same_kind(new) || self.is_recovered(old, t) {
             // The two empty states decide alike, but replicas must agree on which one a key stores.
-            let is_extended = |algorithm: &A| {
+            let needs_version_3 = |algorithm: &A| {
                 matches!(algorithm, A::CalendarWindow { .. } | A::FirstUseWindow { .. } | A::Concurrency { .. })
             };
-            return if is_extended(old) || is_extended(new) { State::NEW } else { State::new(new) };
+            return if needs_version_3(old) || needs_version_3(new) { State::NEW } else { State::new(new) };
         }
         // The key has not recovered, so a fixed window's units are those of the current window.
         let used = match self {

@@ -97,7 +97,7 @@ impl State {
     }
 
     /// Returns whether the state needs shard version 3 or later.
-    pub(crate) fn is_extended(&self) -> bool {
+    pub(crate) fn needs_version_3(&self) -> bool {
         matches!(self, State::Calendar { .. } | State::FirstUse { .. } | State::Permits(_) | State::WithMetadata(_))
     }
 

@@ -1,4 +1,4 @@
-//! A policy, and the table of its fields. The table drives parsing, writing, listings and the validation of options.
+//! A policy, and the table of its fields. The table drives parsing, writing and listings.
 
 use super::SettingValue::{self, Count, Duration, Flag, Share, Text};
 use super::calendar::WEEKDAYS;
@@ -142,13 +142,13 @@ pub(super) enum Role {
     Parameter,
     /// A setting that every release has.
     Basic(Read),
-    /// A setting that needs cluster version 3. It works only with `algorithms`, and not with the options `excludes`.
-    Option { read: Read, algorithms: &'static [&'static str], excludes: &'static [&'static str] },
+    /// A setting that needs cluster version 3 or 4.
+    Option(Read),
 }
 
 impl Row {
     pub(super) fn is_option(&self) -> bool {
-        matches!(self.role, Role::Option { .. })
+        matches!(self.role, Role::Option(_))
     }
 
     const fn parameter(name: &'static str, show: Show) -> Row {
@@ -159,7 +159,6 @@ impl Row {
 /// The algorithms' names. The first five are those of release 0.1.0.
 pub(super) const ALGORITHMS: [&str; 6] =
     ["fixed_window", "sliding_log", "sliding_counter", "token_bucket", "leaky_bucket", "concurrency"];
-const WINDOWS_AND_BUCKET: &[&str] = &["token_bucket", "fixed_window", "sliding_counter", "sliding_log"];
 
 /// The value of `align` for windows that start at a key's first use.
 pub(super) const FIRST_USE: &str = "first_use";
@@ -189,71 +188,39 @@ pub(super) const FIELDS: &[Row] = &[
     Row {
         name: "escrow",
         show: |policy| portion(policy.escrow),
-        role: Role::Option {
-            read: |given, policy| given.portion().map(|it| policy.escrow = (!it.is_zero()).then_some(it)),
-            algorithms: WINDOWS_AND_BUCKET,
-            excludes: &[],
-        },
+        role: Role::Option(|given, policy| given.portion().map(|it| policy.escrow = (!it.is_zero()).then_some(it))),
     },
     Row {
         name: "lease",
         show: |policy| portion(policy.lease),
-        role: Role::Option {
-            read: |given, policy| given.portion().map(|it| policy.lease = (!it.is_zero()).then_some(it)),
-            algorithms: &["token_bucket", "fixed_window", "sliding_counter"],
-            excludes: &[],
-        },
+        role: Role::Option(|given, policy| given.portion().map(|it| policy.lease = (!it.is_zero()).then_some(it))),
     },
     Row {
         name: "caller_limit",
         show: |policy| Some(Flag(policy.caller_limit)),
-        role: Role::Option {
-            read: |given, policy| given.boolean().map(|it| policy.caller_limit = it),
-            algorithms: &["fixed_window", "sliding_counter", "sliding_log"],
-            excludes: &["lease"],
-        },
+        role: Role::Option(|given, policy| given.boolean().map(|it| policy.caller_limit = it)),
     },
     Row {
         name: "caller_window",
         show: |policy| Some(Flag(policy.caller_window)),
-        role: Role::Option {
-            read: |given, policy| given.boolean().map(|it| policy.caller_window = it),
-            algorithms: &["fixed_window"],
-            excludes: &[],
-        },
+        role: Role::Option(|given, policy| given.boolean().map(|it| policy.caller_window = it)),
     },
     Row {
         name: "block_for",
         show: |policy| policy.block_for.map(Duration),
-        role: Role::Option {
-            read: |given, policy| given.duration().map(|it| policy.block_for = (it.0 != 0).then_some(it)),
-            algorithms: WINDOWS_AND_BUCKET,
-            excludes: &["escrow", "lease"],
-        },
+        role: Role::Option(|given, policy| given.duration().map(|it| policy.block_for = (it.0 != 0).then_some(it))),
     },
     Row {
         name: "track_keys",
         show: |policy| Some(Flag(policy.track_keys)),
-        role: Role::Option {
-            read: |given, policy| given.boolean().map(|it| policy.track_keys = it),
-            algorithms: &ALGORITHMS,
-            excludes: &[],
-        },
+        role: Role::Option(|given, policy| given.boolean().map(|it| policy.track_keys = it)),
     },
     Row {
         name: "record_usage",
         show: |policy| Some(Flag(policy.record_usage)),
-        role: Role::Option {
-            read: |given, policy| given.boolean().map(|it| policy.record_usage = it),
-            algorithms: &["fixed_window"],
-            excludes: &["escrow", "lease"],
-        },
+        role: Role::Option(|given, policy| given.boolean().map(|it| policy.record_usage = it)),
     },
-    Row {
-        name: PLANS,
-        show: plans,
-        role: Role::Option { read: |_, _| Ok(()), algorithms: &ALGORITHMS, excludes: &[] },
-    },
+    Row { name: PLANS, show: plans, role: Role::Option(|_, _| Ok(())) },
     Row {
         name: "mode",
         show: |policy| text(policy.mode.name()),

@@ -4,9 +4,9 @@
 //! The caller parses the source format (TOML or JSON), passes a boolean as the text `true` or `false`, and tracks line
 //! numbers. Range checks are left to [`PolicyDef::validate`], so that files and the wire protocol reject the same values.
 
+use super::compatibility::unsupported;
 use super::def::{ALGORITHMS, FIELDS, FIRST_USE, PLANS, Role};
 pub use super::override_fields::{read_override, read_plan_limit};
-use super::validate::unsupported;
 pub use super::values::FieldValue;
 use super::values::{Given, Rejection};
 use super::{AlgorithmDef, FieldProblem, OnUnavailable, PolicyDef, SettingValue, suggest};
@@ -257,7 +257,7 @@ impl<'a> Reader<'a> {
             (Some(calendar), &AlgorithmDef::FixedWindow { limit, .. }) => {
                 policy.algorithm = AlgorithmDef::calendar_window(limit, calendar);
             }
-            (Some(_), algorithm) => self.add("calendar", unsupported("calendar", algorithm, &["fixed_window"]).message),
+            (Some(_), algorithm) => self.add("calendar", unsupported("calendar", algorithm).message),
             (None, _) => {}
         }
         self.align(&mut policy.algorithm);
@@ -265,7 +265,7 @@ impl<'a> Reader<'a> {
             if row.name == "share" {
                 self.require_local_for_share(&policy);
             }
-            if let Role::Basic(read) | Role::Option { read, .. } = row.role {
+            if let Role::Basic(read) | Role::Option(read) = row.role {
                 self.field(row.name, false, |given| read(given, &mut policy));
             }
         }
@@ -283,7 +283,7 @@ impl<'a> Reader<'a> {
             AlgorithmDef::CalendarWindow { .. } => {
                 self.add("align", "align and calendar both set the start of a window; remove one of them".into());
             }
-            _ => self.add("align", unsupported("align", algorithm, &["fixed_window"]).message),
+            _ => self.add("align", unsupported("align", algorithm).message),
         }
     }
 

@@ -7,6 +7,7 @@ mod algorithm;
 pub(crate) mod amendment;
 mod calendar;
 mod calendar_fields;
+mod compatibility;
 mod def;
 pub mod fields;
 pub mod file;
@@ -26,6 +27,7 @@ mod write;
 
 pub use algorithm::AlgorithmDef;
 pub use calendar::{Anchor, Calendar, InvalidAnchor, Period};
+pub use compatibility::page::combinations_page;
 pub use def::PolicyDef;
 pub use modes::{Mode, OnFull, OnUnavailable};
 pub use overrides::Override;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::ops::Deref;
 use std::sync::Arc;
 
-use super::validate::unsupported;
+use super::compatibility::unsupported;
 use super::{
     AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, PlanLimit, PolicyDef, PolicyProblems, Portion,
 };
@@ -209,7 +209,7 @@ impl PolicySpec {
             found.push(FieldProblem { field: "algorithm", message });
         }
         if self.options.calendar.is_some() && policy.algorithm.calendar().is_none() {
-            found.push(unsupported("calendar", &policy.algorithm, &["fixed_window"]));
+            found.push(unsupported("calendar", &policy.algorithm));
         }
         if self.options.first_use && !policy.algorithm.is_first_use() {
             let message = "align = \"first_use\" needs a fixed_window without a calendar".to_owned();

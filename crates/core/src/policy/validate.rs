@@ -1,9 +1,9 @@
 //! Validation of a policy's values, and a warning about policy changes that discard usage.
 
-use super::def::{PLANS, Role, Row};
+use super::def::{PLANS, Row};
 use super::portion::PORTION_PPM;
-use super::{AlgorithmDef, FieldProblem, OnFull, OnUnavailable, Override, PlanLimit, PolicyDef, PolicyProblems};
-use super::{Portion, SettingValue};
+use super::{AlgorithmDef, FieldProblem, OnUnavailable, Override, PlanLimit, PolicyDef, PolicyProblems};
+use super::{Portion, SettingValue, compatibility};
 use crate::caps;
 use crate::units::{Cost, Micros, Rate};
 
@@ -48,7 +48,7 @@ impl PolicyDef {
             problems.add("description", format!("description has {value} bytes; the maximum is {max}"));
         }
         problems.options(self);
-        problems.combinations(self);
+        problems.found.extend(compatibility::problems(self));
         problems.plans(self);
         PolicyProblems::check(problems.found)
     }
@@ -139,17 +139,6 @@ pub(super) fn name_problem(name: &str) -> Option<String> {
     problems.found.pop().map(|problem| problem.message)
 }
 
-/// Returns the error for a `field` that works only with the `allowed` algorithms.
-pub(super) fn unsupported(field: &'static str, algorithm: &AlgorithmDef, allowed: &[&str]) -> FieldProblem {
-    let noun = if algorithm.is_concurrency() { " limit" } else { "" };
-    let allowed = match allowed {
-        [others @ .., last] if !others.is_empty() => format!("{} or {last}", others.join(", ")),
-        _ => allowed.concat(),
-    };
-    let message = format!("{field} does not work with a {}{noun}; remove it, or use a {allowed}", algorithm.name());
-    FieldProblem { field, message }
-}
-
 /// Collects the validation errors of one policy.
 struct Validator {
     units: u64,
@@ -181,13 +170,10 @@ impl Validator {
 
     fn options(&mut self, policy: &PolicyDef) {
         for (row, value) in policy.written(Row::is_option) {
-            let (field, Role::Option { algorithms, excludes, .. }) = (row.name, &row.role) else { continue };
-            if !algorithms.contains(&policy.algorithm.name()) {
-                self.found.push(unsupported(field, &policy.algorithm, algorithms));
+            let field = row.name;
+            if let Some(problem) = compatibility::algorithm_problem(field, &policy.algorithm) {
+                self.found.push(problem);
                 continue;
-            }
-            for (other, _) in policy.options().filter(|(other, _)| excludes.contains(other)) {
-                self.add(field, format!("{field} does not work together with {other}; remove one of them"));
             }
             match value {
                 SettingValue::Count(units) | SettingValue::Portion(Portion::Units(units)) => {
@@ -200,48 +186,6 @@ impl Validator {
                 _ => {}
             }
         }
-    }
-
-    /// Checks the rules that depend on the values of several fields.
-    fn combinations(&mut self, policy: &PolicyDef) {
-        let (is_first_use, is_fixed) = (policy.algorithm.is_first_use(), policy.algorithm.name() == "fixed_window");
-        let is_set = |portion: Option<Portion>| portion.is_some_and(|portion| !portion.is_zero());
-        let rules = [
-            (
-                policy.record_usage && policy.on_full == OnFull::Evict,
-                "record_usage",
-                "record_usage does not work together with on_full = \"evict\"; remove one of them",
-            ),
-            (
-                policy.caller_limit && is_set(policy.escrow) && !is_fixed,
-                "caller_limit",
-                "caller_limit does not work together with escrow, except in a fixed_window; remove one of them",
-            ),
-            (
-                policy.caller_limit && is_fixed && matches!(policy.escrow, Some(Portion::Units(1..))),
-                "escrow",
-                "with caller_limit, escrow must be a percentage such as \"2%\", because each check has its own limit",
-            ),
-            (
-                is_first_use && is_set(policy.escrow),
-                "escrow",
-                "escrow does not work together with align = \"first_use\"; remove one of them",
-            ),
-            (
-                is_first_use && is_set(policy.lease),
-                "lease",
-                "lease does not work together with align = \"first_use\"; remove one of them",
-            ),
-            (
-                policy.caller_window && is_fixed && !is_first_use,
-                "caller_window",
-                "caller_window needs align = \"first_use\"; set that, or remove caller_window",
-            ),
-        ];
-        rules
-            .into_iter()
-            .filter(|(is_broken, ..)| *is_broken)
-            .for_each(|(_, field, text)| self.add(field, text.into()));
     }
 
     fn plans(&mut self, policy: &PolicyDef) {

@@ -10,14 +10,13 @@
 use std::sync;
 
 use super::Shard;
-use super::check::answer;
+use super::check::{Admission, answer};
+use super::keys::resolved::MOVED;
 use super::session::{Admitted, find_in_run};
-use super::split::MOVED;
-use super::supplied::Supplied;
 use crate::answer::{Answer, Applied, CommandResult, Decision, Receipt, Refusal};
 use crate::codec::answer::{RunWriter, invalid};
 use crate::codec::entry::EntryError;
-use crate::command::{CommandList, FrameId, ShardCommand};
+use crate::command::{CommandList, FrameId, ShardCommand, any_check};
 use crate::entry::{Form, ShardEntry, ShardStep, StepList};
 use crate::ids::{Index, Term};
 use crate::policy::PolicyDefs;
@@ -47,11 +46,11 @@ impl Shard {
         let (is_open, expected) = (self.escrow.is_open(), self.escrow.expected);
         let result = match entry {
             ShardEntry::Upgrade(version) => {
-                self.set_version(self.version.max(*version));
+                self.set_version(self.version().max(*version));
                 return Ok(NO_ANSWERS);
             }
-            _ if entry.version() > self.version => {
-                return Err(EntryError::BeforeUpgrade { batch: entry.version(), shard: self.version });
+            _ if entry.version() > self.version() => {
+                return Err(EntryError::BeforeUpgrade { batch: entry.version(), shard: self.version() });
             }
             ShardEntry::Steps(list) if entry.sequence().map(|sequence| (term, sequence)) == expected => {
                 return Ok(self.apply_steps(term, index, list, want_answers));
@@ -68,7 +67,7 @@ impl Shard {
                 self.apply_single(term, index, *stamp, |shard, _, _| shard.open_escrow(term, Some(policies)))
             }
             ShardEntry::CloseEscrow { sequence } if expected == Some((term, *sequence)) => {
-                self.apply_single(term, index, self.stamp, |shard, _, _| {
+                self.apply_single(term, index, self.stamp(), |shard, _, _| {
                     shard.escrow.close();
                     Answer::Done
                 })
@@ -91,16 +90,16 @@ impl Shard {
     pub fn apply_command(&mut self, term: Term, index: Index, stamp: Stamp, command: &ShardCommand) -> CommandResult {
         let reason = match command.min_version() {
             _ if self.escrow.is_open() => "the escrow is open; close or forfeit it first",
-            needed if needed <= self.version => {
+            needed if needed <= self.version() => {
                 let (before, receipt) = self.begin(term, index, stamp);
                 let (receipt, answer) = self.execute(command, &receipt);
-                self.sweep(1, before);
+                self.keys.sweep(1, before);
                 return CommandResult { place: 0, receipt, answer };
             }
-            _ if self.version < ShardVersion::ESCROW => reasons::NEEDS_UPGRADE,
+            _ if self.version() < ShardVersion::ESCROW => reasons::NEEDS_UPGRADE,
             _ => reasons::NEEDS_SHARES,
         };
-        let receipt = Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp };
+        let receipt = Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp() };
         CommandResult { place: 0, receipt, answer: Answer::Refused(Refusal::Invalid(reason)) }
     }
 
@@ -111,23 +110,25 @@ impl Shard {
         }
         let first_stamp = match list.form {
             Form::Batch(_, stamp) => stamp,
-            _ => list.steps.first().map_or(self.stamp, |step| step.stamp),
+            _ => list.steps.first().map_or(self.stamp(), |step| step.stamp),
         };
         let (before, mut receipt) = self.begin(term, index, first_stamp);
-        self.table.prefetch(list.steps.iter().map(|step| &step.group));
+        self.keys.table().prefetch(list.steps.iter().map(|step| &step.group));
         let mut groups = Vec::with_capacity(if want_answers { list.steps.len() } else { 0 });
         for ShardStep { stamp, group, early } in &list.steps {
             self.advance(*stamp);
-            receipt.stamp = self.stamp;
+            receipt.stamp = self.stamp();
             let mut answers = want_answers.then(|| Vec::with_capacity(group.commands.len()));
             match group.frame {
-                _ if *early && group.can_be_early(self.version) => self.apply_early(group, &mut receipt, &mut answers),
+                _ if *early && group.can_be_early(self.version()) => {
+                    self.apply_early(group, &mut receipt, &mut answers)
+                }
                 None => self.apply_without_session(group, &mut receipt, &mut answers),
                 Some(frame) => self.apply_frame(frame, group, &mut receipt, &mut answers),
             }
             groups.extend(answers);
         }
-        self.sweep(receipt.place.into(), before);
+        self.keys.sweep(receipt.place.into(), before);
         Applied { groups }
     }
 
@@ -141,22 +142,22 @@ impl Shard {
     ) -> CommandResult {
         let (before, receipt) = self.begin(term, index, stamp);
         let answer = action(self, &receipt, before);
-        self.sweep(1, before);
+        self.keys.sweep(1, before);
         CommandResult { place: 0, receipt, answer }
     }
 
     /// Advances the shard to an entry's time. Returns the previous time and the receipt of the entry's first command.
     fn begin(&mut self, term: Term, index: Index, stamp: Stamp) -> (Stamp, Receipt) {
-        let before = self.stamp;
+        let before = self.stamp();
         self.advance(stamp);
-        self.sessions.expire(self.stamp);
-        self.records.expire(self.stamp);
-        (before, Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp })
+        self.sessions.expire(self.stamp());
+        self.records.expire(self.stamp());
+        (before, Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp() })
     }
 
     /// Sets the shard's time to `stamp`, unless it is later already.
     fn advance(&mut self, stamp: Stamp) {
-        self.stamp = self.stamp.max(Stamp(stamp.0.clamp(0, caps::LONGEST_US)));
+        self.keys.stamp = self.stamp().max(Stamp(stamp.0.clamp(0, caps::LONGEST_US)));
     }
 
     /// Applies a group of commands that belongs to no session.
@@ -195,7 +196,7 @@ impl Shard {
             let seen = place < fresh_from;
             fresh_from = fresh_from.max(place.saturating_add(1));
             if let (ShardCommand::Check(check), Admitted::Fresh, false) = (command, &admitted, seen)
-                && let Some(limit) = self.check_fast_path(check)
+                && let Some(limit) = self.keys.check_fast_path(check)
             {
                 let version = self.policy_version();
                 run.add_single(&mut bytes, place, receipt.place, &limit, version);
@@ -242,7 +243,7 @@ impl Shard {
             receipt.place += 1;
         }
         if bytes.len() > empty {
-            self.sessions.record(frame, &bytes, &self.bounds);
+            self.sessions.record(frame, &bytes, &self.keys.bounds);
         }
         self.run = bytes;
     }
@@ -251,7 +252,9 @@ impl Shard {
     #[inline]
     pub(super) fn execute(&mut self, command: &ShardCommand, receipt: &Receipt) -> (Receipt, Answer) {
         match command {
-            ShardCommand::Check(check) => (*receipt, self.check(check, receipt.position())),
+            ShardCommand::Check(_) => {
+                (*receipt, self.check(command.expect_check(), receipt.position(), Admission::Bounded))
+            }
             _ => self.execute_any(command, receipt),
         }
     }
@@ -263,12 +266,7 @@ impl Shard {
             _ if !self.owns_anchor(command) => Answer::Refused(MOVED),
             ShardCommand::Idempotent(command) => return self.execute_once(command, receipt),
             ShardCommand::Tick => Answer::Done,
-            ShardCommand::Check(check) => self.check(check, position),
-            ShardCommand::CheckWithLimits { check, limits, windows, ttl } => {
-                answer(self.check_with_limits(check, Supplied { limits, windows }, *ttl, position))
-            }
-            ShardCommand::Reserve { check, ttl } => self.reserve(check, *ttl, position),
-            ShardCommand::Lease { check, ttl } => self.lease(check, *ttl, position),
+            any_check!() => self.check(command.expect_check(), position, Admission::Bounded),
             ShardCommand::Refund { receipt: of, at, charges } => self.refund(*of, *at, charges, position),
             ShardCommand::Settle { receipt: of, at, ttl, charges, actual } => {
                 self.settle(*of, *at, *ttl, charges, actual, position)
@@ -294,14 +292,14 @@ impl Shard {
                 if *command == ShardCommand::OpenSession {
                     self.sessions.use_ids_of_term(receipt.term);
                 }
-                Answer::SessionOpened(self.sessions.open(receipt.index, receipt.stamp, &self.bounds))
+                Answer::SessionOpened(self.sessions.open(receipt.index, receipt.stamp, &self.keys.bounds))
             }
             ShardCommand::CloseSession(session) => {
                 self.sessions.close(*session);
                 Answer::Done
             }
             ShardCommand::Bounds(bounds) => {
-                self.bounds = *bounds;
+                self.keys.bounds = *bounds;
                 self.config_hash = sync::OnceLock::new();
                 self.sessions.enforce_bounds(bounds, None);
                 Answer::Done
@@ -317,12 +315,12 @@ impl Shard {
         if !set.is_installable() {
             return Answer::Refused(Refusal::Invalid(invalid::POLICIES));
         }
-        if self.installed.needs_sweep(&set) {
-            self.sweep_all();
+        if self.keys.installed.needs_sweep(&set) {
+            self.keys.sweep_all();
         }
         self.trim_plan_histories();
-        if self.installed.install(set, self.assignments.sizes(), receipt.position(), receipt.stamp) {
-            self.sweep.note(Stamp(0));
+        if self.keys.installed.install(set, self.keys.assignments.sizes(), receipt.position(), receipt.stamp) {
+            self.keys.sweep.note(Stamp(0));
         }
         self.config_hash = sync::OnceLock::new();
         Answer::Done

@@ -1,9 +1,9 @@
 //! Blocking, which locks a key out after a denial. It is the one case in which a denial changes state.
 
 use super::Shard;
-use super::check::Loaded;
-use super::key_commands::Space;
-use super::resolved::ResolvedLimit;
+use super::keys::resolved::ResolvedLimit;
+use super::keys::space::Space;
+use super::keys::states::Loaded;
 use crate::answer::{Decision, LimitAnswer};
 use crate::limit::composite::longest_wait;
 use crate::units::{Micros, Stamp};
@@ -18,11 +18,11 @@ impl Shard {
         t: Stamp,
     ) -> Option<Micros> {
         let resolved = &resolved[usize::from(answer.ordinal)];
-        let span = self.effective(resolved).block_after(answer)?;
+        let span = self.keys.effective(resolved).block_after(answer)?;
         if crate::planted!(DenialExtendsBlock) {
             return Some(span);
         }
-        self.view_state(resolved, t).blocked_until(t).is_none().then_some(span)
+        self.keys.view_state(resolved, t).blocked_until(t).is_none().then_some(span)
     }
 
     /// Starts the blocks that a denied check earns, and shows them in its decision. If the shard has no capacity for
@@ -30,15 +30,15 @@ impl Shard {
     pub(super) fn start_blocks(&mut self, resolved: &[ResolvedLimit], decision: &mut Decision) {
         let mut has_blocked = false;
         for answer in &mut decision.limits {
-            let Some(span) = self.block_started_by(resolved, answer, self.stamp) else { continue };
+            let Some(span) = self.block_started_by(resolved, answer, self.stamp()) else { continue };
             let resolved = &resolved[usize::from(answer.ordinal)];
-            if !self.secure_annotation(resolved, Space::Share) {
+            if !self.keys.secure_annotation(resolved, Space::Share) {
                 decision.degraded = true;
                 continue;
             }
-            let Loaded { mut state, origin } = self.load(resolved);
-            state.annotate().blocked_until = Stamp(self.stamp.0 + span.0);
-            self.store(resolved, state, origin);
+            let Loaded { mut state, origin } = self.keys.load(resolved);
+            state.annotate().blocked_until = Stamp(self.stamp().0 + span.0);
+            self.keys.store(resolved, state, origin);
             answer.remaining = 0;
             answer.retry_after = answer.retry_after.max(Some(span));
             answer.reset_after = answer.reset_after.max(span);

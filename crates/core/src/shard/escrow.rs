@@ -19,18 +19,15 @@
 //! So it was lost exactly if its stamp lies strictly between the shard's time before a forfeit and the forfeit's time.
 
 use super::Shard;
+use super::check::Admission;
 use super::session::Admitted;
 use crate::answer::{Answer, CommandResult, Receipt};
 use crate::caps;
 use crate::codec::answer::RunWriter;
 use crate::command::CommandList;
 use crate::digest::Hash;
-use crate::ids::{PolicyId, Position, Term};
-use crate::limit::State;
+use crate::ids::{PolicyId, Term};
 use crate::units::Stamp;
-
-/// The number of escrows that unused keys may be short of while a leader still opens their policy's escrow.
-const MAX_OPEN_SHORTFALL: u64 = 2;
 
 /// A shard's open escrow.
 ///
@@ -82,17 +79,9 @@ impl Escrow {
         self.policies.as_ref().is_none_or(|policies| policies.binary_search(&policy).is_ok())
     }
 
-    /// Returns whether the receipt is that of an early grant that was never committed.
-    pub(super) fn is_lost(&self, receipt: Position, at: Stamp) -> bool {
-        if crate::planted!(RefundsLostGrant) {
-            return false;
-        }
-        receipt.place >= Receipt::UNLOGGED && self.lost.iter().any(|&(after, before)| after < at && at < before)
-    }
-
     /// Records a span of lost grants. Beyond the cap, the two oldest spans merge, so the early grants between them can
     /// no longer be refunded.
-    fn record_lost(&mut self, after: Stamp, before: Stamp) {
+    pub(super) fn record_lost(&mut self, after: Stamp, before: Stamp) {
         if before.0 - after.0 > 1 {
             self.lost.push((after, before));
         }
@@ -114,34 +103,7 @@ impl Shard {
     /// Returns the escrow if it is open.
     pub fn escrow(&self) -> Option<OpenEscrow> {
         let (term, next_sequence) = self.escrow.expected?;
-        Some(OpenEscrow { term, next_sequence, horizon: self.stamp.saturating_add(caps::ESCROW_HORIZON) })
-    }
-
-    /// Returns whether a leader may open the escrow of `policy` at `stamp`. It may not if the policy has none, or from
-    /// [`ShardVersion::SHARES`](crate::ShardVersion::SHARES) on while forfeits have left its unused keys short of more
-    /// than two escrows, or with nothing. So they are never short of more than three.
-    pub fn may_open_escrow(&self, stamp: Stamp, policy: PolicyId) -> bool {
-        let Some(at) = self.installed.find(policy) else { return false };
-        self.installed.policy(at).has_escrow() && !self.is_escrow_suspended(at, self.time_at(stamp))
-    }
-
-    pub(super) fn is_escrow_suspended(&self, at: usize, t: Stamp) -> bool {
-        if crate::planted!(ForfeitsUnbounded) {
-            return false;
-        }
-        if let Some((forfeited, ppm)) =
-            self.installed.forfeited(at, t).zip(self.installed.policy(at).caller_escrow_ppm())
-            && (forfeited.is_all_at(t) || u64::from(forfeited.ppm) > MAX_OPEN_SHORTFALL * u64::from(ppm))
-        {
-            return true;
-        }
-        let default = self.installed.default_state(at).at(t);
-        if !self.has_shares() || *default == State::NEW {
-            return false;
-        }
-        let status = default.status(&self.installed.policy(at).algorithm, t);
-        let most = self.installed.policy(at).escrow_units().saturating_mul(MAX_OPEN_SHORTFALL);
-        status.remaining == 0 || status.limit - status.remaining > most
+        Some(OpenEscrow { term, next_sequence, horizon: self.stamp().saturating_add(caps::ESCROW_HORIZON) })
     }
 
     /// Opens the escrow for `term`: that of `policies`, or of all.
@@ -153,7 +115,7 @@ impl Shard {
         covered.retain(|id| self.policy_defs().get(*id).is_some_and(|policy| policy.escrow.is_some()));
         covered.sort_unstable();
         covered.dedup();
-        self.escrow.policies = self.has_shares().then_some(covered);
+        self.escrow.policies = self.keys.has_shares().then_some(covered);
         self.escrow.expected = Some((term, 1));
         Answer::Done
     }
@@ -171,8 +133,8 @@ impl Shard {
         bytes.clear();
         let mut run = RunWriter::begin(&mut bytes, receipt);
         for (place, command) in &group.commands {
-            let answer = match command.as_early_check() {
-                Some((check, limits)) => self.check_granted_early(check, limits, receipt.position()),
+            let answer = match command.early_check() {
+                Some(check) => self.check(check, receipt.position(), Admission::GrantedEarly),
                 None => self.execute(command, receipt).1,
             };
             run.add(&mut bytes, *place, receipt.place, &answer);
@@ -182,25 +144,8 @@ impl Shard {
             receipt.place += 1;
         }
         if let Some(frame) = fresh_frame.filter(|_| !group.commands.is_empty()) {
-            self.sessions.record(frame, &bytes, &self.bounds);
+            self.sessions.record(frame, &bytes, &self.keys.bounds);
         }
         self.run = bytes;
-    }
-
-    /// Closes the escrow and charges it to every key of its policies at the shard's time, which was `before` ahead of
-    /// this entry. States are charged lazily, so the cost does not depend on the number of keys.
-    pub(super) fn forfeit(&mut self, before: Stamp) {
-        let policies = self.escrow.close();
-        self.escrow.record_lost(before, self.stamp);
-        if crate::planted!(NoForfeit) {
-            return;
-        }
-        if self.installed.is_out_of_generations() {
-            self.sweep_all();
-        }
-        self.trim_plan_histories();
-        if self.installed.forfeit(self.stamp, policies.as_deref()) {
-            self.sweep.note(Stamp(0));
-        }
     }
 }

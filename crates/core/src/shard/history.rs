@@ -3,90 +3,18 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::default_state::DefaultState;
+use super::forfeit::default_state::DefaultState;
+use super::forfeit::generation::{NO_FORFEIT, PastGeneration};
+use super::forfeit::plan_history::PlanHistory;
 use super::plan_codec::put_plan_history;
-use super::plan_history::PlanHistory;
-use crate::caps;
 use crate::codec::options::put_past_options;
 use crate::codec::state::put_state;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
-use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
+use crate::limit::{ForfeitedFraction, State};
 use crate::policy::{Assignment, PolicyDef, Portion};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
-
-/// The forfeit of a generation that a policy change has ended.
-pub(crate) const NO_FORFEIT: Portion = Portion::Units(0);
-
-/// A replaced generation of a policy, kept until its keys have been migrated.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct PastGeneration {
-    /// The policy without its description, and without the options that affect no state.
-    pub(crate) policy: PolicyDef,
-    /// The time at which this generation was replaced.
-    pub(crate) until: Stamp,
-    /// The escrow that was forfeited at `until`, or [`NO_FORFEIT`]. A fraction refers to each key's own limit.
-    pub(crate) forfeited: Portion,
-    /// The policy's forfeited fraction during this generation, from shard version 5 on.
-    pub(crate) fraction: ForfeitedFraction,
-    /// The number of keys whose state still belongs to this generation.
-    pub(crate) keys: u64,
-}
-
-impl PastGeneration {
-    pub(super) fn is_valid(&self) -> bool {
-        self.policy.validate_up_to(caps::EXACT_UNITS).is_ok() && (0..=caps::LONGEST_US).contains(&self.until.0)
-    }
-
-    /// Charges the forfeit that ended this generation, if any, to a key's `state`.
-    fn forfeit(&self, effective: &EffectiveLimit<'_>, state: &mut State) {
-        if self.forfeited.is_zero() || effective.is_unlimited(state) {
-            return;
-        }
-        let algorithm = effective.algorithm(state);
-        if crate::planted!(ForfeitIgnoresOverride) {
-            let units = Portion::Units(self.forfeited.of(self.policy.algorithm.size()));
-            return state.usage_mut().forfeit(&algorithm, self.until, units);
-        }
-        state.usage_mut().forfeit(&algorithm, self.until, self.forfeited);
-    }
-
-    /// Returns the forfeit as a number of units and as parts per million, at least one of which is 0.
-    pub(crate) fn forfeit_parts(&self) -> (u64, u32) {
-        match self.forfeited {
-            Portion::Units(units) => (units, 0),
-            Portion::Ppm(ppm) => (0, ppm),
-        }
-    }
-}
-
-/// Applies what a `state` has missed by `t`, in order: forfeits, policy changes, and the ends of its override and of
-/// recorded windows. `current` follows the `missed` generations.
-pub(super) fn catch_up<'a>(
-    missed: impl Iterator<Item = &'a PastGeneration> + Clone,
-    current: EffectiveLimit<'a>,
-    mut state: State,
-    t: Stamp,
-) -> State {
-    let successors = missed.clone().skip(1).map(|past| &past.policy).chain([current.policy]);
-    for (past, next) in missed.zip(successors) {
-        let forfeited = (past.fraction.ppm > 0).then_some(&past.fraction);
-        let [old, new] = [&past.policy, next].map(|policy| EffectiveLimit { policy, forfeited, ..current });
-        old.advance(&mut state, past.until);
-        past.forfeit(&old, &mut state);
-        let fraction = old.fraction(&state, past.until);
-        state = state.change_policy(&old.base(), &new.base(), past.until);
-        if past.policy.algorithm.is_same_kind(&next.algorithm) {
-            new.carry_fraction(&mut state, fraction, past.until);
-        }
-        if let State::WithMetadata(annotated) = &mut state {
-            annotated.record.take_if(|_| !next.record_usage);
-        }
-    }
-    current.advance(&mut state, t);
-    state
-}
 
 /// The generation history and key counts of one installed policy.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,15 +1,16 @@
-//! Read-only views for operators: the status of one key, and the list of overrides.
+//! Read-only views for operators: the status of one key, the list of overrides, and the use of memory.
 
 use std::sync::Arc;
 
 use super::Shard;
+use super::forfeit::shortfall::ForfeitStatus;
+use super::idempotency::Pool;
+use super::keys::shares::{Budget, BudgetUse, MemoryShare, Owner};
 use super::listing::Cursor;
 use crate::caps;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
-use crate::limit::{EffectiveLimit, ForfeitedFraction};
 use crate::policy::{AlgorithmDef, Assignment, Override};
-use crate::table::Key;
 use crate::units::{Micros, Stamp};
 
 /// The status of one key under one policy.
@@ -49,23 +50,6 @@ pub struct KeyStatus {
     pub forfeit: Option<ForfeitStatus>,
 }
 
-/// The allowance that a policy's unused keys in one shard are short of because of forfeits.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct ForfeitStatus {
-    /// The units that an unused key without an override is short of. A key that was reset since has them back.
-    pub units: u64,
-    /// Under a policy with `caller_limit`, the part of each check's limit that counts as used, in parts per million. A
-    /// reset does not return it.
-    pub fraction_ppm: u32,
-    /// The part that counts for this key. It can differ if the key has, or has had, a window of its own.
-    pub key_fraction_ppm: u32,
-    /// The time until such a key has fully recovered.
-    pub recovers_after: Micros,
-    /// Whether the leader keeps the policy's escrow closed, so that checks wait for their commit.
-    pub suspends_escrow: bool,
-}
-
 /// One page of a shard's overrides.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -80,8 +64,8 @@ impl Shard {
     /// Returns the status of a key at `stamp` (or at the shard's time, if later), whatever the policy's mode. Returns
     /// `None` if the policy is not installed, or a split has moved the key.
     pub fn key_status(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint) -> Option<KeyStatus> {
-        let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
-        let (effective, state) = (self.effective(&resolved), self.stored_state(&resolved, t));
+        let (resolved, t) = (self.keys.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        let (effective, state) = (self.keys.effective(&resolved), self.keys.stored_state(&resolved, t));
         let (status, algorithm) = (effective.status(&state, t), effective.algorithm(&state));
         #[allow(deprecated)]
         Some(KeyStatus {
@@ -102,27 +86,13 @@ impl Shard {
         })
     }
 
-    fn forfeit_status(&self, at: usize, of_key: ForfeitedFraction, t: Stamp) -> Option<ForfeitStatus> {
-        let forfeited = self.installed.forfeited(at, t);
-        let unused = EffectiveLimit { forfeited, ..EffectiveLimit::of(self.installed.policy(at), None) };
-        let status = unused.status(self.installed.default_state(at).at(t), t);
-        let shown = if of_key.ppm > 0 { Some(&of_key) } else { forfeited };
-        (status.remaining < status.limit || shown.is_some()).then(|| ForfeitStatus {
-            units: status.limit - status.remaining,
-            fraction_ppm: forfeited.map_or(0, |forfeited| forfeited.ppm),
-            key_fraction_ppm: of_key.ppm,
-            recovers_after: shown.map_or(status.reset_after, |it| status.reset_after.max(Micros(it.until.0 - t.0))),
-            suspends_escrow: self.installed.policy(at).has_escrow() && self.is_escrow_suspended(at, t),
-        })
-    }
-
     /// Returns whether a permit that the check with this `receipt` took for a key counts at `stamp` (or at the shard's
     /// time, if later). Returns `None` if the policy is not installed or is no concurrency limit, or a split has moved
     /// the key.
     pub fn permit_counts(&self, stamp: Stamp, receipt: Position, policy: PolicyId, key: Fingerprint) -> Option<bool> {
-        let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
-        let state = self.stored_state(&resolved, t);
-        state.usage().permit_counts(&self.effective(&resolved).algorithm(&state), t, receipt)
+        let (resolved, t) = (self.keys.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        let state = self.keys.stored_state(&resolved, t);
+        state.usage().permit_counts(&self.keys.effective(&resolved).algorithm(&state), t, receipt)
     }
 
     /// Returns the [status](Self::key_status) of one key under each policy for which it has state, an override or a plan.
@@ -139,26 +109,52 @@ impl Shard {
     /// Returns at most `max`, and examines at most [`caps::OVERRIDES_PER_PAGE`].
     pub fn overrides(&self, stamp: Stamp, policy: Option<PolicyId>, from: Cursor, max: usize) -> OverridePage {
         let (t, mut overrides) = (self.time_at(stamp), Vec::new());
-        for (examined, key) in self.table.overridden_from(from.0).enumerate() {
+        for (examined, key) in self.keys.table().overridden_from(from.0).enumerate() {
             if overrides.len() >= max.max(1) || examined >= caps::OVERRIDES_PER_PAGE {
                 return OverridePage { overrides, next: Some(Cursor(key)) };
             }
-            if policy.is_none_or(|policy| policy == key.policy) && self.owns(key.fingerprint) {
-                overrides.extend(self.override_at(key, t).map(|value| (key.policy, value)));
+            if policy.is_none_or(|policy| policy == key.policy) && self.keys.owns(key.fingerprint) {
+                overrides.extend(self.keys.override_at(key, t).map(|value| (key.policy, value)));
             }
         }
         OverridePage { overrides, next: None }
     }
 
-    /// Returns the number of overrides, including those that are gone but have not been swept yet.
-    pub fn override_count(&self) -> u64 {
-        self.table.overrides()
+    /// Returns each owner's use of each budget that it uses or was refused, ordered by budget and owner. The cost does
+    /// not depend on the number of keys.
+    pub fn memory_shares(&self) -> Vec<MemoryShare> {
+        let mut shares = Vec::new();
+        let mut add = |budget, owner: Owner, share: BudgetUse| {
+            let refused_at = self.keys.refusals.0.get(&(budget, owner.clone())).copied();
+            let free = share.bound.saturating_sub(share.used);
+            let most = if self.keys.has_shares() { share.most() } else { share.held.saturating_add(free) };
+            if share.held > 0 || refused_at.is_some() {
+                shares.push(MemoryShare { budget, owner, held: share.held, most, refused_at });
+            }
+        };
+        for budget in [Budget::Keys, Budget::LogBytes] {
+            for (at, policy) in self.policy_defs().iter().enumerate() {
+                add(budget, Owner::Policy(policy.id), self.keys.policy_share(budget, at));
+            }
+        }
+        for pool in [Pool::Keys, Pool::Handles] {
+            let refused = self.keys.refusals.0.keys().filter_map(|(budget, owner)| match owner {
+                Owner::Principal(name) if *budget == pool.budget() => Some(name),
+                _ => None,
+            });
+            let mut owners: Vec<&Arc<str>> = self.records.owners(pool).chain(refused).collect();
+            owners.sort_unstable();
+            owners.dedup();
+            for owner in owners {
+                let share = self.records.share(pool, owner, self.keys.bounds.session_bytes);
+                add(pool.budget(), Owner::Principal(Arc::clone(owner)), share);
+            }
+        }
+        shares
     }
 
-    /// Returns the override of `key` that is in force at `t`, without migrating the key's usage.
-    pub(super) fn override_at(&self, key: Key, t: Stamp) -> Option<Arc<Override>> {
-        let (at, entry) = (self.installed.find(key.policy)?, self.table.get(key)?);
-        let value = entry.state.overridden().filter(|value| value.until.is_none_or(|until| t < until))?;
-        self.installed.keeps_algorithm_since(at, entry.generation).then(|| value.clone())
+    /// Returns the number of overrides, including those that are gone but have not been swept yet.
+    pub fn override_count(&self) -> u64 {
+        self.keys.table().overrides()
     }
 }

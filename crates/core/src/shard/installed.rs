@@ -5,8 +5,7 @@
 //! swept. Until then, the generations that it missed are kept here, each with the time at which it was replaced. This
 //! is indistinguishable from migrating eagerly, because an untouched state does not change.
 //!
-//! A forfeit also affects all keys, and ends a generation in the same way. Keys without state get it through their
-//! policy's [`DefaultState`]. Under caller-supplied limits it only adds to the policy's [`ForfeitedFraction`].
+//! A [forfeit](super::forfeit) also affects all keys, and ends a generation in the same way.
 //!
 //! Invariants:
 //! - A past generation is kept while any key of that or an older generation exists.
@@ -17,14 +16,15 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync;
 
 use super::assignments::Member;
-use super::default_state::DefaultState;
-use super::history::{PastGeneration, PolicyHistory, catch_up};
-use super::plan_history::PlanHistory;
+use super::forfeit::default_state::DefaultState;
+use super::forfeit::generation::{PastGeneration, catch_up};
+use super::forfeit::plan_history::PlanHistory;
+use super::history::PolicyHistory;
 use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
 use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
-use crate::policy::{Assignment, Mode, Override, PolicyDef, PolicyDefs, Portion};
+use crate::policy::{Assignment, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -157,6 +157,11 @@ impl InstalledPolicies {
         &self.histories
     }
 
+    /// Returns each policy with its history.
+    pub(super) fn histories_mut(&mut self) -> impl Iterator<Item = (&PolicyDef, &mut PolicyHistory)> {
+        self.policies.iter().zip(&mut self.histories)
+    }
+
     /// Returns the index of the policy in the set.
     pub(crate) fn find(&self, id: PolicyId) -> Option<usize> {
         // IDs are assigned consecutively from 1, so unless a policy was deleted, its index is its ID minus 1.
@@ -231,16 +236,6 @@ impl InstalledPolicies {
     pub(crate) fn void_before(&self, at: usize, member: Option<&Member>) -> Position {
         let history = &self.histories[at];
         member.map_or(history.void_before, |it| history.void_before_for(&it.assignment.plan).max(it.void_before))
-    }
-
-    /// Returns whether a charge to the key with `state` is void, because the key's algorithm, window or rate changed
-    /// after it.
-    pub(crate) fn is_void(&self, at: usize, member: Option<&Member>, state: &State, charge: (Position, Stamp)) -> bool {
-        let (receipt, charged_at) = charge;
-        match state.annotations().and_then(|annotated| annotated.void) {
-            Some(void) => receipt < void.position || charged_at < void.stamp,
-            None => receipt < self.void_before(at, member),
-        }
     }
 
     /// Returns the limit under which a key's state changes to or from the policy's present numbers.
@@ -377,43 +372,6 @@ impl InstalledPolicies {
         self.histories = histories;
         self.highest = self.highest.max(set.iter().last().map_or(PolicyId(0), |policy| policy.id));
         self.policies = set;
-        affects_keys
-    }
-
-    /// Charges the escrow of each of `policies` to all of its keys at `t`. With `None`, charges every policy, and the
-    /// same units to all of its keys. Returns whether any existing key needs migrating.
-    pub(crate) fn forfeit(&mut self, t: Stamp, policies: Option<&[PolicyId]>) -> bool {
-        if crate::planted!(ForfeitChargesAllPolicies) && policies.is_some_and(|some| some.len() < self.histories.len())
-        {
-            let all: Vec<PolicyId> = self.policies.iter().map(|policy| policy.id).collect();
-            return self.forfeit(t, Some(&all));
-        }
-        let mut affects_keys = false;
-        for (policy, history) in self.policies.iter().zip(&mut self.histories) {
-            let escrow = match (policies, policy.escrow) {
-                (Some(policies), Some(escrow)) if policies.binary_search(&policy.id).is_ok() => escrow,
-                (Some(_), _) => continue,
-                (None, _) => Portion::Units(policy.escrow_units()),
-            };
-            if escrow.is_zero() || policy.mode == Mode::Disabled {
-                continue;
-            }
-            if crate::planted!(ForfeitSkipsCallerLimits) && policy.caller_limit {
-                continue;
-            }
-            if let Some(ppm) = policy.caller_escrow_ppm() {
-                affects_keys |= history.forfeit_fraction(policy, t, ppm, self.version);
-                continue;
-            }
-            affects_keys |= history.has_keys();
-            history.end_generation((policy, policy), t, escrow, self.version);
-            if crate::planted!(ForfeitSkipsNewKeys) {
-                continue;
-            }
-            let mut default = history.default.at(t).clone();
-            default.forfeit(&policy.algorithm, t, escrow);
-            history.default = DefaultState::new(default, &policy.algorithm);
-        }
         affects_keys
     }
 

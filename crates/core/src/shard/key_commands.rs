@@ -1,55 +1,21 @@
-//! The execution of adjustments, renewals, overrides and leases.
+//! The execution of adjustments, renewals and overrides.
 
 use std::sync::Arc;
 
 use super::Shard;
-use super::check::Loaded;
-use super::eviction::KEYS_SWEPT_FIRST;
-use super::resolved::ResolvedLimit;
-use super::shares::{Budget, Owner};
-use super::split::MOVED;
-use crate::answer::{Answer, Decision, LimitAnswer, Refusal};
-use crate::command::{Charge, Check};
+use super::keys::resolved::ResolvedLimit;
+use super::keys::space::Space;
+use super::keys::states::Loaded;
+use crate::answer::{Decision, LimitAnswer, Refusal};
+use crate::command::Charge;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::limit::{AdjustError, State};
 use crate::policy::{AlgorithmDef, Mode, Override};
-use crate::table::Key;
 use crate::units::{Cost, Micros};
 use crate::{caps, reasons};
 
-/// The bytes that the first annotation adds to a key, besides an override.
-const ANNOTATION_BYTES: u64 = 256;
-
-/// The memory that a command may use.
-#[derive(Clone, Copy)]
-pub(super) enum Space {
-    /// The share of the key's policy.
-    Share,
-    /// All that is free, so that an operator can ban a key during a flood.
-    AllFree,
-}
-
 impl Shard {
-    /// Resolves a key that a command names without a cost.
-    pub(super) fn resolve_key(&self, policy: PolicyId, fingerprint: Fingerprint) -> Result<ResolvedLimit, Refusal> {
-        if !self.owns(fingerprint) {
-            return Err(MOVED);
-        }
-        let at = self.installed.find(policy).ok_or(Refusal::UnknownPolicy(policy))?;
-        Ok(self.resolved(at, Key { fingerprint, policy }, Cost::ZERO))
-    }
-
-    pub(super) fn lease(&mut self, check: &Check, ttl: Micros, position: Position) -> Answer {
-        let mut limits = check.limits.iter().filter_map(|limit| self.resolve_key(limit.policy, limit.key).ok());
-        if limits.any(|limit| {
-            self.override_at(limit.key, self.stamp).is_some() || self.effective(&limit).planned().is_some()
-        }) {
-            return Answer::Refused(Refusal::Invalid(reasons::LEASE_OVERRIDDEN));
-        }
-        self.reserve(check, ttl, position)
-    }
-
     pub(super) fn adjust(
         &mut self,
         policy: PolicyId,
@@ -58,41 +24,41 @@ impl Shard {
         window: Option<Micros>,
         position: Position,
     ) -> Result<Decision, Refusal> {
-        let (mut resolved, t) = (self.resolve_key(policy, key)?, self.stamp);
+        let (mut resolved, t) = (self.keys.resolve_key(policy, key)?, self.stamp());
         window.into_iter().try_for_each(|window| self.add_caller_window(&mut resolved, window))?;
         let size = Cost::new(units.unsigned_abs()).ok_or(Refusal::Invalid(reasons::ADJUSTMENT_RANGE))?;
-        let state = self.stored_state(&resolved, t);
-        let algorithm = self.effective(&resolved).algorithm(&state);
+        let state = self.keys.stored_state(&resolved, t);
+        let algorithm = self.keys.effective(&resolved).algorithm(&state);
         state.usage().can_adjust(&algorithm, t, units).map_err(|error| match error {
             AdjustError::Unsupported => Refusal::Invalid(reasons::NOT_ADJUSTABLE),
             AdjustError::LogOverflow => Refusal::Invalid(reasons::LOG_OVERFLOW),
         })?;
         let has_usage = !state.usage().is_recovered(&algorithm, t);
         let fits = match units {
-            1.. => self.overruns_without_capacity(&[resolved]).is_empty(),
-            ..=-1 if has_usage => self.secure_annotation(&resolved, Space::Share),
+            1.. => self.keys.overruns_without_capacity(&[resolved]).is_empty(),
+            ..=-1 if has_usage => self.keys.secure_annotation(&resolved, Space::Share),
             _ => true,
         };
         if !fits {
             return Err(Refusal::TableFull);
         }
-        let Loaded { mut state, origin } = self.load(&resolved);
+        let Loaded { mut state, origin } = self.keys.load(&resolved);
         self.adjust_state(&resolved, &mut state, units);
         if has_usage && algorithm.is_first_use() && state.usage().is_recovered(&algorithm, t) {
             state.void_ended_window(position);
         }
         let decision = self.report(&resolved, &state, size);
-        self.store(&resolved, state, origin);
+        self.keys.store(&resolved, state, origin);
         Ok(decision)
     }
 
     pub(super) fn adjust_state(&self, resolved: &ResolvedLimit, state: &mut State, units: i64) {
-        let algorithm = self.effective(resolved).algorithm(state);
+        let algorithm = self.keys.effective(resolved).algorithm(state);
         let before = state.usage().recovered_at(&algorithm);
-        state.usage_mut().adjust(&algorithm, self.stamp, units);
+        state.usage_mut().adjust(&algorithm, self.stamp(), units);
         // A later refund may end a first-use window in which other charges remain.
-        let may_end_early = units < 0 && algorithm.is_first_use() && self.stamp < before;
-        if may_end_early || state.usage().recovered_at(&algorithm).max(self.stamp) < before {
+        let may_end_early = units < 0 && algorithm.is_first_use() && self.stamp() < before;
+        if may_end_early || state.usage().recovered_at(&algorithm).max(self.stamp()) < before {
             let annotated = state.annotate();
             annotated.refundable_until = annotated.refundable_until.max(before);
         }
@@ -100,7 +66,7 @@ impl Shard {
 
     /// Returns a granted decision that charged nothing and shows the key's status.
     fn report(&self, resolved: &ResolvedLimit, state: &State, cost: Cost) -> Decision {
-        let effective = self.effective(resolved);
+        let effective = self.keys.effective(resolved);
         let mut limit = LimitAnswer {
             policy: resolved.key.policy,
             allowed: true,
@@ -108,17 +74,17 @@ impl Shard {
             cost,
             ..LimitAnswer::default()
         };
-        effective.report(&mut limit, state, self.stamp);
+        effective.report(&mut limit, state, self.stamp());
         Decision::single(limit, self.policy_version())
     }
 
     pub(super) fn renew(&mut self, receipt: Position, charge: &Charge) -> bool {
-        let Ok(resolved) = self.resolve_key(charge.policy, charge.key) else { return false };
-        let Loaded { mut state, origin } = self.load(&resolved);
-        let algorithm = self.effective(&resolved).algorithm(&state);
-        let is_renewed = state.usage_mut().renew(&algorithm, self.stamp, receipt);
+        let Ok(resolved) = self.keys.resolve_key(charge.policy, charge.key) else { return false };
+        let Loaded { mut state, origin } = self.keys.load(&resolved);
+        let algorithm = self.keys.effective(&resolved).algorithm(&state);
+        let is_renewed = state.usage_mut().renew(&algorithm, self.stamp(), receipt);
         // A state with permits is stored outside its slot, so putting it back stores the change.
-        self.put_back(&resolved, state, origin);
+        self.keys.put_back(&resolved, state, origin);
         is_renewed
     }
 
@@ -130,39 +96,40 @@ impl Shard {
         top_up: bool,
         position: Position,
     ) -> Result<Decision, Refusal> {
-        let (resolved, t) = (self.resolve_key(policy, key)?, self.stamp);
-        if self.installed.policy(resolved.policy_index).validate_override_up_to(value, caps::EXACT_UNITS).is_err() {
+        let (resolved, t) = (self.keys.resolve_key(policy, key)?, self.stamp());
+        if self.keys.installed.policy(resolved.policy_index).validate_override_up_to(value, caps::EXACT_UNITS).is_err()
+        {
             return Err(Refusal::Invalid(reasons::OVERRIDE));
         }
         if value.until.is_some_and(|until| until <= t) {
             self.remove_override(policy, key, position)?;
-            return Ok(self.report(&resolved, &self.stored_state(&resolved, t), Cost::ZERO));
+            return Ok(self.report(&resolved, &self.keys.stored_state(&resolved, t), Cost::ZERO));
         }
-        if self.table.overrides() >= caps::OVERRIDES && self.override_at(resolved.key, t).is_none() {
+        if self.keys.table().overrides() >= caps::OVERRIDES && self.keys.override_at(resolved.key, t).is_none() {
             return Err(Refusal::Invalid(reasons::TOO_MANY_OVERRIDES));
         }
-        if !self.secure_annotation(&resolved, Space::AllFree) {
+        if !self.keys.secure_annotation(&resolved, Space::AllFree) {
             return Err(Refusal::TableFull);
         }
-        let Loaded { mut state, origin } = self.load(&resolved);
-        let size_before = self.effective(&resolved).algorithm(&state).size();
-        self.installed.set_override(
-            (resolved.policy_index, self.member(&resolved)),
+        let Loaded { mut state, origin } = self.keys.load(&resolved);
+        let size_before = self.keys.effective(&resolved).algorithm(&state).size();
+        self.keys.installed.set_override(
+            (resolved.policy_index, self.keys.member(&resolved)),
             &mut state,
             Some(value.clone()),
             t,
             position,
         );
-        let gain = match self.effective(&resolved).algorithm(&state) {
+        let gain = match self.keys.effective(&resolved).algorithm(&state) {
             AlgorithmDef::TokenBucket { capacity, .. } if top_up => capacity.saturating_sub(size_before),
             _ => 0,
         };
         self.adjust_state(&resolved, &mut state, -(gain as i64));
         let mut decision = self.report(&resolved, &state, Cost::new(gain).unwrap_or(Cost::MAX));
-        if self.effective(&resolved).is_unlimited(&state) {
+        if self.keys.effective(&resolved).is_unlimited(&state) {
             decision.limits.clear();
         }
-        self.store(&resolved, state, origin);
+        self.keys.store(&resolved, state, origin);
         Ok(decision)
     }
 
@@ -173,40 +140,19 @@ impl Shard {
         key: Fingerprint,
         position: Position,
     ) -> Result<bool, Refusal> {
-        let resolved = self.resolve_key(policy, key)?;
-        let Loaded { mut state, origin } = self.load(&resolved);
+        let resolved = self.keys.resolve_key(policy, key)?;
+        let Loaded { mut state, origin } = self.keys.load(&resolved);
         let has_override = state.overridden().is_some();
         if has_override {
-            self.installed.set_override(
-                (resolved.policy_index, self.member(&resolved)),
+            self.keys.installed.set_override(
+                (resolved.policy_index, self.keys.member(&resolved)),
                 &mut state,
                 None,
-                self.stamp,
+                self.stamp(),
                 position,
             );
         }
-        self.put_back(&resolved, state, origin);
+        self.keys.put_back(&resolved, state, origin);
         Ok(has_override)
-    }
-
-    /// Returns whether `space` has capacity to annotate a key, after a short sweep if necessary. Evicts nothing.
-    pub(super) fn secure_annotation(&mut self, resolved: &ResolvedLimit, space: Space) -> bool {
-        let ResolvedLimit { policy_index: at, key, .. } = *resolved;
-        let fits = |shard: &Shard, budget, more| match space {
-            Space::Share if shard.has_shares() => shard.admits(budget, at, more),
-            _ => shard.policy_share(budget, at).has_free_space(),
-        };
-        let lacking = |shard: &Shard| match shard.table.get(key) {
-            Some(entry) if entry.state.annotations().is_some() => None,
-            None if !fits(shard, Budget::Keys, 1) => Some(Budget::Keys),
-            _ => (!fits(shard, Budget::LogBytes, ANNOTATION_BYTES)).then_some(Budget::LogBytes),
-        };
-        if lacking(self).is_none() {
-            return true;
-        }
-        self.sweep_some(KEYS_SWEPT_FIRST);
-        let Some(budget) = lacking(self) else { return true };
-        self.note_refusal(budget, Owner::Policy(key.policy));
-        false
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::Shard;
 use super::assignments::place;
-use super::resolved::ResolvedLimit;
+use super::keys::resolved::ResolvedLimit;
 use crate::caps;
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
@@ -84,21 +84,21 @@ impl Shard {
     /// Returns a key's ended windows, oldest first, and then its running one, at `stamp` (or at the shard's time, if
     /// later). `text` is the key's. Returns `None` if the policy is not installed, or a split has moved the key.
     pub fn key_usage(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint, text: &[u8]) -> Option<Vec<WindowUsage>> {
-        let (resolved, t) = (self.resolve_key(policy, key).ok()?, self.time_at(stamp));
-        Some(self.windows(&resolved, &self.stored_state(&resolved, t), &text.into(), t).collect())
+        let (resolved, t) = (self.keys.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        Some(self.windows(&resolved, &self.keys.stored_state(&resolved, t), &text.into(), t).collect())
     }
 
     /// Lists the windows with usage of the keys that `policy` has recorded, at `stamp` (or at the shard's time, if later).
     /// All windows of a key are on one page, and a page has at most `max_keys` keys.
     pub fn recorded_usage(&self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<WindowUsage> {
-        let (t, at, mut items, mut keys) = (self.time_at(stamp), self.installed.find(policy), Vec::new(), 0);
-        for (examined, (key, entry)) in self.table.logs_from(from.0).enumerate() {
+        let (t, at, mut items, mut keys) = (self.time_at(stamp), self.keys.installed.find(policy), Vec::new(), 0);
+        for (examined, (key, entry)) in self.keys.table().logs_from(from.0).enumerate() {
             if keys >= max_keys.max(1) || examined >= caps::KEYS_PER_PAGE {
                 return Page { items, next: Some(Cursor(key)) };
             }
-            let Some(at) = at.filter(|_| key.policy == policy && self.owns(key.fingerprint)) else { continue };
-            let resolved = self.resolved(at, key, Cost::ZERO);
-            let state = self.migrated(&resolved, entry, t);
+            let Some(at) = at.filter(|_| key.policy == policy && self.keys.owns(key.fingerprint)) else { continue };
+            let resolved = self.keys.resolved(at, key, Cost::ZERO);
+            let state = self.keys.migrated(&resolved, entry, t);
             if let Some(record) = state.record() {
                 items.extend(self.windows(&resolved, &state, &record.name, t).filter(|window| window.used > 0));
                 keys += 1;
@@ -115,21 +115,22 @@ impl Shard {
         t: Stamp,
     ) -> impl Iterator<Item = WindowUsage> {
         let ended = state.record().into_iter().flat_map(|record| &record.ended).filter(move |it| it.expires_at() > t);
-        let running = self.effective(resolved).window_at(state, t).map(|window| WindowUsage::new(key, window, false));
+        let running =
+            self.keys.effective(resolved).window_at(state, t).map(|window| WindowUsage::new(key, window, false));
         ended.map(|window| WindowUsage::new(key, window.clone(), true)).chain(running)
     }
 
     /// Lists at most `max` assignments, of one plan or of all.
     pub fn assignments(&self, plan: Option<&str>, from: Cursor, max: usize) -> Page<Assignment> {
         let mut items = Vec::new();
-        if plan.is_some_and(|plan| !self.assignments.sizes().contains_key(plan)) {
+        if plan.is_some_and(|plan| !self.keys.assignments.sizes().contains_key(plan)) {
             return Page { items, next: None };
         }
-        for (examined, (id, member)) in self.assignments.from(from.0).enumerate() {
+        for (examined, (id, member)) in self.keys.assignments.from(from.0).enumerate() {
             if items.len() >= max.max(1) || examined >= caps::KEYS_PER_PAGE {
                 return Page { items, next: Some(Cursor(place(id))) };
             }
-            if self.owns(id) && plan.is_none_or(|plan| *plan == *member.assignment.plan) {
+            if self.keys.owns(id) && plan.is_none_or(|plan| *plan == *member.assignment.plan) {
                 items.push(member.assignment.clone());
             }
         }
@@ -138,6 +139,6 @@ impl Shard {
 
     /// Returns the number of keys of each plan that has any. It includes [foreign keys](Self::has_foreign_keys).
     pub fn plan_sizes(&self) -> impl Iterator<Item = (&str, u64)> {
-        self.assignments.sizes().iter().map(|(plan, keys)| (&**plan, *keys))
+        self.keys.assignments.sizes().iter().map(|(plan, keys)| (&**plan, *keys))
     }
 }

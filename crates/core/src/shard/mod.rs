@@ -4,15 +4,15 @@
 //! entry, and an invalid command is answered with a [`Refusal`](crate::Refusal). Time comes from the entry's stamp,
 //! never from a clock, and never goes backward.
 //!
-//! - `apply` runs the commands of an entry, and `escrow` orders the entries with early grants and forfeits lost ones.
-//! - `check` evaluates and charges checks, with the numbers in `supplied`. `fast_path` does so for the common case.
-//! - `undo` handles refunds, settlements and resets, and `idempotency` answers repeats.
-//! - `key_commands` adjusts and overrides keys, `blocking` locks keys out, and `inspect` describes keys.
-//! - `plans` assigns keys to plans, `recording` starts their usage records, and `listing` lists both.
-//! - `shares` divides the memory among policies and principals, `eviction` frees capacity in a full table, and `sweep`
-//!   drops fully recovered keys.
-//! - `installed`, `resets`, `assignments` and `session` hold parts of the state, `snapshot` saves and restores it, and
-//!   `split` divides it. `verify` recounts its totals.
+//! - `apply` runs the commands of an entry, `escrow` orders the entries with early grants, and `forfeit` replaces lost
+//!   ones.
+//! - `keys` owns the table and the accounts of its memory. `installed` has the policies, and `assignments` the plans.
+//! - `check` evaluates and charges checks, with their `options`, and `blocking` locks keys out.
+//! - `undo` handles refunds, settlements and resets, unless the charge is `void`.
+//! - `key_commands` adjusts and overrides keys, `plans` assigns them, and `recording` starts their usage records.
+//! - `session` and `idempotency` answer repeats.
+//! - `inspect` and `listing` describe the state, `snapshot` saves and restores it, `split` divides it, and `verify`
+//!   recounts its totals.
 
 #[cfg(test)]
 mod amendment_tests;
@@ -20,57 +20,48 @@ mod apply;
 pub(crate) mod assignments;
 mod blocking;
 mod check;
-mod default_state;
 pub(crate) mod escrow;
-mod eviction;
-mod fast_path;
+pub(crate) mod forfeit;
 pub(crate) mod history;
 pub(crate) mod idempotency;
 pub(crate) mod inspect;
 mod installed;
 mod key_commands;
+pub(crate) mod keys;
 pub(crate) mod listing;
 pub(crate) mod lookahead;
+mod options;
 mod plan_codec;
-mod plan_history;
 mod plans;
 mod recording;
-mod resets;
-mod resolved;
 mod session;
-pub(crate) mod shares;
 pub(crate) mod snapshot;
 mod split;
-mod supplied;
-mod sweep;
 #[cfg(test)]
 mod tests;
 mod undo;
 mod verify;
+mod void;
 
 use std::sync;
 
-use self::assignments::Assignments;
 use self::escrow::Escrow;
 use self::history::PolicyHistory;
 use self::idempotency::Records;
 use self::installed::InstalledPolicies;
-use self::resets::Resets;
+use self::keys::Keys;
 use self::session::Sessions;
-use self::shares::Refusals;
 use self::split::Lineage;
-use self::sweep::Sweep;
 use crate::answer::Decision;
 use crate::caps;
+use crate::codec::fields::put_bounds;
 use crate::codec::options::put_all_options;
 use crate::codec::policy::put_defs;
-use crate::codec::state::put_bounds;
 use crate::command::{Bounds, Check, FrameId};
 use crate::digest::{Digest, Hash, Part, Sum};
 use crate::ids::{PolicyVersion, ShardId};
 use crate::policy::PolicyDefs;
 use crate::ring::HashRange;
-use crate::table::Table;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -96,26 +87,11 @@ use crate::version::ShardVersion;
 pub struct Shard {
     shard: ShardId,
     arc: HashRange,
-    /// The hashes that commands may name: `arc` once the shard has taken part in a split. Before that, only the node
-    /// checks them.
-    owned: HashRange,
     lineage: Lineage,
-    version: ShardVersion,
-    stamp: Stamp,
-    bounds: Bounds,
-    installed: InstalledPolicies,
-    table: Table,
-    resets: Resets,
-    assignments: Assignments,
+    keys: Keys,
     sessions: Sessions,
     records: Records,
-    sweep: Sweep,
     escrow: Escrow,
-    evicted: u64,
-    /// For operators only. Not replicated state.
-    refusals: Refusals,
-    /// Whether the sweep also advances with logical time. Not replicated state: only an offline replay turns it off.
-    sweeps_by_time: bool,
     /// A scratch buffer for encoding a frame's answers. Not replicated state.
     run: Vec<u8>,
     /// The cached hash of the bounds and policies, which rarely change and can be megabytes in size.
@@ -153,22 +129,11 @@ impl Shard {
         Shard {
             shard,
             arc,
-            owned: HashRange::WHOLE,
             lineage: Lineage::default(),
-            version: ShardVersion::FIRST,
-            stamp: Stamp(0),
-            bounds: Bounds::default(),
-            installed: InstalledPolicies::new(),
-            table: Table::default(),
-            resets: Resets::default(),
-            assignments: Assignments::default(),
+            keys: Keys::new(),
             sessions: Sessions::new(shard),
             records: Records::default(),
-            sweep: Sweep::default(),
             escrow: Escrow::default(),
-            evicted: 0,
-            refusals: Refusals::default(),
-            sweeps_by_time: true,
             run: Vec::new(),
             config_hash: sync::OnceLock::new(),
             child: None,
@@ -178,14 +143,10 @@ impl Shard {
     /// Returns a read-only copy of the state. Memory is shared, and this shard copies whatever it changes afterward.
     pub(crate) fn fork(&self) -> Shard {
         Shard {
-            installed: self.installed.clone(),
-            table: self.table.clone(),
-            resets: self.resets.clone(),
-            assignments: self.assignments.clone(),
+            keys: self.keys.fork(),
             sessions: self.sessions.fork(),
             records: self.records.fork(),
             escrow: self.escrow.clone(),
-            refusals: Refusals::default(),
             run: Vec::new(),
             config_hash: self.config_hash.clone(),
             lineage: self.lineage.clone(),
@@ -205,35 +166,37 @@ impl Shard {
     }
 
     /// Returns the shard's version.
+    #[inline]
     pub fn version(&self) -> ShardVersion {
-        self.version
+        self.keys.version
     }
 
     fn set_version(&mut self, version: ShardVersion) {
-        self.version = version;
-        self.installed.set_version(version);
+        self.keys.version = version;
+        self.keys.installed.set_version(version);
     }
 
     /// Returns the shard's logical time: the latest stamp applied.
+    #[inline]
     pub fn stamp(&self) -> Stamp {
-        self.stamp
+        self.keys.stamp
     }
 
     /// Returns the time at which a command with `stamp` would be applied.
     fn time_at(&self, stamp: Stamp) -> Stamp {
-        Stamp(stamp.0.min(caps::LONGEST_US)).max(self.stamp)
+        Stamp(stamp.0.min(caps::LONGEST_US)).max(self.stamp())
     }
 
     /// Makes the sweep advance only with the number of commands, not with logical time. This speeds up the replay of a
     /// trace that covers a long time, and changes no answer while the shard is within its bounds. A replica must never
     /// call it, because its digest would differ from the others'.
     pub fn sweep_by_commands_only(&mut self) {
-        self.sweeps_by_time = false;
+        self.keys.sweeps_by_time = false;
     }
 
     /// Returns the installed policies.
     pub fn policy_defs(&self) -> &PolicyDefs {
-        self.installed.policies()
+        self.keys.installed.policies()
     }
 
     #[inline]
@@ -243,45 +206,45 @@ impl Shard {
 
     /// Returns the shard's capacity bounds.
     pub fn bounds(&self) -> &Bounds {
-        &self.bounds
+        &self.keys.bounds
     }
 
     /// Returns the number of keys in the table.
     pub fn keys(&self) -> u64 {
-        self.table.len()
+        self.keys.table().len()
     }
 
     /// Returns the shard's resource usage.
     pub fn usage(&self) -> Usage {
         Usage {
-            keys: self.table.len(),
-            resets: self.resets.len(),
-            log_bytes: self.table.log_bytes() + self.assignments.bytes(),
+            keys: self.keys.table().len(),
+            resets: self.keys.resets().len(),
+            log_bytes: self.keys.table().log_bytes() + self.keys.assignments.bytes(),
             sessions: self.sessions.len(),
             session_bytes: self.sessions.bytes(),
-            evicted: self.evicted,
+            evicted: self.keys.evicted,
         }
     }
 
     /// Returns the digest of the shard's state, which is maintained incrementally.
     pub fn digest(&self) -> Digest {
         let mut sum = Sum(self.contents_digest().0);
-        if self.version > ShardVersion::FIRST {
-            sum.add(Hash::of(Part::Version).word(self.version.get().into()).end());
+        if self.version() > ShardVersion::FIRST {
+            sum.add(Hash::of(Part::Version).word(self.version().get().into()).end());
         }
         if self.policy_defs().has_options() {
             let mut bytes = Vec::new();
             put_all_options(&mut bytes, self.policy_defs());
             sum.add(Hash::of(Part::Options).bytes(&bytes).end());
         }
-        self.installed.histories().iter().flat_map(PolicyHistory::extra_hashes).for_each(|hash| sum.add(hash));
+        self.keys.installed.histories().iter().flat_map(PolicyHistory::extra_hashes).for_each(|hash| sum.add(hash));
         if self.escrow != Escrow::default() {
             sum.add(self.escrow.hash(Hash::of(Part::Escrow)).end());
         }
         if !self.lineage.ancestors.is_empty() {
-            sum.add(self.lineage.hash(Hash::of(Part::Lineage)).end());
+            sum.add(self.lineage.hash(Hash::of(Part::Lineage), &self.keys.sweep).end());
         }
-        sum.add(self.assignments.digest());
+        sum.add(self.keys.assignments.digest());
         sum.add(self.records.sum().0);
         Digest(sum.0)
     }
@@ -290,10 +253,10 @@ impl Shard {
     /// without the keys that it cannot read, so that it can verify them.
     fn contents_digest(&self) -> Digest {
         let mut sum = Sum::default();
-        for part in [self.table.sum(), self.resets.sum(), self.sessions.sum()] {
+        for part in [self.keys.table().sum(), self.keys.resets().sum(), self.sessions.sum()] {
             sum.add(part.0);
         }
-        sum.add(self.head_hash(&self.installed));
+        sum.add(self.head_hash(&self.keys.installed));
         Digest(sum.0)
     }
 
@@ -301,14 +264,14 @@ impl Shard {
     fn head_hash(&self, installed: &InstalledPolicies) -> u128 {
         let config = self.config_hash.get_or_init(|| {
             let mut bytes = Vec::new();
-            put_bounds(&mut bytes, &self.bounds);
+            put_bounds(&mut bytes, &self.keys.bounds);
             put_defs(&mut bytes, self.policy_defs());
             Hash::of(Part::Head).bytes(&bytes)
         });
-        let hash = config.word(self.stamp.0 as u64);
+        let hash = config.word(self.stamp().0 as u64);
         let hash = hash.word(self.shard.0.into()).word(self.arc.start).word(self.arc.end_inclusive);
-        let hash = hash.word(self.sessions.next()).word(self.evicted);
-        self.sweep.hash(installed.hash(hash)).end()
+        let hash = hash.word(self.sessions.next()).word(self.keys.evicted);
+        self.keys.sweep.hash(installed.hash(hash)).end()
     }
 
     /// Returns a denial of a check or peek if the current state alone proves it, so that it need not go through the
@@ -329,11 +292,11 @@ impl Shard {
         pending: u64,
     ) -> Option<Decision> {
         let stamp = self.time_at(stamp);
-        if self.may_evict(pending) || frame.is_some_and(|frame| !self.sessions.can_skip_log(frame, stamp)) {
+        if self.keys.may_evict(pending) || frame.is_some_and(|frame| !self.sessions.can_skip_log(frame, stamp)) {
             return None;
         }
         let resolved = self.resolve(check, stamp).ok()?;
-        let decision = self.peek(&resolved, stamp, check.max_delay);
+        let decision = self.keys.peek(&resolved, stamp, check.max_delay);
         let starts_block = |answer| self.block_started_by(&resolved, answer, stamp).is_some();
         if crate::planted!(BlockNotLogged) && !decision.allowed {
             return Some(decision);
@@ -349,6 +312,6 @@ impl Shard {
     /// A tick every 100 ms frees all expired state within a minute.
     pub fn expires_at(&self) -> Option<Stamp> {
         let sessions = self.sessions.expires_at();
-        sessions.into_iter().chain(self.records.expires_at()).chain(self.sweep.due()).min()
+        sessions.into_iter().chain(self.records.expires_at()).chain(self.keys.sweep.due()).min()
     }
 }

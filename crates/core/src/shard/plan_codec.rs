@@ -7,13 +7,13 @@
 //! ```
 
 use super::assignments::Member;
-use super::history::PastGeneration;
-use super::plan_history::{MAX_EVENTS, PlanHistory};
+use super::forfeit::generation::PastGeneration;
+use super::forfeit::plan_history::{MAX_EVENTS, PlanHistory};
 use crate::caps;
-use crate::codec::extended_command::{get_anchor, put_anchor};
+use crate::codec::fields::{get_anchor, get_position, put_anchor, put_position};
 use crate::codec::options::{get_past_options, put_past_options};
 use crate::codec::policy::{get_def, put_def};
-use crate::codec::state::{get_position, get_state, put_position, put_state};
+use crate::codec::state::{get_state, put_state};
 use crate::codec::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
 use crate::policy::{Assignment, Portion};
 use crate::units::Stamp;

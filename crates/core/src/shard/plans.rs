@@ -5,10 +5,9 @@
 
 use super::Shard;
 use super::assignments::Member;
-use super::check::Loaded;
-use super::plan_history::MAX_EVENTS;
-use super::resolved::ResolvedLimit;
-use super::shares::Budget;
+use super::keys::resolved::ResolvedLimit;
+use super::keys::shares::Budget;
+use super::keys::states::Loaded;
 use crate::answer::Refusal;
 use crate::command::Assign;
 use crate::ids::Position;
@@ -30,46 +29,21 @@ struct Reassigned {
 }
 
 impl Shard {
-    /// Returns the limit of `key`, whose policy has the index `at`.
-    #[inline]
-    pub(super) fn resolved(&self, at: usize, key: Key, cost: Cost) -> ResolvedLimit {
-        ResolvedLimit { assigned: self.assigned(at, key), ..ResolvedLimit::new(at, key, cost) }
-    }
-
-    /// Returns [`ResolvedLimit::assigned`] for `key`.
-    #[inline]
-    pub(super) fn assigned(&self, at: usize, key: Key) -> Option<u64> {
-        if self.assignments.len() == 0 { None } else { self.find_assigned(at, key) }
-    }
-
-    #[inline(never)]
-    fn find_assigned(&self, at: usize, key: Key) -> Option<u64> {
-        self.installed.is_planned(at).then(|| self.assignments.find(key)).flatten()
-    }
-
-    #[inline]
-    pub(super) fn member(&self, resolved: &ResolvedLimit) -> Option<&Member> {
-        self.assignments.get(Fingerprint { table: resolved.assigned?, ring: resolved.key.fingerprint.ring })
-    }
-
-    #[inline]
-    pub(super) fn assignment(&self, resolved: &ResolvedLimit) -> Option<&Assignment> {
-        self.member(resolved).map(|member| &member.assignment)
-    }
-
     /// Returns the assignment that `change` would replace. A key that a split has moved has none.
     pub fn assignment_before(&self, change: &Assign) -> Option<&Assignment> {
-        let id = Some(change.fingerprint()).filter(|id| self.owns(*id))?;
-        self.assignments.get(id).map(|member| &member.assignment)
+        let id = Some(change.fingerprint()).filter(|id| self.keys.owns(*id))?;
+        self.keys.assignments.get(id).map(|member| &member.assignment)
     }
 
     /// Changes a key's assignment, for the command at `position`. Returns whether it was another before.
     pub(super) fn assign(&mut self, change: &Assign, position: Position) -> Result<bool, Refusal> {
         let (id, assignment) = (change.fingerprint(), change.assignment());
-        if change.key.len() > caps::KEY_BYTES || self.assignments.secret.is_some_and(|secret| secret != change.secret) {
+        if change.key.len() > caps::KEY_BYTES
+            || self.keys.assignments.secret.is_some_and(|secret| secret != change.secret)
+        {
             return Err(Refusal::Invalid(reasons::ASSIGNMENT));
         }
-        let previous = self.assignments.get(id);
+        let previous = self.keys.assignments.get(id);
         if previous.map(|member| &member.assignment) == assignment.as_ref() {
             return Ok(false);
         }
@@ -84,10 +58,10 @@ impl Shard {
                 |state: &Reassigned| if state.old.has_same_pace(&state.new) { state.old_boundary } else { position };
             void_before = states.iter().map(boundary).fold(void_before, Ord::max);
         }
-        self.assignments.secret = Some(change.secret);
+        self.keys.assignments.secret = Some(change.secret);
         match assignment {
-            Some(assignment) => self.assignments.put(id, Member { assignment, void_before }),
-            None => self.assignments.remove(id),
+            Some(assignment) => self.keys.assignments.put(id, Member { assignment, void_before }),
+            None => self.keys.assignments.remove(id),
         }
         for mut state in states {
             state.resolved.assigned = change.plan.as_ref().map(|_| id.table);
@@ -101,13 +75,13 @@ impl Shard {
             return Err(Refusal::Invalid(reasons::UNKNOWN_PLAN));
         }
         // A change of plan must work on a full shard, so that a customer can be upgraded.
-        if self.assignments.get(id).is_some() {
+        if self.keys.assignments.get(id).is_some() {
             return Ok(());
         }
-        if self.assignments.with_ring(id.ring).count() >= caps::ASSIGNMENTS_PER_TAG {
+        if self.keys.assignments.with_ring(id.ring).count() >= caps::ASSIGNMENTS_PER_TAG {
             return Err(Refusal::Invalid(reasons::TOO_MANY_ASSIGNMENTS));
         }
-        let has_free_space = |budget| matches!(self.table_use(budget), (used, bound) if used < bound);
+        let has_free_space = |budget| matches!(self.keys.table_use(budget), (used, bound) if used < bound);
         if has_free_space(Budget::Keys) && has_free_space(Budget::LogBytes) { Ok(()) } else { Err(Refusal::TableFull) }
     }
 
@@ -115,20 +89,22 @@ impl Shard {
     fn load_planned(&mut self, change: &Assign, next: Option<&Assignment>) -> Vec<Reassigned> {
         let mut states = Vec::new();
         for at in 0..self.policy_defs().as_slice().len() {
-            if !self.installed.is_planned(at) {
+            if !self.keys.installed.is_planned(at) {
                 continue;
             }
-            let policy = self.installed.policy(at).id;
-            let resolved = self.resolved(at, Key { fingerprint: change.fingerprint_under(policy), policy }, Cost::ZERO);
-            let loaded = self.load(&resolved);
+            let policy = self.keys.installed.policy(at).id;
+            let resolved =
+                self.keys.resolved(at, Key { fingerprint: change.fingerprint_under(policy), policy }, Cost::ZERO);
+            let loaded = self.keys.load(&resolved);
             states.push(Reassigned {
-                old: self.effective(&resolved).algorithm(&loaded.state),
-                new: EffectiveLimit::of(self.installed.policy(at), next).algorithm(&loaded.state),
-                old_boundary: self.installed.void_before(at, self.member(&resolved)),
+                old: self.keys.effective(&resolved).algorithm(&loaded.state),
+                new: EffectiveLimit::of(self.keys.installed.policy(at), next).algorithm(&loaded.state),
+                old_boundary: self.keys.installed.void_before(at, self.keys.member(&resolved)),
                 old_fraction: self
+                    .keys
                     .installed
-                    .limit_for_change(at, self.assignment(&resolved))
-                    .fraction(&loaded.state, self.stamp),
+                    .limit_for_change(at, self.keys.assignment(&resolved))
+                    .fraction(&loaded.state, self.stamp()),
                 resolved,
                 loaded,
             });
@@ -144,41 +120,18 @@ impl Shard {
         let void = |position| VoidBefore { position, ..VoidBefore::default() };
         if let Some(position) = position {
             let annotated = state.annotate();
-            if old_boundary != self.installed.void_before(resolved.policy_index, self.member(&resolved)) {
+            if old_boundary != self.keys.installed.void_before(resolved.policy_index, self.keys.member(&resolved)) {
                 annotated.void.get_or_insert(void(old_boundary));
             }
-            annotated.change_numbers(&old, &new, self.stamp, void(position));
+            annotated.change_numbers(&old, &new, self.stamp(), void(position));
         } else {
-            state = state.change_policy(&old, &new, self.stamp);
+            state = state.change_policy(&old, &new, self.stamp());
         }
-        let limit = self.installed.limit_for_change(resolved.policy_index, self.assignment(&resolved));
-        limit.carry_fraction(&mut state, old_fraction, self.stamp);
+        let limit = self.keys.installed.limit_for_change(resolved.policy_index, self.keys.assignment(&resolved));
+        limit.carry_fraction(&mut state, old_fraction, self.stamp());
         if top_up && matches!(new, AlgorithmDef::TokenBucket { .. }) {
             self.adjust_state(&resolved, &mut state, -(new.size().saturating_sub(old.size()) as i64));
         }
-        self.store(&resolved, state, origin);
-    }
-
-    /// Makes room for one more event in each policy's plan history, by storing the states that the events lead to. This
-    /// takes time for each assigned key and ignores the bounds, but needs many forfeits before the keys have recovered.
-    pub(super) fn trim_plan_histories(&mut self) {
-        for at in 0..self.policy_defs().as_slice().len() {
-            let history = &self.installed.histories()[at];
-            if history.plans.events.len() < MAX_EVENTS || history.plans.recovered_at <= self.stamp {
-                continue;
-            }
-            let (policy, assignments) = (history.id, self.assignments.clone());
-            for (id, member) in assignments.from(Key::default()) {
-                let table =
-                    assignments.secret.map_or(0, |secret| secret.hash(policy, member.assignment.key.as_bytes()));
-                let key = Key { fingerprint: Fingerprint { table, ring: id.ring }, policy };
-                if self.owns(id) && !self.table.has(key) {
-                    let resolved = self.resolved(at, key, Cost::ZERO);
-                    let Loaded { state, origin } = self.load(&resolved);
-                    self.store(&resolved, state, origin);
-                }
-            }
-            self.installed.clear_plan_events(at);
-        }
+        self.keys.store(&resolved, state, origin);
     }
 }

@@ -3,10 +3,10 @@
 use std::sync::Arc;
 
 use super::Shard;
-use super::check::Loaded;
-use super::shares::Budget;
+use super::keys::shares::Budget;
+use super::keys::states::Loaded;
 use crate::answer::{Answer, Receipt};
-use crate::command::{Named, ShardCommand};
+use crate::command::Named;
 use crate::limit::UsageRecord;
 use crate::units::Stamp;
 
@@ -16,32 +16,28 @@ impl Shard {
         let (_, answer) = self.execute(&named.command, receipt);
         let Answer::Decision(decision) = &answer else { return answer };
         // A settlement has no text, and may be the first to charge a key.
-        let settles_until = match named.command {
-            ShardCommand::Reserve { ttl, .. } | ShardCommand::CheckWithLimits { ttl: Some(ttl), .. }
-                if decision.allowed =>
-            {
-                self.stamp.saturating_add(ttl)
-            }
+        let settles_until = match named.command.as_check().and_then(|command| command.kind().ttl()) {
+            Some(ttl) if decision.allowed => self.stamp().saturating_add(ttl),
             _ => Stamp(0),
         };
         for ((policy, key), name) in named.command.keys().zip(&named.names) {
-            let (Some(name), Ok(resolved)) = (name, self.resolve_key(policy, key)) else { continue };
+            let (Some(name), Ok(resolved)) = (name, self.keys.resolve_key(policy, key)) else { continue };
             let at = resolved.policy_index;
-            let has_record = self.table.get(resolved.key).map(|entry| entry.state.record().is_some());
+            let has_record = self.keys.table().get(resolved.key).map(|entry| entry.state.record().is_some());
             // Every charge has secured the space for its record.
             let is_charged = decision.limits.iter().any(|it| it.policy == policy && it.charged && it.cost.get() > 0);
-            let fits = || self.admits(Budget::LogBytes, at, self.log_growth(&resolved, false));
+            let fits = || self.keys.admits(Budget::LogBytes, at, self.keys.log_growth(&resolved, false));
             let is_needed = match has_record {
                 Some(true) => settles_until > Stamp(0),
                 Some(false) => is_charged || fits(),
-                None => settles_until > Stamp(0) && self.admits_key(at) && fits(),
+                None => settles_until > Stamp(0) && self.keys.admits_key(at) && fits(),
             };
-            if is_needed && self.installed.policy(at).record_usage {
-                let Loaded { mut state, origin } = self.load(&resolved);
+            if is_needed && self.keys.installed.policy(at).record_usage {
+                let Loaded { mut state, origin } = self.keys.load(&resolved);
                 let annotated = state.annotate();
                 annotated.record.get_or_insert_with(|| UsageRecord { name: Arc::clone(name), ended: Vec::new() });
                 annotated.refundable_until = annotated.refundable_until.max(settles_until);
-                self.store(&resolved, state, origin);
+                self.keys.store(&resolved, state, origin);
             }
         }
         answer

@@ -6,7 +6,7 @@
 //! `lowest_unanswered`, whose answers are then discarded.
 //!
 //! With interval fsync, a power failure can lose the entry that opened a session while its client keeps using the ID.
-//! Each Raft term therefore has its own range of session IDs. EffectiveLimit are never lost, so no other client can get that ID.
+//! Each Raft term therefore has its own range of session IDs. Terms are never lost, so no other client can get that ID.
 //!
 //! Sessions are bounded. A session's window covers at most [`caps::SESSION_SPAN`] frames. If the number or memory of
 //! sessions exceeds its bound, the least recently used session expires, as does any session that is idle for

@@ -22,18 +22,14 @@
 use std::sync;
 
 use super::Shard;
+use super::keys::sweep::Sweep;
 use super::session::Sessions;
-use crate::answer::{Answer, Refusal};
+use crate::answer::Answer;
 use crate::command::{Bounds, ShardCommand};
 use crate::digest::Hash;
 use crate::ids::{Index, ShardId};
-use crate::key::Fingerprint;
-use crate::reasons;
 use crate::ring::HashRange;
 use crate::units::Stamp;
-
-/// The refusal of a command with a key that a split has moved.
-pub(super) const MOVED: Refusal = Refusal::Invalid(reasons::MOVED);
 
 /// The shard that applied the entries before a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,17 +45,13 @@ pub(super) struct Ancestor {
 pub(super) struct Lineage {
     /// One entry per split, oldest first.
     pub(super) ancestors: Vec<Ancestor>,
-    /// Whether the sweep's first round over the keys since the last split is still running.
-    pub(super) has_foreign_keys: bool,
-    /// The same for the reset records.
-    pub(super) has_foreign_resets: bool,
     /// The time by which all idempotency records from before the last split have expired.
     pub(super) shares_records_until: Stamp,
 }
 
 impl Lineage {
-    pub(super) fn hash(&self, hash: Hash) -> Hash {
-        let hash = hash.word(self.has_foreign_keys.into()).word(self.has_foreign_resets.into());
+    pub(super) fn hash(&self, hash: Hash, sweep: &Sweep) -> Hash {
+        let hash = hash.word(sweep.has_foreign_keys.into()).word(sweep.has_foreign_resets.into());
         self.ancestors.iter().fold(hash.word(self.shares_records_until.0 as u64), |hash, ancestor| {
             let Ancestor { shard, range, until } = *ancestor;
             hash.word(shard.0.into()).word(range.start).word(range.end_inclusive).word(until.0)
@@ -85,28 +77,23 @@ impl Shard {
             return None;
         }
         self.lineage.ancestors.push(Ancestor { shard: self.shard, range: self.arc, until: index });
-        (self.lineage.has_foreign_keys, self.lineage.has_foreign_resets) = (true, true);
         self.lineage.shares_records_until = self.records.last_expiry().unwrap_or_default();
-        self.sweep.restart(self.stamp);
-        self.assignments.start_sweep();
-        let mut upper = Shard {
-            shard: child,
-            sessions: Sessions::new(child),
-            records: self.records.clone(),
-            evicted: 0,
-            ..self.fork()
-        };
+        self.keys.sweep.restart(self.stamp());
+        self.keys.assignments.start_sweep();
+        let mut upper =
+            Shard { shard: child, sessions: Sessions::new(child), records: self.records.clone(), ..self.fork() };
+        upper.keys.evicted = 0;
         if crate::planted!(ChildLacksTime) {
-            upper.stamp = Stamp(0);
+            upper.keys.stamp = Stamp(0);
         }
         if crate::planted!(ChildLacksRecords) {
             upper.records = Default::default();
         }
         if crate::planted!(ChildLacksKeys) {
-            upper.table = Default::default();
+            *upper.keys.corrupt_table() = Default::default();
         }
         if crate::planted!(ChildLacksVersion) {
-            upper.version = crate::version::ShardVersion::FIRST;
+            upper.keys.version = crate::version::ShardVersion::FIRST;
         }
         upper.narrow(HashRange { start: at, ..self.arc });
         self.narrow(HashRange { end_inclusive: at - 1, ..self.arc });
@@ -114,7 +101,7 @@ impl Shard {
     }
 
     pub(super) fn narrow(&mut self, range: HashRange) {
-        (self.arc, self.owned, self.config_hash) = (range, range, sync::OnceLock::new());
+        (self.arc, self.keys.owned, self.config_hash) = (range, range, sync::OnceLock::new());
     }
 
     /// Applies a split entry. A repeated one finds the hashes gone, and does nothing.
@@ -153,26 +140,22 @@ impl Shard {
     /// Returns whether the sweep has yet to drop keys that a split has given to another shard. They count in
     /// [`usage`](Self::usage).
     pub fn has_foreign_keys(&self) -> bool {
-        self.lineage.has_foreign_keys || self.lineage.has_foreign_resets || self.assignments.sweep_cursor.is_some()
+        self.keys.sweep.has_foreign_keys
+            || self.keys.sweep.has_foreign_resets
+            || self.keys.assignments.sweep_cursor.is_some()
     }
 
     /// Returns `wanted`, but with the current bound for each budget that would shrink while it still counts state of the
     /// other side of a split. A shard would otherwise seem full.
     pub fn bounds_after_split(&self, mut wanted: Bounds) -> Bounds {
         if self.has_foreign_keys() {
-            wanted.keys = wanted.keys.max(self.bounds.keys);
-            wanted.log_bytes = wanted.log_bytes.max(self.bounds.log_bytes);
+            wanted.keys = wanted.keys.max(self.keys.bounds.keys);
+            wanted.log_bytes = wanted.log_bytes.max(self.keys.bounds.log_bytes);
         }
-        if self.stamp < self.lineage.shares_records_until {
-            wanted.session_bytes = wanted.session_bytes.max(self.bounds.session_bytes);
+        if self.stamp() < self.lineage.shares_records_until {
+            wanted.session_bytes = wanted.session_bytes.max(self.keys.bounds.session_bytes);
         }
         wanted
-    }
-
-    /// Returns whether no split has given `key` away.
-    #[inline]
-    pub(super) fn owns(&self, key: Fingerprint) -> bool {
-        self.owned.contains(key.ring)
     }
 
     /// Returns whether this shard is the one to execute `command`.
@@ -190,6 +173,7 @@ impl Shard {
             ShardCommand::Idempotent(command) => command.options().and_then(|options| options.home),
             _ => None,
         };
-        home.or_else(|| command.keys().next().map(|(_, key)| key.ring)).is_none_or(|hash| self.owned.contains(hash))
+        home.or_else(|| command.keys().next().map(|(_, key)| key.ring))
+            .is_none_or(|hash| self.keys.owned.contains(hash))
     }
 }

@@ -2,13 +2,13 @@
 
 use std::io;
 
+use quorate_http::server::Address;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::caps;
 use crate::error::Error;
-use crate::server::Address;
 use crate::settings::Listeners;
 
 /// Succeeds if `/healthcheck` answers 200.

@@ -10,9 +10,11 @@ use quorate_core::policy::file::{Problem, parse_file};
 use quorate_core::text::{diagnostics, escape};
 
 use super::{note, print, review_environment};
+use quorate_http::reload;
+
 use crate::error::Error;
 use crate::settings::Settings;
-use crate::{caps, envoy, forward_auth, listen, reload};
+use crate::{caps, envoy, forward_auth, listen};
 
 /// The names of the policies that exist.
 type Names = BTreeSet<String>;
@@ -99,7 +101,8 @@ fn check_policies<'a>(
 fn policy_names(paths: &[PathBuf]) -> Result<Names, Error> {
     let mut names = Names::new();
     for path in paths {
-        let bytes = read_policy_file(path).map_err(|source| Error::Read { path: path.clone(), source })?;
+        let bytes =
+            read_policy_file(path).map_err(|source| quorate_http::error::Error::Read { path: path.clone(), source })?;
         let file = path.display().to_string();
         let text = diagnostics::text(&bytes).map_err(|why| {
             Error::Rules(vec![Problem { file: file.clone(), line: why.line, message: why.to_string() }])

@@ -17,14 +17,14 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_client::{CheckSpec, Client, DecidedBy, Decision, Error, ErrorKind};
 use quorate_core::caps::LIMITS_PER_CHECK;
+use quorate_http::throttle::Throttle;
 
 use super::config::Limit;
-use super::plan::{Action, Hit, Outcome, Plan};
-use crate::throttle::Throttle;
+use super::request_limits::{Action, Hit, Outcome, RequestLimits};
 
-/// Returns whether `plan` can be charged with [`at_once`].
-pub(super) fn is_one_check(plan: &Plan, admits_all: bool) -> bool {
-    let hits = &plan.hits;
+/// Returns whether `requested` can be charged with [`at_once`].
+pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool {
+    let hits = &requested.hits;
     let is_repeat = |at: usize| hits[..at].iter().any(|earlier| earlier.counter() == hits[at].counter());
     hits.len() <= LIMITS_PER_CHECK
         && hits.iter().all(|hit| is_binding(hit, admits_all))
@@ -46,22 +46,22 @@ pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Err
     result.map(drop).or_else(unless_denial)
 }
 
-/// Charges any plan. The future must run to its end, or a denied request could stay charged. `admits_all` is
+/// Charges any limits. The future must run to its end, or a denied request could stay charged. `admits_all` is
 /// `SHADOW_MODE`.
-pub(super) async fn in_steps(client: &Client, plan: &mut Plan, admits_all: bool) -> Result<(), Error> {
+pub(super) async fn in_steps(client: &Client, requested: &mut RequestLimits, admits_all: bool) -> Result<(), Error> {
     let mut steps = Steps { client, admits_all, grants: Vec::new(), failure: None };
-    for round in rounds(&plan.hits) {
-        steps.run_round(&mut plan.hits, &round).await;
+    for round in rounds(&requested.hits) {
+        steps.run_round(&mut requested.hits, &round).await;
         if steps.failure.is_some() {
             break;
         }
     }
-    let is_denied = plan.is_over() && !admits_all;
+    let is_denied = requested.is_over() && !admits_all;
     if is_denied || steps.failure.is_some() {
-        steps.refund(&mut plan.hits).await;
+        steps.refund(&mut requested.hits).await;
     } else {
         // Debt would outlast the window under other algorithms, and falsify what shadow mode predicts.
-        let unfit = plan.hits.iter_mut().filter(|hit| hit.action == Action::Charge && !hit.names_policy());
+        let unfit = requested.hits.iter_mut().filter(|hit| hit.action == Action::Charge && !hit.names_policy());
         join_all(unfit.map(|hit| count_past_limit(client, hit))).await;
     }
     // A denial stands, whatever the failed hits would have said.

@@ -5,8 +5,8 @@ use std::collections::btree_map::Entry;
 use prost_types::value::Kind;
 use prost_types::{Struct, Value};
 
-use super::plan::Hit;
 use super::proto::{RateLimitDescriptor, RateLimitOverride, RateLimitRequest};
+use super::request_limits::Hit;
 
 pub(super) fn describe(request: &RateLimitRequest, hits: &[Hit]) -> Struct {
     let mut merged = Struct::default();

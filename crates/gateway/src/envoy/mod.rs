@@ -3,7 +3,7 @@
 //! ```text
 //!  files, xDS ─► config
 //!                  ▼
-//!  request ──────► plan ──► charge ──► response
+//!  request ────► limits ──► charge ──► response
 //!            descriptors    checks     statuses, headers,
 //!            become hits    on the     metadata, statistics
 //!                           cluster
@@ -15,11 +15,11 @@ mod config;
 mod error;
 mod key;
 mod metadata;
-mod plan;
 #[doc(hidden)]
 pub mod proto;
 mod provision;
 mod reload;
+mod request_limits;
 mod response;
 mod routes;
 mod settings;
@@ -35,6 +35,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use arc_swap::ArcSwapOption;
 use quorate_client::Client;
 use quorate_client::admin::Admin;
+use quorate_http::throttle::Throttle;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -42,13 +43,12 @@ use tonic::{Request, Response, Status};
 use self::config::Config;
 pub use self::config::{ConfigError, Problem, Summary, validate};
 use self::error::CallError;
-use self::plan::Plan;
 use self::proto::{RateLimitRequest, RateLimitResponse, RateLimitService, RateLimitServiceServer};
+use self::request_limits::RequestLimits;
 use self::response::Answer;
 pub use self::settings::Settings;
 use self::stats::Stats;
 pub use self::window::POLICIES;
-use crate::throttle::Throttle;
 
 /// Envoy's rate limit service. Clones share their state.
 #[derive(Clone, Debug)]
@@ -178,24 +178,24 @@ impl Rls {
     }
 
     async fn decide(&self, request: &RateLimitRequest) -> Result<Answer, CallError> {
-        let plan = self.charge(request).await.inspect_err(|error| self.record_failure(error))?;
-        Ok(response::answer(request, plan, &self.0.settings, &self.0.stats))
+        let requested = self.charge(request).await.inspect_err(|error| self.record_failure(error))?;
+        Ok(response::answer(request, requested, &self.0.settings, &self.0.stats))
     }
 
-    async fn charge(&self, request: &RateLimitRequest) -> Result<Plan, CallError> {
+    async fn charge(&self, request: &RateLimitRequest) -> Result<RequestLimits, CallError> {
         let Shared { settings, client, config, stats, .. } = &*self.0;
-        let mut plan = Plan::new(request, config.load().as_deref(), settings, stats)?;
+        let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats)?;
         let admits_all = settings.shadow_mode;
-        if charge::is_one_check(&plan, admits_all) {
-            charge::at_once(client, &mut plan.hits).await?;
-            return Ok(plan);
+        if charge::is_one_check(&requested, admits_all) {
+            charge::at_once(client, &mut requested.hits).await?;
+            return Ok(requested);
         }
         // The steps get their own task, because Envoy cancels a call when its timeout passes.
-        let permits = self.0.steps.clone().try_acquire_many_owned(plan.hits.len() as u32);
+        let permits = self.0.steps.clone().try_acquire_many_owned(requested.hits.len() as u32);
         let (permits, client) = (permits.map_err(|_| CallError::Overloaded)?, client.clone());
         let steps = tokio::spawn(async move {
             let _permits = permits;
-            charge::in_steps(&client, &mut plan, admits_all).await.map(|()| plan)
+            charge::in_steps(&client, &mut requested, admits_all).await.map(|()| requested)
         });
         Ok(steps.await??)
     }

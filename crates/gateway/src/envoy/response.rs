@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::config::Limit;
-use super::plan::{Action, Hit, Outcome, Plan};
 use super::proto::{Code, DescriptorStatus, HeaderValue, RateLimit, RateLimitRequest, RateLimitResponse, Unit};
+use super::request_limits::{Action, Hit, Outcome, RequestLimits};
 use super::stats::Stats;
 use super::{Settings, metadata};
 
@@ -15,12 +15,17 @@ pub(super) struct Answer {
     pub(super) retry_after: Option<u64>,
 }
 
-pub(super) fn answer(request: &RateLimitRequest, mut plan: Plan, settings: &Settings, stats: &Stats) -> Answer {
-    for hit in &plan.hits {
-        plan.statuses[hit.position] = status(hit);
+pub(super) fn answer(
+    request: &RateLimitRequest,
+    mut requested: RequestLimits,
+    settings: &Settings,
+    stats: &Stats,
+) -> Answer {
+    for hit in &requested.hits {
+        requested.statuses[hit.position] = status(hit);
         count(hit, settings.near_limit_ratio);
     }
-    let is_over = plan.is_over();
+    let is_over = requested.is_over();
     let is_denied = is_over && !settings.shadow_mode;
     stats.global_shadow_mode.add(u64::from(is_over && !is_denied));
 
@@ -28,7 +33,7 @@ pub(super) fn answer(request: &RateLimitRequest, mut plan: Plan, settings: &Sett
     let mut response = RateLimitResponse { overall_code, ..Default::default() };
     if settings.limit_response_headers_enabled {
         let names = [&settings.limit_limit_header, &settings.limit_remaining_header, &settings.limit_reset_header];
-        response.response_headers_to_add = limit_headers(&plan, names);
+        response.response_headers_to_add = limit_headers(&requested, names);
     }
     if settings.limit_request_headers_enabled {
         let names = [
@@ -36,18 +41,20 @@ pub(super) fn answer(request: &RateLimitRequest, mut plan: Plan, settings: &Sett
             &settings.limit_request_remaining_header,
             &settings.limit_request_reset_header,
         ];
-        response.request_headers_to_add = limit_headers(&plan, names);
+        response.request_headers_to_add = limit_headers(&requested, names);
     }
-    let retry_after = if is_denied { wait(&plan).map(|wait| whole_seconds(wait).max(1)) } else { None };
+    let retry_after = if is_denied { wait(&requested).map(|wait| whole_seconds(wait).max(1)) } else { None };
     if let Some(seconds) = retry_after
-        && settings.retry_after.unwrap_or_else(|| plan.hits.iter().any(|hit| hit.is_refused() && hit.names_policy()))
+        && settings
+            .retry_after
+            .unwrap_or_else(|| requested.hits.iter().any(|hit| hit.is_refused() && hit.names_policy()))
     {
         response.response_headers_to_add.push(HeaderValue { key: "Retry-After".into(), value: seconds.to_string() });
     }
     if settings.response_dynamic_metadata {
-        response.dynamic_metadata = Some(metadata::describe(request, &plan.hits));
+        response.dynamic_metadata = Some(metadata::describe(request, &requested.hits));
     }
-    response.statuses = plan.statuses;
+    response.statuses = requested.statuses;
     Answer { response, retry_after }
 }
 
@@ -86,11 +93,14 @@ fn whole_seconds(time: Duration) -> u64 {
 }
 
 /// Describes the last descriptor that denies by itself, or else the first with the least remaining.
-fn limit_headers(plan: &Plan, names: [&String; 3]) -> Vec<HeaderValue> {
-    let denying =
-        plan.hits.iter().rfind(|hit| hit.is_refused() && !hit.is_quota).map(|hit| &plan.statuses[hit.position]);
+fn limit_headers(requested: &RequestLimits, names: [&String; 3]) -> Vec<HeaderValue> {
+    let denying = requested
+        .hits
+        .iter()
+        .rfind(|hit| hit.is_refused() && !hit.is_quota)
+        .map(|hit| &requested.statuses[hit.position]);
     let limited =
-        plan.statuses.iter().filter(|status| status.current_limit.is_some() && status.limit_remaining < u32::MAX);
+        requested.statuses.iter().filter(|status| status.current_limit.is_some() && status.limit_remaining < u32::MAX);
     let described = denying.or_else(|| limited.min_by_key(|status| status.limit_remaining));
     let Some(DescriptorStatus {
         current_limit: Some(limit), limit_remaining, duration_until_reset: Some(reset), ..
@@ -108,12 +118,12 @@ fn limit_headers(plan: &Plan, names: [&String; 3]) -> Vec<HeaderValue> {
 
 /// Returns the wait until a denied request would be admitted: it fits all its ordinary limits, and one of its
 /// quotas. Returns `None` if it never would be.
-fn wait(plan: &Plan) -> Option<Duration> {
+fn wait(requested: &RequestLimits) -> Option<Duration> {
     let waits = |is_quota| {
-        let refused = plan.hits.iter().filter(move |hit| hit.is_refused() && hit.is_quota == is_quota);
+        let refused = requested.hits.iter().filter(move |hit| hit.is_refused() && hit.is_quota == is_quota);
         refused.map(|hit| hit.outcome?.retry_after)
     };
-    let for_quota = if plan.is_out_of_quota() { waits(true).flatten().min()? } else { Duration::ZERO };
+    let for_quota = if requested.is_out_of_quota() { waits(true).flatten().min()? } else { Duration::ZERO };
     waits(false).try_fold(for_quota, |longest, wait| Some(longest.max(wait?)))
 }
 

@@ -11,11 +11,11 @@ use http::header::{CONTENT_TYPE, RETRY_AFTER, X_CONTENT_TYPE_OPTIONS};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use prost_reflect::{DescriptorPool, DynamicMessage, MessageDescriptor};
 use quorate_core::text::escape;
+use quorate_http::header::{FORM_REFUSAL, is_form_of_web_page};
 
 use super::error::CallError;
 use super::proto::{self, Code, RateLimitRequest, RateLimitResponse};
 use super::{Rls, caps, shortened};
-use crate::header::{FORM_REFUSAL, is_form_of_web_page};
 
 static POOL: LazyLock<DescriptorPool> =
     LazyLock::new(|| DescriptorPool::decode(proto::DESCRIPTORS).expect("the build script wrote valid descriptors"));

@@ -29,6 +29,9 @@ use problem_details::ProblemDetails;
 use quorate_client::identity::{Parts, Peer};
 use quorate_client::layer::Responder;
 use quorate_client::{Client, ErrorKind, Limit, Mode, limit};
+use quorate_http::error::Error as FileError;
+use quorate_http::reload::{self, Current};
+use quorate_http::throttle::Throttle;
 
 pub(crate) use self::file::parse;
 #[cfg(feature = "fuzzing")]
@@ -37,8 +40,6 @@ use self::rules::{Found, RuleLimit, Rules};
 use self::target::Target;
 use crate::caps;
 use crate::error::Error;
-use crate::reload::{self, Current};
-use crate::throttle::Throttle;
 
 /// The header in which nginx gets the status that it should answer with.
 const STATUS: HeaderName = HeaderName::from_static("x-quorate-status");
@@ -66,7 +67,12 @@ impl ForwardAuth {
     /// Loads the rules at `path`, and follows their changes.
     pub(crate) async fn new(path: Option<&Path>, client: Client, responder: Responder) -> Result<Arc<Self>, Error> {
         let rules = match path.map(Path::to_owned) {
-            Some(path) => Some(reload::follow("rules", vec![path.clone()], move |files| load(&files[0], &path)).await?),
+            Some(path) => Some(
+                reload::follow("rules", vec![path.clone()], move |files| {
+                    load(&files[0], &path).map_err(FileError::contents)
+                })
+                .await?,
+            ),
             None => None,
         };
         Ok(Arc::new(ForwardAuth { rules, client, responder, log: Throttle::default() }))

@@ -3,10 +3,10 @@
 use std::borrow::Cow;
 
 use http::HeaderMap;
+use quorate_http::header::single;
 
 use super::path::Readings;
 use crate::caps;
-use crate::header::single;
 
 const METHOD: &str = "x-forwarded-method";
 const HOST: &str = "x-forwarded-host";

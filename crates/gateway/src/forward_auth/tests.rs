@@ -227,7 +227,7 @@ fn every_mistake_is_reported_with_its_line() {
 
 #[test]
 fn large_malformed_file_gives_one_mistake() {
-    let found = mistakes("=\n".repeat(caps::FILE_BYTES as usize / 2).as_bytes());
+    let found = mistakes("=\n".repeat(quorate_http::caps::FILE_BYTES as usize / 2).as_bytes());
     assert!(found.len() == 1 && found[0].starts_with("rules.toml:1: invalid TOML"), "{found:?}");
 }
 

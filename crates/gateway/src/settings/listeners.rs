@@ -4,11 +4,11 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::Args;
+use quorate_http::server::{Address, TlsFiles};
 use rustls::pki_types::ServerName;
 
 use crate::caps;
 use crate::error::Error;
-use crate::server::{Address, TlsFiles};
 use crate::values;
 
 #[derive(Debug, Args)]

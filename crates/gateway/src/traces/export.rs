@@ -7,13 +7,13 @@ use http::{Request, Response, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _};
+use quorate_http::throttle::Throttle;
 use tokio::runtime::Handle;
 
 use super::settings::{Protocol, Settings};
 use super::standard;
 use crate::caps;
 use crate::outbound::{Server, client_tls};
-use crate::throttle::Throttle;
 use crate::values::InvalidSetting;
 
 /// The maximum size of a collector's response.

@@ -6,7 +6,8 @@ mod export;
 mod settings;
 mod standard;
 
-use http::{HeaderValue, Request, Response, StatusCode};
+use axum::response::Response;
+use http::{HeaderMap, HeaderValue, StatusCode};
 use opentelemetry::propagation::TextMapPropagator as _;
 use opentelemetry::trace::{Span as _, SpanKind, Status, Tracer as _, TracerProvider as _};
 use opentelemetry::{Context, KeyValue};
@@ -15,12 +16,13 @@ use opentelemetry_otlp::SpanExporter;
 use opentelemetry_sdk::propagation::TraceContextPropagator;
 use opentelemetry_sdk::trace::{SdkTracer, SdkTracerProvider, TracerProviderBuilder};
 use quorate_core::text::escape;
+use quorate_http::header::GRPC_STATUS;
+use quorate_http::metrics::Route;
+use quorate_http::server::{CallSpan, Tracer};
 
 pub(crate) use self::settings::Settings;
 use crate::caps;
 use crate::envoy::Denied;
-use crate::header::GRPC_STATUS;
-use crate::metrics::Route;
 use crate::values::InvalidSetting;
 
 const RLS_METHOD: &str = "envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
@@ -32,8 +34,7 @@ pub(crate) struct Traces {
     tracer: SdkTracer,
 }
 
-/// The span of a sampled call. It ends when it is dropped, also if the caller cancels.
-pub(crate) struct CallSpan(Box<opentelemetry_sdk::trace::Span>, Route);
+struct SampledSpan(opentelemetry_sdk::trace::Span, Route);
 
 /// The parts of [`Traces`], before the exporter is started.
 struct Pipeline {
@@ -78,22 +79,6 @@ impl Traces {
         Some(Traces { tracer: provider.tracer("quorate-gateway"), provider })
     }
 
-    /// Starts the span of `request`, unless it is not sampled or is no call, such as a health check.
-    pub(crate) fn start<B>(&self, route: Route, request: &Request<B>) -> Option<CallSpan> {
-        if route == Route::OTHER {
-            return None;
-        }
-        let parent =
-            TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(request.headers()));
-        let name = if route == Route::RLS { RLS_METHOD } else { route.label() };
-        let mut span =
-            self.tracer.span_builder(name).with_kind(SpanKind::Server).start_with_context(&self.tracer, &parent);
-        span.is_recording().then(|| {
-            span.set_attribute(KeyValue::new(if route == Route::RLS { "rpc.method" } else { "http.route" }, name));
-            CallSpan(Box::new(span), route)
-        })
-    }
-
     /// Exports the remaining spans.
     pub(crate) async fn close(self) {
         #[expect(clippy::disallowed_methods, reason = "the exporter needs the runtime while this waits for it")]
@@ -104,11 +89,28 @@ impl Traces {
     }
 }
 
-impl CallSpan {
-    pub(crate) fn finish<B>(self, response: &Response<B>) {
-        let (CallSpan(mut span, route), status) = (self, response.status());
+impl Tracer for Traces {
+    fn start(&self, route: Route, headers: &HeaderMap) -> Option<Box<dyn CallSpan>> {
+        if route == Route::OTHER {
+            return None;
+        }
+        let parent = TraceContextPropagator::new().extract_with_context(&Context::new(), &HeaderExtractor(headers));
+        let name = if route == Route::RLS { RLS_METHOD } else { route.label() };
+        let mut span =
+            self.tracer.span_builder(name).with_kind(SpanKind::Server).start_with_context(&self.tracer, &parent);
+        span.is_recording().then(|| {
+            span.set_attribute(KeyValue::new(if route == Route::RLS { "rpc.method" } else { "http.route" }, name));
+            Box::new(SampledSpan(span, route)) as _
+        })
+    }
+}
+
+impl CallSpan for SampledSpan {
+    fn record(&mut self, response: &Response) {
+        let SampledSpan(span, route) = self;
+        let status = response.status();
         let code = response.headers().get(GRPC_STATUS).map(HeaderValue::as_bytes).map(tonic::Code::from_bytes);
-        span.set_attribute(match route {
+        span.set_attribute(match *route {
             Route::RLS => KeyValue::new("rpc.grpc.status_code", code.unwrap_or(tonic::Code::Ok) as i64),
             _ => KeyValue::new("http.response.status_code", i64::from(status.as_u16())),
         });

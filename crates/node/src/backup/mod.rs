@@ -15,5 +15,10 @@ mod restore;
 mod salvage;
 
 pub use contents::Contents;
-pub use restore::{Plan, Restored, planned, restore};
+pub use restore::{RestoreOptions, Restored, planned, restore};
 pub use salvage::{Salvage, Salvaged};
+
+// A name from earlier releases.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `RestoreOptions`")]
+pub use self::RestoreOptions as Plan;

@@ -24,17 +24,17 @@ use crate::services::correction_id;
 /// The layout of the cluster that a backup is restored into. All fields except `me` must be the same on every node.
 ///
 /// ```
-/// use quorate_node::backup::Plan;
-/// let plan = Plan {
+/// use quorate_node::backup::RestoreOptions;
+/// let plan = RestoreOptions {
 ///     members: vec!["a:7600".into(), "b:7600".into(), "c:7600".into()],
 ///     me: "b:7600".into(),
 ///     token: "2026-12-10, after the fire".into(),
-///     ..Plan::default()
+///     ..RestoreOptions::default()
 /// };
 /// assert!(plan.name.is_none());
 /// ```
 #[derive(Clone, Debug, Default)]
-pub struct Plan {
+pub struct RestoreOptions {
     /// `host:port` of every node, in node ID order.
     pub members: Vec<String>,
     /// The zone of each member, or empty if zones are not used.
@@ -60,7 +60,7 @@ pub struct Restored {
     pub shards: Vec<ShardId>,
 }
 
-/// An error in a restore [`Plan`].
+/// An error in a restore [`RestoreOptions`].
 #[derive(Debug, thiserror::Error)]
 enum PlanError {
     #[error(transparent)]
@@ -77,7 +77,7 @@ enum PlanError {
 ///
 /// # Errors
 /// Returns a message with a remedy if the plan is invalid, the directory is not empty, or the disk fails.
-pub async fn restore(disk: Disk, contents: &Contents, plan: &Plan) -> Result<Restored, String> {
+pub async fn restore(disk: Disk, contents: &Contents, plan: &RestoreOptions) -> Result<Restored, String> {
     let describe = |error: io::Error| error.to_string();
     let (me, state) = check(contents, plan).map_err(|error| error.to_string())?;
     if let Some(record) = MemberFile::load(&disk).await.map_err(describe)? {
@@ -145,13 +145,13 @@ fn carry_spent_handles(
 ///
 /// # Errors
 /// Returns a message if the plan is invalid.
-pub fn planned(contents: &Contents, plan: &Plan) -> Result<Identity, String> {
+pub fn planned(contents: &Contents, plan: &RestoreOptions) -> Result<Identity, String> {
     let (node, state) = check(contents, plan).map_err(|error| error.to_string())?;
     Ok(Identity { cluster: state.cluster(), node })
 }
 
 /// Validates the plan, and returns this node's ID and the new cluster's initial control state.
-fn check(contents: &Contents, plan: &Plan) -> Result<(NodeId, ControlState), PlanError> {
+fn check(contents: &Contents, plan: &RestoreOptions) -> Result<(NodeId, ControlState), PlanError> {
     let members = &plan.members;
     let name = plan.name.clone().unwrap_or_else(|| contents.head().cluster_name.clone());
     validate_cluster(members, &name, plan.replicas)?;
@@ -261,9 +261,9 @@ mod tests {
         PolicyChange::new(&PolicyDefs::default(), policies)
     }
 
-    fn plan() -> Plan {
+    fn plan() -> RestoreOptions {
         let members = ["a:1", "b:1", "c:1"].map(str::to_owned).to_vec();
-        Plan { members, me: "a:1".into(), token: "one".into(), ..Plan::default() }
+        RestoreOptions { members, me: "a:1".into(), token: "one".into(), ..RestoreOptions::default() }
     }
 
     #[test]
@@ -369,16 +369,20 @@ mod tests {
     #[test]
     fn different_plans_give_different_cluster_ids() {
         let (contents, plan) = (contents(PolicyDefs::default()), plan());
-        let cluster = |plan: Plan| planned(&contents, &plan).unwrap().cluster;
+        let cluster = |plan: RestoreOptions| planned(&contents, &plan).unwrap().cluster;
         let first = cluster(plan.clone());
-        assert_eq!(cluster(Plan { me: "b:1".into(), ..plan.clone() }), first);
-        assert_eq!(cluster(Plan { replicas: Some(3), ..plan.clone() }), first, "3 replicas is the backup's own target");
+        assert_eq!(cluster(RestoreOptions { me: "b:1".into(), ..plan.clone() }), first);
+        assert_eq!(
+            cluster(RestoreOptions { replicas: Some(3), ..plan.clone() }),
+            first,
+            "3 replicas is the backup's own target"
+        );
         let others = [
-            Plan { replicas: Some(1), ..plan.clone() },
-            Plan { zones: ["x", "x", "y"].map(str::to_owned).to_vec(), ..plan.clone() },
-            Plan { name: Some("other".into()), ..plan.clone() },
-            Plan { members: ["a:1", "c:1", "b:1"].map(str::to_owned).to_vec(), ..plan.clone() },
-            Plan { token: "two".into(), ..plan.clone() },
+            RestoreOptions { replicas: Some(1), ..plan.clone() },
+            RestoreOptions { zones: ["x", "x", "y"].map(str::to_owned).to_vec(), ..plan.clone() },
+            RestoreOptions { name: Some("other".into()), ..plan.clone() },
+            RestoreOptions { members: ["a:1", "c:1", "b:1"].map(str::to_owned).to_vec(), ..plan.clone() },
+            RestoreOptions { token: "two".into(), ..plan.clone() },
         ];
         for other in others {
             assert_ne!(cluster(other.clone()), first, "{other:?}");

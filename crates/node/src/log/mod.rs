@@ -43,6 +43,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use quorate_client::task;
 use quorate_core::GroupId;
 use tokio::sync::{Semaphore, watch};
 
@@ -133,7 +134,7 @@ impl Log {
             groups = shared.all_groups().len(),
             "opened the log"
         );
-        tokio::spawn(Writer::new(shared.clone(), head, written).run());
+        task::spawn(Writer::new(shared.clone(), head, written).run());
         Ok(Log(Arc::new(Guard(shared))))
     }
 

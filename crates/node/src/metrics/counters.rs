@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use prometheus_client::metrics::histogram::Histogram;
-use quorate_core::{Answer, Applied, CommandResult, Index, PolicyDefs, PolicyId, ShardCommand, ShardStep};
+use quorate_core::{Answer, Applied, CheckKind, CommandResult, Index, PolicyDefs, PolicyId, ShardCommand, ShardStep};
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::escrow::EscrowMetrics;
@@ -74,11 +74,11 @@ impl ShardMetrics {
                 self.operations[kind].fetch_add(was_applied.into(), Ordering::Relaxed);
                 return false;
             }
-            match command {
-                ShardCommand::Check(check) | ShardCommand::CheckWithLimits { check, .. } if check.peek => {
+            match command.as_check() {
+                Some(command) if command.check().peek => {
                     matches!(&answer.answer, Answer::Decision(decision) if !decision.allowed)
                 }
-                ShardCommand::Lease { .. } => {
+                Some(command) if matches!(command.kind(), CheckKind::Lease(_)) => {
                     let is_granted = matches!(&answer.answer, Answer::Decision(decision) if decision.allowed);
                     self.lease_slices[usize::from(!is_granted)].fetch_add(1, Ordering::Relaxed);
                     true

@@ -8,6 +8,7 @@ use std::io;
 use std::sync::Arc;
 
 use futures::future::{BoxFuture, FutureExt};
+use quorate_client::task;
 use quorate_core::NodeId;
 use quorate_proto::v1;
 use tokio::sync::OwnedMutexGuard;
@@ -194,7 +195,7 @@ async fn run_to_completion(
     guard: OwnedMutexGuard<()>,
     change: BoxFuture<'static, Result<(), MembershipError>>,
 ) -> Result<(), MembershipError> {
-    let changed = tokio::spawn(async move {
+    let changed = task::spawn(async move {
         let _guard = guard;
         change.await
     });

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use bytes::Bytes;
 use futures::future::join_all;
 use prost::Message as _;
+use quorate_client::task;
 use quorate_core::GroupId;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::{Instant, sleep};
@@ -60,7 +61,7 @@ pub(super) async fn run(node: Weak<Node>) {
         if let Some(all) = clients.count(&status) {
             let may_group = Feature::CLIENT_GROUPS.ensure_allowed(state.cluster_version).is_ok();
             let groups = if may_group { clients.groups() } else { Vec::new() };
-            tokio::spawn(broadcast_client_count(Arc::clone(&node), all, groups));
+            task::spawn(broadcast_client_count(Arc::clone(&node), all, groups));
         }
         for crashed in backoff.observe(&status.nodes) {
             tracing::warn!(
@@ -70,7 +71,7 @@ pub(super) async fn run(node: Weak<Node>) {
             );
         }
         if let Some(entry) = state.end_of_gap(node.now().0) {
-            audit::record(&node, entry).await;
+            audit::record(node.clone(), entry).await;
         }
         let has_changed = repair.advance(&node, &state, &status).await || growth.advance(&node, &state, &status).await;
         if has_changed || state.splits.pending.is_some() {

@@ -9,6 +9,7 @@ use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
+use quorate_client::task;
 use quorate_core::{
     Answer, Applied, Bounds, CommandResult, Index, NodeId, PolicyDefs, PolicySet, Receipt, Shard, ShardId,
     ShardVersion, Stamp, Term,
@@ -249,7 +250,7 @@ pub(super) fn watch_allowed_version(mut control: watch::Receiver<Arc<ControlStat
     let allowed_by = |state: &Arc<ControlState>| ShardVersion::for_cluster(state.cluster_version);
     let mut allowed = allowed_by(&control.borrow());
     let (sender, receiver) = watch::channel(allowed);
-    tokio::spawn(async move {
+    task::spawn(async move {
         while allowed < ShardVersion::NEWEST {
             allowed = tokio::select! {
                 biased;
@@ -276,7 +277,7 @@ pub(super) fn watch_directives(
         split: state.splits.pending.filter(|split| split.parent == shard),
     };
     let (sender, receiver) = watch::channel(directives(&control.borrow_and_update()));
-    tokio::spawn(async move {
+    task::spawn(async move {
         loop {
             tokio::select! {
                 biased;

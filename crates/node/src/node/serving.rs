@@ -5,6 +5,7 @@ use std::sync::{Arc, Weak};
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quorate_client::task;
 use quorate_core::Stamp;
 use quorate_proto::v1;
 use quorate_proto::v1::keys_server::KeysServer;
@@ -58,7 +59,7 @@ impl Node {
 
     /// Does the work of [`serve`](Self::serve). It is not generic, so that no caller compiles the server again.
     fn serve_boxed(&self, listener: TcpListener, limit: usize, stop: BoxFuture<'static, ()>) -> BoxFuture<'static, ()> {
-        tokio::spawn(admin::write_audit_log(self.me.clone(), self.gate.clone()));
+        task::spawn(admin::write_audit_log(self.me.clone(), self.gate.clone()));
         let gate = Arc::new(self.gate.clone());
         server::serve_with(listener, limit, self.routes(), self.tls.clone(), Some(gate), stop).boxed()
     }

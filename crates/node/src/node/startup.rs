@@ -4,6 +4,7 @@ use std::io;
 use std::sync::{Arc, OnceLock};
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
+use quorate_client::task;
 use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::{Mutex, watch};
 use tokio::time::Instant;
@@ -95,7 +96,7 @@ impl Node {
         node.ingress.forward_through(&node);
         let join: Vec<String> = node.join_addresses().collect();
         if member_file.as_ref().is_none_or(|member_file| !member_file.began) {
-            tokio::spawn(disk_guard::check_unused_disk(node.env.disk.clone()));
+            task::spawn(disk_guard::check_unused_disk(node.env.disk.clone()));
         }
         match member_file {
             Some(member_file) if member_file.began => node.become_member(member_file).await?,
@@ -104,11 +105,11 @@ impl Node {
                 let others = member_file.members.iter().filter(|address| **address != node.settings.advertise);
                 let members = others.cloned().chain(join).collect();
                 node.reservation.send_replace(Some(member_file));
-                tokio::spawn(join::join(Arc::clone(&node), members));
+                task::spawn(join::join(Arc::clone(&node), members));
             }
             None if !join.is_empty() => {
                 tracing::info!(address = node.advertise(), members = node.settings.join, "joining a cluster");
-                tokio::spawn(join::join(Arc::clone(&node), join));
+                task::spawn(join::join(Arc::clone(&node), join));
             }
             Some(member_file) => {
                 tracing::info!(
@@ -124,7 +125,7 @@ impl Node {
             }
         }
         if node.forming.is_enabled() {
-            tokio::spawn(form::run(Arc::clone(&node)));
+            task::spawn(form::run(Arc::clone(&node)));
         }
         Ok(node)
     }
@@ -137,19 +138,19 @@ impl Node {
         let member = Member::start(member_file, env, settings, ingress, clients, calls, self.failed.clone())
             .await
             .map_err(MemberError::into_failure)?;
-        tokio::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
-        tokio::spawn(watchdog::detect_duplicate_node(self.me.clone()));
+        task::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
+        task::spawn(watchdog::detect_duplicate_node(self.me.clone()));
         let dns_cache = self.forming.settings.dns_cache;
         member.set_dns_stale(!dns_cache.is_zero());
         let _ = self.member.set(member);
         self.reservation.send_replace(None);
         if self.forming.is_enabled() || self.forming.settings.rejoin || !dns_cache.is_zero() {
-            tokio::spawn(readiness::await_settled(self.me.clone(), Instant::now() + dns_cache));
+            task::spawn(readiness::await_settled(self.me.clone(), Instant::now() + dns_cache));
         } else {
             self.readiness.advance(Stage::Ready).await;
         }
-        tokio::spawn(rebalancer::run(self.me.clone()));
-        tokio::spawn(super::splits::finish_splits(self.me.clone()));
+        task::spawn(rebalancer::run(self.me.clone()));
+        task::spawn(super::splits::finish_splits(self.me.clone()));
         tracing::info!(node = identity.node.0, cluster = %identity.cluster, "this node is a member of a cluster");
         Ok(())
     }

@@ -114,7 +114,7 @@ impl AsyncRuntime for Runtime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        TokioRuntime::spawn(future)
+        quorate_client::task::spawn(future)
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {

@@ -5,6 +5,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use quorate_client::task;
 use quorate_core::{Bounds, CommandGroup, Operation, PolicyCatalog, PolicyDefs, PolicySet, ShardStep, Stamp, Step};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -71,7 +72,7 @@ fn converted<T: Clone + Send + Sync + 'static>(
     convert: fn(T) -> PolicyCatalog,
 ) -> watch::Receiver<PolicyDefs> {
     let (sender, receiver) = watch::channel(convert(source.borrow_and_update().clone()).into());
-    tokio::spawn(async move {
+    task::spawn(async move {
         while source.changed().await.is_ok() && sender.send(convert(source.borrow().clone()).into()).is_ok() {}
     });
     receiver

@@ -54,6 +54,7 @@ mod tests;
 
 use std::sync::Arc;
 
+use quorate_client::task;
 use quorate_core::{
     Answer, Bounds, CommandList, CommandResult, NodeId, PolicyDefs, Receipt, Refusal, ShardId, ShardVersion, reasons,
 };
@@ -96,7 +97,7 @@ impl Sequencer {
         let queue = Arc::new(Queue::new(shard.leadership().borrow().leader, caps));
         let shard = Arc::new(shard);
         let sequencer = Sequencer { shard: shard.id(), queue: Arc::clone(&queue), reader: ShardReader::new(&shard) };
-        (sequencer, tokio::spawn(leader::run(shard, clock, policies, bounds, queue)))
+        (sequencer, task::spawn(leader::run(shard, clock, policies, bounds, queue)))
     }
 
     /// Returns the shard's ID.

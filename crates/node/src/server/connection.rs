@@ -14,7 +14,7 @@ use tokio::time::{Instant, Sleep, sleep_until};
 use tonic::transport::server::Connected;
 
 use super::connections::{Accepted, Caller};
-use super::per_address::Share;
+use super::per_address::Allotment;
 use crate::caps;
 
 /// The length in bytes of HTTP/2's client connection preface (RFC 9113, section 3.4).
@@ -37,7 +37,7 @@ pub(super) struct Connection {
     /// The other end of [`Connection::handle`].
     handle: Option<oneshot::Receiver<()>>,
     caller: Caller,
-    _slot: Share,
+    _slot: Allotment,
 }
 
 impl From<Accepted> for Connection {
@@ -47,7 +47,7 @@ impl From<Accepted> for Connection {
 }
 
 impl Connection {
-    pub(super) fn new(stream: Box<dyn ByteStream>, caller: Caller, slot: Share, deadline: Instant) -> Connection {
+    pub(super) fn new(stream: Box<dyn ByteStream>, caller: Caller, slot: Allotment, deadline: Instant) -> Connection {
         let handshake = Some((0, Box::pin(sleep_until(deadline))));
         Connection { stream, handshake, first_byte: None, handle: None, caller, _slot: slot }
     }

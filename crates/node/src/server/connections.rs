@@ -29,14 +29,14 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, Sleep, sleep};
 use tonic::transport::server::TcpIncoming;
 
-use super::per_address::{PerAddressBudget, Share};
+use super::per_address::{Allotment, PerAddressBudget};
 use crate::caps;
 
 /// An accepted connection from which nothing has been read.
 pub(super) struct Accepted {
     pub(super) stream: TcpStream,
     pub(super) caller: Caller,
-    pub(super) slot: Share,
+    pub(super) slot: Allotment,
     /// The time by which the connection must have sent its preface, or on a reserved slot, a node or operator call.
     pub(super) deadline: Instant,
 }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use futures::future::{self, BoxFuture};
 use futures::{FutureExt as _, StreamExt as _, stream};
+use quorate_client::task;
 use quorate_proto::framing::WakeFlag;
 use quorate_tls::Tls;
 use tokio::net::TcpListener;
@@ -90,7 +91,7 @@ impl Port {
 
     /// Serves a connection on a task of its own, so that a slow caller delays no other.
     fn spawn(self: Arc<Self>, accepted: Accepted, stopping: watch::Receiver<bool>) {
-        tokio::spawn(async move { self.serve(accepted, stopping).await });
+        task::spawn(async move { self.serve(accepted, stopping).await });
     }
 
     async fn serve(&self, accepted: Accepted, mut stopping: watch::Receiver<bool>) {

@@ -22,6 +22,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
+use quorate_client::task;
 use tokio::net::TcpListener;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -115,7 +116,7 @@ pub(crate) async fn serve_metrics_and_probes(
         // If no slot is available, close the connection at once.
         let Some(slot) = slots.take(from.ip()) else { continue };
         let (page, readiness) = (Arc::clone(&page), readiness.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let answer = service_fn(move |request: Request<Incoming>| {
                 ready(Ok::<_, Infallible>(page.answer(&request, readiness())))
             });

@@ -22,7 +22,7 @@ struct State {
 
 /// The units that one holder has taken from a [`PerAddressBudget`]. They are returned on drop.
 #[derive(Debug)]
-pub(crate) struct Share {
+pub(crate) struct Allotment {
     budget: PerAddressBudget,
     address: IpAddr,
     amount: usize,
@@ -35,14 +35,14 @@ impl PerAddressBudget {
     }
 
     /// Takes one unit for `address`, unless the address would then hold more units than remain free.
-    pub(crate) fn take(&self, address: IpAddr) -> Option<Share> {
-        let mut share = self.empty_share(address);
-        share.resize(1).then_some(share)
+    pub(crate) fn take(&self, address: IpAddr) -> Option<Allotment> {
+        let mut allotment = self.empty_allotment(address);
+        allotment.resize(1).then_some(allotment)
     }
 
-    /// Returns a share of zero units for `address`, which can grow with [`Share::resize`].
-    pub(crate) fn empty_share(&self, address: IpAddr) -> Share {
-        Share { budget: self.clone(), address: network(address), amount: 0 }
+    /// Returns an allotment of zero units for `address`, which can grow with [`Allotment::resize`].
+    pub(crate) fn empty_allotment(&self, address: IpAddr) -> Allotment {
+        Allotment { budget: self.clone(), address: network(address), amount: 0 }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -50,13 +50,13 @@ impl PerAddressBudget {
     }
 }
 
-impl Share {
-    /// Returns the address that the share belongs to; for IPv6, its /64 network.
+impl Allotment {
+    /// Returns the address that the allotment belongs to; for IPv6, its /64 network.
     pub(crate) fn address(&self) -> IpAddr {
         self.address
     }
 
-    /// Resizes the share to `amount` units, and returns whether that succeeded. Shrinking always succeeds. Growing
+    /// Resizes the allotment to `amount` units, and returns whether that succeeded. Shrinking always succeeds. Growing
     /// fails if the address would then hold more units than remain free.
     pub(crate) fn resize(&mut self, amount: usize) -> bool {
         if amount == self.amount {
@@ -80,13 +80,13 @@ impl Share {
     }
 }
 
-impl Drop for Share {
+impl Drop for Allotment {
     fn drop(&mut self) {
         self.resize(0);
     }
 }
 
-/// Returns the owner of a share: an IPv4 address itself, or the /64 network of an IPv6 address, because one host
+/// Returns the owner of an allotment: an IPv4 address itself, or the /64 network of an IPv6 address, because one host
 /// usually controls a whole /64.
 fn network(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
@@ -103,7 +103,7 @@ mod tests {
     fn no_address_holds_more_than_it_leaves_free() {
         let budget = PerAddressBudget::new(100);
         let from = |address: &str| address.parse().unwrap();
-        let take_all = |address| -> Vec<Share> { std::iter::from_fn(|| budget.take(from(address))).collect() };
+        let take_all = |address| -> Vec<Allotment> { std::iter::from_fn(|| budget.take(from(address))).collect() };
         let first = take_all("192.0.2.1");
         let second = take_all("2001:db8::1");
         assert_eq!((first.len(), second.len()), (50, 25));
@@ -111,9 +111,12 @@ mod tests {
         assert_eq!(take_all("::ffff:192.0.2.1").len() + take_all("2001:db8::ffff:2").len(), 0);
         assert_eq!(take_all("2001:db8:0:1::1").len(), 12);
         drop((first, second));
-        let mut share = budget.empty_share(from("192.0.2.1"));
-        assert_eq!([50, 51, 49, 50, usize::MAX].map(|amount| share.resize(amount)), [true, false, true, true, false]);
-        drop(share);
+        let mut allotment = budget.empty_allotment(from("192.0.2.1"));
+        assert_eq!(
+            [50, 51, 49, 50, usize::MAX].map(|amount| allotment.resize(amount)),
+            [true, false, true, true, false]
+        );
+        drop(allotment);
         let state = budget.lock();
         assert_eq!((state.free, state.held.len()), (100, 0));
     }

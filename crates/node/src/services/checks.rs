@@ -84,13 +84,13 @@ impl v1::checks_server::Checks for Checks {
         }
         // An undecodable message ends the input. Frames that were already accepted are answered, and then the stream
         // ends with the error.
-        let share = memory_budget::share(request.extensions());
+        let allotment = memory_budget::allotment(request.extensions());
         let access = Access::of(request.extensions());
         let (ingress, framed_access) = (Arc::clone(&self.ingress), access.clone());
         let upgrade = Upgrade {
             call: request.extensions().clone(),
-            handler: Arc::new(move |share| {
-                Box::new(Pipeline::new(Arc::clone(&ingress), Some(share)).with_access(framed_access.clone()))
+            handler: Arc::new(move |allotment| {
+                Box::new(Pipeline::new(Arc::clone(&ingress), Some(allotment)).with_access(framed_access.clone()))
             }),
         };
         let input_error = Arc::new(OnceLock::new());
@@ -98,7 +98,8 @@ impl v1::checks_server::Checks for Checks {
         let input = request
             .into_inner()
             .scan((), move |(), frame| ready(frame.map_err(|status| _ = error_slot.set(status)).ok()));
-        let answers = Frames::new(Arc::clone(&self.ingress), input).with_share(share).with_access(access).map(Ok);
+        let answers =
+            Frames::new(Arc::clone(&self.ingress), input).with_allotment(allotment).with_access(access).map(Ok);
         let trailing_error =
             stream::once(ready(input_error)).filter_map(|input_error| ready(input_error.get().cloned().map(Err)));
         let mut response = Response::<Self::FramesStream>::new(Box::pin(answers.chain(trailing_error)));
@@ -148,8 +149,7 @@ impl v1::checks_server::Checks for Checks {
 /// Returns the limits of a request, from whichever of its two fields has them.
 fn take_limits(request: &mut v1::CheckRequest) -> Result<Vec<v1::CallerLimit>, Status> {
     if request.caller_limits.is_empty() {
-        let widen =
-            |v1::NamedLimit { policy, key, cost }| v1::CallerLimit { policy, key, cost, limit: None, window_us: None };
+        let widen = |v1::NamedLimit { policy, key, cost }| v1::CallerLimit { policy, key, cost, ..Default::default() };
         return Ok(request.limits.drain(..).map(widen).collect());
     }
     if !request.limits.is_empty() {

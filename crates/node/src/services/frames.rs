@@ -8,7 +8,7 @@
 //! - Every frame is answered, either with one error or per command.
 //! - At most [`caps::FRAMES_IN_FLIGHT`] frames are unanswered. Beyond that no more are read, which applies backpressure
 //!   to a client that does not read its answers.
-//! - If the stream has a share of the memory budget, it reserves bytes for answers until they are read. A frame whose
+//! - If the stream has an allotment of the memory budget, it reserves bytes for answers until they are read. A frame whose
 //!   answers would exceed the budget is rejected.
 //! - Every frame passes the caller's `FrameAuthorizer` before ingress. Once the caller's token has ended, no frame is
 //!   read.
@@ -33,7 +33,7 @@ use crate::auth::Access;
 use crate::caps;
 use crate::sequencer::{Failure, Reply};
 use crate::server::framed::FrameHandler;
-use crate::server::per_address::Share;
+use crate::server::per_address::Allotment;
 
 /// The stream of answers to a stream of frames.
 #[derive(Debug)]
@@ -54,9 +54,9 @@ pub(super) struct Pipeline {
     answers: VecDeque<v1::FrameAnswer>,
     /// The bytes still reserved for answers that are ready but that the consumer may not have encoded yet.
     unread: usize,
-    /// The total bytes reserved in `share`: for frames in flight, plus `unread`.
+    /// The total bytes reserved in `allotment`: for frames in flight, plus `unread`.
     bytes: usize,
-    share: Option<Share>,
+    allotment: Option<Allotment>,
     authorizer: FrameAuthorizer,
     credentials: Credentials,
 }
@@ -101,9 +101,9 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
         Frames { input: Some(input), pipeline: Pipeline::new(ingress, None) }
     }
 
-    /// Reserves bytes for answers in `share` until they are read.
-    pub(super) fn with_share(mut self, share: Option<Share>) -> Frames<S> {
-        self.pipeline.share = share;
+    /// Reserves bytes for answers in `allotment` until they are read.
+    pub(super) fn with_allotment(mut self, allotment: Option<Allotment>) -> Frames<S> {
+        self.pipeline.allotment = allotment;
         self
     }
 
@@ -114,8 +114,8 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Frames<S> {
 }
 
 impl Pipeline {
-    /// Creates an empty pipeline, which reserves bytes for answers in `share` until they are read.
-    pub(super) fn new(ingress: Arc<Ingress>, share: Option<Share>) -> Pipeline {
+    /// Creates an empty pipeline, which reserves bytes for answers in `allotment` until they are read.
+    pub(super) fn new(ingress: Arc<Ingress>, allotment: Option<Allotment>) -> Pipeline {
         let (to, replies) = mpsc::unbounded_channel();
         let (in_flight, answers) = (Vec::new(), VecDeque::new());
         let (authorizer, credentials) = (FrameAuthorizer::default(), Credentials::Lasting);
@@ -128,7 +128,7 @@ impl Pipeline {
             answers,
             unread: 0,
             bytes: 0,
-            share,
+            allotment,
             authorizer,
             credentials,
         }
@@ -185,7 +185,7 @@ impl Pipeline {
 
     /// Sets the reserved total to `bytes`. Returns false, and changes nothing, if that exceeds the budget.
     fn set_reserved(&mut self, bytes: usize) -> bool {
-        let fits = self.share.as_mut().is_none_or(|share| share.resize(bytes));
+        let fits = self.allotment.as_mut().is_none_or(|allotment| allotment.resize(bytes));
         if fits {
             self.bytes = bytes;
         }
@@ -219,7 +219,7 @@ impl FrameHandler for Pipeline {
             findings.audit.cancel();
             return self.refuse(tag, shard, findings.refused);
         } else {
-            let from = self.share.as_ref().map(Share::address);
+            let from = self.allotment.as_ref().map(Allotment::address);
             self.ingress.submit_except(frame, from, &self.to, &refused).inspect_err(|_| {
                 self.set_reserved(self.bytes - bytes);
             })

@@ -92,7 +92,7 @@ impl Ingress {
 
     /// Lets ingress reach other shards through `cluster`, to complete the corrections that a split has divided.
     pub(crate) fn forward_through<C: Cluster>(self: &Arc<Self>, cluster: &Arc<C>) {
-        self.remainders.get_or_init(|| Remainders::new(Arc::downgrade(cluster), Arc::downgrade(self)));
+        self.remainders.get_or_init(|| Remainders::new(Arc::<C>::downgrade(cluster), Arc::downgrade(self)));
     }
 
     /// Sets whether the sampled denial log names the keys. By default it does not.

@@ -3,6 +3,7 @@
 //! No frame can hold an idempotency record, so a client can neither choose a record's ID nor read another's answer.
 
 use bytes::Bytes;
+use quorate_core::reasons::Reason;
 use quorate_core::{
     Answer, Charge, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Micros, PolicyId, Receipt,
     RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp, reasons,
@@ -208,13 +209,13 @@ pub(super) fn reply(
     let reason = match &result.answer {
         Answer::Refused(Refusal::TableFull) => trailers::TABLE_FULL,
         Answer::Refused(Refusal::CostAboveMax { .. }) => trailers::COST_ABOVE_MAX,
-        Answer::Refused(Refusal::Invalid(reason)) => match *reason {
-            reasons::MOVED => ensure_owned(shard, home).map(|()| DIVIDED)?,
-            reasons::KEY_REUSED => trailers::KEY_REUSED,
-            reasons::HANDLE_SPENT => trailers::HANDLE_SPENT,
-            reasons::HANDLE_EXPIRED => trailers::HANDLE_EXPIRED,
-            reasons::KEYS_FULL | reasons::HANDLES_FULL => trailers::IDEMPOTENCY_FULL,
-            _ => "",
+        Answer::Refused(refusal) => match refusal.reason() {
+            Some(Reason::Moved) => ensure_owned(shard, home).map(|()| DIVIDED)?,
+            Some(Reason::KeyReused) => trailers::KEY_REUSED,
+            Some(Reason::HandleSpent) => trailers::HANDLE_SPENT,
+            Some(Reason::HandleExpired) => trailers::HANDLE_EXPIRED,
+            Some(Reason::RecordsFull) => trailers::IDEMPOTENCY_FULL,
+            Some(Reason::PartlyCorrected) | None => "",
         },
         _ => "",
     };

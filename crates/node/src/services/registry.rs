@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
+use quorate_client::task;
 use quorate_core::{Bounds, NodeId, PolicyDefs, ShardId};
 use quorate_proto::v1;
 use tokio::sync::watch;
@@ -73,16 +74,16 @@ impl ShardRegistry {
                 state.is_initialized().then(|| build_snapshot(&state, &leaders, counts))
             }
         };
-        tokio::spawn(distribute_control_state(
+        task::spawn(distribute_control_state(
             control,
             Arc::clone(&ingress),
             policy_defs,
             incoming_voters,
             changes.clone(),
         ));
-        tokio::spawn(run_sampler(clock.clone(), ask, voters, incoming_voters_seen));
-        tokio::spawn(publish_topology(changes_seen, build, clients));
-        tokio::spawn(recount_periodically(Arc::downgrade(&client_count), changes.clone()));
+        task::spawn(run_sampler(clock.clone(), ask, voters, incoming_voters_seen));
+        task::spawn(publish_topology(changes_seen, build, clients));
+        task::spawn(recount_periodically(Arc::downgrade(&client_count), changes.clone()));
         let queue = QueueCaps { commands: queue_commands, bytes: caps::QUEUE_BYTES };
         ShardRegistry { ingress, clock, policy_defs: policy_defs_seen, leaders, client_count, changes, queue }
     }
@@ -103,7 +104,7 @@ impl ShardRegistry {
         let (sequencer, _) = Sequencer::spawn(shard.clone(), clock, policy_defs, bounds, self.queue);
         let policies = Box::new(move || shard.policies());
         self.ingress.add_shard(ShardHandle { sequencer, arc, policies });
-        tokio::spawn(signal_leader_changes(leadership, self.changes.clone()));
+        task::spawn(signal_leader_changes(leadership, self.changes.clone()));
     }
 
     /// Stops accepting frames for a shard whose replica on this node is about to stop.

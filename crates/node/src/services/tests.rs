@@ -294,15 +294,22 @@ async fn answers_are_reserved_in_the_memory_budget_until_read() {
     let key = keys(true).next().unwrap();
     let (budget, address) = (PerAddressBudget::new(8 * caps::ANSWER_BYTES), "192.0.2.1".parse().unwrap());
     let input = stream::iter((0..9).map(|tag| frame(&head(tag), [key.clone()])));
-    let mut frames = Frames::new(Arc::clone(&harness.ingress), input).with_share(Some(budget.empty_share(address)));
+    let mut frames =
+        Frames::new(Arc::clone(&harness.ingress), input).with_allotment(Some(budget.empty_allotment(address)));
     for _ in 0..5 {
         assert_eq!(code(&frames.next().await.unwrap()), ErrorCode::Overloaded);
     }
     harness.paused.send_replace(false);
     for _ in 0..4 {
-        assert!(!budget.empty_share(address).resize(4 * caps::ANSWER_BYTES), "unread answers must still be charged");
+        assert!(
+            !budget.empty_allotment(address).resize(4 * caps::ANSWER_BYTES),
+            "unread answers must still be charged"
+        );
         assert_eq!(code(&frames.next().await.unwrap()), ErrorCode::Unspecified);
     }
     assert!(frames.next().await.is_none());
-    assert!(budget.empty_share(address).resize(4 * caps::ANSWER_BYTES), "the whole charge must be released at the end");
+    assert!(
+        budget.empty_allotment(address).resize(4 * caps::ANSWER_BYTES),
+        "the whole charge must be released at the end"
+    );
 }

@@ -49,7 +49,7 @@ const TLS_FILES: [&str; 3] = ["tls.ca", "tls.cert", "tls.key"];
 /// Loads and validates the settings from all sources.
 ///
 /// # Errors
-/// Returns every unknown name and invalid value, each with its source. TLS and forming settings are rejected too,
+/// Returns every unknown name and invalid value, each with its source. TLS, HTTP and forming settings are rejected too,
 /// because [`Settings`] cannot hold them: use [`load_with_given`].
 ///
 /// ```
@@ -62,7 +62,11 @@ pub fn load(sources: &Sources) -> Result<Settings, Problems> {
     let (config, given) = load_with_given(sources)?;
     // Dropping the certificates would start a plaintext node that its operator believes to be protected.
     let forms = config.forming != FormingSettings::default();
-    let is_dropped = |name| TLS_FILES.contains(&name) || (forms && ["initial_members", "rejoin"].contains(&name));
+    let is_dropped = |name| match name {
+        "initial_members" | "rejoin" => forms,
+        "http" => config.http.is_some(),
+        _ => TLS_FILES.contains(&name),
+    };
     match given.into_iter().find(|given| is_dropped(given.name)) {
         Some(Given { name, source, .. }) => {
             Err(Problems(vec![Problem { source, message: format!("{name} is not supported by this program") }]))
@@ -352,16 +356,17 @@ impl Layers<'_> {
                 tls.ca, tls.cert and tls.key, or pass --insecure (insecure = true)"
             )
         };
-        if let Some(metrics) =
-            self.config.settings.metrics.listen.filter(|metrics| overlap(*metrics, self.config.settings.listen))
-        {
-            let message = format!("metrics.listen is {metrics}, but listen uses that port; choose another port");
-            self.problem(self.source(&["metrics.listen"]), message);
-        }
-        let metrics = self.config.settings.metrics.listen.filter(|metrics| !metrics.ip().is_loopback());
-        if let (Some(metrics), false) = (metrics, is_remote_allowed) {
-            let source = self.source(&["metrics.listen"]);
-            self.problem(source, open("metrics.listen", &metrics.to_string()));
+        let mut bound = vec![("listen", self.config.settings.listen)];
+        for (name, address) in [("metrics.listen", self.config.settings.metrics.listen), ("http", self.config.http)] {
+            let Some(address) = address else { continue };
+            if let Some((other, _)) = bound.iter().find(|(_, other)| overlap(address, *other)) {
+                let message = format!("{name} is {address}, but {other} uses that port; choose another port");
+                self.problem(self.source(&[name]), message);
+            }
+            if !is_remote_allowed && !address.ip().is_loopback() {
+                self.problem(self.source(&[name]), open(name, &address.to_string()));
+            }
+            bound.push((name, address));
         }
         if !is_remote_allowed && !is_loopback(&listen) {
             let source = self.source(&["listen"]);

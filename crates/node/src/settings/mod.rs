@@ -44,6 +44,8 @@ pub struct Config {
     /// The downtime after which a node's replicas are rebuilt elsewhere while this node leads the control group. Zero
     /// means never. If `None`, it is 10 minutes, unless the cluster was created below cluster version 5.
     pub repair_after: Option<Duration>,
+    /// The address that serves the HTTP API, or `None` if it is off.
+    pub http: Option<SocketAddr>,
     /// Whether the sampled log of denials includes the key.
     pub log_denied_keys: bool,
     /// The settings that were given, with their sources, for diagnostics. The caller of [`load_with_given`] sets this.
@@ -59,6 +61,7 @@ impl From<Settings> for Config {
             forming: FormingSettings::default(),
             auto_split: None,
             repair_after: None,
+            http: None,
             log_denied_keys: false,
             given: Vec::new(),
         }

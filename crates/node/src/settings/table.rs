@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use quorate_core::text::escape;
+use quorate_http::embedded::Listen;
 
 use crate::settings::{Auth, Config, LogFormat, Sync};
 
@@ -71,6 +72,16 @@ pub const SETTINGS: &[Setting] = &[
         default: "",
         meaning: "The address others use to reach this node; defaults to `listen`.",
         set: |config, value| config.settings.advertise = value.text(),
+    },
+    Setting {
+        name: "http",
+        kind: Kind::Text("a port, an address such as 127.0.0.1:8080, or off", |text| text.parse::<Listen>().is_ok()),
+        default: "off",
+        meaning: "The address that serves the HTTP API; a bare port is on 127.0.0.1. A node with certificates serves \
+            HTTPS, and callers send their own tokens. A non-loopback address needs certificates or `insecure`.",
+        set: |config, value| {
+            config.http = if let Ok(Listen::At(address)) = value.text().parse() { Some(address) } else { None }
+        },
     },
     Setting {
         name: "zone",

@@ -254,6 +254,31 @@ fn non_loopback_address_requires_insecure() {
 }
 
 #[test]
+fn http_is_off_by_default_and_follows_the_rules_of_listeners() {
+    let http = |line: &str| {
+        let loaded = load_with_given(&sources(&format!("data_dir = 'd'\n{line}"), &[], &[]));
+        loaded.map(|(config, _)| config.http).map_err(|problems| problems.to_string())
+    };
+    for (line, address) in [
+        ("", ""),
+        ("http = 'OFF'", ""),
+        ("http = 8080", "127.0.0.1:8080"),
+        ("http = 'localhost:8080'", "127.0.0.1:8080"),
+        ("http = '0.0.0.0:8080'\ninsecure = true", "0.0.0.0:8080"),
+    ] {
+        assert_eq!(http(line), Ok(address.parse().ok()), "{line}");
+    }
+    for (line, problem) in [
+        ("http = '0.0.0.0:8080'", "http is 0.0.0.0:8080, which is not loopback"),
+        ("http = 7600", "http is 127.0.0.1:7600, but listen uses that port"),
+        ("http = 9\nmetrics.listen = '127.0.0.1:9'", "but metrics.listen uses that port"),
+        ("http = true", "it must be a port, an address such as 127.0.0.1:8080, or off"),
+    ] {
+        assert!(http(line).unwrap_err().contains(problem), "{line}: {:?}", http(line));
+    }
+}
+
+#[test]
 fn certificates_require_authentication_and_need_no_insecure() {
     let file = "data_dir = 'd'\nlisten = '0.0.0.0:1'\nadvertise = 'a:1'\nmetrics.listen = '0.0.0.0:2'\ntls.ca = 'ca'";
     let security =

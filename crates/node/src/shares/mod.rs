@@ -22,12 +22,12 @@ pub(crate) struct ReplicaShares {
     /// The cluster's time, or the shard's if that is later.
     now: Stamp,
     policies: PolicyDefs,
-    shares: Vec<Share>,
+    shares: Vec<OwnerUse>,
 }
 
 /// A [`quorate_core::MemoryShare`] of a budget that the protocol knows.
 #[derive(Clone, Debug)]
-struct Share {
+struct OwnerUse {
     budget: WireBudget,
     owner: Owner,
     held: u64,
@@ -46,14 +46,20 @@ impl ReplicaShares {
                 Budget::Handles => WireBudget::Handles,
                 _ => return None,
             };
-            Some(Share { budget, owner: share.owner, held: share.held, most: share.most, refused_at: share.refused_at })
+            Some(OwnerUse {
+                budget,
+                owner: share.owner,
+                held: share.held,
+                most: share.most,
+                refused_at: share.refused_at,
+            })
         });
         let (now, policies) = (now.max(shard.stamp()), shard.policy_defs().clone());
         ReplicaShares { shard: shard.id(), is_leader, now, policies, shares: shares.collect() }
     }
 }
 
-impl Share {
+impl OwnerUse {
     /// Returns the part of its share that the owner holds, in whole percent and at most 100.
     fn percent(&self) -> u64 {
         self.held.saturating_mul(100).checked_div(self.most).map_or(100, |percent| percent.min(100))

@@ -12,7 +12,7 @@ use quorate_core::{Mode, OnFull, Owner};
 use quorate_proto::v1::memory_pressure::{Budget, Owner as WireOwner, State};
 use quorate_proto::v1::{MemoryPressure, NodeProblem};
 
-use super::{ReplicaShares, Share};
+use super::{OwnerUse, ReplicaShares};
 use crate::caps;
 
 /// The code of the advice that names the most urgent owner.
@@ -76,7 +76,7 @@ impl Pressure {
 }
 
 /// Returns the entry for one share, or `None` if it needs no attention.
-fn assess(replica: &ReplicaShares, share: &Share) -> Option<MemoryPressure> {
+fn assess(replica: &ReplicaShares, share: &OwnerUse) -> Option<MemoryPressure> {
     let refused_ago = share.refused_at.map(|at| replica.now.0.saturating_sub(at.0).max(0));
     let refused_ago = refused_ago.filter(|ago| *ago < caps::MEMORY_REFUSAL_TTL.0);
     if refused_ago.is_none() && (share.held == 0 || share.percent() < caps::SHARE_NEARLY_FULL_PERCENT) {

@@ -5,7 +5,7 @@ use quorate_core::{AlgorithmDef, Micros, Mode, OnFull, Owner, PolicyDef, PolicyD
 use quorate_proto::v1;
 use quorate_proto::v1::memory_pressure::{Budget, Owner as WireOwner, State};
 
-use super::{Pressure, ReplicaShares, Share, Total, Totals};
+use super::{OwnerUse, Pressure, ReplicaShares, Total, Totals};
 use crate::caps;
 
 const NOW: Stamp = Stamp(1_000_000_000);
@@ -25,7 +25,7 @@ pub(crate) fn policies(count: u32) -> PolicyDefs {
 /// Returns a replica with three policies, in which each owner may hold 1,000 of each budget.
 pub(crate) fn replica(shard: u32, is_leader: bool, shares: &[(Budget, Owner, u64)]) -> ReplicaShares {
     let shares = shares.iter().cloned();
-    let shares = shares.map(|(budget, owner, held)| Share { budget, owner, held, most: 1_000, refused_at: None });
+    let shares = shares.map(|(budget, owner, held)| OwnerUse { budget, owner, held, most: 1_000, refused_at: None });
     ReplicaShares { shard: ShardId(shard), is_leader, now: NOW, policies: policies(3), shares: shares.collect() }
 }
 

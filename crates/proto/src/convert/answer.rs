@@ -11,9 +11,11 @@ use quorate_core::{
 use smallvec::SmallVec;
 
 use super::Malformed;
-use super::common::{decode_duration, encode_duration, mark_from_wire, mark_to_wire, refusal_to_wire, stamp};
+use super::common::{
+    check_length, check_optional_length, decode_duration, encode_duration, mark_from_wire, mark_to_wire,
+    refusal_to_wire, stamp,
+};
 use super::frame::{push, push_place};
-use super::unpack::{check_length, check_optional_length};
 use crate::v1::{self, place_answer::Answer as Wire};
 
 const ALLOWED: u32 = 1;

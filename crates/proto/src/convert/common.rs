@@ -1,7 +1,8 @@
 //! Conversions for receipts, marks, costs, durations and refusals.
 
 use bytes::Bytes;
-use quorate_core::{Cost, Index, Micros, Receipt, Refusal, ShardId, Stamp, Term, caps, reasons};
+use quorate_core::reasons::Reason;
+use quorate_core::{Cost, Index, Micros, Receipt, Refusal, ShardId, Stamp, Term, caps};
 
 use super::Malformed;
 use crate::v1;
@@ -82,17 +83,30 @@ pub fn refusal_to_wire(refusal: &Refusal) -> v1::Error {
         Refusal::UnknownSession(_) => v1::ErrorCode::UnknownSession,
         Refusal::SessionSpan => v1::ErrorCode::SessionSpan,
         Refusal::Acknowledged => v1::ErrorCode::Acknowledged,
-        Refusal::Invalid(reasons::MOVED) => return wire_error(v1::ErrorCode::WrongShard, reasons::MOVED),
-        Refusal::Invalid(reasons::PARTLY_CORRECTED) => {
-            return wire_error(v1::ErrorCode::Unknown, reasons::PARTLY_CORRECTED);
-        }
-        Refusal::CostTooLarge | Refusal::NotReservable | Refusal::Invalid(_) => v1::ErrorCode::Invalid,
+        Refusal::CostTooLarge | Refusal::NotReservable => v1::ErrorCode::Invalid,
+        Refusal::Invalid(text) => match refusal.reason() {
+            Some(Reason::Moved) => return wire_error(v1::ErrorCode::WrongShard, *text),
+            Some(Reason::PartlyCorrected) => return wire_error(v1::ErrorCode::Unknown, *text),
+            _ => v1::ErrorCode::Invalid,
+        },
     };
     wire_error(code, refusal.to_string())
 }
 
 fn wire_error(code: v1::ErrorCode, message: impl Into<String>) -> v1::Error {
     v1::Error { code: code.into(), message: message.into(), ..v1::Error::default() }
+}
+
+pub(super) fn check_length(field: &'static str, found: usize, expected: usize) -> Result<(), Malformed> {
+    if found == expected {
+        Ok(())
+    } else {
+        Err(Malformed::new(field, format!("{found} elements; expected {expected} to match the other columns")))
+    }
+}
+
+pub(super) fn check_optional_length(field: &'static str, found: usize, expected: usize) -> Result<(), Malformed> {
+    if found == 0 { Ok(()) } else { check_length(field, found, expected) }
 }
 
 /// Validates a timestamp: 0 to 2^62 microseconds.

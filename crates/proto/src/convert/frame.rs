@@ -4,17 +4,14 @@
 //! 1, therefore has only `policies`, `key_lengths` and `keys`.
 
 use bytes::Bytes;
-use quorate_core::{Cost, Epoch, FrameId, Micros, PolicyId, PolicyVersion, Receipt, SessionId, ShardId};
+use quorate_core::{Cost, Epoch, FrameId, LimitOptions, Micros, PolicyId, PolicyVersion, Receipt, SessionId, ShardId};
 
 use super::common::{encode_duration, mark_to_wire, receipt_to_wire};
+use super::limit_options::{OptionList, pad_columns, window_to_wire, write_columns};
 use crate::v1::{self, operation::Operation};
 
 /// The bit of `Frame.flags` that marks a peek.
 pub(super) const PEEK: u32 = 1;
-/// The bit of `Frame.flags` that marks a check with elements in `Frame.caller_limits`.
-pub(super) const HAS_CALLER_LIMITS: u32 = 2;
-/// The bit of `Frame.flags` that marks a check with elements in `Frame.caller_windows_us`.
-pub(super) const HAS_CALLER_WINDOWS: u32 = 4;
 
 /// The header of a frame: the fields that apply to all its commands.
 ///
@@ -137,7 +134,18 @@ impl FramePacker {
 
     /// Adds a check of one or more limits. If `peek` is set, nothing is charged.
     pub fn check(&mut self, place: u32, limits: &[LimitRef<'_>], peek: bool, max_delay: Option<Micros>) {
-        self.check_with_limits(place, limits, &[], peek, max_delay);
+        let (frame, len) = (&mut self.frame, self.checks);
+        push_place(&mut frame.places, len, place);
+        push(&mut frame.limit_counts, len, limits.len() as u32, 1);
+        push(&mut frame.flags, len, if peek { PEEK } else { 0 }, 0);
+        push(&mut frame.max_delays_us, len, encode_duration(max_delay), 0);
+        for limit in limits {
+            push(&mut frame.costs, frame.policies.len(), limit.cost.get(), 1);
+            frame.policies.push(limit.policy.0);
+            frame.key_lengths.push(limit.key.len() as u32);
+            self.keys.extend_from_slice(limit.key);
+        }
+        (self.checks, self.ends_with_check) = (self.checks + 1, true);
     }
 
     /// Like [`check`](Self::check), with the limit that the caller brings, if any, for each element of `limits`.
@@ -149,52 +157,42 @@ impl FramePacker {
         peek: bool,
         max_delay: Option<Micros>,
     ) {
-        let (frame, len) = (&mut self.frame, self.checks);
-        let has_limits = caller_limits.iter().any(Option::is_some);
-        let flags = if peek { PEEK } else { 0 } | if has_limits { HAS_CALLER_LIMITS } else { 0 };
-        push_place(&mut frame.places, len, place);
-        push(&mut frame.limit_counts, len, limits.len() as u32, 1);
-        push(&mut frame.flags, len, flags, 0);
-        push(&mut frame.max_delays_us, len, encode_duration(max_delay), 0);
-        if has_limits || !frame.caller_limits.is_empty() {
-            let plus_one =
-                |at| caller_limits.get(at).copied().flatten().map_or(0, |units: u64| units.saturating_add(1));
-            frame.caller_limits.resize(frame.policies.len(), 0);
-            frame.caller_limits.extend((0..limits.len()).map(plus_one));
-        }
-        for limit in limits {
-            push(&mut frame.costs, frame.policies.len(), limit.cost.get(), 1);
-            frame.policies.push(limit.policy.0);
-            frame.key_lengths.push(limit.key.len() as u32);
-            self.keys.extend_from_slice(limit.key);
-        }
-        if !frame.caller_windows_us.is_empty() {
-            frame.caller_windows_us.resize(frame.policies.len(), 0);
-        }
-        (self.checks, self.ends_with_check) = (self.checks + 1, true);
+        self.check(place, limits, peek, max_delay);
+        self.supply_limits(caller_limits);
+    }
+
+    fn supply_limits(&mut self, limits: &[Option<u64>]) {
+        self.supply(limits.iter().map(|limit| LimitOptions { limit: *limit, ..LimitOptions::default() }));
     }
 
     /// Gives each limit of the check, reservation or adjustment that was added last the window that the caller
     /// supplies, if any.
     pub fn supply_windows(&mut self, windows: impl Iterator<Item = Option<Micros>> + Clone) {
-        if windows.clone().flatten().next().is_none() {
-            return;
+        self.supply(windows.map(|window| LimitOptions { window, ..LimitOptions::default() }));
+    }
+
+    /// Adds options to each limit of the check, reservation or adjustment that was added last.
+    #[doc(hidden)]
+    #[inline]
+    pub fn supply(&mut self, options: impl Iterator<Item = LimitOptions> + Clone) {
+        if options.clone().any(|options| !options.is_empty()) {
+            self.add_options(&options.collect::<OptionList>());
         }
+    }
+
+    fn add_options(&mut self, options: &[LimitOptions]) {
         let frame = &mut self.frame;
         if self.ends_with_check {
             let first = frame.policies.len() - frame.limit_counts.last().map_or(1, |count| *count as usize);
             frame.flags.resize(self.checks, 0);
-            frame.flags[self.checks - 1] |= HAS_CALLER_WINDOWS;
-            frame.caller_windows_us.resize(frame.policies.len(), 0);
-            frame.caller_windows_us[first..].iter_mut().zip(windows).for_each(|(to, it)| *to = encode_duration(it));
+            frame.flags[self.checks - 1] |= write_columns(frame, first, options);
             return;
         }
-        let mut windows = windows.map(|window| window.map(|window| window.0.max(0) as u64));
         let Some(last) = frame.operations.last_mut() else { return };
         match &mut last.operation {
-            Some(Operation::Adjust(adjust)) => adjust.caller_window_us = windows.next().flatten(),
+            Some(Operation::Adjust(adjust)) => adjust.caller_window_us = options[0].window.map(window_to_wire),
             Some(Operation::Reserve(reserve) | Operation::ReserveWithLimits(reserve)) => {
-                reserve.limits.iter_mut().zip(windows).for_each(|(limit, window)| limit.caller_window_us = window);
+                reserve.limits.iter_mut().zip(options).for_each(|(limit, options)| limit.add_options(*options));
                 last.operation = Some(Operation::ReserveWithLimits(std::mem::take(reserve)));
             }
             _ => {}
@@ -209,7 +207,7 @@ impl FramePacker {
 
     /// Adds a reservation: a check whose charge can be settled until `ttl` has passed.
     pub fn reserve(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros) {
-        self.reserve_with_limits(place, limits, &[], ttl);
+        self.operation(place, Operation::Reserve(reserve_to_wire(limits, ttl)));
     }
 
     /// Like [`reserve`](Self::reserve), with the limit that the caller brings, if any, for each element of `limits`.
@@ -220,14 +218,13 @@ impl FramePacker {
         caller_limits: &[Option<u64>],
         ttl: Micros,
     ) {
-        let has_limits = caller_limits.iter().any(Option::is_some);
-        let kind = if has_limits { Operation::ReserveWithLimits } else { Operation::Reserve };
-        self.operation(place, kind(reserve_to_wire(limits, caller_limits, ttl)));
+        self.reserve(place, limits, ttl);
+        self.supply_limits(caller_limits);
     }
 
     /// Adds a reservation that the client will spend as a lease. The shard refuses it for a key with an override.
     pub fn lease(&mut self, place: u32, limits: &[LimitRef<'_>], ttl: Micros) {
-        self.operation(place, Operation::Reserve(v1::Reserve { lease: true, ..reserve_to_wire(limits, &[], ttl) }));
+        self.operation(place, Operation::Reserve(v1::Reserve { lease: true, ..reserve_to_wire(limits, ttl) }));
     }
 
     /// Adds an adjustment, which charges `units` without asking, or gives them back if they are negative.
@@ -284,7 +281,8 @@ impl FramePacker {
     }
 
     /// Finishes the frame with the header `head`.
-    pub fn pack(self, head: &FrameHead) -> v1::Frame {
+    pub fn pack(mut self, head: &FrameHead) -> v1::Frame {
+        pad_columns(&mut self.frame);
         let id = head.frame.as_ref();
         v1::Frame {
             tag: head.tag,
@@ -303,15 +301,14 @@ impl FramePacker {
     }
 }
 
-fn reserve_to_wire(limits: &[LimitRef<'_>], caller_limits: &[Option<u64>], ttl: Micros) -> v1::Reserve {
-    let limit = |(at, limit): (usize, &LimitRef<'_>)| v1::Limit {
+fn reserve_to_wire(limits: &[LimitRef<'_>], ttl: Micros) -> v1::Reserve {
+    let limit = |limit: &LimitRef<'_>| v1::Limit {
         policy: limit.policy.0,
         key: Bytes::copy_from_slice(limit.key),
         cost: limit.cost.get(),
-        caller_limit: caller_limits.get(at).copied().flatten(),
-        caller_window_us: None,
+        ..v1::Limit::default()
     };
-    v1::Reserve { limits: limits.iter().enumerate().map(limit).collect(), ttl_us: ttl.0, lease: false }
+    v1::Reserve { limits: limits.iter().map(limit).collect(), ttl_us: ttl.0, lease: false }
 }
 
 fn charges_to_wire(charges: &[ChargeRef<'_>]) -> Vec<v1::Charge> {

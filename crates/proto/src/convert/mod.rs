@@ -14,6 +14,7 @@ mod common;
 mod control;
 mod frame;
 mod kinds;
+mod limit_options;
 #[cfg(test)]
 mod operation_tests;
 pub(crate) mod options;

@@ -3,16 +3,15 @@
 //! Commands are built in one pass over the columns. Each key is hashed by a caller-supplied function; the key's text is
 //! not kept.
 
-use std::ops::Range;
-
 use quorate_core::{
-    Charge, Check, Cost, Epoch, Fingerprint, FrameId, Limit, Micros, PolicyId, PolicyVersion, Position, Sequence,
-    SessionId, ShardCommand, ShardId, Stamp, caps,
+    Charge, Check, CheckKind, Cost, Epoch, Fingerprint, FrameId, Limit, LimitOptions, Micros, PolicyId, PolicyVersion,
+    Position, Sequence, SessionId, ShardCommand, ShardId, Stamp, caps,
 };
 use smallvec::SmallVec;
 
-use super::common::{cost, decode_duration, mark_from_wire, receipt_from_wire};
-use super::frame::{HAS_CALLER_LIMITS, HAS_CALLER_WINDOWS, PEEK};
+use super::common::{check_length, check_optional_length, cost, decode_duration, mark_from_wire, receipt_from_wire};
+use super::frame::PEEK;
+use super::limit_options::{MAX_FLAGS, OptionList, check_column_lengths, has_columns, read_columns, window_from_wire};
 use super::{FrameHead, Malformed};
 use crate::v1::{self, operation::Operation as Wire};
 
@@ -140,8 +139,7 @@ fn count_checks(frame: &v1::Frame) -> Result<usize, Malformed> {
     let limits = frame.policies.len();
     check_length("key_lengths", frame.key_lengths.len(), limits)?;
     check_optional_length("costs", frame.costs.len(), limits)?;
-    check_optional_length("caller_limits", frame.caller_limits.len(), limits)?;
-    check_optional_length("caller_windows_us", frame.caller_windows_us.len(), limits)?;
+    check_column_lengths(frame)?;
     let checks = if frame.limit_counts.is_empty() {
         limits
     } else {
@@ -176,18 +174,6 @@ fn count_checks(frame: &v1::Frame) -> Result<usize, Malformed> {
     Ok(checks)
 }
 
-pub(super) fn check_length(field: &'static str, found: usize, expected: usize) -> Result<(), Malformed> {
-    if found == expected {
-        Ok(())
-    } else {
-        Err(Malformed::new(field, format!("{found} elements; expected {expected} to match the other columns")))
-    }
-}
-
-pub(super) fn check_optional_length(field: &'static str, found: usize, expected: usize) -> Result<(), Malformed> {
-    if found == 0 { Ok(()) } else { check_length(field, found, expected) }
-}
-
 fn key_bytes(field: &'static str, at: usize, bytes: usize) -> Result<(), Malformed> {
     if bytes <= caps::KEY_BYTES {
         return Ok(());
@@ -203,12 +189,13 @@ fn unpack_checks<E>(
     out: &mut Vec<(u32, ShardCommand)>,
 ) -> Result<(), UnpackError<E>> {
     let (mut keys, mut limit_at) = (&frame.keys[..], 0);
+    let has_options = has_columns(frame);
     for at in 0..checks {
         let place = frame.places.get(at).copied().unwrap_or(at as u32);
         places.insert("places", at, place)?;
         let flags = frame.flags.get(at).copied().unwrap_or(0);
-        if flags > PEEK | HAS_CALLER_LIMITS | HAS_CALLER_WINDOWS {
-            let problem = format!("unknown flag in {flags}; expected 0 to 7");
+        if flags > MAX_FLAGS {
+            let problem = format!("unknown flag in {flags}; expected 0 to {MAX_FLAGS}");
             return Err(Malformed::at("flags", at, problem).into());
         }
         let max_delay = decode_duration("max_delays_us", at, frame.max_delays_us.get(at).copied().unwrap_or(0))?;
@@ -228,44 +215,14 @@ fn unpack_checks<E>(
             limit_at += 1;
         }
         let check = Check { limits, peek: flags & PEEK != 0, max_delay };
-        if flags <= PEEK && frame.caller_limits.is_empty() && frame.caller_windows_us.is_empty() {
+        if flags <= PEEK && !has_options {
             out.push((place, ShardCommand::Check(check)));
         } else {
-            out.push((place, with_supplied(frame, (at, flags), limit_at - count as usize..limit_at, check)?));
+            let options = read_columns(frame, at, flags, limit_at - count as usize..limit_at)?;
+            out.push((place, ShardCommand::from_check(check, CheckKind::Check, &options)));
         }
     }
     Ok(())
-}
-
-/// Returns the command for the check number `at`, with what its caller supplies for the limits in `range`.
-fn with_supplied(
-    frame: &v1::Frame,
-    (at, flags): (usize, u32),
-    range: Range<usize>,
-    check: Check,
-) -> Result<ShardCommand, Malformed> {
-    let column = |name: &str, values: &[u64], flag: u32| {
-        let values = values.get(range.clone()).unwrap_or_default();
-        match (values.iter().any(|plus_one| *plus_one != 0), flags & flag != 0) {
-            (true, true) => Ok(values.iter().map(|plus_one| plus_one.checked_sub(1)).collect()),
-            (false, false) => Ok(Vec::new()),
-            _ => Err(Malformed::at("flags", at, format!("flag {flag} must be set exactly if the check has {name}"))),
-        }
-    };
-    let mut limits: Vec<Option<u64>> = column("caller_limits", &frame.caller_limits, HAS_CALLER_LIMITS)?;
-    let windows = column("caller_windows_us", &frame.caller_windows_us, HAS_CALLER_WINDOWS)?;
-    if flags <= PEEK {
-        return Ok(ShardCommand::Check(check));
-    }
-    limits.iter().flatten().try_for_each(|units| cost("caller_limits", at, *units).map(drop))?;
-    limits.resize(range.len(), None);
-    let windows = windows.into_iter().map(window).collect();
-    Ok(ShardCommand::CheckWithLimits { check, limits, windows, ttl: None })
-}
-
-/// Converts a caller's window. The shard refuses one that is out of range.
-fn window(us: Option<u64>) -> Option<Micros> {
-    us.map(|us| Micros(us.min(caps::LONGEST_US as u64) as i64))
 }
 
 fn unpack_operation<E>(
@@ -310,7 +267,7 @@ fn unpack_operation<E>(
                 policy,
                 key: hash(policy, &adjust.key)?,
                 units,
-                window: window(adjust.caller_window_us),
+                window: adjust.caller_window_us.map(window_from_wire),
             }
         }
         Some(Wire::OpenSession(_)) => {
@@ -336,23 +293,13 @@ fn unpack_reserve<E>(
         limits.push(Limit { policy, key: hash(policy, &limit.key)?, cost });
     }
     let (check, ttl) = (Check { limits, peek: false, max_delay: None }, ttl(reserve.ttl_us)?);
-    let supplied = reserve.limits.iter().map(|limit| limit.caller_limit);
-    let windows = reserve.limits.iter().map(|limit| window(limit.caller_window_us));
-    let windows: Vec<_> = if windows.clone().any(|window| window.is_some()) { windows.collect() } else { Vec::new() };
-    if supplied.clone().flatten().next().is_none() && windows.is_empty() {
-        return Ok(if reserve.lease {
-            ShardCommand::Lease { check, ttl }
-        } else {
-            ShardCommand::Reserve { check, ttl }
-        });
-    }
-    if !allows_limits || reserve.lease {
+    let options = reserve.limits.iter().map(v1::Limit::options).collect::<Result<OptionList, _>>()?;
+    if (!allows_limits || reserve.lease) && !options.iter().all(LimitOptions::is_empty) {
         let problem = "allowed only in `reserve_with_limits`, and not for a lease";
         return Err(Malformed::new("limits.caller_limit", problem).into());
     }
-    let limits =
-        supplied.map(|limit| limit.map(|units| cost("limits.caller_limit", 0, units).map(Cost::get)).transpose());
-    Ok(ShardCommand::CheckWithLimits { check, limits: limits.collect::<Result<_, _>>()?, windows, ttl: Some(ttl) })
+    let kind = if reserve.lease { CheckKind::Lease(ttl) } else { CheckKind::Reserve(ttl) };
+    Ok(ShardCommand::from_check(check, kind, &options))
 }
 
 fn receipt(receipt: Option<&v1::Receipt>) -> Result<(Position, Stamp), Malformed> {

@@ -61,13 +61,13 @@ impl Drop for Gateway {
     }
 }
 
-struct Caller {
-    port: u16,
-    headers: String,
+pub(crate) struct Caller {
+    pub(crate) port: u16,
+    pub(crate) headers: String,
 }
 
 impl Caller {
-    fn keyed(&self, key: &str) -> Caller {
+    pub(crate) fn keyed(&self, key: &str) -> Caller {
         Caller { port: self.port, headers: format!("{}Idempotency-Key: {key}\r\n", self.headers) }
     }
 
@@ -102,25 +102,25 @@ impl Caller {
         (status, serde_json::from_str(&answer).expect("the body is JSON"))
     }
 
-    async fn ok(&self, route: &str, body: &Value) -> Value {
+    pub(crate) async fn ok(&self, route: &str, body: &Value) -> Value {
         let (status, answer) = self.post(route, body).await;
         assert_eq!(status, 200, "{route}: {answer}");
         answer
     }
 
     /// Returns the status and the code of a call that fails without charging.
-    async fn refused(&self, route: &str, body: &Value) -> String {
+    pub(crate) async fn refused(&self, route: &str, body: &Value) -> String {
         let (status, answer) = self.post(route, body).await;
         assert_eq!(answer["may_have_charged"], false, "{route}: {answer}");
         format!("{status} {}", answer["code"].as_str().unwrap_or_default())
     }
 
-    async fn remaining(&self, key: &str) -> Value {
+    pub(crate) async fn remaining(&self, key: &str) -> Value {
         self.ok("peek", &json!({ "policy": "api", "key": key, "cost": 0 })).await["remaining"].take()
     }
 }
 
-async fn create_token(admin: &Admin, name: &str, patterns: &[&str]) -> String {
+pub(crate) async fn create_token(admin: &Admin, name: &str, patterns: &[&str]) -> String {
     let mut new = NewToken::new(name, Role::Client);
     new.policies = patterns.iter().map(|pattern| (*pattern).to_owned()).collect();
     admin.token_create(new).await.expect("a token can be created").token

@@ -78,9 +78,19 @@ fn settings_page_matches_the_table() {
          `512 MB`; not `4G`, which is ambiguous), an `_ms` setting a duration (`1.5s`), and a list a TOML array.\n\n\
          | setting | default | allowed | meaning |\n|---|---|---|---|\n{rows}"
     );
-    let file = files::root().join("docs/settings.md");
+    assert_generated("docs/settings.md", &page);
+}
+
+#[test]
+fn page_of_combinations_shows_the_table() {
+    assert_generated("docs/combinations.md", &quorate_core::policy::combinations_page());
+}
+
+/// Asserts that the file at `path` holds `page`. With `QUORATE_BLESS`, writes it first.
+fn assert_generated(path: &str, page: &str) {
+    let file = files::root().join(path);
     if std::env::var_os("QUORATE_BLESS").is_some() {
-        fs::write(&file, &page).unwrap();
+        fs::write(&file, page).expect("the page can be written");
     }
     assert_eq!(fs::read_to_string(&file).unwrap_or_default(), page);
 }

@@ -77,7 +77,8 @@ impl World {
         let contents = Contents::read(&[file.path().to_owned()])?;
         let members: Vec<String> = (0..self.plan.nodes).map(address).collect();
         for (machine, me) in self.machines.iter().zip(members.clone()) {
-            let plan = backup::Plan { members: members.clone(), me, token: "restored".into(), ..Default::default() };
+            let plan =
+                backup::RestoreOptions { members: members.clone(), me, token: "restored".into(), ..Default::default() };
             runtime(0).block_on(async {
                 let disk = machine.disk().mount().map_err(|error| error.to_string())?;
                 backup::restore(disk, &contents, &plan).await

@@ -5,15 +5,9 @@ use std::fmt;
 use serde::de::{Deserialize, Deserializer, Error as _, MapAccess, SeqAccess, Visitor};
 use serde_json::{Map, Number, Value};
 
-/// Parses one JSON value. The error describes the problem and gives its column.
-pub(super) fn read(text: &str) -> Result<Value, String> {
-    serde_json::from_str::<UniqueFields>(text).map(|UniqueFields(value)| value).map_err(|error| {
-        // Drop serde's line number: `text` is a single line, and the caller reports its number in the file.
-        let (message, position) = (error.to_string(), format!(" at line {} column {}", error.line(), error.column()));
-        let message = message.strip_suffix(&position).unwrap_or(&message);
-        let prefix = if error.is_data() { "" } else { "invalid JSON: " };
-        format!("{prefix}{message} (column {})", error.column())
-    })
+/// Parses one JSON value.
+pub(super) fn read(text: &str) -> Result<Value, serde_json::Error> {
+    serde_json::from_str(text).map(|UniqueFields(value)| value)
 }
 
 /// A JSON value in which no object has a duplicate field.
@@ -83,6 +77,11 @@ impl<'de> Visitor<'de> for ValueVisitor {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::backtest::trace::error::EventError;
+
+    fn read(text: &str) -> Result<Value, String> {
+        super::read(text).map_err(|error| EventError::Json(error).to_string())
+    }
 
     #[test]
     fn valid_input_parses_like_serde_json() {

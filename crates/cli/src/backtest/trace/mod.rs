@@ -7,16 +7,18 @@
 //! Exports from databases and data frames write integers as whole floats or as strings, absent fields as `null`,
 //! booleans as strings or as 0 and 1, and numeric IDs as numbers. All of these are accepted.
 
+mod error;
 mod json;
 mod plans;
 mod values;
 
-use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue, Mistake};
+use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue};
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::text::number::parse_cost;
 use quorate_core::{Assignment, Cost, Micros, Stamp, caps};
 use serde_json::Value;
 
+use self::error::EventError;
 use self::plans::{read_assignment, read_plan};
 use self::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, type_name};
 
@@ -126,10 +128,16 @@ const FRACTIONAL_TIME_MIN_US: f64 = 1e14;
 impl Event {
     /// Parses one line of a trace. The error describes the problem and the valid values.
     pub fn parse(line: &str) -> Result<Event, String> {
-        let mut value = json::read(line).map_err(|error| error + syntax_hint(line))?;
+        Event::read(line).map_err(|error| error.to_string())
+    }
+
+    fn read(line: &str) -> Result<Event, EventError> {
+        let mut value = json::read(line).map_err(|error| EventError::Json(error).advise(syntax_hint(line)))?;
         remove_nulls(&mut value);
         let Value::Object(fields) = value else {
-            return Err(format!("the line is {}; expected a JSON object{}", type_name(&value), syntax_hint(line)));
+            return Err(
+                EventError::value("the line", type_name(&value), "expected a JSON object").advise(syntax_hint(line))
+            );
         };
         let at = read_time(&fields)?;
         let kind = if fields.contains_key("refund") {
@@ -150,7 +158,7 @@ impl Event {
         } else if let Some(forfeit) = fields.get("forfeit") {
             reject_unknown_fields(&fields, &["at_us", "forfeit"])?;
             if boolean(forfeit) != Some(true) {
-                return Err("forfeit must be true; remove the line if no forfeit is meant".into());
+                return Err(EventError::Rule("forfeit must be true; remove the line if no forfeit is meant"));
             }
             EventKind::Forfeit
         } else {
@@ -186,7 +194,7 @@ fn remove_nulls(value: &mut Value) {
     }
 }
 
-fn read_time(fields: &Fields) -> Result<Stamp, String> {
+fn read_time(fields: &Fields) -> Result<Stamp, EventError> {
     const UNIT: &str = "microseconds since 1970, or since the start of the trace";
     // A time that was computed in floating point, such as `time.time() * 1e6`, has a meaningless fraction.
     let float = fields.get("at_us").filter(|at| at.is_f64()).and_then(Value::as_f64);
@@ -195,33 +203,35 @@ fn read_time(fields: &Fields) -> Result<Stamp, String> {
     }
     let is_date = |text: &str| text.matches(['-', '/']).count() >= 2 || text.contains(':');
     if let Some(at) = fields.get("at_us").filter(|at| at.as_str().is_some_and(is_date)) {
-        return Err(format!("at_us is {}; dates are not supported; give the time in {UNIT}", shown(at)));
+        return Err(EventError::value("at_us", shown(at), format!("dates are not supported; give the time in {UNIT}")));
     }
     match integer_field(fields, "at_us", caps::LONGEST_US as u64) {
         Ok(Some(at)) => Ok(Stamp(at as i64)),
-        Ok(None) => Err(format!("the event has no at_us; give its time in {UNIT}")),
-        Err(error) => Err(format!("{error}: the time in {UNIT}")),
+        Ok(None) => {
+            Err(EventError::Missing { event: "event", field: "at_us" }.advise(format!("; give its time in {UNIT}")))
+        }
+        Err(error) => Err(error.advise(format!(": the time in {UNIT}"))),
     }
 }
 
 /// Reads an event whose only field, `name`, refers to a line.
-fn read_line_number(fields: &Fields, name: &str) -> Result<usize, String> {
+fn read_line_number(fields: &Fields, name: &str) -> Result<usize, EventError> {
     reject_unknown_fields(fields, &["at_us", name])?;
     Ok(integer_field(fields, name, u64::from(u32::MAX))?.unwrap_or_default() as usize)
 }
 
 /// Returns the content of an event whose only field, `name`, is an object.
-fn object<'a>(fields: &'a Fields, name: &str) -> Result<&'a Fields, String> {
+fn object<'a>(fields: &'a Fields, name: &str) -> Result<&'a Fields, EventError> {
     reject_unknown_fields(fields, &["at_us", name])?;
     let members = if name == "assign" { "key and plan" } else { "policy and key" };
     match fields.get(name).unwrap_or(&Value::Null) {
         Value::Object(fields) => Ok(fields),
-        other => Err(format!("{name} is {}; expected an object with {members}", type_name(other))),
+        other => Err(EventError::value(name, type_name(other), format!("expected an object with {members}"))),
     }
 }
 
-fn read_override(fields: &Fields) -> Result<OverrideSpec, String> {
-    let (policy, key) = read_target(fields, |name| format!("the override has no {name}"))?;
+fn read_override(fields: &Fields) -> Result<OverrideSpec, EventError> {
+    let (policy, key) = read_target(fields, |field| EventError::Missing { event: "override", field })?;
     let until = integer_field(fields, "until_us", caps::LONGEST_US as u64)?;
     // A trace's key may be empty or a number, which a policy file's may not, so it bypasses the file's rules.
     let target = [("policy", policy.as_str()), ("key", "key")];
@@ -229,18 +239,20 @@ fn read_override(fields: &Fields) -> Result<OverrideSpec, String> {
     let others = fields.iter().filter(|(name, _)| !["policy", "key", "until_us"].contains(&name.as_str()));
     let all: Vec<Field<'_>> =
         target.chain(others.map(|(name, value)| Field { name, value: field_value(value) })).collect();
-    let mut spec = policy_fields::read_override(&all).map_err(|mistakes| joined("override", mistakes))?;
+    let mut spec = policy_fields::read_override(&all).map_err(|mistakes| EventError::Mistakes("override", mistakes))?;
     if spec.value.is_empty() && until.is_some() {
-        return Err("the override has an end but sets nothing; add a number, or remove until_us to end it now".into());
+        return Err(EventError::Rule(
+            "the override has an end but sets nothing; add a number, or remove until_us to end it now",
+        ));
     }
     (spec.value.key, spec.value.until) = (key, until.map(|us| Stamp(us as i64)).or(spec.value.until));
     Ok(spec)
 }
 
-fn read_adjustment(fields: &Fields) -> Result<EventKind, String> {
+fn read_adjustment(fields: &Fields) -> Result<EventKind, EventError> {
     reject_unknown_fields(fields, &["policy", "key", "units", "window_us"])?;
-    let (policy, key) = read_target(fields, |name| format!("the adjustment has no {name}"))?;
-    let value = fields.get("units").ok_or("the adjustment has no units")?;
+    let (policy, key) = read_target(fields, |field| EventError::Missing { event: "adjustment", field })?;
+    let value = fields.get("units").ok_or(EventError::Missing { event: "adjustment", field: "units" })?;
     let units = match value {
         Value::String(text) => match text.trim().strip_prefix('-') {
             Some(digits) => parse_cost(digits).ok().map(|units| -(units as f64)),
@@ -252,11 +264,13 @@ fn read_adjustment(fields: &Fields) -> Result<EventKind, String> {
         Some(units) => {
             Ok(with_windows(EventKind::Adjust { policy, key, units: units as i64 }, vec![read_window(fields)?]))
         }
-        None => Err(format!("units is {}; expected an integer from -{1} to {1}", shown(value), caps::UNITS)),
+        None => {
+            Err(EventError::value("units", shown(value), format!("expected an integer from -{0} to {0}", caps::UNITS)))
+        }
     }
 }
 
-fn read_check(fields: &Fields) -> Result<EventKind, String> {
+fn read_check(fields: &Fields) -> Result<EventKind, EventError> {
     let (mut caller_limits, mut windows) = (Vec::new(), Vec::new());
     let mut read = |place: usize, fields: &Fields| {
         windows.push(read_window(fields)?);
@@ -277,22 +291,24 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
         Some(Value::Array(limits)) => {
             reject_unknown_fields(fields, &["at_us", "limits", "peek", "max_delay_us"])?;
             if limits.is_empty() || limits.len() > caps::LIMITS_PER_CHECK {
-                return Err(format!("limits has {} entries; expected 1 to {}", limits.len(), caps::LIMITS_PER_CHECK));
+                return Err(EventError::LimitCount(limits.len()));
             }
             let limits = limits.iter().enumerate().map(|(place, limit)| match limit {
                 Value::Object(fields) => {
                     reject_unknown_fields(fields, &["policy", "key", "cost", "limit", "window_us"])
                         .and_then(|()| read(place, fields))
                 }
-                other => Err(format!("a limit is {}; expected an object with policy, key and cost", type_name(other))),
+                other => {
+                    Err(EventError::value("a limit", type_name(other), "expected an object with policy, key and cost"))
+                }
             });
             (limits.collect::<Result<Vec<_>, _>>()?, true)
         }
-        Some(other) => return Err(format!("limits is {}; expected an array", type_name(other))),
+        Some(other) => return Err(EventError::value("limits", type_name(other), "expected an array")),
     };
     let peek = match fields.get("peek") {
         None => false,
-        Some(peek) => boolean(peek).ok_or_else(|| format!("peek is {}; expected true or false", shown(peek)))?,
+        Some(peek) => boolean(peek).ok_or_else(|| EventError::value("peek", shown(peek), "expected true or false"))?,
     };
     let max_delay = integer_field(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Micros(us as i64));
     if caller_limits.is_empty() {
@@ -302,7 +318,7 @@ fn read_check(fields: &Fields) -> Result<EventKind, String> {
     Ok(with_windows(EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay }, windows))
 }
 
-fn read_window(fields: &Fields) -> Result<Option<Micros>, String> {
+fn read_window(fields: &Fields) -> Result<Option<Micros>, EventError> {
     Ok(integer_field(fields, "window_us", caps::SPAN_MAX_US as u64)?.map(|us| Micros(us as i64)))
 }
 
@@ -310,54 +326,53 @@ fn with_windows(kind: EventKind, windows: Vec<Option<Micros>>) -> EventKind {
     if windows.iter().any(Option::is_some) { EventKind::WithWindows(Box::new(kind), windows) } else { kind }
 }
 
-/// Returns the fields `policy` and `key`. `missing` gives the message for one that is absent.
-fn read_target(fields: &Fields, missing: impl Fn(&str) -> String) -> Result<(String, String), String> {
-    let text = |name: &str| match fields.get(name) {
+/// Returns the fields `policy` and `key`. `missing` gives the error for one that is absent.
+fn read_target(fields: &Fields, missing: impl Fn(&'static str) -> EventError) -> Result<(String, String), EventError> {
+    let text = |name: &'static str| match fields.get(name) {
         Some(Value::String(text)) => Ok(text.clone()),
         // A float could have lost digits, or stand for several different texts.
         Some(Value::Number(number)) if !number.is_f64() => Ok(number.to_string()),
-        Some(other) => Err(format!("{name} is {}; expected a string or an integer", shown(other))),
+        Some(other) => Err(EventError::value(name, shown(other), "expected a string or an integer")),
         None => Err(missing(name)),
     };
     let (policy, key) = (text("policy")?, text("key")?);
     if key.len() > caps::KEY_BYTES {
-        return Err(format!("the key has {} bytes; the maximum is {}", key.len(), caps::KEY_BYTES));
+        return Err(EventError::LongKey(key.len()));
     }
     Ok((policy, key))
 }
 
-fn read_limit(fields: &Fields) -> Result<NamedLimit, String> {
-    let (policy, key) = read_target(fields, |name| {
-        format!(
-            "the check has no {name}; an event needs either policy and key, or one of limits, refund, renew, adjust, \
-             override, assign, plan, apply and forfeit"
+fn read_limit(fields: &Fields) -> Result<NamedLimit, EventError> {
+    let (policy, key) = read_target(fields, |field| {
+        EventError::Missing { event: "check", field }.advise(
+            "; an event needs either policy and key, or one of limits, refund, renew, adjust, \
+             override, assign, plan, apply and forfeit",
         )
     })?;
     let cost = integer_field(fields, "cost", caps::EXACT_UNITS).map_err(|error| {
         match fields.get("cost").and_then(Value::as_f64).is_some_and(|number| number.fract() != 0.0) {
-            true => format!("{error}; costs are whole units: count in cents or thousandths"),
+            true => error.advise("; costs are whole units: count in cents or thousandths"),
             false => error,
         }
     })?;
     let cost = cost.map_or(Some(Cost::ONE), Cost::exact);
-    Ok(NamedLimit { policy, key, cost: cost.ok_or("the cost is too large")? })
+    Ok(NamedLimit { policy, key, cost: cost.ok_or(EventError::Rule("the cost is too large"))? })
 }
 
 #[allow(deprecated, reason = "the released `EventKind` holds the stored form of a policy")]
-fn read_apply(value: &Value) -> Result<EventKind, String> {
+fn read_apply(value: &Value) -> Result<EventKind, EventError> {
     let Value::Object(fields) = value else {
-        return Err(format!("apply is {}; expected an object with the policy's fields", type_name(value)));
+        return Err(EventError::value("apply", type_name(value), "expected an object with the policy's fields"));
     };
     let fields: Vec<Field<'_>> = fields.iter().map(|(name, value)| Field { name, value: field_value(value) }).collect();
-    Ok(match policy_fields::read_spec(&fields, caps::EXACT_UNITS).map_err(|mistakes| joined("apply", mistakes))? {
-        spec if spec.options.is_empty() => EventKind::Apply(Box::new(spec.policy)),
-        spec => EventKind::ApplySpec(Box::new(spec)),
-    })
-}
-
-fn joined(event: &str, mistakes: Vec<Mistake>) -> String {
-    let messages: Vec<String> = mistakes.into_iter().map(|mistake| mistake.message).collect();
-    format!("{event}: {}", messages.join("; "))
+    Ok(
+        match policy_fields::read_spec(&fields, caps::EXACT_UNITS)
+            .map_err(|mistakes| EventError::Mistakes("apply", mistakes))?
+        {
+            spec if spec.options.is_empty() => EventKind::Apply(Box::new(spec.policy)),
+            spec => EventKind::ApplySpec(Box::new(spec)),
+        },
+    )
 }
 
 fn field_value(value: &Value) -> FieldValue<'_> {

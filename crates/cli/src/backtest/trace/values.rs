@@ -4,12 +4,14 @@ use quorate_core::text::number::{parse_cost, parse_whole};
 use quorate_core::text::word::parse_bool;
 use serde_json::{Map, Value};
 
+use super::error::EventError;
+
 pub(super) type Fields = Map<String, Value>;
 
 /// Returns the field `name` as an integer from 0 to `max`, or `None` if the field is absent.
-pub(super) fn integer_field(fields: &Fields, name: &str, max: u64) -> Result<Option<u64>, String> {
+pub(super) fn integer_field(fields: &Fields, name: &str, max: u64) -> Result<Option<u64>, EventError> {
     let Some(value) = fields.get(name) else { return Ok(None) };
-    let invalid = |reason: &str| format!("{name} is {}; {reason}", shown(value));
+    let invalid = |reason: &str| EventError::value(name, shown(value), reason);
     let parse = if name == "cost" { parse_cost } else { parse_whole };
     let number = match value {
         Value::String(text) if text.trim().is_empty() => return Err(invalid("it is empty; write a number")),
@@ -38,12 +40,9 @@ pub(super) fn boolean(value: &Value) -> Option<bool> {
 }
 
 /// Fails if `fields` has a field that is not in `known`. Ignoring it would hide a typo.
-pub(super) fn reject_unknown_fields(fields: &Fields, known: &[&str]) -> Result<(), String> {
+pub(super) fn reject_unknown_fields(fields: &Fields, known: &[&str]) -> Result<(), EventError> {
     match fields.keys().find(|name| !known.contains(&name.as_str())) {
-        Some(name) => {
-            let shown: String = name.chars().take(64).collect();
-            Err(format!("unknown field {shown:?} for this kind of event; expected one of {}", known.join(", ")))
-        }
+        Some(name) => Err(EventError::UnknownField { field: name.chars().take(64).collect(), known: known.join(", ") }),
         None => Ok(()),
     }
 }

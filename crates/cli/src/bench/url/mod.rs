@@ -13,6 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use quorate_client::task;
 use tokio::time::{Instant, timeout};
 
 pub use self::service::{Response, RetryAfter, Service};
@@ -35,7 +36,7 @@ struct Denial {
 
 /// The limits of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Plan {
+pub struct UrlWorkload {
     /// Maximum length of the run.
     pub duration: Duration,
     /// Maximum number of requests across all callers.
@@ -43,6 +44,11 @@ pub struct Plan {
     /// Timeout of each request.
     pub timeout: Duration,
 }
+
+// A name from earlier releases.
+#[doc(hidden)]
+#[deprecated(note = "renamed to `UrlWorkload`")]
+pub use self::UrlWorkload as Plan;
 
 /// The state that all callers of a run share.
 #[derive(Debug, Default)]
@@ -65,7 +71,7 @@ impl Run {
 
     /// Claims one request and returns false if none is left. Claiming the last one stops the run, which wakes waiting
     /// callers.
-    fn claim(&self, plan: &Plan) -> bool {
+    fn claim(&self, plan: &UrlWorkload) -> bool {
         if self.stop.is_set() {
             return false;
         }
@@ -88,9 +94,9 @@ impl Run {
 }
 
 /// Runs one caller per service to completion and returns the elapsed time.
-pub async fn run<S: Service>(run: &Arc<Run>, plan: Plan, services: impl IntoIterator<Item = S>) -> Duration {
+pub async fn run<S: Service>(run: &Arc<Run>, plan: UrlWorkload, services: impl IntoIterator<Item = S>) -> Duration {
     let start = Instant::now();
-    let spawn = |service| tokio::spawn(run_caller(Arc::clone(run), plan, service, start + plan.duration));
+    let spawn = |service| task::spawn(run_caller(Arc::clone(run), plan, service, start + plan.duration));
     let callers: Vec<_> = services.into_iter().map(spawn).collect();
     for caller in callers {
         // A join error means that the caller panicked, which the panic hook has already reported.
@@ -101,7 +107,7 @@ pub async fn run<S: Service>(run: &Arc<Run>, plan: Plan, services: impl IntoIter
 
 /// Sends and records one request. Returns the send time and the response (status 0 if the request failed), or `None` if
 /// the run is over.
-async fn send(run: &Run, plan: &Plan, service: &mut impl Service) -> Option<(Instant, Response)> {
+async fn send(run: &Run, plan: &UrlWorkload, service: &mut impl Service) -> Option<(Instant, Response)> {
     if !run.claim(plan) {
         return None;
     }
@@ -114,7 +120,7 @@ async fn send(run: &Run, plan: &Plan, service: &mut impl Service) -> Option<(Ins
     }
 }
 
-async fn run_caller(run: Arc<Run>, plan: Plan, mut service: impl Service, end: Instant) {
+async fn run_caller(run: Arc<Run>, plan: UrlWorkload, mut service: impl Service, end: Instant) {
     let mut denied = None;
     while Instant::now() < end {
         let result = match denied.take() {
@@ -146,7 +152,7 @@ async fn run_caller(run: Arc<Run>, plan: Plan, mut service: impl Service, end: I
 /// If the wait is long enough that an earlier request must still be rejected, also sends such an early probe.
 async fn retry_after_wait(
     run: &Run,
-    plan: &Plan,
+    plan: &UrlWorkload,
     service: &mut impl Service,
     Denial { sent, wait, rounding }: Denial,
     end: Instant,

@@ -9,6 +9,7 @@ use http_body_util::{BodyExt as _, Full};
 use httpdate::parse_http_date;
 use hyper::client::conn::http1::{SendRequest, handshake};
 use hyper_util::rt::TokioIo;
+use quorate_client::task;
 use quorate_client::wire::lookup;
 use tokio::net::TcpStream;
 
@@ -103,7 +104,7 @@ impl Target {
         stream.set_nodelay(true).ok()?;
         let (sender, connection) = handshake(TokioIo::new(stream)).await.ok()?;
         // Connection errors surface through `sender`.
-        tokio::spawn(async move { drop(connection.await) });
+        task::spawn(async move { drop(connection.await) });
         Some(sender)
     }
 }

@@ -38,9 +38,15 @@ fn as_date(wait: Duration) -> Option<RetryAfter> {
     Some(RetryAfter::Date(Duration::from_secs(wait.as_millis().div_ceil(1000) as u64 + 1)))
 }
 
-const PLAN: Plan = Plan { duration: Duration::from_secs(60), requests: None, timeout: Duration::from_secs(1) };
+const PLAN: UrlWorkload =
+    UrlWorkload { duration: Duration::from_secs(60), requests: None, timeout: Duration::from_secs(1) };
 
-fn run_plan(plan: Plan, callers: usize, every: u64, retry_after_for: fn(Duration) -> Option<RetryAfter>) -> Tally {
+fn run_plan(
+    plan: UrlWorkload,
+    callers: usize,
+    every: u64,
+    retry_after_for: fn(Duration) -> Option<RetryAfter>,
+) -> Tally {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     let state = Arc::new(Run::default());
     runtime.block_on(async {
@@ -102,7 +108,7 @@ fn one_second_retry_after_gets_no_early_probe() {
 
 #[test]
 fn run_ends_after_the_planned_number_of_requests() {
-    let tally = run_plan(Plan { requests: Some(7), ..PLAN }, 2, 1, rounded_up);
+    let tally = run_plan(UrlWorkload { requests: Some(7), ..PLAN }, 2, 1, rounded_up);
     assert_eq!(tally.latency.len(), 7);
 }
 
@@ -115,7 +121,7 @@ async fn end_of_run_interrupts_retry_after_waits() {
         next: Instant::now() + Duration::from_secs(50),
     };
     let counted = Arc::new(Run::default());
-    let took = run(&counted, Plan { requests: Some(2), ..PLAN }, [limited(), limited()]).await;
+    let took = run(&counted, UrlWorkload { requests: Some(2), ..PLAN }, [limited(), limited()]).await;
     assert!(took < Duration::from_secs(1), "{took:?}");
 
     let stopped = Arc::new(Run::default());
@@ -136,7 +142,7 @@ fn huge_retry_after_is_cut_short_without_overflow() {
 
 #[test]
 fn rejection_without_retry_after_is_retried_at_once() {
-    let tally = run_plan(Plan { requests: Some(100), ..PLAN }, 1, 10_000, |_| None);
+    let tally = run_plan(UrlWorkload { requests: Some(100), ..PLAN }, 1, 10_000, |_| None);
     assert_eq!((tally.statuses[&429], tally.without_wait), (99, 99));
 }
 
@@ -150,6 +156,6 @@ fn request_timeout_counts_as_failure() {
     }
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().start_paused(true).build().unwrap();
     let state = Arc::new(Run::default());
-    runtime.block_on(run(&state, Plan { duration: Duration::from_secs(10), ..PLAN }, [Stuck]));
+    runtime.block_on(run(&state, UrlWorkload { duration: Duration::from_secs(10), ..PLAN }, [Stuck]));
     assert_eq!(state.tally(|tally| tally.failures["timeout"]), 10);
 }

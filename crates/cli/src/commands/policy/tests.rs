@@ -59,7 +59,7 @@ fn warns_of_an_escrow_that_empties_keys_and_of_a_lease_that_is_never_taken() {
         assert!(matches!(&warnings[..], [only] if only.starts_with(start)), "{options}: {warnings:?}");
     }
     let many = option_warnings(&vec![window_of_100("lease = 1").remove(0); LISTED_ITEMS + 2]);
-    assert_eq!(many[LISTED_ITEMS..], ["and 2 more about escrow or lease"]);
+    assert_eq!(many[LISTED_ITEMS..], ["and 2 more about the settings of policies"]);
 }
 
 #[test]

@@ -36,13 +36,13 @@ pub(super) fn warn(warnings: &[String]) {
     }
 }
 
-/// Returns the first few warnings about the `escrow` and `lease` of `defs`, and a count of the rest.
+/// Returns the first few warnings about the settings of `defs`, and a count of the rest.
 pub(super) fn option_warnings(defs: &[PolicyDef]) -> Vec<String> {
     let mut all = defs.iter().flat_map(policies::option_warnings);
     let mut listed: Vec<String> = all.by_ref().take(LISTED_ITEMS).collect();
     let rest = all.count();
     if rest > 0 {
-        listed.push(format!("and {rest} more about escrow or lease"));
+        listed.push(format!("and {rest} more about the settings of policies"));
     }
     listed
 }

@@ -165,15 +165,12 @@ impl ApplyPolicies<'_> {
         let used = capabilities::FEATURES
             .iter()
             .find(|feature| request.policies.iter().any(|policy| feature.is_used_by(policy)));
-        let answer =
-            policies.admin.call(idempotency, request, async move |admin: &mut AdminClient<Channel>, mut request| {
-                if !knows_options {
-                    let name = MetadataValue::from_static(capabilities::WITHOUT_OPTIONS);
-                    request.metadata_mut().append(capabilities::HEADER, name);
-                }
-                admin.policy_apply(request).await
-            });
-        answer.await.map(applied).map_err(|error| match used {
+        let answer = if knows_options {
+            policies.admin.call(idempotency, request, AdminClient::policy_apply).await
+        } else {
+            policies.admin.call(idempotency, request, apply_without_options).await
+        };
+        answer.map(applied).map_err(|error| match used {
             Some(feature)
                 if error.kind() == ErrorKind::Invalid && error.to_string().contains(RELEASED_NODE_REFUSAL) =>
             {
@@ -182,6 +179,15 @@ impl ApplyPolicies<'_> {
             _ => error,
         })
     }
+}
+
+/// Applies policies for a caller that knows no options, so that the node refuses to strip any.
+async fn apply_without_options(
+    admin: &mut AdminClient<Channel>,
+    mut request: tonic::Request<v1::PolicyApplyRequest>,
+) -> Result<tonic::Response<v1::PolicyApplyResponse>, tonic::Status> {
+    request.metadata_mut().append(capabilities::HEADER, MetadataValue::from_static(capabilities::WITHOUT_OPTIONS));
+    admin.policy_apply(request).await
 }
 
 impl<'a> IntoFuture for ApplyPolicies<'a> {

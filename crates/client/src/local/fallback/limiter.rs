@@ -20,15 +20,15 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_core::{
-    AlgorithmDef, Answer, Bounds, Check, CommandResult, Cost, Decision, Fingerprint, HashRange, Index, Limit, Micros,
-    Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Receipt, Refusal, RingSecret, Shard,
-    ShardCommand, ShardEntry, ShardVersion, Stamp, TableSecret, Term,
+    AlgorithmDef, Answer, Bounds, Check, CheckKind, CommandResult, Cost, Decision, Fingerprint, HashRange, Index,
+    Limit, LimitOptions, Micros, Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Receipt, Refusal,
+    RingSecret, Shard, ShardCommand, ShardEntry, ShardVersion, Stamp, TableSecret, Term,
 };
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::lockouts::Lockouts;
-use super::share::{Share, scale_policy};
+use super::share::{LocalShare, scale_policy};
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::error::{Error, ErrorKind, unexpected_response};
@@ -97,7 +97,7 @@ impl LocalLimiter {
     pub(super) fn decide(
         &self,
         (policies, topology): (&Policies, &Topology),
-        share_of: impl Fn(&PolicyDef, u64) -> Share,
+        share_of: impl Fn(&PolicyDef, u64) -> LocalShare,
         time: &ClusterTime,
         now: Instant,
         (spec, ordinals): (&CheckSpec<'_>, &[usize]),
@@ -123,21 +123,15 @@ impl LocalLimiter {
         let peek = charges_nothing(spec, &denied);
         let check = Check { limits, peek, max_delay: spec.max_delay.map(to_micros) };
         let ttl = reserve.filter(|_| !peek);
-        let wanted = || ordinals.iter().map(|at| &spec.limits[*at]);
+        let wanted = ordinals.iter().map(|at| &spec.limits[*at]);
         let caller_share = |limit: &check_spec::Limit<'_>| {
             let policy = policies.set.get(limit.policy_id())?;
-            Some(share_of(policy, topology.clients_of(policy.id)).units(limit.caller_limit?))
+            Some(share_of(policy, topology.clients_of(policy.id)).units(limit.options.limit?))
         };
-        let has_windows = wanted().any(|limit| limit.caller_window.is_some());
-        let CommandResult { receipt, answer, .. } = match ttl {
-            _ if has_windows || wanted().any(|limit| limit.caller_limit.is_some()) => {
-                let windows = wanted().filter(|_| has_windows).map(|limit| limit.caller_window).collect();
-                let limits = wanted().map(caller_share).collect();
-                table.apply(stamp, &ShardCommand::CheckWithLimits { check, limits, windows, ttl })
-            }
-            Some(ttl) => table.apply(stamp, &ShardCommand::Reserve { check, ttl }),
-            None => table.apply(stamp, &ShardCommand::Check(check)),
-        };
+        let options: SmallVec<[LimitOptions; 1]> =
+            wanted.map(|one| LimitOptions { limit: caller_share(one), ..one.options }).collect();
+        let command = ShardCommand::from_check(check, ttl.map_or(CheckKind::Check, CheckKind::Reserve), &options);
+        let CommandResult { receipt, answer, .. } = table.apply(stamp, &command);
         match answer {
             Answer::Decision(mut decision) => {
                 deny(&mut decision, &denied);
@@ -233,7 +227,7 @@ impl Table {
         &mut self,
         whole: &Policies,
         topology: &Topology,
-        share_of: impl Fn(&PolicyDef, u64) -> Share,
+        share_of: impl Fn(&PolicyDef, u64) -> LocalShare,
         stamp: Stamp,
     ) {
         let set = &whole.set;

@@ -153,7 +153,8 @@ impl Fallbacks {
             Fallback::FailClosed => return Err(error),
             Fallback::FailOpen => fail_open_decision(set.version()),
             Fallback::Local => {
-                let share_of = |policy: &PolicyDef, clients| share::Share::of(self.on_unavailable(policy), clients);
+                let share_of =
+                    |policy: &PolicyDef, clients| share::LocalShare::of(self.on_unavailable(policy), clients);
                 let table = (&*routes.policies, &*routes.topology);
                 let local_part = self.local.decide(table, share_of, time, now, (spec, &local), options.reserve);
                 let (receipt, core) = match local_part {

@@ -8,21 +8,21 @@ use quorate_core::{AlgorithmDef, Micros, OnUnavailable, PolicyDef, Rate, caps};
 
 /// A fraction from 0 to 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Share {
+pub(super) struct LocalShare {
     part: u64,
     whole: u64,
 }
 
-impl Share {
+impl LocalShare {
     /// Returns the fixed share in `setting` if it has one, and otherwise an equal part for each live client. The share
     /// is zero if `live_clients` is 0, which means unknown.
-    pub(super) fn of(setting: OnUnavailable, live_clients: u64) -> Share {
+    pub(super) fn of(setting: OnUnavailable, live_clients: u64) -> LocalShare {
         match setting {
             OnUnavailable::Local { share_ppm: Some(ppm) } => {
-                Share { part: u64::from(ppm).min(1_000_000), whole: 1_000_000 }
+                LocalShare { part: u64::from(ppm).min(1_000_000), whole: 1_000_000 }
             }
             // If the clients have not been counted yet, there could be any number of them.
-            _ => Share { part: live_clients.min(1), whole: live_clients.max(1) },
+            _ => LocalShare { part: live_clients.min(1), whole: live_clients.max(1) },
         }
     }
 
@@ -51,7 +51,7 @@ pub(super) struct ScaledPolicy {
 }
 
 /// Scales `policy` down to `share`.
-pub(super) fn scale_policy(policy: &PolicyDef, share: Share) -> ScaledPolicy {
+pub(super) fn scale_policy(policy: &PolicyDef, share: LocalShare) -> ScaledPolicy {
     let on = |algorithm| {
         let mut scaled = policy.clone();
         (scaled.algorithm, scaled.description, scaled.escrow, scaled.lease) = (algorithm, String::new(), None, None);
@@ -66,7 +66,7 @@ pub(super) fn scale_policy(policy: &PolicyDef, share: Share) -> ScaledPolicy {
 }
 
 /// Scales the parameters of `algorithm`. Returns `None` if the share is too small to represent.
-fn scale_algorithm(algorithm: &AlgorithmDef, share: Share) -> Option<AlgorithmDef> {
+fn scale_algorithm(algorithm: &AlgorithmDef, share: LocalShare) -> Option<AlgorithmDef> {
     let size = share.units(algorithm.size());
     if quorate_core::planted!(ShareRefillsInFull) && matches!(algorithm, AlgorithmDef::TokenBucket { .. }) {
         return Some(algorithm.clone().with_units(size));
@@ -89,7 +89,7 @@ mod tests {
     const SECOND: Micros = Micros(1_000_000);
 
     fn of(algorithm: AlgorithmDef, ppm: u32) -> (AlgorithmDef, bool) {
-        let share = Share::of(OnUnavailable::Local { share_ppm: Some(ppm) }, 7);
+        let share = LocalShare::of(OnUnavailable::Local { share_ppm: Some(ppm) }, 7);
         let scaled = scale_policy(&PolicyDef::new("p", algorithm), share);
         scaled.policy.validate().unwrap();
         (scaled.policy.algorithm, scaled.zero_share)
@@ -129,13 +129,13 @@ mod tests {
     #[test]
     fn default_share_is_an_equal_part_per_live_client() {
         let local = OnUnavailable::Local { share_ppm: None };
-        assert_eq!(Share::of(local, 4).units(11), 2);
-        assert_eq!(Share::of(local, 0).units(11), 0, "an unknown client count gives no share");
+        assert_eq!(LocalShare::of(local, 4).units(11), 2);
+        assert_eq!(LocalShare::of(local, 0).units(11), 0, "an unknown client count gives no share");
         assert_eq!(
-            Share::of(OnUnavailable::FailOpen, 3).units(11),
+            LocalShare::of(OnUnavailable::FailOpen, 3).units(11),
             3,
             "a check can request `local` for a fail_open policy"
         );
-        assert_eq!(Share::of(local, u64::MAX).units(u64::MAX - 1), 0);
+        assert_eq!(LocalShare::of(local, u64::MAX).units(u64::MAX - 1), 0);
     }
 }

@@ -27,7 +27,7 @@ use self::record::{BYTES_PER_LIMIT, SMALL_RECORD_BYTES};
 pub use self::store::IdempotencyUsage;
 pub(crate) use self::store::Records;
 use super::Shard;
-use super::shares::Owner;
+use super::keys::shares::Owner;
 use crate::answer::{Answer, Receipt, Refusal};
 use crate::command::{Idempotent, RecordOptions, Retention, ShardCommand, follow_up_id};
 use crate::{caps, reasons};
@@ -40,7 +40,7 @@ impl Shard {
 
     /// Returns the [`layout`](RecordOptions::layout) of the record `id`, if it still holds the answer with this `receipt`.
     pub fn record_layout(&self, id: [u8; 16], receipt: &Receipt) -> Option<u32> {
-        let record = self.records.get(id, self.stamp)?;
+        let record = self.records.get(id, self.stamp())?;
         (record.answer(self)?.0 == *receipt).then_some(record.layout)
     }
 
@@ -55,7 +55,7 @@ impl Shard {
         let grants = grants.filter(|(_, answer)| matches!(answer, Answer::Decision(decision) if decision.allowed));
         let renamed = grants.filter_map(|(receipt, _)| {
             let (old, new) = ids(&receipt);
-            Some(self.records.get(old, self.stamp)?.renamed(new))
+            Some(self.records.get(old, self.stamp())?.renamed(new))
         });
         for record in renamed.collect::<Vec<_>>() {
             self.records.put(record);
@@ -65,7 +65,7 @@ impl Shard {
     /// Executes a command at `receipt` unless it is a repeat. Returns the receipt and answer of its first execution.
     pub(super) fn execute_once(&mut self, idempotent: &Idempotent, receipt: &Receipt) -> (Receipt, Answer) {
         let refuse = |reason| (*receipt, Answer::Refused(Refusal::Invalid(reason)));
-        let (key, command, now) = (idempotent.key(), idempotent.command(), self.stamp);
+        let (key, command, now) = (idempotent.key(), idempotent.command(), self.stamp());
         let (pool, until) = match key.retention {
             Retention::Key => (Pool::Keys, now.saturating_add(caps::IDEMPOTENCY_TTL)),
             Retention::KeyUntil(until) => (Pool::Keys, until),
@@ -136,7 +136,7 @@ impl Shard {
     /// free. Drops expired records if necessary.
     fn secure_record(&mut self, pool: Pool, owner: Option<&Arc<str>>, bytes: u64) -> bool {
         loop {
-            let share = self.records.share(pool, owner.map_or("", |owner| owner), self.bounds.session_bytes);
+            let share = self.records.share(pool, owner.map_or("", |owner| owner), self.keys.bounds.session_bytes);
             if crate::planted!(FollowUpIgnoresShare) && pool == Pool::Handles && share.has_free_space() {
                 return true;
             }
@@ -144,8 +144,8 @@ impl Shard {
             if fits {
                 return true;
             }
-            if !self.records.drop_oldest(pool, self.stamp) {
-                self.note_refusal(pool.budget(), Owner::Principal(owner.cloned().unwrap_or_default()));
+            if !self.records.drop_oldest(pool, self.stamp()) {
+                self.keys.note_refusal(pool.budget(), Owner::Principal(owner.cloned().unwrap_or_default()));
                 return false;
             }
         }

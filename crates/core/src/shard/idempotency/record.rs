@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use crate::answer::{Answer, Receipt};
 use crate::codec::answer::{RunReader, RunWriter};
-use crate::codec::extended_command::get_principal;
+use crate::codec::fields::get_principal;
 use crate::codec::{DecodeError, Reader, put_part, put_text};
 use crate::digest::{Hash, Part};
 use crate::ids::ShardId;
 use crate::shard::Shard;
-use crate::shard::shares::Budget;
+use crate::shard::keys::shares::Budget;
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 

@@ -12,7 +12,7 @@ use crate::digest::Sum;
 use crate::ids::PolicyId;
 use crate::invariant::{InvariantError, ensure_equal};
 use crate::key::Fingerprint;
-use crate::shard::shares::Share;
+use crate::shard::keys::shares::BudgetUse;
 use crate::table::Key;
 use crate::table::pages::{Pages, Slot};
 use crate::units::Stamp;
@@ -162,9 +162,9 @@ impl Records {
     }
 
     /// Returns the share of `owner` in `pool`, whose budget is `bound`.
-    pub(in crate::shard) fn share(&self, pool: Pool, owner: &str, bound: u64) -> Share {
+    pub(in crate::shard) fn share(&self, pool: Pool, owner: &str, bound: u64) -> BudgetUse {
         let pool = &self.pools[pool as usize];
-        Share { held: pool.by_owner.get(owner).copied().unwrap_or_default(), used: pool.bytes, bound }
+        BudgetUse { held: pool.by_owner.get(owner).copied().unwrap_or_default(), used: pool.bytes, bound }
     }
 
     /// Drops a bounded number of the records that have expired by `now`.

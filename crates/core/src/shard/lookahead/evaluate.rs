@@ -7,13 +7,12 @@ use smallvec::SmallVec;
 use super::WaitReason;
 use crate::answer::{Decision, LimitAnswer};
 use crate::caps;
-use crate::command::Check;
+use crate::command::CheckCommand;
 use crate::ids::Position;
 use crate::limit::composite::{LimitToCharge, LimitToPeek, decide, peek};
 use crate::limit::{Hold, State, fraction_of};
 use crate::shard::Shard;
-use crate::shard::resolved::{ResolvedLimit, ResolvedLimits};
-use crate::shard::supplied::Supplied;
+use crate::shard::keys::resolved::{ResolvedLimit, ResolvedLimits};
 use crate::units::{Micros, Stamp};
 
 /// A valid check, with its limits resolved and the time at which the shard will execute it.
@@ -48,10 +47,10 @@ pub(super) fn heap_bytes(state: &State) -> usize {
 /// Returns the escrow of a limit's key in units. With `per_key`, a fraction refers to the key's own limit. With
 /// `caller_limit` it always refers to the limit in force, and is rounded down.
 pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64 {
-    let policy = shard.installed.policy(limit.policy_index);
+    let policy = shard.keys.installed.policy(limit.policy_index);
     let size = || {
-        let value = (shard.override_count() > 0).then(|| shard.override_at(limit.key, shard.stamp)).flatten();
-        let base = shard.effective(limit).base();
+        let value = (shard.override_count() > 0).then(|| shard.keys.override_at(limit.key, shard.stamp())).flatten();
+        let base = shard.keys.effective(limit).base();
         value.map_or(base.size(), |value| base.overridden(&value).size())
     };
     if let Some(ppm) = policy.caller_escrow_ppm() {
@@ -61,27 +60,28 @@ pub(super) fn escrow(shard: &Shard, limit: &ResolvedLimit, per_key: bool) -> u64
     policy.escrow.filter(|_| may_differ).map_or_else(|| policy.escrow_units(), |escrow| escrow.of(size()))
 }
 
-/// Resolves a check with the `supplied` limits, or returns `None` if the shard refuses it at `t`.
+/// Resolves a check with its options, or returns `None` if the shard refuses it at `t`.
 #[inline]
-pub(super) fn resolve(shard: &Shard, check: &Check, supplied: &[Option<u64>], t: Stamp) -> Option<ResolvedLimits> {
-    let mut limits = shard.resolve(check, t).ok()?;
-    if !supplied.is_empty() {
-        shard.add_supplied(&mut limits, check, Supplied::limits(supplied)).ok()?;
+pub(super) fn resolve(shard: &Shard, command: CheckCommand<'_>, t: Stamp) -> Option<ResolvedLimits> {
+    let mut limits = shard.resolve(command.check(), t).ok()?;
+    if command.has_options() {
+        shard.add_options(&mut limits, command).ok()?;
     }
     Some(limits)
 }
 
 impl ResolvedCheck {
-    /// Resolves `check`, or returns `None` if the shard refuses it under the overrides that it has applied.
-    pub(super) fn new(shard: &Shard, check: &Check, supplied: &[Option<u64>], t: Stamp) -> Option<Self> {
-        let limits = resolve(shard, check, supplied, t)?;
+    /// Resolves a check, or returns `None` if the shard refuses it under the overrides that it has applied.
+    pub(super) fn new(shard: &Shard, command: CheckCommand<'_>, t: Stamp) -> Option<Self> {
+        let check = command.check();
+        let limits = resolve(shard, command, t)?;
         let is_open = |limit: &ResolvedLimit| {
             if crate::planted!(EarlyGrantOutsideOpening) {
-                return shard.installed.policy(limit.policy_index).has_escrow();
+                return shard.keys.installed.policy(limit.policy_index).has_escrow();
             }
-            shard.installed.policy(limit.policy_index).has_escrow() && shard.escrow.covers(limit.key.policy)
+            shard.keys.installed.policy(limit.policy_index).has_escrow() && shard.escrow.covers(limit.key.policy)
         };
-        let has_escrow = limits.iter().all(|limit| is_open(limit) || shard.is_disabled(limit));
+        let has_escrow = limits.iter().all(|limit| is_open(limit) || shard.keys.is_disabled(limit));
         Some(ResolvedCheck { limits, is_peek: check.peek, has_escrow, max_delay: check.max_delay, t })
     }
 
@@ -100,8 +100,8 @@ impl ResolvedCheck {
     ) -> Result<Decision, WaitReason> {
         let is_uncovered = |(limit, loaded): (&ResolvedLimit, &Loaded<'_>)| {
             loaded.state.override_end().is_some()
-                || (shard.installed.policy(limit.policy_index).caller_escrow_ppm().is_some()
-                    && shard.effective(limit).has_own_pace(&loaded.state))
+                || (shard.keys.installed.policy(limit.policy_index).caller_escrow_ppm().is_some()
+                    && shard.keys.effective(limit).has_own_pace(&loaded.state))
         };
         if self.limits.iter().zip(&*loaded).any(is_uncovered) {
             return Err(WaitReason::NoEscrow);
@@ -114,7 +114,7 @@ impl ResolvedCheck {
             let peeked: SmallVec<[LimitToPeek<'_>; 4]> = (0..)
                 .zip(self.limits.iter().zip(&*loaded))
                 .map(|(ordinal, (limit, loaded))| LimitToPeek {
-                    effective: shard.effective(limit),
+                    effective: shard.keys.effective(limit),
                     state: &loaded.state,
                     cost: limit.cost,
                     ordinal,
@@ -138,7 +138,7 @@ impl ResolvedCheck {
         let mut asked: SmallVec<[LimitToCharge<'_>; 4]> = (0..)
             .zip(self.limits.iter().zip(loaded))
             .map(|(ordinal, (limit, loaded))| LimitToCharge {
-                effective: shard.effective(limit),
+                effective: shard.keys.effective(limit),
                 state: loaded.state.to_mut(),
                 cost: limit.cost,
                 ordinal,

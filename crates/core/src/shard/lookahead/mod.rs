@@ -75,7 +75,7 @@ impl Lookahead {
         group: &mut CommandList,
         may_answer: bool,
     ) -> EarlyDecision {
-        let can_be_early = group.can_be_early(shard.version);
+        let can_be_early = group.can_be_early(shard.version());
         self.is_open |= may_answer && can_be_early;
         let at @ At { t, is_current, .. } = self.locate(shard, sequence, stamp);
         let growth = Growth::of(shard, group, is_current);
@@ -123,18 +123,19 @@ impl Lookahead {
     pub fn could_answer(shard: &Shard, group: &CommandList) -> bool {
         let mut may_charge = false;
         let is_covered = |(_, command): &(u32, ShardCommand)| {
-            let Some((check, supplied)) = command.as_early_check() else { return false };
-            let Some(limits) = resolve(shard, check, supplied, shard.stamp) else { return false };
-            let mut enabled = limits.iter().filter(|limit| !shard.is_disabled(limit));
+            let Some(early) = command.early_check() else { return false };
+            let Some(limits) = resolve(shard, early, shard.stamp()) else { return false };
+            let check = early.check();
+            let mut enabled = limits.iter().filter(|limit| !shard.keys.is_disabled(limit));
             may_charge |= !check.peek && enabled.clone().any(|limit| limit.cost.get() > 0);
-            let has_end = |key| shard.override_at(key, shard.stamp).is_some_and(|value| value.until.is_some());
+            let has_end = |key| shard.keys.override_at(key, shard.stamp()).is_some_and(|value| value.until.is_some());
             enabled.all(|limit| {
-                shard.installed.policy(limit.policy_index).has_escrow()
-                    && (check.peek || limit.cost.get() <= escrow(shard, limit, shard.has_shares()))
+                shard.keys.installed.policy(limit.policy_index).has_escrow()
+                    && (check.peek || limit.cost.get() <= escrow(shard, limit, shard.keys.has_shares()))
             }) && (shard.override_count() == 0 || !limits.iter().any(|limit| has_end(limit.key)))
         };
         shard.policy_defs().has_options()
-            && group.can_be_early(shard.version)
+            && group.can_be_early(shard.version())
             && group.commands.iter().all(is_covered)
             && may_charge
     }
@@ -188,7 +189,7 @@ impl Lookahead {
         }
         let mut allowed = answers.iter().map(|(_, answer)| matches!(answer, Answer::Decision(check) if check.allowed));
         group.commands.retain(|(_, command)| {
-            allowed.next() == Some(true) && command.as_early_check().is_some_and(|(check, _)| !check.peek)
+            allowed.next() == Some(true) && command.early_check().is_some_and(|early| !early.check().peek)
         });
         EarlyDecision::Early { answers, running_low }
     }
@@ -200,13 +201,14 @@ impl Lookahead {
         command: &ShardCommand,
         running_low: &mut bool,
     ) -> Result<Decision, WaitReason> {
-        let Some((check, supplied)) = command.as_early_check() else {
+        let Some(early) = command.early_check() else {
             self.mark_unknown(at, command);
             return Err(WaitReason::NoEscrow);
         };
-        let Some(check) = ResolvedCheck::new(at.shard, check, supplied, at.t) else {
+        let Some(check) = ResolvedCheck::new(at.shard, early, at.t) else {
             // An uncommitted override may make a key unlimited, and so exempt it from `max_cost`.
-            let mut keys = check.limits.iter().map(|limit| Key { fingerprint: limit.key, policy: limit.policy });
+            let mut keys =
+                early.check().limits.iter().map(|limit| Key { fingerprint: limit.key, policy: limit.policy });
             if keys.any(|key| self.overlay.is_unknown(key)) {
                 self.mark_unknown(at, command);
             }
@@ -247,7 +249,7 @@ impl Lookahead {
             return;
         }
         match command {
-            ShardCommand::Check(check) | ShardCommand::CheckWithLimits { check, .. } if check.peek => {}
+            _ if command.as_check().is_some_and(|command| command.check().peek) => {}
             ShardCommand::ChangePolicies(_) | ShardCommand::Bounds(_) | ShardCommand::Assign(_) => {
                 self.all_unknown_through = at.sequence;
             }

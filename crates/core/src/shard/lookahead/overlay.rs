@@ -24,7 +24,7 @@ use crate::command::Charge;
 use crate::ids::Position;
 use crate::limit::State;
 use crate::shard::Shard;
-use crate::shard::resolved::ResolvedLimit;
+use crate::shard::keys::resolved::ResolvedLimit;
 use crate::table::Key;
 use crate::units::Stamp;
 
@@ -126,7 +126,7 @@ impl Overlay {
                 self.bytes -= heap_bytes(&state);
                 Loaded { state: Cow::Owned(state), was_tracked: true }
             }
-            None => Loaded { state: shard.view_state(limit, shard.stamp), was_tracked: false },
+            None => Loaded { state: shard.keys.view_state(limit, shard.stamp()), was_tracked: false },
         }
     }
 
@@ -226,11 +226,11 @@ impl Overlay {
         (receipt, at): (Position, Stamp),
         charge: &Charge,
     ) {
-        let Some(policy_index) = shard.installed.find(charge.policy) else { return };
+        let Some(policy_index) = shard.keys.installed.find(charge.policy) else { return };
         let key = Key::of(charge);
-        let limit = shard.resolved(policy_index, key, charge.cost);
+        let limit = shard.keys.resolved(policy_index, key, charge.cost);
         let mut state = self.load(shard, &limit).state.into_owned();
-        let algorithm = shard.effective(&limit).algorithm(&state);
+        let algorithm = shard.keys.effective(&limit).algorithm(&state);
         state.usage_mut().refund(&algorithm, t, receipt, at.min(t), charge);
         self.store(key, state);
         self.touch(sequence, key, 0);

@@ -4,12 +4,12 @@ use std::collections::{HashMap, VecDeque};
 
 use foldhash::fast::FixedState;
 
-use crate::command::{CommandList, FrameId, Limit, ShardCommand};
+use crate::command::{CheckKind, CommandList, FrameId, Limit, ShardCommand};
 use crate::ids::{Sequence, SessionId};
 use crate::policy::{AlgorithmDef, Mode, PolicyDef};
 use crate::shard::Shard;
-use crate::shard::eviction::MAX_LOG_GROWTH_BYTES;
-use crate::shard::shares::Budget;
+use crate::shard::keys::eviction::MAX_LOG_GROWTH_BYTES;
+use crate::shard::keys::shares::Budget;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -32,7 +32,7 @@ impl Growth {
     pub(super) fn of(shard: &Shard, group: &CommandList, knows_policies: bool) -> Growth {
         let may_be_log = |limit: &&Limit| {
             let is_log = |at| {
-                let PolicyDef { algorithm, block_for, record_usage, .. } = shard.installed.policy(at);
+                let PolicyDef { algorithm, block_for, record_usage, .. } = shard.keys.installed.policy(at);
                 matches!(
                     algorithm,
                     AlgorithmDef::SlidingLog { .. }
@@ -41,13 +41,16 @@ impl Growth {
                 ) || block_for.is_some()
                     || *record_usage
             };
-            !knows_policies || shard.installed.find(limit.policy).is_some_and(is_log)
+            !knows_policies || shard.keys.installed.find(limit.policy).is_some_and(is_log)
         };
         let (mut keys, mut logs, mut sessions) = (0, 0, 0);
         for (_, command) in &group.commands {
             let (more_keys, more_logs) = match command {
-                ShardCommand::Check(check) | ShardCommand::CheckWithLimits { check, ttl: None, .. } => {
-                    (check.limits.len(), check.limits.iter().filter(may_be_log).count())
+                _ if let Some(command) = command.as_check()
+                    && command.kind() == CheckKind::Check =>
+                {
+                    let limits = &command.check().limits;
+                    (limits.len(), limits.iter().filter(may_be_log).count())
                 }
                 ShardCommand::Reserve { check, .. } => (check.limits.len(), check.limits.len()),
                 ShardCommand::Refund { charges, .. } | ShardCommand::Settle { charges, .. } => {
@@ -83,20 +86,20 @@ impl Growth {
         };
         // Another policy may be evicting, but not the keys of an enforced one that is within its share.
         let is_safe = |limit: &Limit| {
-            shard.installed.find(limit.policy).is_some_and(|at| match shard.installed.policy(at).mode {
-                Mode::Enforce => fits(&|budget, more| shard.admits(budget, at, more)),
+            shard.keys.installed.find(limit.policy).is_some_and(|at| match shard.keys.installed.policy(at).mode {
+                Mode::Enforce => fits(&|budget, more| shard.keys.admits(budget, at, more)),
                 mode => mode == Mode::Disabled,
             })
         };
-        let mut checks = group.commands.iter().filter_map(|(_, command)| Some(command.as_early_check()?.0));
-        fits(&|budget, more| shard.admits_all(budget, more))
-            || (shard.has_shares() && checks.all(|check| check.limits.iter().all(is_safe)))
+        let mut checks = group.commands.iter().filter_map(|(_, command)| Some(command.early_check()?.check()));
+        fits(&|budget, more| shard.keys.admits_all(budget, more))
+            || (shard.keys.has_shares() && checks.all(|check| check.limits.iter().all(is_safe)))
     }
 
     /// Returns whether this growth certainly expires no session.
     pub(super) fn fits_sessions(self, shard: &Shard) -> bool {
-        shard.sessions.len() + self.sessions <= shard.bounds.sessions
-            && shard.sessions.bytes() + self.session_bytes <= shard.bounds.session_bytes
+        shard.sessions.len() + self.sessions <= shard.keys.bounds.sessions
+            && shard.sessions.bytes() + self.session_bytes <= shard.keys.bounds.session_bytes
     }
 }
 

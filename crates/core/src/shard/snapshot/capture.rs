@@ -3,17 +3,16 @@
 use std::io::{self, Write};
 
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
-use super::extended::{self, ExtendedKeys};
-use super::plans::{self, LaterKeys};
+use super::keys::KeyWriter;
 use super::sections::{
-    END, FINAL_VERSION, FRAMES, HEAD, KEYS, LATER_VERSION, POLICIES, RESETS, SESSIONS, VERSION, put_frame, put_head,
-    put_policies, put_session,
+    ANNOTATED_KEYS, END, FINAL_VERSION, FORFEITED_KEYS, FRAMES, HEAD, LATER_VERSION, PLANNED_KEYS, POLICIES, RESETS,
+    SESSIONS, VERSION, put_frame, put_head, put_policies, put_session,
 };
-use super::{escrow, fractions, idempotency, lineage};
-use crate::codec::state::{put_entry, put_key, put_position};
-use crate::digest::{Digest, Sum};
+use super::{escrow, fractions, idempotency, lineage, past_options, plans};
+use crate::codec::fields::{put_key, put_position};
+use crate::digest::Digest;
 use crate::shard::Shard;
-use crate::table::{Key, Table};
+use crate::table::Key;
 use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
 
@@ -38,12 +37,9 @@ impl Shard {
     pub fn capture(&self) -> CapturedState {
         if crate::planted!(SnapshotDropsKey) {
             let mut shard = self.fork();
-            let first = shard.table.from(Key::default()).next().map(|(key, _)| key);
-            if let Some(key) = first
-                && let Some((origin, _)) = shard.table.take(key)
-            {
-                shard.table.remove(key);
-                shard.installed.uncount_key(key.policy, origin.generation);
+            let first = shard.keys.table().from(Key::default()).next().map(|(key, _)| key);
+            if let Some(key) = first {
+                shard.keys.remove(key);
             }
             let digest = shard.contents_digest();
             return CapturedState { shard, digest };
@@ -61,35 +57,15 @@ impl CapturedState {
     /// memory does not match its digest: memory is then corrupt, and this replica must be rebuilt from the others.
     pub fn write(&self, to: &mut dyn Write) -> io::Result<()> {
         to.write_all(&MAGIC)?;
-        to.write_all(&self.shard.version.get().to_le_bytes())?;
+        to.write_all(&self.shard.version().get().to_le_bytes())?;
         let mut blocks = BlockWriter { to, payload: Vec::with_capacity(BLOCK_TARGET_BYTES + 4096), number: 0 };
         let shard = &self.shard;
         put_head(&mut blocks.payload, shard);
         blocks.flush(HEAD)?;
-        put_policies(&mut blocks.payload, &shard.installed);
+        put_policies(&mut blocks.payload, &shard.keys.installed);
         blocks.flush(POLICIES)?;
-        let (mut sum, mut extended) = (Sum::default(), ExtendedKeys::default());
-        let (later, mut has_later) = (LaterKeys::of(shard), false);
-        let mut has_forfeited = false;
-        for (key, entry) in shard.table.from(Key::default()) {
-            sum.add(Table::hash(key, &entry));
-            let is_later = later.contains(key, &entry);
-            has_later |= is_later;
-            has_forfeited |= entry.state.needs_version_5();
-            if is_later || entry.state.is_extended() {
-                extended.add(key, &entry);
-                continue;
-            }
-            put_entry(&mut blocks.payload, key, &entry);
-            blocks.flush_if_full(KEYS)?;
-        }
-        blocks.flush(KEYS)?;
-        if sum != shard.table.sum() {
-            let message = "cannot write a snapshot: the keys in memory do not match their digest; \
-                           rebuild this replica from the others";
-            return Err(io::Error::new(io::ErrorKind::InvalidData, message));
-        }
-        for (key, reset) in shard.resets.from(Key::default()) {
+        let mut keys = KeyWriter::start(&mut blocks, shard)?;
+        for (key, reset) in shard.keys.resets().from(Key::default()) {
             if crate::planted!(SnapshotOmitsResets) {
                 break;
             }
@@ -112,28 +88,31 @@ impl CapturedState {
             }
         }
         blocks.flush(FRAMES)?;
-        if shard.version > ShardVersion::FIRST {
+        if shard.version() > ShardVersion::FIRST {
             put_uint(&mut blocks.payload, ShardVersion::ESCROW.get().into());
             blocks.flush(VERSION)?;
             escrow::write(&mut blocks, shard)?;
-            extended::write(&mut blocks, shard, &extended, &later)?;
+            past_options::write(&mut blocks, shard)?;
+            keys.write(&mut blocks, ANNOTATED_KEYS)?;
             idempotency::write(&mut blocks, shard)?;
         }
-        if shard.has_shares() {
+        if shard.keys.has_shares() {
             put_uint(&mut blocks.payload, ShardVersion::SHARES.get().into());
             blocks.flush(LATER_VERSION)?;
             escrow::write_per_policy(&mut blocks, shard)?;
             idempotency::write_owned(&mut blocks, shard)?;
             lineage::write(&mut blocks, shard)?;
-            plans::write(&mut blocks, shard, has_later.then_some(&later))?;
+            plans::write(&mut blocks, shard)?;
+            keys.write(&mut blocks, PLANNED_KEYS)?;
             escrow::write_caller_forfeits(&mut blocks, shard)?;
         }
-        if shard.version >= ShardVersion::KEY_FORFEITS {
-            put_uint(&mut blocks.payload, shard.version.get().into());
+        if shard.version() >= ShardVersion::KEY_FORFEITS {
+            put_uint(&mut blocks.payload, shard.version().get().into());
             blocks.flush(FINAL_VERSION)?;
-            fractions::write(&mut blocks, shard, has_forfeited)?;
+            fractions::write(&mut blocks, shard)?;
+            keys.write(&mut blocks, FORFEITED_KEYS)?;
         }
-        blocks.payload.extend_from_slice(&extended.subtract_from(self.digest, shard).0.to_le_bytes());
+        blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)
     }
 }

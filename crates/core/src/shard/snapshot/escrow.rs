@@ -16,9 +16,8 @@ use super::block::BlockWriter;
 use super::sections::{CALLER_FORFEITS, ESCROW, ESCROW_POLICIES, FORFEITED_FRACTIONS, FORFEITS, OPTIONS, get_count};
 use crate::caps;
 use crate::codec::entry::{get_policy_ids, put_policy_ids};
-use crate::codec::extended_state::{get_fraction, put_fraction};
 use crate::codec::options::{get_all_options, put_all_options};
-use crate::codec::state::{get_state, put_state};
+use crate::codec::state::{get_fraction, get_state, put_fraction, put_state};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::{PolicyId, Term};
 use crate::policy::{PolicyDef, PolicyDefs};
@@ -35,7 +34,7 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
         put_all_options(&mut blocks.payload, &PolicyDefs::new(shard.policy_version(), policies));
         blocks.flush(OPTIONS)?;
     }
-    for history in shard.installed.histories().iter().filter(|history| history.has_forfeits()) {
+    for history in shard.keys.installed.histories().iter().filter(|history| history.has_forfeits()) {
         put_forfeits(&mut blocks.payload, history);
         blocks.flush_if_full(FORFEITS)?;
     }
@@ -48,7 +47,7 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
 
 /// Writes the sections of format 4.
 pub(super) fn write_per_policy(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    for history in shard.installed.histories() {
+    for history in shard.keys.installed.histories() {
         let fractions = history.past.iter().map(|past| past.forfeit_parts().1);
         if fractions.clone().any(|ppm| ppm > 0) {
             put_uint(&mut blocks.payload, history.id.0.into());
@@ -68,7 +67,7 @@ pub(super) fn write_per_policy(blocks: &mut BlockWriter<'_>, shard: &Shard) -> i
 }
 
 pub(super) fn write_caller_forfeits(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    for history in shard.installed.histories().iter().filter(|history| history.forfeited.ppm > 0) {
+    for history in shard.keys.installed.histories().iter().filter(|history| history.forfeited.ppm > 0) {
         put_uint(&mut blocks.payload, history.id.0.into());
         put_fraction(&mut blocks.payload, history.forfeited);
         blocks.flush_if_full(CALLER_FORFEITS)?;
@@ -80,11 +79,11 @@ pub(super) fn write_caller_forfeits(blocks: &mut BlockWriter<'_>, shard: &Shard)
 /// sections.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
     let from = &mut Reader::strict(payload);
-    let mut is_valid = shard.version >= ShardVersion::ESCROW;
+    let mut is_valid = shard.version() >= ShardVersion::ESCROW;
     match section {
         OPTIONS => {
             let policies = get_all_options(from, shard.policy_defs())?;
-            is_valid &= shard.installed.restore_options(policies);
+            is_valid &= shard.keys.installed.restore_options(policies);
         }
         FORFEITS => {
             while from.left() > 0 {
@@ -96,21 +95,23 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
                 let policy = PolicyId(from.uint32("a policy ID")?);
                 let fractions =
                     (0..from.count(1)?).map(|_| from.uint32("a fraction")).collect::<Result<Vec<_>, _>>()?;
-                is_valid &= shard.has_shares() && shard.installed.restore_forfeited_fractions(policy, &fractions);
+                is_valid &=
+                    shard.keys.has_shares() && shard.keys.installed.restore_forfeited_fractions(policy, &fractions);
             }
         }
         CALLER_FORFEITS => {
             while from.left() > 0 {
                 let policy = PolicyId(from.uint32("a policy ID")?);
                 let forfeited = get_fraction(from)?;
-                let is_possible = forfeited.ppm > 0 && forfeited.until.0 <= shard.stamp.0 + 2 * caps::SPAN_MAX_US;
-                is_valid &=
-                    shard.has_shares() && is_possible && shard.installed.restore_caller_forfeits(policy, forfeited);
+                let is_possible = forfeited.ppm > 0 && forfeited.until.0 <= shard.stamp().0 + 2 * caps::SPAN_MAX_US;
+                is_valid &= shard.keys.has_shares()
+                    && is_possible
+                    && shard.keys.installed.restore_caller_forfeits(policy, forfeited);
             }
         }
         ESCROW_POLICIES => {
             let policies = get_policy_ids(from)?;
-            is_valid &= shard.has_shares() && shard.escrow.is_open() && policies.is_sorted_by(|a, b| a < b);
+            is_valid &= shard.keys.has_shares() && shard.escrow.is_open() && policies.is_sorted_by(|a, b| a < b);
             shard.escrow.policies = Some(policies);
         }
         _ => shard.escrow = get_escrow(from)?,
@@ -133,7 +134,7 @@ fn read_forfeits(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, Decod
     let policy = PolicyId(from.uint32("a policy ID")?);
     let default = (from.flags(1, "a default state's flags")? == 1).then(|| get_state(from)).transpose()?;
     let forfeited = (0..from.count(1)?).map(|_| from.uint()).collect::<Result<Vec<_>, _>>()?;
-    Ok(shard.installed.restore_forfeits(policy, default, &forfeited, shard.stamp))
+    Ok(shard.keys.installed.restore_forfeits(policy, default, &forfeited, shard.stamp()))
 }
 
 fn put_escrow(out: &mut Vec<u8>, escrow: &Escrow) {

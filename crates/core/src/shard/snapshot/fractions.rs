@@ -1,43 +1,32 @@
-//! The snapshot sections for the forfeited fractions that follow keys. Each is left out if it would be empty.
+//! The snapshot section for the forfeited fractions that follow keys. It is left out if it would be empty.
 //!
 //! ```text
 //! past fractions = (policy:uint  count:uint  fraction*)*    one per past generation, then one per plan event
-//! forfeited keys = entry*                                   the keys with a fraction of their own
 //! ```
 
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{FORFEITED_KEYS, PAST_FRACTIONS};
-use crate::codec::extended_state::{get_fraction, put_fraction};
-use crate::codec::state::put_entry;
+use super::sections::PAST_FRACTIONS;
+use crate::codec::state::{get_fraction, put_fraction};
 use crate::codec::{DecodeError, Reader};
 use crate::ids::PolicyId;
 use crate::shard::Shard;
-use crate::table::Key;
 use crate::varint::put_uint;
 
-/// Writes the sections. `has_keys` says whether any key has a fraction of its own.
-pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard, has_keys: bool) -> io::Result<()> {
-    for history in shard.installed.histories().iter().filter(|history| history.has_past_fractions()) {
+pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    for history in shard.keys.installed.histories().iter().filter(|history| history.has_past_fractions()) {
         put_uint(&mut blocks.payload, history.id.0.into());
         put_uint(&mut blocks.payload, history.past_fractions().count() as u64);
         history.past_fractions().for_each(|fraction| put_fraction(&mut blocks.payload, fraction));
         blocks.flush_if_full(PAST_FRACTIONS)?;
     }
-    blocks.flush(PAST_FRACTIONS)?;
-    if has_keys {
-        for (key, entry) in shard.table.logs_from(Key::default()).filter(|(_, entry)| entry.state.needs_version_5()) {
-            put_entry(&mut blocks.payload, key, &entry);
-            blocks.flush_if_full(FORFEITED_KEYS)?;
-        }
-    }
-    blocks.flush(FORFEITED_KEYS)
+    blocks.flush(PAST_FRACTIONS)
 }
 
 /// Loads the past fractions of one policy. Returns `false` if they do not fit it.
 pub(super) fn read_past_fractions(shard: &mut Shard, from: &mut Reader<'_>) -> Result<bool, DecodeError> {
     let policy = PolicyId(from.uint32("a policy ID")?);
     let fractions = (0..from.count(2)?).map(|_| get_fraction(from)).collect::<Result<Vec<_>, _>>()?;
-    Ok(shard.installed.restore_past_fractions(policy, &fractions))
+    Ok(shard.keys.installed.restore_past_fractions(policy, &fractions))
 }

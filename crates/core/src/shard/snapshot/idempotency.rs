@@ -38,7 +38,7 @@ fn write_section(blocks: &mut BlockWriter<'_>, shard: &Shard, section: u32) -> i
 /// shard's version has no such records.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
     let (from, is_owned) = (&mut Reader::strict(payload), section == OWNED_RECORDS);
-    let mut is_valid = shard.version >= if is_owned { ShardVersion::SHARES } else { ShardVersion::ESCROW };
+    let mut is_valid = shard.version() >= if is_owned { ShardVersion::SHARES } else { ShardVersion::ESCROW };
     while from.left() > 0 {
         is_valid &= !shard.records.put(Record::decode(from, is_owned)?);
     }

@@ -25,8 +25,9 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
     if lineage.ancestors.is_empty() {
         return Ok(());
     }
+    let sweep = &shard.keys.sweep;
     let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
-    out.push(flag(lineage.has_foreign_keys, FOREIGN_KEYS) | flag(lineage.has_foreign_resets, FOREIGN_RESETS));
+    out.push(flag(sweep.has_foreign_keys, FOREIGN_KEYS) | flag(sweep.has_foreign_resets, FOREIGN_RESETS));
     put_int(out, lineage.shares_records_until.0);
     put_uint(out, lineage.ancestors.len() as u64);
     for Ancestor { shard, range, until } in &lineage.ancestors {
@@ -45,16 +46,13 @@ pub(super) fn read(shard: &mut Shard, payload: &[u8]) -> Result<bool, DecodeErro
     let ancestors = (0..from.count(MIN_ANCESTOR_BYTES)?).map(|_| get_ancestor(from)).collect::<Result<Vec<_>, _>>()?;
     from.end()?;
     let ranges = ancestors.iter().map(|ancestor| ancestor.range).chain([shard.arc]);
-    let is_valid = shard.has_shares()
+    let is_valid = shard.keys.has_shares()
         && !ancestors.is_empty()
         && ancestors.is_sorted_by_key(|ancestor| ancestor.until)
         && ranges.is_sorted_by(|outer, inner| outer.contains(inner.start) && outer.contains(inner.end_inclusive));
-    shard.lineage = Lineage {
-        ancestors,
-        has_foreign_keys: flags & FOREIGN_KEYS != 0,
-        has_foreign_resets: flags & FOREIGN_RESETS != 0,
-        shares_records_until: until,
-    };
+    shard.lineage = Lineage { ancestors, shares_records_until: until };
+    shard.keys.sweep.has_foreign_keys = flags & FOREIGN_KEYS != 0;
+    shard.keys.sweep.has_foreign_resets = flags & FOREIGN_RESETS != 0;
     if crate::planted!(RestoredShardOwnsMovedKeys) {
         return Ok(is_valid);
     }

@@ -10,8 +10,8 @@
 //! ascending order, because each is validated against the earlier ones; the head and the policies take one block each.
 //!
 //! The format version is the shard's version. Format 3 adds a section that records it under a checksum, followed by
-//! those in [`escrow`], [`extended`] and [`idempotency`], and is read strictly: an unknown section or trailing field is
-//! an error. In formats 1 and 2, both are skipped.
+//! those in [`escrow`], [`past_options`], [`keys`] and [`idempotency`], and is read strictly: an unknown section or
+//! trailing field is an error. In formats 1 and 2, both are skipped.
 //!
 //! Format 4 leaves those sections as they are, so the first of them still says 3. It appends its version and its own
 //! sections, which lets release 0.2.0 verify a [backup](label_snapshot_for_backup). Format 5 does the same for 0.3.0.
@@ -28,10 +28,11 @@ mod block;
 mod capture;
 mod error;
 mod escrow;
-mod extended;
 mod fractions;
 mod idempotency;
+mod keys;
 mod lineage;
+mod past_options;
 mod plans;
 mod restore;
 mod sections;

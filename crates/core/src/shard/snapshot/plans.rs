@@ -6,19 +6,18 @@
 //! plan histories     = (policy:uint  plan history)*             see `shard::plan_codec`
 //! assignment head    = secret:16  cursor?
 //! assignments        = member*
-//! later keys         = entry*
 //! ```
 //!
-//! The sections of format 3 have the policies [as release 0.2.0 could store them](PolicyDef::at_version_3), and none of
-//! the keys that it could misread. These sections replace the former and add the latter.
+//! The sections of format 3 have the policies [as release 0.2.0 could store them](PolicyDef::at_version_3). These
+//! sections replace them.
 
 use std::io;
 
 use super::block::BlockWriter;
-use super::extended::write_past_options;
-use super::sections::{ASSIGNMENT_HEAD, ASSIGNMENTS, LATER_KEYS, LATER_OPTIONS, LATER_PAST_OPTIONS, PLAN_HISTORIES};
+use super::past_options::write_past_options;
+use super::sections::{ASSIGNMENT_HEAD, ASSIGNMENTS, LATER_OPTIONS, LATER_PAST_OPTIONS, PLAN_HISTORIES};
+use crate::codec::fields::{get_key, put_key};
 use crate::codec::options::{get_all_options, put_all_options};
-use crate::codec::state::{get_key, put_entry, put_key};
 use crate::codec::{DecodeError, Reader, put_optional};
 use crate::command::Assign;
 use crate::ids::PolicyId;
@@ -26,34 +25,15 @@ use crate::key::{Fingerprint, TableSecret};
 use crate::policy::PolicyDef;
 use crate::shard::Shard;
 use crate::shard::plan_codec::{get_member, get_plan_history, put_member, put_plan_history};
-use crate::table::{Entry, Key};
+use crate::table::Key;
 use crate::varint::put_uint;
 
-/// Decides which keys belong into the section of the later keys.
-pub(super) struct LaterKeys {
-    /// The policies under which a key may have a plan's numbers, in ascending order.
-    planned: Vec<PolicyId>,
-}
-
-impl LaterKeys {
-    pub(super) fn of(shard: &Shard) -> LaterKeys {
-        let policies = shard.policy_defs().iter().enumerate();
-        LaterKeys { planned: policies.filter(|(at, _)| shard.installed.is_planned(*at)).map(|(_, it)| it.id).collect() }
-    }
-
-    pub(super) fn contains(&self, key: Key, entry: &Entry<'_>) -> bool {
-        (entry.state.needs_version_4() || self.planned.binary_search(&key.policy).is_ok())
-            && !entry.state.needs_version_5()
-    }
-}
-
-/// Writes the sections. `keys` is `None` if there are no later keys.
-pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard, keys: Option<&LaterKeys>) -> io::Result<()> {
+pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     if shard.policy_defs().needs_version_4() {
         put_all_options(&mut blocks.payload, shard.policy_defs());
         blocks.flush(LATER_OPTIONS)?;
     }
-    let histories = shard.installed.histories().iter();
+    let histories = shard.keys.installed.histories().iter();
     let later = histories.clone().filter(|history| history.past.iter().any(|past| past.policy.needs_version_4()));
     write_past_options(blocks, LATER_PAST_OPTIONS, later, PolicyDef::clone)?;
     for history in histories.filter(|history| !history.plans.is_empty()) {
@@ -62,49 +42,43 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard, keys: Option<&L
         blocks.flush_if_full(PLAN_HISTORIES)?;
     }
     blocks.flush(PLAN_HISTORIES)?;
-    if let Some(secret) = shard.assignments.secret {
+    if let Some(secret) = shard.keys.assignments.secret {
         blocks.payload.extend_from_slice(&secret.0);
-        put_optional(&mut blocks.payload, shard.assignments.sweep_cursor, put_key);
+        put_optional(&mut blocks.payload, shard.keys.assignments.sweep_cursor, put_key);
         blocks.flush(ASSIGNMENT_HEAD)?;
     }
-    for (id, member) in shard.assignments.from(Key::default()) {
+    for (id, member) in shard.keys.assignments.from(Key::default()) {
         put_member(&mut blocks.payload, id.ring, member);
         blocks.flush_if_full(ASSIGNMENTS)?;
     }
-    blocks.flush(ASSIGNMENTS)?;
-    let Some(keys) = keys else { return Ok(()) };
-    for (key, entry) in shard.table.from(Key::default()).filter(|(key, entry)| keys.contains(*key, entry)) {
-        put_entry(&mut blocks.payload, key, &entry);
-        blocks.flush_if_full(LATER_KEYS)?;
-    }
-    blocks.flush(LATER_KEYS)
+    blocks.flush(ASSIGNMENTS)
 }
 
 /// Loads one block of a section other than the later past options and keys, strictly whatever the snapshot's label.
 /// Returns `false` if it contradicts the earlier sections.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
-    let (from, mut is_valid) = (&mut Reader::strict(payload), shard.has_shares());
+    let (from, mut is_valid) = (&mut Reader::strict(payload), shard.keys.has_shares());
     while from.left() > 0 {
         is_valid &= match section {
             LATER_OPTIONS => {
                 let policies = get_all_options(from, shard.policy_defs())?;
-                shard.installed.restore_options(policies)
+                shard.keys.installed.restore_options(policies)
             }
             PLAN_HISTORIES => {
                 let policy = PolicyId(from.uint32("a policy ID")?);
-                shard.installed.restore_plans(policy, get_plan_history(from)?, shard.stamp)
+                shard.keys.installed.restore_plans(policy, get_plan_history(from)?, shard.stamp())
             }
             ASSIGNMENT_HEAD => {
                 let (secret, cursor) = (TableSecret(from.array()?), from.optional(get_key)?);
-                shard.assignments.sweep_cursor = cursor;
-                shard.assignments.secret.replace(secret).is_none()
+                shard.keys.assignments.sweep_cursor = cursor;
+                shard.keys.assignments.secret.replace(secret).is_none()
             }
             _ => {
                 let (ring, member) = get_member(from)?;
                 let hash = |secret: TableSecret| secret.hash(Assign::POLICY, member.assignment.key.as_bytes());
-                let id = shard.assignments.secret.map(|secret| Fingerprint { table: hash(secret), ring });
-                id.filter(|id| shard.assignments.get(*id).is_none())
-                    .map(|id| shard.assignments.put(id, member))
+                let id = shard.keys.assignments.secret.map(|secret| Fingerprint { table: hash(secret), ring });
+                id.filter(|id| shard.keys.assignments.get(*id).is_none())
+                    .map(|id| shard.keys.assignments.put(id, member))
                     .is_some()
             }
         };

@@ -4,23 +4,23 @@ use std::io::Read;
 
 use super::block::{BlockReader, FIRST_STRICT_VERSION, FIRST_VERSION_WITH_CURRENT_DIGEST};
 use super::error::SnapshotError;
-use super::extended::{ExtendedKeys, read_past_options};
 use super::fractions::read_past_fractions;
+use super::keys::{OmittedKeys, read_key};
+use super::past_options::read_past_options;
 use super::sections::{
-    ASSIGNMENT_HEAD, ASSIGNMENTS, CALLER_FORFEITS, END, ESCROW, ESCROW_POLICIES, EXTENDED_KEYS, FINAL_VERSION,
-    FORFEITED_FRACTIONS, FORFEITED_KEYS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_KEYS, LATER_OPTIONS,
-    LATER_PAST_OPTIONS, LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS, PAST_FRACTIONS, PAST_OPTIONS, PLAN_HISTORIES,
+    ANNOTATED_KEYS, ASSIGNMENT_HEAD, ASSIGNMENTS, CALLER_FORFEITS, END, ESCROW, ESCROW_POLICIES, FINAL_VERSION,
+    FORFEITED_FRACTIONS, FORFEITED_KEYS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_OPTIONS, LATER_PAST_OPTIONS,
+    LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS, PAST_FRACTIONS, PAST_OPTIONS, PLAN_HISTORIES, PLANNED_KEYS,
     POLICIES, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
 };
 use super::{escrow, idempotency, lineage, plans};
-use crate::codec::state::{get_entry, get_key, get_position};
+use crate::codec::fields::{get_key, get_position};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::Digest;
-use crate::limit::EffectiveLimit;
 use crate::shard::Shard;
-use crate::shard::resets::Reset;
+use crate::shard::keys::resets::Reset;
 use crate::shard::session::Session;
-use crate::units::{Cost, Stamp};
+use crate::units::Stamp;
 use crate::version::ShardVersion;
 
 impl Shard {
@@ -51,7 +51,7 @@ impl Shard {
 pub(super) struct Restorer {
     shard: Option<Shard>,
     sessions: Vec<Session>,
-    extended: ExtendedKeys,
+    omitted: OmittedKeys,
     /// The lowest section number that may still appear.
     next_section: u32,
     /// A description of an inconsistency found so far, if any.
@@ -92,12 +92,12 @@ impl Restorer {
         };
         match section {
             POLICIES => match get_policies(from)? {
-                Some(installed) => shard.installed = installed,
+                Some(installed) => shard.keys.installed = installed,
                 None => self.inconsistency = Some("invalid policies"),
             },
             KEYS => {
                 while from.left() > 0 {
-                    if !read_key(shard, from, KEYS, &mut self.extended)? {
+                    if !read_key(shard, from, KEYS, &mut self.omitted)? {
                         self.inconsistency = Some("invalid keys");
                     }
                 }
@@ -106,7 +106,7 @@ impl Restorer {
                 while from.left() > 0 {
                     let key = get_key(from)?;
                     let at = get_position(from)?;
-                    shard.resets.put(key, Reset { at, until: Stamp(from.int()?) });
+                    shard.keys.restore_reset(key, Reset { at, until: Stamp(from.int()?) });
                 }
             }
             SESSIONS => {
@@ -133,7 +133,7 @@ impl Restorer {
                     self.inconsistency = Some("invalid policy options or escrow");
                 }
             }
-            PAST_OPTIONS | EXTENDED_KEYS | LATER_PAST_OPTIONS | LATER_KEYS | PAST_FRACTIONS | FORFEITED_KEYS => {
+            PAST_OPTIONS | ANNOTATED_KEYS | LATER_PAST_OPTIONS | PLANNED_KEYS | PAST_FRACTIONS | FORFEITED_KEYS => {
                 let version = match section {
                     FINAL_VERSION.. => ShardVersion::KEY_FORFEITS,
                     LATER_VERSION.. => ShardVersion::SHARES,
@@ -144,9 +144,9 @@ impl Restorer {
                     let fits = match section {
                         PAST_OPTIONS | LATER_PAST_OPTIONS => read_past_options(shard, from)?,
                         PAST_FRACTIONS => read_past_fractions(shard, from)?,
-                        _ => read_key(shard, from, section, &mut self.extended)?,
+                        _ => read_key(shard, from, section, &mut self.omitted)?,
                     };
-                    if !fits || shard.version < version {
+                    if !fits || shard.version() < version {
                         self.inconsistency = Some("invalid calendar windows, permits or overrides");
                     }
                 }
@@ -187,7 +187,7 @@ impl Restorer {
         if let Some(inconsistency) = self.inconsistency {
             return Err(SnapshotError::Inconsistent(inconsistency));
         }
-        if shard.version.get() < format {
+        if shard.version().get() < format {
             return Err(SnapshotError::Inconsistent("the shard's version is missing"));
         }
         for session in self.sessions {
@@ -195,51 +195,10 @@ impl Restorer {
                 return Err(SnapshotError::Inconsistent("invalid sessions"));
             }
         }
-        let computed = self.extended.subtract_from(shard.contents_digest(), &shard);
+        let computed = self.omitted.subtract_from(shard.contents_digest(), &shard);
         if format >= FIRST_VERSION_WITH_CURRENT_DIGEST && stored != computed {
             return Err(SnapshotError::Digest { said: stored, is: computed });
         }
         Ok(shard)
     }
-}
-
-/// Loads one key and its state from `section`. Returns `false` if the key is a duplicate, impossible in this shard, or
-/// in the wrong section.
-fn read_key(
-    shard: &mut Shard,
-    from: &mut Reader<'_>,
-    section: u32,
-    extended: &mut ExtendedKeys,
-) -> Result<bool, DecodeError> {
-    let (key, entry) = get_entry(from)?;
-    // A key of a deleted policy is valid, because it is swept before that ID can be reused. A key with an ID that was
-    // never installed would not be swept in time, so it is invalid.
-    if shard.table.has(key) || key.policy > shard.installed.highest() {
-        return Ok(false);
-    }
-    if entry.state.needs_version_5() != (section == FORFEITED_KEYS) {
-        return Ok(false);
-    }
-    if section < LATER_KEYS
-        && (entry.state.needs_version_4() || entry.state.is_extended() != (section == EXTENDED_KEYS))
-    {
-        return Ok(false);
-    }
-    if let Some(at) = shard.installed.find(key.policy) {
-        let assignment = shard.assignment(&shard.resolved(at, key, Cost::ZERO));
-        // A foreign key is never evaluated, and its assignment may be gone.
-        let is_possible = |policy| {
-            !shard.owns(key.fingerprint)
-                || entry.state.is_possible(&EffectiveLimit::of(policy, assignment).base(), shard.stamp)
-        };
-        if !shard.installed.policy_in(at, entry.generation).is_some_and(is_possible) {
-            return Ok(false);
-        }
-        shard.installed.count_key(at, entry.generation);
-    }
-    if section != KEYS {
-        extended.add(key, &entry);
-    }
-    shard.table.put(key, entry.generation, entry.state.into_owned());
-    Ok(true)
 }

@@ -5,16 +5,17 @@ use std::sync;
 use smallvec::SmallVec;
 
 use crate::caps;
+use crate::codec::fields::{get_bounds, get_key, get_position, put_bounds, put_key, put_position};
 use crate::codec::policy::{get_def, get_defs, put_def, put_defs};
-use crate::codec::state::{get_bounds, get_key, get_position, put_bounds, put_key, put_position};
 use crate::codec::{DecodeError, Reader, put_fixed, put_part};
 use crate::ids::{Index, PolicyId, Sequence, SessionId, ShardId};
 use crate::ring::HashRange;
 use crate::shard::Shard;
-use crate::shard::history::{NO_FORFEIT, PastGeneration, PolicyHistory};
+use crate::shard::forfeit::generation::{NO_FORFEIT, PastGeneration};
+use crate::shard::history::PolicyHistory;
 use crate::shard::installed::InstalledPolicies;
+use crate::shard::keys::sweep::{Round, Sweep};
 use crate::shard::session::{Frame, Session, Sessions};
-use crate::shard::sweep::{Round, Sweep};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
 
@@ -29,7 +30,7 @@ pub(super) const OPTIONS: u32 = 8;
 pub(super) const FORFEITS: u32 = 9;
 pub(super) const ESCROW: u32 = 10;
 pub(super) const PAST_OPTIONS: u32 = 11;
-pub(super) const EXTENDED_KEYS: u32 = 12;
+pub(super) const ANNOTATED_KEYS: u32 = 12;
 pub(super) const IDEMPOTENCY: u32 = 13;
 pub(super) const LATER_VERSION: u32 = 14;
 pub(super) const FORFEITED_FRACTIONS: u32 = 15;
@@ -41,7 +42,7 @@ pub(super) const LATER_PAST_OPTIONS: u32 = 20;
 pub(super) const PLAN_HISTORIES: u32 = 21;
 pub(super) const ASSIGNMENT_HEAD: u32 = 22;
 pub(super) const ASSIGNMENTS: u32 = 23;
-pub(super) const LATER_KEYS: u32 = 24;
+pub(super) const PLANNED_KEYS: u32 = 24;
 pub(super) const CALLER_FORFEITS: u32 = 25;
 pub(super) const FINAL_VERSION: u32 = 26;
 pub(super) const PAST_FRACTIONS: u32 = 27;
@@ -52,32 +53,32 @@ pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
     put_uint(out, shard.shard.0.into());
     put_fixed(out, shard.arc.start);
     put_fixed(out, shard.arc.end_inclusive);
-    put_int(out, shard.stamp.0);
-    put_part(out, |out| put_bounds(out, &shard.bounds));
+    put_int(out, shard.stamp().0);
+    put_part(out, |out| put_bounds(out, &shard.keys.bounds));
     put_uint(out, shard.sessions.next());
-    put_uint(out, shard.evicted);
-    for round in [&shard.sweep.keys, &shard.sweep.resets] {
+    put_uint(out, shard.keys.evicted);
+    for round in [&shard.keys.sweep.keys, &shard.keys.sweep.resets] {
         put_key(out, round.cursor);
         put_int(out, round.due.0);
         put_int(out, round.visited_due.0);
     }
-    put_uint(out, shard.sweep.credit);
-    put_uint(out, shard.sweep.peak_len);
+    put_uint(out, shard.keys.sweep.credit);
+    put_uint(out, shard.keys.sweep.peak_len);
 }
 
 pub(super) fn get_head(from: &mut Reader<'_>) -> Result<Shard, DecodeError> {
     let id = ShardId(from.uint32("a shard ID")?);
     let mut shard = Shard::new(id, HashRange { start: from.fixed()?, end_inclusive: from.fixed()? });
-    shard.stamp = Stamp(from.int()?);
-    if !(0..=caps::LONGEST_US).contains(&shard.stamp.0) {
+    shard.keys.stamp = Stamp(from.int()?);
+    if !(0..=caps::LONGEST_US).contains(&shard.stamp().0) {
         return Err(DecodeError::OutOfBounds("a stamp"));
     }
-    shard.bounds = from.record(get_bounds)?;
+    shard.keys.bounds = from.record(get_bounds)?;
     shard.sessions = Sessions::restored(id, get_count(from)?);
-    shard.evicted = get_count(from)?;
+    shard.keys.evicted = get_count(from)?;
     let mut round = || Ok(Round { cursor: get_key(from)?, due: Stamp(from.int()?), visited_due: Stamp(from.int()?) });
     let (keys, resets) = (round()?, round()?);
-    shard.sweep = Sweep { keys, resets, credit: from.uint()?, peak_len: from.uint()? };
+    shard.keys.sweep = Sweep { keys, resets, credit: from.uint()?, peak_len: from.uint()?, ..Sweep::default() };
     Ok(shard)
 }
 

@@ -19,14 +19,14 @@ fn with_key_of(policy: u32) -> Shard {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
     let algorithm = AlgorithmDef::FixedWindow { limit: 5, window: Micros(1_000) };
     let policies = vec![PolicyDef::new("p", algorithm).with_id(PolicyId(2))];
-    shard.installed.install(
+    shard.keys.installed.install(
         PolicyDefs::new(PolicyVersion(1), policies),
         &Default::default(),
         Position::default(),
         Stamp(0),
     );
     let key = Key { policy: PolicyId(policy), ..Key::default() };
-    shard.table.put(key, 0, State::FixedWindow { window: 0, used: 1 });
+    shard.keys.corrupt_table().put(key, 0, State::FixedWindow { window: 0, used: 1 });
     shard
 }
 
@@ -37,8 +37,10 @@ fn inconsistency(shard: &Shard, sections: &[u32]) -> Option<&'static str> {
         let mut payload = Vec::new();
         match section {
             HEAD => put_head(&mut payload, shard),
-            POLICIES => put_policies(&mut payload, &shard.installed),
-            KEYS => shard.table.from(Key::default()).for_each(|(key, entry)| put_entry(&mut payload, key, &entry)),
+            POLICIES => put_policies(&mut payload, &shard.keys.installed),
+            KEYS => {
+                shard.keys.table().from(Key::default()).for_each(|(key, entry)| put_entry(&mut payload, key, &entry))
+            }
             _ => {}
         }
         restorer.read(section, &mut Reader::new(&payload)).unwrap();
@@ -69,7 +71,7 @@ fn key_of_a_deleted_policy_is_accepted_but_not_of_a_future_one() {
 
 #[test]
 fn policy_id_above_the_recorded_highest_is_rejected() {
-    let installed = with_key_of(2).installed;
+    let installed = with_key_of(2).keys.installed;
     let restored =
         |id| InstalledPolicies::restored(installed.policies().clone(), installed.histories().to_vec(), PolicyId(id));
     assert!(restored(2).is_some());

@@ -85,6 +85,7 @@ fn flag(setting: &'static Setting) -> Arg {
         Kind::Whole(..) if setting.name.ends_with("_ms") => arg.value_name("DURATION"),
         Kind::Whole(..) => arg.value_name("NUMBER"),
         Kind::Word(_) => arg.value_name("WORD"),
+        Kind::Text(..) if setting.name == "http" => arg.value_name("ADDRESS"),
         Kind::Text(..) if setting.name == "data_dir" => arg.value_name("DIR"),
         Kind::Text(..) if setting.name.starts_with("tls.") => arg.value_name("FILE"),
         Kind::Text(..) => arg.value_name("TEXT"),

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, FromArgMatches as _, ValueEnum};
 use quorate_core::text::number::whole_in;
-use quorate_core::{GroupId, PolicyChange, ShardCommand, ShardEntry};
+use quorate_core::{CheckKind, GroupId, PolicyChange, ShardCommand, ShardEntry};
 use quorate_node::disk::RealDisk;
 use quorate_node::log::dump::{LogDump, Payload, decode_payload};
 use quorate_node::log::{Entry, EntryId, Marks};
@@ -253,14 +253,18 @@ fn count(entry: &ShardEntry) -> String {
 
 fn kind(command: &ShardCommand) -> &'static str {
     use ShardCommand as C;
+    if let Some(command) = command.as_check() {
+        return match command.kind() {
+            CheckKind::Check if command.check().peek => "peek",
+            CheckKind::Check => "check",
+            CheckKind::Reserve(_) => "reserve",
+            CheckKind::Lease(_) => "lease",
+        };
+    }
     match command {
         C::Tick => "tick",
-        C::Reserve { .. } | C::CheckWithLimits { ttl: Some(_), .. } => "reserve",
-        C::Check(check) | C::CheckWithLimits { check, .. } if check.peek => "peek",
-        C::Check(_) | C::CheckWithLimits { .. } => "check",
         C::Refund { .. } => "refund",
         C::Settle { .. } => "settle",
-        C::Lease { .. } => "lease",
         C::Adjust { .. } => "adjust",
         C::Renew { .. } => "renew",
         C::Reset { .. } | C::ResetAndCount { .. } => "reset",

@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use clap::{ArgMatches, Args, FromArgMatches as _};
 use quorate_core::text::number::whole_in;
-use quorate_node::backup::{Contents, Plan, Restored, planned, restore};
+use quorate_node::backup::{Contents, RestoreOptions, Restored, planned, restore};
 use quorate_node::disk::RealDisk;
 use quorate_node::identity::ClusterId;
 
@@ -81,7 +81,7 @@ enum RestoreError {
 pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let args = RestoreArgs::from_arg_matches(matches).map_err(Failure::usage)?;
     let contents = Contents::read(&args.files).map_err(failed)?;
-    let plan = Plan {
+    let plan = RestoreOptions {
         members: args.members,
         zones: args.zones,
         me: args.advertise,
@@ -149,7 +149,7 @@ fn running_peers<'a>(
 
 /// Asks for confirmation because other nodes of the new cluster are running. If this node has already run in that
 /// cluster, no backup contains the writes that it acknowledged since.
-fn confirm_restore(contents: &Contents, plan: &Plan, others: &[&str]) -> Result<(), ConfirmError> {
+fn confirm_restore(contents: &Contents, plan: &RestoreOptions, others: &[&str]) -> Result<(), ConfirmError> {
     print_notice(format!(
         "{} of the {} nodes of this cluster are already running ({}). Continue only if {} has never run in it: \
          otherwise the charges that it acknowledged are lost and may be granted again. If a node has lost its data \

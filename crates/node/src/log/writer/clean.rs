@@ -17,6 +17,7 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_client::task;
 use quorate_core::GroupId;
 
 use super::Writer;
@@ -130,7 +131,7 @@ impl Writer {
         // The segment may already have been removed while the writer waited for disk space.
         let Some(segment) = segment.filter(|segment| self.shared.segments.remove(*segment)) else { return Ok(()) };
         let shared = self.shared.clone();
-        self.unlinking = Some(tokio::spawn(async move {
+        self.unlinking = Some(task::spawn(async move {
             let unlink = shared.disk.run(move |files| {
                 files.remove(&segment.path())?;
                 files.sync_dir(DIR)

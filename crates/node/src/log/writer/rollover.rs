@@ -3,6 +3,8 @@
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
+use quorate_client::task;
+
 use super::{WriteHead, Writer};
 use crate::caps;
 use crate::disk::{Disk, File, ensure_free_space, ignore_not_found};
@@ -50,7 +52,7 @@ impl Writer {
 
     pub(super) fn prepare_spare(&mut self) {
         let (shared, size) = (self.shared.clone(), u64::from(self.shared.settings.segment_bytes));
-        self.spare = Some(tokio::spawn(async move {
+        self.spare = Some(task::spawn(async move {
             let spare = shared.try_spare(size, true).await;
             if let Err(error) = &spare {
                 let node = shared.identity.node.0;

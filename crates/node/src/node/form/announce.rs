@@ -9,6 +9,7 @@ use bytes::Bytes;
 use futures::StreamExt as _;
 use futures::future::ready;
 use futures::stream::FuturesUnordered;
+use quorate_client::task;
 use quorate_proto::v1::{self, peer_request::Kind};
 use tokio::time::sleep;
 
@@ -40,7 +41,7 @@ pub(super) async fn run(node: Weak<Node>) {
             for address in listed.clone() {
                 let (transport, announcement) = (Arc::clone(&node.env.newcomers), announcement.clone());
                 // A silent address must not delay the next round. The call's timeout bounds the number of these tasks.
-                tokio::spawn(async move { transport.announce(&address, announcement).await });
+                task::spawn(async move { transport.announce(&address, announcement).await });
             }
         }
         drop((node, member));

@@ -82,7 +82,7 @@ pub(super) async fn finish(node: &Arc<Node>) {
     if proposed.is_some_and(|genesis| genesis.ring_secret == state.ring_secret().0) {
         let detail = format!("nodes: {}, shards: {}", spec.nodes.len(), state.shards.len());
         let entry = Access::default().entry(Action::ClusterInit, state.name.clone(), detail, node.now());
-        record(node, v1::AuditEntry { principal: "initial_members".to_owned(), ..entry }).await;
+        record(node.clone(), v1::AuditEntry { principal: "initial_members".to_owned(), ..entry }).await;
     }
 }
 

@@ -30,6 +30,7 @@ use std::io;
 use std::sync::{Arc, Mutex};
 
 use futures::future::join_all;
+use quorate_client::task;
 use quorate_core::text::escape;
 use quorate_proto::v1;
 use tokio::time::{Instant, sleep};
@@ -115,7 +116,7 @@ pub(super) async fn run(node: Arc<Node>) {
     {
         return node.fail(failure);
     }
-    tokio::spawn(announce::run(Arc::downgrade(&node)));
+    task::spawn(announce::run(Arc::downgrade(&node)));
     bootstrap::finish(&node).await;
 }
 

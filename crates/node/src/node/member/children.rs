@@ -16,6 +16,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use openraft::storage::RaftSnapshotBuilder as _;
+use quorate_client::task;
 use quorate_core::{ShardId, Term};
 use tokio::time::Instant;
 
@@ -77,10 +78,10 @@ impl Member {
         let replica = self.start_replica(state, child, machine, files.clone(), last_active).await?;
         tracing::info!(node = self.identity().node.0, group = child.id.0, parent = split.parent.0, "started a child");
         if parent.is_some_and(|parent| parent.group().leadership().borrow().is_self) {
-            tokio::spawn(replica.group().clone().campaign_after(term));
+            task::spawn(replica.group().clone().campaign_after(term));
         }
         let member = Arc::clone(self);
-        tokio::spawn(async move {
+        task::spawn(async move {
             match first_snapshot.build_snapshot().await {
                 Ok(_) => member.release_child(split),
                 // A replica that has stopped writes no snapshot.

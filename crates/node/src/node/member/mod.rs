@@ -28,6 +28,7 @@ use std::sync::{Arc, Mutex};
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, join_all};
 use openraft::Config;
+use quorate_client::task;
 use quorate_core::{GroupId, Index, NodeId, ShardId};
 use quorate_proto::v1::peer_request::Kind;
 use tokio::sync::{Notify, watch};
@@ -185,10 +186,10 @@ impl Member {
         member.spawn_group_tasks(&member.control, initial_voters, || 0);
         member.start_replicas(began).await?;
         member.control.enable_elections();
-        tokio::spawn(Arc::clone(&member).reconcile_replicas());
-        tokio::spawn(Arc::clone(&member).await_control_recovery());
-        tokio::spawn(Arc::clone(&member).reconcile_voters());
-        tokio::spawn(Arc::clone(&member).monitor_disk());
+        task::spawn(Arc::clone(&member).reconcile_replicas());
+        task::spawn(Arc::clone(&member).await_control_recovery());
+        task::spawn(Arc::clone(&member).reconcile_voters());
+        task::spawn(Arc::clone(&member).monitor_disk());
         Ok(member)
     }
 
@@ -326,7 +327,7 @@ impl Member {
     /// Spawns a task that fails the node if the log fails.
     fn watch_log(self: &Arc<Self>) {
         let (member, mut failed) = (Arc::clone(self), self.log.failed());
-        tokio::spawn(async move {
+        task::spawn(async move {
             if let Ok(error) = failed.wait_for(Option::is_some).await.map(|error| error.clone()) {
                 member.fail(error.map(|error| error.to_string()).unwrap_or_default());
             }

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use quorate_client::task;
 use quorate_core::{GroupId, NodeId};
 use tokio::time::Instant;
 
@@ -51,7 +52,7 @@ impl Member {
     pub(super) fn spawn_snapshot_fetch(self: &Arc<Self>, shard: &ShardInfo, files: SnapshotFiles) {
         locked(&self.fetching_snapshots).insert(shard.id);
         let (member, id) = (Arc::clone(self), shard.id);
-        tokio::spawn(async move {
+        task::spawn(async move {
             let (me, log) = (member.identity().node, member.log.group(id.into()));
             let is_returning = member.state().shard(id).is_none_or(|shard| shard.moved);
             if is_returning {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use openraft::storage::RaftStateMachine;
+use quorate_client::task;
 use quorate_core::{GroupId, NodeId, ShardId, ShardVersion};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -109,7 +110,7 @@ impl Member {
         let group_log = self.log.group(shard.id.into());
         let (state, children) = (machine.shard(), machine.children());
         let (member, mut splits) = (Arc::downgrade(self), children.subscribe());
-        tokio::spawn(async move {
+        task::spawn(async move {
             while let (Ok(()), Some(member)) = (splits.changed().await, member.upgrade()) {
                 member.reconcile_now.notify_one();
             }
@@ -211,7 +212,7 @@ impl Member {
         M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
     {
         let (member, running, mut divergence) = (Arc::clone(self), group.clone(), group.divergence());
-        tokio::spawn(async move {
+        task::spawn(async move {
             tokio::select! {
                 problem = running.stopped() => if let Some(problem) = problem {
                     member.fail(format!("group {} failed: {problem}", running.id()));
@@ -220,7 +221,7 @@ impl Member {
             }
         });
         let (member, new_group) = (Arc::clone(self), group.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             if voters.first() != Some(&member.identity().node) {
                 tokio::time::sleep(caps::GROUP_INIT_TIMEOUT).await;
             }
@@ -234,7 +235,7 @@ impl Member {
         // All shards, and all replicas of a shard, fill their logs at about the same rate. An offset per group and node
         // staggers their snapshots, so that a majority is never busy with one at the same time.
         let stagger = min_log_bytes / 16 * ((u64::from(group.id().0) + 3 * self.identity().node.0) % 8);
-        tokio::spawn(
+        task::spawn(
             group
                 .clone()
                 .run_compaction(caps::SNAPSHOT_CHECK_INTERVAL, move || min_log_bytes.max(state_bytes()) + stagger),

@@ -3,6 +3,7 @@
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::Path;
 
+use quorate_client::task;
 use quorate_tls::{Tls, format_time};
 use tokio::signal::unix::Signal;
 
@@ -12,9 +13,9 @@ use crate::tls::NodeTls;
 pub(super) fn start_reloading(tls: &NodeTls, hangups: Signal) {
     if let Some(certificates) = tls.certificates() {
         log_state(tls);
-        tokio::spawn(certificates.clone().watch());
+        task::spawn(certificates.clone().watch());
     }
-    tokio::spawn(reload_on_hangup(tls.certificates().cloned(), hangups));
+    task::spawn(reload_on_hangup(tls.certificates().cloned(), hangups));
 }
 
 /// Logs a warning if every user may read the private key at `key`.

@@ -6,9 +6,10 @@
 //!           └─ failure ────────────────► transfer leaderships (best effort) ────────────────────────► Err
 //! ```
 //!
-//! SIGHUP reloads the TLS files.
+//! The HTTP API stops first, because its calls need the node. SIGHUP reloads the TLS files.
 
 mod certificates;
+mod http;
 mod logging;
 mod notify;
 
@@ -17,6 +18,7 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
+use quorate_client::task;
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::oneshot;
@@ -105,10 +107,14 @@ async fn serve(
         }
     };
     let mut stop_signal = std::pin::pin!(stop_signal);
-    let connection_limit = server::connection_limit(settings)?;
+    let connection_limits = http::ConnectionLimits::new(&config)?;
     let listener = listen_on("listen", settings.listen).await.map_err(|error| error.to_string())?;
     let metrics_listener = match settings.metrics.listen {
         Some(address) => Some(listen_on("metrics.listen", address).await.map_err(|error| error.to_string())?),
+        None => None,
+    };
+    let http_listener = match config.http {
+        Some(address) => Some(listen_on("http", address).await.map_err(|error| error.to_string())?),
         None => None,
     };
     let env = Environment::real(&settings.data_dir).await.map_err(|error| error.to_string())?;
@@ -124,9 +130,9 @@ async fn serve(
         "starting"
     );
     memory::warn_of_shortfall(settings, env.memory);
-    tokio::spawn(memory::release_freed());
+    task::spawn(memory::release_freed());
     let node = tokio::select! {
-        node = Node::start_with_config(config.clone(), env, tls) => node?,
+        node = Node::start_with_config(config.clone(), env, tls.clone()) => node?,
         // Startup can wait indefinitely for free disk space. No request has been answered yet, so it is safe to
         // abandon.
         () = &mut stop_signal => {
@@ -142,8 +148,10 @@ async fn serve(
         // Dropping the sender also stops the server.
         let _ = stopped.await;
     };
-    let mut server_task = tokio::spawn(node.serve(listener, connection_limit, stopped));
-    tokio::spawn(notify::report_stages(node.readiness.watch()));
+    let mut server_task = task::spawn(node.serve(listener, connection_limits.grpc, stopped));
+    let api =
+        http_listener.map(|listener| http::serve(listener, &node, settings, &tls, &connection_limits)).transpose()?;
+    task::spawn(notify::report_stages(node.readiness.watch()));
     let failed = tokio::select! {
         () = &mut stop_signal => None,
         () = node.drained() => None,
@@ -163,6 +171,9 @@ async fn serve(
         return Err(why);
     }
     tracing::info!("stopping");
+    if let Some(api) = api {
+        api.stop().await;
+    }
     let stopping = async {
         node.transfer_leaderships().await;
         drop(stop);
@@ -189,7 +200,7 @@ fn spawn_metrics(listener: TcpListener, began: Wall, node: Arc<OnceLock<Weak<Nod
             Stage::Ready => Some(server::Readiness::Ready),
             other => Some(server::Readiness::NotReady(other.to_string())),
         };
-    tokio::spawn(server::serve_metrics_and_probes(listener, render, readiness));
+    task::spawn(server::serve_metrics_and_probes(listener, render, readiness));
 }
 
 /// Binds `address`. `setting` names the setting that it came from, for error messages.

@@ -20,6 +20,7 @@ use openraft::errors::{ClientWriteError, Fatal};
 use openraft::impls::ProgressResponder;
 use openraft::storage::{RaftSnapshotBuilder as _, RaftStateMachine};
 use openraft::{Config, Raft};
+use quorate_client::task;
 use quorate_core::{GroupId, Index, Micros, NodeId, Term};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
@@ -158,9 +159,9 @@ where
         }
         let recoveries = peers.recoveries();
         let raft = Raft::new(me, config, peers, storage, machine).await.map_err(|error| start_error(&error))?;
-        tokio::spawn(recoveries.resume_replication(raft.clone()));
+        task::spawn(recoveries.resume_replication(raft.clone()));
         let (sender, leadership) = watch::channel(Leadership::default());
-        tokio::spawn(watch_leadership(me, raft.clone(), sender));
+        task::spawn(watch_leadership(me, raft.clone(), sender));
         let (may_campaign, divergence) = (Arc::new(AtomicBool::new(!has_history)), watch::Sender::default());
         let handover = Handover::default();
         let group = Group {
@@ -178,7 +179,7 @@ where
             divergence,
         };
         let watched = group.clone();
-        tokio::spawn(async move { watched.run_failover(&*transport).await });
+        task::spawn(async move { watched.run_failover(&*transport).await });
         Ok(group)
     }
 
@@ -187,7 +188,7 @@ where
     pub fn enable_elections(&self) {
         let Some(until) = self.no_votes_until else { return };
         let group = self.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             sleep_until(until).await;
             group.allow_elections(true);
         });

@@ -31,6 +31,7 @@ use std::sync::{Arc, MutexGuard};
 
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt};
+use quorate_client::task;
 use quorate_core::GroupId;
 
 pub(super) use current::current_snapshot;
@@ -143,7 +144,7 @@ impl SnapshotFiles {
     ) -> io::Result<SnapshotHandle> {
         let this = self.clone();
         // Run in a separate task, so that a partial file is removed even if the caller's future is dropped.
-        let received = tokio::spawn(async move { this.write_received(meta, length, chunks).await });
+        let received = task::spawn(async move { this.write_received(meta, length, chunks).await });
         let received = received.await.map_err(io::Error::other)?;
         if received.as_ref().is_err_and(is_out_of_space) {
             // Delay the error, because the sender retries immediately and the disk would still be full.

@@ -34,7 +34,7 @@ use tower::{Service, ServiceExt as _};
 
 use super::connections::Caller;
 use super::memory_budget::{self, EXCHANGE_PATH, FRAMES_PATH};
-use super::per_address::Share;
+use super::per_address::Allotment;
 use crate::caps;
 
 /// Answers the frames of one connection.
@@ -59,8 +59,8 @@ pub(crate) trait FrameHandler<Frame = v1::Frame, Answer = v1::FrameAnswer>: Send
 pub(crate) struct Upgrade<Frame = v1::Frame, Answer = v1::FrameAnswer> {
     /// The extensions of the request, which identify the caller's memory budget.
     pub(crate) call: Extensions,
-    /// Creates the connection's handler, given a share of that budget.
-    pub(crate) handler: Arc<dyn Fn(Share) -> Box<dyn FrameHandler<Frame, Answer>> + Send + Sync>,
+    /// Creates the connection's handler, given an allotment of that budget.
+    pub(crate) handler: Arc<dyn Fn(Allotment) -> Box<dyn FrameHandler<Frame, Answer>> + Send + Sync>,
 }
 
 impl<Frame: Clone + 'static, Answer: Clone + 'static> Upgrade<Frame, Answer> {
@@ -145,8 +145,8 @@ async fn upgrade<
 ) -> Result<(), CloseReason> {
     let (response, call) = response.into_parts();
     let upgrade = response.extensions.get::<Upgrade<Frame, Answer>>();
-    let share = || memory_budget::share(&upgrade?.call);
-    let (Some(upgrade), Some(answers), Some(buffers)) = (upgrade, share(), share()) else {
+    let allotment = || memory_budget::allotment(&upgrade?.call);
+    let (Some(upgrade), Some(answers), Some(buffers)) = (upgrade, allotment(), allotment()) else {
         let refusal = Status::from_header_map(&response.headers);
         return Err(refusal.unwrap_or_else(|| Status::unimplemented("this server accepts only gRPC")).into());
     };
@@ -161,7 +161,7 @@ async fn upgrade<
 struct OpenConnection<Frame, Answer> {
     handler: Box<dyn FrameHandler<Frame, Answer>>,
     /// The bytes reserved for the connection's buffers.
-    buffers: Share,
+    buffers: Allotment,
     /// Resolves when the connection's certificate is no longer accepted.
     ended: BoxFuture<'static, Status>,
     /// Keeps the polls for refusals off the path of every frame.

@@ -106,7 +106,7 @@ impl Server {
     }
 
     fn holds_less_than(&self, bytes: usize) -> bool {
-        self.budget.empty_share(ADDRESS).resize(BUDGET_BYTES / 2 - bytes + 1)
+        self.budget.empty_allotment(ADDRESS).resize(BUDGET_BYTES / 2 - bytes + 1)
     }
 }
 

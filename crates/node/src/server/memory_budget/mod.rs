@@ -12,8 +12,8 @@
 //!
 //! ```text
 //!  HTTP/2 ─► request bytes ─► this layer: complete? ─► tonic decodes ─► the service
-//!    ▲                          └─ not yet: reserved in the sender's share   │
-//!    └─ response bytes ◄── this layer: reserved in that share until sent ◄───┘
+//!    ▲                          └─ not yet: reserved in the sender's allotment   │
+//!    └─ response bytes ◄── this layer: reserved in that allotment until sent ◄───┘
 //! ```
 
 use std::collections::VecDeque;
@@ -34,7 +34,7 @@ use tower::Service;
 
 use super::authorizer::Authorizer;
 use super::connections::Caller;
-use super::per_address::{PerAddressBudget, Share};
+use super::per_address::{Allotment, PerAddressBudget};
 use crate::caps;
 use crate::mutex::locked;
 
@@ -116,9 +116,9 @@ where
             claims_privilege && self.privileges.as_ref().is_none_or(|only| only.is_privileged(&request));
         let (from, budget) =
             (remote_address(request.extensions()), if is_privileged { &self.privileged } else { &self.common });
-        let mut share = budget.empty_share(from);
+        let mut allotment = budget.empty_allotment(from);
         let slot_permits = request.extensions().get::<Caller>().is_none_or(|caller| caller.may_call(is_privileged));
-        let taken = if slot_permits { reserve(&mut share, min_bytes) } else { Err(connection_limit_reached()) };
+        let taken = if slot_permits { reserve(&mut allotment, min_bytes) } else { Err(connection_limit_reached()) };
         if let Err(refused) = taken {
             let caller = request.extensions().get::<Caller>().cloned();
             return async move {
@@ -132,20 +132,20 @@ where
             .boxed();
         }
         request.extensions_mut().insert(budget.clone());
-        let call = Arc::new(Mutex::new(CallBytes { share, min_bytes, unsent: 0 }));
-        let share = budget.empty_share(from);
+        let call = Arc::new(Mutex::new(CallBytes { allotment, min_bytes, unsent: 0 }));
+        let allotment = budget.empty_allotment(from);
         let response = self.services.call(request.map(|body| match is_stream {
-            true => Body::new(StreamingBody { body, message: MessageProgress::default(), longest: 0, share }),
-            false => Body::new(UnaryBody { body, chunks: VecDeque::new(), received: 0, is_complete: false, share }),
+            true => Body::new(StreamingBody { body, message: MessageProgress::default(), longest: 0, allotment }),
+            false => Body::new(UnaryBody { body, chunks: VecDeque::new(), received: 0, is_complete: false, allotment }),
         }));
         async move { Ok(response.await?.map(|body| Body::new(ResponseBody { body, call }))) }.boxed()
     }
 }
 
-/// Returns an empty share of the caller's memory budget, in which a handler can reserve bytes for its responses.
+/// Returns an empty allotment of the caller's memory budget, in which a handler can reserve bytes for its responses.
 /// Returns `None` if the request did not pass through [`MemoryBudget`].
-pub(crate) fn share(call: &Extensions) -> Option<Share> {
-    call.get::<PerAddressBudget>().map(|budget| budget.empty_share(remote_address(call)))
+pub(crate) fn allotment(call: &Extensions) -> Option<Allotment> {
+    call.get::<PerAddressBudget>().map(|budget| budget.empty_allotment(remote_address(call)))
 }
 
 /// Returns the address that a request came from, or the unspecified address if it is unknown.
@@ -160,21 +160,21 @@ fn connection_limit_reached() -> Status {
     )
 }
 
-/// Resizes `share` to `bytes`, or fails if that exceeds the budget.
-pub(super) fn reserve(share: &mut Share, bytes: usize) -> Result<(), Status> {
+/// Resizes `allotment` to `bytes`, or fails if that exceeds the budget.
+pub(super) fn reserve(allotment: &mut Allotment, bytes: usize) -> Result<(), Status> {
     let refused = || {
         Status::resource_exhausted(
             "call refused: open calls, partial requests and unread responses have exhausted the per-address memory \
             budget; reduce concurrency, or ask another node",
         )
     };
-    share.resize(bytes).then_some(()).ok_or_else(refused)
+    allotment.resize(bytes).then_some(()).ok_or_else(refused)
 }
 
 /// The bytes reserved for one call, until its whole response has been sent.
 #[derive(Debug)]
 struct CallBytes {
-    share: Share,
+    allotment: Allotment,
     /// The fewest bytes to reserve: the base size, or the size of the longest response message if that is larger,
     /// because tonic keeps its buffer until the response ends.
     min_bytes: usize,
@@ -186,7 +186,7 @@ impl CallBytes {
     /// Reserves `bytes` more bytes of response, or fails if they exceed the budget.
     fn reserve_response(&mut self, bytes: usize) -> Result<(), Status> {
         self.min_bytes = self.min_bytes.max(bytes);
-        reserve(&mut self.share, self.min_bytes.max(self.unsent + bytes))?;
+        reserve(&mut self.allotment, self.min_bytes.max(self.unsent + bytes))?;
         self.unsent += bytes;
         Ok(())
     }
@@ -194,7 +194,7 @@ impl CallBytes {
     /// Releases `bytes` bytes of response that have been sent.
     fn release_sent(&mut self, bytes: usize) {
         self.unsent -= bytes;
-        self.share.resize(self.min_bytes.max(self.unsent));
+        self.allotment.resize(self.min_bytes.max(self.unsent));
     }
 }
 
@@ -262,7 +262,7 @@ struct UnaryBody {
     chunks: VecDeque<Vec<u8>>,
     received: usize,
     is_complete: bool,
-    share: Share,
+    allotment: Allotment,
 }
 
 impl UnaryBody {
@@ -293,7 +293,7 @@ impl HttpBody for UnaryBody {
                             format!("the request is too long: the limit is {} bytes", caps::MAX_MESSAGE_BYTES);
                         return Poll::Ready(Some(Err(Status::out_of_range(message))));
                     }
-                    reserve(&mut this.share, this.received)?;
+                    reserve(&mut this.allotment, this.received)?;
                     this.buffer(data);
                 }
                 None => this.is_complete = true,
@@ -309,7 +309,7 @@ struct StreamingBody {
     message: MessageProgress,
     /// The largest number of bytes seen of any partial message. tonic keeps a buffer of that size for later messages.
     longest: usize,
-    share: Share,
+    allotment: Allotment,
 }
 
 impl HttpBody for StreamingBody {
@@ -322,7 +322,7 @@ impl HttpBody for StreamingBody {
         if let Some(data) = frame.as_ref().and_then(Frame::data_ref) {
             this.message.advance(data);
             this.longest = this.longest.max(this.message.received);
-            reserve(&mut this.share, this.longest)?;
+            reserve(&mut this.allotment, this.longest)?;
         }
         Poll::Ready(frame.map(Ok))
     }

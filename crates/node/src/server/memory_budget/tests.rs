@@ -57,9 +57,9 @@ async fn nodes_and_operators_are_served_when_the_client_budget_is_exhausted() {
 
 #[tokio::test]
 async fn small_frames_of_a_unary_request_are_merged() {
-    let share = PerAddressBudget::new(1_000).empty_share(Ipv6Addr::LOCALHOST.into());
+    let allotment = PerAddressBudget::new(1_000).empty_allotment(Ipv6Addr::LOCALHOST.into());
     let body = Body::new(Trickle((0..200).rev().collect()));
-    let mut unary = UnaryBody { body, chunks: VecDeque::new(), received: 0, is_complete: false, share };
+    let mut unary = UnaryBody { body, chunks: VecDeque::new(), received: 0, is_complete: false, allotment };
     let whole = poll_fn(|context| Pin::new(&mut unary).poll_frame(context)).await.unwrap().unwrap();
     assert_eq!(whole.into_data().unwrap(), (0..200).collect::<Vec<u8>>());
     assert!(poll_fn(|context| Pin::new(&mut unary).poll_frame(context)).await.is_none());

@@ -5,6 +5,7 @@
 
 use std::sync::{Arc, Weak};
 
+use quorate_client::task;
 use quorate_proto::v1::AuditEntry;
 use quorate_proto::v1::control_reply::Reply;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -18,12 +19,12 @@ use crate::caps;
 use crate::control::audit::without_credentials;
 use crate::control::{ControlCommand, ControlState, Feature};
 
-fn has_audit_log(cluster: &impl Cluster) -> bool {
+fn has_audit_log(cluster: &dyn Cluster) -> bool {
     cluster.state().is_some_and(|state| Feature::AUDIT.ensure_allowed(state.cluster_version).is_ok())
 }
 
 /// Attaches `entry` to `command`, if the cluster version allows that.
-pub(super) fn attach(cluster: &impl Cluster, command: ControlCommand, entry: &AuditEntry) -> ControlCommand {
+pub(super) fn attach(cluster: &dyn Cluster, command: ControlCommand, entry: &AuditEntry) -> ControlCommand {
     let allows = |feature: Feature| cluster.state().is_some_and(|state| state.cluster_version >= feature.version());
     if !allows(Feature::AUDIT) {
         return command;
@@ -34,7 +35,7 @@ pub(super) fn attach(cluster: &impl Cluster, command: ControlCommand, entry: &Au
 
 /// Like [`commit_command`], together with the command's audit entry.
 pub(crate) async fn commit_audited(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     command: ControlCommand,
     entry: &AuditEntry,
     idempotent: bool,
@@ -47,10 +48,10 @@ pub(crate) async fn commit_audited(
 
 /// Records an action that is not a control command. Waits at most [`caps::AUDIT_COMMIT_TIMEOUT`]. The commit goes on in
 /// the background after that, or if the caller disconnects, so that the entry outlasts an election.
-pub(crate) async fn record(cluster: &Arc<impl Cluster>, entry: AuditEntry) {
+pub(crate) async fn record(cluster: Arc<dyn Cluster>, entry: AuditEntry) {
     log_entry(&entry);
-    let cluster = Arc::downgrade(cluster);
-    let commit = tokio::spawn(async move {
+    let cluster = Arc::downgrade(&cluster);
+    let commit = task::spawn(async move {
         let action = entry.action.clone();
         if timeout(caps::AUDIT_RETRY_TIMEOUT, append(&cluster, vec![entry])).await.is_err() {
             tracing::warn!(action, "an audit entry may be only in this log, because the control group is unavailable");
@@ -80,7 +81,7 @@ impl PendingEntry {
     /// `unconfirmed` means that it may have happened.
     pub(super) async fn finish(
         mut self,
-        cluster: &Arc<impl Cluster>,
+        cluster: Arc<dyn Cluster>,
         outcome: Result<(), Status>,
         unconfirmed: Code,
     ) -> Result<(), Status> {
@@ -109,7 +110,7 @@ fn with_unknown_outcome(mut entry: AuditEntry) -> AuditEntry {
 }
 
 /// Appends `entries` to the audit log, if the cluster has one. Retries until that is confirmed or the node is gone.
-async fn append(cluster: &Weak<impl Cluster>, entries: Vec<AuditEntry>) {
+async fn append(cluster: &Weak<dyn Cluster>, entries: Vec<AuditEntry>) {
     let command = ControlCommand::AppendAudit(entries.into_iter().map(without_credentials).collect());
     while let Some(cluster) = cluster.upgrade().filter(|cluster| has_audit_log(&**cluster)) {
         let deadline = Instant::now() + caps::FORWARD_TIMEOUT;
@@ -123,7 +124,7 @@ async fn append(cluster: &Weak<impl Cluster>, entries: Vec<AuditEntry>) {
 
 /// Commits the entries that calls queue in `gate`, until the node is gone. Each commit is a write on every node, so
 /// they are paced: a burst goes out at once, and a steady stream in one batch per interval.
-pub(crate) async fn write_audit_log<C: Cluster>(cluster: Weak<C>, gate: Gate) {
+pub(crate) async fn write_audit_log(cluster: Weak<dyn Cluster>, gate: Gate) {
     let burst = caps::AUDIT_COMMIT_INTERVAL * caps::AUDIT_COMMIT_BURST;
     let mut paid_until = Instant::now();
     loop {
@@ -139,7 +140,7 @@ pub(crate) async fn write_audit_log<C: Cluster>(cluster: Weak<C>, gate: Gate) {
 }
 
 /// Waits briefly until every reachable node has applied the newest audit entry that any of them had at the first poll.
-pub(super) async fn wait_for_all_nodes(cluster: &impl Cluster, state: &ControlState) {
+pub(super) async fn wait_for_all_nodes(cluster: &dyn Cluster, state: &ControlState) {
     let all_applied = async {
         let mut target = None;
         loop {

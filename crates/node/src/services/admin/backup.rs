@@ -21,6 +21,7 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use futures::stream::{BoxStream, unfold};
 use quorate_backup::{Group, Head, Writer};
+use quorate_client::task;
 use quorate_core::{GroupId, HashRange, Index, NodeId, Term, label_snapshot_for_backup, snapshot_range};
 use quorate_proto::v1;
 use tokio::sync::mpsc;
@@ -33,7 +34,7 @@ use crate::caps;
 use crate::control::{ControlState, ShardInfo};
 use crate::raft::messages::Message;
 use crate::raft::types::SnapshotMeta;
-use crate::server::per_address::Share;
+use crate::server::per_address::Allotment;
 use crate::services::errors::JOINING;
 use crate::transport::{CallError, SnapshotOut};
 
@@ -72,9 +73,9 @@ enum NoSnapshot {
 
 /// Starts a backup and returns its stream, which holds `slot` until it is dropped. The backup is produced only as fast
 /// as the caller reads it. `quorum_timeout` limits the wait for a group whose quorum does not respond.
-pub(super) fn save<C: Cluster>(cluster: Arc<C>, quorum_timeout: Duration, slot: Share) -> BackupStream {
+pub(super) fn save(cluster: Arc<dyn Cluster>, quorum_timeout: Duration, slot: Allotment) -> BackupStream {
     let (out, chunks) = mpsc::channel(caps::BACKUP_BUFFERED_CHUNKS);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let written = tokio::select! {
             biased;
             () = out.closed() => Err(Aborted::Canceled),
@@ -93,7 +94,7 @@ pub(super) fn save<C: Cluster>(cluster: Arc<C>, quorum_timeout: Duration, slot: 
     unfold((chunks, slot), |(mut chunks, slot)| async move { Some((chunks.recv().await?, (chunks, slot))) }).boxed()
 }
 
-async fn write(cluster: &impl Cluster, out: &ChunkSender, quorum_timeout: Duration) -> Result<(), Aborted> {
+async fn write(cluster: &dyn Cluster, out: &ChunkSender, quorum_timeout: Duration) -> Result<(), Aborted> {
     let state = cluster.state().ok_or_else(|| Status::unavailable(JOINING))?;
     let head = Head {
         cluster_id: state.cluster_id,
@@ -131,7 +132,7 @@ async fn write(cluster: &impl Cluster, out: &ChunkSender, quorum_timeout: Durati
 }
 
 /// Returns the shard whose range begins at `start`. If a split has just created it, this node may have yet to hear of it.
-async fn shard_starting_at(cluster: &impl Cluster, start: u64, timeout: Duration) -> Result<ShardInfo, Status> {
+async fn shard_starting_at(cluster: &dyn Cluster, start: u64, timeout: Duration) -> Result<ShardInfo, Status> {
     let deadline = Instant::now() + timeout;
     loop {
         let state = cluster.state().ok_or_else(|| Status::unavailable(JOINING))?;
@@ -195,7 +196,7 @@ async fn send(out: &ChunkSender, piece: Vec<u8>) -> Result<(), Aborted> {
 /// Returns a snapshot of `group` that contains everything answered before this call. Retries until there is one or a
 /// timeout expires.
 async fn covering_snapshot(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     state: &ControlState,
     group: GroupId,
     quorum_timeout: Duration,
@@ -237,7 +238,7 @@ async fn covering_snapshot(
 /// Queries all nodes, and returns the last index of the longest log in a quorum of `group`, with the voters that
 /// responded (the leader first).
 async fn query_quorum(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     state: &ControlState,
     group: GroupId,
 ) -> Result<(Index, Vec<NodeId>), NoSnapshot> {
@@ -276,7 +277,7 @@ fn longest(mut reported: Vec<(NodeId, v1::ReplicaStatus)>) -> Result<(Index, Vec
 
 /// Asks each of `holders` in turn for a snapshot that covers `at_least`. Returns the first snapshot, or the last error.
 async fn fetch(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     group: GroupId,
     at_least: Index,
     holders: &[NodeId],

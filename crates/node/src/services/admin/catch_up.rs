@@ -21,7 +21,7 @@ const UNCONFIRMED: &str = "cannot confirm that the credentials are not revoked, 
 
 /// Prepares a read: tries for up to `limit` to catch up, so that the caller reads what it wrote through another node.
 /// Fails only if that shows the caller to be revoked.
-pub(crate) async fn before_read(cluster: &impl Cluster, access: &Access, limit: Duration) -> Result<(), Status> {
+pub(crate) async fn before_read(cluster: &dyn Cluster, access: &Access, limit: Duration) -> Result<(), Status> {
     // A node that cannot catch up answers from the state that it has.
     if access.is_authenticated() && cluster.is_starting() {
         let _ = timeout(limit, catch_up(cluster)).await;
@@ -32,7 +32,7 @@ pub(crate) async fn before_read(cluster: &impl Cluster, access: &Access, limit: 
 }
 
 /// Prepares a change: fails unless the control group confirms within `limit` that the caller is not revoked.
-pub(crate) async fn before_change(cluster: &impl Cluster, access: &Access, limit: Duration) -> Result<(), Status> {
+pub(crate) async fn before_change(cluster: &dyn Cluster, access: &Access, limit: Duration) -> Result<(), Status> {
     if access.is_authenticated() {
         timeout(limit.min(caps::CONFIRM_TIMEOUT), catch_up(cluster))
             .await
@@ -41,13 +41,13 @@ pub(crate) async fn before_change(cluster: &impl Cluster, access: &Access, limit
     access.ensure_still_valid()
 }
 
-async fn catch_up(cluster: &impl Cluster) {
+async fn catch_up(cluster: &dyn Cluster) {
     while try_catch_up(cluster).await.is_none() {
         sleep(caps::ADMIN_RETRY_DELAY).await;
     }
 }
 
-async fn try_catch_up(cluster: &impl Cluster) -> Option<()> {
+async fn try_catch_up(cluster: &dyn Cluster) -> Option<()> {
     let leader = cluster.leadership().leader?;
     if Some(leader) == cluster.me() {
         return cluster.confirm_leadership().await.then_some(());
@@ -62,7 +62,7 @@ async fn try_catch_up(cluster: &impl Cluster) -> Option<()> {
 }
 
 /// Returns the leader's answer to a node that catches up, or `None` if this node does not lead the control group.
-pub(in crate::services) async fn answer(cluster: &impl Cluster) -> Option<Bytes> {
+pub(in crate::services) async fn answer(cluster: &dyn Cluster) -> Option<Bytes> {
     if !cluster.confirm_leadership().await {
         return None;
     }

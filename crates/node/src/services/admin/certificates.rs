@@ -62,7 +62,7 @@ impl<C: Cluster> certificates_server::Certificates for Admin<C> {
 }
 
 /// Fails if a reachable node of the cluster presents `key`.
-async fn ensure_no_node_uses(cluster: &impl Cluster, state: &ControlState, key: KeyFingerprint) -> Result<(), Status> {
+async fn ensure_no_node_uses(cluster: &dyn Cluster, state: &ControlState, key: KeyFingerprint) -> Result<(), Status> {
     let uses_key = |status: &v1::NodeStatus| {
         status.security.as_ref().is_some_and(|security| security.certificate_fingerprint == key.as_bytes())
     };

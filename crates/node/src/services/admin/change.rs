@@ -136,7 +136,7 @@ fn refused(kind: RefusalKind, message: String) -> Status {
 
 /// Commits a policy change with its audit `entry`, and waits until every shard enforces it or the timeout expires.
 pub(super) async fn put_policies(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     put: PutPolicies,
     entry: v1::AuditEntry,
     timeout: Duration,
@@ -168,7 +168,7 @@ fn log_change(entry: v1::AuditEntry, done: &v1::PolicyApplyResponse) {
 /// Commits a command in the control group, retrying across leader changes until `deadline`, and returns the reply. A
 /// refusal becomes an error. An attempt with an unknown outcome is retried only if the command is `idempotent`.
 pub(crate) async fn commit_command(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     command: &ControlCommand,
     idempotent: bool,
     deadline: Instant,
@@ -240,7 +240,7 @@ impl ForwardError {
 }
 
 /// Proposes a command once: locally if this node leads the control group, and otherwise by forwarding it to the leader.
-pub(crate) async fn propose(cluster: &impl Cluster, command: &ControlCommand) -> Result<Reply, ForwardError> {
+pub(crate) async fn propose(cluster: &dyn Cluster, command: &ControlCommand) -> Result<Reply, ForwardError> {
     // An older leader could not decode the command, so it could not name the remedy.
     if let Some(Err(disabled)) = cluster.state().map(|state| command.ensure_allowed(state.cluster_version)) {
         let message = disabled.to_string();
@@ -260,7 +260,7 @@ pub(crate) async fn propose(cluster: &impl Cluster, command: &ControlCommand) ->
 }
 
 /// Waits until every shard's leader has applied policy `version`.
-async fn wait_until_enforced(cluster: &impl Cluster, version: PolicyVersion, deadline: Instant) -> Result<(), Status> {
+async fn wait_until_enforced(cluster: &dyn Cluster, version: PolicyVersion, deadline: Instant) -> Result<(), Status> {
     wait_for_shards(cluster, version, deadline).await.map_err(|lagging| {
         unfinished(format!(
             "the policies were committed as {version}, but these shards do not enforce them yet: {lagging}; they will once \
@@ -291,7 +291,7 @@ impl fmt::Display for LaggingShards {
 /// Waits until every shard has a leader that has applied policy `version`. At `deadline`, fails with the shards that
 /// still lag.
 pub(crate) async fn wait_for_shards(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     version: PolicyVersion,
     deadline: Instant,
 ) -> Result<(), LaggingShards> {

@@ -13,7 +13,7 @@ use tonic::{Code, Status};
 use super::audit::commit_audited;
 use super::change::{commit_command, unknown_outcome};
 use super::cluster::Cluster;
-use super::status::cluster_status;
+use super::status::query_status;
 use crate::caps;
 use crate::control::command::node_from_wire;
 use crate::control::{ControlCommand, ControlState};
@@ -21,7 +21,7 @@ use crate::transport::CallError;
 
 /// Starts the removal of a node, or cancels it if `undo` is set.
 pub(super) async fn remove(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     request: v1::NodeRemoveRequest,
     entry: &v1::AuditEntry,
     timeout: Duration,
@@ -33,7 +33,7 @@ pub(super) async fn remove(
 
 /// Starts to move one replica of a shard to another node.
 pub(super) async fn move_shard(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     state: &ControlState,
     request: &v1::ShardMoveRequest,
     entry: &v1::AuditEntry,
@@ -55,7 +55,7 @@ pub(super) async fn move_shard(
         return Err(Status::invalid_argument(format!("the target, {to}, already holds a replica of {shard}")));
     }
     // A move to an unreachable node would stay in progress until the node returns, and would block other moves.
-    if !is_move_back && let Some(problem) = unreachable(&cluster_status(cluster).await, to) {
+    if !is_move_back && let Some(problem) = unreachable(&query_status(cluster).await, to) {
         return Err(Status::failed_precondition(format!(
             "cannot move the replica of {shard}: {to} is unreachable ({problem}); start it first"
         )));
@@ -71,9 +71,9 @@ fn unreachable(status: &v1::ClusterStatusResponse, node: NodeId) -> Option<Strin
 }
 
 /// Handles a request to transfer a group's leadership to another voter.
-pub(super) async fn transfer(cluster: &impl Cluster, request: &v1::LeaderTransferRequest) -> Result<(), Status> {
+pub(super) async fn transfer(cluster: &dyn Cluster, request: &v1::LeaderTransferRequest) -> Result<(), Status> {
     let (group, to) = (GroupId(request.shard), NodeId(request.to));
-    let status = cluster_status(cluster).await;
+    let status = query_status(cluster).await;
     let Some(group_status) = status.control.iter().chain(&status.shards).find(|shard| shard.id == request.shard) else {
         return Err(Status::not_found(format!("there is no shard {}", request.shard)));
     };
@@ -115,7 +115,7 @@ pub(crate) enum LeaderCallError {
 
 /// Asks `leader`, which may be this node, to transfer the leadership of `group` to `to`.
 pub(crate) async fn transfer_leadership(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     group: GroupId,
     leader: NodeId,
     to: NodeId,
@@ -129,7 +129,7 @@ pub(crate) async fn transfer_leadership(
 /// Asks `leader`, which may be this node, to change the shard's membership to `replicas`. Returns whether the change is
 /// complete.
 pub(crate) async fn change_membership(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     shard: ShardId,
     leader: NodeId,
     replicas: &[NodeId],
@@ -141,7 +141,7 @@ pub(crate) async fn change_membership(
 }
 
 async fn call_leader(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     leader: NodeId,
     kind: Kind,
     group: GroupId,
@@ -155,7 +155,7 @@ async fn call_leader(
 
 /// Asks a node to transfer its leaderships and shut down.
 pub(super) async fn drain(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     state: &ControlState,
     request: &v1::NodeDrainRequest,
 ) -> Result<(), Status> {
@@ -199,11 +199,11 @@ pub(crate) fn group_name(group: GroupId) -> String {
 /// # Errors
 ///
 /// Fails with the group that needs this node for its quorum.
-pub(crate) async fn stop<C: Cluster>(cluster: &C, force: bool) -> Result<(), QuorumLoss> {
+pub(crate) async fn stop(cluster: &dyn Cluster, force: bool) -> Result<(), QuorumLoss> {
     let mut guard = StoppingGuard::announce(cluster);
     if !force
         && let Some(me) = cluster.me()
-        && let Some(group) = group_needing(&cluster_status(cluster).await, me)
+        && let Some(group) = group_needing(&query_status(cluster).await, me)
     {
         return Err(QuorumLoss { node: me, group });
     }
@@ -214,19 +214,19 @@ pub(crate) async fn stop<C: Cluster>(cluster: &C, force: bool) -> Result<(), Quo
 
 /// Announces in this node's status that it is stopping. Dropping the guard withdraws the announcement unless
 /// `confirmed` is set, which also covers a request that is canceled midway.
-struct StoppingGuard<'a, C: Cluster> {
-    cluster: &'a C,
+struct StoppingGuard<'a> {
+    cluster: &'a dyn Cluster,
     confirmed: bool,
 }
 
-impl<'a, C: Cluster> StoppingGuard<'a, C> {
-    fn announce(cluster: &'a C) -> Self {
+impl<'a> StoppingGuard<'a> {
+    fn announce(cluster: &'a dyn Cluster) -> Self {
         cluster.say_it_stops(true);
         StoppingGuard { cluster, confirmed: false }
     }
 }
 
-impl<C: Cluster> Drop for StoppingGuard<'_, C> {
+impl Drop for StoppingGuard<'_> {
     fn drop(&mut self) {
         if !self.confirmed {
             self.cluster.say_it_stops(false);
@@ -261,7 +261,7 @@ pub(crate) fn quorum_without(
 
 /// Commits an idempotent command. A conflict is reported as `FAILED_PRECONDITION`.
 pub(super) async fn commit_idempotent(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     command: &ControlCommand,
     deadline: Instant,
 ) -> Result<(), Status> {

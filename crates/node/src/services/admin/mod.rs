@@ -221,7 +221,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         if let Some(state) = self.cluster.state().filter(|_| is_new && is_committed) {
             let detail = format!("nodes: {}, shards: {}", state.nodes.len(), state.shards.len());
             let entry = access.entry(Action::ClusterInit, state.name.clone(), detail, self.cluster.now());
-            audit::record(&self.cluster, entry).await;
+            audit::record(self.cluster.clone(), entry).await;
         }
         created.map(|created| self.respond(created))
     }
@@ -315,7 +315,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let detail = if force { "forced" } else { "" }.to_owned();
         let pending = self.pending_entry(&request, Action::NodeDrain, NodeId(node).to_string(), detail);
         let outcome = members::drain(&*self.cluster, &state, &request.into_inner()).await;
-        pending.finish(&self.cluster, outcome, Code::Unknown).await?;
+        pending.finish(self.cluster.clone(), outcome, Code::Unknown).await?;
         Ok(self.respond(v1::NodeDrainResponse {}))
     }
 
@@ -341,7 +341,7 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
         let detail = format!("to {}", NodeId(to));
         let pending = self.pending_entry(&request, Action::LeaderTransfer, members::group_name(GroupId(shard)), detail);
         let outcome = members::transfer(&*self.cluster, &request.into_inner()).await;
-        pending.finish(&self.cluster, outcome, Code::Aborted).await?;
+        pending.finish(self.cluster.clone(), outcome, Code::Aborted).await?;
         Ok(self.respond(v1::LeaderTransferResponse {}))
     }
 
@@ -361,8 +361,9 @@ impl<C: Cluster> admin_server::Admin for Admin<C> {
             )
         })?;
         // The entry comes first, so that no part of a backup leaves unrecorded, and the backup includes it.
-        audit::record(&self.cluster, self.entry(&request, Action::BackupSave, String::new(), String::new())).await;
-        Ok(self.respond(backup::save(Arc::clone(&self.cluster), timeout, slot)))
+        audit::record(self.cluster.clone(), self.entry(&request, Action::BackupSave, String::new(), String::new()))
+            .await;
+        Ok(self.respond(backup::save(self.cluster.clone(), timeout, slot)))
     }
 }
 
@@ -373,7 +374,8 @@ impl<C: Cluster> Backups for Admin<C> {
         request: Request<v1::BackupConfirmRequest>,
     ) -> Result<Response<v1::BackupConfirmResponse>, Status> {
         self.confirmed_state(&request).await?;
-        audit::record(&self.cluster, self.entry(&request, Action::BackupStored, String::new(), String::new())).await;
+        audit::record(self.cluster.clone(), self.entry(&request, Action::BackupStored, String::new(), String::new()))
+            .await;
         Ok(self.respond(v1::BackupConfirmResponse {}))
     }
 }

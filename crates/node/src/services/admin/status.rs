@@ -73,7 +73,7 @@ impl StatusError {
 
 /// Requests the status of all nodes concurrently. A node that does not respond within the timeout gets an error.
 pub(super) async fn gather(
-    cluster: &impl Cluster,
+    cluster: &dyn Cluster,
     state: &ControlState,
     timeout: Duration,
 ) -> Vec<(NodeId, Result<v1::NodeStatus, StatusError>)> {
@@ -136,6 +136,10 @@ pub(super) fn restrict(node: &mut v1::NodeStatus, caller: &Access) {
 
 /// Queries every node and returns the status of the whole cluster.
 pub async fn cluster_status(cluster: &impl Cluster) -> v1::ClusterStatusResponse {
+    query_status(cluster).await
+}
+
+pub(super) async fn query_status(cluster: &dyn Cluster) -> v1::ClusterStatusResponse {
     let Some(state) = cluster.state() else {
         // This node is in no cluster, or has not received the control state yet, so it can only report on itself.
         let me = v1::NodeStatus { reachable: true, ..cluster.status() };

@@ -15,7 +15,7 @@ use tonic::{Code, Request, Response, Status};
 
 use super::change::unfinished;
 use super::members::commit_idempotent;
-use super::status::cluster_status;
+use super::status::query_status;
 use super::{Admin, Cluster};
 use crate::auth::Action;
 use crate::caps;
@@ -52,7 +52,7 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
             // The entry comes last, because this node has no audit log until it has applied version 3.
             let applied =
                 if raised.is_ok() { wait_until_applied(&*self.cluster, version, deadline).await } else { Ok(()) };
-            pending.finish(&self.cluster, raised, Code::Unknown).await.and(applied)?;
+            pending.finish(self.cluster.clone(), raised, Code::Unknown).await.and(applied)?;
         } else if !dry_run {
             wait_until_applied(&*self.cluster, version, deadline).await?;
         }
@@ -61,9 +61,9 @@ impl<C: Cluster> versions_server::Versions for Admin<C> {
 }
 
 /// Waits until every reachable node has applied `version`, so that the caller can use its features through any of them.
-async fn wait_until_applied(cluster: &impl Cluster, version: u32, deadline: Instant) -> Result<(), Status> {
+async fn wait_until_applied(cluster: &dyn Cluster, version: u32, deadline: Instant) -> Result<(), Status> {
     loop {
-        let nodes = cluster_status(cluster).await.nodes;
+        let nodes = query_status(cluster).await.nodes;
         let behind = nodes.iter().filter(|node| node.reachable && node.cluster_version < version);
         let behind: Vec<String> = behind.map(|node| NodeId(node.id).to_string()).collect();
         if behind.is_empty() {

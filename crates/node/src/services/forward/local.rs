@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::{
-    Answer, Check, CommandResult, Cost, Cursor, Fingerprint, KeyStatus, Limit, Micros, Mode, PolicyId, Refusal, Shard,
+    Answer, Check, CommandResult, Cost, Cursor, Fingerprint, KeyStatus, Limit, Micros, Mode, PolicyId, Shard,
     ShardCommand, ShardId, Stamp, reasons,
 };
 use quorate_proto::convert::{
@@ -26,7 +26,7 @@ use crate::services::errors::JOINING;
 use crate::services::ingress::{ShardHandle, error, upgrading};
 use crate::services::node_command::{self, ensure_owned, lost_permits_of, range_to_wire};
 
-impl<C: Cluster> Forwarder<C> {
+impl Forwarder {
     /// Answers a request from this node or another.
     pub(crate) async fn serve(&self, request: v1::KeysCall) -> v1::KeysReply {
         let failed = |error| v1::KeysReply { error: Some(error), ..v1::KeysReply::default() };
@@ -60,7 +60,7 @@ impl<C: Cluster> Forwarder<C> {
                 let (to, replies) = mpsc::unbounded_channel();
                 self.ingress.submit(&v1::Frame { shard: shard.0, budget_us: budget.0 as u64, ..frame }, None, &to)?;
                 let answers = self.answers(shard, replies, budget).await?;
-                if answers.iter().any(|result| result.answer == Answer::Refused(Refusal::Invalid(reasons::MOVED))) {
+                if answers.iter().any(|result| result.answer.is_moved()) {
                     return Err(error(ErrorCode::WrongShard, reasons::MOVED));
                 }
                 reply.answers = pack_answers(0, shard, &answers).into_vec();

@@ -19,7 +19,7 @@ use crate::services::admin::Cluster;
 use crate::services::ingress::{ShardHandle, error, upgrading};
 use crate::services::node_command::{ensure_owned, range_to_wire};
 
-impl<C: Cluster> Forwarder<C> {
+impl Forwarder {
     /// Sets the assignments of `request`, and removes those that have no plan. `patterns` are the caller's.
     pub(super) async fn change_assignments(
         &self,

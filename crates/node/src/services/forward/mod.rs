@@ -17,12 +17,16 @@ mod remainder;
 mod route;
 mod send;
 
+use std::fmt;
 use std::sync::Arc;
 
+use futures::FutureExt as _;
 use prost::Message;
+use quorate_client::task;
 use quorate_core::{Cost, PolicyDef, ShardId, ShardVersion, Stamp};
 use tokio::time::Instant;
-use tonic::{Request, Response, Status};
+use tonic::metadata::MetadataMap;
+use tonic::{Extensions, Request, Response, Status};
 
 pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::route::Repeat;
@@ -35,36 +39,53 @@ use crate::auth::Access;
 use crate::caps;
 use crate::control::{ControlState, Feature, ShardInfo};
 use crate::server::memory_budget;
-use crate::server::per_address::Share;
+use crate::server::per_address::Allotment;
 
 /// One node's part in forwarding: it starts calls, and answers those that reach it.
-#[derive(Debug)]
-pub(super) struct Forwarder<C> {
-    pub(super) cluster: Arc<C>,
+pub(super) struct Forwarder {
+    pub(super) cluster: Arc<dyn Cluster>,
     pub(super) ingress: Arc<Ingress>,
 }
 
 /// One call of `Keys`, `Limits` or `Plans`, on the node that received it.
-pub(super) struct Call<C> {
-    forwarder: Arc<Forwarder<C>>,
+#[derive(Clone)]
+pub(super) struct Call {
+    forwarder: Arc<Forwarder>,
     pub(super) state: Arc<ControlState>,
     pub(super) access: Access,
     pub(super) deadline: Instant,
     /// The call's part of its caller's memory budget, which the last clone releases.
-    share: Option<Arc<Share>>,
+    _allotment: Option<Arc<Allotment>>,
 }
 
-impl<C> Clone for Call<C> {
-    fn clone(&self) -> Self {
-        let (forwarder, state) = (Arc::clone(&self.forwarder), Arc::clone(&self.state));
-        Call { forwarder, state, access: self.access.clone(), deadline: self.deadline, share: self.share.clone() }
+impl fmt::Debug for Forwarder {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Forwarder").field("ingress", &self.ingress).finish_non_exhaustive()
     }
 }
 
-impl<C: Cluster> Forwarder<C> {
+impl Forwarder {
     /// Starts a call of the node's own, which has every right.
-    pub(super) fn own_call(self: &Arc<Self>, state: Arc<ControlState>, deadline: Instant) -> Call<C> {
-        Call { forwarder: Arc::clone(self), state, access: Access::default(), deadline, share: None }
+    pub(super) fn own_call(self: &Arc<Self>, state: Arc<ControlState>, deadline: Instant) -> Call {
+        Call { forwarder: Arc::clone(self), state, access: Access::default(), deadline, _allotment: None }
+    }
+
+    /// Starts a call whose request has `bytes` bytes, unless it is for another cluster or over its caller's budget.
+    fn admit(self: &Arc<Self>, metadata: &MetadataMap, extensions: &Extensions, bytes: usize) -> Result<Call, Status> {
+        let state = match (self.cluster.state(), self.cluster.me()) {
+            (Some(state), _) => state,
+            (None, None) => return Err(Status::failed_precondition(NO_CLUSTER)),
+            (None, Some(_)) => return Err(Status::unavailable(JOINING)),
+        };
+        check_cluster_id(&state.name, state.cluster(), metadata)?;
+        let deadline = Instant::now() + handler_timeout(metadata, caps::ADMIN_TIMEOUT);
+        let mut allotment = memory_budget::allotment(extensions);
+        if !allotment.as_mut().is_none_or(|allotment| allotment.resize(caps::CALL_BYTES + bytes)) {
+            let problem = "too many calls from your address are in progress; nothing was changed: retry with backoff";
+            return Err(Status::resource_exhausted(problem));
+        }
+        let access = Access::of(extensions);
+        Ok(Call { forwarder: Arc::clone(self), state, access, deadline, _allotment: allotment.map(Arc::new) })
     }
 
     /// Runs `handler` to its end, even if the caller goes away. Until then the request counts against the caller's
@@ -72,30 +93,19 @@ impl<C: Cluster> Forwarder<C> {
     pub(super) async fn handle<Q: Message, A: Send + 'static, F>(
         self: &Arc<Self>,
         request: Request<Q>,
-        handler: impl FnOnce(Call<C>, Q) -> F,
+        handler: impl FnOnce(Call, Q) -> F,
     ) -> Result<Response<A>, Status>
     where
         F: Future<Output = Result<A, Status>> + Send + 'static,
     {
-        let state = match (self.cluster.state(), self.cluster.me()) {
-            (Some(state), _) => state,
-            (None, None) => return Err(Status::failed_precondition(NO_CLUSTER)),
-            (None, Some(_)) => return Err(Status::unavailable(JOINING)),
-        };
-        let cluster = state.cluster();
-        check_cluster_id(&state.name, cluster, request.metadata())?;
-        let deadline = Instant::now() + handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
-        let mut share = memory_budget::share(request.extensions());
-        if !share.as_mut().is_none_or(|share| share.resize(caps::CALL_BYTES + request.get_ref().encoded_len())) {
-            let problem = "too many calls from your address are in progress; nothing was changed: retry with backoff";
-            return Err(Status::resource_exhausted(problem));
-        }
-        let (access, share) = (Access::of(request.extensions()), share.map(Arc::new));
-        let mut call = Call { forwarder: Arc::clone(self), state, access, deadline, share };
+        let (metadata, extensions, message) = request.into_parts();
+        let mut call = self.admit(&metadata, &extensions, message.encoded_len())?;
+        let cluster = call.state.cluster();
         if call.access.is_authenticated() && self.cluster.is_starting() {
-            Box::pin(call.catch_up()).await?;
+            call.catch_up().boxed().await?;
         }
-        let ended = tokio::spawn(handler(call, request.into_inner())).await;
+        drop((metadata, extensions));
+        let ended = task::spawn(handler(call, message)).await;
         let mut response = Response::new(ended.map_err(|_| Status::unknown("the node stopped during the call"))??);
         if let Ok(cluster) = cluster.to_string().parse() {
             response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
@@ -104,7 +114,7 @@ impl<C: Cluster> Forwarder<C> {
     }
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     /// Returns what `validate` makes of the control state. Before it fails, it waits briefly for a newer state: the
     /// caller may just have applied a policy or upgraded the cluster through another node.
     pub(super) async fn validated<T>(

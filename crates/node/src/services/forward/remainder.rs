@@ -12,6 +12,7 @@ use std::time::Duration;
 
 use futures::future::{BoxFuture, FutureExt as _, join_all};
 use prost::Message as _;
+use quorate_client::task;
 use quorate_core::{
     Answer, Charge, CommandResult, HashRange, IdempotencyKey, Position, Receipt, Refusal, Retention, ShardCommand,
     Stamp, reasons,
@@ -77,7 +78,7 @@ impl std::fmt::Debug for Remainders {
 
 impl Remainders {
     /// Creates the sender for the node behind `cluster`, which owns `ingress`.
-    pub(crate) fn new<C: Cluster>(cluster: Weak<C>, ingress: Weak<Ingress>) -> Remainders {
+    pub(crate) fn new(cluster: Weak<dyn Cluster>, ingress: Weak<Ingress>) -> Remainders {
         Remainders(Arc::new(move |remainder, first, deadline| {
             let forwarder =
                 cluster.upgrade().zip(ingress.upgrade()).map(|(cluster, ingress)| Forwarder { cluster, ingress });
@@ -88,8 +89,8 @@ impl Remainders {
 
 /// Executes the remainder of the correction whose first part has the receipt `first`. Returns the number of limits that
 /// it changed.
-async fn forward<C: Cluster>(
-    forwarder: Option<Forwarder<C>>,
+async fn forward(
+    forwarder: Option<Forwarder>,
     remainder: Command,
     first: Receipt,
     deadline: Instant,
@@ -148,13 +149,12 @@ impl SplitWatch {
     /// Returns the channel for the frame's reply, which goes on to `to` once it is complete. `timeout` is the frame's.
     pub(crate) fn relay(self, to: mpsc::UnboundedSender<Reply>, timeout: Duration) -> mpsc::UnboundedSender<Reply> {
         let (sender, mut replies) = mpsc::unbounded_channel::<Reply>();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let Some(mut reply) = replies.recv().await else { return };
             if let Ok(answers) = &mut reply.outcome {
                 let deadline = Instant::now() + (timeout / 2).min(caps::SPLIT_ANSWER_TIMEOUT);
                 join_all(answers.iter_mut().filter_map(|result| self.complete(result, deadline))).await;
-                let is_moved =
-                    |result: &CommandResult| result.answer == Answer::Refused(Refusal::Invalid(reasons::MOVED));
+                let is_moved = |result: &CommandResult| result.answer.is_moved();
                 if self.delays_refusals && answers.iter().any(is_moved) {
                     let _ = timeout_at(deadline, self.topology_published()).await;
                 }

@@ -30,7 +30,7 @@ pub(crate) struct Routed {
     pub(crate) had_lost_attempt: bool,
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     /// Returns the request for `call`, without a shard and a budget.
     pub(crate) fn request(&self, call: keys_call::Call) -> v1::KeysCall {
         v1::KeysCall {

@@ -107,7 +107,7 @@ impl Executed {
     }
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     /// Returns the only command of `packer`, as a frame without a shard.
     pub(crate) fn frame(&self, packer: FramePacker) -> Command {
         let (epoch, policy_version) = (self.state.epoch, self.state.policy_defs().version());

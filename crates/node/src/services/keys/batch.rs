@@ -69,7 +69,7 @@ pub(super) fn all_or_error<B: Batch>(
     })
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     /// Sends each shard its part of `batch`, and follows splits.
     pub(super) async fn write<B: Batch>(&mut self, batch: &B) -> Result<Vec<Written<B::Change>>, Status> {
         self.confirm_caller().await?;

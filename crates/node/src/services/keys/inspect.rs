@@ -14,7 +14,7 @@ use crate::services::admin::Cluster;
 use crate::services::forward::errors::mismatch;
 use crate::services::forward::{Call, Repeat};
 
-impl<C: Cluster> Call<C> {
+impl Call {
     pub(super) async fn top(mut self, mut request: v1::TopRequest) -> Result<v1::TopResponse, Status> {
         let (window, longest) = (Micros(request.window_us), caps::HOT_KEY_MAX_WINDOW);
         if !(0..=longest.0).contains(&window.0) {

@@ -9,6 +9,7 @@ mod overrides;
 mod paging;
 mod plans;
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -26,19 +27,20 @@ use super::ingress::Ingress;
 /// The `Keys` and `Plans` gRPC services.
 #[derive(Debug)]
 pub struct Keys<C> {
-    pub(super) forwarder: Arc<Forwarder<C>>,
+    pub(super) forwarder: Arc<Forwarder>,
+    cluster: PhantomData<Arc<C>>,
 }
 
 impl<C> Clone for Keys<C> {
     fn clone(&self) -> Self {
-        Keys { forwarder: Arc::clone(&self.forwarder) }
+        Keys { forwarder: Arc::clone(&self.forwarder), cluster: PhantomData }
     }
 }
 
 impl<C: Cluster> Keys<C> {
     /// Creates the service for the node behind `cluster`, whose shards `ingress` serves.
     pub fn new(cluster: Arc<C>, ingress: Arc<Ingress>) -> Keys<C> {
-        Keys { forwarder: Arc::new(Forwarder { cluster, ingress }) }
+        Keys { forwarder: Arc::new(Forwarder { cluster, ingress }), cluster: PhantomData }
     }
 
     /// Handles a call that another node has forwarded. The future resolves to the response body or an error message.
@@ -51,7 +53,7 @@ impl<C: Cluster> Keys<C> {
     }
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     /// Returns the policy with this name, or `None` for an empty name. Fails if the caller may not use it.
     async fn optional_policy(&mut self, name: &str) -> Result<Option<quorate_core::PolicyId>, Status> {
         if name.is_empty() {

@@ -22,7 +22,7 @@ pub(super) enum PermitChange {
     Release,
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     pub(super) async fn adjust(mut self, request: v1::AdjustRequest) -> Result<v1::AdjustResponse, Status> {
         let v1::AdjustRequest { policy: name, key, units } = request;
         self.access.permit(if units < 0 { Permission::GiveBack } else { Permission::Charge }, &name)?;

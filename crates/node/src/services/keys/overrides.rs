@@ -34,7 +34,7 @@ impl Batch for v1::OverrideSetRequest {
     }
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     pub(super) async fn set_overrides(
         mut self,
         mut request: v1::OverrideSetRequest,

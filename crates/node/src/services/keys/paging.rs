@@ -76,7 +76,7 @@ pub(super) fn page_size(requested: u32) -> u32 {
     if requested == 0 { max } else { requested.min(max) }
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     /// Returns one page of at most `size` items, or of one shard's reply, and advances `remaining`. `ask` makes the request
     /// for a cursor, and `take` finds the items and the next cursor in a reply.
     pub(super) async fn page<T>(

@@ -63,7 +63,7 @@ impl Batch for v1::PlanAssignRequest {
     }
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     async fn assign(mut self, request: v1::PlanAssignRequest) -> Result<v1::PlanAssignResponse, Status> {
         check_assignments(&request)?;
         self.permit_plans(request.assignments.iter().map(|wire| wire.plan.as_str()).collect()).await?;

@@ -79,7 +79,7 @@ impl<C: Cluster> LimitsBatches for Limits<C> {
         let start = |(index, v1::BatchedCall { timeout_us, method })| {
             let timeout = Duration::from_micros(timeout_us).min(2 * caps::ADMIN_TIMEOUT);
             let head = Head { metadata: metadata.clone(), extensions: extensions.clone(), timeout };
-            let service = Limits { forwarder: Arc::clone(&self.forwarder), random: Arc::clone(&self.random) };
+            let service = Limits { forwarder: Arc::clone(&self.forwarder), random: Arc::clone(&self.random), ..*self };
             service.run_batched(head, method).map(move |result| Ok(v1::BatchedResult { index, ..result }))
         };
         Ok(Response::new((0..).zip(calls).map(start).collect::<FuturesUnordered<_>>().boxed()))

@@ -12,11 +12,11 @@ use quorate_proto::v1::node_command::Command;
 use tonic::Status;
 
 use super::multi_shard::Outcome;
-use super::plan::{
-    Decided, NO_POLICY, Part, Plan, PlanKind, PlannedLimit, decided, name_missing_policy, normalize, window,
-};
 use super::records::Protection;
 use super::response::{is_replayed, merge, us};
+use super::sharded::{
+    ChargeKind, Decided, NO_POLICY, Part, RoutedLimit, ShardedCheck, decided, name_missing_policy, normalize,
+};
 use super::{Answered, handle};
 use crate::auth::{Action, Permission, give_back_detail};
 use crate::caps;
@@ -25,7 +25,7 @@ use crate::services::admin::Cluster;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason};
 use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, check_units, policy_named};
 
-impl<C: Cluster> Call<C> {
+impl Call {
     pub(super) async fn check(
         mut self,
         mut request: v1::LimitsCheckRequest,
@@ -36,34 +36,34 @@ impl<C: Cluster> Call<C> {
         let key = self.key_record(&take(&mut request.idempotency_key), "Check", &request)?;
         let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
         let key = key.filter(|_| !request.peek);
-        let mut plan = self.plan(permission, &request.limits, PlanKind::Check { max_delay }, key).await?;
-        plan.correctable_for = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
-        let has_permits = plan.parts.iter().flat_map(|part| &part.limits).any(|limit| limit.is_concurrency);
-        if request.require_permit && !has_permits && plan.missing_policy.is_none() {
+        let mut check = self.shard_check(permission, &request.limits, ChargeKind::Check { max_delay }, key).await?;
+        check.correctable_for = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
+        let has_permits = check.parts.iter().flat_map(|part| &part.limits).any(|limit| limit.is_concurrency);
+        if request.require_permit && !has_permits && check.missing_policy.is_none() {
             let problem = "no policy of the check is a concurrency limit, so it has no permits; nothing was charged";
             return Err(Status::invalid_argument(problem));
         }
-        let (plan, outcomes) =
-            if request.peek { self.peek(plan).await? } else { self.execute(plan, key, &*random).await? };
+        let (check, outcomes) =
+            if request.peek { self.peek(check).await? } else { self.execute(check, key, &*random).await? };
         // A node whose policies are behind may not know which limits have permits: a policy that seems removed may be
         // new, and another may have changed its algorithm.
         let known = self.state.policy_defs().version();
         let is_misread = |decided: &Decided| {
             decided.answer.version > known
-                && (plan.missing_policy.is_some() || (decided.has_other_permits && !request.peek))
+                && (check.missing_policy.is_some() || (decided.has_other_permits && !request.peek))
         };
         if outcomes.iter().filter_map(Outcome::decided).any(is_misread) {
             let problem =
                 "this node has not yet received the policies under which the call was decided; repeat the call";
             return Err(charged(Status::unavailable(problem), true));
         }
-        let decision = merge(&plan, &outcomes);
+        let decision = merge(&check, &outcomes);
         let is_granted = decision.allowed && !request.peek;
         let response = v1::LimitsCheckResponse {
             refund_handle: (is_granted && request.refundable)
-                .then(|| self.issue(Kind::Check, caps::REFUND_HANDLE_TTL, &plan, &outcomes)),
+                .then(|| self.issue(Kind::Check, caps::REFUND_HANDLE_TTL, &check, &outcomes)),
             permit_handle: (is_granted && has_permits)
-                .then(|| self.issue(Kind::Permit, permit_lifetime(&plan, &outcomes), &plan, &outcomes)),
+                .then(|| self.issue(Kind::Permit, permit_lifetime(&check, &outcomes), &check, &outcomes)),
             decision: Some(decision),
         };
         Ok((response, is_replayed(&outcomes)))
@@ -83,10 +83,11 @@ impl<C: Cluster> Call<C> {
         }
         let (key, ttl) =
             (self.key_record(&take(&mut request.idempotency_key), "Reserve", &request)?, Micros(ttl_us as i64));
-        let plan = self.plan(Permission::Reserve, &request.limits, PlanKind::Reserve { ttl }, key).await?;
-        let (plan, outcomes) = self.execute(Plan { correctable_for: Some(ttl), ..plan }, key, &*random).await?;
-        let decision = merge(&plan, &outcomes);
-        let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &plan, &outcomes));
+        let check = self.shard_check(Permission::Reserve, &request.limits, ChargeKind::Reserve { ttl }, key).await?;
+        let (check, outcomes) =
+            self.execute(ShardedCheck { correctable_for: Some(ttl), ..check }, key, &*random).await?;
+        let decision = merge(&check, &outcomes);
+        let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &check, &outcomes));
         Ok((v1::ReserveResponse { decision: Some(decision), handle }, is_replayed(&outcomes)))
     }
 
@@ -95,15 +96,9 @@ impl<C: Cluster> Call<C> {
         mut request: v1::LimitsAdjustRequest,
     ) -> Answered<v1::LimitsAdjustResponse> {
         let record = self.key_record(&take(&mut request.idempotency_key), "Adjust", &request)?;
-        let v1::LimitsAdjustRequest { policy: name, key, units, window_us, .. } = &request;
+        let v1::LimitsAdjustRequest { policy: name, key, units, .. } = &request;
         self.access.permit(if *units < 0 { Permission::GiveBack } else { Permission::Charge }, name)?;
-        normalize(vec![v1::CallerLimit {
-            policy: name.clone(),
-            key: key.clone(),
-            cost: None,
-            limit: None,
-            window_us: *window_us,
-        }])?;
+        normalize(vec![v1::CallerLimit::new(name.clone(), key.clone(), None, request.options())])?;
         check_units(*units)?;
         let missing_policy = self.find_policies([name.as_str()].into_iter(), record).await?;
         loop {
@@ -132,7 +127,7 @@ impl<C: Cluster> Call<C> {
         let policy = policy_named(&self.state, name).map_or(NO_POLICY, |policy| policy.id);
         let mut packer = FramePacker::default();
         packer.adjust(0, policy, key.as_bytes(), *units);
-        packer.supply_windows([window(request.window_us)].into_iter());
+        packer.supply([request.options()].into_iter());
         let result = self.send(to, wrap(self.frame(packer), safety)).await;
         let result = result.map_err(|status| name_missing_policy(status, missing_policy));
         if *units < 0 {
@@ -158,9 +153,9 @@ impl<C: Cluster> Call<C> {
 
     /// Returns the handle of a granted check or reservation. It depends only on the stored answers, so every repeat
     /// gets the same one.
-    fn issue(&self, kind: Kind, lifetime: Micros, plan: &Plan, outcomes: &[Outcome]) -> v1::Handle {
-        let parts = || plan.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
-        let select = |limit: &PlannedLimit| kind != Kind::Permit || limit.is_concurrency;
+    fn issue(&self, kind: Kind, lifetime: Micros, check: &ShardedCheck, outcomes: &[Outcome]) -> v1::Handle {
+        let parts = || check.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
+        let select = |limit: &RoutedLimit| kind != Kind::Permit || limit.is_concurrency;
         let grant = |(part, decided): (&Part, &Decided)| {
             let mut grant = part.grant(&self.state, decided, select)?;
             // A settlement's amounts follow the decision of the whole reservation.
@@ -195,8 +190,8 @@ impl<C: Cluster> Call<C> {
 
 /// Returns the lifetime of a handle for permits. A key that has just granted a permit recovers after the permit's
 /// `ttl`.
-fn permit_lifetime(plan: &Plan, outcomes: &[Outcome]) -> Micros {
-    let parts = plan.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
+fn permit_lifetime(check: &ShardedCheck, outcomes: &[Outcome]) -> Micros {
+    let parts = check.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
     let permits = parts.flat_map(|(part, decided)| part.answers(decided)).filter(|(limit, _)| limit.is_concurrency);
     let ttl = permits.map(|(_, answer)| answer.reset_after.0).max().unwrap_or_default();
     Micros(ttl.saturating_add(caps::PERMIT_HANDLE_GRACE.0))

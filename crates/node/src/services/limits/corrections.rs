@@ -28,7 +28,7 @@ const RELEASE: &str = "release";
 /// The content of a refund. That of a settlement is its amounts.
 const REFUND: &[u8] = b"refund";
 
-impl<C: Cluster> Call<C> {
+impl Call {
     pub(super) async fn refund(mut self, mut request: v1::HandleRequest) -> Answered<v1::CorrectionResponse> {
         let contents = self.open(&request.handle, &[Kind::Check, Kind::Reservation], Permission::Refund).await?;
         self.claim_key(&take(&mut request.idempotency_key), "Refund", &request).await?;

@@ -14,72 +14,72 @@ use quorate_core::IdempotencyKey;
 use tonic::Status;
 
 use super::multi_shard::Outcome;
-use super::plan::Plan;
 use super::records::{Scope, Step, home_of};
+use super::sharded::ShardedCheck;
 use crate::random::Random;
 use crate::services::admin::Cluster;
 use crate::services::forward::errors::{DIVIDED, has_reason};
 use crate::services::forward::{Call, RetrySafety};
 
-/// A plan as it was decided, and the outcome of each of its parts: all are grants, or at least one is a denial.
-pub(super) type Decisions = (Plan, Vec<Outcome>);
+/// A check as it was decided, and the outcome of each of its parts: all are grants, or at least one is a denial.
+pub(super) type Decisions = (ShardedCheck, Vec<Outcome>);
 
-impl<C: Cluster> Call<C> {
-    /// Evaluates `plan` without charging anything.
-    pub(super) async fn peek(&mut self, mut plan: Plan) -> Result<Decisions, Status> {
+impl Call {
+    /// Evaluates `check` without charging anything.
+    pub(super) async fn peek(&mut self, mut check: ShardedCheck) -> Result<Decisions, Status> {
         loop {
             let peeks =
-                plan.parts.iter().map(|part| self.decide(&plan, part, part.hash, true, RetrySafety::Idempotent));
+                check.parts.iter().map(|part| self.decide(&check, part, part.hash, true, RetrySafety::Idempotent));
             match try_join_all(peeks).await {
-                Err(status) if has_reason(&status, DIVIDED) => plan = self.divide_again(plan).await?,
-                peeked => return Ok((plan, peeked?.into_iter().map(Outcome::Peeked).collect())),
+                Err(status) if has_reason(&status, DIVIDED) => check = self.divide_again(check).await?,
+                peeked => return Ok((check, peeked?.into_iter().map(Outcome::Peeked).collect())),
             }
         }
     }
 
-    /// Decides and charges `plan`, at most once for each `key`.
+    /// Decides and charges `check`, at most once for each `key`.
     pub(super) async fn execute(
         &mut self,
-        mut plan: Plan,
+        mut check: ShardedCheck,
         key: Option<IdempotencyKey>,
         random: &dyn Random,
     ) -> Result<Decisions, Status> {
         loop {
             let mut scope = None;
             if let Some(key) = key
-                && !self.needs_no_claim(&plan, &key)?
+                && !self.needs_no_claim(&check, &key)?
             {
-                let claimed = self.claim(key, plan.parts.len() > 1).await?;
-                plan = self.divide(plan, claimed.layout)?;
-                scope = (!self.needs_no_claim(&plan, &key)?).then_some(claimed);
+                let claimed = self.claim(key, check.parts.len() > 1).await?;
+                check = self.divide(check, claimed.layout)?;
+                scope = (!self.needs_no_claim(&check, &key)?).then_some(claimed);
             }
-            let [part] = &plan.parts[..] else {
-                let scope = scope.unwrap_or_else(|| Scope::private(random, self.now(), plan.layout));
-                return self.run_rounds(plan, scope, 0).await;
+            let [part] = &check.parts[..] else {
+                let scope = scope.unwrap_or_else(|| Scope::private(random, self.now(), check.layout));
+                return self.run_rounds(check, scope, 0).await;
             };
             let (to, safety) = match (scope, key) {
                 (Some(scope), _) => (part.hash, RetrySafety::Deduplicated(scope.record(Step::Execute, 0, part.shard))),
                 (None, Some(key)) => (home_of(&key), RetrySafety::Deduplicated(key)),
                 (None, None) => (part.hash, RetrySafety::AtMostOnce),
             };
-            match self.decide(&plan, part, to, false, safety).await {
-                Err(status) if has_reason(&status, DIVIDED) => plan = self.divide_again(plan).await?,
-                decided => return Ok((plan, vec![Outcome::Decided(decided?)])),
+            match self.decide(&check, part, to, false, safety).await {
+                Err(status) if has_reason(&status, DIVIDED) => check = self.divide_again(check).await?,
+                decided => return Ok((check, vec![Outcome::Decided(decided?)])),
             }
             if let Some(scope) = scope {
-                return self.run_rounds(plan, scope, 1).await;
+                return self.run_rounds(check, scope, 1).await;
             }
         }
     }
 
-    fn needs_no_claim(&self, plan: &Plan, key: &IdempotencyKey) -> Result<bool, Status> {
-        let [part] = &plan.parts[..] else { return Ok(false) };
-        self.is_at_home(key, plan.layout, part.hash)
+    fn needs_no_claim(&self, check: &ShardedCheck, key: &IdempotencyKey) -> Result<bool, Status> {
+        let [part] = &check.parts[..] else { return Ok(false) };
+        self.is_at_home(key, check.layout, part.hash)
     }
 
-    /// Returns `plan` divided by a later layout, as soon as this node knows one.
-    pub(super) async fn divide_again(&mut self, plan: Plan) -> Result<Plan, Status> {
-        self.await_layout(plan.layout + 1).await?;
-        self.divide(plan, self.state.layout())
+    /// Returns `check` divided by a later layout, as soon as this node knows one.
+    pub(super) async fn divide_again(&mut self, check: ShardedCheck) -> Result<ShardedCheck, Status> {
+        self.await_layout(check.layout + 1).await?;
+        self.divide(check, self.state.layout())
     }
 }

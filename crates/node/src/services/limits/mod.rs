@@ -13,12 +13,13 @@ mod corrections;
 mod execute;
 mod handle;
 mod multi_shard;
-mod plan;
 mod records;
 mod response;
+mod sharded;
 #[cfg(test)]
 mod tests;
 
+use std::marker::PhantomData;
 use std::sync::Arc;
 
 use quorate_proto::trailers;
@@ -26,8 +27,8 @@ use quorate_proto::v1::{self, limits_server};
 use tonic::metadata::MetadataValue;
 use tonic::{Request, Response, Status};
 
-pub(crate) use self::plan::describe;
 pub(crate) use self::records::correction_id;
+pub(crate) use self::sharded::describe;
 use super::admin::Cluster;
 use super::forward::{Call, Forwarder, errors, require_upgrade};
 use super::keys::Keys;
@@ -38,14 +39,15 @@ use crate::random::Random;
 /// The `Limits` gRPC service.
 #[derive(Debug)]
 pub struct Limits<C> {
-    forwarder: Arc<Forwarder<C>>,
+    forwarder: Arc<Forwarder>,
+    cluster: PhantomData<Arc<C>>,
     random: Arc<dyn Random>,
 }
 
 impl<C: Cluster> Limits<C> {
     /// Creates the service, which reaches the shards through `keys`.
     pub fn new(keys: Keys<C>, random: Arc<dyn Random>) -> Limits<C> {
-        Limits { forwarder: keys.forwarder, random }
+        Limits { forwarder: keys.forwarder, cluster: PhantomData, random }
     }
 }
 

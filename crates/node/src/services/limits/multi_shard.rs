@@ -24,6 +24,7 @@
 use std::sync::Arc;
 
 use futures::future::{join, join_all};
+use quorate_client::task;
 use quorate_core::Micros;
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1::node_command::Command;
@@ -33,8 +34,8 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::execute::Decisions;
-use super::plan::{Decided, Part, Plan};
 use super::records::{KEYED_SCOPE_TTL, Scope, Step};
+use super::sharded::{Decided, Part, ShardedCheck};
 use crate::caps;
 use crate::services::admin::Cluster;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason, may_have_charged};
@@ -74,30 +75,35 @@ impl Outcome {
 }
 
 /// One attempt to charge all parts.
-struct Round<C> {
-    call: Call<C>,
-    plan: Arc<Plan>,
+struct Round {
+    call: Call,
+    check: Arc<ShardedCheck>,
     scope: Scope,
     number: u8,
     /// The receipt of the claim that has reserved the record of the round's verdict.
     claim: Option<v1::Receipt>,
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     /// Runs a check on several shards, from round `first` on.
-    pub(super) async fn run_rounds(&mut self, mut plan: Plan, scope: Scope, first: u8) -> Result<Decisions, Status> {
+    pub(super) async fn run_rounds(
+        &mut self,
+        mut check: ShardedCheck,
+        scope: Scope,
+        first: u8,
+    ) -> Result<Decisions, Status> {
         // A part can be rolled back while its scope lasts, and its handle may be issued that late.
         let scope_ttl = if scope.home.is_some() { KEYED_SCOPE_TTL } else { caps::STEP_RECORD_GRACE };
-        plan.correctable_for = Some(Micros(scope_ttl.0 + plan.correctable_for.map_or(0, |ttl| ttl.0)));
+        check.correctable_for = Some(Micros(scope_ttl.0 + check.correctable_for.map_or(0, |ttl| ttl.0)));
         for number in first..caps::CHECK_ROUNDS {
             let (claim, layout) = self.begin_round(&scope, number).await?;
-            plan = self.divide(plan, layout)?;
-            let round = Round { call: self.clone(), plan: Arc::new(plan.clone()), scope, number, claim };
+            check = self.divide(check, layout)?;
+            let round = Round { call: self.clone(), check: Arc::new(check.clone()), scope, number, claim };
             // An unresponsive shard must leave time to refund the others before the response.
             let mut outcomes = round.until(self.deadline - self.time_left() / 4).execute_all().await;
             if outcomes.iter().any(|outcome| matches!(outcome, Outcome::Decided(_)) && !outcome.is_allowed()) {
                 round.roll_back(&mut outcomes, false).await;
-                return Ok((plan, outcomes));
+                return Ok((check, outcomes));
             }
             let failures = outcomes.iter().filter_map(|outcome| match outcome {
                 Outcome::Failed(status) => Some(status),
@@ -110,7 +116,7 @@ impl<C: Cluster> Call<C> {
             let failure = match failure {
                 Some(failure) => Some(failure),
                 None => match round.record_verdict(Step::Commit).await {
-                    Ok(true) => return Ok((plan, outcomes)),
+                    Ok(true) => return Ok((check, outcomes)),
                     Ok(false) => None,
                     Err(failure) => Some(failure),
                 },
@@ -123,7 +129,7 @@ impl<C: Cluster> Call<C> {
                     let problem = "an interrupted attempt of this check could not be refunded in time; repeat the call";
                     return Err(charged(Status::unavailable(problem), true));
                 }
-                (None, false) if is_divided => plan = self.divide_again(plan).await?,
+                (None, false) if is_divided => check = self.divide_again(check).await?,
                 (None, false) => {}
             }
         }
@@ -145,12 +151,12 @@ impl<C: Cluster> Call<C> {
     }
 }
 
-impl<C: Cluster> Round<C> {
+impl Round {
     /// Returns the same round with another deadline.
-    fn until(&self, deadline: Instant) -> Round<C> {
+    fn until(&self, deadline: Instant) -> Round {
         let mut call = self.call.clone();
         call.deadline = deadline;
-        Round { call, plan: Arc::clone(&self.plan), ..*self }
+        Round { call, check: Arc::clone(&self.check), ..*self }
     }
 
     fn retry_safety(&self, step: Step, part: &Part) -> RetrySafety {
@@ -158,11 +164,12 @@ impl<C: Cluster> Round<C> {
     }
 
     async fn execute_all(&self) -> Vec<Outcome> {
-        let first_steps = self.plan.parts.iter().map(|part| async move {
+        let first_steps = self.check.parts.iter().map(|part| async move {
             if !part.limits.iter().any(|limit| limit.takes_slot) {
                 return self.execute(part).await;
             }
-            let peeked = self.call.decide(&self.plan, part, part.hash, true, self.retry_safety(Step::Peek, part)).await;
+            let peeked =
+                self.call.decide(&self.check, part, part.hash, true, self.retry_safety(Step::Peek, part)).await;
             peeked.map_or_else(Outcome::Failed, Outcome::Peeked)
         });
         let mut outcomes = join_all(first_steps).await;
@@ -172,7 +179,7 @@ impl<C: Cluster> Round<C> {
         for at in peeked {
             // A peek only sets the order. The denial that counts, and that starts a block, is that of the check itself.
             if !outcomes[at].is_allowed() || outcomes.iter().all(Outcome::is_allowed) {
-                outcomes[at] = self.execute(&self.plan.parts[at]).await;
+                outcomes[at] = self.execute(&self.check.parts[at]).await;
             }
         }
         outcomes
@@ -180,7 +187,7 @@ impl<C: Cluster> Round<C> {
 
     async fn execute(&self, part: &Part) -> Outcome {
         let decided =
-            self.call.decide(&self.plan, part, part.hash, false, self.retry_safety(Step::Execute, part)).await;
+            self.call.decide(&self.check, part, part.hash, false, self.retry_safety(Step::Execute, part)).await;
         decided.map_or_else(Outcome::Failed, Outcome::Decided)
     }
 
@@ -203,13 +210,13 @@ impl<C: Cluster> Round<C> {
         }
         let (round, before) = (self.until(self.call.deadline + caps::ROLLBACK_TIMEOUT), outcomes.clone());
         let (report, refunded) = oneshot::channel();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let mut may_refund = if needs_abort { round.record_verdict(Step::Abort).await } else { Ok(true) };
             if quorate_core::planted!(CommittedRoundRefunded) {
                 may_refund = may_refund.map(|_| true);
             }
             let Ok(true) = may_refund else { return };
-            let (round, parts) = (&round, || round.plan.parts.iter().zip(&before));
+            let (round, parts) = (&round, || round.check.parts.iter().zip(&before));
             let known = join_all(parts().map(|(part, outcome)| round.refund(part, outcome.clone())));
             let unknown = parts().filter(|(_, outcome)| outcome.decided().is_none() && outcome.may_be_charged());
             let unknown = unknown.map(|(part, _)| async move { round.refund(part, round.execute(part).await).await });

@@ -92,7 +92,7 @@ impl Scope {
     }
 }
 
-impl<C: Cluster> Call<C> {
+impl Call {
     /// Returns the record of the caller's `key`, or `None` if the key is empty. `request` must not contain the key.
     pub(super) fn key_record(
         &self,

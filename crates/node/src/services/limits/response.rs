@@ -5,11 +5,11 @@ use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1;
 
 use super::multi_shard::Outcome;
-use super::plan::{Decided, Plan, PlannedLimit};
+use super::sharded::{Decided, RoutedLimit, ShardedCheck};
 
 /// Returns the decision for the whole check, with its limits in the order of the request. It leaves out the parts that
 /// failed, of which there can be some only if another part has denied.
-pub(super) fn merge(plan: &Plan, outcomes: &[Outcome]) -> v1::CheckResponse {
+pub(super) fn merge(check: &ShardedCheck, outcomes: &[Outcome]) -> v1::CheckResponse {
     let parts = || outcomes.iter().filter_map(Outcome::decided);
     let is_granted = parts().all(|part| part.answer.allowed);
     // A stored grant must not admit work that its permit no longer covers. No wait changes that for this call.
@@ -18,7 +18,7 @@ pub(super) fn merge(plan: &Plan, outcomes: &[Outcome]) -> v1::CheckResponse {
     let wait = |part: &&Decided| (part.answer.retry_after.is_none(), part.answer.retry_after);
     let deciding = parts().filter(|part| !part.answer.allowed).max_by_key(wait).or_else(|| parts().next());
     let mut limits = Vec::new();
-    for (part, outcome) in plan.parts.iter().zip(outcomes) {
+    for (part, outcome) in check.parts.iter().zip(outcomes) {
         let Some(decided) = outcome.decided() else { continue };
         for (limit, answer) in part.answers(decided) {
             let mut wire = limit_to_wire(limit, answer, decided);
@@ -52,7 +52,7 @@ pub(super) fn is_replayed(outcomes: &[Outcome]) -> bool {
     outcomes.iter().filter_map(Outcome::decided).all(|part| part.replayed)
 }
 
-fn limit_to_wire(limit: &PlannedLimit, answer: &LimitAnswer, decided: &Decided) -> v1::LimitAnswer {
+fn limit_to_wire(limit: &RoutedLimit, answer: &LimitAnswer, decided: &Decided) -> v1::LimitAnswer {
     v1::LimitAnswer {
         policy: limit.request.policy.clone(),
         key: limit.request.key.clone(),

@@ -18,6 +18,7 @@ use std::time::Duration;
 use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
+use quorate_client::task;
 use quorate_core::{GroupId, Index, NodeId};
 use quorate_proto::v1;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
@@ -75,7 +76,7 @@ impl TonicPeers {
         let mut links = locked(&self.links);
         let link = links.entry(to).or_insert_with(|| {
             let (queue, receiver) = mpsc::channel(caps::LINK_QUEUE_CALLS);
-            tokio::spawn(link::run(self.me, to, self.directory.clone(), self.tls.clone(), receiver));
+            task::spawn(link::run(self.me, to, self.directory.clone(), self.tls.clone(), receiver));
             Link { queue, append_bytes: Arc::new(Semaphore::new(caps::APPEND_BYTES as usize)) }
         });
         link.clone()

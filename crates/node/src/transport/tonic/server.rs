@@ -14,6 +14,7 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt, ready};
 use futures::stream::{self, BoxStream, FuturesUnordered, Stream, StreamExt};
 use prost::Message as _;
+use quorate_client::task;
 use quorate_core::{GroupId, Index};
 use quorate_proto::v1;
 use quorate_proto::v1::peer_request::Kind;
@@ -58,7 +59,7 @@ impl PeerService {
             Box::new(FramedCalls::new(|incoming, outgoing| serve(Arc::clone(&handler), incoming, outgoing))) as _
         };
         Upgrade { call: request.extensions().clone(), handler: Arc::new(framed) }.offer(&mut response);
-        tokio::spawn(serve(self.handler.clone(), request.into_inner(), outgoing));
+        task::spawn(serve(self.handler.clone(), request.into_inner(), outgoing));
         Ok(response)
     }
 
@@ -183,7 +184,7 @@ fn dispatch(handler: &dyn Handler, request: v1::PeerRequest, abandoned_bytes: &A
         }
         if is_large {
             abandoned_bytes.fetch_add(bytes, Ordering::Relaxed);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 // The result is not needed; wait only to release the bytes.
                 let _ = answer.await;
                 abandoned_bytes.fetch_sub(bytes, Ordering::Relaxed);

@@ -1,6 +1,7 @@
 //! Converts snapshots to and from streams of protobuf parts: one header, then data blocks.
 
 use futures::stream::{self, Stream, StreamExt};
+use quorate_client::task;
 use quorate_core::GroupId;
 use quorate_proto::v1;
 use tokio::sync::mpsc;
@@ -68,7 +69,7 @@ pub(super) fn snapshot_to_wire(snapshot: SnapshotOut) -> ReceiverStream<v1::Snap
             };
         }
     };
-    tokio::spawn(feed);
+    task::spawn(feed);
     ReceiverStream::new(receiver)
 }
 

@@ -179,7 +179,7 @@ fn copies_of_sliding_logs_are_bounded_and_denials_make_none() {
     let fitting = (caps::LOOKAHEAD_LOG_BYTES / super::evaluate::heap_bytes(&state)) as u64;
     for Limit { policy, key, cost } in (0..fitting + 2).map(|key| limit(3, key, 1)) {
         let key = table::Key { fingerprint: key, policy };
-        leader.shard.store(&shard::resolved::ResolvedLimit::new(2, key, cost), state.clone(), None);
+        leader.shard.keys.store(&shard::keys::resolved::ResolvedLimit::new(2, key, cost), state.clone(), None);
     }
     assert!((0..fitting + 2).all(|key| leader.ask(check([limit(3, key, 2)])) == Ok(false)));
     assert!(leader.lookahead.overlay.is_empty());

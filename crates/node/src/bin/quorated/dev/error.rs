@@ -22,8 +22,8 @@ pub(super) enum DevError {
     Listen { port: u16, source: io::Error },
     #[error("cannot serve the HTTP API on {address}: {source}; choose another port with --http, or pass --http off")]
     HttpListen { address: SocketAddr, source: io::Error },
-    #[error("cannot start the HTTP API: {0}")]
-    HttpApi(#[from] quorate_gateway::http::SetupError),
+    #[error(transparent)]
+    HttpApi(#[from] quorate_http::embedded::StartError),
     #[error("{}", first_line(.0))]
     Client(#[source] quorate_client::Error),
     #[error("cannot {action}: {source}")]

@@ -2,7 +2,7 @@
 //!
 //! Each node is a child process of this binary, with its own data directory and loopback port. The supervisor does only
 //! what an operator could do: it starts the nodes, initializes the cluster and applies the starter policies through the
-//! public admin API, and then monitors the processes and serves the gateway's HTTP API. Invariants:
+//! public admin API, and then monitors the processes and serves the HTTP API. Invariants:
 //!
 //! - A child never outlives the supervisor, even after `kill -9`: each child sets a parent-death signal
 //!   ([`parent`](crate::parent)). The kernel ties that signal to the thread that spawned the child, so the supervisor
@@ -65,7 +65,7 @@ pub(crate) struct DevArgs {
     tls: bool,
     /// The HTTP API's port or address, or `off` [default: 127.0.0.1:8080, or a free port if that is taken]
     #[arg(long, value_name = "ADDRESS")]
-    http: Option<http::Listen>,
+    http: Option<quorate_http::embedded::Listen>,
 }
 
 /// Runs the cluster until a stop signal arrives.
@@ -121,7 +121,7 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
     }
     let certificates = args.tls.then_some(certificates);
     let admin = certificates.as_ref().map(Certificates::admin).transpose()?;
-    let server = listener.map(|listener| http::Server::start(listener, &layout, certificates.as_ref())).transpose()?;
+    let server = listener.map(|listener| http::serve(listener, &layout, certificates.as_ref())).transpose()?;
     let start = |number| Child::start(&directory, number, &args.logging_level, is_resumed, certificates.as_ref());
     let mut children: Vec<Child> = (1..=layout.nodes).map(start).collect();
     let ready = tokio::select! {
@@ -145,7 +145,7 @@ async fn supervise(args: DevArgs, cli: String) -> Result<(), DevError> {
         endpoints: layout.addresses().join(","),
         cli: cli.clone(),
         exports: certificates.iter().flat_map(Certificates::exports).collect(),
-        http: server.as_ref().map(|server| server.url.clone()),
+        http: server.as_ref().map(|server| server.url().to_owned()),
     });
     watch(&mut children, &mut stop, &cli).await;
     print_notice("dev: stopping");

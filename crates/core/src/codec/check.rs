@@ -1,0 +1,117 @@
+//! The encodings of a [`CheckCommand`]. Its contents decide its kind, and whether it is a basic command or an operation.
+//!
+//! ```text
+//! check        = flags:byte  [max delay:int]  [count:uint]  (policy:uint  fingerprint  cost:uint)*
+//! reserve      = ttl:int  check
+//! lease        = check  ttl:int
+//! with columns = check  count:uint  (limit:uint)?*  (ttl:int)?  (window:int)?*        the windows need version 4
+//! ```
+
+use smallvec::SmallVec;
+
+use super::fields::{get_cost, get_fingerprint, get_policy_id, put_fingerprint};
+use super::{DecodeError, Reader, put_optional, put_part};
+use crate::command::{Check, CheckCommand, CheckKind, Limit, ShardCommand, StoredOptions};
+use crate::units::Micros;
+use crate::varint::{put_int, put_uint};
+
+/// Kinds among the basic commands.
+const CHECK: u64 = 1;
+const RESERVE: u64 = 3;
+/// Kinds among the operations.
+const WITH_COLUMNS: u64 = 0;
+const LEASE: u64 = 1;
+
+const PEEK: u8 = 1;
+const MAX_DELAY: u8 = 2;
+/// Flag: the check has exactly one limit, so the limit count is omitted.
+pub(super) const SINGLE: u8 = 4;
+
+pub(super) const MIN_LIMIT_BYTES: usize = 18;
+
+/// Appends the kind and the body of `command`.
+pub(super) fn put_check_command(out: &mut Vec<u8>, command: CheckCommand<'_>) {
+    let check = command.check();
+    match (command.stored_options(), command.kind()) {
+        (StoredOptions::None, CheckKind::Check) => put_kind(out, CHECK, |out| put_check(out, check)),
+        (StoredOptions::None, CheckKind::Reserve(ttl)) => put_kind(out, RESERVE, |out| {
+            put_int(out, ttl.0);
+            put_check(out, check);
+        }),
+        (StoredOptions::None, CheckKind::Lease(ttl)) => put_kind(out, LEASE, |out| {
+            put_check(out, check);
+            put_int(out, ttl.0);
+        }),
+        (StoredOptions::Columns { limits, windows }, kind) => put_kind(out, WITH_COLUMNS, |out| {
+            put_check(out, check);
+            put_uint(out, limits.len() as u64);
+            limits.iter().for_each(|limit| put_optional(out, *limit, put_uint));
+            put_duration(out, kind.ttl());
+            windows.iter().for_each(|window| put_duration(out, *window));
+        }),
+    }
+}
+
+fn put_kind(out: &mut Vec<u8>, kind: u64, body: impl FnOnce(&mut Vec<u8>)) {
+    put_uint(out, kind);
+    put_part(out, body);
+}
+
+/// Decodes a basic command that is a check. Fails for any other kind.
+pub(super) fn get_basic_check(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
+    match kind {
+        CHECK => Ok(ShardCommand::Check(get_check(body)?)),
+        RESERVE => Ok(ShardCommand::Reserve { ttl: Micros(body.int()?), check: get_check(body)? }),
+        _ => Err(DecodeError::UnknownKind(kind)),
+    }
+}
+
+/// Decodes an operation that is a check. Fails for any other kind.
+pub(super) fn get_check_operation(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
+    match kind {
+        LEASE => Ok(ShardCommand::Lease { check: get_check(body)?, ttl: Micros(body.int()?) }),
+        WITH_COLUMNS => Ok(ShardCommand::CheckWithLimits {
+            check: get_check(body)?,
+            limits: (0..body.count(1)?).map(|_| body.optional(Reader::uint)).collect::<Result<_, _>>()?,
+            ttl: get_duration(body)?,
+            windows: std::iter::from_fn(|| (body.left() > 0).then(|| get_duration(body))).collect::<Result<_, _>>()?,
+        }),
+        _ => Err(DecodeError::OutOfBounds("an operation's kind")),
+    }
+}
+
+fn put_duration(out: &mut Vec<u8>, duration: Option<Micros>) {
+    put_optional(out, duration.map(|duration| duration.0), put_int);
+}
+
+pub(super) fn get_duration(body: &mut Reader<'_>) -> Result<Option<Micros>, DecodeError> {
+    Ok(body.optional(Reader::int)?.map(Micros))
+}
+
+fn put_check(out: &mut Vec<u8>, check: &Check) {
+    let flag = |set: bool, flag: u8| if set { flag } else { 0 };
+    let single = check.limits.len() == 1;
+    out.push(flag(check.peek, PEEK) | flag(check.max_delay.is_some(), MAX_DELAY) | flag(single, SINGLE));
+    if let Some(delay) = check.max_delay {
+        put_int(out, delay.0);
+    }
+    if !single {
+        put_uint(out, check.limits.len() as u64);
+    }
+    for limit in &check.limits {
+        put_uint(out, limit.policy.0.into());
+        put_fingerprint(out, limit.key);
+        put_uint(out, limit.cost.get());
+    }
+}
+
+fn get_check(body: &mut Reader<'_>) -> Result<Check, DecodeError> {
+    let flags = body.flags(PEEK | MAX_DELAY | SINGLE, "a check's flags")?;
+    let max_delay = if flags & MAX_DELAY != 0 { Some(Micros(body.int()?)) } else { None };
+    let count = if flags & SINGLE != 0 { 1 } else { body.count(MIN_LIMIT_BYTES)? };
+    let mut limits = SmallVec::with_capacity(count);
+    for _ in 0..count {
+        limits.push(Limit { policy: get_policy_id(body)?, key: get_fingerprint(body)?, cost: get_cost(body)? });
+    }
+    Ok(Check { limits, peek: flags & PEEK != 0, max_delay })
+}

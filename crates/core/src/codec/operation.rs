@@ -1,0 +1,250 @@
+//! The encoding of operations: the commands that need shard version 3 or later. A step stores them after its other commands.
+//!
+//! ```text
+//! commands   = count:uint  (place:uint  kind:uint  part(body))*
+//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | item)  [options]
+//! item       = 1 basic command  |  2 other
+//! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
+//! assign     = key:text  ring:fixed  secret:16  top up:byte  (plan:text  anchor?)?                     version 4
+//! named      = item  (name:part)?*                                                one name per key     version 4
+//! adjust     = policy:uint  fingerprint  units:int  [(window:int)?]                  the window needs version 4
+//! value?     = 0  |  1 value
+//! ```
+
+use std::sync::Arc;
+
+use super::check::{get_check_operation, get_duration, put_check_command};
+use super::fields::{
+    get_anchor, get_fingerprint, get_name, get_policy_id, get_position, get_principal, put_anchor, put_fingerprint,
+    put_name, put_position,
+};
+use super::group::{get_charges, get_command, put_charges, put_command};
+use super::overrides::{get_override, put_override};
+use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
+use crate::command::{Assign, IdempotencyKey, Idempotent, Named, RecordOptions, Retention, ShardCommand};
+use crate::ids::PolicyId;
+use crate::key::{Fingerprint, TableSecret};
+use crate::units::{Micros, Stamp};
+use crate::varint::{put_int, put_uint};
+use crate::version::ShardVersion;
+
+/// The kinds of operations. Checks have 0 and 1.
+const ADJUST: u64 = 2;
+const RENEW: u64 = 3;
+const RESET: u64 = 4;
+const SET_OVERRIDE: u64 = 5;
+const REMOVE_OVERRIDE: u64 = 6;
+const IDEMPOTENT: u64 = 7;
+const ASSIGN: u64 = 8;
+const NAMED: u64 = 9;
+
+/// The flags of a record's options.
+const TRANSIENT: u8 = 1;
+const ROUTED: u8 = 2;
+
+const MIN_COMMAND_BYTES: usize = 6;
+
+/// Appends those of `commands` that are not basic, of which there are `count`.
+pub(super) fn put_operations(out: &mut Vec<u8>, commands: &[(u32, ShardCommand)], count: usize) {
+    put_uint(out, count as u64);
+    for (place, command) in commands.iter().filter(|(_, command)| command.min_version() > ShardVersion::FIRST) {
+        put_uint(out, (*place).into());
+        put_one(out, command);
+    }
+}
+
+/// Decodes the output of [`put_operations`], and merges it by index with the `basic` commands.
+pub(super) fn get_operations(
+    from: &mut Reader<'_>,
+    basic: Vec<(u32, ShardCommand)>,
+    commands_left: &mut usize,
+) -> Result<Vec<(u32, ShardCommand)>, DecodeError> {
+    let count = from.count(MIN_COMMAND_BYTES)?;
+    *commands_left = commands_left.checked_sub(count).ok_or(DecodeError::OutOfBounds("the number of commands"))?;
+    let mut commands = Vec::with_capacity(basic.len() + count);
+    let mut basic = basic.into_iter().peekable();
+    for _ in 0..count {
+        let (place, kind) = (from.uint32("a command index")?, from.uint()?);
+        commands.extend(std::iter::from_fn(|| basic.next_if(|(earlier, _)| *earlier <= place)));
+        commands.push((place, from.record(|body| get_one(kind, body))?));
+    }
+    commands.extend(basic);
+    Ok(commands)
+}
+
+fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
+    if let Some(check) = command.as_check() {
+        return put_check_command(out, check);
+    }
+    put_uint(
+        out,
+        match command {
+            ShardCommand::Adjust { .. } => ADJUST,
+            ShardCommand::Renew { .. } => RENEW,
+            ShardCommand::ResetAndCount { .. } => RESET,
+            ShardCommand::SetOverride { .. } => SET_OVERRIDE,
+            ShardCommand::RemoveOverride { .. } => REMOVE_OVERRIDE,
+            ShardCommand::Idempotent(_) => IDEMPOTENT,
+            ShardCommand::Assign(_) => ASSIGN,
+            ShardCommand::Named(_) => NAMED,
+            _ => unreachable!("`group` encodes the basic commands"),
+        },
+    );
+    put_part(out, |out| match command {
+        ShardCommand::Adjust { policy, key, units, window } => {
+            put_target(out, *policy, *key);
+            put_int(out, *units);
+            window.iter().for_each(|window| put_optional(out, Some(window.0), put_int));
+        }
+        ShardCommand::Renew { receipt, charges } => {
+            put_position(out, *receipt);
+            put_charges(out, charges);
+        }
+        ShardCommand::ResetAndCount { policy, key } | ShardCommand::RemoveOverride { policy, key } => {
+            put_target(out, *policy, *key)
+        }
+        ShardCommand::SetOverride { policy, key, value, top_up } => {
+            put_target(out, *policy, *key);
+            put_override(out, value);
+            out.push((*top_up).into());
+        }
+        ShardCommand::Idempotent(command) => put_idempotent(out, command),
+        ShardCommand::Assign(assign) => put_assign(out, assign),
+        ShardCommand::Named(named) => {
+            put_item(out, &named.command);
+            for name in &named.names {
+                put_optional(out, name.as_deref(), put_name);
+            }
+        }
+        _ => {}
+    });
+}
+
+fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
+    Ok(match kind {
+        ADJUST => ShardCommand::Adjust {
+            policy: get_policy_id(body)?,
+            key: get_fingerprint(body)?,
+            units: body.int()?,
+            window: if body.left() > 0 { get_duration(body)? } else { None },
+        },
+        RENEW => ShardCommand::Renew { receipt: get_position(body)?, charges: get_charges(body)?.into_vec() },
+        RESET => ShardCommand::ResetAndCount { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
+        SET_OVERRIDE => ShardCommand::SetOverride {
+            policy: get_policy_id(body)?,
+            key: get_fingerprint(body)?,
+            value: Arc::new(get_override(body)?),
+            top_up: body.flags(1, "an override's flags")? == 1,
+        },
+        REMOVE_OVERRIDE => ShardCommand::RemoveOverride { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
+        IDEMPOTENT => get_idempotent(body)?,
+        ASSIGN => get_assign(body)?.into(),
+        NAMED => {
+            let tag = body.byte()?;
+            let command = get_item(tag, body, &[IDEMPOTENT, NAMED])?.filter(ShardCommand::takes_names);
+            let command = command.ok_or(DecodeError::OutOfBounds("the kind of a named operation"))?;
+            let names = command.keys().map(|_| body.optional(get_name)).collect::<Result<_, _>>()?;
+            ShardCommand::Named(Box::new(Named { command, names }))
+        }
+        _ => get_check_operation(kind, body)?,
+    })
+}
+
+/// Appends a command that another one wraps.
+fn put_item(out: &mut Vec<u8>, command: &ShardCommand) {
+    if command.min_version() == ShardVersion::FIRST {
+        out.push(1);
+        put_command(out, command);
+    } else {
+        out.push(2);
+        put_one(out, command);
+    }
+}
+
+/// Decodes the output of [`put_item`] after its `tag`. The `refused` kinds are not decoded, which bounds the recursion.
+fn get_item(tag: u8, body: &mut Reader<'_>, refused: &[u64]) -> Result<Option<ShardCommand>, DecodeError> {
+    let kind = if matches!(tag, 1 | 2) { body.uint()? } else { 0 };
+    match tag {
+        1 => body.record(|body| get_command(kind, body)).map(Some),
+        2 if !refused.contains(&kind) => body.record(|body| get_one(kind, body)).map(Some),
+        _ => Ok(None),
+    }
+}
+
+fn put_assign(out: &mut Vec<u8>, Assign { key, ring, secret, plan, anchor, top_up }: &Assign) {
+    put_text(out, key);
+    put_fixed(out, *ring);
+    out.extend_from_slice(&secret.0);
+    out.push((*top_up).into());
+    put_optional(out, plan.as_deref(), |out, plan| {
+        put_text(out, plan);
+        put_optional(out, *anchor, put_anchor);
+    });
+}
+
+fn get_assign(body: &mut Reader<'_>) -> Result<Assign, DecodeError> {
+    let (key, ring, secret) = (body.text("an assigned key")?.into(), body.fixed()?, TableSecret(body.array()?));
+    let top_up = body.flags(1, "an assignment's flags")? == 1;
+    let (plan, anchor) = body.optional(|body| Ok((body.text("a plan")?.into(), body.optional(get_anchor)?)))?.unzip();
+    Ok(Assign { key, ring, secret, plan, anchor: anchor.flatten(), top_up })
+}
+
+fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
+    let IdempotencyKey { id, digest, retention } = command.key();
+    out.extend_from_slice(&id);
+    out.extend_from_slice(&digest);
+    match retention {
+        Retention::Key => out.push(0),
+        Retention::KeyUntil(until) | Retention::Handle(until) => {
+            out.push(if matches!(retention, Retention::Handle(_)) { 2 } else { 1 });
+            put_int(out, until.0);
+        }
+    }
+    match command.command() {
+        None => out.push(0),
+        Some(command) => put_item(out, command),
+    }
+    if let Some(RecordOptions { owner, transient, reserve, follow_up, home, layout }) = command.options() {
+        let is_routed = home.is_some() || *layout > 0;
+        put_text(out, owner);
+        out.push(if *transient { TRANSIENT } else { 0 } | if is_routed { ROUTED } else { 0 });
+        put_optional(out, reserve.map(|lifetime| lifetime.0), put_int);
+        put_optional(out, follow_up.as_ref(), |out, id| out.extend_from_slice(id));
+        if is_routed {
+            put_optional(out, *home, put_fixed);
+            put_uint(out, (*layout).into());
+        }
+    }
+}
+
+fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
+    let (id, digest) = (body.array()?, body.array()?);
+    let retention = match body.byte()? {
+        0 => Retention::Key,
+        1 => Retention::KeyUntil(Stamp(body.int()?)),
+        2 => Retention::Handle(Stamp(body.int()?)),
+        _ => return Err(DecodeError::OutOfBounds("an idempotency key's retention")),
+    };
+    let key = IdempotencyKey { id, digest, retention };
+    let command = match body.byte()? {
+        0 => Some(ShardCommand::claim(key)),
+        tag => get_item(tag, body, &[IDEMPOTENT])?.and_then(|command| command.once(key)),
+    };
+    let command = command.ok_or(DecodeError::OutOfBounds("the kind of an idempotent operation's item"))?;
+    if body.left() == 0 {
+        return Ok(command);
+    }
+    let (owner, flags) = (get_principal(body)?, body.flags(TRANSIENT | ROUTED, "a record's flags")?);
+    let (reserve, follow_up) = (body.optional(Reader::int)?.map(Micros), body.optional(Reader::array)?);
+    let (home, layout) = match flags & ROUTED {
+        0 => (None, 0),
+        _ => (body.optional(Reader::fixed)?, body.uint32("a layout")?),
+    };
+    let transient = flags & TRANSIENT != 0;
+    Ok(command.with_record_options(RecordOptions { owner, transient, reserve, follow_up, home, layout }))
+}
+
+fn put_target(out: &mut Vec<u8>, policy: PolicyId, key: Fingerprint) {
+    put_uint(out, policy.0.into());
+    put_fingerprint(out, key);
+}

@@ -1,0 +1,85 @@
+//! Finds memory for the commands that never evict: annotations, resets and refunds.
+
+use super::Keys;
+use super::eviction::KEYS_SWEPT_FIRST;
+use super::resolved::ResolvedLimit;
+use super::shares::{Budget, Owner};
+use crate::command::Charge;
+use crate::limit::{State, StateWithMetadata};
+use crate::table::Key;
+
+/// The bytes that the first annotation adds to a key, besides an override.
+const ANNOTATION_BYTES: u64 = 256;
+
+/// The memory that a command may use.
+#[derive(Clone, Copy)]
+pub(in crate::shard) enum Space {
+    /// The share of the key's policy.
+    Share,
+    /// All that is free, so that an operator can ban a key during a flood.
+    AllFree,
+}
+
+impl Keys {
+    /// Returns whether `space` has capacity to annotate a key, after a short sweep if necessary. Evicts nothing.
+    pub(in crate::shard) fn secure_annotation(&mut self, resolved: &ResolvedLimit, space: Space) -> bool {
+        let ResolvedLimit { policy_index: at, key, .. } = *resolved;
+        let fits = |keys: &Keys, budget, more| match space {
+            Space::Share if keys.has_shares() => keys.admits(budget, at, more),
+            _ => keys.policy_share(budget, at).has_free_space(),
+        };
+        let lacking = |keys: &Keys| match keys.table.get(key) {
+            Some(entry) if entry.state.annotations().is_some() => None,
+            None if !fits(keys, Budget::Keys, 1) => Some(Budget::Keys),
+            _ => (!fits(keys, Budget::LogBytes, ANNOTATION_BYTES)).then_some(Budget::LogBytes),
+        };
+        if lacking(self).is_none() {
+            return true;
+        }
+        self.sweep_some(KEYS_SWEPT_FIRST);
+        let Some(budget) = lacking(self) else { return true };
+        self.note_refusal(budget, Owner::Policy(key.policy));
+        false
+    }
+
+    /// Returns whether a reset fits in the table. Its record normally takes the place of the key. But the key must be
+    /// stored too if it keeps an annotation, or until the policy's default has recovered from a forfeit.
+    pub(in crate::shard) fn has_capacity_for_reset(&mut self, resolved: &ResolvedLimit) -> bool {
+        let key = resolved.key;
+        let stays = |it: &StateWithMetadata| {
+            it.overridden.is_some()
+                || it.void.is_some()
+                || it.fraction.ppm > 0
+                || it.record.as_ref().is_some_and(|it| !it.ended.is_empty())
+        };
+        let keeps_annotation = self.table.get(key).is_some_and(|entry| entry.state.annotations().is_some_and(stays));
+        if !keeps_annotation && self.droppable_at(resolved, &State::NEW, true) <= self.stamp {
+            return true;
+        }
+        let fits = |keys: &Keys| {
+            let added = u64::from(!keys.table.has(key)) + u64::from(!keys.resets.has(key));
+            added == 0 || keys.table.len() + keys.resets.len() + added <= keys.max_keys()
+        };
+        fits(self) || {
+            self.sweep_some(KEYS_SWEPT_FIRST);
+            fits(self)
+        }
+    }
+
+    /// Returns whether units can be returned to the key of `charge`. A key that is not in the table has units to get
+    /// back only after a forfeit, and then needs capacity. From [`SHARES`](crate::ShardVersion::SHARES) on, a key with
+    /// a charge that can be refunded leaves the table only by eviction.
+    pub(in crate::shard) fn can_return_units(&self, charge: &Charge) -> bool {
+        let fits = |limit: ResolvedLimit| {
+            let growth = self.log_growth(&limit, false);
+            self.admits_key(limit.policy_index)
+                && (growth == 0 || self.admits(Budget::LogBytes, limit.policy_index, growth))
+        };
+        self.charged_limit(charge).is_none_or(fits) || self.table.has(Key::of(charge))
+    }
+
+    /// Returns the limit that `charge` was made to, or `None` if its policy was deleted or a split has moved its key.
+    pub(in crate::shard) fn charged_limit(&self, charge: &Charge) -> Option<ResolvedLimit> {
+        Some(ResolvedLimit { cost: charge.cost, ..self.resolve_key(charge.policy, charge.key).ok()? })
+    }
+}

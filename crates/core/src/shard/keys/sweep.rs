@@ -1,0 +1,260 @@
+//! The sweep, which drops expired reset records and the fully recovered keys. After a forfeit, a key also waits for its
+//! policy's default state to recover. The sweep also drops the overrides and blocks that have ended, and what a
+//! [split](crate::shard::split) has given to another shard.
+//!
+//! The sweep cycles through the table in key order. It visits a few keys per applied command and more as logical time
+//! passes (one round per [`ROUND_DURATION`], as long as entries arrive), so no single entry is delayed much. It pauses
+//! while nothing can be due: each round computes the earliest recovery time, and later changes can only move that time
+//! earlier. The cursor and the due time are replicated state, so a replica restored from a snapshot sweeps exactly like
+//! one that replayed the log.
+
+use smallvec::SmallVec;
+
+use super::Keys;
+use super::states::Loaded;
+use crate::digest::Hash;
+use crate::table::{Entry, Key};
+use crate::units::{Cost, Micros, Stamp};
+
+/// The maximum duration of one round over the table, provided that entries keep arriving.
+const ROUND_DURATION: Micros = Micros(20_000_000);
+/// The time for which the round after a split waits, unless a key is due. The child's first snapshot holds on to the
+/// pages meanwhile, so dropping keys would only copy them.
+const SPLIT_DELAY: Micros = Micros(5_000_000);
+/// The duration of that round. It is short, because every write until then copies a page that both halves share.
+const SPLIT_ROUND_DURATION: Micros = Micros(5_000_000);
+/// The number of keys visited per applied command.
+const KEYS_PER_COMMAND: u64 = 2;
+/// The minimum number of keys visited at once, which amortizes the seek to the cursor.
+const MIN_STEP_KEYS: u64 = 32;
+/// The maximum number of keys visited for one log entry.
+const MAX_STEP_KEYS: u64 = 65_536;
+
+/// The progress of one round of the sweep.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Round {
+    /// The next key to visit.
+    pub(crate) cursor: Key,
+    /// A lower bound on the time at which any key can be dropped.
+    pub(crate) due: Stamp,
+    /// A lower bound on the time at which any key that this round has visited can be dropped.
+    pub(crate) visited_due: Stamp,
+}
+
+/// The state of a shard's sweep, with separate rounds for keys and reset records.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Sweep {
+    pub(crate) keys: Round,
+    pub(crate) resets: Round,
+    /// The number of key visits earned but not yet made.
+    pub(crate) credit: u64,
+    /// The peak number of keys and reset records during this round. It sets the pace, so that the sweep does not slow
+    /// down as keys are dropped.
+    pub(crate) peak_len: u64,
+    /// Whether the sweep's first round over the keys since the last split is still running.
+    pub(in crate::shard) has_foreign_keys: bool,
+    /// The same for the reset records.
+    pub(in crate::shard) has_foreign_resets: bool,
+}
+
+const NEVER: Stamp = Stamp(i64::MAX);
+
+impl Default for Round {
+    fn default() -> Self {
+        Round { cursor: Key::default(), due: NEVER, visited_due: NEVER }
+    }
+}
+
+impl Round {
+    fn note(&mut self, due: Stamp) {
+        self.due = self.due.min(due);
+        self.visited_due = self.visited_due.min(due);
+    }
+
+    /// Starts a new round. The finished round visited every key, so its minimum becomes the due time.
+    fn wrap(&mut self) {
+        *self = Round { cursor: Key::default(), due: self.visited_due, visited_due: NEVER };
+    }
+
+    fn hash(&self, hash: Hash) -> Hash {
+        let key = self.cursor;
+        let hash = hash.word(key.fingerprint.table).word(key.fingerprint.ring).word(key.policy.0.into());
+        hash.word(self.due.0 as u64).word(self.visited_due.0 as u64)
+    }
+}
+
+impl Sweep {
+    /// Records that a key can be dropped at `due`.
+    pub(in crate::shard) fn note(&mut self, due: Stamp) {
+        self.keys.note(due);
+    }
+
+    /// Records that a reset record can be dropped at `due`.
+    pub(in crate::shard) fn note_reset(&mut self, due: Stamp) {
+        self.resets.note(due);
+    }
+
+    /// Starts the rounds after a split at `now`, which visit everything.
+    pub(in crate::shard) fn restart(&mut self, now: Stamp) {
+        let due = now.saturating_add(SPLIT_DELAY).min(self.due().unwrap_or(NEVER));
+        let round = Round { due, ..Round::default() };
+        (self.keys, self.resets) = (round, round);
+        self.has_foreign_keys = true;
+        self.has_foreign_resets = true;
+    }
+
+    /// Returns the earliest time at which a key or reset record may be dropped.
+    pub(in crate::shard) fn due(&self) -> Option<Stamp> {
+        let due = self.keys.due.min(self.resets.due);
+        (due != NEVER).then_some(due)
+    }
+
+    pub(in crate::shard) fn hash(&self, hash: Hash) -> Hash {
+        self.resets.hash(self.keys.hash(hash)).word(self.credit).word(self.peak_len)
+    }
+}
+
+impl Keys {
+    /// Does the sweep work earned by an entry with `commands` commands that advanced the shard's time from `before`.
+    pub(in crate::shard) fn sweep(&mut self, commands: u64, before: Stamp) {
+        if self.stamp < self.sweep.keys.due.min(self.sweep.resets.due) {
+            return;
+        }
+        let elapsed = if self.sweeps_by_time { (self.stamp.0 - before.0).clamp(0, ROUND_DURATION.0) as u64 } else { 0 };
+        let foreign_assignments = self.assignments.sweep_cursor.map_or(0, |_| self.assignments.len());
+        self.sweep.peak_len = self.sweep.peak_len.max(self.table.len() + self.resets.len()).max(foreign_assignments);
+        let round =
+            if self.sweep.has_foreign_keys || foreign_assignments > 0 { SPLIT_ROUND_DURATION } else { ROUND_DURATION };
+        let earned = KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / round.0 as u64 + 1;
+        self.sweep.credit = self.sweep.credit.saturating_add(earned);
+        if self.sweep.credit >= MIN_STEP_KEYS {
+            let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
+            self.sweep_some(credit);
+        }
+    }
+
+    /// Sweeps up to `count` keys, reset records and foreign assignments each.
+    pub(in crate::shard) fn sweep_some(&mut self, count: u64) {
+        self.sweep_keys(count.min(self.table.len() + 1));
+        self.sweep_resets(count.min(self.resets.len() + 1));
+        self.assignments.sweep(count as usize, self.owned);
+        if self.assignments.sweep_cursor.is_some() {
+            self.sweep.note_reset(self.stamp);
+        }
+    }
+
+    /// Sweeps every key, migrating each to its policy's current generation: finishes the current round, then does a
+    /// full one.
+    pub(in crate::shard) fn sweep_all(&mut self) {
+        self.sweep_keys(self.table.len() + 1);
+        self.sweep_keys(self.table.len() + 1);
+    }
+
+    fn sweep_keys(&mut self, count: u64) {
+        if self.sweep.has_foreign_keys && self.sweep.keys.cursor == Key::default() {
+            self.table.start_halving();
+        }
+        let (now, installed, drops_equal) = (self.stamp, &self.installed, !self.has_shares());
+        let (owned, has_assignments) = (self.owned, self.assignments.len() > 0);
+        // Keys for the slow path: those of past generations or deleted policies, those whose state does not fit its
+        // slot, and those that may have a plan.
+        let mut slow_path_keys = Vec::new();
+        let mut visited_due = NEVER;
+        // The number of dropped keys per policy. Nearly all keys belong to a few policies.
+        let mut dropped: SmallVec<[(usize, u64); 4]> = SmallVec::new();
+        let (seen, last) = self.table.remove_where(self.sweep.keys.cursor, count as usize, |key, slot| {
+            let at = installed.find(key.policy).filter(|at| installed.generation(*at) == slot.generation());
+            let is_owned = owned.contains(key.fingerprint.ring);
+            let (Some(at), Some(state)) = (at, slot.state()) else {
+                if at.is_some() && slot.due() > now && is_owned {
+                    visited_due = visited_due.min(slot.due());
+                } else {
+                    slow_path_keys.push(key);
+                }
+                return false;
+            };
+            if has_assignments && installed.is_planned(at) {
+                slow_path_keys.push(key);
+                return false;
+            }
+            let due = installed.droppable_at(at, &state, drops_equal);
+            if due > now && is_owned {
+                visited_due = visited_due.min(due);
+                return false;
+            }
+            match dropped.iter_mut().find(|(policy, _)| *policy == at) {
+                Some((_, keys)) => *keys += 1,
+                None => dropped.push((at, 1)),
+            }
+            true
+        });
+        for (at, keys) in dropped {
+            self.installed.uncount_current_keys(at, keys);
+        }
+        for key in slow_path_keys {
+            match self.table.get(key).and_then(|entry| self.due_of(key, &entry)) {
+                Some(due) if due > now => visited_due = visited_due.min(due),
+                _ => self.migrate_or_drop(key),
+            }
+        }
+        self.sweep.keys.visited_due = self.sweep.keys.visited_due.min(visited_due);
+        self.table.halve_before((seen as u64 >= count).then(|| last.next()));
+        if (seen as u64) < count {
+            self.sweep.keys.wrap();
+            self.sweep.has_foreign_keys = false;
+            self.sweep.peak_len = self.table.len() + self.resets.len();
+        } else {
+            self.sweep.keys.cursor = last.next();
+        }
+    }
+
+    /// Returns the time from which a key can be dropped, or `None` if it belongs to a past generation, a deleted
+    /// policy or another shard.
+    fn due_of(&self, key: Key, entry: &Entry<'_>) -> Option<Stamp> {
+        let at = self.installed.find(key.policy).filter(|_| self.owns(key.fingerprint))?;
+        if entry.generation != self.installed.generation(at) {
+            return None;
+        }
+        Some(self.droppable_at(&self.resolved(at, key, Cost::ZERO), &entry.state, !self.has_shares()))
+    }
+
+    /// Migrates a key to its policy's current generation. Drops the key if it is due or foreign, or its policy was
+    /// deleted.
+    fn migrate_or_drop(&mut self, key: Key) {
+        if let Ok(resolved) = self.resolve_key(key.policy, key.fingerprint) {
+            if let Loaded { state, origin: origin @ Some(_) } = self.load(&resolved) {
+                self.store(&resolved, state, origin);
+            }
+        } else {
+            self.remove(key);
+        }
+    }
+
+    fn sweep_resets(&mut self, count: u64) {
+        let (mut seen, mut last) = (0, Key::default());
+        let mut expired = Vec::new();
+        let mut visited_due = NEVER;
+        for (key, reset) in self.resets.from(self.sweep.resets.cursor).take(count as usize) {
+            (seen, last) = (seen + 1, key);
+            if crate::planted!(ResetSweptEarly) {
+                expired.push(key);
+                continue;
+            }
+            if reset.until <= self.stamp || !self.owns(key.fingerprint) {
+                expired.push(key);
+            } else {
+                visited_due = visited_due.min(reset.until);
+            }
+        }
+        self.sweep.resets.visited_due = self.sweep.resets.visited_due.min(visited_due);
+        for key in expired {
+            self.resets.remove(key);
+        }
+        if seen < count {
+            self.sweep.resets.wrap();
+            self.sweep.has_foreign_resets = false;
+        } else {
+            self.sweep.resets.cursor = last.next();
+        }
+    }
+}

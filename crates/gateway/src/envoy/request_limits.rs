@@ -1,0 +1,201 @@
+//! Turns a request into hits: one for each descriptor that a limit applies to.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use quorate_core::caps::UNITS;
+
+use super::config::{Config, Level, Limit, Rule};
+use super::error::CallError;
+use super::proto::{Code, DescriptorStatus, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, Unit};
+use super::stats::{self, RuleStats, Stats};
+use super::window::Window;
+use super::{Settings, caps, key};
+
+/// The work that a request asks for.
+pub(super) struct RequestLimits {
+    /// One status per descriptor. Those of the hits are filled in last.
+    pub(super) statuses: Vec<DescriptorStatus>,
+    pub(super) hits: Vec<Hit>,
+    /// Whether a descriptor without a limit counts as a quota that is not over, as it does under `QUOTA_MODE`.
+    pub(super) has_free_quota: bool,
+}
+
+/// A descriptor's effect on its counter.
+pub(super) struct Hit {
+    /// The descriptor's position in the request.
+    pub(super) position: usize,
+    pub(super) limit: Limit,
+    pub(super) key: String,
+    pub(super) cost: u64,
+    pub(super) action: Action,
+    /// `None` if the descriptor has its own limit.
+    pub(super) rule: Option<Arc<Rule>>,
+    pub(super) is_quota: bool,
+    pub(super) stats: Arc<RuleStats>,
+    /// `None` if no limit was evaluated: the policy is disabled or failed open, or the key is unlimited.
+    pub(super) outcome: Option<Outcome>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Action {
+    /// Counts the request's cost, unless the request is denied.
+    Charge,
+    /// Counts the descriptor's own cost in any case, even past the limit.
+    Report,
+    /// Counts nothing, and asks whether the counter is past the limit.
+    Ask,
+    /// Subtracts the cost.
+    GiveBack,
+}
+
+/// The state of a hit's counter.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Outcome {
+    pub(super) is_over: bool,
+    /// Whether the policy is in shadow mode.
+    pub(super) is_shadow: bool,
+    /// Whether the fallback decided instead of the cluster.
+    pub(super) is_fallback: bool,
+    /// Whether the cost was charged, so that `remaining` is without it.
+    pub(super) is_charged: bool,
+    pub(super) limit: u64,
+    pub(super) remaining: u64,
+    pub(super) reset_after: Duration,
+    /// The wait until a hit that is over would fit, or `None` if it never will.
+    pub(super) retry_after: Option<Duration>,
+}
+
+impl Hit {
+    /// Returns whether the hit's rule or policy is in shadow mode.
+    pub(super) fn is_shadow(&self) -> bool {
+        self.rule.as_ref().is_some_and(|rule| rule.is_shadow) || self.outcome.is_some_and(|outcome| outcome.is_shadow)
+    }
+
+    /// Returns whether the hit's status is `OVER_LIMIT`.
+    pub(super) fn is_refused(&self) -> bool {
+        self.outcome.is_some_and(|outcome| outcome.is_over) && !self.is_shadow()
+    }
+
+    pub(super) fn names_policy(&self) -> bool {
+        matches!(self.limit, Limit::Policy(..))
+    }
+
+    pub(super) fn counter(&self) -> (&str, &str) {
+        (self.limit.policy(), &self.key)
+    }
+}
+
+impl RequestLimits {
+    /// Matches the descriptors of `request`. Nothing is charged yet.
+    pub(super) fn new(
+        request: &RateLimitRequest,
+        config: Option<&Config>,
+        settings: &Settings,
+        stats: &Stats,
+    ) -> Result<RequestLimits, CallError> {
+        validate(request)?;
+        let count = request.descriptors.len();
+        let statuses = vec![DescriptorStatus { code: Code::Ok.into(), ..Default::default() }; count];
+        let mut requested = RequestLimits { statuses, hits: Vec::with_capacity(count), has_free_quota: false };
+        let Some(domain) = config.ok_or(CallError::NoConfig)?.domain(&request.domain) else {
+            stats.domain_not_found.add(count as u64);
+            return Ok(requested);
+        };
+        let planner = Planner { request, settings, stats };
+        let (mut replaced, mut unlimited) = (HashSet::new(), 0);
+        for (position, descriptor) in request.descriptors.iter().enumerate() {
+            match planner.resolve(domain, position, descriptor, &mut replaced)? {
+                Resolved::Limited(hit) => requested.hits.push(hit),
+                Resolved::Unlimited => {
+                    requested.statuses[position].limit_remaining = u32::MAX;
+                    unlimited += 1;
+                }
+                Resolved::Unmatched => {}
+            }
+        }
+        requested.hits.retain(|hit| !hit.rule.as_ref().is_some_and(|rule| replaced.contains(&*rule.name)));
+        requested.has_free_quota = settings.quota_mode && requested.hits.len() + unlimited < count;
+        Ok(requested)
+    }
+
+    /// Returns whether every descriptor in quota mode is over its limit, and there is one.
+    pub(super) fn is_out_of_quota(&self) -> bool {
+        let mut quotas = self.hits.iter().filter(|hit| hit.is_quota).peekable();
+        !self.has_free_quota && quotas.peek().is_some() && quotas.all(Hit::is_refused)
+    }
+
+    /// Returns whether the request is over its limits. `SHADOW_MODE` may still admit it.
+    pub(super) fn is_over(&self) -> bool {
+        self.hits.iter().any(|hit| !hit.is_quota && hit.is_refused()) || self.is_out_of_quota()
+    }
+}
+
+fn validate(request: &RateLimitRequest) -> Result<(), CallError> {
+    match request.descriptors.len() {
+        _ if request.domain.is_empty() => Err(CallError::NoDomain),
+        0 => Err(CallError::NoDescriptors),
+        count if count > caps::DESCRIPTORS => Err(CallError::TooManyDescriptors(count)),
+        _ => match request.descriptors.iter().position(|descriptor| descriptor.entries.len() > caps::ENTRIES) {
+            Some(position) => Err(CallError::TooManyEntries(position)),
+            None => Ok(()),
+        },
+    }
+}
+
+enum Resolved {
+    Unmatched,
+    Unlimited,
+    Limited(Hit),
+}
+
+struct Planner<'a> {
+    request: &'a RateLimitRequest,
+    settings: &'a Settings,
+    stats: &'a Stats,
+}
+
+impl Planner<'_> {
+    /// Finds the limit of a descriptor, and adds the names that its rule replaces to `replaced`.
+    fn resolve<'a>(
+        &self,
+        domain: &'a Level,
+        position: usize,
+        descriptor: &'a RateLimitDescriptor,
+        replaced: &mut HashSet<&'a str>,
+    ) -> Result<Resolved, CallError> {
+        let (name, prefix) = (&*self.request.domain, self.settings.cache_key_prefix.as_deref());
+        let (limit, key, rule, stats) = if let Some(own) = &descriptor.limit {
+            let entries = descriptor.entries.iter().map(|entry| (&*entry.key, &*entry.value));
+            let stats = self.stats.of_values(stats::metric_name(name, entries.clone()));
+            let stats = stats.unwrap_or_else(|| self.stats.of_rule(&stats::metric_name(name, [("override", "")])));
+            let limit = self.own_limit(own).ok_or(CallError::NoUnit(position))?;
+            (limit, key::counter(prefix, name, entries), None, stats)
+        } else {
+            let Some(found) = domain.find(&descriptor.entries) else { return Ok(Resolved::Unmatched) };
+            let rule = found.rule;
+            replaced.extend(rule.replaces.iter().map(String::as_str));
+            let Some(limit) = rule.limit.clone() else { return Ok(Resolved::Unlimited) };
+            let stats =
+                found.metric_entries().and_then(|entries| self.stats.of_values(stats::metric_name(name, entries)));
+            let stats = stats.unwrap_or_else(|| rule.stats.clone());
+            (limit, key::counter(prefix, name, found.counted_entries()), Some(rule.clone()), stats)
+        };
+        let action = match descriptor.hits_addend {
+            _ if descriptor.is_negative_hits => Action::GiveBack,
+            None => Action::Charge,
+            Some(0) => Action::Ask,
+            Some(_) => Action::Report,
+        };
+        let cost = descriptor.hits_addend.unwrap_or(self.request.hits_addend.max(1).into()).min(UNITS);
+        let is_quota = self.settings.quota_mode || rule.as_ref().is_some_and(|rule| rule.is_quota);
+        Ok(Resolved::Limited(Hit { position, limit, key, cost, action, rule, is_quota, stats, outcome: None }))
+    }
+
+    fn own_limit(&self, own: &RateLimitOverride) -> Option<Limit> {
+        let window = Window::of(Unit::try_from(own.unit).ok()?, self.settings.use_calendar_month_rate_limit)?;
+        let (window, size) = window.multiplied(own.unit_multiplier.unwrap_or(1), own.requests_per_unit);
+        Some(Limit::Window(window, size))
+    }
+}

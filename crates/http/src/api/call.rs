@@ -1,0 +1,203 @@
+//! The table of routes, and the call that each route's body describes.
+
+use std::time::Duration;
+
+use quorate_client::{CheckSpec, Client, Decision, Error, Limit, limit};
+use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
+use quorate_core::{LimitOptions, Micros};
+
+use super::billing::{self, BillingCall};
+use super::caps;
+use super::json::{Member, Members};
+use super::problem::Problem;
+
+/// A path that accepts `POST` with a JSON object.
+pub(super) struct Route {
+    pub(super) path: &'static str,
+    /// The members that the object may have.
+    pub(super) members: &'static [&'static str],
+    pub(super) decode: fn(&mut Members) -> Result<Call, Problem>,
+}
+
+/// Lists the members of one limit, followed by `$more`.
+macro_rules! limit_members {
+    ($($more:literal),*) => {
+        &["policy", "key", "cost", "limit", "window_ms", $($more),*]
+    };
+}
+
+pub(super) const ROUTES: &[Route] = &[
+    Route {
+        path: "/v1/check",
+        members: limit_members!["limits", "max_delay_ms", "refundable"],
+        decode: |body| {
+            let is_refundable = body.optional("refundable").map(Member::bool).transpose()?.unwrap_or_default();
+            decide(body, if is_refundable { Kind::Refundable } else { Kind::Check })
+        },
+    },
+    Route {
+        path: "/v1/peek",
+        members: limit_members!["limits", "max_delay_ms"],
+        decode: |body| decide(body, Kind::Peek),
+    },
+    Route { path: "/v1/refund", members: &["handle"], decode: |body| handle(body).map(Call::Refund) },
+    Route {
+        path: "/v1/reserve",
+        members: limit_members!["limits", "ttl_ms"],
+        decode: |body| {
+            let ttl = body.number("ttl_ms", 1..=caps::RESERVATION_MS)?.map(Duration::from_millis);
+            decide(body, Kind::Reserve { ttl })
+        },
+    },
+    Route { path: "/v1/settle", members: &["handle", "actual"], decode: settle },
+    Route { path: "/v1/adjust", members: &["policy", "key", "units", "window_ms"], decode: adjust },
+    Route {
+        path: "/v1/reset",
+        members: &["policy", "key"],
+        decode: |body| policy_and_key(body).map(|(policy, key)| Call::Reset { policy, key }),
+    },
+    Route {
+        path: "/v1/permits/take",
+        members: limit_members!["limits", "max_delay_ms"],
+        decode: |body| decide(body, Kind::Permit),
+    },
+    Route { path: "/v1/permits/renew", members: &["handle"], decode: |body| handle(body).map(Call::Renew) },
+    Route { path: "/v1/permits/release", members: &["handle"], decode: |body| handle(body).map(Call::Release) },
+    billing::ASSIGN,
+    billing::UNASSIGN,
+    billing::LIST_PLANS,
+    billing::LIST_MEMBERS,
+    billing::SET_OVERRIDE,
+    billing::REMOVE_OVERRIDE,
+    billing::LIST_USAGE,
+    billing::GET_USAGE,
+];
+
+/// The members that describe one limit, in the body itself or in an element of `limits`.
+pub(super) const LIMIT_MEMBERS: &[&str] = limit_members![];
+
+/// A decoded request body. The strings of `Refund`, `Renew` and `Release` are handles.
+#[derive(Debug)]
+pub(super) enum Call {
+    Decide(Check),
+    Refund(String),
+    Settle { handle: String, actual: Vec<u64> },
+    Adjust { policy: String, key: String, units: i64, window: Option<Duration> },
+    Reset { policy: String, key: String },
+    Renew(String),
+    Release(String),
+    Billing(Box<BillingCall>),
+}
+
+/// A call that results in a decision.
+#[derive(Debug)]
+pub(super) struct Check {
+    pub(super) kind: Kind,
+    max_delay: Option<Duration>,
+    limits: Vec<OwnedLimit>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Check,
+    Peek,
+    /// A check that returns a handle for its refund.
+    Refundable,
+    Reserve {
+        ttl: Option<Duration>,
+    },
+    Permit,
+}
+
+#[derive(Debug)]
+struct OwnedLimit {
+    policy: String,
+    key: String,
+    cost: u64,
+    options: LimitOptions,
+}
+
+impl Route {
+    pub(super) fn decode(&self, body: &[u8]) -> Result<Call, Problem> {
+        (self.decode)(&mut Members::parse(body, self.members)?)
+    }
+}
+
+impl Check {
+    pub(super) fn policies(&self) -> impl Iterator<Item = &str> {
+        self.limits.iter().map(|one| one.policy.as_str())
+    }
+
+    /// Decides a plain check or a peek through `client`.
+    pub(super) async fn send(&self, client: &Client, deadline: Duration) -> Option<Result<Decision, Error>> {
+        if self.kind == Kind::Peek {
+            return client.check_many([self.spec()]).deadline(deadline).await.pop();
+        }
+        let check = client.check_all(self.limits.iter().map(OwnedLimit::borrowed)).deadline(deadline);
+        Some(self.max_delay.into_iter().fold(check, quorate_client::Check::max_delay).await)
+    }
+
+    pub(super) fn spec(&self) -> CheckSpec<'_> {
+        let spec: CheckSpec<'_> = self.limits.iter().map(OwnedLimit::borrowed).collect();
+        let spec = self.max_delay.into_iter().fold(spec, CheckSpec::max_delay);
+        if self.kind == Kind::Peek { spec.peek() } else { spec }
+    }
+}
+
+impl OwnedLimit {
+    fn decode(members: &mut Members) -> Result<OwnedLimit, Problem> {
+        let (policy, key) = policy_and_key(members)?;
+        let cost = members.number("cost", 0..=UNITS)?.unwrap_or(1);
+        let options = LimitOptions {
+            limit: members.number("limit", 0..=UNITS)?,
+            window: window(members)?.map(|window| Micros(window.as_micros() as i64)),
+        };
+        Ok(OwnedLimit { policy, key, cost, options })
+    }
+
+    fn borrowed(&self) -> Limit<'_> {
+        limit(&self.policy, &self.key).cost(self.cost).with_options(self.options)
+    }
+}
+
+fn decide(body: &mut Members, kind: Kind) -> Result<Call, Problem> {
+    let max_delay = body.number("max_delay_ms", 0..=caps::DELAY_MS)?.map(Duration::from_millis);
+    let limits = match body.optional("limits") {
+        None => vec![OwnedLimit::decode(body)?],
+        Some(limits) => {
+            if let Some(name) = LIMIT_MEMBERS.iter().find(|name| body.optional(name).is_some()) {
+                let text = format!("`{name}` cannot stand beside `limits`; put it into the elements of `limits`");
+                return Err(Problem::malformed(text));
+            }
+            let decode = |element: Member| OwnedLimit::decode(&mut element.object(LIMIT_MEMBERS)?);
+            limits.array(LIMITS_PER_CHECK)?.map(decode).collect::<Result<_, _>>()?
+        }
+    };
+    Ok(Call::Decide(Check { kind, max_delay, limits }))
+}
+
+fn settle(body: &mut Members) -> Result<Call, Problem> {
+    let (handle, actual) = (handle(body)?, body.required("actual")?);
+    let amounts = if actual.is_array() { actual.array(LIMITS_PER_CHECK)?.collect() } else { vec![actual] };
+    let actual = amounts.into_iter().map(|amount| amount.integer(0..=UNITS)).collect::<Result<_, _>>()?;
+    Ok(Call::Settle { handle, actual })
+}
+
+fn adjust(body: &mut Members) -> Result<Call, Problem> {
+    let (policy, key) = policy_and_key(body)?;
+    let units = body.required("units")?.integer(-UNITS.cast_signed()..=UNITS.cast_signed())?;
+    Ok(Call::Adjust { policy, key, units, window: window(body)? })
+}
+
+fn window(members: &mut Members) -> Result<Option<Duration>, Problem> {
+    Ok(members.number("window_ms", 1..=caps::WINDOW_MS)?.map(Duration::from_millis))
+}
+
+pub(super) fn policy_and_key(members: &mut Members) -> Result<(String, String), Problem> {
+    let policy = members.required("policy")?.word(POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION)?;
+    Ok((policy, members.required("key")?.text(KEY_BYTES)?))
+}
+
+fn handle(body: &mut Members) -> Result<String, Problem> {
+    body.required("handle")?.word(caps::HANDLE_BYTES, "-_")
+}

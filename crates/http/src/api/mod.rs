@@ -1,0 +1,96 @@
+//! The HTTP/JSON API under `/v1/`, and its OpenAPI document.
+//!
+//! ```text
+//! request ──► headers, body ──► Call ──┬─ check, peek or reset ─► the token's `Client`: batching, leases, fallback
+//!                                      ├─ key, handle or adjust ─► `Limits`: one call, on shared connections
+//!                                      └─ plans, overrides, usage ─► `Admin`: one call, on a connection of its own
+//! ```
+//!
+//! A check with an idempotency key that gets no answer is left to the fallback of the token's `Client`.
+//!
+//! Invariant: a caller acts under its own token, or anonymously. This module never sees the gateway's credentials.
+
+mod billing;
+mod call;
+mod callers;
+mod caps;
+mod cluster;
+mod execute;
+mod json;
+mod options;
+mod problem;
+mod request;
+mod response;
+#[cfg(test)]
+mod tests;
+
+use std::sync::Arc;
+
+use axum::Router;
+use axum::extract::{Request, State};
+use axum::response::Response;
+use axum::routing::{any, get, post};
+use http::header::CONTENT_TYPE;
+
+use self::call::{ROUTES, Route};
+use self::cluster::Remote;
+use self::execute::Executor;
+pub use self::options::{Options, SetupError};
+use self::problem::{Code, Problem};
+use self::request::{Headers, read_body};
+
+const OPENAPI: &str = include_str!("openapi.json");
+
+/// The HTTP API of one cluster. Clones share their connections.
+#[derive(Clone)]
+pub struct Api(Arc<Executor>);
+
+impl Api {
+    /// Creates the API, which connects to the cluster on demand. Must be called within a tokio runtime.
+    pub fn new(options: Options) -> Result<Api, SetupError> {
+        Ok(Api(Arc::new(Executor::new(Arc::new(Remote::new(&options)?), &options))))
+    }
+
+    /// Returns the routes `/v1/*` and `/openapi.json`. They bound the size of request bodies, but not their duration.
+    pub fn router(&self) -> Router {
+        let document = get(async || ([(CONTENT_TYPE, "application/json")], OPENAPI));
+        let mut router = Router::new().route("/openapi.json", document.fallback(async || wrong_method("GET")));
+        for route in ROUTES {
+            let handler =
+                move |State(api): State<Api>, request: Request| async move { api.serve(route, request).await };
+            router = router.route(route.path, post(handler).fallback(async || wrong_method("POST")));
+        }
+        for unknown in ["/v1", "/v1/", "/v1/{*unknown}"] {
+            router = router.route(unknown, any(async || unknown_route()));
+        }
+        router.with_state(self.clone())
+    }
+
+    /// Closes the callers' clients, which settles their leases. Call it once the requests in flight have finished.
+    pub async fn close(&self) {
+        self.0.close().await;
+    }
+
+    async fn serve(&self, route: &Route, request: Request) -> Result<Response, Problem> {
+        let (parts, body) = request.into_parts();
+        // Reading the body first keeps the connection usable after a refusal.
+        let body = read_body(body).await?;
+        let headers = Headers::read(&parts)?;
+        self.0.execute(headers, route.decode(&body)?).await
+    }
+}
+
+impl std::fmt::Debug for Api {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Api").finish_non_exhaustive()
+    }
+}
+
+fn wrong_method(allowed: &str) -> Problem {
+    Problem::new(Code::MethodNotAllowed, format!("this route takes {allowed}"))
+}
+
+fn unknown_route() -> Problem {
+    let paths: Vec<&str> = ROUTES.iter().map(|route| route.path).collect();
+    Problem::new(Code::NotFound, format!("unknown route; the routes are {}", paths.join(", ")))
+}

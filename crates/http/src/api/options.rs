@@ -1,0 +1,41 @@
+//! The settings of the HTTP API. The gateway documents them in its public copies of these types, which are exhaustive
+//! here so that the compiler keeps the two equal.
+
+use std::time::Duration;
+
+use quorate_client::Tls;
+use quorate_client::layer::Dialect;
+
+use super::caps;
+
+/// The settings of an [`Api`](super::Api). They include no credentials, because callers bring their own.
+#[derive(Clone, Debug)]
+pub struct Options {
+    pub endpoints: Vec<String>,
+    pub trust: Option<Tls>,
+    pub allow_plaintext_token: bool,
+    pub deadline: Duration,
+    pub dialects: Vec<Dialect>,
+}
+
+impl Options {
+    /// Returns the default settings for the cluster at `endpoints`.
+    pub fn new(endpoints: Vec<String>) -> Options {
+        Options {
+            endpoints,
+            trust: None,
+            allow_plaintext_token: false,
+            deadline: caps::CHECK_TIMEOUT,
+            dialects: vec![Dialect::XRateLimit],
+        }
+    }
+}
+
+/// The reason why [`Options`] cannot be used.
+#[derive(Debug, thiserror::Error)]
+pub enum SetupError {
+    #[error("the HTTP API must not have a client certificate, because callers without a token would get its rights")]
+    ClientCertificate,
+    #[error(transparent)]
+    Client(#[from] quorate_client::Error),
+}

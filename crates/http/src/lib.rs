@@ -1,0 +1,30 @@
+//! The HTTP server and the HTTP API that `quorated` and `quorate-gateway` share. They are in a crate of their own so that
+//! the node does not compile Envoy's protocols and OpenTelemetry.
+//!
+//! This crate has no stable API. To embed the HTTP API, use `quorate_gateway::http`.
+
+// Each module imports only from its own line and later ones:
+//
+//   embedded                          the API inside a node or `quorated dev`
+//   api, server                       the routes under /v1; listeners and connections
+//   reload, metrics                   files that are followed; metrics
+//   header, throttle, error, caps     small shared helpers
+
+#[doc(hidden)]
+pub mod api;
+#[doc(hidden)]
+pub mod caps;
+#[doc(hidden)]
+pub mod embedded;
+#[doc(hidden)]
+pub mod error;
+#[doc(hidden)]
+pub mod header;
+#[doc(hidden)]
+pub mod metrics;
+#[doc(hidden)]
+pub mod reload;
+#[doc(hidden)]
+pub mod server;
+#[doc(hidden)]
+pub mod throttle;

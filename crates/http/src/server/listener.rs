@@ -1,0 +1,90 @@
+//! TCP and Unix sockets that accept connections.
+
+use std::net::{Ipv4Addr, SocketAddr};
+use std::os::unix::fs::FileTypeExt as _;
+use std::path::{Path, PathBuf};
+use std::{fmt, fs, io};
+
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::net::{TcpListener, TcpSocket, UnixListener, UnixStream, lookup_host};
+
+use super::address::Address;
+use crate::caps;
+use crate::error::Error;
+
+pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Io for T {}
+
+pub(super) type Stream = Box<dyn Io>;
+
+pub enum Listener {
+    Tcp(TcpListener),
+    /// A Unix socket and its file, which is removed with it.
+    Unix(UnixListener, PathBuf),
+}
+
+impl Listener {
+    /// Listens on `address`. `setting` names the variables that chose it.
+    pub async fn tcp(address: &Address, setting: &'static str) -> Result<Listener, Error> {
+        let bound = async {
+            let found = lookup_host((address.host.as_str(), address.port)).await?.min_by_key(SocketAddr::is_ipv6);
+            let found = found.ok_or_else(|| io::Error::other("the host has no address"))?;
+            let socket = if found.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+            socket.set_reuseaddr(true)?;
+            socket.bind(found)?;
+            socket.listen(caps::BACKLOG)
+        };
+        bound.await.map(Listener::Tcp).map_err(|source| Error::Listen { address: address.to_string(), setting, source })
+    }
+
+    /// Listens on a Unix socket, replacing one that a crashed process has left behind.
+    pub async fn unix(path: &Path, setting: &'static str) -> Result<Listener, Error> {
+        let failed = |source| Error::Listen { address: path.display().to_string(), setting, source };
+        if path.symlink_metadata().is_ok_and(|found| found.file_type().is_socket())
+            && UnixStream::connect(path).await.is_err_and(|error| error.kind() == io::ErrorKind::ConnectionRefused)
+        {
+            fs::remove_file(path).map_err(failed)?;
+        }
+        Ok(Listener::Unix(UnixListener::bind(path).map_err(failed)?, path.to_owned()))
+    }
+
+    /// Returns whether only processes on this machine can connect.
+    pub fn is_local(&self) -> bool {
+        match self {
+            Listener::Tcp(listener) => listener.local_addr().is_ok_and(|address| address.ip().is_loopback()),
+            Listener::Unix(..) => true,
+        }
+    }
+
+    /// Returns the next connection, and its peer's address if it has one.
+    pub(super) async fn accept(&self) -> io::Result<(Stream, Option<SocketAddr>)> {
+        match self {
+            Listener::Tcp(listener) => {
+                let (stream, peer) = listener.accept().await?;
+                // This fails only if the peer has left, which the first read reports.
+                let _ = stream.set_nodelay(true);
+                Ok((Box::new(stream), Some(peer)))
+            }
+            Listener::Unix(listener, _) => Ok((Box::new(listener.accept().await?.0), None)),
+        }
+    }
+}
+
+impl fmt::Display for Listener {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Listener::Tcp(listener) => listener.local_addr().unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into()).fmt(f),
+            Listener::Unix(_, path) => path.display().fmt(f),
+        }
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        if let Listener::Unix(_, path) = self {
+            // The next start replaces a file that stays.
+            let _ = fs::remove_file(path);
+        }
+    }
+}

@@ -1,0 +1,52 @@
+//! The node's HTTP API, and its part of the open files.
+
+use std::sync::Arc;
+
+use quorate_http::embedded::Embedded;
+use tokio::net::TcpListener;
+
+use crate::node::Node;
+use crate::node::failure::Failure;
+use crate::node::readiness::Stage;
+use crate::settings::{Config, Settings};
+use crate::tls::NodeTls;
+use crate::{caps, server};
+
+/// The connection limits of the two listeners. Together they leave the log the files that it needs.
+pub(super) struct ConnectionLimits {
+    pub(super) grpc: usize,
+    http: usize,
+}
+
+impl ConnectionLimits {
+    pub(super) fn new(config: &Config) -> Result<ConnectionLimits, Failure> {
+        if config.http.is_none() {
+            return Ok(ConnectionLimits { grpc: server::connection_limit(&config.settings)?, http: 0 });
+        }
+        let both = Settings { connections: 2 * config.settings.connections, ..config.settings.clone() };
+        let files = server::connection_limit(&both)?;
+        // The last quarter is for the connections from the API to the nodes.
+        Ok(ConnectionLimits { grpc: (files / 2).max(caps::CONNECTIONS_MIN), http: files / 4 })
+    }
+}
+
+/// Serves the HTTP API of the cluster of `node`.
+pub(super) fn serve(
+    listener: TcpListener,
+    node: &Node,
+    settings: &Settings,
+    tls: &NodeTls,
+    limits: &ConnectionLimits,
+) -> Result<Embedded, Failure> {
+    let stage = node.readiness.watch();
+    let is_ready = Arc::new(move || matches!(*stage.borrow(), Stage::Ready));
+    let is_local = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
+    let endpoints = vec![settings.advertise.clone()];
+    let api = Embedded::start(listener, endpoints, tls.certificates().cloned(), limits.http, is_ready)
+        .map_err(|error| error.to_string())?;
+    tracing::info!(url = api.url(), "serving the HTTP API");
+    if !is_local && !tls.is_auth_required() {
+        tracing::warn!("anyone who can reach the HTTP API can use it without a token, with all rights");
+    }
+    Ok(api)
+}
