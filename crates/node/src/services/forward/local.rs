@@ -21,7 +21,6 @@ use super::Forwarder;
 use crate::caps;
 use crate::control::ControlState;
 use crate::sequencer::{Failure, Reply};
-use crate::services::admin::Cluster;
 use crate::services::errors::JOINING;
 use crate::services::ingress::{ShardHandle, error, upgrading};
 use crate::services::node_command::{self, ensure_owned, lost_permits_of, range_to_wire};

@@ -15,7 +15,6 @@ use super::local::{fingerprint, read};
 use crate::auth::Scope;
 use crate::caps;
 use crate::control::ControlState;
-use crate::services::admin::Cluster;
 use crate::services::ingress::{ShardHandle, error, upgrading};
 use crate::services::node_command::{ensure_owned, range_to_wire};
 

@@ -13,7 +13,6 @@ use tonic::Status;
 use super::Call;
 use super::errors::refusal;
 use crate::caps;
-use crate::services::admin::Cluster;
 use crate::transport::CallError;
 
 /// Whether a request may be sent again if the outcome of an attempt is unknown.

@@ -11,7 +11,6 @@ use super::errors::{DIVIDED, charged, may_have_charged, mismatch, refusal, refus
 use super::remainder::{first_hash, outside};
 use super::route::{Repeat, Routed};
 use crate::auth::Action;
-use crate::services::admin::Cluster;
 use crate::services::node_command::{range_from_wire, record_to_wire};
 
 /// The audit log's note on a change that was sent but not confirmed.

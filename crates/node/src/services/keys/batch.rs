@@ -9,7 +9,6 @@ use tonic::Status;
 
 use crate::auth::Action;
 use crate::caps;
-use crate::services::admin::Cluster;
 use crate::services::forward::errors::{mismatch, refusal};
 use crate::services::forward::{Call, Repeat, UNCONFIRMED};
 

@@ -10,7 +10,6 @@ use tonic::Status;
 use super::check_key;
 use crate::caps;
 use crate::hot_keys::{Counts, Summary};
-use crate::services::admin::Cluster;
 use crate::services::forward::errors::mismatch;
 use crate::services::forward::{Call, Repeat};
 

@@ -12,7 +12,6 @@ use tonic::Status;
 use super::check_key;
 use crate::auth::{Action, Permission};
 use crate::control::ControlState;
-use crate::services::admin::Cluster;
 use crate::services::forward::{Call, Outgoing, RetrySafety, check_units, policy_named, require_upgrade};
 
 /// An action on permits.

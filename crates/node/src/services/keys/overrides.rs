@@ -12,7 +12,6 @@ use super::check_key;
 use super::paging::{Remaining, page_size};
 use crate::auth::{Action, Permission};
 use crate::control::{ControlState, Feature};
-use crate::services::admin::Cluster;
 use crate::services::forward::{Call, policy_named, require_feature, require_upgrade};
 
 impl Batch for v1::OverrideSetRequest {

@@ -10,7 +10,6 @@ use quorate_proto::v1;
 use tonic::Status;
 
 use crate::caps;
-use crate::services::admin::Cluster;
 use crate::services::forward::{Call, Repeat};
 
 /// The position of a listing.

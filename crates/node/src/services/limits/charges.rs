@@ -21,7 +21,6 @@ use super::{Answered, handle};
 use crate::auth::{Action, Permission, give_back_detail};
 use crate::caps;
 use crate::random::Random;
-use crate::services::admin::Cluster;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason};
 use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, check_units, policy_named};
 

@@ -20,7 +20,6 @@ use super::{Answered, handle, require_service};
 use crate::auth::Permission;
 use crate::caps;
 use crate::control::ControlState;
-use crate::services::admin::Cluster;
 use crate::services::forward::errors::{charged, has_reason, may_have_charged};
 use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
 

@@ -17,7 +17,6 @@ use super::multi_shard::Outcome;
 use super::records::{Scope, Step, home_of};
 use super::sharded::ShardedCheck;
 use crate::random::Random;
-use crate::services::admin::Cluster;
 use crate::services::forward::errors::{DIVIDED, has_reason};
 use crate::services::forward::{Call, RetrySafety};
 

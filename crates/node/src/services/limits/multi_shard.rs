@@ -37,7 +37,6 @@ use super::execute::Decisions;
 use super::records::{KEYED_SCOPE_TTL, Scope, Step};
 use super::sharded::{Decided, Part, ShardedCheck};
 use crate::caps;
-use crate::services::admin::Cluster;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason, may_have_charged};
 use crate::services::forward::{Call, Outgoing, RetrySafety};
 

@@ -27,7 +27,6 @@ use crate::auth::secret::sign;
 use crate::caps;
 use crate::control::ControlState;
 use crate::random::Random;
-use crate::services::admin::Cluster;
 use crate::services::forward::errors::charged;
 use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
 

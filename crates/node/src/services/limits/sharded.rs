@@ -12,7 +12,6 @@ use tonic::{Code, Status};
 use super::require_service;
 use crate::auth::Permission;
 use crate::control::ControlState;
-use crate::services::admin::Cluster;
 use crate::services::forward::errors::{charged, mismatch};
 use crate::services::forward::{Call, Executed, Outgoing, Repeat, RetrySafety, policy_named};
 

@@ -126,7 +126,7 @@ async fn sustained_rate(seconds: u64, call: impl AsyncFn(&MemoryCluster, String)
     }
 }
 
-/// The figures in `docs/guarantees.md`.
+/// The figures in `docs/operations/sizing.md`.
 #[tokio::test(start_paused = true)]
 async fn gibibyte_sustains_the_documented_rates() {
     let reservations = sustained_rate(3_600, async |cluster, key| {
