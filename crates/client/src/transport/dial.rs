@@ -79,6 +79,13 @@ impl Connector {
         if has_tls { dialed.responded().await } else { Ok((dialed.channel, None)) }
     }
 
+    /// Calls `Endpoint::connect_with_connector`. The box keeps each calling crate from compiling an HTTP/2 client.
+    #[doc(hidden)]
+    #[inline(never)]
+    pub fn channel(self, endpoint: Endpoint) -> BoxFuture<'static, Result<Channel, tonic::transport::Error>> {
+        async move { endpoint.connect_with_connector(self).await }.boxed()
+    }
+
     pub(super) async fn dial(mut self, mut endpoint: Endpoint) -> Result<Dialed, WireError> {
         if self.tls.is_some() && !self.may_fall_back {
             // A proxy may check the scheme of each request.
@@ -86,7 +93,7 @@ impl Connector {
             endpoint = origin.into_iter().fold(endpoint, Endpoint::origin);
         }
         let mut first_response = self.first_response();
-        match endpoint.connect_with_connector(self).await {
+        match self.channel(endpoint).await {
             Ok(channel) => Ok(Dialed { channel, first_response }),
             Err(error) => Err(failure(&mut first_response).unwrap_or_else(|| WireError::new(error_chain(&error)))),
         }

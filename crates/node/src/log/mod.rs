@@ -43,6 +43,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use futures::future::BoxFuture;
 use quorate_client::task;
 use quorate_core::GroupId;
 use tokio::sync::{Semaphore, watch};
@@ -87,6 +88,16 @@ impl Log {
     /// Fails if the log is corrupt, belongs to another node, has a newer format, or is missing and may not be created,
     /// or if the disk fails. Each error tells the operator what to do.
     pub async fn open(disk: Disk, identity: Identity, settings: LogSettings) -> Result<Log, LogError> {
+        Log::open_boxed(disk, identity, settings).await
+    }
+
+    /// The box keeps each calling crate from compiling the replay and the writer.
+    #[inline(never)]
+    fn open_boxed(disk: Disk, identity: Identity, settings: LogSettings) -> BoxFuture<'static, Result<Log, LogError>> {
+        Box::pin(Log::recover(disk, identity, settings))
+    }
+
+    async fn recover(disk: Disk, identity: Identity, settings: LogSettings) -> Result<Log, LogError> {
         let may_create = settings.may_create;
         let loaded = disk.run(move |files| {
             let checked = open::drop_cached_pages(files).and_then(|()| open::check_newest_present(files));

@@ -86,7 +86,7 @@ pub(super) async fn dial(address: &str, tls: &NodeTls) -> Result<(Channel, Optio
         }
         return Ok((channel, chain));
     }
-    let connected = endpoint.connect_with_connector(connector).await;
+    let connected = connector.channel(endpoint).await;
     connected
         .map(|channel| (channel, None))
         .map_err(|source| DialError::Connect { address: address.to_owned(), source })
