@@ -7,6 +7,7 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use http::StatusCode;
+use quorate_core::text::word::parse_bool;
 use quorate_tls::Tls;
 use tokio::net::TcpListener;
 use tokio::runtime::{Builder, Runtime};
@@ -29,15 +30,19 @@ pub enum Listen {
 }
 
 #[derive(Debug, thiserror::Error)]
-#[error("expected a port, an address such as 127.0.0.1:8080, or off")]
+#[error("expected a port, an IP address and a port such as 127.0.0.1:8080, or off")]
 pub struct InvalidListen;
 
 impl std::str::FromStr for Listen {
     type Err = InvalidListen;
 
     fn from_str(text: &str) -> Result<Listen, InvalidListen> {
-        if text.eq_ignore_ascii_case("off") {
+        if parse_bool(text) == Some(false) && text != "0" {
             return Ok(Listen::Off);
+        }
+        let text = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
+        if let Some(Ok(port)) = text.strip_prefix(':').map(str::parse::<u16>) {
+            return Ok(Listen::At((Ipv4Addr::UNSPECIFIED, port).into()));
         }
         let port =
             text.strip_prefix("localhost:").unwrap_or(text).parse().map(|port| (Ipv4Addr::LOCALHOST, port).into());
@@ -135,6 +140,11 @@ mod tests {
             ("9000", at("127.0.0.1:9000")),
             ("localhost:9000", at("127.0.0.1:9000")),
             ("[::1]:9000", at("[::1]:9000")),
+            ("false", Some(Listen::Off)),
+            ("0", at("127.0.0.1:0")),
+            (":9000", at("0.0.0.0:9000")),
+            ("http://localhost:9000/", at("127.0.0.1:9000")),
+            ("https://localhost:9000", None),
             ("70000", None),
         ] {
             assert_eq!(text.parse().ok(), expected, "{text}");

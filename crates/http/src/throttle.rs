@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use crate::caps;
 
-/// Lets one log line through per [`caps::LOG_INTERVAL`].
+/// Lets one log line through per `LOG_INTERVAL`.
 #[derive(Debug, Default)]
 pub struct Throttle(Mutex<Option<Instant>>);
 

@@ -85,7 +85,8 @@ const RULES: &[(Setting, Rule)] = &[
         CALLER_WINDOW,
         Rule::Error(
             |it| !it.algorithm.is_first_use(),
-            "caller_window needs align = \"first_use\"; set that, or remove caller_window",
+            "caller_window needs align = \"first_use\"; set that on a window without calendar, escrow or lease, or \
+             remove caller_window",
         ),
     ),
     (

@@ -52,7 +52,7 @@ pub fn install() -> Recorder {
     recorder
 }
 
-/// A kind of request: one of [`ROUTES`], a call of the rate limit service, or any other.
+/// A kind of request: one of `ROUTES`, a call of the rate limit service, or any other.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Route(usize);
 

@@ -120,7 +120,10 @@ impl Node {
                 node.reservation.send_replace(Some(member_file));
             }
             None => {
-                tracing::info!(address = node.advertise(), "this node is in no cluster yet");
+                tracing::info!(
+                    address = node.advertise(),
+                    "this node is in no cluster yet; run `quorate cluster init`, or set initial_members"
+                );
                 node.readiness.wait("the node is in no cluster; run `quorate cluster init`, or set initial_members");
             }
         }

@@ -6,8 +6,9 @@ use tonic::metadata::MetadataMap;
 use crate::identity::ClusterId;
 
 /// The error message of a node that is in no cluster. Released tools match the phrase "in no cluster".
-pub const NO_CLUSTER: &str = "this node is in no cluster yet; create one from new nodes with \
-     `quorate cluster init --nodes …` or `initial_members`, or, if this node has lost its data, restart it with \
+pub const NO_CLUSTER: &str = "this node is in no cluster yet; if it has `initial_members`, wait for them to form one; \
+     otherwise create one from new nodes with `quorate cluster init --nodes …`, \
+     or, if this node has lost its data, restart it with \
      `rejoin`, or remove it from its cluster and restart it with --join";
 /// The error message of a member that has not received the cluster's control state yet.
 pub const JOINING: &str = "this node has not received the cluster's state yet; retry shortly, or ask another node";

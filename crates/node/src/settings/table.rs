@@ -75,7 +75,9 @@ pub const SETTINGS: &[Setting] = &[
     },
     Setting {
         name: "http",
-        kind: Kind::Text("a port, an address such as 127.0.0.1:8080, or off", |text| text.parse::<Listen>().is_ok()),
+        kind: Kind::Text("a port, an IP address and a port such as 127.0.0.1:8080, or off", |text| {
+            text.parse::<Listen>().is_ok()
+        }),
         default: "off",
         meaning: "The address that serves the HTTP API; a bare port is on 127.0.0.1. A node with certificates serves \
             HTTPS, and callers send their own tokens. A non-loopback address needs certificates or `insecure`.",

@@ -262,6 +262,7 @@ fn http_is_off_by_default_and_follows_the_rules_of_listeners() {
     for (line, address) in [
         ("", ""),
         ("http = 'OFF'", ""),
+        ("http = false", ""),
         ("http = 8080", "127.0.0.1:8080"),
         ("http = 'localhost:8080'", "127.0.0.1:8080"),
         ("http = '0.0.0.0:8080'\ninsecure = true", "0.0.0.0:8080"),
@@ -272,7 +273,7 @@ fn http_is_off_by_default_and_follows_the_rules_of_listeners() {
         ("http = '0.0.0.0:8080'", "http is 0.0.0.0:8080, which is not loopback"),
         ("http = 7600", "http is 127.0.0.1:7600, but listen uses that port"),
         ("http = 9\nmetrics.listen = '127.0.0.1:9'", "but metrics.listen uses that port"),
-        ("http = true", "it must be a port, an address such as 127.0.0.1:8080, or off"),
+        ("http = true", "it must be a port, an IP address and a port such as 127.0.0.1:8080, or off"),
     ] {
         assert!(http(line).unwrap_err().contains(problem), "{line}: {:?}", http(line));
     }

@@ -69,7 +69,7 @@ impl Setting {
                 let number = u64::from_str_radix(number.as_str(), number.radix()).map_err(|_| Rejection::NotAllowed)?;
                 self.parse_text(&number.to_string())
             }
-            (DeValue::Integer(_), _) if self.name == "http" => self.parse_text(literal),
+            (DeValue::Integer(_) | DeValue::Boolean(_), _) if self.name == "http" => self.parse_text(literal),
             (DeValue::Float(_), Kind::Whole(..)) => self.parse_text(literal),
             (DeValue::Datetime(_), _) if self.name.ends_with("_ms") => self.parse_text(literal),
             (DeValue::Array(items), _) if self.is_list() => {

@@ -108,7 +108,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
     let text = format!(
         "{} is now {}, at {}: {} of {} shards, {} policies (set {}).\n\
          Usage, assignments and other changes after {} are missing.\n\
-         Restore the other nodes with the same files, --members, --token, --zones, --name and --replicas, then start \
+         Restore any other nodes with the same files, --members, --token, --zones, --name and --replicas, then start \
          all nodes with their usual settings.\n",
         args.data_dir.display(),
         identity,
