@@ -60,7 +60,7 @@ pub struct Restored {
     pub shards: Vec<ShardId>,
 }
 
-/// An error in a restore [`RestoreOptions`].
+/// An error in the [`RestoreOptions`].
 #[derive(Debug, thiserror::Error)]
 enum PlanError {
     #[error(transparent)]

@@ -12,8 +12,8 @@
 //!
 //! ```text
 //!  HTTP/2 ─► request bytes ─► this layer: complete? ─► tonic decodes ─► the service
-//!    ▲                          └─ not yet: reserved in the sender's allotment   │
-//!    └─ response bytes ◄── this layer: reserved in that allotment until sent ◄───┘
+//!    ▲                          └─ not yet: in the sender's allotment        │
+//!    └─ response bytes ◄── this layer: held in that allotment until sent ◄───┘
 //! ```
 
 use std::collections::VecDeque;

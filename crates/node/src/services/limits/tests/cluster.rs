@@ -26,7 +26,7 @@ use crate::transport::{CallError, SnapshotOut};
 
 const POLICIES: &str = r#"policy = [
     { name = "api", algorithm = "sliding_log", limit = 10, window = "366d", max_cost = 20 },
-    { name = "check", algorithm = "sliding_log", limit = 3, window = "366d", caller_limit = true },
+    { name = "plan", algorithm = "sliding_log", limit = 3, window = "366d", caller_limit = true },
     { name = "bucket", algorithm = "token_bucket", capacity = 100, refill = "1/366d" },
     { name = "queue", algorithm = "leaky_bucket", queue = 1, rate = "1/1h" },
     { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1h" },

@@ -78,13 +78,13 @@ async fn lost_reply_is_retried_only_under_a_key() {
 async fn peek_caller_limits_duplicates_and_max_delay_work() {
     let cluster = MemoryCluster::new();
     let limits =
-        [CallerLimit { limit: Some(50), ..limit("check", "a", 20) }, limit("off", "a", 1), limit("api", "a", 2)];
+        [CallerLimit { limit: Some(50), ..limit("plan", "a", 20) }, limit("off", "a", 1), limit("api", "a", 2)];
     let limits = [&limits[..], &limits[2..]].concat();
     let peeked = cluster.send(v1::LimitsCheckRequest { peek: true, ..request(&limits, "k") }).await.unwrap();
     assert!(is_allowed(&peeked) && peeked.refund_handle.is_none() && cluster.used("api", "a") == 0);
     let reported = cluster.check(&limits, "k").await.unwrap().decision.unwrap().limits;
     let reported: Vec<_> = reported.iter().map(|one| (&*one.policy, one.cost, one.remaining)).collect();
-    assert_eq!(reported, [("check", 20, 30), ("api", 4, 6)]);
+    assert_eq!(reported, [("plan", 20, 30), ("api", 4, 6)]);
 
     let queued = |max_delay_us| v1::LimitsCheckRequest { max_delay_us, ..request(&[limit("queue", "a", 1)], "") };
     assert!(is_allowed(&cluster.send(queued(Some(0))).await.unwrap()));
