@@ -66,7 +66,7 @@ async fn grants_are_corrected_although_handles_fill_the_memory() {
         // Without an idempotency key, only the memory for handles fills.
         let key = format!("{{full}}{}", number % 64);
         let request = v1::ReserveRequest {
-            limits: vec![v1::CallerLimit { policy: "filler".into(), key, cost: Some(1), limit: None, window_us: None }],
+            limits: vec![v1::CallerLimit { policy: "filler".into(), key, cost: Some(1), ..Default::default() }],
             ttl_us: Some(3_600_000_000),
             idempotency_key: String::new(),
         };

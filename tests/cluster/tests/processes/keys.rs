@@ -60,8 +60,13 @@ impl Nodes {
         cost: u64,
         limit: Option<u64>,
     ) -> Result<v1::LimitAnswer, Status> {
-        let caller_limits =
-            vec![v1::CallerLimit { policy: policy.into(), key: key.into(), cost: Some(cost), limit, window_us: None }];
+        let caller_limits = vec![v1::CallerLimit {
+            policy: policy.into(),
+            key: key.into(),
+            cost: Some(cost),
+            limit,
+            ..Default::default()
+        }];
         let answer =
             ChecksClient::new(self.next()).check(v1::CheckRequest { caller_limits, ..Default::default() }).await?;
         Ok(answer.into_inner().limits.remove(0))

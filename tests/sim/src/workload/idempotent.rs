@@ -170,7 +170,7 @@ impl Request {
 }
 
 pub(super) fn limit(policy: &str, key: String, cost: u64) -> v1::CallerLimit {
-    v1::CallerLimit { policy: policy.to_owned(), key, cost: Some(cost), limit: None, window_us: None }
+    v1::CallerLimit { policy: policy.to_owned(), key, cost: Some(cost), ..Default::default() }
 }
 
 impl IdempotentCalls {

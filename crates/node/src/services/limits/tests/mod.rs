@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status};
 use self::cluster::MemoryCluster;
 
 fn limit(policy: &str, key: &str, cost: u64) -> CallerLimit {
-    CallerLimit { policy: policy.into(), key: key.into(), cost: Some(cost), limit: None, window_us: None }
+    CallerLimit { policy: policy.into(), key: key.into(), cost: Some(cost), ..Default::default() }
 }
 
 /// Returns a refundable check.
