@@ -92,6 +92,15 @@ bench-memory *args:
 # Compares three nodes with Redis, throttlecrab-server and bare gRPC; see `just bench-peers --help`.
 bench-peers *args: (bench-cluster "peers" args)
 
+# Compares checks that are safe to retry, plain checks and escrow with Redis. Needs redis-server and redis-benchmark.
+bench-durable *args: (bench-cluster "durable" args)
+
+# Sends billed checks for 15 minutes, through kills and a split, and verifies the exported totals.
+bench-soak *args: (bench-cluster "soak" args)
+
+# Compares the peak rates of leaders placed by load and of spread leaders. Needs root, for cgroups.
+bench-placement *args: (bench-cluster "placement" args)
+
 # Measures the CPU cost of TLS and of key tracking; see `just bench-overhead --help`.
 bench-overhead *args: (bench-cluster "overhead" args)
 

@@ -11,6 +11,8 @@ pub(crate) const CAPACITY: u64 = 1_000_000;
 /// Token bucket refill rate. It is slow enough that no bucket refills completely and expires during a run.
 pub(crate) const REFILL_PER_MINUTE: u64 = 100;
 
+/// A capacity that is typical of a limit per user.
+const SMALL_CAPACITY: u64 = 100;
 /// The capacity under Zipf keys, which not even the busiest key exhausts.
 const ZIPF_CAPACITY: u64 = 100_000_000;
 /// Checks per `check_many` call, and per timed series of local decisions.
@@ -35,6 +37,10 @@ pub(crate) enum Load {
     Granted,
     /// Many keys, all granted, with an escrow of 1%.
     Escrowed,
+    /// Many keys with a capacity of [`SMALL_CAPACITY`], and an escrow of 2%.
+    SmallEscrow,
+    /// Many keys, all granted, with an escrow of 2%.
+    LargeEscrow,
     /// Many keys in a Zipf distribution, all granted. The nodes track the busiest, as they do by default.
     Tracked,
     /// The same keys, under a policy with `track_keys = false`.
@@ -54,6 +60,8 @@ impl Load {
         let (name, capacity, units, seconds) = match self {
             Load::Granted => ("plenty", CAPACITY, REFILL_PER_MINUTE, 60),
             Load::Escrowed => ("escrowed", CAPACITY, REFILL_PER_MINUTE, 60),
+            Load::SmallEscrow => ("small-escrow", SMALL_CAPACITY, REFILL_PER_MINUTE, 60),
+            Load::LargeEscrow => ("large-escrow", CAPACITY, REFILL_PER_MINUTE, 60),
             Load::Tracked => ("tracked", ZIPF_CAPACITY, REFILL_PER_MINUTE, 60),
             Load::Untracked => ("untracked", ZIPF_CAPACITY, REFILL_PER_MINUTE, 60),
             Load::Denied | Load::DeniedUncached => ("flooded", 1, 1, 3_600),
@@ -62,14 +70,18 @@ impl Load {
         };
         let refill = Rate { units, period: Micros(seconds * 1_000_000) };
         let mut policy = PolicyDef::new(name, AlgorithmDef::TokenBucket { capacity, refill });
-        policy.escrow = (self == Load::Escrowed).then_some(Portion::Ppm(10_000));
+        policy.escrow = match self {
+            Load::Escrowed => Some(Portion::Ppm(10_000)),
+            Load::SmallEscrow | Load::LargeEscrow => Some(Portion::Ppm(20_000)),
+            _ => None,
+        };
         policy.lease = matches!(self, Load::Leased | Load::LeasedScarce).then_some(Portion::Ppm(50_000));
         policy.track_keys = self != Load::Untracked;
         policy
     }
 
     pub(crate) fn has_one_key(self) -> bool {
-        !matches!(self, Load::Granted | Load::Escrowed) && !self.has_zipf_keys()
+        matches!(self, Load::Denied | Load::DeniedUncached | Load::Leased | Load::LeasedScarce)
     }
 
     pub(crate) fn has_zipf_keys(self) -> bool {
@@ -155,6 +167,12 @@ pub(crate) const ESCROW_1000_PER_S: Case = escrowed("quorate escrow, 50 clients,
 pub(crate) const ESCROW_10000_PER_S: Case = escrowed("quorate escrow, 50 clients, 10,000/s", CHECK_10000_PER_S);
 pub(crate) const ESCROW_64: Case = escrowed("quorate escrow, 64 callers", CHECK_64);
 pub(crate) const ESCROW_1: Case = escrowed("quorate escrow, one caller", CHECK_1);
+pub(crate) const ESCROW_SMALL: Case =
+    Case { name: "quorate 2% escrow, limit of 100", load: Load::SmallEscrow, ..CHECK_50_CLIENTS };
+pub(crate) const ESCROW_LARGE: Case =
+    Case { name: "quorate 2% escrow, limit of a million", load: Load::LargeEscrow, ..CHECK_50_CLIENTS };
+/// The callers share one client, as in a gateway, so that checks of both kinds could share frames.
+pub(crate) const ESCROW_MIXED: Case = escrowed("quorate escrow, 10% durable, one client", case("", CONNECTIONS, 1));
 pub(crate) const CACHED_DENIAL: Case = local("quorate cached denial, 128 in a row", Load::Denied);
 pub(crate) const LEASED_KEY: Case = local("quorate leased key, 128 in a row", Load::Leased);
 pub(crate) const LEASED_SCARCE_KEY: Case =
@@ -168,11 +186,15 @@ pub(crate) const RLS_UNIT_HALF: Case =
     Case { name: "quorate RLS, rule with a unit, half of the peak", is_half_of_peak: true, ..RLS_UNIT };
 pub(crate) const HTTP_ESCROW: Case = escrowed("quorate HTTP check, escrow", RLS_EXACT);
 pub(crate) const HTTP_EXACT: Case = case("quorate HTTP check, no escrow", CONNECTIONS, 1);
+pub(crate) const HTTP_REQUEST_ID: Case = case("quorate HTTP check, request_id", CONNECTIONS, 1);
+pub(crate) const HTTP_KEYED: Case = case("quorate HTTP check, Idempotency-Key", CONNECTIONS, 1);
 pub(crate) const HTTP_RESERVE: Case = case("quorate HTTP reserve and settle, pairs", CONNECTIONS, 1);
 pub(crate) const HTTP_LIVEZ: Case = case("quorate HTTP /livez", CONNECTIONS, 1);
 pub(crate) const OTHER_RLS: Case = escrowed("other RLS, rule with a unit", RLS_UNIT);
 pub(crate) const OTHER_RLS_1: Case = escrowed("other RLS, rule with a unit, one caller", RLS_UNIT_1);
 pub(crate) const REDIS: Case = case("redis lua", CONNECTIONS, 1);
+pub(crate) const REDIS_BENCHMARK: Case = case("redis-benchmark, lua", CONNECTIONS, 1);
+pub(crate) const REDIS_DEDUPLICATED: Case = case("redis lua, deduplicated, fsync, WAIT 1", CONNECTIONS, 1);
 pub(crate) const REDIS_PIPELINED: Case = case("redis lua, pipelined by 16", CONNECTIONS, PIPELINE_DEPTH);
 pub(crate) const REDIS_FSYNC: Case = case("redis lua, fsync", CONNECTIONS, 1);
 pub(crate) const REDIS_FSYNC_PIPELINED: Case = case("redis lua, fsync, pipelined by 16", CONNECTIONS, PIPELINE_DEPTH);

@@ -237,7 +237,7 @@ impl Round<'_> {
         let port = redis::start(&mut self.servers, durability).await?;
         for &case in cases {
             let wait = durability == redis::Durability::Replicas;
-            self.measure(case, redis::RedisCaller::connect(port, case.callers, wait).await?).await?;
+            self.measure(case, redis::RedisCaller::connect(port, case, wait).await?).await?;
         }
         Ok(())
     }

@@ -21,7 +21,7 @@ use quorate_core::{AlgorithmDef, Micros, NodeId, PolicyDef, Rate, ShardId};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
-use crate::quorate::{Nodes, client_error, connect, wait_until_ready};
+use crate::quorate::{Nodes, SPREAD_LEADERS, client_error, connect, wait_until_ready};
 use crate::servers::Servers;
 
 /// Maximum time for a shard to elect a new leader and decide a check.
@@ -72,7 +72,9 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
     let quorated = crate::quorated(args.quorated.as_deref())?;
     crate::on_one_thread(async {
         let mut servers = Servers::under(&std::env::temp_dir())?;
-        let nodes = Nodes { count: args.nodes as usize, shards: Some(args.shards), ..Nodes::with_defaults(&quorated) };
+        let arguments = [SPREAD_LEADERS.to_owned()];
+        let nodes =
+            Nodes { arguments: &arguments, count: args.nodes as usize, shards: Some(args.shards), program: &quorated };
         let (admin, addresses) = nodes.start(&mut servers).await?;
         let refill = Rate { units: 1_000_000, period: Micros(1_000_000) };
         let policies = vec![PolicyDef::new(POLICY, AlgorithmDef::TokenBucket { capacity: 1_000_000, refill })];
@@ -148,7 +150,7 @@ async fn key_of_each_shard(client: &Client) -> Result<BTreeMap<ShardId, String>,
 }
 
 /// Waits until all nodes are reachable, every shard has a leader and every replica has caught up. Returns the status.
-async fn wait_for_recovery(admin: &Admin) -> Result<ClusterStatus, String> {
+pub(crate) async fn wait_for_recovery(admin: &Admin) -> Result<ClusterStatus, String> {
     let until = Instant::now() + RECOVERY_TIMEOUT;
     loop {
         let status = admin.status().await;
@@ -172,7 +174,7 @@ async fn wait_for_recovery(admin: &Admin) -> Result<ClusterStatus, String> {
 }
 
 /// Returns the ID and address of the node that leads the most shards, and those shards.
-fn busiest_leader(status: &ClusterStatus) -> Result<((NodeId, String), Vec<ShardId>), String> {
+pub(crate) fn busiest_leader(status: &ClusterStatus) -> Result<((NodeId, String), Vec<ShardId>), String> {
     let led = |node: NodeId| status.shards.iter().filter(move |shard| shard.leader == Some(node)).map(|shard| shard.id);
     let most = status.nodes.iter().max_by_key(|node| led(node.id).count()).ok_or("the status lists no nodes")?;
     Ok(((most.id, most.address.clone()), led(most.id).collect()))

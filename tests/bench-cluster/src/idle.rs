@@ -7,10 +7,10 @@ use quorate_cli::bench::cpu;
 use tokio::time::{Instant, sleep};
 
 use crate::machine;
-use crate::quorate::Nodes;
+use crate::quorate::{Nodes, wait_until_gathered};
 use crate::servers::Servers;
 
-/// Pause between starting the cluster and measuring it.
+/// Pause between the last leadership transfer and the measurement.
 const WARM_UP: Duration = Duration::from_secs(10);
 
 /// Arguments of `bench-cluster idle`.
@@ -32,7 +32,9 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
     crate::on_one_thread(async {
         let mut servers = Servers::under(&std::env::temp_dir())?;
         let nodes = Nodes { shards: Some(args.shards), ..Nodes::with_defaults(&quorated) };
-        nodes.start(&mut servers).await?;
+        let (admin, _) = nodes.start(&mut servers).await?;
+        wait_until_gathered(&admin).await;
+        drop(admin);
         sleep(WARM_UP).await;
         let pids = servers.pids();
         let sample = || -> Result<Vec<(Duration, u64)>, String> {

@@ -1,6 +1,7 @@
 //! Keys generated in advance, so that formatting them is not measured.
 
 use std::rc::Rc;
+use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Length of the key sequence. It exceeds the number of callers times the batch size in every case.
 const SEQUENCE_LENGTH: usize = 1 << 17;
@@ -47,8 +48,15 @@ impl KeySequence {
     }
 }
 
+/// Returns a request ID that this process has not used, with as many digits as a UUID.
+pub(crate) fn unique_id() -> String {
+    static NEXT: AtomicU64 = AtomicU64::new(0);
+    let number = NEXT.fetch_add(1, Ordering::Relaxed);
+    format!("{:016x}{number:016x}", mix(number))
+}
+
 /// The SplitMix64 finalizer: a pseudorandom permutation of 64-bit integers.
-fn mix(number: u64) -> u64 {
+pub(crate) fn mix(number: u64) -> u64 {
     let z = (number ^ number >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let z = (z ^ z >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
     z ^ z >> 31

@@ -1,7 +1,7 @@
 //! `bench-cluster`: benchmarks of whole clusters, run as real processes on one machine.
 //!
-//! `overhead`, `idle`, `failover`, `snapshot`, `split`, `scale` and `overload` measure Quorate alone, each in the
-//! module of that name.
+//! `overhead`, `idle`, `failover`, `snapshot`, `split`, `scale`, `placement`, `soak` and `overload` measure Quorate
+//! alone, each in the module of that name. `durable` compares the calls that wait for a commit with Redis.
 //!
 //! `peers` compares Quorate with other rate limiters, using the same callers, keys and token bucket for all. In each
 //! round, every contender is started, measured and stopped in turn, and each figure is the median over the rounds.
@@ -16,6 +16,7 @@
 
 mod cases;
 mod contenders;
+mod durable;
 mod echo;
 mod failover;
 mod fill;
@@ -39,6 +40,7 @@ mod scale;
 mod servers;
 mod slow;
 mod snapshot;
+mod soak;
 mod split;
 mod throttlecrab;
 
@@ -70,6 +72,12 @@ struct Args {
 enum Benchmark {
     /// Compare Quorate with Redis, throttlecrab-server and bare gRPC
     Peers(Peers),
+    /// Compare checks that are safe to retry, plain checks and checks with escrow with each other and with Redis
+    Durable(durable::Args),
+    /// Send billed checks with request IDs through kills and a split, and verify the exported totals
+    Soak(soak::Args),
+    /// Compare the peak rate of leaders placed by load with that of spread leaders, on nodes with a CPU quota
+    Placement(scale::placement::Args),
     /// Measure the CPU cost of TLS and of key tracking
     Overhead(overhead::Args),
     /// Measure the CPU usage of an idle cluster
@@ -157,6 +165,9 @@ impl Peers {
 fn main() -> ExitCode {
     let done = match Args::parse().benchmark {
         Benchmark::Peers(peers) => run(peers),
+        Benchmark::Durable(args) => durable::run(&args),
+        Benchmark::Soak(args) => soak::run(&args),
+        Benchmark::Placement(args) => scale::placement::run(&args),
         Benchmark::Overhead(args) => overhead::run(&args),
         Benchmark::Idle(args) => idle::run(&args),
         Benchmark::Failover(args) => failover::run(&args),

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-use quorate_client::admin::{Admin, NewCluster, NewToken};
+use quorate_client::admin::{Admin, ClusterStatus, NewCluster, NewToken};
 use quorate_client::{Client, ClientBuilder, Role, Tls, limit};
 use quorate_tls::issue;
 use tokio::time::Instant;
@@ -16,7 +16,11 @@ use crate::servers::{Servers, free_ports};
 
 /// Maximum time for the cluster to start deciding checks.
 pub(crate) const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// Minimum warm-up of a new cluster, whose leaders are still moving to their places.
+/// The argument of `quorated` that keeps the leaders spread under any load.
+pub(crate) const SPREAD_LEADERS: &str = "--spread-leaders=true";
+/// Maximum wait for the leaders of a new cluster to gather on one node.
+const GATHER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Minimum warm-up of a new cluster.
 pub(crate) const WARM_UP: Duration = Duration::from_secs(4);
 
 /// The configuration of a cluster's node processes.
@@ -107,6 +111,7 @@ pub(crate) async fn start(
     let policies = loads.map(Load::policy).map(|policy| (policy.name.clone(), policy));
     let policies: BTreeMap<_, _> = policies.collect();
     admin.policies().apply(policies.values()).await.map_err(client_error)?;
+    wait_until_gathered(&admin).await;
     let client = connect(builder.clone(), &addresses).await?;
     for name in policies.keys() {
         wait_until_ready(&client, name).await?;
@@ -160,6 +165,27 @@ async fn initialize(admin: &Admin, new: NewCluster) -> Result<(), String> {
             Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
         }
     }
+}
+
+/// Waits until one node leads all shards. A timeout is only reported, because older releases keep their leaders spread.
+pub(crate) async fn wait_until_gathered(admin: &Admin) {
+    let until = Instant::now() + GATHER_TIMEOUT;
+    while Instant::now() < until {
+        if let Ok(status) = admin.status().await
+            && let Some(leader) = status.shards.first().and_then(|shard| shard.leader)
+            && status.shards.iter().all(|shard| shard.leader == Some(leader))
+        {
+            return;
+        }
+        tokio::time::sleep(Duration::from_millis(250)).await;
+    }
+    eprintln!("the leaders did not gather on one node within {GATHER_TIMEOUT:?}; measuring them where they are");
+}
+
+/// Returns the ID of each shard's leader, such as `1,1,3`.
+pub(crate) fn leaders(status: &ClusterStatus) -> String {
+    let ids = status.shards.iter().map(|shard| shard.leader.map_or("-".to_owned(), |node| node.0.to_string()));
+    ids.collect::<Vec<_>>().join(",")
 }
 
 /// Waits until a batch of 512 keys, enough to cover all shards, is decided without an error.

@@ -1,12 +1,14 @@
 //! The Redis contender: a token bucket in a Lua script, the most common way to build a shared rate limiter.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use quorate_cli::bench::cpu;
 use tokio::time::Instant;
 
-use crate::cases::{CAPACITY, REFILL_PER_MINUTE};
-use crate::measure::Caller;
+use crate::cases::{CAPACITY, Case, REDIS_DEDUPLICATED, REFILL_PER_MINUTE};
+use crate::keys::unique_id;
+use crate::measure::{Caller, Measured};
 use crate::resp::Connection;
 use crate::servers::{Servers, free_ports};
 
@@ -30,6 +32,29 @@ if level >= cost then
 end
 return {allowed, math.floor(level)}
 ";
+
+/// Calls [`SCRIPT`], as the function `decide`, once for the request ID `KEYS[2]`. Like Quorate, it keeps a grant for 10
+/// minutes, and does not store a denial.
+const DEDUPLICATE: &str = r"
+local stored = redis.call('GET', KEYS[2])
+if stored then
+  return {1, tonumber(stored)}
+end
+local answer = decide()
+if answer[1] == 1 then
+  redis.call('SET', KEYS[2], answer[2], 'PX', 600000)
+end
+return answer
+";
+
+/// Returns the `ARGV` of [`SCRIPT`].
+fn script_arguments() -> [String; 3] {
+    [CAPACITY.to_string(), format!("{:.12}", REFILL_PER_MINUTE as f64 / 60e6), "1".to_owned()]
+}
+
+fn bulk_string(text: &str) -> String {
+    format!("${}\r\n{text}\r\n", text.len())
+}
 
 /// The durability of a charge when Redis responds.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -84,26 +109,67 @@ async fn wait_for_replicas(master: u16) -> Result<(), String> {
     }
 }
 
+/// Makes `calls` calls of the script with `redis-benchmark`, and blocks meanwhile. `pid` is the server's process.
+pub(crate) async fn benchmark(port: u16, pid: u32, callers: usize, keys: u64, calls: u64) -> Result<Measured, String> {
+    let sha = Connection::to(port).await?.text(&["SCRIPT", "LOAD", SCRIPT]).await?;
+    let flags = format!("-h 127.0.0.1 -p {port} -c {callers} -r {keys} -n {calls} --csv");
+    let mut command = Command::new("redis-benchmark");
+    command.args(flags.split(' ')).args(["EVALSHA", &sha, "1", "user:__rand_int__"]).args(script_arguments());
+    let describe = |error: std::io::Error| format!("redis-benchmark (Debian: redis-tools): {error}");
+    let server_cpu = || cpu::of(pid).ok_or("redis-server exited");
+    let before = server_cpu()?;
+    let mut child = command.stdout(Stdio::piped()).spawn().map_err(describe)?;
+    let output = child.stdout.take().map(std::io::read_to_string).transpose();
+    // The CPU time of a process can be read until it is reaped.
+    let client_cpu = cpu::of(child.id());
+    let status = child.wait().map_err(describe)?;
+    let output = output.map_err(describe)?.unwrap_or_default();
+    let fields = output.lines().last().unwrap_or_default().split(',');
+    let figures: Vec<f64> = fields.filter_map(|field| field.trim_matches('"').parse().ok()).collect();
+    let [per_second, _mean, _min, p50_ms, _p95, p99_ms, _max] = figures[..] else {
+        return Err(format!("redis-benchmark ended with {status} and the unexpected output {output:?}"));
+    };
+    let each = |cpu: Duration| cpu.as_secs_f64() * 1e6 / calls as f64;
+    let servers_us = each(server_cpu()?.saturating_sub(before));
+    Ok(Measured {
+        decisions: calls,
+        granted: calls,
+        seconds: calls as f64 / per_second,
+        per_second,
+        p50_us: p50_ms * 1e3,
+        p99_us: p99_ms * 1e3,
+        p99_9_us: f64::NAN,
+        client_us: client_cpu.map_or(f64::NAN, each),
+        servers_us,
+        front_us: servers_us,
+    })
+}
+
 /// A caller with its own connection, which runs the script once per check.
 pub(crate) struct RedisCaller {
     connection: Connection,
     before_key: Vec<u8>,
     after_key: Vec<u8>,
     wait: bool,
+    deduplicates: bool,
 }
 
 impl RedisCaller {
-    /// Creates `callers` callers. If `wait` is true, a call completes only once a replica has acknowledged it.
-    pub(crate) async fn connect(port: u16, callers: usize, wait: bool) -> Result<Vec<RedisCaller>, String> {
-        let mut all = Vec::with_capacity(callers);
-        for _ in 0..callers {
+    /// Creates the callers of `case`. If `wait` is true, a call completes only once a replica has acknowledged it.
+    pub(crate) async fn connect(port: u16, case: Case, wait: bool) -> Result<Vec<RedisCaller>, String> {
+        let deduplicates = case == REDIS_DEDUPLICATED;
+        let (script, keys) = match deduplicates {
+            true => (format!("local function decide(){SCRIPT}end{DEDUPLICATE}"), 2),
+            false => (SCRIPT.to_owned(), 1),
+        };
+        let mut all = Vec::with_capacity(case.callers);
+        for _ in 0..case.callers {
             let mut connection = Connection::to(port).await?;
-            let sha = connection.text(&["SCRIPT", "LOAD", SCRIPT]).await?;
-            let word = |word: &str| format!("${}\r\n{word}\r\n", word.len());
-            let before_key = ["*7\r\n".to_owned(), word("EVALSHA"), word(&sha), word("1")].concat().into_bytes();
-            let rate = format!("{:.12}", REFILL_PER_MINUTE as f64 / 60e6);
-            let after_key = [word(&CAPACITY.to_string()), word(&rate), word("1")].concat().into_bytes();
-            all.push(RedisCaller { connection, before_key, after_key, wait });
+            let sha = connection.text(&["SCRIPT", "LOAD", &script]).await?;
+            let command = ["EVALSHA", &sha, &keys.to_string()].map(bulk_string).concat();
+            let before_key = format!("*{}\r\n{command}", 6 + keys).into_bytes();
+            let after_key = script_arguments().map(|argument| bulk_string(&argument)).concat().into_bytes();
+            all.push(RedisCaller { connection, before_key, after_key, wait, deduplicates });
         }
         Ok(all)
     }
@@ -113,11 +179,13 @@ impl Caller for RedisCaller {
     async fn ask(&mut self, keys: &[String]) -> Result<usize, String> {
         for text in keys {
             let length = format!("${}\r\n", text.len());
+            let id = if self.deduplicates { bulk_string(&unique_id()) } else { String::new() };
             self.connection.add_encoded(&[
                 &self.before_key,
                 length.as_bytes(),
                 text.as_bytes(),
                 b"\r\n",
+                id.as_bytes(),
                 &self.after_key,
             ]);
         }

@@ -9,7 +9,8 @@ use std::time::Duration;
 use quorate_node::disk::{Device, Disk, File, Files, Job, Space};
 use quorate_node::node::{Environment, Node};
 use quorate_node::server;
-use quorate_node::settings::Settings;
+use quorate_node::settings::{Config, Settings};
+use quorate_node::tls::NodeTls;
 use tokio::net::TcpListener;
 
 /// Arguments of the hidden `node` subcommand.
@@ -39,7 +40,12 @@ pub(crate) fn serve(args: &Args) -> Result<(), String> {
         let delay =
             SyncDelay { sync: Duration::from_millis(args.sync_ms), bytes_per_second: (args.sync_kib << 10).max(1) };
         environment.disk = Disk::new(SlowDevice { disk: environment.disk, delay });
-        let node = Node::start(settings, environment).await.map_err(|error| error.to_string())?;
+        let mut config = Config::from(settings);
+        // Leadership transfers would disturb the measurement of the peak.
+        config.spread_leaders = Some(true);
+        let node = Node::start_with_config(config, environment, NodeTls::default())
+            .await
+            .map_err(|error| error.to_string())?;
         server::serve(listener, connections, node.routes(), std::future::pending())
             .await
             .map_err(|error| error.to_string())

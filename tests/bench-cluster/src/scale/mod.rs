@@ -9,6 +9,7 @@
 mod capacity;
 mod cgroups;
 mod load;
+pub(crate) mod placement;
 mod report;
 mod settle;
 
@@ -28,7 +29,7 @@ use crate::cases::Load;
 use crate::keys::KeySequence;
 use crate::machine;
 use crate::measure::Timing;
-use crate::quorate::{Nodes, client_error, connect, wait_until_ready};
+use crate::quorate::{Nodes, SPREAD_LEADERS, client_error, connect, wait_until_ready};
 use crate::report::write_json;
 use crate::servers::Servers;
 
@@ -105,21 +106,26 @@ struct Cluster {
 pub(crate) fn run(args: &Args) -> Result<(), String> {
     args.validate()?;
     let mut sizes = Vec::new();
-    let ended = crate::runtime()?.block_on(async {
-        // A signal would otherwise end the process without removing the cgroups and the data.
-        let listen = |kind: SignalKind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
-        let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
-        tokio::select! {
-            ended = Box::pin(grow_and_measure(args, &mut sizes)) => ended,
-            _ = interrupt.recv() => Err("interrupted".to_owned()),
-            _ = terminate.recv() => Err("terminated".to_owned()),
-        }
-    });
+    let ended = until_signal(Box::pin(grow_and_measure(args, &mut sizes)));
     // Report the completed sizes even if a later one failed.
     if !sizes.is_empty() {
         write_report(args, &sizes)?;
     }
     ended
+}
+
+/// Runs `work` until it ends or the process is told to stop.
+fn until_signal(work: impl Future<Output = Result<(), String>>) -> Result<(), String> {
+    crate::runtime()?.block_on(async {
+        // A signal would otherwise end the process without removing the cgroups and the data.
+        let listen = |kind: SignalKind| signal(kind).map_err(|error| format!("cannot handle signals: {error}"));
+        let (mut interrupt, mut terminate) = (listen(SignalKind::interrupt())?, listen(SignalKind::terminate())?);
+        tokio::select! {
+            ended = work => ended,
+            _ = interrupt.recv() => Err("interrupted".to_owned()),
+            _ = terminate.recv() => Err("terminated".to_owned()),
+        }
+    })
 }
 
 /// Starts the cluster, grows it to each size, and adds the measurements to `sizes`.
@@ -130,7 +136,7 @@ async fn grow_and_measure(args: &Args, sizes: &mut Vec<Size>) -> Result<(), Stri
     // Declared before `servers`, so that the nodes have exited when their cgroups are dropped.
     let cgroups = (0..largest).map(|_| Cgroup::create(quota)).collect::<Result<Vec<_>, _>>()?;
     let mut servers = Servers::under(&args.data)?;
-    let arguments = [format!("--memory-state-bytes={}", args.state_bytes())];
+    let arguments = [format!("--memory-state-bytes={}", args.state_bytes()), SPREAD_LEADERS.to_owned()];
     let nodes = Nodes { arguments: &arguments, ..Nodes::with_defaults(&quorated) };
     let mut began = Instant::now();
     let (admin, addresses) = Box::pin(nodes.start(&mut servers)).await?;
