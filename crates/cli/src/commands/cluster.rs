@@ -15,6 +15,7 @@ use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::names::{NodeName, cluster, group};
 use crate::output::{note, show};
+use crate::views::capacity::{CapacityView, HealthWithCapacity};
 use crate::views::cluster::{InitView, StatusView};
 use crate::views::health::HealthView;
 use crate::views::shard::LeaderView;
@@ -71,6 +72,9 @@ pub struct HealthArgs {
     /// Also send a zero-cost check to every shard and report its latency
     #[arg(long)]
     probe: bool,
+    /// Also show the rates of calls and the numbers of keys that the memory sustains, and what it holds now
+    #[arg(long)]
+    capacity: bool,
 }
 
 /// Arguments of `cluster transfer-leader`.
@@ -99,7 +103,7 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Outcome {
     match command {
         ClusterCommand::Init(args) => init(global, args).await,
         ClusterCommand::Status => status(global).await,
-        ClusterCommand::Health(args) => health(global, args.probe).await,
+        ClusterCommand::Health(args) => health(global, args).await,
         ClusterCommand::TransferLeader(args) => transfer_leader(global, args).await,
         ClusterCommand::Upgrade(args) => upgrade(global, args.consent).await,
         ClusterCommand::Reshard(args) => reshard(global, args).await,
@@ -133,10 +137,12 @@ async fn status(global: &Global) -> Outcome {
     Ok(if view.healthy { Code::Ok } else { Code::Unhealthy })
 }
 
-async fn health(global: &Global, probe: bool) -> Outcome {
-    let status = StatusView::from(connect::admin(global)?.status().await?);
+async fn health(global: &Global, args: HealthArgs) -> Outcome {
+    let status = connect::admin(global)?.status().await?;
+    let capacity = args.capacity.then(|| CapacityView::from(&status));
+    let status = StatusView::from(status);
     let (mut view, mut probe_failure) = (HealthView::from(&status), None);
-    if probe && status.in_cluster {
+    if args.probe && status.in_cluster {
         match connect::probe(global, &status).await {
             Ok(probes) => view = view.with_probes(&status, probes),
             Err(failure) => probe_failure = Some(failure),
@@ -146,7 +152,10 @@ async fn health(global: &Global, probe: bool) -> Outcome {
     if let Some(failure) = &probe_failure {
         view = view.with_probe_failure(&failure.message);
     }
-    show(global.output, &view)?;
+    match capacity {
+        Some(capacity) => show(global.output, &HealthWithCapacity { health: view, capacity })?,
+        None => show(global.output, &view)?,
+    }
     health_outcome(healthy, probe_failure)
 }
 

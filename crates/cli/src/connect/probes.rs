@@ -20,8 +20,11 @@ use crate::views::health::ProbeView;
 /// Time that each shard has to respond to a health probe.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Sends a zero-cost peek through the Raft log of every shard of the cluster that `status` describes. Returns no
-/// results if there is no policy to peek at.
+/// Sends a zero-cost peek to every shard of the cluster that `status` describes. Returns no results if there is no
+/// policy to peek at.
+///
+/// A peek stays out of the log. The probe proves a commit because its client is new, and must first open a session on
+/// each shard. A check would prove no more, and a viewer may not send one.
 pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<ProbeView>, Failure> {
     // Use the nodes in `status`: the configured endpoints may span several clusters, and a client could pick any.
     let own = status.nodes.iter().filter(|node| node.reachable).map(|node| node.address.clone()).collect();
@@ -45,7 +48,6 @@ pub(crate) async fn probe(global: &Global, status: &StatusView) -> Result<Vec<Pr
         let (client, policy) = (client.clone(), policy.name.clone());
         tasks.spawn(async move {
             let start = Instant::now();
-            // Every policy grants a zero-cost check, and a grant always goes through the log.
             let peek = client.peek(&policy, key).cost(0).deadline(PROBE_TIMEOUT).on_unavailable(Fallback::FailClosed);
             let problem = peek.await.err().map(|error| error.kind().as_str());
             let answered_in_us = problem.is_none().then(|| micros(start.elapsed()));

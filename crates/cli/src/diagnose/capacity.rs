@@ -2,10 +2,10 @@
 //! together, or their nodes run a release that reports no shares.
 
 use quorate_client::admin::MemoryBudget;
-use quorate_core::{ShardId, caps};
+use quorate_core::{Budget, ShardId};
 
 use super::wording::{evictions, group_names};
-use crate::human::count;
+use crate::human::{bytes, count};
 use crate::views::cluster::{NEARLY_FULL, ShardView, StatusView};
 use crate::views::health::Problem;
 
@@ -22,10 +22,11 @@ pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Pr
         let highest = full.iter().map(|shard| percent(shard)).max()?;
         let up_to = if full.len() == 1 { "" } else { "up to " };
         let evicted = evictions(full.iter().copied());
+        let remedy = remedy(budget, full.iter().any(|shard| is_at_cap(shard, budget)));
         Some(Problem::new(
             "shard_nearly_full",
             format!("{}: {up_to}{highest} % of {resource} used{evicted}", group_names(&full)),
-            format!("{}; a full shard follows each policy's `on_full` setting", remedy(budget)),
+            format!("{remedy}; a full shard follows each policy's `on_full` setting"),
         ))
     };
     let keys = advise(MemoryBudget::Keys, |shard| shard.keys_percent, "the key capacity");
@@ -34,24 +35,42 @@ pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Pr
     keys.into_iter().chain(logs)
 }
 
+/// Returns the most of `budget` that one shard can hold, however much memory its nodes have.
+pub(super) fn cap(budget: MemoryBudget) -> u64 {
+    match budget {
+        MemoryBudget::Keys => Budget::Keys.cap(),
+        MemoryBudget::Bytes => Budget::LogBytes.cap(),
+        MemoryBudget::IdempotencyKeys => Budget::IdempotencyKeys.cap(),
+        MemoryBudget::Handles => Budget::Handles.cap(),
+        _ => u64::MAX,
+    }
+}
+
+/// Returns whether `shard` reports that `budget` has reached its [`cap`].
+pub(super) fn is_at_cap(shard: &ShardView, budget: MemoryBudget) -> bool {
+    let mut reports = shard.replicas.iter().flat_map(|replica| &replica.budgets);
+    reports.any(|status| status.budget == budget && status.bound >= cap(budget))
+}
+
 /// Returns the ways to get more of `budget`, or to need less.
-pub(super) fn remedy(budget: MemoryBudget) -> String {
-    let alternative = match budget {
-        MemoryBudget::Keys => format!(
-            ", or use shorter windows or faster refills so that keys expire sooner; more than {} keys per shard \
-             require more shards (`quorate cluster reshard`)",
-            count(caps::KEYS)
-        ),
-        MemoryBudget::Bytes => format!(
-            ", or use sliding_counter for large limits and settle reservations sooner; more than {} MiB per shard \
-             requires more shards (`quorate cluster reshard`)",
-            caps::LOG_BYTES >> 20
-        ),
+pub(super) fn remedy(budget: MemoryBudget, is_at_cap: bool) -> String {
+    let raise = "raise `memory.state_bytes` on all nodes";
+    let need_less = match budget {
+        MemoryBudget::Keys => "use shorter windows or faster refills so that keys expire sooner",
+        MemoryBudget::Bytes => "use sliding_counter for large limits and settle reservations sooner",
         MemoryBudget::IdempotencyKeys => {
-            ", or send idempotency keys only with calls that need them; each is kept for 10 minutes".to_owned()
+            "send request IDs in place of idempotency keys, with a shorter `request_ttl_ms`"
         }
-        MemoryBudget::Handles => ", or ask for fewer handles, or for ones that expire sooner".to_owned(),
-        _ => String::new(),
+        MemoryBudget::Handles => "ask for fewer handles, or for ones that expire sooner",
+        _ => return raise.to_owned(),
     };
-    format!("raise `memory.state_bytes` on all nodes{alternative}")
+    let most = if budget == MemoryBudget::Keys { format!("{} keys", count(cap(budget))) } else { bytes(cap(budget)) };
+    if is_at_cap {
+        format!(
+            "add shards (`quorate cluster reshard`), or {need_less}; a shard holds at most {most} on any machine, and \
+             keys with one {{tag}} stay on one shard"
+        )
+    } else {
+        format!("{raise}, or {need_less}; more than {most} per shard require more shards (`quorate cluster reshard`)")
+    }
 }

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use quorate_client::admin::{MemoryBudget, MemoryOwner, MemoryPressure, PressureState};
 
-use super::capacity::remedy;
+use super::capacity::{cap, is_at_cap, remedy};
 use super::wording::{evictions, shard_names};
 use crate::caps::LISTED_ITEMS;
 use crate::human::{bytes, count, duration};
@@ -106,7 +106,10 @@ fn describe(status: &StatusView, entry: &MemoryPressure) -> Problem {
             format!("{owner} has used {} % of its share of the {resource}{place}; {holds}", percent(entry)),
         ),
     };
-    let what_to_do = format!("if this is {suspect}, stop the caller; otherwise {}", remedy(entry.budget));
+    let mut affected = status.shards.iter().filter(|shard| shards.contains(&shard.id));
+    // Below cluster version 5, only the owner's share shows that the cap is reached.
+    let is_capped = entry.most >= cap(entry.budget) / 9 * 8 || affected.any(|shard| is_at_cap(shard, entry.budget));
+    let what_to_do = format!("if this is {suspect}, stop the caller; otherwise {}", remedy(entry.budget, is_capped));
     let share = ShareView { policy, principal, budget: entry.budget.as_str(), shards };
     Problem { share: Some(share), ..Problem::new(code, problem, what_to_do) }
 }
@@ -167,6 +170,20 @@ mod tests {
             }],
         });
         assert_eq!(serde_json::to_value(HealthView::from(&status)).unwrap(), expected);
+    }
+
+    #[test]
+    fn shard_at_its_cap_needs_a_split_rather_than_memory() {
+        let remedy = |most, bound| {
+            let entry = v1::MemoryPressure { most, ..keys("api", State::Refused, &[1], 9) };
+            let mut status = cluster(vec![vec![entry]]);
+            status.shards[0].replicas[0].budgets = vec![v1::BudgetStatus { bound, ..Default::default() }];
+            HealthView::from(&view(status)).problems.remove(0).what_to_do
+        };
+        assert!(remedy(9, 19_999_999).contains("otherwise raise `memory.state_bytes`"));
+        for text in [remedy(9, 20_000_000), remedy(17_777_777, 0)] {
+            assert!(text.contains("otherwise add shards") && !text.contains("memory"), "{text}");
+        }
     }
 
     #[test]

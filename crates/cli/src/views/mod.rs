@@ -3,6 +3,7 @@
 pub(crate) mod audit;
 pub mod bench;
 pub mod bench_url;
+pub(crate) mod capacity;
 pub(crate) mod cert;
 pub mod check;
 pub mod cluster;

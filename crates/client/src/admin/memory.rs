@@ -55,6 +55,36 @@ pub struct MemoryPressure {
     pub refused_ago: Option<Duration>,
 }
 
+/// A replica's use of one memory budget: keys for [`MemoryBudget::Keys`], otherwise bytes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct BudgetStatus {
+    /// The budget.
+    pub budget: MemoryBudget,
+    /// The use by all owners.
+    pub held: u64,
+    /// The budget's current size, which follows its use.
+    pub bound: u64,
+    /// The size that the replica's node could give the budget if it were the only one in use, evenly over the ring.
+    pub ceiling: u64,
+}
+
+impl BudgetStatus {
+    /// Converts a replica's budgets, which are identified by their position.
+    pub(super) fn from_proto(budgets: &[v1::BudgetStatus]) -> Vec<BudgetStatus> {
+        let order = [MemoryBudget::Keys, MemoryBudget::Bytes, MemoryBudget::IdempotencyKeys, MemoryBudget::Handles];
+        let named = order.into_iter().zip(budgets);
+        named
+            .map(|(budget, &v1::BudgetStatus { held, bound, ceiling, .. })| BudgetStatus {
+                budget,
+                held,
+                bound,
+                ceiling,
+            })
+            .collect()
+    }
+}
+
 /// One of a shard's memory budgets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[non_exhaustive]
@@ -63,7 +93,7 @@ pub enum MemoryBudget {
     Keys,
     /// The bytes of sliding logs, reservations, permits, overrides and blocks.
     Bytes,
-    /// The bytes of the records of idempotency keys.
+    /// The bytes of the records of request IDs and idempotency keys.
     IdempotencyKeys,
     /// The bytes of the records of handles.
     Handles,

@@ -36,7 +36,7 @@ pub use backup::Backup;
 pub use certificates::{CertificateRevocation, RevokedCertificate};
 pub use init::{CreatedCluster, NewCluster};
 pub use keys::*;
-pub use memory::{MemoryBudget, MemoryOwner, MemoryPressure, MemoryUse, PolicyMemory, PressureState};
+pub use memory::{BudgetStatus, MemoryBudget, MemoryOwner, MemoryPressure, MemoryUse, PolicyMemory, PressureState};
 pub use monitoring::{Activity, NodeActivity, NodeDiagnostics, NodeReport, NodeSetting, PolicyActivity, PolicyLabel};
 pub use nodes::NodeRemoval;
 pub use pin::ClusterPin;

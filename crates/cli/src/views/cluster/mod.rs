@@ -136,6 +136,13 @@ mod tests {
     use crate::views::fixtures::{kill, set_standing, status, view};
 
     #[test]
+    fn records_count_toward_a_full_shard() {
+        let mut status = status(1, &[&[1]]);
+        status.shards[0].replicas[0].idempotency_percent = 88;
+        assert_eq!(view(status).shards[0].percent_full(), 88);
+    }
+
+    #[test]
     fn healthy_cluster_renders_node_and_shard_tables() {
         assert_eq!(
             view(status(2, &[&[1, 2]])).table(),

@@ -1,6 +1,6 @@
 //! The status of a shard and its replicas, and the table of shards.
 
-use quorate_client::admin::{ReplicaStatus, ShardStatus};
+use quorate_client::admin::{BudgetStatus, ReplicaStatus, ShardStatus};
 use serde::Serialize;
 
 use crate::human::{bytes, count};
@@ -27,6 +27,8 @@ pub struct ShardView {
     pub keys_percent: u32,
     /// The memory used by sliding logs and reservations, as a percentage of their budget.
     pub sliding_logs_percent: u32,
+    /// The use of the fuller budget of records, in percent: request IDs and idempotency keys, or handles.
+    pub idempotency_percent: u32,
     /// The total number of keys of enforced policies that were evicted because the shard was full.
     pub evicted: u64,
     pub policy_version: u64,
@@ -57,6 +59,9 @@ pub struct ReplicaView {
     pub keys: u64,
     pub keys_percent: u32,
     pub sliding_logs_percent: u32,
+    pub idempotency_percent: u32,
+    #[serde(skip)]
+    pub budgets: Vec<BudgetStatus>,
     pub evicted: u64,
     pub sessions: u64,
     pub policy_version: u64,
@@ -83,6 +88,8 @@ impl From<&ReplicaStatus> for ReplicaView {
             keys: replica.keys,
             keys_percent: replica.keys_percent,
             sliding_logs_percent: replica.sliding_logs_percent,
+            idempotency_percent: replica.idempotency_percent,
+            budgets: replica.budgets.clone(),
             evicted: replica.evicted,
             sessions: replica.sessions,
             policy_version: replica.policy_version.0,
@@ -114,6 +121,7 @@ impl From<&ShardStatus> for ShardView {
             keys: source.keys,
             keys_percent: source.keys_percent,
             sliding_logs_percent: source.sliding_logs_percent,
+            idempotency_percent: source.idempotency_percent,
             evicted: source.evicted,
             policy_version: source.policy_version,
             replicas,
@@ -152,9 +160,9 @@ impl ShardView {
         ]
     }
 
-    /// Returns the higher of key usage and sliding-log memory usage, in percent.
+    /// Returns the use of the fullest memory budget, in percent.
     pub(crate) fn percent_full(&self) -> u32 {
-        self.keys_percent.max(self.sliding_logs_percent)
+        self.keys_percent.max(self.sliding_logs_percent).max(self.idempotency_percent)
     }
 
     /// Formats the current replicas and, during a move, the target nodes: `n1 n2 n3 → n1 n2 n4`. It also

@@ -13,7 +13,7 @@ use tokio::time::Instant;
 pub use self::security::{AuthMode, InsecureCaller, SecurityStatus};
 use super::Admin;
 use super::call::{Idempotency, hedge_delay};
-use super::memory::MemoryPressure;
+use super::memory::{BudgetStatus, MemoryPressure};
 use super::problem::{NodeProblem, UnreachableCause};
 use crate::error::Error;
 
@@ -224,6 +224,10 @@ pub struct ReplicaStatus {
     pub keys_percent: u32,
     /// The used share of the memory budget for sliding logs and reservations, in percent.
     pub sliding_logs_percent: u32,
+    /// The used share of the fuller budget of records, in percent: request IDs and idempotency keys, or handles.
+    pub idempotency_percent: u32,
+    /// The memory budgets. Empty below cluster version 5.
+    pub budgets: Vec<BudgetStatus>,
     /// The total number of keys of enforced policies that were evicted because the shard was full. Each may have been
     /// granted its full limit again.
     pub evicted: u64,
@@ -407,6 +411,8 @@ impl ReplicaStatus {
             problem: status.problem,
             keys_percent: status.keys_percent,
             sliding_logs_percent: status.sliding_logs_percent,
+            idempotency_percent: status.idempotency_percent,
+            budgets: BudgetStatus::from_proto(&status.budgets),
             evicted: status.evicted,
         }
     }

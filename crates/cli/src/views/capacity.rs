@@ -1,0 +1,247 @@
+//! The output of `quorate cluster health --capacity`: the loads that the cluster's memory sustains.
+//!
+//! Each figure is for one owner whose load is the only one, and is even over the ring, so the shard that fills first
+//! sets it. `docs/operations/sizing.md` has the same arithmetic.
+
+use quorate_client::admin::{BudgetStatus, ClusterStatus, MemoryBudget, ShardStatus};
+use quorate_core::{ShardVersion, caps};
+use serde::Serialize;
+
+use crate::human::{bytes, count};
+use crate::output::{View, columns};
+use crate::views::health::HealthView;
+
+/// The typical sizes of the records of a check of one limit, of a claim, and of a handle.
+const ANSWER_BYTES: f64 = 92.0;
+const CLAIM_BYTES: f64 = 73.0;
+const HANDLE_BYTES: f64 = 72.0;
+/// The bytes of a node's pool that one key counts.
+const KEY_BYTES: f64 = 75.0;
+/// The recorded usage and the assignment of a key that is as long as a UUID.
+const CUSTOMER_BYTES: f64 = (448.0 + 36.0) + (144.0 + 36.0);
+const RECORD_SECONDS: f64 = caps::IDEMPOTENCY_TTL.0 as f64 / 1e6;
+/// An answer on another shard outlives its claim by a minute.
+const CLAIMED_RECORD_SECONDS: f64 = RECORD_SECONDS + 60.0;
+const RESERVATION_SECONDS: f64 = caps::RESERVATION.0 as f64 / 1e6;
+/// The part of a budget that one owner may hold.
+const OWNER_SHARE: f64 = 8.0 / 9.0;
+
+/// A cluster's health, followed by its capacity.
+#[derive(Debug, Serialize)]
+pub(crate) struct HealthWithCapacity {
+    #[serde(flatten)]
+    pub(crate) health: HealthView,
+    pub(crate) capacity: CapacityView,
+}
+
+/// The capacity of a cluster's memory, or the reason why it is unknown.
+#[derive(Debug, Serialize)]
+#[serde(untagged)]
+pub(crate) enum CapacityView {
+    Known { sustains: Loads, held: Held },
+    Unknown { unknown: String },
+}
+
+/// The largest loads that fit, each if it is alone.
+#[derive(Debug, Serialize)]
+pub(crate) struct Loads {
+    request_ids_per_second: u64,
+    idempotency_keys_per_second: u64,
+    hour_reservations_per_second: u64,
+    keys: u64,
+    customers: u64,
+}
+
+/// The use of each budget by all owners: a number of keys, and otherwise bytes.
+#[derive(Debug, Serialize)]
+pub(crate) struct Held {
+    keys: u64,
+    bytes: u64,
+    idempotency_keys: u64,
+    handles: u64,
+}
+
+fn reports(shard: &ShardStatus, budget: MemoryBudget) -> impl Iterator<Item = &BudgetStatus> {
+    // A node that does not yet know a new shard's range reports no ceiling for it.
+    let replicas = shard.replicas.iter().filter(|replica| replica.budgets.iter().all(|status| status.ceiling > 0));
+    replicas.flat_map(|replica| &replica.budgets).filter(move |status| status.budget == budget)
+}
+
+fn ring_share(shard: &ShardStatus) -> f64 {
+    shard.last.wrapping_sub(shard.first) as f64 / u64::MAX as f64
+}
+
+impl Loads {
+    fn of(shards: &[ShardStatus]) -> Loads {
+        let most = |budget| {
+            let in_cluster = |shard: &ShardStatus| {
+                let ceiling = reports(shard, budget).map(|status| status.ceiling).min().unwrap_or_default();
+                ceiling as f64 * OWNER_SHARE / ring_share(shard)
+            };
+            shards.iter().map(in_cluster).fold(f64::INFINITY, f64::min)
+        };
+        let keys = most(MemoryBudget::Keys);
+        let record_bytes = most(MemoryBudget::IdempotencyKeys);
+        // An idempotency key needs a claim, unless it happens to be on the shard of its limit.
+        let same_shard: f64 = shards.iter().map(|shard| ring_share(shard).powi(2)).sum();
+        let direct = ANSWER_BYTES * RECORD_SECONDS;
+        let claimed = CLAIM_BYTES * RECORD_SECONDS + ANSWER_BYTES * CLAIMED_RECORD_SECONDS;
+        // A customer uses two budgets, which come from the same pool.
+        let customers_in_pool = keys * KEY_BYTES / (KEY_BYTES + CUSTOMER_BYTES);
+        Loads {
+            request_ids_per_second: (record_bytes / direct) as u64,
+            idempotency_keys_per_second: (record_bytes / (same_shard * direct + (1.0 - same_shard) * claimed)) as u64,
+            hour_reservations_per_second: (most(MemoryBudget::Handles) / (HANDLE_BYTES * RESERVATION_SECONDS)) as u64,
+            keys: keys as u64,
+            customers: customers_in_pool.min(most(MemoryBudget::Bytes) / CUSTOMER_BYTES) as u64,
+        }
+    }
+}
+
+impl Held {
+    fn of(shards: &[ShardStatus]) -> Held {
+        let sum = |budget| {
+            let held = shards.iter().filter_map(|shard| reports(shard, budget).map(|status| status.held).max());
+            held.fold(0, u64::saturating_add)
+        };
+        Held {
+            keys: sum(MemoryBudget::Keys),
+            bytes: sum(MemoryBudget::Bytes),
+            idempotency_keys: sum(MemoryBudget::IdempotencyKeys),
+            handles: sum(MemoryBudget::Handles),
+        }
+    }
+}
+
+impl From<&ClusterStatus> for CapacityView {
+    fn from(status: &ClusterStatus) -> Self {
+        let shards = &status.shards;
+        let needed = ShardVersion::REQUEST_IDS.get();
+        let unknown = if shards.is_empty() {
+            "the node knows of no shards".to_owned()
+        } else if status.cluster_version < needed {
+            format!(
+                "it needs cluster version {needed}, and the cluster has version {}; upgrade all nodes, then run \
+                 `quorate cluster upgrade`",
+                status.cluster_version
+            )
+        } else if let Some(shard) = shards.iter().find(|shard| reports(shard, MemoryBudget::Keys).next().is_none()) {
+            format!("no replica of shard {} reports its memory; retry once the shard is serving", shard.id.0)
+        } else {
+            return CapacityView::Known { sustains: Loads::of(shards), held: Held::of(shards) };
+        };
+        CapacityView::Unknown { unknown }
+    }
+}
+
+impl View for HealthWithCapacity {
+    fn table(&self) -> String {
+        let health = self.health.table();
+        let (sustains, held) = match &self.capacity {
+            CapacityView::Known { sustains, held } => (sustains, held),
+            CapacityView::Unknown { unknown } => return format!("{health}\nthe capacity is unknown: {unknown}\n"),
+        };
+        let loads = [
+            ("checks/s with a request ID, kept for 10 minutes", sustains.request_ids_per_second),
+            ("checks/s with an Idempotency-Key", sustains.idempotency_keys_per_second),
+            ("one-hour reservations/s, settled promptly", sustains.hour_reservations_per_second),
+            ("plain keys", sustains.keys),
+            ("customers with a plan and recorded usage", sustains.customers),
+        ];
+        let budgets = [
+            ("keys", count(held.keys)),
+            ("sliding logs, reservations and usage", bytes(held.bytes)),
+            ("request IDs and idempotency keys", bytes(held.idempotency_keys)),
+            ("handles", bytes(held.handles)),
+        ];
+        format!(
+            "{health}\nthe memory sustains any one of these loads, for one policy or principal:\n{}\n{}",
+            columns(["LOAD", "ABOUT"], &["ABOUT"], loads.map(|(load, most)| [load.to_owned(), count(most)]).into()),
+            columns(["BUDGET", "HELD NOW"], &["HELD NOW"], budgets.map(|(name, held)| [name.to_owned(), held]).into()),
+        )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use quorate_proto::v1;
+    use serde_json::json;
+
+    use super::*;
+    use crate::views::fixtures::{kill, status};
+
+    /// Returns three nodes and three equal shards, with the ceilings of 1 GiB of state.
+    fn cluster() -> v1::ClusterStatusResponse {
+        let mut status = status(3, &[&[1, 2, 3], &[1, 2, 3], &[1, 2, 3]]);
+        let budgets = [(1_000, 3_728_270), (1 << 10, 256 << 20), (1 << 20, 256 << 20), (72, 256 << 20)];
+        for replica in status.shards.iter_mut().flat_map(|shard| &mut shard.replicas) {
+            replica.budgets =
+                budgets.map(|(held, ceiling)| v1::BudgetStatus { held, ceiling, ..Default::default() }).into();
+        }
+        status
+    }
+
+    fn view(status: v1::ClusterStatusResponse, cluster_version: u32) -> HealthWithCapacity {
+        let mut status = ClusterStatus::from_proto(status);
+        status.cluster_version = cluster_version;
+        for (at, shard) in (0..).zip(&mut status.shards) {
+            shard.first = u64::MAX / 3 * at;
+            shard.last = shard.first + u64::MAX / 3 - 1;
+        }
+        let health = HealthView { healthy: true, ..HealthView::default() };
+        HealthWithCapacity { health, capacity: CapacityView::from(&status) }
+    }
+
+    #[test]
+    fn one_gibibyte_sustains_the_documented_loads() {
+        let view = view(cluster(), 5);
+        let capacity = json!({
+            "sustains": {
+                "request_ids_per_second": 12_967, "idempotency_keys_per_second": 8_127,
+                "hour_reservations_per_second": 2_761, "keys": 9_942_053, "customers": 1_009_004,
+            },
+            "held": {"keys": 3_000, "bytes": 3_072, "idempotency_keys": 3_145_728, "handles": 216},
+        });
+        assert_eq!(json!(view), json!({"healthy": true, "problems": [], "capacity": capacity}));
+        let expected = "healthy
+
+the memory sustains any one of these loads, for one policy or principal:
+LOAD                                                 ABOUT
+checks/s with a request ID, kept for 10 minutes     12,967
+checks/s with an Idempotency-Key                     8,127
+one-hour reservations/s, settled promptly            2,761
+plain keys                                       9,942,053
+customers with a plan and recorded usage         1,009,004
+
+BUDGET                                HELD NOW
+keys                                     3,000
+sliding logs, reservations and usage     3 KiB
+request IDs and idempotency keys         3 MiB
+handles                                  216 B
+";
+        assert_eq!(view.table(), expected);
+    }
+
+    #[test]
+    fn smallest_replica_that_reports_sets_the_capacity() {
+        let mut status = cluster();
+        status.shards[1].replicas[1].budgets[1].ceiling /= 2;
+        status.shards[2].replicas[1].budgets[2].ceiling /= 2;
+        kill(&mut status, 1);
+        let CapacityView::Known { sustains, .. } = view(status, 5).capacity else { panic!("two nodes report") };
+        assert_eq!((sustains.request_ids_per_second, sustains.customers, sustains.keys), (6_483, 539_027, 9_942_053));
+    }
+
+    #[test]
+    fn unknown_capacity_comes_with_its_reason() {
+        assert_eq!(
+            view(status(1, &[&[1]]), 4).table(),
+            "healthy\n\nthe capacity is unknown: it needs cluster version 5, and the cluster has version 4; upgrade all \
+             nodes, then run `quorate cluster upgrade`\n"
+        );
+        let mut status = cluster();
+        status.shards[1].replicas.iter_mut().for_each(|replica| replica.budgets.clear());
+        let reason = "no replica of shard 2 reports its memory; retry once the shard is serving";
+        assert_eq!(json!(view(status, 5).capacity), json!({"unknown": reason}));
+    }
+}
