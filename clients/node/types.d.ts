@@ -13,6 +13,8 @@ export interface ClientOptions {
   timeoutMs?: number;
   /** Applies if the gateway is unreachable or the policy fails closed. The default is "throw". */
   onUnavailable?: OnUnavailable;
+  /** Set it behind a proxy that resends requests. Every request ID is then sent with `retry`, and never replaced by a key. */
+  proxyRetries?: boolean;
 }
 
 export interface CallOptions {
@@ -23,8 +25,22 @@ export interface CallOptions {
 }
 
 export interface KeyedOptions extends CallOptions {
-  /** Makes a repeat within 10 minutes return the first answer. Every call but a plain check gets a random one. */
+  /**
+   * Makes the call safe to repeat: a repeat for the key of the first limit gets the first grant. It has 1 to 255 bytes.
+   * Every call but a plain check gets a random one.
+   */
+  requestId?: string;
+  /** How long the answer to `requestId` is kept, from 10 seconds to 24 hours. The default is 600,000. */
+  requestTtlMs?: number;
+  /** Whether an earlier call with `requestId` may still arrive. A denial is then kept too. */
+  retry?: boolean;
+  /** In place of `requestId`, makes a repeat within 10 minutes return the first answer, even a denial. */
   idempotencyKey?: string;
+}
+
+export interface Replayable {
+  /** Present if this is the stored answer to an earlier call, or to an earlier attempt of this one. */
+  replayed?: true;
 }
 
 export interface Amounts {
@@ -84,7 +100,7 @@ export interface LimitDecision extends Verdict {
 }
 
 /** The result of a check. Its allowance is that of the limit with the least remaining. */
-export interface Decision extends Verdict {
+export interface Decision extends Verdict, Replayable {
   /** Whether the decision is weaker than the policy promises, as in an outage. */
   degraded: boolean;
   /** "on_unavailable" means this client's own option. */
@@ -135,7 +151,12 @@ export class Client {
   /** Returns whether the permit still counted. */
   releasePermit(handle: string, options?: CallOptions): Promise<boolean>;
   /** Records usage without checking the limit. Negative units give usage back, which needs the right to. */
-  adjust(policy: string, key: Key, units: number, options?: { windowMs?: number } & KeyedOptions): Promise<Allowance>;
+  adjust(
+    policy: string,
+    key: Key,
+    units: number,
+    options?: { windowMs?: number } & KeyedOptions,
+  ): Promise<Allowance & Replayable>;
   /** Clears a key's usage and block, and returns whether it had any. It needs the right to reset. */
   reset(policy: string, key: Key, options?: CallOptions): Promise<boolean>;
 }

@@ -4,6 +4,7 @@
 /** @import { Answer, Call } from "./transport.js" */
 
 const { QuorateError } = require("./error.js");
+const { Identity } = require("./identity.js");
 const { AMOUNTS, CALL, CHECK, CLIENT, KEYED, PEEK, RESERVE, only } = require("./options.js");
 const { Transport } = require("./transport.js");
 
@@ -58,6 +59,14 @@ function camelCased(body) {
 }
 
 /**
+ * @param {Headers} headers
+ * @returns {Api.Replayable}
+ */
+function replayMark(headers) {
+  return headers.get("idempotent-replayed") === "true" ? { replayed: true } : {};
+}
+
+/**
  * @param {Answer} answer
  * @returns {Api.Decision}
  */
@@ -68,6 +77,7 @@ function decision({ body, headers }) {
   const problem = Object.entries(body).filter(([name]) => PROBLEM_MEMBERS.includes(name));
   return {
     ...camelCased(body),
+    ...replayMark(headers),
     limits: body.limits.map(camelCased),
     headers: Object.fromEntries([...headers].filter(([name]) => /^(retry-after$|(x-)?ratelimit)/.test(name))),
     ...(problem.length > 0 && { problem: Object.fromEntries(problem) }),
@@ -101,6 +111,7 @@ class Client {
   #transport;
   #timeoutMs;
   #onUnavailable;
+  #identityState;
 
   /** @param {Api.ClientOptions | string} [options] */
   constructor(options = {}) {
@@ -108,6 +119,7 @@ class Client {
     this.#transport = new Transport(settings);
     this.#timeoutMs = settings.timeoutMs ?? CHECK_TIMEOUT_MS;
     this.#onUnavailable = outageChoice(settings.onUnavailable ?? "throw");
+    this.#identityState = { proxyRetries: Boolean(settings.proxyRetries), usesKeysUntil: 0 };
   }
 
   /** @type {Api.Client["check"]} */
@@ -120,9 +132,10 @@ class Client {
   async checkAll(limits, options = {}) {
     only(options, CHECK);
     const body = { limits: limits.map(limitBody), max_delay_ms: options.maxDelayMs, refundable: options.refundable };
-    // A key would keep a plain check from being batched.
-    const idempotencyKey = options.idempotencyKey ?? (options.refundable ? crypto.randomUUID() : undefined);
-    return this.#decide({ route: "check", body, idempotencyKey }, options);
+    // An identity would keep a plain check from using leases, cached denials and early grants.
+    const isPlain = !options.refundable && !Identity.isIn(options);
+    const identity = isPlain ? undefined : new Identity(this.#identityState, options);
+    return this.#decide({ route: "check", body, identity }, options);
   }
 
   /** @type {Api.Client["peek"]} */
@@ -175,7 +188,8 @@ class Client {
   async adjust(policy, key, units, options = {}) {
     only(options, KEYED, ["windowMs"]);
     const body = { policy, key: keyText(key), units, window_ms: options.windowMs };
-    return camelCased((await this.#once("adjust", body, options)).body);
+    const answer = await this.#once("adjust", body, options);
+    return { ...camelCased(answer.body), ...replayMark(answer.headers) };
   }
 
   /** @type {Api.Client["reset"]} */
@@ -216,7 +230,7 @@ class Client {
    * @returns {Promise<Answer>}
    */
   #once(route, body, options) {
-    return this.#operate({ route, body, idempotencyKey: options.idempotencyKey ?? crypto.randomUUID() }, options);
+    return this.#operate({ route, body, identity: new Identity(this.#identityState, options) }, options);
   }
 
   /**

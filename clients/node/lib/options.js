@@ -1,12 +1,13 @@
 // Refuses options that would be ignored, such as a misspelled or positional cost.
 "use strict";
 
-const CLIENT = ["url", "token", "timeoutMs", "onUnavailable"];
+const CLIENT = ["url", "token", "timeoutMs", "onUnavailable", "proxyRetries"];
 const AMOUNTS = ["cost", "limit", "windowMs"];
 const CALL = ["timeoutMs", "signal"];
-const KEYED = [...CALL, "idempotencyKey"];
+const IDENTITY = ["requestId", "requestTtlMs", "retry", "idempotencyKey"];
+const KEYED = [...CALL, ...IDENTITY];
 const PEEK = [...CALL, "maxDelayMs", "onUnavailable"];
-const CHECK = [...PEEK, "idempotencyKey", "refundable"];
+const CHECK = [...PEEK, ...IDENTITY, "refundable"];
 const RESERVE = [...KEYED, "ttlMs"];
 
 /**

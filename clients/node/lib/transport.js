@@ -1,6 +1,7 @@
 // Sends a call to one of the gateways, and repeats it until its deadline if that cannot execute it twice.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Identity } from "./identity.js" */
 
 const { QuorateError } = require("./error.js");
 
@@ -17,8 +18,8 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
  * @property {string} route
  * @property {object} body
  * @property {number} timeoutMs
- * @property {boolean} [isRepeatable] Whether a repeat is harmless even without an idempotency key.
- * @property {string} [idempotencyKey]
+ * @property {boolean} [isRepeatable] Whether a repeat is harmless even without an identity.
+ * @property {Identity} [identity]
  * @property {AbortSignal} [signal]
  */
 
@@ -116,10 +117,11 @@ class Transport {
     signal?.throwIfAborted();
     const stop = new AbortController();
     const abort = () => stop.abort();
-    const timer = setTimeout(abort, timeoutMs);
+    const boundedMs = Math.min(timeoutMs, call.identity?.longestTimeoutMs ?? timeoutMs);
+    const timer = setTimeout(abort, boundedMs);
     signal?.addEventListener("abort", abort);
     try {
-      return await this.#retry(call, stop.signal);
+      return await this.#retry({ ...call, timeoutMs: boundedMs }, stop.signal);
     } catch (error) {
       signal?.throwIfAborted();
       throw error;
@@ -135,10 +137,16 @@ class Transport {
    * @returns {Promise<Answer>}
    */
   async #retry(call, stop) {
-    const request = { method: "POST", headers: await this.#headers(call), body: JSON.stringify(call.body) };
-    const isRepeatable = call.isRepeatable || call.idempotencyKey !== undefined;
+    const { identity } = call;
+    const common = await this.#headers();
+    const isRepeatable = call.isRepeatable || identity !== undefined;
     let mayHaveCharged = false;
+    /** @type {QuorateError | undefined} */
+    let outage;
     for (let attempt = 1; ; attempt++) {
+      const { headers, members } = identity?.attempt(attempt > 1) ?? {};
+      const body = JSON.stringify({ ...call.body, ...members });
+      const request = { method: "POST", headers: { ...common, ...headers }, body };
       const index = this.#current;
       const url = this.#urls[index] + call.route;
       const result = await fetch(url, { ...request, redirect: "manual", signal: stop })
@@ -147,35 +155,35 @@ class Transport {
           if (!stop.aborted) return networkError(url, error);
           return new QuorateError("deadline", `${url} gave no answer in ${call.timeoutMs} ms`, { mayHaveCharged: true });
         });
-      if (!(result instanceof QuorateError)) return result;
+      if (!(result instanceof QuorateError)) {
+        identity?.recordAnswer();
+        return result;
+      }
       mayHaveCharged ||= result.mayHaveCharged && call.route !== "peek";
       result.mayHaveCharged = mayHaveCharged;
-      if (!result.isUnavailable) throw result;
+      if (identity?.fallBack(result)) continue;
+      // During an upgrade, only a gateway with request IDs can finish a call that may have been executed under one.
+      const needsNewerGateway = outage?.mayHaveCharged && identity?.isRefusedBy(result);
+      if (result.isUnavailable) outage = result;
+      else if (!needsNewerGateway) throw result;
       this.#current = (index + 1) % this.#urls.length;
       if (mayHaveCharged && !isRepeatable) throw result;
       if (attempt >= this.#urls.length && !stop.aborted) {
         const backoff = Math.min(FIRST_BACKOFF_MS * 2 ** (attempt - this.#urls.length), LONGEST_BACKOFF_MS);
         await sleep(backoff * (0.5 + Math.random() / 2), stop);
       }
-      if (stop.aborted) throw result;
+      if (stop.aborted) throw outage;
     }
   }
 
-  /**
-   * @param {Call} call
-   * @returns {Promise<Record<string, string>>}
-   */
-  async #headers({ idempotencyKey }) {
+  /** @returns {Promise<Record<string, string>>} */
+  async #headers() {
     const token = (typeof this.#token === "function" ? await this.#token() : this.#token)?.trim();
     // `fetch` would quote a bad value in its error, which would also pass for an outage.
     if (token !== undefined && !/^[!-~]+$/.test(token)) throw new TypeError("the token is empty or malformed");
-    if (idempotencyKey !== undefined && !/^[ -~]+$/.test(idempotencyKey)) {
-      throw new TypeError("an idempotency key must consist of printable ASCII characters");
-    }
     return {
       "content-type": "application/json",
       ...(token && { authorization: `Bearer ${token}` }),
-      ...(idempotencyKey && { "idempotency-key": idempotencyKey }),
     };
   }
 }

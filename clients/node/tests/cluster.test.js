@@ -48,6 +48,20 @@ test("reservations and permits", async () => {
   assert.equal((await client.takePermit("jobs", "b")).allowed, true);
 });
 
+test("a repeat with a request ID gets the first answer", async () => {
+  const options = { requestId: "r", requestTtlMs: 60_000 };
+  for (const call of [
+    () => client.check("fifty", "checked", options),
+    () => client.reserve("fifty", "reserved", options),
+    () => client.takePermit("jobs", "held", options),
+    () => client.adjust("fifty", "adjusted", 1, options),
+  ]) {
+    const [first, repeat] = [await call(), await call()];
+    assert.deepEqual([first.used, repeat.used, repeat.replayed, repeat.handle], [1, 1, true, first.handle]);
+  }
+  await assert.rejects(client.check("fifty", "checked", { ...options, cost: 2 }), { code: "idempotency_key_reused" });
+});
+
 test("the middleware answers as the tower layer does", async (context) => {
   const limit = expressMiddleware({
     client,

@@ -2,6 +2,7 @@
 "use strict";
 
 const assert = require("node:assert/strict");
+const { json } = require("node:stream/consumers");
 const { test } = require("node:test");
 const { Client, QuorateStore, expressMiddleware } = require("..");
 const { addressKey } = require("../lib/keys.js");
@@ -10,21 +11,35 @@ const { serve } = require("./cluster.js");
 const GRANT = [200, { allowed: true, degraded: false, decided_by: "cluster", limits: [] }];
 const NOT_CHARGED = [503, { code: "overloaded", detail: "busy", may_have_charged: false }];
 const UNKNOWN = [503, { code: "unavailable", detail: "no answer", may_have_charged: true }];
+const MALFORMED = [400, { code: "malformed", detail: "unknown member `request_id`", may_have_charged: false }];
+const UNSUPPORTED = [501, { code: "unsupported", detail: "too old", may_have_charged: false }];
+const FORBIDDEN = [403, { code: "forbidden", detail: "no", may_have_charged: false }];
 
 /**
  * Starts a gateway that gives `answers` in order. "drop" closes the connection, and then it hangs.
  * @param {import("node:test").TestContext} context
  * @param {...(unknown[] | "drop")} answers
- * @returns {Promise<{ url: string, seen: object[] }>}
+ * @returns {Promise<{ url: string, seen: object[] }>} `seen` has the headers and the `body` of each request.
  */
 async function scripted(context, ...answers) {
   const seen = [];
-  const url = await serve(context, (request, response) => {
-    const answer = answers[seen.push(request.headers) - 1];
+  const url = await serve(context, async (request, response) => {
+    // A canceled call may end inside its body.
+    const body = await json(request).catch(() => undefined);
+    const answer = answers[seen.push({ ...request.headers, body }) - 1];
     if (answer === "drop") request.socket.destroy();
     else if (answer) response.writeHead(answer[0]).end(JSON.stringify(answer[1]));
   });
   return { url, seen };
+}
+
+/**
+ * Returns the parts of an identity that a request has.
+ * @param {Record<string, any>} request
+ * @returns {string}
+ */
+function kind({ body, "idempotency-key": key }) {
+  return [key && "key", body.request_id && "id", body.retry && "retry"].filter(Boolean).join("+");
 }
 
 test("a plain check is repeated only while nothing was charged", async (context) => {
@@ -32,21 +47,86 @@ test("a plain check is repeated only while nothing was charged", async (context)
     const { url, seen } = await scripted(context, NOT_CHARGED, last, GRANT);
     const check = new Client({ url, timeoutMs: 60_000 }).check("p", "k");
     await assert.rejects(check, { code: "unavailable", mayHaveCharged: true, isUnavailable: true });
-    assert.deepEqual(seen.map((headers) => headers["idempotency-key"]), [undefined, undefined]);
+    assert.deepEqual(seen.map(kind), ["", ""]);
   }
 });
 
-test("a reservation is repeated under one key", async (context) => {
-  const { url, seen } = await scripted(context, UNKNOWN, "drop", GRANT);
-  assert.equal((await new Client({ url, token: "t\n" }).reserve("p", "k")).allowed, true);
-  assert.equal(seen.length, 3);
-  assert.match(seen[0]["idempotency-key"], /^[\w-]{36}$/);
-  assert.equal(new Set(seen.map((headers) => headers["idempotency-key"])).size, 1);
-  assert.equal(seen[2].authorization, "Bearer t");
+test("a call that charges is repeated under one request ID, as a retry", async (context) => {
+  const calls = [["reserve"], ["takePermit"], ["adjust", 1], ["check", { refundable: true }], ["check", { requestId: "r" }]];
+  for (const [method, argument] of calls) {
+    const { url, seen } = await scripted(context, UNKNOWN, "drop", GRANT);
+    assert.equal((await new Client({ url, token: "t\n", timeoutMs: 60_000 })[method]("p", "k", argument)).allowed, true);
+    assert.deepEqual(seen.map(kind), ["id", "id+retry", "id+retry"]);
+    assert.equal(new Set(seen.map(({ body }) => body.request_id)).size, 1);
+    assert.equal(seen[2].authorization, "Bearer t");
+  }
+});
+
+test("a refused request ID becomes one key, and later calls use keys for five minutes", async (context) => {
+  let now = 0;
+  context.mock.method(performance, "now", () => now);
+  for (const refusal of [MALFORMED, UNSUPPORTED, FORBIDDEN]) {
+    const { url, seen } = await scripted(context, refusal, UNKNOWN, GRANT, GRANT, GRANT);
+    const client = new Client(url);
+    for (const step of [0, 299_999, 1]) {
+      now += step;
+      await client.reserve("p", "k");
+    }
+    assert.deepEqual(seen.map(kind), ["id", "key", "key", "key", "id"]);
+    assert.match(seen[1]["idempotency-key"], /^[\w-]{36}$/);
+    assert.equal(seen[2]["idempotency-key"], seen[1]["idempotency-key"]);
+    assert.notEqual(seen[3]["idempotency-key"], seen[1]["idempotency-key"]);
+  }
+});
+
+test("a call that is refused with a key too does not turn request IDs off", async (context) => {
+  const { url, seen } = await scripted(context, MALFORMED, MALFORMED, GRANT);
+  const client = new Client(url);
+  await assert.rejects(client.reserve("p", "k", { cost: -1 }), { code: "malformed" });
+  await client.reserve("p", "k");
+  assert.deepEqual(seen.map(kind), ["id", "key", "id"]);
+});
+
+test("a call that may have been executed keeps its request ID", async (context) => {
+  const [newer, older] = [await scripted(context, "drop", GRANT), await scripted(context, MALFORMED, GRANT)];
+  await new Client({ url: [newer.url, older.url] }).reserve("p", "k");
+  assert.deepEqual([newer.seen.map(kind), older.seen.map(kind)], [["id", "id+retry"], ["id+retry"]]);
+
+  const { url } = await scripted(context, [501, { ...UNSUPPORTED[1], may_have_charged: true }], GRANT);
+  await assert.rejects(new Client(url).reserve("p", "k"), { code: "unsupported", mayHaveCharged: true });
+});
+
+test("the caller's identity is sent as it is, and never replaced", async (context) => {
+  const { url, seen } = await scripted(context, UNSUPPORTED, UNKNOWN, GRANT);
+  const client = new Client({ url, timeoutMs: 60_000 });
+  const options = { requestId: "é", requestTtlMs: 10_000, retry: true };
+  await assert.rejects(client.adjust("p", "k", 1, options), { code: "unsupported" });
+  assert.deepEqual(seen[0].body, { policy: "p", key: "k", units: 1, request_id: "é", request_ttl_ms: 10_000, retry: true });
+  await client.check("p", "k", { idempotencyKey: "mine" });
+  assert.deepEqual([seen.map(kind), seen[2]["idempotency-key"]], [["id+retry", "key", "key"], "mine"]);
+});
+
+test("behind a proxy that resends, every request ID is a retry and none becomes a key", async (context) => {
+  const { url, seen } = await scripted(context, GRANT, GRANT, MALFORMED, GRANT);
+  const client = new Client({ url, timeoutMs: 60_000, proxyRetries: true });
+  await client.check("p", "k");
+  await client.check("p", "k", { requestId: "r", retry: false });
+  await assert.rejects(client.reserve("p", "k"), { code: "malformed" });
+  assert.deepEqual(seen.map(kind), ["", "id+retry", "id+retry"]);
+});
+
+test("a call ends before the answer to its request ID expires", async (context) => {
+  const client = new Client({ url: (await scripted(context)).url, timeoutMs: 60_000 });
+  await assert.rejects(client.check("p", "k", { requestId: "r", requestTtlMs: 600 }), { name: "RangeError" });
+  context.mock.timers.enable({ apis: ["setTimeout"] });
+  const check = client.check("p", "k", { requestId: "r", requestTtlMs: 10_000 });
+  context.mock.timers.tick(5000);
+  context.mock.timers.reset();
+  await assert.rejects(check, { code: "deadline", message: /in 5000 ms/ });
 });
 
 test("an error remembers that an earlier attempt may have charged", async (context) => {
-  const { url } = await scripted(context, UNKNOWN, [403, { code: "forbidden", detail: "no", may_have_charged: false }]);
+  const { url } = await scripted(context, UNKNOWN, FORBIDDEN);
   await assert.rejects(new Client(url).adjust("p", "k", 1), { code: "forbidden", mayHaveCharged: true });
 });
 
@@ -91,6 +171,17 @@ test("bad arguments are named, and no token is quoted", async (context) => {
   await assert.rejects(new Client(url).settle(undefined, 1), /no handle/);
   await assert.rejects(new Client(url).check("p", "k", { timeoutMs: NaN }), /timeoutMs/);
   await assert.rejects(new Client({ url, token: "se\ncret" }).check("p", "k"), { message: "the token is empty or malformed" });
+  for (const [options, message] of [
+    [{ requestId: "" }, /not empty/],
+    [{ requestId: null }, /must be a string/],
+    [{ requestId: "r", retry: 1 }, /must be a boolean/],
+    [{ requestId: "r", idempotencyKey: "k" }, /pass one of them/],
+    [{ requestTtlMs: 10_000 }, /need a requestId/],
+    [{ retry: true }, /need a requestId/],
+    [{ idempotencyKey: "é" }, /printable ASCII/],
+  ]) {
+    await assert.rejects(new Client(url).check("p", "k", options), { name: "TypeError", message });
+  }
   assert.equal(seen.length, 0);
 });
 

@@ -14,6 +14,7 @@ pub(crate) type Any<'py> = Bound<'py, PyAny>;
 pub(crate) type LimitFields<'py> = (String, Any<'py>, Any<'py>, Option<Any<'py>>, Option<Any<'py>>);
 
 /// A [`Limit`] that owns its policy's name.
+#[derive(Clone, PartialEq)]
 pub(crate) struct OwnedLimit {
     pub(crate) policy: String,
     pub(crate) key: String,
@@ -63,6 +64,10 @@ pub(crate) fn key(value: &Any<'_>) -> PyResult<String> {
 pub(crate) fn units(name: &str, value: &Any<'_>) -> PyResult<u64> {
     let units = value.extract().ok().filter(|units| Cost::new(*units).is_some());
     units.ok_or_else(|| invalid(format!("{name} must be an int from 0 to {}, not {value:?}", Cost::MAX)))
+}
+
+pub(crate) fn adjustment(units: &Any<'_>) -> PyResult<i64> {
+    units.extract().map_err(|_| invalid(format!("cannot adjust by {units:?}; pass an int")))
 }
 
 /// Reads a number of seconds or a `timedelta`.

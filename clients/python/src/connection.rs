@@ -22,6 +22,7 @@ use crate::fake::FakeCluster;
 use crate::grants::{Permit, Reservation};
 use crate::plans::Billing;
 use crate::process::{Process, ProcessBound, lock};
+use crate::requests::{Backend, Content, Request, RequestFields, Requests};
 
 /// How often a process's first calls look for the topology.
 const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -72,6 +73,7 @@ impl Credentials {
 /// The client of one process.
 struct Started {
     client: Client,
+    requests: Requests,
     /// The time until which calls wait for the first topology, apart from their own timeouts.
     connect_deadline: Instant,
     has_waited: AtomicBool,
@@ -97,6 +99,7 @@ pub(crate) struct Connection {
     endpoints: Vec<String>,
     builder: ClientBuilder,
     credentials: Credentials,
+    timeout: Duration,
     connect_timeout: Duration,
     fake: Option<Py<FakeCluster>>,
     /// Only locked with the GIL.
@@ -131,15 +134,20 @@ impl Connection {
         }
         self.ensure_open()?;
         let (process, builder) = (Process::current(py)?, self.builder()?);
-        let fake = self.fake.as_ref().map(|fake| fake.get().cluster()).transpose()?;
+        let fake = self.fake.as_ref().map(|fake| fake.get().requests()).transpose()?;
         let _runtime = process.enter();
+        let backend = match &fake {
+            Some(fake) => Backend::Fake(Arc::clone(fake)),
+            None => Backend::Cluster(Box::new(builder.limits().map_err(raise)?)),
+        };
+        let requests = Requests { process, backend, timeout: self.timeout };
         let client = match fake {
-            Some(fake) => fake.connect_lazily_with(builder),
+            Some(fake) => fake.cluster.connect_lazily_with(builder),
             None => builder.connect_lazily(),
         };
         let (client, now) = (client.map_err(raise)?, Instant::now());
         let connect_deadline = now.checked_add(self.connect_timeout).unwrap_or(now);
-        let started = Arc::new(Started { client, connect_deadline, has_waited: false.into() });
+        let started = Arc::new(Started { client, requests, connect_deadline, has_waited: false.into() });
         *lock(&self.started) = Some(ProcessBound::new(process, Some(Arc::clone(&started))));
         Ok((process, started))
     }
@@ -161,6 +169,11 @@ impl Connection {
         let (process, started) = self.start(py)?;
         Ok(Call::new(process, async move { run(started.connected().await, process).await }))
     }
+
+    fn call_once(&self, py: Python<'_>, request: Request) -> PyResult<Call> {
+        let (process, started) = self.start(py)?;
+        Ok(Call::rejectable(process, async move { started.requests.run(&started.connected().await, &request).await }))
+    }
 }
 
 #[pymethods]
@@ -168,8 +181,9 @@ impl Connection {
     #[new]
     fn new(settings: Settings<'_>) -> PyResult<Connection> {
         let connect_timeout = duration("connect_timeout", &settings.connect_timeout)?;
+        let timeout = duration("timeout", &settings.timeout)?;
         let mut builder = Client::builder()
-            .deadline(duration("timeout", &settings.timeout)?)
+            .deadline(timeout)
             .connect_timeout(connect_timeout)
             .remember_denials(duration("remember_denials", &settings.remember_denials)?);
         for (policy, name) in settings.on_unavailable {
@@ -194,7 +208,8 @@ impl Connection {
             allows_plaintext_token: settings.allow_plaintext_token,
         };
         let (endpoints, fake, (started, is_closed)) = (settings.endpoints, settings.fake, Default::default());
-        let connection = Connection { endpoints, builder, credentials, connect_timeout, fake, started, is_closed };
+        let connection =
+            Connection { endpoints, builder, credentials, timeout, connect_timeout, fake, started, is_closed };
         if connection.fake.is_none() {
             // This validates the endpoints and the credentials, and connects to nothing.
             connection.builder()?.limits().map_err(raise)?;
@@ -300,12 +315,50 @@ impl Connection {
         timeout: Option<Any<'_>>,
     ) -> PyResult<Call> {
         let (py, key) = (key.py(), arguments::key(&key)?);
-        let units: i64 = units.extract().map_err(|_| invalid(format!("cannot adjust by {units:?}; pass an int")))?;
+        let units = arguments::adjustment(&units)?;
         let (window, timeout) = (optional_duration("the window", window)?, optional_duration("the timeout", timeout)?);
         self.call(py, async move |client, _| {
             let adjust = client.adjust(&policy, key, units).with(window, Adjust::window);
-            adjust.with(timeout, Adjust::deadline).await.map(Adjusted)
+            adjust.with(timeout, Adjust::deadline).await.map(|inner| Adjusted { inner, replayed: false })
         })
+    }
+
+    fn check_once(
+        &self,
+        py: Python<'_>,
+        limits: Vec<LimitFields<'_>>,
+        max_delay: Option<Any<'_>>,
+        request: RequestFields<'_>,
+        on_unavailable: Option<&str>,
+    ) -> PyResult<Call> {
+        let max_delay = optional_duration("max_delay", max_delay)?;
+        let content = Content::Check { limits: OwnedLimit::read_all(limits)?, max_delay };
+        self.call_once(py, Request::read(request, on_unavailable, content)?)
+    }
+
+    fn reserve_once(
+        &self,
+        limits: Vec<LimitFields<'_>>,
+        ttl: Any<'_>,
+        request: RequestFields<'_>,
+        on_unavailable: Option<&str>,
+    ) -> PyResult<Call> {
+        let content = Content::Reserve { limits: OwnedLimit::read_all(limits)?, ttl: duration("the ttl", &ttl)? };
+        self.call_once(ttl.py(), Request::read(request, on_unavailable, content)?)
+    }
+
+    fn adjust_once(
+        &self,
+        policy: String,
+        key: Any<'_>,
+        units: Any<'_>,
+        window: Option<Any<'_>>,
+        request: RequestFields<'_>,
+    ) -> PyResult<Call> {
+        let units = arguments::adjustment(&units)?;
+        let window = optional_duration("the window", window)?;
+        let content = Content::Adjust { policy, key: arguments::key(&key)?, units, window };
+        self.call_once(key.py(), Request::read(request, None, content)?)
     }
 
     fn reset(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use quorate_client::{Charge, Stamp};
 
-use crate::error::Description;
+use crate::error::{Description, invalid};
 use crate::process::{Process, ProcessBound};
 
 /// Returns `None` for the number that means "no limit applies".
@@ -27,33 +27,54 @@ pub(crate) fn repr(object: &Bound<'_, PyAny>, attributes: &[&str]) -> PyResult<S
     Ok(format!("{}({})", object.get_type().name()?, shown.collect::<PyResult<Vec<_>>>()?.join(", ")))
 }
 
+/// Copies a decision without its cause.
+pub(crate) fn copy(original: &quorate_client::Decision) -> quorate_client::Decision {
+    let mut inner = quorate_client::Decision::default();
+    (inner.allowed, inner.limit, inner.remaining) = (original.allowed, original.limit, original.remaining);
+    (inner.retry_after, inner.reset_after) = (original.retry_after, original.reset_after);
+    (inner.delay, inner.shadow_denied, inner.degraded) = (original.delay, original.shadow_denied, original.degraded);
+    (inner.decided_by, inner.remembered) = (original.decided_by, original.remembered);
+    (inner.receipt, inner.limits) = (original.receipt, original.limits.clone());
+    inner
+}
+
 /// The result of a check. It is true if the request may proceed.
 #[pyclass(frozen, module = "quorate")]
 pub(crate) struct Decision {
     pub(crate) inner: quorate_client::Decision,
     cause: Option<Description>,
     charge: ProcessBound<Charge>,
+    has_request_id: bool,
+    #[pyo3(get)]
+    replayed: bool,
 }
 
 impl Decision {
     pub(crate) fn new(process: &'static Process, mut inner: quorate_client::Decision) -> Decision {
         let charge = ProcessBound::new(process, inner.take_charge());
-        Decision { cause: inner.cause().map(Description::of), inner, charge }
+        Decision { cause: inner.cause().map(Description::of), inner, charge, has_request_id: false, replayed: false }
     }
 
     /// Copies the decision of a reservation or permit, which keeps the charge.
     pub(crate) fn copy_of(process: &'static Process, original: &quorate_client::Decision) -> Decision {
-        let mut inner = quorate_client::Decision::default();
-        (inner.allowed, inner.limit, inner.remaining) = (original.allowed, original.limit, original.remaining);
-        (inner.retry_after, inner.reset_after) = (original.retry_after, original.reset_after);
-        (inner.delay, inner.shadow_denied, inner.degraded) =
-            (original.delay, original.shadow_denied, original.degraded);
-        (inner.decided_by, inner.remembered) = (original.decided_by, original.remembered);
-        (inner.receipt, inner.limits) = (original.receipt, original.limits.clone());
-        Decision { inner, cause: original.cause().map(Description::of), charge: ProcessBound::new(process, None) }
+        let cause = original.cause().map(Description::of);
+        let charge = ProcessBound::new(process, None);
+        Decision { inner: copy(original), cause, charge, has_request_id: false, replayed: false }
+    }
+
+    /// Copies the decision of a call with a request ID.
+    pub(crate) fn of_request(
+        process: &'static Process,
+        original: &quorate_client::Decision,
+        replayed: bool,
+    ) -> Decision {
+        Decision { has_request_id: true, replayed, ..Decision::copy_of(process, original) }
     }
 
     pub(crate) fn take_charge(&self) -> PyResult<Option<Charge>> {
+        if self.has_request_id && self.inner.allowed {
+            return Err(invalid("a decision with a request ID cannot be refunded; use a reservation and its refund()"));
+        }
         Ok(self.charge.lock()?.take())
     }
 }
@@ -201,28 +222,32 @@ impl LimitDecision {
 
 /// A key's allowance after an adjustment.
 #[pyclass(frozen, module = "quorate")]
-pub(crate) struct Adjusted(pub(crate) quorate_client::Adjusted);
+pub(crate) struct Adjusted {
+    pub(crate) inner: quorate_client::Adjusted,
+    #[pyo3(get)]
+    pub(crate) replayed: bool,
+}
 
 #[pymethods]
 impl Adjusted {
     #[getter]
     fn limit(&self) -> Option<u64> {
-        bounded(self.0.limit)
+        bounded(self.inner.limit)
     }
 
     #[getter]
     fn remaining(&self) -> Option<u64> {
-        bounded(self.0.remaining)
+        bounded(self.inner.remaining)
     }
 
     #[getter]
     fn used(&self) -> u64 {
-        self.0.used
+        self.inner.used
     }
 
     #[getter]
     fn reset_after(&self) -> f64 {
-        self.0.reset_after.as_secs_f64()
+        self.inner.reset_after.as_secs_f64()
     }
 
     fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {

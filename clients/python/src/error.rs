@@ -31,6 +31,28 @@ impl Description {
     }
 }
 
+/// The error of a running call, which needs the GIL to become an exception.
+pub(crate) enum CallError {
+    Client(Error),
+    /// This module has refused the call, which changed nothing.
+    Rejected(ErrorKind, &'static str),
+}
+
+impl From<Error> for CallError {
+    fn from(error: Error) -> CallError {
+        CallError::Client(error)
+    }
+}
+
+impl CallError {
+    pub(crate) fn raise(self) -> PyErr {
+        match self {
+            CallError::Client(error) => raise(error),
+            CallError::Rejected(kind, message) => rejected(kind, message),
+        }
+    }
+}
+
 pub(crate) fn raise(error: Error) -> PyErr {
     Description::of(&error).raise(Some(Failure(error)))
 }

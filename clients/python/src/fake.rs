@@ -1,17 +1,24 @@
 //! The Rust client's fake cluster, for `quorate.testing`.
 
+use std::sync::Arc;
+
 use pyo3::prelude::*;
 use quorate_client::{Error, testing};
 
 use crate::arguments::{self, Any, duration, optional_duration};
 use crate::error::raise;
 use crate::process::{Process, ProcessBound};
+use crate::requests::FakeRequests;
 
 #[pyclass(frozen, module = "quorate._native")]
-pub(crate) struct FakeCluster(ProcessBound<testing::FakeCluster>);
+pub(crate) struct FakeCluster(ProcessBound<Arc<FakeRequests>>);
 
 impl FakeCluster {
     pub(crate) fn cluster(&self) -> PyResult<testing::FakeCluster> {
+        Ok(self.requests()?.cluster.clone())
+    }
+
+    pub(crate) fn requests(&self) -> PyResult<Arc<FakeRequests>> {
         Ok(self.0.lock()?.clone().expect("the cluster is never taken out"))
     }
 
@@ -27,7 +34,8 @@ impl FakeCluster {
     fn new(py: Python<'_>, policies: &str) -> PyResult<FakeCluster> {
         let process = Process::current(py)?;
         let _runtime = process.enter();
-        Ok(FakeCluster(ProcessBound::new(process, Some(testing::FakeCluster::from_toml(policies).map_err(raise)?))))
+        let cluster = testing::FakeCluster::from_toml(policies).map_err(raise)?;
+        Ok(FakeCluster(ProcessBound::new(process, Some(Arc::new(FakeRequests::new(cluster))))))
     }
 
     fn apply(&self, policies: &str) -> PyResult<()> {
@@ -36,10 +44,10 @@ impl FakeCluster {
 
     fn advance(&self, time: Any<'_>) -> PyResult<()> {
         let time = duration("the time", &time)?;
-        self.run(|cluster| {
-            cluster.advance(time);
-            Ok(())
-        })
+        let requests = self.requests()?;
+        let _runtime = self.0.process.enter();
+        requests.advance(time);
+        Ok(())
     }
 
     fn set_unavailable(&self, unavailable: bool) -> PyResult<()> {

@@ -18,6 +18,7 @@ mod fake;
 mod grants;
 mod plans;
 mod process;
+mod requests;
 mod responses;
 
 #[pyo3::pymodule]
@@ -36,6 +37,8 @@ mod _native {
     use crate::grants::{Permit, Reservation};
     #[pymodule_export]
     use crate::plans::{Assignment, Billing, Plan, Usage};
+    #[pymodule_export]
+    use crate::requests::SharedReservation;
     #[pymodule_export]
     use crate::responses::{ClientIp, Responder};
 }

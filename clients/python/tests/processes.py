@@ -43,6 +43,11 @@ class Cluster:
         command = [BINARIES / "quorate", "--endpoints", self.endpoints, "--timeout", "30s", "--output", "json", *words]
         return json.loads(subprocess.check_output(command, env=self._environment, input=text, text=True))
 
+    def last_indexes(self) -> dict[int, int]:
+        """Returns the index of the last log entry of each shard."""
+        shards = self.quorate("cluster", "status")["shards"]
+        return {shard["id"]: max(replica["last_index"] for replica in shard["replicas"]) for shard in shards}
+
     def leader_of(self, key: str) -> int:
         """Returns the ID of the process that decides the key."""
         shard = self.quorate("check", "counters", key, "--cost", "0")["receipt"]["shard"]

@@ -13,10 +13,12 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+import flask
+import flask_limiter
 import httpx
 import pytest
 
-import quorate
+import quorate.limits
 from processes import Cluster, dev_cluster, running
 
 SERVERS = {
@@ -81,6 +83,25 @@ def test_listings_name_every_key(cluster: Cluster) -> None:
         return {row.key: row.used async for row in quorate.AsyncClient(cluster.endpoints).list_usage("monthly")}
 
     assert asyncio.run(listed()) == {"big": 4500, "small": 4500, "idle": 1}
+
+
+@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+def test_flask_limiter_request_with_headers_is_one_log_entry(cluster: Cluster, strategy: str) -> None:
+    app = flask.Flask(__name__)
+    uri = f"quorate://{cluster.endpoints}?timeout=20"
+    limiter = flask_limiter.Limiter(lambda: strategy, app=app, storage_uri=uri, strategy=strategy, headers_enabled=True)
+    app.get("/")(limiter.limit("100/month")(lambda: "hello"))
+    web = app.test_client()
+
+    def entries_of_ten_requests() -> int:
+        before = cluster.last_indexes()
+        for _ in range(10):
+            response = web.get("/")
+            assert (response.status_code, response.headers["x-ratelimit-limit"]) == (200, "100")
+        return max(index - before[shard] for shard, index in cluster.last_indexes().items())
+
+    # Sessions and housekeeping add entries to some rounds.
+    assert 10 in (entries_of_ten_requests() for _ in range(10))
 
 
 def test_tls_and_tokens(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -5,6 +5,7 @@ from datetime import date
 
 from . import _native
 from ._base import BaseClient
+from ._grants import NativeReservation
 from ._native import Adjusted, Call, Decision, Plan, Usage
 from ._types import Fallback, Key, Limit, Seconds
 
@@ -18,6 +19,9 @@ def check(
     limit: int | None = None,
     window: Seconds | None = None,
     max_delay: Seconds | None = None,
+    request_id: str | None = None,
+    request_ttl: Seconds | None = None,
+    retry: bool = False,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
@@ -30,10 +34,16 @@ def check(
         limit: The key's limit, under a policy with `caller_limit = true`.
         window: The length of the window that this call may start, under a policy with `caller_window = true`.
         max_delay: Under a leaky bucket, the longest `delay` to accept.
+        request_id: Makes the call safe to repeat from any process: a repeat for this key gets the first grant.
+        request_ttl: How long that answer is kept, from 10 seconds to 24 hours. The default is 10 minutes.
+        retry: Whether an earlier call with `request_id` may still arrive. A denial is then kept too.
         timeout: Replaces the client's timeout.
-        on_unavailable: Replaces the policy's outcome for an outage.
+        on_unavailable: Replaces the policy's outcome for an outage. With `request_id`, it can only be "fail_closed".
     """
-    return self._connection.check(((policy, key, cost, limit, window),), max_delay, timeout, on_unavailable)
+    fields = ((policy, key, cost, limit, window),)
+    if request_id is None and request_ttl is None and not retry:
+        return self._connection.check(fields, max_delay, timeout, on_unavailable)
+    return self._connection.check_once(fields, max_delay, (request_id, request_ttl, retry, timeout), on_unavailable)
 
 
 def check_all(
@@ -41,11 +51,17 @@ def check_all(
     limits: Iterable[Limit],
     *,
     max_delay: Seconds | None = None,
+    request_id: str | None = None,
+    request_ttl: Seconds | None = None,
+    retry: bool = False,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
     """Checks 1 to 16 limits together. Either all of them are charged, or none is."""
-    return self._connection.check([Limit(*one) for one in limits], max_delay, timeout, on_unavailable)
+    fields = [Limit(*one) for one in limits]
+    if request_id is None and request_ttl is None and not retry:
+        return self._connection.check(fields, max_delay, timeout, on_unavailable)
+    return self._connection.check_once(fields, max_delay, (request_id, request_ttl, retry, timeout), on_unavailable)
 
 
 def peek(
@@ -90,11 +106,17 @@ def reserve(
     ttl: Seconds = 60,
     limit: int | None = None,
     window: Seconds | None = None,
+    request_id: str | None = None,
+    request_ttl: Seconds | None = None,
+    retry: bool = False,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
-) -> Call[tuple[Decision, _native.Reservation]]:
+) -> Call[tuple[Decision, NativeReservation]]:
     """Charges an estimate that can be corrected once, within `ttl`. A `with` block raises `RateLimited` if denied."""
-    return self._connection.reserve(((policy, key, cost, limit, window),), ttl, timeout, on_unavailable)
+    fields = ((policy, key, cost, limit, window),)
+    if request_id is None and request_ttl is None and not retry:
+        return self._connection.reserve(fields, ttl, timeout, on_unavailable)
+    return self._connection.reserve_once(fields, ttl, (request_id, request_ttl, retry, timeout), on_unavailable)
 
 
 def reserve_all(
@@ -102,11 +124,17 @@ def reserve_all(
     limits: Iterable[Limit],
     *,
     ttl: Seconds = 60,
+    request_id: str | None = None,
+    request_ttl: Seconds | None = None,
+    retry: bool = False,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
-) -> Call[tuple[Decision, _native.Reservation]]:
+) -> Call[tuple[Decision, NativeReservation]]:
     """Like `reserve`, for several limits that are charged together or not at all."""
-    return self._connection.reserve([Limit(*one) for one in limits], ttl, timeout, on_unavailable)
+    fields = [Limit(*one) for one in limits]
+    if request_id is None and request_ttl is None and not retry:
+        return self._connection.reserve(fields, ttl, timeout, on_unavailable)
+    return self._connection.reserve_once(fields, ttl, (request_id, request_ttl, retry, timeout), on_unavailable)
 
 
 def permit(
@@ -147,10 +175,15 @@ def adjust(
     units: int,
     *,
     window: Seconds | None = None,
+    request_id: str | None = None,
+    request_ttl: Seconds | None = None,
+    retry: bool = False,
     timeout: Seconds | None = None,
 ) -> Call[Adjusted]:
     """Records usage without checking the limit. Negative `units` give usage back, which needs the right to."""
-    return self._connection.adjust(policy, key, units, window, timeout)
+    if request_id is None and request_ttl is None and not retry:
+        return self._connection.adjust(policy, key, units, window, timeout)
+    return self._connection.adjust_once(policy, key, units, window, (request_id, request_ttl, retry, timeout))
 
 
 def reset(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = None) -> Call[bool | None]:

@@ -68,6 +68,9 @@ class RateLimited(Exception):
 
 _CLASSES: dict[str, type[Error]] = {
     "invalid": InvalidError,
+    "key_reused": InvalidError,
+    "handle_spent": InvalidError,
+    "handle_expired": InvalidError,
     "cost_above_max": CostAboveMaxError,
     "not_found": NotFoundError,
     "unknown_policy": UnknownPolicyError,

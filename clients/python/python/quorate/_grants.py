@@ -1,7 +1,7 @@
 """Reservations and permits."""
 
 from collections.abc import Callable, Coroutine, Generator, Sequence
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 from . import _native
 from ._errors import RateLimited
@@ -15,6 +15,7 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 N = TypeVar("N")
 G = TypeVar("G", bound="_Grant[Any]")
+NativeReservation: TypeAlias = _native.Reservation | _native.SharedReservation
 
 
 class _Grant(Generic[N]):
@@ -59,7 +60,7 @@ class _AsyncWithBlock(_Grant[N]):
 
 
 def settle(
-    self: _Grant[_native.Reservation], actual: int | Sequence[int], *, timeout: Seconds | None = None
+    self: _Grant[NativeReservation], actual: int | Sequence[int], *, timeout: Seconds | None = None
 ) -> Call[int]:
     """Corrects the charge to `actual`, and returns the number of limits that changed.
 
@@ -70,7 +71,7 @@ def settle(
     return self._native.settle(actual, timeout)  # type: ignore[arg-type]  # The native module rejects other types.
 
 
-def refund(self: _Grant[_native.Reservation], *, timeout: Seconds | None = None) -> Call[int]:
+def refund(self: _Grant[NativeReservation], *, timeout: Seconds | None = None) -> Call[int]:
     """Returns the whole reserved cost, and the number of limits that changed."""
     return self._native.refund(timeout)
 
@@ -80,14 +81,14 @@ def release(self: _Grant[_native.Permit], *, timeout: Seconds | None = None) -> 
     return self._native.release(timeout)
 
 
-class Reservation(_WithBlock[_native.Reservation]):
+class Reservation(_WithBlock[NativeReservation]):
     """Reserved units, or a denial. Unless it is settled or refunded, the whole cost stays charged."""
 
     settle = blocking(settle)
     refund = blocking(refund)
 
 
-class AsyncReservation(_AsyncWithBlock[_native.Reservation]):
+class AsyncReservation(_AsyncWithBlock[NativeReservation]):
     """A `Reservation` for asyncio."""
 
     settle = awaitable(settle)

@@ -7,6 +7,7 @@ from ._types import Fallback, Key, Seconds
 
 _T_co = TypeVar("_T_co", covariant=True)
 _Limit: TypeAlias = tuple[str, Key, int, int | None, Seconds | None]
+_Request: TypeAlias = tuple[str | None, Seconds | None, bool, Seconds | None]
 _Response: TypeAlias = tuple[int, list[tuple[str, str]], bytes]
 
 @final
@@ -48,6 +49,10 @@ class Decision:
     @property
     def degraded(self) -> bool:
         """Whether the decision is weaker than the policy promises, as in an outage."""
+
+    @property
+    def replayed(self) -> bool:
+        """Whether this is the stored answer to an earlier call or attempt with the same request ID."""
 
     @property
     def decided_by(self) -> Literal["cluster", "lease", "local", "fail_open"]:
@@ -105,6 +110,8 @@ class Adjusted:
     def used(self) -> int: ...
     @property
     def reset_after(self) -> float: ...
+    @property
+    def replayed(self) -> bool: ...
 
 @final
 class Assignment:
@@ -172,6 +179,12 @@ class Reservation:
     def refund(self, timeout: Seconds | None) -> Call[int]: ...
 
 @final
+class SharedReservation:
+    def settle(self, actual: int, timeout: Seconds | None) -> Call[int]: ...
+    def settle_each(self, actual: Sequence[int], timeout: Seconds | None) -> Call[int]: ...
+    def refund(self, timeout: Seconds | None) -> Call[int]: ...
+
+@final
 class Permit:
     def is_lost(self) -> bool: ...
     def release(self, timeout: Seconds | None) -> Call[int]: ...
@@ -211,6 +224,15 @@ class Connection:
     def refund(self, decision: Decision, timeout: Seconds | None) -> Call[int]: ...
     def adjust(
         self, policy: str, key: Key, units: int, window: Seconds | None, timeout: Seconds | None
+    ) -> Call[Adjusted]: ...
+    def check_once(
+        self, limits: Sequence[_Limit], max_delay: Seconds | None, request: _Request, on_unavailable: Fallback | None
+    ) -> Call[Decision]: ...
+    def reserve_once(
+        self, limits: Sequence[_Limit], ttl: Seconds, request: _Request, on_unavailable: Fallback | None
+    ) -> Call[tuple[Decision, SharedReservation]]: ...
+    def adjust_once(
+        self, policy: str, key: Key, units: int, window: Seconds | None, request: _Request
     ) -> Call[Adjusted]: ...
     def reset(self, policy: str, key: Key, timeout: Seconds | None) -> Call[bool | None]: ...
     def billing(self) -> Billing: ...

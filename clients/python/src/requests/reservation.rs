@@ -1,0 +1,75 @@
+//! A reservation with a request ID. Every repeat holds the same one, so the cluster ensures that it is corrected once.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use pyo3::prelude::*;
+use quorate_client::limits::Limits;
+
+use super::fake::FakeHandle;
+use crate::arguments::{Any, optional_duration, units};
+use crate::call::Call;
+use crate::error::CallError;
+use crate::process::{Process, ProcessBound};
+
+#[derive(Clone)]
+pub(super) enum Handle {
+    Cluster(Box<Limits>, String),
+    Fake(Arc<FakeHandle>),
+}
+
+#[derive(PartialEq)]
+pub(super) enum Correction {
+    /// One amount for all limits, or one for each.
+    Settle(Vec<u64>),
+    Refund,
+}
+
+async fn correct(handle: Option<Handle>, correction: Correction, timeout: Duration) -> Result<usize, CallError> {
+    match handle {
+        Some(Handle::Cluster(limits, text)) => {
+            let limits = limits.deadline(timeout);
+            Ok(match correction {
+                Correction::Settle(actual) => limits.settle(&text, &actual).await?,
+                Correction::Refund => limits.refund(&text).await?,
+            })
+        }
+        Some(Handle::Fake(fake)) => Box::pin(fake.correct(correction, timeout)).await,
+        None => Ok(0),
+    }
+}
+
+/// Has the methods of a [`Reservation`](crate::grants::Reservation), but they are safe to repeat.
+#[pyclass(frozen, module = "quorate._native")]
+pub(crate) struct SharedReservation {
+    handle: ProcessBound<Handle>,
+    timeout: Duration,
+}
+
+impl SharedReservation {
+    pub(super) fn new(process: &'static Process, handle: Option<Handle>, timeout: Duration) -> SharedReservation {
+        SharedReservation { handle: ProcessBound::new(process, handle), timeout }
+    }
+
+    fn finish(&self, correction: Correction, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let timeout = optional_duration("the timeout", timeout)?.unwrap_or(self.timeout);
+        let handle = self.handle.lock()?.clone();
+        Ok(Call::rejectable(self.handle.process, correct(handle, correction, timeout)))
+    }
+}
+
+#[pymethods]
+impl SharedReservation {
+    fn settle(&self, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        self.settle_each(vec![actual], timeout)
+    }
+
+    fn settle_each(&self, actual: Vec<Any<'_>>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let actual = actual.iter().map(|one| units("the actual cost", one)).collect::<PyResult<_>>()?;
+        self.finish(Correction::Settle(actual), timeout)
+    }
+
+    fn refund(&self, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        self.finish(Correction::Refund, timeout)
+    }
+}

@@ -1,0 +1,120 @@
+"""Request IDs. The cases that need no clock or outage run on both the fake cluster and real nodes."""
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from datetime import timedelta
+from typing import Any, TypeAlias
+
+import pytest
+
+import quorate
+from quorate import Client, Limit
+from quorate.testing import FakeCluster
+
+Connect: TypeAlias = Callable[[], Client]
+
+
+@pytest.fixture(params=["fake", "cluster"])
+def connect(request: pytest.FixtureRequest) -> Connect:
+    cluster = request.getfixturevalue(request.param)
+    if isinstance(cluster, FakeCluster):
+        return lambda: cluster.client(timeout=20)
+    return lambda: Client(cluster.endpoints, timeout=20)
+
+
+def test_check_is_charged_once_for_its_id_and_tag(connect: Connect) -> None:
+    first, second = connect(), connect()
+    with ThreadPoolExecutor(4) as pool:
+        copies = list(pool.map(lambda client: client.check("two", "{once}a", request_id="r"), [first, second] * 2))
+    assert [(one.allowed, one.used) for one in copies] == [(True, 1)] * 4
+    assert second.check_all([Limit("two", "{once}a")], request_id="r", request_ttl=60, retry=True).replayed
+    assert not second.check("two", "another", request_id="r").replayed
+    for key, cost in [("{once}a", 2), ("{once}b", 1)]:
+        with pytest.raises(quorate.InvalidError) as error:
+            second.check("two", key, cost, request_id="r")
+        assert (error.value.kind, error.value.may_have_charged) == ("key_reused", False)
+    with pytest.raises(quorate.InvalidError, match="cannot be refunded"):
+        first.refund(copies[0])
+    assert first.peek("two", "{once}a", 0).used == 1
+
+
+def test_denial_is_kept_only_for_a_retry(connect: Connect) -> None:
+    client = connect()
+    assert client.check("two", "denied", 2)
+    assert not client.check("two", "denied", request_id="first")
+    assert not client.check("two", "denied", request_id="resent", retry=True)
+    connect().reset("two", "denied")
+    assert client.check("two", "denied", request_id="first")
+    late = client.check("two", "denied", request_id="resent")
+    assert (late.allowed, late.replayed) == (False, True)
+
+
+def test_adjustment_counts_once(connect: Connect) -> None:
+    copies = [connect().adjust("counters", "adjusted", 7, window=90, request_id="r") for _ in range(2)]
+    assert [(one.used, one.reset_after, one.replayed) for one in copies] == [(7, 90, False), (7, 90, True)]
+
+
+def test_another_client_settles_a_repeated_reservation_once(connect: Connect) -> None:
+    with connect() as crashed:
+        assert crashed.reserve("counters", "reserved", 900, request_id="job")
+    client = connect()
+    denied = client.reserve("counters", "reserved", 900, request_id="other")
+    assert (denied.allowed, denied.refund()) == (False, 0)
+    for _ in range(2):
+        with client.reserve_all([Limit("counters", "reserved", 900)], request_id="job") as reservation:
+            assert (reservation.decision.replayed, reservation.settle(12)) == (True, 1)
+    with pytest.raises(quorate.InvalidError) as error:
+        reservation.refund()
+    assert error.value.kind == "handle_spent"
+    assert client.reserve("counters", "reserved", 900, request_id="other").refund() == 1
+    assert client.peek("counters", "reserved", 0).used == 12
+
+
+@pytest.mark.parametrize(("ttl", "seconds"), [(None, 600), (timedelta(hours=24), 86_400)])
+def test_answer_is_kept_for_its_ttl(fake: FakeCluster, ttl: timedelta | None, seconds: int) -> None:
+    client, used = fake.async_client(timeout=20), []
+    for step in (0, seconds - 1, 1):
+        fake.advance(step)
+        used.append(asyncio.run(client.check("monthly", "acme", request_id="r", request_ttl=ttl)).used)
+    assert used == [1, 1, 2]
+
+
+def test_expired_reservation_stays_charged(fake: FakeCluster, client: Client) -> None:
+    reservation = client.reserve("monthly", "acme", 1000, request_id="r")
+    fake.advance(60)
+    with pytest.raises(quorate.InvalidError) as error:
+        reservation.settle(1)
+    assert (error.value.kind, fake.remaining("monthly", "acme")) == ("handle_expired", 4000)
+
+
+def test_only_a_check_falls_back_and_that_is_not_stored(fake: FakeCluster) -> None:
+    client = fake.client(on_unavailable={"monthly": "fail_open"})
+    assert client.peek("monthly", "acme", timeout=20)
+    fake.set_unavailable()
+    opened = client.check("monthly", "acme", request_id="r", timeout=0.01)
+    assert (opened.decided_by, type(opened.cause)) == ("fail_open", quorate.UnavailableError)
+    with pytest.raises(quorate.UnavailableError):
+        client.check("monthly", "acme", request_id="r", timeout=0.01, on_unavailable="fail_closed")
+    with pytest.raises(quorate.UnavailableError):
+        client.reserve("monthly", "acme", request_id="job", timeout=0.01)
+    fake.set_unavailable(False)
+    decided = client.check("monthly", "acme", request_id="r", retry=True, timeout=20)
+    assert (decided.decided_by, decided.used, decided.replayed) == ("cluster", 1, False)
+
+
+@pytest.mark.parametrize(
+    ("options", "message"),
+    [
+        ({"request_id": ""}, "1 to 255 bytes"),
+        ({"request_id": "é" * 128}, "1 to 255 bytes"),
+        ({"request_id": 7}, "must be a str"),
+        ({"request_id": "r", "request_ttl": 9}, "10 seconds to 24 hours"),
+        ({"request_id": "r", "on_unavailable": "local"}, "fail_closed"),
+        ({"request_ttl": 60}, "need a request_id"),
+        ({"retry": True}, "need a request_id"),
+    ],
+)
+def test_bad_options_are_named(client: Client, options: dict[str, Any], message: str) -> None:
+    with pytest.raises(quorate.InvalidError, match=message):
+        client.check("two", "k", **options)
