@@ -9,7 +9,7 @@ pub(crate) use quorate_core::caps::{
     COMMANDS_PER_FRAME, KEY_BYTES, LIMITS_PER_CHECK, NODES as BOOTSTRAP_NODES, POLICY_NAME_BYTES, SESSION_SPAN,
 };
 
-/// Maximum frames in flight per shard. Commands that arrive meanwhile are batched into the next frame. More frames cost
+/// Maximum frames in flight per shard and lane. Commands that arrive meanwhile go into the next frame. More frames cost
 /// more messages; fewer leave the leader idle for a round trip.
 pub(crate) const FRAMES_IN_FLIGHT: usize = 3;
 /// Maximum commands queued per shard. Further commands are rejected as overloaded.
@@ -288,7 +288,7 @@ pub(crate) const UNAVAILABLE_RETRY_AFTER: Duration = Duration::from_secs(1);
 const _: () = assert!(3 * KEY_PART_BYTES + 2 <= KEY_BYTES && KEY_TAG_BYTES + 2 <= KEY_PART_BYTES);
 #[cfg(feature = "tower")]
 const _: () = assert!(2 * KEY_BYTES <= SIGNED_BYTES);
-const _: () = assert!(FRAMES_IN_FLIGHT <= STREAM_FRAMES && (FRAMES_IN_FLIGHT as u64) < SESSION_SPAN);
+const _: () = assert!(2 * FRAMES_IN_FLIGHT <= STREAM_FRAMES && (FRAMES_IN_FLIGHT as u64) < SESSION_SPAN);
 const _: () = assert!(LIMITS_PER_CHECK * KEY_BYTES <= FRAME_BYTES && FRAME_BYTES <= QUEUED_BYTES);
 const _: () =
     assert!(DENIAL_CACHE_SLOTS.is_power_of_two() && DENIAL_CACHE_TTL.as_micros() <= DENIAL_CACHE_TTL_MAX.as_micros());

@@ -1,6 +1,7 @@
 //! [`Client`]: the public handle. Its methods build the futures in `calls`, which do their work through the dispatcher.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use quorate_core::{PolicyDefs, ShardId};
 
@@ -137,6 +138,20 @@ impl Client {
             return Err(error);
         }
         self.dispatcher.finish_check(&mut spec, FallbackOptions::default(), observe::start_timer(), Err(error))
+    }
+
+    /// Makes one attempt to decide a check with a request ID in a frame, within the client's deadline and `timeout`.
+    /// After `None` or an error, only [`Limits`](crate::limits::Limits) can decide it. Not part of the stable API.
+    #[doc(hidden)]
+    pub async fn try_request(
+        &self,
+        mut spec: CheckSpec<'_>,
+        request: quorate_proto::v1::RequestId,
+        timeout: Duration,
+    ) -> Option<Result<Decision, Error>> {
+        // One invalid command would fail its whole frame.
+        spec.validate().ok().zip(request.retention().ok())?;
+        self.dispatcher.try_request(spec, request, tokio::time::Instant::now() + timeout).await
     }
 
     /// Returns the decision that [`check`](Self::check) would return, without charging anything.

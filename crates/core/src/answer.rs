@@ -169,9 +169,8 @@ pub enum Refusal {
     CostTooLarge,
     /// The policy has used its share of the shard's capacity, and no key can be evicted to free some.
     #[error(
-        "the policy has used its share of one of the shard's memory budgets, which `quorate cluster health` names: give \
-         the nodes more memory (memory.state_bytes), replace a sliding_log with a sliding_counter, or set on_full = \
-         \"evict\", which may exceed limits"
+        "the policy has used its share of one of the shard's memory budgets; `quorate cluster health` names it, and \
+         says how to get more"
     )]
     TableFull,
     /// The session has expired or was never opened. If the frame was sent before, its outcome is unknown.

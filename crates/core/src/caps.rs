@@ -93,6 +93,8 @@ pub const SESSION_BYTES: u64 = 256 << 20;
 pub const SESSION_IDLE: Micros = Micros(3600 * 1_000_000);
 /// The time that a shard keeps the answer to a caller's idempotency key, in logical time: 10 minutes.
 pub const IDEMPOTENCY_TTL: Micros = Micros(600 * 1_000_000);
+/// The times for which a caller may have the answer to a request ID kept: 10 seconds to 24 hours.
+pub const REQUEST_TTL: std::ops::RangeInclusive<Micros> = Micros(10 * 1_000_000)..=Micros(24 * 3600 * 1_000_000);
 /// The maximum length of the name under which a principal's idempotency records are counted, in bytes.
 pub const PRINCIPAL_BYTES: usize = 256;
 /// The default maximum number of keys per shard.

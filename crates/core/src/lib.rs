@@ -40,6 +40,7 @@ pub use codec::DecodeError;
 pub use codec::entry::EntryError;
 pub use command::{Assign, Bounds, Charge, Check, CommandList, FrameId, Limit, Named, ShardCommand};
 pub use command::{CheckCommand, CheckKind, IdempotencyKey, Idempotent, LimitOptions, RecordOptions, Retention};
+pub use command::{RecordClass, Resize};
 #[allow(deprecated)]
 pub use compat::names::*;
 pub use digest::Digest;
@@ -52,6 +53,7 @@ pub use policy::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailab
 pub use policy::{Anchor, Assignment, InvalidAnchor, PlanLimit};
 pub use policy::{PolicyDef, PolicyDefs, PolicyProblems, Portion, SettingValue};
 pub use ring::{HashRange, Ring, RingError};
+pub use shard::budgets::BudgetStatus;
 pub use shard::escrow::OpenEscrow;
 pub use shard::forfeit::shortfall::ForfeitStatus;
 pub use shard::idempotency::IdempotencyUsage;

@@ -354,6 +354,12 @@ faults! {
     /// A forfeited fraction that follows a key into a longer window still ends with the old window. Breaks "Never
     /// over".
     CarriedForfeitEndsEarly,
+    /// The denial of a request ID's retry is not stored, so a delayed first attempt is charged. Breaks "Never twice".
+    RetryDenialNotStored,
+    /// A snapshot omits the bounds of the records.
+    SnapshotOmitsResize,
+    /// A leader answers peeks without confirming that it still leads.
+    PeekNotConfirmed,
 }
 
 impl Planted {

@@ -1,6 +1,8 @@
 //! The texts of [`Refusal::Invalid`](crate::Refusal::Invalid) for [commands](crate::ShardCommand). Compare a refusal
 //! with these constants, because their wording may change.
 
+use crate::version::ShardVersion;
+
 /// A check brings a limit for a policy without `caller_limit`.
 pub const NO_CALLER_LIMIT: &str =
     "the policy does not take a limit from the caller; set caller_limit = true in the policy, or leave the limit out";
@@ -33,20 +35,28 @@ pub const NEEDS_UPGRADE: &str = "the operation needs cluster version 3; run `quo
 /// The command needs a later version than the shard's, which has operations.
 pub const NEEDS_SHARES: &str = "the operation needs cluster version 4; run `quorate cluster upgrade`";
 /// An idempotency key is repeated with another digest.
-pub const KEY_REUSED: &str = "the idempotency key was already used for another request; use a new key for each request";
+pub const KEY_REUSED: &str =
+    "the idempotency key or request ID was already used for another request; use a new one for each request";
 /// An idempotency key is used at or after the time in its [`Retention::KeyUntil`](crate::Retention::KeyUntil).
 pub const KEY_EXPIRED: &str = "the idempotency key has just expired; sending it again counts as a new request";
 /// The caller's share of the shard's memory for idempotency keys is full.
 pub const KEYS_FULL: &str = "the caller has used its share of the shard's memory budget for idempotency keys, and \
-                             nothing was charged; retry later, or give the nodes more memory (memory.state_bytes)";
+                             nothing was charged; retry later, or see `quorate cluster health`";
+/// The records of the caller's denied calls have used their quota.
+pub const DENIALS_FULL: &str = "the call would be denied, but the caller's stored denials fill their quarter of its \
+                                memory; nothing was charged, and calls within their limits go on: use a request ID, \
+                                which stores a denial only for a retry";
+/// A session's frame has a request ID that the shard has answered before.
+pub(crate) const REPEATED: &str = "the request ID has a stored answer; get it from the service quorate.v1.Requests";
+/// The command needs [`ShardVersion::REQUEST_IDS`].
+const NEEDS_REQUEST_IDS: &str = "the operation needs cluster version 5; run `quorate cluster upgrade`";
 /// A handle is used again with another digest.
 pub const HANDLE_SPENT: &str = "the handle was already used for another request; a handle works once";
 /// A handle is used at or after its expiry.
 pub const HANDLE_EXPIRED: &str = "the handle has expired; its charge can no longer be changed";
 /// The caller's share of the shard's memory for handles is full.
 pub const HANDLES_FULL: &str = "the caller has used its share of the shard's memory budget for handles, and nothing \
-                                was changed; use a shorter ttl, retry later, or give the nodes more memory \
-                                (memory.state_bytes)";
+                                was changed; use a shorter ttl, retry later, or see `quorate cluster health`";
 /// A split has given one of the command's keys to another shard.
 pub const MOVED: &str = "a split has moved the key to another shard, and nothing was changed; refresh the topology";
 /// A node has corrected the keys of a grant that this shard owns, but could not confirm that for the others.
@@ -59,6 +69,16 @@ pub const TOO_MANY_ASSIGNMENTS: &str =
     "1000 keys with the same {tag} are already assigned to plans, which is the maximum; use keys without that tag";
 /// An assignment's key is too long, or its secret is not that of the earlier ones.
 pub(crate) const ASSIGNMENT: &str = "the assignment's key is too long, or belongs to another cluster";
+
+/// Returns the reason why a shard at `version` refuses a command of a later one.
+#[doc(hidden)]
+pub fn needs_upgrade(version: ShardVersion) -> &'static str {
+    match version {
+        ShardVersion::FIRST => NEEDS_UPGRADE,
+        ShardVersion::ESCROW => NEEDS_SHARES,
+        _ => NEEDS_REQUEST_IDS,
+    }
+}
 
 /// A reason on which a node acts. [`Refusal`](crate::Refusal) cannot gain variants, so this is the one place that tells
 /// them apart by their constants. Not part of the stable API.
@@ -81,7 +101,7 @@ impl Reason {
             KEY_REUSED => Reason::KeyReused,
             HANDLE_SPENT => Reason::HandleSpent,
             HANDLE_EXPIRED => Reason::HandleExpired,
-            KEYS_FULL | HANDLES_FULL => Reason::RecordsFull,
+            KEYS_FULL | HANDLES_FULL | DENIALS_FULL => Reason::RecordsFull,
             _ => return None,
         })
     }

@@ -23,6 +23,8 @@ impl ShardVersion {
     pub const SHARES: ShardVersion = ShardVersion(4);
     /// The first version in which a key keeps its forfeited fraction when its window changes.
     pub const KEY_FORFEITS: ShardVersion = ShardVersion(5);
+    /// The first version with request IDs, compact records, a quota for denials, and bounds that follow use.
+    pub const REQUEST_IDS: ShardVersion = ShardVersion(5);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(5);
 

@@ -9,6 +9,9 @@
 //! hold the same keys, so the node that holds the most of the ring sets the part. Below cluster version 4, the budget is
 //! divided by the cluster's shard count. A shard's capacity is part of its replicated state: each leader proposes the
 //! capacity that its own memory allows.
+//!
+//! From cluster version 5 on, that holds only for sessions. The other budgets start here, and then follow their use; see
+//! `control::placement::pool`.
 
 use quorate_core::{Bounds, ShardId};
 use quorate_proto::v1::NodeProblem;

@@ -24,3 +24,6 @@ pub const UNSUPPORTED: &str = "unsupported";
 
 /// The response header, with the value `true`, of an answer that was stored for an earlier call.
 pub const REPLAYED: &str = "quorate-replayed";
+
+/// The response header, with the value `true`, of a cluster that serves request IDs.
+pub const REQUEST_IDS: &str = "quorate-request-ids";

@@ -6,6 +6,7 @@
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
 //!   calls.
+//! - `request` sends the first use of a request ID.
 //! - `permits` renews and releases the permits of concurrency limits.
 //!
 //! This code runs in the caller's task, except for background refunds and the tasks of leases and permits. The engine
@@ -17,6 +18,7 @@ mod lease_task;
 mod leased;
 mod multi_shard;
 pub(crate) mod permits;
+mod request;
 mod retry;
 mod route;
 mod route_wait;

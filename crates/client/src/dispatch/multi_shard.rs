@@ -379,7 +379,10 @@ impl Dispatcher {
             match groups.iter_mut().find(|(other, _)| *other == shard) {
                 Some((_, group)) => group.limits.push(limit.clone()),
                 None => {
-                    groups.push((shard, CheckSpec { limits: smallvec::smallvec![limit.clone()], ..*spec }));
+                    groups.push((
+                        shard,
+                        CheckSpec { limits: smallvec::smallvec![limit.clone()], request: None, ..*spec },
+                    ));
                 }
             }
         }

@@ -6,7 +6,6 @@
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-use prost::Message;
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::limits_batches_client::LimitsBatchesClient;
 use quorate_proto::{BATCHED_CALLS, trailers, v1};
@@ -72,13 +71,13 @@ impl Batcher {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the response, and whether it was replayed. Returns `None` if the caller must send the call by itself.
-    pub(super) async fn call<A: Message + Default>(
+    /// Returns the result, or `None` if the caller must send the call by itself.
+    pub(super) async fn call(
         &self,
         (destination, channel): (Destination, &Channel),
         method: Method,
         deadline: Instant,
-    ) -> Option<Result<(A, bool), Status>> {
+    ) -> Option<Result<v1::BatchedResult, Status>> {
         let (reply, outcome) = oneshot::channel();
         let is_first = {
             let mut state = self.lock();
@@ -93,7 +92,7 @@ impl Batcher {
             task::spawn(Flush { batcher: self.clone(), destination: Some(destination) }.run(channel.clone()));
         }
         let result = outcome.await.unwrap_or_else(|_| Some(Err(Status::unknown("the node sent no result"))))?;
-        Some(result.and_then(decode))
+        Some(result.and_then(or_status))
     }
 
     async fn send(&self, channel: Channel, authorization: Option<AsciiMetadataValue>, batch: Vec<Queued>) {
@@ -157,11 +156,10 @@ fn divide(calls: Vec<Queued>) -> Vec<Vec<Queued>> {
     batches
 }
 
-/// Returns what the call would have got by itself.
-fn decode<A: Message + Default>(result: v1::BatchedResult) -> Result<(A, bool), Status> {
+/// Fails with the status that the call would have got by itself, if any.
+fn or_status(result: v1::BatchedResult) -> Result<v1::BatchedResult, Status> {
     if result.code == 0 {
-        let malformed = |_| Status::unknown("the node sent a malformed response");
-        return Ok((A::decode(result.response).map_err(malformed)?, result.replayed));
+        return Ok(result);
     }
     let mut status = Status::new(result.code.into(), result.message);
     if let Some(reason) = result.reason.parse().ok().filter(|_| !result.reason.is_empty()) {
@@ -184,6 +182,8 @@ pub(super) fn request<Q>(message: Q, authorization: Option<AsciiMetadataValue>, 
 
 #[cfg(test)]
 mod tests {
+    use prost::Message;
+
     use super::*;
 
     #[test]

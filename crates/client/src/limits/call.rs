@@ -5,13 +5,14 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use prost::Message;
-use quorate_proto::trailers;
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::limits_client::LimitsClient;
+use quorate_proto::v1::requests_client::RequestsClient;
+use quorate_proto::{trailers, v1};
 use rand::TryRng as _;
 use rand::rngs::SysRng;
 use tokio::time::{Instant, timeout_at};
@@ -21,6 +22,7 @@ use tonic::{Request, Response, Status};
 
 use super::Limits;
 use super::batch::request;
+use super::results::malformed;
 use super::status::{classify, is_unsent};
 use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
@@ -74,11 +76,13 @@ impl Failures<'_> {
         let errors = if errors.is_empty() { "the deadline has passed" } else { &errors };
         let may_have_run = self.failover.may_have_run;
         let advice = match (kind, may_have_run) {
-            (ErrorKind::Unsupported, _) => "upgrade the nodes, which lack the service quorate.v1.Limits",
+            (ErrorKind::Unsupported, _) => "upgrade the nodes, which lack the service quorate.v1.Limits or request IDs",
             (_, true) if !self.failover.may_retry() => {
-                "it may have been executed, so a repeat may charge again; send an idempotency key to retry safely"
+                "it may have been executed, so a repeat may charge again; send a request ID or an idempotency key to retry safely"
             }
-            (_, true) => "it may have been executed; repeat it with the same idempotency key or handle",
+            (_, true) => {
+                "it may have been executed; repeat it with the same idempotency key or handle, or the same request ID as a retry"
+            }
             (_, false) => "nothing was changed",
         };
         Error::new(kind, format!("no node completed the call ({errors}); {advice}")).charged(may_have_run)
@@ -145,51 +149,50 @@ where
 
 impl Limits {
     /// Sends a call that is safe to repeat.
-    pub(super) async fn call<
-        Q: Clone + Send + Sync,
-        A: Message + Default,
-        F: Future<Output = Result<Response<A>, Status>> + Send,
-    >(
-        &self,
-        message: Q,
-        batched: Option<fn(Q) -> Method>,
-        send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F + Sync,
-    ) -> Result<A, Error> {
-        self.call_with(Idempotency::Idempotent, message, batched, send).await
+    pub(super) async fn call<A: Message + Default>(&self, method: Method) -> Result<A, Error> {
+        self.call_with(Idempotency::Idempotent, self.deadline, Some(method)).await
     }
 
-    /// Tries the endpoints until one succeeds, an error is final, `idempotency` forbids it, or the deadline passes.
-    /// `batched` makes the message a part of a batch, and `send` sends it by itself.
-    pub(super) async fn call_with<
-        Q: Clone + Send + Sync,
-        A: Message + Default,
-        F: Future<Output = Result<Response<A>, Status>> + Send,
-    >(
+    /// Tries the endpoints until one succeeds, an error is final, `idempotency` forbids it, or `timeout` passes. Without a
+    /// `method`, the call is `Authenticate`.
+    pub(super) async fn call_with<A: Message + Default>(
         &self,
         idempotency: Idempotency,
-        message: Q,
-        batched: Option<fn(Q) -> Method>,
-        send: impl Fn(LimitsClient<Channel>, Request<Q>) -> F + Sync,
+        timeout: Duration,
+        method: Option<Method>,
     ) -> Result<A, Error> {
-        let failover = Failover::new(idempotency, self.deadline);
+        // A check that a frame decides does not need this large future.
+        let result = Box::pin(self.exchange(idempotency, timeout, method)).await?;
+        self.replayed.store(result.replayed, Ordering::Relaxed);
+        self.has_request_ids.fetch_or(result.request_ids, Ordering::Relaxed);
+        A::decode(result.response).map_err(|problem| malformed(&problem.to_string()))
+    }
+
+    async fn exchange(
+        &self,
+        idempotency: Idempotency,
+        timeout: Duration,
+        method: Option<Method>,
+    ) -> Result<v1::BatchedResult, Error> {
+        let failover = Failover::new(idempotency, timeout);
         let deadline = failover.deadline;
         let late = |_| Error::new(ErrorKind::Deadline, "the token could not be read in time; nothing was changed");
         let authorization = timeout_at(deadline, self.authorization()).await.map_err(late)??;
-        let send = &send;
+        let was_sent = AtomicBool::new(false);
         let attempt = |index, channel: Channel, deadline| {
-            let (message, authorization) = (message.clone(), authorization.clone());
+            let (mut method, authorization) = (method.clone(), authorization.clone());
+            if let Some(request) = method.as_mut().and_then(request_id) {
+                request.retry |= was_sent.swap(true, Ordering::Relaxed);
+            }
             async move {
-                if let Some(method) = batched.map(|batched| batched(message.clone())) {
+                if let Some(method) = method.clone() {
                     let to = ((index, authorization.clone()), &channel);
                     if let Some(result) = self.batcher.call(to, method, deadline).await {
                         return result;
                     }
                 }
-                let request = request(message, authorization, deadline);
                 // Only a call that goes by itself needs this large future.
-                let response = Box::pin(send(LimitsClient::new(channel), request)).await?;
-                let is_replayed = response.metadata().contains_key(trailers::REPLAYED);
-                Ok((response.into_inner(), is_replayed))
+                Box::pin(send_alone(channel, request(method, authorization, deadline))).await
             }
         };
         let attempt_timeout = match idempotency {
@@ -199,9 +202,7 @@ impl Limits {
         };
         let failures = Failures { failover, errors: BTreeMap::new(), transient: None, is_unsupported: false };
         let mut attempts = PooledAttempts { pool: &self.pool, attempt, attempt_timeout, round: None, failures };
-        let (answer, is_replayed) = fail_over(&mut attempts).await?;
-        self.replayed.store(is_replayed, Ordering::Relaxed);
-        Ok(answer)
+        fail_over(&mut attempts).await
     }
 
     /// Returns the value of the `authorization` header, if the call needs one.
@@ -223,6 +224,43 @@ impl Limits {
             return Err(Error::new(ErrorKind::Unauthenticated, text));
         }
         token.header().map_err(|problem| Error::new(ErrorKind::Unauthenticated, problem.to_string()))
+    }
+}
+
+fn request_id(method: &mut Method) -> Option<&mut v1::RequestId> {
+    match method {
+        Method::CheckWithId(call) => call.request.as_mut(),
+        Method::ReserveWithId(call) => call.request.as_mut(),
+        Method::AdjustWithId(call) => call.request.as_mut(),
+        _ => None,
+    }
+}
+
+/// Sends a call outside any batch. Returns its response in the form that a batch would.
+async fn send_alone(channel: Channel, request: Request<Option<Method>>) -> Result<v1::BatchedResult, Status> {
+    fn result(response: Response<impl Message>) -> v1::BatchedResult {
+        v1::BatchedResult {
+            replayed: response.metadata().contains_key(trailers::REPLAYED),
+            request_ids: response.metadata().contains_key(trailers::REQUEST_IDS),
+            response: response.get_ref().encode_to_vec().into(),
+            ..Default::default()
+        }
+    }
+    let (metadata, extensions, method) = request.into_parts();
+    let head = Request::from_parts(metadata, extensions, ());
+    let (mut limits, mut requests) = (LimitsClient::new(channel.clone()), RequestsClient::new(channel));
+    match method {
+        Some(Method::Check(call)) => limits.check(head.map(|()| call)).await.map(result),
+        Some(Method::Reserve(call)) => limits.reserve(head.map(|()| call)).await.map(result),
+        Some(Method::Refund(call)) => limits.refund(head.map(|()| call)).await.map(result),
+        Some(Method::Settle(call)) => limits.settle(head.map(|()| call)).await.map(result),
+        Some(Method::Adjust(call)) => limits.adjust(head.map(|()| call)).await.map(result),
+        Some(Method::Renew(call)) => limits.renew(head.map(|()| call)).await.map(result),
+        Some(Method::Release(call)) => limits.release(head.map(|()| call)).await.map(result),
+        Some(Method::CheckWithId(call)) => requests.check(head.map(|()| call)).await.map(result),
+        Some(Method::ReserveWithId(call)) => requests.reserve(head.map(|()| call)).await.map(result),
+        Some(Method::AdjustWithId(call)) => requests.adjust(head.map(|()| call)).await.map(result),
+        None => limits.authenticate(head.map(|()| v1::AuthenticateRequest {})).await.map(result),
     }
 }
 

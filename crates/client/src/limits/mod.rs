@@ -1,6 +1,6 @@
-//! Calls with idempotency keys and handles, for services that limit on behalf of others.
+//! Calls with request IDs, idempotency keys and handles, for services that limit on behalf of others.
 //!
-//! [`Limits`] wraps the `quorate.v1.Limits` gRPC service, and says when to prefer it to a [`Client`](crate::Client).
+//! [`Limits`] wraps the `quorate.v1.Limits` gRPC service, and says when to prefer it to a [`Client`].
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,41 +12,44 @@ use quorate_proto::v1::batched_call::Method;
 
 use self::batch::Batcher;
 use self::call::Caller;
+use self::charge::Identity;
 pub use self::principal::{Action, Principal};
 pub use self::results::{Checked, Handle, Renewed, Reserved};
 use self::results::{adjusted, decision};
 use crate::calls::adjust::Adjusted;
-use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::time::to_micros;
 use crate::transport::pool::Pool;
 use crate::transport::token::Token;
 use crate::transport::unary::Idempotency;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
+use crate::{Client, caps};
 
 mod batch;
 mod call;
+mod charge;
 mod principal;
 mod results;
 mod status;
 
-/// A client for calls that another process may repeat, with an idempotency key, or correct, with a [`Handle`].
+/// A client for calls that another process may repeat, with a [request ID](Self::request_id), or correct, with a [`Handle`].
 ///
-/// Prefer it to a [`Client`](crate::Client) if a retried job must be charged only once, if one process reserves and
+/// Prefer it to a [`Client`] if a retried job must be charged only once, if one process reserves and
 /// another settles, or if each call acts under its own caller's token. Otherwise use a `Client`: here each call waits
 /// for a commit and may take one more hop, and there are no leases, cached denials or fallbacks.
 ///
 /// [`ClientBuilder::limits`](crate::ClientBuilder::limits) creates one. Clones share their connections and batches,
-/// so clone it to change the token, the idempotency key or the deadline for one call.
+/// so clone it to change the token, the request ID or the deadline for one call.
 ///
 /// A call fails over between the endpoints until its deadline, and is executed only once. For that, a check, reservation
-/// or adjustment without an idempotency key gets a generated one, unless you [opt out](Self::without_generated_keys).
+/// or adjustment without a request ID or an idempotency key gets a generated one, unless you
+/// [opt out](Self::without_generated_keys).
 ///
 /// ```no_run
 /// # async fn f() -> Result<(), quorate_client::Error> {
 /// use quorate_client::{Client, limit};
 /// let limits = Client::builder().endpoints(["127.0.0.1:7600"]).limits()?;
-/// let reserved = limits.clone().idempotency_key("job-17").reserve(limit("tokens", "acme").cost(4_000), None).await?;
+/// let reserved = limits.clone().request_id("job-17").reserve(limit("tokens", "acme").cost(4_000), None).await?;
 /// if let Some(handle) = reserved.handle {
 ///     limits.settle(&handle.text, &[2_500]).await?;
 /// }
@@ -66,6 +69,13 @@ pub struct Limits {
     batcher: Batcher,
     caller: Caller,
     idempotency_key: Option<Arc<str>>,
+    request_id: Option<Arc<str>>,
+    request_ttl: Option<Duration>,
+    is_retry: bool,
+    /// A client of the same principal, whose frames carry the checks that have a request ID.
+    client: Option<Client>,
+    /// Whether a response has shown that the cluster has request IDs.
+    has_request_ids: Arc<AtomicBool>,
     /// Whether the latest answer was replayed.
     replayed: Arc<AtomicBool>,
     generates_keys: bool,
@@ -81,6 +91,11 @@ impl Limits {
             batcher: Batcher::default(),
             caller: Caller::Builder,
             idempotency_key: None,
+            request_id: None,
+            request_ttl: None,
+            is_retry: false,
+            client: None,
+            has_request_ids: Arc::default(),
             replayed: Arc::default(),
             generates_keys: true,
             deadline,
@@ -90,13 +105,43 @@ impl Limits {
     /// Acts under `token`, instead of the builder's token and certificate.
     #[must_use]
     pub fn with_token(self, token: impl Into<Token>) -> Self {
-        Limits { caller: Caller::Token(token.into()), ..self }
+        Limits { caller: Caller::Token(token.into()), client: None, ..self }
     }
 
     /// Acts without credentials, even if the builder has a token or a certificate.
     #[must_use]
     pub fn anonymous(self) -> Self {
-        Limits { caller: Caller::Anonymous, ..self }
+        Limits { caller: Caller::Anonymous, client: None, ..self }
+    }
+
+    /// Sets the request ID of a check, permit, reservation or adjustment: 1 to 255 bytes that identify one call of this
+    /// principal for the key of its first limit, or for that key's `{tag}`. A repeat gets the first answer and changes
+    /// nothing, but after a denial it may be decided anew. Other calls ignore it. It needs cluster version 5.
+    #[must_use]
+    pub fn request_id(self, id: impl Into<String>) -> Self {
+        Limits { request_id: Some(id.into().into()), replayed: Arc::default(), ..self }
+    }
+
+    /// Sets the time for which the answer to a request ID is kept: from 10 seconds to 24 hours. The default is 10 minutes.
+    /// A call's deadline is at most half of it.
+    #[must_use]
+    pub fn request_ttl(self, ttl: Duration) -> Self {
+        Limits { request_ttl: Some(ttl), ..self }
+    }
+
+    /// Sets whether an earlier call with the request ID may still arrive, as it may after [`Error::may_have_charged`]. A
+    /// denial is then stored, so that the late call is not charged. The attempts of one call set this by themselves.
+    #[must_use]
+    pub fn retry(self, is_retry: bool) -> Self {
+        Limits { is_retry, ..self }
+    }
+
+    /// Sends checks with a request ID in the frames of `client`, which must have the same principal. Not part of the
+    /// stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn through(self, client: &Client) -> Self {
+        Limits { client: Some(client.clone()), ..self }
     }
 
     /// Sets the idempotency key: 1 to 255 bytes that identify one request of this principal. For 10 minutes, a repeat
@@ -106,18 +151,18 @@ impl Limits {
         Limits { idempotency_key: Some(key.into().into()), replayed: Arc::default(), ..self }
     }
 
-    /// Sends no idempotency key unless one is set. A generated key takes ten minutes of the principal's memory for keys,
-    /// even if the call is denied, and often a second commit. In exchange, a call that charges now fails with
+    /// Sends no request ID or idempotency key unless one is set. A generated one takes ten minutes of the principal's
+    /// memory for keys. In exchange, a call that charges now fails with
     /// [`Error::may_have_charged`] if the outcome of an attempt is unknown.
     #[must_use]
     pub fn without_generated_keys(self) -> Self {
         Limits { generates_keys: false, replayed: Arc::default(), ..self }
     }
 
-    /// Returns whether the latest answer was a replay: the cluster had stored it, under the idempotency key or the
+    /// Returns whether the latest answer was a replay: the cluster had stored it, under the request ID, the key or the
     /// handle, for an earlier call or an earlier attempt of this one. Nodes of release 0.2.0 never report a replay.
     ///
-    /// Clones share the result. [`idempotency_key`](Self::idempotency_key) and
+    /// Clones share the result. [`request_id`](Self::request_id), [`idempotency_key`](Self::idempotency_key) and
     /// [`without_generated_keys`](Self::without_generated_keys) return a value that has its own.
     pub fn was_replayed(&self) -> bool {
         self.replayed.load(Ordering::Relaxed)
@@ -150,22 +195,22 @@ impl Limits {
         if spec.peek || spec.max_delay.is_some() {
             return Err(Error::invalid("a reservation cannot be a peek or have a max_delay"));
         }
-        let (limits, (idempotency_key, repeat)) = (limits_to_wire(&mut spec)?, self.key_of_charge()?);
-        let request = v1::ReserveRequest { limits, ttl_us: ttl.map(micros), idempotency_key };
-        let response = self
-            .call_with(repeat, request, Some(Method::Reserve), |mut node, request| async move {
-                node.reserve(request).await
-            })
-            .await?;
+        let call =
+            v1::ReserveRequest { limits: limits_to_wire(&mut spec)?, ttl_us: ttl.map(micros), ..Default::default() };
+        let method = |identity| match identity {
+            Identity::Request(request) => {
+                Method::ReserveWithId(v1::ReserveWithId { request: Some(request), call: Some(call.clone()) })
+            }
+            Identity::Key(idempotency_key) => Method::Reserve(v1::ReserveRequest { idempotency_key, ..call.clone() }),
+        };
+        let response: v1::ReserveResponse = self.charge()?.send(method).await?;
         Ok(Reserved { decision: decision(response.decision)?, handle: response.handle.map(Handle::from_wire) })
     }
 
     /// Undoes a refundable check or a reservation. Returns the number of limits that changed.
     pub async fn refund(&self, handle: &str) -> Result<usize, Error> {
         let request = self.handle_request(handle)?;
-        let response = self
-            .call(request, Some(Method::Refund), |mut node, request| async move { node.refund(request).await })
-            .await?;
+        let response: v1::CorrectionResponse = self.call(Method::Refund(request)).await?;
         Ok(response.changed as usize)
     }
 
@@ -177,9 +222,7 @@ impl Limits {
     pub async fn settle(&self, handle: &str, actual: &[u64]) -> Result<usize, Error> {
         let v1::HandleRequest { handle, idempotency_key } = self.handle_request(handle)?;
         let request = v1::SettleRequest { handle, actual: actual.to_vec(), idempotency_key };
-        let response = self
-            .call(request, Some(Method::Settle), |mut node, request| async move { node.settle(request).await })
-            .await?;
+        let response: v1::CorrectionResponse = self.call(Method::Settle(request)).await?;
         Ok(response.changed as usize)
     }
 
@@ -197,56 +240,65 @@ impl Limits {
         window: Option<Duration>,
     ) -> Result<Adjusted, Error> {
         CheckSpec::from(window.into_iter().fold(limit(policy, key), Limit::window)).validate()?;
-        let ((idempotency_key, repeat), window_us) = (self.key_of_charge()?, window.map(micros));
-        let request =
-            v1::LimitsAdjustRequest { policy: policy.into(), key: key.into(), units, idempotency_key, window_us };
-        adjusted(
-            &self
-                .call_with(repeat, request, Some(Method::Adjust), |mut node, request| async move {
-                    node.adjust(request).await
-                })
-                .await?,
-        )
+        let call = v1::LimitsAdjustRequest {
+            policy: policy.into(),
+            key: key.into(),
+            units,
+            window_us: window.map(micros),
+            ..Default::default()
+        };
+        let method = |identity| match identity {
+            Identity::Request(request) => {
+                Method::AdjustWithId(v1::AdjustWithId { request: Some(request), call: Some(call.clone()) })
+            }
+            Identity::Key(idempotency_key) => {
+                Method::Adjust(v1::LimitsAdjustRequest { idempotency_key, ..call.clone() })
+            }
+        };
+        adjusted(&self.charge()?.send(method).await?)
     }
 
     /// Restarts the `ttl` of a handle's permits.
     pub async fn renew(&self, handle: &str) -> Result<Renewed, Error> {
         let request = self.handle_request(handle)?;
-        let response = self
-            .call(request, Some(Method::Renew), |mut node, request| async move { node.renew(request).await })
-            .await?;
+        let response: v1::RenewResponse = self.call(Method::Renew(request)).await?;
         Ok(Renewed { held: response.held, handle: response.handle.map(Handle::from_wire) })
     }
 
     /// Releases a handle's permits. Returns whether any of them was still held.
     pub async fn release(&self, handle: &str) -> Result<bool, Error> {
         let request = self.handle_request(handle)?;
-        Ok(self
-            .call(request, Some(Method::Release), |mut node, request| async move { node.release(request).await })
-            .await?
-            .released)
+        Ok(self.call::<v1::ReleaseResponse>(Method::Release(request)).await?.released)
     }
 
     /// Verifies the credentials, and returns the caller's rights. One node answers alone, so this works while the
     /// cluster has no leader.
     pub async fn authenticate(&self) -> Result<Principal, Error> {
-        let request = v1::AuthenticateRequest {};
-        let response =
-            self.call(request, None, |mut node, request| async move { node.authenticate(request).await }).await;
+        let response = self.call_with(Idempotency::Idempotent, self.deadline, None).await;
         response.map(Principal::from_wire).map_err(|error| error.charged(false))
     }
 
     async fn run_check(&self, mut spec: CheckSpec<'_>, options: v1::LimitsCheckRequest) -> Result<Checked, Error> {
+        let mut charge = (!spec.peek).then(|| self.charge()).transpose()?;
+        let needs_handle = options.refundable || options.require_permit;
+        if let Some(charge) = &mut charge
+            && !needs_handle
+            && let Some(decision) = charge.try_frame(&spec).await
+        {
+            return Ok(Checked { decision, refund: None, permit: None });
+        }
         let (limits, peek, max_delay_us) = (limits_to_wire(&mut spec)?, spec.peek, spec.max_delay.map(micros));
-        let (idempotency_key, repeat) =
-            if peek { (self.key()?, Idempotency::Idempotent) } else { self.key_of_charge()? };
-        let request = v1::LimitsCheckRequest { limits, peek, max_delay_us, idempotency_key, ..options };
-        let response =
-            self.call_with(repeat, request, Some(Method::Check), |mut node, request| async move {
-                node.check(request).await
-            })
-            .await;
-        let response = response.map_err(|error| if peek { error.charged(false) } else { error })?;
+        let call = v1::LimitsCheckRequest { limits, peek, max_delay_us, ..options };
+        let method = |identity| match identity {
+            Identity::Request(request) => {
+                Method::CheckWithId(v1::CheckWithId { request: Some(request), call: Some(call.clone()) })
+            }
+            Identity::Key(idempotency_key) => Method::Check(v1::LimitsCheckRequest { idempotency_key, ..call.clone() }),
+        };
+        let response: v1::LimitsCheckResponse = match charge {
+            Some(charge) => charge.send(method).await?,
+            None => self.call(method(Identity::Key(self.key()?))).await.map_err(|error| error.charged(false))?,
+        };
         Ok(Checked {
             decision: decision(response.decision)?,
             refund: response.refund_handle.map(Handle::from_wire),
@@ -273,15 +325,6 @@ impl Limits {
             }
             key => Ok(key.unwrap_or_default().to_owned()),
         }
-    }
-
-    /// Returns the idempotency key of a call that charges, and whether that call is safe to repeat.
-    fn key_of_charge(&self) -> Result<(String, Idempotency), Error> {
-        Ok(match self.idempotency_key {
-            Some(_) => (self.key()?, Idempotency::Idempotent),
-            None if self.generates_keys => (call::random_key()?, Idempotency::Idempotent),
-            None => (String::new(), Idempotency::NonIdempotent),
-        })
     }
 }
 

@@ -117,7 +117,7 @@ fn receipt(wire: Option<&v1::Receipt>) -> Result<Receipt, Error> {
     receipt_from_wire(wire).map_err(|problem| malformed(&problem.to_string()))
 }
 
-fn malformed(problem: &str) -> Error {
+pub(super) fn malformed(problem: &str) -> Error {
     let text = format!("the node's response is malformed ({problem}); the call may have been executed");
     Error::new(ErrorKind::Protocol, text).charged(true)
 }

@@ -12,6 +12,7 @@ use quorate_proto::v1;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
+use super::lane::{Lane, Order};
 use super::outcome::{Failure, Outcome};
 use super::reply::ReplySlot;
 use crate::caps;
@@ -46,6 +47,7 @@ impl KeyCommand<'_, '_> {
 #[derive(Debug, Default)]
 pub(crate) struct FrameBuilder {
     packer: FramePacker,
+    pub(super) order: Order,
     /// The reply slots by position. An entry is `None` once its command is answered or abandoned.
     slots: Vec<Option<ReplySlot>>,
     awaited: usize,
@@ -57,6 +59,8 @@ pub(crate) struct FrameBuilder {
 /// A frame that accepts no more commands and is ready to send.
 #[derive(Debug)]
 pub(crate) struct SealedFrame {
+    pub(crate) lane: Lane,
+
     /// All commands, with the header fields for routing and sessions of an earlier attempt, if any.
     frame: v1::Frame,
     slots: Vec<Option<ReplySlot>>,
@@ -100,6 +104,9 @@ impl FrameBuilder {
         let max_delay = spec.max_delay.map(to_micros);
         self.packer.check(position, &limits, spec.peek, max_delay);
         self.packer.supply(spec.options());
+        if let Some(request) = &spec.request {
+            self.packer.identify(position, v1::RequestId::clone(request));
+        }
     }
 
     pub(crate) fn operation(&mut self, operation: &KeyCommand<'_, '_>, version: u64, slot: ReplySlot) {
@@ -147,7 +154,7 @@ impl FrameBuilder {
     pub(crate) fn seal(self) -> SealedFrame {
         let head =
             FrameHead { policy_version: quorate_core::PolicyVersion(self.policy_version), ..FrameHead::default() };
-        SealedFrame { frame: self.packer.pack(&head), slots: self.slots, awaited: self.awaited }
+        SealedFrame { lane: self.order.lane, frame: self.packer.pack(&head), slots: self.slots, awaited: self.awaited }
     }
 }
 
@@ -302,6 +309,7 @@ fn select(frame: &v1::Frame, keep: impl Fn(u32) -> bool) -> v1::Frame {
         (limit, key) = (limits.end, key + bytes);
     }
     out.keys = keys.into();
+    out.requests = frame.requests.iter().filter(|request| keep(request.place)).cloned().collect();
     out.operations = frame.operations.iter().filter(|operation| keep(operation.place)).cloned().collect();
     out
 }

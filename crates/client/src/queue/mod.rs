@@ -1,12 +1,13 @@
 //! The per-shard command queue. Callers append commands directly to frames, and the engine takes whole frames.
 //!
 //! The queue is the only state that both callers and the engine modify. A caller holds the lock while it appends a few
-//! bytes, and the engine while it takes a frame. A push wakes the engine only if the queue was empty or the command has
+//! bytes, and the engine while it takes a frame. A push wakes the engine only if it starts a frame or the command has
 //! the earliest timeout.
 
 pub(crate) mod breaker;
 pub(crate) mod frame;
 pub(crate) mod gather;
+pub(crate) mod lane;
 pub(crate) mod outcome;
 pub(crate) mod reply;
 pub(crate) mod routes;
@@ -21,6 +22,7 @@ use tokio::time::Instant;
 
 use self::breaker::BreakerGate;
 use self::frame::{ExpiryHooks, FrameBuilder, KeyCommand};
+use self::lane::{Lane, Order};
 use self::outcome::Failure;
 use self::reply::ReplySlot;
 use self::window::Window;
@@ -82,6 +84,26 @@ impl Inner {
     fn outstanding(&self) -> usize {
         self.commands + self.in_flight
     }
+
+    /// Returns the index of the frame that takes a command, or `None` if it needs a new one.
+    fn frame_for(&self, order: Order, bytes: usize) -> Option<usize> {
+        let suits = |at: &usize| self.frames[*at].order.lane == order.lane && self.frames[*at].has_space(bytes);
+        let last = self.frames.len().checked_sub(1)?;
+        if suits(&last) {
+            return Some(last);
+        }
+        if !order.may_overtake(self.frames[last].order) {
+            // It would wait for that frame anyway.
+            return self.frames[last].has_space(bytes).then_some(last);
+        }
+        last.checked_sub(1).filter(suits)
+    }
+
+    /// Returns the index of the oldest frame whose lane `is_open`, unless it must wait for an older one.
+    fn next_in(&self, is_open: impl Fn(Lane) -> bool) -> Option<usize> {
+        let at = self.frames.iter().position(|frame| is_open(frame.order.lane))?;
+        self.frames.range(..at).all(|older| self.frames[at].order.may_overtake(older.order)).then_some(at)
+    }
 }
 
 impl Queue {
@@ -92,19 +114,28 @@ impl Queue {
 
     /// Queues a check whose policies were resolved in policy set `version`.
     pub(crate) fn check(&self, spec: &CheckSpec<'_>, version: u64, slot: ReplySlot) {
-        self.push(spec.bytes(), true, slot, |frame, slot| frame.check(spec, version, slot))
+        self.push(Order::of_check(spec), spec.bytes(), true, slot, |frame, slot| frame.check(spec, version, slot))
     }
 
     /// Queues a command other than a check.
     pub(crate) fn operation(&self, operation: &KeyCommand<'_, '_>, version: u64, slot: ReplySlot) {
         // Only reservations ask for something new. The other operations free capacity, or record what has happened.
         let windowed = matches!(operation, KeyCommand::Reserve { .. });
-        self.push(operation.bytes(), windowed, slot, |frame, slot| frame.operation(operation, version, slot))
+        self.push(Order::of_operation(operation), operation.bytes(), windowed, slot, |frame, slot| {
+            frame.operation(operation, version, slot)
+        })
     }
 
-    /// Appends a command to the last frame, or to a new one if that is full. Fails `slot` immediately if the queue is
+    /// Appends a command to a frame, which may be a new one. Fails `slot` immediately if the queue is
     /// closed or full, or if the command is `windowed` and the congestion window is full.
-    fn push(&self, bytes: usize, windowed: bool, slot: ReplySlot, into: impl FnOnce(&mut FrameBuilder, ReplySlot)) {
+    fn push(
+        &self,
+        order: Order,
+        bytes: usize,
+        windowed: bool,
+        slot: ReplySlot,
+        into: impl FnOnce(&mut FrameBuilder, ReplySlot),
+    ) {
         let due = slot.due();
         let mut inner = self.lock();
         if let Some(closed) = inner.closed {
@@ -125,23 +156,24 @@ impl Queue {
             );
             return slot.answer(Err(Failure::Overloaded(Error::new(ErrorKind::Overloaded, text))));
         }
-        let empty = inner.commands == 0;
+
         inner.commands += 1;
         inner.bytes += bytes;
-        match inner.frames.back_mut() {
-            Some(frame) if frame.has_space(bytes) => into(frame, slot),
-            _ => {
-                let (commands, bytes) = inner.last_frame_size;
-                let mut frame = FrameBuilder::with_capacity(commands, bytes);
-                into(&mut frame, slot);
-                inner.frames.push_back(frame);
-            }
+        let found = inner.frame_for(order, bytes);
+        if found.is_none() {
+            let (commands, bytes) = inner.last_frame_size;
+            let mut frame = FrameBuilder::with_capacity(commands, bytes);
+            frame.order = order;
+            inner.frames.push_back(frame);
         }
+        let at = found.unwrap_or(inner.frames.len() - 1);
+        inner.frames[at].order.add(order);
+        into(&mut inner.frames[at], slot);
         let sooner = inner.earliest.is_none_or(|earliest| due < earliest);
         if sooner {
             inner.earliest = Some(due);
         }
-        if (empty || sooner) && !inner.notified {
+        if (found.is_none() || sooner) && !inner.notified {
             inner.notified = true;
             // Sending fails only if the client is closed. The caller then gets an error when its slot is dropped.
             let _ = self.wake_engine.send(self.shard);
@@ -174,8 +206,19 @@ impl Queue {
 
     /// Removes and returns the oldest frame.
     pub(crate) fn take(&self) -> Option<FrameBuilder> {
+        self.take_in(|_| true)
+    }
+
+    /// Returns whether [`take_in`](Self::take_in) would return a frame.
+    pub(crate) fn has_frame_in(&self, is_open: impl Fn(Lane) -> bool) -> bool {
+        self.lock().next_in(is_open).is_some()
+    }
+
+    /// Removes and returns the next frame of a lane that `is_open`.
+    pub(crate) fn take_in(&self, is_open: impl Fn(Lane) -> bool) -> Option<FrameBuilder> {
         let mut inner = self.lock();
-        let frame = inner.frames.pop_front()?;
+        let at = inner.next_in(is_open)?;
+        let frame = inner.frames.remove(at)?;
         inner.commands -= frame.len();
         inner.bytes -= frame.bytes();
         inner.last_frame_size = (frame.len(), frame.bytes());

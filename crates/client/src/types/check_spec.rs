@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use quorate_core::caps::{SPAN_MAX_US, SPAN_MIN_US};
 use quorate_core::{Cost, LimitOptions, PolicyId};
+use quorate_proto::v1;
 use smallvec::SmallVec;
 
 use super::policies::{Policies, ResolvedPolicy};
@@ -109,6 +110,7 @@ pub struct CheckSpec<'a> {
     pub(crate) always_waits: bool,
     /// Whether this is the reservation of a lease, which the leader refuses for a key with an override.
     pub(crate) is_lease: bool,
+    pub(crate) request: Option<Box<v1::RequestId>>,
 }
 
 impl<'a> From<Limit<'a>> for CheckSpec<'a> {
@@ -213,9 +215,10 @@ impl<'a> CheckSpec<'a> {
         self.limits.iter().map(|limit| limit.options)
     }
 
-    /// Returns the total length of the keys in bytes.
+    /// Returns the total length of the keys and of the request ID, in bytes.
     pub(crate) fn bytes(&self) -> usize {
-        self.limits.iter().map(|limit| limit.key.len()).sum()
+        self.limits.iter().map(|limit| limit.key.len()).sum::<usize>()
+            + self.request.as_ref().map_or(0, |request| request.id.len())
     }
 
     /// Looks up each policy that is unresolved or whose ID has changed. Fails with the first name that is not in

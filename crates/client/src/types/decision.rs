@@ -308,7 +308,7 @@ impl LimitDecision {
     /// Returns `None` if the response refers to a limit that is not in `spec`; the caller skips it.
     fn new(receipt: Receipt, core: &quorate_core::LimitAnswer, spec: &mut CheckSpec<'_>) -> Option<Self> {
         let limit = spec.limits.get_mut(usize::from(core.ordinal))?;
-        let ResolvedPolicy { cluster, id, name: policy } = limit.resolved.take()?;
+        let ResolvedPolicy { cluster, id, name: policy, .. } = limit.resolved.take()?;
         Some(LimitDecision {
             policy,
             key: std::mem::take(&mut limit.key),

@@ -24,6 +24,8 @@ pub(crate) struct ResolvedPolicy {
     pub(crate) cluster: ClusterTag,
     pub(crate) id: PolicyId,
     pub(crate) name: Arc<str>,
+    /// Whether the policy had an escrow when it was resolved.
+    pub(crate) has_escrow: bool,
 }
 
 /// A property of a policy that changes how the client handles its checks.
@@ -51,12 +53,14 @@ impl Property {
 pub(crate) struct Policies {
     pub(crate) cluster: ClusterTag,
     pub(crate) set: PolicyDefs,
-    by_name: HashMap<Arc<str>, PolicyId>,
+    /// The ID of each policy, and whether it has an escrow.
+    by_name: HashMap<Arc<str>, (PolicyId, bool)>,
 }
 
 impl Policies {
     pub(crate) fn new(cluster: ClusterTag, set: PolicyDefs) -> Self {
-        let by_name = set.iter().map(|policy| (policy.name.as_str().into(), policy.id)).collect();
+        let by_name =
+            set.iter().map(|policy| (policy.name.as_str().into(), (policy.id, policy.escrow.is_some()))).collect();
         Policies { cluster, set, by_name }
     }
 
@@ -77,12 +81,12 @@ impl Policies {
     }
 
     pub(crate) fn find(&self, name: &str) -> Option<ResolvedPolicy> {
-        let (name, id) = self.by_name.get_key_value(name)?;
-        Some(ResolvedPolicy { cluster: self.cluster, id: *id, name: name.clone() })
+        let (name, &(id, has_escrow)) = self.by_name.get_key_value(name)?;
+        Some(ResolvedPolicy { cluster: self.cluster, id, name: name.clone(), has_escrow })
     }
 
     pub(crate) fn named(&self, name: &str) -> Option<&PolicyDef> {
-        self.set.get(*self.by_name.get(name)?)
+        self.set.get(self.by_name.get(name)?.0)
     }
 }
 

@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 23] = [
+    const ALL: [&str; 27] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -397,6 +397,10 @@ pub(crate) mod invalid {
         reasons::ASSIGNMENT,
         reasons::NO_CALLER_WINDOW,
         reasons::CALLER_WINDOW_RANGE,
+        reasons::REPEATED,
+        reasons::KEY_REUSED,
+        reasons::KEYS_FULL,
+        reasons::DENIALS_FULL,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

@@ -2,12 +2,13 @@
 //!
 //! ```text
 //! commands   = count:uint  (place:uint  kind:uint  part(body))*
-//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int)  (0 | item)  [options]
+//! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int | 3 ttl:int)  (0 | item)  [options]
 //! item       = 1 basic command  |  2 other
 //! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
 //! assign     = key:text  ring:fixed  secret:16  top up:byte  (plan:text  anchor?)?                     version 4
 //! named      = item  (name:part)?*                                                one name per key     version 4
 //! adjust     = policy:uint  fingerprint  units:int  [(window:int)?]                  the window needs version 4
+//! resize     = generation:uint  bound:uint × 4                                                         version 5
 //! value?     = 0  |  1 value
 //! ```
 
@@ -21,7 +22,9 @@ use super::fields::{
 use super::group::{get_charges, get_command, put_charges, put_command};
 use super::overrides::{get_override, put_override};
 use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
-use crate::command::{Assign, IdempotencyKey, Idempotent, Named, RecordOptions, Retention, ShardCommand};
+use crate::command::{
+    Assign, IdempotencyKey, Idempotent, Named, RecordClass, RecordOptions, Resize, Retention, ShardCommand,
+};
 use crate::ids::PolicyId;
 use crate::key::{Fingerprint, TableSecret};
 use crate::units::{Micros, Stamp};
@@ -37,10 +40,15 @@ const REMOVE_OVERRIDE: u64 = 6;
 const IDEMPOTENT: u64 = 7;
 const ASSIGN: u64 = 8;
 const NAMED: u64 = 9;
+const RESIZE: u64 = 10;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
 const ROUTED: u8 = 2;
+/// These need version 5, as does a `ttl`.
+const SKIPS_DENIAL: u8 = 4;
+const PROVISIONAL: u8 = 8;
+const CLASS_SHIFT: u8 = 4;
 
 const MIN_COMMAND_BYTES: usize = 6;
 
@@ -87,6 +95,7 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             ShardCommand::Idempotent(_) => IDEMPOTENT,
             ShardCommand::Assign(_) => ASSIGN,
             ShardCommand::Named(_) => NAMED,
+            ShardCommand::Resize(_) => RESIZE,
             _ => unreachable!("`group` encodes the basic commands"),
         },
     );
@@ -110,6 +119,10 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
         }
         ShardCommand::Idempotent(command) => put_idempotent(out, command),
         ShardCommand::Assign(assign) => put_assign(out, assign),
+        ShardCommand::Resize(Resize { generation, bounds }) => {
+            put_uint(out, *generation);
+            bounds.iter().for_each(|bound| put_uint(out, *bound));
+        }
         ShardCommand::Named(named) => {
             put_item(out, &named.command);
             for name in &named.names {
@@ -139,6 +152,9 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
         REMOVE_OVERRIDE => ShardCommand::RemoveOverride { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
         IDEMPOTENT => get_idempotent(body)?,
         ASSIGN => get_assign(body)?.into(),
+        RESIZE => {
+            Resize { generation: body.uint()?, bounds: [body.uint()?, body.uint()?, body.uint()?, body.uint()?] }.into()
+        }
         NAMED => {
             let tag = body.byte()?;
             let command = get_item(tag, body, &[IDEMPOTENT, NAMED])?.filter(ShardCommand::takes_names);
@@ -195,6 +211,10 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
     out.extend_from_slice(&digest);
     match retention {
         Retention::Key => out.push(0),
+        Retention::KeyFor(ttl) => {
+            out.push(3);
+            put_int(out, ttl.0);
+        }
         Retention::KeyUntil(until) | Retention::Handle(until) => {
             out.push(if matches!(retention, Retention::Handle(_)) { 2 } else { 1 });
             put_int(out, until.0);
@@ -204,10 +224,28 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
         None => out.push(0),
         Some(command) => put_item(out, command),
     }
-    if let Some(RecordOptions { owner, transient, reserve, follow_up, home, layout }) = command.options() {
+    if let Some(RecordOptions {
+        owner,
+        transient,
+        reserve,
+        follow_up,
+        home,
+        layout,
+        skips_denial,
+        provisional,
+        class,
+    }) = command.options()
+    {
         let is_routed = home.is_some() || *layout > 0;
         put_text(out, owner);
-        out.push(if *transient { TRANSIENT } else { 0 } | if is_routed { ROUTED } else { 0 });
+        let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+        out.push(
+            flag(*transient, TRANSIENT)
+                | flag(is_routed, ROUTED)
+                | flag(*skips_denial, SKIPS_DENIAL)
+                | flag(*provisional, PROVISIONAL)
+                | (*class as u8) << CLASS_SHIFT,
+        );
         put_optional(out, reserve.map(|lifetime| lifetime.0), put_int);
         put_optional(out, follow_up.as_ref(), |out, id| out.extend_from_slice(id));
         if is_routed {
@@ -223,6 +261,7 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
         0 => Retention::Key,
         1 => Retention::KeyUntil(Stamp(body.int()?)),
         2 => Retention::Handle(Stamp(body.int()?)),
+        3 => Retention::key_for(Micros(body.int()?)),
         _ => return Err(DecodeError::OutOfBounds("an idempotency key's retention")),
     };
     let key = IdempotencyKey { id, digest, retention };
@@ -234,14 +273,25 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
     if body.left() == 0 {
         return Ok(command);
     }
-    let (owner, flags) = (get_principal(body)?, body.flags(TRANSIENT | ROUTED, "a record's flags")?);
+    let (owner, flags) = (get_principal(body)?, body.byte()?);
     let (reserve, follow_up) = (body.optional(Reader::int)?.map(Micros), body.optional(Reader::array)?);
     let (home, layout) = match flags & ROUTED {
         0 => (None, 0),
         _ => (body.optional(Reader::fixed)?, body.uint32("a layout")?),
     };
-    let transient = flags & TRANSIENT != 0;
-    Ok(command.with_record_options(RecordOptions { owner, transient, reserve, follow_up, home, layout }))
+    let [transient, skips_denial, provisional] = [TRANSIENT, SKIPS_DENIAL, PROVISIONAL].map(|flag| flags & flag != 0);
+    let class = RecordClass::decode(flags >> CLASS_SHIFT)?;
+    Ok(command.with_record_options(RecordOptions {
+        owner,
+        transient,
+        reserve,
+        follow_up,
+        home,
+        layout,
+        skips_denial,
+        provisional,
+        class,
+    }))
 }
 
 fn put_target(out: &mut Vec<u8>, policy: PolicyId, key: Fingerprint) {

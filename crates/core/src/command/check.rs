@@ -155,7 +155,7 @@ impl<'a> CheckCommand<'a> {
     }
 
     /// Returns the options of the limit at index `at`.
-    pub(crate) fn options(&self, at: usize) -> LimitOptions {
+    pub fn options(&self, at: usize) -> LimitOptions {
         let mut options = LimitOptions::default();
         match self.options {
             StoredOptions::None => {}

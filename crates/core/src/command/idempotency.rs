@@ -8,9 +8,11 @@ use std::sync::Arc;
 use super::ShardCommand;
 use crate::answer::Receipt;
 use crate::caps;
+use crate::codec::DecodeError;
 use crate::compat::command::ReleasedItem;
 use crate::digest::{Hash, Part};
 use crate::units::{Micros, Stamp};
+use crate::version::ShardVersion;
 
 /// The identity and content of a request that may be repeated.
 ///
@@ -47,10 +49,51 @@ pub enum Retention {
     KeyUntil(Stamp),
     /// A handle, kept until this time and refused from then on, so that it never works twice.
     Handle(Stamp),
+    /// A request ID, kept for this long after its first answer. Then it counts as new. Needs
+    /// [`ShardVersion::REQUEST_IDS`].
+    #[non_exhaustive]
+    KeyFor(Micros),
+}
+
+impl Retention {
+    /// Returns the retention of a request ID. `ttl` is clamped to [`caps::REQUEST_TTL`].
+    pub fn key_for(ttl: Micros) -> Retention {
+        Retention::KeyFor(ttl.clamp(*caps::REQUEST_TTL.start(), *caps::REQUEST_TTL.end()))
+    }
+
+    /// Returns the time for which the first answer is kept, unless the record has a fixed end.
+    pub fn ttl(self) -> Option<Micros> {
+        match self {
+            Retention::Key => Some(caps::IDEMPOTENCY_TTL),
+            Retention::KeyFor(ttl) => Some(ttl),
+            Retention::KeyUntil(_) | Retention::Handle(_) => None,
+        }
+    }
+}
+
+/// The quota that a record counts against, within its owner's share. Not part of the stable API.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RecordClass {
+    /// No quota.
+    #[default]
+    Grant = 0,
+    /// The denial, the claims and the refunded parts of a call that was not granted.
+    Denial = 1,
+    /// The answer to the release of a permit.
+    Release = 2,
+}
+
+impl RecordClass {
+    pub(crate) const ALL: [RecordClass; 3] = [RecordClass::Grant, RecordClass::Denial, RecordClass::Release];
+
+    pub(crate) fn decode(number: u8) -> Result<RecordClass, DecodeError> {
+        Self::ALL.get(usize::from(number)).copied().ok_or(DecodeError::OutOfBounds("a record's class"))
+    }
 }
 
 /// The owner of an idempotency record, and its link to a *follow-up*: the record of the one command that corrects a
-/// grant, or that decides a claimed request. Needs [`ShardVersion::SHARES`](crate::ShardVersion::SHARES).
+/// grant, or that decides a claimed request. Needs [`ShardVersion::SHARES`].
 ///
 /// The shard reserves a follow-up's memory together with the grant, and names it by the grant's receipt. So the
 /// correction cannot fail for lack of memory, and happens once whatever ID its sender derives for it.
@@ -80,6 +123,15 @@ pub struct RecordOptions {
     /// The number of splits that the sender knew of when it divided its request among the shards. The record keeps it,
     /// so that a repeat can divide the request in the same way.
     pub layout: u32,
+    /// If set, a denial is not stored. The sender must know that no other copy of the command can arrive.
+    #[doc(hidden)]
+    pub skips_denial: bool,
+    /// If set, another shard may yet deny the call, so the command is refused while denials have used their quota.
+    #[doc(hidden)]
+    pub provisional: bool,
+    /// The class of the record. A repeated claim moves the existing record and its follow-up to this class.
+    #[doc(hidden)]
+    pub class: RecordClass,
 }
 
 impl RecordOptions {
@@ -87,7 +139,17 @@ impl RecordOptions {
     /// [`caps::PRINCIPAL_BYTES`].
     pub fn new(owner: &str) -> Self {
         let owner = owner[..owner.floor_char_boundary(caps::PRINCIPAL_BYTES)].into();
-        RecordOptions { owner, transient: false, reserve: None, follow_up: None, home: None, layout: 0 }
+        RecordOptions {
+            owner,
+            transient: false,
+            reserve: None,
+            follow_up: None,
+            home: None,
+            layout: 0,
+            skips_denial: false,
+            provisional: false,
+            class: RecordClass::Grant,
+        }
     }
 
     /// Returns the principal that owns the record.
@@ -124,8 +186,26 @@ impl IdempotencyKey {
 }
 
 impl Idempotent {
-    pub(super) fn min_version(&self) -> crate::ShardVersion {
-        let own = if self.options.is_some() { crate::ShardVersion::SHARES } else { crate::ShardVersion::ESCROW };
+    /// Returns whether the command has a request ID.
+    pub(crate) fn is_request(&self) -> bool {
+        matches!(self.key.retention, Retention::KeyFor(_))
+    }
+
+    /// Returns the ring hash that a shard must own to execute the command.
+    pub(crate) fn anchor(&self) -> Option<u64> {
+        let home = self.options().and_then(|options| options.home);
+        home.or_else(|| self.command()?.keys().next().map(|(_, key)| key.ring))
+    }
+
+    pub(super) fn min_version(&self) -> ShardVersion {
+        let own = match &self.options {
+            _ if self.is_request() => ShardVersion::REQUEST_IDS,
+            Some(options) if options.skips_denial || options.provisional || options.class != RecordClass::Grant => {
+                ShardVersion::REQUEST_IDS
+            }
+            Some(_) => ShardVersion::SHARES,
+            None => ShardVersion::ESCROW,
+        };
         self.command().map_or(own, |command| command.min_version().max(own))
     }
 

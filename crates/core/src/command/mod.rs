@@ -10,7 +10,7 @@ use smallvec::SmallVec;
 pub use self::check::{CheckCommand, CheckKind, LimitOptions};
 pub(crate) use self::check::{StoredOptions, any_check};
 pub(crate) use self::idempotency::follow_up_id;
-pub use self::idempotency::{IdempotencyKey, Idempotent, RecordOptions, Retention};
+pub use self::idempotency::{IdempotencyKey, Idempotent, RecordClass, RecordOptions, Retention};
 pub use self::plans::{Assign, Named};
 pub use self::shard_command::ShardCommand;
 use crate::caps;
@@ -94,7 +94,7 @@ pub struct Bounds {
     /// The maximum number of sessions.
     pub sessions: u64,
     /// The memory budget for the answers that sessions store, in bytes. Idempotency keys and spent handles each have a
-    /// separate budget of the same size.
+    /// separate budget of the same size, until the first [`ShardCommand::Resize`].
     pub session_bytes: u64,
 }
 
@@ -106,6 +106,22 @@ impl Default for Bounds {
             sessions: caps::SESSIONS,
             session_bytes: caps::SESSION_BYTES,
         }
+    }
+}
+
+/// New bounds for a shard's memory budgets. Not part of the stable API.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Resize {
+    /// The generation of the bounds that these replace. With any other, the command does nothing.
+    pub generation: u64,
+    /// The bound of each of [`Budget::ALL`](crate::Budget::ALL).
+    pub bounds: [u64; 4],
+}
+
+impl From<Resize> for ShardCommand {
+    fn from(resize: Resize) -> Self {
+        ShardCommand::Resize(resize)
     }
 }
 

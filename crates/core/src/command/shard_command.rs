@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
 use super::plans::{Assign, Named};
-use super::{Bounds, Charge, Check, any_check};
+use super::{Bounds, Charge, Check, Resize, any_check};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
 use crate::policy::Override;
@@ -148,6 +148,10 @@ pub enum ShardCommand {
     Assign(Box<Assign>),
     /// A command with the text of its keys, which policies that record usage store.
     Named(Box<Named>),
+    /// Sets the bounds of the memory budgets, but cuts none below what it holds. From then on, [`Bounds`](Self::Bounds)
+    /// sets only those of the sessions. Answers with 1 if it took effect, and otherwise with 0.
+    #[non_exhaustive]
+    Resize(Resize),
 }
 
 impl ShardCommand {
@@ -219,6 +223,7 @@ impl ShardCommand {
             Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
             Self::Adjust { .. } | Self::Renew { .. } => ShardVersion::ESCROW,
             Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::ESCROW,
+            Self::Resize(_) => ShardVersion::REQUEST_IDS,
             Self::Idempotent(command) => command.min_version(),
         }
     }
@@ -260,7 +265,7 @@ impl ShardCommand {
             any_check!() => false,
             Self::Tick | Self::Renew { .. } | Self::Idempotent(_) | Self::Named(_) => false,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
-            Self::Assign(_) => true,
+            Self::Assign(_) | Self::Resize(_) => true,
             Self::Adjust { units, .. } => *units < 0,
             Self::Refund { .. } | Self::Settle { .. } | Self::Reset { .. } | Self::ResetAndCount { .. } => true,
             Self::SetOverride { .. } | Self::RemoveOverride { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => true,

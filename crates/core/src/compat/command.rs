@@ -69,7 +69,7 @@ pub enum Operation {
     Idempotent(Box<Idempotent>),
     Assign(Box<Assign>),
     Named(Box<Named>),
-    /// A command with a caller-supplied window, for which the variants above have no field.
+    /// A command that the variants above cannot hold, such as one with a caller-supplied window.
     Windowed(Box<ShardCommand>),
 }
 
@@ -203,6 +203,7 @@ pub(super) fn split(command: ShardCommand) -> Result<Command, Operation> {
         S::Idempotent(command) => return Err(Operation::Idempotent(command)),
         S::Assign(command) => return Err(Operation::Assign(command)),
         S::Named(command) => return Err(Operation::Named(command)),
+        S::Resize(_) => return Err(Operation::Windowed(Box::new(command))),
     })
 }
 

@@ -21,7 +21,6 @@ use crate::entry::{Form, ShardEntry, ShardStep, StepList};
 use crate::ids::{Index, Term};
 use crate::policy::PolicyDefs;
 use crate::units::Stamp;
-use crate::version::ShardVersion;
 use crate::{caps, reasons};
 
 /// The result of an entry that has no effect, and of an upgrade.
@@ -96,8 +95,7 @@ impl Shard {
                 self.keys.sweep(1, before);
                 return CommandResult { place: 0, receipt, answer };
             }
-            _ if self.version() < ShardVersion::ESCROW => reasons::NEEDS_UPGRADE,
-            _ => reasons::NEEDS_SHARES,
+            _ => reasons::needs_upgrade(self.version()),
         };
         let receipt = Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp() };
         CommandResult { place: 0, receipt, answer: Answer::Refused(Refusal::Invalid(reason)) }
@@ -228,10 +226,17 @@ impl Shard {
             let answer = match known {
                 Ok(Some(known)) => known,
                 Ok(None) => {
-                    let (decided, answer) = self.execute(command, receipt);
-                    // An idempotent command keeps its own answer, whose receipt may be that of an earlier entry.
-                    if !matches!(command, ShardCommand::Idempotent(_)) {
-                        run.add(&mut bytes, place, receipt.place, &answer);
+                    let (mut decided, mut answer) = self.execute(command, receipt);
+                    match command {
+                        // Such a command keeps its own answer, whose receipt may be that of an earlier entry.
+                        ShardCommand::Idempotent(command) if !command.is_request() => {}
+                        // A request's denial may have no record, so the session stores it for a resend of the frame.
+                        _ => {
+                            if decided != *receipt {
+                                (decided, answer) = (*receipt, Answer::Refused(Refusal::Invalid(reasons::REPEATED)));
+                            }
+                            run.add(&mut bytes, place, receipt.place, &answer);
+                        }
                     }
                     CommandResult { place, receipt: decided, answer }
                 }
@@ -298,8 +303,9 @@ impl Shard {
                 self.sessions.close(*session);
                 Answer::Done
             }
+            ShardCommand::Resize(resize) => count(Ok(self.resize(resize))),
             ShardCommand::Bounds(bounds) => {
-                self.keys.bounds = *bounds;
+                self.keys.bounds = self.keep_resized(*bounds);
                 self.config_hash = sync::OnceLock::new();
                 self.sessions.enforce_bounds(bounds, None);
                 Answer::Done

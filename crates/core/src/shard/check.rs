@@ -50,6 +50,17 @@ impl Shard {
         answer(self.resolve(check, t).map(|resolved| self.keys.peek(&resolved, t, check.max_delay)))
     }
 
+    /// Like [`evaluate`](Self::evaluate), with the command's options.
+    #[doc(hidden)]
+    pub fn peek(&self, stamp: Stamp, command: CheckCommand<'_>) -> Answer {
+        let t = self.time_at(stamp);
+        answer(self.validate(command).and_then(|_| {
+            let mut resolved = self.resolve(command.check(), t)?;
+            self.add_options(&mut resolved, command)?;
+            Ok(self.keys.peek(&resolved, t, command.check().max_delay))
+        }))
+    }
+
     /// Applies the rules of the command's kind, and returns the expiry of a reservation.
     fn validate(&self, command: CheckCommand<'_>) -> Result<Option<Stamp>, Refusal> {
         if !command.is_well_formed() {

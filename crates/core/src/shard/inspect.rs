@@ -146,7 +146,7 @@ impl Shard {
             owners.sort_unstable();
             owners.dedup();
             for owner in owners {
-                let share = self.records.share(pool, owner, self.keys.bounds.session_bytes);
+                let share = self.record_share(pool, owner);
                 add(pool.budget(), Owner::Principal(Arc::clone(owner)), share);
             }
         }

@@ -10,7 +10,7 @@
 //! - `check` evaluates and charges checks, with their `options`, and `blocking` locks keys out.
 //! - `undo` handles refunds, settlements and resets, unless the charge is `void`.
 //! - `key_commands` adjusts and overrides keys, `plans` assigns them, and `recording` starts their usage records.
-//! - `session` and `idempotency` answer repeats.
+//! - `session` and `idempotency` answer repeats, and `budgets` has the bounds of the memory.
 //! - `inspect` and `listing` describe the state, `snapshot` saves and restores it, `split` divides it, and `verify`
 //!   recounts its totals.
 
@@ -19,6 +19,7 @@ mod amendment_tests;
 mod apply;
 pub(crate) mod assignments;
 mod blocking;
+pub(crate) mod budgets;
 mod check;
 pub(crate) mod escrow;
 pub(crate) mod forfeit;
@@ -245,6 +246,9 @@ impl Shard {
             sum.add(self.lineage.hash(Hash::of(Part::Lineage), &self.keys.sweep).end());
         }
         sum.add(self.keys.assignments.digest());
+        if let Some(resized) = self.keys.resized {
+            sum.add(resized.hash());
+        }
         sum.add(self.records.sum().0);
         Digest(sum.0)
     }

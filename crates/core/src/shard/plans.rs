@@ -81,7 +81,7 @@ impl Shard {
         if self.keys.assignments.with_ring(id.ring).count() >= caps::ASSIGNMENTS_PER_TAG {
             return Err(Refusal::Invalid(reasons::TOO_MANY_ASSIGNMENTS));
         }
-        let has_free_space = |budget| matches!(self.keys.table_use(budget), (used, bound) if used < bound);
+        let has_free_space = |budget| self.keys.operator_may_take(budget, 1);
         if has_free_space(Budget::Keys) && has_free_space(Budget::LogBytes) { Ok(()) } else { Err(Refusal::TableFull) }
     }
 

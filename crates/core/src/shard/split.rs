@@ -80,8 +80,12 @@ impl Shard {
         self.lineage.shares_records_until = self.records.last_expiry().unwrap_or_default();
         self.keys.sweep.restart(self.stamp());
         self.keys.assignments.start_sweep();
+        // Bounds that were planned for the whole range suit neither half.
+        if let Some(resized) = &mut self.keys.resized {
+            resized.generation += 1;
+        }
         let mut upper =
-            Shard { shard: child, sessions: Sessions::new(child), records: self.records.clone(), ..self.fork() };
+            Shard { shard: child, sessions: Sessions::new(child), records: self.records.split(), ..self.fork() };
         upper.keys.evicted = 0;
         if crate::planted!(ChildLacksTime) {
             upper.keys.stamp = Stamp(0);
@@ -148,6 +152,9 @@ impl Shard {
     /// Returns `wanted`, but with the current bound for each budget that would shrink while it still counts state of the
     /// other side of a split. A shard would otherwise seem full.
     pub fn bounds_after_split(&self, mut wanted: Bounds) -> Bounds {
+        if self.keys.resized.is_some() {
+            return self.keep_resized(wanted);
+        }
         if self.has_foreign_keys() {
             wanted.keys = wanted.keys.max(self.keys.bounds.keys);
             wanted.log_bytes = wanted.log_bytes.max(self.keys.bounds.log_bytes);
@@ -169,11 +176,10 @@ impl Shard {
         if self.lineage.ancestors.is_empty() {
             return true;
         }
-        let home = match command {
-            ShardCommand::Idempotent(command) => command.options().and_then(|options| options.home),
-            _ => None,
+        let anchor = match command {
+            ShardCommand::Idempotent(command) => command.anchor(),
+            _ => command.keys().next().map(|(_, key)| key.ring),
         };
-        home.or_else(|| command.keys().next().map(|(_, key)| key.ring))
-            .is_none_or(|hash| self.keys.owned.contains(hash))
+        anchor.is_none_or(|hash| self.keys.owned.contains(hash))
     }
 }

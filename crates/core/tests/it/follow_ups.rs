@@ -5,7 +5,7 @@ use quorate_core::*;
 use crate::fixture::*;
 
 /// The size of a handle's record.
-const RECORD: u64 = 192;
+const RECORD: u64 = 72;
 
 fn id(number: u64) -> [u8; 16] {
     (u128::from(key(number).table) << 64 | u128::from(key(number).ring)).to_le_bytes()

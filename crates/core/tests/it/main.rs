@@ -22,6 +22,8 @@ mod overrides;
 mod plans;
 mod policy_files;
 mod replicas;
+mod requests;
+mod resizes;
 mod shares;
 mod splits;
 mod supplied;

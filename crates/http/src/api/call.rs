@@ -10,6 +10,7 @@ use super::billing::{self, BillingCall};
 use super::caps;
 use super::json::{Member, Members};
 use super::problem::Problem;
+use super::request::RequestId;
 
 /// A path that accepts `POST` with a JSON object.
 pub(super) struct Route {
@@ -29,7 +30,7 @@ macro_rules! limit_members {
 pub(super) const ROUTES: &[Route] = &[
     Route {
         path: "/v1/check",
-        members: limit_members!["limits", "max_delay_ms", "refundable"],
+        members: limit_members!["limits", "max_delay_ms", "refundable", "request_id", "request_ttl_ms", "retry"],
         decode: |body| {
             let is_refundable = body.optional("refundable").map(Member::bool).transpose()?.unwrap_or_default();
             decide(body, if is_refundable { Kind::Refundable } else { Kind::Check })
@@ -43,14 +44,18 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/refund", members: &["handle"], decode: |body| handle(body).map(Call::Refund) },
     Route {
         path: "/v1/reserve",
-        members: limit_members!["limits", "ttl_ms"],
+        members: limit_members!["limits", "ttl_ms", "request_id", "request_ttl_ms", "retry"],
         decode: |body| {
             let ttl = body.number("ttl_ms", 1..=caps::RESERVATION_MS)?.map(Duration::from_millis);
             decide(body, Kind::Reserve { ttl })
         },
     },
     Route { path: "/v1/settle", members: &["handle", "actual"], decode: settle },
-    Route { path: "/v1/adjust", members: &["policy", "key", "units", "window_ms"], decode: adjust },
+    Route {
+        path: "/v1/adjust",
+        members: &["policy", "key", "units", "window_ms", "request_id", "request_ttl_ms", "retry"],
+        decode: adjust,
+    },
     Route {
         path: "/v1/reset",
         members: &["policy", "key"],
@@ -58,7 +63,7 @@ pub(super) const ROUTES: &[Route] = &[
     },
     Route {
         path: "/v1/permits/take",
-        members: limit_members!["limits", "max_delay_ms"],
+        members: limit_members!["limits", "max_delay_ms", "request_id", "request_ttl_ms", "retry"],
         decode: |body| decide(body, Kind::Permit),
     },
     Route { path: "/v1/permits/renew", members: &["handle"], decode: |body| handle(body).map(Call::Renew) },
@@ -118,8 +123,9 @@ struct OwnedLimit {
 }
 
 impl Route {
-    pub(super) fn decode(&self, body: &[u8]) -> Result<Call, Problem> {
-        (self.decode)(&mut Members::parse(body, self.members)?)
+    pub(super) fn decode(&self, body: &[u8]) -> Result<(Call, Option<RequestId>), Problem> {
+        let mut members = Members::parse(body, self.members)?;
+        Ok(((self.decode)(&mut members)?, RequestId::decode(&mut members)?))
     }
 }
 

@@ -45,3 +45,9 @@ pub(super) const RETRY_AFTER_SECONDS: u64 = 1;
 const _: () = assert!(VERIFY_INTERVAL.as_millis() + 2 * VERIFY_TIMEOUT.as_millis() <= 5_000);
 /// The longest window that a caller may supply, in milliseconds.
 pub(super) const WINDOW_MS: u64 = quorate_core::caps::SPAN_MAX_US as u64 / 1_000;
+
+/// The range of `request_ttl_ms`.
+pub(super) const REQUEST_TTL_MS: std::ops::RangeInclusive<u64> = {
+    use quorate_core::caps::REQUEST_TTL;
+    REQUEST_TTL.start().0 as u64 / 1000..=REQUEST_TTL.end().0 as u64 / 1000
+};

@@ -23,7 +23,7 @@ use super::problem::{Code, Problem};
 use super::request::Headers;
 use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, StateView};
 
-/// Marks an answer that the cluster had stored for an earlier request with the same `Idempotency-Key`.
+/// Marks an answer that the cluster had stored for an earlier request with the same request ID or `Idempotency-Key`.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
 pub(super) struct Executor {
@@ -47,7 +47,7 @@ impl Executor {
     pub(super) async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
         let result = match call {
             // Most calls are these. Every request moves its future several times, so the others have theirs in a box.
-            Call::Decide(check) if check.kind == Kind::Check && headers.idempotency_key.is_none() => {
+            Call::Decide(check) if check.kind == Kind::Check && !headers.is_repeatable() => {
                 let cell = OnceLock::new();
                 let limits = || cell.get_or_init(|| self.limits(&headers)).as_ref().map_err(Problem::clone);
                 self.decide(&headers, &check, limits).await
@@ -127,7 +127,7 @@ impl Executor {
     fn limits(&self, headers: &Headers<'_>) -> Result<Limits, Problem> {
         // Generated keys would let a flood of denied requests fill the caller's memory for idempotency keys.
         let limits = self.cluster.limits(headers.token)?.without_generated_keys();
-        Ok(headers.idempotency_key.iter().fold(limits, Limits::idempotency_key))
+        Ok(headers.identify(limits))
     }
 
     async fn decide<'a>(
@@ -136,7 +136,7 @@ impl Executor {
         check: &Check,
         limits: impl FnOnce() -> Result<&'a Limits, Problem>,
     ) -> Result<Response, Problem> {
-        let is_plain = check.kind == Kind::Peek || (check.kind == Kind::Check && headers.idempotency_key.is_none());
+        let is_plain = check.kind == Kind::Peek || (check.kind == Kind::Check && !headers.is_repeatable());
         // The other kinds promise a handle, which only the cluster can issue.
         let may_fall_back = matches!(check.kind, Kind::Check | Kind::Peek);
         let caller =
@@ -163,13 +163,13 @@ impl Executor {
         }
     }
 
-    /// Decides a check that has an idempotency key. In an outage only the fallback of the caller's client is asked: a
+    /// Decides a check that may be repeated. In an outage only the fallback of the caller's client is asked: a plain
     /// check through that client could charge a second time.
     async fn keyed(&self, caller: &Caller, limits: &Limits, check: &Check) -> Result<Decision, Error> {
         let has_fallback = check.policies().all(|policy| (caller.rights)(Action::Check, policy))
             && caller.client.has_fallback(&check.spec());
         let limits = if has_fallback { limits.clone().deadline(self.deadline) } else { limits.clone() };
-        match limits.check(check.spec()).await {
+        match limits.through(&caller.client).check(check.spec()).await {
             Err(error) if has_fallback && error.kind().is_unavailable() => caller.client.fall_back(check.spec(), error),
             result => result.map(|checked| checked.decision),
         }

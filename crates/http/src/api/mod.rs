@@ -6,7 +6,8 @@
 //!                                      └─ plans, overrides, usage ─► `Admin`: one call, on a connection of its own
 //! ```
 //!
-//! A check with an idempotency key that gets no answer is left to the fallback of the token's `Client`.
+//! A check with a request ID first tries a frame of the token's `Client`. If it, or one with an idempotency key, gets no
+//! answer, it is left to that client's fallback.
 //!
 //! Invariant: a caller acts under its own token, or anonymously. This module never sees the gateway's credentials.
 
@@ -76,7 +77,8 @@ impl Api {
         // Reading the body first keeps the connection usable after a refusal.
         let body = read_body(body).await?;
         let headers = Headers::read(&parts)?;
-        self.0.execute(headers, route.decode(&body)?).await
+        let (call, request_id) = route.decode(&body)?;
+        self.0.execute(Headers { request_id, ..headers }, call).await
     }
 }
 

@@ -1,19 +1,46 @@
 //! Reads a request's headers and its body, within their limits.
 
+use std::time::Duration;
+
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
 use http::HeaderValue;
 use http::request::Parts;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
+use quorate_client::limits::Limits;
 
 use super::caps;
+use super::json::{Member, Members};
 use super::problem::{Code, Problem};
 use crate::header::{FORM_REFUSAL, is_form_of_web_page, single};
 
-/// The headers that affect a call. It has no `Debug`, which would show the token.
+/// The headers that affect a call, and its request ID. It has no `Debug`, which would show the token.
 pub(super) struct Headers<'a> {
     pub(super) token: Option<&'a str>,
     pub(super) idempotency_key: Option<String>,
+    pub(super) request_id: Option<RequestId>,
+}
+
+/// The members `request_id`, `request_ttl_ms` and `retry` of a body.
+#[derive(Debug)]
+pub(super) struct RequestId {
+    id: String,
+    ttl: Option<Duration>,
+    is_retry: bool,
+}
+
+impl RequestId {
+    pub(super) fn decode(body: &mut Members) -> Result<Option<RequestId>, Problem> {
+        let ttl = body.number("request_ttl_ms", caps::REQUEST_TTL_MS)?.map(Duration::from_millis);
+        let retry = body.optional("retry").map(Member::bool).transpose()?;
+        match body.optional("request_id") {
+            Some(id) => {
+                Ok(Some(RequestId { id: id.text(caps::IDEMPOTENCY_KEY_BYTES)?, ttl, is_retry: retry == Some(true) }))
+            }
+            None if ttl.is_none() && retry.is_none() => Ok(None),
+            None => Err(Problem::malformed("`request_ttl_ms` and `retry` need a `request_id`")),
+        }
+    }
 }
 
 impl Headers<'_> {
@@ -28,7 +55,24 @@ impl Headers<'_> {
         let value = |name| single(&request.headers, name).map_err(repeated);
         let token = value("authorization")?.map(bearer_token).transpose()?;
         let idempotency_key = value("idempotency-key")?.map(idempotency_key).transpose()?;
-        Ok(Headers { token, idempotency_key })
+        Ok(Headers { token, idempotency_key, request_id: None })
+    }
+
+    /// Returns whether a repeat of the call must get its first answer.
+    pub(super) fn is_repeatable(&self) -> bool {
+        self.idempotency_key.is_some() || self.request_id.is_some()
+    }
+
+    /// Returns `limits` with the call's request ID and idempotency key.
+    pub(super) fn identify(&self, mut limits: Limits) -> Limits {
+        if let Some(key) = &self.idempotency_key {
+            limits = limits.idempotency_key(key);
+        }
+        let Some(RequestId { id, ttl, is_retry }) = &self.request_id else { return limits };
+        if let Some(ttl) = ttl {
+            limits = limits.request_ttl(*ttl);
+        }
+        limits.request_id(id).retry(*is_retry)
     }
 }
 

@@ -18,6 +18,8 @@ pub const RELEASE_RECORD_TTL: Micros = Micros(600_000_000);
 pub const STEP_RECORD_GRACE: Micros = Micros(60_000_000);
 /// The time that a node tries to refund the parts of a check that was not granted, after the call's deadline.
 pub const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(20);
+/// The time that a node tries to move the records of a denied call to their quota.
+pub(crate) const RECLASSIFY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of times that a check on several shards is started under one idempotency key.
 pub const CHECK_ROUNDS: u8 = 8;
 

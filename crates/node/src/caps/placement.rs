@@ -19,11 +19,24 @@ pub(crate) const REPAIR_USAGE_PERCENT: u64 = 80;
 pub const CAUGHT_UP_LAG_ENTRIES: u64 = 1_000;
 /// A cluster that splits by itself does so until no node has to lead more than this percentage of an even share.
 pub(crate) const MAX_LEADER_LOAD_PERCENT: u64 = 140;
-/// It also splits a shard that has used this percentage of the fixed limit on keys or on log bytes.
+/// It also splits a shard that has used this percentage of the fixed limit of a budget.
 pub(crate) const SPLIT_USAGE_PERCENT: u64 = 70;
 /// The number of members must stay the same for this long before it causes a split, because a node that joins may only
 /// be replacing another.
 pub(crate) const SPLIT_SETTLE_DELAY: Duration = Duration::from_secs(15);
+/// Timeout for a shard's leader to commit new bounds.
+pub(crate) const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval over which a node measures its load.
+pub(crate) const LOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// The leaders spread once a node's load has been at least this for [`SPREAD_DELAY`].
+pub(crate) const SATURATED_PERCENT: u32 = 85;
+pub(crate) const SPREAD_DELAY: Duration = Duration::from_secs(2);
+/// They gather again once the loads of all nodes together have been below this for [`GATHER_DELAY`]. One node then has
+/// less to do than that sum, so no steady load can move them back and forth.
+pub(crate) const GATHER_PERCENT: u32 = 70;
+pub(crate) const GATHER_DELAY: Duration = Duration::from_secs(600);
+/// A new leader of the control group leaves spread leaders in place if that sum is at least this.
+pub(crate) const STAY_SPREAD_PERCENT: u32 = 140;
 /// The first delay between the campaigns of a split's child. It doubles until the other replicas have started.
 pub(crate) const CHILD_CAMPAIGN_DELAY: Duration = Duration::from_millis(2);
 /// Interval at which a call that waits for a split looks at the control state.

@@ -31,6 +31,8 @@ pub const ADMISSION_MIN_TIMEOUT: Micros = Micros(10_000);
 /// Longest time for which a replica holds frames in each phase of an election: until there is a winner, and until the
 /// winner has applied its first entry.
 pub const ELECTION_HOLD_TIMEOUT: Duration = Duration::from_millis(100);
+/// Timeout for the heartbeat round that peeks wait for.
+pub(crate) const READ_TIMEOUT: Duration = Duration::from_millis(500);
 /// Interval at which the leader checks in-flight frames for expired deadlines.
 pub const OVERDUE_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// Minimum interval between ticks. A tick is an entry that advances the time of an idle shard so that its state can

@@ -58,6 +58,8 @@ impl Feature {
     pub(crate) const REVOCATIONS: Feature = Feature { version: 4, name: "revoking certificates" };
     /// Rebuilding the replicas of a lost node.
     pub(crate) const REPAIR: Feature = Feature { version: 5, name: "automatic repair" };
+    /// Request IDs.
+    pub(crate) const REQUEST_IDS: Feature = Feature { version: 5, name: "a request ID" };
     /// Tokens with the role backup.
     pub(crate) const BACKUP_TOKENS: Feature = Feature { version: 5, name: "the role backup" };
     /// Checking a command's credentials when it is applied.

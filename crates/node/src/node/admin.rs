@@ -1,6 +1,7 @@
 //! Implements [`Cluster`], through which the admin service and the rebalancer operate on the node.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -101,6 +102,7 @@ impl Cluster for Node {
             cluster_version: self.member().map_or(0, |member| member.state().cluster_version),
             clients,
             client_groups,
+            load_percent: self.load_percent.load(Ordering::Relaxed),
             old_clients: Some(self.subscribers.old_clients()),
             uptime_us: self.env.clock.monotonic().since(self.started).0 as u64,
             crash_id: self.member().filter(|member| member.has_crashed()).map(|_| self.process),

@@ -49,6 +49,7 @@ mod rebalancer;
 mod repair;
 mod replacement;
 mod replica;
+mod resizer;
 mod serving;
 pub(crate) mod spec;
 mod splits;
@@ -57,6 +58,7 @@ mod upgrade;
 mod watchdog;
 
 use std::future::Future;
+use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, OnceLock, Weak};
 
 use quorate_proto::v1;
@@ -101,6 +103,10 @@ pub struct Node {
     forming: Forming,
     /// The `auto_split` setting.
     auto_split: Option<bool>,
+    /// The `spread_leaders` setting.
+    spread_leaders: Option<bool>,
+    /// The latest load, if the process measures it.
+    load_percent: AtomicU32,
     /// The `repair_after_ms` setting.
     repair_after: Option<std::time::Duration>,
     /// The reason why the last rebalancing round of this node could not repair a shard.

@@ -1,6 +1,6 @@
 //! The rebalancer, which moves replicas and leaderships while this node leads the control group.
 //!
-//! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also starts the
+//! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also resizes the shards, starts the
 //! repairs and splits that the cluster needs, records the end of a restore, and publishes the cluster-wide client count.
 
 use std::collections::BTreeMap;
@@ -12,13 +12,15 @@ use prost::Message as _;
 use quorate_client::task;
 use quorate_core::GroupId;
 use quorate_proto::v1::{self, peer_request::Kind};
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 
 use super::Node;
 use super::repair::Repair;
+use super::resizer::{self, Resizer};
 use super::splits::Growth;
 use crate::caps;
 use crate::control::command::node_from_wire;
+use crate::control::placement::load::{Leaders, LoadHistory};
 use crate::control::placement::{self, CrashBackoff, Step};
 use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, Feature};
 use crate::raft::ProposeError;
@@ -42,12 +44,14 @@ pub(super) async fn run(node: Weak<Node>) {
     let (mut pause, mut clients) = (caps::REBALANCE_INTERVAL, ClientCounter::default());
     let (mut backoff, mut growth) = (CrashBackoff::default(), Growth::default());
     let mut repair = Repair::default();
+    let (mut resizer, mut load) = (Resizer::default(), LoadHistory::default());
     loop {
-        sleep(pause).await;
+        resizer::sleep(&node, pause).await;
         let Some(node) = node.upgrade() else { return };
         pause = caps::REBALANCE_INTERVAL;
         let leads = node.leadership().is_self;
         let Some(state) = node.state().filter(|_| leads) else {
+            load = LoadHistory::default();
             clients.since = None;
             continue;
         };
@@ -73,12 +77,17 @@ pub(super) async fn run(node: Weak<Node>) {
         if let Some(entry) = state.end_of_gap(node.now().0) {
             audit::record(node.clone(), entry).await;
         }
+        let is_resizing = resizer.advance(&node, &state, &status).await;
         let has_changed = repair.advance(&node, &state, &status).await || growth.advance(&node, &state, &status).await;
-        if has_changed || state.splits.pending.is_some() {
+        if has_changed || is_resizing || state.splits.pending.is_some() {
             pause = caps::REBALANCE_ACTIVE_INTERVAL;
         }
         let state = node.state().filter(|_| has_changed).unwrap_or(state);
-        for step in placement::next_with_backoff(&state, &status, &backoff) {
+        let leaders = match node.spread_leaders.unwrap_or(state.initial_version == 0) {
+            true => Leaders::Spread,
+            false => load.observe(&status.nodes, Instant::now()),
+        };
+        for step in placement::next_with_backoff(&state, &status, &backoff, leaders) {
             tracing::debug!(?step, "executing a rebalancing step");
             let result = execute(&node, &step).await;
             // A failed leadership transfer stalls its shard, so do not retry it quickly. A transfer is always the last
@@ -160,6 +169,8 @@ async fn commit(node: &Node, command: ControlCommand) -> Result<(), StepError> {
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::sleep;
+
     use super::*;
 
     #[tokio::test(start_paused = true)]

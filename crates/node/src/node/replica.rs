@@ -11,8 +11,8 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use quorate_client::task;
 use quorate_core::{
-    Answer, Applied, Bounds, CommandResult, Index, NodeId, PolicyDefs, PolicySet, Receipt, Shard, ShardId,
-    ShardVersion, Stamp, Term,
+    Answer, Applied, Bounds, Budget, BudgetStatus, CommandResult, Index, NodeId, PolicyDefs, PolicySet, Receipt, Shard,
+    ShardId, ShardVersion, Stamp, Term,
 };
 use quorate_proto::v1;
 use tokio::sync::watch;
@@ -113,15 +113,28 @@ impl Replica {
         ReplicaShares::read(&self.state.lock(), is_leader, now)
     }
 
+    /// Returns the use of each memory budget.
+    pub(super) fn budgets(&self) -> [BudgetStatus; 4] {
+        let shard = self.state.lock();
+        Budget::ALL.map(|budget| shard.budget(budget))
+    }
+
     /// Returns the replica's status.
     pub(super) fn status(&self) -> v1::ReplicaStatus {
         let state = self.state.lock();
-        let (usage, records, bounds) = (state.usage(), state.idempotency_usage(), state.bounds());
+        let usage = state.usage();
+        let budgets = Budget::ALL.map(|budget| state.budget(budget));
+        let [keys_percent, sliding_logs_percent, keys, handles] =
+            budgets.map(|budget| percent(budget.held, budget.bound));
+        let budgets =
+            budgets.map(|BudgetStatus { held, bound, foreign }| v1::BudgetStatus { held, bound, foreign, ceiling: 0 });
         v1::ReplicaStatus {
             keys: usage.keys,
-            keys_percent: percent(usage.keys + usage.resets, bounds.keys),
-            sliding_logs_percent: percent(usage.log_bytes, bounds.log_bytes),
-            idempotency_percent: percent(records.key_bytes.max(records.handle_bytes), bounds.session_bytes),
+            keys_percent,
+            sliding_logs_percent,
+            idempotency_percent: keys.max(handles),
+            budgets: if state.version() >= ShardVersion::REQUEST_IDS { budgets.into() } else { Vec::new() },
+            bounds_generation: state.bounds_generation(),
             evicted: usage.evicted,
             needs_split: needs_split(&state),
             overrides: state.override_count(),
@@ -138,6 +151,7 @@ impl Replica {
 
 impl Proposer for Replica {
     type Ticket = Ticket;
+    const CONFIRMS_READS: bool = true;
 
     fn id(&self) -> ShardId {
         self.shard
@@ -162,6 +176,22 @@ impl Proposer for Replica {
             applied
         };
         Ok(Ticket(timed.boxed()))
+    }
+
+    fn confirm_read(&self) -> Option<Ticket> {
+        let group = self.group.clone();
+        // A ticket is polled only after those before it, but the round can start now.
+        let round = task::spawn(async move {
+            if quorate_core::planted!(PeekNotConfirmed) {
+                return true;
+            }
+            group.confirm_leadership(caps::READ_TIMEOUT).await
+        });
+        let outcome = round.map(|confirmed| match confirmed {
+            Ok(true) => Ok(raft::Applied::Shard(Applied::default())),
+            _ => Err(ProposeError::Unknown),
+        });
+        Some(Ticket(outcome.boxed()))
     }
 
     fn stamp(&self) -> Stamp {
@@ -293,11 +323,12 @@ pub(super) fn watch_directives(
 
 /// Returns whether the shard is close to a fixed limit, although the node's memory would allow more.
 fn needs_split(shard: &Shard) -> bool {
-    let (usage, bounds, most) = (shard.usage(), shard.bounds(), Bounds::default());
-    let is_close = |used: u64, bound, most| bound == most && used >= most / 100 * caps::SPLIT_USAGE_PERCENT;
-    !shard.has_foreign_keys()
-        && (is_close(usage.keys + usage.resets, bounds.keys, most.keys)
-            || is_close(usage.log_bytes, bounds.log_bytes, most.log_bytes))
+    Budget::ALL.into_iter().any(|budget| {
+        let BudgetStatus { held, bound, .. } = shard.budget(budget);
+        bound >= budget.cap()
+            && held >= budget.cap() / 100 * caps::SPLIT_USAGE_PERCENT
+            && shard.would_gain_from_split(budget)
+    })
 }
 
 /// Converts a group's status to protobuf. `shard` is 0 for the control group.

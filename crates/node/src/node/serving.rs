@@ -13,6 +13,7 @@ use quorate_proto::v1::limits_batches_server::LimitsBatchesServer;
 use quorate_proto::v1::limits_server::LimitsServer;
 use quorate_proto::v1::monitoring_server::MonitoringServer;
 use quorate_proto::v1::plans_server::PlansServer;
+use quorate_proto::v1::requests_server::RequestsServer;
 use quorate_proto::v1::versions_server::VersionsServer;
 use tokio::net::TcpListener;
 use tonic::service::Routes;
@@ -76,13 +77,19 @@ impl Node {
         let keys = KeysServer::new(self.keys()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);
         let limits = LimitsServer::new(self.limits()).max_decoding_message_size(caps::LIMITS_MESSAGE_BYTES);
         let batches = LimitsBatchesServer::new(self.limits()).max_decoding_message_size(caps::LIMITS_MESSAGE_BYTES);
+        let requests = RequestsServer::new(self.limits()).max_decoding_message_size(caps::LIMITS_MESSAGE_BYTES);
         let plans = PlansServer::new(self.keys()).max_decoding_message_size(caps::ADMIN_MESSAGE_BYTES);
         let admin = || Admin::new(Arc::clone(&node)).with_keys(self.keys());
         let all = routes(checks, topology, admin(), Peers::new(Arc::clone(&node)), &self.health);
         let monitoring = MonitoringServer::new(Monitoring::new(Arc::clone(&node)));
         let all = all.add_service(monitoring.max_decoding_message_size(caps::CLIENT_MESSAGE_BYTES));
         admin::add_services(
-            all.add_service(versions).add_service(keys).add_service(limits).add_service(batches).add_service(plans),
+            all.add_service(versions)
+                .add_service(keys)
+                .add_service(limits)
+                .add_service(batches)
+                .add_service(requests)
+                .add_service(plans),
             admin,
             Arc::clone(&self.env.random),
         )

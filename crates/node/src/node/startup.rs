@@ -59,7 +59,7 @@ impl Node {
     }
 
     async fn open(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
-        let Config { settings, forming, auto_split, repair_after, .. } = config;
+        let Config { settings, forming, auto_split, spread_leaders, repair_after, .. } = config;
         clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
         let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
         let health = Health::default();
@@ -73,6 +73,8 @@ impl Node {
             forming: Forming::new(forming),
             auto_split,
             repair_after,
+            spread_leaders,
+            load_percent: Default::default(),
             repair_obstacle: Default::default(),
             gate: serving::gate(me, &tls),
             tls,
@@ -138,7 +140,7 @@ impl Node {
         let identity = member_file.identity;
         let (env, settings, ingress) = (self.env.clone(), self.settings.clone(), Arc::clone(&self.ingress));
         let (calls, clients) = (self.calls(), self.clients.clone());
-        let member = Member::start(member_file, env, settings, ingress, clients, calls, self.failed.clone())
+        let member = Box::pin(Member::start(member_file, env, settings, ingress, clients, calls, self.failed.clone()))
             .await
             .map_err(MemberError::into_failure)?;
         task::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));

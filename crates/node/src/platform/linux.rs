@@ -39,19 +39,46 @@ pub(super) fn machine_bytes() -> u64 {
 /// Returns the lowest memory limit among a process's cgroups (v1 or v2) and their ancestors, or `None` if there is no
 /// limit. `groups` is the content of `/proc/self/cgroup`.
 fn cgroup_limit(groups: &str, root: &Path) -> Option<u64> {
-    let limits = groups.lines().filter_map(|line| {
-        let (_, group) = line.split_once(':')?;
-        let (controllers, path) = group.split_once(':')?;
-        let (root, file) = match controllers {
-            "" => (root.to_owned(), "memory.max"),
-            _ if controllers.split(',').any(|name| name == "memory") => (root.join("memory"), "memory.limit_in_bytes"),
-            _ => return None,
+    let read =
+        |group: PathBuf| ["memory.max", "memory.limit_in_bytes"].iter().find_map(|file| numbers(&group, file).pop());
+    cgroups(groups, root, "memory").into_iter().filter_map(read).min()
+}
+
+/// Returns the cores that this process's cgroups allow it, or `None` if they set no quota.
+pub(crate) fn cpu_quota() -> Option<f64> {
+    cgroup_quota(&fs::read_to_string("/proc/self/cgroup").ok()?, Path::new(CGROUPS))
+}
+
+fn cgroup_quota(groups: &str, root: &Path) -> Option<f64> {
+    let read = |group: PathBuf| match ["cpu.max", "cpu.cfs_quota_us", "cpu.cfs_period_us"]
+        .map(|file| numbers(&group, file))
+        .concat()[..]
+    {
+        [quota, period] => Some(quota as f64 / period as f64),
+        _ => None,
+    };
+    cgroups(groups, root, "cpu").into_iter().filter_map(read).reduce(f64::min)
+}
+
+/// Returns the directories of the cgroups that have `controller`, and of their ancestors.
+fn cgroups(groups: &str, root: &Path, controller: &str) -> Vec<PathBuf> {
+    let mut directories = Vec::new();
+    for (controllers, path) in groups.lines().filter_map(|line| line.split_once(':')?.1.split_once(':')) {
+        let root = match controllers {
+            "" => root.to_owned(),
+            _ if controllers.split(',').any(|name| name == controller) => root.join(controller),
+            _ => continue,
         };
         // A container may have its own cgroup mounted as the root while `groups` shows the host's full path.
-        let ancestors = Path::new(path.trim_start_matches('/')).ancestors();
-        ancestors.filter_map(|group| fs::read_to_string(root.join(group).join(file)).ok()?.trim().parse().ok()).min()
-    });
-    limits.min()
+        directories.extend(Path::new(path.trim_start_matches('/')).ancestors().map(|group| root.join(group)));
+    }
+    directories
+}
+
+/// Returns the numbers in a cgroup's file. The words for no limit, `max` and `-1`, are left out.
+fn numbers(group: &Path, file: &str) -> Vec<u64> {
+    let text = fs::read_to_string(group.join(file)).unwrap_or_default();
+    text.split_whitespace().filter_map(|word| word.parse().ok()).collect()
 }
 
 /// Stops the kernel from backing this process's memory with transparent huge pages, each of which makes 2 MiB resident
@@ -132,5 +159,17 @@ mod tests {
         set("memory/memory.limit_in_bytes", "1073741824\n");
         assert_eq!(limit("5:cpu,cpuacct:/docker/1f\n4:memory:/docker/1f\n0::/\n"), Some(GIB));
         assert_eq!(limit("4:cpuset,memory:/docker/1f\n"), Some(GIB));
+
+        let quota = |groups: &str| cgroup_quota(groups, root.path());
+        set("system.slice/quorated.service/cpu.max", "max 100000\n");
+        set("cpu/cpu.cfs_quota_us", "-1\n");
+        set("cpu/cpu.cfs_period_us", "100000\n");
+        assert_eq!(quota("5:cpu,cpuacct:/\n0::/system.slice/quorated.service\n"), None);
+        set("system.slice/cpu.max", "50000 100000\n");
+        set("cpu/cpu.cfs_quota_us", "150000\n");
+        assert_eq!(
+            ["0::/system.slice/quorated.service", "5:cpu,cpuacct:/docker/1f"].map(quota),
+            [Some(0.5), Some(1.5)]
+        );
     }
 }

@@ -17,7 +17,8 @@ use self::linux as native;
 use self::portable as native;
 
 pub(crate) use self::native::{
-    BOOT_CLOCK, drop_cached_pages, lower_thread_priority, memory_bytes, raise_open_file_limit, resident_bytes,
+    BOOT_CLOCK, cpu_quota, drop_cached_pages, lower_thread_priority, memory_bytes, raise_open_file_limit,
+    resident_bytes,
 };
 pub use self::native::{disable_huge_pages, exit_with_parent, own_executable, set_process_name, switch_user};
 

@@ -107,6 +107,12 @@ pub fn switch_user(_user: u32, _group: u32) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::Unsupported, "quorated can switch users only on Linux"))
 }
 
+/// Returns `None`, because only Linux has cgroups.
+#[cfg(not(target_os = "linux"))]
+pub(crate) fn cpu_quota() -> Option<f64> {
+    None
+}
+
 #[cfg(test)]
 mod tests {
     use std::io::{BufRead as _, BufReader, Read as _};

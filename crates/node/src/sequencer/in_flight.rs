@@ -31,6 +31,8 @@ pub(super) struct Contents {
     pub(super) may_restore_allowance: bool,
     /// True if callers have already been granted some of the entry's charges.
     pub(super) has_early_grants: bool,
+    /// True if the entry holds only [peeks](super::peeks), and stays out of the log.
+    pub(super) is_read: bool,
     pub(super) timeout_usage: TimeoutUsage,
     /// Keeps the node's round of proposals running until the entry completes.
     pub(super) seat: Option<Seat>,
@@ -118,12 +120,18 @@ impl InFlight {
     }
 }
 
+/// The work that an entry needs from Raft.
+pub(super) enum Proposal {
+    Append(Bytes),
+    ConfirmRead,
+}
+
 /// The entries in flight, oldest first.
 #[derive(Default)]
 pub(super) struct Pipeline {
     entries: VecDeque<InFlight>,
-    /// The encodings of the newest entries, which the leader's task has yet to pass to Raft.
-    unsent: VecDeque<Bytes>,
+    /// The newest entries, which the leader's task has yet to pass to Raft.
+    unsent: VecDeque<Proposal>,
     /// The estimated latency of the log without load, or 0 before the first sample.
     baseline_latency: Micros,
 }
@@ -136,18 +144,22 @@ impl Pipeline {
             commands <= quorate_core::caps::COMMANDS_PER_BATCH,
             "an entry of {commands} commands exceeds the maximum"
         );
-        // A typical command takes 22 bytes, and a frame's header about 12.
-        let mut bytes = Vec::with_capacity(16 + 16 * groups + 22 * commands);
-        entry.encode(&mut bytes);
-        self.unsent.push_back(Bytes::from(bytes));
+        if contents.is_read {
+            self.unsent.push_back(Proposal::ConfirmRead);
+        } else {
+            // A typical command takes 22 bytes, and a frame's header about 12.
+            let mut bytes = Vec::with_capacity(16 + 16 * groups + 22 * commands);
+            entry.encode(&mut bytes);
+            self.unsent.push_back(Proposal::Append(bytes.into()));
+        }
         contents.timeout_usage.advance(now, self.baseline_latency);
         let in_flight: usize = self.contents().map(|contents| contents.commands).sum();
         let is_baseline_sample = in_flight + commands <= caps::ADMISSION_MIN_COMMANDS;
         self.entries.push_back(InFlight { entry, contents, is_baseline_sample });
     }
 
-    /// Returns the encoding of the next entry to pass to Raft.
-    pub(super) fn next_unsent(&mut self) -> Option<Bytes> {
+    /// Returns the next entry to pass to Raft.
+    pub(super) fn next_unsent(&mut self) -> Option<Proposal> {
         self.unsent.pop_front()
     }
 
@@ -167,7 +179,7 @@ impl Pipeline {
     pub(super) fn measure(&mut self, applied: &InFlight, now: Monotonic) -> Option<f64> {
         let timeout_used = applied.contents.timeout_usage.fraction_at(now)?;
         let latency = applied.contents.timeout_usage.age(now);
-        if applied.is_baseline_sample || latency < self.baseline_latency {
+        if !applied.contents.is_read && (applied.is_baseline_sample || latency < self.baseline_latency) {
             self.baseline_latency = latency;
         }
         Some(timeout_used)

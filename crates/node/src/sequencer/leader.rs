@@ -14,6 +14,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, Sleep};
 
 use super::context::Context;
+use super::in_flight::Proposal;
 use super::own_entries::{OwnEntries, PolicyFeed};
 use super::proposer::Proposer;
 use super::queue::Queue;
@@ -131,7 +132,10 @@ async fn propose_all<S: Proposer>(
 ) -> Result<(), ProposeError> {
     loop {
         let Some(proposal) = locked(state).next_proposal() else { return Ok(()) };
-        tickets.push_back(shard.propose(proposal).await?);
+        tickets.push_back(match proposal {
+            Proposal::Append(entry) => shard.propose(entry).await?,
+            Proposal::ConfirmRead => shard.confirm_read().ok_or(ProposeError::Unknown)?,
+        });
     }
 }
 

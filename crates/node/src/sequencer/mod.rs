@@ -22,6 +22,7 @@
 //! See `early::escrow`.
 //!
 //! A frame with any command other than a check, such as an adjustment or a reservation, always waits for its commit.
+//! A batch of nothing but `peeks` needs none.
 //!
 //! `term` decides what to propose and never waits; `leader` is the task that drives it.
 //!
@@ -42,6 +43,7 @@ mod early;
 mod in_flight;
 mod leader;
 mod own_entries;
+mod peeks;
 mod proposer;
 mod queue;
 mod reader;
@@ -110,7 +112,7 @@ impl Sequencer {
     /// decided as usual.
     pub(crate) fn enqueue(&self, mut frame: QueuedFrame) {
         if let Some(version) = self.version_below(&frame.group) {
-            let reason = if version < ShardVersion::ESCROW { reasons::NEEDS_UPGRADE } else { reasons::NEEDS_SHARES };
+            let reason = reasons::needs_upgrade(version);
             let receipt = Receipt { shard: self.shard, place: Receipt::UNLOGGED, ..Receipt::default() };
             for (place, _) in frame.group.commands.extract_if(.., |(_, it)| it.min_version() > version) {
                 let answer = Answer::Refused(Refusal::Invalid(reason));

@@ -136,6 +136,10 @@ impl OwnEntries {
         let bounds = context.shard.read(|shard, _| shard.bounds_after_split(wanted)).unwrap_or(wanted);
         // An earlier proposal may still be in flight, and would replace the applied bounds.
         let coming = self.proposed_bounds.replace(bounds).unwrap_or_else(|| context.shard.bounds());
+        // The bounds of a resized shard's keys change without its leader, which sets only those of the sessions.
+        let is_resized = context.shard.read(|shard, _| shard.bounds_generation() > 0) == Some(true);
+        let coming =
+            if is_resized { Bounds { keys: bounds.keys, log_bytes: bounds.log_bytes, ..coming } } else { coming };
         (coming != bounds).then(|| {
             let (shard, keys) = (context.shard.id(), bounds.keys);
             tracing::info!(%shard, keys, "setting the shard's capacity from this node's memory budget");

@@ -23,6 +23,9 @@ pub trait Proposer: Send + Sync + 'static {
     /// A future that resolves to a proposal's result.
     type Ticket: Future<Output = Result<Applied, ProposeError>> + Send + Unpin + 'static;
 
+    /// Whether the replica implements [`confirm_read`](Self::confirm_read). Otherwise peeks go through the log.
+    const CONFIRMS_READS: bool = false;
+
     /// Returns the shard's ID.
     fn id(&self) -> ShardId;
     /// Returns a channel with the shard's current leadership. It closes when the replica stops.
@@ -33,6 +36,12 @@ pub trait Proposer: Send + Sync + 'static {
     }
     /// Proposes an encoded log entry. Proposals enter the log in the order in which these calls complete.
     fn propose(&self, batch: Bytes) -> impl Future<Output = Result<Self::Ticket, ProposeError>> + Send;
+    /// Starts a heartbeat round. The ticket succeeds, without answers, once a quorum has confirmed that this node leads,
+    /// and all that was committed before is applied.
+    fn confirm_read(&self) -> Option<Self::Ticket> {
+        None
+    }
+
     /// Returns the stamp of the last applied batch.
     fn stamp(&self) -> Stamp;
     /// Returns the applied policy set.

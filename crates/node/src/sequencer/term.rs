@@ -6,7 +6,6 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use bytes::Bytes;
 use quorate_core::{Applied, NodeId, ShardCommand, ShardEntry};
 use tokio::time::Instant;
 
@@ -14,8 +13,9 @@ use super::context::Context;
 use super::early::denials::DeniedKeys;
 use super::early::escrow::Escrow;
 use super::early::grants::Steps;
-use super::in_flight::{Contents, Pipeline};
+use super::in_flight::{Contents, InFlight, Pipeline, Proposal};
 use super::own_entries::OwnEntries;
+use super::peeks;
 use super::proposer::Proposer;
 use super::queue::{FastPath, QueuedFrame, Size};
 use super::reply::Failure;
@@ -129,6 +129,12 @@ impl<S: Proposer> LeaderTerm<S> {
         if let Some(steps) = self.escrow.steps_mut().filter(|steps| !steps.is_full()) {
             let has_more = self.context.queue.take_batch(self.context.now(), steps.size(), &mut self.frames);
             if !self.frames.is_empty() {
+                // Peeks join an entry that is due anyway, and must not overtake the frames that wait for it.
+                if !steps.is_due() && !self.pipeline.is_full() {
+                    let reads =
+                        self.frames.iter().take_while(|frame| peeks::is_read(&self.context, true, frame)).count();
+                    self.push_frames(reads, true, None);
+                }
                 self.answer_early();
             } else if has_more {
                 steps.mark_full();
@@ -167,22 +173,33 @@ impl<S: Proposer> LeaderTerm<S> {
     /// Proposes the frames as a plain batch, followed by the opening of the escrow if they call for it.
     fn propose_batch(&mut self, seat: Option<Seat>) {
         let wants_escrow = self.escrow.record_demand(&mut self.context, &self.frames);
-        let (now, stamp) = self.context.stamp();
-        let mut contents = Contents::default();
-        contents.seat = seat;
-        contents.timeout_usage.advance(now, self.pipeline.baseline_latency());
-        let groups = self.frames.drain(..).map(|frame| contents.add_waiting(frame, stamp).group);
-        let entry = ShardEntry::batch(self.own.version(), stamp, groups);
-        self.context.queue.add_in_flight(contents.waiting_commands);
-        self.pipeline.push(entry, contents, now);
+        let is_read = self.frames.iter().all(|frame| peeks::is_read(&self.context, false, frame));
+        self.push_frames(self.frames.len(), is_read, seat);
         if wants_escrow {
             self.escrow.open(&mut self.context, &mut self.pipeline);
         }
     }
 
+    /// Makes an entry of the first `count` frames, if there are any.
+    fn push_frames(&mut self, count: usize, is_read: bool, seat: Option<Seat>) {
+        if count == 0 {
+            return;
+        }
+        let (now, stamp) = self.context.stamp();
+        let mut contents = Contents::default();
+        (contents.seat, contents.is_read) = (seat, is_read);
+        contents.timeout_usage.advance(now, self.pipeline.baseline_latency());
+        let groups = self.frames.drain(..count).map(|frame| contents.add_waiting(frame, stamp).group);
+        let entry = ShardEntry::batch(self.own.version(), stamp, groups);
+        self.context.queue.add_in_flight(contents.waiting_commands);
+        self.pipeline.push(entry, contents, now);
+    }
+
     /// Proposes a tick if one is due, and otherwise returns its time. An open escrow has ticks of its own.
     fn tick(&mut self, now: Instant) -> Option<Instant> {
-        if !self.pipeline.is_empty() || !self.escrow.allows_batches() {
+        // Peeks do not advance the time, so a stream of them must not hold off the tick.
+        let is_writing = self.pipeline.contents().any(|contents| !contents.is_read);
+        if is_writing || self.pipeline.is_full() || !self.escrow.allows_batches() {
             return None;
         }
         if let Tick::Unknown = self.tick {
@@ -212,7 +229,7 @@ impl<S: Proposer> LeaderTerm<S> {
     }
 
     /// Returns the next entry to pass to Raft. If Raft rejects it at once, call [`reject`](Self::reject).
-    pub(super) fn next_proposal(&mut self) -> Option<Bytes> {
+    pub(super) fn next_proposal(&mut self) -> Option<Proposal> {
         self.pipeline.next_unsent()
     }
 
@@ -231,6 +248,9 @@ impl<S: Proposer> LeaderTerm<S> {
     /// replies.
     pub(super) fn complete(&mut self, outcome: Result<Applied, ProposeError>) {
         let Some(completed) = self.pipeline.pop() else { return };
+        if completed.contents.is_read {
+            return self.complete_read(completed, outcome);
+        }
         (self.overdue_at, self.tick) = (None, Tick::Unknown);
         self.own.recheck();
         if completed.contents.changes_policies {
@@ -258,6 +278,14 @@ impl<S: Proposer> LeaderTerm<S> {
         completed.send_replies(outcome);
     }
 
+    fn complete_read(&mut self, completed: InFlight, confirmed: Result<Applied, ProposeError>) {
+        let outcome = confirmed.and_then(|_| peeks::answer(&mut self.context, &completed.entry));
+        let now = self.context.now();
+        let timeout_used = if outcome.is_ok() { self.pipeline.measure(&completed, now) } else { None };
+        self.context.queue.batch_completed(self.waiting_commands(), timeout_used, now);
+        completed.send_replies(outcome);
+    }
+
     /// Ends the term, given the outcome of each entry in flight. Frames that were not proposed are sent to `leader`.
     pub(super) fn step_down(
         &mut self,
@@ -275,6 +303,7 @@ impl<S: Proposer> LeaderTerm<S> {
     fn serve(&mut self, submission: QueuedFrame) -> Option<QueuedFrame> {
         let steps = self.escrow.steps();
         let may_take = match steps {
+            Some(_) if peeks::is_read(&self.context, true, &submission) => false,
             Some(steps) => !steps.is_full() && steps.size().fits(submission.size()),
             None => self.escrow.allows_batches(),
         };

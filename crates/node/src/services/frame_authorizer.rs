@@ -57,6 +57,10 @@ impl FrameAuthorizer {
         FrameAuthorizer { access, ..FrameAuthorizer::default() }
     }
 
+    pub(super) fn access(&self) -> &Access {
+        &self.access
+    }
+
     /// Replaces the caller's session IDs in `frame` by the shard's, and returns the commands that need attention, if
     /// any. Fails with the error for the whole frame.
     pub(super) fn inspect(&mut self, frame: &mut v1::Frame) -> Result<Option<Box<Findings>>, v1::Error> {

@@ -220,7 +220,7 @@ impl FrameHandler for Pipeline {
             return self.refuse(tag, shard, findings.refused);
         } else {
             let from = self.allotment.as_ref().map(Allotment::address);
-            self.ingress.submit_except(frame, from, &self.to, &refused).inspect_err(|_| {
+            self.ingress.submit_as(self.authorizer.access(), frame, from, &self.to, &refused).inspect_err(|_| {
                 self.set_reserved(self.bytes - bytes);
             })
         };

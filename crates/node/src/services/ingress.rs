@@ -22,6 +22,8 @@ use tokio::sync::mpsc;
 use super::admin::Cluster;
 use super::forward::{Remainders, SplitWatch};
 use super::node_command::{self, Commands};
+use super::request_id::Requester;
+use crate::auth::Access;
 use crate::caps;
 use crate::clock::{Clock, Monotonic};
 use crate::hot_keys::{HotKeys, KeyCollector};
@@ -182,7 +184,19 @@ impl Ingress {
         to: &mpsc::UnboundedSender<Reply>,
         refused: &[u32],
     ) -> Result<(), v1::Error> {
-        self.submit_edited(frame, from, to, self.remainders.get(), |mut commands| {
+        self.submit_as(&Access::default(), frame, from, to, refused)
+    }
+
+    /// Like [`submit_except`](Self::submit_except), for the caller that the frame's request IDs belong to.
+    pub(super) fn submit_as(
+        &self,
+        caller: &Access,
+        frame: &v1::Frame,
+        from: Option<IpAddr>,
+        to: &mpsc::UnboundedSender<Reply>,
+        refused: &[u32],
+    ) -> Result<(), v1::Error> {
+        self.submit_edited(caller, frame, from, to, self.remainders.get(), |mut commands| {
             if !refused.is_empty() {
                 let refused: BTreeSet<u32> = refused.iter().copied().collect();
                 commands.retain(|(place, _)| !refused.contains(place));
@@ -198,12 +212,13 @@ impl Ingress {
         record: node_command::Record,
         to: &mpsc::UnboundedSender<Reply>,
     ) -> Result<(), v1::Error> {
-        self.submit_edited(frame, None, to, None, |commands| record.wrap(commands))
+        self.submit_edited(&Access::default(), frame, None, to, None, |commands| record.wrap(commands))
     }
 
     /// Validates a frame, and submits what `edit` makes of its commands.
     fn submit_edited(
         &self,
+        caller: &Access,
         frame: &v1::Frame,
         from: Option<IpAddr>,
         to: &mpsc::UnboundedSender<Reply>,
@@ -266,7 +281,12 @@ impl Ingress {
                 }
             })
         })?;
-        let commands = with_recorded_keys(commands, &keys, &handle.sequencer.reader().policies());
+        let policies = handle.sequencer.reader().policies();
+        let mut commands = with_recorded_keys(commands, &keys, &policies);
+        if !frame.requests.is_empty() {
+            let requester = Requester { principal: caller.name(), secret: view.table_secret };
+            requester.wrap(&frame.requests, &mut commands, &keys.texts().collect(), &policies).map_err(with_epoch)?;
+        }
         let mut group = CommandList::new(head.frame, edit(commands)?);
         if let Some(version) = handle.sequencer.version_below(&group) {
             if version < quorate_core::ShardVersion::ESCROW {

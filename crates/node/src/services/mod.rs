@@ -22,6 +22,7 @@ mod node_command;
 pub mod peer_calls;
 pub mod registry;
 pub mod reports;
+mod request_id;
 mod routes;
 #[cfg(test)]
 mod tests;

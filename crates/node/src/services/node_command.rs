@@ -6,12 +6,13 @@ use bytes::Bytes;
 use quorate_core::reasons::Reason;
 use quorate_core::{
     Answer, Charge, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Micros, PolicyId, Receipt,
-    RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp, reasons,
+    RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp, reasons,
 };
 use quorate_proto::convert::{mark_from_wire, pack_answers, receipt_from_wire};
 use quorate_proto::trailers;
 use quorate_proto::v1::idempotency_record::Retention as WireRetention;
 use quorate_proto::v1::node_command::Command as WireCommand;
+use quorate_proto::v1::record_options::Class;
 use quorate_proto::v1::{self, ErrorCode};
 
 use super::forward::errors::DIVIDED;
@@ -24,7 +25,8 @@ pub(super) fn record_to_wire(record: IdempotencyKey) -> v1::IdempotencyRecord {
     let retention = match record.retention {
         Retention::KeyUntil(until) => Some(WireRetention::KeyUntilUs(until.0)),
         Retention::Handle(until) => Some(WireRetention::HandleUntilUs(until.0)),
-        _ => None,
+        Retention::Key => None,
+        other => other.ttl().map(|ttl| WireRetention::KeyForUs(ttl.0)),
     };
     let (id, digest) = (Bytes::copy_from_slice(&record.id), Bytes::copy_from_slice(&record.digest));
     v1::IdempotencyRecord { id, digest, retention }
@@ -36,6 +38,7 @@ fn record_from_wire(wire: &v1::IdempotencyRecord) -> Result<IdempotencyKey, v1::
     let retention = match wire.retention {
         Some(WireRetention::KeyUntilUs(us)) => Retention::KeyUntil(stamp(us)),
         Some(WireRetention::HandleUntilUs(us)) => Retention::Handle(stamp(us)),
+        Some(WireRetention::KeyForUs(us)) => Retention::key_for(Micros(us)),
         None => Retention::Key,
     };
     Ok(IdempotencyKey::new(hash(&wire.id)?, hash(&wire.digest)?, retention))
@@ -99,8 +102,15 @@ impl Record {
         version: ShardVersion,
     ) -> Result<Record, v1::Error> {
         let key = command.record.as_ref().map(record_from_wire).transpose()?;
+        if version < ShardVersion::REQUEST_IDS
+            && key.is_some_and(|key| matches!(key.retention, Retention::KeyFor { .. }))
+        {
+            return Err(upgrading(shard));
+        }
         let options = match &command.options {
-            Some(wire) if version >= ShardVersion::SHARES => Some(options_from_wire(wire, home, key.is_none())?),
+            Some(wire) if version >= ShardVersion::SHARES => {
+                Some(options_from_wire(wire, home, key.is_none(), version)?)
+            }
             Some(wire) if wire.transient => return Err(upgrading(shard)),
             _ => None,
         };
@@ -130,11 +140,20 @@ fn options_from_wire(
     wire: &v1::RecordOptions,
     home: Option<u64>,
     has_no_key: bool,
+    version: ShardVersion,
 ) -> Result<RecordOptions, v1::Error> {
     let mut options = RecordOptions::new(&wire.owner);
     (options.home, options.layout) = (home, wire.layout);
     options.transient = wire.transient || has_no_key;
     options.reserve = wire.reserve_us.map(|us| Micros(us.clamp(0, quorate_core::caps::SPAN_MAX_US)));
+    if version >= ShardVersion::REQUEST_IDS {
+        (options.skips_denial, options.provisional) = (wire.skips_denial, wire.provisional);
+        options.class = match wire.class() {
+            Class::Grant => RecordClass::Grant,
+            Class::Denial => RecordClass::Denial,
+            Class::Release => RecordClass::Release,
+        };
+    }
     if let Some(receipt) = &wire.follows {
         options.follow(&receipt_from_wire(Some(receipt)).map_err(|_| malformed("receipt"))?);
     }
@@ -236,7 +255,9 @@ pub(super) fn reply(
     let is_verdict = command.options.as_ref().is_some_and(|options| options.follows.is_some());
     if let Some(claim) = command.record.as_ref().filter(|_| replayed && command.command.is_none() && !is_verdict) {
         let expired = || error(ErrorCode::Unavailable, "the claim has just expired");
-        reply.layout = shard.record_layout(record_from_wire(claim)?.id, &result.receipt).ok_or_else(expired)?;
+        let id = record_from_wire(claim)?.id;
+        reply.layout = shard.record_layout(id, &result.receipt).ok_or_else(expired)?;
+        reply.claim_until_us = shard.record_expiry(id).map(|until| until.0);
     }
     Ok(reply)
 }

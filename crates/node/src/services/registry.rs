@@ -191,6 +191,7 @@ fn build_snapshot(state: &ControlState, leaders: &Leaders, counts: Counts) -> To
         policies: None,
         live_clients: counts.live_clients,
         policy_clients: counts.policy_clients,
+        cluster_version: state.cluster_version,
     };
     let stored = state.policy_defs().stored();
     let options = stored.all_options().map(|(id, options)| (id, options.clone())).collect();

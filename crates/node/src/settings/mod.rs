@@ -41,6 +41,9 @@ pub struct Config {
     /// Whether the cluster splits shards by itself while this node leads its control group. If `None`, it does so
     /// unless it was created below cluster version 4.
     pub auto_split: Option<bool>,
+    /// Whether the leaders stay spread whatever the load, while this node leads the control group. If `None`, they do if
+    /// the cluster was created below cluster version 5.
+    pub spread_leaders: Option<bool>,
     /// The downtime after which a node's replicas are rebuilt elsewhere while this node leads the control group. Zero
     /// means never. If `None`, it is 10 minutes, unless the cluster was created below cluster version 5.
     pub repair_after: Option<Duration>,
@@ -60,6 +63,7 @@ impl From<Settings> for Config {
             security: SecuritySettings::default(),
             forming: FormingSettings::default(),
             auto_split: None,
+            spread_leaders: None,
             repair_after: None,
             http: None,
             log_denied_keys: false,

@@ -127,6 +127,15 @@ pub const SETTINGS: &[Setting] = &[
         set: |config, value| config.auto_split = Some(value.bool()),
     },
     Setting {
+        name: "spread_leaders",
+        kind: Kind::Bool,
+        default: "",
+        meaning: "Keep the shards' leaders spread over the nodes. If false, and every node holds every shard, one node leads \
+            them all until it is saturated. Defaults to false, unless the cluster was created below cluster version 5. \
+            Give every node the same value.",
+        set: |config, value| config.spread_leaders = Some(value.bool()),
+    },
+    Setting {
         name: "repair_after_ms",
         kind: Kind::Whole(0, 2_592_000_000),
         default: "",

@@ -8,6 +8,7 @@ use quorate_core::{Cost, Epoch, FrameId, LimitOptions, Micros, PolicyId, PolicyV
 
 use super::common::{encode_duration, mark_to_wire, receipt_to_wire};
 use super::limit_options::{OptionList, pad_columns, window_to_wire, write_columns};
+use super::requests::HAS_REQUEST;
 use crate::v1::{self, operation::Operation};
 
 /// The bit of `Frame.flags` that marks a peek.
@@ -197,6 +198,15 @@ impl FramePacker {
             }
             _ => {}
         }
+    }
+
+    /// Gives a request ID to the check at `place`, which must be the command that was added last.
+    #[doc(hidden)]
+    pub fn identify(&mut self, place: u32, request: v1::RequestId) {
+        assert!(self.ends_with_check, "only a check has a request ID in a frame");
+        self.frame.flags.resize(self.checks, 0);
+        self.frame.flags[self.checks - 1] |= HAS_REQUEST;
+        self.frame.requests.push(v1::FrameRequest { place, request: Some(request) });
     }
 
     /// Adds a refund of a granted check.

@@ -20,6 +20,7 @@ mod operation_tests;
 pub(crate) mod options;
 mod overrides;
 mod policy;
+mod requests;
 #[cfg(test)]
 mod tests;
 mod unpack;

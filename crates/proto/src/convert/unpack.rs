@@ -12,6 +12,7 @@ use smallvec::SmallVec;
 use super::common::{check_length, check_optional_length, cost, decode_duration, mark_from_wire, receipt_from_wire};
 use super::frame::PEEK;
 use super::limit_options::{MAX_FLAGS, OptionList, check_column_lengths, has_columns, read_columns, window_from_wire};
+use super::requests::{HAS_REQUEST, check_requests};
 use super::{FrameHead, Malformed};
 use crate::v1::{self, operation::Operation as Wire};
 
@@ -89,6 +90,7 @@ pub fn unpack_commands<E>(
     mut hash: impl FnMut(PolicyId, &[u8]) -> Result<Fingerprint, E>,
 ) -> Result<Vec<(u32, ShardCommand)>, UnpackError<E>> {
     let checks = count_checks(frame)?;
+    check_requests(frame)?;
     let commands = checks + frame.operations.len();
     if !(1..=caps::COMMANDS_PER_FRAME).contains(&commands) {
         let max = caps::COMMANDS_PER_FRAME;
@@ -193,7 +195,7 @@ fn unpack_checks<E>(
     for at in 0..checks {
         let place = frame.places.get(at).copied().unwrap_or(at as u32);
         places.insert("places", at, place)?;
-        let flags = frame.flags.get(at).copied().unwrap_or(0);
+        let flags = frame.flags.get(at).map_or(0, |flags| flags & !HAS_REQUEST);
         if flags > MAX_FLAGS {
             let problem = format!("unknown flag in {flags}; expected 0 to {MAX_FLAGS}");
             return Err(Malformed::at("flags", at, problem).into());

@@ -52,6 +52,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let node = |id| v1::Node { id, address: format!("node-{id}:7600"), ..v1::Node::default() };
     let report = |epoch, shards, policies| {
         let update = v1::TopologyUpdate {
+            cluster_version: 0,
             cluster_id: vec![7; 16].into(),
             cluster_name: "quorate".into(),
             epoch,

@@ -69,10 +69,15 @@ impl Node {
 
     fn command(&self, program: &str) -> Command {
         let program = self.program.clone().unwrap_or_else(|| binary(program));
-        match &self.route {
+        let mut command = match &self.route {
             Route::Namespace(machine) => without_quorate_env(machine.command(&program)),
             Route::Direct | Route::Proxy(_) => without_quorate_env(Command::new(program)),
+        };
+        // Most tests choose a node by what it leads, which must not change after the start. A flag overrides this.
+        if self.program.is_none() {
+            command.env("QUORATE_SPREAD_LEADERS", "true");
         }
+        command
     }
 }
 

@@ -1,10 +1,11 @@
-//! The leader answers repeated denials without writing to the Raft log.
+//! The leader answers repeated denials and peeks without writing to the Raft log.
 
 use std::time::Duration;
 
 use quorate_client::admin::ClusterStatus;
 use quorate_client::{Client, limit};
 use quorate_tests::harness::Cluster;
+use quorate_tests::harness::health::leader;
 use quorate_tests::harness::operator::{apply, init_cluster, wait_for_policies, yearly};
 use quorate_tests::wait::until;
 
@@ -14,8 +15,8 @@ fn applied(status: &ClusterStatus) -> Vec<quorate_client::Index> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn flood_of_denials_writes_nothing_to_the_log() {
-    let cluster = Cluster::start(3);
+async fn denials_and_peeks_write_nothing_to_the_log() {
+    let mut cluster = Cluster::start(3);
     let admin = init_cluster(cluster.endpoints(), Some(1)).await;
     apply(&admin, &yearly("yearly", 10)).await;
     let client = Client::builder()
@@ -52,4 +53,15 @@ async fn flood_of_denials_writes_nothing_to_the_log() {
     .await;
     let others = client.check("yearly", "bob").await.expect("a decision");
     assert!(others.allowed && others.receipt.is_logged());
+
+    let peeked = until("a peek is answered without the log", || async {
+        Some(client.peek("yearly", "bob").cost(0).await.expect("a decision"))
+            .filter(|peeked| !peeked.receipt.is_logged())
+    })
+    .await;
+    assert_eq!(peeked.remaining, 9);
+    // The leader lease still holds for a moment, but a peek does not rest on it.
+    let leader = leader(&admin, &cluster).await;
+    (0..3).filter(|node| *node != leader).for_each(|node| cluster.kill(node));
+    assert!(client.peek("yearly", "bob").deadline(Duration::from_millis(200)).await.is_err());
 }

@@ -167,6 +167,31 @@ async fn replays_are_marked_and_need_their_permit(first: &Caller, second: &Calle
     );
 }
 
+/// `other` is another principal. A first check travels in a frame, and its repeat as a call of `Requests`.
+async fn request_ids_charge_once_per_principal(first: &Caller, second: &Caller, other: &Caller) {
+    let several = json!([{ "policy": "api", "key": "{tagged}" }, { "policy": "api", "key": "{tagged}/1" }]);
+    for (route, key, mut body) in [
+        ("check", "single", json!({ "policy": "api", "key": "single", "max_delay_ms": 5 })),
+        ("check", "{tagged}", json!({ "limits": several })),
+        ("reserve", "reserved", json!({ "policy": "api", "key": "reserved" })),
+        ("adjust", "adjusted", json!({ "policy": "api", "key": "adjusted", "units": 1 })),
+    ] {
+        let (path, before) = (format!("/v1/{route}"), first.remaining(key).await.as_u64().expect("a number"));
+        body["request_id"] = "r".into();
+        let (_, answer) = first.exchange(&path, &body.to_string()).await;
+        body["retry"] = true.into();
+        let (head, repeat) = second.exchange(&path, &body.to_string()).await;
+        assert_eq!((head.contains("\r\nidempotent-replayed: true"), repeat), (true, answer), "{route}");
+        other.ok(route, &body).await;
+        assert_eq!(first.remaining(key).await, before - 2, "{route}");
+        assert_eq!(first.keyed("k").refused(route, &body).await, "400 invalid");
+    }
+    assert_eq!(
+        first.refused("check", &json!({ "policy": "api", "key": "single", "request_id": "r" })).await,
+        "409 idempotency_key_reused"
+    );
+}
+
 async fn gateway_whose_token_is_revoked_is_not_ready(cluster: &Cluster, admin: &Admin) {
     let token = create_token(admin, "gateway", &[]).await;
     let gateway = Gateway::start_as(cluster, Some(&token));
@@ -241,7 +266,9 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
     }
     token_lifts_blocks_under_its_own_policies(&admin, &gateways[0], &first).await;
     replays_are_marked_and_need_their_permit(&first, &second).await;
-    handles_work_once(&first, &second, &gateways[0].caller(&create_token(&admin, "other", &[]).await)).await;
+    let other = gateways[0].caller(&create_token(&admin, "other", &[]).await);
+    handles_work_once(&first, &second, &other).await;
+    request_ids_charge_once_per_principal(&first, &second, &other).await;
 
     let shop = json!({ "policy": "shop", "key": "alice" });
     restricted.ok("peek", &shop).await;

@@ -6,6 +6,7 @@ use std::fs::{self, File};
 
 use flate2::write::GzEncoder;
 use quorate_core::*;
+use quorate_core::{RecordClass, Resize};
 use quorate_law::log_generator::{escrow_log, fingerprint, replacement};
 use quorate_law::subject;
 
@@ -18,6 +19,7 @@ const SPLITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/s
 const PLANS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/plans.tar.gz");
 const SUPPLIED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/supplied.tar.gz");
 const KEY_FORFEITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/key-forfeits.tar.gz");
+const REQUESTS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/requests.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -372,4 +374,50 @@ fn write_key_forfeits_fixture() {
         install(2, "2d"),
     ];
     write(KEY_FORFEITS_FIXTURE, &log);
+}
+
+#[test]
+fn snapshot_in_the_requests_fixture_has_its_bounds_and_records_of_both_forms() {
+    let (_, restored) = verified(REQUESTS_FIXTURE);
+    assert_eq!(Budget::ALL.map(|budget| restored.budget(budget).bound), [10, 20_000, 30_000, 40_000]);
+    let usage = restored.idempotency_usage();
+    assert_eq!((usage.keys, usage.handle_bytes), (4, 192 + 2 * 72));
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/requests.tar.gz"]
+fn write_requests_fixture() {
+    let (policy, stamp, ttl) = (PolicyId(1), Stamp(1_000_000), Micros(60_000_000));
+    let window = PolicyDef::new("window", AlgorithmDef::FixedWindow { limit: 2, window: ttl }).with_id(policy);
+    let change = replacement(&PolicyDefs::new(PolicyVersion(1), [window]));
+    let limits = [Limit { policy, key: fingerprint(policy, 1), cost: Cost::ONE }].into();
+    let check = ShardCommand::Check(Check { limits, ..Check::default() });
+    let key = |number: u8| {
+        IdempotencyKey::new(
+            [number * 31; 16],
+            [number; 16],
+            if number == 1 { Retention::Key } else { Retention::key_for(ttl) },
+        )
+    };
+    let once = |number| check.clone().once(key(number)).expect("a check can be wrapped");
+    let entry = |command: ShardCommand, edit: fn(&mut RecordOptions)| {
+        let mut options = RecordOptions::new("token:shop");
+        options.reserve = Some(ttl);
+        edit(&mut options);
+        ShardEntry::batch(ShardVersion::SHARES, stamp, [CommandList::of([command.with_record_options(options)])])
+    };
+    let log = [
+        ShardEntry::Upgrade(ShardVersion::SHARES),
+        ShardEntry::Policies { stamp, change },
+        entry(once(1), |_| {}),
+        ShardEntry::Upgrade(ShardVersion::REQUEST_IDS),
+        entry(Resize { generation: 0, bounds: [10, 20_000, 30_000, 40_000] }.into(), |_| {}),
+        entry(once(1), |_| {}),
+        entry(once(2), |options| options.layout = 1),
+        entry(once(3), |options| options.skips_denial = true),
+        entry(once(4), |_| {}),
+        entry(ShardCommand::claim(key(5)), |options| options.provisional = true),
+        entry(ShardCommand::claim(key(5)), |options| options.class = RecordClass::Denial),
+    ];
+    write(REQUESTS_FIXTURE, &log);
 }

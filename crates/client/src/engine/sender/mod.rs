@@ -13,7 +13,7 @@
 //! - A command whose outcome cannot be determined fails as "may have been charged". It is never submitted as a new
 //!   command.
 //! - `lowest_unanswered` never exceeds the number of a frame of the session that is still awaiting responses.
-//! - At most [`caps::FRAMES_IN_FLIGHT`] frames are in flight, with sequence numbers within [`caps::SESSION_SPAN`] of
+//! - At most [`caps::FRAMES_IN_FLIGHT`] frames per lane are in flight, with sequence numbers within [`caps::SESSION_SPAN`] of
 //!   each other.
 //! - A command that no caller waits for is not sent or resent.
 //!
@@ -45,6 +45,7 @@ use crate::caps;
 use crate::error::{Error, ErrorKind};
 use crate::queue::breaker::Breaker;
 use crate::queue::frame::ExpiryHooks;
+use crate::queue::lane::Lane;
 use crate::queue::outcome::Failure;
 use crate::queue::{CloseReason, Queue};
 use crate::time::ClusterTime;
@@ -245,18 +246,20 @@ impl ShardSender {
     /// Moves the oldest queued frame to `frames`. Returns false if there is none, there is no session, or a limit on
     /// frames in flight is reached.
     fn take_next(&mut self) -> bool {
-        let Some(session) = self.session.filter(|_| self.queued && self.frames.len() < caps::FRAMES_IN_FLIGHT) else {
+        let Some(session) = self.session.filter(|_| self.queued && self.has_space()) else {
             return false;
         };
         let next = Sequence(self.next_sequence);
         if next.0 - self.lowest_unanswered(session, next).0 >= caps::SESSION_SPAN {
             return false;
         }
-        match self.queue.take() {
+        match self.queue.take_in(|lane| self.is_open(lane)) {
             Some(builder) => {
                 self.frames.push(InFlightFrame::new(builder.seal()));
                 true
             }
+            // A full lane may be all that holds a frame back.
+            None if self.frames.len() >= caps::FRAMES_IN_FLIGHT => false,
             None => {
                 self.queued = false;
                 self.queue_deadline = None;
@@ -399,10 +402,18 @@ impl ShardSender {
         self.queued || self.internal_frame.is_some() || !self.frames.is_empty() || self.breaker.is_open()
     }
 
+    fn is_open(&self, lane: Lane) -> bool {
+        self.frames.iter().filter(|frame| frame.sealed.lane == lane).count() < caps::FRAMES_IN_FLIGHT
+    }
+
+    /// Returns whether the limits on frames in flight allow another.
+    fn has_space(&self) -> bool {
+        self.frames.len() < caps::FRAMES_IN_FLIGHT || self.queue.has_frame_in(|lane| self.is_open(lane))
+    }
+
     fn has_to_send(&self) -> bool {
-        let has_space = self.frames.len() < caps::FRAMES_IN_FLIGHT;
         (self.breaker.is_open() && self.internal_frame.is_none())
-            || (self.queued && has_space && (self.session.is_some() || self.internal_frame.is_none()))
+            || (self.queued && self.has_space() && (self.session.is_some() || self.internal_frame.is_none()))
             || self.frames.iter().any(|frame| {
                 frame.attempt.is_none()
                     && (frame.number.is_some() || self.session.is_some() || self.internal_frame.is_none())

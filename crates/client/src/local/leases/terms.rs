@@ -121,7 +121,8 @@ mod tests {
     const SECOND: Duration = Duration::from_secs(1);
 
     fn terms(window: Option<Duration>) -> Terms {
-        let policy = ResolvedPolicy { cluster: Default::default(), id: PolicyId(1), name: "p".into() };
+        let policy =
+            ResolvedPolicy { cluster: Default::default(), id: PolicyId(1), name: "p".into(), has_escrow: false };
         Terms {
             policy,
             version: PolicyVersion(1),

@@ -143,6 +143,8 @@ impl ClusterState {
             v1::Shard { id: id.0, first, last, replicas: (1..=NODES).collect(), leader, term, ..Default::default() }
         };
         v1::TopologyUpdate {
+            // The fake has no records, so its frames take no request IDs.
+            cluster_version: 0,
             cluster_id: vec![self.cluster_id; 16].into(),
             cluster_name: "fake".into(),
             epoch: self.epoch,

@@ -15,21 +15,27 @@
 //!
 //! With [`RecordOptions`], a grant also stores an empty *follow-up* record, which its correction fills. That takes no
 //! more memory, so the correction cannot be refused for lack of it.
+//!
+//! A denial over its [quota](admission) is refused after it was evaluated. It has charged nothing, but a block that it
+//! has started stays.
 
+mod admission;
+mod blocks;
+mod pool;
 mod record;
 mod store;
 
-use std::sync::Arc;
-
 pub(super) use self::record::Pool;
 pub(crate) use self::record::Record;
-use self::record::{BYTES_PER_LIMIT, SMALL_RECORD_BYTES};
+
 pub use self::store::IdempotencyUsage;
 pub(crate) use self::store::Records;
 use super::Shard;
-use super::keys::shares::Owner;
+use crate::units::Stamp;
+use crate::version::ShardVersion;
+
 use crate::answer::{Answer, Receipt, Refusal};
-use crate::command::{Idempotent, RecordOptions, Retention, ShardCommand, follow_up_id};
+use crate::command::{Idempotent, RecordClass, RecordOptions, Retention, follow_up_id};
 use crate::{caps, reasons};
 
 impl Shard {
@@ -44,6 +50,12 @@ impl Shard {
         (record.answer(self)?.0 == *receipt).then_some(record.layout)
     }
 
+    /// Returns the time at which the record `id` expires, unless it has.
+    #[doc(hidden)]
+    pub fn record_expiry(&self, id: [u8; 16]) -> Option<Stamp> {
+        Some(self.records.get(id, self.stamp())?.until)
+    }
+
     /// Copies the records of corrections to new IDs, for a shard that is restored into a cluster that derives other
     /// ones. `ids` gives the old and the new ID for the receipt of a grant. Only the grants that a repeat can still
     /// return are considered, because no other handle is valid in that cluster.
@@ -55,10 +67,12 @@ impl Shard {
         let grants = grants.filter(|(_, answer)| matches!(answer, Answer::Decision(decision) if decision.allowed));
         let renamed = grants.filter_map(|(receipt, _)| {
             let (old, new) = ids(&receipt);
-            Some(self.records.get(old, self.stamp())?.renamed(new))
+            let mut record = self.records.get(old, self.stamp())?;
+            record.id = new;
+            Some(record)
         });
         for record in renamed.collect::<Vec<_>>() {
-            self.records.put(record);
+            self.records.put(&record);
         }
     }
 
@@ -68,12 +82,13 @@ impl Shard {
         let (key, command, now) = (idempotent.key(), idempotent.command(), self.stamp());
         let (pool, until) = match key.retention {
             Retention::Key => (Pool::Keys, now.saturating_add(caps::IDEMPOTENCY_TTL)),
+            Retention::KeyFor(ttl) => (Pool::Keys, now.saturating_add(ttl)),
             Retention::KeyUntil(until) => (Pool::Keys, until),
             Retention::Handle(until) => (Pool::Handles, until),
         };
-        let (expired, reused, full) = match pool {
-            Pool::Keys => (reasons::KEY_EXPIRED, reasons::KEY_REUSED, reasons::KEYS_FULL),
-            Pool::Handles => (reasons::HANDLE_EXPIRED, reasons::HANDLE_SPENT, reasons::HANDLES_FULL),
+        let (expired, reused) = match pool {
+            Pool::Keys => (reasons::KEY_EXPIRED, reasons::KEY_REUSED),
+            Pool::Handles => (reasons::HANDLE_EXPIRED, reasons::HANDLE_SPENT),
         };
         if until <= now && key.retention != Retention::Key {
             return refuse(expired);
@@ -81,81 +96,108 @@ impl Shard {
         let options = idempotent.options();
         let follow_up = options.and_then(|options| options.follow_up);
         let mut known = [key.id].into_iter().chain(follow_up).find_map(|id| self.records.get(id, now));
-        let mut digest = key.digest;
+        let mut is_same = known.as_ref().is_some_and(|known| known.matches(key.digest));
         if crate::planted!(KeyReuseAccepted) {
-            digest = known.map_or(digest, |known| known.digest);
+            is_same = true;
         }
         if crate::planted!(RepeatExecutedAgain) && command.is_some() {
-            known = known.filter(|known| known.digest != digest || known.answer(self).is_none());
+            known = known.filter(|known| !is_same || known.answer(self).is_none());
         }
-        let mut record = Record::empty(key.id, pool, until, options.map(|options| &options.owner));
-        let has_space = match known.map(|known| (known, known.answer(self))) {
-            Some((reserved, None)) => {
-                record = Record::empty(reserved.id, pool, until.max(reserved.until), reserved.owner.as_ref());
+        let is_compact = self.version() >= ShardVersion::REQUEST_IDS;
+        let mut record = Record::empty(key.id, pool, until, options.map(|options| options.owner.clone()), is_compact);
+        record.class = options.map(|options| options.class).unwrap_or_default();
+        let has_space = match known.map(|known| (known.answer(self), known)) {
+            Some((None, reserved)) => {
+                record = Record::empty(reserved.id, pool, until.max(reserved.until), reserved.owner, is_compact);
+                record.class = reserved.class;
                 if crate::planted!(RestoreForgetsSpentHandles) {
                     record.id = key.id;
                 }
                 reserved.pool == pool
             }
-            Some((known, _)) if known.digest != digest => return refuse(reused),
-            Some((known, Some(stored))) => match (command, stored) {
+            Some(_) if !is_same => return refuse(reused),
+            Some((Some(stored), known)) => match (command, stored) {
                 (Some(_), (_, Answer::Done)) => known.pool == pool,
                 (Some(_), stored) => return stored,
-                (None, (first, _)) => return (first, Answer::Done),
+                (None, (first, _)) => {
+                    self.reclassify([known.id, follow_up_id(&first)], record.class);
+                    return (first, Answer::Done);
+                }
             },
             None => false,
         };
         let is_stored = !options.is_some_and(|options| options.transient);
-        // The correction of a grant that reserved nothing may use all that is free.
-        let owner = options.filter(|_| follow_up.is_none()).map(|options| &options.owner);
-        if is_stored && !has_space && !self.secure_record(pool, owner, expected_bytes(command)) {
+        if let Err(full) = self.admit_record(idempotent, &record, is_stored && !has_space) {
             return refuse(full);
         }
-        let reserve = options.and_then(|RecordOptions { owner, reserve, .. }| {
-            if crate::planted!(CorrectionNeedsMemory) {
-                return None;
-            }
-            Some((owner, (*reserve)?))
-        });
-        if reserve.is_some_and(|(owner, _)| !self.secure_record(Pool::Handles, Some(owner), SMALL_RECORD_BYTES)) {
-            return refuse(reasons::HANDLES_FULL);
-        }
         let answer = command.map_or(Answer::Done, |command| self.execute(command, receipt).1);
-        if is_stored && !matches!(answer, Answer::Refused(_)) {
-            record.layout = options.map_or(0, |options| options.layout);
-            self.records.put(record.with_answer(key.digest, receipt, &answer));
+        if is_stored && let Err(full) = self.store_answer(idempotent, record, has_space, receipt, &answer) {
+            return refuse(full);
         }
-        if let Some((owner, lifetime)) = reserve.filter(|_| has_follow_up(&answer)) {
-            let until = now.saturating_add(lifetime);
-            self.records.put(Record::empty(follow_up_id(receipt), Pool::Handles, until, Some(owner)));
+        if crate::planted!(CorrectionNeedsMemory) {
+            return (*receipt, answer);
+        }
+        if let Some(RecordOptions { owner, reserve: Some(lifetime), .. }) = options
+            && has_follow_up(&answer)
+        {
+            let until = now.saturating_add(*lifetime);
+            self.store(
+                idempotent,
+                &Record::empty(follow_up_id(receipt), Pool::Handles, until, Some(owner.clone()), is_compact),
+            );
         }
         (*receipt, answer)
     }
 
-    /// Returns whether the share of `owner` in `pool` has space for `bytes`, or without an owner, whether anything is
-    /// free. Drops expired records if necessary.
-    fn secure_record(&mut self, pool: Pool, owner: Option<&Arc<str>>, bytes: u64) -> bool {
-        loop {
-            let share = self.records.share(pool, owner.map_or("", |owner| owner), self.keys.bounds.session_bytes);
-            if crate::planted!(FollowUpIgnoresShare) && pool == Pool::Handles && share.has_free_space() {
-                return true;
-            }
-            let fits = if owner.is_some() { share.admits(bytes) } else { share.has_free_space() };
-            if fits {
-                return true;
-            }
-            if !self.records.drop_oldest(pool, self.stamp()) {
-                self.keys.note_refusal(pool.budget(), Owner::Principal(owner.cloned().unwrap_or_default()));
-                return false;
+    /// Stores `answer` in the empty `record`, if a repeat needs it. Fails if it is a denial over its quota.
+    fn store_answer(
+        &mut self,
+        idempotent: &Idempotent,
+        mut record: Record,
+        has_space: bool,
+        receipt: &Receipt,
+        answer: &Answer,
+    ) -> Result<(), &'static str> {
+        let options = idempotent.options();
+        let is_denial = matches!(answer, Answer::Decision(decision) if !decision.allowed);
+        if matches!(answer, Answer::Refused(_)) || (is_denial && options.is_some_and(|options| options.skips_denial)) {
+            return Ok(());
+        }
+        if is_denial && record.is_compact {
+            record.class = RecordClass::Denial;
+        }
+        record.layout = options.map_or(0, |options| options.layout);
+        let record = record.with_answer(idempotent.key().digest, receipt, answer);
+        // A release is harmless to repeat, so over its quota it only goes without a record.
+        let has_quota = !has_space && (is_denial || record.class == RecordClass::Release);
+        let owner = record.owner.as_deref().unwrap_or_default();
+        if !has_quota || self.secure_quota(record.pool, owner, record.class, record.bytes()) {
+            self.store(idempotent, &record);
+        } else if is_denial {
+            return Err(reasons::DENIALS_FULL);
+        }
+        Ok(())
+    }
+
+    fn store(&mut self, idempotent: &Idempotent, record: &Record) {
+        self.records.put(record);
+        if let Some(home) = idempotent.anchor() {
+            self.records.note_home(record.pool, home);
+        }
+    }
+
+    /// Makes those of the records `ids` that exist count in `class`, unless that is the default.
+    fn reclassify(&mut self, ids: [[u8; 16]; 2], class: RecordClass) {
+        if class == RecordClass::Grant {
+            return;
+        }
+        for id in ids {
+            if let Some(mut record) = self.records.get(id, self.stamp()).filter(|record| record.is_compact) {
+                record.class = class;
+                self.records.put(&record);
             }
         }
     }
-}
-
-/// Returns the size that the record of `command` is taken to have, before its answer is known.
-fn expected_bytes(command: Option<&ShardCommand>) -> u64 {
-    let limits = command.and_then(ShardCommand::check).map_or(0, |check| check.limits.len() as u64);
-    SMALL_RECORD_BYTES + BYTES_PER_LIMIT * limits
 }
 
 /// Returns whether `answer` is that of a claim, or of a grant that charged something.

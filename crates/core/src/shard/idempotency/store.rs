@@ -4,25 +4,25 @@
 //! - No record is dropped before its expiry. An expired record never counts, even if it is still stored.
 //! - Records are dropped in order of expiry and ID, so all replicas hold the same ones.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use super::pool::RecordPool;
 use super::record::{Pool, Record};
+use crate::command::RecordClass;
 use crate::digest::Sum;
-use crate::ids::PolicyId;
-use crate::invariant::{InvariantError, ensure_equal};
-use crate::key::Fingerprint;
+use crate::invariant::InvariantError;
 use crate::shard::keys::shares::BudgetUse;
-use crate::table::Key;
-use crate::table::pages::{Pages, Slot};
 use crate::units::Stamp;
 
+/// The number of recent records whose ring hashes are remembered.
+const SAMPLED_HOMES: usize = 256;
 /// The maximum number of expired records that one log entry drops from a pool, unless it needs their memory.
 const MAX_DROPS_PER_ENTRY: usize = 4096;
 
 /// The number and size of a shard's idempotency records, including expired ones that are not yet dropped.
 ///
-/// Keys and handles may each use [`Bounds::session_bytes`](crate::Bounds::session_bytes).
+/// Keys and handles each have a [budget](crate::Budget).
 ///
 /// ```
 /// use quorate_core::{HashRange, Shard, ShardId};
@@ -41,47 +41,43 @@ pub struct IdempotencyUsage {
     pub handle_bytes: u64,
 }
 
-#[derive(Clone, Debug)]
-struct RecordSlot {
-    id: [u8; 16],
-    record: Option<Arc<Record>>,
-}
-
-impl Slot for RecordSlot {
-    fn key(&self) -> Key {
-        key(self.id)
-    }
-
-    fn unused() -> Self {
-        RecordSlot { id: [0; 16], record: None }
-    }
-}
-
-fn key(id: [u8; 16]) -> Key {
-    let id = u128::from_le_bytes(id);
-    Key { fingerprint: Fingerprint { table: id as u64, ring: (id >> 64) as u64 }, policy: PolicyId(0) }
-}
-
-#[derive(Clone, Debug, Default)]
-struct PoolIndex {
-    by_expiry: BTreeSet<(Stamp, [u8; 16])>,
-    bytes: u64,
-    /// The bytes of each owner that has any. Records without an owner count under the empty name.
-    by_owner: BTreeMap<Arc<str>, u64>,
-}
-
 /// The idempotency records of a shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Records {
-    all: Pages<RecordSlot>,
-    pools: [PoolIndex; 2],
+    pools: [RecordPool; 2],
     sum: Sum,
+    /// An estimate of each pool's bytes that the other side of a split shares. Not replicated state.
+    shared_bytes: [u64; 2],
+    /// The ring hashes of each pool's latest records. Not replicated state.
+    homes: [VecDeque<u64>; 2],
 }
 
 impl Records {
     /// Returns a copy that shares its memory and can only be iterated and hashed.
     pub(crate) fn fork(&self) -> Records {
-        Records { all: self.all.clone(), pools: Default::default(), sum: self.sum }
+        Records { pools: self.pools.each_ref().map(RecordPool::fork), sum: self.sum, ..Records::default() }
+    }
+
+    /// Returns a full copy for the other side of a split.
+    pub(crate) fn split(&mut self) -> Records {
+        self.shared_bytes = self.pools.each_ref().map(RecordPool::bytes);
+        self.homes = Default::default();
+        self.clone()
+    }
+
+    pub(in crate::shard) fn shared_bytes(&self, pool: Pool) -> u64 {
+        self.shared_bytes[pool as usize]
+    }
+
+    pub(super) fn note_home(&mut self, pool: Pool, home: u64) {
+        let homes = &mut self.homes[pool as usize];
+        homes.truncate(SAMPLED_HOMES - 1);
+        homes.push_front(home);
+    }
+
+    /// Iterates over the ring hashes of the latest records of `pool`.
+    pub(in crate::shard) fn homes(&self, pool: Pool) -> impl Iterator<Item = u64> {
+        self.homes[pool as usize].iter().copied()
     }
 
     pub(crate) fn sum(&self) -> Sum {
@@ -97,80 +93,74 @@ impl Records {
 
     /// Checks each pool's index and totals against the records.
     pub(crate) fn verify(&self) -> Result<(), InvariantError> {
-        let mut pools: [PoolIndex; 2] = Default::default();
-        for record in self.iter() {
-            let pool = &mut pools[record.pool as usize];
-            pool.by_expiry.insert((record.until, record.id));
-            *pool.by_owner.entry(record.owner.clone().unwrap_or_default()).or_default() += record.bytes();
-        }
-        for (kept, recounted) in self.pools.iter().zip(&pools) {
-            ensure_equal("the bytes of the records", kept.bytes, recounted.by_owner.values().sum())?;
-            ensure_equal("the bytes of each principal", &kept.by_owner, &recounted.by_owner)?;
-            ensure_equal("the records in order of expiry", &kept.by_expiry, &recounted.by_expiry)?;
-        }
-        Ok(())
+        self.pools.iter().try_for_each(RecordPool::verify)
     }
 
     pub(super) fn usage(&self) -> IdempotencyUsage {
-        let [(keys, key_bytes), (handles, handle_bytes)] =
-            self.pools.each_ref().map(|pool| (pool.by_expiry.len() as u64, pool.bytes));
-        IdempotencyUsage { keys, key_bytes, handles, handle_bytes }
+        let [keys, handles] = &self.pools;
+        IdempotencyUsage {
+            keys: keys.len(),
+            key_bytes: keys.bytes(),
+            handles: handles.len(),
+            handle_bytes: handles.bytes(),
+        }
     }
 
-    /// Iterates over the records in an order that depends only on their IDs.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = &Record> {
-        self.all.from(Key::default()).filter_map(|slot| slot.record.as_deref())
+    /// Iterates over the records in order of pool, expiry and ID.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = Record> {
+        self.pools.iter().flat_map(RecordPool::iter)
+    }
+
+    /// Iterates over the records that `select` accepts, in the order of the snapshot formats 3 and 4.
+    pub(crate) fn by_id(&self, select: impl Fn(&Record) -> bool) -> impl Iterator<Item = Record> {
+        let mut selected: Vec<_> =
+            self.iter().filter(select).map(|record| (record.id, record.until, record.pool)).collect();
+        selected.sort_unstable_by_key(|(id, ..)| u128::from_le_bytes(*id).rotate_left(64));
+        selected.into_iter().filter_map(|(id, until, pool)| self.pools[pool as usize].get_expiring(until, id))
     }
 
     /// Returns the record of `id`, unless it has expired by `now`.
-    pub(super) fn get(&self, id: [u8; 16], now: Stamp) -> Option<&Record> {
-        self.all.get(key(id))?.record.as_deref().filter(|record| now < record.until)
+    pub(super) fn get(&self, id: [u8; 16], now: Stamp) -> Option<Record> {
+        self.find(id).filter(|record| now < record.until)
+    }
+
+    fn find(&self, id: [u8; 16]) -> Option<Record> {
+        self.pools.iter().find_map(|pool| pool.get(id))
     }
 
     /// Stores a record. Returns whether it replaced one with the same ID.
-    pub(crate) fn put(&mut self, mut record: Record) -> bool {
-        let has_replaced = self.remove(record.id);
-        let pool = &mut self.pools[record.pool as usize];
-        let share = pool.by_owner.entry(record.owner.clone().unwrap_or_default());
-        // All records of an owner share one copy of its name.
-        record.owner = record.owner.map(|_| Arc::clone(share.key()));
-        *share.or_default() += record.bytes();
-        pool.by_expiry.insert((record.until, record.id));
-        pool.bytes += record.bytes();
+    pub(crate) fn put(&mut self, record: &Record) -> bool {
+        let replaced = self.find(record.id).inspect(|old| self.remove(old));
+        self.pools[record.pool as usize].insert(record);
         self.sum.add(record.hash());
-        self.all.put(RecordSlot { id: record.id, record: Some(Arc::new(record)) });
-        has_replaced
+        replaced.is_some()
     }
 
-    fn remove(&mut self, id: [u8; 16]) -> bool {
-        let Some(record) = self.all.remove(key(id)).and_then(|slot| slot.record) else { return false };
-        let pool = &mut self.pools[record.pool as usize];
-        pool.by_expiry.remove(&(record.until, id));
-        pool.bytes -= record.bytes();
-        let owner = record.owner.as_deref().unwrap_or_default();
-        match pool.by_owner.get_mut(owner) {
-            Some(held) if *held > record.bytes() => *held -= record.bytes(),
-            _ => drop(pool.by_owner.remove(owner)),
-        }
+    fn remove(&mut self, record: &Record) {
+        self.pools[record.pool as usize].remove(record);
         self.sum.remove(record.hash());
-        true
     }
 
     /// Iterates over the owners that have records in `pool`.
     pub(in crate::shard) fn owners(&self, pool: Pool) -> impl Iterator<Item = &Arc<str>> {
-        self.pools[pool as usize].by_owner.keys()
+        self.pools[pool as usize].owners()
     }
 
     /// Returns the share of `owner` in `pool`, whose budget is `bound`.
     pub(in crate::shard) fn share(&self, pool: Pool, owner: &str, bound: u64) -> BudgetUse {
         let pool = &self.pools[pool as usize];
-        BudgetUse { held: pool.by_owner.get(owner).copied().unwrap_or_default(), used: pool.bytes, bound }
+        BudgetUse { held: pool.held_by(owner).iter().sum(), used: pool.bytes(), bound }
+    }
+
+    /// Returns the bytes of the records of `owner` in `pool` that have this `class`.
+    pub(super) fn class_bytes(&self, pool: Pool, owner: &str, class: RecordClass) -> u64 {
+        self.pools[pool as usize].held_by(owner)[class as usize]
     }
 
     /// Drops a bounded number of the records that have expired by `now`.
     #[inline]
     pub(crate) fn expire(&mut self, now: Stamp) {
-        if self.all.len() == 0 {
+        if self.pools.iter().all(|pool| pool.len() == 0) {
             return;
         }
         for pool in [Pool::Keys, Pool::Handles] {
@@ -184,17 +174,23 @@ impl Records {
 
     /// Drops the record of `pool` that expires first. Returns `false` instead if none has expired by `now`.
     pub(super) fn drop_oldest(&mut self, pool: Pool, now: Stamp) -> bool {
-        let oldest = self.pools[pool as usize].by_expiry.first().copied();
-        oldest.is_some_and(|(until, id)| until <= now && self.remove(id))
+        let records = &self.pools[pool as usize];
+        if records.first_expiry().is_none_or(|until| now < until) {
+            return false;
+        }
+        let oldest = records.iter().next().expect("the pool has an expiry");
+        self.remove(&oldest);
+        self.shared_bytes[pool as usize] = self.shared_bytes(pool).saturating_sub(oldest.bytes());
+        true
     }
 
     /// Returns the latest expiry of any record.
     pub(crate) fn last_expiry(&self) -> Option<Stamp> {
-        self.pools.iter().filter_map(|pool| pool.by_expiry.last()).map(|(until, _)| *until).max()
+        self.pools.iter().filter_map(RecordPool::last_expiry).max()
     }
 
     /// Returns the earliest expiry of any record.
     pub(crate) fn expires_at(&self) -> Option<Stamp> {
-        self.pools.iter().filter_map(|pool| pool.by_expiry.first()).map(|(until, _)| *until).min()
+        self.pools.iter().filter_map(RecordPool::first_expiry).min()
     }
 }

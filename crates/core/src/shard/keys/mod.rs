@@ -21,6 +21,7 @@ use self::resets::{Reset, Resets};
 use self::shares::Refusals;
 use self::sweep::Sweep;
 use super::assignments::Assignments;
+use super::budgets::Resized;
 use super::installed::InstalledPolicies;
 use crate::command::Bounds;
 use crate::invariant::{InvariantError, ensure_equal};
@@ -42,6 +43,8 @@ pub(super) struct Keys {
     pub(super) version: ShardVersion,
     pub(super) stamp: Stamp,
     pub(super) bounds: Bounds,
+    /// The rest of the bounds, once they follow use.
+    pub(super) resized: Option<Resized>,
     pub(super) sweep: Sweep,
     pub(super) evicted: u64,
     /// For operators only. Not replicated state.
@@ -61,6 +64,7 @@ impl Keys {
             version: ShardVersion::FIRST,
             stamp: Stamp(0),
             bounds: Bounds::default(),
+            resized: None,
             sweep: Sweep::default(),
             evicted: 0,
             refusals: Refusals::default(),

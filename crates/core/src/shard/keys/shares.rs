@@ -11,6 +11,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use super::Keys;
+use crate::caps;
 use crate::ids::PolicyId;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
@@ -33,6 +34,22 @@ pub enum Budget {
     IdempotencyKeys,
     /// The bytes of the records of handles.
     Handles,
+}
+
+impl Budget {
+    /// The budgets, in the order of their discriminants.
+    #[doc(hidden)]
+    pub const ALL: [Budget; 4] = [Budget::Keys, Budget::LogBytes, Budget::IdempotencyKeys, Budget::Handles];
+
+    /// Returns the most that one shard may hold, however much memory its nodes have.
+    #[doc(hidden)]
+    pub fn cap(self) -> u64 {
+        match self {
+            Budget::Keys => caps::KEYS,
+            Budget::LogBytes => caps::LOG_BYTES,
+            Budget::IdempotencyKeys | Budget::Handles => caps::SESSION_BYTES,
+        }
+    }
 }
 
 /// The holder of a share.

@@ -10,23 +10,37 @@ use crate::table::Key;
 
 /// The bytes that the first annotation adds to a key, besides an override.
 const ANNOTATION_BYTES: u64 = 256;
+/// The keys and bytes beyond a resized shard's bounds that only overrides, assignments and resets may use.
+const RESERVED_KEYS: u64 = 256;
+const RESERVED_BYTES: u64 = 128 << 10;
 
 /// The memory that a command may use.
 #[derive(Clone, Copy)]
 pub(in crate::shard) enum Space {
     /// The share of the key's policy.
     Share,
-    /// All that is free, so that an operator can ban a key during a flood.
+    /// All that is free and the reserve, so that an operator can ban a key during a flood.
     AllFree,
 }
 
 impl Keys {
+    /// Returns whether [all that is free](Space::AllFree) has `more` keys or log bytes.
+    pub(in crate::shard) fn operator_may_take(&self, budget: Budget, more: u64) -> bool {
+        let (used, bound) = self.table_use(budget);
+        let reserve = match budget {
+            _ if self.resized.is_none() => 0,
+            Budget::Keys => RESERVED_KEYS,
+            _ => RESERVED_BYTES,
+        };
+        used + more <= bound.saturating_add(reserve)
+    }
+
     /// Returns whether `space` has capacity to annotate a key, after a short sweep if necessary. Evicts nothing.
     pub(in crate::shard) fn secure_annotation(&mut self, resolved: &ResolvedLimit, space: Space) -> bool {
         let ResolvedLimit { policy_index: at, key, .. } = *resolved;
         let fits = |keys: &Keys, budget, more| match space {
             Space::Share if keys.has_shares() => keys.admits(budget, at, more),
-            _ => keys.policy_share(budget, at).has_free_space(),
+            _ => keys.operator_may_take(budget, 1),
         };
         let lacking = |keys: &Keys| match keys.table.get(key) {
             Some(entry) if entry.state.annotations().is_some() => None,
@@ -58,7 +72,7 @@ impl Keys {
         }
         let fits = |keys: &Keys| {
             let added = u64::from(!keys.table.has(key)) + u64::from(!keys.resets.has(key));
-            added == 0 || keys.table.len() + keys.resets.len() + added <= keys.max_keys()
+            added == 0 || keys.operator_may_take(Budget::Keys, added)
         };
         fits(self) || {
             self.sweep_some(KEYS_SWEPT_FIRST);

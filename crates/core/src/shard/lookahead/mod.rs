@@ -226,7 +226,8 @@ impl Lookahead {
             let limit = &check.limits[usize::from(answer.ordinal)];
             let escrow = escrow(at.shard, limit, at.shard.escrow.policies.is_some());
             let (uncommitted, in_entry) = self.overlay.touch(at.sequence, limit.key, limit.cost.get());
-            *running_low |= in_entry >= escrow.div_ceil(2);
+            // One grant may use half of a small escrow, but only a key that repeats gains from an early flush.
+            *running_low |= in_entry >= escrow.div_ceil(2) && uncommitted > limit.cost.get();
             if crate::planted!(EscrowExceeded) {
                 continue;
             }
@@ -250,7 +251,10 @@ impl Lookahead {
         }
         match command {
             _ if command.as_check().is_some_and(|command| command.check().peek) => {}
-            ShardCommand::ChangePolicies(_) | ShardCommand::Bounds(_) | ShardCommand::Assign(_) => {
+            ShardCommand::ChangePolicies(_)
+            | ShardCommand::Bounds(_)
+            | ShardCommand::Resize(_)
+            | ShardCommand::Assign(_) => {
                 self.all_unknown_through = at.sequence;
             }
             _ => command

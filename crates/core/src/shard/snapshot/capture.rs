@@ -111,6 +111,7 @@ impl CapturedState {
             blocks.flush(FINAL_VERSION)?;
             fractions::write(&mut blocks, shard)?;
             keys.write(&mut blocks, FORFEITED_KEYS)?;
+            idempotency::write_compact(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

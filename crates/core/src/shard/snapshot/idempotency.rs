@@ -1,13 +1,16 @@
 //! The snapshot sections for the records of idempotency keys and handles: one for those without an owner, and in format
-//! 4 one for those with one. Each is left out if it would be empty.
+//! 4 one for those with one. Format 5 adds one for the compact records, and one for the bounds of a resized shard.
+//! Each is left out if it would be empty.
 
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{IDEMPOTENCY, OWNED_RECORDS};
+use super::sections::{COMPACT_RECORDS, IDEMPOTENCY, OWNED_RECORDS, RECORD_BOUNDS, get_count};
 use crate::codec::{DecodeError, Reader};
 use crate::shard::Shard;
+use crate::shard::budgets::Resized;
 use crate::shard::idempotency::Record;
+use crate::varint::put_uint;
 use crate::version::ShardVersion;
 
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
@@ -16,18 +19,31 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
                        rebuild this replica from the others";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
-    write_section(blocks, shard, IDEMPOTENCY)
+    write_section(blocks, IDEMPOTENCY, shard.records.by_id(|record| !record.is_compact && record.owner.is_none()))
 }
 
 pub(super) fn write_owned(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    write_section(blocks, shard, OWNED_RECORDS)
+    write_section(blocks, OWNED_RECORDS, shard.records.by_id(|record| !record.is_compact && record.owner.is_some()))
 }
 
-fn write_section(blocks: &mut BlockWriter<'_>, shard: &Shard, section: u32) -> io::Result<()> {
+pub(super) fn write_compact(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    write_section(blocks, COMPACT_RECORDS, shard.records.iter().filter(|record| record.is_compact))?;
+    if crate::planted!(SnapshotOmitsResize) {
+        return Ok(());
+    }
+    if let Some(Resized { generation, key_bytes, handle_bytes }) = shard.keys.resized {
+        for number in [generation, key_bytes, handle_bytes] {
+            put_uint(&mut blocks.payload, number);
+        }
+    }
+    blocks.flush(RECORD_BOUNDS)
+}
+
+fn write_section(blocks: &mut BlockWriter<'_>, section: u32, records: impl Iterator<Item = Record>) -> io::Result<()> {
     if crate::planted!(SnapshotOmitsRecords) {
         return Ok(());
     }
-    for record in shard.records.iter().filter(|record| record.owner.is_some() == (section == OWNED_RECORDS)) {
+    for record in records {
         record.encode(&mut blocks.payload);
         blocks.flush_if_full(section)?;
     }
@@ -37,10 +53,24 @@ fn write_section(blocks: &mut BlockWriter<'_>, shard: &Shard, section: u32) -> i
 /// Loads one block of `section`, strictly whatever the snapshot's label. Returns `false` if it repeats an ID, or if the
 /// shard's version has no such records.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
-    let (from, is_owned) = (&mut Reader::strict(payload), section == OWNED_RECORDS);
-    let mut is_valid = shard.version() >= if is_owned { ShardVersion::SHARES } else { ShardVersion::ESCROW };
+    let from = &mut Reader::strict(payload);
+    let version = match section {
+        IDEMPOTENCY => ShardVersion::ESCROW,
+        OWNED_RECORDS => ShardVersion::SHARES,
+        _ => ShardVersion::REQUEST_IDS,
+    };
+    let mut is_valid = shard.version() >= version;
+    if section == RECORD_BOUNDS {
+        shard.keys.resized =
+            Some(Resized { generation: get_count(from)?, key_bytes: from.uint()?, handle_bytes: from.uint()? });
+        from.end()?;
+    }
     while from.left() > 0 {
-        is_valid &= !shard.records.put(Record::decode(from, is_owned)?);
+        let record = match section {
+            COMPACT_RECORDS => Record::decode_compact(from)?,
+            _ => Record::decode(from, section == OWNED_RECORDS)?,
+        };
+        is_valid &= !shard.records.put(&record);
     }
     Ok(is_valid)
 }

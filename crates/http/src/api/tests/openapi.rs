@@ -48,6 +48,9 @@ async fn document_states_the_bounds_that_are_enforced() {
         ("/CallerWindow/maximum", caps::WINDOW_MS),
         ("/Limits/maxItems", core::LIMITS_PER_CHECK as u64),
         ("/Handle/maxLength", caps::HANDLE_BYTES as u64),
+        ("/RequestId/maxLength", caps::IDEMPOTENCY_KEY_BYTES as u64),
+        ("/RequestTtl/minimum", *caps::REQUEST_TTL_MS.start()),
+        ("/RequestTtl/maximum", *caps::REQUEST_TTL_MS.end()),
         ("/MaxDelay/maximum", caps::DELAY_MS),
         ("/ReserveRequest/oneOf/0/properties/ttl_ms/maximum", caps::RESERVATION_MS),
     ] {

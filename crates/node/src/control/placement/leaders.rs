@@ -1,4 +1,4 @@
-//! Plans the transfers of leaderships, so that each node leads a similar share of the ring.
+//! Plans the transfers of leaderships, so that one node leads all shards, or each a similar share of the ring.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -6,6 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use quorate_core::{NodeId, ShardId};
 
 use super::growth::is_acceptable;
+use super::load::Leaders;
 use super::{Planner, Step, evens_out};
 use crate::caps;
 use crate::control::ShardInfo;
@@ -15,9 +16,32 @@ use crate::control::command::node_from_wire;
 type Transfer<'a> = (&'a ShardInfo, NodeId, NodeId);
 
 impl Planner<'_> {
+    /// Returns the next transfer toward the placement `leaders`.
+    pub(super) fn leadership(&self, leaders: Leaders) -> Option<Step> {
+        let is_everywhere = |shard: &ShardInfo| self.state.nodes.keys().all(|node| shard.replicas.contains(node));
+        if leaders == Leaders::Together && self.state.shards.iter().all(is_everywhere) {
+            self.gather()
+        } else {
+            self.spread()
+        }
+    }
+
+    /// Returns a transfer to the eligible node that leads the most, or else one away from a node that should lead nothing.
+    fn gather(&self) -> Option<Step> {
+        let leads = |node: NodeId| self.state.shards.iter().filter(|shard| self.leader(shard.id) == Some(node)).count();
+        // A node that has only just started keeps what it leads.
+        let hosts = self.nodes.keys().copied().filter(|node| self.is_fit_leader(*node));
+        let host = hosts.max_by_key(|node| (leads(*node), self.is_eligible_leader(*node), Reverse(*node)))?;
+        let transfers = self.possible_transfers();
+        let is_unfit = |node: NodeId| self.is_leaving(node) || self.has_warnings(node);
+        let to_host = transfers.iter().find(|(_, _, to)| *to == host);
+        let &(shard, leader, to) = to_host.or_else(|| transfers.iter().find(|(_, leader, _)| is_unfit(*leader)))?;
+        Some(Step::HandOver { shard: shard.id, leader, to })
+    }
+
     /// Returns a transfer that shifts one leadership from a node to another that leads less of the ring, directly or as
     /// the last transfer of a [chain](chains).
-    pub(super) fn leadership(&self) -> Option<Step> {
+    fn spread(&self) -> Option<Step> {
         let mut led: BTreeMap<NodeId, u64> = BTreeMap::new();
         for shard in &self.state.shards {
             self.leader(shard.id).into_iter().for_each(|leader| *led.entry(leader).or_default() += shard.weight());
@@ -79,11 +103,15 @@ impl Planner<'_> {
         }
         let min_uptime_us = self.backoff.min_uptime(node).as_micros() as u64;
         let settled = self.nodes.get(&node).is_some_and(|node| node.uptime_us >= min_uptime_us);
+        settled && self.is_fit_leader(node)
+    }
+
+    fn is_fit_leader(&self, node: NodeId) -> bool {
         // Advice about a slow disk precedes the warning. Without this check, leaderships would move to the nodes that
         // are the last to notice that all disks are slow.
         let mut advice = self.nodes.get(&node).into_iter().flat_map(|status| &status.advice_details);
         let is_slow = advice.any(|advice| advice.code == "disk_slow");
-        settled && !is_slow && self.is_healthy(node) && !self.is_leaving(node)
+        !is_slow && self.is_healthy(node) && !self.is_leaving(node)
     }
 }
 

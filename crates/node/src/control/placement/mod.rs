@@ -8,8 +8,10 @@
 //! 3. Add replicas to shards that are below the target count, if there are enough nodes.
 //! 4. Spread each shard's replicas over zones, then balance the share of the ring that each node holds.
 //! 5. Balance the share of the ring that each node leads, even while a move waits for an unreachable node. A node that
-//!    keeps crashing receives leaderships only after a growing delay.
+//!    keeps crashing receives leaderships only after a growing delay. While the `load` allows it, one node leads all
+//!    shards instead.
 //!
+//! `pool` plans the bounds of the memory.
 //! `growth` decides when to split. A shard that is being split is not moved. `repair` plans the moves away from lost
 //! nodes, and priorities 3 and 4 wait for those.
 //!
@@ -23,6 +25,8 @@
 mod backoff;
 pub(crate) mod growth;
 mod leaders;
+pub(crate) mod load;
+pub(crate) mod pool;
 pub(crate) mod repair;
 
 use std::collections::BTreeMap;
@@ -31,6 +35,7 @@ use quorate_core::{NodeId, ShardId};
 use quorate_proto::v1;
 
 pub(crate) use self::backoff::CrashBackoff;
+use self::load::Leaders;
 use super::command::{ControlCommand, node_from_wire};
 use super::state::ControlState;
 use super::topology::{MembershipState, NodeInfo, ShardInfo};
@@ -64,7 +69,7 @@ pub enum Step {
 
 /// Returns the steps to execute next, or an empty list if the cluster is balanced.
 pub fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
-    next_with_backoff(state, status, &CrashBackoff::default())
+    next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread)
 }
 
 /// Like [`next`], and gives no leadership to a node that `backoff` still holds back.
@@ -72,6 +77,7 @@ pub(crate) fn next_with_backoff(
     state: &ControlState,
     status: &v1::ClusterStatusResponse,
     backoff: &CrashBackoff,
+    leaders: Leaders,
 ) -> Vec<Step> {
     let planner = Planner::new(state, status, backoff);
     let mut steps: Vec<Step> = planner.moves_in_progress().collect();
@@ -85,7 +91,7 @@ pub(crate) fn next_with_backoff(
         );
     }
     if steps.iter().all(|step| planner.is_blocked(step)) {
-        steps.extend(planner.leadership().or_else(|| planner.control()));
+        steps.extend(planner.leadership(leaders).or_else(|| planner.control()));
     }
     steps
 }
@@ -191,7 +197,7 @@ impl<'a> Planner<'a> {
                 let mut replicas = shard.replicas.clone();
                 // Nodes that cannot take a replica yet get one in a later round.
                 while replicas.len() < wanted
-                    && let Some(node) = self.least_loaded(&replicas, None)
+                    && let Some(node) = self.least_loaded(shard, &replicas, &replicas)
                 {
                     replicas.push(node);
                 }
@@ -209,7 +215,7 @@ impl<'a> Planner<'a> {
             let replicas = shard.replicas.iter().enumerate();
             for (at, from) in replicas.filter(|(_, from)| self.is_fully_healthy(shard, Some(**from))) {
                 let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| node != from).collect();
-                let Some(to) = self.least_loaded(&shard.replicas, Some(&others)) else { continue };
+                let Some(to) = self.least_loaded(shard, &shard.replicas, &others) else { continue };
                 let (before, after) = (self.zone_peers(*from, &others), self.zone_peers(to, &others));
                 let gain =
                     (before.saturating_sub(after), self.state.held_by(*from).saturating_sub(self.state.held_by(to)));
@@ -277,12 +283,14 @@ impl<'a> Planner<'a> {
         });
         let others: Vec<NodeId> = shard.replicas.iter().copied().filter(|node| *node != leaving).collect();
         let can = |heir: &NodeId| !shard.replicas.contains(heir) && !self.is_leaving(*heir) && self.is_healthy(*heir);
-        heir.filter(can).or_else(|| self.least_loaded(&shard.replicas, Some(&others)))
+        let best = heir.filter(can).or_else(|| self.least_loaded(shard, &shard.replicas, &others));
+        // A removal goes ahead even if no node has the memory.
+        best.or_else(|| self.candidates(&shard.replicas, &others).first().copied())
     }
 
-    /// Selects the best of the [`candidates`](Self::candidates). `others` defaults to `holders`.
-    fn least_loaded(&self, holders: &[NodeId], others: Option<&[NodeId]>) -> Option<NodeId> {
-        self.candidates(holders, others.unwrap_or(holders)).first().copied()
+    /// Selects the best of the [`candidates`](Self::candidates) that has the memory for `shard`.
+    fn least_loaded(&self, shard: &ShardInfo, holders: &[NodeId], others: &[NodeId]) -> Option<NodeId> {
+        self.candidates(holders, others).into_iter().find(|node| self.fits_pool(shard, *node, 100) != Some(false))
     }
 
     /// Returns the healthy members that are not in `holders`: first those whose zone has the fewest of `others`, and among

@@ -107,6 +107,10 @@ impl Planner<'_> {
 
     /// Returns whether all shards on the move's target keep some headroom, although they then share its memory.
     fn has_memory_for(&self, planned: &Move, capacity: Capacity<'_>) -> bool {
+        let shard = self.state.shard(planned.shard);
+        if let Some(fits) = shard.and_then(|shard| self.fits_pool(shard, planned.to, caps::REPAIR_USAGE_PERCENT)) {
+            return fits;
+        }
         let mut moved = self.state.clone();
         moved.apply(ControlCommand::PlaceShard(planned.shard, planned.replicas.clone()));
         moved.shards_of(planned.to).all(|shard| {

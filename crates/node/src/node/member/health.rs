@@ -9,11 +9,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use quorate_core::Stamp;
+use quorate_core::{BudgetStatus, Stamp};
 use quorate_proto::v1::{self, NodeProblem};
 use tokio::time::Instant;
 
 use super::Member;
+use crate::control::placement::pool;
 use crate::disk::Files;
 use crate::metrics::{MemberReading, ShardMetrics};
 use crate::mutex::locked;
@@ -33,11 +34,13 @@ impl Member {
         let led = replicas.iter().filter(|replica| replica.leader == me);
         let time = led.map(|replica| Stamp(replica.stamp_us)).max();
         let (warnings, state) = (self.warnings(), self.state());
+        pool::add_ceilings(&state, self.identity().node, self.state_bytes(), &mut replicas);
         let time_ahead = time.and_then(|time| self.clock().time_ahead_problem(time));
         let pressure = Pressure::of(self.shares());
         let advice: Vec<_> = self.advice().chain(time_ahead).chain(pressure.advice()).collect();
         v1::NodeStatus {
             id: me,
+            state_bytes: self.state_bytes(),
             clock_offset_us: self.clock().status().own_offset_us,
             log_bytes: self.log.usage().bytes,
             replicas,
@@ -71,6 +74,11 @@ impl Member {
     /// Returns the memory that each policy and principal holds on this node.
     pub(in crate::node) fn memory_totals(&self) -> Totals {
         Totals::of(self.shares())
+    }
+
+    /// Returns the use of the memory budgets of each replica.
+    pub(in crate::node) fn budgets(&self) -> Vec<BudgetStatus> {
+        self.replicas().values().flat_map(Replica::budgets).collect()
     }
 
     /// Reads the shares of one replica after the other.

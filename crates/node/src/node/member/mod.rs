@@ -259,8 +259,7 @@ impl Member {
 
     /// Returns whether a quorum confirms that this node leads the control group. Its state is then up to date.
     pub(super) async fn confirm_control_leadership(&self) -> bool {
-        let confirmed = self.control.raft().ensure_linearizable(openraft::ReadPolicy::ReadIndex);
-        matches!(tokio::time::timeout(caps::CATCH_UP_TIMEOUT, confirmed).await, Ok(Ok(_)))
+        self.control.confirm_leadership(caps::CATCH_UP_TIMEOUT).await
     }
 
     /// Returns whether the control state may still be that from before a restart of a moment ago.

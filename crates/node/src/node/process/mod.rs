@@ -10,6 +10,7 @@
 
 mod certificates;
 mod http;
+mod load;
 mod logging;
 mod notify;
 
@@ -142,6 +143,7 @@ async fn serve(
     };
     node.ingress().log_denied_keys(config.log_denied_keys);
     node.record_settings(&config.given);
+    task::spawn(load::measure(Arc::downgrade(&node), settings.threads));
     let _ = metrics_node.set(Arc::downgrade(&node));
     let (stop, stopped) = oneshot::channel::<()>();
     let stopped = async move {

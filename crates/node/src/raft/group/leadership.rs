@@ -40,6 +40,12 @@ impl<M> Group<M>
 where
     M: RaftStateMachine<TypeConfig, SnapshotData = SnapshotHandle>,
 {
+    /// Returns whether a quorum confirms within `timeout` that this node leads. Its state is then up to date.
+    pub(crate) async fn confirm_leadership(&self, timeout: std::time::Duration) -> bool {
+        let confirmed = self.raft().ensure_linearizable(openraft::ReadPolicy::ReadIndex);
+        matches!(tokio::time::timeout(timeout, confirmed).await, Ok(Ok(_)))
+    }
+
     /// Returns the ID of the node that holds this replica.
     pub fn node(&self) -> NodeId {
         self.me

@@ -8,7 +8,7 @@ pub(super) mod grants;
 use quorate_core::{Check, CommandList, PolicyDefs, ShardCommand};
 
 /// Returns whether a check names a policy with escrow.
-fn uses_escrow(policies: &PolicyDefs, check: &Check) -> bool {
+pub(super) fn uses_escrow(policies: &PolicyDefs, check: &Check) -> bool {
     check.limits.iter().any(|limit| policies.get(limit.policy).is_some_and(|policy| policy.escrow.is_some()))
 }
 

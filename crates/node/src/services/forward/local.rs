@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use quorate_core::{
-    Answer, Check, CommandResult, Cost, Cursor, Fingerprint, KeyStatus, Limit, Micros, Mode, PolicyId, Shard,
+    Answer, Check, CommandResult, Cost, Cursor, Fingerprint, KeyStatus, Limit, Micros, Mode, PolicyId, Resize, Shard,
     ShardCommand, ShardId, Stamp, reasons,
 };
 use quorate_proto::convert::{
@@ -65,6 +65,7 @@ impl Forwarder {
                 reply.answers = pack_answers(0, shard, &answers).into_vec();
             }
             Call::Command(command) => reply = self.run_command(&*led()?, command, ring_hash, budget).await?,
+            Call::Resize(resize) => self.resize(&*led()?, resize, budget).await?,
             Call::Permits(grant) => {
                 let (handle, now) = (led()?, self.cluster.now());
                 let lost =
@@ -138,6 +139,18 @@ impl Forwarder {
         }
         let results = self.answers(shard, replies, budget).await?;
         read(handle, |shard| node_command::reply(shard, &command, home, &results))?
+    }
+
+    /// Sets the bounds of a shard. Fails if they have changed since the sender read them.
+    async fn resize(&self, handle: &ShardHandle, wire: v1::Resize, budget: Micros) -> Result<(), v1::Error> {
+        let bounds =
+            wire.bounds.try_into().map_err(|_| error(ErrorCode::Invalid, "expected one bound for each budget"))?;
+        let (to, replies) = mpsc::unbounded_channel();
+        self.ingress.submit_own(handle, vec![(0, Resize { generation: wire.generation, bounds }.into())], budget, to);
+        match &self.answers(handle.sequencer.shard(), replies, budget).await?[..] {
+            [CommandResult { answer: Answer::Undone(1), .. }] => Ok(()),
+            _ => Err(error(ErrorCode::Invalid, "the shard's bounds have changed meanwhile")),
+        }
     }
 
     /// Waits for the reply to a frame.

@@ -24,13 +24,14 @@ use futures::FutureExt as _;
 use prost::Message;
 use quorate_client::task;
 use quorate_core::{Cost, PolicyDef, ShardId, ShardVersion, Stamp};
+use quorate_proto::trailers;
 use tokio::time::Instant;
-use tonic::metadata::MetadataMap;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Request, Response, Status};
 
 pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::route::Repeat;
-pub(super) use self::send::{Executed, Outgoing, RetrySafety, UNCONFIRMED};
+pub(super) use self::send::{Denials, Executed, Outgoing, RetrySafety, UNCONFIRMED};
 use super::admin::{Cluster, catch_up};
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::ingress::Ingress;
@@ -101,6 +102,7 @@ impl Forwarder {
         let (metadata, extensions, message) = request.into_parts();
         let mut call = self.admit(&metadata, &extensions, message.encoded_len())?;
         let cluster = call.state.cluster();
+        let has_request_ids = call.has_request_ids();
         if call.access.is_authenticated() && self.cluster.is_starting() {
             call.catch_up().boxed().await?;
         }
@@ -109,6 +111,9 @@ impl Forwarder {
         let mut response = Response::new(ended.map_err(|_| Status::unknown("the node stopped during the call"))??);
         if let Ok(cluster) = cluster.to_string().parse() {
             response.metadata_mut().insert(quorate_proto::CLUSTER, cluster);
+        }
+        if has_request_ids {
+            response.metadata_mut().insert(trailers::REQUEST_IDS, MetadataValue::from_static("true"));
         }
         Ok(response)
     }
@@ -157,6 +162,11 @@ impl Call {
             return Ok(());
         }
         Box::pin(catch_up::before_change(&*self.forwarder.cluster, &self.access, self.time_left() / 2)).await
+    }
+
+    /// Returns whether the cluster has request IDs, and with them a quota for denials.
+    pub(super) fn has_request_ids(&self) -> bool {
+        Feature::REQUEST_IDS.ensure_allowed(self.state.cluster_version).is_ok()
     }
 
     /// Returns the ring hash of `key`.

@@ -61,6 +61,13 @@ impl Call {
             if self.time_left().is_zero() || (repeat == Repeat::Never && had_lost_attempt) {
                 break;
             }
+            if had_lost_attempt
+                && let Some(keys_call::Call::Command(v1::NodeCommand { options: Some(options), .. })) =
+                    &mut request.call
+            {
+                // The lost attempt may still arrive, and must not be charged after this one was denied.
+                options.skips_denial = false;
+            }
             let was_redirected = leader.is_some();
             let Some(node) = leader.take().or_else(|| nodes.next()) else { break };
             let longest = if repeat == Repeat::Allowed { caps::KEYS_ATTEMPT_TIMEOUT } else { Duration::MAX };

@@ -1,8 +1,9 @@
 //! Sends one command to the leader of a shard, and decodes its answer.
 
-use quorate_core::{Answer, HashRange, IdempotencyKey, Micros, Receipt};
+use quorate_core::{Answer, HashRange, IdempotencyKey, Micros, Receipt, Stamp};
 use quorate_proto::convert::{FrameHead, FramePacker, Outcome, unpack_answer};
 use quorate_proto::v1::node_command::Command;
+use quorate_proto::v1::record_options::Class;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
 
@@ -25,6 +26,15 @@ pub(crate) enum RetrySafety {
     Idempotent,
     /// The command is not sent again if its outcome is unknown.
     AtMostOnce,
+}
+
+/// The ways in which a command saves the memory that denied calls take. The default stores every answer.
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Denials {
+    /// A denial is not stored, unless the command has to be resent.
+    pub(crate) skip: bool,
+    /// The command is refused while denials have used their quota, because another shard may deny the call.
+    pub(crate) provisional: bool,
 }
 
 /// One command for a shard.
@@ -51,6 +61,8 @@ pub(crate) struct Executed<A = Answer> {
     pub(crate) has_other_permits: bool,
     /// The layout with which a claim was first made.
     pub(crate) layout: u32,
+    /// The time at which a replayed claim expires, if the leader reports it.
+    pub(crate) claim_until: Option<Stamp>,
     /// The range that the shard owned when it executed the command.
     range: HashRange,
     /// The range that it owns now.
@@ -91,6 +103,17 @@ impl Outgoing {
         self
     }
 
+    pub(crate) fn with_denials(mut self, denials: Denials) -> Outgoing {
+        (self.options.skips_denial, self.options.provisional) = (denials.skip, denials.provisional);
+        self
+    }
+
+    /// Makes the record count against the quota of `class`.
+    pub(crate) fn in_class(mut self, class: Class) -> Outgoing {
+        self.options.set_class(class);
+        self
+    }
+
     /// Names the keys whose permits must still count if a grant is replayed.
     pub(crate) fn with_permits(self, permits: Vec<v1::HashedCharge>) -> Outgoing {
         Outgoing { permits, ..self }
@@ -100,9 +123,29 @@ impl Outgoing {
 impl Executed {
     /// Replaces the answer by what `select` finds in it. Fails if the answer is of another kind.
     pub(crate) fn narrow<A>(self, select: impl FnOnce(Answer) -> Option<A>) -> Result<Executed<A>, Status> {
-        let Executed { receipt, answer, replayed, lost_permits, has_other_permits, layout, range, owned_now } = self;
+        let Executed {
+            receipt,
+            answer,
+            replayed,
+            lost_permits,
+            has_other_permits,
+            layout,
+            claim_until,
+            range,
+            owned_now,
+        } = self;
         let answer = select(answer).ok_or_else(|| charged(mismatch(), true))?;
-        Ok(Executed { receipt, answer, replayed, lost_permits, has_other_permits, layout, range, owned_now })
+        Ok(Executed {
+            receipt,
+            answer,
+            replayed,
+            lost_permits,
+            has_other_permits,
+            layout,
+            claim_until,
+            range,
+            owned_now,
+        })
     }
 }
 
@@ -142,6 +185,7 @@ impl Call {
             Outcome::Answer(answer) => {
                 let v1::KeysReply { replayed, lost_permits, has_other_permits, range, current_range, .. } = reply;
                 let layout = if replayed { reply.layout } else { layout };
+                let claim_until = reply.claim_until_us.map(Stamp);
                 let [range, owned_now] = [range, current_range].map(range_from_wire);
                 return Ok(Executed {
                     receipt: result.receipt,
@@ -150,6 +194,7 @@ impl Call {
                     lost_permits,
                     has_other_permits,
                     layout,
+                    claim_until,
                     range,
                     owned_now,
                 });

@@ -15,20 +15,34 @@ use std::sync::Arc;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use prost::Message as _;
+use quorate_core::Resize;
 use quorate_proto::capabilities::Capabilities;
 use quorate_proto::v1::{self, keys_server};
+use tokio::time::Instant;
 use tonic::{Request, Response, Status};
 
 use self::operations::PermitChange;
 use super::admin::Cluster;
-use super::forward::{Call, Forwarder, policy_named};
+use super::forward::{Call, Forwarder, Repeat, policy_named};
 use super::ingress::Ingress;
+use crate::caps;
+use crate::control::ControlState;
 
 /// The `Keys` and `Plans` gRPC services.
 #[derive(Debug)]
 pub struct Keys<C> {
     pub(super) forwarder: Arc<Forwarder>,
     cluster: PhantomData<Arc<C>>,
+}
+
+impl<C> Keys<C> {
+    /// Sets the bounds of the shard that owns `hash`.
+    pub(crate) async fn resize(&self, state: Arc<ControlState>, hash: u64, resize: Resize) -> Result<(), Status> {
+        let call = self.forwarder.own_call(state, Instant::now() + caps::RESIZE_TIMEOUT);
+        let resize = v1::Resize { generation: resize.generation, bounds: resize.bounds.into() };
+        let request = v1::KeysCall { call: Some(v1::keys_call::Call::Resize(resize)), ..Default::default() };
+        call.ask_leader(hash, request, Repeat::Never).await.reply.map(drop)
+    }
 }
 
 impl<C> Clone for Keys<C> {

@@ -11,6 +11,7 @@ use prost::Message;
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::limits_batches_server::LimitsBatches;
 use quorate_proto::v1::limits_server::Limits as _;
+use quorate_proto::v1::requests_server;
 use quorate_proto::{BATCHED_CALLS, trailers, v1};
 use tonic::metadata::MetadataMap;
 use tonic::{Request, Response, Status};
@@ -38,6 +39,7 @@ fn result<A: Message>(reply: Reply<A>) -> v1::BatchedResult {
     match reply {
         Ok(response) => v1::BatchedResult {
             replayed: response.metadata().contains_key(trailers::REPLAYED),
+            request_ids: response.metadata().contains_key(trailers::REQUEST_IDS),
             response: response.get_ref().encode_to_vec().into(),
             ..v1::BatchedResult::default()
         },
@@ -61,6 +63,15 @@ impl<C: Cluster> Limits<C> {
             Some(Method::Adjust(request)) => result(self.adjust(head.with(request)).await),
             Some(Method::Renew(request)) => result(self.renew(head.with(request)).await),
             Some(Method::Release(request)) => result(self.release(head.with(request)).await),
+            Some(Method::CheckWithId(request)) => {
+                result(requests_server::Requests::check(&self, head.with(request)).await)
+            }
+            Some(Method::ReserveWithId(request)) => {
+                result(requests_server::Requests::reserve(&self, head.with(request)).await)
+            }
+            Some(Method::AdjustWithId(request)) => {
+                result(requests_server::Requests::adjust(&self, head.with(request)).await)
+            }
             None => result::<()>(Err(Status::unimplemented("this node does not know the call; upgrade it"))),
         }
     }

@@ -23,16 +23,20 @@ use crate::caps;
 use crate::random::Random;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason};
 use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, check_units, policy_named};
+use crate::services::request_id;
 
 impl Call {
     pub(super) async fn check(
         mut self,
         mut request: v1::LimitsCheckRequest,
+        id: Option<v1::RequestId>,
         random: Arc<dyn Random>,
     ) -> Answered<v1::LimitsCheckResponse> {
         let permission = if request.peek { Permission::Peek } else { Permission::Check };
         request.limits = normalize(take(&mut request.limits))?;
-        let key = self.key_record(&take(&mut request.idempotency_key), "Check", &request)?;
+        let key = self
+            .identify(take(&mut request.idempotency_key), id, &request.limits[0].key, request_id::CHECK, &request)
+            .await?;
         let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
         let key = key.filter(|_| !request.peek);
         let mut check = self.shard_check(permission, &request.limits, ChargeKind::Check { max_delay }, key).await?;
@@ -71,6 +75,7 @@ impl Call {
     pub(super) async fn reserve(
         mut self,
         mut request: v1::ReserveRequest,
+        id: Option<v1::RequestId>,
         random: Arc<dyn Random>,
     ) -> Answered<v1::ReserveResponse> {
         request.limits = normalize(take(&mut request.limits))?;
@@ -80,8 +85,10 @@ impl Call {
                 format!("the reservation's ttl is {ttl_us} microseconds; it must be from 1 microsecond to one hour");
             return Err(Status::invalid_argument(problem));
         }
-        let (key, ttl) =
-            (self.key_record(&take(&mut request.idempotency_key), "Reserve", &request)?, Micros(ttl_us as i64));
+        let (key, ttl) = (
+            self.identify(take(&mut request.idempotency_key), id, &request.limits[0].key, "Reserve", &request).await?,
+            Micros(ttl_us as i64),
+        );
         let check = self.shard_check(Permission::Reserve, &request.limits, ChargeKind::Reserve { ttl }, key).await?;
         let (check, outcomes) =
             self.execute(ShardedCheck { correctable_for: Some(ttl), ..check }, key, &*random).await?;
@@ -93,8 +100,9 @@ impl Call {
     pub(super) async fn adjust_once(
         mut self,
         mut request: v1::LimitsAdjustRequest,
+        id: Option<v1::RequestId>,
     ) -> Answered<v1::LimitsAdjustResponse> {
-        let record = self.key_record(&take(&mut request.idempotency_key), "Adjust", &request)?;
+        let record = self.identify(take(&mut request.idempotency_key), id, &request.key, "Adjust", &request).await?;
         let v1::LimitsAdjustRequest { policy: name, key, units, .. } = &request;
         self.access.permit(if *units < 0 { Permission::GiveBack } else { Permission::Charge }, name)?;
         normalize(vec![v1::CallerLimit::new(name.clone(), key.clone(), None, request.options())])?;

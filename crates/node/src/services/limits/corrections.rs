@@ -12,6 +12,7 @@ use prost::Message;
 use quorate_core::{Cost, IdempotencyKey, PolicyId, ShardId};
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::v1::node_command::Command;
+use quorate_proto::v1::record_options::Class;
 use quorate_proto::{trailers, v1};
 use tonic::Status;
 
@@ -21,7 +22,7 @@ use crate::auth::Permission;
 use crate::caps;
 use crate::control::ControlState;
 use crate::services::forward::errors::{charged, has_reason, may_have_charged};
-use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
+use crate::services::forward::{Call, Denials, Executed, Outgoing, RetrySafety};
 
 const RELEASE: &str = "release";
 /// The content of a refund. That of a settlement is its amounts.
@@ -145,7 +146,8 @@ impl Call {
         command: Command,
         record: Option<IdempotencyKey>,
     ) -> Result<Executed<u32>, Status> {
-        let change = |safety| self.correct(Outgoing::new(command.clone(), safety));
+        let class = if matches!(command, Command::Refund(_)) { Class::Release } else { Class::Grant };
+        let change = |safety| self.correct(Outgoing::new(command.clone(), safety).in_class(class));
         match change(record.map_or(RetrySafety::Idempotent, RetrySafety::Deduplicated)).await {
             Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => change(RetrySafety::Idempotent).await,
             result => result,
@@ -174,7 +176,7 @@ impl Call {
     /// the key if there is no memory for that.
     async fn claim_key(&mut self, key: &str, method: &str, request: &impl Message) -> Result<Option<Scope>, Status> {
         let Some(record) = self.key_record(key, method, request)? else { return Ok(None) };
-        match self.claim(record, false).await {
+        match self.claim(record, false, Denials::default()).await {
             Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => Ok(None),
             claimed => claimed.map(Some),
         }

@@ -10,15 +10,15 @@
 //! executed that part or ever will.
 
 use futures::future::try_join_all;
-use quorate_core::IdempotencyKey;
 use tonic::Status;
 
+use super::denials::is_wasted;
 use super::multi_shard::Outcome;
-use super::records::{Scope, Step, home_of};
+use super::records::{CallId, Scope, Step};
 use super::sharded::ShardedCheck;
 use crate::random::Random;
 use crate::services::forward::errors::{DIVIDED, has_reason};
-use crate::services::forward::{Call, RetrySafety};
+use crate::services::forward::{Call, Denials, RetrySafety};
 
 /// A check as it was decided, and the outcome of each of its parts: all are grants, or at least one is a denial.
 pub(super) type Decisions = (ShardedCheck, Vec<Outcome>);
@@ -27,8 +27,10 @@ impl Call {
     /// Evaluates `check` without charging anything.
     pub(super) async fn peek(&mut self, mut check: ShardedCheck) -> Result<Decisions, Status> {
         loop {
-            let peeks =
-                check.parts.iter().map(|part| self.decide(&check, part, part.hash, true, RetrySafety::Idempotent));
+            let peeks = check
+                .parts
+                .iter()
+                .map(|part| self.decide(&check, part, part.hash, true, RetrySafety::Idempotent, Denials::default()));
             match try_join_all(peeks).await {
                 Err(status) if has_reason(&status, DIVIDED) => check = self.divide_again(check).await?,
                 peeked => return Ok((check, peeked?.into_iter().map(Outcome::Peeked).collect())),
@@ -39,16 +41,35 @@ impl Call {
     /// Decides and charges `check`, at most once for each `key`.
     pub(super) async fn execute(
         &mut self,
-        mut check: ShardedCheck,
-        key: Option<IdempotencyKey>,
+        check: ShardedCheck,
+        key: Option<CallId>,
         random: &dyn Random,
+    ) -> Result<Decisions, Status> {
+        let mut has_claimed = false;
+        let result = self.try_execute(check, key, random, &mut has_claimed).await;
+        if let Some(key) = key
+            && has_claimed
+            && is_wasted(result.as_ref().map(|(_, outcomes)| &outcomes[..]))
+        {
+            self.count_as_denied(vec![(key.home, key.record)]);
+        }
+        result
+    }
+
+    async fn try_execute(
+        &mut self,
+        mut check: ShardedCheck,
+        key: Option<CallId>,
+        random: &dyn Random,
+        has_claimed: &mut bool,
     ) -> Result<Decisions, Status> {
         loop {
             let mut scope = None;
             if let Some(key) = key
                 && !self.needs_no_claim(&check, &key)?
             {
-                let claimed = self.claim(key, check.parts.len() > 1).await?;
+                let claimed = self.claim_for(&check, key).await?;
+                *has_claimed = true;
                 check = self.divide(check, claimed.layout)?;
                 scope = (!self.needs_no_claim(&check, &key)?).then_some(claimed);
             }
@@ -58,10 +79,11 @@ impl Call {
             };
             let (to, safety) = match (scope, key) {
                 (Some(scope), _) => (part.hash, RetrySafety::Deduplicated(scope.record(Step::Execute, 0, part.shard))),
-                (None, Some(key)) => (home_of(&key), RetrySafety::Deduplicated(key)),
+                (None, Some(key)) => (key.home, RetrySafety::Deduplicated(key.record)),
                 (None, None) => (part.hash, RetrySafety::AtMostOnce),
             };
-            match self.decide(&check, part, to, false, safety).await {
+            let denials = Denials { skip: key.is_some_and(|key| key.skips_denial), provisional: false };
+            match self.decide(&check, part, to, false, safety, denials).await {
                 Err(status) if has_reason(&status, DIVIDED) => check = self.divide_again(check).await?,
                 decided => return Ok((check, vec![Outcome::Decided(decided?)])),
             }
@@ -71,7 +93,7 @@ impl Call {
         }
     }
 
-    fn needs_no_claim(&self, check: &ShardedCheck, key: &IdempotencyKey) -> Result<bool, Status> {
+    fn needs_no_claim(&self, check: &ShardedCheck, key: &CallId) -> Result<bool, Status> {
         let [part] = &check.parts[..] else { return Ok(false) };
         self.is_at_home(key, check.layout, part.hash)
     }

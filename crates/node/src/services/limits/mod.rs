@@ -10,10 +10,12 @@
 mod batch;
 mod charges;
 mod corrections;
+mod denials;
 mod execute;
 mod handle;
 mod multi_shard;
 mod records;
+mod requests;
 mod response;
 mod sharded;
 #[cfg(test)]
@@ -75,12 +77,12 @@ fn mark_replay<T>(response: Response<(T, bool)>) -> Response<T> {
 impl<C: Cluster> limits_server::Limits for Limits<C> {
     async fn check(&self, request: Request<v1::LimitsCheckRequest>) -> Reply<v1::LimitsCheckResponse> {
         let random = Arc::clone(&self.random);
-        self.forwarder.handle(request, |call, request| call.check(request, random)).await.map(mark_replay)
+        self.forwarder.handle(request, |call, request| call.check(request, None, random)).await.map(mark_replay)
     }
 
     async fn reserve(&self, request: Request<v1::ReserveRequest>) -> Reply<v1::ReserveResponse> {
         let random = Arc::clone(&self.random);
-        self.forwarder.handle(request, |call, request| call.reserve(request, random)).await.map(mark_replay)
+        self.forwarder.handle(request, |call, request| call.reserve(request, None, random)).await.map(mark_replay)
     }
 
     async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
@@ -92,7 +94,7 @@ impl<C: Cluster> limits_server::Limits for Limits<C> {
     }
 
     async fn adjust(&self, request: Request<v1::LimitsAdjustRequest>) -> Reply<v1::LimitsAdjustResponse> {
-        self.forwarder.handle(request, Call::adjust_once).await.map(mark_replay)
+        self.forwarder.handle(request, |call, request| call.adjust_once(request, None)).await.map(mark_replay)
     }
 
     async fn renew(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {

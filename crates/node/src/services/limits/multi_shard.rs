@@ -15,7 +15,7 @@
 //! A round's claim keeps the layout that divides it. If a split has divided one of its parts, it is aborted and the next
 //! round begins.
 //!
-//! Invariant: a round is refunded only if a stored denial or a stored abort shows that no call can report it as
+//! Invariant: a round that a repeat can reach is refunded only if a stored denial or a stored abort shows that no call can report it as
 //! allowed.
 //!
 //! As in the client, the check is not atomic: until its refund, a charge can cause other checks to be denied. A leaky
@@ -25,7 +25,7 @@ use std::sync::Arc;
 
 use futures::future::{join, join_all};
 use quorate_client::task;
-use quorate_core::Micros;
+use quorate_core::{IdempotencyKey, Micros};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1::node_command::Command;
 use quorate_proto::{trailers, v1};
@@ -34,11 +34,11 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use super::execute::Decisions;
-use super::records::{KEYED_SCOPE_TTL, Scope, Step};
+use super::records::{Scope, Step};
 use super::sharded::{Decided, Part, ShardedCheck};
 use crate::caps;
 use crate::services::forward::errors::{DIVIDED, charged, has_reason, may_have_charged};
-use crate::services::forward::{Call, Outgoing, RetrySafety};
+use crate::services::forward::{Call, Denials, Outgoing, RetrySafety};
 
 /// The state of one part in a round.
 #[derive(Clone)]
@@ -59,7 +59,7 @@ impl Outcome {
         }
     }
 
-    fn is_allowed(&self) -> bool {
+    pub(super) fn is_allowed(&self) -> bool {
         self.decided().is_some_and(|decided| decided.answer.allowed)
     }
 
@@ -92,8 +92,8 @@ impl Call {
         first: u8,
     ) -> Result<Decisions, Status> {
         // A part can be rolled back while its scope lasts, and its handle may be issued that late.
-        let scope_ttl = if scope.home.is_some() { KEYED_SCOPE_TTL } else { caps::STEP_RECORD_GRACE };
-        check.correctable_for = Some(Micros(scope_ttl.0 + check.correctable_for.map_or(0, |ttl| ttl.0)));
+
+        check.correctable_for = Some(Micros(scope.ttl.0 + check.correctable_for.map_or(0, |ttl| ttl.0)));
         for number in first..caps::CHECK_ROUNDS {
             let (claim, layout) = self.begin_round(&scope, number).await?;
             check = self.divide(check, layout)?;
@@ -143,7 +143,7 @@ impl Call {
             return Ok((scope.claim, scope.layout));
         }
         let record = scope.record(Step::Begin, number, self.shard_in(scope.layout, home)?);
-        let claimed = self.send(home, Outgoing::claim(record).reserving(Some(KEYED_SCOPE_TTL))).await;
+        let claimed = self.send(home, Outgoing::claim(record).reserving(Some(scope.ttl))).await;
         let claimed = claimed.map_err(|status| charged(status, false))?;
         self.await_layout(claimed.layout).await?;
         Ok((Some(receipt_to_wire(&claimed.receipt)), claimed.layout))
@@ -163,30 +163,49 @@ impl Round {
     }
 
     async fn execute_all(&self) -> Vec<Outcome> {
+        // No other call shares a private scope, so nothing needs its denials.
+        let denials = Denials { skip: self.scope.home.is_none(), provisional: false };
         let first_steps = self.check.parts.iter().map(|part| async move {
-            if !part.limits.iter().any(|limit| limit.takes_slot) {
-                return self.execute(part).await;
+            let denials = Denials { provisional: self.call.has_request_ids(), ..denials };
+            let outcome = if part.takes_slot() {
+                self.peek(part, self.retry_safety(Step::Peek, part), denials).await
+            } else {
+                self.execute(part, denials).await
+            };
+            match outcome {
+                Outcome::Failed(full) if self.call.may_be_over_quota(&full) => {
+                    (Box::pin(self.peek(part, RetrySafety::Idempotent, Denials::default())).await, Some(full))
+                }
+                outcome => (outcome, None),
             }
-            let peeked =
-                self.call.decide(&self.check, part, part.hash, true, self.retry_safety(Step::Peek, part)).await;
-            peeked.map_or_else(Outcome::Failed, Outcome::Peeked)
         });
-        let mut outcomes = join_all(first_steps).await;
+        let (mut outcomes, refusals): (Vec<_>, Vec<_>) = join_all(first_steps).await.into_iter().unzip();
         let mut peeked: Vec<usize> =
             (0..outcomes.len()).filter(|at| matches!(outcomes[*at], Outcome::Peeked(_))).collect();
         peeked.sort_by_key(|at| outcomes[*at].is_allowed());
         for at in peeked {
             // A peek only sets the order. The denial that counts, and that starts a block, is that of the check itself.
             if !outcomes[at].is_allowed() || outcomes.iter().all(Outcome::is_allowed) {
-                outcomes[at] = self.execute(&self.check.parts[at]).await;
+                outcomes[at] = self.execute(&self.check.parts[at], denials).await;
+            }
+        }
+        // A peek without a record must not be part of an answer that a repeat has to get too.
+        for (outcome, full) in outcomes.iter_mut().zip(refusals) {
+            if let (Outcome::Peeked(_), Some(full), Some(_)) = (&outcome, full, self.scope.home) {
+                *outcome = Outcome::Failed(full);
             }
         }
         outcomes
     }
 
-    async fn execute(&self, part: &Part) -> Outcome {
-        let decided =
-            self.call.decide(&self.check, part, part.hash, false, self.retry_safety(Step::Execute, part)).await;
+    async fn peek(&self, part: &Part, safety: RetrySafety, denials: Denials) -> Outcome {
+        let peeked = self.call.decide(&self.check, part, part.hash, true, safety, denials).await;
+        peeked.map_or_else(Outcome::Failed, Outcome::Peeked)
+    }
+
+    async fn execute(&self, part: &Part, denials: Denials) -> Outcome {
+        let safety = self.retry_safety(Step::Execute, part);
+        let decided = self.call.decide(&self.check, part, part.hash, false, safety, denials).await;
         decided.map_or_else(Outcome::Failed, Outcome::Decided)
     }
 
@@ -204,6 +223,7 @@ impl Round {
     /// Refunds every part that may be charged, if necessary after aborting the round. Waits for the known grants until
     /// the call's deadline. The rest goes on in the background.
     async fn roll_back(&self, outcomes: &mut Vec<Outcome>, needs_abort: bool) {
+        self.call.count_as_denied(self.new_grants(outcomes));
         if !outcomes.iter().any(Outcome::may_be_charged) {
             return;
         }
@@ -218,13 +238,30 @@ impl Round {
             let (round, parts) = (&round, || round.check.parts.iter().zip(&before));
             let known = join_all(parts().map(|(part, outcome)| round.refund(part, outcome.clone())));
             let unknown = parts().filter(|(_, outcome)| outcome.decided().is_none() && outcome.may_be_charged());
-            let unknown = unknown.map(|(part, _)| async move { round.refund(part, round.execute(part).await).await });
+            let unknown = unknown.map(|(part, _)| async move {
+                round.refund(part, round.execute(part, Denials::default()).await).await
+            });
             // The receiver is gone after the call's deadline.
             join(async { drop(report.send(known.await)) }, join_all(unknown)).await;
         });
         if let Ok(Ok(refunded)) = timeout_at(self.call.deadline, refunded).await {
             *outcomes = refunded;
         }
+    }
+
+    /// Returns the records that this call has stored for the parts that allowed it, each with the hash of its shard.
+    fn new_grants(&self, outcomes: &[Outcome]) -> Vec<(u64, IdempotencyKey)> {
+        let mut records = Vec::new();
+        for (part, outcome) in self.check.parts.iter().zip(outcomes) {
+            let step = match outcome {
+                _ if outcome.decided().is_none_or(|part| part.replayed || !part.answer.allowed) => continue,
+                Outcome::Decided(_) => Step::Execute,
+                _ if part.takes_slot() => Step::Peek,
+                _ => continue,
+            };
+            records.push((part.hash, self.scope.record(step, self.number, part.shard)));
+        }
+        records
     }
 
     /// Refunds a part if it was granted, and returns its new outcome.

@@ -2,6 +2,7 @@
 //!
 //! ```text
 //!  principal, idempotency key ─► the key's record, on its home shard ─► its receipt ─► Scope ─► a record per step
+//!  principal, first key, request ID ─► the same, but its home is the shard of that key
 //!  a handle's grant ───────────► the grant's record, on the grant's shard
 //! ```
 //!
@@ -16,30 +17,40 @@
 //! that by the receipt. The IDs here then serve only for what was granted or claimed before the upgrade.
 
 use prost::Message;
-use quorate_core::caps::IDEMPOTENCY_TTL;
 use quorate_core::{IdempotencyKey, Micros, Retention, ShardId, ShardVersion, Stamp};
 use quorate_proto::convert::receipt_to_wire;
-use quorate_proto::{IDEMPOTENCY_KEY_BYTES, v1};
+use quorate_proto::{IDEMPOTENCY_KEY_BYTES, trailers, v1};
 use sha2::{Digest as _, Sha256};
 use tonic::Status;
 
 use crate::auth::secret::sign;
 use crate::caps;
-use crate::control::ControlState;
+use crate::control::{ControlState, Feature};
 use crate::random::Random;
-use crate::services::forward::errors::charged;
-use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
+use crate::services::forward::errors::{charged, refused};
+use crate::services::forward::{Call, Denials, Executed, Outgoing, RetrySafety, require_feature};
+use crate::services::request_id::Requester;
 
 /// The purpose of the record that a refund and a settlement of one grant share.
 pub(super) const CORRECTION: &str = "correction";
-/// The time for which the records of a call's steps last, if it has a key.
-pub(super) const KEYED_SCOPE_TTL: Micros = Micros(IDEMPOTENCY_TTL.0 + caps::STEP_RECORD_GRACE.0);
+/// The idempotency key or the request ID of a call.
+#[derive(Clone, Copy)]
+pub(super) struct CallId {
+    pub(super) record: IdempotencyKey,
+    /// The ring hash whose owner stores the record.
+    pub(super) home: u64,
+    /// Whether a denial on one shard needs no record: the call is the first attempt of a request ID.
+    pub(super) skips_denial: bool,
+}
 
 /// The source of the records of one call's steps.
 #[derive(Clone, Copy)]
 pub(super) struct Scope {
     seed: [u8; 32],
     until: Stamp,
+    /// The time for which the records last.
+    pub(super) ttl: Micros,
+
     /// The home hash of the caller's key. It is `None` if the node made the scope up, so that no repeat can share it.
     pub(super) home: Option<u64>,
     /// The receipt of the key's claim.
@@ -75,7 +86,14 @@ impl Scope {
     pub(super) fn private(random: &dyn Random, now: Stamp, layout: u32) -> Scope {
         let mut seed = [0; 32];
         random.fill(&mut seed);
-        Scope { seed, until: now.saturating_add(caps::STEP_RECORD_GRACE), home: None, claim: None, layout }
+        Scope {
+            seed,
+            until: now.saturating_add(caps::STEP_RECORD_GRACE),
+            ttl: caps::STEP_RECORD_GRACE,
+            home: None,
+            claim: None,
+            layout,
+        }
     }
 
     pub(super) fn record(&self, step: Step, round: u8, shard: ShardId) -> IdempotencyKey {
@@ -93,12 +111,7 @@ impl Scope {
 
 impl Call {
     /// Returns the record of the caller's `key`, or `None` if the key is empty. `request` must not contain the key.
-    pub(super) fn key_record(
-        &self,
-        key: &str,
-        method: &str,
-        request: &impl Message,
-    ) -> Result<Option<IdempotencyKey>, Status> {
+    pub(super) fn key_record(&self, key: &str, method: &str, request: &impl Message) -> Result<Option<CallId>, Status> {
         if key.len() > IDEMPOTENCY_KEY_BYTES {
             let problem =
                 format!("the idempotency key has {} bytes; at most {IDEMPOTENCY_KEY_BYTES} are allowed", key.len());
@@ -107,8 +120,37 @@ impl Call {
         Ok((!key.is_empty()).then(|| {
             let id = self.mac("idempotency key", self.access.name().as_bytes(), key.as_bytes());
             let digest = self.mac("request", method.as_bytes(), &request.encode_to_vec());
-            IdempotencyKey::new(truncate(id), truncate(digest), Retention::Key)
+            let record = IdempotencyKey::new(truncate(id), truncate(digest), Retention::Key);
+            CallId { record, home: u128::from_be_bytes(record.id) as u64, skips_denial: false }
         }))
+    }
+
+    /// Like [`key_record`](Self::key_record), for a call that may have a `request` ID instead, and whose first limit has
+    /// `first_key`.
+    pub(super) async fn identify(
+        &mut self,
+        key: String,
+        request: Option<v1::RequestId>,
+        first_key: &str,
+        method: &str,
+        content: &impl Message,
+    ) -> Result<Option<CallId>, Status> {
+        let Some(request) = request else { return self.key_record(&key, method, content) };
+        if !key.is_empty() {
+            return Err(Status::invalid_argument(
+                "the call has both a request ID and an idempotency key; send one of them",
+            ));
+        }
+        let requester = Requester { principal: self.access.name(), secret: self.state.table_secret() };
+        let record = requester.record(&request, first_key, method, content);
+        let record = record.map_err(|problem| Status::invalid_argument(problem.to_string()))?;
+        let allowed = self.validated(|state| require_feature(state, Feature::REQUEST_IDS)).await;
+        allowed.map_err(|status| refused(trailers::UNSUPPORTED, status.message()))?;
+        let mut skips_denial = !request.retry;
+        if quorate_core::planted!(RetryDenialNotStored) {
+            skips_denial = true;
+        }
+        Ok(Some(CallId { record, home: self.hash_of(first_key), skips_denial }))
     }
 
     /// Returns the record that lets `grant` be corrected once for each `purpose`, until `until`. A second correction
@@ -126,18 +168,24 @@ impl Call {
 
     /// Claims a key for its request. Fails if the key was used for another one. With `has_verdict`, the claim reserves
     /// the record of a verdict. The call's state then has the layout of the scope.
-    pub(super) async fn claim(&mut self, key: IdempotencyKey, has_verdict: bool) -> Result<Scope, Status> {
-        let (home, claim) = (home_of(&key), Outgoing::claim(key).reserving(has_verdict.then_some(KEYED_SCOPE_TTL)));
-        let Executed { receipt, mut layout, .. } =
+    pub(super) async fn claim(&mut self, key: CallId, has_verdict: bool, denials: Denials) -> Result<Scope, Status> {
+        let CallId { record, home, .. } = key;
+        let with_grace = |ttl: i64| Micros(ttl + caps::STEP_RECORD_GRACE.0);
+        let ttl = with_grace(record.retention.ttl().expect("a caller's key has no fixed end").0);
+        let claim = Outgoing::claim(record).reserving(has_verdict.then_some(ttl)).with_denials(denials);
+        let Executed { receipt, mut layout, claim_until, .. } =
             self.send(home, claim).await.map_err(|status| charged(status, false))?;
+        // A repeat may ask for another time than the first call did.
+        let ttl = claim_until.map_or(ttl, |until| with_grace(until.0 - receipt.stamp.0));
         if quorate_core::planted!(RepeatUsesNewLayout) {
             layout = self.state.layout();
         }
         self.await_layout(layout).await?;
         Ok(Scope {
             layout,
-            seed: self.mac("scope", &key.id, &receipt_to_wire(&receipt).encode_to_vec()),
-            until: receipt.stamp.saturating_add(KEYED_SCOPE_TTL),
+            seed: self.mac("scope", &record.id, &receipt_to_wire(&receipt).encode_to_vec()),
+            until: receipt.stamp.saturating_add(ttl),
+            ttl,
             home: Some(home),
             claim: Some(receipt_to_wire(&receipt)),
         })
@@ -145,43 +193,38 @@ impl Call {
 
     /// Returns whether `key` has been used for its request, without claiming it. Below cluster version 4 there is no
     /// way to find out, and the answer is no.
-    pub(super) async fn is_claimed(&self, key: IdempotencyKey) -> Result<bool, Status> {
+    pub(super) async fn is_claimed(&self, key: CallId) -> Result<bool, Status> {
         if self.state.cluster_version < ShardVersion::SHARES.get() {
             return Ok(false);
         }
-        let found = self.send(home_of(&key), Outgoing::look_up(key)).await;
+        let found = self.send(key.home, Outgoing::look_up(key.record)).await;
         Ok(found.map_err(|status| charged(status, false))?.replayed)
     }
 
     /// Returns whether `hash` was on the home shard of `key` in `layout`. A call of one command then needs no claim: the
     /// key's own record stores its answer.
-    pub(super) fn is_at_home(&self, key: &IdempotencyKey, layout: u32, hash: u64) -> Result<bool, Status> {
-        Ok(self.shard_in(layout, home_of(key))? == self.shard_in(layout, hash)?)
+    pub(super) fn is_at_home(&self, key: &CallId, layout: u32, hash: u64) -> Result<bool, Status> {
+        Ok(self.shard_in(layout, key.home)? == self.shard_in(layout, hash)?)
     }
 
     /// Returns the address and the retry safety of a call that is a single command on one key, whose ring hash is `hash`.
-    pub(super) async fn protect(&mut self, key: Option<IdempotencyKey>, hash: u64) -> Result<Protection, Status> {
+    pub(super) async fn protect(&mut self, key: Option<CallId>, hash: u64) -> Result<Protection, Status> {
         let mut layout = self.state.layout();
         let Some(key) = key else { return Ok(Protection { to: hash, safety: RetrySafety::AtMostOnce, layout }) };
         if !self.is_at_home(&key, layout, hash)? {
-            let scope = self.claim(key, false).await?;
+            let scope = self.claim(key, false, Denials::default()).await?;
             layout = scope.layout;
             if !self.is_at_home(&key, layout, hash)? {
                 let record = scope.record(Step::Execute, 0, self.shard_in(layout, hash)?);
                 return Ok(Protection { to: hash, safety: RetrySafety::Deduplicated(record), layout });
             }
         }
-        Ok(Protection { to: home_of(&key), safety: RetrySafety::Deduplicated(key), layout })
+        Ok(Protection { to: key.home, safety: RetrySafety::Deduplicated(key.record), layout })
     }
 
     fn mac(&self, purpose: &str, first: &[u8], second: &[u8]) -> [u8; 32] {
         mac(&self.state, purpose, first, second)
     }
-}
-
-/// Returns the ring hash whose owner is the home shard of `key`.
-pub(super) fn home_of(key: &IdempotencyKey) -> u64 {
-    u128::from_be_bytes(key.id) as u64
 }
 
 /// Returns the ID under which the cluster in `state` stores the correction of the grant with this `receipt`, if the

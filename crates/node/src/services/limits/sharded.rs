@@ -2,18 +2,18 @@
 
 use quorate_client::{CheckSpec, Limit, limit};
 use quorate_core::{
-    AlgorithmDef, Answer, Cost, Decision, Fingerprint, IdempotencyKey, LimitAnswer, Micros, Mode, PolicyDef, PolicyId,
-    ShardId,
+    AlgorithmDef, Answer, Cost, Decision, Fingerprint, LimitAnswer, Micros, Mode, PolicyDef, PolicyId, ShardId,
 };
 use quorate_proto::convert::{FramePacker, LimitRef, mark_to_wire, receipt_to_wire};
 use quorate_proto::v1::{self, keys_call};
 use tonic::{Code, Status};
 
+use super::records::CallId;
 use super::require_service;
 use crate::auth::Permission;
 use crate::control::ControlState;
 use crate::services::forward::errors::{charged, mismatch};
-use crate::services::forward::{Call, Executed, Outgoing, Repeat, RetrySafety, policy_named};
+use crate::services::forward::{Call, Denials, Executed, Outgoing, Repeat, RetrySafety, policy_named};
 
 /// A valid check or reservation.
 #[derive(Clone)]
@@ -71,6 +71,10 @@ impl RoutedLimit {
 }
 
 impl Part {
+    pub(super) fn takes_slot(&self) -> bool {
+        self.limits.iter().any(|limit| limit.takes_slot)
+    }
+
     /// Returns each limit that `decided` reports, with its answer.
     pub(super) fn answers<'a>(
         &'a self,
@@ -129,7 +133,7 @@ impl Call {
         permission: Permission,
         limits: &[v1::CallerLimit],
         kind: ChargeKind,
-        key: Option<IdempotencyKey>,
+        key: Option<CallId>,
     ) -> Result<ShardedCheck, Status> {
         limits.iter().try_for_each(|limit| self.access.permit(permission, &limit.policy))?;
         let missing_policy = self.find_policies(limits.iter().map(|limit| limit.policy.as_str()), key).await?;
@@ -169,7 +173,7 @@ impl Call {
     pub(super) async fn find_policies(
         &mut self,
         names: impl Iterator<Item = &str> + Clone,
-        key: Option<IdempotencyKey>,
+        key: Option<CallId>,
     ) -> Result<Option<Status>, Status> {
         let find = |state: &ControlState| {
             require_service(state)?;
@@ -192,6 +196,7 @@ impl Call {
         to: u64,
         peek: bool,
         safety: RetrySafety,
+        denials: Denials,
     ) -> Result<Decided, Status> {
         let limits = part.limits.iter().map(|limit| LimitRef {
             policy: if check.missing_policy.is_some() { NO_POLICY } else { limit.policy },
@@ -209,7 +214,7 @@ impl Call {
             let Fingerprint { ring: ring_hash, table: table_hash } = limit.fingerprint;
             v1::HashedCharge { ring_hash, table_hash, index, ..v1::HashedCharge::default() }
         });
-        let outgoing = Outgoing::new(self.frame(packer), safety).with_permits(permits.collect());
+        let outgoing = Outgoing::new(self.frame(packer), safety).with_permits(permits.collect()).with_denials(denials);
         let result = self.send(to, outgoing.reserving(check.correctable_for.filter(|_| !peek))).await;
         let result = result.map_err(|status| name_missing_policy(status, check.missing_policy.as_ref()));
         let mut decided =

@@ -86,6 +86,7 @@ fn roles_for_call(path: &str) -> &'static str {
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
+        | ("Requests", "Check" | "Reserve" | "Adjust")
         | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
         | ("PolicyHistory", "List" | "Get")

@@ -157,6 +157,21 @@ impl MemoryCluster {
         *state = Arc::new(restored);
     }
 
+    /// Returns the number of entries that both shards have applied.
+    pub(super) fn entries(&self) -> u64 {
+        self.world().index
+    }
+
+    /// Returns the bytes of each shard's records, for keys and for handles.
+    pub(super) fn record_bytes(&self) -> Vec<u64> {
+        self.world()
+            .shards
+            .iter()
+            .map(Shard::idempotency_usage)
+            .flat_map(|usage| [usage.key_bytes, usage.handle_bytes])
+            .collect()
+    }
+
     /// Returns a key of shard 1 and a key of shard 2.
     pub(super) fn keys(&self) -> [String; 2] {
         let state = Arc::clone(&self.world().state);

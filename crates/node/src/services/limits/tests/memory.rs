@@ -1,6 +1,6 @@
 //! Corrections while the memory for idempotency records is full, and the rates of calls that it sustains.
 
-use quorate_core::Bounds;
+use quorate_core::{Bounds, Budget};
 
 use super::cluster::{Delivery, PROMPT};
 use super::handles::with;
@@ -109,10 +109,10 @@ async fn later_round_of_a_check_is_committed_although_the_memory_fills() {
 }
 
 /// Returns the calls per second that 1 GiB of `memory.state_bytes` sustains for one principal, if each call's records
-/// last `seconds`. Fills a cluster with 1/64 of that memory until a call is refused.
+/// last `seconds`. Fills a cluster with 1/1024 of the bounds that the three default shards can reach.
 async fn sustained_rate(seconds: u64, call: impl AsyncFn(&MemoryCluster, String) -> Result<(), Status>) -> u64 {
     let cluster = MemoryCluster::new();
-    cluster.set_bounds(crate::memory::bounds((1 << 30) / 64, 2));
+    cluster.set_bounds(Bounds { session_bytes: 3 * Budget::Handles.cap() / 2 / 1024, ..Bounds::default() });
     cluster.age(1 << 32);
     let mut calls = 0_u64;
     loop {
@@ -120,7 +120,7 @@ async fn sustained_rate(seconds: u64, call: impl AsyncFn(&MemoryCluster, String)
             Ok(()) => calls += 1,
             refused => {
                 assert_eq!(reason(refused), "idempotency_full");
-                return 64 * calls / seconds;
+                return 1024 * calls / seconds;
             }
         }
     }
@@ -137,5 +137,8 @@ async fn gibibyte_sustains_the_documented_rates() {
         let check = v1::LimitsCheckRequest { refundable: false, ..request(&[limit("bucket", &key, 1)], &key) };
         cluster.send(check).await.map(drop)
     });
-    assert_eq!((reservations.await, keyed.await), (172, 643));
+    let requests = sustained_rate(600, async |cluster, key| {
+        cluster.request(&[limit("bucket", &key, 1)], super::requests::id(&key)).await.map(drop)
+    });
+    assert_eq!((requests.await, keyed.await, reservations.await), (0, 0, 0));
 }

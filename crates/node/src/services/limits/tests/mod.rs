@@ -7,6 +7,7 @@ mod keys;
 mod memory;
 mod multi_shard;
 mod replays;
+mod requests;
 
 use quorate_proto::trailers;
 use quorate_proto::v1::limits_server::Limits as _;

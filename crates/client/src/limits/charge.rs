@@ -1,0 +1,103 @@
+//! Gives a check, reservation or adjustment its request ID or idempotency key, and sends it.
+//!
+//! A generated identity is a request ID once a response has shown that the cluster has them, and a key until then.
+//!
+//! Invariant: all attempts of a call that may have been executed have the same kind of identity.
+
+use std::sync::atomic::Ordering;
+
+use prost::Message;
+use quorate_proto::v1::{self, batched_call::Method};
+use tokio::time::Instant;
+
+use super::call::random_key;
+use super::{Limits, micros};
+use crate::transport::unary::Idempotency;
+use crate::{CheckSpec, Decision, Error, ErrorKind};
+
+/// The way in which the repeats of a call are recognized.
+#[derive(Clone)]
+pub(super) enum Identity {
+    Request(v1::RequestId),
+    /// An idempotency key. Without one it is empty, and the call is not safe to repeat.
+    Key(String),
+}
+
+/// The state of one call that charges.
+pub(super) struct Charge<'a> {
+    limits: &'a Limits,
+    identity: Identity,
+    deadline: Instant,
+    /// The error of an attempt in a frame that may have been executed.
+    lost: Option<Error>,
+}
+
+impl Limits {
+    /// Starts a call that charges.
+    pub(super) fn charge(&self) -> Result<Charge<'_>, Error> {
+        let request =
+            |id| Identity::Request(v1::RequestId { id, ttl_us: self.request_ttl.map(micros), retry: self.is_retry });
+        let identity = match (&self.request_id, &self.idempotency_key) {
+            (Some(_), Some(_)) => {
+                return Err(Error::invalid("the call has both a request ID and an idempotency key; send one of them"));
+            }
+            (Some(id), None) => request(id.to_string()),
+            (None, None) if self.generates_keys && self.has_request_ids.load(Ordering::Relaxed) => {
+                request(random_key()?)
+            }
+            (None, None) if self.generates_keys => Identity::Key(random_key()?),
+            (None, _) => Identity::Key(self.key()?),
+        };
+        let mut timeout = self.deadline;
+        if let Identity::Request(request) = &identity {
+            request.retention().map_err(|problem| Error::invalid(problem.to_string()))?;
+            // A resend after the record has expired would be charged again.
+            timeout = self.request_ttl.map_or(timeout, |ttl| timeout.min(ttl / 2));
+        }
+        Ok(Charge { limits: self, identity, deadline: Instant::now() + timeout, lost: None })
+    }
+}
+
+impl Charge<'_> {
+    /// Returns the decision on `spec`, if a frame of the caller's client gets one.
+    pub(super) async fn try_frame(&mut self, spec: &CheckSpec<'_>) -> Option<Decision> {
+        let Identity::Request(request) = &mut self.identity else { return None };
+        let timeout = self.deadline.saturating_duration_since(Instant::now());
+        match self.limits.client.as_ref()?.try_request(spec.clone(), request.clone(), timeout).await? {
+            Ok(decision) => {
+                self.limits.replayed.store(false, Ordering::Relaxed);
+                return Some(decision);
+            }
+            Err(error) if error.may_have_charged() => (request.retry, self.lost) = (true, Some(error)),
+            Err(_) => {}
+        }
+        None
+    }
+
+    /// Sends the call that `method` makes of an identity.
+    pub(super) async fn send<A: Message + Default>(self, method: impl Fn(Identity) -> Method) -> Result<A, Error> {
+        let Charge { limits, mut identity, deadline, lost } = self;
+        loop {
+            let is_generated = limits.request_id.is_none() && matches!(identity, Identity::Request(_));
+            let idempotency = match &identity {
+                Identity::Key(key) if key.is_empty() => Idempotency::NonIdempotent,
+                _ => Idempotency::Idempotent,
+            };
+            let timeout = deadline.saturating_duration_since(Instant::now());
+            match (limits.call_with(idempotency, timeout, Some(method(identity))).await, &lost) {
+                (Err(error), Some(lost)) if error.kind().is_unavailable() => return Err(lost.duplicate()),
+                (Err(error), Some(_)) => return Err(error.charged(true)),
+                // The endpoints now lead to an older cluster, which forbids unknown calls if it authenticates.
+                (Err(error), None)
+                    if is_generated
+                        && !error.may_have_charged()
+                        && matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Forbidden) =>
+                {
+                    limits.has_request_ids.store(false, Ordering::Relaxed);
+                    identity = Identity::Key(random_key()?);
+                }
+                (result, _) => return result,
+            }
+        }
+    }
+}

@@ -1,0 +1,75 @@
+//! Request IDs in a session's frames, and the quotas of denials and releases.
+
+use quorate_core::*;
+
+use crate::fixture::*;
+
+fn once(number: u64, command: ShardCommand, edit: impl FnOnce(&mut RecordOptions)) -> ShardCommand {
+    // All IDs start alike, so records that expire together share a slot of the index.
+    let id = (u128::from(number) << 64).to_le_bytes();
+    let mut options = RecordOptions::new("a");
+    edit(&mut options);
+    let key = IdempotencyKey::new(id, [0; 16], Retention::key_for(Micros(10 * MINUTE)));
+    command.once(key).unwrap().with_record_options(options)
+}
+
+fn request(number: u64, cost: u64, is_retry: bool) -> ShardCommand {
+    once(number, ShardCommand::Check(check(1, cost)), |options| options.skips_denial = !is_retry)
+}
+
+fn send(fixture: &mut Fixture, session: SessionId, sequence: u64, command: ShardCommand) -> CommandResult {
+    let frame = FrameId { session, sequence: Sequence(sequence), lowest_unanswered: Sequence(1) };
+    let group = CommandList::new(Some(frame), vec![(0, command)]);
+    fixture.apply(ShardEntry::batch(ShardVersion::NEWEST, Stamp(fixture.now), [group])).remove(0)
+}
+
+#[test]
+fn resent_frame_gets_its_unrecorded_denial_and_another_frame_is_not_charged_again() {
+    let mut fixture = Fixture::new(WINDOW);
+    let Answer::SessionOpened(session) = fixture.run(ShardCommand::OpenSession).answer else { panic!() };
+    let granted = send(&mut fixture, session, 1, request(1, 10, false));
+    let denied = send(&mut fixture, session, 2, request(2, 1, false));
+    assert_eq!([&granted, &denied].map(|result| decision(result.answer.clone()).allowed), [true, false]);
+    assert_eq!(fixture.shard.idempotency_usage().keys, 1);
+
+    fixture.now = MINUTE;
+    assert_eq!(send(&mut fixture, session, 1, request(1, 10, false)), granted);
+    assert_eq!(send(&mut fixture, session, 2, request(2, 1, false)), denied);
+    assert!(matches!(send(&mut fixture, session, 3, request(1, 10, false)).answer, Answer::Refused(_)));
+    assert_eq!(fixture.run(request(1, 10, false)), granted);
+    assert_eq!(fixture.numbers(1), (10, 10));
+}
+
+#[test]
+fn denials_and_releases_each_stop_at_a_quarter_while_grants_go_on() {
+    let mut fixture = Fixture::new(WINDOW);
+    fixture.run(ShardCommand::Bounds(Bounds { session_bytes: 4_500, ..Bounds::default() }));
+    let refused =
+        (1..50).find(|number| fixture.run(request(*number, 11, true)).answer == invalid(reasons::DENIALS_FULL));
+    assert_eq!((refused, fixture.shard.idempotency_usage().key_bytes), (Some(15), 14 * 70));
+    assert!(!decision(fixture.run(request(15, 11, false)).answer).allowed);
+
+    let refund = ShardCommand::Refund { receipt: Position::default(), at: Stamp(0), charges: [charge(2, 1)].into() };
+    for number in 100..130 {
+        let release = once(number, refund.clone(), |options| options.class = RecordClass::Release);
+        assert_eq!(fixture.run(release).answer, Answer::Undone(0));
+    }
+    assert_eq!(fixture.shard.idempotency_usage().key_bytes, 14 * 70 + 16 * 61);
+    assert!((200..210).all(|number| decision(fixture.run(request(number, 1, true)).answer).allowed));
+
+    fixture.now = 10 * MINUTE;
+    fixture.run(ShardCommand::Tick);
+    assert_eq!(fixture.shard.idempotency_usage(), IdempotencyUsage::default());
+}
+
+#[test]
+fn split_gains_nothing_while_one_key_has_the_records() {
+    let mut shard = Fixture::new(WINDOW).shard;
+    for (keys, gains) in [(1, false), (100, true)] {
+        for number in 0..300 {
+            let command = once(1000 * keys + number, ShardCommand::Check(check(number % keys, 0)), |_| {});
+            shard.apply_command(Term(1), Index(1000 * keys + number), Stamp(0), &command);
+        }
+        assert_eq!(shard.would_gain_from_split(Budget::IdempotencyKeys), gains);
+    }
+}

@@ -1,0 +1,36 @@
+//! Bounds that follow use, and the reserve for operators.
+
+use quorate_core::*;
+
+use crate::fixture::*;
+
+fn resize(fixture: &mut Fixture, generation: u64, bounds: [u64; 4]) -> bool {
+    fixture.run(Resize { generation, bounds }.into()).answer == Answer::Undone(1)
+}
+
+fn bounds(fixture: &Fixture) -> [u64; 4] {
+    Budget::ALL.map(|budget| fixture.shard.budget(budget).bound)
+}
+
+#[test]
+fn neither_a_delayed_resize_nor_a_leaders_bounds_undo_a_resize() {
+    let mut fixture = Fixture::new(WINDOW);
+    assert!(resize(&mut fixture, 0, [1, 2, 3, 4]) && resize(&mut fixture, 1, [5, 6, 7, 8]));
+    assert!(!resize(&mut fixture, 0, [1, 2, 3, 4]));
+    fixture.run(ShardCommand::Bounds(Bounds { sessions: 9, ..Bounds::default() }));
+    fixture.apply(ShardEntry::Split { stamp: Stamp(0), child: ShardId(2), at: 1 << 63 });
+    assert!(!resize(&mut fixture, 2, [1, 2, 3, 4]));
+    assert_eq!((bounds(&fixture), fixture.shard.bounds().sessions), ([5, 6, 7, 8], 9));
+}
+
+#[test]
+fn full_shard_takes_bans_until_its_reserve_is_used_which_no_resize_renews() {
+    let mut fixture = Fixture::new(WINDOW);
+    (1..=3).for_each(|key| drop(fixture.run(ShardCommand::Check(check(key, 1)))));
+    assert!(resize(&mut fixture, 0, [0; 4]));
+    let full = Answer::Refused(Refusal::TableFull);
+    assert_eq!(fixture.run(ShardCommand::Check(check(4, 1))).answer, full);
+    let refused = (0..300).find(|ban| fixture.run(set_override(10 + ban, "limit = 0", None)).answer == full);
+    assert!(resize(&mut fixture, 1, [0; 4]));
+    assert_eq!((refused, bounds(&fixture)), (Some(256), [3, 0, 0, 0]));
+}

@@ -1,0 +1,237 @@
+//! Plans the bounds of all shards' budgets, which share each node's `memory.state_bytes` as one pool.
+//!
+//! ```text
+//!  ├─ held ─────────┼ ⅛ ┼ minimum ┼─ part of the free memory, mostly in proportion to `held` ─┤ bound
+//!  ├─ need ─────────────┤           one owner may hold 8/9 of a bound
+//!  ├─ base ───────────────────────┤ but no more than the current bound
+//! ```
+//!
+//! Each of a shard's nodes offers a bound, and the lowest counts.
+//!
+//! Invariants:
+//! - If the bases on a node fit its pool, so do the bounds, and no bound is cut below its base.
+//! - If they do not, because a node was removed or its memory was lowered, a bound keeps what it holds and a little for
+//!   small owners.
+
+use std::collections::BTreeMap;
+
+use quorate_core::{Budget, NodeId, Resize, ShardId};
+use quorate_proto::v1;
+
+use super::{CrashBackoff, Planner};
+use crate::caps;
+use crate::control::{ControlState, ShardInfo};
+
+/// The bytes of the pool that one key counts. It takes 53, and a snapshot in progress copies the pages that change.
+const KEY_BYTES: u64 = 75;
+/// Sessions keep one of this many parts of a node's memory.
+const SESSION_PARTS: u64 = 8;
+/// A budget's minimum is one of this many parts of its shard's even share.
+const MINIMUM_PARTS: u64 = 32;
+/// The claim of each empty budget on the free memory, in sixteenths of its minimum.
+const EMPTY_WEIGHTS: [u64; 4] = [10, 7, 3, 3];
+
+/// The new bounds of one shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Change {
+    pub(crate) shard: ShardId,
+    pub(crate) current: [u64; 4],
+    pub(crate) resize: Resize,
+}
+
+/// One budget of one shard, in bytes of the pool.
+#[derive(Clone, Copy)]
+struct Demand {
+    /// The part of the bound that is outside the pool: the other side of a split, and the floor of tiny record budgets.
+    exempt: u64,
+    held: u64,
+    need: u64,
+    bound: u64,
+    base: u64,
+    minimum: u64,
+    weight: u64,
+    /// The bytes held beyond the bound.
+    excess: u64,
+}
+
+impl Demand {
+    /// Reads the `status` of a shard whose even share of the memory is `share`.
+    fn new(budget: Budget, status: &v1::BudgetStatus, share: u64) -> Demand {
+        let [held, bound, foreign] = [status.held, status.bound, status.foreign].map(|amount| amount * unit(budget));
+        let floor = record_floor(budget, share);
+        let (exempt, minimum) = (with_margin(foreign) + floor, share / MINIMUM_PARTS);
+        let excess = held.saturating_sub(bound);
+        let (need, bound) = (with_margin(held).saturating_sub(exempt), bound.saturating_sub(exempt));
+        let held = held.saturating_sub(exempt).min(bound);
+        let base = bound.clamp(minimum, need + minimum);
+        let weight = held + minimum * EMPTY_WEIGHTS[budget as usize] / 16;
+        Demand { exempt, held, need, bound, base, minimum, weight, excess }
+    }
+
+    /// Returns whether a change to `target` is worth a log entry, which also pauses the shard's early grants.
+    fn is_worth(&self, target: u64, is_overcommitted: bool) -> bool {
+        let step = KEY_BYTES.max(self.minimum / 16);
+        let headroom = self.bound.saturating_sub(self.need);
+        target > self.bound + step.max(headroom / 2) || (is_overcommitted && target + step < self.bound)
+    }
+}
+
+/// The sums of the demands on one node.
+#[derive(Default)]
+struct Pool {
+    /// The bytes that the plan can divide.
+    bytes: u64,
+    held: u64,
+    bounds: u64,
+    bases: u64,
+    weights: u64,
+}
+
+impl Pool {
+    fn add(&mut self, demand: &Demand) {
+        self.bytes = self.bytes.saturating_sub(demand.excess);
+        self.held += demand.held;
+        self.bounds += demand.bound;
+        self.bases += demand.base;
+        self.weights += demand.weight;
+    }
+
+    fn offer(&self, &Demand { held, base, minimum, weight, .. }: &Demand) -> u64 {
+        if let Some(free) = self.bytes.checked_sub(self.bases) {
+            return base + scale(free, weight, self.weights);
+        }
+        let unused = scale(base - held, self.bytes.saturating_sub(self.held), self.bases - self.held);
+        base.min(held + unused.max(minimum / 2))
+    }
+}
+
+fn scale(amount: u64, part: u64, whole: u64) -> u64 {
+    (u128::from(amount) * u128::from(part) / u128::from(whole.max(1))) as u64
+}
+
+/// Returns the smallest bound under which one owner may hold `held`.
+fn with_margin(held: u64) -> u64 {
+    held + held.div_ceil(8)
+}
+
+fn unit(budget: Budget) -> u64 {
+    if budget == Budget::Keys { KEY_BYTES } else { 1 }
+}
+
+fn pool_bytes(state_bytes: u64) -> u64 {
+    state_bytes - state_bytes / SESSION_PARTS
+}
+
+/// Returns the bytes that a budget of records gets beyond the pool, so that it is usable however small that is.
+fn record_floor(budget: Budget, share: u64) -> u64 {
+    let has_records = matches!(budget, Budget::IdempotencyKeys | Budget::Handles);
+    if has_records { caps::SESSION_MIN_BYTES.saturating_sub(share / SESSION_PARTS) } else { 0 }
+}
+
+/// Returns the part of the ring that `node` holds, including the replicas that are moving.
+fn weight_on(state: &ControlState, node: NodeId) -> u64 {
+    state.shards_of(node).map(ShardInfo::weight).sum()
+}
+
+/// Sets the `ceiling` of the budgets in the status of `node`.
+pub(crate) fn add_ceilings(state: &ControlState, node: NodeId, state_bytes: u64, replicas: &mut [v1::ReplicaStatus]) {
+    let whole = weight_on(state, node);
+    for replica in replicas {
+        let weight = state.shard(ShardId(replica.shard)).map_or(0, ShardInfo::weight);
+        let share = scale(state_bytes, weight, whole.max(weight));
+        let most = pool_bytes(share) - 3 * (share / MINIMUM_PARTS);
+        for (budget, status) in Budget::ALL.into_iter().zip(&mut replica.budgets) {
+            status.ceiling = ((most + record_floor(budget, share)) / unit(budget)).min(budget.cap());
+        }
+    }
+}
+
+/// Returns the changes of bounds that are due. The caller must make all their cuts before any of their increases.
+pub(crate) fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Change> {
+    let backoff = CrashBackoff::default();
+    let planner = Planner::new(state, status, &backoff);
+    let sizes: BTreeMap<NodeId, (u64, u64)> =
+        state.nodes.keys().map(|node| (*node, (planner.state_bytes(*node), weight_on(state, *node)))).collect();
+    let empty =
+        |(node, (bytes, _)): (&NodeId, &(u64, u64))| (*node, Pool { bytes: pool_bytes(*bytes), ..Pool::default() });
+    let mut pools: BTreeMap<NodeId, Pool> = sizes.iter().map(empty).collect();
+    let mut planned = Vec::new();
+    for shard in &state.shards {
+        let shares = shard.holders().filter_map(|node| sizes.get(&node));
+        let share = shares.map(|(bytes, whole)| scale(*bytes, shard.weight(), *whole)).min().unwrap_or_default();
+        let report = planner.budgets_of(shard);
+        let demands =
+            report.map(|report| Budget::ALL.map(|budget| Demand::new(budget, &report.budgets[budget as usize], share)));
+        // Only a leader can change bounds, and the child of a pending split reports none.
+        let can_change = planner.leader(shard.id).is_some() && !state.splits.is_splitting(shard.id);
+        for node in shard.holders() {
+            let pool = pools.entry(node).or_default();
+            let fixed = match &demands {
+                Some(demands) if can_change => {
+                    demands.iter().for_each(|demand| pool.add(demand));
+                    0
+                }
+                Some(demands) if report.is_some_and(|report| report.bounds_generation > 0) => {
+                    demands.iter().map(|demand| demand.bound + demand.excess).sum()
+                }
+                _ => pool_bytes(share),
+            };
+            pool.bytes = pool.bytes.saturating_sub(fixed);
+        }
+        if can_change && let Some((report, demands)) = report.zip(demands) {
+            planned.push((shard, report, demands));
+        }
+    }
+    let (mut changes, mut is_due) = (Vec::new(), false);
+    for (shard, report, demands) in planned {
+        let own_pools = || shard.holders().map(|node| &pools[&node]);
+        let is_overcommitted = own_pools().any(|pool| pool.bounds > pool.bytes);
+        let bounds = Budget::ALL.map(|budget| {
+            let demand = &demands[budget as usize];
+            let offer = own_pools().map(|pool| pool.offer(demand)).min().unwrap_or(demand.bound);
+            let bytes = (demand.exempt + offer).min(budget.cap() * unit(budget));
+            let target = bytes.saturating_sub(demand.exempt);
+            // Only a bound at the cap leads to a split.
+            let reaches_cap = target < offer && demand.bound < target && 2 * demand.need > target;
+            is_due |= reaches_cap || demand.is_worth(target, is_overcommitted);
+            bytes / unit(budget)
+        });
+        let (current, generation) = (std::array::from_fn(|at| report.budgets[at].bound), report.bounds_generation);
+        is_due |= generation == 0;
+        if generation == 0 || bounds != current {
+            changes.push(Change { shard: shard.id, current, resize: Resize { generation, bounds } });
+        }
+    }
+    if is_due { changes } else { Vec::new() }
+}
+
+impl Planner<'_> {
+    /// Returns the memory of `node`. One that is down is taken to be as small as the smallest.
+    fn state_bytes(&self, node: NodeId) -> u64 {
+        let reported = |status: &&v1::NodeStatus| (status.state_bytes > 0).then_some(status.state_bytes);
+        self.nodes.get(&node).and_then(reported).or_else(|| self.nodes.values().filter_map(reported).min()).unwrap_or(0)
+    }
+
+    /// Returns the most recent report on the budgets of `shard`.
+    fn budgets_of(&self, shard: &ShardInfo) -> Option<&v1::ReplicaStatus> {
+        let reports = shard.holders().filter_map(|node| self.replica(shard.id, node));
+        reports.filter(|report| report.budgets.len() == Budget::ALL.len()).max_by_key(|report| report.applied_index)
+    }
+
+    /// Returns whether `node` would need at most `percent` of its pool with a replica of `shard`, or `None` if the shard
+    /// has no pool.
+    pub(super) fn fits_pool(&self, shard: &ShardInfo, node: NodeId, percent: u64) -> Option<bool> {
+        self.budgets_of(shard)?;
+        let state_bytes = self.state_bytes(node);
+        let whole = weight_on(self.state, node) + shard.weight();
+        let mut need = 0;
+        for shard in self.state.shards_of(node).filter(|other| other.id != shard.id).chain([shard]) {
+            let share = scale(state_bytes, shard.weight(), whole);
+            let budgets =
+                self.budgets_of(shard).into_iter().flat_map(|report| Budget::ALL.into_iter().zip(&report.budgets));
+            let demands = budgets.map(|(budget, status)| Demand::new(budget, status, share));
+            need += demands.map(|demand| demand.need.min(demand.bound) + demand.excess).sum::<u64>();
+        }
+        Some(need <= scale(pool_bytes(state_bytes), percent, 100))
+    }
+}
