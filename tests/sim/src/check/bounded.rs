@@ -5,6 +5,8 @@
 //! - A new snapshot is taken before the log grows much larger than that snapshot would be.
 //! - A shard never grows past its bounds, however many keys the clients use. While it has free capacity, it neither
 //!   rejects nor evicts a key. The foreign keys of a split take capacity until the sweep drops them.
+//! - A resize cuts no bound below its use. Only operators use the reserve beyond the bounds, and denials keep to their
+//!   quota.
 //! - No batch is longer than the shard's queue, because a batch consists of the commands that were waiting at one
 //!   moment. Early grants and the leader's ticks do not count, because they do not wait in it.
 
@@ -63,7 +65,7 @@ const ENTRY_OVERHEAD_BYTES: u64 = 1 << 10;
 const KEY_BYTES: u64 = 64;
 const SESSION_BYTES: u64 = 1 << 10;
 /// The snapshot bytes per percent in use of the smallest budgets for idempotency keys and handles, and of the budget
-/// for logs in a flood. No run uses a whole percent of the default budgets.
+/// for logs in a flood. No run uses a whole percent of the default budgets. From version 5 on, replicas report bytes.
 const RECORD_BYTES_PER_PERCENT: u64 = 2 * SESSION_MIN_BYTES / 100;
 const LOG_BYTES_PER_PERCENT: u64 = TABLE_KEYS * MEMORY_BYTES_PER_KEY / 4 / 100;
 /// An upper bound on the unapplied entries of a replica that is keeping up.
@@ -85,10 +87,14 @@ impl GrowthCheck {
         let (snapshot, size) = (replica.snapshot_index, replica.log_bytes + ENTRY_OVERHEAD_BYTES * entries);
         let least = self.since.filter(|(before, _)| *before == snapshot).map_or(size, |(_, least)| least.min(size));
         self.since = Some((snapshot, least));
-        let state_bytes = KEY_BYTES * replica.keys
-            + SESSION_BYTES * replica.sessions
-            + RECORD_BYTES_PER_PERCENT * u64::from(replica.idempotency_percent)
-            + LOG_BYTES_PER_PERCENT * u64::from(replica.sliding_logs_percent);
+        let logs_and_records: u64 = match &replica.budgets[..] {
+            [_keys, in_bytes @ ..] => in_bytes.iter().map(|budget| budget.held).sum(),
+            [] => {
+                RECORD_BYTES_PER_PERCENT * u64::from(replica.idempotency_percent)
+                    + LOG_BYTES_PER_PERCENT * u64::from(replica.sliding_logs_percent)
+            }
+        };
+        let state_bytes = KEY_BYTES * replica.keys + SESSION_BYTES * replica.sessions + logs_and_records;
         let is_too_large = size - least > LOG_SLACK_BYTES + state_bytes;
         // A snapshot can cover only committed entries, so the deadline does not run while many entries are unapplied.
         if is_too_large && replica.last_index > replica.applied_index + MAX_UNAPPLIED {

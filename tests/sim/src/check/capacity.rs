@@ -4,7 +4,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    AlgorithmDef, Answer, Applied, Budget, Owner, PolicyDef, PolicyId, Shard, ShardCommand, ShardVersion,
+    AlgorithmDef, Answer, Applied, Budget, BudgetStatus, Idempotent, Owner, PolicyDef, PolicyId, Position, Retention,
+    Shard, ShardCommand, ShardVersion, caps,
 };
 
 use super::whole::Full;
@@ -15,34 +16,85 @@ use super::{CheckResult, Entry, named_keys};
 const SLACK_BYTES: u64 = 1 << 10;
 /// The most that an owner may hold, as a multiple of what stays free.
 const HELD_PER_FREE: u64 = 8;
+/// The reserve of a resized shard beyond the bound of each budget.
+const RESERVE: [u64; 4] = [256, 128 << 10, 0, 0];
+/// A lower bound on the bytes of a stored denial.
+const DENIAL_BYTES: u64 = 80;
 
-/// Checks that one shard's usage stays within its bounds. A split or a move can lower a bound below the usage, which
-/// may then stay, but must not grow.
+/// Returns whether `command` is an operator's, which may use all that is free and the reserve.
+fn takes_free_space(command: &ShardCommand) -> bool {
+    matches!(
+        command.unwrapped(),
+        ShardCommand::Reset { .. }
+            | ShardCommand::ResetAndCount { .. }
+            | ShardCommand::SetOverride { .. }
+            | ShardCommand::Assign(_)
+    )
+}
+
+fn slack(budget: Budget) -> u64 {
+    if budget == Budget::Keys { 0 } else { SLACK_BYTES }
+}
+
+/// Returns the quota for denials of the only owner under `bound`: a quarter of what it may hold.
+fn denial_quota(bound: u64) -> u64 {
+    bound * HELD_PER_FREE / (HELD_PER_FREE + 1) / 4
+}
+
+/// Checks that one shard's usage stays within its bounds. Until its first resize, a split or a move can lower a bound
+/// below the usage, which may then stay, but must not grow. The same holds for what operators put in the reserve.
 #[derive(Debug, Default)]
 pub struct BoundsCheck {
-    /// The keys, log bytes and record bytes that the shard may keep whatever its bounds.
-    kept: [u64; 3],
+    /// For each budget, the amount that the shard may keep whatever its bound, and the last bound.
+    last: [(u64, u64); 4],
 }
 
 impl BoundsCheck {
-    /// Checks the shard after its next entry.
-    pub fn poll(&mut self, shard: &Shard) -> CheckResult {
-        let (usage, records, bounds) = (shard.usage(), shard.idempotency_usage(), shard.bounds());
-        let budgets = [
-            (usage.keys + usage.resets, bounds.keys, 0),
-            (usage.log_bytes, bounds.log_bytes, SLACK_BYTES),
-            (records.key_bytes.max(records.handle_bytes), bounds.session_bytes, SLACK_BYTES),
-        ];
+    /// Checks the shard after its next entry, which had these `commands`.
+    pub fn poll(&mut self, shard: &Shard, commands: &[&ShardCommand]) -> CheckResult {
+        let (usage, bounds, is_resized) = (shard.usage(), shard.bounds(), shard.bounds_generation() > 0);
+        let has_reserve = is_resized && commands.iter().copied().any(takes_free_space);
         let mut is_within = usage.sessions <= bounds.sessions && usage.session_bytes <= bounds.session_bytes;
-        for (kept, (used, bound, slack)) in self.kept.iter_mut().zip(budgets) {
-            let most = bound.max(*kept);
-            is_within &= used <= most + slack;
-            *kept = used.min(most);
+        for (budget, (kept, last_bound)) in Budget::ALL.into_iter().zip(&mut self.last) {
+            let BudgetStatus { held, bound, .. } = shard.budget(budget);
+            if is_resized && bound < *last_bound {
+                *kept = 0;
+            }
+            let reserve = if has_reserve { RESERVE[budget as usize] } else { 0 };
+            let most = (bound + reserve).max(*kept);
+            is_within &= held <= most + slack(budget);
+            (*kept, *last_bound) = (held.min(most), bound);
         }
         if is_within {
-            Ok(())
-        } else {
-            Err(format!("the shard's usage {usage:?}, {records:?} exceeds its bounds {bounds:?}"))
+            return Ok(());
+        }
+        let budgets = Budget::ALL.map(|budget| shard.budget(budget));
+        Err(format!("the shard's usage {usage:?} exceeds its bounds {bounds:?}, {budgets:?}"))
+    }
+}
+
+/// Checks that the stored denials of request IDs on one shard stay within their quota.
+#[derive(Debug, Default)]
+pub struct DenialQuota {
+    /// The time until which each is stored.
+    expiries: Vec<i64>,
+}
+
+impl DenialQuota {
+    /// Counts the denial of `command`, in an entry that took the shard from `before` to `after`.
+    pub fn add(&mut self, command: &Idempotent, before: &Room, after: &Shard) -> CheckResult {
+        let (retention, now) = (command.key().retention, after.stamp().0);
+        if !matches!(retention, Retention::KeyFor { .. }) || command.options().is_some_and(|it| it.skips_denial) {
+            return Ok(());
+        }
+        self.expiries.retain(|until| now < *until);
+        self.expiries.extend(retention.ttl().map(|ttl| now + ttl.0));
+        let bound = before.totals[&Budget::IdempotencyKeys].1.max(after.budget(Budget::IdempotencyKeys).bound);
+        match self.expiries.len() as u64 {
+            count if count * DENIAL_BYTES > denial_quota(bound) => {
+                Err(format!("{count} denials are stored under a bound of {bound} bytes"))
+            }
+            _ => Ok(()),
         }
     }
 }
@@ -57,6 +109,7 @@ pub fn is_nearly_full(shard: &Shard) -> bool {
 /// The use of a shard's budgets at one moment.
 pub struct Room {
     has_shares: bool,
+    has_reserve: bool,
     /// The use by all owners, and the bound, of each budget.
     totals: BTreeMap<Budget, (u64, u64)>,
     held: BTreeMap<(Budget, Owner), u64>,
@@ -68,23 +121,21 @@ pub struct Room {
 impl Room {
     /// Reads the usage of `shard`.
     pub fn of(shard: &Shard) -> Room {
-        let (usage, records, bounds) = (shard.usage(), shard.idempotency_usage(), shard.bounds());
-        let totals = [
-            (Budget::Keys, (usage.keys + usage.resets, bounds.keys)),
-            (Budget::LogBytes, (usage.log_bytes, bounds.log_bytes)),
-            (Budget::IdempotencyKeys, (records.key_bytes, bounds.session_bytes)),
-            (Budget::Handles, (records.handle_bytes, bounds.session_bytes)),
-        ];
+        let totals = Budget::ALL.map(|budget| {
+            let BudgetStatus { held, bound, .. } = shard.budget(budget);
+            (budget, (held, bound))
+        });
         let has_log = |policy: &PolicyDef| {
             matches!(policy.algorithm, AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. })
         };
         let without_log = shard.policy_defs().iter().filter(|policy| !has_log(policy));
         Room {
             has_shares: shard.version() >= ShardVersion::SHARES,
+            has_reserve: shard.bounds_generation() > 0,
             totals: totals.into(),
             held: shard.memory_shares().into_iter().map(|share| ((share.budget, share.owner), share.held)).collect(),
             without_log: without_log.map(|policy| policy.id).collect(),
-            evicted: usage.evicted,
+            evicted: shard.usage().evicted,
         }
     }
 
@@ -126,37 +177,65 @@ impl Room {
     }
 }
 
-/// Checks an entry that took a shard from `before` to `after`, gave the answers `applied`, and found `full` what it
-/// refused.
-pub fn check_entry(before: &Room, after: &Room, entry: &Entry, applied: &Applied, full: &[Full]) -> CheckResult {
-    if (full.contains(&Full::Table) || after.evicted > before.evicted) && before.fits(entry) {
+/// Checks that a command that found its memory `full` may have done so, in an entry of `count` commands.
+fn check_refusal(before: &Room, after: &Room, command: &ShardCommand, full: Full, count: u64) -> CheckResult {
+    // The highest use and the lowest bound within the entry.
+    let worst = |budget| {
+        let (used, bound) = before.totals[&budget];
+        let per_command = if budget == Budget::Keys { caps::LIMITS_PER_CHECK as u64 } else { SLACK_BYTES };
+        (used + count * per_command, bound.min(after.totals[&budget].1))
+    };
+    let is_within_share = |(used, bound): (u64, u64)| {
+        if before.has_shares { used <= HELD_PER_FREE * bound.saturating_sub(used) } else { used <= bound }
+    };
+    let is_within_reserve = |budget| matches!(worst(budget), (used, bound) if used < bound + RESERVE[budget as usize]);
+    let is_within_quota = |budget| matches!(worst(budget), (used, bound) if used < denial_quota(bound));
+    let had_memory = match full {
+        Full::Table => {
+            before.has_reserve
+                && takes_free_space(command)
+                && is_within_reserve(Budget::Keys)
+                && is_within_reserve(Budget::LogBytes)
+        }
+        Full::IdempotencyKeys => is_within_share(worst(Budget::IdempotencyKeys)),
+        Full::Handles => is_within_share(worst(Budget::Handles)),
+        Full::Denials => is_within_quota(Budget::IdempotencyKeys) && is_within_quota(Budget::Handles),
+    };
+    if had_memory {
+        return Err(format!("{command:?} found {full:?} full, although the budgets were at {:?}", before.totals));
+    }
+    Ok(())
+}
+
+/// Checks an entry that took a shard from `before` to `after`, and gave the answers `applied` with these `refusals`.
+pub fn check_entry(
+    before: &Room,
+    after: &Room,
+    entry: &Entry,
+    applied: &Applied,
+    refusals: &[(Position, Full)],
+) -> CheckResult {
+    let is_table_full = refusals.iter().any(|(_, full)| *full == Full::Table);
+    if (is_table_full || after.evicted > before.evicted) && before.fits(entry) {
         return Err("a key was rejected or evicted although the table had capacity for the whole batch".to_owned());
     }
     let commands = entry.commands();
-    for (pool, budget) in [(Full::IdempotencyKeys, Budget::IdempotencyKeys), (Full::Handles, Budget::Handles)] {
-        let (used, _) = before.totals[&budget];
-        if full.contains(&pool) && before.allows(budget, used, commands.len() as u64 * SLACK_BYTES) {
-            return Err(format!("a command was refused although the budget {budget:?} had only {used} bytes in use"));
-        }
+    for (at, full) in refusals {
+        check_refusal(before, after, commands[at.place as usize], *full, commands.len() as u64)?;
     }
-    let takes_free_space = |command: &&ShardCommand| {
-        matches!(
-            command,
-            ShardCommand::Reset { .. } | ShardCommand::ResetAndCount { .. } | ShardCommand::SetOverride { .. }
-        )
-    };
     let is_degraded =
         applied.groups.iter().flatten().any(|it| matches!(&it.answer, Answer::Decision(it) if it.degraded));
-    if !before.has_shares || is_degraded || commands.iter().any(takes_free_space) {
+    if !before.has_shares || is_degraded || commands.iter().copied().any(takes_free_space) {
         return Ok(());
     }
     let policies: BTreeSet<PolicyId> = commands.iter().flat_map(|it| named_keys(it)).map(|key| key.0).collect();
     for ((budget, owner), held) in &after.held {
         let (used, bound) = after.totals[budget];
+        // An owner may have grown just before a resize in the same entry.
+        let bound = if after.has_reserve { bound.max(before.totals[budget].1) } else { bound };
         // If several policies grew, each may have seen the space that the others took after it.
         let is_alone = matches!(owner, Owner::Policy(policy) if policies.iter().eq([policy]));
-        let slack = if *budget == Budget::Keys { 0 } else { SLACK_BYTES };
-        let free = (bound + slack).saturating_sub(if is_alone { used } else { *held });
+        let free = (bound + slack(*budget)).saturating_sub(if is_alone { used } else { *held });
         if *held > before.held_by(*budget, owner.clone()) && *held > HELD_PER_FREE * free {
             return Err(format!(
                 "{owner:?} grew to {held} of the budget {budget:?}, of which {used} of {bound} is in use"
@@ -197,19 +276,19 @@ mod tests {
 
     #[test]
     fn shard_over_its_bounds_is_a_violation() {
-        assert_eq!(BoundsCheck::default().poll(&filled(2)), Ok(()));
-        assert!(BoundsCheck::default().poll(&filled(1)).unwrap_err().contains("keys: 2"));
+        assert_eq!(BoundsCheck::default().poll(&filled(2), &[]), Ok(()));
+        assert!(BoundsCheck::default().poll(&filled(1), &[]).unwrap_err().contains("keys: 2"));
     }
 
     #[test]
     fn shard_over_a_lowered_bound_may_keep_its_keys_but_not_grow() {
         let mut bounds = BoundsCheck::default();
-        assert_eq!([bounds.poll(&filled(2)), bounds.poll(&filled(1))], [Ok(()), Ok(())]);
+        assert_eq!([bounds.poll(&filled(2), &[]), bounds.poll(&filled(1), &[])], [Ok(()), Ok(())]);
         let (mut grown, lower) = (filled(3), ShardCommand::Bounds(Bounds { keys: 1, ..Bounds::default() }));
         for (index, command) in (5..).zip([check(1, 3), lower]) {
             grown.apply_command(Term(1), Index(index), Stamp(1), &command);
         }
-        assert!(bounds.poll(&grown).unwrap_err().contains("keys: 3"));
+        assert!(bounds.poll(&grown, &[]).unwrap_err().contains("keys: 3"));
     }
 
     fn entry(commands: &[ShardCommand]) -> Entry {

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::{DecidedBy, ErrorKind};
-use quorate_core::{GroupId, PolicyDefs, Receipt, ShardEntry, ShardId};
+use quorate_core::{GroupId, PolicyDefs, Receipt, ShardCommand, ShardEntry, ShardId};
 use quorate_node::log::EntryKind;
 
 use super::cluster_view::Committed;
@@ -20,7 +20,7 @@ use crate::common::coverage::{Coverage, Fault};
 use crate::common::layout::SHARDS;
 use crate::common::trace::Trace;
 use crate::environment::tap::Messages;
-use crate::workload::history::{Op, Outcome};
+use crate::workload::history::{Call, Op, Outcome};
 use crate::workload::mix::OptionMix;
 
 /// Runs all end-of-run checkers and records their violations in `trace`. Also counts the rare events that only the logs
@@ -71,10 +71,16 @@ pub fn run(
     coverage.add(Fault::CorrectionDivided, replays.values().map(|replay| replay.divided).sum());
     coverage.add(Fault::PolicyAmended, replays.values().map(|replay| replay.amended).sum());
     let unlogged = ops.iter().filter(|op| match &op.outcome {
-        Outcome::Decided(verdict) => !verdict.allowed && !verdict.remembered && !verdict.receipt.is_logged(),
+        Outcome::Decided(verdict) => {
+            !verdict.allowed && !verdict.remembered && !verdict.receipt.is_logged() && !matches!(op.call, Call::Peek(_))
+        }
         _ => false,
     });
     coverage.add(Fault::DenialUnlogged, unlogged.count() as u64);
+    coverage.add(Fault::PeekUnlogged, replays.values().map(|replay| replay.unlogged_peeks.len() as u64).sum());
+    let operations = replays.values().flat_map(|replay| replay.operations.values());
+    coverage
+        .add(Fault::BoundsResized, operations.filter(|it| matches!(it, ShardCommand::Resize { .. })).count() as u64);
     let is_by = |who: DecidedBy| move |op: &&Op| matches!(op.outcome, Outcome::Fallback(by, _) if by == who);
     coverage.add(Fault::FailedOpen, ops.iter().filter(is_by(DecidedBy::FailOpen)).count() as u64);
     coverage.add(Fault::LocalShareUsed, ops.iter().filter(is_by(DecidedBy::Local)).count() as u64);
@@ -94,11 +100,12 @@ pub fn run(
     report("escrow", forfeits::check_unused_keys(history));
     report("corrected", floods::check_corrections(&logs, &wholes, &seen.flood));
     if mix.floods {
-        report("bounded", floods::check_others_are_served(&logs, &wholes, &key_space, coverage));
+        report("bounded", floods::check_others_are_served(&logs, &wholes, &key_space, seen.first_removal_at, coverage));
     }
     report("alone", alone::check(history));
     let once = Once::new(&seen.idempotent, &replays, &key_space);
     report("never twice", once.check_answers(coverage));
+    report("never twice", once.check_expiring_ids(coverage));
     match never_over::check(ops, &replays, &wholes, &key_space) {
         Ok(results) => {
             report("never twice", never_twice::check(ops, &replays, &results.charged, &key_space));

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 
 use quorate_core::{Position, Retention, ShardCommand, ShardId};
 
-use super::whole::{Full, Whole};
+use super::whole::{Cut, Full, Whole};
 use super::{CheckResult, KeySpace, Logs, named_keys};
 use crate::common::coverage::{Coverage, Fault};
 use crate::workload::flood::HandleFlood;
@@ -47,22 +47,31 @@ pub fn check_corrections(logs: &Logs, wholes: &BTreeMap<ShardId, Whole>, flood: 
     Ok(())
 }
 
-/// Checks that a full table refused only the checks that flood it, and so neither another policy nor a ban. A
-/// cut of the capacity is an exception: the flood keeps what it holds, which may leave nothing.
+/// Checks that a full table refused only the checks that flood it, and so neither another policy nor a ban.
+///
+/// The flood keeps what it holds, so two cuts of the capacity may leave nothing: one below cluster version 5, and one
+/// that follows the removal of a node. [`capacity`](super::capacity) checks that a ban then still has its reserve.
 pub fn check_others_are_served(
     logs: &Logs,
     wholes: &BTreeMap<ShardId, Whole>,
     key_space: &KeySpace,
+    first_removal_at: Option<i64>,
     coverage: &Coverage,
 ) -> CheckResult {
     for refused in refused(logs, wholes) {
         let policy = named_keys(refused.command).first().and_then(|(policy, _)| key_space.policies.get(*policy));
+        let may_be_crowded_out = match wholes[&refused.at.0].shrunk.get(&refused.at.1.index.0) {
+            Some(Cut::Fixed) => true,
+            Some(Cut::Resized(at)) => first_removal_at.is_some_and(|removal| removal <= *at),
+            None => false,
+        };
         coverage.count(match (refused.full, policy.map(|policy| policy.name.as_str())) {
             (Full::IdempotencyKeys, _) => Fault::IdempotencyKeysFull,
             (Full::Handles, _) => Fault::HandlesFull,
+            (Full::Denials, _) => Fault::DenialsFull,
             (Full::Table, Some(name)) if name == FLOODING[0] => Fault::FloodRefusedKeys,
             (Full::Table, Some(name)) if name == FLOODING[1] => Fault::FloodRefusedLogBytes,
-            (Full::Table, _) if wholes[&refused.at.0].shrunk.contains(&refused.at.1.index.0) => continue,
+            (Full::Table, _) if may_be_crowded_out => continue,
             (Full::Table, name) => return Err(format!("the flood left no memory for policy {name:?}: {refused:?}")),
         });
     }

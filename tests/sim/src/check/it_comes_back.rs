@@ -49,9 +49,15 @@ impl PolicyLagCheck {
 
 /// Describes how the cluster differs from its converged state, or returns `None` if it has converged. Converged means
 /// that every node is a full member, no shard is moving, all replicas have applied the same log and the newest
-/// policies, every shard is at the cluster version and has closed its escrow, and leaderships are balanced. The
+/// policies, every shard is at the cluster version and has closed its escrow, and leaderships are balanced. Simulated
+/// nodes report no load, so without `spread_leaders`, one node leads all shards if every node holds them all. The
 /// nodes on the machines in `backing_off` may still lead too few shards.
-pub fn unconverged(seen: &Observations, state: &ControlState, backing_off: &[MachineId]) -> Option<String> {
+pub fn unconverged(
+    seen: &Observations,
+    state: &ControlState,
+    spread_leaders: bool,
+    backing_off: &[MachineId],
+) -> Option<String> {
     if let Some(node) = state.nodes.values().find(|node| node.standing != MembershipState::Member) {
         return Some(format!("{} is still {:?}", node.id, node.standing));
     }
@@ -96,6 +102,12 @@ pub fn unconverged(seen: &Observations, state: &ControlState, backing_off: &[Mac
     }
     let machine = |node: &NodeId| machine_of(&state.nodes.get(node)?.address);
     let is_due = |(node, _): &(&NodeId, &u128)| machine(node).is_none_or(|machine| !backing_off.contains(&machine));
+    if !spread_leaders && wanted == state.nodes.len() {
+        let most = leads.values().max()?;
+        let is_together = leads.values().sum::<u128>() == *most && !leads.contains_key(&NodeId(0));
+        let must_wait = !leads.iter().filter(is_due).any(|(_, led)| led == most);
+        return (!is_together && !must_wait).then(|| format!("the leaderships are not on one node: {leads:?}"));
+    }
     let (most, fewest) = (leads.values().max()?, leads.iter().filter(is_due).map(|(_, count)| count).min()?);
     // Only equally wide shards are passed along a chain of nodes, so a mix of widths may stay less even.
     let (narrowest, widest) = (state.shards.iter().map(width).min()?, state.shards.iter().map(width).max()?);

@@ -17,7 +17,7 @@ use super::capacity::Room;
 use super::{CheckResult, Entry, named_keys};
 
 /// The largest bound on keys at which a shard's losses are traced.
-const MAX_TRACED_KEYS: u64 = 100;
+const MAX_TRACED_KEYS: u64 = 160;
 
 type KeyId = (PolicyId, Fingerprint);
 

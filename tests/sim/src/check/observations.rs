@@ -111,6 +111,8 @@ pub struct Observations {
     pub latest_backup: Option<Backup>,
     /// Set if the cluster was restored from a backup.
     pub origin: Option<Origin>,
+    /// The simulated time at which the operator first began to remove a node.
+    pub first_removal_at: Option<i64>,
     /// The progress of the flood of reservations.
     pub flood: HandleFlood,
     /// The overrides that a node reported as set.
@@ -126,13 +128,14 @@ pub struct Observations {
 impl Observations {
     /// Forgets what a cluster that is restored from `backup` does not inherit.
     pub fn rewind(&mut self, backup: &Backup, mut committed: Committed, is_rewritten: bool) {
-        let Observations { mut logs, mut idempotent, disturbed, flood, .. } = std::mem::take(self);
+        let Observations { mut logs, mut idempotent, disturbed, flood, first_removal_at, .. } = std::mem::take(self);
         let last_indexes = backup.last_indexes.clone();
         let is_kept = |group: GroupId, index: u64| last_indexes.get(&group).is_some_and(|last| index <= *last);
         logs.iter_mut().for_each(|(group, log)| log.retain(|index, _| is_kept(*group, *index)));
         committed.retain(|(shard, _), logged| is_kept((*shard).into(), logged.index.0));
         idempotent.rewind(backup.requested_at);
         let origin = Some(Origin { last_indexes, committed, is_rewritten });
-        *self = Observations { logs, idempotent, disturbed, flood, origin, ..Observations::default() };
+        *self =
+            Observations { logs, idempotent, disturbed, flood, first_removal_at, origin, ..Observations::default() };
     }
 }

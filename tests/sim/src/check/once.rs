@@ -1,5 +1,8 @@
-//! The part of checker `never twice` for idempotency keys and handles. Every repeat of a key gets the same answer and
-//! is charged once, no other request succeeds with that key, and a handle works once, before it expires.
+//! The part of checker `never twice` for idempotency keys, request IDs and handles. Every repeat gets the same answer
+//! and is charged once, no other request succeeds with that key, and a handle works once, before it expires.
+//!
+//! Only the denial of a request ID on one shard, without `retry`, may be followed by another answer. So no charge stands
+//! once a retry was denied, however late the first attempt arrives.
 //!
 //! A denial across shards is the same only in its verdict: it lists the shards that answered in time. A key counts as
 //! new after its lifetime, which only a jump of the clocks reaches within a run. A restored cluster gives the same
@@ -12,11 +15,14 @@ use quorate_proto::{trailers, v1};
 use tonic::Code;
 
 use super::never_over::ModelResults;
+use super::permits::AHEAD_US;
 use super::replay::Replay;
 use super::{CheckResult, KeySpace};
 use crate::common::coverage::{Coverage, Fault};
-use crate::workload::idempotent::{Attempt, Call, Grant, IdempotentCalls, Method, Reply, Request};
+use crate::environment::clock::EPOCH;
+use crate::workload::idempotent::{Attempt, Call, Grant, IdempotentCalls, Identity, Method, Reply, Request};
 use crate::workload::policies::TAGS;
+use crate::workload::requests::SHORT_TTL_US;
 
 /// The time for which a key must be remembered, less a minute for its claim, which precedes its first execution.
 const KEY_LIFETIME_US: i64 = 9 * 60 * 1_000_000;
@@ -40,6 +46,8 @@ pub struct Once<'a> {
     executed: HashMap<Fingerprint, Vec<(Place, i64)>>,
     /// The corrections, by the place of the charge. [`never_twice`](super::never_twice) checks that it has only one.
     corrections: HashMap<Place, Correction>,
+    /// The places of the denials that left no record.
+    unstored: HashSet<Place>,
     /// The latest time of any shard.
     end: i64,
 }
@@ -58,6 +66,10 @@ fn expiries(grant: &Grant, method: Method) -> BTreeMap<Place, i64> {
     grant.decision.limits.iter().map(|limit| (place(limit.receipt), expiry(limit.receipt))).collect()
 }
 
+fn has_short_ttl(attempt: &Attempt) -> bool {
+    attempt.request_id().is_some_and(|id| id.ttl_us == Some(SHORT_TTL_US))
+}
+
 fn is_success(reply: &&Reply) -> bool {
     !matches!(reply, Reply::Failed { .. })
 }
@@ -67,12 +79,13 @@ impl<'a> Once<'a> {
     pub fn new(calls: &'a IdempotentCalls, replays: &BTreeMap<ShardId, Replay>, key_space: &'a KeySpace) -> Self {
         let mut attempts = vec![Vec::new(); calls.requests.len()];
         calls.attempts.iter().for_each(|attempt| attempts[attempt.request].push(attempt));
-        let (executed, corrections) = Default::default();
-        let mut once = Once { calls, key_space, attempts, executed, corrections, end: 0 };
+        let (executed, corrections, unstored) = Default::default();
+        let mut once = Once { calls, key_space, attempts, executed, corrections, unstored, end: 0 };
         for (shard, replay) in replays {
             once.end = once.end.max(replay.time_after(u64::MAX));
-            for position in replay.wrapped.iter().filter(|position| replay.is_own(**position)) {
-                let (at, command) = &replay.executed[position];
+            once.unstored.extend(replay.unstored.iter().map(|position| (*shard, *position)));
+            // Plain commands count too, because a client could send or refund a request in a frame without its ID.
+            for (position, (at, command)) in replay.executed.iter().filter(|(position, _)| replay.is_own(**position)) {
                 let mut execute = |key| once.executed.entry(key).or_default().push(((*shard, *position), *at));
                 match (command, replay.operations.get(position)) {
                     (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }, _) if !check.peek => {
@@ -102,30 +115,97 @@ impl<'a> Once<'a> {
 
     /// Returns the requests whose keys cannot have expired, with their indexes.
     pub(super) fn requests(&self) -> impl Iterator<Item = (usize, &'a Request)> {
-        self.calls.requests.iter().enumerate().filter(|(_, request)| {
-            request.tags().flat_map(|tag| self.executions(tag)).all(|(_, at)| self.end - at < KEY_LIFETIME_US)
+        self.calls.requests.iter().enumerate().filter(|(number, request)| {
+            !self.may_have_expired(*number)
+                && request.tags().flat_map(|tag| self.executions(tag)).all(|(_, at)| self.end - at < KEY_LIFETIME_US)
         })
+    }
+
+    /// Returns whether an attempt may have arrived after the short time for which another had its answer stored.
+    fn may_have_expired(&self, request: usize) -> bool {
+        let executions = self.calls.requests[request].tags().flat_map(|tag| self.executions(tag));
+        let mut times: Vec<i64> = executions.map(|(_, at)| *at).collect();
+        let Some(first) = times.iter().min().copied() else { return false };
+        let answered = self.sends(request).filter(|attempt| attempt.reply.is_some());
+        times.extend(answered.map(|attempt| EPOCH + attempt.ended_at + AHEAD_US));
+        self.sends(request).any(|attempt| has_short_ttl(attempt) && !attempt.is_replayed)
+            && times.iter().any(|at| at - first >= SHORT_TTL_US as i64)
+    }
+
+    /// Checks that an expiring request ID gets no other answer within the time that the stored one asked for.
+    pub fn check_expiring_ids(&self, coverage: &Coverage) -> CheckResult {
+        let requests = self.calls.requests.iter().enumerate();
+        for (number, request) in requests.filter(|(_, request)| request.identity == Identity::ExpiringId) {
+            let mut lifetimes: BTreeMap<(i64, Place), i64> = BTreeMap::new();
+            for attempt in self.sends(number).filter(|attempt| attempt.has_stored_answer()) {
+                let receipt = match &attempt.reply {
+                    Some(Reply::Decided(decision, _)) => decision.receipt,
+                    Some(Reply::Adjusted(adjusted)) => adjusted.receipt,
+                    _ => continue,
+                };
+                let stored = (receipt.unwrap_or_default().stamp_us, place(receipt));
+                let lifetime = lifetimes.entry(stored).or_insert(SHORT_TTL_US as i64);
+                if !attempt.is_replayed && !has_short_ttl(attempt) {
+                    *lifetime = KEY_LIFETIME_US;
+                }
+            }
+            for ((first, lifetime), next) in lifetimes.iter().zip(lifetimes.keys().skip(1)) {
+                coverage.count(Fault::RequestExpired);
+                if next.0 - first.0 < *lifetime {
+                    return Err(format!("{request:?} was answered at {first:?}, and anew at {next:?}"));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the time from which a caller knew that the request's answer was stored, or `i64::MAX`.
+    fn stored_at(&self, request: usize) -> i64 {
+        let answered = self.sends(request).filter(|attempt| attempt.has_stored_answer());
+        answered.map(|attempt| attempt.ended_at).min().unwrap_or(i64::MAX)
+    }
+
+    /// Returns the attempts to send the request, without the unstored denials that may precede its stored answer.
+    pub(super) fn binding_sends(&self, request: usize) -> impl Iterator<Item = &'a Attempt> {
+        let stored_at = self.stored_at(request);
+        self.sends(request).filter(move |attempt| !attempt.is_unstored_denial() || attempt.started_at > stored_at)
+    }
+
+    /// Counts what followed the denials of a request ID.
+    fn count_denials(&self, request: usize, coverage: &Coverage) {
+        let has_verdict =
+            |attempt: &Attempt, allowed| matches!(&attempt.reply, Some(Reply::Decided(it, _)) if it.allowed == allowed);
+        if self.sends(request).any(|attempt| has_verdict(attempt, true)) {
+            coverage.add(Fault::DenialDecidedAnew, self.sends(request).any(Attempt::is_unstored_denial).into());
+        } else {
+            let is_late = |attempt: &Attempt| attempt.is_replayed && attempt.request_id().is_some_and(|id| !id.retry);
+            coverage.add(
+                Fault::LateAttemptDenied,
+                self.sends(request).any(|it| is_late(it) && has_verdict(it, false)).into(),
+            );
+        }
     }
 
     /// Returns the attempts to send the request.
     fn sends(&self, request: usize) -> impl Iterator<Item = &'a Attempt> {
-        self.attempts[request].iter().copied().filter(|attempt| matches!(attempt.call, Call::Send(_)))
+        self.attempts[request].iter().copied().filter(|attempt| matches!(attempt.call, Call::Send(..)))
     }
 
-    /// Returns the result of each attempt to send the request, apart from the replayed denials of a permit.
+    /// Returns the result of each binding attempt, apart from the replayed denials of a permit.
     fn replies(&self, request: usize) -> impl Iterator<Item = Option<&'a Reply>> {
         let is_permit = self.calls.requests[request].method == Method::Permit;
         let may_have_lapsed = move |attempt: &&Attempt| {
             let is_denial = matches!(&attempt.reply, Some(Reply::Decided(decision, _)) if !decision.allowed);
             is_permit && is_denial && attempt.is_replayed
         };
-        self.sends(request).filter(move |attempt| !may_have_lapsed(attempt)).map(|attempt| attempt.reply.as_ref())
+        self.binding_sends(request)
+            .filter(move |attempt| !may_have_lapsed(attempt))
+            .map(|attempt| attempt.reply.as_ref())
     }
 
     /// Checks that no full shard hides an answer that is already stored, and from version 4 on no removed policy.
     fn check_answer_stays(&self, request: usize) -> CheckResult {
-        let answered = self.sends(request).filter(|attempt| attempt.reply.as_ref().is_some_and(|it| is_success(&it)));
-        let stored_at = answered.map(|attempt| attempt.ended_at).min().unwrap_or(i64::MAX);
+        let stored_at = self.stored_at(request);
         let is_refused = |attempt: &&Attempt| match &attempt.reply {
             Some(Reply::Failed { code, reason, .. }) => {
                 (*code == Code::NotFound && attempt.cluster_version >= ShardVersion::SHARES.get())
@@ -141,7 +221,8 @@ impl<'a> Once<'a> {
 
     /// Checks that at most one answer to a request of one shard is not marked as a replay.
     fn check_replay_marks(&self, request: usize) -> CheckResult {
-        let answered = self.sends(request).filter(|attempt| attempt.reply.as_ref().is_some_and(|it| is_success(&it)));
+        let answered =
+            self.binding_sends(request).filter(|attempt| attempt.reply.as_ref().is_some_and(|it| is_success(&it)));
         let fresh = answered.filter(|attempt| !attempt.is_replayed).count();
         if fresh > 1 && self.calls.requests[request].tags().count() == 1 {
             return Err(format!("{fresh} answers are not marked as replays"));
@@ -157,8 +238,13 @@ impl<'a> Once<'a> {
             found.map_err(|problem| format!("{request:?}: {problem}"))?;
             let mut replies = self.replies(number).flatten().filter(is_success);
             let first = replies.next();
+            self.count_denials(number, coverage);
             for repeat in replies {
-                coverage.count(Fault::KeyRepeated);
+                coverage.count(if request.identity == Identity::Key {
+                    Fault::KeyRepeated
+                } else {
+                    Fault::RequestRepeated
+                });
                 let is_same = match (first, repeat) {
                     (Some(Reply::Decided(first, None)), Reply::Decided(repeat, None)) if request.tags().count() > 1 => {
                         first.allowed == repeat.allowed
@@ -172,8 +258,9 @@ impl<'a> Once<'a> {
                     return Err(format!("{request:?} returned {first:?}, but a repeat returned {repeat:?}"));
                 }
             }
-            let has_run = first.is_some() || request.tags().any(|tag| !self.executions(tag).is_empty());
-            if has_run && let Some(other) = owners.insert(&request.key, request) {
+            let mut executions = request.tags().flat_map(|tag| self.executions(tag));
+            let has_run = first.is_some() || executions.any(|(place, _)| !self.unstored.contains(place));
+            if has_run && let Some(other) = owners.insert(request.record_name(), request) {
                 return Err(format!("both {other:?} and {request:?} were executed"));
             }
         }
@@ -212,7 +299,9 @@ impl<'a> Once<'a> {
             let mut replies = self.replies(number).flatten();
             let is_reused =
                 |reply: &Reply| matches!(reply, Reply::Failed { reason, .. } if reason == trailers::KEY_REUSED);
-            if replies.any(is_reused) && self.calls.requests.iter().filter(|it| it.key == request.key).count() == 1 {
+            if replies.any(is_reused)
+                && self.calls.requests.iter().filter(|it| it.record_name() == request.record_name()).count() == 1
+            {
                 return Err(described("its key was reported as reused, but no other request has it".to_owned()));
             }
         }

@@ -16,7 +16,7 @@ use crate::workload::idempotent::{Attempt, Call, IdempotentCalls, Method, Reply}
 use crate::workload::policies::{LOCK_TTL, LOCKS};
 
 /// The most by which a shard's time may be ahead of the true time, in microseconds.
-const AHEAD_US: i64 = time_forward::SLACK_US + CLOCK_MAX_UNCERTAINTY.0;
+pub(super) const AHEAD_US: i64 = time_forward::SLACK_US + CLOCK_MAX_UNCERTAINTY.0;
 
 /// Checks each stored answer to a request that was granted a permit.
 pub fn check(
@@ -45,7 +45,7 @@ pub fn check(
         let is_released = |release: &&Attempt| matches!(release.reply, Some(Reply::Corrected(_)));
         let lapsed_at = releases().filter(is_released).map(|release| release.ended_at).fold(expired_at, i64::min);
         let counts_until = releases().map(|release| release.started_at).fold(expires - EPOCH - AHEAD_US, i64::min);
-        for attempt in attempts() {
+        for attempt in once.binding_sends(number) {
             let Some(Reply::Decided(decision, handle)) = &attempt.reply else { continue };
             let problem = match decision.allowed {
                 true if attempt.started_at > lapsed_at => "was granted a permit that no longer counted",

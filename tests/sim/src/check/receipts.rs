@@ -1,7 +1,7 @@
 //! Checker `receipts` (real-time order): a call that starts after another call has returned is decided at a later
 //! position of the shard's log. An unlogged denial also never overtakes a command that the same leader stamped earlier
 //! and that may give allowance back to its keys. No leader decides without the log once its successor has committed an
-//! entry.
+//! entry. So an unlogged peek is never stale: it is at or after every decision that any caller had seen.
 
 use std::collections::BTreeMap;
 

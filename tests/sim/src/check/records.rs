@@ -30,12 +30,14 @@ impl Records {
         self.spent_before_restore = self.spent.clone();
     }
 
-    /// Returns whether `operation` is executed at time `now`, and records it unless it `is_refused`.
-    pub fn admit(&mut self, operation: &Idempotent, now: i64, is_refused: bool) -> bool {
+    /// Returns whether `operation` is executed at time `now`, and records it unless it `is_refused`, or
+    /// `is_unstored` because it skips the record of its denial.
+    pub fn admit(&mut self, operation: &Idempotent, now: i64, is_refused: bool, is_unstored: bool) -> bool {
         let (key, is_claim) = (operation.key(), operation.command().is_none());
         let until = match key.retention {
             Retention::KeyUntil(until) | Retention::Handle(until) => until.0,
-            _ => now + KEY_TTL_US,
+            Retention::Key => now + KEY_TTL_US,
+            request => now + request.ttl().expect("a request ID has a ttl").0,
         };
         let first = self.by_id.get(&key.id).filter(|first| now < first.until);
         let is_new = first.is_none_or(|first| first.digest == key.digest && first.is_claim && !is_claim);
@@ -48,7 +50,7 @@ impl Records {
             return false;
         }
         self.spent.extend(corrected);
-        if !operation.options().is_some_and(|options| options.transient) {
+        if !is_unstored && !operation.options().is_some_and(|options| options.transient) {
             self.by_id.insert(key.id, Record { digest: key.digest, until, is_claim });
         }
         true

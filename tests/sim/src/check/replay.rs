@@ -40,6 +40,8 @@ pub struct Replay {
     pub operations: BTreeMap<Position, ShardCommand>,
     /// The positions of the executed commands that an idempotent operation wrapped.
     pub wrapped: BTreeSet<Position>,
+    /// The denials among them that left no record.
+    pub unstored: HashSet<Position>,
     /// The policies, by the position at which they came into force.
     pub policies: BTreeMap<Position, PolicyDefs>,
     /// The shard's time after each entry that has a timestamp.
@@ -162,7 +164,8 @@ struct Session {
     seen: HashSet<(u64, u32)>,
 }
 
-/// Deduplicates the log of every shard. `wholes` says only which commands were refused for lack of memory.
+/// Deduplicates the log of every shard. `wholes` says only which commands were refused for lack of memory, and which
+/// idempotent ones were denied.
 pub fn all(
     logs: &Logs,
     wholes: &BTreeMap<ShardId, Whole>,
@@ -248,10 +251,13 @@ fn deduplicate(
                 replay.divided += u64::from(part.keys().count() < logged.keys().count());
                 let command = &stand_in(&part);
                 if let ShardCommand::Idempotent(wrapper) = logged {
-                    if !records.admit(wrapper, now, is_full(at) || replay.lacks_policy(at, command)) {
+                    let is_unstored = wrapper.options().is_some_and(|options| options.skips_denial)
+                        && whole.is_some_and(|whole| whole.denials.contains(&at));
+                    if !records.admit(wrapper, now, is_full(at) || replay.lacks_policy(at, command), is_unstored) {
                         continue;
                     }
                     replay.wrapped.insert(at);
+                    replay.unstored.extend(is_unstored.then_some(at));
                 }
                 replay.executed.insert(at, (now, command.clone()));
                 let operation = operation(&part).filter(|_| !is_full(at));

@@ -3,9 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use quorate_core::{Answer, Applied, Digest, Index, Position, Refusal, Shard, ShardId, Term, caps, reasons};
+use quorate_core::{
+    Answer, Applied, Digest, Index, Position, Refusal, Shard, ShardCommand, ShardId, Term, caps, reasons,
+};
 
-use super::capacity::{self, BoundsCheck, Room};
+use super::capacity::{self, BoundsCheck, DenialQuota, Room};
 use super::lineage::Lineage;
 use super::losses::{self, Loss};
 use super::{CheckResult, Entry, KeySpace, Logs};
@@ -22,6 +24,17 @@ pub enum Full {
     IdempotencyKeys,
     /// The records of handles.
     Handles,
+    /// The quota of denials within either.
+    Denials,
+}
+
+/// The way in which a shard's capacity was cut.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Cut {
+    /// By its leader, before its bounds followed their use.
+    Fixed,
+    /// By a resize, which was observed at this simulated time.
+    Resized(i64),
 }
 
 /// The result of applying a shard's whole log.
@@ -33,8 +46,10 @@ pub struct Whole {
     pub within: CheckResult,
     /// The commands that were refused for lack of memory.
     pub refusals: BTreeMap<Position, Full>,
-    /// The indexes at which the shard was still nearly full from a cut of its capacity, as after the removal of a node.
-    pub shrunk: BTreeSet<u64>,
+    /// The idempotent commands that were executed and denied.
+    pub denials: BTreeSet<Position>,
+    /// The indexes at which the shard was still nearly full from a cut of its capacity.
+    pub shrunk: BTreeMap<u64, Cut>,
     /// The keys that commands evicted or skipped for lack of memory.
     pub losses: BTreeMap<Position, Loss>,
     /// The number of keys that the shard evicted.
@@ -56,27 +71,43 @@ pub fn all(logs: &Logs, key_space: &KeySpace) -> BTreeMap<ShardId, Whole> {
 }
 
 fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Whole {
-    let (digests, refusals, shrunk, losses) = Default::default();
-    let mut whole = Whole { digests, within: Ok(()), refusals, shrunk, losses, evicted: 0 };
-    let (mut keys, mut bounds, mut is_shrunk) = (BTreeSet::new(), BoundsCheck::default(), false);
+    let (digests, refusals, denials, shrunk, losses) = Default::default();
+    let mut whole = Whole { digests, within: Ok(()), refusals, denials, shrunk, losses, evicted: 0 };
+    let (mut keys, mut bounds, mut quota) = (BTreeSet::new(), BoundsCheck::default(), DenialQuota::default());
+    let mut cut = None;
     let last = log.iter().rfind(|(_, entry)| entry.proposal.is_some()).map(|(index, _)| index);
     for (index, entry) in log {
         if let Some(proposal) = &entry.proposal {
-            let capacity = shard.bounds().keys;
-            let before = (capacity < caps::KEYS).then(|| Room::of(&shard));
+            let capacity = *shard.bounds();
+            let before = (capacity.keys < caps::KEYS).then(|| Room::of(&shard));
             let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys);
             let applied = shard.apply_log_entry(Term(entry.term), Index(*index), proposal, before.is_some());
             let applied = applied.expect("a replica has applied the entry");
-            is_shrunk = (is_shrunk || shard.bounds().keys < capacity) && capacity::is_nearly_full(&shard);
-            whole.shrunk.extend(is_shrunk.then_some(*index));
+            if cut != Some(Cut::Fixed)
+                && (shard.bounds().keys < capacity.keys || shard.bounds().log_bytes < capacity.log_bytes)
+            {
+                cut = Some(if shard.bounds_generation() == 0 { Cut::Fixed } else { Cut::Resized(entry.observed_at) });
+            }
+            cut.take_if(|_| !capacity::is_nearly_full(&shard));
+            whole.shrunk.extend(cut.map(|cut| (*index, cut)));
+            let commands = entry.commands();
             let refusals = refusals_of(&applied, *index);
-            let mut found = bounds.poll(&shard);
+            let mut found = bounds.poll(&shard, &commands);
+            for result in applied.groups.iter().flatten().filter(|result| result.receipt.index.0 == *index) {
+                if matches!(&result.answer, Answer::Decision(decision) if !decision.allowed)
+                    && let ShardCommand::Idempotent(command) = commands[result.receipt.place as usize]
+                    && whole.denials.insert(result.receipt.position())
+                    && let Some(before) = &before
+                {
+                    found = found.and(quota.add(command, before, &shard));
+                }
+            }
             if index.is_multiple_of(VERIFY_INTERVAL.max(shard.keys() / 8)) || Some(index) == last {
                 found = found.and_then(|()| shard.verify().map_err(|error| error.to_string()));
             }
             if let Some(before) = before {
-                let full: Vec<Full> = refusals.iter().map(|(_, full)| *full).collect();
-                found = found.and_then(|()| capacity::check_entry(&before, &Room::of(&shard), entry, &applied, &full));
+                found =
+                    found.and_then(|()| capacity::check_entry(&before, &Room::of(&shard), entry, &applied, &refusals));
             }
             if let Some(tracer) = tracer {
                 found = found.and(tracer.find(&applied, &mut whole.losses));
@@ -103,6 +134,7 @@ fn refusals_of(applied: &Applied, index: u64) -> Vec<(Position, Full)> {
         Answer::Refused(Refusal::TableFull) => Some(Full::Table),
         Answer::Refused(Refusal::Invalid(reasons::KEYS_FULL)) => Some(Full::IdempotencyKeys),
         Answer::Refused(Refusal::Invalid(reasons::HANDLES_FULL)) => Some(Full::Handles),
+        Answer::Refused(Refusal::Invalid(reasons::DENIALS_FULL)) => Some(Full::Denials),
         _ => None,
     };
     own.filter_map(|result| Some((result.receipt.position(), refusal(&result.answer)?))).collect()

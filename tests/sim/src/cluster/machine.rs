@@ -177,6 +177,7 @@ impl NodeMachine {
         let mut config = Config::from(self.settings(plan));
         config.forming = self.forming.clone();
         config.auto_split = Some(plan.splits);
+        config.spread_leaders = Some(plan.spread_leaders);
         config.repair_after = plan.repair_after;
         self.aged_log_end = AgedLogEnd::default();
         self.save_for_rollback();

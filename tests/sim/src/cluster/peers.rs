@@ -7,6 +7,7 @@ use async_trait::async_trait;
 use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
+use prost::Message as _;
 use quorate_core::{GroupId, Index, NodeId};
 use quorate_node::identity::Identity;
 use quorate_node::node::Node;
@@ -159,6 +160,17 @@ async fn await_response<T>(
     }
 }
 
+/// Returns whether the network may duplicate `call`. A stream never does, and a command that skips the record of its
+/// denial depends on that: whoever resends it must clear the option.
+fn may_be_copied(call: &Call) -> bool {
+    match v1::KeysCall::decode(&call.body[..]).ok().and_then(|keys| keys.call) {
+        Some(v1::keys_call::Call::Command(command)) if call.kind == Kind::Keys => {
+            !command.options.is_some_and(|options| options.skips_denial)
+        }
+        _ => true,
+    }
+}
+
 fn handle(nodes: &Nodes, destination: MachineId, from: Identity, to: NodeId, call: Call) -> Work<Bytes> {
     match (nodes.handler(destination, Identity { node: to, ..from }), nodes.get(destination)) {
         (Ok(handler), _) => handler.handle(call),
@@ -182,8 +194,11 @@ impl Transport for Links {
             self.peers.observer.record_append(self.peers.machine_id, call.group, &call.body);
         }
         let (from, copied) = (self.me, call.clone());
-        let copy =
-            || Some(self.peers.delivery(destination, move |nodes| handle(nodes, destination, from, to, copied), None));
+        let copy = || {
+            may_be_copied(&copied).then(|| {
+                self.peers.delivery(destination, move |nodes| handle(nodes, destination, from, to, copied), None)
+            })
+        };
         let pending = self.peers.send_call(destination, move |nodes| handle(nodes, destination, from, to, call), copy);
         await_response(to, pending, timeout).boxed()
     }

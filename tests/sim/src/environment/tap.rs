@@ -1,7 +1,8 @@
 //! A record of the frames that clients send and the answers that nodes send back.
 //!
 //! Early grants and leases cannot be judged from the callers' history and the logs alone. A lost early grant is in no
-//! log, and a client takes leases and refunds canceled calls without any caller seeing it.
+//! log, and a client takes leases and refunds canceled calls without any caller seeing it. Nor does a caller see the peeks
+//! that its client makes for a check on several shards.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 

@@ -50,6 +50,8 @@ pub struct Plan {
     pub rejoins: bool,
     /// Whether the operator splits shards, and the cluster may do so by itself.
     pub splits: bool,
+    /// The nodes' `spread_leaders`.
+    pub spread_leaders: bool,
     /// The nodes' `repair_after_ms`, if it is short enough to take effect in the run.
     pub repair_after: Option<Duration>,
     /// The mix of calls that the clients make.
@@ -150,8 +152,12 @@ impl Plan {
             splits: matches!(theme, Theme::Splits | Theme::SplitRaces | Theme::FullSplits)
                 || (options.seed.is_multiple_of(3)
                     && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::Absence)),
+            spread_leaders: options.seed % 11 < 5,
             repair_after: (options.seed % 5 < 3).then(|| Duration::from_secs(1 + 2 * (options.seed % 5))),
-            workload: theme.workload(),
+            workload: match theme.workload() {
+                Workload::Denials if options.seed.is_multiple_of(5) => Workload::Peeks,
+                workload => workload,
+            },
             mix: theme.draw_options(&mut SmallRng::seed_from_u64(!options.seed)),
             release: release.max(theme.oldest_version().get()),
             raft,

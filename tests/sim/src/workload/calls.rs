@@ -50,6 +50,10 @@ impl Application {
         match self.workload {
             Workload::Mixed => {}
             Workload::Denials | Workload::Sparse => return self.check_hot_key(client, charges, random).await,
+            Workload::Peeks if self.index == 0 && random.random_range(0..4) == 0 => {
+                return self.check_hot_key(client, charges, random).await;
+            }
+            Workload::Peeks => return self.peek_at_hot_key(client, random).await,
             Workload::ManyKeys => return self.check_many_keys(client, random).await,
             Workload::Flood if self.index == 0 => return self.fill_shard(client, random).await,
             Workload::Flood => return self.use_few_keys(client, charges, random).await,
@@ -250,6 +254,12 @@ impl Application {
         };
         let one = LimitRequest { policy, key, cost, limit: None };
         self.check(client, charges, vec![one], Some(tag), (Duration::from_millis(deadline), Duration::MAX)).await;
+    }
+
+    async fn peek_at_hot_key(&self, client: &Client, random: &mut SmallRng) {
+        let key = format!("{{hot{}}}", random.random_range(0..HOT_KEYS));
+        let one = LimitRequest { policy: FAIL_OPEN, key, cost: random.random_range(1..14), limit: None };
+        self.peek(client, one, Duration::from_millis(random.random_range(60..1_500))).await;
     }
 
     /// Checks one of many keys under one or two policies, and sometimes refunds that a little later. The key may have

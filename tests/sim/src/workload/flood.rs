@@ -1,5 +1,5 @@
 //! The calls of a run that takes all four memory budgets of one shard to their thresholds: keys, log bytes, idempotency
-//! keys and handles.
+//! keys and handles. From cluster version 5 on, the budgets grow until they have used up the nodes' memory.
 //!
 //! The policies of [`FLOODING`] take what they can get. All others together need far less than the ninth of each budget
 //! that is left, so they must always be served.
@@ -11,6 +11,7 @@ use std::time::Duration;
 use quorate_client::{Client, ErrorKind};
 use quorate_core::Override;
 use quorate_proto::v1::limits_server::Limits;
+use quorate_proto::v1::requests_server::Requests;
 use quorate_proto::{trailers, v1};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
@@ -18,36 +19,57 @@ use tonic::Status;
 
 use super::application::{Application, SavedCharge};
 use super::history::{LimitRequest, Op, Outcome};
-use super::idempotent::{limit, reason, within};
+use super::idempotent::{limit, reason, reserve, within};
 use super::overrides::OverrideRequest;
 use super::policies::{FLOODING, LOCKS};
 
-/// The number of keys that each shard can hold.
+/// The number of keys that each shard can hold until its bounds follow their use.
 pub const TABLE_KEYS: u64 = 4_500;
 /// The maximum number of idempotent requests beside the flood. Each keeps up to three keys until the end of the run.
-pub const MAX_OTHER_REQUESTS: usize = 200;
+pub const MAX_OTHER_REQUESTS: usize = 150;
 /// The hash tag of the flooding keys. The other calls use it too.
 const ROUTE: &str = "{k0}";
-/// The number of keys that the flood of logs draws from. Their logs take more than the budget.
+/// The number of keys that the flood of logs draws from. Their logs take more than a fixed budget.
 const LOG_KEYS: u64 = 1_000;
+/// The number of checks after which nearly all of those keys have a log.
+const LOG_CHECKS: usize = 300;
 /// The maximum number of flooding checks in one call of the application.
 const CHECKS_PER_CALL: usize = 12;
-/// The number of reservations that outlast the run. It leaves about 150 of the handles that one principal gets of the
-/// smallest budget, so that short reservations keep crossing the threshold.
-const LASTING_RESERVATIONS: usize = 4_700;
-/// The number of reservations per round until the first refusal, and after it.
-const RESERVATIONS_PER_ROUND: [usize; 2] = [200, 16];
+/// While the handles fill, one in this many reservations is short. Once they are full, all are, so that they keep
+/// crossing the threshold.
+const SHORT_ONE_IN: usize = 32;
+/// The number of reservations per round while a budget fills, with the records of version 4 and with compact ones.
+const FILLING_ROUND: [usize; 2] = [200, 400];
+/// The number once it is full.
+const FULL_ROUND: usize = 16;
+/// The number of grants in a row which shows that the budget has grown.
+const GRANTS_AFTER_GROWTH: usize = 400;
+/// A cost that the policy of the reservations always denies.
+const DENIED_COST: u64 = 2_000_000;
 /// The timeout of a flooding reservation or settlement.
 const TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The records that a flood of reservations stores besides its handles.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Records {
+    /// None.
+    None,
+    /// Those of idempotency keys and request IDs, until one is refused. From then on the settlements have keys, and must
+    /// go ahead without them.
+    Grants,
+    /// Those of denied retries, which must stop at their quota.
+    Denials,
+}
 
 /// The progress of the flood of reservations.
 #[derive(Debug, Default)]
 pub struct HandleFlood {
     started: usize,
+    /// The number of grants since `is_refused` was last set.
     granted: usize,
-    /// Whether a reservation with an idempotency key was refused for lack of memory.
+    /// Whether a reservation with an idempotency key or a request ID was refused for lack of memory.
     is_keyed_refused: bool,
-    /// Whether one without a key was.
+    /// Whether one without either was, since the budget last grew.
     is_refused: bool,
     /// The number of settlements that were refused for lack of memory.
     pub refused_settlements: usize,
@@ -57,6 +79,7 @@ pub struct HandleFlood {
 #[derive(Debug)]
 pub struct Reservation {
     request: v1::ReserveRequest,
+    id: Option<v1::RequestId>,
     /// The idempotency key of its settlement, or an empty string.
     settlement_key: String,
 }
@@ -69,33 +92,37 @@ pub enum Reserved {
         /// Whether its settlement was refused for lack of memory.
         is_settlement_refused: bool,
     },
-    /// It was refused for lack of memory, and had an idempotency key or not.
+    /// It was refused for lack of memory.
     Refused {
-        /// Whether it had a key.
+        /// Whether it had an idempotency key or a request ID.
         is_keyed: bool,
     },
-    /// It failed for another reason.
+    /// It was denied, or failed for another reason.
     Failed,
 }
 
 impl HandleFlood {
-    /// Draws the next round of reservations. If `with_keys` is set, they have idempotency keys until one is refused.
-    /// From then on their settlements do, which must go ahead without them.
-    pub fn next_round(&mut self, random: &mut SmallRng, with_keys: bool) -> Vec<Reservation> {
-        let (first, count) = (self.started, RESERVATIONS_PER_ROUND[usize::from(self.is_refused)]);
-        self.started += count;
-        let draw = |nth| {
-            let lasts = self.granted + nth < LASTING_RESERVATIONS;
-            let is_keyed = with_keys && !self.is_keyed_refused;
-            let key = |is_used| if is_used { format!("flood-{}", first + nth) } else { String::new() };
+    /// Draws the next round of reservations, for a cluster that `has_ids` or not.
+    pub fn next_round(&mut self, random: &mut SmallRng, records: Records, has_ids: bool) -> Vec<Reservation> {
+        let size = |is_full| if is_full { FULL_ROUND } else { FILLING_ROUND[usize::from(has_ids)] };
+        let denials = if records == Records::Denials && has_ids { size(self.is_keyed_refused) / 4 } else { 0 };
+        let first = self.started;
+        self.started += denials + size(self.is_refused);
+        let draw = |number: usize| {
+            let is_denied = number < first + denials;
+            let lasts = !self.is_refused && !number.is_multiple_of(SHORT_ONE_IN);
+            let is_keyed = records == Records::Grants && !self.is_keyed_refused;
+            let has_id = is_denied || (is_keyed && has_ids && !number.is_multiple_of(5));
+            let key = |is_used| if is_used { format!("flood-{number}") } else { String::new() };
             let request = v1::ReserveRequest {
-                limits: vec![limit(FLOODING[2], ROUTE.to_owned(), 2)],
+                limits: vec![limit(FLOODING[2], ROUTE.to_owned(), if is_denied { DENIED_COST } else { 2 })],
                 ttl_us: Some(if lasts { 3_600_000_000 } else { random.random_range(2_000_000..5_000_000) }),
-                idempotency_key: key(is_keyed),
+                idempotency_key: key(is_keyed && !has_id),
             };
-            Reservation { request, settlement_key: key(self.is_keyed_refused) }
+            let id = has_id.then(|| v1::RequestId { id: key(true), ttl_us: None, retry: is_denied });
+            Reservation { request, id, settlement_key: key(records == Records::Grants && self.is_keyed_refused) }
         };
-        (0..count).map(draw).collect()
+        (first..self.started).map(draw).collect()
     }
 
     /// Records the result of a reservation.
@@ -103,10 +130,11 @@ impl HandleFlood {
         match result {
             Reserved::Granted { is_settlement_refused } => {
                 self.granted += 1;
+                self.is_refused &= self.granted < GRANTS_AFTER_GROWTH;
                 self.refused_settlements += usize::from(is_settlement_refused);
             }
             Reserved::Refused { is_keyed: true } => self.is_keyed_refused = true,
-            Reserved::Refused { is_keyed: false } => self.is_refused = true,
+            Reserved::Refused { is_keyed: false } => (self.is_refused, self.granted) = (true, 0),
             Reserved::Failed => {}
         }
     }
@@ -114,9 +142,9 @@ impl HandleFlood {
 
 impl Reservation {
     /// Reserves through `service`, and settles a grant.
-    pub async fn make(self, service: &impl Limits) -> Reserved {
-        let is_keyed = !self.request.idempotency_key.is_empty();
-        match service.reserve(within(TIMEOUT, self.request)).await.map(|response| response.into_inner().handle) {
+    pub async fn make(self, service: &(impl Limits + Requests)) -> Reserved {
+        let is_keyed = self.id.is_some() || !self.request.idempotency_key.is_empty();
+        match reserve(service, TIMEOUT, self.request, self.id).await.map(|response| response.into_inner().handle) {
             Ok(Some(handle)) => {
                 let settle =
                     v1::SettleRequest { handle: handle.text, actual: vec![1], idempotency_key: self.settlement_key };
@@ -143,9 +171,11 @@ pub fn draw_ban(random: &mut SmallRng) -> OverrideRequest {
 impl Application {
     /// Adds keys or log entries until a check fails.
     pub(super) async fn fill_shard(&self, client: &Client, random: &mut SmallRng) {
-        // The logs come first, because they need keys too.
+        // The logs come first, because they need keys too. They must not take all of a pool, which the keys share.
         let is_refused = |op: &Op| matches!(op.outcome, Outcome::Failed { kind: ErrorKind::TableFull, .. });
-        let has_filled_logs = self.history.ops().iter().any(is_refused);
+        let is_decided = |op: &&Op| op.client == self.index && matches!(op.outcome, Outcome::Decided(_));
+        let has_all_logs = self.history.ops().iter().filter(is_decided).nth(LOG_CHECKS).is_some();
+        let has_filled_logs = has_all_logs || self.history.ops().iter().any(is_refused);
         let policy = if has_filled_logs && random.random_range(0..4) > 0 { FLOODING[0] } else { FLOODING[1] };
         for _ in 0..CHECKS_PER_CALL {
             // Small checks take the last space, for which a large one is refused.

@@ -1,14 +1,17 @@
-//! Calls of the `Limits` service that are repeated under one idempotency key, and the use of their handles.
+//! Calls that are repeated under one idempotency key or request ID, and the use of their handles.
 //!
 //! Each request has a key of the [`TAGS`] policy on every shard that it names, which identifies it in the logs.
 
+use std::collections::BTreeMap;
 use std::time::Duration;
 
+use quorate_core::ShardVersion;
 use quorate_proto::v1::limits_server::Limits;
+use quorate_proto::v1::requests_server::Requests;
 use quorate_proto::{trailers, v1};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
-use rand::seq::IndexedRandom as _;
+use rand::seq::{IndexedRandom as _, IteratorRandom as _};
 use tonic::{Code, Status};
 
 use super::application::Application;
@@ -21,16 +24,31 @@ const RECENT_REQUESTS: usize = 12;
 const RECENT_GRANTS: usize = 8;
 /// The lifetime of the reservations that outlast a run, in microseconds.
 const LONG_TTL_US: u64 = 300_000_000;
+/// The longest time by which a first attempt follows the answer to its retry, in microseconds.
+const MAX_DELAY_US: u64 = 3_000_000;
 
-/// A request with an idempotency key. A few keys are reused by later, different requests.
+/// A request with an idempotency key or a request ID. A few of those are reused by later, different requests.
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// The idempotency key.
+    /// The idempotency key or the request ID.
     pub key: String,
+    /// The meaning of `key`.
+    pub identity: Identity,
     /// The method.
     pub method: Method,
     /// The limits. An adjustment has only its tag.
     pub limits: Vec<v1::CallerLimit>,
+}
+
+/// The way in which the repeats of a [`Request`] are recognized.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Identity {
+    /// An idempotency key.
+    Key,
+    /// A request ID that outlasts the run.
+    Id,
+    /// A request ID that may expire during the run. Its request has one tag, and no other request reuses it.
+    ExpiringId,
 }
 
 /// The method of a [`Request`].
@@ -38,6 +56,8 @@ pub struct Request {
 pub enum Method {
     /// A refundable check.
     Check,
+    /// A check with one tag and without a handle, which a frame can carry.
+    PlainCheck,
     /// A reservation for this many microseconds.
     Reserve(u64),
     /// An adjustment by one unit.
@@ -49,8 +69,8 @@ pub enum Method {
 /// The content of an [`Attempt`].
 #[derive(Clone, Debug)]
 pub enum Call {
-    /// Sends the request.
-    Send(Request),
+    /// Sends the request, with this request ID or else with its idempotency key.
+    Send(Request, Option<v1::RequestId>),
     /// Uses the handle of a grant: settles it at this cost, or refunds or releases it.
     Spend(Box<Grant>, Option<u64>),
 }
@@ -133,6 +153,8 @@ pub struct IdempotentCalls {
     pub attempts: Vec<Attempt>,
     /// Set once the cluster has been restored from a backup.
     pub rewound: Option<Rewound>,
+    /// The requests whose first attempts are delayed, and the time at which each arrives once a retry has its answer.
+    delayed: BTreeMap<usize, Option<i64>>,
 }
 
 impl Request {
@@ -141,8 +163,21 @@ impl Request {
         self.limits.iter().filter(|limit| limit.policy == TAGS).map(|limit| limit.key.as_str())
     }
 
-    fn draw(random: &mut SmallRng, number: usize, key: String, permits: bool) -> Request {
+    /// Returns the `{tag}` of the first limit.
+    fn route(&self) -> &str {
+        self.limits[0].key.split('/').next().unwrap_or_default()
+    }
+
+    /// Returns a value that is equal for the requests that compete for one record.
+    pub fn record_name(&self) -> (&str, Option<&str>) {
+        (&self.key, (self.identity != Identity::Key).then(|| self.route()))
+    }
+
+    /// Draws request `number`, which may have the key or ID of a `reused` one.
+    fn draw(random: &mut SmallRng, number: usize, reused: Option<&Request>, has_id: bool, permits: bool) -> Request {
+        let mut first_route = reused.filter(|_| has_id && random.random()).map(|other| other.route().to_owned());
         let method = match random.random_range(0..6 + u32::from(permits)) {
+            _ if has_id && random.random_range(0..4) == 0 => Method::PlainCheck,
             0 => Method::Adjust,
             1 if random.random_range(0..3) == 0 => Method::Reserve(LONG_TTL_US),
             1 | 2 => Method::Reserve(random.random_range(300_000..6_000_000)),
@@ -153,19 +188,28 @@ impl Request {
         for part in 0..if matches!(method, Method::Check | Method::Reserve(_)) { random.random_range(1..=3) } else { 1 }
         {
             // These limits are shared with the clients, so they are often used up, and have early grants in flight.
-            let shared = Application::random_limit(random);
+            let mut shared = Application::random_limit(random);
+            shared.key = first_route.take().unwrap_or(shared.key);
             // This policy comes and goes, so some repeats find it removed, or added again under another ID.
             let shared =
                 if random.random_range(0..8) == 0 { LimitRequest { policy: TRANSIENT, ..shared } } else { shared };
             let tag = format!("{}/once-{number}-{part}", shared.key);
             if method == Method::Permit {
                 limits.push(limit(LOCKS, shared.key, 1));
-            } else if method == Method::Check || (method != Method::Adjust && shared.policy != LEAKY) {
+            } else if matches!(method, Method::Check | Method::PlainCheck)
+                || (method != Method::Adjust && shared.policy != LEAKY)
+            {
                 limits.push(limit(shared.policy, shared.key, shared.cost));
             }
             limits.push(limit(TAGS, tag, 1));
         }
-        Request { key, method, limits }
+        let key = reused.map_or_else(|| format!("key-{number}"), |other| other.key.clone());
+        let mut request = Request { key, identity: Identity::Key, method, limits };
+        if has_id {
+            let may_expire = reused.is_none() && request.tags().count() == 1 && random.random_range(0..3) == 0;
+            request.identity = if may_expire { Identity::ExpiringId } else { Identity::Id };
+        }
+        request
     }
 }
 
@@ -176,22 +220,11 @@ pub(super) fn limit(policy: &str, key: String, cost: u64) -> v1::CallerLimit {
 impl IdempotentCalls {
     /// Draws and records the next attempt: a new request, a repeat, or the use of a handle. Returns its index and call.
     pub fn start(&mut self, random: &mut SmallRng, mix: CallMix, cluster_version: u32, now: i64) -> (usize, Call) {
-        let count = self.requests.len();
-        let recent = match &self.rewound {
-            Some(rewound) => rewound.repeatable.choose(random).copied(),
-            None => count.checked_sub(1 + random.random_range(0..RECENT_REQUESTS) / random.random_range(1..8_usize)),
+        let arrived = self.delayed.extract_if(.., |_, due| due.is_some_and(|due| due <= now)).next();
+        let (request, call) = match arrived {
+            Some((request, _)) => (request, self.requests[request].draw_send(random, false)),
+            None => self.draw(random, mix, cluster_version >= ShardVersion::REQUEST_IDS.get()),
         };
-        let drawn = match random.random_range(usize::from(count >= mix.max_requests)..4) {
-            0 => None,
-            1 => self.draw_spend(random),
-            _ => recent.map(|request| (request, Call::Send(self.requests[request].clone()))),
-        };
-        let (request, call) = drawn.unwrap_or_else(|| {
-            let reused = recent.filter(|_| random.random_range(0..8) == 0);
-            let key = reused.map_or_else(|| format!("key-{count}"), |other| self.requests[other].key.clone());
-            self.requests.push(Request::draw(random, count, key, mix.permits));
-            (count, Call::Send(self.requests[count].clone()))
-        });
         let (reply, is_replayed, started_at, ended_at) = (None, false, now, i64::MAX);
         self.attempts.push(Attempt {
             request,
@@ -205,23 +238,70 @@ impl IdempotentCalls {
         (self.attempts.len() - 1, call)
     }
 
+    fn draw(&mut self, random: &mut SmallRng, mix: CallMix, has_ids: bool) -> (usize, Call) {
+        let count = self.requests.len();
+        let recent = match &self.rewound {
+            Some(rewound) => rewound.repeatable.choose(random).copied(),
+            None if has_ids && random.random_range(0..8) == 0 => self.draw_expiring(random),
+            None => count.checked_sub(1 + random.random_range(0..RECENT_REQUESTS) / random.random_range(1..8_usize)),
+        };
+        let drawn = match random.random_range(usize::from(count >= mix.max_requests)..4) {
+            0 => None,
+            1 => self.draw_spend(random),
+            _ => recent.map(|request| {
+                let retry = has_ids && random.random_range(0..4) > 0;
+                (request, self.requests[request].draw_send(random, retry))
+            }),
+        };
+        drawn.unwrap_or_else(|| {
+            let recent = recent.map(|other| &self.requests[other]);
+            let reused =
+                recent.filter(|other| random.random_range(0..8) == 0 && other.identity != Identity::ExpiringId);
+            let has_id = has_ids && random.random_range(0..3) > 0;
+            let request = Request::draw(random, count, reused, has_id, mix.permits);
+            let is_delayed = has_id && random.random_range(0..3) == 0;
+            if is_delayed {
+                self.delayed.insert(count, None);
+            }
+            let call = request.draw_send(random, is_delayed);
+            self.requests.push(request);
+            (count, call)
+        })
+    }
+
+    /// Draws a request of any age whose ID may have expired.
+    fn draw_expiring(&self, random: &mut SmallRng) -> Option<usize> {
+        (0..self.requests.len()).filter(|at| self.requests[*at].identity == Identity::ExpiringId).choose(random)
+    }
+
     /// Records the response to attempt `number`, and whether it is a stored one.
     pub fn end(&mut self, number: usize, (reply, is_replayed): (Reply, bool), now: i64) {
         let attempt = &mut self.attempts[number];
         (attempt.reply, attempt.is_replayed, attempt.ended_at) = (Some(reply), is_replayed, now);
+        if attempt.has_stored_answer()
+            && let Some(due) = self.delayed.get_mut(&attempt.request)
+        {
+            // After a denial, the first attempt arrives when it could be granted.
+            let wait = match &attempt.reply {
+                Some(Reply::Decided(decision, _)) => decision.retry_after_us().min(MAX_DELAY_US),
+                _ => 0,
+            };
+            due.get_or_insert(now + wait as i64);
+        }
     }
 
     /// Prepares for a cluster that is restored from a backup requested at `requested_at`: forgets the later responses.
     pub fn rewind(&mut self, requested_at: i64) {
         let mut repeatable = Vec::new();
         for attempt in &mut self.attempts {
-            match attempt.reply {
-                _ if attempt.ended_at >= requested_at => (attempt.reply, attempt.ended_at) = (None, i64::MAX),
-                None | Some(Reply::Failed { .. }) => {}
+            if attempt.ended_at >= requested_at {
+                (attempt.reply, attempt.ended_at) = (None, i64::MAX);
+            } else if attempt.has_stored_answer() {
                 // A request is listed once per success, which favors those whose handle was spent.
-                Some(_) => repeatable.push(attempt.request),
+                repeatable.push(attempt.request);
             }
         }
+        self.delayed.clear();
         self.rewound = Some(Rewound { attempts: self.attempts.len(), repeatable });
     }
 
@@ -243,31 +323,48 @@ impl IdempotentCalls {
 
 impl Call {
     /// Makes the call through `service`. Returns the response, and whether it says that it is a stored one.
-    pub async fn make(self, service: &impl Limits, timeout: Duration) -> (Reply, bool) {
+    pub async fn make(self, service: &(impl Limits + Requests), timeout: Duration) -> (Reply, bool) {
         self.try_make(service, timeout).await.unwrap_or_else(|status| {
             let may_have_charged = status.metadata().contains_key(trailers::MAY_HAVE_CHARGED);
             (Reply::Failed { code: status.code(), reason: reason(&status).to_owned(), may_have_charged }, false)
         })
     }
 
-    async fn try_make(self, service: &impl Limits, timeout: Duration) -> Result<(Reply, bool), Status> {
+    async fn try_make(self, service: &(impl Limits + Requests), timeout: Duration) -> Result<(Reply, bool), Status> {
+        let idempotency_key = match &self {
+            Call::Send(request, None) => request.key.clone(),
+            _ => String::new(),
+        };
         Ok(match self {
-            Call::Send(Request { key: idempotency_key, method: method @ (Method::Check | Method::Permit), limits }) => {
+            Call::Send(
+                Request { method: method @ (Method::Check | Method::PlainCheck | Method::Permit), limits, .. },
+                id,
+            ) => {
                 let refundable = method == Method::Check;
-                let check = v1::LimitsCheckRequest { limits, idempotency_key, refundable, ..Default::default() };
-                let (response, is_replayed) = open(service.check(within(timeout, check)).await?);
+                let call = v1::LimitsCheckRequest { limits, idempotency_key, refundable, ..Default::default() };
+                let response = match id {
+                    None => Limits::check(service, within(timeout, call)),
+                    request => Requests::check(service, within(timeout, v1::CheckWithId { request, call: Some(call) })),
+                };
+                let (response, is_replayed) = open(response.await?);
                 let handle = response.refund_handle.or(response.permit_handle);
                 (Reply::Decided(response.decision.unwrap_or_default(), handle), is_replayed)
             }
-            Call::Send(Request { key: idempotency_key, method: Method::Reserve(ttl), limits }) => {
-                let reserve = v1::ReserveRequest { limits, idempotency_key, ttl_us: Some(ttl) };
-                let (response, is_replayed) = open(service.reserve(within(timeout, reserve)).await?);
+            Call::Send(Request { method: Method::Reserve(ttl), limits, .. }, id) => {
+                let call = v1::ReserveRequest { limits, idempotency_key, ttl_us: Some(ttl) };
+                let (response, is_replayed) = open(reserve(service, timeout, call, id).await?);
                 (Reply::Decided(response.decision.unwrap_or_default(), response.handle), is_replayed)
             }
-            Call::Send(Request { key: idempotency_key, method: Method::Adjust, mut limits }) => {
+            Call::Send(Request { method: Method::Adjust, mut limits, .. }, id) => {
                 let v1::CallerLimit { policy, key, .. } = limits.remove(0);
-                let adjust = v1::LimitsAdjustRequest { window_us: None, policy, key, units: 1, idempotency_key };
-                let (response, is_replayed) = open(service.adjust(within(timeout, adjust)).await?);
+                let call = v1::LimitsAdjustRequest { window_us: None, policy, key, units: 1, idempotency_key };
+                let response = match id {
+                    None => Limits::adjust(service, within(timeout, call)),
+                    request => {
+                        Requests::adjust(service, within(timeout, v1::AdjustWithId { request, call: Some(call) }))
+                    }
+                };
+                let (response, is_replayed) = open(response.await?);
                 (Reply::Adjusted(response), is_replayed)
             }
             Call::Spend(grant, None) if grant.is_permit => {
@@ -287,6 +384,19 @@ impl Call {
                 (Reply::Corrected(response.changed), is_replayed)
             }
         })
+    }
+}
+
+/// Reserves through `Requests` if the call has an `id`, and otherwise through `Limits`.
+pub(super) async fn reserve(
+    service: &(impl Limits + Requests),
+    timeout: Duration,
+    call: v1::ReserveRequest,
+    id: Option<v1::RequestId>,
+) -> Result<tonic::Response<v1::ReserveResponse>, Status> {
+    match id {
+        None => Limits::reserve(service, within(timeout, call)).await,
+        request => Requests::reserve(service, within(timeout, v1::ReserveWithId { request, call: Some(call) })).await,
     }
 }
 

@@ -8,6 +8,8 @@ pub enum Workload {
     /// Mostly checks that are denied. A partitioned leader then has no entries in flight, which would keep it from
     /// denying without the log.
     Denials,
+    /// Mostly peeks, for the same reason.
+    Peeks,
     /// Infrequent checks that would be granted soon after a denial. The result then depends on whether a late frame or
     /// its retry is executed.
     Sparse,
@@ -36,11 +38,4 @@ pub struct OptionMix {
     pub floods: bool,
     /// Whether the run has the additional policies of [`quotas`](super::quotas).
     pub quotas: bool,
-}
-
-impl OptionMix {
-    /// Returns whether the run uses any option.
-    pub fn is_any(self) -> bool {
-        self.escrow || self.leases || self.operations || self.floods || self.quotas
-    }
 }

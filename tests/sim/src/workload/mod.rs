@@ -12,5 +12,6 @@ pub mod overrides;
 pub mod plans;
 pub mod policies;
 pub mod quotas;
+pub mod requests;
 mod splits;
 mod supplied;

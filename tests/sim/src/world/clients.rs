@@ -27,7 +27,7 @@ const FILL_ROUTES: usize = 700;
 const FILL_ROUNDS: usize = 84;
 
 impl World {
-    fn client(&self, index: usize) -> Application {
+    pub(super) fn client(&self, index: usize) -> Application {
         Application {
             index,
             floods: index == 0 && matches!(self.plan.workload, Workload::Mixed | Workload::Denials),

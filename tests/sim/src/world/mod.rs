@@ -82,7 +82,7 @@ pub struct World {
     clients_started: Instant,
     /// Whether the machine of the clients is suspended.
     clients_suspended: bool,
-    /// The clients' frames and their answers. Recorded only if the policies get options.
+    /// The clients' frames and their answers.
     tap: Tap,
     shared: Shared,
     history: History,
@@ -91,6 +91,8 @@ pub struct World {
     stop: Arc<AtomicBool>,
     /// The tasks of the clients, which make calls until `stop` is set.
     client_tasks: Vec<JoinHandle<()>>,
+    /// The client whose frames carry request IDs.
+    request_client: Option<idempotent::LazyClient>,
     plan: Plan,
     /// The scheduled actions, by due time and sequence number.
     actions: BTreeMap<(i64, u64), Action>,
@@ -165,12 +167,13 @@ impl World {
             clients,
             clients_started,
             clients_suspended: false,
-            tap: if plan.mix.is_any() { Tap::recording(clients_started) } else { Tap::default() },
+            tap: Tap::recording(clients_started),
             history: History::new(trace),
             earlier_decisions: 0,
             shared,
             stop: Arc::default(),
             client_tasks: Vec::new(),
+            request_client: None,
             plan,
             actions: BTreeMap::new(),
             sequence: 0,

@@ -279,6 +279,9 @@ impl World {
         let Some(state) = self.control_state() else { return };
         self.raise_version(&state);
         let Some(task) = self.task.take() else { return };
+        if matches!(task, OperatorTask::Remove(..)) {
+            self.shared.observer.observations().first_removal_at.get_or_insert(self.now);
+        }
         let is_member = |machine_id: MachineId| {
             state.members().any(|node| node.address == address(machine_id))
                 && self.shared.nodes.get(machine_id).is_some()

@@ -147,8 +147,14 @@ impl World {
         if let Some(problem) = self.pending_upgrade() {
             return Some(problem);
         }
-        let problem = state
-            .and_then(|state| it_comes_back::unconverged(&self.shared.observer.observations(), &state, backing_off));
+        let problem = state.and_then(|state| {
+            it_comes_back::unconverged(
+                &self.shared.observer.observations(),
+                &state,
+                self.plan.spread_leaders,
+                backing_off,
+            )
+        });
         // Ask the nodes last, because a status costs more than all the rest.
         let mut nodes = self.node_machines().into_iter().filter_map(|machine_id| self.shared.nodes.get(machine_id));
         problem

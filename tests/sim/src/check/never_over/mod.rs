@@ -3,7 +3,7 @@
 //! The reference model uses exact rational numbers and shares no code with the implementation. It executes each shard's
 //! log, and each decision that a caller received is compared with it at the position in the receipt: the request, the
 //! verdict, and every number of every limit. [`true_waits`] checks the wait times against the same model. An unlogged
-//! denial is compared with the model's state after the entry that its receipt refers to, at the receipt's timestamp.
+//! denial or peek is compared with the model after the entry that its receipt refers to, at the receipt's timestamp.
 //! [`alone`](super::alone) checks the decisions that a client made without a shard.
 //!
 //! Under an escrow, a leader also answers from commands that are not yet committed. A committed early grant has its
@@ -173,9 +173,9 @@ impl ModelResults {
         key_space: &KeySpace,
     ) -> Result<Vec<&'a CallPart<'a>>, String> {
         let mut later = Vec::new();
-        for answer @ (_, op, part) in due {
+        for answer @ (.., part) in due {
             let (position, at) = (part.receipt.position(), part.receipt.stamp.0);
-            let period = replay.period_after(position.index.0).filter(|_| model.has_escrow(&op.call));
+            let period = replay.period_after(position.index.0).filter(|_| model.has_escrow(answer, key_space));
             let may_be_later = period.is_some_and(|period| next.index.0 < period.ended && next_time <= at);
             // A denial may ignore uncommitted charges, but any other decision must include them.
             if may_be_later && next_time < at && part.allowed {
@@ -301,9 +301,9 @@ mod tests {
         let replays = replay(&key_space, 0, ShardCommand::Check(Check { limits, ..Check::default() }));
         let Limit { policy, key, .. } = unit(&key_space);
         let loss = evicted.map(|_| (place(2), Loss { evicted: vec![(policy, key)], skipped: Vec::new() }));
-        let (digests, refusals) = Default::default();
+        let (digests, refusals, denials) = Default::default();
         let (shrunk, losses) = (Default::default(), loss.into_iter().collect());
-        let whole = Whole { digests, within: Ok(()), refusals, shrunk, losses, evicted: 1 };
+        let whole = Whole { digests, within: Ok(()), refusals, denials, shrunk, losses, evicted: 1 };
 
         let receipt = Receipt { shard: SHARD, index: Index(1), place: 2, ..Receipt::default() };
         let result = LimitResult {

@@ -201,10 +201,10 @@ impl Model {
         ))
     }
 
-    /// Returns whether a policy of `call` has an escrow.
-    pub(super) fn has_escrow(&self, call: &Call) -> bool {
-        let mut named = self.set.iter().filter(|policy| call.limits().iter().any(|one| one.policy == policy.name));
-        named.any(|policy| policy.escrow.is_some())
+    /// Returns whether a policy of this part of a call has an escrow.
+    pub(super) fn has_escrow(&self, (_, op, part): &CallPart<'_>, key_space: &KeySpace) -> bool {
+        let (limits, _) = self.requested_limits(op, &part.receipt, key_space);
+        limits.iter().any(|limit| self.policy(limit.policy).is_some_and(|policy| policy.escrow.is_some()))
     }
 
     /// Compares an unlogged decision that charged nothing with the model's current state, at the decision's timestamp.
@@ -215,7 +215,7 @@ impl Model {
         key_space: &KeySpace,
     ) -> Comparison {
         let position = part.receipt.position();
-        if part.allowed && replay.period_after(position.index.0).is_none() {
+        if part.allowed && !replay.is_peek(position) && replay.period_after(position.index.0).is_none() {
             return Err("a check was granted without a log entry or an open escrow".to_owned());
         }
         // The maximum delay that an acquire sent is not recorded, so the model cannot repeat the decision.
