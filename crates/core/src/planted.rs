@@ -360,6 +360,12 @@ faults! {
     SnapshotOmitsResize,
     /// A leader answers peeks without confirming that it still leads.
     PeekNotConfirmed,
+    /// A call stores its request ID on the shard of the ID's hash, where a frame misses it. Breaks "Never twice".
+    RequestHomeFromId,
+    /// A record that moves to the denials' quota loses its answer, so a repeat is decided anew. Breaks "Never twice".
+    ReclassifyDropsAnswer,
+    /// An unlogged peek is evaluated at the last applied stamp instead of its own. Breaks "True waits".
+    PeekAtAppliedStamp,
 }
 
 impl Planted {

@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use super::{DecodeError, Reader, put_fixed, put_part};
 use crate::caps;
-use crate::command::Bounds;
+use crate::command::{Bounds, RecordClass};
 use crate::ids::{Index, PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::policy::Anchor;
@@ -92,4 +92,8 @@ pub(crate) fn get_principal(from: &mut Reader<'_>) -> Result<Arc<str>, DecodeErr
         name if name.len() <= caps::PRINCIPAL_BYTES => Ok(name.into()),
         _ => Err(DecodeError::OutOfBounds("a principal")),
     }
+}
+
+pub(crate) fn record_class(number: u8) -> Result<RecordClass, DecodeError> {
+    RecordClass::ALL.get(usize::from(number)).copied().ok_or(DecodeError::OutOfBounds("a record's class"))
 }

@@ -17,14 +17,12 @@ use std::sync::Arc;
 use super::check::{get_check_operation, get_duration, put_check_command};
 use super::fields::{
     get_anchor, get_fingerprint, get_name, get_policy_id, get_position, get_principal, put_anchor, put_fingerprint,
-    put_name, put_position,
+    put_name, put_position, record_class,
 };
 use super::group::{get_charges, get_command, put_charges, put_command};
 use super::overrides::{get_override, put_override};
 use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
-use crate::command::{
-    Assign, IdempotencyKey, Idempotent, Named, RecordClass, RecordOptions, Resize, Retention, ShardCommand,
-};
+use crate::command::{Assign, IdempotencyKey, Idempotent, Named, RecordOptions, Resize, Retention, ShardCommand};
 use crate::ids::PolicyId;
 use crate::key::{Fingerprint, TableSecret};
 use crate::units::{Micros, Stamp};
@@ -280,7 +278,7 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
         _ => (body.optional(Reader::fixed)?, body.uint32("a layout")?),
     };
     let [transient, skips_denial, provisional] = [TRANSIENT, SKIPS_DENIAL, PROVISIONAL].map(|flag| flags & flag != 0);
-    let class = RecordClass::decode(flags >> CLASS_SHIFT)?;
+    let class = record_class(flags >> CLASS_SHIFT)?;
     Ok(command.with_record_options(RecordOptions {
         owner,
         transient,

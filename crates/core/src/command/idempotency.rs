@@ -8,7 +8,6 @@ use std::sync::Arc;
 use super::ShardCommand;
 use crate::answer::Receipt;
 use crate::caps;
-use crate::codec::DecodeError;
 use crate::compat::command::ReleasedItem;
 use crate::digest::{Hash, Part};
 use crate::units::{Micros, Stamp};
@@ -86,10 +85,6 @@ pub enum RecordClass {
 
 impl RecordClass {
     pub(crate) const ALL: [RecordClass; 3] = [RecordClass::Grant, RecordClass::Denial, RecordClass::Release];
-
-    pub(crate) fn decode(number: u8) -> Result<RecordClass, DecodeError> {
-        Self::ALL.get(usize::from(number)).copied().ok_or(DecodeError::OutOfBounds("a record's class"))
-    }
 }
 
 /// The owner of an idempotency record, and its link to a *follow-up*: the record of the one command that corrects a

@@ -250,11 +250,10 @@ fn shadow_keys_are_evicted_before_enforced_keys() {
 }
 
 #[test]
-fn table_full_message_lists_the_remedies() {
+fn table_full_message_leaves_the_remedy_to_the_health_check() {
     let text = Refusal::TableFull.to_string();
-    for part in ["memory.state_bytes", "sliding_counter", "on_full = \"evict\""] {
-        assert!(text.contains(part), "{text}");
-    }
+    // More memory does not help at a cap, and a policy that records usage cannot evict.
+    assert!(text.contains("quorate cluster health") && !text.contains("evict"), "{text}");
 }
 
 #[test]

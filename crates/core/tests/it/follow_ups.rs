@@ -85,17 +85,22 @@ fn grant_from_before_the_upgrade_is_corrected_once_and_may_use_all_free_space() 
 
 #[test]
 fn principal_stops_at_its_share_of_idempotency_keys() {
-    let mut fixture = with_budget(9_000);
-    let mut claim = |owner, number| {
-        let claim = ShardCommand::claim(IdempotencyKey::new(id(number), [0; 16], Retention::Key));
-        fixture.run(claim.with_record_options(RecordOptions::new(owner))).answer
-    };
-    let claimed = (1..100).take_while(|number| claim("a", *number) == Answer::Done).count();
-    assert_eq!(
-        [claim("a", 100), claim("a", 1), claim("b", 101)],
-        [invalid(reasons::KEYS_FULL), Answer::Done, Answer::Done]
-    );
-    assert_eq!(claimed, 48, "a claim takes 164 bytes here, and 8,000 are the share");
+    for (version, claim_bytes) in [(ShardVersion::SHARES, 164), (ShardVersion::REQUEST_IDS, 60)] {
+        let mut fixture = Fixture::at(version, &[WINDOW]);
+        fixture.run(ShardCommand::Bounds(Bounds { session_bytes: 7_200, ..Bounds::default() }));
+        let mut claim = |owner, number| {
+            let claim = ShardCommand::claim(IdempotencyKey::new(id(number), [0; 16], Retention::Key));
+            fixture.run(claim.with_record_options(RecordOptions::new(owner))).answer
+        };
+        let claimed = (1..200).take_while(|number| claim("a", *number) == Answer::Done).count();
+        assert_eq!(
+            [claim("a", 200), claim("a", 1), claim("b", 201)],
+            [invalid(reasons::KEYS_FULL), Answer::Done, Answer::Done]
+        );
+        // The share is 6,400 bytes, and the last claim needs space for its estimate.
+        assert_eq!(fixture.shard.idempotency_usage().key_bytes, (claimed as u64 + 1) * claim_bytes);
+        assert_eq!(claimed, if version == ShardVersion::SHARES { 38 } else { 106 });
+    }
 }
 
 #[test]

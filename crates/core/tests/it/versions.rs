@@ -224,18 +224,22 @@ fn escrow_sections_are_read_strictly_under_either_label() {
 
 #[test]
 fn backup_keeps_idempotency_records_in_a_section_that_the_release_skips() {
-    let mut fixture = Fixture::new(fixture::WINDOW);
-    fixture.operate(crate::idempotency::keyed_check(1, 1));
-    let mut labeled = snapshot(&fixture.shard);
-    label_snapshot_for_backup(&mut labeled);
-    assert_eq!(restore(&labeled).unwrap().digest(), fixture.shard.digest());
-    let without = restore(&edited(&labeled, |blocks| blocks.retain(|(section, _)| *section != 13))).unwrap();
-    assert_ne!(without.digest(), fixture.shard.digest());
-    let changes: [fn(&mut Vec<u8>); 3] =
-        [|records| records.push(0), |records| records.extend_from_within(..), |records| records[32] = 2];
-    for change in changes {
-        let edit = |blocks: &mut Blocks| change(&mut blocks.iter_mut().find(|one| one.0 == 13).unwrap().1);
-        restore(&edited(&labeled, edit)).unwrap_err();
+    for (version, number, flags_at) in [(ShardVersion::SHARES, 13, 32), (ShardVersion::REQUEST_IDS, 29, 22)] {
+        let mut fixture = Fixture::at(version, &[fixture::WINDOW]);
+        fixture.operate(crate::idempotency::keyed_check(1, 1));
+        let mut labeled = snapshot(&fixture.shard);
+        label_snapshot_for_backup(&mut labeled);
+        assert_eq!(restore(&labeled).unwrap().digest(), fixture.shard.digest());
+        let without = restore(&edited(&labeled, |blocks| blocks.retain(|(section, _)| *section != number))).unwrap();
+        assert_ne!(without.digest(), fixture.shard.digest());
+        let set_flags = |records: &mut Vec<u8>| records[flags_at] = 2;
+        let changes = [&set_flags as &dyn Fn(&mut Vec<u8>), &|records| records.push(0), &|records| {
+            records.extend_from_within(..)
+        }];
+        for change in changes {
+            let edit = |blocks: &mut Blocks| change(&mut blocks.iter_mut().find(|one| one.0 == number).unwrap().1);
+            restore(&edited(&labeled, edit)).unwrap_err();
+        }
     }
 }
 

@@ -78,6 +78,11 @@ impl Api {
         let body = read_body(body).await?;
         let headers = Headers::read(&parts)?;
         let (call, request_id) = route.decode(&body)?;
+        if request_id.is_some() && headers.idempotency_key.is_some() {
+            return Err(Problem::malformed(
+                "the call has both a `request_id` and an Idempotency-Key; send one of them",
+            ));
+        }
         self.0.execute(Headers { request_id, ..headers }, call).await
     }
 }

@@ -133,7 +133,12 @@ impl Net {
             memory: machine.memory,
             commands_version: machine.version,
         };
-        let config = Config { forming: machine.forming.clone(), auto_split: Some(false), ..settings.into() };
+        let config = Config {
+            forming: machine.forming.clone(),
+            auto_split: Some(false),
+            spread_leaders: Some(true),
+            ..settings.into()
+        };
         let node = Node::start_with_config(config, env, NodeTls::default()).await;
         self.route(&machine.address, node.map_err(|failure| failure.to_string())?);
         Ok(())

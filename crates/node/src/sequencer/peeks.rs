@@ -40,6 +40,10 @@ pub(super) fn answer<S: Proposer>(context: &mut Context<S>, entry: &ShardEntry) 
                     place: context.next_unlogged_place(),
                     stamp,
                 };
+                if quorate_core::planted!(PeekAtAppliedStamp) {
+                    results.push(CommandResult { place: *place, receipt, answer: shard.peek(shard.stamp(), command) });
+                    continue;
+                }
                 results.push(CommandResult { place: *place, receipt, answer: shard.peek(stamp, command) });
             }
             groups.push(results);

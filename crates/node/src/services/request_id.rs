@@ -109,6 +109,9 @@ mod tests {
         let content = v1::LimitsCheckRequest { limits, ..Default::default() };
         let requester = Requester { principal: "token:shop", secret: TableSecret([7; 16]) };
         let record = requester.record(&request, "{acme}/7", CHECK, &content).unwrap();
-        assert_eq!([record.id, record.digest].map(u128::from_le_bytes), [0, 0]);
+        assert_eq!(
+            [record.id, record.digest].map(u128::from_le_bytes),
+            [0x1d4b0cffd0823092f2a95b77977ef79, 0x96130c5f630b059630bb1f88fb8ce975]
+        );
     }
 }

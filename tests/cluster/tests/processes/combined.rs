@@ -6,7 +6,6 @@ use std::time::Duration;
 use futures::StreamExt as _;
 use quorate_client::limits::Limits;
 use quorate_client::{CheckSpec, Client, ErrorKind, limit};
-use quorate_proto::v1::{self, limits_client::LimitsClient};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply, yearly};
 use quorate_tests::wait::until;
@@ -57,25 +56,16 @@ async fn reservation_that_is_repeated_after_a_restore_does_not_settle_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grants_are_corrected_although_handles_fill_the_memory() {
-    let cluster = Cluster::start_with(1, &["--memory-state-bytes", "16MiB"]);
+    let cluster = Cluster::start_with(1, &["--memory-state-bytes", "1MiB"]);
     apply(&cluster.init(Some(2)).await, &(bucket("quota", 1_000, "") + &bucket("filler", 1_000, ""))).await;
     let limits = limits(&cluster);
     let early = limits.reserve(limit("quota", "{full}early").cost(900), HOUR).await.unwrap().handle.unwrap();
-    let node = LimitsClient::connect(format!("http://{}", cluster.endpoints()[0])).await.expect("the node listens");
-    let fill = async |number: u32| {
-        // Without an idempotency key, only the memory for handles fills.
-        let key = format!("{{full}}{}", number % 64);
-        let request = v1::ReserveRequest {
-            limits: vec![v1::CallerLimit { policy: "filler".into(), key, cost: Some(1), ..Default::default() }],
-            ttl_us: Some(3_600_000_000),
-            idempotency_key: String::new(),
-        };
-        let handle = node.clone().reserve(request).await.ok()?.into_inner().handle?;
-        limits.settle(&handle.text, &[0]).await.ok()
-    };
+    // Without a request ID, only the memory for handles fills: its floor of 1 MiB, and what it gets of the pool.
+    let filler = limits.clone().without_generated_keys();
+    let fill = async |number: u32| filler.check_refundable(limit("filler", format!("{{full}}{}", number % 64))).await;
     let filled =
-        futures::stream::iter(0..20_000).map(fill).buffered(128).take_while(|done| ready(done.is_some())).count().await;
-    assert!((4_000..7_000).contains(&filled), "{filled} reservations filled the shard");
+        futures::stream::iter(0..30_000).map(fill).buffered(128).take_while(|done| ready(done.is_ok())).count().await;
+    assert!((12_500..22_500).contains(&filled), "{filled} grants filled the shard");
 
     assert_eq!(limits.settle(&early.text, &[1]).await.unwrap(), 1);
     assert_eq!(remaining(&limits, "quota", "{full}early").await, 999);

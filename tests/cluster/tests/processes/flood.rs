@@ -144,7 +144,8 @@ async fn flood_stops_only_its_own_policies_and_principal() {
     work(&neighbor, "before", "old").await;
 
     let (mut floods, stop) = (JoinSet::new(), Arc::default());
-    for flood in [Flood::Handles, Flood::IdempotencyKeys, Flood::Bytes, Flood::Keys] {
+    Flood::Keys.call(&flooder, 0).await.expect("the first keys have space");
+    for flood in [Flood::Bytes, Flood::Keys, Flood::IdempotencyKeys, Flood::Handles] {
         flood.start(&flooder, &mut floods, &stop).await;
     }
     for key in ["old", "new-1", "new-2", "new-3"] {
@@ -178,7 +179,10 @@ async fn flood_stops_only_its_own_policies_and_principal() {
     });
     let listed = listed.await;
     let held = |name: &str, unit: &str| list(&listed["policies"]).find(|policy| policy["name"] == name)?[unit].as_u64();
-    assert!(held("a-keys", "keys") > Some(8_000) && held("a-logs", "bytes") > Some(200 << 10), "{listed}");
+    // The floods divide the pool of 896 KiB as they come, and the first gets at least its initial bound.
+    let [keys, log_keys, bytes] =
+        [("a-keys", "keys"), ("a-logs", "keys"), ("a-logs", "bytes")].map(|(name, unit)| held(name, unit).unwrap_or(0));
+    assert!(bytes > 200 << 10 && (448 << 10..896 << 10).contains(&(75 * (keys + log_keys) + bytes)), "{listed}");
     assert_eq!((held("b-api", "keys"), held("b-api", "bytes")), (Some(4), Some(0)), "{listed}");
 
     let diagnostics = admin.local_diagnostics().await.expect("a node answers").and_then(|node| node.report);

@@ -184,7 +184,7 @@ async fn request_ids_charge_once_per_principal(first: &Caller, second: &Caller, 
         assert_eq!((head.contains("\r\nidempotent-replayed: true"), repeat), (true, answer), "{route}");
         other.ok(route, &body).await;
         assert_eq!(first.remaining(key).await, before - 2, "{route}");
-        assert_eq!(first.keyed("k").refused(route, &body).await, "400 invalid");
+        assert_eq!(first.keyed("k").refused(route, &body).await, "400 malformed");
     }
     assert_eq!(
         first.refused("check", &json!({ "policy": "api", "key": "single", "request_id": "r" })).await,
@@ -303,8 +303,8 @@ async fn calls_without_an_idempotency_key_leave_that_memory_empty() {
     const BATCHING_CLIENTS: usize = 128;
     let (cluster, address) = metrics::planned();
     let mut cluster = cluster.with_tls();
-    // Idempotency keys get 1 MiB, so that a hundred of them show in the gauge.
-    cluster.restart_with_flags(0, &["--memory-state-bytes=8388608".to_owned()]);
+    // Idempotency keys get about 1 MiB, so that two hundred of them show in the gauge.
+    cluster.restart_with_flags(0, &["--memory-state-bytes=1MiB".to_owned()]);
     let admin = cluster.init(Some(1)).await;
     apply(&admin, &yearly("api", 50)).await;
     let (gateway, alice) = (Gateway::start(&cluster), json!({ "policy": "api", "key": "alice" }));
@@ -324,7 +324,7 @@ async fn calls_without_an_idempotency_key_leave_that_memory_empty() {
         late.ok("adjust", &json!({ "policy": "api", "key": "bob", "units": 1 })).await;
     }
     assert_eq!(used().await, "0.0");
-    for number in 0..100 {
+    for number in 0..200 {
         assert_eq!(late.keyed(&format!("call-{number}")).post("check", &alice).await.0, 429);
     }
     // The node caches the page for a second.

@@ -39,12 +39,12 @@ async fn wait_for_metric(address: SocketAddr, line: &str) {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn node_reports_the_memory_of_idempotency_keys() {
     let (mut cluster, address) = planned();
-    cluster.restart_with_flags(0, &["--memory-state-bytes=8388608".to_owned()]);
+    cluster.restart_with_flags(0, &["--memory-state-bytes=1MiB".to_owned()]);
     apply(&init_cluster(cluster.endpoints(), Some(1)).await, &yearly("api", 1_000)).await;
     wait_for_metric(address, "quorate_shard_idempotency_ratio{shard=\"1\"} 0.0").await;
     let limits = Client::builder().endpoints(cluster.endpoints()).limits().expect("the endpoint is valid");
-    // Keys get 1 MiB, and each of these takes about 200 bytes.
-    for number in 0..130 {
+    // Keys get about 1 MiB, and each of these takes about 90 bytes.
+    for number in 0..280 {
         let keyed = limits.clone().deadline(Duration::from_secs(60)).idempotency_key(format!("call-{number}"));
         assert!(keyed.check(limit("api", "alice")).await.expect("a decision").decision.allowed);
     }

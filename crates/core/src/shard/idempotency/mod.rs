@@ -193,6 +193,9 @@ impl Shard {
         }
         for id in ids {
             if let Some(mut record) = self.records.get(id, self.stamp()).filter(|record| record.is_compact) {
+                if crate::planted!(ReclassifyDropsAnswer) {
+                    record = Record::empty(id, record.pool, record.until, record.owner.clone(), true);
+                }
                 record.class = class;
                 self.records.put(&record);
             }

@@ -13,7 +13,7 @@ use smallvec::SmallVec;
 
 use crate::answer::{Answer, Receipt};
 use crate::codec::answer::{RunReader, RunWriter};
-use crate::codec::fields::get_principal;
+use crate::codec::fields::{get_principal, record_class};
 use crate::codec::{DecodeError, Reader, put_optional, put_part, put_text};
 use crate::command::RecordClass;
 use crate::digest::{Hash, Part};
@@ -153,7 +153,7 @@ impl Record {
         let flags = from.flags(known, "an idempotency record's flags")?;
         let pool = if flags & HANDLE != 0 { Pool::Handles } else { Pool::Keys };
         let layout = if flags & LAYOUT != 0 { from.uint32("a layout")? } else { 0 };
-        let class = RecordClass::decode(flags >> CLASS_SHIFT)?;
+        let class = record_class(flags >> CLASS_SHIFT)?;
         Ok(Record { layout, class, ..Record::empty(id, pool, Stamp(0), None, flags & COMPACT != 0) })
     }
 

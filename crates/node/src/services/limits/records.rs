@@ -150,6 +150,9 @@ impl Call {
         if quorate_core::planted!(RetryDenialNotStored) {
             skips_denial = true;
         }
+        if quorate_core::planted!(RequestHomeFromId) {
+            return Ok(Some(CallId { record, home: u128::from_be_bytes(record.id) as u64, skips_denial }));
+        }
         Ok(Some(CallId { record, home: self.hash_of(first_key), skips_denial }))
     }
 

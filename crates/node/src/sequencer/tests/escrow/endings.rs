@@ -47,7 +47,7 @@ async fn idle_escrow_closes_so_that_a_crash_forfeits_nothing() {
 async fn handover_waits_for_the_close_and_forfeits_nothing() {
     let mut leader = Leader::open().await;
     for key in 0..PROPOSALS_IN_FLIGHT as u64 {
-        assert!(leader.early(check(key, ESCROW)).await.is_some());
+        assert!(leader.early(check(key, 1)).await.is_some() && leader.early(check(key, ESCROW - 1)).await.is_some());
     }
     assert!(leader.early(check(7, 1)).await.is_some());
     let handover = leader.begin_handover().await;

@@ -39,8 +39,10 @@ async fn timed_flushes_fall_on_multiples_of_the_interval() {
 async fn early_grant_is_stamped_later_than_every_earlier_entry() {
     let mut leader = Leader::open().await;
     for key in 0..3 {
-        // The clock stands still, and using a whole escrow flushes at once.
-        let (before, grant) = (leader.fake.stamp(), leader.ask(check(key, ESCROW)).await.unwrap());
+        // The clock stands still, and a key that repeats and uses its whole escrow flushes at once.
+        assert!(leader.early(check(key, ESCROW - 1)).await.is_some());
+        assert!(leader.proposed().is_empty(), "a first grant flushes nothing");
+        let (before, grant) = (leader.fake.stamp(), leader.ask(check(key, 1)).await.unwrap());
         assert_eq!(leader.commit_all().await, ["steps"]);
         assert!(before < grant.receipt.stamp && grant.receipt.stamp == leader.fake.stamp());
     }
@@ -111,7 +113,7 @@ async fn no_early_answer_past_an_uncommitted_reset() {
     assert_eq!(leader.verdicts(), [Ok((true, 0)), Ok((false, 0)), Ok((true, 0)), Ok((false, 0))]);
     // With the pipeline full, the resets stay in the pending entry.
     for key in (10..).take(PROPOSALS_IN_FLIGHT) {
-        assert!(leader.early(check(key, ESCROW)).await.is_some());
+        assert!(leader.early(check(key, 1)).await.is_some() && leader.early(check(key, ESCROW - 1)).await.is_some());
     }
     assert_eq!(leader.early(exact(1)).await, Some((false, 0)));
     leader.send([ESCROWED, EXACT].map(|policy| ShardCommand::Reset { policy, key: fingerprint(1) }));

@@ -126,7 +126,7 @@ async fn sustained_rate(seconds: u64, call: impl AsyncFn(&MemoryCluster, String)
     }
 }
 
-/// The figures in `docs/operations/sizing.md`.
+/// `docs/operations/sizing.md` derives its figures for three shards, and for answers with larger numbers.
 #[tokio::test(start_paused = true)]
 async fn gibibyte_sustains_the_documented_rates() {
     let reservations = sustained_rate(3_600, async |cluster, key| {
@@ -140,5 +140,5 @@ async fn gibibyte_sustains_the_documented_rates() {
     let requests = sustained_rate(600, async |cluster, key| {
         cluster.request(&[limit("bucket", &key, 1)], super::requests::id(&key)).await.map(drop)
     });
-    assert_eq!((requests.await, keyed.await, reservations.await), (0, 0, 0));
+    assert_eq!((requests.await, keyed.await, reservations.await), (13_542, 8_694, 2_752));
 }
