@@ -207,6 +207,7 @@ impl Call {
         let mut packer = FramePacker::default();
         match check.kind {
             ChargeKind::Check { max_delay } => packer.check(0, &limits, peek, max_delay),
+            ChargeKind::Reserve { .. } if peek => packer.check(0, &limits, true, None),
             ChargeKind::Reserve { ttl } => packer.reserve(0, &limits, ttl),
         }
         packer.supply(part.limits.iter().map(|limit| limit.request.options()));
@@ -219,6 +220,7 @@ impl Call {
         let result = result.map_err(|status| name_missing_policy(status, check.missing_policy.as_ref()));
         let mut decided =
             result.and_then(decided).map_err(|status| if peek { charged(status, false) } else { status })?;
+        assert!(!peek || decided.answer.limits.iter().all(|limit| !limit.charged), "a peek has charged a limit");
         decided.lost_permits = self.confirm_lost(part, &decided).await.map_err(|status| charged(status, true))?;
         Ok(decided)
     }

@@ -66,6 +66,18 @@ async fn check_on_two_shards_is_all_or_nothing_whenever_the_memory_fills() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn reservation_on_two_shards_that_finds_no_memory_charges_nothing() {
+    let cluster = MemoryCluster::new();
+    cluster.set_bounds(no_memory());
+    for key in ["", "k"] {
+        let limits = cluster.keys().map(|key| limit("bucket", &key, 10)).into();
+        let reserve = v1::ReserveRequest { limits, ttl_us: None, idempotency_key: key.into() };
+        assert_eq!(reason(cluster.service().reserve(Request::new(reserve)).await), "idempotency_full");
+        assert_eq!(cluster.keys().map(|key| cluster.used("bucket", &key)), [0, 0]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn full_shard_is_not_blamed_while_the_shard_with_the_stored_denial_is_silent() {
     let cluster = MemoryCluster::new();
     let [a, b] = cluster.keys();
