@@ -81,7 +81,7 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
             let capacity = *shard.bounds();
             let before = (capacity.keys < caps::KEYS).then(|| Room::of(&shard));
             let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys);
-            let applied = shard.apply_log_entry(Term(entry.term), Index(*index), proposal, before.is_some());
+            let applied = shard.apply_log_entry(Term(entry.term), Index(*index), proposal, true);
             let applied = applied.expect("a replica has applied the entry");
             if cut != Some(Cut::Fixed)
                 && (shard.bounds().keys < capacity.keys || shard.bounds().log_bytes < capacity.log_bytes)
