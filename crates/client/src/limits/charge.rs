@@ -28,8 +28,8 @@ pub(super) struct Charge<'a> {
     limits: &'a Limits,
     identity: Identity,
     deadline: Instant,
-    /// The error of an attempt in a frame that may have been executed.
-    lost: Option<Error>,
+    /// The kind of error of an attempt in a frame that may have been executed.
+    lost: Option<ErrorKind>,
 }
 
 impl Limits {
@@ -68,7 +68,7 @@ impl Charge<'_> {
                 self.limits.replayed.store(false, Ordering::Relaxed);
                 return Some(decision);
             }
-            Err(error) if error.may_have_charged() => (request.retry, self.lost) = (true, Some(error)),
+            Err(error) if error.may_have_charged() => (request.retry, self.lost) = (true, Some(error.kind())),
             Err(_) => {}
         }
         None
@@ -85,7 +85,12 @@ impl Charge<'_> {
             };
             let timeout = deadline.saturating_duration_since(Instant::now());
             match (limits.call_with(idempotency, timeout, Some(method(identity))).await, &lost) {
-                (Err(error), Some(lost)) if error.kind().is_unavailable() => return Err(lost.duplicate()),
+                (Err(error), Some(lost)) if error.kind().is_unavailable() => {
+                    let advice = "it may have been executed; repeat it with the same request ID as a retry";
+                    return Err(
+                        Error::new(*lost, format!("no node completed the call in time; {advice}")).charged(true)
+                    );
+                }
                 (Err(error), Some(_)) => return Err(error.charged(true)),
                 // The endpoints now lead to an older cluster, which forbids unknown calls if it authenticates.
                 (Err(error), None)

@@ -163,6 +163,8 @@ async fn flood_stops_only_its_own_policies_and_principal() {
         [problem.get("policy").unwrap_or(&problem["principal"]), &problem["budget"]].map(|text| text.as_str())
     }));
     refused.sort_unstable();
+    // Each log has a key, so that flood may hold enough of them to reach this share as well.
+    refused.retain(|names| *names != [Some("a-logs"), Some("keys")]);
     let expected = [["a-keys", "keys"], ["a-logs", "bytes"], ["token:a", "handles"], ["token:a", "idempotency_keys"]];
     assert_eq!((health.code, refused), (9, expected.map(|names| names.map(Some)).into()), "{health:?}");
 
