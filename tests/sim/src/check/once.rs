@@ -32,6 +32,8 @@ type Place = (ShardId, Position);
 /// A logged refund or settlement.
 struct Correction {
     at: i64,
+    /// The time of the charge. A restored cluster reuses the places of the charges that its backup lacks.
+    charged_at: i64,
     /// The actual cost of its first limit. A refund's is 0.
     actual: u64,
 }
@@ -92,13 +94,18 @@ impl<'a> Once<'a> {
                         check.limits.iter().for_each(|limit| execute(limit.key));
                     }
                     (_, Some(ShardCommand::Adjust { key, .. })) => execute(*key),
-                    (ShardCommand::Refund { receipt, .. }, _) => {
-                        once.corrections
-                            .insert(replay.lineage.place(*shard, *receipt), Correction { at: *at, actual: 0 });
+                    (ShardCommand::Refund { receipt, at: charged_at, .. }, _) => {
+                        once.corrections.insert(
+                            replay.lineage.place(*shard, *receipt),
+                            Correction { at: *at, charged_at: charged_at.0, actual: 0 },
+                        );
                     }
-                    (ShardCommand::Settle { receipt, actual, .. }, _) => {
+                    (ShardCommand::Settle { receipt, at: charged_at, actual, .. }, _) => {
                         let actual = actual.first().map_or(0, |units| units.get());
-                        once.corrections.insert(replay.lineage.place(*shard, *receipt), Correction { at: *at, actual });
+                        once.corrections.insert(
+                            replay.lineage.place(*shard, *receipt),
+                            Correction { at: *at, charged_at: charged_at.0, actual },
+                        );
                     }
                     _ => {}
                 }
@@ -363,8 +370,11 @@ impl<'a> Once<'a> {
         if let Some((place, expiry)) = parts.iter().find(|(_, expiry)| **expiry < grant.handle.expires_us) {
             return Err(format!("{place:?} expires at {expiry}, before its handle"));
         }
-        let verdicts: BTreeSet<u64> =
-            parts.keys().filter_map(|place| Some(self.corrections.get(place)?.actual)).collect();
+        let verdict = |limit: &v1::LimitAnswer| {
+            let correction = self.corrections.get(&place(limit.receipt))?;
+            (correction.charged_at == limit.receipt?.stamp_us).then_some(correction.actual)
+        };
+        let verdicts: BTreeSet<u64> = grant.decision.limits.iter().filter_map(verdict).collect();
         if verdicts.len() > 1 {
             return Err(format!("its shards were corrected to different amounts: {verdicts:?}"));
         }
