@@ -328,6 +328,10 @@ impl Limits {
     }
 }
 
+// As released. A panic leaves the client usable, because it ignores the poisoning of its locks.
+impl std::panic::UnwindSafe for Limits {}
+impl std::panic::RefUnwindSafe for Limits {}
+
 impl fmt::Debug for Limits {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Limits").field("deadline", &self.deadline).finish_non_exhaustive()
