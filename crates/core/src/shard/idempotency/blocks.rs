@@ -1,11 +1,11 @@
 //! An ordered map of short byte strings, packed into blocks that clones share.
 //!
 //! ```text
-//! block = (key:24  part(value))*        in order of key; the map names each block by its first key
+//! block = (key:24  part(value))*        in order of key; the map has a lower bound for each block
 //! ```
 //!
-//! A change copies one block. Records come and go at the ends of their order, so a snapshot that is being written keeps
-//! sharing nearly all blocks.
+//! A change copies its block only if that is shared. Records come and go at the ends of their order, so a snapshot that is
+//! being written keeps sharing nearly all blocks.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -14,14 +14,24 @@ use std::sync::Arc;
 use crate::codec::Reader;
 use crate::varint::put_uint;
 
-/// The size above which a block is halved.
+/// The size above which a block is halved. The lower half then just fits one of the allocator's size classes.
 const BLOCK_BYTES: usize = 4096;
+/// The step in which a block's capacity follows its length.
+const GROWTH_BYTES: usize = 256;
 
 pub(super) type BlockKey = [u8; 24];
 
-/// Invariant: no block is empty.
+/// A key as numbers, which compare in the same order but faster.
+type Rank = [u64; 3];
+
+#[inline]
+fn rank(key: &BlockKey) -> Rank {
+    std::array::from_fn(|at| u64::from_be_bytes(key.as_chunks().0[at]))
+}
+
+/// Invariant: no block is empty, and its keys are from its own bound to below the next block's.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Blocks(BTreeMap<BlockKey, Arc<[u8]>>);
+pub(super) struct Blocks(BTreeMap<Rank, Arc<Vec<u8>>>);
 
 /// One entry of a block.
 pub(super) struct Entry<'a> {
@@ -42,7 +52,7 @@ fn entries(block: &[u8]) -> impl Iterator<Item = Entry<'_>> {
 
 /// Returns the span of `key` in `block`, or the empty one at which it belongs.
 fn span_of(block: &[u8], key: &BlockKey) -> Range<usize> {
-    match entries(block).find(|entry| entry.key >= *key) {
+    match entries(block).find(|entry| rank(&entry.key) >= rank(key)) {
         Some(entry) if entry.key == *key => entry.span,
         Some(next) => next.span.start..next.span.start,
         None => block.len()..block.len(),
@@ -54,14 +64,21 @@ impl Blocks {
         self.0.values().flat_map(|block| entries(block))
     }
 
+    /// Iterates over the entries whose keys are at least `key`.
+    pub(super) fn from(&self, key: BlockKey) -> impl Iterator<Item = Entry<'_>> {
+        let key = rank(&key);
+        let bound = self.0.range(..=key).next_back().map_or(key, |(bound, _)| *bound);
+        let blocks = self.0.range(bound..);
+        blocks.flat_map(|(_, block)| entries(block)).skip_while(move |entry| rank(&entry.key) < key)
+    }
+
     /// Returns the first entry whose key is at least `key`.
     pub(super) fn seek(&self, key: &BlockKey) -> Option<Entry<'_>> {
-        let blocks = self.0.range(self.block_of(key)?..);
-        blocks.flat_map(|(_, block)| entries(block)).find(|entry| entry.key >= *key)
+        self.from(*key).next()
     }
 
     pub(super) fn first_key(&self) -> Option<BlockKey> {
-        self.0.first_key_value().map(|(key, _)| *key)
+        self.0.first_key_value()?.1.first_chunk().copied()
     }
 
     pub(super) fn last_key(&self) -> Option<BlockKey> {
@@ -70,31 +87,42 @@ impl Blocks {
 
     /// Sets the value of `key`, or removes it.
     pub(super) fn set(&mut self, key: &BlockKey, value: Option<&[u8]>) {
-        let old = self.block_of(key).and_then(|first| self.0.remove(&first)).unwrap_or_default();
-        let span = span_of(&old, key);
-        let mut new = Vec::with_capacity(old.len() + value.map_or(0, |value| 32 + value.len()));
-        new.extend_from_slice(&old[..span.start]);
+        let Some((&bound, block)) = self.0.range_mut(..=rank(key)).next_back() else {
+            // The first block takes the keys below all bounds.
+            let first = self.0.pop_first().map(|(_, block)| block).unwrap_or_default();
+            self.0.insert(Rank::default(), first);
+            return self.set(key, value);
+        };
+        let block = Arc::make_mut(block);
+        let span = span_of(block, key);
+        block.drain(span.clone());
         if let Some(value) = value {
-            new.extend_from_slice(key);
-            put_uint(&mut new, value.len() as u64);
-            new.extend_from_slice(value);
+            let end = block.len();
+            // The value's length takes at most three bytes.
+            block.reserve_exact((end + key.len() + 3 + value.len()).next_multiple_of(GROWTH_BYTES) - end);
+            block.extend_from_slice(key);
+            put_uint(block, value.len() as u64);
+            block.extend_from_slice(value);
+            block[span.start..].rotate_left(end - span.start);
         }
-        new.extend_from_slice(&old[span.end..]);
-        let mut middle = new.len();
-        if new.len() > BLOCK_BYTES {
-            middle = entries(&new).map(|entry| entry.span.end).find(|end| 2 * end >= new.len()).unwrap_or(middle);
+        let upper = halve_if_large(block);
+        if block.is_empty() {
+            self.0.remove(&bound);
+        } else if block.capacity() - block.len() > GROWTH_BYTES {
+            // The allocator would answer `shrink_to_fit` with the same memory.
+            *block = block.clone();
         }
-        for block in [&new[..middle], &new[middle..]] {
-            if let Some(first) = block.first_chunk() {
-                self.0.insert(*first, block.into());
-            }
-        }
+        self.0.extend(upper);
     }
+}
 
-    /// Returns the first key of the block in which `key` belongs.
-    fn block_of(&self, key: &BlockKey) -> Option<BlockKey> {
-        self.0.range(..=*key).next_back().map(|(first, _)| *first).or_else(|| self.first_key())
+/// Removes the upper half of a block that has grown too large, and returns it with its bound.
+fn halve_if_large(block: &mut Vec<u8>) -> Option<(Rank, Arc<Vec<u8>>)> {
+    if block.len() <= BLOCK_BYTES {
+        return None;
     }
+    let Entry { key, span, .. } = entries(block).skip(1).find(|entry| entry.span.end > BLOCK_BYTES / 2)?;
+    Some((rank(&key), Arc::new(block.split_off(span.start))))
 }
 
 #[cfg(test)]
@@ -111,15 +139,19 @@ mod tests {
             let (mut blocks, mut model) = (Blocks::default(), BTreeMap::new());
             for (byte, length) in changes {
                 let (key, value) = ([byte; 24], length.map(|length| vec![byte; length]));
+                let shared = (byte % 2 == 0).then(|| blocks.clone());
                 blocks.set(&key, value.as_deref());
+                prop_assert!(shared.is_none_or(|old| old.iter().map(|entry| entry.key).eq(model.keys().copied())));
                 match value {
                     Some(value) => model.insert(key, value),
                     None => model.remove(&key),
                 };
                 prop_assert_eq!(blocks.seek(&key).map(|entry| entry.key), model.range(key..).next().map(|(key, _)| *key));
+                prop_assert_eq!(blocks.first_key(), model.keys().next().copied());
                 prop_assert_eq!(blocks.last_key(), model.keys().next_back().copied());
             }
             prop_assert!(blocks.0.values().all(|block| block.len() <= BLOCK_BYTES));
+            prop_assert!(blocks.0.values().all(|block| block.capacity() <= block.len() + GROWTH_BYTES));
             prop_assert!(blocks.iter().map(|entry| (entry.key, entry.value.to_vec())).eq(model));
         }
     }
