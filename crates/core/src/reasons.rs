@@ -40,12 +40,12 @@ pub const KEY_REUSED: &str =
 /// An idempotency key is used at or after the time in its [`Retention::KeyUntil`](crate::Retention::KeyUntil).
 pub const KEY_EXPIRED: &str = "the idempotency key has just expired; sending it again counts as a new request";
 /// The caller's share of the shard's memory for idempotency keys is full.
-pub const KEYS_FULL: &str = "the caller has used its share of the shard's memory budget for idempotency keys, and \
-                             nothing was charged; retry later, or see `quorate cluster health`";
+pub const KEYS_FULL: &str = "the caller has used its share of the shard's memory budget for idempotency keys and \
+                             request IDs, and nothing was charged; retry later, or see `quorate cluster health`";
 /// The records of the caller's denied calls have used their quota.
 pub const DENIALS_FULL: &str = "the call would be denied, but the caller's stored denials fill their quarter of its \
-                                memory; nothing was charged, and calls within their limits go on: use a request ID, \
-                                which stores a denial only for a retry";
+                                memory; nothing was charged, and calls within their limits go on. A denial is stored for \
+                                an idempotency key, a request ID with `retry`, or keys on several shards";
 /// A session's frame has a request ID that the shard has answered before.
 pub(crate) const REPEATED: &str = "the request ID has a stored answer; get it from the service quorate.v1.Requests";
 /// The command needs [`ShardVersion::REQUEST_IDS`].

@@ -7,6 +7,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use quorate_client::admin::{MemoryBudget, MemoryOwner, MemoryPressure, PressureState};
+use quorate_core::Budget;
 
 use super::capacity::{cap, is_at_cap, remedy};
 use super::wording::{evictions, shard_names};
@@ -108,7 +109,8 @@ fn describe(status: &StatusView, entry: &MemoryPressure) -> Problem {
     };
     let mut affected = status.shards.iter().filter(|shard| shards.contains(&shard.id));
     // Below cluster version 5, only the owner's share shows that the cap is reached.
-    let is_capped = entry.most >= cap(entry.budget) / 9 * 8 || affected.any(|shard| is_at_cap(shard, entry.budget));
+    let is_capped =
+        entry.most >= Budget::one_owner(cap(entry.budget)) || affected.any(|shard| is_at_cap(shard, entry.budget));
     let what_to_do = format!("if this is {suspect}, stop the caller; otherwise {}", remedy(entry.budget, is_capped));
     let share = ShareView { policy, principal, budget: entry.budget.as_str(), shards };
     Problem { share: Some(share), ..Problem::new(code, problem, what_to_do) }

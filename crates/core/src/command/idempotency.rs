@@ -113,7 +113,7 @@ pub struct RecordOptions {
     /// The ID of the follow-up that this command fills. If the shard has none, the key's own ID applies.
     pub(crate) follow_up: Option<[u8; 16]>,
     /// The ring hash that a shard must own to use the record. The default is that of the command's first key. A split
-    /// copies all records to both sides, and this keeps one of the copies from being used.
+    /// copies all records to both sides, and this keeps one of the copies from being used until it is dropped.
     pub home: Option<u64>,
     /// The number of splits that the sender knew of when it divided its request among the shards. The record keeps it,
     /// so that a repeat can divide the request in the same way.

@@ -20,7 +20,7 @@ use crate::command::{CommandList, FrameId, ShardCommand, any_check};
 use crate::entry::{Form, ShardEntry, ShardStep, StepList};
 use crate::ids::{Index, Term};
 use crate::policy::PolicyDefs;
-use crate::units::Stamp;
+use crate::units::{Micros, Stamp};
 use crate::{caps, reasons};
 
 /// The result of an entry that has no effect, and of an upgrade.
@@ -150,6 +150,9 @@ impl Shard {
         self.advance(stamp);
         self.sessions.expire(self.stamp());
         self.records.expire(self.stamp());
+        if self.records.is_sweeping() {
+            self.records.sweep(Micros(self.stamp().0 - before.0), self.arc, self.lineage.shares_records_until);
+        }
         (before, Receipt { shard: self.shard, term, index, place: 0, stamp: self.stamp() })
     }
 

@@ -81,7 +81,9 @@ impl Shard {
             Budget::LogBytes => {
                 keys.map(|(key, _)| (key.fingerprint.ring, 1 + self.keys.table().log_bytes_of(key))).collect()
             }
-            _ if self.budget(budget).foreign > self.budget(budget).held / 8 => return false,
+            _ if self.records.is_sweeping() || self.budget(budget).foreign > self.budget(budget).held / 8 => {
+                return false;
+            }
             Budget::IdempotencyKeys => self.records.homes(Pool::Keys).map(|home| (home, 1)).collect(),
             Budget::Handles => self.records.homes(Pool::Handles).map(|home| (home, 1)).collect(),
         };
@@ -119,7 +121,7 @@ impl Shard {
         }
         let [keys, log_bytes, key_bytes, handle_bytes] = Budget::ALL.map(|budget| {
             let BudgetStatus { held, bound, .. } = self.budget(budget);
-            // What a resized shard holds beyond its bound is in the reserve, which a resize must not renew.
+            // After the first resize, any excess comes from the operators' reserve. Raising the bound would renew that.
             resize.bounds[budget as usize].max(if resize.generation == 0 { held } else { held.min(bound) })
         });
         self.keys.bounds = Bounds { keys, log_bytes, ..self.keys.bounds };

@@ -316,6 +316,7 @@ impl Shard {
     /// A tick every 100 ms frees all expired state within a minute.
     pub fn expires_at(&self) -> Option<Stamp> {
         let sessions = self.sessions.expires_at();
-        sessions.into_iter().chain(self.records.expires_at()).chain(self.keys.sweep.due()).min()
+        let records = if self.records.is_sweeping() { Some(self.stamp()) } else { self.records.expires_at() };
+        sessions.into_iter().chain(records).chain(self.keys.sweep.due()).min()
     }
 }

@@ -10,7 +10,8 @@
 //! sweep then drops the *foreign* keys on each side. Until it has, they are part of the digest, of snapshots and of the
 //! memory accounts, but no command can reach them.
 //!
-//! Sessions stay with the parent. Idempotency records have no ring hash, so both sides keep them until they expire.
+//! Sessions stay with the parent. Foreign idempotency records are swept too. Both sides keep those from before version
+//! 5 until they expire.
 //!
 //! Invariants:
 //! - A command is executed only by the shard that owns its *anchor*: its [home](crate::RecordOptions::home) if it has
@@ -30,6 +31,7 @@ use crate::digest::Hash;
 use crate::ids::{Index, ShardId};
 use crate::ring::HashRange;
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// The shard that applied the entries before a split.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,6 +82,9 @@ impl Shard {
         self.lineage.shares_records_until = self.records.last_expiry().unwrap_or_default();
         self.keys.sweep.restart(self.stamp());
         self.keys.assignments.start_sweep();
+        if self.version() >= ShardVersion::REQUEST_IDS {
+            self.records.start_sweep();
+        }
         // Bounds that were planned for the whole range suit neither half.
         if let Some(resized) = &mut self.keys.resized {
             resized.generation += 1;
@@ -97,7 +102,7 @@ impl Shard {
             *upper.keys.corrupt_table() = Default::default();
         }
         if crate::planted!(ChildLacksVersion) {
-            upper.keys.version = crate::version::ShardVersion::FIRST;
+            upper.keys.version = ShardVersion::FIRST;
         }
         upper.narrow(HashRange { start: at, ..self.arc });
         self.narrow(HashRange { end_inclusive: at - 1, ..self.arc });

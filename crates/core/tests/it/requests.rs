@@ -73,3 +73,40 @@ fn split_gains_nothing_while_one_key_has_the_records() {
         assert_eq!(shard.would_gain_from_split(Budget::IdempotencyKeys), gains);
     }
 }
+
+#[test]
+fn each_half_of_a_split_keeps_the_records_that_it_can_be_asked_for() {
+    const MIDDLE: u64 = 1 << 63;
+    let reserving =
+        |number, check| once(number, ShardCommand::Check(check), |options| options.reserve = Some(Micros(MINUTE)));
+    let (below, above): (Vec<u64>, Vec<u64>) = (0..40).partition(|number| key(*number).ring < MIDDLE);
+    let mut lower = Fixture::new(WINDOW);
+    let answers: Vec<_> = (0..40).map(|number| lower.run(reserving(number, check(number, 1)))).collect();
+    let mut divided = check(below[0], 1);
+    divided.limits.extend(check(above[0], 1).limits);
+    let divided = reserving(99, divided);
+    let divided_answer = lower.run(divided.clone());
+    let mut together = check(below[0], 1);
+    together.limits.extend(check(below[1], 1).limits);
+    let step = IdempotencyKey::new([7; 16], [0; 16], Retention::KeyUntil(Stamp(MINUTE)));
+    let mut options = RecordOptions::new("a");
+    options.reserve = Some(Micros(MINUTE));
+    lower.run(ShardCommand::Check(together).once(step).unwrap().with_record_options(options));
+
+    let mut upper = Fixture::new(WINDOW);
+    upper.shard = lower.shard.split_off(ShardId(2), MIDDLE, Index(lower.index)).unwrap();
+    upper.index = lower.index;
+    for (half, own, others) in [(&mut lower, &below, [2, 2]), (&mut upper, &above, [0, 1])] {
+        // Each of these entries visits one record, and is followed by a restore.
+        for _ in 0..42 {
+            assert!(half.shard.expires_at().is_some_and(|due| due <= half.shard.stamp()));
+            half.run(ShardCommand::Tick);
+        }
+        let usage = half.shard.idempotency_usage();
+        assert_eq!([usage.keys, usage.handles], others.map(|count| own.len() as u64 + count));
+        for &number in own {
+            assert_eq!(half.run(reserving(number, check(number, 1))), answers[number as usize]);
+        }
+    }
+    assert_eq!(lower.run(divided), divided_answer);
+}

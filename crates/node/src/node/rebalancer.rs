@@ -1,7 +1,8 @@
 //! The rebalancer, which moves replicas and leaderships while this node leads the control group.
 //!
-//! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also resizes the shards, starts the
-//! repairs and splits that the cluster needs, records the end of a restore, and publishes the cluster-wide client count.
+//! Each round collects the cluster's status, asks [`placement`] for the next steps and executes them. It also resizes
+//! the shards, starts the repairs and splits that the cluster needs, records the end of a restore, and publishes the
+//! cluster-wide client count.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Weak};

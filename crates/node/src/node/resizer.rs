@@ -5,7 +5,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_core::{BudgetStatus, Resize, ShardId};
+use quorate_core::{Budget, BudgetStatus, Resize, ShardId};
 use quorate_proto::v1;
 use tokio::time::{Instant, sleep_until};
 
@@ -24,7 +24,7 @@ pub(super) struct Resizer {
 
 /// Returns whether a budget that held `before` has since used a quarter of what one owner could still take.
 fn is_filling(before: u64, held: u64, bound: u64) -> bool {
-    held.saturating_sub(before) > (bound - bound / 9).saturating_sub(before) / 4
+    held.saturating_sub(before) > Budget::one_owner(bound).saturating_sub(before) / 4
 }
 
 impl Resizer {

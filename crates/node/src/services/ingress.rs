@@ -282,10 +282,12 @@ impl Ingress {
             })
         })?;
         let policies = handle.sequencer.reader().policies();
-        let mut commands = with_recorded_keys(commands, &keys, &policies);
+        let needs_texts = policies.records_usage() || !frame.requests.is_empty();
+        let texts = if needs_texts { keys.texts().collect() } else { BTreeMap::new() };
+        let mut commands = with_recorded_keys(commands, &texts, &policies);
         if !frame.requests.is_empty() {
             let requester = Requester { principal: caller.name(), secret: view.table_secret };
-            requester.wrap(&frame.requests, &mut commands, &keys.texts().collect(), &policies).map_err(with_epoch)?;
+            requester.wrap(&frame.requests, &mut commands, &texts, &policies).map_err(with_epoch)?;
         }
         let mut group = CommandList::new(head.frame, edit(commands)?);
         if let Some(version) = handle.sequencer.version_below(&group) {
@@ -358,11 +360,11 @@ impl Ingress {
 }
 
 /// Adds to `commands` the text of the keys whose policies record usage.
-fn with_recorded_keys(commands: Commands, keys: &KeyCollector, policies: &PolicyDefs) -> Commands {
+fn with_recorded_keys(commands: Commands, texts: &BTreeMap<u64, &[u8]>, policies: &PolicyDefs) -> Commands {
     if !policies.records_usage() {
         return commands;
     }
-    let texts: BTreeMap<u64, &[u8]> = keys.texts().collect();
+
     let text = |policy, key: Fingerprint| {
         policies.get(policy).filter(|policy| policy.record_usage).and_then(|_| texts.get(&key.table).copied())
     };

@@ -418,6 +418,7 @@ fn write_requests_fixture() {
         entry(once(4), |_| {}),
         entry(ShardCommand::claim(key(5)), |options| options.provisional = true),
         entry(ShardCommand::claim(key(5)), |options| options.class = RecordClass::Denial),
+        ShardEntry::Split { stamp, child: ShardId(2), at: SPLIT_AT },
     ];
     write(REQUESTS_FIXTURE, &log);
 }

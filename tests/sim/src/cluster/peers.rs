@@ -161,7 +161,7 @@ async fn await_response<T>(
 }
 
 /// Returns whether the network may duplicate `call`. A stream never does, and a command that skips the record of its
-/// denial depends on that: whoever resends it must clear the option.
+/// denial depends on that: a node that resends it clears the option.
 fn may_be_copied(call: &Call) -> bool {
     match v1::KeysCall::decode(&call.body[..]).ok().and_then(|keys| keys.call) {
         Some(v1::keys_call::Call::Command(command)) if call.kind == Kind::Keys => {

@@ -21,10 +21,12 @@
 
 mod admission;
 mod blocks;
+mod homes;
 mod pool;
 mod record;
 mod store;
 
+use self::homes::Homes;
 pub(super) use self::record::Pool;
 pub(crate) use self::record::Record;
 
@@ -106,10 +108,14 @@ impl Shard {
         let is_compact = self.version() >= ShardVersion::REQUEST_IDS;
         let mut record = Record::empty(key.id, pool, until, options.map(|options| options.owner.clone()), is_compact);
         record.class = options.map(|options| options.class).unwrap_or_default();
+        if is_compact {
+            record.homes = Homes::of_answer(idempotent);
+        }
         let has_space = match known.map(|known| (known.answer(self), known)) {
             Some((None, reserved)) => {
                 record = Record::empty(reserved.id, pool, until.max(reserved.until), reserved.owner, is_compact);
                 record.class = reserved.class;
+                record.homes = reserved.homes;
                 if crate::planted!(RestoreForgetsSpentHandles) {
                     record.id = key.id;
                 }
@@ -141,10 +147,12 @@ impl Shard {
             && has_follow_up(&answer)
         {
             let until = now.saturating_add(*lifetime);
-            self.store(
-                idempotent,
-                &Record::empty(follow_up_id(receipt), Pool::Handles, until, Some(owner.clone()), is_compact),
-            );
+            let mut reserved =
+                Record::empty(follow_up_id(receipt), Pool::Handles, until, Some(owner.clone()), is_compact);
+            if is_compact {
+                reserved.homes = Homes::of_correction(idempotent);
+            }
+            self.store(idempotent, &reserved);
         }
         (*receipt, answer)
     }

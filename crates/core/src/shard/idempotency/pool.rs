@@ -109,6 +109,11 @@ impl RecordPool {
         self.blocks.iter().map(|entry| self.unpack(&entry))
     }
 
+    /// Like [`iter`](Self::iter), from the place of a record with this expiry and ID.
+    pub(super) fn from(&self, until: Stamp, id: [u8; 16]) -> impl Iterator<Item = Record> {
+        self.blocks.from(block_key(until, id)).map(|entry| self.unpack(&entry))
+    }
+
     /// Returns the record of `id`, even if it has expired.
     pub(super) fn get(&self, id: [u8; 16]) -> Option<Record> {
         let first = IndexSlot::of(&block_key(Stamp(i64::MIN), id));

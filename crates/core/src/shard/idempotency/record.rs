@@ -4,13 +4,14 @@
 //! record  = id:16  digest:16  flags:byte  [layout:uint]  until:int  part(answers)    one answer; see `codec::answer`
 //! owned   = record  owner:text                                                       an empty follow-up has no answer
 //! compact = id:16  until:int  part(body)  (owner:text)?                              version 5
-//! body    = flags:byte  [layout:uint]  [digest:(8 | 16)  answers]                    also the form in memory
+//! body    = flags:byte  [layout:uint]  [part(home:2*)]  [digest:(8 | 16)  answers]   also the form in memory
 //! ```
 
 use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use super::homes::Homes;
 use crate::answer::{Answer, Receipt};
 use crate::codec::answer::{RunReader, RunWriter};
 use crate::codec::fields::{get_principal, record_class};
@@ -27,7 +28,7 @@ use crate::varint::{put_int, put_uint};
 
 /// The bytes that a record counts besides its encoded answer.
 const OVERHEAD_BYTES: u64 = 160;
-/// The same for a compact record: 35 in its block, 12 in the index, and the rest for the slack of both.
+/// The same for a compact record: 38 in its block, 12 in the index, and the rest for the slack of both.
 const COMPACT_OVERHEAD_BYTES: u64 = 56;
 /// The bytes that each limit of a check is taken to add to its record.
 pub(super) const BYTES_PER_LIMIT: u64 = 32;
@@ -37,6 +38,7 @@ const HANDLE: u8 = 1;
 const LAYOUT: u8 = 2;
 const COMPACT: u8 = 4;
 const CLASS_SHIFT: u8 = 3;
+const HOMES: u8 = 32;
 
 /// The memory budget that a record counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +48,8 @@ pub(in crate::shard) enum Pool {
 }
 
 impl Pool {
+    pub(in crate::shard) const ALL: [Pool; 2] = [Pool::Keys, Pool::Handles];
+
     pub(in crate::shard) fn budget(self) -> Budget {
         match self {
             Pool::Keys => Budget::IdempotencyKeys,
@@ -71,6 +75,8 @@ pub(crate) struct Record {
     pub(crate) is_compact: bool,
     /// Invariant: only a compact record has another class than the default.
     pub(super) class: RecordClass,
+    /// Only a compact record has any.
+    pub(super) homes: Homes,
     /// The encoded receipt and answer. Invariant: it decodes, or is empty in a follow-up that is only reserved.
     run: SmallVec<[u8; 64]>,
 }
@@ -79,7 +85,7 @@ impl Record {
     /// Creates a record without an answer.
     pub(super) fn empty(id: [u8; 16], pool: Pool, until: Stamp, owner: Option<Arc<str>>, is_compact: bool) -> Record {
         let (digest, layout, class, run) = Default::default();
-        Record { id, digest, pool, until, owner, layout, is_compact, class, run }
+        Record { id, digest, pool, until, owner, layout, is_compact, class, homes: Homes::default(), run }
     }
 
     /// Returns the record with the answer to the request that has this `digest`.
@@ -130,6 +136,7 @@ impl Record {
         let hash = Hash::of(Part::Idempotency).bytes(&self.id).bytes(&self.digest);
         let hash = hash.word((self.flags() & !LAYOUT).into()).word(self.until.0 as u64).bytes(&self.run);
         let hash = if self.layout > 0 { hash.word(self.layout.into()) } else { hash };
+        let hash = if self.homes.are_known() { hash.bytes(self.homes.as_bytes()) } else { hash };
         self.owner.iter().fold(hash, |hash, owner| hash.bytes(owner.as_bytes())).end()
     }
 
@@ -138,6 +145,7 @@ impl Record {
         flag(self.pool == Pool::Handles, HANDLE)
             | flag(self.layout > 0, LAYOUT)
             | flag(self.is_compact, COMPACT)
+            | flag(self.homes.are_known(), HOMES)
             | (self.class as u8) << CLASS_SHIFT
     }
 
@@ -146,6 +154,9 @@ impl Record {
         if self.layout > 0 {
             put_uint(out, self.layout.into());
         }
+        if self.homes.are_known() {
+            put_part(out, |out| out.extend_from_slice(self.homes.as_bytes()));
+        }
     }
 
     /// Returns an empty record with the output of [`put_flags`](Self::put_flags), which may set the `known` flags.
@@ -153,8 +164,9 @@ impl Record {
         let flags = from.flags(known, "an idempotency record's flags")?;
         let pool = if flags & HANDLE != 0 { Pool::Handles } else { Pool::Keys };
         let layout = if flags & LAYOUT != 0 { from.uint32("a layout")? } else { 0 };
-        let class = record_class(flags >> CLASS_SHIFT)?;
-        Ok(Record { layout, class, ..Record::empty(id, pool, Stamp(0), None, flags & COMPACT != 0) })
+        let homes = if flags & HOMES != 0 { Homes::from_bytes(from.part()?.rest())? } else { Homes::default() };
+        let class = record_class((flags & !HOMES) >> CLASS_SHIFT)?;
+        Ok(Record { layout, class, homes, ..Record::empty(id, pool, Stamp(0), None, flags & COMPACT != 0) })
     }
 
     /// Appends all but the ID, the expiry and the owner.

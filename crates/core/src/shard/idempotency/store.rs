@@ -1,7 +1,8 @@
 //! A shard's idempotency records, by ID and in order of expiry.
 //!
 //! Invariants:
-//! - No record is dropped before its expiry. An expired record never counts, even if it is still stored.
+//! - No record is dropped before its expiry, unless a split has given all its homes to other shards.
+//! - An expired record never counts, even if it is still stored.
 //! - Records are dropped in order of expiry and ID, so all replicas hold the same ones.
 
 use std::collections::VecDeque;
@@ -10,15 +11,22 @@ use std::sync::Arc;
 use super::pool::RecordPool;
 use super::record::{Pool, Record};
 use crate::command::RecordClass;
-use crate::digest::Sum;
+use crate::digest::{Hash, Part, Sum};
 use crate::invariant::InvariantError;
+use crate::ring::HashRange;
 use crate::shard::keys::shares::BudgetUse;
-use crate::units::Stamp;
+use crate::units::{Micros, Stamp};
 
 /// The number of recent records whose ring hashes are remembered.
 const SAMPLED_HOMES: usize = 256;
 /// The maximum number of expired records that one log entry drops from a pool, unless it needs their memory.
 const MAX_DROPS_PER_ENTRY: usize = 4096;
+/// The time in which the sweep after a split visits one record of each pool, and its most visits in one log entry.
+const SWEEP_INTERVAL: Micros = Micros(40);
+const MAX_VISITS_PER_ENTRY: i64 = 2500;
+
+/// The expiry and the ID of the next record that a sweep visits.
+pub(crate) type Cursor = (Stamp, [u8; 16]);
 
 /// The number and size of a shard's idempotency records, including expired ones that are not yet dropped.
 ///
@@ -46,6 +54,8 @@ pub struct IdempotencyUsage {
 pub(crate) struct Records {
     pools: [RecordPool; 2],
     sum: Sum,
+    /// The position in each pool of the sweep that drops the other side's records after a split.
+    pub(crate) cursors: [Option<Cursor>; 2],
     /// An estimate of each pool's bytes that the other side of a split shares. Not replicated state.
     shared_bytes: [u64; 2],
     /// The ring hashes of each pool's latest records. Not replicated state.
@@ -55,7 +65,12 @@ pub(crate) struct Records {
 impl Records {
     /// Returns a copy that shares its memory and can only be iterated and hashed.
     pub(crate) fn fork(&self) -> Records {
-        Records { pools: self.pools.each_ref().map(RecordPool::fork), sum: self.sum, ..Records::default() }
+        Records {
+            pools: self.pools.each_ref().map(RecordPool::fork),
+            sum: self.sum,
+            cursors: self.cursors,
+            ..Records::default()
+        }
     }
 
     /// Returns a full copy for the other side of a split.
@@ -63,6 +78,38 @@ impl Records {
         self.shared_bytes = self.pools.each_ref().map(RecordPool::bytes);
         self.homes = Default::default();
         self.clone()
+    }
+
+    pub(crate) fn start_sweep(&mut self) {
+        self.cursors = self.pools.each_ref().map(|pool| Some((pool.first_expiry()?, [0; 16])));
+    }
+
+    #[inline]
+    pub(crate) fn is_sweeping(&self) -> bool {
+        self.cursors.iter().any(Option::is_some)
+    }
+
+    /// Continues the sweep after `elapsed`, and drops the records without a home in `owned`. It ends with those that
+    /// expire at `last`.
+    #[cold]
+    pub(crate) fn sweep(&mut self, elapsed: Micros, owned: HashRange, last: Stamp) {
+        let visits = (elapsed.0 / SWEEP_INTERVAL.0).clamp(1, MAX_VISITS_PER_ENTRY) as usize;
+        for pool in Pool::ALL {
+            let Some((until, id)) = self.cursors[pool as usize] else { continue };
+            let pending = self.pools[pool as usize].from(until, id).take_while(|record| record.until <= last);
+            let records: Vec<Record> = pending.take(visits + 1).collect();
+            self.cursors[pool as usize] = records.get(visits).map(|next| (next.until, next.id));
+            for record in records.iter().take(visits).filter(|record| record.homes.are_known()) {
+                self.unshare(record);
+                if !record.homes.overlap(owned) {
+                    self.remove(record);
+                }
+            }
+        }
+    }
+
+    fn unshare(&mut self, record: &Record) {
+        self.shared_bytes[record.pool as usize] = self.shared_bytes(record.pool).saturating_sub(record.bytes());
     }
 
     pub(in crate::shard) fn shared_bytes(&self, pool: Pool) -> u64 {
@@ -81,7 +128,13 @@ impl Records {
     }
 
     pub(crate) fn sum(&self) -> Sum {
-        self.sum
+        let mut sum = self.sum;
+        for pool in Pool::ALL {
+            if let Some((until, id)) = &self.cursors[pool as usize] {
+                sum.add(Hash::of(Part::Idempotency).word(pool as u64).word(until.0 as u64).bytes(id).end());
+            }
+        }
+        sum
     }
 
     /// Returns whether the records in memory match their digest.
@@ -163,7 +216,7 @@ impl Records {
         if self.pools.iter().all(|pool| pool.len() == 0) {
             return;
         }
-        for pool in [Pool::Keys, Pool::Handles] {
+        for pool in Pool::ALL {
             for _ in 0..MAX_DROPS_PER_ENTRY {
                 if !self.drop_oldest(pool, now) {
                     break;
@@ -180,7 +233,10 @@ impl Records {
         }
         let oldest = records.iter().next().expect("the pool has an expiry");
         self.remove(&oldest);
-        self.shared_bytes[pool as usize] = self.shared_bytes(pool).saturating_sub(oldest.bytes());
+        let is_unswept = self.cursors[pool as usize].is_some_and(|cursor| cursor <= (oldest.until, oldest.id));
+        if is_unswept || !oldest.homes.are_known() {
+            self.unshare(&oldest);
+        }
         true
     }
 

@@ -41,6 +41,18 @@ impl Budget {
     #[doc(hidden)]
     pub const ALL: [Budget; 4] = [Budget::Keys, Budget::LogBytes, Budget::IdempotencyKeys, Budget::Handles];
 
+    /// Returns the most that one owner may hold under `bound`.
+    #[doc(hidden)]
+    pub fn one_owner(bound: u64) -> u64 {
+        threshold(bound)
+    }
+
+    /// Returns the smallest bound under which one owner may hold `held`.
+    #[doc(hidden)]
+    pub fn bound_for(held: u64) -> u64 {
+        held + held.div_ceil(HELD_PER_FREE)
+    }
+
     /// Returns the most that one shard may hold, however much memory its nodes have.
     #[doc(hidden)]
     pub fn cap(self) -> u64 {

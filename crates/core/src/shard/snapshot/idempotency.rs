@@ -1,16 +1,17 @@
 //! The snapshot sections for the records of idempotency keys and handles: one for those without an owner, and in format
-//! 4 one for those with one. Format 5 adds one for the compact records, and one for the bounds of a resized shard.
-//! Each is left out if it would be empty.
+//! 4 one for those with one. Format 5 adds one for the compact records, one for the bounds of a resized shard, and one
+//! for the sweep after a split. Each is left out if it would be empty.
 
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{COMPACT_RECORDS, IDEMPOTENCY, OWNED_RECORDS, RECORD_BOUNDS, get_count};
-use crate::codec::{DecodeError, Reader};
+use super::sections::{COMPACT_RECORDS, IDEMPOTENCY, OWNED_RECORDS, RECORD_BOUNDS, RECORD_SWEEP, get_count};
+use crate::codec::{DecodeError, Reader, put_optional};
 use crate::shard::Shard;
 use crate::shard::budgets::Resized;
 use crate::shard::idempotency::Record;
-use crate::varint::put_uint;
+use crate::units::Stamp;
+use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
 
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
@@ -36,7 +37,16 @@ pub(super) fn write_compact(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::
             put_uint(&mut blocks.payload, number);
         }
     }
-    blocks.flush(RECORD_BOUNDS)
+    blocks.flush(RECORD_BOUNDS)?;
+    if shard.records.is_sweeping() {
+        for cursor in shard.records.cursors {
+            put_optional(&mut blocks.payload, cursor, |out, (until, id)| {
+                put_int(out, until.0);
+                out.extend_from_slice(&id);
+            });
+        }
+    }
+    blocks.flush(RECORD_SWEEP)
 }
 
 fn write_section(blocks: &mut BlockWriter<'_>, section: u32, records: impl Iterator<Item = Record>) -> io::Result<()> {
@@ -63,6 +73,12 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
     if section == RECORD_BOUNDS {
         shard.keys.resized =
             Some(Resized { generation: get_count(from)?, key_bytes: from.uint()?, handle_bytes: from.uint()? });
+        from.end()?;
+    }
+    if section == RECORD_SWEEP {
+        for cursor in &mut shard.records.cursors {
+            *cursor = from.optional(|from| Ok((Stamp(from.int()?), from.array()?)))?;
+        }
         from.end()?;
     }
     while from.left() > 0 {

@@ -11,7 +11,8 @@ use super::sections::{
     ANNOTATED_KEYS, ASSIGNMENT_HEAD, ASSIGNMENTS, CALLER_FORFEITS, COMPACT_RECORDS, END, ESCROW, ESCROW_POLICIES,
     FINAL_VERSION, FORFEITED_FRACTIONS, FORFEITED_KEYS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_OPTIONS,
     LATER_PAST_OPTIONS, LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS, PAST_FRACTIONS, PAST_OPTIONS, PLAN_HISTORIES,
-    PLANNED_KEYS, POLICIES, RECORD_BOUNDS, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
+    PLANNED_KEYS, POLICIES, RECORD_BOUNDS, RECORD_SWEEP, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies,
+    get_session,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::fields::{get_key, get_position};
@@ -61,7 +62,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=RECORD_BOUNDS).contains(&section) {
+        if (HEAD..=RECORD_SWEEP).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -79,6 +80,7 @@ impl Restorer {
                     | ASSIGNMENT_HEAD
                     | FINAL_VERSION
                     | RECORD_BOUNDS
+                    | RECORD_SWEEP
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -152,7 +154,7 @@ impl Restorer {
                     }
                 }
             }
-            IDEMPOTENCY | OWNED_RECORDS | COMPACT_RECORDS | RECORD_BOUNDS => {
+            IDEMPOTENCY | OWNED_RECORDS | COMPACT_RECORDS | RECORD_BOUNDS | RECORD_SWEEP => {
                 let payload = from.take(from.left())?;
                 if !idempotency::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid idempotency records");

@@ -49,6 +49,7 @@ pub(super) const PAST_FRACTIONS: u32 = 27;
 pub(super) const FORFEITED_KEYS: u32 = 28;
 pub(super) const COMPACT_RECORDS: u32 = 29;
 pub(super) const RECORD_BOUNDS: u32 = 30;
+pub(super) const RECORD_SWEEP: u32 = 31;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {

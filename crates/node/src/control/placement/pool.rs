@@ -59,9 +59,9 @@ impl Demand {
     fn new(budget: Budget, status: &v1::BudgetStatus, share: u64) -> Demand {
         let [held, bound, foreign] = [status.held, status.bound, status.foreign].map(|amount| amount * unit(budget));
         let floor = record_floor(budget, share);
-        let (exempt, minimum) = (with_margin(foreign) + floor, share / MINIMUM_PARTS);
+        let (exempt, minimum) = (Budget::bound_for(foreign) + floor, share / MINIMUM_PARTS);
         let excess = held.saturating_sub(bound);
-        let (need, bound) = (with_margin(held).saturating_sub(exempt), bound.saturating_sub(exempt));
+        let (need, bound) = (Budget::bound_for(held).saturating_sub(exempt), bound.saturating_sub(exempt));
         let held = held.saturating_sub(exempt).min(bound);
         let base = bound.clamp(minimum, need + minimum);
         let weight = held + minimum * EMPTY_WEIGHTS[budget as usize] / 16;
@@ -107,11 +107,6 @@ impl Pool {
 
 fn scale(amount: u64, part: u64, whole: u64) -> u64 {
     (u128::from(amount) * u128::from(part) / u128::from(whole.max(1))) as u64
-}
-
-/// Returns the smallest bound under which one owner may hold `held`.
-fn with_margin(held: u64) -> u64 {
-    held + held.div_ceil(8)
 }
 
 fn unit(budget: Budget) -> u64 {
