@@ -79,7 +79,9 @@ fn each_half_of_a_split_keeps_the_records_that_it_can_be_asked_for() {
     const MIDDLE: u64 = 1 << 63;
     let reserving =
         |number, check| once(number, ShardCommand::Check(check), |options| options.reserve = Some(Micros(MINUTE)));
-    let (below, above): (Vec<u64>, Vec<u64>) = (0..40).partition(|number| key(*number).ring < MIDDLE);
+    // The ring hash of a test's key is its number.
+    let check = |number: u64, cost| check(number << 58, cost);
+    let (below, above) = (Vec::from_iter(0..32), Vec::from_iter(32..40));
     let mut lower = Fixture::new(WINDOW);
     let answers: Vec<_> = (0..40).map(|number| lower.run(reserving(number, check(number, 1)))).collect();
     let mut divided = check(below[0], 1);
