@@ -43,8 +43,6 @@ faults! {
     SnapshotDropsKey,
     /// A retried frame is decided, and charged, again.
     RetryChargesAgain,
-    /// A restarted node resumes leadership of the terms that it led before.
-    LeaderRestored,
     /// A leader stamps batches with its own wall clock instead of the time that a majority agrees on.
     LeaderUsesOwnClock,
     /// The client reports that nothing was charged when the outcome is unknown.

@@ -16,14 +16,14 @@ pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, Str
     let millis = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let (heartbeat, min, max) =
         (millis(settings.heartbeat), millis(settings.election_min), millis(settings.election_max));
-    let mut config = Config {
+    let config = Config {
         cluster_name: cluster.to_owned(),
         heartbeat_interval: heartbeat,
         // An acknowledged append replaces a heartbeat, so heartbeats are at most two intervals apart.
         heartbeat_min_interval: Some(heartbeat),
         election_timeout_min: min,
         election_timeout_max: max,
-        // A restarted leader must win a new election, because it has forgotten the leader leases that it granted.
+        // A restarted leader would otherwise campaign at once, without a pre-vote, and could disturb its successor.
         enable_leader_restore: Some(false),
         enable_pre_vote: Some(true),
         // Regardless of this node's `log.sync`, a follower may lose acknowledged entries from the end of its log: it
@@ -40,8 +40,5 @@ pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, Str
         purge_batch_size: caps::PURGE_BATCH_ENTRIES,
         ..Config::default()
     };
-    if quorate_core::planted!(LeaderRestored) {
-        config.enable_leader_restore = Some(true);
-    }
     config.validate().map(Arc::new).map_err(|error| format!("the raft timing settings are inconsistent: {error}"))
 }

@@ -65,7 +65,7 @@ enum Phase {
 
 impl Escrow {
     /// Starts a term. The shard must have applied all entries of earlier terms, as it has once `Leadership::is_self`.
-    /// That relies on a restarted leader never resuming its term (`enable_leader_restore` is off).
+    /// That relies on a restarted leader never resuming its term.
     pub(in crate::sequencer) fn new(shard: &impl Proposer) -> Self {
         let phase = horizon(shard).map_or(Phase::Closed, |_| Phase::Forfeiting { due_at: Instant::now() });
         let (demand, active) = Default::default();
