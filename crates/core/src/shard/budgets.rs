@@ -16,6 +16,9 @@ use crate::table::Key;
 /// The number of keys from which a shard estimates whether one `{tag}` fills it.
 const SAMPLED_KEYS: usize = 4096;
 
+/// A cut must leave a budget at least one free part for this many that it holds.
+const HELD_PER_FREE_AFTER_CUT: u64 = 32;
+
 /// The bounds for which [`Bounds`] has no field.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Resized {
@@ -116,13 +119,17 @@ impl Shard {
 
     /// Applies `resize`, unless it is out of date. Returns whether it did.
     pub(super) fn resize(&mut self, resize: &Resize) -> bool {
-        if resize.generation != self.bounds_generation() {
+        // A flood may have filled a budget since its cut was planned, which would leave nothing for the other owners.
+        let starves = |budget: &Budget| {
+            let BudgetStatus { held, bound, .. } = self.budget(*budget);
+            resize.bounds[*budget as usize] < bound.min(held + held / HELD_PER_FREE_AFTER_CUT)
+        };
+        if resize.generation != self.bounds_generation() || (resize.generation > 0 && Budget::ALL.iter().any(starves)) {
             return false;
         }
         let [keys, log_bytes, key_bytes, handle_bytes] = Budget::ALL.map(|budget| {
-            let BudgetStatus { held, bound, .. } = self.budget(budget);
             // After the first resize, any excess comes from the operators' reserve. Raising the bound would renew that.
-            resize.bounds[budget as usize].max(if resize.generation == 0 { held } else { held.min(bound) })
+            resize.bounds[budget as usize].max(if resize.generation == 0 { self.budget(budget).held } else { 0 })
         });
         self.keys.bounds = Bounds { keys, log_bytes, ..self.keys.bounds };
         self.keys.resized = Some(Resized { generation: resize.generation + 1, key_bytes, handle_bytes });

@@ -31,6 +31,16 @@ fn full_shard_takes_bans_until_its_reserve_is_used_which_no_resize_renews() {
     let full = Answer::Refused(Refusal::TableFull);
     assert_eq!(fixture.run(ShardCommand::Check(check(4, 1))).answer, full);
     let refused = (0..300).find(|ban| fixture.run(set_override(10 + ban, "limit = 0", None)).answer == full);
-    assert!(resize(&mut fixture, 1, [0; 4]));
+    assert!(resize(&mut fixture, 1, [3, 0, 0, 0]));
     assert_eq!((refused, bounds(&fixture)), (Some(256), [3, 0, 0, 0]));
+}
+
+#[test]
+fn cut_that_a_flood_has_overtaken_is_refused() {
+    let mut fixture = Fixture::new(WINDOW);
+    assert!(resize(&mut fixture, 0, [72, 0, 0, 0]));
+    (1..=64).for_each(|key| drop(fixture.run(ShardCommand::Check(check(key, 1)))));
+    assert!(!resize(&mut fixture, 1, [65, 9, 9, 9]));
+    assert_eq!(bounds(&fixture), [72, 0, 0, 0]);
+    assert!(resize(&mut fixture, 1, [66, 9, 9, 9]));
 }

@@ -96,12 +96,13 @@ impl Pool {
         self.weights += demand.weight;
     }
 
-    fn offer(&self, &Demand { held, base, minimum, weight, .. }: &Demand) -> u64 {
+    fn offer(&self, &Demand { exempt, held, base, minimum, weight, .. }: &Demand) -> u64 {
         if let Some(free) = self.bytes.checked_sub(self.bases) {
             return base + scale(free, weight, self.weights);
         }
         let unused = scale(base - held, self.bytes.saturating_sub(self.held), self.bases - self.held);
-        base.min(held + unused.max(minimum / 2))
+        // A shard refuses a cut that leaves half as much.
+        base.min(held + unused.max(minimum / 2).max((exempt + held) / 16))
     }
 }
 
