@@ -22,13 +22,14 @@ const FILES: [&str; 12] = [
 ];
 
 /// The requests in which an unknown field is an error, because ignoring it would store less than the caller asked for.
-const STRICT: [&str; 6] = [
+const STRICT: [&str; 7] = [
     "PolicyApplyRequest",
     "PolicyCommitRequest",
     "TokenCreateRequest",
     "OverrideSetRequest",
     "CertificateRevokeRequest",
     "PlanAssignRequest",
+    "PlanChangeRequest",
 ];
 
 /// The messages that were released with `Eq` and `Hash`, and now contain repeated messages, for which prost derives neither.

@@ -181,7 +181,7 @@ pub use calls::acquire::Acquire;
 pub use calls::adjust::{Adjust, Adjusted};
 pub use calls::check::Check;
 pub use calls::check_many::CheckMany;
-pub use calls::operations::{Refund, Reset};
+pub use calls::operations::{Refund, Reset, ResetOutcome};
 pub use calls::permit::{Permit, Release, Renew, TakePermit};
 pub use calls::reservation::{Reservation, Reserve, Settle};
 pub use client::Client;
@@ -196,7 +196,7 @@ pub use quorate_core::{
     Period, PolicyDef, PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Position, Rate, Receipt,
     SettingValue, ShardId, Stamp, Term, UnitsError,
 };
-pub use quorate_core::{Anchor, Assignment, PlanLimit};
+pub use quorate_core::{Anchor, Assignment, ChangeTime, PlanChange, PlanLimit, ScheduledChange, Subscription};
 pub use quorate_tls::{Error as TlsError, Role, Tls};
 pub use transport::token::Token;
 #[doc(hidden)]

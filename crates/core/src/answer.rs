@@ -222,6 +222,12 @@ pub enum Answer {
 }
 
 impl Answer {
+    /// Returns the total that a [`Clear`](crate::ShardCommand::Clear) with this answer has cleared, if there was one.
+    #[doc(hidden)]
+    pub fn cleared(&self) -> Option<u64> {
+        if let Answer::Decision(decision) = self { decision.limits.first().map(LimitAnswer::used) } else { None }
+    }
+
     /// Returns whether the command was refused because a split has moved one of its keys.
     #[doc(hidden)]
     pub fn is_moved(&self) -> bool {

@@ -44,7 +44,13 @@ pub const PLAN_LIMITS: usize = 4096;
 pub const ASSIGNMENTS_PER_TAG: usize = 1000;
 /// The maximum number of keys that one page of a listing of usage or assignments examines.
 pub const KEYS_PER_PAGE: usize = 1024;
-/// The number of ended windows whose totals a key keeps.
+/// The maximum number of a key's closing windows. With one more, the oldest becomes final.
+pub(crate) const CLOSING_WINDOWS: usize = 64;
+/// The time for which a key without a plan remembers the `as_of` of its last change: 7 days.
+pub(crate) const REMOVAL_TTL: Micros = Micros(7 * 24 * 3600 * 1_000_000);
+/// The most by which the `as_of` of a change may be ahead of the shard's time: one day.
+pub(crate) const AS_OF_LEAD: Micros = Micros(24 * 3600 * 1_000_000);
+/// The number of final windows whose totals a key keeps.
 pub const ENDED_WINDOWS: usize = 3;
 /// The time for which a key keeps the total of an ended window: 40 days.
 pub const ENDED_WINDOW_TTL: Micros = Micros(40 * 24 * 3600 * 1_000_000);

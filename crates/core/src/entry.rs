@@ -149,10 +149,8 @@ impl ShardEntry {
                 };
                 steps.iter().map(version).fold(ShardVersion::ESCROW, Ord::max)
             }
-            Self::Policies { change, .. } if change.needs_version_4() => ShardVersion::SHARES,
-            Self::Policies { .. } | Self::OpenEscrow { .. } | Self::CloseEscrow { .. } | Self::Forfeit { .. } => {
-                ShardVersion::ESCROW
-            }
+            Self::Policies { change, .. } => change.min_version(),
+            Self::OpenEscrow { .. } | Self::CloseEscrow { .. } | Self::Forfeit { .. } => ShardVersion::ESCROW,
             Self::OpenEscrowFor { .. } | Self::Split { .. } => ShardVersion::SHARES,
         }
     }

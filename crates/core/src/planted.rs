@@ -354,6 +354,16 @@ faults! {
     CarriedForfeitEndsEarly,
     /// The denial of a request ID's retry is not stored, so a delayed first attempt is charged. Breaks "Never twice".
     RetryDenialNotStored,
+    /// A rollback that has lowered no total counts as done. Breaks "Totals add up".
+    LateRollbackReportedDone,
+    /// The next round of a check charges a limit again whose rollback came too late. Breaks "Totals add up".
+    RepeatChargesKeptLimit,
+    /// A change of the window voids the charges of the total that it moves. Breaks "Totals add up".
+    MovedTotalKeepsCharge,
+    /// A reset drops the usage record that an open reservation needs. Breaks "Totals add up".
+    ResetDropsRecord,
+    /// An override with an end and a short window ends the running total. Breaks "Totals add up".
+    ShortOverrideEndsTotal,
     /// A snapshot omits the bounds of the records.
     SnapshotOmitsResize,
     /// A leader answers peeks without confirming that it still leads.

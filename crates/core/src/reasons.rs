@@ -67,6 +67,12 @@ pub const UNKNOWN_PLAN: &str = "there is no such plan; list the plans, or apply 
 /// The shard has [`caps::ASSIGNMENTS_PER_TAG`](crate::caps::ASSIGNMENTS_PER_TAG) assigned keys with the key's tag.
 pub const TOO_MANY_ASSIGNMENTS: &str =
     "1000 keys with the same {tag} are already assigned to plans, which is the maximum; use keys without that tag";
+/// A change of a plan is older than the key's last one.
+pub(crate) const STALE_CHANGE: &str = "the change is ignored, because the key has had a change with a later as_of";
+/// The `as_of` of a change is too far in the future.
+pub(crate) const AS_OF_AHEAD: &str = "as_of is more than a day ahead of the cluster's time; give the time of the event, not that at which it takes effect";
+/// A change is for the end of a period that the key does not have.
+pub(crate) const NO_PERIOD: &str = "period-end needs a billing period, but neither the key's plan nor the new one names a policy with a calendar; give an instant";
 /// An assignment's key is too long, or its secret is not that of the earlier ones.
 pub(crate) const ASSIGNMENT: &str = "the assignment's key is too long, or belongs to another cluster";
 
@@ -91,6 +97,7 @@ pub enum Reason {
     HandleSpent,
     HandleExpired,
     RecordsFull,
+    StaleChange,
 }
 
 impl Reason {
@@ -102,6 +109,7 @@ impl Reason {
             HANDLE_SPENT => Reason::HandleSpent,
             HANDLE_EXPIRED => Reason::HandleExpired,
             KEYS_FULL | HANDLES_FULL | DENIALS_FULL => Reason::RecordsFull,
+            STALE_CHANGE => Reason::StaleChange,
             _ => return None,
         })
     }

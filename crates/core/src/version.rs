@@ -25,6 +25,8 @@ impl ShardVersion {
     pub const KEY_FORFEITS: ShardVersion = ShardVersion(5);
     /// The first version with request IDs, compact records, a quota for denials, and bounds that follow use.
     pub const REQUEST_IDS: ShardVersion = ShardVersion(5);
+    /// The first version with scheduled changes of plans, closing windows, and totals that follow their charges.
+    pub const SUBSCRIPTIONS: ShardVersion = ShardVersion(5);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(5);
 

@@ -27,3 +27,8 @@ pub const REPLAYED: &str = "quorate-replayed";
 
 /// The response header, with the value `true`, of a cluster that serves request IDs.
 pub const REQUEST_IDS: &str = "quorate-request-ids";
+
+/// The request header that all attempts of one change of plans or overrides share.
+pub const CHANGE_ID: &str = "quorate-change-id";
+/// The request header, with the value `true`, of an attempt that an earlier one with its [`CHANGE_ID`] may still follow.
+pub const RESEND: &str = "quorate-resend";

@@ -15,7 +15,9 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use quorate_proto::CLUSTER;
+use quorate_proto::trailers;
 use tokio::time::{Instant, sleep_until, timeout_at};
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Code, Status};
 
@@ -28,6 +30,7 @@ use crate::error::{Error, ErrorKind};
 use crate::transport::dial;
 use crate::transport::grpc::{self, connection_error, responsive_channel, status_message};
 pub(super) use crate::transport::unary::Idempotency;
+use crate::transport::unary::random_key;
 use crate::transport::unary::{Attempts, Failover, Step, fail_over};
 use crate::transport::wire::WireError;
 
@@ -69,9 +72,21 @@ impl Admin {
             let stagger = dial::stagger(self.deadline, self.endpoints.len());
             let dials = Dials::new(&self.cluster, &self.credentials, stagger);
             let asked = FuturesUnordered::new();
+            let mut headers = MetadataMap::new();
+            if idempotency == Idempotency::Idempotent {
+                let id = self.change_id.clone().map_or_else(random_key, Ok)?;
+                headers.insert(
+                    trailers::CHANGE_ID,
+                    id.parse().map_err(|_| Error::invalid("the ID of a change must be visible ASCII"))?,
+                );
+            }
+            if self.change_id.is_some() {
+                mark_resend(&mut headers);
+            }
             fail_over(&mut AdminAttempts {
                 admin: self,
                 call,
+                headers,
                 failures,
                 dials,
                 asked,
@@ -100,7 +115,7 @@ impl Admin {
     ) -> Option<A> {
         self.cluster.unresponsive().insert(address.to_owned());
         let channel = timeout_at(deadline, responsive_channel(address, &self.credentials)).await.ok()?.ok()?;
-        self.send(address, channel, deadline, &*erase(request, call)).await.ok().map(downcast)
+        self.send(address, channel, deadline, MetadataMap::new(), &*erase(request, call)).await.ok().map(downcast)
     }
 
     /// Sends the request to the node at `address`, on its open `channel`.
@@ -109,9 +124,11 @@ impl Admin {
         address: &str,
         channel: Channel,
         deadline: Instant,
+        headers: MetadataMap,
         call: &ErasedCall<'_>,
     ) -> Result<Answer, AttemptError> {
         let mut request = grpc::request(());
+        request.metadata_mut().as_mut().extend(headers.into_headers());
         self.credentials.authorize(&mut request).map_err(AttemptError::Unreachable)?;
         request.set_timeout(deadline.saturating_duration_since(Instant::now()));
         if let Some(cluster) = self.cluster.id().and_then(|cluster| cluster.parse().ok()) {
@@ -138,6 +155,8 @@ struct AdminAttempts<'a> {
     admin: &'a Admin,
     call: Arc<ErasedCall<'a>>,
     failures: Failures,
+    /// The headers that keep a delayed attempt from undoing a later change.
+    headers: MetadataMap,
     dials: Dials<'a>,
     asked: FuturesUnordered<BoxFuture<'a, (&'a str, Result<Answer, AttemptError>)>>,
     /// The time at which a read-only call also goes to the next node, or `None` before a round.
@@ -184,8 +203,11 @@ impl Attempts for AdminAttempts<'_> {
             match dialed {
                 Some((address, Ok(channel))) => {
                     let call = Arc::clone(&self.call);
-                    self.asked
-                        .push(Box::pin(async move { (address, admin.send(address, channel, deadline, &*call).await) }));
+                    let headers = self.headers.clone();
+                    mark_resend(&mut self.headers);
+                    self.asked.push(Box::pin(async move {
+                        (address, admin.send(address, channel, deadline, headers, &*call).await)
+                    }));
                     self.hedge_at = Some(Instant::now() + hedge_delay(deadline, self.dials.remaining()));
                 }
                 Some((address, Err(why))) => return self.record(address, Err(AttemptError::Unreachable(why))),
@@ -248,4 +270,8 @@ enum AttemptError {
 fn timed_out(status: &Status) -> bool {
     matches!(status.code(), Code::DeadlineExceeded | Code::Cancelled)
         && matches!(status.message(), "" | "Timeout expired")
+}
+
+fn mark_resend(headers: &mut MetadataMap) {
+    headers.insert(trailers::RESEND, MetadataValue::from_static("true"));
 }

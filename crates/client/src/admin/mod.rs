@@ -74,6 +74,7 @@ pub struct Admin {
     deadline: Duration,
     cluster: ClusterPin,
     credentials: Credentials,
+    change_id: Option<String>,
 }
 
 impl Admin {
@@ -86,7 +87,13 @@ impl Admin {
         let endpoints: Vec<String> = endpoints.into_iter().take(caps::ENDPOINTS + 1).map(Into::into).collect();
         let (cluster, mut credentials) = (ClusterPin::default(), Credentials::default());
         credentials.is_https = endpoints.iter().any(|list| address::is_https(list));
-        Ok(Admin { endpoints: address::endpoints(&endpoints)?, deadline: caps::ADMIN_TIMEOUT, cluster, credentials })
+        Ok(Admin {
+            endpoints: address::endpoints(&endpoints)?,
+            deadline: caps::ADMIN_TIMEOUT,
+            cluster,
+            credentials,
+            change_id: None,
+        })
     }
 
     /// Connects over TLS, like [`ClientBuilder::tls`](crate::ClientBuilder::tls). Each call reads the files again.
@@ -118,6 +125,14 @@ impl Admin {
     /// Shares the given pin, so that this client talks to the same cluster as the pin's other users.
     pub fn within(mut self, cluster: &ClusterPin) -> Self {
         self.cluster = cluster.clone();
+        self
+    }
+
+    /// Names the changes of plans and overrides, for a caller that resends them itself. `id` must be visible ASCII.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn change_id(mut self, id: impl Into<String>) -> Self {
+        self.change_id = Some(id.into());
         self
     }
 

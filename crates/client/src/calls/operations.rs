@@ -60,19 +60,41 @@ impl<'a> Reset<'a> {
     /// # quorate_client::testing::example(f);
     /// ```
     pub async fn had_state(self) -> Result<Option<bool>, Error> {
+        Ok(self.outcome().await?.had_state)
+    }
+
+    /// Runs the reset, and resolves to what it has discarded.
+    ///
+    /// # Errors
+    /// Same as awaiting the reset itself.
+    pub async fn outcome(self) -> Result<ResetOutcome, Error> {
         observe::call("reset", Some(self.limit.policy), self.run()).await
     }
 
-    async fn run(self) -> Result<Option<bool>, Error> {
+    async fn run(self) -> Result<ResetOutcome, Error> {
         let deadline = self.dispatcher.operation_deadline(self.deadline);
         let mut spec = CheckSpec::from(self.limit);
         spec.validate()?;
-        match self.dispatcher.change_key(&mut spec, None, deadline).await?.answer {
-            Answer::Undone(changed) => Ok(Some(changed > 0)),
-            Answer::Done => Ok(None),
-            other => Err(unexpected_response(&other)),
-        }
+        let answer = self.dispatcher.change_key(&mut spec, None, deadline).await?.answer;
+        let had_state = match answer {
+            Answer::Decision(_) => Some(true),
+            Answer::Undone(changed) => Some(changed > 0),
+            Answer::Done => None,
+            other => return Err(unexpected_response(&other)),
+        };
+        Ok(ResetOutcome { had_state, cleared: answer.cleared() })
     }
+}
+
+/// The result of [`Reset::outcome`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct ResetOutcome {
+    /// The result of [`Reset::had_state`].
+    pub had_state: Option<bool>,
+    /// The recorded total that was cleared, and that no invoice will have. `None` if there was none, and below cluster
+    /// version 5.
+    pub cleared: Option<u64>,
 }
 
 impl<'a> IntoFuture for Reset<'a> {

@@ -20,7 +20,7 @@ use std::task::{Context, Poll, ready};
 
 use futures::FutureExt as _;
 use futures::future::join_all;
-use quorate_core::{Answer, Cost, Micros, PolicyId, Receipt};
+use quorate_core::{Answer, Cost, Micros, PolicyId};
 use tokio::runtime::Handle;
 use tokio::sync::{oneshot, watch};
 use tokio::task::yield_now;
@@ -226,14 +226,14 @@ impl RefundGuard {
         self.parts.clear();
     }
 
-    /// Refunds the charges and waits for that until `by`. Returns the receipts of those not known to be refunded by
-    /// then. The refund continues in the background if it got a permit.
-    pub(crate) async fn refund(mut self, by: Instant) -> Vec<Receipt> {
+    /// Refunds the charges and waits for that until `by`. Returns those not known to be refunded by then.
+    /// The refund continues in the background if it got a permit.
+    pub(crate) async fn refund(mut self, by: Instant) -> Vec<ShardCharge> {
         let parts = std::mem::take(&mut self.parts);
         if parts.is_empty() {
             return Vec::new();
         }
-        let (dispatcher, all) = (Arc::clone(&self.dispatcher), parts.iter().map(|part| part.receipt).collect());
+        let (dispatcher, all) = (Arc::clone(&self.dispatcher), parts.clone());
         let refund = async move { dispatcher.refund_all(parts).await };
         let unrefunded = match self.dispatcher.background_refunds.try_permit() {
             Some(permit) => {
@@ -282,20 +282,35 @@ impl Dispatcher {
         });
     }
 
-    /// Refunds all `parts`, keeping their order within each shard. Returns the receipts of those not known to be
-    /// refunded.
-    async fn refund_all(&self, parts: Vec<ShardCharge>) -> Vec<Receipt> {
+    /// Refunds all `parts`, keeping their order within each shard. Returns those not known to be refunded.
+    async fn refund_all(&self, parts: Vec<ShardCharge>) -> Vec<ShardCharge> {
         let deadline = Instant::now() + caps::BACKGROUND_REFUND_TIMEOUT;
+        // A refund answers with only a count, so each charge that an invoice depends on gets a refund of its own.
+        let mut separated = Vec::new();
+        for mut part in parts {
+            for item in part.items.extract_if(.., |item| item.cost > Cost::ZERO && self.records_usage(item.policy)) {
+                separated.push((ShardCharge { cluster: part.cluster, receipt: part.receipt, items: vec![item] }, true));
+            }
+            if !part.items.is_empty() {
+                separated.push((part, false));
+            }
+        }
         // `join_all` queues every refund before it waits for the first.
-        let refunds = parts.iter().map(|part| self.adjust_charge(part, deadline, KeyCommand::Refund(part)));
+        let refunds = separated.iter().map(|(part, _)| self.adjust_charge(part, deadline, KeyCommand::Refund(part)));
         let results = join_all(refunds).await;
-        let unrefunded = parts.iter().zip(results).filter(|(part, result)| match result {
-            Ok(answer) => !part.is_undone(answer),
+        let unrefunded = separated.into_iter().zip(results).filter(|((part, is_recorded), result)| match result {
+            Ok(result) if *is_recorded => result.answer != Answer::Undone(1),
+            Ok(result) => !part.is_undone(result),
             Err(error) => {
                 tracing::debug!(%error, "failed to refund an unused charge; it stays charged");
                 true
             }
         });
-        unrefunded.map(|(part, _)| part.receipt).collect()
+        unrefunded.map(|((part, _), _)| part).collect()
+    }
+
+    fn records_usage(&self, policy: PolicyId) -> bool {
+        let routes = self.engine.routes.load();
+        routes.as_ref().and_then(|routes| routes.policies.set.get(policy)).is_some_and(|policy| policy.record_usage)
     }
 }

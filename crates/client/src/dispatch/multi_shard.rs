@@ -26,7 +26,7 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
-use quorate_core::{Receipt, ShardId};
+use quorate_core::ShardId;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::auto_refund::{PendingCheck, RefundGuard};
@@ -36,6 +36,7 @@ use crate::error::Error;
 use crate::local::fallback::FallbackOptions;
 use crate::queue::outcome::Failure;
 use crate::types::charge::Charge;
+use crate::types::charge::ShardCharge;
 use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::decision::{DecidedBy, Decision, LimitDecision};
 
@@ -293,8 +294,8 @@ impl<'a> ShardResults<'a> {
     }
 }
 
-/// Refunds the charges in `guard`. Returns the receipts of those not known to be refunded by `deadline`.
-async fn refund_charges(guard: RefundGuard, deadline: Instant) -> Vec<Receipt> {
+/// Refunds the charges in `guard`. Returns those not known to be refunded by `deadline`.
+async fn refund_charges(guard: RefundGuard, deadline: Instant) -> Vec<ShardCharge> {
     if quorate_core::planted!(DenialKeepsCharge) {
         guard.keep();
         return Vec::new();
@@ -356,12 +357,12 @@ fn longest_denial(parts: &[Decision]) -> Option<&Decision> {
 }
 
 impl Decision {
-    /// Updates a denial after the refund of its allowed parts. `unrefunded` lists the receipts that are not known to be
+    /// Updates a denial after the refund of its allowed parts. `unrefunded` lists the charges that are not known to be
     /// refunded.
-    fn mark_refunded(&mut self, unrefunded: &[Receipt]) {
+    fn mark_refunded(&mut self, unrefunded: &[ShardCharge]) {
         for limit in &mut self.limits {
             limit.delay = None;
-            if !unrefunded.contains(&limit.receipt) {
+            if !unrefunded.iter().any(|part| part.has(limit)) {
                 limit.mark_refunded();
             }
         }

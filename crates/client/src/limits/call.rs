@@ -13,8 +13,6 @@ use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::limits_client::LimitsClient;
 use quorate_proto::v1::requests_client::RequestsClient;
 use quorate_proto::{trailers, v1};
-use rand::TryRng as _;
-use rand::rngs::SysRng;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::Channel;
@@ -262,13 +260,4 @@ async fn send_alone(channel: Channel, request: Request<Option<Method>>) -> Resul
         Some(Method::AdjustWithId(call)) => requests.adjust(head.map(|()| call)).await.map(result),
         None => limits.authenticate(head.map(|()| v1::AuthenticateRequest {})).await.map(result),
     }
-}
-
-/// Returns an idempotency key that no other call has.
-pub(super) fn random_key() -> Result<String, Error> {
-    let mut bytes = [0; 16];
-    SysRng.try_fill_bytes(&mut bytes).map_err(|why| {
-        Error::invalid(format!("cannot generate an idempotency key ({why}); nothing was changed; pass a key"))
-    })?;
-    Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
 }

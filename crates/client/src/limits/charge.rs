@@ -10,9 +10,9 @@ use prost::Message;
 use quorate_proto::v1::{self, batched_call::Method};
 use tokio::time::Instant;
 
-use super::call::random_key;
 use super::{Limits, micros};
 use crate::transport::unary::Idempotency;
+use crate::transport::unary::random_key;
 use crate::{CheckSpec, Decision, Error, ErrorKind};
 
 /// The way in which the repeats of a call are recognized.

@@ -132,7 +132,7 @@ impl FrameBuilder {
             }
             KeyCommand::Reset(spec) => {
                 for limit in &spec.limits {
-                    self.packer.reset_and_report(position, limit.policy_id(), limit.key.as_bytes());
+                    self.packer.reset_and_report_total(position, limit.policy_id(), limit.key.as_bytes());
                 }
             }
         }

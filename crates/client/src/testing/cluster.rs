@@ -3,12 +3,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_core::PlanChange;
 use quorate_core::policy::file as policy_file;
 use quorate_core::{Assignment, PolicyDef};
 
 use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
 use super::outcome::FrameOutcome;
+use crate::admin::PlanChangeResult;
 use crate::admin::{KeyUsage, NewOverride};
 use crate::builder::ClientBuilder;
 use crate::caps;
@@ -227,12 +229,20 @@ impl FakeCluster {
     /// # Errors
     /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if the plan does not exist.
     pub fn assign(&self, assignment: Assignment) -> Result<(), Error> {
-        self.nodes.assign(assignment)
+        self.change_plan(PlanChange::assign(assignment)).map(drop)
+    }
+
+    /// Makes or schedules a change of a key's plan, like [`Admin::plan_change`](crate::admin::Admin::plan_change).
+    ///
+    /// # Errors
+    /// Fails if the plan does not exist, or an option is invalid.
+    pub fn change_plan(&self, change: PlanChange) -> Result<PlanChangeResult, Error> {
+        self.nodes.change_plan(change)
     }
 
     /// Ends a key's assignment, and returns whether it had one.
     pub fn unassign(&self, key: &str) -> bool {
-        self.nodes.unassign(key)
+        self.change_plan(PlanChange::unassign(key)).is_ok_and(|result| result.previous.assignment.is_some())
     }
 
     /// Returns a key's recorded usage, like [`Admin::usage_get`](crate::admin::Admin::usage_get).

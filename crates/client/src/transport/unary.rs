@@ -100,3 +100,12 @@ pub(crate) async fn fail_over<A: Attempts>(attempts: &mut A) -> Result<A::Answer
         }
     }
 }
+
+/// Returns an idempotency key that no other call has.
+pub(crate) fn random_key() -> Result<String, Error> {
+    let mut bytes = [0; 16];
+    SysRng.try_fill_bytes(&mut bytes).map_err(|why| {
+        Error::invalid(format!("cannot generate an idempotency key ({why}); nothing was changed; pass a key"))
+    })?;
+    Ok(format!("{:032x}", u128::from_le_bytes(bytes)))
+}

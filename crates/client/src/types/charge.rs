@@ -26,7 +26,7 @@ pub struct Charge {
 }
 
 /// The limits that one shard charged in one command.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct ShardCharge {
     /// The cluster that issued the receipt. Another cluster may have issued an identical one.
     pub(crate) cluster: ClusterTag,
@@ -34,7 +34,7 @@ pub(crate) struct ShardCharge {
     pub(crate) items: Vec<LimitCharge>,
 }
 
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(crate) struct LimitCharge {
     pub(crate) policy: PolicyId,
     pub(crate) key: Box<[u8]>,
@@ -135,6 +135,12 @@ impl ShardCharge {
             matches!(item.mark.map(Mark::decode), Some(Mark::Drains(_))) && refund.receipt.stamp < item.recovered_at
         };
         usize::from(undone) == self.items.len() || !self.items.iter().any(may_stay)
+    }
+
+    /// Returns whether this has the charge of `limit`.
+    pub(crate) fn has(&self, limit: &LimitDecision) -> bool {
+        self.receipt == limit.receipt
+            && self.items.iter().any(|item| item.policy == limit.id && *item.key == *limit.key.as_bytes())
     }
 
     pub(crate) fn charges(&self) -> Vec<ChargeRef<'_>> {

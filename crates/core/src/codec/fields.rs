@@ -62,7 +62,7 @@ pub(crate) fn get_bounds(from: &mut Reader<'_>) -> Result<Bounds, DecodeError> {
 }
 
 /// Reads a time. The end of a window can lie beyond the last stamp.
-pub(super) fn get_time(from: &mut Reader<'_>) -> Result<Stamp, DecodeError> {
+pub(crate) fn get_time(from: &mut Reader<'_>) -> Result<Stamp, DecodeError> {
     let (time, max) = (from.int()?, caps::LONGEST_US + 2 * caps::SPAN_MAX_US);
     if (0..=max).contains(&time) { Ok(Stamp(time)) } else { Err(DecodeError::OutOfBounds("a key's timestamp")) }
 }

@@ -5,7 +5,8 @@
 //! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int | 3 ttl:int)  (0 | item)  [options]
 //! item       = 1 basic command  |  2 other
 //! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
-//! assign     = key:text  ring:fixed  secret:16  top up:byte  (plan:text  anchor?)?                     version 4
+//! assign     = key:text  ring:fixed  secret:16  top up:byte  (plan:text  anchor?)?  [timing]           version 4
+//! timing     = (0 | 1 at:int | 2 period end | 3 never)  end period:byte  (as of:int)?                  version 5
 //! named      = item  (name:part)?*                                                one name per key     version 4
 //! adjust     = policy:uint  fingerprint  units:int  [(window:int)?]                  the window needs version 4
 //! resize     = generation:uint  bound:uint × 4                                                         version 5
@@ -25,6 +26,7 @@ use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
 use crate::command::{Assign, IdempotencyKey, Idempotent, Named, RecordOptions, Resize, Retention, ShardCommand};
 use crate::ids::PolicyId;
 use crate::key::{Fingerprint, TableSecret};
+use crate::policy::{Assignment, ChangeTime, PlanChange};
 use crate::units::{Micros, Stamp};
 use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
@@ -39,6 +41,7 @@ const IDEMPOTENT: u64 = 7;
 const ASSIGN: u64 = 8;
 const NAMED: u64 = 9;
 const RESIZE: u64 = 10;
+const CLEAR: u64 = 11;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
@@ -47,6 +50,7 @@ const ROUTED: u8 = 2;
 const SKIPS_DENIAL: u8 = 4;
 const PROVISIONAL: u8 = 8;
 const CLASS_SHIFT: u8 = 4;
+const ROLLBACK: u8 = 128;
 
 const MIN_COMMAND_BYTES: usize = 6;
 
@@ -94,6 +98,7 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             ShardCommand::Assign(_) => ASSIGN,
             ShardCommand::Named(_) => NAMED,
             ShardCommand::Resize(_) => RESIZE,
+            ShardCommand::Clear { .. } => CLEAR,
             _ => unreachable!("`group` encodes the basic commands"),
         },
     );
@@ -107,9 +112,9 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             put_position(out, *receipt);
             put_charges(out, charges);
         }
-        ShardCommand::ResetAndCount { policy, key } | ShardCommand::RemoveOverride { policy, key } => {
-            put_target(out, *policy, *key)
-        }
+        ShardCommand::Clear { policy, key }
+        | ShardCommand::ResetAndCount { policy, key }
+        | ShardCommand::RemoveOverride { policy, key } => put_target(out, *policy, *key),
         ShardCommand::SetOverride { policy, key, value, top_up } => {
             put_target(out, *policy, *key);
             put_override(out, value);
@@ -148,6 +153,7 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
             top_up: body.flags(1, "an override's flags")? == 1,
         },
         REMOVE_OVERRIDE => ShardCommand::RemoveOverride { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
+        CLEAR => ShardCommand::clear(get_policy_id(body)?, get_fingerprint(body)?),
         IDEMPOTENT => get_idempotent(body)?,
         ASSIGN => get_assign(body)?.into(),
         RESIZE => {
@@ -185,22 +191,49 @@ fn get_item(tag: u8, body: &mut Reader<'_>, refused: &[u64]) -> Result<Option<Sh
     }
 }
 
-fn put_assign(out: &mut Vec<u8>, Assign { key, ring, secret, plan, anchor, top_up }: &Assign) {
-    put_text(out, key);
+fn put_assign(out: &mut Vec<u8>, Assign { change, ring, secret, top_up }: &Assign) {
+    put_text(out, change.key());
     put_fixed(out, *ring);
     out.extend_from_slice(&secret.0);
     out.push((*top_up).into());
-    put_optional(out, plan.as_deref(), |out, plan| {
-        put_text(out, plan);
-        put_optional(out, *anchor, put_anchor);
+    put_optional(out, change.assignment(), |out, assignment| {
+        put_text(out, &assignment.plan);
+        put_optional(out, assignment.anchor, put_anchor);
     });
+    if change.has_options() {
+        match change.at {
+            ChangeTime::Now => out.push(0),
+            ChangeTime::At { instant } => {
+                out.push(1);
+                put_int(out, instant.0);
+            }
+            ChangeTime::PeriodEnd => out.push(2),
+            ChangeTime::Never => out.push(3),
+        }
+        out.push(change.end_period.into());
+        put_optional(out, change.as_of.map(|as_of| as_of.0), put_int);
+    }
 }
 
 fn get_assign(body: &mut Reader<'_>) -> Result<Assign, DecodeError> {
-    let (key, ring, secret) = (body.text("an assigned key")?.into(), body.fixed()?, TableSecret(body.array()?));
+    let (key, ring, secret) = (body.text("an assigned key")?, body.fixed()?, TableSecret(body.array()?));
     let top_up = body.flags(1, "an assignment's flags")? == 1;
-    let (plan, anchor) = body.optional(|body| Ok((body.text("a plan")?.into(), body.optional(get_anchor)?)))?.unzip();
-    Ok(Assign { key, ring, secret, plan, anchor: anchor.flatten(), top_up })
+    let mut change = match body.optional(|body| Ok((body.text("a plan")?, body.optional(get_anchor)?)))? {
+        Some((plan, anchor)) => PlanChange::assign(Assignment::new(key, plan).with_anchor(anchor)),
+        None => PlanChange::unassign(key),
+    };
+    if body.left() > 0 {
+        change.at = match body.byte()? {
+            0 => ChangeTime::Now,
+            1 => Stamp(body.int()?).into(),
+            2 => ChangeTime::PeriodEnd,
+            3 => ChangeTime::Never,
+            _ => return Err(DecodeError::OutOfBounds("the time of an assignment")),
+        };
+        change.end_period = body.flags(1, "an assignment's options")? == 1;
+        change.as_of = body.optional(Reader::int)?.map(Stamp);
+    }
+    Ok(Assign { change, ring, secret, top_up })
 }
 
 fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
@@ -232,6 +265,7 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
         skips_denial,
         provisional,
         class,
+        is_rollback,
     }) = command.options()
     {
         let is_routed = home.is_some() || *layout > 0;
@@ -242,6 +276,7 @@ fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {
                 | flag(is_routed, ROUTED)
                 | flag(*skips_denial, SKIPS_DENIAL)
                 | flag(*provisional, PROVISIONAL)
+                | flag(*is_rollback, ROLLBACK)
                 | (*class as u8) << CLASS_SHIFT,
         );
         put_optional(out, reserve.map(|lifetime| lifetime.0), put_int);
@@ -277,8 +312,9 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
         0 => (None, 0),
         _ => (body.optional(Reader::fixed)?, body.uint32("a layout")?),
     };
-    let [transient, skips_denial, provisional] = [TRANSIENT, SKIPS_DENIAL, PROVISIONAL].map(|flag| flags & flag != 0);
-    let class = record_class(flags >> CLASS_SHIFT)?;
+    let [transient, skips_denial, provisional, is_rollback] =
+        [TRANSIENT, SKIPS_DENIAL, PROVISIONAL, ROLLBACK].map(|flag| flags & flag != 0);
+    let class = record_class((flags & !ROLLBACK) >> CLASS_SHIFT)?;
     Ok(command.with_record_options(RecordOptions {
         owner,
         transient,
@@ -289,6 +325,7 @@ fn get_idempotent(body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError> {
         skips_denial,
         provisional,
         class,
+        is_rollback,
     }))
 }
 

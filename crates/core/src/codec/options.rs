@@ -4,7 +4,7 @@
 //! change   = 0  set  list  |  1  amendment  list
 //! list     = count:uint  (policy:uint  part(options))*
 //! options  = flags:byte  [escrow:portion]  [lease:portion]  [calendar]  [block for:int]  [later]
-//! later    = flags:byte  [anchor]  [count:uint  (plan:text  override)*]                    version 4
+//! later    = flags:byte  [anchor]  [count:uint  (plan:text  override)*]  [final after:int]    version 4
 //! portion  = 0 units:uint  |  1 ppm:uint
 //! calendar = period:byte  starts on:byte  timezone:text  part(rules)
 //! ```
@@ -38,6 +38,8 @@ const ANCHOR: u8 = 2;
 const PLANS: u8 = 4;
 const FIRST_USE: u8 = 8;
 const CALLER_WINDOW: u8 = 16;
+/// This one needs version 5.
+const FINAL_AFTER: u8 = 32;
 
 pub(super) fn put_change(out: &mut Vec<u8>, change: &PolicyChange) {
     out.push((change_kind(change) == AMEND).into());
@@ -108,6 +110,7 @@ fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
         (PLANS, !options.plans.is_empty()),
         (FIRST_USE, options.first_use),
         (CALLER_WINDOW, options.caller_window),
+        (FINAL_AFTER, options.final_after.is_some()),
     ]);
     let flags = [
         (ESCROW, escrow.is_some()),
@@ -143,6 +146,9 @@ fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
             put_override(out, numbers);
         }
     }
+    if let Some(span) = options.final_after {
+        put_int(out, span.0);
+    }
 }
 
 fn sum_of<const N: usize>(flags: [(u8, bool); N]) -> u8 {
@@ -162,7 +168,7 @@ fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
         untracked: has(UNTRACKED),
         ..PolicyOptions::default()
     };
-    let known = RECORD_USAGE | ANCHOR | PLANS | FIRST_USE | CALLER_WINDOW;
+    let known = RECORD_USAGE | ANCHOR | PLANS | FIRST_USE | CALLER_WINDOW | FINAL_AFTER;
     let later = if has(LATER) { from.flags(known, "a policy's options")? } else { 0 };
     (options.first_use, options.caller_window) = (later & FIRST_USE != 0, later & CALLER_WINDOW != 0);
     options.record_usage = later & RECORD_USAGE != 0;
@@ -176,6 +182,9 @@ fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
     }
     for _ in 0..plans {
         options.plans.push(PlanLimit::new(from.text("a plan")?, get_override(from)?));
+    }
+    if later & FINAL_AFTER != 0 {
+        options.final_after = Some(Micros(from.int()?));
     }
     Ok(options)
 }

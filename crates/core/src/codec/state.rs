@@ -3,7 +3,9 @@
 //! ```text
 //! annotated = usage  override?  void?  blocked until:int  refundable until:int  due:int
 //! recorded  = annotated  name:part  count:uint  (start:int  end:int  used:uint  limit?  plan?)*      version 4
-//! forfeited = fraction  state                                  an annotated or recorded one          version 5
+//! totaled   = recorded, with charges? after each window  (charges  not before:int  usage?)?          version 5
+//! charges   = first:position  last:position
+//! forfeited = fraction  state                                  one of the three kinds above          version 5
 //! fraction  = ppm:uint  until:int
 //! void      = position  stamp:int  keep until:int
 //! ```
@@ -16,6 +18,7 @@ use super::overrides::{get_override, put_override};
 use super::usage::{get_usage, put_usage};
 use super::{DecodeError, Reader, put_optional, put_text};
 use crate::caps;
+use crate::limit::{Charges, Running};
 use crate::limit::{EndedWindow, ForfeitedFraction, HashedOverride, State, StateWithMetadata, UsageRecord, VoidBefore};
 use crate::table::{Entry, Key};
 use crate::units::Stamp;
@@ -25,6 +28,7 @@ use crate::varint::{put_int, put_uint};
 const ANNOTATED: u8 = 8;
 const RECORDED: u8 = 9;
 const FORFEITED: u8 = 11;
+const TOTALED: u8 = 12;
 
 pub(crate) fn put_entry(out: &mut Vec<u8>, key: Key, entry: &Entry<'_>) {
     put_key(out, key);
@@ -40,11 +44,15 @@ pub(crate) fn get_entry(from: &mut Reader<'_>) -> Result<(Key, Entry<'static>), 
 
 pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
     let State::WithMetadata(annotated) = state else { return put_usage(out, state) };
-    if state.needs_version_5() {
+    if annotated.fraction.ppm > 0 {
         out.push(FORFEITED);
         put_fraction(out, annotated.fraction);
     }
-    out.push(if annotated.record.is_some() { RECORDED } else { ANNOTATED });
+    out.push(match &annotated.record {
+        Some(record) if record.needs_version_5() => TOTALED,
+        Some(_) => RECORDED,
+        None => ANNOTATED,
+    });
     put_annotated(out, annotated);
     if let Some(record) = &annotated.record {
         put_record(out, record);
@@ -52,7 +60,7 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
 }
 
 pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
-    if !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | FORFEITED])) {
+    if !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | FORFEITED])) {
         return get_usage(from);
     }
     let kind = from.byte()?;
@@ -60,8 +68,8 @@ pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
         return get_forfeited(from);
     }
     let mut annotated = get_annotated(from)?;
-    if kind == RECORDED {
-        annotated.record = Some(get_record(from)?);
+    if kind != ANNOTATED {
+        annotated.record = Some(get_record(from, kind == TOTALED)?);
     }
     Ok(State::WithMetadata(Box::new(annotated)))
 }
@@ -85,7 +93,7 @@ fn put_annotated(out: &mut Vec<u8>, annotated: &StateWithMetadata) {
 }
 
 fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError> {
-    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED | FORFEITED])) {
+    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | FORFEITED])) {
         return Err(DecodeError::OutOfBounds("the nesting of a key's state"));
     }
     let (usage, value) = (get_usage(from)?, from.optional(get_override)?);
@@ -107,29 +115,59 @@ fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError
 }
 
 fn put_record(out: &mut Vec<u8>, record: &UsageRecord) {
+    let is_totaled = record.needs_version_5();
     put_name(out, &record.name);
     put_uint(out, record.ended.len() as u64);
-    for EndedWindow { start, end, used, limit, plan } in &record.ended {
+    for EndedWindow { start, end, used, limit, plan, closing } in &record.ended {
         put_int(out, start.0);
         put_int(out, end.0);
         put_uint(out, *used);
         put_optional(out, *limit, put_uint);
         put_optional(out, plan.as_deref(), put_text);
+        if is_totaled {
+            put_optional(out, closing.as_deref(), put_span);
+        }
+    }
+    if is_totaled {
+        put_optional(out, record.running.as_deref(), |out, running| {
+            put_span(out, &running.charges);
+            put_int(out, running.not_before.0);
+            put_optional(out, running.aside.as_ref(), put_usage);
+        });
     }
 }
 
-fn get_record(from: &mut Reader<'_>) -> Result<UsageRecord, DecodeError> {
+fn put_span(out: &mut Vec<u8>, charges: &Charges) {
+    put_position(out, charges.first);
+    put_position(out, charges.last);
+}
+
+fn get_span(from: &mut Reader<'_>) -> Result<Charges, DecodeError> {
+    Ok(Charges { first: get_position(from)?, last: get_position(from)? })
+}
+
+fn get_running(from: &mut Reader<'_>) -> Result<Running, DecodeError> {
+    let running = Running { charges: get_span(from)?, not_before: get_time(from)?, aside: from.optional(get_usage)? };
+    if running.aside.as_ref().is_some_and(State::is_boxed) {
+        return Err(DecodeError::OutOfBounds("a total that is set aside"));
+    }
+    Ok(running)
+}
+
+fn get_record(from: &mut Reader<'_>, is_totaled: bool) -> Result<UsageRecord, DecodeError> {
     let (name, count) = (get_name(from)?, from.count(5)?);
-    if count > caps::ENDED_WINDOWS {
+    if count > caps::ENDED_WINDOWS + if is_totaled { caps::CLOSING_WINDOWS } else { 0 } {
         return Err(DecodeError::OutOfBounds("the number of a key's ended windows"));
     }
     let mut ended = Vec::with_capacity(count);
     for _ in 0..count {
         let (start, end, used) = (Stamp(from.int()?), get_time(from)?, from.uint()?);
         let (limit, plan) = (from.optional(Reader::uint)?, from.optional(|from| from.text("a plan").map(Arc::from))?);
-        ended.push(EndedWindow { start, end, used, limit, plan });
+        let closing = if is_totaled { from.optional(get_span)?.map(Box::new) } else { None };
+        ended.push(EndedWindow { start, end, used, limit, plan, closing });
     }
-    Ok(UsageRecord { name, ended })
+    let running = if is_totaled { from.optional(get_running)?.map(Box::new) } else { None };
+    Ok(UsageRecord { name, ended, running })
 }
 
 pub(crate) fn put_fraction(out: &mut Vec<u8>, fraction: ForfeitedFraction) {
@@ -143,7 +181,7 @@ pub(crate) fn get_fraction(from: &mut Reader<'_>) -> Result<ForfeitedFraction, D
 
 fn get_forfeited(from: &mut Reader<'_>) -> Result<State, DecodeError> {
     let fraction = get_fraction(from)?;
-    if fraction.ppm == 0 || !matches!(from.peek(), Some(&[ANNOTATED | RECORDED])) {
+    if fraction.ppm == 0 || !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED])) {
         return Err(DecodeError::OutOfBounds("a key's forfeited fraction"));
     }
     let mut state = get_state(from)?;

@@ -127,6 +127,9 @@ pub struct RecordOptions {
     /// The class of the record. A repeated claim moves the existing record and its follow-up to this class.
     #[doc(hidden)]
     pub class: RecordClass,
+    /// If set, a refund that leaves charges in recorded totals answers with a decision that has one limit for each.
+    #[doc(hidden)]
+    pub is_rollback: bool,
 }
 
 impl RecordOptions {
@@ -144,6 +147,7 @@ impl RecordOptions {
             skips_denial: false,
             provisional: false,
             class: RecordClass::Grant,
+            is_rollback: false,
         }
     }
 
@@ -198,6 +202,7 @@ impl Idempotent {
             Some(options) if options.skips_denial || options.provisional || options.class != RecordClass::Grant => {
                 ShardVersion::REQUEST_IDS
             }
+            Some(options) if options.is_rollback => ShardVersion::SUBSCRIPTIONS,
             Some(_) => ShardVersion::SHARES,
             None => ShardVersion::ESCROW,
         };

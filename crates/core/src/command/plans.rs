@@ -5,7 +5,8 @@ use std::sync::Arc;
 use super::ShardCommand;
 use crate::ids::PolicyId;
 use crate::key::{Fingerprint, RingSecret, TableSecret};
-use crate::policy::{Anchor, Assignment};
+use crate::policy::Assignment;
+use crate::policy::PlanChange;
 
 /// The change of one key's assignment.
 ///
@@ -18,12 +19,11 @@ use crate::policy::{Anchor, Assignment};
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Assign {
-    pub(crate) key: Box<str>,
+    pub(crate) change: PlanChange,
     pub(crate) ring: u64,
     /// With this, the shard finds the key under every policy, also under those that a plan names later.
     pub(crate) secret: TableSecret,
-    pub(crate) plan: Option<Arc<str>>,
-    pub(crate) anchor: Option<Anchor>,
+
     pub(crate) top_up: bool,
 }
 
@@ -31,15 +31,24 @@ impl Assign {
     /// The policy ID under which an assigned key is hashed. No policy has it.
     pub(crate) const POLICY: PolicyId = PolicyId(0);
 
+    /// Creates the command for `change`.
+    pub fn new(ring: &RingSecret, table: &TableSecret, change: PlanChange) -> Assign {
+        Assign { ring: ring.hash(change.key().as_bytes()), change, secret: *table, top_up: false }
+    }
+
     /// Creates the change that sets or replaces an assignment.
-    pub fn set(ring: &RingSecret, table: &TableSecret, Assignment { key, plan, anchor }: Assignment) -> Assign {
-        Assign { plan: Some(plan), anchor, ..Assign::remove(ring, table, key) }
+    pub fn set(ring: &RingSecret, table: &TableSecret, assignment: Assignment) -> Assign {
+        Assign::new(ring, table, PlanChange::assign(assignment))
     }
 
     /// Creates the change that ends the assignment of `key`.
     pub fn remove(ring: &RingSecret, table: &TableSecret, key: impl Into<Box<str>>) -> Assign {
-        let key = key.into();
-        Assign { ring: ring.hash(key.as_bytes()), key, secret: *table, plan: None, anchor: None, top_up: false }
+        Assign::new(ring, table, PlanChange::unassign(key))
+    }
+
+    /// Returns the change with its options.
+    pub fn change(&self) -> &PlanChange {
+        &self.change
     }
 
     /// Sets whether a token bucket whose capacity grows gets the difference at once.
@@ -50,12 +59,12 @@ impl Assign {
 
     /// Returns the key's text.
     pub fn key(&self) -> &str {
-        &self.key
+        self.change.key()
     }
 
     /// Returns the assignment that the key has afterwards.
     pub fn assignment(&self) -> Option<Assignment> {
-        Some(Assignment { key: self.key.clone(), plan: self.plan.clone()?, anchor: self.anchor })
+        self.change.assignment().cloned()
     }
 
     /// Returns whether a token bucket whose capacity grows gets the difference at once.
@@ -65,7 +74,7 @@ impl Assign {
 
     /// Returns the key's fingerprint under `policy`.
     pub fn fingerprint_under(&self, policy: PolicyId) -> Fingerprint {
-        Fingerprint { table: self.secret.hash(policy, self.key.as_bytes()), ring: self.ring }
+        Fingerprint { table: self.secret.hash(policy, self.key().as_bytes()), ring: self.ring }
     }
 
     pub(crate) fn fingerprint(&self) -> Fingerprint {

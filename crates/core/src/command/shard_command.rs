@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use smallvec::SmallVec;
 
+use super::Retention;
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
 use super::plans::{Assign, Named};
 use super::{Bounds, Charge, Check, Resize, any_check};
@@ -148,13 +149,27 @@ pub enum ShardCommand {
     Assign(Box<Assign>),
     /// A command with the text of its keys, which policies that record usage store.
     Named(Box<Named>),
-    /// Sets the bounds of the memory budgets, but cuts none below what it holds. From then on, [`Bounds`](Self::Bounds)
+    /// Sets the bounds of the memory budgets, unless a cut would leave one almost full. From then on, [`Bounds`](Self::Bounds)
     /// sets only those of the sessions. Answers with 1 if it took effect, and otherwise with 0.
     #[non_exhaustive]
     Resize(Resize),
+    /// Like [`ResetAndCount`](Self::ResetAndCount), but if it clears a recorded total, it answers with a decision whose
+    /// only limit has that total as [`used`](crate::LimitAnswer::used).
+    #[non_exhaustive]
+    Clear {
+        /// The policy whose state is discarded.
+        policy: PolicyId,
+        /// The key to reset.
+        key: Fingerprint,
+    },
 }
 
 impl ShardCommand {
+    /// Returns a [`Clear`](Self::Clear).
+    pub fn clear(policy: PolicyId, key: Fingerprint) -> ShardCommand {
+        Self::Clear { policy, key }
+    }
+
     /// Returns a command that binds the ID of `key` to its digest, executes nothing, and answers
     /// [`Answer::Done`](crate::Answer::Done). A later command with the same ID and digest is executed and replaces it.
     pub fn claim(key: IdempotencyKey) -> ShardCommand {
@@ -162,12 +177,15 @@ impl ShardCommand {
     }
 
     /// Returns a command that executes this one at most once, or `None` unless this is a check, reservation, refund,
-    /// settlement, adjustment or renewal.
+    /// settlement, adjustment or renewal. With the retention of a request ID, it may also change a plan or an override.
     pub fn once(self, key: IdempotencyKey) -> Option<ShardCommand> {
         let is_allowed = match self {
             any_check!() => self.expect_check().can_be_wrapped(),
             Self::Refund { .. } | Self::Settle { .. } | Self::Adjust { .. } | Self::Renew { .. } | Self::Named(_) => {
                 true
+            }
+            Self::Assign(_) | Self::SetOverride { .. } | Self::RemoveOverride { .. } => {
+                matches!(key.retention, Retention::KeyFor(_))
             }
             _ => false,
         };
@@ -220,6 +238,8 @@ impl ShardCommand {
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
             Self::Adjust { window: Some(_), .. } => ShardVersion::SHARES,
             Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
+            Self::Assign(assign) if assign.change.has_options() => ShardVersion::SUBSCRIPTIONS,
+            Self::Clear { .. } => ShardVersion::SUBSCRIPTIONS,
             Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
             Self::Adjust { .. } | Self::Renew { .. } => ShardVersion::ESCROW,
             Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::ESCROW,
@@ -232,7 +252,21 @@ impl ShardCommand {
     pub fn downgrade(&mut self) {
         match self {
             Self::Lease { check, ttl } => *self = Self::Reserve { check: std::mem::take(check), ttl: *ttl },
-            Self::ResetAndCount { policy, key } => *self = Self::Reset { policy: *policy, key: *key },
+            Self::ResetAndCount { policy, key } | Self::Clear { policy, key } => {
+                *self = Self::Reset { policy: *policy, key: *key }
+            }
+            _ => {}
+        }
+    }
+
+    /// Like [`downgrade`](Self::downgrade), as far as a shard of `version` needs it.
+    #[doc(hidden)]
+    pub fn downgrade_to(&mut self, version: ShardVersion) {
+        match *self {
+            _ if version == ShardVersion::FIRST => self.downgrade(),
+            Self::Clear { policy, key } if version < ShardVersion::SUBSCRIPTIONS => {
+                *self = Self::ResetAndCount { policy, key }
+            }
             _ => {}
         }
     }
@@ -249,6 +283,7 @@ impl ShardCommand {
             Self::Renew { charges, .. } => (None, &charges[..]),
             Self::Reset { policy, key }
             | Self::ResetAndCount { policy, key }
+            | Self::Clear { policy, key }
             | Self::Adjust { policy, key, .. }
             | Self::SetOverride { policy, key, .. }
             | Self::RemoveOverride { policy, key } => (Some((*policy, *key)), &[][..]),
@@ -265,7 +300,7 @@ impl ShardCommand {
             any_check!() => false,
             Self::Tick | Self::Renew { .. } | Self::Idempotent(_) | Self::Named(_) => false,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
-            Self::Assign(_) | Self::Resize(_) => true,
+            Self::Assign(_) | Self::Resize(_) | Self::Clear { .. } => true,
             Self::Adjust { units, .. } => *units < 0,
             Self::Refund { .. } | Self::Settle { .. } | Self::Reset { .. } | Self::ResetAndCount { .. } => true,
             Self::SetOverride { .. } | Self::RemoveOverride { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => true,
@@ -299,7 +334,7 @@ impl ShardCommand {
         let more = match self.unwrapped() {
             Self::Settle { actual, .. } => 10 * actual.len(),
             command @ any_check!() => command.expect_check().max_options_bytes(),
-            Self::Assign(assign) => 64 + assign.key.len() + assign.plan.as_deref().map_or(0, str::len),
+            Self::Assign(assign) => 96 + assign.key().len() + assign.change.target.plan.len(),
             Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
             _ => 0,
         };

@@ -114,9 +114,9 @@ impl<'a> EffectiveLimit<'a> {
     pub(crate) fn advance(&self, state: &mut State, t: Stamp) {
         if let Some(end) = state.override_end().filter(|end| *end <= t) {
             self.end_window(state, end);
-            let fraction = self.fraction(state, end);
+            let carried = self.carried(state, end);
             state.end_override(&self.base(), t);
-            self.carry_fraction(state, fraction, end);
+            self.carry(state, carried, end);
         }
         self.end_window(state, t);
     }
@@ -183,7 +183,23 @@ impl<'a> EffectiveLimit<'a> {
             return state.charge(&self.policy.algorithm, t, cost, position, expires);
         }
         let algorithm = self.algorithm(state);
-        state.usage_mut().charge(&algorithm, t, cost, position, expires)
+        let mark = state.usage_mut().charge(&algorithm, t, cost, position, expires);
+        self.count(state, t, cost.get() as i64, Some(position));
+        mark
+    }
+
+    /// Records `units` of usage at `t`, or gives them back if they are negative.
+    pub(crate) fn adjust(&self, state: &mut State, t: Stamp, units: i64) {
+        let algorithm = self.algorithm(state);
+        let before = state.usage().recovered_at(&algorithm);
+        state.usage_mut().adjust(&algorithm, t, units);
+        self.count(state, t, units, None);
+        // A later refund may end a first-use window in which other charges remain.
+        let may_end_early = units < 0 && algorithm.is_first_use() && t < before;
+        if may_end_early || state.usage().recovered_at(&algorithm).max(t) < before {
+            let annotated = state.annotate();
+            annotated.refundable_until = annotated.refundable_until.max(before);
+        }
     }
 
     /// Returns the length of the block that `answer` starts, unless it answers a peek or the key is already blocked.

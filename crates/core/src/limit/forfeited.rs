@@ -92,7 +92,7 @@ impl EffectiveLimit<'_> {
 
     /// Carries the key's [`fraction`](Self::fraction) from `before` a change at `t` into its new window. `self` and
     /// `state` have the new numbers.
-    pub(crate) fn carry_fraction(&self, state: &mut State, before: ForfeitedFraction, t: Stamp) {
+    pub(super) fn carry_fraction(&self, state: &mut State, before: ForfeitedFraction, t: Stamp) {
         if crate::planted!(ForfeitStaysWithPolicy) {
             return;
         }

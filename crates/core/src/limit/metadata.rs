@@ -15,6 +15,7 @@ use crate::caps;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
 use crate::policy::{AlgorithmDef, Override};
+use crate::units::Micros;
 use crate::units::Stamp;
 
 /// A key's usage with its annotations.
@@ -179,7 +180,7 @@ impl State {
 
     /// Returns whether the state needs shard version 5.
     pub(crate) fn needs_version_5(&self) -> bool {
-        self.own_fraction().ppm > 0
+        self.own_fraction().ppm > 0 || self.record().is_some_and(UsageRecord::needs_version_5)
     }
 
     /// Voids the charges before `position`, where the key's first-use window has lost its last unit. The next window may
@@ -257,7 +258,7 @@ impl State {
 
     /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override or a
     /// recorded window that has ended must already be removed.
-    pub(crate) fn tidy(self, algorithm: &AlgorithmDef, t: Stamp) -> State {
+    pub(crate) fn tidy(self, algorithm: &AlgorithmDef, final_after: Micros, t: Stamp) -> State {
         let State::WithMetadata(mut annotated) = self else { return self };
         let has_override = annotated.overridden.is_some();
         annotated.void.take_if(|void| !has_override && void.keep_until <= t);
@@ -275,7 +276,8 @@ impl State {
         if let Some(record) = &mut annotated.record {
             record.ended.retain(|window| window.expires_at() > t);
             let expiry = record.ended.first().map(|window| window.expires_at());
-            due = due.into_iter().chain(expiry).chain((recovered_at > t).then_some(recovered_at)).min();
+            let end = record.aside().map_or(recovered_at, |aside| aside.recovered_at(algorithm));
+            due = [due, expiry, (end > t).then_some(end), record.next_final(final_after)].into_iter().flatten().min();
         }
         if due.is_none() && !has_override {
             return annotated.usage;

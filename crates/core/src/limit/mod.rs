@@ -13,7 +13,7 @@
 //! Each algorithm has its own file. `state` holds a key's state, and these modules pass it to its algorithm: `dispatch`
 //! for checks, `undo` for refunds, settlements and renewals, `adjust` for adjustments and forfeits, `migrate` for policy
 //! changes, and `recovery` for the sweep. They take a key's usage, which `metadata` wraps with its override and block.
-//! `record` keeps ended windows there. `effective` combines those with a plan, a caller-supplied limit and
+//! `record` and `total` keep its totals there. `effective` combines those with a plan, a caller-supplied limit and
 //! the fraction in `forfeited`, and `composite` decides a check of several limits. `pace` is
 //! the arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
 
@@ -40,6 +40,7 @@ mod state;
 #[cfg(test)]
 mod tests;
 mod token_bucket;
+mod total;
 mod undo;
 mod verdict;
 
@@ -50,7 +51,7 @@ pub(crate) use forfeited::{ForfeitedFraction, fraction_of};
 pub(crate) use log::SlidingLog;
 pub(crate) use metadata::{HashedOverride, StateWithMetadata, VoidBefore};
 pub(crate) use permits::Permits;
-pub(crate) use record::{EndedWindow, UsageRecord};
+pub(crate) use record::{Charges, EndedWindow, Running, UsageRecord};
 pub(crate) use state::State;
 pub(crate) use token_bucket::{HeldBucket, Hold};
 pub(crate) use undo::Reservation;

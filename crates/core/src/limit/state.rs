@@ -120,7 +120,10 @@ impl State {
             (_, State::Permits(permits)) => permits.log().newest() <= t,
             (_, State::WithMetadata(annotated)) => {
                 let is_fixed_window = || algorithm.is_first_use() || algorithm.next_reset(t).is_some();
-                (annotated.fraction.ppm == 0 || is_fixed_window())
+                ((annotated.fraction.ppm == 0 && self.running().is_none()) || is_fixed_window())
+                    && self.running().is_none_or(|it| {
+                        it.not_before <= t && it.aside.as_ref().is_none_or(|aside| aside.is_possible(algorithm, t))
+                    })
                     && annotated.usage.is_possible(&annotated.algorithm(algorithm), t)
             }
             _ => true,

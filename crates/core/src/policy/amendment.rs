@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use crate::ids::{PolicyId, PolicyVersion};
 use crate::policy::{Policy, PolicyCatalog, PolicyDefs, PolicyOptions, PolicySet};
+use crate::version::ShardVersion;
 
 /// The changes that turn one policy set into a newer one, apart from the options.
 #[deprecated(note = "use `PolicyChange`")]
@@ -102,12 +103,13 @@ impl PolicyChange {
         PolicyChange::Amend { amendment, options: changed.map(|id| (id, new.options(id).clone())).collect() }
     }
 
-    /// Returns whether the change has options that need shard version 4.
-    pub(crate) fn needs_version_4(&self) -> bool {
-        match self {
-            PolicyChange::Install(catalog) => catalog.all_options().any(|(_, options)| options.needs_version_4()),
-            PolicyChange::Amend { options, .. } => options.iter().any(|(_, options)| options.needs_version_4()),
-        }
+    /// Returns the lowest shard version that can store the change with its options.
+    pub(crate) fn min_version(&self) -> ShardVersion {
+        let needed = match self {
+            PolicyChange::Install(catalog) => catalog.all_options().map(|(_, options)| options.min_version()).max(),
+            PolicyChange::Amend { options, .. } => options.iter().map(|(_, options)| options.min_version()).max(),
+        };
+        needed.unwrap_or(ShardVersion::ESCROW)
     }
 
     /// Returns the version of the resulting policies.

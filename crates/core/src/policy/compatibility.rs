@@ -34,6 +34,7 @@ const CALLER_LIMIT: Setting = Setting::new("caller_limit", WINDOWS, |it| it.call
 const CALLER_WINDOW: Setting = Setting::new("caller_window", FIXED, |it| it.caller_window);
 const BLOCK_FOR: Setting = Setting::new("block_for", WINDOWS_AND_BUCKET, |it| it.block_for.is_some());
 const RECORD_USAGE: Setting = Setting::new("record_usage", FIXED, |it| it.record_usage);
+const FINAL_AFTER: Setting = Setting::new("final_after", &ALGORITHMS, |it| it.final_after.is_some());
 const CALENDAR: Setting = Setting::new("calendar", FIXED, |it| it.algorithm.calendar().is_some());
 const FIRST_USE: Setting = Setting::new("align = \"first_use\"", FIXED, |it| it.algorithm.is_first_use());
 const HAS_PLANS: Setting = Setting::new(PLANS, &ALGORITHMS, |it| !it.plans.is_empty());
@@ -77,6 +78,17 @@ const RULES: &[(Setting, Rule)] = &[
             "with caller_limit, escrow must be a percentage such as \"2%\", because each check has its own limit",
         ),
     ),
+    (
+        FINAL_AFTER,
+        Rule::Error(|it| !it.record_usage, "final_after needs record_usage = true; set that, or remove final_after"),
+    ),
+    (
+        FINAL_AFTER,
+        Rule::Error(
+            |it| it.final_after.is_some_and(|span| !(Micros(1)..=DAY).contains(&span)),
+            "final_after must be at most 1d; an hour covers any reservation",
+        ),
+    ),
     (ESCROW, Rule::Excludes(FIRST_USE)),
     (LEASE, Rule::Excludes(FIRST_USE)),
     // No algorithm can have both, so the parser reports this one.
@@ -95,6 +107,14 @@ const RULES: &[(Setting, Rule)] = &[
             |it| it.on_unavailable != OnUnavailable::FailClosed,
             "record_usage misses what on_unavailable = \"fail_open\" or \"local\" grants during an outage, so that use is \
          never billed; use \"fail_closed\"",
+        ),
+    ),
+    (
+        RECORD_USAGE,
+        Rule::Warning(
+            |it| it.final_after.is_none(),
+            "without final_after, a refund or settlement that comes after the end of its window leaves the full charge on \
+             the invoice; set final_after = \"1h\", and export an hour after the end",
         ),
     ),
     (

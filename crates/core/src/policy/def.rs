@@ -48,6 +48,8 @@ pub struct PolicyDef {
     pub track_keys: bool,
     /// Whether shards keep each key's text and the totals of its ended windows, so that usage can be listed.
     pub record_usage: bool,
+    /// The time after its end for which a recorded window can still be corrected: at most a day. It needs cluster version 5.
+    pub final_after: Option<Micros>,
     /// The numbers of the plans that name this policy, in the order of the plans' names.
     pub plans: Vec<PlanLimit>,
 }
@@ -71,6 +73,7 @@ impl PolicyDef {
             block_for: None,
             track_keys: true,
             record_usage: false,
+            final_after: None,
             plans: Vec::new(),
         }
     }
@@ -110,7 +113,7 @@ impl PolicyDef {
         FIELDS.iter().map(|row| (row.name, (row.show)(self)))
     }
 
-    /// Returns the options that differ from their defaults. Options are the fields that need cluster version 3 or 4, apart
+    /// Returns the options that differ from their defaults. Options are the fields that need cluster version 3 or later, apart
     /// from the parameters of an algorithm.
     pub fn options(&self) -> impl Iterator<Item = (&'static str, SettingValue)> {
         self.written(Row::is_option).map(|(row, value)| (row.name, value))
@@ -142,7 +145,7 @@ pub(super) enum Role {
     Parameter,
     /// A setting that every release has.
     Basic(Read),
-    /// A setting that needs cluster version 3 or 4.
+    /// A setting that needs cluster version 3 or later.
     Option(Read),
 }
 
@@ -219,6 +222,11 @@ pub(super) const FIELDS: &[Row] = &[
         name: "record_usage",
         show: |policy| Some(Flag(policy.record_usage)),
         role: Role::Option(|given, policy| given.boolean().map(|it| policy.record_usage = it)),
+    },
+    Row {
+        name: "final_after",
+        show: |policy| policy.final_after.map(Duration),
+        role: Role::Option(|given, policy| given.duration().map(|it| policy.final_after = (it.0 != 0).then_some(it))),
     },
     Row { name: PLANS, show: plans, role: Role::Option(|_, _| Ok(())) },
     Row {

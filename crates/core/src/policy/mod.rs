@@ -20,6 +20,7 @@ mod problem;
 mod set;
 mod setting;
 pub(crate) mod stored;
+mod subscription;
 mod suggest;
 mod validate;
 mod values;
@@ -39,3 +40,4 @@ pub use setting::SettingValue;
 #[allow(deprecated)]
 #[doc(hidden)]
 pub use stored::{Algorithm, Policy, PolicyCatalog, PolicyOptions, PolicySet, PolicySpec};
+pub use subscription::{ChangeTime, PlanChange, ScheduledChange, Subscription};

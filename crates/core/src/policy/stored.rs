@@ -15,6 +15,7 @@ use super::{
 };
 use crate::ids::{PolicyId, PolicyVersion};
 use crate::units::{Cost, Micros, Rate};
+use crate::version::ShardVersion;
 
 #[deprecated(note = "use `AlgorithmDef`, which includes calendars and concurrency limits")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +54,7 @@ pub struct PolicyOptions {
     pub concurrency: bool,
     pub untracked: bool,
     pub record_usage: bool,
+    pub final_after: Option<Micros>,
     /// Makes a fixed window start at a key's first use.
     pub first_use: bool,
     pub caller_window: bool,
@@ -69,6 +71,7 @@ impl PolicyOptions {
         concurrency: false,
         untracked: false,
         record_usage: false,
+        final_after: None,
         first_use: false,
         caller_window: false,
         plans: Vec::new(),
@@ -81,6 +84,17 @@ impl PolicyOptions {
             || self.first_use
             || !self.plans.is_empty()
             || (self.caller_limit && self.escrow.is_some())
+    }
+
+    /// Returns the lowest shard version that can store the options.
+    pub(crate) fn min_version(&self) -> ShardVersion {
+        if self.final_after.is_some() {
+            ShardVersion::SUBSCRIPTIONS
+        } else if self.needs_version_4() {
+            ShardVersion::SHARES
+        } else {
+            ShardVersion::ESCROW
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -108,6 +122,7 @@ impl From<&PolicyDef> for PolicySpec {
             concurrency: algorithm.is_concurrency(),
             untracked: !policy.track_keys,
             record_usage: policy.record_usage,
+            final_after: policy.final_after,
             first_use: algorithm.is_first_use(),
             caller_window: policy.caller_window,
             plans: policy.plans.clone(),
@@ -150,6 +165,7 @@ impl From<PolicySpec> for PolicyDef {
             block_for: options.block_for,
             track_keys: !options.untracked,
             record_usage: options.record_usage,
+            final_after: options.final_after,
             plans: options.plans,
         }
     }
@@ -238,9 +254,19 @@ impl PolicyDef {
         PolicySpec::from(self).options.needs_version_4()
     }
 
+    /// Returns the policy as release 0.3.0 could store it, so that it can verify a snapshot.
+    pub(crate) fn at_version_4(&self) -> PolicyDef {
+        PolicyDef { final_after: None, ..self.clone() }
+    }
+
+    /// Returns whether the policy uses anything that needs shard version 5.
+    pub(crate) fn needs_version_5(&self) -> bool {
+        self.final_after.is_some()
+    }
+
     /// Returns the policy as release 0.2.0 could store it, so that it can verify a snapshot.
     pub(crate) fn at_version_3(&self) -> PolicyDef {
-        let mut spec = PolicySpec::from(self);
+        let mut spec = PolicySpec::from(&self.at_version_4());
         spec.options.calendar = spec.options.calendar.map(|calendar| calendar.at_version_3());
         (spec.options.record_usage, spec.options.plans) = (false, Vec::new());
         (spec.options.first_use, spec.options.caller_window) = (false, false);

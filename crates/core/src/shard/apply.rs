@@ -18,6 +18,7 @@ use crate::codec::answer::{RunWriter, invalid};
 use crate::codec::entry::EntryError;
 use crate::command::{CommandList, FrameId, ShardCommand, any_check};
 use crate::entry::{Form, ShardEntry, ShardStep, StepList};
+use crate::ids::Position;
 use crate::ids::{Index, Term};
 use crate::policy::PolicyDefs;
 use crate::units::{Micros, Stamp};
@@ -116,6 +117,7 @@ impl Shard {
         for ShardStep { stamp, group, early } in &list.steps {
             self.advance(*stamp);
             receipt.stamp = self.stamp();
+            self.keys.position = receipt.position();
             let mut answers = want_answers.then(|| Vec::with_capacity(group.commands.len()));
             match group.frame {
                 _ if *early && group.can_be_early(self.version()) => {
@@ -148,6 +150,7 @@ impl Shard {
     fn begin(&mut self, term: Term, index: Index, stamp: Stamp) -> (Stamp, Receipt) {
         let before = self.stamp();
         self.advance(stamp);
+        self.keys.position = Position { index, place: 0 };
         self.sessions.expire(self.stamp());
         self.records.expire(self.stamp());
         if self.records.is_sweeping() {
@@ -275,7 +278,7 @@ impl Shard {
             ShardCommand::Idempotent(command) => return self.execute_once(command, receipt),
             ShardCommand::Tick => Answer::Done,
             any_check!() => self.check(command.expect_check(), position, Admission::Bounded),
-            ShardCommand::Refund { receipt: of, at, charges } => self.refund(*of, *at, charges, position),
+            ShardCommand::Refund { receipt: of, at, charges } => self.refund((*of, *at), charges, position, false),
             ShardCommand::Settle { receipt: of, at, ttl, charges, actual } => {
                 self.settle(*of, *at, *ttl, charges, actual, position)
             }
@@ -289,6 +292,7 @@ impl Shard {
                 self.reset(*policy, *key, position).map_or_else(Answer::Refused, |_| Answer::Done)
             }
             ShardCommand::ResetAndCount { policy, key } => count(self.reset(*policy, *key, position)),
+            ShardCommand::Clear { policy, key } => self.clear(*policy, *key, position).unwrap_or_else(Answer::Refused),
             ShardCommand::SetOverride { policy, key, value, top_up } => {
                 answer(self.set_override(*policy, *key, value, *top_up, position))
             }
@@ -323,6 +327,9 @@ impl Shard {
         let Some(set) = set.filter(|set| set.version() > self.policy_version()) else { return Answer::Done };
         if !set.is_installable() {
             return Answer::Refused(Refusal::Invalid(invalid::POLICIES));
+        }
+        if self.keys.installed.changes_planned(&set) {
+            self.keys.store_due_changes();
         }
         if self.keys.installed.needs_sweep(&set) {
             self.keys.sweep_all();

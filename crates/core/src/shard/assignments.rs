@@ -4,13 +4,14 @@
 //! the ring hash, and a lookup hashes the text of each assigned key with that ring hash. Nearly always there is one. A
 //! key's states are therefore not marked, and a plan can name another policy without visiting its keys.
 //!
-//! Invariants: `sum`, `bytes` and `sizes` are the totals over all entries, and there is a `secret` if there are any.
+//! Invariants: `sum`, `bytes` and the sizes are the totals over all entries, and there is a `secret` if there are any.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use super::member::Member;
 use crate::digest::{Hash, Part, Sum};
-use crate::ids::{PolicyId, Position};
+use crate::ids::PolicyId;
 use crate::invariant::{InvariantError, ensure_equal};
 use crate::key::{Fingerprint, TableSecret};
 use crate::policy::Assignment;
@@ -18,17 +19,8 @@ use crate::ring::HashRange;
 use crate::table::Key;
 use crate::table::pages::{Pages, Slot};
 
-/// The accounted size of an assignment without its key's text.
-const ASSIGNMENT_BYTES: u64 = 144;
-
-/// An assigned key.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Member {
-    pub(crate) assignment: Assignment,
-    /// Charges before this log position are void under every policy with plans. It stands in for an annotation of each
-    /// state when a key without any gets another window or rate, so that importing idle keys takes no further memory.
-    pub(crate) void_before: Position,
-}
+/// The number of keys of each plan that has any.
+type Sizes = BTreeMap<Arc<str>, u64>;
 
 #[derive(Clone, Debug)]
 struct Entry {
@@ -54,8 +46,9 @@ pub(crate) struct Assignments {
     /// The next entry that the sweep visits, while it drops the keys that a split has given to another shard.
     pub(crate) sweep_cursor: Option<Key>,
     entries: Pages<Entry>,
-    /// The number of keys of each plan that has any.
-    sizes: BTreeMap<Arc<str>, u64>,
+    sizes: Sizes,
+    /// The sizes by the plans that scheduled changes name.
+    scheduled: Sizes,
     bytes: u64,
     sum: Sum,
 }
@@ -69,17 +62,19 @@ fn id_at(place: Key) -> Fingerprint {
     Fingerprint { table: place.fingerprint.ring, ring: place.fingerprint.table.reverse_bits() }
 }
 
-impl Member {
-    fn bytes(&self) -> u64 {
-        ASSIGNMENT_BYTES + self.assignment.key.len() as u64
+/// Counts one more key of the plan of `assignment`. All keys of a plan share one copy of its name.
+fn count(sizes: &mut Sizes, assignment: &mut Assignment) {
+    if assignment.real().is_some() {
+        let size = sizes.entry(Arc::clone(&assignment.plan));
+        assignment.plan = Arc::clone(size.key());
+        *size.or_default() += 1;
     }
+}
 
-    fn hash(&self, id: Fingerprint) -> u128 {
-        let Assignment { key, plan, anchor } = &self.assignment;
-        let anchor = anchor.map_or([0, 2], |anchor| [anchor.seconds() as u64, anchor.is_instant().into()]);
-        let words = [id.table, id.ring, self.void_before.index.0, self.void_before.place.into()];
-        let hash = Hash::of(Part::Assignment).bytes(key.as_bytes()).bytes(plan.as_bytes());
-        words.into_iter().chain(anchor).fold(hash, Hash::word).end()
+fn uncount(sizes: &mut Sizes, assignment: &Assignment) {
+    match sizes.get_mut(&assignment.plan) {
+        Some(size @ 2..) => *size -= 1,
+        _ => drop(sizes.remove(&assignment.plan)),
     }
 }
 
@@ -95,8 +90,12 @@ impl Assignments {
         self.bytes
     }
 
-    pub(crate) fn sizes(&self) -> &BTreeMap<Arc<str>, u64> {
+    pub(crate) fn sizes(&self) -> &Sizes {
         &self.sizes
+    }
+
+    pub(crate) fn scheduled(&self) -> &Sizes {
+        &self.scheduled
     }
 
     /// Returns the table's contribution to the digest, which is 0 until it is first used.
@@ -123,20 +122,23 @@ impl Assignments {
         self.from(place(Fingerprint { table: 0, ring })).take_while(move |(id, _)| id.ring == ring)
     }
 
-    /// Returns the table hash that identifies `key`, if it is assigned.
-    pub(crate) fn find(&self, key: Key) -> Option<u64> {
+    /// Returns the member that `key` belongs to.
+    pub(crate) fn find(&self, key: Key) -> Option<(Fingerprint, &Member)> {
         let secret = self.secret?;
         let is_key =
             |member: &Member| secret.hash(key.policy, member.assignment.key.as_bytes()) == key.fingerprint.table;
-        self.with_ring(key.fingerprint.ring).find(|(_, member)| is_key(member)).map(|(id, _)| id.table)
+        self.with_ring(key.fingerprint.ring).find(|(_, member)| is_key(member))
     }
 
     pub(crate) fn put(&mut self, id: Fingerprint, mut member: Member) {
         self.remove(id);
-        let size = self.sizes.entry(Arc::clone(&member.assignment.plan));
-        // All keys of a plan share one copy of its name.
-        member.assignment.plan = Arc::clone(size.key());
-        *size.or_default() += 1;
+        if member.is_absent() {
+            return;
+        }
+        count(&mut self.sizes, &mut member.assignment);
+        if let Some(next) = member.timeline.as_mut().and_then(|timeline| timeline.scheduled.as_mut()) {
+            count(&mut self.scheduled, &mut next.target);
+        }
         self.bytes += member.bytes();
         self.sum.add(member.hash(id));
         self.entries.put(Entry { key: place(id), member: Some(Arc::new(member)) });
@@ -146,26 +148,24 @@ impl Assignments {
         let Some(member) = self.entries.remove(place(id)).and_then(|entry| entry.member) else { return };
         self.bytes -= member.bytes();
         self.sum.remove(member.hash(id));
-        match self.sizes.get_mut(&member.assignment.plan) {
-            Some(size @ 2..) => *size -= 1,
-            _ => drop(self.sizes.remove(&member.assignment.plan)),
+        uncount(&mut self.sizes, &member.assignment);
+        if let Some(next) = member.scheduled() {
+            uncount(&mut self.scheduled, &next.target);
         }
     }
 
     /// Checks the totals against the entries.
     pub(super) fn verify(&self) -> Result<(), InvariantError> {
-        let mut sizes = BTreeMap::new();
-        let mut sum = Sum::default();
-        let mut bytes = 0;
-        for (id, member) in self.from(Key::default()) {
-            *sizes.entry(Arc::clone(&member.assignment.plan)).or_default() += 1;
-            sum.add(member.hash(id));
-            bytes += member.bytes();
-        }
-        ensure_equal("the number of assignments", self.len(), sizes.values().sum())?;
-        ensure_equal("the keys of each plan", &self.sizes, &sizes)?;
-        ensure_equal("the bytes of the assignments", self.bytes, bytes)?;
-        ensure_equal("the digest of the assignments", self.sum, sum)
+        let mut recounted = Assignments::default();
+        self.from(Key::default()).for_each(|(id, member)| recounted.put(id, member.clone()));
+        ensure_equal("the number of assignments", self.len(), recounted.len())?;
+        ensure_equal(
+            "the keys of each plan",
+            (&self.sizes, &self.scheduled),
+            (&recounted.sizes, &recounted.scheduled),
+        )?;
+        ensure_equal("the bytes of the assignments", self.bytes, recounted.bytes)?;
+        ensure_equal("the digest of the assignments", self.sum, recounted.sum)
     }
 
     /// Starts to drop the keys that a split has given away.

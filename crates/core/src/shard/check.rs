@@ -79,11 +79,13 @@ impl Shard {
         Ok(Some(self.stamp().saturating_add(ttl)))
     }
 
-    /// Returns whether a key of the check has an override or a plan.
+    /// Returns whether a key of the check has an override, a plan or a scheduled change.
     fn has_own_numbers(&self, check: &Check) -> bool {
         let mut limits = check.limits.iter().filter_map(|limit| self.keys.resolve_key(limit.policy, limit.key).ok());
         limits.any(|limit| {
-            self.keys.override_at(limit.key, self.stamp()).is_some() || self.keys.effective(&limit).planned().is_some()
+            self.keys.override_at(limit.key, self.stamp()).is_some()
+                || self.keys.effective(&limit).planned().is_some()
+                || self.keys.awaits_change(&limit)
         })
     }
 
@@ -169,7 +171,7 @@ impl Shard {
             let at = self.keys.installed.find(limit.policy).ok_or(Refusal::UnknownPolicy(limit.policy))?;
             let key = Key { fingerprint: limit.key, policy: limit.policy };
             match resolved.iter_mut().find(|resolved| resolved.key == key) {
-                None => resolved.push(self.keys.resolved(at, key, limit.cost)),
+                None => resolved.push(self.keys.resolved_at(at, key, limit.cost, t)),
                 Some(resolved) => {
                     resolved.cost = Cost::new(resolved.cost.get() + limit.cost.get()).ok_or(Refusal::CostTooLarge)?;
                 }

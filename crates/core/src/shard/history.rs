@@ -133,7 +133,7 @@ impl PolicyHistory {
         version: ShardVersion,
     ) -> bool {
         let (old, new) = (&before.algorithm, &after.algorithm);
-        if old == new && before.plans == after.plans && before.record_usage == after.record_usage {
+        if before.has_same_states(after) {
             return false;
         }
         let affects_keys = self.has_keys();
@@ -170,6 +170,8 @@ impl PolicyHistory {
         version: ShardVersion,
     ) {
         let past = self.retire(policy, t, forfeited, version);
+        // These events apply only to keys without a usage record.
+        let past = PastGeneration { policy: past.policy.at_version_4(), ..past };
         self.plans.record(past, next, self.default.at(t), version);
     }
 
@@ -186,9 +188,17 @@ impl PolicyHistory {
 
     /// Starts the next generation for the stored keys, and returns the one that ends.
     fn retire(&mut self, policy: &PolicyDef, t: Stamp, forfeited: Portion, version: ShardVersion) -> PastGeneration {
-        let PolicyDef { algorithm, block_for, record_usage, plans, .. } = policy.clone();
+        let PolicyDef { algorithm, block_for, record_usage, final_after, plans, .. } = policy.clone();
         let description = String::new();
-        let policy = PolicyDef { algorithm, block_for, record_usage, plans, description, ..policy.without_options() };
+        let policy = PolicyDef {
+            algorithm,
+            block_for,
+            record_usage,
+            final_after,
+            plans,
+            description,
+            ..policy.without_options()
+        };
         let fraction = self.carried_fraction(version).copied().unwrap_or_default();
         let past = PastGeneration { policy, until: t, forfeited, fraction, keys: 0 };
         // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
@@ -198,5 +208,15 @@ impl PolicyHistory {
         self.generation += 1;
         self.keys = 0;
         past
+    }
+}
+
+impl PolicyDef {
+    /// Returns whether replacing this policy by `other` leaves all states as they are.
+    pub(super) fn has_same_states(&self, other: &PolicyDef) -> bool {
+        self.algorithm == other.algorithm
+            && self.plans == other.plans
+            && self.record_usage == other.record_usage
+            && self.final_after == other.final_after
     }
 }

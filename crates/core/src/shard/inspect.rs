@@ -64,7 +64,8 @@ impl Shard {
     /// Returns the status of a key at `stamp` (or at the shard's time, if later), whatever the policy's mode. Returns
     /// `None` if the policy is not installed, or a split has moved the key.
     pub fn key_status(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint) -> Option<KeyStatus> {
-        let (resolved, t) = (self.keys.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        let t = self.time_at(stamp);
+        let resolved = self.keys.resolve_key_at(policy, key, t).ok()?;
         let (effective, state) = (self.keys.effective(&resolved), self.keys.stored_state(&resolved, t));
         let (status, algorithm) = (effective.status(&state, t), effective.algorithm(&state));
         #[allow(deprecated)]
@@ -90,7 +91,8 @@ impl Shard {
     /// time, if later). Returns `None` if the policy is not installed or is no concurrency limit, or a split has moved
     /// the key.
     pub fn permit_counts(&self, stamp: Stamp, receipt: Position, policy: PolicyId, key: Fingerprint) -> Option<bool> {
-        let (resolved, t) = (self.keys.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        let t = self.time_at(stamp);
+        let resolved = self.keys.resolve_key_at(policy, key, t).ok()?;
         let state = self.keys.stored_state(&resolved, t);
         state.usage().permit_counts(&self.keys.effective(&resolved).algorithm(&state), t, receipt)
     }

@@ -9,17 +9,17 @@
 //!
 //! Invariants:
 //! - A past generation is kept while any key of that or an older generation exists.
-//! - The generation advances only at a forfeit, or if the algorithm, its parameters, its calendar, its plans or
-//!   `record_usage` change. A new mode, description or other option affects no state.
+//! - The generation advances only at a forfeit, or if the algorithm, its parameters, its calendar, its plans,
+//!   `record_usage` or `final_after` change. A new mode, description or other option affects no state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync;
 
-use super::assignments::Member;
 use super::forfeit::default_state::DefaultState;
 use super::forfeit::generation::{PastGeneration, catch_up};
 use super::forfeit::plan_history::PlanHistory;
 use super::history::PolicyHistory;
+use super::member::Member;
 use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
@@ -253,10 +253,13 @@ impl InstalledPolicies {
         t: Stamp,
         position: Position,
     ) {
-        let limit = self.limit_for_change(at, member.map(|member| &member.assignment));
-        let fraction = limit.fraction(state, t);
+        let limit = self.limit_for_change(at, member.and_then(Member::current));
+        if self.version >= ShardVersion::SUBSCRIPTIONS {
+            limit.track(state, t);
+        }
+        let carried = limit.carried(state, t);
         state.set_override(&limit.base(), value, t, position, self.void_before(at, member));
-        limit.carry_fraction(state, fraction, t);
+        limit.carry(state, carried, t);
     }
 
     /// Returns whether a `state` of `generation` needs no [migration](Self::migrate) at `t`.
@@ -328,6 +331,15 @@ impl InstalledPolicies {
     pub(crate) fn needs_sweep(&self, set: &PolicyDefs) -> bool {
         let reuses_deleted_id = |policy: &PolicyDef| policy.id <= self.highest && self.find(policy.id).is_none();
         self.is_out_of_generations() || set.iter().any(reuses_deleted_id)
+    }
+
+    /// Returns whether installing `set` changes the states under a policy that has plans, or gets some.
+    pub(crate) fn changes_planned(&self, set: &PolicyDefs) -> bool {
+        set.iter().any(|new| {
+            self.find(new.id).is_some_and(|at| {
+                (self.is_planned(at) || !new.plans.is_empty()) && !self.policy(at).has_same_states(new)
+            })
+        })
     }
 
     /// Returns whether one policy, or all together, have too many past generations to add another.

@@ -43,25 +43,13 @@ impl Shard {
             return Err(Refusal::TableFull);
         }
         let Loaded { mut state, origin } = self.keys.load(&resolved);
-        self.adjust_state(&resolved, &mut state, units);
+        self.keys.effective(&resolved).adjust(&mut state, t, units);
         if has_usage && algorithm.is_first_use() && state.usage().is_recovered(&algorithm, t) {
             state.void_ended_window(position);
         }
         let decision = self.report(&resolved, &state, size);
         self.keys.store(&resolved, state, origin);
         Ok(decision)
-    }
-
-    pub(super) fn adjust_state(&self, resolved: &ResolvedLimit, state: &mut State, units: i64) {
-        let algorithm = self.keys.effective(resolved).algorithm(state);
-        let before = state.usage().recovered_at(&algorithm);
-        state.usage_mut().adjust(&algorithm, self.stamp(), units);
-        // A later refund may end a first-use window in which other charges remain.
-        let may_end_early = units < 0 && algorithm.is_first_use() && self.stamp() < before;
-        if may_end_early || state.usage().recovered_at(&algorithm).max(self.stamp()) < before {
-            let annotated = state.annotate();
-            annotated.refundable_until = annotated.refundable_until.max(before);
-        }
     }
 
     /// Returns a granted decision that charged nothing and shows the key's status.
@@ -124,7 +112,7 @@ impl Shard {
             AlgorithmDef::TokenBucket { capacity, .. } if top_up => capacity.saturating_sub(size_before),
             _ => 0,
         };
-        self.adjust_state(&resolved, &mut state, -(gain as i64));
+        self.keys.effective(&resolved).adjust(&mut state, t, -(gain as i64));
         let mut decision = self.report(&resolved, &state, Cost::new(gain).unwrap_or(Cost::MAX));
         if self.keys.effective(&resolved).is_unlimited(&state) {
             decision.limits.clear();

@@ -13,6 +13,7 @@ use crate::ids::PolicyId;
 use crate::key::Fingerprint;
 use crate::limit::{EndedWindow, State};
 use crate::policy::Assignment;
+use crate::policy::Subscription;
 use crate::table::Key;
 use crate::units::{Cost, Stamp};
 
@@ -70,21 +71,38 @@ pub struct WindowUsage {
     pub used: u64,
     /// The key's limit, or `None` if it is unlimited. For an ended window, that at its end.
     pub limit: Option<u64>,
-    /// Whether the window has ended. Its total is final once the shard's time has reached `end`.
+    /// Whether the window has ended and is no longer closing. At the shard's own time, its total is then final.
     pub has_ended: bool,
+    /// Whether the window's time is over, but corrections can still lower its total.
+    pub is_closing: bool,
 }
 
 impl WindowUsage {
-    fn new(key: &Arc<[u8]>, EndedWindow { start, end, used, limit, plan }: EndedWindow, has_ended: bool) -> Self {
-        WindowUsage { key: Arc::clone(key), plan, start, end, used, limit, has_ended }
+    fn new(
+        key: &Arc<[u8]>,
+        EndedWindow { start, end, used, limit, plan, closing }: EndedWindow,
+        is_over: bool,
+    ) -> Self {
+        let is_closing = closing.is_some();
+        WindowUsage {
+            key: Arc::clone(key),
+            plan,
+            start,
+            end,
+            used,
+            limit,
+            has_ended: is_over && !is_closing,
+            is_closing,
+        }
     }
 }
 
 impl Shard {
-    /// Returns a key's ended windows, oldest first, and then its running one, at `stamp` (or at the shard's time, if
+    /// Returns a key's ended and closing windows, oldest first, and then its running one, at `stamp` (or at the shard's time, if
     /// later). `text` is the key's. Returns `None` if the policy is not installed, or a split has moved the key.
     pub fn key_usage(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint, text: &[u8]) -> Option<Vec<WindowUsage>> {
-        let (resolved, t) = (self.keys.resolve_key(policy, key).ok()?, self.time_at(stamp));
+        let t = self.time_at(stamp);
+        let resolved = self.keys.resolve_key_at(policy, key, t).ok()?;
         Some(self.windows(&resolved, &self.keys.stored_state(&resolved, t), &text.into(), t).collect())
     }
 
@@ -97,7 +115,7 @@ impl Shard {
                 return Page { items, next: Some(Cursor(key)) };
             }
             let Some(at) = at.filter(|_| key.policy == policy && self.keys.owns(key.fingerprint)) else { continue };
-            let resolved = self.keys.resolved(at, key, Cost::ZERO);
+            let resolved = self.keys.resolved_at(at, key, Cost::ZERO, t);
             let state = self.keys.migrated(&resolved, entry, t);
             if let Some(record) = state.record() {
                 items.extend(self.windows(&resolved, &state, &record.name, t).filter(|window| window.used > 0));
@@ -122,19 +140,34 @@ impl Shard {
 
     /// Lists at most `max` assignments, of one plan or of all.
     pub fn assignments(&self, plan: Option<&str>, from: Cursor, max: usize) -> Page<Assignment> {
+        let Page { items, next } = self.subscriptions(plan, from, max);
+        let assignments = items.into_iter().filter_map(|it| it.assignment);
+        Page { items: assignments.filter(|it| plan.is_none_or(|plan| *plan == *it.plan)).collect(), next }
+    }
+
+    /// Lists at most `max` keys that have a plan or are scheduled to get one: `plan`, or any.
+    pub fn subscriptions(&self, plan: Option<&str>, from: Cursor, max: usize) -> Page<Subscription> {
         let mut items = Vec::new();
-        if plan.is_some_and(|plan| !self.keys.assignments.sizes().contains_key(plan)) {
+        let table = &self.keys.assignments;
+        if plan.is_some_and(|plan| !table.sizes().contains_key(plan) && !table.scheduled().contains_key(plan)) {
             return Page { items, next: None };
         }
-        for (examined, (id, member)) in self.keys.assignments.from(from.0).enumerate() {
+        for (examined, (id, member)) in table.from(from.0).enumerate() {
             if items.len() >= max.max(1) || examined >= caps::KEYS_PER_PAGE {
                 return Page { items, next: Some(Cursor(place(id))) };
             }
-            if self.keys.owns(id) && plan.is_none_or(|plan| *plan == *member.assignment.plan) {
-                items.push(member.assignment.clone());
+            let subscription = member.clone().at(self.stamp()).subscription();
+            if self.keys.owns(id) && subscription.plans().any(|name| plan.is_none_or(|plan| plan == name)) {
+                items.push(subscription);
             }
         }
         Page { items, next: None }
+    }
+
+    /// Like [`plan_sizes`](Self::plan_sizes), for the plans that scheduled changes name. Both lag behind a change that is due
+    /// until its key is used or swept.
+    pub fn scheduled_plan_sizes(&self) -> impl Iterator<Item = (&str, u64)> {
+        self.keys.assignments.scheduled().iter().map(|(plan, keys)| (&**plan, *keys))
     }
 
     /// Returns the number of keys of each plan that has any. It includes [foreign keys](Self::has_foreign_keys).

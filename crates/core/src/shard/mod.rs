@@ -11,7 +11,7 @@
 //! - `undo` handles refunds, settlements and resets, unless the charge is `void`.
 //! - `key_commands` adjusts and overrides keys, `plans` assigns them, and `recording` starts their usage records.
 //! - `session` and `idempotency` answer repeats, and `budgets` has the bounds of the memory.
-//! - `inspect` and `listing` describe the state, `snapshot` saves and restores it, `split` divides it, and `verify`
+//! - `inspect`, `listing` and `preview` describe the state, `snapshot` saves and restores it, `split` divides it, and `verify`
 //!   recounts its totals.
 
 #[cfg(test)]
@@ -31,9 +31,11 @@ mod key_commands;
 pub(crate) mod keys;
 pub(crate) mod listing;
 pub(crate) mod lookahead;
+mod member;
 mod options;
 mod plan_codec;
 mod plans;
+pub(crate) mod preview;
 mod recording;
 mod session;
 pub(crate) mod snapshot;
@@ -246,6 +248,9 @@ impl Shard {
             sum.add(self.lineage.hash(Hash::of(Part::Lineage), &self.keys.sweep).end());
         }
         sum.add(self.keys.assignments.digest());
+        if self.keys.sweep.members != Default::default() {
+            sum.add(self.keys.sweep.members.hash(Hash::of(Part::Assignment)).end());
+        }
         if let Some(resized) = self.keys.resized {
             sum.add(resized.hash());
         }

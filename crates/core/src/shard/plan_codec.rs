@@ -4,12 +4,15 @@
 //! plan history = count:uint  (plan:text  position)*  recovered at:int  state  count:uint  event*
 //! event        = until:int  units:uint  ppm:uint  part(policy)  options?
 //! member       = ring:fixed  key:text  plan:text  anchor?  position
+//! timeline     = as of:int  scheduled as of:int  forget at:int  (at:int  plan:text  anchor?  flags:byte)?    version 5
 //! ```
 
-use super::assignments::Member;
 use super::forfeit::generation::PastGeneration;
 use super::forfeit::plan_history::{MAX_EVENTS, PlanHistory};
+use super::member::Member;
+use super::member::{Timeline, Transition};
 use crate::caps;
+use crate::codec::fields::get_time;
 use crate::codec::fields::{get_anchor, get_position, put_anchor, put_position};
 use crate::codec::options::{get_past_options, put_past_options};
 use crate::codec::policy::{get_def, put_def};
@@ -57,7 +60,7 @@ fn get_event(from: &mut Reader<'_>) -> Result<PastGeneration, DecodeError> {
     Ok(PastGeneration { policy, until, forfeited, fraction: Default::default(), keys: 0 })
 }
 
-pub(super) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void_before }: &Member) {
+pub(super) fn put_member(out: &mut Vec<u8>, ring: u64, Member { assignment, void_before, .. }: &Member) {
     put_fixed(out, ring);
     put_text(out, &assignment.key);
     put_text(out, &assignment.plan);
@@ -72,5 +75,38 @@ pub(super) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeE
         return Err(DecodeError::OutOfBounds("an assignment"));
     }
     let assignment = Assignment::new(key, plan).with_anchor(from.optional(get_anchor)?);
-    Ok((ring, Member { assignment, void_before: get_position(from)? }))
+    Ok((ring, Member { assignment, void_before: get_position(from)?, timeline: None }))
+}
+
+pub(super) fn put_timeline(out: &mut Vec<u8>, Timeline { as_of, scheduled_as_of, forget_at, scheduled }: &Timeline) {
+    for time in [as_of, scheduled_as_of, forget_at] {
+        put_int(out, time.0);
+    }
+    put_optional(out, scheduled.as_ref(), |out, next| {
+        put_int(out, next.at.0);
+        put_text(out, &next.target.plan);
+        put_optional(out, next.target.anchor, put_anchor);
+        out.push(u8::from(next.end_period) | u8::from(next.top_up) << 1 | u8::from(next.follows_period) << 2);
+    });
+}
+
+pub(super) fn get_timeline(from: &mut Reader<'_>, key: &str) -> Result<Timeline, DecodeError> {
+    let get_transition = |from: &mut Reader<'_>| {
+        let at = get_time(from)?;
+        let target = Assignment::new(key, from.text("a plan")?).with_anchor(from.optional(get_anchor)?);
+        let flags = from.flags(7, "a scheduled change's flags")?;
+        Ok(Transition {
+            at,
+            target,
+            end_period: flags & 1 != 0,
+            top_up: flags & 2 != 0,
+            follows_period: flags & 4 != 0,
+        })
+    };
+    Ok(Timeline {
+        as_of: get_time(from)?,
+        scheduled_as_of: get_time(from)?,
+        forget_at: get_time(from)?,
+        scheduled: from.optional(get_transition)?,
+    })
 }

@@ -23,20 +23,28 @@ impl Shard {
         for ((policy, key), name) in named.command.keys().zip(&named.names) {
             let (Some(name), Ok(resolved)) = (name, self.keys.resolve_key(policy, key)) else { continue };
             let at = resolved.policy_index;
-            let has_record = self.keys.table().get(resolved.key).map(|entry| entry.state.record().is_some());
+            let entry = self.keys.table().get(resolved.key);
+            let starts_tracking =
+                self.keys.tracks_totals() && entry.as_ref().is_none_or(|it| it.state.running().is_none());
+            let has_record = entry.map(|entry| entry.state.record().is_some());
             // Every charge has secured the space for its record.
             let is_charged = decision.limits.iter().any(|it| it.policy == policy && it.charged && it.cost.get() > 0);
             let fits = || self.keys.admits(Budget::LogBytes, at, self.keys.log_growth(&resolved, false));
             let is_needed = match has_record {
-                Some(true) => settles_until > Stamp(0),
+                Some(true) => settles_until > Stamp(0) || starts_tracking,
                 Some(false) => is_charged || fits(),
                 None => settles_until > Stamp(0) && self.keys.admits_key(at) && fits(),
             };
             if is_needed && self.keys.installed.policy(at).record_usage {
                 let Loaded { mut state, origin } = self.keys.load(&resolved);
                 let annotated = state.annotate();
-                annotated.record.get_or_insert_with(|| UsageRecord { name: Arc::clone(name), ended: Vec::new() });
+                annotated.record.get_or_insert_with(|| UsageRecord::new(Arc::clone(name)));
                 annotated.refundable_until = annotated.refundable_until.max(settles_until);
+                if starts_tracking {
+                    let limit = self.keys.effective(&resolved);
+                    limit.track(&mut state, self.stamp());
+                    limit.count(&mut state, self.stamp(), 0, Some(receipt.position()));
+                }
                 self.keys.store(&resolved, state, origin);
             }
         }

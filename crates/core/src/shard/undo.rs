@@ -5,6 +5,7 @@ use super::keys::resets::Reset;
 use super::keys::resolved::ResolvedLimits;
 use super::keys::states::Loaded;
 use crate::answer::{Answer, Refusal};
+use crate::answer::{Decision, LimitAnswer};
 use crate::codec::answer::invalid;
 use crate::command::Charge;
 use crate::ids::{PolicyId, Position};
@@ -15,22 +16,39 @@ use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
 
 impl Shard {
-    pub(super) fn refund(&mut self, receipt: Position, at: Stamp, charges: &[Charge], position: Position) -> Answer {
+    /// Refunds `charges`. A [rollback](crate::RecordOptions::is_rollback) that leaves any in a total lists those.
+    pub(super) fn refund(
+        &mut self,
+        (receipt, at): (Position, Stamp),
+        charges: &[Charge],
+        position: Position,
+        is_rollback: bool,
+    ) -> Answer {
         if self.is_lost(receipt, at) {
             return Answer::Undone(0);
         }
         let (t, at) = (self.stamp(), self.clamp_to_now(at));
         let mut undone = 0;
-        for charge in charges {
-            if !self.keys.can_return_units(charge) {
-                continue;
-            }
-            let changed = self.correct(charge, (receipt, at), position, |algorithm, state, is_void| {
-                !is_void && state.refund(algorithm, t, receipt, at, charge)
-            });
+        let mut kept = Decision { allowed: true, version: self.policy_version(), ..Decision::default() };
+        for (ordinal, charge @ &Charge { policy, key, cost, .. }) in (0..).zip(charges) {
+            let changed = self.keys.can_return_units(charge)
+                && self.correct(charge, Cost::ZERO, (receipt, at), position, |algorithm, state, is_void| {
+                    !is_void && state.refund(algorithm, t, receipt, at, charge)
+                });
             undone += u16::from(changed);
+            let is_recorded = || self.policy_defs().get(policy).is_some_and(|policy| policy.record_usage);
+            if is_rollback && !changed && cost > Cost::ZERO && self.keys.owns(key) && is_recorded() {
+                kept.limits.push(LimitAnswer {
+                    policy,
+                    ordinal,
+                    cost,
+                    allowed: true,
+                    charged: true,
+                    ..LimitAnswer::default()
+                });
+            }
         }
-        Answer::Undone(undone)
+        if kept.limits.is_empty() { Answer::Undone(undone) } else { Answer::Decision(kept) }
     }
 
     pub(super) fn settle(
@@ -60,10 +78,12 @@ impl Shard {
                 continue;
             }
             let reservation = Reservation { receipt, at, expires, cost: charge.cost };
-            let changed = self.correct(charge, (receipt, at), position, |algorithm, state, is_void| match is_void {
-                false => state.settle(algorithm, t, reservation, actual, position),
-                true => state.charge_overrun(algorithm, t, reservation, actual, position),
-            });
+            let counted = if t < expires { actual } else { charge.cost };
+            let changed =
+                self.correct(charge, counted, (receipt, at), position, |algorithm, state, is_void| match is_void {
+                    false => state.settle(algorithm, t, reservation, actual, position),
+                    true => state.charge_overrun(algorithm, t, reservation, actual, position),
+                });
             undone += u16::from(changed);
         }
         // An overrun without capacity does not block the other limits. It is reported only if no other limit changed.
@@ -77,6 +97,20 @@ impl Shard {
         Answer::Undone(undone)
     }
 
+    /// Resets a key, and answers as [`ShardCommand::Clear`](crate::ShardCommand::Clear) describes.
+    pub(super) fn clear(&mut self, policy: PolicyId, key: Fingerprint, position: Position) -> Result<Answer, Refusal> {
+        let resolved = self.keys.resolve_key(policy, key)?;
+        let effective = self.keys.effective(&resolved);
+        let total = || effective.window_at(&self.keys.stored_state(&resolved, self.stamp()), self.stamp());
+        let cleared = effective.policy.record_usage.then(total).flatten().map_or(0, |window| window.used);
+        let had_state = self.reset(policy, key, position)?;
+        if cleared == 0 {
+            return Ok(Answer::Undone(had_state.into()));
+        }
+        let answer = LimitAnswer { policy, allowed: true, limit: cleared, ..LimitAnswer::default() };
+        Ok(Answer::Decision(Decision::single(answer, self.policy_version())))
+    }
+
     /// Discards a key's usage and lifts its block, but keeps its override. Returns whether it had either of the two.
     pub(super) fn reset(&mut self, policy: PolicyId, key: Fingerprint, position: Position) -> Result<bool, Refusal> {
         let resolved = self.keys.resolve_key(policy, key)?;
@@ -87,9 +121,16 @@ impl Shard {
         let Loaded { mut state, origin } = self.keys.load(&resolved);
         let recovered_at = state.recovered_at(&self.keys.base(&resolved));
         let mut until = recovered_at;
-        *state.usage_mut() = State::NEW;
+        state.clear();
         if let State::WithMetadata(annotated) = &mut state {
-            until = until.max(std::mem::take(&mut annotated.refundable_until));
+            until = until.max(annotated.refundable_until);
+            // This keeps the record, which an open reservation needs for its overrun.
+            if annotated.record.is_none() || !self.keys.tracks_totals() {
+                annotated.refundable_until = Stamp(0);
+            }
+            if crate::planted!(ResetDropsRecord) {
+                annotated.refundable_until = Stamp(0);
+            }
             annotated.blocked_until = Stamp(0);
         }
         self.keys.store(&resolved, state, origin);
@@ -105,10 +146,12 @@ impl Shard {
     }
 
     /// Applies `correction` to the usage that `charge` was made to at `charged_at`, passing it the key's algorithm and
-    /// whether the charge is void. `position` is that of the correction. Returns whether the state changed.
+    /// whether the charge is void. The correction, at `position`, makes the cost `actual`. Returns whether the state
+    /// changed.
     fn correct(
         &mut self,
         charge: &Charge,
+        actual: Cost,
         (receipt, charged_at): (Position, Stamp),
         position: Position,
         correction: impl FnOnce(&AlgorithmDef, &mut State, bool) -> bool,
@@ -123,8 +166,10 @@ impl Shard {
             *usage = State::new(&algorithm);
         }
         let is_void = is_void && !usage.is_held(self.stamp(), receipt);
-        let changed = correction(&algorithm, usage, is_void);
-        if changed && algorithm.is_first_use() && usage.is_recovered(&algorithm, self.stamp()) {
+        let units = actual.get() as i64 - charge.cost.get() as i64;
+        let usual = |usage: &mut State| correction(&algorithm, usage, is_void);
+        let changed = self.keys.effective(&resolved).correct(&mut state, self.stamp(), receipt, units, usual);
+        if changed && algorithm.is_first_use() && state.usage().is_recovered(&algorithm, self.stamp()) {
             state.void_ended_window(position);
         }
         if changed {

@@ -6,7 +6,8 @@
 //! | its key's algorithm, window or rate changed | the key's state, or else its assignment, plan or policy | does nothing | charges only the overrun |
 //! | it was an early grant that a forfeit replaced | the [escrow's](super::escrow) lost spans | does nothing | does nothing |
 //!
-//! Units that a reservation still holds have not been charged yet, so they are never void.
+//! Units that a reservation still holds have not been charged yet, so they are never void. Nor is a charge
+//! that a [recorded total](crate::limit::UsageRecord) still has.
 
 use super::Shard;
 use super::keys::resolved::ResolvedLimit;

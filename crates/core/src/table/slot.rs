@@ -163,11 +163,13 @@ fn annotated_size_and_digest(annotated: &StateWithMetadata) -> (u64, u64) {
     });
     let all = [kind, number, low, high, override_low, override_high, blocked_until.0 as u64, refundable_until.0 as u64];
     let fraction = (fraction.ppm > 0).then_some([fraction.ppm.into(), fraction.until.0 as u64]);
+    let aside = record.as_ref().and_then(UsageRecord::aside).map(words);
     let digest = all
         .into_iter()
         .chain(void)
         .chain(record.iter().map(UsageRecord::digest))
         .chain(fraction.into_iter().flatten())
+        .chain(aside.into_iter().flat_map(|(kind, number, (low, high))| [kind, number, low, high]))
         .fold(Hash::of(Part::Annotations), Hash::word)
         .end();
     let override_bytes = annotated.value().map_or(0, |value| 224 + value.key.len() + value.reason.len());

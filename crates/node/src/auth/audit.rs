@@ -24,6 +24,7 @@ pub(crate) enum Action {
     OverrideRemove,
     PlanAssign,
     PlanUnassign,
+    PlanUnschedule,
     KeyReset,
     KeyGiveBack,
     TokenCreate,
@@ -55,6 +56,7 @@ impl Action {
             Action::OverrideRemove => "override.remove",
             Action::PlanAssign => "plan.assign",
             Action::PlanUnassign => "plan.unassign",
+            Action::PlanUnschedule => "plan.unschedule",
             Action::KeyReset => "key.reset",
             Action::KeyGiveBack => "key.give_back",
             Action::TokenCreate => "token.create",
@@ -169,6 +171,11 @@ impl Waiting {
             None => self.counts.push((AuditEntry { target: String::new(), key: String::new(), ..entry }, 1)),
         }
     }
+}
+
+/// Returns the detail of the entry for a reset that has `cleared` a recorded total.
+pub(crate) fn reset_detail(cleared: Option<u64>) -> String {
+    cleared.map_or_else(String::new, |units| format!("cleared {units} recorded units"))
 }
 
 #[cfg(test)]

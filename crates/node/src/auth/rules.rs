@@ -77,6 +77,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Keys/Explain"), USAGE_READERS),
     (Call("/quorate.v1.Plans/Assign"), KEY_MANAGERS),
     (Call("/quorate.v1.Plans/Unassign"), KEY_MANAGERS),
+    (Call("/quorate.v1.Plans/Change"), KEY_MANAGERS),
     (Call("/quorate.v1.Plans/List"), USAGE_READERS),
     (Call("/quorate.v1.Plans/Members"), USAGE_READERS),
     (Call("/quorate.v1.Plans/UsageList"), USAGE_READERS),

@@ -60,6 +60,8 @@ impl Feature {
     pub(crate) const REPAIR: Feature = Feature { version: 5, name: "automatic repair" };
     /// Request IDs.
     pub(crate) const REQUEST_IDS: Feature = Feature { version: 5, name: "a request ID" };
+    /// The options and dry runs of the changes of plans.
+    pub(crate) const SUBSCRIPTIONS: Feature = Feature { version: 5, name: "at, end_period, as_of or a dry run" };
     /// Tokens with the role backup.
     pub(crate) const BACKUP_TOKENS: Feature = Feature { version: 5, name: "the role backup" };
     /// Checking a command's credentials when it is applied.

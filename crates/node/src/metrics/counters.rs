@@ -122,7 +122,7 @@ impl ShardMetrics {
 fn operation_index(command: &ShardCommand) -> Option<usize> {
     match command {
         ShardCommand::Adjust { units, .. } => Some(usize::from(*units < 0)),
-        ShardCommand::Reset { .. } | ShardCommand::ResetAndCount { .. } => Some(2),
+        ShardCommand::Reset { .. } | ShardCommand::ResetAndCount { .. } | ShardCommand::Clear { .. } => Some(2),
         ShardCommand::Renew { .. } => Some(3),
         ShardCommand::SetOverride { .. } => Some(4),
         ShardCommand::RemoveOverride { .. } => Some(5),

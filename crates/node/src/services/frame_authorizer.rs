@@ -13,7 +13,7 @@ use quorate_proto::v1::operation::Operation as WireOperation;
 use quorate_proto::v1::{self, ErrorCode, place_answer};
 use tonic::Status;
 
-use crate::auth::{Access, Action, Permission, SessionCipher, give_back_detail};
+use crate::auth::{Access, Action, Permission, SessionCipher, give_back_detail, reset_detail};
 use crate::control::ControlState;
 use crate::sequencer::Failure;
 
@@ -209,6 +209,10 @@ impl PendingAudit {
                 let refused = answers.iter().filter(|result| matches!(result.answer, Answer::Refused(_)));
                 let refused: BTreeSet<u32> = refused.map(|result| result.place).collect();
                 self.commands.retain(|command| !refused.contains(&command.place));
+                for command in self.commands.iter_mut().filter(|command| command.action == Action::KeyReset) {
+                    let result = answers.iter().find(|result| result.place == command.place);
+                    command.detail = reset_detail(result.and_then(|result| result.answer.cleared()));
+                }
                 self.record(None);
             }
             Err(Failure::Unknown) => {}

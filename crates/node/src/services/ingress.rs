@@ -291,9 +291,7 @@ impl Ingress {
         }
         let mut group = CommandList::new(head.frame, edit(commands)?);
         if let Some(version) = handle.sequencer.version_below(&group) {
-            if version < quorate_core::ShardVersion::ESCROW {
-                group.commands.iter_mut().for_each(|(_, command)| command.downgrade());
-            }
+            group.commands.iter_mut().for_each(|(_, command)| command.downgrade_to(version));
             if group.min_version() > version && handle.sequencer.reader().is_upgrading() {
                 return Err(with_epoch(upgrading(head.shard)));
             }

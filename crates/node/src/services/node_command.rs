@@ -148,6 +148,7 @@ fn options_from_wire(
     options.reserve = wire.reserve_us.map(|us| Micros(us.clamp(0, quorate_core::caps::SPAN_MAX_US)));
     if version >= ShardVersion::REQUEST_IDS {
         (options.skips_denial, options.provisional) = (wire.skips_denial, wire.provisional);
+        options.is_rollback = wire.is_rollback;
         options.class = match wire.class() {
             Class::Grant => RecordClass::Grant,
             Class::Denial => RecordClass::Denial,
@@ -234,7 +235,7 @@ pub(super) fn reply(
             Some(Reason::HandleSpent) => trailers::HANDLE_SPENT,
             Some(Reason::HandleExpired) => trailers::HANDLE_EXPIRED,
             Some(Reason::RecordsFull) => trailers::IDEMPOTENCY_FULL,
-            Some(Reason::PartlyCorrected) | None => "",
+            Some(Reason::PartlyCorrected | Reason::StaleChange) | None => "",
         },
         _ => "",
     };

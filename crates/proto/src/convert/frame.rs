@@ -265,13 +265,21 @@ impl FramePacker {
 
     /// Adds a reset, which discards the key's state under the policy.
     pub fn reset(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
-        let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: false };
+        let reset =
+            v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: false, report_total: false };
         self.operation(place, Operation::Reset(reset));
     }
 
     /// Like [`reset`](Self::reset), but from cluster version 3 on the answer says whether the key had state.
     pub fn reset_and_report(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
-        let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: true };
+        let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: true, report_total: false };
+        self.operation(place, Operation::Reset(reset));
+    }
+
+    /// Like [`reset_and_report`](Self::reset_and_report), but from cluster version 5 on it is a
+    /// [`Clear`](quorate_core::ShardCommand::Clear).
+    pub fn reset_and_report_total(&mut self, place: u32, policy: PolicyId, key: &[u8]) {
+        let reset = v1::Reset { policy: policy.0, key: Bytes::copy_from_slice(key), report: true, report_total: true };
         self.operation(place, Operation::Reset(reset));
     }
 

@@ -20,7 +20,9 @@ mod operation_tests;
 pub(crate) mod options;
 mod overrides;
 mod policy;
+mod preview;
 mod requests;
+mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod unpack;
@@ -38,6 +40,9 @@ pub use overrides::{assignment_from_wire, assignment_to_wire, numbers_from_wire,
 pub use overrides::{override_from_wire, override_to_wire};
 #[allow(deprecated)]
 pub use policy::{policy_from_wire, policy_set_from_wire, policy_set_to_wire, policy_to_wire};
+pub use preview::preview_to_wire;
+pub use subscriptions::{plan_change_from_wire, plan_change_to_wire};
+pub use subscriptions::{scheduled_from_wire, subscription_from_wire, subscription_to_wire};
 pub use unpack::{UnpackError, unpack_commands, unpack_head};
 
 #[allow(deprecated)]

@@ -137,6 +137,7 @@ fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
         concurrency: options.concurrency,
         untracked: options.untracked,
         record_usage: options.record_usage,
+        final_after_us: options.final_after.map_or(0, |span| span.0),
         first_use: options.first_use,
         caller_window: options.caller_window,
     };
@@ -169,6 +170,7 @@ fn options_from_wire(policy: &v1::Policy) -> Result<PolicyOptions, Malformed> {
         options.concurrency = wire.concurrency;
         options.untracked = wire.untracked;
         options.record_usage = wire.record_usage;
+        options.final_after = (wire.final_after_us != 0).then_some(Micros(wire.final_after_us));
         options.first_use = wire.first_use;
         options.caller_window = wire.caller_window;
     }

@@ -260,7 +260,11 @@ fn unpack_operation<E>(
         Some(Wire::Reset(reset)) => {
             let policy = PolicyId(reset.policy);
             let key = hash(policy, &reset.key)?;
-            if reset.report { ShardCommand::ResetAndCount { policy, key } } else { ShardCommand::Reset { policy, key } }
+            match (reset.report, reset.report_total) {
+                (true, true) => ShardCommand::clear(policy, key),
+                (true, false) => ShardCommand::ResetAndCount { policy, key },
+                (false, _) => ShardCommand::Reset { policy, key },
+            }
         }
         Some(Wire::Adjust(adjust)) => {
             let (policy, units) = (PolicyId(adjust.policy), adjust.units);

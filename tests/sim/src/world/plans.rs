@@ -43,7 +43,7 @@ impl World {
                     let (policy, mut rows) = (METERED.to_owned(), Vec::new());
                     let mut request = v1::UsageListRequest { policy, ended: true, page_size: 1, ..Default::default() };
                     while let Ok(page) = plans.usage_list(with_capabilities(request.clone())).await {
-                        let v1::UsageResponse { usage, next_page_token } = page.into_inner();
+                        let v1::UsageResponse { usage, next_page_token, .. } = page.into_inner();
                         rows.extend(usage);
                         if next_page_token.is_empty() {
                             return observer.observations().exports.push(rows);

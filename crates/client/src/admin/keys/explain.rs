@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use quorate_core::ScheduledChange;
 use quorate_core::{AlgorithmDef, Assignment, Override, PolicyDef, ShardId, Stamp};
+use quorate_proto::convert;
 use quorate_proto::v1;
 use quorate_proto::v1::keys_client::KeysClient;
 
 use super::{on_old_nodes, overrides, plans};
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
+use crate::admin::policies::malformed;
 use crate::admin::policies::policy_from_wire;
 use crate::error::Error;
 
@@ -24,6 +27,8 @@ pub struct Explanation {
     pub stamp: Stamp,
     /// The addresses of the shard's nodes that did not answer. Denials that they decided are missing.
     pub unreachable: Vec<String>,
+    /// The change of the key's plan that is scheduled.
+    pub scheduled: Option<ScheduledChange>,
 }
 
 /// A key under one policy.
@@ -129,6 +134,12 @@ impl Admin {
             shard: ShardId(answer.shard),
             stamp: Stamp(answer.stamp_us),
             unreachable: answer.unreachable,
+            scheduled: answer
+                .scheduled
+                .as_ref()
+                .map(convert::scheduled_from_wire)
+                .transpose()
+                .map_err(|it| malformed(&it))?,
         })
     }
 }

@@ -2,12 +2,14 @@
 //!
 //! Any node answers these for the whole cluster, through the `Keys` and `Plans` gRPC services.
 
+mod changes;
 mod explain;
 mod overrides;
 mod plans;
 mod top;
 mod usage;
 
+pub use self::changes::{PlanChangeResult, PlanWarning};
 pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
 pub use self::plans::{Page, Plan};
@@ -17,11 +19,15 @@ use crate::error::{Error, ErrorKind};
 
 /// Explains the error of a call that no node implements, and passes any other error on.
 pub(super) fn on_old_nodes(error: Error) -> Error {
-    let status = std::error::Error::source(&error).and_then(|source| source.downcast_ref::<tonic::Status>());
-    if status.is_none_or(|status| status.code() != tonic::Code::Unimplemented) {
+    if !is_unimplemented(&error) {
         return error;
     }
     let text = "the nodes run an older release, which does not know this call; upgrade every node, then run \
                 `quorate cluster upgrade`";
     Error::new(ErrorKind::Conflict, text).caused_by(error)
+}
+
+fn is_unimplemented(error: &Error) -> bool {
+    let status = std::error::Error::source(error).and_then(|source| source.downcast_ref::<tonic::Status>());
+    status.is_some_and(|status| status.code() == tonic::Code::Unimplemented)
 }

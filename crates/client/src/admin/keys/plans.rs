@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use quorate_core::Subscription;
 use quorate_core::{Assignment, Override};
 use quorate_proto::v1::plans_client::PlansClient;
 use quorate_proto::{convert, v1};
@@ -23,6 +24,8 @@ pub struct Plan {
     pub limits: BTreeMap<String, Override>,
     /// The number of assigned keys. Shortly after a split, some are counted twice.
     pub keys: u64,
+    /// The number of keys that are scheduled to get the plan.
+    pub scheduled_keys: u64,
 }
 
 /// One page of a listing, in no meaningful order. A key that exists throughout the listing is on exactly one page, also
@@ -34,11 +37,13 @@ pub struct Page<T> {
     pub items: Vec<T>,
     /// The token of the next page, or `None` if this is the last.
     pub next: Option<String>,
+    /// In a listing of usage, the number of windows that this page leaves out because they are closing.
+    pub closing: u64,
 }
 
 impl<T> Page<T> {
     pub(super) fn new(items: Vec<T>, next_page_token: String) -> Page<T> {
-        Page { items, next: Some(next_page_token).filter(|token| !token.is_empty()) }
+        Page { items, closing: 0, next: Some(next_page_token).filter(|token| !token.is_empty()) }
     }
 }
 
@@ -94,8 +99,13 @@ impl Admin {
     pub async fn plan_list(&self) -> Result<Vec<Plan>, Error> {
         let answer = self.call(Idempotency::ReadOnly, v1::PlanListRequest {}, PlansClient::list).await;
         let limit = |(policy, numbers)| Ok((policy, convert::numbers_from_wire(numbers).map_err(|it| malformed(&it))?));
-        let plan = |v1::Plan { name, limits, keys }| {
-            Ok(Plan { name, limits: limits.into_iter().map(limit).collect::<Result<_, Error>>()?, keys })
+        let plan = |v1::Plan { name, limits, keys, scheduled_keys }| {
+            Ok(Plan {
+                name,
+                limits: limits.into_iter().map(limit).collect::<Result<_, Error>>()?,
+                keys,
+                scheduled_keys,
+            })
         };
         answer.map_err(on_old_nodes)?.plans.into_iter().map(plan).collect()
     }
@@ -105,11 +115,40 @@ impl Admin {
     /// # Errors
     /// Same as [`plan_assign`](Self::plan_assign).
     pub async fn plan_members(&self, plan: Option<&str>, page: Option<&str>) -> Result<Page<Assignment>, Error> {
-        let [plan, page_token] = [plan, page].map(|text| text.unwrap_or_default().to_owned());
-        let request = v1::PlanMembersRequest { plan, page_token, page_size: 0 };
-        let answer = self.call(Idempotency::ReadOnly, request, PlansClient::members).await.map_err(on_old_nodes)?;
+        let answer = self.members(plan, page, false).await?;
         Ok(Page::new(answer.assignments.iter().map(from_wire).collect::<Result<_, _>>()?, answer.next_page_token))
     }
+
+    /// Like [`plan_members`](Self::plan_members), with the scheduled changes, and with the keys that are only scheduled to
+    /// get the plan.
+    ///
+    /// # Errors
+    /// Same as [`plan_assign`](Self::plan_assign).
+    pub async fn plan_subscriptions(
+        &self,
+        plan: Option<&str>,
+        page: Option<&str>,
+    ) -> Result<Page<Subscription>, Error> {
+        let answer = self.members(plan, page, true).await?;
+        let all = answer.subscriptions.into_iter().chain(answer.assignments.into_iter().map(Into::into));
+        let items = all.map(|wire| convert::subscription_from_wire(&wire).map_err(|it| malformed(&it)));
+        Ok(Page::new(items.collect::<Result<_, _>>()?, answer.next_page_token))
+    }
+
+    async fn members(
+        &self,
+        plan: Option<&str>,
+        page: Option<&str>,
+        with_scheduled: bool,
+    ) -> Result<v1::PlanMembersResponse, Error> {
+        let [plan, page_token] = [plan, page].map(|text| text.unwrap_or_default().to_owned());
+        let request = v1::PlanMembersRequest { plan, page_token, page_size: 0, with_scheduled };
+        self.call(Idempotency::ReadOnly, request, PlansClient::members).await.map_err(on_old_nodes)
+    }
+}
+
+pub(super) fn incomplete() -> Error {
+    Error::new(ErrorKind::Protocol, "the node's response about plans is incomplete; check its version")
 }
 
 pub(super) fn from_wire(wire: &v1::Assignment) -> Result<Assignment, Error> {
@@ -119,10 +158,7 @@ pub(super) fn from_wire(wire: &v1::Assignment) -> Result<Assignment, Error> {
 /// Returns the previous assignments of the `count` keys of a request.
 fn previous(answer: &v1::PlanAssignResponse, count: usize) -> Result<Vec<Option<Assignment>>, Error> {
     if answer.changes.len() != count {
-        return Err(Error::new(
-            ErrorKind::Protocol,
-            "the node's response about plans is incomplete; check its version",
-        ));
+        return Err(incomplete());
     }
     answer.changes.iter().map(|change| change.previous.as_ref().map(from_wire).transpose()).collect()
 }

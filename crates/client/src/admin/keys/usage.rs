@@ -47,25 +47,29 @@ pub struct KeyUsage {
     pub used: u64,
     /// The key's limit, or `None` if it is unlimited. For an ended window, that at its end.
     pub limit: Option<u64>,
-    /// Whether the window has ended. Its total is then final.
+    /// Whether the window has ended and its total is final.
     pub ended: bool,
+    /// Whether the window's time is over, but its policy's `final_after` is not. Only [`Admin::usage_get`] returns such windows.
+    pub closing: bool,
     /// Whether the cluster was restored from a backup that may lack some of the window's usage.
     pub incomplete: bool,
 }
 
 impl KeyUsage {
     fn from_wire(
-        v1::WindowUsage { key, plan, start_us, end_us, used, limit, ended, incomplete }: v1::WindowUsage,
+        v1::WindowUsage { key, plan, start_us, end_us, used, limit, ended, closing, incomplete }: v1::WindowUsage,
     ) -> KeyUsage {
         let plan = Some(plan).filter(|plan| !plan.is_empty());
-        KeyUsage { key, plan, start: Stamp(start_us), end: Stamp(end_us), used, limit, ended, incomplete }
+        KeyUsage { key, plan, start: Stamp(start_us), end: Stamp(end_us), used, limit, ended, closing, incomplete }
     }
 
     #[cfg(any(test, feature = "testing"))]
     pub(crate) fn from_core(window: quorate_core::WindowUsage) -> KeyUsage {
-        let quorate_core::WindowUsage { key, plan, start, end, used, limit, has_ended: ended, .. } = window;
+        let quorate_core::WindowUsage {
+            key, plan, start, end, used, limit, has_ended: ended, is_closing: closing, ..
+        } = window;
         let (key, plan) = (String::from_utf8_lossy(&key).into_owned(), plan.map(|plan| plan.to_string()));
-        KeyUsage { key, plan, start, end, used, limit, ended, incomplete: false }
+        KeyUsage { key, plan, start, end, used, limit, ended, closing, incomplete: false }
     }
 }
 
@@ -107,10 +111,11 @@ impl Admin {
             page_token: page.unwrap_or_default().to_owned(),
         };
         let answer = self.call(Idempotency::ReadOnly, request, PlansClient::usage_list).await.map_err(on_old_nodes)?;
-        Ok(Page::new(answer.usage.into_iter().map(KeyUsage::from_wire).collect(), answer.next_page_token))
+        let items = answer.usage.into_iter().map(KeyUsage::from_wire).collect();
+        Ok(Page { closing: answer.closing, ..Page::new(items, answer.next_page_token) })
     }
 
-    /// Returns one key's ended windows, oldest first, and then its running one.
+    /// Returns one key's ended and closing windows, oldest first, and then its running one.
     ///
     /// # Errors
     /// Same as [`usage_list`](Self::usage_list).

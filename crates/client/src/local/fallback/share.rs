@@ -55,7 +55,7 @@ pub(super) fn scale_policy(policy: &PolicyDef, share: LocalShare) -> ScaledPolic
     let on = |algorithm| {
         let mut scaled = policy.clone();
         (scaled.algorithm, scaled.description, scaled.escrow, scaled.lease) = (algorithm, String::new(), None, None);
-        (scaled.record_usage, scaled.plans) = (false, Vec::new());
+        (scaled.record_usage, scaled.final_after, scaled.plans) = (false, None, Vec::new());
         scaled
     };
     let is_valid = |small: &PolicyDef| small.validate_up_to(caps::EXACT_UNITS).is_ok();

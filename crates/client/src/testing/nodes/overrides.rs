@@ -2,10 +2,13 @@
 
 use std::sync::Arc;
 
-use quorate_core::{Answer, Assign, Assignment, Fingerprint, PolicyId, ShardCommand};
+use quorate_core::PlanChange;
+use quorate_core::{Answer, Assign, Fingerprint, PolicyId, ShardCommand};
+use quorate_proto::convert::preview_to_wire;
 
 use super::Nodes;
 use super::state::{ClusterState, RING, TABLE};
+use crate::admin::PlanChangeResult;
 use crate::admin::{KeyUsage, NewOverride};
 use crate::error::Error;
 use crate::time::to_micros;
@@ -39,16 +42,19 @@ impl Nodes {
         Ok(state.operate(key, ShardCommand::RemoveOverride { policy, key })? == Some(Answer::Undone(1)))
     }
 
-    /// Assigns a key to a plan, and tops up a token bucket whose capacity grows.
-    pub(crate) fn assign(&self, assignment: Assignment) -> Result<(), Error> {
-        let change = Assign::set(&RING, &TABLE, assignment).with_top_up(true);
-        self.lock().operate(change.fingerprint_under(PolicyId(0)), change.into()).map(drop)
-    }
-
-    /// Ends a key's assignment, and returns whether it had one.
-    pub(crate) fn unassign(&self, key: &str) -> bool {
-        let change = Assign::remove(&RING, &TABLE, key);
-        matches!(self.lock().operate(change.fingerprint_under(PolicyId(0)), change.into()), Ok(Some(Answer::Undone(1))))
+    /// Changes a key's plan, and tops up a token bucket whose capacity grows with an assignment.
+    pub(crate) fn change_plan(&self, change: PlanChange) -> Result<PlanChangeResult, Error> {
+        let top_up = change.assignment().is_some();
+        let command = Assign::new(&RING, &TABLE, change).with_top_up(top_up);
+        let key = command.fingerprint_under(PolicyId(0));
+        let mut state = self.lock();
+        let shard = &state.fake_shard(&key).expect("every key has a shard").shard;
+        let (result, stores) =
+            preview_to_wire(shard, state.clock.stamp(), &command).map_err(|it| Error::invalid(it.to_string()))?;
+        if stores {
+            state.operate(key, command.into())?;
+        }
+        PlanChangeResult::from_wire(result)
     }
 
     /// Returns a key's ended windows, and then its running one.

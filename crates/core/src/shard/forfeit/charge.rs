@@ -21,6 +21,14 @@ impl Shard {
         if crate::planted!(NoForfeit) {
             return;
         }
+        if self
+            .policy_defs()
+            .iter()
+            .enumerate()
+            .any(|(at, policy)| policy.escrow.is_some() && self.keys.installed.is_planned(at))
+        {
+            self.keys.store_due_changes();
+        }
         if self.keys.installed.is_out_of_generations() {
             self.keys.sweep_all();
         }
@@ -38,7 +46,9 @@ impl Shard {
             if history.plans.events.len() < MAX_EVENTS || history.plans.recovered_at <= self.stamp() {
                 continue;
             }
-            let (policy, assignments) = (history.id, self.keys.assignments.clone());
+            let policy = history.id;
+            self.keys.store_due_changes();
+            let assignments = self.keys.assignments.clone();
             for (id, member) in assignments.from(Key::default()) {
                 let table =
                     assignments.secret.map_or(0, |secret| secret.hash(policy, member.assignment.key.as_bytes()));

@@ -64,10 +64,10 @@ pub(in crate::shard) fn catch_up<'a>(
         let [old, new] = [&past.policy, next].map(|policy| EffectiveLimit { policy, forfeited, ..current });
         old.advance(&mut state, past.until);
         past.forfeit(&old, &mut state);
-        let fraction = old.fraction(&state, past.until);
+        let carried = old.carried(&state, past.until);
         state = state.change_policy(&old.base(), &new.base(), past.until);
         if past.policy.algorithm.is_same_kind(&next.algorithm) {
-            new.carry_fraction(&mut state, fraction, past.until);
+            new.carry(&mut state, carried, past.until);
         }
         if let State::WithMetadata(annotated) = &mut state {
             annotated.record.take_if(|_| !next.record_usage);

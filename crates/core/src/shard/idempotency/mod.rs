@@ -37,6 +37,7 @@ use crate::units::Stamp;
 use crate::version::ShardVersion;
 
 use crate::answer::{Answer, Receipt, Refusal};
+use crate::command::ShardCommand;
 use crate::command::{Idempotent, RecordClass, RecordOptions, Retention, follow_up_id};
 use crate::{caps, reasons};
 
@@ -136,7 +137,15 @@ impl Shard {
         if let Err(full) = self.admit_record(idempotent, &record, is_stored && !has_space) {
             return refuse(full);
         }
-        let answer = command.map_or(Answer::Done, |command| self.execute(command, receipt).1);
+        let answer = match command {
+            Some(refund @ ShardCommand::Refund { receipt: of, at, charges })
+                if options.is_some_and(|options| options.is_rollback) && self.owns_anchor(refund) =>
+            {
+                self.refund((*of, *at), charges, receipt.position(), true)
+            }
+            Some(command) => self.execute(command, receipt).1,
+            None => Answer::Done,
+        };
         if is_stored && let Err(full) = self.store_answer(idempotent, record, has_space, receipt, &answer) {
             return refuse(full);
         }

@@ -28,6 +28,7 @@ use crate::answer::{Decision, Refusal};
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
+use crate::limit::UsageRecord;
 use crate::policy::{AlgorithmDef, Mode, OnFull, PolicyDef};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
@@ -132,8 +133,8 @@ impl Keys {
     pub(in crate::shard) fn log_growth(&self, resolved: &ResolvedLimit, reserve: bool) -> u64 {
         let PolicyDef { algorithm, record_usage, .. } = self.installed.policy(resolved.policy_index);
         if *record_usage {
-            let has_record = self.table.get(resolved.key).is_some_and(|entry| entry.state.record().is_some());
-            return if has_record { 0 } else { FIRST_RECORD_BYTES };
+            let growth = self.table.get(resolved.key).and_then(|entry| entry.state.record().map(UsageRecord::growth));
+            return growth.unwrap_or(FIRST_RECORD_BYTES);
         }
         let grows = match algorithm {
             AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. } => true,
@@ -177,7 +178,11 @@ impl Keys {
         let charged = decision
             .limits
             .iter()
-            .filter(|answer| answer.cost > Cost::ZERO && (answer.allowed || records_usage(answer.ordinal)))
+            .filter(|answer| match records_usage(answer.ordinal) {
+                // A settlement has no text, so even an empty reservation needs its key's record.
+                true => answer.cost > Cost::ZERO || (reserve && self.tracks_totals()),
+                false => answer.cost > Cost::ZERO && answer.allowed,
+            })
             .map(|answer| usize::from(answer.ordinal))
             .filter(|&at| skip_mask & 1 << at == 0)
             .collect();

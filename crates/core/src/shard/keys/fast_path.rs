@@ -36,7 +36,7 @@ impl Keys {
             return None;
         }
         let key = Key { fingerprint: limit.key, policy: limit.policy };
-        if self.assigned(at, key).is_some() {
+        if self.assigned(at, key, self.stamp).is_some() {
             return None;
         }
         let stored = match self.table.lookup(key) {

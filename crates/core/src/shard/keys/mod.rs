@@ -8,6 +8,7 @@
 
 pub(super) mod eviction;
 mod fast_path;
+mod reassign;
 pub(super) mod resets;
 pub(super) mod resolved;
 pub(crate) mod shares;
@@ -24,6 +25,7 @@ use super::assignments::Assignments;
 use super::budgets::Resized;
 use super::installed::InstalledPolicies;
 use crate::command::Bounds;
+use crate::ids::Position;
 use crate::invariant::{InvariantError, ensure_equal};
 use crate::ring::HashRange;
 use crate::table::{Key, Table};
@@ -42,6 +44,9 @@ pub(super) struct Keys {
     pub(super) owned: HashRange,
     pub(super) version: ShardVersion,
     pub(super) stamp: Stamp,
+    /// A log position that divides the charges from before a change of a plan that is due from those after it. Each step of an
+    /// entry sets it, so it is not replicated state.
+    pub(super) position: Position,
     pub(super) bounds: Bounds,
     /// The rest of the bounds, once they follow use.
     pub(super) resized: Option<Resized>,
@@ -63,6 +68,7 @@ impl Keys {
             owned: HashRange::WHOLE,
             version: ShardVersion::FIRST,
             stamp: Stamp(0),
+            position: Position::default(),
             bounds: Bounds::default(),
             resized: None,
             sweep: Sweep::default(),
@@ -85,6 +91,11 @@ impl Keys {
     }
 
     #[inline]
+    /// Returns whether the shard's version has totals that follow their charges.
+    pub(super) fn tracks_totals(&self) -> bool {
+        self.version >= ShardVersion::SUBSCRIPTIONS
+    }
+
     pub(super) fn table(&self) -> &Table {
         &self.table
     }

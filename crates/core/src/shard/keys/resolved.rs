@@ -12,9 +12,10 @@ use crate::key::Fingerprint;
 use crate::limit::EffectiveLimit;
 use crate::policy::{AlgorithmDef, Assignment, Mode};
 use crate::reasons;
-use crate::shard::assignments::Member;
+use crate::shard::member::Member;
 use crate::table::Key;
 use crate::units::Cost;
+use crate::units::Stamp;
 
 /// One limit of a check, with its policy looked up and duplicates merged.
 #[derive(Clone, Copy, Debug)]
@@ -24,11 +25,27 @@ pub(in crate::shard) struct ResolvedLimit {
     pub(in crate::shard) key: Key,
     pub(in crate::shard) cost: Cost,
     pub(in crate::shard) options: LimitOptions,
-    /// The table hash that identifies the key's assignment, if it has one that can affect this policy.
-    pub(in crate::shard) assigned: Option<u64>,
+    /// The key's member, if it has one that can affect this policy.
+    pub(in crate::shard) assigned: Option<Assigned>,
+}
+
+/// A reference to a [`Member`].
+#[derive(Clone, Copy, Debug)]
+pub(in crate::shard) struct Assigned {
+    pub(super) table: u64,
+    /// Whether its scheduled change was due at the time for which the limit was resolved.
+    pub(super) is_due: bool,
 }
 
 impl ResolvedLimit {
+    pub(super) fn member_id(&self) -> Option<Fingerprint> {
+        Some(Fingerprint { table: self.assigned?.table, ring: self.key.fingerprint.ring })
+    }
+
+    pub(super) fn has_due_change(&self) -> bool {
+        self.assigned.is_some_and(|assigned| assigned.is_due)
+    }
+
     #[inline]
     pub(in crate::shard) fn new(policy_index: usize, key: Key, cost: Cost) -> Self {
         ResolvedLimit { policy_index, key, cost, options: LimitOptions::default(), assigned: None }
@@ -53,38 +70,70 @@ impl Keys {
         policy: PolicyId,
         fingerprint: Fingerprint,
     ) -> Result<ResolvedLimit, Refusal> {
+        self.resolve_key_at(policy, fingerprint, self.stamp)
+    }
+
+    /// Like [`resolve_key`](Self::resolve_key), for a read at `t`.
+    pub(in crate::shard) fn resolve_key_at(
+        &self,
+        policy: PolicyId,
+        fingerprint: Fingerprint,
+        t: Stamp,
+    ) -> Result<ResolvedLimit, Refusal> {
         if !self.owns(fingerprint) {
             return Err(MOVED);
         }
         let at = self.installed.find(policy).ok_or(Refusal::UnknownPolicy(policy))?;
-        Ok(self.resolved(at, Key { fingerprint, policy }, Cost::ZERO))
+        Ok(self.resolved_at(at, Key { fingerprint, policy }, Cost::ZERO, t))
     }
 
     /// Returns the limit of `key`, whose policy has the index `at`.
     #[inline]
     pub(in crate::shard) fn resolved(&self, at: usize, key: Key, cost: Cost) -> ResolvedLimit {
-        ResolvedLimit { assigned: self.assigned(at, key), ..ResolvedLimit::new(at, key, cost) }
+        self.resolved_at(at, key, cost, self.stamp)
+    }
+
+    /// Like [`resolved`](Self::resolved), for a read at `t`.
+    #[inline]
+    pub(in crate::shard) fn resolved_at(&self, at: usize, key: Key, cost: Cost, t: Stamp) -> ResolvedLimit {
+        ResolvedLimit { assigned: self.assigned(at, key, t), ..ResolvedLimit::new(at, key, cost) }
     }
 
     /// Returns [`ResolvedLimit::assigned`] for `key`.
     #[inline]
-    pub(in crate::shard) fn assigned(&self, at: usize, key: Key) -> Option<u64> {
-        if self.assignments.len() == 0 { None } else { self.find_assigned(at, key) }
+    pub(in crate::shard) fn assigned(&self, at: usize, key: Key, t: Stamp) -> Option<Assigned> {
+        if self.assignments.len() == 0 { None } else { self.find_assigned(at, key, t) }
     }
 
     #[inline(never)]
-    fn find_assigned(&self, at: usize, key: Key) -> Option<u64> {
-        self.installed.is_planned(at).then(|| self.assignments.find(key)).flatten()
+    fn find_assigned(&self, at: usize, key: Key, t: Stamp) -> Option<Assigned> {
+        let (id, member) = self.installed.is_planned(at).then(|| self.assignments.find(key)).flatten()?;
+        Some(Assigned { table: id.table, is_due: member.scheduled().is_some_and(|next| next.at <= t) })
     }
 
     #[inline]
     pub(in crate::shard) fn member(&self, resolved: &ResolvedLimit) -> Option<&Member> {
-        self.assignments.get(Fingerprint { table: resolved.assigned?, ring: resolved.key.fingerprint.ring })
+        self.assignments.get(resolved.member_id()?)
     }
 
     #[inline]
     pub(in crate::shard) fn assignment(&self, resolved: &ResolvedLimit) -> Option<&Assignment> {
-        self.member(resolved).map(|member| &member.assignment)
+        let member = self.member(resolved)?;
+        match member.scheduled() {
+            Some(next) if resolved.has_due_change() => next.target.real(),
+            _ => member.current(),
+        }
+    }
+
+    /// Returns whether a limit's key has a scheduled change that is not stored yet.
+    #[inline]
+    pub(in crate::shard) fn has_scheduled(&self, resolved: &ResolvedLimit) -> bool {
+        self.member(resolved).is_some_and(|member| member.scheduled().is_some())
+    }
+
+    /// Returns whether a limit's key has a scheduled change that is not due yet.
+    pub(in crate::shard) fn awaits_change(&self, resolved: &ResolvedLimit) -> bool {
+        self.has_scheduled(resolved) && !resolved.has_due_change()
     }
 
     pub(in crate::shard) fn is_disabled(&self, resolved: &ResolvedLimit) -> bool {

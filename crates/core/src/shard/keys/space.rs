@@ -35,6 +35,11 @@ impl Keys {
         used + more <= bound.saturating_add(reserve)
     }
 
+    /// Returns whether [all that is free](Space::AllFree) has any keys and any log bytes.
+    pub(in crate::shard) fn has_free_space(&self) -> bool {
+        self.operator_may_take(Budget::Keys, 1) && self.operator_may_take(Budget::LogBytes, 1)
+    }
+
     /// Returns whether `space` has capacity to annotate a key, after a short sweep if necessary. Evicts nothing.
     pub(in crate::shard) fn secure_annotation(&mut self, resolved: &ResolvedLimit, space: Space) -> bool {
         let ResolvedLimit { policy_index: at, key, .. } = *resolved;
@@ -65,6 +70,7 @@ impl Keys {
                 || it.void.is_some()
                 || it.fraction.ppm > 0
                 || it.record.as_ref().is_some_and(|it| !it.ended.is_empty())
+                || (it.record.is_some() && self.tracks_totals() && it.refundable_until > self.stamp)
         };
         let keeps_annotation = self.table.get(key).is_some_and(|entry| entry.state.annotations().is_some_and(stays));
         if !keeps_annotation && self.droppable_at(resolved, &State::NEW, true) <= self.stamp {

@@ -47,19 +47,22 @@ impl Keys {
     #[inline]
     pub(in crate::shard) fn stored_state(&self, resolved: &ResolvedLimit, t: Stamp) -> Cow<'_, State> {
         match self.table.get(resolved.key) {
-            None => self.default_state(resolved),
+            None if resolved.has_due_change()
+                && let Some(state) = self.state_after_due_change(resolved, t) =>
+            {
+                Cow::Owned(state)
+            }
+            None => self.default_state(resolved, self.stamp),
             Some(entry) => self.migrated(resolved, entry, t),
         }
     }
 
     /// Returns the state of a limit's key if it is not in the table.
     #[inline]
-    fn default_state(&self, resolved: &ResolvedLimit) -> Cow<'_, State> {
+    pub(super) fn default_state(&self, resolved: &ResolvedLimit, t: Stamp) -> Cow<'_, State> {
         match self.assignment(resolved) {
-            None => Cow::Borrowed(self.installed.default_state(resolved.policy_index).at(self.stamp)),
-            Some(assignment) => {
-                Cow::Owned(self.installed.assigned_default(resolved.policy_index, assignment, self.stamp))
-            }
+            None => Cow::Borrowed(self.installed.default_state(resolved.policy_index).at(t)),
+            Some(assignment) => Cow::Owned(self.installed.assigned_default(resolved.policy_index, assignment, t)),
         }
     }
 
@@ -72,6 +75,11 @@ impl Keys {
         entry: Entry<'a>,
         t: Stamp,
     ) -> Cow<'a, State> {
+        if resolved.has_due_change()
+            && let Some(state) = self.state_after_due_change(resolved, t)
+        {
+            return Cow::Owned(state);
+        }
         let (at, Entry { generation, state }) = (resolved.policy_index, entry);
         if self.installed.is_current(at, generation, &state, t) {
             return state;
@@ -89,9 +97,20 @@ impl Keys {
     /// Takes a limit's state from the table and migrates it to the current policy, or copies the policy's default. The
     /// caller must store it or put it back.
     pub(in crate::shard) fn load(&mut self, resolved: &ResolvedLimit) -> Loaded {
-        let (at, t) = (resolved.policy_index, self.stamp);
+        if resolved.has_due_change()
+            && let Some(id) = resolved.member_id()
+        {
+            self.advance_member(id);
+        }
+        self.take(resolved, self.stamp)
+    }
+
+    /// Like [`load`](Self::load), at a time `t` by which no change of the key's plan is pending.
+    #[inline(always)]
+    pub(super) fn take(&mut self, resolved: &ResolvedLimit, t: Stamp) -> Loaded {
+        let at = resolved.policy_index;
         let Some((origin, mut state)) = self.table.take(resolved.key) else {
-            return Loaded { state: self.default_state(resolved).into_owned(), origin: None };
+            return Loaded { state: self.default_state(resolved, t).into_owned(), origin: None };
         };
         if !self.installed.is_current(at, origin.generation, &state, t) {
             state = self.installed.migrate(at, self.assignment(resolved), origin.generation, state, t);
@@ -113,7 +132,8 @@ impl Keys {
     /// the state was loaded from.
     pub(in crate::shard) fn store(&mut self, resolved: &ResolvedLimit, mut state: State, origin: Option<Origin>) {
         if state.annotations().is_some() {
-            state = state.tidy(&self.base(resolved), self.stamp);
+            let final_after = self.installed.policy(resolved.policy_index).final_after.unwrap_or_default();
+            state = state.tidy(&self.base(resolved), final_after, self.stamp);
         }
         let old_generation = origin.map(|origin| origin.generation);
         let drops_equal = origin.is_none() || !self.has_shares();

@@ -13,6 +13,7 @@ use smallvec::SmallVec;
 use super::Keys;
 use super::states::Loaded;
 use crate::digest::Hash;
+use crate::shard::assignments::place;
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
 
@@ -29,6 +30,8 @@ const KEYS_PER_COMMAND: u64 = 2;
 const MIN_STEP_KEYS: u64 = 32;
 /// The maximum number of keys visited for one log entry.
 const MAX_STEP_KEYS: u64 = 65_536;
+/// The same while scheduled changes are due, each of which rewrites all states of its key.
+const MAX_STEP_MEMBERS: u64 = 1024;
 
 /// The progress of one round of the sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,11 +44,13 @@ pub(crate) struct Round {
     pub(crate) visited_due: Stamp,
 }
 
-/// The state of a shard's sweep, with separate rounds for keys and reset records.
+/// The state of a shard's sweep, with separate rounds for keys, reset records and members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Sweep {
     pub(crate) keys: Round,
     pub(crate) resets: Round,
+    /// Stores the scheduled changes that are due, and drops the times of old removals.
+    pub(crate) members: Round,
     /// The number of key visits earned but not yet made.
     pub(crate) credit: u64,
     /// The peak number of keys and reset records during this round. It sets the pace, so that the sweep does not slow
@@ -66,7 +71,7 @@ impl Default for Round {
 }
 
 impl Round {
-    fn note(&mut self, due: Stamp) {
+    pub(super) fn note(&mut self, due: Stamp) {
         self.due = self.due.min(due);
         self.visited_due = self.visited_due.min(due);
     }
@@ -76,7 +81,7 @@ impl Round {
         *self = Round { cursor: Key::default(), due: self.visited_due, visited_due: NEVER };
     }
 
-    fn hash(&self, hash: Hash) -> Hash {
+    pub(in crate::shard) fn hash(&self, hash: Hash) -> Hash {
         let key = self.cursor;
         let hash = hash.word(key.fingerprint.table).word(key.fingerprint.ring).word(key.policy.0.into());
         hash.word(self.due.0 as u64).word(self.visited_due.0 as u64)
@@ -105,7 +110,7 @@ impl Sweep {
 
     /// Returns the earliest time at which a key or reset record may be dropped.
     pub(in crate::shard) fn due(&self) -> Option<Stamp> {
-        let due = self.keys.due.min(self.resets.due);
+        let due = self.keys.due.min(self.resets.due).min(self.members.due);
         (due != NEVER).then_some(due)
     }
 
@@ -117,10 +122,17 @@ impl Sweep {
 impl Keys {
     /// Does the sweep work earned by an entry with `commands` commands that advanced the shard's time from `before`.
     pub(in crate::shard) fn sweep(&mut self, commands: u64, before: Stamp) {
+        let mut max_step = MAX_STEP_KEYS;
+        if self.sweep.members.due <= self.stamp {
+            max_step = MAX_STEP_MEMBERS;
+            let earned =
+                KEYS_PER_COMMAND * commands + self.assignments.len() * self.elapsed(before) / ROUND_DURATION.0 as u64;
+            self.sweep_members(earned.clamp(MIN_STEP_KEYS, max_step));
+        }
         if self.stamp < self.sweep.keys.due.min(self.sweep.resets.due) {
             return;
         }
-        let elapsed = if self.sweeps_by_time { (self.stamp.0 - before.0).clamp(0, ROUND_DURATION.0) as u64 } else { 0 };
+        let elapsed = self.elapsed(before);
         let foreign_assignments = self.assignments.sweep_cursor.map_or(0, |_| self.assignments.len());
         self.sweep.peak_len = self.sweep.peak_len.max(self.table.len() + self.resets.len()).max(foreign_assignments);
         let round =
@@ -128,8 +140,41 @@ impl Keys {
         let earned = KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / round.0 as u64 + 1;
         self.sweep.credit = self.sweep.credit.saturating_add(earned);
         if self.sweep.credit >= MIN_STEP_KEYS {
-            let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
+            let credit = std::mem::take(&mut self.sweep.credit).min(max_step);
             self.sweep_some(credit);
+        }
+    }
+
+    /// Returns the microseconds since `before` that earn visits.
+    fn elapsed(&self, before: Stamp) -> u64 {
+        if self.sweeps_by_time { (self.stamp.0 - before.0).clamp(0, ROUND_DURATION.0) as u64 } else { 0 }
+    }
+
+    /// Stores every scheduled change that is due. This must precede a new generation of a policy with plans.
+    pub(in crate::shard) fn store_due_changes(&mut self) {
+        if self.sweep.members.due <= self.stamp {
+            self.sweep.members = Round::default();
+            self.sweep_members(self.assignments.len());
+        }
+    }
+
+    #[inline(never)]
+    fn sweep_members(&mut self, count: u64) {
+        let mut members = self.assignments.from(self.sweep.members.cursor);
+        let mut due_ids = Vec::new();
+        for (id, member) in members.by_ref().take(count as usize).filter(|(id, _)| self.owned.contains(id.ring)) {
+            match member.due() {
+                Some(due) if due <= self.stamp => due_ids.push(id),
+                Some(due) => self.sweep.members.note(due),
+                None => {}
+            }
+        }
+        let next = members.next().map(|(id, _)| place(id));
+        drop(members);
+        due_ids.into_iter().for_each(|id| self.advance_member(id));
+        match next {
+            Some(cursor) => self.sweep.members.cursor = cursor,
+            None => self.sweep.members.wrap(),
         }
     }
 

@@ -90,8 +90,8 @@ impl ResolvedCheck {
     ///
     /// Fails, charging nothing, for a grant that the overlay does not follow. It follows no policy without escrow,
     /// whose denials must not depend on charges that a crash can lose. Also fails for a denial that starts a
-    /// block, for a key whose override has an end, which would shrink the forfeit, and for a key with a window of its own
-    /// under caller-supplied limits, which no forfeit covers.
+    /// block, for a key whose override has an end or whose plan is to change, which would shrink the forfeit, and for a key
+    /// with a window of its own under caller-supplied limits, which no forfeit covers.
     pub(super) fn evaluate(
         &self,
         shard: &Shard,
@@ -100,6 +100,7 @@ impl ResolvedCheck {
     ) -> Result<Decision, WaitReason> {
         let is_uncovered = |(limit, loaded): (&ResolvedLimit, &Loaded<'_>)| {
             loaded.state.override_end().is_some()
+                || shard.keys.has_scheduled(limit)
                 || (shard.keys.installed.policy(limit.policy_index).caller_escrow_ppm().is_some()
                     && shard.keys.effective(limit).has_own_pace(&loaded.state))
         };

@@ -131,6 +131,7 @@ impl Lookahead {
             let has_end = |key| shard.keys.override_at(key, shard.stamp()).is_some_and(|value| value.until.is_some());
             enabled.all(|limit| {
                 shard.keys.installed.policy(limit.policy_index).has_escrow()
+                    && !shard.keys.has_scheduled(limit)
                     && (check.peek || limit.cost.get() <= escrow(shard, limit, shard.keys.has_shares()))
             }) && (shard.override_count() == 0 || !limits.iter().any(|limit| has_end(limit.key)))
         };
@@ -249,7 +250,7 @@ impl Lookahead {
             }
             return;
         }
-        match command {
+        match command.unwrapped() {
             _ if command.as_check().is_some_and(|command| command.check().peek) => {}
             ShardCommand::ChangePolicies(_)
             | ShardCommand::Bounds(_)

@@ -5,7 +5,7 @@ use std::io::{self, Write};
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::keys::KeyWriter;
 use super::sections::{
-    ANNOTATED_KEYS, END, FINAL_VERSION, FORFEITED_KEYS, FRAMES, HEAD, LATER_VERSION, PLANNED_KEYS, POLICIES, RESETS,
+    ANNOTATED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LATER_VERSION, PLANNED_KEYS, POLICIES, RESETS,
     SESSIONS, VERSION, put_frame, put_head, put_policies, put_session,
 };
 use super::{escrow, fractions, idempotency, lineage, past_options, plans};
@@ -110,8 +110,9 @@ impl CapturedState {
             put_uint(&mut blocks.payload, shard.version().get().into());
             blocks.flush(FINAL_VERSION)?;
             fractions::write(&mut blocks, shard)?;
-            keys.write(&mut blocks, FORFEITED_KEYS)?;
+            keys.write(&mut blocks, FINAL_KEYS)?;
             idempotency::write_compact(&mut blocks, shard)?;
+            plans::write_final(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

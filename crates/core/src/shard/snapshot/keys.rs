@@ -5,13 +5,13 @@
 //! | [`KEYS`] | 1 | plain states of the first five algorithms |
 //! | [`ANNOTATED_KEYS`] | 3 | annotated states, calendar windows and permits |
 //! | [`PLANNED_KEYS`] | 4 | keys of policies with plans, usage records, anchors and first-use windows |
-//! | [`FORFEITED_KEYS`] | 5 | keys with a forfeited fraction of their own |
+//! | [`FINAL_KEYS`] | 5 | keys with a forfeited fraction of their own, or with totals that follow their charges |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{ANNOTATED_KEYS, FORFEITED_KEYS, KEYS, PLANNED_KEYS};
+use super::sections::{ANNOTATED_KEYS, FINAL_KEYS, KEYS, PLANNED_KEYS};
 use crate::codec::state::{get_entry, put_entry};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::{Digest, Sum};
@@ -74,7 +74,7 @@ impl<'a> KeyWriter<'a> {
 
     fn section_of(&self, key: Key, entry: &Entry<'_>) -> u32 {
         if entry.state.needs_version_5() {
-            FORFEITED_KEYS
+            FINAL_KEYS
         } else if entry.state.needs_version_4() || self.planned.binary_search(&key.policy).is_ok() {
             PLANNED_KEYS
         } else if entry.state.needs_version_3() {
@@ -131,7 +131,7 @@ pub(super) fn read_key(
     if shard.keys.table().has(key) || key.policy > shard.keys.installed.highest() {
         return Ok(false);
     }
-    if entry.state.needs_version_5() != (section == FORFEITED_KEYS) {
+    if entry.state.needs_version_5() != (section == FINAL_KEYS) {
         return Ok(false);
     }
     if section < PLANNED_KEYS

@@ -6,16 +6,20 @@
 //! plan histories     = (policy:uint  plan history)*             see `shard::plan_codec`
 //! assignment head    = secret:16  cursor?
 //! assignments        = member*
+//! final options, final past options                             like the later ones            version 5
+//! member sweep       = round                                                                   version 5
+//! timelines          = (member  timeline)*                      replaces any earlier member    version 5
 //! ```
 //!
 //! The sections of format 3 have the policies [as release 0.2.0 could store them](PolicyDef::at_version_3). These
-//! sections replace them.
+//! sections replace them, and those of format 5 do so again.
 
 use std::io;
 
 use super::block::BlockWriter;
 use super::past_options::write_past_options;
 use super::sections::{ASSIGNMENT_HEAD, ASSIGNMENTS, LATER_OPTIONS, LATER_PAST_OPTIONS, PLAN_HISTORIES};
+use super::sections::{FINAL_OPTIONS, FINAL_PAST_OPTIONS, MEMBER_SWEEP, TIMELINES, get_round, put_round};
 use crate::codec::fields::{get_key, put_key};
 use crate::codec::options::{get_all_options, put_all_options};
 use crate::codec::{DecodeError, Reader, put_optional};
@@ -23,19 +27,22 @@ use crate::command::Assign;
 use crate::ids::PolicyId;
 use crate::key::{Fingerprint, TableSecret};
 use crate::policy::PolicyDef;
+use crate::policy::PolicyDefs;
 use crate::shard::Shard;
 use crate::shard::plan_codec::{get_member, get_plan_history, put_member, put_plan_history};
+use crate::shard::plan_codec::{get_timeline, put_timeline};
 use crate::table::Key;
 use crate::varint::put_uint;
 
 pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
     if shard.policy_defs().needs_version_4() {
-        put_all_options(&mut blocks.payload, shard.policy_defs());
+        let policies = shard.policy_defs().iter().map(PolicyDef::at_version_4);
+        put_all_options(&mut blocks.payload, &PolicyDefs::new(shard.policy_version(), policies));
         blocks.flush(LATER_OPTIONS)?;
     }
     let histories = shard.keys.installed.histories().iter();
     let later = histories.clone().filter(|history| history.past.iter().any(|past| past.policy.needs_version_4()));
-    write_past_options(blocks, LATER_PAST_OPTIONS, later, PolicyDef::clone)?;
+    write_past_options(blocks, LATER_PAST_OPTIONS, later, PolicyDef::at_version_4)?;
     for history in histories.filter(|history| !history.plans.is_empty()) {
         put_uint(&mut blocks.payload, history.id.0.into());
         put_plan_history(&mut blocks.payload, &history.plans);
@@ -47,20 +54,52 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
         put_optional(&mut blocks.payload, shard.keys.assignments.sweep_cursor, put_key);
         blocks.flush(ASSIGNMENT_HEAD)?;
     }
-    for (id, member) in shard.keys.assignments.from(Key::default()) {
+    for (id, member) in shard.keys.assignments.from(Key::default()).filter(|(_, member)| member.current().is_some()) {
         put_member(&mut blocks.payload, id.ring, member);
         blocks.flush_if_full(ASSIGNMENTS)?;
     }
     blocks.flush(ASSIGNMENTS)
 }
 
+/// Writes the sections of format 5.
+pub(super) fn write_final(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    if shard.policy_defs().iter().any(PolicyDef::needs_version_5) {
+        put_all_options(&mut blocks.payload, shard.policy_defs());
+        blocks.flush(FINAL_OPTIONS)?;
+    }
+    let histories = shard
+        .keys
+        .installed
+        .histories()
+        .iter()
+        .filter(|history| history.past.iter().any(|past| past.policy.needs_version_5()));
+    write_past_options(blocks, FINAL_PAST_OPTIONS, histories, PolicyDef::clone)?;
+    if shard.keys.sweep.members != Default::default() {
+        put_round(&mut blocks.payload, &shard.keys.sweep.members);
+        blocks.flush(MEMBER_SWEEP)?;
+    }
+    for (id, member) in shard.keys.assignments.from(Key::default()) {
+        if let Some(timeline) = &member.timeline {
+            put_member(&mut blocks.payload, id.ring, member);
+            put_timeline(&mut blocks.payload, timeline);
+            blocks.flush_if_full(TIMELINES)?;
+        }
+    }
+    blocks.flush(TIMELINES)
+}
+
 /// Loads one block of a section other than the later past options and keys, strictly whatever the snapshot's label.
 /// Returns `false` if it contradicts the earlier sections.
 pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bool, DecodeError> {
-    let (from, mut is_valid) = (&mut Reader::strict(payload), shard.keys.has_shares());
+    let from = &mut Reader::strict(payload);
+    let mut is_valid = if section < FINAL_OPTIONS { shard.keys.has_shares() } else { shard.keys.tracks_totals() };
     while from.left() > 0 {
         is_valid &= match section {
-            LATER_OPTIONS => {
+            MEMBER_SWEEP => {
+                shard.keys.sweep.members = get_round(from)?;
+                true
+            }
+            LATER_OPTIONS | FINAL_OPTIONS => {
                 let policies = get_all_options(from, shard.policy_defs())?;
                 shard.keys.installed.restore_options(policies)
             }
@@ -74,12 +113,15 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
                 shard.keys.assignments.secret.replace(secret).is_none()
             }
             _ => {
-                let (ring, member) = get_member(from)?;
+                let (ring, mut member) = get_member(from)?;
                 let hash = |secret: TableSecret| secret.hash(Assign::POLICY, member.assignment.key.as_bytes());
                 let id = shard.keys.assignments.secret.map(|secret| Fingerprint { table: hash(secret), ring });
-                id.filter(|id| shard.keys.assignments.get(*id).is_none())
-                    .map(|id| shard.keys.assignments.put(id, member))
-                    .is_some()
+                let earlier = (section == TIMELINES && member.current().is_some()).then_some(&member);
+                let id = id.filter(|id| shard.keys.assignments.get(*id) == earlier);
+                if section == TIMELINES {
+                    member.timeline = Some(Box::new(get_timeline(from, &member.assignment.key)?));
+                }
+                id.map(|id| shard.keys.assignments.put(id, member)).is_some()
             }
         };
     }

@@ -9,11 +9,11 @@ use super::keys::{OmittedKeys, read_key};
 use super::past_options::read_past_options;
 use super::sections::{
     ANNOTATED_KEYS, ASSIGNMENT_HEAD, ASSIGNMENTS, CALLER_FORFEITS, COMPACT_RECORDS, END, ESCROW, ESCROW_POLICIES,
-    FINAL_VERSION, FORFEITED_FRACTIONS, FORFEITED_KEYS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_OPTIONS,
-    LATER_PAST_OPTIONS, LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS, PAST_FRACTIONS, PAST_OPTIONS, PLAN_HISTORIES,
-    PLANNED_KEYS, POLICIES, RECORD_BOUNDS, RECORD_SWEEP, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies,
-    get_session,
+    FINAL_KEYS, FINAL_VERSION, FORFEITED_FRACTIONS, FRAMES, HEAD, IDEMPOTENCY, KEYS, LATER_OPTIONS, LATER_PAST_OPTIONS,
+    LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS, PAST_FRACTIONS, PAST_OPTIONS, PLAN_HISTORIES, PLANNED_KEYS,
+    POLICIES, RECORD_BOUNDS, RECORD_SWEEP, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
 };
+use super::sections::{FINAL_OPTIONS, FINAL_PAST_OPTIONS, MEMBER_SWEEP, TIMELINES};
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::fields::{get_key, get_position};
 use crate::codec::{DecodeError, Reader};
@@ -62,7 +62,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=RECORD_SWEEP).contains(&section) {
+        if (HEAD..=TIMELINES).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -81,6 +81,8 @@ impl Restorer {
                     | FINAL_VERSION
                     | RECORD_BOUNDS
                     | RECORD_SWEEP
+                    | FINAL_OPTIONS
+                    | MEMBER_SWEEP
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -136,7 +138,8 @@ impl Restorer {
                     self.inconsistency = Some("invalid policy options or escrow");
                 }
             }
-            PAST_OPTIONS | ANNOTATED_KEYS | LATER_PAST_OPTIONS | PLANNED_KEYS | PAST_FRACTIONS | FORFEITED_KEYS => {
+            PAST_OPTIONS | ANNOTATED_KEYS | LATER_PAST_OPTIONS | PLANNED_KEYS | PAST_FRACTIONS | FINAL_KEYS
+            | FINAL_PAST_OPTIONS => {
                 let version = match section {
                     FINAL_VERSION.. => ShardVersion::KEY_FORFEITS,
                     LATER_VERSION.. => ShardVersion::SHARES,
@@ -145,7 +148,7 @@ impl Restorer {
                 let from = &mut Reader::strict(from.take(from.left())?);
                 while from.left() > 0 {
                     let fits = match section {
-                        PAST_OPTIONS | LATER_PAST_OPTIONS => read_past_options(shard, from)?,
+                        PAST_OPTIONS | LATER_PAST_OPTIONS | FINAL_PAST_OPTIONS => read_past_options(shard, from)?,
                         PAST_FRACTIONS => read_past_fractions(shard, from)?,
                         _ => read_key(shard, from, section, &mut self.omitted)?,
                     };
@@ -166,7 +169,8 @@ impl Restorer {
                     self.inconsistency = Some("an invalid history of splits");
                 }
             }
-            LATER_OPTIONS | PLAN_HISTORIES | ASSIGNMENT_HEAD | ASSIGNMENTS => {
+            LATER_OPTIONS | PLAN_HISTORIES | ASSIGNMENT_HEAD | ASSIGNMENTS | FINAL_OPTIONS | MEMBER_SWEEP
+            | TIMELINES => {
                 let payload = from.take(from.left())?;
                 if !plans::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid plans or assignments");

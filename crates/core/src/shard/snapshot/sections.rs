@@ -46,10 +46,14 @@ pub(super) const PLANNED_KEYS: u32 = 24;
 pub(super) const CALLER_FORFEITS: u32 = 25;
 pub(super) const FINAL_VERSION: u32 = 26;
 pub(super) const PAST_FRACTIONS: u32 = 27;
-pub(super) const FORFEITED_KEYS: u32 = 28;
+pub(super) const FINAL_KEYS: u32 = 28;
 pub(super) const COMPACT_RECORDS: u32 = 29;
 pub(super) const RECORD_BOUNDS: u32 = 30;
 pub(super) const RECORD_SWEEP: u32 = 31;
+pub(super) const FINAL_OPTIONS: u32 = 32;
+pub(super) const FINAL_PAST_OPTIONS: u32 = 33;
+pub(super) const MEMBER_SWEEP: u32 = 34;
+pub(super) const TIMELINES: u32 = 35;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
@@ -61,9 +65,7 @@ pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {
     put_uint(out, shard.sessions.next());
     put_uint(out, shard.keys.evicted);
     for round in [&shard.keys.sweep.keys, &shard.keys.sweep.resets] {
-        put_key(out, round.cursor);
-        put_int(out, round.due.0);
-        put_int(out, round.visited_due.0);
+        put_round(out, round);
     }
     put_uint(out, shard.keys.sweep.credit);
     put_uint(out, shard.keys.sweep.peak_len);
@@ -79,10 +81,19 @@ pub(super) fn get_head(from: &mut Reader<'_>) -> Result<Shard, DecodeError> {
     shard.keys.bounds = from.record(get_bounds)?;
     shard.sessions = Sessions::restored(id, get_count(from)?);
     shard.keys.evicted = get_count(from)?;
-    let mut round = || Ok(Round { cursor: get_key(from)?, due: Stamp(from.int()?), visited_due: Stamp(from.int()?) });
-    let (keys, resets) = (round()?, round()?);
+    let (keys, resets) = (get_round(from)?, get_round(from)?);
     shard.keys.sweep = Sweep { keys, resets, credit: from.uint()?, peak_len: from.uint()?, ..Sweep::default() };
     Ok(shard)
+}
+
+pub(super) fn put_round(out: &mut Vec<u8>, round: &Round) {
+    put_key(out, round.cursor);
+    put_int(out, round.due.0);
+    put_int(out, round.visited_due.0);
+}
+
+pub(super) fn get_round(from: &mut Reader<'_>) -> Result<Round, DecodeError> {
+    Ok(Round { cursor: get_key(from)?, due: Stamp(from.int()?), visited_due: Stamp(from.int()?) })
 }
 
 pub(super) fn put_policies(out: &mut Vec<u8>, installed: &InstalledPolicies) {

@@ -35,7 +35,11 @@ impl<C: Cluster> Admin<C> {
         let sizes = keys.forwarder.own_call(Arc::clone(&state), Instant::now() + timeout / 2).plan_sizes().await?;
         match sizes.iter().find(|(plan, _)| removed.contains(plan.as_str())) {
             None => Ok(()),
-            Some((plan, keys)) => Err(Status::invalid_argument(format!(
+            Some((plan, (0, keys))) => Err(Status::invalid_argument(format!(
+                "the change would remove plan {plan:?}, which keys are scheduled to get ({keys}); nothing was changed: keep \
+                 the plan, or first unschedule them (`quorate plan members {plan}` lists them)"
+            ))),
+            Some((plan, (keys, _))) => Err(Status::invalid_argument(format!(
                 "the change would remove plan {plan:?}, which still has keys ({keys}); nothing was changed: keep the plan, \
                  or first assign its keys to another (`quorate plan members {plan}` lists them)"
             ))),

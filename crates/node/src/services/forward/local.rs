@@ -6,10 +6,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use quorate_core::Assign;
 use quorate_core::{
     Answer, Check, CommandResult, Cost, Cursor, Fingerprint, KeyStatus, Limit, Micros, Mode, PolicyId, Resize, Shard,
     ShardCommand, ShardId, Stamp, reasons,
 };
+use quorate_proto::convert::subscription_to_wire;
 use quorate_proto::convert::{
     assignment_to_wire, def_to_wire, override_from_wire, override_to_wire, pack_answers, refusal_to_wire,
 };
@@ -18,6 +20,7 @@ use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
 use super::Forwarder;
+use super::resend::{Attempt, Changed};
 use crate::caps;
 use crate::control::ControlState;
 use crate::sequencer::{Failure, Reply};
@@ -34,7 +37,8 @@ impl Forwarder {
 
     async fn try_serve(&self, request: v1::KeysCall) -> Result<v1::KeysReply, v1::Error> {
         let state = self.cluster.state().ok_or_else(|| error(ErrorCode::Unavailable, JOINING))?;
-        let v1::KeysCall { shard, policy_version, budget_us, call, also_policies, ring_hash, patterns, cursor } =
+        let attempt = Attempt { id: request.change_id.clone(), is_resend: request.is_resend };
+        let v1::KeysCall { shard, policy_version, budget_us, call, also_policies, ring_hash, patterns, cursor, .. } =
             request;
         let (shard, budget) = (ShardId(shard), Micros(budget_us.clamp(1, caps::FRAME_TIMEOUT.0 as u64) as i64));
         let led = || {
@@ -75,7 +79,9 @@ impl Forwarder {
                     return Err(error(ErrorCode::Unavailable, "the leader cannot confirm that it still leads"));
                 }
             }
-            Call::Overrides(request) => reply.changes = self.change_overrides(&state, led()?, request, budget).await?,
+            Call::Overrides(request) => {
+                reply.changes = self.change_overrides(&state, led()?, request, &attempt, budget).await?
+            }
             Call::List(request) => {
                 let now = self.cluster.now();
                 let (page, range) = read(&*led()?, |shard| (list(shard, now, &request), shard.arc()))?;
@@ -89,7 +95,11 @@ impl Forwarder {
                 reply.explanation = Some(read(&*led()?, explain)??);
             }
             Call::Assign(request) => {
-                reply.assigned = self.change_assignments(&state, &*led()?, request, &patterns, budget).await?;
+                reply.assigned =
+                    self.change_plans(&state, &*led()?, as_changes(request), &patterns, &attempt, budget).await?;
+            }
+            Call::Change(request) => {
+                reply.assigned = self.change_plans(&state, &*led()?, request, &patterns, &attempt, budget).await?;
             }
             Call::Members(request) => reply = self.members(&*led()?, &request, &cursor, budget).await?,
             Call::PlanSizes(_) => reply = self.plan_sizes(&*led()?, budget).await?,
@@ -171,6 +181,7 @@ impl Forwarder {
         state: &ControlState,
         handle: Arc<ShardHandle>,
         request: v1::OverrideSetRequest,
+        attempt: &Attempt,
         budget: Micros,
     ) -> Result<Vec<v1::OverrideOutcome>, v1::Error> {
         let (shard, now, reader) = (handle.sequencer.shard(), self.cluster.now(), handle.sequencer.reader());
@@ -205,26 +216,22 @@ impl Forwarder {
             };
             let previous = previous.map(|value| override_to_wire(&wire.policy, &value));
             let current = wire.numbers.is_some().then_some(wire);
-            // Only the leader lease shows that the override is still what was read.
-            if !request.dry_run && (current != previous || !reader.has_lease()) {
+            // Only the leader lease shows that the override is still what was read, and only the log stops another attempt.
+            if !request.dry_run && (current != previous || !reader.has_lease() || attempt.is_resend) {
                 commands.push((place, command));
             }
             let change = v1::OverrideChange { current, previous, given_back: 0 };
             outcomes.push(v1::OverrideOutcome { change: Some(change), error: None });
         }
-        if commands.is_empty() {
-            return Ok(outcomes);
-        }
-        let (to, replies) = mpsc::unbounded_channel();
-        self.ingress.submit_own(&handle, commands, budget, to);
-        for result in self.answers(shard, replies, budget).await? {
-            let Some(outcome) = outcomes.get_mut(result.place as usize) else { continue };
-            match (result.answer, &mut outcome.change) {
-                (Answer::Refused(refusal), _) => outcome.error = Some(refusal_to_wire(&refusal)),
-                (Answer::Decision(decision), Some(change)) => {
+        for Changed { place, answer } in self.change_once(&handle, commands, attempt, budget).await? {
+            let Some(outcome) = outcomes.get_mut(place) else { continue };
+            match (answer, &mut outcome.change) {
+                (Some(Answer::Refused(refusal)), _) => outcome.error = Some(refusal_to_wire(&refusal)),
+                (Some(Answer::Decision(decision)), Some(change)) => {
                     change.given_back = decision.limits.first().map_or(0, |limit| limit.cost.get());
                 }
-                (Answer::Undone(0), Some(change)) => change.previous = None,
+                (Some(Answer::Undone(0)), Some(change)) => change.previous = None,
+                (None, Some(change)) => change.previous.clone_from(&change.current),
                 _ => {}
             }
         }
@@ -283,7 +290,9 @@ fn explain(
     statuses.sort_by_key(|status| status.policy);
     statuses.dedup_by_key(|status| status.policy);
     let policies = statuses.iter().filter_map(|status| report(shard, now, key(status.policy), status)).collect();
-    v1::ExplainResponse { policies, shard: shard.id().0, stamp_us: now.0, unreachable: Vec::new() }
+    let lookup = Assign::remove(&state.ring_secret(), &state.table_secret(), &*request.key);
+    let scheduled = subscription_to_wire(&shard.subscription(now, &lookup)).scheduled;
+    v1::ExplainResponse { policies, scheduled, shard: shard.id().0, stamp_us: now.0, unreachable: Vec::new() }
 }
 
 fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Option<v1::KeyReport> {
@@ -316,4 +325,19 @@ fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Op
         }
     }
     Some(report)
+}
+
+/// Converts the request of an earlier release, in which an assignment without a plan is a removal.
+fn as_changes(request: v1::PlanAssignRequest) -> v1::PlanChangeRequest {
+    let change = |v1::Assignment { key, plan, anchor }| v1::PlanChange {
+        key,
+        plan: (!plan.is_empty()).then_some(plan),
+        anchor,
+        ..Default::default()
+    };
+    v1::PlanChangeRequest {
+        changes: request.assignments.into_iter().map(change).collect(),
+        top_up: request.top_up,
+        dry_run: false,
+    }
 }

@@ -4,14 +4,17 @@
 //! that is reported as ended.
 
 use bytes::Bytes;
+use quorate_core::reasons::Reason;
 use quorate_core::{Answer, Assign, Cursor, Micros, Page, PolicyId, Shard, ShardCommand, WindowUsage};
-use quorate_proto::convert::{assignment_from_wire, assignment_to_wire, refusal_to_wire};
+use quorate_proto::convert::{assignment_to_wire, refusal_to_wire};
+use quorate_proto::convert::{plan_change_from_wire, preview_to_wire, subscription_to_wire};
 use quorate_proto::v1::portion::Amount;
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
 use super::Forwarder;
 use super::local::{fingerprint, read};
+use super::resend::{Attempt, Changed};
 use crate::auth::Scope;
 use crate::caps;
 use crate::control::ControlState;
@@ -19,59 +22,58 @@ use crate::services::ingress::{ShardHandle, error, upgrading};
 use crate::services::node_command::{ensure_owned, range_to_wire};
 
 impl Forwarder {
-    /// Sets the assignments of `request`, and removes those that have no plan. `patterns` are the caller's.
-    pub(super) async fn change_assignments(
+    /// Makes the changes of `request`. `patterns` are the caller's.
+    pub(super) async fn change_plans(
         &self,
         state: &ControlState,
         handle: &ShardHandle,
-        request: v1::PlanAssignRequest,
+        request: v1::PlanChangeRequest,
         patterns: &[String],
+        attempt: &Attempt,
         budget: Micros,
     ) -> Result<Vec<v1::AssignmentOutcome>, v1::Error> {
         let (shard, reader) = (handle.sequencer.shard(), handle.sequencer.reader());
         if reader.is_upgrading() {
             return Err(upgrading(shard));
         }
+        // A change that is skipped or only foreseen is judged at the shard's time, which must be recent.
+        self.confirm_leadership(handle, true, budget).await?;
         let (ring, table, policies) = (state.ring_secret(), state.table_secret(), reader.policies());
         let may_leave = Scope::new(patterns).plan_filter(&policies);
-        let (mut outcomes, mut commands) = (Vec::new(), Vec::new());
-        for (place, wire) in (0..).zip(&request.assignments) {
-            let assignment = assignment_from_wire(wire).map_err(|it| error(ErrorCode::Invalid, it.to_string()))?;
-            let change = match assignment.plan.is_empty() {
-                true => Assign::remove(&ring, &table, assignment.key),
-                false => Assign::set(&ring, &table, assignment),
-            };
-            let hash = Some(ring.hash(wire.key.as_bytes()));
-            let previous =
-                |shard: &Shard| ensure_owned(shard, hash).map(|()| shard.assignment_before(&change).cloned());
-            outcomes.push(match read(handle, previous)? {
-                Err(moved) => v1::AssignmentOutcome { previous: None, error: Some(moved) },
-                Ok(Some(previous)) if !may_leave(&previous.plan) => {
+        let (mut results, mut commands) = (Vec::new(), Vec::new());
+        for (place, wire) in (0..).zip(&request.changes) {
+            let change = plan_change_from_wire(wire).map_err(|it| error(ErrorCode::Invalid, it.to_string()))?;
+            let command = Assign::new(&ring, &table, change).with_top_up(request.top_up && wire.plan.is_some());
+            let foreseen = read(handle, |shard| {
+                ensure_owned(shard, Some(ring.hash(wire.key.as_bytes())))?;
+                if !shard.subscription(shard.stamp(), &command).plans().all(&may_leave) {
                     let problem =
                         format!("permission denied: key {:?} has a plan outside your policy patterns", wire.key);
-                    v1::AssignmentOutcome { previous: None, error: Some(error(ErrorCode::Forbidden, problem)) }
+                    return Err(error(ErrorCode::Forbidden, problem));
                 }
-                Ok(previous) => {
-                    // Only the leader lease shows that the assignment is still what was read.
-                    if previous != change.assignment() || !reader.has_lease() {
-                        commands.push((place, change.with_top_up(request.top_up).into()));
-                    }
-                    v1::AssignmentOutcome { previous: previous.as_ref().map(assignment_to_wire), error: None }
-                }
-            });
+                preview_to_wire(shard, shard.stamp(), &command).map_err(|refusal| refusal_to_wire(&refusal))
+            })?;
+            if !request.dry_run && foreseen.as_ref().is_ok_and(|(_, stores)| *stores || attempt.is_resend) {
+                commands.push((place, command.clone().into()));
+            }
+            results.push((command, foreseen.map(|(result, _)| result)));
         }
-        if !commands.is_empty() {
-            let (to, replies) = mpsc::unbounded_channel();
-            self.ingress.submit_own(handle, commands, budget, to);
-            for result in self.answers(shard, replies, budget).await? {
-                if let (Answer::Refused(refusal), Some(outcome)) =
-                    (result.answer, outcomes.get_mut(result.place as usize))
-                {
-                    outcome.error = Some(refusal_to_wire(&refusal));
+        for Changed { place, answer } in self.change_once(handle, commands, attempt, budget).await? {
+            let Some((command, outcome)) = results.get_mut(place) else { continue };
+            let Ok(result) = outcome else { continue };
+            result.ignored = matches!(&answer, Some(Answer::Refused(it)) if it.reason() == Some(Reason::StaleChange));
+            match answer {
+                Some(Answer::Refused(refusal)) if !result.ignored => *outcome = Err(refusal_to_wire(&refusal)),
+                None | Some(Answer::Refused(_)) => result.current.clone_from(&result.previous),
+                // Another change, or the end of a period, may have come between the preview and the commit.
+                Some(_) if command.change().has_options() => {
+                    let now = read(handle, |shard| shard.subscription(shard.stamp(), command))?;
+                    result.current = Some(subscription_to_wire(&now));
                 }
+                Some(_) => {}
             }
         }
-        Ok(outcomes)
+        Ok(results.into_iter().map(|(_, result)| outcome(result)).collect())
     }
 
     pub(super) async fn members(
@@ -81,21 +83,29 @@ impl Forwarder {
         cursor: &[u8],
         budget: Micros,
     ) -> Result<v1::KeysReply, v1::Error> {
-        self.confirm_leadership(handle, false, budget).await?;
-        let (plan, from) = (Some(&*request.plan).filter(|plan| !plan.is_empty()), Cursor::from_bytes(cursor));
-        let (page, reply) = read(handle, |shard| {
-            with_position(shard, shard.assignments(plan, from.unwrap_or_default(), step_size(request.page_size)))
-        })?;
+        self.confirm_leadership(handle, cursor.is_empty(), budget).await?;
+        let plan = Some(&*request.plan).filter(|plan| !plan.is_empty());
+        let (from, max) = (Cursor::from_bytes(cursor).unwrap_or_default(), step_size(request.page_size));
+        if request.with_scheduled {
+            let (page, reply) = read(handle, |shard| with_position(shard, shard.subscriptions(plan, from, max)))?;
+            return Ok(v1::KeysReply { subscriptions: page.iter().map(subscription_to_wire).collect(), ..reply });
+        }
+        let (page, reply) = read(handle, |shard| with_position(shard, shard.assignments(plan, from, max)))?;
         Ok(v1::KeysReply { members: page.iter().map(assignment_to_wire).collect(), ..reply })
     }
 
     pub(super) async fn plan_sizes(&self, handle: &ShardHandle, budget: Micros) -> Result<v1::KeysReply, v1::Error> {
-        self.confirm_leadership(handle, false, budget).await?;
-        let plan = |(name, keys): (&str, u64)| v1::Plan { name: name.to_owned(), keys, ..Default::default() };
-        read(handle, |shard| v1::KeysReply {
-            plans: shard.plan_sizes().map(plan).collect(),
-            current_range: Some(range_to_wire(shard.arc())),
+        self.confirm_leadership(handle, true, budget).await?;
+        let plan = |name: &str, keys, scheduled_keys| v1::Plan {
+            name: name.to_owned(),
+            keys,
+            scheduled_keys,
             ..Default::default()
+        };
+        read(handle, |shard| {
+            let assigned = shard.plan_sizes().map(|(name, keys)| plan(name, keys, 0));
+            let plans = assigned.chain(shard.scheduled_plan_sizes().map(|(name, keys)| plan(name, 0, keys))).collect();
+            v1::KeysReply { plans, current_range: Some(range_to_wire(shard.arc())), ..Default::default() }
         })
     }
 
@@ -150,6 +160,16 @@ impl Forwarder {
     }
 }
 
+fn outcome(result: Result<v1::PlanChangeResult, v1::Error>) -> v1::AssignmentOutcome {
+    match result {
+        Ok(result) => {
+            let previous = result.previous.as_ref().and_then(|previous| previous.assignment.clone());
+            v1::AssignmentOutcome { previous, result: Some(result), error: None }
+        }
+        Err(error) => v1::AssignmentOutcome { error: Some(error), ..Default::default() },
+    }
+}
+
 fn step_size(page_size: u32) -> usize {
     caps::LISTING_STEP_KEYS.min(page_size as usize)
 }
@@ -174,7 +194,8 @@ fn is_wanted(request: &v1::UsageListRequest, window: &WindowUsage) -> bool {
         }
     };
     let has_plan = request.plan.is_empty() || window.plan.as_deref() == Some(&*request.plan);
-    is_over && has_plan && window.has_ended == request.ended
+    // The caller counts the closing ones.
+    is_over && has_plan && (window.is_closing || window.has_ended == request.ended)
 }
 
 fn usage_to_wire(window: &WindowUsage) -> v1::WindowUsage {
@@ -187,5 +208,6 @@ fn usage_to_wire(window: &WindowUsage) -> v1::WindowUsage {
         limit: window.limit,
         ended: window.has_ended,
         incomplete: false,
+        closing: window.is_closing,
     }
 }

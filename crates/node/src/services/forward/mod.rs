@@ -14,11 +14,13 @@ pub(super) mod errors;
 mod local;
 mod local_plans;
 mod remainder;
+mod resend;
 mod route;
 mod send;
 
 use std::fmt;
 use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 
 use futures::FutureExt as _;
 use prost::Message;
@@ -30,6 +32,7 @@ use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Request, Response, Status};
 
 pub(super) use self::remainder::{Remainders, SplitWatch};
+pub(super) use self::resend::Attempt;
 pub(super) use self::route::Repeat;
 pub(super) use self::send::{Denials, Executed, Outgoing, RetrySafety, UNCONFIRMED};
 use super::admin::{Cluster, catch_up};
@@ -46,6 +49,8 @@ use crate::server::per_address::Allotment;
 pub(super) struct Forwarder {
     pub(super) cluster: Arc<dyn Cluster>,
     pub(super) ingress: Arc<Ingress>,
+    /// The number of changes that have come without an ID.
+    pub(super) changes: AtomicU64,
 }
 
 /// One call of `Keys`, `Limits` or `Plans`, on the node that received it.

@@ -80,8 +80,11 @@ impl Remainders {
     /// Creates the sender for the node behind `cluster`, which owns `ingress`.
     pub(crate) fn new(cluster: Weak<dyn Cluster>, ingress: Weak<Ingress>) -> Remainders {
         Remainders(Arc::new(move |remainder, first, deadline| {
-            let forwarder =
-                cluster.upgrade().zip(ingress.upgrade()).map(|(cluster, ingress)| Forwarder { cluster, ingress });
+            let forwarder = cluster.upgrade().zip(ingress.upgrade()).map(|(cluster, ingress)| Forwarder {
+                cluster,
+                ingress,
+                changes: 0.into(),
+            });
             forward(forwarder, remainder, first, deadline).boxed()
         }))
     }
@@ -229,7 +232,15 @@ fn correction_to_wire(command: &ShardCommand) -> Option<Command> {
 
 fn charge_to_wire(&Charge { policy, key, cost, mark }: &Charge) -> v1::HashedCharge {
     let (ring_hash, table_hash) = (key.ring, key.table);
-    v1::HashedCharge { policy: policy.0, ring_hash, table_hash, cost: cost.get(), mark: mark_to_wire(mark), index: 0 }
+    v1::HashedCharge {
+        kept: 0,
+        policy: policy.0,
+        ring_hash,
+        table_hash,
+        cost: cost.get(),
+        mark: mark_to_wire(mark),
+        index: 0,
+    }
 }
 
 #[cfg(test)]

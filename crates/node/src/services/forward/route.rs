@@ -68,6 +68,7 @@ impl Call {
                 // The lost attempt may still arrive, and must not be charged after this one was denied.
                 options.skips_denial = false;
             }
+            request.is_resend |= had_lost_attempt;
             let was_redirected = leader.is_some();
             let Some(node) = leader.take().or_else(|| nodes.next()) else { break };
             let longest = if repeat == Repeat::Allowed { caps::KEYS_ATTEMPT_TIMEOUT } else { Duration::MAX };

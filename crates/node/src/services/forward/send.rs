@@ -234,6 +234,28 @@ impl Call {
         done.ok_or_else(mismatch)
     }
 
+    /// Like [`correct`](Self::correct), for the rollback of `grant`. Returns the `index` of each charge that stays in a
+    /// recorded total. A shard below version 5 reports none.
+    pub(crate) async fn roll_back(&self, mut grant: v1::Grant, safety: RetrySafety) -> Result<Vec<u32>, Status> {
+        let mut kept = Vec::new();
+        while let Some(hash) = grant.charges.first().map(|charge| charge.ring_hash) {
+            let mut outgoing = Outgoing::new(Command::Refund(grant.clone()), safety).following(grant.receipt);
+            outgoing.options.is_rollback = true;
+            let part = self.send(hash, outgoing).await?;
+            match part.answer {
+                Answer::Undone(_) => {}
+                Answer::Decision(decision) => {
+                    let charges =
+                        decision.limits.iter().filter_map(|limit| grant.charges.get(usize::from(limit.ordinal)));
+                    kept.extend(charges.map(|charge| charge.index));
+                }
+                _ => return Err(mismatch()),
+            }
+            grant.charges.retain(|charge| part.range.contains(hash) && !part.range.contains(charge.ring_hash));
+        }
+        Ok(kept)
+    }
+
     /// Audits a command on `key`, unless its `result` shows that it was not executed.
     pub(crate) fn audit(
         &self,

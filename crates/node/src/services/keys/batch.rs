@@ -9,6 +9,7 @@ use tonic::Status;
 
 use crate::auth::Action;
 use crate::caps;
+use crate::services::forward::Attempt;
 use crate::services::forward::errors::{mismatch, refusal};
 use crate::services::forward::{Call, Repeat, UNCONFIRMED};
 
@@ -70,12 +71,16 @@ pub(super) fn all_or_error<B: Batch>(
 
 impl Call {
     /// Sends each shard its part of `batch`, and follows splits.
-    pub(super) async fn write<B: Batch>(&mut self, batch: &B) -> Result<Vec<Written<B::Change>>, Status> {
+    pub(super) async fn write<B: Batch>(
+        &mut self,
+        batch: &B,
+        attempt: &Attempt,
+    ) -> Result<Vec<Written<B::Change>>, Status> {
         self.confirm_caller().await?;
         let mut written = vec![Written { change: Err(mismatch()), had_lost_attempt: false }; batch.keys().len()];
         let mut unsent: Vec<usize> = (0..written.len()).collect();
         loop {
-            unsent = self.send_parts(batch, unsent, &mut written).await?;
+            unsent = self.send_parts(batch, attempt, unsent, &mut written).await?;
             if unsent.is_empty() || self.await_layout(self.state.layout() + 1).await.is_err() {
                 return Ok(written);
             }
@@ -86,6 +91,7 @@ impl Call {
     async fn send_parts<B: Batch>(
         &self,
         batch: &B,
+        attempt: &Attempt,
         indexes: Vec<usize>,
         written: &mut [Written<B::Change>],
     ) -> Result<Vec<usize>, Status> {
@@ -94,8 +100,12 @@ impl Call {
             by_shard.entry(self.shard_of(keys[at])?.id).or_default().push(at);
         }
         let calls = by_shard.values().map(|indexes| {
-            let request =
-                v1::KeysCall { patterns: self.access.scope().patterns(), ..self.request(batch.part(indexes)) };
+            let request = v1::KeysCall {
+                patterns: self.access.scope().patterns(),
+                change_id: attempt.id.clone(),
+                is_resend: attempt.is_resend || indexes.iter().any(|at| written[*at].had_lost_attempt),
+                ..self.request(batch.part(indexes))
+            };
             self.ask_leader(self.hash_of(keys[indexes[0]]), request, Repeat::Allowed)
         });
         let mut moved = Vec::new();

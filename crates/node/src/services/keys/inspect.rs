@@ -88,6 +88,9 @@ impl Call {
         let mut explanation = v1::ExplainResponse { unreachable, ..reply.explanation.ok_or_else(mismatch)? };
         let scope = self.access.scope();
         explanation.policies.retain(|report| report.policy.as_ref().is_none_or(|policy| scope.covers(&policy.name)));
+        let sees_plan = !scope.is_limited() || explanation.policies.iter().any(|report| report.assignment.is_some());
+        let is_covered = scope.plan_filter(self.state.policy_defs());
+        explanation.scheduled.take_if(|next| !next.assignment.as_ref().map_or(sees_plan, |it| is_covered(&it.plan)));
         for report in &mut explanation.policies {
             let policy = report.policy.take().ok_or_else(mismatch)?;
             for remembered in denials.iter().filter(|denials| denials.policy == policy.id) {

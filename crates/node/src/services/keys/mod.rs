@@ -2,6 +2,7 @@
 //!
 //! Its calls reach the shards through `forward`.
 
+mod assignments;
 mod batch;
 mod inspect;
 mod operations;
@@ -54,7 +55,7 @@ impl<C> Clone for Keys<C> {
 impl<C: Cluster> Keys<C> {
     /// Creates the service for the node behind `cluster`, whose shards `ingress` serves.
     pub fn new(cluster: Arc<C>, ingress: Arc<Ingress>) -> Keys<C> {
-        Keys { forwarder: Arc::new(Forwarder { cluster, ingress }), cluster: PhantomData }
+        Keys { forwarder: Arc::new(Forwarder { cluster, ingress, changes: 0.into() }), cluster: PhantomData }
     }
 
     /// Handles a call that another node has forwarded. The future resolves to the response body or an error message.
@@ -108,14 +109,14 @@ impl<C: Cluster> keys_server::Keys for Keys<C> {
         &self,
         request: Request<v1::OverrideSetRequest>,
     ) -> Result<Response<v1::OverrideSetResponse>, Status> {
-        self.forwarder.handle(request, Call::set_overrides).await
+        self.forwarder.handle_change(request, Call::set_overrides).await
     }
 
     async fn override_remove(
         &self,
         request: Request<v1::OverrideRemoveRequest>,
     ) -> Result<Response<v1::OverrideRemoveResponse>, Status> {
-        self.forwarder.handle(request, Call::remove_overrides).await
+        self.forwarder.handle_change(request, Call::remove_overrides).await
     }
 
     async fn override_list(

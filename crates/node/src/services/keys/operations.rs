@@ -10,6 +10,7 @@ use quorate_proto::v1;
 use tonic::Status;
 
 use super::check_key;
+use crate::auth::reset_detail;
 use crate::auth::{Action, Permission};
 use crate::control::ControlState;
 use crate::services::forward::{Call, Outgoing, RetrySafety, check_units, policy_named, require_upgrade};
@@ -42,15 +43,16 @@ impl Call {
         check_key(&key)?;
         let policy = self.validated(|state| Ok(policy_named(state, &name)?.id)).await?;
         let mut packer = FramePacker::default();
-        packer.reset_and_report(0, policy, key.as_bytes());
+        packer.reset_and_report_total(0, policy, key.as_bytes());
         // A second attempt would find no state, whether or not the key had any.
         let result = self.send(self.hash_of(&key), Outgoing::bare(self.frame(packer), RetrySafety::AtMostOnce)).await;
-        self.audit(&result, Action::KeyReset, &name, &key, "");
+        let cleared = result.as_ref().ok().and_then(|reset| reset.answer.cleared());
+        self.audit(&result, Action::KeyReset, &name, &key, &reset_detail(cleared));
         let had_state = match result.map_err(without_trailers)?.answer {
             Answer::Undone(count) => Some(count > 0),
-            _ => None,
+            _ => cleared.map(|_| true),
         };
-        Ok(v1::ResetResponse { had_state })
+        Ok(v1::ResetResponse { had_state, cleared })
     }
 
     pub(super) async fn change_permits(

@@ -12,6 +12,7 @@ use super::check_key;
 use super::paging::{Remaining, page_size};
 use crate::auth::{Action, Permission};
 use crate::control::{ControlState, Feature};
+use crate::services::forward::Attempt;
 use crate::services::forward::{Call, policy_named, require_feature, require_upgrade};
 
 impl Batch for v1::OverrideSetRequest {
@@ -37,6 +38,7 @@ impl Call {
     pub(super) async fn set_overrides(
         mut self,
         mut request: v1::OverrideSetRequest,
+        attempt: Attempt,
     ) -> Result<v1::OverrideSetResponse, Status> {
         self.check_keys(&request.overrides)?;
         let now = self.now();
@@ -46,12 +48,13 @@ impl Call {
             request.overrides.iter().try_for_each(|wire| validate(state, wire))
         };
         self.validated(validate).await?;
-        Ok(v1::OverrideSetResponse { changes: self.write_overrides(request, Action::OverrideSet).await? })
+        Ok(v1::OverrideSetResponse { changes: self.write_overrides(request, Action::OverrideSet, &attempt).await? })
     }
 
     pub(super) async fn remove_overrides(
         mut self,
         request: v1::OverrideRemoveRequest,
+        attempt: Attempt,
     ) -> Result<v1::OverrideRemoveResponse, Status> {
         let without_numbers = |v1::NamedKey { policy, key }| v1::KeyOverride { policy, key, ..Default::default() };
         let overrides: Vec<_> = request.keys.into_iter().map(without_numbers).collect();
@@ -62,7 +65,11 @@ impl Call {
         };
         self.validated(validate).await?;
         let changes = self
-            .write_overrides(v1::OverrideSetRequest { overrides, ..Default::default() }, Action::OverrideRemove)
+            .write_overrides(
+                v1::OverrideSetRequest { overrides, ..Default::default() },
+                Action::OverrideRemove,
+                &attempt,
+            )
             .await?;
         Ok(v1::OverrideRemoveResponse { removed: changes.iter().map(|change| change.previous.is_some()).collect() })
     }
@@ -86,8 +93,9 @@ impl Call {
         &mut self,
         request: v1::OverrideSetRequest,
         action: Action,
+        attempt: &Attempt,
     ) -> Result<Vec<v1::OverrideChange>, Status> {
-        let written = self.write(&request).await?;
+        let written = self.write(&request, attempt).await?;
         let changed = request.overrides.iter().zip(&written).filter(|(_, one)| {
             !request.dry_run && (one.had_lost_attempt || one.change.as_ref().is_ok_and(|it| it.current != it.previous))
         });

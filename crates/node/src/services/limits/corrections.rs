@@ -63,8 +63,9 @@ impl Call {
         request.actual.resize(limits, request.actual.first().copied().unwrap_or_default());
         self.claim_key(&take(&mut request.idempotency_key), "Settle", &request).await?;
         let content: Vec<u8> = request.actual.iter().flat_map(|units| units.to_be_bytes()).collect();
-        let actual =
-            |charge: &v1::HashedCharge| request.actual.get(charge.index as usize).copied().unwrap_or(charge.cost);
+        let actual = |charge: &v1::HashedCharge| {
+            request.actual.get(charge.index as usize).map_or(charge.cost, |units| units.saturating_sub(charge.kept))
+        };
         self.spend(&contents, &content, |grant| settlement(&contents, grant, actual)).await
     }
 
@@ -188,7 +189,7 @@ fn shard(grant: &v1::Grant) -> ShardId {
 }
 
 fn costs_differ(contents: &v1::HandleContents) -> bool {
-    let costs = || contents.grants.iter().flat_map(|grant| &grant.charges).map(|charge| charge.cost);
+    let costs = || contents.grants.iter().flat_map(|grant| &grant.charges).map(|charge| charge.cost + charge.kept);
     costs().min() != costs().max()
 }
 

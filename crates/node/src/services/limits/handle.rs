@@ -136,8 +136,15 @@ mod tests {
         let (big, bigger) = (u32::MAX, u64::MAX);
         let receipt = v1::Receipt { shard: big, term: bigger, index: bigger, place: big, stamp_us: i64::MAX };
         let mark = Bytes::from_static(&[7; 16]);
-        let charge =
-            v1::HashedCharge { policy: big, ring_hash: 1, table_hash: TABLE_HASH, cost: bigger, mark, index: 15 };
+        let charge = v1::HashedCharge {
+            kept: 0,
+            policy: big,
+            ring_hash: 1,
+            table_hash: TABLE_HASH,
+            cost: bigger,
+            mark,
+            index: 15,
+        };
         let grants = vec![v1::Grant { receipt: Some(receipt), charges: vec![charge] }; 16];
         v1::HandleContents { kind: Kind::Check.into(), issued_us: 100, lifetime_us: 50, grants, ..Default::default() }
     }

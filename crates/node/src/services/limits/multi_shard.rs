@@ -18,6 +18,9 @@
 //! Invariant: a round that a repeat can reach is refunded only if a stored denial or a stored abort shows that no call can report it as
 //! allowed.
 //!
+//! A rollback cannot lower a recorded total that is final, or was reset. Such a limit is *kept*: the answer reports it as
+//! charged, and later rounds ask it for nothing.
+//!
 //! As in the client, the check is not atomic: until its refund, a charge can cause other checks to be denied. A leaky
 //! bucket can only release the last slot of its queue, so such a part is first peeked at, and charged last.
 
@@ -27,7 +30,6 @@ use futures::future::{join, join_all};
 use quorate_client::task;
 use quorate_core::{IdempotencyKey, Micros};
 use quorate_proto::convert::receipt_to_wire;
-use quorate_proto::v1::node_command::Command;
 use quorate_proto::{trailers, v1};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
@@ -46,15 +48,15 @@ pub(super) enum Outcome {
     Decided(Decided),
     /// The part was only peeked at.
     Peeked(Decided),
-    /// The part was granted, and has been refunded.
-    Refunded(Decided),
+    /// The part was granted, and has been refunded, but for the limits with these ordinals, whose totals keep their charges.
+    Refunded(Decided, Vec<u16>),
     Failed(Status),
 }
 
 impl Outcome {
     pub(super) fn decided(&self) -> Option<&Decided> {
         match self {
-            Outcome::Decided(decided) | Outcome::Peeked(decided) | Outcome::Refunded(decided) => Some(decided),
+            Outcome::Decided(decided) | Outcome::Peeked(decided) | Outcome::Refunded(decided, _) => Some(decided),
             Outcome::Failed(_) => None,
         }
     }
@@ -67,7 +69,7 @@ impl Outcome {
     fn may_be_charged(&self) -> bool {
         match self {
             Outcome::Decided(decided) => decided.answer.limits.iter().any(|limit| limit.charged),
-            Outcome::Peeked(_) | Outcome::Refunded(_) => false,
+            Outcome::Peeked(_) | Outcome::Refunded(..) => false,
             Outcome::Failed(status) => may_have_charged(status),
         }
     }
@@ -95,13 +97,14 @@ impl Call {
 
         check.correctable_for = Some(Micros(scope.ttl.0 + check.correctable_for.map_or(0, |ttl| ttl.0)));
         for number in first..caps::CHECK_ROUNDS {
-            let (claim, layout) = self.begin_round(&scope, number).await?;
+            let (claim, layout) = self.begin_round(&scope, number).await.map_err(|it| charged(it, check.has_kept()))?;
             check = self.divide(check, layout)?;
             let round = Round { call: self.clone(), check: Arc::new(check.clone()), scope, number, claim };
             // An unresponsive shard must leave time to refund the others before the response.
             let mut outcomes = round.until(self.deadline - self.time_left() / 4).execute_all().await;
             if outcomes.iter().any(|outcome| matches!(outcome, Outcome::Decided(_)) && !outcome.is_allowed()) {
                 round.roll_back(&mut outcomes, false).await;
+                check.keep(&outcomes);
                 return Ok((check, outcomes));
             }
             let failures = outcomes.iter().filter_map(|outcome| match outcome {
@@ -121,16 +124,26 @@ impl Call {
                 },
             };
             round.roll_back(&mut outcomes, failure.is_some()).await;
+            check.keep(&outcomes);
             let is_divided = failure.as_ref().is_some_and(|status| has_reason(status, DIVIDED));
             match (failure.filter(|_| !is_divided), outcomes.iter().any(Outcome::may_be_charged)) {
-                (Some(failure), is_charged) => return Err(charged(failure, is_charged)),
+                (Some(failure), is_charged) => return Err(charged(failure, is_charged || check.has_kept())),
                 (None, true) => {
                     let problem = "an interrupted attempt of this check could not be refunded in time; repeat the call";
                     return Err(charged(Status::unavailable(problem), true));
                 }
-                (None, false) if is_divided => check = self.divide_again(check).await?,
+                (None, false) if is_divided => {
+                    let has_kept = check.has_kept();
+                    check = self.divide_again(check).await.map_err(|status| charged(status, has_kept))?;
+                }
                 (None, false) => {}
             }
+        }
+        if check.has_kept() {
+            return Err(charged(
+                Status::aborted("the check was interrupted too often, and an ended total keeps its charge"),
+                true,
+            ));
         }
         Err(Status::aborted("the check was interrupted too often, and charged nothing; use a new idempotency key"))
     }
@@ -143,8 +156,7 @@ impl Call {
             return Ok((scope.claim, scope.layout));
         }
         let record = scope.record(Step::Begin, number, self.shard_in(scope.layout, home)?);
-        let claimed = self.send(home, Outgoing::claim(record).reserving(Some(scope.ttl))).await;
-        let claimed = claimed.map_err(|status| charged(status, false))?;
+        let claimed = self.send(home, Outgoing::claim(record).reserving(Some(scope.ttl))).await?;
         self.await_layout(claimed.layout).await?;
         Ok((Some(receipt_to_wire(&claimed.receipt)), claimed.layout))
     }
@@ -268,10 +280,29 @@ impl Round {
     async fn refund(&self, part: &Part, outcome: Outcome) -> Outcome {
         let Outcome::Decided(decided) = outcome else { return outcome };
         let Some(grant) = part.grant(&self.call.state, &decided, |_| true) else { return Outcome::Decided(decided) };
-        let (receipt, safety) = (grant.receipt, self.retry_safety(Step::Refund, part));
-        match self.call.correct(Outgoing::new(Command::Refund(grant), safety).following(receipt)).await {
-            Ok(_) => Outcome::Refunded(decided),
-            Err(_) => Outcome::Decided(decided),
+        let Ok(mut kept) = self.call.roll_back(grant, self.retry_safety(Step::Refund, part)).await else {
+            return Outcome::Decided(decided);
+        };
+        if quorate_core::planted!(LateRollbackReportedDone) {
+            kept.clear();
         }
+        let kept =
+            kept.iter().filter_map(|at| part.answers(&decided).nth(*at as usize)).map(|(_, it)| it.ordinal).collect();
+        Outcome::Refunded(decided, kept)
+    }
+}
+
+impl ShardedCheck {
+    /// Marks the limits that the rollback of a round with these `outcomes` has kept.
+    fn keep(&mut self, outcomes: &[Outcome]) {
+        for (part, outcome) in self.parts.iter_mut().zip(outcomes) {
+            if let Outcome::Refunded(_, kept) = outcome {
+                kept.iter().for_each(|ordinal| part.limits[usize::from(*ordinal)].is_kept = true);
+            }
+        }
+    }
+
+    fn has_kept(&self) -> bool {
+        self.parts.iter().flat_map(|part| &part.limits).any(|limit| limit.is_kept)
     }
 }

@@ -22,7 +22,9 @@ pub(super) fn merge(check: &ShardedCheck, outcomes: &[Outcome]) -> v1::CheckResp
         let Some(decided) = outcome.decided() else { continue };
         for (limit, answer) in part.answers(decided) {
             let mut wire = limit_to_wire(limit, answer, decided);
-            if matches!(outcome, Outcome::Refunded(_)) && std::mem::take(&mut wire.charged) {
+            if limit.is_kept {
+                wire.charged = true;
+            } else if matches!(outcome, Outcome::Refunded(..)) && std::mem::take(&mut wire.charged) {
                 wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
                 wire.used = wire.used.map(|used| used.saturating_sub(wire.cost));
             }
@@ -66,7 +68,7 @@ fn limit_to_wire(limit: &RoutedLimit, answer: &LimitAnswer, decided: &Decided) -
         retry_after_us: answer.retry_after.map(us),
         delay_us: answer.delay.map(us),
         permit: None,
-        cost: limit.cost(),
+        cost: limit.request.cost(),
         receipt: Some(receipt_to_wire(&decided.receipt)),
     }
 }

@@ -57,6 +57,8 @@ pub(super) struct RoutedLimit {
     pub(super) is_concurrency: bool,
     /// Whether a grant takes a slot in a leaky bucket's queue, which a refund may fail to free.
     pub(super) takes_slot: bool,
+    /// Whether a recorded total has kept the charge of a round that was rolled back.
+    pub(super) is_kept: bool,
     policy: PolicyId,
     fingerprint: Fingerprint,
 }
@@ -65,8 +67,12 @@ pub(super) struct RoutedLimit {
 pub(super) type Decided = Executed<Decision>;
 
 impl RoutedLimit {
-    pub(super) fn cost(&self) -> u64 {
-        self.request.cost()
+    /// Returns the units to ask for.
+    fn cost(&self) -> u64 {
+        if quorate_core::planted!(RepeatChargesKeptLimit) {
+            return self.request.cost();
+        }
+        if self.is_kept { 0 } else { self.request.cost() }
     }
 }
 
@@ -97,6 +103,7 @@ impl Part {
             ring_hash: limit.fingerprint.ring,
             table_hash: state.table_secret().hash(answer.policy, limit.request.key.as_bytes()),
             cost: limit.cost(),
+            kept: limit.request.cost() - limit.cost(),
             mark: mark_to_wire(answer.mark),
             index,
         });
@@ -266,6 +273,7 @@ fn resolve(state: &ControlState, order: usize, limit: &v1::CallerLimit) -> Route
     RoutedLimit {
         order,
         request: limit.clone(),
+        is_kept: false,
         is_concurrency: found.is_some_and(|policy| policy.algorithm.is_concurrency()),
         takes_slot: found.is_some_and(|policy| is_leaky(policy) && policy.mode != Mode::Disabled) && limit.cost() > 0,
         policy,

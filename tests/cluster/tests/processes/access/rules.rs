@@ -144,7 +144,10 @@ fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
             "reserve_with_limits" => (frame_of(Operation::ReserveWithLimits(reserve.clone())), CHECKS),
             "settle" => (frame_of(Operation::Settle(settle.clone())), CHECKS),
             "adjust" => (adjust(1), CHECKS),
-            "reset" => (frame_of(Operation::Reset(v1::Reset { policy, key: key(), report: false })), OPERATES),
+            "reset" => (
+                frame_of(Operation::Reset(v1::Reset { policy, key: key(), report: false, report_total: false })),
+                OPERATES,
+            ),
             "open_session" => (frame_of(Operation::OpenSession(v1::OpenSession {})), ANY),
             "close_session" => (frame_of(Operation::CloseSession(v1::CloseSession { session: u64::MAX })), ANY),
             _ => panic!("state which roles may send the operation {name}, here and in the node's table of rules"),

@@ -1,0 +1,184 @@
+//! Keeps a key's [recorded totals](super::record) in step with its usage.
+//!
+//! A window ends lazily, as an override does: the first read of the key after the end moves the total into the record.
+//!
+//! Invariants:
+//! - That happens before anything else changes the usage or the key's numbers at a later time.
+//! - A change of the key's numbers moves the running total, and never alters it.
+
+use std::sync::Arc;
+
+use super::first_use::FirstUseWindow;
+use super::record::{Charges, EndedWindow, Running, UsageRecord};
+use super::{EffectiveLimit, ForfeitedFraction, State};
+use crate::ids::Position;
+use crate::policy::AlgorithmDef;
+use crate::units::Stamp;
+
+/// The parts of a key's state that follow it through a change of its numbers, besides its usage.
+pub(crate) struct Carried {
+    fraction: ForfeitedFraction,
+    /// The running total, with the algorithm of its window.
+    total: Option<(State, AlgorithmDef)>,
+}
+
+impl EffectiveLimit<'_> {
+    /// Returns the state that holds the running total, with the algorithm of its window.
+    fn total<'s>(&self, state: &'s State) -> (&'s State, AlgorithmDef) {
+        match state.record().and_then(UsageRecord::aside) {
+            Some(aside) => (aside, self.base().into_owned()),
+            None => (state.usage(), self.algorithm(state)),
+        }
+    }
+
+    /// Returns whether an override that has an end changes the window of a recorded key.
+    fn sets_aside(&self, state: &State) -> bool {
+        if crate::planted!(ShortOverrideEndsTotal) {
+            return false;
+        }
+        self.policy.record_usage && state.override_end().is_some() && !self.algorithm(state).has_same_pace(&self.base())
+    }
+
+    /// Returns the key's total in the window that contains `t`, or `None` unless its algorithm is a fixed window.
+    pub(crate) fn window_at(&self, state: &State, t: Stamp) -> Option<EndedWindow> {
+        let (total, algorithm) = self.total(state);
+        let (start, end) = match algorithm {
+            AlgorithmDef::FirstUseWindow { limit, window } => {
+                let (start, end, _) = FirstUseWindow { limit, window }.at(total, t);
+                (start, end)
+            }
+            _ => algorithm.window_at(t)?,
+        };
+        let is_aside = state.record().and_then(UsageRecord::aside).is_some();
+        let is_unlimited = if is_aside { self.is_unlimited_with(None) } else { self.is_unlimited(state) };
+        Some(EndedWindow {
+            start: state.running().map_or(start, |running| start.max(running.not_before)),
+            end,
+            used: total.used_units(&algorithm, t),
+            limit: (!is_unlimited).then(|| algorithm.size()),
+            plan: self.planned().map(|assignment| Arc::clone(&assignment.plan)),
+            closing: None,
+        })
+    }
+
+    /// Makes a record that has no [`Running`] follow its charges from `t` on. Only shard version 5 may call this.
+    pub(crate) fn track(&self, state: &mut State, t: Stamp) {
+        let Some(record) = state.record().filter(|record| record.running.is_none()) else { return };
+        let not_before = record.ended.last().map_or(Stamp(0), |window| window.end);
+        let aside =
+            self.sets_aside(state).then(|| state.usage().clone().migrate(&self.algorithm(state), &self.base(), t));
+        if let Some(record) = state.record_mut() {
+            record.running = Some(Box::new(Running { charges: Charges::default(), not_before, aside }));
+        }
+    }
+
+    /// Updates the record after `units` were added to the usage, by the check with `receipt` if there is one.
+    pub(crate) fn count(&self, state: &mut State, t: Stamp, units: i64, receipt: Option<Position>) {
+        let Some(running) = state.running_mut() else { return };
+        if let Some(aside) = &mut running.aside {
+            aside.adjust(&self.base(), t, units);
+        }
+        if let Some(receipt) = receipt {
+            running.charges.add(receipt);
+        }
+        // An empty window ends without a trace, so its charges would otherwise pass to the next.
+        if units <= 0
+            && let (total, algorithm) = self.total(state)
+            && total.is_recovered(&algorithm, t)
+            && let Some(running) = state.running_mut()
+        {
+            running.charges = Charges::default();
+        }
+    }
+
+    /// Changes the charge with `receipt` by `units`. `usual` does so under a policy that records nothing, and returns
+    /// whether it has changed the usage. Returns whether the usage, or for a recorded key a total, has changed.
+    pub(crate) fn correct(
+        &self,
+        state: &mut State,
+        t: Stamp,
+        receipt: Position,
+        units: i64,
+        usual: impl FnOnce(&mut State) -> bool,
+    ) -> bool {
+        if units < 0 && state.record_mut().is_some_and(|record| record.lower_closing(receipt, units.unsigned_abs())) {
+            return true;
+        }
+        let Some(running) = state.running() else { return usual(state.usage_mut()) };
+        let mut has_charge = units < 0 && running.charges.contains(receipt);
+        if crate::planted!(MovedTotalKeepsCharge) {
+            has_charge = false;
+        }
+        let is_changed = match (&running.aside, has_charge) {
+            (None, false) => usual(state.usage_mut()),
+            (None, true) => {
+                let algorithm = self.algorithm(state);
+                state.usage_mut().adjust(&algorithm, t, units);
+                true
+            }
+            (Some(_), false) if units <= 0 => false,
+            (Some(_), _) => {
+                usual(state.usage_mut());
+                true
+            }
+        };
+        if is_changed {
+            self.count(state, t, units, None);
+        }
+        is_changed
+    }
+
+    /// Ends the key's recorded window if its time is over by `t`, and makes closing ones final.
+    pub(super) fn end_window(&self, state: &mut State, t: Stamp) {
+        if state.record().is_none() {
+            return;
+        }
+        let (total, algorithm) = self.total(state);
+        let end = total.recovered_at(&algorithm);
+        let ended = (Stamp(0) < end && end <= t).then(|| self.window_at(state, Stamp(end.0 - 1))).flatten();
+        if ended.is_some() {
+            match state.running_mut().and_then(|running| running.aside.as_mut()) {
+                Some(aside) => *aside = State::NEW,
+                None => *state.usage_mut() = State::NEW,
+            }
+        }
+        self.record_end(state, ended, end, t);
+    }
+
+    /// Ends the key's running window at `t`, before its time.
+    pub(crate) fn end_period(&self, state: &mut State, t: Stamp) {
+        self.record_end(state, self.window_at(state, t), t, t);
+        state.clear();
+    }
+
+    fn record_end(&self, state: &mut State, ended: Option<EndedWindow>, end: Stamp, t: Stamp) {
+        let Some(record) = state.record_mut() else { return };
+        if let Some(window) = ended {
+            record.close(EndedWindow { end, ..window });
+        }
+        record.finalize(self.policy.final_after.unwrap_or_default(), t);
+    }
+
+    /// Returns what [`carry`](Self::carry) needs after a change of the key's numbers at `t`.
+    pub(crate) fn carried(&self, state: &State, t: Stamp) -> Carried {
+        let total = state.running().map(|_| self.total(state)).map(|(total, algorithm)| (total.clone(), algorithm));
+        Carried { fraction: self.fraction(state, t), total }
+    }
+
+    /// Completes a change of the key's numbers at `t`. `self` and `state` have the new ones.
+    pub(crate) fn carry(&self, state: &mut State, before: Carried, t: Stamp) {
+        self.carry_fraction(state, before.fraction, t);
+        let Some((total, old)) = before.total else { return };
+        let units = total.used_units(&old, t);
+        let sets_aside = self.sets_aside(state);
+        let Some(running) = state.running_mut() else { return };
+        if sets_aside {
+            if running.aside.replace(total.migrate(&old, &self.base(), t)).is_none() {
+                *state.usage_mut() = State::NEW;
+            }
+        } else if running.aside.take().is_some() {
+            *state.usage_mut() = total.migrate(&old, &self.algorithm(state), t);
+        }
+        debug_assert_eq!(self.window_at(state, t).map(|it| it.used), Some(units), "a change has altered a total");
+    }
+}

@@ -1,0 +1,160 @@
+//! Applies a change of a key's assignment to all of its states at once.
+//!
+//! A scheduled change needs no timer. Once it is due, a read computes its effect, and the first write or the sweep stores
+//! that, as of the scheduled instant.
+//!
+//! Invariants:
+//! - A state of a past generation has had its key's stored assignment ever since.
+//! - While a change is due, nothing that it affects is younger than it: neither a state of its key, nor a generation of a
+//!   policy with plans.
+
+use super::Keys;
+use super::resolved::{Assigned, ResolvedLimit};
+use super::states::Loaded;
+use crate::ids::Position;
+use crate::key::Fingerprint;
+use crate::limit::{State, UsageRecord, VoidBefore};
+use crate::policy::{AlgorithmDef, Assignment};
+use crate::shard::member::{Member, Transition};
+use crate::table::Key;
+use crate::units::{Cost, Stamp};
+
+fn void(position: Position) -> VoidBefore {
+    VoidBefore { position, ..VoidBefore::default() }
+}
+
+impl Keys {
+    /// Stores what time alone has changed about the member `id`.
+    #[cold]
+    pub(in crate::shard) fn advance_member(&mut self, id: Fingerprint) {
+        let is_due = |member: &&Member| member.due().is_some_and(|due| due <= self.stamp);
+        let Some(member) = self.assignments.get(id).filter(is_due) else { return };
+        match member.scheduled().cloned() {
+            Some(transition) => self.reassign(id, member.clone().at(self.stamp), &transition),
+            None => self.assignments.remove(id),
+        }
+    }
+
+    /// Replaces the member `id` by `next`. If that has another assignment, `transition` has led to it.
+    pub(in crate::shard) fn reassign(&mut self, id: Fingerprint, mut next: Member, transition: &Transition) {
+        if let Some(due) = next.due() {
+            self.sweep.members.note(due);
+        }
+        let before = self.assignments.get(id).cloned().unwrap_or_else(|| Member::absent(&next.assignment.key));
+        if before.assignment == next.assignment {
+            return self.assignments.put(id, next);
+        }
+        debug_assert_eq!(next.assignment, transition.target);
+
+        let states = self.load_planned(id, &before.assignment.key, transition.at);
+        let is_idle = next.current().is_some() && states.iter().all(|(_, loaded)| loaded.origin.is_none());
+        if is_idle {
+            let boundaries = states.iter().map(|(resolved, _)| {
+                let policy = self.installed.policy(resolved.policy_index);
+                match policy.algorithm_for(&before.assignment).has_same_pace(&policy.algorithm_for(&next.assignment)) {
+                    true => self.installed.void_before(resolved.policy_index, Some(&before)),
+                    false => self.position,
+                }
+            });
+            next.void_before = boundaries.fold(before.void_before, Ord::max);
+        } else if next.current().is_none() {
+            next.void_before = Position::default();
+        }
+        self.assignments.put(id, next);
+
+        for (resolved, Loaded { mut state, origin }) in states {
+            let at = resolved.policy_index;
+            let boundary = self.installed.void_before(at, Some(&before));
+            if !is_idle && boundary != self.installed.void_before(at, self.member(&resolved)) {
+                state.annotate().void.get_or_insert(void(boundary));
+            }
+            let position = (!is_idle).then_some(self.position);
+            let state = self.transit(at, before.current(), transition, state, position, self.stamp);
+            self.store(&resolved, state, origin);
+        }
+    }
+
+    /// Loads the state at `t` of the key with `id` and `text` under each policy with plans.
+    fn load_planned(&mut self, id: Fingerprint, text: &str, t: Stamp) -> Vec<(ResolvedLimit, Loaded)> {
+        let secret = self.assignments.secret.expect("a shard with members has their secret");
+        let mut states = Vec::new();
+        for at in 0..self.installed.policies().as_slice().len() {
+            if self.installed.is_planned(at) {
+                let policy = self.installed.policy(at).id;
+                let key =
+                    Key { fingerprint: Fingerprint { table: secret.hash(policy, text.as_bytes()), ..id }, policy };
+                let assigned = Some(Assigned { table: id.table, is_due: false });
+                let resolved = ResolvedLimit { assigned, ..ResolvedLimit::new(at, key, Cost::ZERO) };
+                states.push((resolved, self.take(&resolved, t)));
+            }
+        }
+        states
+    }
+
+    /// Returns the state at `t` of a limit whose key has a change that is due but not stored, or `None` if it has none.
+    #[cold]
+    pub(super) fn state_after_due_change(&self, resolved: &ResolvedLimit, t: Stamp) -> Option<State> {
+        let member = self.member(resolved)?;
+        let transition = member.scheduled().filter(|next| next.at <= t)?;
+        let earlier =
+            ResolvedLimit { assigned: resolved.assigned.map(|it| Assigned { is_due: false, ..it }), ..*resolved };
+        let state = match self.table.get(resolved.key) {
+            Some(entry) => self.migrated(&earlier, entry, transition.at),
+            None => self.default_state(&earlier, transition.at),
+        };
+        Some(self.transit(resolved.policy_index, member.current(), transition, state.into_owned(), None, t))
+    }
+
+    /// Takes a `state` under the policy at index `at` through `transition`, and on to `now`. With a `position`, the state
+    /// itself records that earlier charges are void.
+    fn transit(
+        &self,
+        at: usize,
+        before: Option<&Assignment>,
+        transition: &Transition,
+        mut state: State,
+        position: Option<Position>,
+        now: Stamp,
+    ) -> State {
+        let t = transition.at;
+        let [old, new] = [before, transition.target.real()].map(|it| self.installed.limit_for_change(at, it));
+        let (from, to) = (old.algorithm(&state), new.algorithm(&state));
+        let is_named = old.planned().or(new.planned()).is_some();
+        let ends_period =
+            transition.end_period && before != new.assignment && is_named && old.policy.algorithm.calendar().is_some();
+
+        // Only a record can tell that a window has started later than its calendar says.
+        if ends_period
+            && old.policy.record_usage
+            && let Some((_, end)) = new.base().window_at(t).filter(|(start, _)| *start < t)
+            && (state.record().is_some() || self.has_free_space())
+        {
+            let annotated = state.annotate();
+            annotated.record.get_or_insert_with(|| UsageRecord::new(transition.target.key.as_bytes().into()));
+            annotated.refundable_until = annotated.refundable_until.max(end);
+        }
+        if self.tracks_totals() {
+            old.track(&mut state, t);
+        }
+        if ends_period {
+            old.end_period(&mut state, t);
+        }
+
+        let carried = old.carried(&state, t);
+        if let Some(position) = position {
+            let annotated = state.annotate();
+            if ends_period {
+                annotated.void = Some(void(position));
+            }
+            annotated.change_numbers(&from, &to, t, void(position));
+        } else {
+            state = state.change_policy(&from, &to, t);
+        }
+        new.carry(&mut state, carried, t);
+        if transition.top_up && matches!(to, AlgorithmDef::TokenBucket { .. }) {
+            new.adjust(&mut state, t, -(to.size().saturating_sub(from.size()) as i64));
+        }
+        new.advance(&mut state, now);
+        state
+    }
+}

@@ -1,0 +1,58 @@
+//! Describes what a change of a plan does, for nodes and for the fake cluster. Not part of the stable API.
+
+use quorate_core::reasons::Reason;
+use quorate_core::{Assign, AssignPreview, PolicyDefs, PolicyId, Refusal, Shard, Stamp};
+
+use super::subscription_to_wire;
+use crate::v1;
+
+/// Returns the result that `command` would have in `shard` at `now`, and whether the shard would store anything.
+#[doc(hidden)]
+pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v1::PlanChangeResult, bool), Refusal> {
+    let previous = Some(subscription_to_wire(&shard.subscription(now, command)));
+    match shard.preview(now, command) {
+        Ok(preview) => {
+            let current = Some(subscription_to_wire(&preview.after));
+            let warnings = warnings(shard.policy_defs(), command, &preview);
+            let tag_keys = preview.tag_keys.map(|keys| keys as u32);
+            Ok((v1::PlanChangeResult { previous, current, ignored: false, warnings, tag_keys }, !preview.is_redundant))
+        }
+        Err(refusal) if refusal.reason() == Some(Reason::StaleChange) => Ok((
+            v1::PlanChangeResult { current: previous.clone(), previous, ignored: true, ..Default::default() },
+            false,
+        )),
+        Err(refusal) => Err(refusal),
+    }
+}
+
+fn warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPreview) -> Vec<v1::PlanWarning> {
+    let name = |id: PolicyId| policies.get(id).map_or("", |policy| &policy.name);
+    let mut warnings = Vec::new();
+    let mut warn = |code: &str, policy: &str, message| {
+        warnings.push(v1::PlanWarning { code: code.to_owned(), policy: policy.to_owned(), message });
+    };
+    for policy in preview.overridden.iter().copied().map(name) {
+        let message =
+            format!("the key's override of policy {policy} hides the numbers of the plan; remove it to use them");
+        warn("overridden", policy, message);
+    }
+    for &(policy, units) in &preview.moved {
+        let policy = name(policy);
+        let message = format!(
+            "the {units} units recorded under policy {policy} move to the key's new period and plan; to invoice them \
+             under the old ones, make such a change at period-end, or with end-period"
+        );
+        warn("usage_moved", policy, message);
+    }
+    if let Some(new) = command.change().assignment().filter(|new| new.anchor.is_some())
+        && policies.plan(&new.plan).all(|(policy, _)| policy.algorithm_for(new).calendar().is_none())
+    {
+        let message = format!(
+            "the anchor has no effect, because plan {} has no calendar window, and a `window` counts from 1970; use a \
+             calendar, and end a trial with a scheduled change",
+            new.plan
+        );
+        warn("anchor_unused", "", message);
+    }
+    warnings
+}
