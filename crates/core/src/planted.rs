@@ -374,6 +374,14 @@ faults! {
     ReclassifyDropsAnswer,
     /// An unlogged peek is evaluated at the last applied stamp instead of its own. Breaks "True waits".
     PeekAtAppliedStamp,
+    /// An immediate change that changes nothing still removes the key's scheduled change.
+    UnchangedPlanDropsSchedule,
+    /// A scheduled change reaches the key's states as of the time when it is stored, instead of its own instant.
+    ScheduledChangeAppliedLate,
+    /// A refund during an override with another window misses the total that is set aside. Breaks "Totals add up".
+    RefundMissesAsideTotal,
+    /// A closing total knows only its last charge, so a refund of an earlier one does not lower it.
+    ClosingTotalForgetsCharges,
 }
 
 impl Planted {

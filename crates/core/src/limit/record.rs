@@ -128,6 +128,9 @@ impl UsageRecord {
             running.not_before = window.end;
             charges = std::mem::take(&mut running.charges);
         }
+        if crate::planted!(ClosingTotalForgetsCharges) {
+            charges.first = charges.last;
+        }
         if window.used > 0 {
             self.ended.reserve_exact(1);
             self.ended.push(EndedWindow { closing: Some(Box::new(charges)), ..window });

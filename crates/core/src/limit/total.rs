@@ -109,6 +109,10 @@ impl EffectiveLimit<'_> {
         if crate::planted!(MovedTotalKeepsCharge) {
             has_charge = false;
         }
+        if crate::planted!(RefundMissesAsideTotal) && has_charge && running.aside.is_some() {
+            usual(state.usage_mut());
+            return true;
+        }
         let is_changed = match (&running.aside, has_charge) {
             (None, false) => usual(state.usage_mut()),
             (None, true) => {

@@ -148,6 +148,9 @@ impl Member {
                 return Err(STALE);
             }
             timeline.as_of = as_of.unwrap_or(timeline.as_of);
+            if crate::planted!(UnchangedPlanDropsSchedule) && is_newer {
+                timeline.scheduled = None;
+            }
             if std::mem::replace(&mut self.assignment, change.target.clone()) != change.target {
                 if is_newer {
                     timeline.scheduled = None;

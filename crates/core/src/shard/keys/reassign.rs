@@ -29,6 +29,12 @@ impl Keys {
     pub(in crate::shard) fn advance_member(&mut self, id: Fingerprint) {
         let is_due = |member: &&Member| member.due().is_some_and(|due| due <= self.stamp);
         let Some(member) = self.assignments.get(id).filter(is_due) else { return };
+        if crate::planted!(ScheduledChangeAppliedLate)
+            && let Some(transition) = member.scheduled().cloned()
+        {
+            let (next, late) = (member.clone().at(self.stamp), Transition { at: self.stamp, ..transition });
+            return self.reassign(id, next, &late);
+        }
         match member.scheduled().cloned() {
             Some(transition) => self.reassign(id, member.clone().at(self.stamp), &transition),
             None => self.assignments.remove(id),
