@@ -1,5 +1,5 @@
 //! An API with a free and a paid plan. It warns customers at 80% of their monthly quota, and has a billing service's
-//! routes for changing a plan and exporting totals.
+//! routes for a payment provider's events and for exporting totals.
 //!
 //! The API's checks name only the policies and the customer. The cluster knows each customer's plan and billing day.
 
@@ -8,17 +8,18 @@
 use std::error::Error;
 use std::time::Duration;
 
-use axum::extract::{Extension, Path, Request, State};
+use axum::extract::{Extension, Request, State};
 use axum::http::StatusCode;
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
-use axum::routing::{get, put};
+use axum::routing::{get, post};
 use axum::{Json, Router};
 use quorate_client::admin::{Admin, UsageQuery};
 use quorate_client::identity::FromExtension;
 use quorate_client::layer::{Decided, RateLimitLayer};
-use quorate_client::{Assignment, Client, ErrorKind};
+use quorate_client::{Anchor, Assignment, ChangeTime, Client, ErrorKind, PlanChange, Stamp};
 use quorate_examples::Shutdown;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
 
@@ -32,15 +33,11 @@ const BILLING_KEY: &str = "key-billing";
 struct Customer {
     name: &'static str,
     api_key: &'static str,
-    /// The start of the first billing period.
-    signed_up: &'static str,
 }
 
 /// A stand-in for your database.
-const CUSTOMERS: [Customer; 2] = [
-    Customer { name: "acme", api_key: "key-acme", signed_up: "2026-03-15T10:22:00Z" },
-    Customer { name: "globex", api_key: "key-globex", signed_up: "2026-01-31T08:00:00Z" },
-];
+const CUSTOMERS: [Customer; 2] =
+    [Customer { name: "acme", api_key: "key-acme" }, Customer { name: "globex", api_key: "key-globex" }];
 
 type Failure = (StatusCode, String);
 
@@ -77,28 +74,58 @@ async fn report(Extension(customer): Extension<Customer>, decided: Decided) -> J
     Json(body)
 }
 
-/// Changes a customer's plan. It is safe to repeat, as a payment provider's webhook may.
-async fn set_plan(State(admin): State<Admin>, Path((name, plan)): Path<(String, String)>) -> Result<String, Failure> {
-    let customer = CUSTOMERS.into_iter().find(|customer| customer.name == name);
-    let customer = customer.ok_or_else(|| (StatusCode::NOT_FOUND, "no such customer\n".to_owned()))?;
-    // An assignment replaces the anchor too, so every change of plan repeats it.
-    let anchor =
-        customer.signed_up.parse().map_err(|error| (StatusCode::INTERNAL_SERVER_ERROR, format!("{error}\n")))?;
-    admin
-        .plan_assign(Assignment::new(customer.name, &*plan).with_anchor(Some(anchor)))
-        .await
-        .map_err(|it| failure(&it))?;
-    Ok(format!("{} has the plan {plan}\n", customer.name))
+/// An event of the payment provider. Its times are in Unix seconds.
+#[derive(Deserialize)]
+struct Event {
+    kind: Kind,
+    customer: String,
+    created: u32,
+    /// The subscription's original billing anchor. An assignment replaces the anchor too, so every event has it.
+    anchor: u32,
 }
 
-/// Returns the totals of ended billing periods. A total is listed for 40 days, so invoice each `(customer, end)` once.
+#[derive(Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Kind {
+    Trial,
+    Converted,
+    Upgraded,
+    Downgraded,
+    Canceled,
+    Resumed,
+}
+
+/// Applies an event. Events may come twice and out of order, and can be replayed after a restore.
+async fn on_event(State(admin): State<Admin>, Json(event): Json<Event>) -> Result<Json<Value>, Failure> {
+    let key = event.customer.as_str();
+    let assign =
+        |plan: &str| PlanChange::assign(Assignment::new(key, plan).with_anchor(Anchor::new(event.anchor.into(), true)));
+    let change = match event.kind {
+        Kind::Trial => assign("saas-free"),
+        Kind::Converted => assign("saas-pro").with_end_period(true),
+        Kind::Upgraded => assign("saas-pro"),
+        Kind::Downgraded => assign("saas-free").with_at(ChangeTime::PeriodEnd),
+        Kind::Canceled => PlanChange::unassign(key).with_at(ChangeTime::PeriodEnd),
+        Kind::Resumed => PlanChange::unschedule(key),
+    };
+    let change = change.with_as_of(Stamp(i64::from(event.created) * 1_000_000));
+    let result = admin.plan_change(change).await.map_err(|it| failure(&it))?;
+    let name = |assignment: Option<Assignment>| assignment.map_or("none".to_owned(), |it| it.plan.to_string());
+    let next = result.current.scheduled.map(|change| name(change.assignment));
+    Ok(Json(json!({ "ignored": result.ignored, "next": next, "plan": name(result.current.assignment) })))
+}
+
+/// Returns the final totals of billing periods. A total is listed for 40 days, so invoice each `(customer, end)` once.
 async fn totals(State(admin): State<Admin>) -> Result<Json<Vec<Value>>, Failure> {
     let (mut query, mut next, mut rows) = (UsageQuery::new(MONTHLY), None, Vec::new());
     query.ended = true;
     loop {
         let page = admin.usage_list(&query, next.as_deref()).await.map_err(|it| failure(&it))?;
         for row in page.items {
-            rows.push(json!({ "customer": row.key, "plan": row.plan, "end_us": row.end.0, "used": row.used }));
+            // After a restore, check an incomplete total against your own records before you invoice it.
+            rows.push(json!({
+                "customer": row.key, "end_us": row.end.0, "incomplete": row.incomplete, "plan": row.plan, "used": row.used,
+            }));
         }
         next = page.next;
         if next.is_none() {
@@ -117,7 +144,7 @@ fn app(client: &Client, admin: Admin) -> Router {
     let limits = RateLimitLayer::new(client.clone(), "saas-burst").key(customer.clone()).also(MONTHLY, customer);
     let api = Router::new().route("/report", get(report)).layer(limits).layer(from_fn(authenticate_customer));
     let billing = Router::new()
-        .route("/billing/plans/{customer}/{plan}", put(set_plan))
+        .route("/billing/events", post(on_event))
         .route("/billing/totals", get(totals))
         .layer(from_fn(authenticate_billing))
         .with_state(admin);

@@ -1,5 +1,5 @@
-//! Measures many assigned keys: their memory, and the latency of checks while their plan is edited and their usage is
-//! exported.
+//! Measures many assigned keys: their memory, and the latency of checks while their plan is edited, their usage is
+//! exported, and all of them are canceled at one instant.
 
 use std::path::PathBuf;
 use std::process::Stdio;
@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use quorate_client::admin::Admin;
 use quorate_client::{Assignment, Client};
 use quorate_core::{AlgorithmDef, Calendar, Override, Period, PlanLimit, PolicyDef};
+use quorate_core::{PlanChange, Stamp};
 use tokio::time::{Instant, sleep};
 
 use crate::fill::{self, text};
@@ -23,6 +24,8 @@ const CHECKED_KEYS: u64 = 10_000;
 /// Time for snapshots to finish and for freed memory to be returned.
 const SETTLE: Duration = Duration::from_secs(8);
 const BASELINE: Duration = Duration::from_secs(5);
+/// The time allowed for scheduling the change of one key.
+const SCHEDULING_TIME_PER_KEY: Duration = Duration::from_micros(60);
 
 /// Arguments of `bench-cluster plans`.
 #[derive(Debug, clap::Args)]
@@ -78,6 +81,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         .await?;
         let peak = phase(&paced, "exporting", run_to_end(export)).await?;
         println!("the export's peak memory: {:.1} MiB", peak as f64 / f64::from(1 << 20));
+        cancel_all(args.keys, &admin, &paced).await?;
         paced.stop().await?;
         client.close().await;
         Ok(())
@@ -109,6 +113,25 @@ async fn fill_keys(keys: u64, admin: &Admin, client: &Client, pid: u32) -> Resul
             .try_for_each(|decision| decision.map(drop).map_err(client_error))?;
     }
     report("recording their usage", began).await
+}
+
+/// Schedules the end of every key's plan and period for one instant, and measures until the shards have stored them all.
+async fn cancel_all(keys: u64, admin: &Admin, paced: &Paced) -> Result<(), String> {
+    let lead = 2 * SETTLE + SCHEDULING_TIME_PER_KEY * keys as u32;
+    let at = Instant::now() + lead;
+    let stamp = Stamp(admin.explain(&text(0), None).await.map_err(client_error)?.stamp.0 + lead.as_micros() as i64);
+    let changes =
+        Vec::from_iter((0..keys).map(|number| PlanChange::unassign(text(number)).with_at(stamp).with_end_period(true)));
+    phase(paced, "scheduling", async { admin.plan_change_all(&changes).await.map_err(client_error) }).await?;
+    let left = (at - Duration::from_secs(1)).checked_duration_since(Instant::now());
+    sleep(left.ok_or("scheduling has taken too long; use fewer keys")?).await;
+    phase(paced, "changes are due", async {
+        while admin.plan_list().await.map_err(client_error)?.iter().any(|plan| plan.keys > 0) {
+            sleep(Duration::from_secs(1)).await;
+        }
+        Ok(())
+    })
+    .await
 }
 
 /// Runs `work`, and prints the latency of the checks that were due meanwhile.

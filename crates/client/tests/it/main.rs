@@ -34,4 +34,5 @@ mod multi_shard;
 mod permits;
 mod plans;
 mod share;
+mod subscriptions;
 mod wire;

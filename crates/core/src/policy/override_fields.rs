@@ -1,5 +1,6 @@
 //! Builds an override, or the numbers of a plan, from untyped name-value fields, as found in a policy file or a trace.
 
+use super::fields::FieldValue;
 use super::fields::{Field, Mistake, Reader, Target, unknown};
 use super::values::Given;
 use super::{Override, PlanLimit, suggest};
@@ -30,6 +31,8 @@ pub struct OverrideSpec {
 ///     Field { name: "unlimited", value: FieldValue::Text("true") },
 /// ];
 /// assert!(read_override(&fields).unwrap().value.unlimited);
+/// let empty = Field { name: "key", value: FieldValue::Text("") };
+/// assert_eq!(read_override(&[fields[0], empty, fields[2]]).unwrap_err()[0].field, Some(1));
 /// ```
 pub fn read_override(fields: &[Field<'_>]) -> Result<OverrideSpec, Vec<Mistake>> {
     read_with_literals(fields, &[])
@@ -49,6 +52,10 @@ pub(super) fn read_with_literals(fields: &[Field<'_>], literals: &[&str]) -> Res
         }
         reader.text(name, false).unwrap_or_default().to_owned()
     });
+    // A template with an unset variable writes this, and no command could remove it.
+    if matches!(reader.value("key"), Some(FieldValue::Text(""))) {
+        reader.add("key", "the override's key is empty; name the key, or remove the override".to_owned());
+    }
     let value = Override {
         key,
         until: reader.field("until", false, Given::time),

@@ -181,6 +181,14 @@ impl MemoryCluster {
         })
     }
 
+    /// Returns the totals of a key of shard 1, oldest first.
+    pub(super) fn totals(&self, policy: &str, key: &str) -> Vec<u64> {
+        let world = self.world();
+        let policy = world.state.policy_defs().named(policy).unwrap().id;
+        let windows = world.shards[0].key_usage(world.now, policy, world.fingerprint(policy, key.as_bytes()), b"");
+        windows.unwrap().iter().map(|window| window.used).collect()
+    }
+
     /// Returns the units that a key has used, as its shard sees them.
     pub(super) fn used(&self, policy: &str, key: &str) -> u64 {
         let world = self.world();
@@ -201,7 +209,10 @@ impl World {
     fn apply(&mut self, shard: ShardId, home: Option<u64>, command: &v1::NodeCommand) -> v1::KeysReply {
         let unpacked = match &command.command {
             Some(v1::node_command::Command::Frame(frame)) => {
-                unpack_commands(frame, |policy, key| Ok::<_, ()>(self.fingerprint(policy, key))).unwrap()
+                let commands =
+                    unpack_commands(frame, |policy, key| Ok::<_, ()>(self.fingerprint(policy, key))).unwrap();
+                let text = |policy, _| self.state.policy_defs().get(policy)?.record_usage.then_some(&b"key"[..]);
+                commands.into_iter().map(|(place, command)| (place, command.named(text))).collect()
             }
             other => node_command::unpack_correction(other.as_ref()).unwrap(),
         };

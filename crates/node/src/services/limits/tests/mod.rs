@@ -8,6 +8,7 @@ mod memory;
 mod multi_shard;
 mod replays;
 mod requests;
+mod totals;
 
 use quorate_proto::trailers;
 use quorate_proto::v1::limits_server::Limits as _;

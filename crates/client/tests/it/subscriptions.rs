@@ -1,0 +1,55 @@
+//! Tests scheduled changes and recorded totals on the fake cluster.
+
+use std::future::IntoFuture as _;
+use std::time::Duration;
+
+use quorate_client::testing::FakeCluster;
+use quorate_client::{Assignment, ChangeTime, PlanChange, limit};
+use tokio::time::sleep;
+
+const POLICIES: &str = r#"
+policy = [
+    { name = "final", algorithm = "fixed_window", limit = 100, calendar = "day", record_usage = true },
+    { name = "closing", algorithm = "fixed_window", limit = 100, calendar = "day", record_usage = true, final_after = "1d" },
+]
+plan = [{ name = "pro", limits = { final = { limit = 1000 }, closing = {} } }]
+"#;
+
+fn totals(cluster: &FakeCluster, policy: &str) -> Vec<(u64, Option<u64>)> {
+    cluster.recorded_usage(policy, "acme").unwrap().iter().map(|window| (window.used, window.limit)).collect()
+}
+
+#[tokio::test(start_paused = true)]
+async fn cancellation_keeps_the_last_total_and_a_reset_reports_what_it_clears() {
+    let cluster = FakeCluster::from_toml(POLICIES).unwrap();
+    let client = cluster.connect().await.unwrap();
+    cluster.assign(Assignment::new("acme", "pro")).unwrap();
+    let canceled = cluster.change_plan(PlanChange::unassign("acme").with_at(ChangeTime::PeriodEnd)).unwrap();
+    assert_eq!(canceled.current.scheduled.unwrap().at, cluster.recorded_usage("final", "acme").unwrap()[0].end);
+    assert!(client.check("final", "acme").cost(600).await.unwrap().allowed);
+
+    cluster.advance(Duration::from_secs(24 * 3600));
+    let client = cluster.connect().await.unwrap();
+    assert!(client.check("final", "acme").cost(7).await.unwrap().allowed);
+    assert_eq!(client.reset("final", "acme").outcome().await.unwrap().cleared, Some(7));
+    assert_eq!(totals(&cluster, "final"), [(600, Some(1000)), (0, Some(100))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_reports_exactly_the_limit_that_a_final_total_keeps() {
+    let cluster = FakeCluster::builder().toml(POLICIES).shards(4).build().unwrap();
+    let client = cluster.connect().await.unwrap();
+    let other = (0..).map(|number| format!("k{number}")).find(|key| !cluster.on_one_shard(key, "acme")).unwrap();
+    cluster.set_slow(Duration::from_millis(10));
+    let limits = [limit("closing", "acme").cost(5), limit("final", "acme").cost(5), limit("final", other).cost(101)];
+    let end_period = async {
+        while cluster.granted("final", "acme") == 0 {
+            sleep(Duration::from_millis(1)).await;
+        }
+        cluster.change_plan(PlanChange::assign(Assignment::new("acme", "pro")).with_end_period(true)).unwrap();
+    };
+    let (denied, ()) = tokio::join!(client.check_all(limits).into_future(), end_period);
+    assert_eq!(Vec::from_iter(denied.unwrap().limits.iter().map(|limit| limit.charged)), [false, true, false]);
+    assert_eq!(totals(&cluster, "closing"), [(0, Some(100))]);
+    assert_eq!(totals(&cluster, "final"), [(5, Some(100)), (0, Some(1000))]);
+}
