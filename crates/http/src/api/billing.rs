@@ -1,40 +1,57 @@
 //! The routes of a billing service: plans, overrides and usage. Each is safe to repeat.
 
+use std::num::NonZero;
 use std::time::Duration;
 
-use quorate_client::admin::{Admin, KeyUsage, NewOverride, Plan, UsageQuery};
+use quorate_client::admin::{Admin, KeyUsage, NewOverride, Plan, PlanChangeResult, UsageQuery};
 use quorate_client::{Error, ErrorKind};
 use quorate_core::caps::{DESCRIPTION_BYTES, KEY_BYTES, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
-use quorate_core::{Assignment, Micros, Override, Portion};
+use quorate_core::{Assignment, Micros, Override, PlanChange, Portion, ScheduledChange, Subscription};
 use serde_json::{Map, Value, json};
 
 use super::call::{Call, Route, policy_and_key};
 use super::caps;
 use super::json::{Member, Members};
 use super::problem::{Code, Problem};
+use super::times::{self, ReadAnchor};
 
 /// The longest `ttl_ms` of an override: 100 years.
 const OVERRIDE_MS: u64 = 100 * caps::DELAY_MS;
 
 pub(super) const ASSIGN: Route = Route {
     path: "/v1/plans/assign",
-    members: &["key", "plan", "anchor"],
+    members: &["key", "plan", "anchor", "at", "end_period", "as_of"],
     decode: |body| {
         let assignment = Assignment::new(body.required("key")?.text(KEY_BYTES)?, name(body.required("plan")?)?);
-        call(BillingCall::Assign(assignment.with_anchor(parsed(body, "anchor")?)))
+        let ReadAnchor { anchor, warning } = anchor(body)?;
+        change_plan(body, PlanChange::assign(assignment.with_anchor(anchor)), warning)
     },
 };
 pub(super) const UNASSIGN: Route = Route {
     path: "/v1/plans/unassign",
-    members: &["key"],
-    decode: |body| call(BillingCall::Unassign(body.required("key")?.text(KEY_BYTES)?)),
+    members: &["key", "at", "end_period", "as_of"],
+    decode: |body| {
+        let key = body.required("key")?.text(KEY_BYTES)?;
+        change_plan(body, PlanChange::unassign(key), None)
+    },
+};
+pub(super) const UNSCHEDULE: Route = Route {
+    path: "/v1/plans/unschedule",
+    members: &["key", "as_of"],
+    decode: |body| {
+        let key = body.required("key")?.text(KEY_BYTES)?;
+        change_plan(body, PlanChange::unschedule(key), None)
+    },
 };
 pub(super) const LIST_PLANS: Route =
     Route { path: "/v1/plans/list", members: &[], decode: |_| call(BillingCall::Plans) };
 pub(super) const LIST_MEMBERS: Route = Route {
     path: "/v1/plans/members",
-    members: &["plan", "page"],
-    decode: |body| call(BillingCall::Members { plan: body.optional("plan").map(name).transpose()?, page: page(body)? }),
+    members: &["plan", "upcoming", "page"],
+    decode: |body| {
+        let plan = body.optional("plan").map(name).transpose()?;
+        call(BillingCall::Members { plan, upcoming: flag(body, "upcoming")?, page: page(body)? })
+    },
 };
 pub(super) const SET_OVERRIDE: Route = Route {
     path: "/v1/overrides/set",
@@ -78,11 +95,10 @@ pub(super) const GET_USAGE: Route = Route {
 
 #[derive(Debug)]
 pub(super) enum BillingCall {
-    Assign(Assignment),
-    Unassign(String),
+    ChangePlan { change: PlanChange, warning: Option<Value> },
     Plans,
-    Members { plan: Option<String>, page: Option<String> },
-    SetOverride(NewOverride),
+    Members { plan: Option<String>, upcoming: bool, page: Option<String> },
+    SetOverride { new: NewOverride, warning: Option<Value> },
     RemoveOverride { policy: String, key: String },
     ListUsage { query: UsageQuery, page: Option<String> },
     GetUsage { policy: String, key: String },
@@ -112,12 +128,27 @@ fn page(body: &mut Members) -> Result<Option<String>, Problem> {
     body.optional("page").map(|page| page.word(caps::PAGE_TOKEN_BYTES, "-")).transpose()
 }
 
+fn anchor(body: &mut Members) -> Result<ReadAnchor, Problem> {
+    Ok(body.optional("anchor").map(|anchor| anchor.time(times::anchor)).transpose()?.unwrap_or_default())
+}
+
+/// Adds the options in `body` to `change`.
+fn change_plan(body: &mut Members, mut change: PlanChange, warning: Option<Value>) -> Result<Call, Problem> {
+    if let Some(at) = body.optional("at") {
+        change.at = at.time(times::change_time)?;
+    }
+    change.end_period = flag(body, "end_period")?;
+    change.as_of = body.optional("as_of").map(|as_of| as_of.time(times::instant)).transpose()?;
+    call(BillingCall::ChangePlan { change, warning })
+}
+
 fn set_override(body: &mut Members) -> Result<Call, Problem> {
     let (policy, key) = policy_and_key(body)?;
     let mut value = Override::new(key);
     value.limit = body.number("limit", 0..=UNITS)?;
     value.window = body.number("window_ms", 1..=caps::DELAY_MS)?.map(|ms| Micros(ms.cast_signed() * 1_000));
-    value.anchor = parsed(body, "anchor")?;
+    let ReadAnchor { anchor, warning } = anchor(body)?;
+    value.anchor = anchor;
     (value.capacity, value.refill) = (body.number("capacity", 0..=UNITS)?, parsed(body, "refill")?);
     (value.queue, value.rate) = (body.number("queue", 0..=UNITS)?, parsed(body, "rate")?);
     value.unlimited = flag(body, "unlimited")?;
@@ -125,13 +156,13 @@ fn set_override(body: &mut Members) -> Result<Call, Problem> {
         body.optional("reason").map(|reason| reason.text(DESCRIPTION_BYTES)).transpose()?.unwrap_or_default();
     let mut new = NewOverride::of(policy, value);
     new.lifetime = body.number("ttl_ms", 1..=OVERRIDE_MS)?.map(Duration::from_millis);
-    call(BillingCall::SetOverride(new))
+    call(BillingCall::SetOverride { new, warning })
 }
 
 impl BillingCall {
     /// Makes the call, and returns the response's body.
     pub(super) async fn execute(self, admin: &Admin) -> Result<Value, Problem> {
-        let names_plan = matches!(self, BillingCall::Assign(_) | BillingCall::Members { .. });
+        let names_plan = matches!(self, BillingCall::ChangePlan { .. } | BillingCall::Members { .. });
         self.send(admin).await.map(without_nulls).map_err(|error| {
             let mut problem = Problem::from(&error);
             problem.code = match error.kind() {
@@ -146,22 +177,37 @@ impl BillingCall {
 
     async fn send(self, admin: &Admin) -> Result<Value, Error> {
         Ok(match self {
-            Self::Assign(new) => json!({ "previous": admin.plan_assign(new).await?.as_ref().map(assignment) }),
-            Self::Unassign(key) => json!({ "previous": admin.plan_unassign(&key).await?.as_ref().map(assignment) }),
-            Self::Plans => json!({ "plans": Value::from_iter(admin.plan_list().await?.iter().map(plan)) }),
-            Self::Members { plan, page } => {
-                let page = admin.plan_members(plan.as_deref(), page.as_deref()).await?;
-                json!({ "members": Value::from_iter(page.items.iter().map(assignment)), "next_page": page.next })
+            Self::ChangePlan { change, warning } => {
+                let is_ordered = change.as_of.is_some();
+                let PlanChangeResult { previous, current, ignored, warnings, .. } = admin.plan_change(change).await?;
+                let warnings =
+                    warnings.iter().map(|it| json!({ "code": it.code, "policy": it.policy, "message": it.message }));
+                let warnings: Vec<Value> = warnings.chain(warning).collect();
+                json!({
+                    "previous": previous.assignment.as_ref().map(assignment),
+                    "scheduled": current.scheduled.as_ref().map(scheduled),
+                    "ignored": (is_ordered || ignored).then_some(ignored),
+                    "warnings": (!warnings.is_empty()).then_some(warnings),
+                })
             }
-            Self::SetOverride(new) => {
+            Self::Plans => json!({ "plans": Value::from_iter(admin.plan_list().await?.iter().map(plan)) }),
+            Self::Members { plan, upcoming, page } => {
+                let mut page = admin.plan_subscriptions(plan.as_deref(), page.as_deref()).await?;
+                let is_listed = |now: &Assignment| plan.as_deref().is_none_or(|plan| *plan == *now.plan);
+                page.items.retain(|one| upcoming || one.assignment.as_ref().is_some_and(is_listed));
+                json!({ "members": Value::from_iter(page.items.iter().map(member)), "next_page": page.next })
+            }
+            Self::SetOverride { new, warning } => {
                 let change = admin.override_set(new).await?;
                 let expires = change.current.until.map(|until| until.0 / 1_000);
-                json!({ "replaced": change.previous.is_some(), "expires_at_ms": expires })
+                let warnings = warning.map(|warning| [warning]);
+                json!({ "replaced": change.previous.is_some(), "expires_at_ms": expires, "warnings": warnings })
             }
             Self::RemoveOverride { policy, key } => json!({ "removed": admin.override_remove(&policy, &key).await? }),
             Self::ListUsage { query, page } => {
                 let page = admin.usage_list(&query, page.as_deref()).await?;
-                json!({ "usage": Value::from_iter(page.items.iter().map(usage)), "next_page": page.next })
+                let rows = Value::from_iter(page.items.iter().map(usage));
+                json!({ "usage": rows, "closing": NonZero::new(page.closing), "next_page": page.next })
             }
             Self::GetUsage { policy, key } => {
                 json!({ "usage": Value::from_iter(admin.usage_get(&policy, &key).await?.iter().map(usage)) })
@@ -186,6 +232,18 @@ fn assignment(assignment: &Assignment) -> Value {
     json!({ "key": *assignment.key, "plan": *assignment.plan, "anchor": anchor })
 }
 
+fn member(subscription: &Subscription) -> Value {
+    let mut row = subscription.assignment.as_ref().map_or_else(|| json!({ "key": *subscription.key }), assignment);
+    row["scheduled"] = subscription.scheduled.as_ref().map(scheduled).into();
+    row
+}
+
+fn scheduled(change: &ScheduledChange) -> Value {
+    let plan = change.assignment.as_ref().map(|next| &*next.plan);
+    let anchor = change.assignment.as_ref().and_then(|next| next.anchor).map(|anchor| anchor.to_string());
+    json!({ "at": times::format(change.at), "plan": plan, "anchor": anchor, "end_period": change.end_period })
+}
+
 fn plan(plan: &Plan) -> Value {
     let numbers = |numbers: &Override| {
         json!({
@@ -200,14 +258,14 @@ fn plan(plan: &Plan) -> Value {
         })
     };
     let limits: Map<String, Value> = plan.limits.iter().map(|(policy, it)| (policy.clone(), numbers(it))).collect();
-    json!({ "name": plan.name, "keys": plan.keys, "limits": limits })
+    let scheduled_keys = NonZero::new(plan.scheduled_keys);
+    json!({ "name": plan.name, "keys": plan.keys, "limits": limits, "scheduled_keys": scheduled_keys })
 }
 
-fn usage(KeyUsage { key, plan, start, end, used, limit, ended, incomplete, .. }: &KeyUsage) -> Value {
-    let [start, end] =
-        [start, end].map(|at| jiff::Timestamp::from_microsecond(at.0).unwrap_or(jiff::Timestamp::MAX).to_string());
+fn usage(KeyUsage { key, plan, start, end, used, limit, ended, closing, incomplete, .. }: &KeyUsage) -> Value {
+    let [start, end] = [*start, *end].map(times::format);
     json!({
         "key": key, "plan": plan, "start": start, "end": end, "used": used, "limit": limit, "ended": ended,
-        "incomplete": incomplete.then_some(true),
+        "incomplete": incomplete.then_some(true), "closing": closing.then_some(true),
     })
 }

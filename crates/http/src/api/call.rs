@@ -70,6 +70,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/permits/release", members: &["handle"], decode: |body| handle(body).map(Call::Release) },
     billing::ASSIGN,
     billing::UNASSIGN,
+    billing::UNSCHEDULE,
     billing::LIST_PLANS,
     billing::LIST_MEMBERS,
     billing::SET_OVERRIDE,

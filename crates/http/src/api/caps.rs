@@ -24,7 +24,7 @@ pub(super) const CLIENTS: usize = 128;
 pub(super) const TEMPORARY_CLIENTS: usize = 16;
 /// Time for which a call about plans, overrides or usage waits for one of [`TEMPORARY_CLIENTS`].
 pub(super) const BILLING_QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum length of an anchor or a rate.
+/// Maximum length of a time, an anchor or a rate.
 pub(super) const PARSED_BYTES: usize = 64;
 /// Maximum length of a page token.
 pub(super) const PAGE_TOKEN_BYTES: usize = 32 << 10;

@@ -7,7 +7,7 @@ use axum::response::Response;
 use http::{HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
 use quorate_client::limits::{Action, Handle, Limits};
-use quorate_client::{Decision, Error, ErrorKind};
+use quorate_client::{Decision, Error, ErrorKind, ResetOutcome};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -82,15 +82,15 @@ impl Executor {
                 ok(&AdjustedView { state: StateView::new(after.limit, after.remaining, after.used, after.reset_after) })
             }
             Call::Reset { policy, key } => {
-                let had_state = Box::pin(self.reset(headers.token, &policy, key)).await?;
-                ok(&ResetView { had_state })
+                let ResetOutcome { had_state, cleared, .. } = Box::pin(self.reset(headers.token, &policy, key)).await?;
+                ok(&ResetView { had_state, cleared })
             }
             Call::Renew(handle) => {
                 let renewed = limits()?.renew(&handle).await?;
                 ok(&RenewedView { held: renewed.held, handle: renewed.handle.as_ref().map(HandleView::new) })
             }
             Call::Release(handle) => ok(&json!({ "released": limits()?.release(&handle).await? })),
-            Call::Billing(call) => ok(&Box::pin(self.billing(headers.token, *call)).await?),
+            Call::Billing(call) => ok(&Box::pin(self.billing(headers, *call)).await?),
         };
         if cell.get().is_some_and(|limits| limits.as_ref().is_ok_and(Limits::was_replayed)) {
             response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
@@ -100,9 +100,9 @@ impl Executor {
 
     /// Resets a key through a client, whose session makes it happen once despite a failover. The caller's own client
     /// also forgets the key's cached denials and leases.
-    async fn reset(&self, token: Option<&str>, policy: &str, key: String) -> Result<Option<bool>, Problem> {
+    async fn reset(&self, token: Option<&str>, policy: &str, key: String) -> Result<ResetOutcome, Problem> {
         if let Some(caller) = self.callers.admit(token).await? {
-            return Ok(caller.client.reset(policy, key).had_state().await?);
+            return Ok(caller.client.reset(policy, key).outcome().await?);
         }
         // A bad token must cost no connection.
         drop(self.cluster.verify(token).await?);
@@ -110,18 +110,24 @@ impl Executor {
             return Err(Problem::new(Code::Overloaded, "too many resets are in progress; retry shortly"));
         };
         let client = self.cluster.connect(token)?;
-        let had_state = client.reset(policy, key).had_state().await;
+        let outcome = client.reset(policy, key).outcome().await;
         client.close().await;
-        Ok(had_state?)
+        Ok(outcome?)
     }
 
-    async fn billing(&self, token: Option<&str>, call: BillingCall) -> Result<serde_json::Value, Problem> {
+    async fn billing(&self, headers: &Headers<'_>, call: BillingCall) -> Result<serde_json::Value, Problem> {
+        let token = headers.token;
         // A bad token must cost no connection.
         drop(self.cluster.verify(token).await?);
         let Ok(Ok(_permit)) = timeout(caps::BILLING_QUEUE_TIMEOUT, self.temporary_clients.acquire()).await else {
             return Err(Problem::new(Code::Overloaded, "too many such calls are in progress; retry shortly"));
         };
-        call.execute(&self.cluster.admin(token)?).await
+        let mut admin = self.cluster.admin(token)?;
+        if let Some(key) = &headers.idempotency_key {
+            // The quotes keep spaces from the ends of a header's value, where HTTP/2 forbids them.
+            admin = admin.change_id(format!("\"{key}\""));
+        }
+        call.execute(&admin).await
     }
 
     fn limits(&self, headers: &Headers<'_>) -> Result<Limits, Problem> {

@@ -20,8 +20,8 @@ pub(super) enum Json {
     Text(String),
     Array(Vec<Json>),
     Object(Vec<(String, Json)>),
-    /// `null`, or a number with a fraction.
-    Other,
+    Fraction(f64),
+    Null,
 }
 
 /// A value and its place in the body, such as `limits[1].cost`.
@@ -99,6 +99,17 @@ impl Member {
         parse(&self.text(caps::PARSED_BYTES)?).map_err(|why| Problem::malformed(format!("invalid `{path}`: {why}")))
     }
 
+    /// Like [`parsed`](Self::parsed), and also passes on a number as its digits.
+    pub(super) fn time<T, E: fmt::Display>(self, parse: impl FnOnce(&str) -> Result<T, E>) -> Result<T, Problem> {
+        let text = match self.value {
+            Json::Text(text) => text,
+            Json::Integer(seconds) => seconds.to_string(),
+            Json::Fraction(seconds) => format!("{seconds:.6}"),
+            _ => return Err(must_be(&self.path, "a string or a number of Unix seconds")),
+        };
+        Member { path: self.path, value: Json::Text(text) }.parsed(parse)
+    }
+
     /// Returns a string of 1 to `max` ASCII letters, digits and characters of `others`.
     pub(super) fn word(self, max: usize, others: &str) -> Result<String, Problem> {
         let is_allowed = |one: char| one.is_ascii_alphanumeric() || others.contains(one);
@@ -164,7 +175,7 @@ impl<'de> Visitor<'de> for JsonVisitor {
     }
 
     fn visit_unit<E>(self) -> Result<Json, E> {
-        Ok(Json::Other)
+        Ok(Json::Null)
     }
 
     fn visit_bool<E>(self, value: bool) -> Result<Json, E> {
@@ -180,7 +191,7 @@ impl<'de> Visitor<'de> for JsonVisitor {
     }
 
     fn visit_f64<E>(self, value: f64) -> Result<Json, E> {
-        Ok(if value.fract() == 0.0 { Json::Integer(value as i64) } else { Json::Other })
+        Ok(if value.fract() == 0.0 { Json::Integer(value as i64) } else { Json::Fraction(value) })
     }
 
     fn visit_str<E>(self, value: &str) -> Result<Json, E> {

@@ -24,6 +24,7 @@ mod request;
 mod response;
 #[cfg(test)]
 mod tests;
+mod times;
 
 use std::sync::Arc;
 

@@ -104,6 +104,8 @@ pub(super) struct ResetView {
     /// Absent below cluster version 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) had_state: Option<bool>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) cleared: Option<u64>,
 }
 
 #[derive(Serialize)]

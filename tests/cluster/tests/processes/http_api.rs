@@ -360,7 +360,9 @@ async fn billing_token_manages_only_its_own_plans_overrides_and_usage() {
         (gateway.caller(&create_token(&admin, "app", &[]).await), json!({ "policy": "api", "key": "acme" }));
 
     let pro = json!({ "key": "acme", "plan": "pro", "anchor": "2026-03-15T10:22:00Z" });
-    assert_eq!(billing.ok("plans/assign", &pro).await, json!({}));
+    let assigned = billing.ok("plans/assign", &pro).await;
+    let message = assigned["warnings"][0]["message"].as_str().expect("the policy has no calendar for the anchor");
+    assert_eq!(assigned, json!({ "warnings": [{ "code": "anchor_unused", "message": message }] }));
     let adjusted = client.keyed("a").ok("adjust", &json!({ "policy": "api", "key": "acme", "units": 1300 })).await;
     let peeked = client.ok("peek", &acme).await;
     assert_eq!(
@@ -388,16 +390,41 @@ async fn billing_token_manages_only_its_own_plans_overrides_and_usage() {
         (&billing, "usage/list", json!({ "policy": "api", "page": "ab" }), "409 not_applicable"),
         (&billing, "check", acme.clone(), "403 forbidden"),
         (&client, "plans/assign", pro.clone(), "403 forbidden"),
+        (&client, "plans/unschedule", json!({ "key": "acme" }), "403 forbidden"),
         (&client, "usage/get", acme.clone(), "403 forbidden"),
     ] {
         assert_eq!(caller.refused(route, &body).await, refusal, "{route} {body}");
     }
     let (_, refusal) = billing.post("check", &acme).await;
     assert!(refusal.to_string().contains("a check needs the role client, operator or admin"), "{refusal}");
-    assert_eq!(billing.ok("plans/unassign", &json!({ "key": "acme" })).await, json!({ "previous": pro }));
+    let removed = billing.ok("plans/unassign", &json!({ "key": "acme" })).await;
+    let message = removed["warnings"][0]["message"].as_str().filter(|text| text.contains("the 1300 units"));
+    let moved = json!({ "code": "usage_moved", "policy": "api", "message": message });
+    assert_eq!(removed, json!({ "previous": pro, "warnings": [moved] }));
     let entry = until("the change is audited", || async {
         admin.audit(AuditQuery::default()).await.ok()?.into_iter().find(|entry| entry.action == "plan.unassign")
     })
     .await;
     assert_eq!([entry.principal, entry.target, entry.key], ["token:billing", "pro", "acme"]);
+    delayed_copies_undo_nothing(&billing).await;
+}
+
+async fn delayed_copies_undo_nothing(billing: &Caller) {
+    let target = json!({ "policy": "api", "key": "late" });
+    let ban = json!({ "policy": "api", "key": "late", "limit": 0, "ttl_ms": 3_600_000 });
+    let (key, pro) = (json!({ "key": "late" }), json!({ "key": "late", "plan": "pro" }));
+    for (id, is_new) in [("first", true), ("first", false), ("\" second \"", true)] {
+        billing.keyed(id).ok("plans/assign", &pro).await;
+        billing.keyed(id).ok("overrides/set", &ban).await;
+        assert_eq!(billing.ok("plans/unassign", &key).await.get("previous"), is_new.then_some(&pro), "{id}");
+        assert_eq!(billing.ok("overrides/remove", &target).await["removed"], is_new, "{id}");
+    }
+    for (id, is_new) in [("third", true), ("third", false)] {
+        billing.ok("plans/assign", &pro).await;
+        billing.ok("overrides/set", &ban).await;
+        billing.keyed(id).ok("plans/unassign", &key).await;
+        billing.keyed(id).ok("overrides/remove", &target).await;
+        assert_eq!(billing.ok("plans/unassign", &key).await.get("previous"), (!is_new).then_some(&pro));
+        assert_eq!(billing.ok("overrides/remove", &target).await["removed"], !is_new);
+    }
 }

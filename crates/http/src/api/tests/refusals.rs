@@ -10,6 +10,7 @@ async fn malformed_body_is_refused_with_the_member_at_fault() {
     let (fake, api) = start();
     let with = |members: &str| format!(r#"{{"policy": "api", "key": "k", {members}}}"#);
     let limits = |count: usize| format!(r#"{{"limits": [{}]}}"#, vec![VALID; count].join(","));
+    let change = |members: &str| format!(r#"{{"key": "k", {members}}}"#);
     for (path, body, expected) in [
         ("check", String::new(), "the body is empty"),
         ("check", "policy=api&key=alice".to_owned(), "not valid JSON"),
@@ -37,6 +38,13 @@ async fn malformed_body_is_refused_with_the_member_at_fault() {
         ("adjust", with(r#""units": -1000000000001"#), "`units` must be"),
         ("settle", r#"{"handle": "h", "actual": [1, -1]}"#.to_owned(), "`actual[1]` must be"),
         ("refund", json!({ "handle": "h".repeat(caps::HANDLE_BYTES + 1) }).to_string(), "`handle` must be"),
+        ("plans/assign", change(r#""plan": "p", "anchor": 1773570120000"#), "if it is in milliseconds"),
+        ("plans/unassign", change(r#""as_of": "1773570120000""#), "invalid `as_of`: the number is too large"),
+        ("plans/unassign", change(r#""at": 3600"#), "invalid `at`: the number is too small"),
+        ("plans/unassign", change(r#""at": "2026-03-15T10:22:00""#), "expected period-end, Unix seconds, or"),
+        ("plans/unassign", change(r#""at": null"#), "`at` must be a string or a number"),
+        ("plans/unassign", change(r#""as_of": "NaN""#), "expected Unix seconds"),
+        ("plans/unschedule", change(r#""at": "period-end""#), "unknown member `at`"),
         ("check?cost=5", VALID.to_owned(), "no query parameters"),
     ] {
         let answer = post(&api, &format!("/v1/{path}"), &[], body).await;

@@ -1,0 +1,104 @@
+//! Reads instants and anchors as billing systems give them, in RFC 3339 or Unix seconds, and writes instants.
+
+use std::ops::Range;
+
+use jiff::Timestamp;
+use quorate_core::{Anchor, ChangeTime, InvalidAnchor, Stamp};
+use serde_json::{Value, json};
+
+/// The years 1973 to 5138. A smaller number is a duration or a date's digits, and a larger one has another unit.
+const UNIX_SECONDS: Range<f64> = 1e8..1e11;
+
+#[derive(Debug, thiserror::Error)]
+pub(super) enum BadTime {
+    #[error("the number is too large for Unix seconds; if it is in milliseconds, divide it by 1000")]
+    TooLarge,
+    #[error("the number is too small for Unix seconds, such as 1773570120")]
+    TooSmall,
+    #[error("expected Unix seconds, or a date and time with an offset, such as 2026-03-15T10:22:00Z")]
+    Instant,
+    #[error("expected period-end, Unix seconds, or a date and time with an offset, such as 2026-03-15T10:22:00Z")]
+    ChangeTime,
+    #[error("{0}, or Unix seconds")]
+    Anchor(InvalidAnchor),
+}
+
+/// An optional anchor, and the warning if its text has a time zone that an anchor cannot keep.
+#[derive(Debug, Default)]
+pub(super) struct ReadAnchor {
+    pub(super) anchor: Option<Anchor>,
+    pub(super) warning: Option<Value>,
+}
+
+/// Returns `None` if `text` is no number.
+fn unix(text: &str) -> Result<Option<Stamp>, BadTime> {
+    match text.parse::<f64>() {
+        Ok(seconds) if UNIX_SECONDS.contains(&seconds) => Ok(Some(Stamp((seconds * 1e6).round() as i64))),
+        Ok(seconds) if seconds >= UNIX_SECONDS.end => Err(BadTime::TooLarge),
+        Ok(seconds) if seconds < UNIX_SECONDS.start => Err(BadTime::TooSmall),
+        _ => Ok(None),
+    }
+}
+
+pub(super) fn instant(text: &str) -> Result<Stamp, BadTime> {
+    match text.parse::<Timestamp>() {
+        Ok(time) => Ok(Stamp(time.as_microsecond())),
+        Err(_) => unix(text)?.ok_or(BadTime::Instant),
+    }
+}
+
+pub(super) fn change_time(text: &str) -> Result<ChangeTime, BadTime> {
+    if text == "period-end" {
+        return Ok(ChangeTime::PeriodEnd);
+    }
+    match instant(text) {
+        Err(BadTime::Instant) => Err(BadTime::ChangeTime),
+        result => result.map(ChangeTime::from),
+    }
+}
+
+pub(super) fn anchor(text: &str) -> Result<ReadAnchor, BadTime> {
+    let anchor = match text.parse::<Anchor>() {
+        Ok(anchor) => anchor,
+        Err(why) => unix(text)?.and_then(|at| Anchor::new(at.0 / 1_000_000, true)).ok_or(BadTime::Anchor(why))?,
+    };
+    // Brackets with `=` hold another annotation of RFC 9557.
+    let zone = text.split(['[', ']']).nth(1).filter(|zone| !zone.contains('='));
+    let warning = zone.map(|zone| {
+        let message = format!(
+            "the anchor's time zone {zone} is dropped: periods repeat from {anchor} in each policy's `timezone`, so \
+             another zone needs its own policy"
+        );
+        json!({ "code": "anchor_zone_dropped", "message": message })
+    });
+    Ok(ReadAnchor { anchor: Some(anchor), warning })
+}
+
+pub(super) fn format(at: Stamp) -> String {
+    Timestamp::from_microsecond(at.0).unwrap_or(Timestamp::MAX).to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn instant_keeps_its_microseconds() {
+        for text in ["1773570120.000251", "2026-03-15T12:22:00.000251+02:00"] {
+            assert_eq!(instant(text).unwrap(), Stamp(1_773_570_120_000_251), "{text}");
+        }
+    }
+
+    #[test]
+    fn anchor_warns_only_of_a_named_zone() {
+        for (text, expected, warns) in [
+            ("1773570120.9", "2026-03-15T10:22:00Z", false),
+            ("20260315", "2026-03-15T00:00:00", false),
+            ("2026-03-15T10:22:00Z[u-ca=iso8601]", "2026-03-15T10:22:00Z", false),
+            ("2026-03-01T00:00:00+01:00[Europe/Copenhagen]", "2026-02-28T23:00:00Z", true),
+        ] {
+            let read = anchor(text).unwrap();
+            assert_eq!((&*read.anchor.unwrap().to_string(), read.warning.is_some()), (expected, warns), "{text}");
+        }
+    }
+}
