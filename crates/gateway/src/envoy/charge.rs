@@ -8,7 +8,8 @@
 //! 4. If the request is denied or fails, its other charges are refunded. If it is admitted, shadow and quota hits that
 //!    did not fit are counted past the limit.
 //!
-//! If several hits share a counter, steps 1 to 3 repeat, so that each sees the ones before it.
+//! If several hits share a counter, steps 1 to 3 repeat, so that each sees the ones before it. The exception is a hit
+//! with [`Hit::same_as`], which is not sent.
 
 use std::collections::HashMap;
 use std::sync::LazyLock;
@@ -28,7 +29,7 @@ pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool 
     let is_repeat = |at: usize| hits[..at].iter().any(|earlier| earlier.counter() == hits[at].counter());
     hits.len() <= LIMITS_PER_CHECK
         && hits.iter().all(|hit| is_binding(hit, admits_all))
-        && !(1..hits.len()).any(is_repeat)
+        && !(1..hits.len()).any(|at| hits[at].same_as.is_none() && is_repeat(at))
 }
 
 /// Charges all hits or none.
@@ -36,7 +37,7 @@ pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Err
     if hits.is_empty() {
         return Ok(());
     }
-    let mut check = client.check_all(hits.iter().map(to_limit));
+    let mut check = client.check_all(hits.iter().filter(|hit| hit.same_as.is_none()).map(to_limit));
     let names_policy = hits.iter().any(Hit::names_policy);
     if names_policy {
         check = check.max_delay(Duration::ZERO);
@@ -56,9 +57,11 @@ pub(super) async fn in_steps(client: &Client, requested: &mut RequestLimits, adm
             break;
         }
     }
+    share_outcomes(&mut requested.hits);
     let is_denied = requested.is_over() && !admits_all;
     if is_denied || steps.failure.is_some() {
         steps.refund(&mut requested.hits).await;
+        share_outcomes(&mut requested.hits);
     } else {
         // Debt would outlast the window under other algorithms, and falsify what shadow mode predicts.
         let unfit = requested.hits.iter_mut().filter(|hit| hit.action == Action::Charge && !hit.names_policy());
@@ -66,6 +69,14 @@ pub(super) async fn in_steps(client: &Client, requested: &mut RequestLimits, adm
     }
     // A denial stands, whatever the failed hits would have said.
     steps.failure.filter(|_| !is_denied).map_or(Ok(()), Err)
+}
+
+fn share_outcomes(hits: &mut [Hit]) {
+    for at in 0..hits.len() {
+        if let Some(first) = hits[at].same_as {
+            hits[at].outcome = hits[first].outcome;
+        }
+    }
 }
 
 /// Returns whether the request is denied if `hit` does not fit, and `hit` is not charged if the request is denied.
@@ -76,7 +87,7 @@ fn is_binding(hit: &Hit, admits_all: bool) -> bool {
 /// Divides the positions of `hits` so that no round has a counter twice.
 fn rounds(hits: &[Hit]) -> Vec<Vec<usize>> {
     let (mut rounds, mut uses) = (Vec::<Vec<usize>>::new(), HashMap::new());
-    for (at, hit) in hits.iter().enumerate() {
+    for (at, hit) in hits.iter().enumerate().filter(|(_, hit)| hit.same_as.is_none()) {
         let round: &mut usize = uses.entry(hit.counter()).or_default();
         match rounds.get_mut(*round) {
             Some(round) => round.push(at),

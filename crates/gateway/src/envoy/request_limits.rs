@@ -1,9 +1,10 @@
 //! Turns a request into hits: one for each descriptor that a limit applies to.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use quorate_client::identity::bound_key;
 use quorate_core::caps::UNITS;
 
 use super::config::{Config, Level, Limit, Rule};
@@ -28,6 +29,10 @@ pub(super) struct Hit {
     pub(super) position: usize,
     pub(super) limit: Limit,
     pub(super) key: String,
+    /// Whether the key is a plain value, under `key_from`.
+    is_plain: bool,
+    /// The index of an earlier hit that charges the request to the same plain key. This one only shares its outcome.
+    pub(super) same_as: Option<usize>,
     pub(super) cost: u64,
     pub(super) action: Action,
     /// `None` if the descriptor has its own limit.
@@ -116,8 +121,23 @@ impl RequestLimits {
             }
         }
         requested.hits.retain(|hit| !hit.rule.as_ref().is_some_and(|rule| replaced.contains(&*rule.name)));
+        requested.link_plain_keys();
         requested.has_free_quota = settings.quota_mode && requested.hits.len() + unlimited < count;
         Ok(requested)
+    }
+
+    /// Sets [`Hit::same_as`], so that a request which meets several rules is billed once.
+    fn link_plain_keys(&mut self) {
+        if self.hits.iter().filter(|hit| hit.is_plain).count() < 2 {
+            return;
+        }
+        let mut firsts = HashMap::new();
+        for (at, Hit { limit, key, action, is_plain, same_as, .. }) in self.hits.iter_mut().enumerate() {
+            if *is_plain && *action == Action::Charge {
+                let first = *firsts.entry((limit.policy(), key.as_str())).or_insert(at);
+                *same_as = (first < at).then_some(first);
+            }
+        }
     }
 
     /// Returns whether every descriptor in quota mode is over its limit, and there is one.
@@ -166,12 +186,12 @@ impl Planner<'_> {
         replaced: &mut HashSet<&'a str>,
     ) -> Result<Resolved, CallError> {
         let (name, prefix) = (&*self.request.domain, self.settings.cache_key_prefix.as_deref());
-        let (limit, key, rule, stats) = if let Some(own) = &descriptor.limit {
+        let (limit, key, is_plain, rule, stats) = if let Some(own) = &descriptor.limit {
             let entries = descriptor.entries.iter().map(|entry| (&*entry.key, &*entry.value));
             let stats = self.stats.of_values(stats::metric_name(name, entries.clone()));
             let stats = stats.unwrap_or_else(|| self.stats.of_rule(&stats::metric_name(name, [("override", "")])));
             let limit = self.own_limit(own).ok_or(CallError::NoUnit(position))?;
-            (limit, key::counter(prefix, name, entries), None, stats)
+            (limit, key::counter(prefix, name, entries), false, None, stats)
         } else {
             let Some(found) = domain.find(&descriptor.entries) else { return Ok(Resolved::Unmatched) };
             let rule = found.rule;
@@ -180,7 +200,12 @@ impl Planner<'_> {
             let stats =
                 found.metric_entries().and_then(|entries| self.stats.of_values(stats::metric_name(name, entries)));
             let stats = stats.unwrap_or_else(|| rule.stats.clone());
-            (limit, key::counter(prefix, name, found.counted_entries()), Some(rule.clone()), stats)
+            let plain = found.plain_value();
+            let key = match plain {
+                Some(value) => bound_key(value.to_owned()),
+                None => key::counter(prefix, name, found.counted_entries()),
+            };
+            (limit, key, plain.is_some(), Some(rule.clone()), stats)
         };
         let action = match descriptor.hits_addend {
             _ if descriptor.is_negative_hits => Action::GiveBack,
@@ -190,7 +215,19 @@ impl Planner<'_> {
         };
         let cost = descriptor.hits_addend.unwrap_or(self.request.hits_addend.max(1).into()).min(UNITS);
         let is_quota = self.settings.quota_mode || rule.as_ref().is_some_and(|rule| rule.is_quota);
-        Ok(Resolved::Limited(Hit { position, limit, key, cost, action, rule, is_quota, stats, outcome: None }))
+        Ok(Resolved::Limited(Hit {
+            position,
+            limit,
+            key,
+            is_plain,
+            same_as: None,
+            cost,
+            action,
+            rule,
+            is_quota,
+            stats,
+            outcome: None,
+        }))
     }
 
     fn own_limit(&self, own: &RateLimitOverride) -> Option<Limit> {

@@ -168,11 +168,16 @@ impl Reader<'_> {
     }
 
     fn key(&mut self, table: &DeTable<'_>, field: &str) -> Option<Key> {
+        let parts = table.get(field).and_then(|value| value.get_ref().as_array()).map_or(1, |parts| parts.len());
         Key::join(self.document.strings(field, table.get(field), caps::KEY_PARTS, |text| {
             self.needs.host |= text == "host";
             self.needs.path |= text == "path";
             self.needs.method |= text == "method";
-            Key::parse(text, &self.client_ip)
+            if field == "key" && parts == 1 {
+                Key::parse_whole(text, &self.client_ip, &self.trusted_headers)
+            } else {
+                Key::parse(text, &self.client_ip)
+            }
         }))
     }
 }

@@ -1,7 +1,9 @@
 //! A rule's key, assembled from the client crate's identities. They escape and bound the text of callers.
+//! Only a header that the proxy sets may be a key without escaping.
 
 use std::sync::Arc;
 
+use http::HeaderName;
 use quorate_client::identity::{ApiKey, ClientIp, Everyone, FromExtension, Header, Identify, IdentityError, Parts};
 
 use super::target::Target;
@@ -12,10 +14,16 @@ pub(super) struct Key(Box<dyn Identify>);
 #[derive(Debug, thiserror::Error)]
 pub(super) enum BadKey {
     #[error(
-        "{0:?} is not a key; use address, header:NAME, api-key:NAME, bearer, host, path, method or everyone, or a list \
-         of them"
+        "{0:?} is not a key; use address, header:NAME, api-key:NAME, bearer, host, path, method or everyone, a list \
+         of them, or plain-header:NAME"
     )]
     Unknown(String),
+    #[error(
+        "callers could choose any key by sending {0:?}; make the proxy overwrite that header, and list it in trusted_headers"
+    )]
+    Untrusted(String),
+    #[error("plain-header must be the rule's whole `key`; in a list or as a fallback, use header:NAME")]
+    NotWhole,
     #[error(transparent)]
     Header(#[from] IdentityError),
 }
@@ -26,6 +34,7 @@ impl Key {
         Ok(match text.split_once(':').map_or((text, None), |(kind, name)| (kind, Some(name.trim()))) {
             ("address", None) => Key::new(address.clone()),
             ("header", Some(name)) => Key::new(Header::new(name)?),
+            ("plain-header", Some(_)) => return Err(BadKey::NotWhole),
             ("api-key", Some(name)) => Key::new(ApiKey::header(name)?),
             ("bearer", None) => Key::new(ApiKey::bearer()),
             ("host", None) => Key::of_target(|target| Some(target.host.clone())),
@@ -34,6 +43,16 @@ impl Key {
             ("everyone", None) => Key::new(Everyone),
             _ => return Err(BadKey::Unknown(text.to_owned())),
         })
+    }
+
+    /// Like [`parse`](Self::parse), for a key to which nothing is added. It may be the plain value of a `trusted` header.
+    pub(super) fn parse_whole(text: &str, address: &ClientIp, trusted: &[HeaderName]) -> Result<Key, BadKey> {
+        let Some(name) = text.strip_prefix("plain-header:").map(str::trim) else { return Key::parse(text, address) };
+        let escaped = Header::new(name)?;
+        match trusted.iter().find(|header| **header == name) {
+            Some(name) => Ok(Key::new(PlainHeader { name: name.clone(), escaped })),
+            None => Err(BadKey::Untrusted(name.to_owned())),
+        }
     }
 
     pub(super) fn new(identity: impl Identify) -> Key {
@@ -57,5 +76,22 @@ impl Identify for Key {
 
     fn is_ambiguous(&self, request: &Parts) -> bool {
         self.0.is_ambiguous(request)
+    }
+}
+
+/// A header's value as it is. It is missing or ambiguous whenever the `escaped` one is.
+struct PlainHeader {
+    name: HeaderName,
+    escaped: Header,
+}
+
+impl Identify for PlainHeader {
+    fn identify(&self, request: &Parts) -> Option<String> {
+        self.escaped.identify(request)?;
+        String::from_utf8(request.headers.get(&self.name)?.as_bytes().trim_ascii().to_vec()).ok()
+    }
+
+    fn is_ambiguous(&self, request: &Parts) -> bool {
+        self.escaped.is_ambiguous(request)
     }
 }

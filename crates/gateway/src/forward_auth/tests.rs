@@ -291,3 +291,34 @@ fn rule_that_an_earlier_one_hides_loads_with_a_warning() {
     }
     assert!(warnings(SITE).is_empty());
 }
+
+#[tokio::test]
+async fn plain_header_is_the_key_and_is_charged_once() {
+    let rules = r#"
+trusted_headers = ["x-customer"]
+rule = [
+    { policy = "paid", key = "plain-header:X-Customer", fallback_key = "address" },
+    { policy = "paid", key = ["plain-header:x-customer"], cost = 3, missing_key = "skip" },
+    { policy = "site", key = "header:x-customer", missing_key = "skip" },
+]"#;
+    let gateway = Gateway::new(rules).await;
+    assert_eq!(gateway.status(&[("x-customer", "{acmé}|5%")]).await, 200);
+    assert_eq!(gateway.cluster.granted("paid", "{acmé}|5%"), 3);
+    assert_eq!(gateway.cluster.granted("site", "%7Bacmé%7D|5%25"), 1);
+    assert_eq!(gateway.status(&[("x-customer", ""), ("x-forwarded-for", CLIENT)]).await, 200);
+    assert_eq!(gateway.cluster.granted("paid", &format!("%or:{CLIENT}")), 1);
+    assert_eq!(gateway.status(&[("x-customer", "a"), ("x-customer", "b")]).await, 400);
+}
+
+#[test]
+fn plain_header_must_be_trusted_and_the_whole_key() {
+    for (line, expected) in [
+        ("key = 'plain-header:x-id'", "key: callers could choose any key by sending \"x-id\""),
+        ("key = ['plain-header:x-id', 'path']", "key: plain-header must be the rule's whole `key`"),
+        ("fallback_key = 'plain-header:x-id'", "fallback_key: plain-header must be the rule's whole `key`"),
+    ] {
+        let text = format!("[[rule]]\npolicy = 'paid'\n{line}");
+        let error = parse(text.as_bytes(), Path::new("rules.toml")).err().expect(line).to_string();
+        assert!(error.contains(&format!("rules.toml:3: {expected}")), "{error}");
+    }
+}

@@ -33,7 +33,7 @@ pub(super) const DESCRIPTOR: Section = Section(
     ],
 );
 pub(super) const RATE_LIMIT: Section =
-    Section("rate_limit", &["unit", "requests_per_unit", "unlimited", "policy", "name", "replaces"]);
+    Section("rate_limit", &["unit", "requests_per_unit", "unlimited", "policy", "key_from", "name", "replaces"]);
 pub(super) const REPLACED: Section = Section("an entry of replaces", &["name"]);
 
 /// The fields of one mapping that belong to its section.
@@ -117,7 +117,9 @@ impl Reader {
         let (word, line) = (member.key.text().unwrap_or_default(), member.key.line);
         match [FILE, DESCRIPTOR, RATE_LIMIT].iter().find(|Section(_, words)| words.contains(&word)) {
             // Only envoyproxy/ratelimit's own words are tolerated.
-            Some(Section(home, _)) if word == "policy" => self.error(line, format!("policy belongs in {home}")),
+            Some(Section(home, _)) if matches!(word, "policy" | "key_from") => {
+                self.error(line, format!("{word} belongs in {home}"));
+            }
             Some(Section(home, _)) => {
                 self.warn(line, format!("{word} has no effect in {name}; it belongs in {home}"));
                 if word != "metadata" {

@@ -26,10 +26,10 @@ pub(in crate::envoy) fn load(
     settings: &Settings,
     stats: &Stats,
 ) -> Result<(Config, Summary), ConfigError> {
-    let (reader, config, domain_places, policy_places) = Default::default();
+    let (reader, config, domain_places, policy_places, levels) = Default::default();
     let budget = Budget::for_files(sources.iter().map(|source| source.bytes.len()).sum());
     let mut loader =
-        Loader { settings, stats, reader, config, domain_places, policy_places, expanded_bytes: 0, budget };
+        Loader { settings, stats, reader, config, domain_places, policy_places, levels, expanded_bytes: 0, budget };
     sources.iter().for_each(|source| loader.file(source));
     let Loader { reader, config, policy_places, .. } = loader;
     if !reader.errors.listed.is_empty() {
@@ -48,6 +48,8 @@ struct Loader<'a> {
     config: Config,
     domain_places: HashMap<String, Place>,
     policy_places: BTreeMap<String, (String, usize)>,
+    /// The `key` and `share_threshold` of each level down to the descriptor that is being read.
+    levels: Vec<(String, bool)>,
     expanded_bytes: usize,
     budget: Budget,
 }
@@ -147,11 +149,13 @@ impl Loader<'_> {
         }
         let has_value_in_metric = self.reader.flag(&fields, "value_to_metric");
         let metric = if has_value_in_metric { Metric::Marked } else { metric };
+        self.levels.push((key.to_owned(), shares_threshold));
         let rule = self.rule(&fields, &path, metric).map(Arc::new);
         self.config.rules.extend(rule.clone());
 
         let mut below = Level::default();
         self.descriptors(&fields, &mut below, &path, metric);
+        self.levels.pop();
         self.reader.enter(&path);
         if let Some(first) = level.get(key, value) {
             let value = if value.is_empty() { "no value".to_owned() } else { format!("value {}", quoted(value)) };
@@ -182,7 +186,37 @@ impl Loader<'_> {
             }
         }
         let (limit, stats) = (self.limit(&fields, node.line), self.stats.of_rule(path));
-        Some(Rule { limit, name, replaces, is_shadow, is_quota, metadata, stats, metric, path: path.to_owned() })
+        let key_entry = self.key_entry(&fields);
+        Some(Rule {
+            limit,
+            key_entry,
+            name,
+            replaces,
+            is_shadow,
+            is_quota,
+            metadata,
+            stats,
+            metric,
+            path: path.to_owned(),
+        })
+    }
+
+    /// Returns the deepest level with the key that `key_from` names.
+    fn key_entry(&mut self, fields: &Fields<'_>) -> Option<usize> {
+        let line = fields.get("key_from")?.line;
+        let name = self.required_text(fields, "key_from", line)?;
+        let has_policy = fields.get("policy").and_then(yaml::Node::text).is_some_and(|policy| !policy.is_empty());
+        let mistake = match self.levels.iter().rposition(|(key, _)| key == name) {
+            // Other rules and callers share the counter, so its limit must not depend on the rule.
+            _ if !has_policy || fields.get("requests_per_unit").is_some() => {
+                "key_from needs a policy, and takes no requests_per_unit".to_owned()
+            }
+            None => format!("key_from must be the key of this descriptor or of one above it, not {}", quoted(name)),
+            Some(at) if self.levels[at].1 => "key_from cannot name a descriptor with share_threshold".to_owned(),
+            found => return found,
+        };
+        self.reader.error(line, mistake);
+        None
     }
 
     /// Returns `None` for an unlimited rule, or after a mistake.

@@ -238,3 +238,20 @@ fn directories_are_read_recursively_within_limits() {
         assert!(refusal(root.path().join("deep")).ends_with("is a link a cycle?"));
     }
 }
+
+#[test]
+fn key_from_needs_a_policy_and_a_value_of_its_own_descriptor() {
+    for (fields, expected) in [
+        ("rate_limit: {unlimited: true, key_from: k}", "needs a policy"),
+        (
+            "rate_limit: {policy: p, requests_per_unit: 1, key_from: k}",
+            "needs a policy, and takes no requests_per_unit",
+        ),
+        ("rate_limit: {policy: p, key_from: sibling}", "must be the key of this descriptor or of one above it"),
+        ("value: 'a*', share_threshold: true, rate_limit: {policy: p, key_from: k}", "cannot name a descriptor with"),
+        ("key_from: k, rate_limit: {policy: p}", "belongs in rate_limit"),
+    ] {
+        let found = mistakes(&[&format!("domain: d\ndescriptors: [{{key: sibling}}, {{key: k, {fields}}}]")]);
+        assert!(found.starts_with(&format!("0.yaml:2: key_from {expected}")), "{found}");
+    }
+}

@@ -49,6 +49,8 @@ pub(in crate::envoy) struct Node {
 pub(in crate::envoy) struct Rule {
     /// `None` if the rule is unlimited.
     pub(in crate::envoy) limit: Option<Limit>,
+    /// Under `key_from`, the position of the entry whose value is the key.
+    pub(super) key_entry: Option<usize>,
     pub(in crate::envoy) name: String,
     pub(in crate::envoy) replaces: Vec<String>,
     pub(in crate::envoy) is_shadow: bool,
@@ -192,6 +194,11 @@ pub(in crate::envoy) struct Match<'a> {
 }
 
 impl Match<'_> {
+    /// Returns the value that the rule's `key_from` names, unless it is empty, which no key may be.
+    pub(in crate::envoy) fn plain_value(&self) -> Option<&str> {
+        Some(&*self.entries[self.rule.key_entry?].value).filter(|value| !value.is_empty())
+    }
+
     /// Returns the keys and values that name the counter. All values under `share_threshold` have its pattern.
     pub(in crate::envoy) fn counted_entries(&self) -> impl Iterator<Item = (&str, &str)> + Clone {
         let pairs = self.entries.iter().zip(&self.nodes);

@@ -3,6 +3,7 @@
 mod answers;
 mod charging;
 mod lifecycle;
+mod plans;
 
 use std::fs;
 
