@@ -117,6 +117,85 @@ export interface Decision extends Verdict, Replayable {
   cause?: QuorateError;
 }
 
+/** A `Date`, RFC 3339 with an offset, or Unix seconds. Milliseconds are refused. Results have RFC 3339 in UTC. */
+export type Instant = Date | string | number;
+
+export interface UnscheduleOptions extends CallOptions {
+  /** The time of the event in the billing system. A change that is older than the key's last one is ignored. */
+  asOf?: Instant;
+  /** Names the change, so that a copy within an hour does nothing. The default is random, and covers the call's retries. */
+  idempotencyKey?: string;
+}
+
+export interface ChangeOptions extends UnscheduleOptions {
+  /** Schedules the change for an instant, or for "period-end". */
+  at?: Instant;
+  /** Whether the key's running calendar windows end when the change takes effect. */
+  endPeriod?: boolean;
+}
+
+export interface AssignOptions extends ChangeOptions {
+  /** The start of one billing period. A string without an offset is in each policy's time zone. */
+  anchor?: Instant;
+}
+
+/** A change that has yet to take effect. Without a `plan`, it ends the assignment. */
+export interface ScheduledChange {
+  at: string;
+  plan?: string;
+  anchor?: string;
+  endPeriod: boolean;
+}
+
+export interface PlanMember {
+  key: string;
+  /** It can be absent only in a listing with `upcoming`. */
+  plan?: string;
+  anchor?: string;
+  scheduled?: ScheduledChange;
+}
+
+export interface PlanChangeResult {
+  /** The key's assignment before the attempt that was answered. */
+  previous?: { key: string; plan: string; anchor?: string };
+  /** The key's scheduled change after the call. */
+  scheduled?: ScheduledChange;
+  /** Whether `asOf` is older than that of the key's last change. */
+  ignored: boolean;
+  /** The effects that the caller may not expect. */
+  warnings: { code: string; policy?: string; message: string }[];
+}
+
+/** The usage of one key in one window. */
+export interface Usage {
+  key: string;
+  plan?: string;
+  start: string;
+  end: string;
+  used: number;
+  /** It is absent if the key is unlimited. */
+  limit?: number;
+  /** Whether the total is final. */
+  ended: boolean;
+  /** Whether the window is over, but the policy's `final_after` is not. */
+  closing: boolean;
+  /** Whether the cluster was restored from a backup that may lack some of this usage. */
+  incomplete: boolean;
+}
+
+export interface UsageOptions extends CallOptions {
+  /** Lists the final windows in place of the running ones. */
+  ended?: boolean;
+  /** Lists only usage of at least this whole percentage of the limit. */
+  overPercent?: number;
+  plan?: string;
+}
+
+export interface UsageListing extends AsyncIterable<Usage> {
+  /** The number of windows that the pages so far have left out because they are closing. */
+  readonly closing: number;
+}
+
 /** A call has no result. A denial is not an error. */
 export class QuorateError extends Error {
   constructor(code: string, message: string, details?: { mayHaveCharged?: boolean; cause?: unknown });
@@ -159,6 +238,20 @@ export class Client {
   ): Promise<Allowance & Replayable>;
   /** Clears a key's usage and block, and returns whether it had any. It needs the right to reset. */
   reset(policy: string, key: Key, options?: CallOptions): Promise<boolean>;
+  /** Like `reset`, and also returns the recorded total that was cleared, if there was one. */
+  resetOutcome(policy: string, key: Key, options?: CallOptions): Promise<{ hadState: boolean; cleared?: number }>;
+  /** Replaces a key's plan and anchor. The key keeps its usage, unless its period ends. */
+  assignPlan(key: Key, plan: string, options?: AssignOptions): Promise<PlanChangeResult>;
+  /** Ends a key's assignment. */
+  unassignPlan(key: Key, options?: ChangeOptions): Promise<PlanChangeResult>;
+  /** Removes a key's scheduled change. */
+  unschedulePlan(key: Key, options?: UnscheduleOptions): Promise<PlanChangeResult>;
+  /** Yields the keys of one plan or of all, and with `upcoming` those that are only scheduled to get it. */
+  planMembers(plan?: string, options?: { upcoming?: boolean } & CallOptions): AsyncIterable<PlanMember>;
+  /** Returns a key's ended and closing windows, oldest first, and then its running one. */
+  usage(policy: string, key: Key, options?: CallOptions): Promise<Usage[]>;
+  /** Yields the windows of every key. The timeout applies to each page. */
+  listUsage(policy: string, options?: UsageOptions): UsageListing;
 }
 
 /** The parts of Express's request that the middleware uses. */

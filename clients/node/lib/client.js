@@ -5,7 +5,8 @@
 
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
-const { AMOUNTS, CALL, CHECK, CLIENT, KEYED, PEEK, RESERVE, only } = require("./options.js");
+const { listing, rows } = require("./listing.js");
+const { AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only } = require("./options.js");
 const { Transport } = require("./transport.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
@@ -106,6 +107,31 @@ function outageDecision(allowed, cause) {
   return { ...result, retryAfterMs: seconds * 1000, headers: { "retry-after": String(seconds) } };
 }
 
+/**
+ * @param {Record<string, any>} body
+ * @returns {any}
+ */
+function withScheduled(body) {
+  return { ...camelCased(body), ...(body.scheduled && { scheduled: camelCased(body.scheduled) }) };
+}
+
+/**
+ * @param {Record<string, any>} body
+ * @returns {Api.Usage[]}
+ */
+function usageRows(body) {
+  return rows(body, "usage").map((row) => ({ closing: false, incomplete: false, ...camelCased(row) }));
+}
+
+/**
+ * Leaves out a flag at its default, because an older gateway refuses the members that it does not know.
+ * @param {boolean | undefined} flag
+ * @returns {true | undefined}
+ */
+function unlessFalse(flag) {
+  return flag === false ? undefined : flag;
+}
+
 /** @implements {Api.Client} */
 class Client {
   #transport;
@@ -142,7 +168,7 @@ class Client {
   async peek(policy, key, options = {}) {
     const [limit] = single(policy, key, options, PEEK);
     const body = { ...limitBody(limit), max_delay_ms: options.maxDelayMs };
-    return this.#decide({ route: "peek", body, isRepeatable: true }, options);
+    return this.#decide({ route: "peek", body, isReadOnly: true }, options);
   }
 
   /** @type {Api.Client["reserve"]} */
@@ -194,9 +220,74 @@ class Client {
 
   /** @type {Api.Client["reset"]} */
   async reset(policy, key, options = {}) {
+    return (await this.resetOutcome(policy, key, options)).hadState;
+  }
+
+  /** @type {Api.Client["resetOutcome"]} */
+  async resetOutcome(policy, key, options = {}) {
     only(options, CALL);
     const answer = await this.#operate({ route: "reset", body: { policy, key: keyText(key) } }, options);
-    return Boolean(answer.body.had_state);
+    return { hadState: false, ...camelCased(answer.body) };
+  }
+
+  /** @type {Api.Client["assignPlan"]} */
+  async assignPlan(key, plan, options = {}) {
+    const { anchor } = only(options, CHANGE, ["anchor"]);
+    return this.#changePlan("plans/assign", { key: keyText(key), plan, anchor }, options);
+  }
+
+  /** @type {Api.Client["unassignPlan"]} */
+  async unassignPlan(key, options = {}) {
+    return this.#changePlan("plans/unassign", { key: keyText(key) }, only(options, CHANGE));
+  }
+
+  /** @type {Api.Client["unschedulePlan"]} */
+  async unschedulePlan(key, options = {}) {
+    return this.#changePlan("plans/unschedule", { key: keyText(key) }, only(options, UNSCHEDULE));
+  }
+
+  /** @type {Api.Client["planMembers"]} */
+  planMembers(plan, options = {}) {
+    const upcoming = unlessFalse(only(options, CALL, ["upcoming"]).upcoming);
+    return listing(
+      (page) => this.#read("plans/members", { plan, upcoming, page }, options),
+      (body) => rows(body, "members").map(withScheduled),
+    );
+  }
+
+  /** @type {Api.Client["usage"]} */
+  async usage(policy, key, options = {}) {
+    return usageRows(await this.#read("usage/get", { policy, key: keyText(key) }, only(options, CALL)));
+  }
+
+  /** @type {Api.Client["listUsage"]} */
+  listUsage(policy, options = {}) {
+    const { ended, overPercent, plan } = only(options, CALL, ["ended", "overPercent", "plan"]);
+    const query = { policy, ended, over_percent: overPercent, plan };
+    return listing((page) => this.#read("usage/list", { ...query, page }, options), usageRows);
+  }
+
+  /**
+   * @param {string} route
+   * @param {object} target
+   * @param {Api.ChangeOptions} options
+   * @returns {Promise<Api.PlanChangeResult>}
+   */
+  async #changePlan(route, target, options) {
+    const body = { ...target, at: options.at, end_period: unlessFalse(options.endPeriod), as_of: options.asOf };
+    const idempotencyKey = options.idempotencyKey ?? crypto.randomUUID();
+    const answer = await this.#once(route, body, { ...options, idempotencyKey });
+    return { ignored: false, warnings: [], ...withScheduled(answer.body) };
+  }
+
+  /**
+   * @param {string} route
+   * @param {object} body
+   * @param {Api.CallOptions} options
+   * @returns {Promise<Record<string, any>>}
+   */
+  async #read(route, body, options) {
+    return (await this.#operate({ route, body, isReadOnly: true }, options)).body;
   }
 
   /**

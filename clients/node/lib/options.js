@@ -9,6 +9,8 @@ const KEYED = [...CALL, ...IDENTITY];
 const PEEK = [...CALL, "maxDelayMs", "onUnavailable"];
 const CHECK = [...PEEK, ...IDENTITY, "refundable"];
 const RESERVE = [...KEYED, "ttlMs"];
+const UNSCHEDULE = [...CALL, "asOf", "idempotencyKey"];
+const CHANGE = [...UNSCHEDULE, "at", "endPeriod"];
 
 /**
  * Returns `options`. Throws unless it is an object, and each of its members is in one of `lists`.
@@ -27,4 +29,4 @@ function only(options, ...lists) {
   return options;
 }
 
-module.exports = { AMOUNTS, CALL, CHECK, CLIENT, KEYED, PEEK, RESERVE, only };
+module.exports = { AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only };

@@ -19,6 +19,7 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
  * @property {object} body
  * @property {number} timeoutMs
  * @property {boolean} [isRepeatable] Whether a repeat is harmless even without an identity.
+ * @property {boolean} [isReadOnly] Whether the call changes nothing, and so is repeatable.
  * @property {Identity} [identity]
  * @property {AbortSignal} [signal]
  */
@@ -139,7 +140,7 @@ class Transport {
   async #retry(call, stop) {
     const { identity } = call;
     const common = await this.#headers();
-    const isRepeatable = call.isRepeatable || identity !== undefined;
+    const isRepeatable = call.isReadOnly || call.isRepeatable || identity !== undefined;
     let mayHaveCharged = false;
     /** @type {QuorateError | undefined} */
     let outage;
@@ -159,7 +160,7 @@ class Transport {
         identity?.recordAnswer();
         return result;
       }
-      mayHaveCharged ||= result.mayHaveCharged && call.route !== "peek";
+      mayHaveCharged ||= result.mayHaveCharged && !call.isReadOnly;
       result.mayHaveCharged = mayHaveCharged;
       if (identity?.fallBack(result)) continue;
       // During an upgrade, only a gateway with request IDs can finish a call that may have been executed under one.

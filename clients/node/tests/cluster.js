@@ -66,4 +66,15 @@ async function serve(test, handler) {
   return `http://127.0.0.1:${server.address().port}`;
 }
 
-module.exports = { serve, startCluster };
+/**
+ * @template T
+ * @param {AsyncIterable<T>} listing
+ * @returns {Promise<T[]>}
+ */
+async function collect(listing) {
+  const items = [];
+  for await (const item of listing) items.push(item);
+  return items;
+}
+
+module.exports = { collect, serve, startCluster };

@@ -8,13 +8,15 @@ const path = require("node:path");
 const { after, before, test } = require("node:test");
 const express = require("express");
 const { Client, QuorateStore, expressMiddleware } = require("..");
-const { serve, startCluster } = require("./cluster.js");
+const { collect, serve, startCluster } = require("./cluster.js");
 
 const POLICIES = `policy = [
     { name = "two", algorithm = "sliding_log", limit = 2, window = "1h", max_cost = 2 },
     { name = "fifty", algorithm = "sliding_log", limit = 50, window = "1h" },
     { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1m" },
-]`;
+    { name = "billed", algorithm = "fixed_window", limit = 9, calendar = "month", record_usage = true, final_after = "1h" },
+]
+plan = [{ name = "trial", limits.billed = {} }, { name = "pro", limits.billed = { limit = 1000 } }]`;
 
 /** @type {Awaited<ReturnType<typeof startCluster>>} */
 let cluster;
@@ -46,6 +48,37 @@ test("reservations and permits", async () => {
   assert.equal((await client.takePermit("jobs", "b")).allowed, false);
   assert.equal(await client.releasePermit(handle), true);
   assert.equal((await client.takePermit("jobs", "b")).allowed, true);
+});
+
+test("a subscription is converted, canceled and resumed", async () => {
+  const seconds = Math.floor(Date.now() / 1000) - 60;
+  const anchor = new Date(seconds * 1000).toISOString().replace(".000", "");
+  const trial = await client.assignPlan("acme", "trial", { anchor: `${anchor}[Europe/Paris]` });
+  assert.deepEqual(trial.warnings.map((one) => one.code), ["anchor_zone_dropped"]);
+  await client.adjust("billed", "acme", 7);
+  const converted = await client.assignPlan("acme", "pro", { anchor: seconds, endPeriod: true, asOf: seconds + 0.5 });
+  assert.deepEqual(converted, { previous: { key: "acme", plan: "trial", anchor }, ignored: false, warnings: [] });
+  assert.equal((await client.unassignPlan("acme", { asOf: new Date(anchor) })).ignored, true);
+  await client.adjust("billed", "acme", 30);
+  const windows = await client.usage("billed", "acme");
+  assert.deepEqual(windows.map((row) => [row.plan, row.used, row.closing]), [["trial", 7, true], ["pro", 30, false]]);
+  const ended = client.listUsage("billed", { ended: true });
+  assert.deepEqual([await collect(ended), ended.closing], [[], 1]);
+  assert.deepEqual(await collect(client.listUsage("billed", { plan: "pro", overPercent: 3 })), [windows[1]]);
+
+  const { scheduled } = await client.unassignPlan("acme", { at: "period-end" });
+  assert.deepEqual(scheduled, { at: windows[1].end, endPeriod: false });
+  await client.assignPlan("later", "trial", { at: scheduled.at });
+  assert.deepEqual(await collect(client.planMembers()), [{ key: "acme", plan: "pro", anchor, scheduled }]);
+  const upcoming = await collect(client.planMembers("trial", { upcoming: true }));
+  assert.deepEqual(upcoming, [{ key: "later", scheduled: { ...scheduled, plan: "trial" } }]);
+  await client.assignPlan("acme", "trial", { at: "period-end" });
+  assert.deepEqual(await collect(client.planMembers("trial")), []);
+  await client.unschedulePlan("acme");
+  assert.deepEqual(await collect(client.planMembers("pro")), [{ key: "acme", plan: "pro", anchor }]);
+  assert.deepEqual(await client.resetOutcome("billed", "acme"), { hadState: true, cleared: 30 });
+  await assert.rejects(client.unassignPlan("acme", { at: Date.now() }), { code: "malformed", message: /milliseconds/ });
+  await assert.rejects(client.unassignPlan("acme", { at: new Date("soon") }), { code: "malformed" });
 });
 
 test("a repeat with a request ID gets the first answer", async () => {

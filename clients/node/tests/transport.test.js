@@ -6,7 +6,7 @@ const { json } = require("node:stream/consumers");
 const { test } = require("node:test");
 const { Client, QuorateStore, expressMiddleware } = require("..");
 const { addressKey } = require("../lib/keys.js");
-const { serve } = require("./cluster.js");
+const { collect, serve } = require("./cluster.js");
 
 const GRANT = [200, { allowed: true, degraded: false, decided_by: "cluster", limits: [] }];
 const NOT_CHARGED = [503, { code: "overloaded", detail: "busy", may_have_charged: false }];
@@ -211,4 +211,24 @@ test("a port that does not speak HTTP/1.1 is no outage", async (context) => {
   const url = await serve(context, (request) => request.socket.end("\0\0\0\x04\0\0\0\0\0"));
   const check = new Client({ url, onUnavailable: "allow" }).check("p", "k");
   await assert.rejects(check, { code: "protocol", message: /use the port of the HTTP API/ });
+});
+
+test("all attempts of one change of a plan have one key, and no member at its default", async (context) => {
+  const { url, seen } = await scripted(context, UNKNOWN, "drop", [200, {}], [200, {}]);
+  const client = new Client({ url, timeoutMs: 60_000 });
+  assert.deepEqual(await client.assignPlan(7, "pro", { endPeriod: false }), { ignored: false, warnings: [] });
+  await client.assignPlan(7, "pro");
+  assert.deepEqual(seen.map(({ body }) => body), Array(4).fill({ key: "7", plan: "pro" }));
+  assert.deepEqual(seen.map((one) => one["idempotency-key"] === seen[0]["idempotency-key"]), [true, true, true, false]);
+  await assert.rejects(client.unassignPlan(7, { end_period: true }), /unknown option "end_period"/);
+});
+
+test("a listing follows empty pages, repeats a failed one, and adds up the closing windows", async (context) => {
+  const first = [200, { usage: [{ key: "a" }], closing: 2, next_page: "p" }];
+  const rest = [[200, { usage: [], next_page: "q" }], "drop", [200, { usage: [{ key: "b" }], closing: 1 }], [200, {}]];
+  const { url, seen } = await scripted(context, first, ...rest);
+  const listing = new Client({ url, timeoutMs: 60_000 }).listUsage("monthly", { ended: true });
+  assert.deepEqual([(await collect(listing)).map((row) => row.key), listing.closing], [["a", "b"], 3]);
+  assert.deepEqual(seen.map(({ body }) => body.page), [undefined, "p", "q", "q"]);
+  await assert.rejects(collect(listing), { code: "protocol", mayHaveCharged: false });
 });

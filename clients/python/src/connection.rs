@@ -16,7 +16,7 @@ use tokio::time::Instant;
 
 use crate::arguments::{self, Any, LimitFields, Options, OwnedLimit, With as _, duration, optional_duration};
 use crate::call::Call;
-use crate::decision::{Adjusted, Decision};
+use crate::decision::{Adjusted, Decision, ResetOutcome};
 use crate::error::{invalid, raise, rejected};
 use crate::fake::FakeCluster;
 use crate::grants::{Permit, Reservation};
@@ -365,6 +365,14 @@ impl Connection {
         let (py, key, timeout) = (key.py(), arguments::key(&key)?, optional_duration("the timeout", timeout)?);
         self.call(py, async move |client, _| {
             client.reset(&policy, key).with(timeout, Reset::deadline).had_state().await
+        })
+    }
+
+    fn reset_outcome(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let (py, key, timeout) = (key.py(), arguments::key(&key)?, optional_duration("the timeout", timeout)?);
+        self.call(py, async move |client, _| {
+            let outcome = client.reset(&policy, key).with(timeout, Reset::deadline).outcome().await?;
+            Ok(ResetOutcome { had_state: outcome.had_state, cleared: outcome.cleared })
         })
     }
 

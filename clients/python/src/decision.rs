@@ -254,3 +254,17 @@ impl Adjusted {
         repr(this, &["limit", "remaining", "used", "reset_after"])
     }
 }
+
+/// The effect of a reset. `cleared` is the recorded total that it discarded, if there was one.
+#[pyclass(frozen, get_all, module = "quorate")]
+pub(crate) struct ResetOutcome {
+    pub(crate) had_state: Option<bool>,
+    pub(crate) cleared: Option<u64>,
+}
+
+#[pymethods]
+impl ResetOutcome {
+    fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
+        repr(this, &["had_state", "cleared"])
+    }
+}

@@ -20,6 +20,8 @@ mod plans;
 mod process;
 mod requests;
 mod responses;
+mod subscriptions;
+mod times;
 
 #[pyo3::pymodule]
 mod _native {
@@ -28,7 +30,7 @@ mod _native {
     #[pymodule_export]
     use crate::connection::Connection;
     #[pymodule_export]
-    use crate::decision::{Adjusted, Decision, LimitDecision};
+    use crate::decision::{Adjusted, Decision, LimitDecision, ResetOutcome};
     #[pymodule_export]
     use crate::error::Failure;
     #[pymodule_export]
@@ -36,9 +38,11 @@ mod _native {
     #[pymodule_export]
     use crate::grants::{Permit, Reservation};
     #[pymodule_export]
-    use crate::plans::{Assignment, Billing, Plan, Usage};
+    use crate::plans::{Billing, Plan, Usage};
     #[pymodule_export]
     use crate::requests::SharedReservation;
     #[pymodule_export]
     use crate::responses::{ClientIp, Responder};
+    #[pymodule_export]
+    use crate::subscriptions::{Assignment, PlanChangeResult, PlanWarning, ScheduledChange, Subscription};
 }

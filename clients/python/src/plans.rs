@@ -1,38 +1,19 @@
 //! Plans, overrides and usage, on a real or a fake cluster.
 
-use std::time::{Duration, SystemTime};
+use std::time::SystemTime;
 
 use pyo3::prelude::*;
 use quorate_client::admin::{Admin, KeyUsage, NewOverride, UsageQuery};
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Error, ErrorKind, Portion, Stamp};
+use quorate_client::{Error, ErrorKind, PlanChange, Portion};
 
 use crate::arguments::{self, Any, With as _, optional_duration};
 use crate::call::Call;
 use crate::decision::repr;
 use crate::error::{invalid, rejected};
 use crate::process::Process;
-
-/// A key's membership of a plan.
-#[pyclass(frozen, get_all, module = "quorate")]
-pub(crate) struct Assignment {
-    key: String,
-    plan: String,
-    anchor: Option<String>,
-}
-
-impl From<quorate_client::Assignment> for Assignment {
-    fn from(quorate_client::Assignment { key, plan, anchor, .. }: quorate_client::Assignment) -> Assignment {
-        Assignment { key: key.into(), plan: plan.to_string(), anchor: anchor.map(|anchor| anchor.to_string()) }
-    }
-}
-
-#[pymethods]
-impl Assignment {
-    fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
-        repr(this, &["key", "plan", "anchor"])
-    }
-}
+use crate::subscriptions::{Assignment, PlanChangeResult, PlanWarning, Subscription};
+use crate::times::{self, system_time};
 
 /// A plan, with the policies that it names and the number of its keys.
 #[pyclass(frozen, get_all, module = "quorate")]
@@ -40,12 +21,13 @@ pub(crate) struct Plan {
     name: String,
     policies: Vec<String>,
     keys: u64,
+    scheduled_keys: u64,
 }
 
 #[pymethods]
 impl Plan {
     fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
-        repr(this, &["name", "policies", "keys"])
+        repr(this, &["name", "policies", "keys", "scheduled_keys"])
     }
 }
 
@@ -60,26 +42,27 @@ pub(crate) struct Usage {
     limit: Option<u64>,
     ended: bool,
     incomplete: bool,
+    closing: bool,
 }
 
 #[pymethods]
 impl Usage {
     fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
-        repr(this, &["key", "plan", "start", "end", "used", "limit", "ended", "incomplete"])
+        repr(this, &["key", "plan", "start", "end", "used", "limit", "ended", "incomplete", "closing"])
     }
 }
 
 fn rows(rows: Vec<KeyUsage>) -> Vec<Usage> {
-    let time = |stamp: Stamp| SystemTime::UNIX_EPOCH + Duration::from_micros(stamp.0.max(0).unsigned_abs());
-    let row = |KeyUsage { key, plan, start, end, used, limit, ended, incomplete, .. }| Usage {
+    let row = |KeyUsage { key, plan, start, end, used, limit, ended, incomplete, closing, .. }| Usage {
         key,
         plan,
-        start: time(start),
-        end: time(end),
+        start: system_time(start),
+        end: system_time(end),
         used,
         limit,
         ended,
         incomplete,
+        closing,
     };
     rows.into_iter().map(row).collect()
 }
@@ -90,7 +73,7 @@ fn rows(rows: Vec<KeyUsage>) -> Vec<Usage> {
 pub(crate) struct OverrideFields<'py> {
     limit: Option<Any<'py>>,
     window: Option<Any<'py>>,
-    anchor: Option<String>,
+    anchor: Option<Any<'py>>,
     capacity: Option<Any<'py>>,
     refill: Option<String>,
     queue: Option<Any<'py>>,
@@ -98,6 +81,13 @@ pub(crate) struct OverrideFields<'py> {
     unlimited: bool,
     ttl: Option<Any<'py>>,
     reason: String,
+}
+
+/// The arguments `at`, `end_period` and `as_of`.
+type ChangeOptions<'py> = (Option<Any<'py>>, bool, Option<Any<'py>>);
+
+fn with_options(change: PlanChange, (at, end_period, as_of): ChangeOptions<'_>) -> PyResult<PlanChange> {
+    Ok(change.with_at(times::change_time(at)?).with_end_period(end_period).with_as_of(times::as_of(as_of)?))
 }
 
 fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(name: &str, text: Option<String>) -> PyResult<Option<T>> {
@@ -145,6 +135,15 @@ impl Billing {
         })
     }
 
+    fn send_change(&self, py: Python<'_>, change: PlanChange, warning: Option<PlanWarning>) -> PyResult<Call> {
+        self.call(
+            py,
+            (change, warning),
+            async |admin, (change, warning)| Ok(PlanChangeResult::new(admin.plan_change(change).await?, warning)),
+            |cluster, (change, warning)| Ok(PlanChangeResult::new(cluster.change_plan(change)?, warning)),
+        )
+    }
+
     fn listing<T, F>(&self, py: Python<'_>, list: impl FnOnce(Admin) -> F) -> PyResult<Call>
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
@@ -159,32 +158,39 @@ impl Billing {
 
 #[pymethods]
 impl Billing {
-    fn assign(&self, key: Any<'_>, plan: &str, anchor: Option<String>) -> PyResult<Call> {
-        let assignment = quorate_client::Assignment::new(arguments::key(&key)?, plan);
+    fn assign(&self, key: Any<'_>, plan: &str, anchor: Option<Any<'_>>, options: ChangeOptions<'_>) -> PyResult<Call> {
+        let (anchor, zone) = times::anchor(anchor)?;
+        let assignment = quorate_client::Assignment::new(arguments::key(&key)?, plan).with_anchor(anchor);
+        let change = with_options(PlanChange::assign(assignment), options)?;
+        self.send_change(key.py(), change, zone.as_deref().map(PlanWarning::zone_dropped))
+    }
+
+    fn unassign(&self, key: Any<'_>, options: ChangeOptions<'_>) -> PyResult<Call> {
         self.call(
             key.py(),
-            assignment.with_anchor(parsed("the anchor", anchor)?),
-            async |admin, assignment| admin.plan_assign(assignment).await.map(|_| None::<bool>),
-            |cluster, assignment| cluster.assign(assignment).map(|()| None),
+            with_options(PlanChange::unassign(arguments::key(&key)?), options)?,
+            async |admin, change| Ok(admin.plan_change(change).await?.previous.assignment.is_some()),
+            |cluster, change| Ok(cluster.change_plan(change)?.previous.assignment.is_some()),
         )
     }
 
-    fn unassign(&self, key: Any<'_>) -> PyResult<Call> {
-        self.call(
-            key.py(),
-            arguments::key(&key)?,
-            async |admin, key| Ok(admin.plan_unassign(&key).await?.is_some()),
-            |cluster, key| Ok(cluster.unassign(&key)),
-        )
+    fn unassign_outcome(&self, key: Any<'_>, options: ChangeOptions<'_>) -> PyResult<Call> {
+        self.send_change(key.py(), with_options(PlanChange::unassign(arguments::key(&key)?), options)?, None)
+    }
+
+    fn unschedule(&self, key: Any<'_>, as_of: Option<Any<'_>>) -> PyResult<Call> {
+        let change = PlanChange::unschedule(arguments::key(&key)?).with_as_of(times::as_of(as_of)?);
+        self.send_change(key.py(), change, None)
     }
 
     fn set_override(&self, policy: &str, key: Any<'_>, fields: OverrideFields<'_>) -> PyResult<Call> {
         let units = |name, value: Option<Any<'_>>| value.map(|value| arguments::units(name, &value)).transpose();
+        let (anchor, zone) = times::anchor(fields.anchor)?;
         let new = NewOverride::new(policy, arguments::key(&key)?)
             .reason(fields.reason)
             .with(units("the limit", fields.limit)?, NewOverride::limit)
             .with(optional_duration("the window", fields.window)?, NewOverride::window)
-            .with(parsed("the anchor", fields.anchor)?, NewOverride::anchor)
+            .with(anchor, NewOverride::anchor)
             .with(units("the capacity", fields.capacity)?, NewOverride::capacity)
             .with(parsed("the refill", fields.refill)?, NewOverride::refill)
             .with(units("the queue", fields.queue)?, NewOverride::queue)
@@ -192,9 +198,9 @@ impl Billing {
             .with(optional_duration("the ttl", fields.ttl)?, NewOverride::lasting);
         self.call(
             key.py(),
-            if fields.unlimited { new.unlimited() } else { new },
-            async |admin, new| admin.override_set(new).await.map(|_| None::<bool>),
-            |cluster, new| cluster.set_override(new).map(|()| None),
+            (if fields.unlimited { new.unlimited() } else { new }, zone.as_deref().map(PlanWarning::zone_dropped)),
+            async |admin, (new, warning)| admin.override_set(new).await.map(|_| warning),
+            |cluster, (new, warning)| cluster.set_override(new).map(|()| warning),
         )
     }
 
@@ -217,18 +223,27 @@ impl Billing {
     }
 
     fn plans(&self, py: Python<'_>) -> PyResult<Call> {
-        let plan = |quorate_client::admin::Plan { name, limits, keys, .. }| Plan {
+        let plan = |quorate_client::admin::Plan { name, limits, keys, scheduled_keys, .. }| Plan {
             name,
             policies: limits.into_keys().collect(),
             keys,
+            scheduled_keys,
         };
         self.listing(py, async move |admin| Ok(admin.plan_list().await?.into_iter().map(plan).collect::<Vec<_>>()))
     }
 
     fn members(&self, py: Python<'_>, plan: Option<String>, page: Option<String>) -> PyResult<Call> {
         self.listing(py, async move |admin| {
-            let page = admin.plan_members(plan.as_deref(), page.as_deref()).await?;
-            Ok((page.items.into_iter().map(Assignment::from).collect::<Vec<_>>(), page.next))
+            let page = admin.plan_subscriptions(plan.as_deref(), page.as_deref()).await?;
+            let members = page.items.into_iter().filter_map(|one| Assignment::in_force(one, plan.as_deref()));
+            Ok((members.collect::<Vec<_>>(), page.next, page.closing))
+        })
+    }
+
+    fn subscriptions(&self, py: Python<'_>, plan: Option<String>, page: Option<String>) -> PyResult<Call> {
+        self.listing(py, async move |admin| {
+            let page = admin.plan_subscriptions(plan.as_deref(), page.as_deref()).await?;
+            Ok((page.items.into_iter().map(Subscription::from).collect::<Vec<_>>(), page.next, page.closing))
         })
     }
 
@@ -249,7 +264,7 @@ impl Billing {
         (query.ended, query.over, query.plan) = (ended, ppm.map(|ppm| Portion::Ppm(ppm as u32)), plan);
         self.listing(py, async move |admin| {
             let page = admin.usage_list(&query, page.as_deref()).await?;
-            Ok((rows(page.items), page.next))
+            Ok((rows(page.items), page.next, page.closing))
         })
     }
 }

@@ -25,13 +25,27 @@ from ._errors import (
     UnsupportedError,
 )
 from ._grants import AsyncPermit, AsyncReservation, Permit, Reservation
-from ._native import Adjusted, Assignment, Decision, LimitDecision, Plan, Usage
+from ._listings import AsyncListing, Listing
+from ._native import (
+    Adjusted,
+    Assignment,
+    Decision,
+    LimitDecision,
+    Plan,
+    PlanChangeResult,
+    PlanWarning,
+    ResetOutcome,
+    ScheduledChange,
+    Subscription,
+    Usage,
+)
 from ._types import Fallback, Limit
 
 __all__ = [
     "Adjusted",
     "Assignment",
     "AsyncClient",
+    "AsyncListing",
     "AsyncPermit",
     "AsyncReservation",
     "Client",
@@ -45,11 +59,17 @@ __all__ = [
     "InvalidError",
     "Limit",
     "LimitDecision",
+    "Listing",
     "NotFoundError",
     "Permit",
     "Plan",
+    "PlanChangeResult",
+    "PlanWarning",
     "RateLimited",
     "Reservation",
+    "ResetOutcome",
+    "ScheduledChange",
+    "Subscription",
     "UnavailableError",
     "UnknownPolicyError",
     "UnsupportedError",

@@ -1,13 +1,12 @@
 """The operations of both clients. Each returns a native call, which a client waits for or awaits."""
 
 from collections.abc import Iterable
-from datetime import date
 
 from . import _native
 from ._base import BaseClient
 from ._grants import NativeReservation
-from ._native import Adjusted, Call, Decision, Plan, Usage
-from ._types import Fallback, Key, Limit, Seconds
+from ._native import Adjusted, Call, Decision, Plan, PlanChangeResult, PlanWarning, ResetOutcome, Usage
+from ._types import Anchor, Fallback, Instant, Key, Limit, Seconds
 
 
 def check(
@@ -191,22 +190,52 @@ def reset(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = 
     return self._connection.reset(policy, key, timeout)
 
 
-def _anchor(anchor: date | str | None) -> str | None:
-    return anchor.isoformat() if isinstance(anchor, date) else anchor
+def reset_outcome(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = None) -> Call[ResetOutcome]:
+    """Like `reset`, and also returns the recorded total that was cleared."""
+    return self._connection.reset_outcome(policy, key, timeout)
 
 
-def assign_plan(self: BaseClient, key: Key, plan: str, *, anchor: date | str | None = None) -> Call[None]:
-    """Assigns a key to a plan. The key keeps its usage.
+def assign_plan(
+    self: BaseClient,
+    key: Key,
+    plan: str,
+    *,
+    anchor: Anchor | None = None,
+    at: Instant | None = None,
+    end_period: bool = False,
+    as_of: Instant | None = None,
+) -> Call[PlanChangeResult]:
+    """Assigns a key to a plan. The key keeps its usage, unless its period ends.
 
-    Its billing periods start at `anchor`, which is in each policy's time zone unless it has its own. Without one, the
-    key loses the anchor that it had.
+    Args:
+        key: The customer's key.
+        plan: The plan's name.
+        anchor: The start of one billing period, in each policy's time zone unless it has an offset. Without one, the
+            key loses the anchor that it had.
+        at: Schedules the change for an instant, or for "period-end".
+        end_period: Whether the key's running calendar windows end when the change takes effect.
+        as_of: The time of the event in the billing system. A change older than the key's last one is ignored.
     """
-    return self._connection.billing().assign(key, plan, _anchor(anchor))
+    return self._connection.billing().assign(key, plan, anchor, (at, end_period, as_of))
 
 
-def unassign_plan(self: BaseClient, key: Key) -> Call[bool]:
-    """Ends a key's assignment, and returns whether it had one."""
-    return self._connection.billing().unassign(key)
+def unassign_plan(
+    self: BaseClient, key: Key, *, at: Instant | None = None, end_period: bool = False, as_of: Instant | None = None
+) -> Call[bool]:
+    """Ends a key's assignment, with the options of `assign_plan`. Returns whether it had one."""
+    return self._connection.billing().unassign(key, (at, end_period, as_of))
+
+
+def unassign_plan_outcome(
+    self: BaseClient, key: Key, *, at: Instant | None = None, end_period: bool = False, as_of: Instant | None = None
+) -> Call[PlanChangeResult]:
+    """Like `unassign_plan`, with the result that `assign_plan` has."""
+    return self._connection.billing().unassign_outcome(key, (at, end_period, as_of))
+
+
+def unschedule_plan(self: BaseClient, key: Key, *, as_of: Instant | None = None) -> Call[PlanChangeResult]:
+    """Removes a key's scheduled change."""
+    return self._connection.billing().unschedule(key, as_of)
 
 
 def plans(self: BaseClient) -> Call[list[Plan]]:
@@ -215,7 +244,7 @@ def plans(self: BaseClient) -> Call[list[Plan]]:
 
 
 def usage(self: BaseClient, policy: str, key: Key) -> Call[list[Usage]]:
-    """Returns a key's ended windows, oldest first, and then its running one. The policy must record usage."""
+    """Returns a key's ended and closing windows, oldest first, then its running one. The policy must record usage."""
     return self._connection.billing().usage(policy, key)
 
 
@@ -226,7 +255,7 @@ def set_override(
     *,
     limit: int | None = None,
     window: Seconds | None = None,
-    anchor: date | str | None = None,
+    anchor: Anchor | None = None,
     capacity: int | None = None,
     refill: str | None = None,
     queue: int | None = None,
@@ -234,12 +263,15 @@ def set_override(
     unlimited: bool = False,
     ttl: Seconds | None = None,
     reason: str = "",
-) -> Call[None]:
-    """Gives one key other numbers, for `ttl` or until they are removed. Rates are written as "100/m"."""
+) -> Call[PlanWarning | None]:
+    """Gives one key other numbers, for `ttl` or until they are removed. Rates are written as "100/m".
+
+    Returns a warning if the anchor names a time zone, which is dropped.
+    """
     fields = {
         "limit": limit,
         "window": window,
-        "anchor": _anchor(anchor),
+        "anchor": anchor,
         "capacity": capacity,
         "refill": refill,
         "queue": queue,

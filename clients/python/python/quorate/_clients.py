@@ -1,40 +1,18 @@
 """The two clients."""
 
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, TypeAlias, TypeVar
+from typing import TYPE_CHECKING
 
 from . import _calls
 from ._base import BaseClient
 from ._grants import AsyncPermit, AsyncReservation, Permit, Reservation, blocking_grant, pending_grant
-from ._native import Assignment, Call, Usage
+from ._listings import AsyncListing, Listing
+from ._native import Assignment, Subscription, Usage
 from ._run import awaitable, blocking, finish
 
 if TYPE_CHECKING:
     from typing_extensions import Self
-
-T = TypeVar("T")
-# Takes the token of a page, and returns that page's items and the next token.
-Pages: TypeAlias = Callable[[str | None], Call[tuple[list[T], str | None]]]
-
-
-def _items(pages: Pages[T]) -> Iterator[T]:
-    token = None
-    while True:
-        items, token = pages(token).wait()
-        yield from items
-        if token is None:
-            return
-
-
-async def _async_items(pages: Pages[T]) -> AsyncIterator[T]:
-    token = None
-    while True:
-        items, token = await finish(pages(token))
-        for item in items:
-            yield item
-        if token is None:
-            return
 
 
 class Client(BaseClient):
@@ -55,8 +33,11 @@ class Client(BaseClient):
     refund = blocking(_calls.refund)
     adjust = blocking(_calls.adjust)
     reset = blocking(_calls.reset)
+    reset_outcome = blocking(_calls.reset_outcome)
     assign_plan = blocking(_calls.assign_plan)
     unassign_plan = blocking(_calls.unassign_plan)
+    unassign_plan_outcome = blocking(_calls.unassign_plan_outcome)
+    unschedule_plan = blocking(_calls.unschedule_plan)
     plans = blocking(_calls.plans)
     usage = blocking(_calls.usage)
     set_override = blocking(_calls.set_override)
@@ -64,13 +45,17 @@ class Client(BaseClient):
 
     def plan_members(self, plan: str | None = None) -> Iterator[Assignment]:
         """Yields the assignments of one plan or of all, a page at a time."""
-        return _items(partial(self._connection.billing().members, plan))
+        return Listing(partial(self._connection.billing().members, plan))
+
+    def plan_subscriptions(self, plan: str | None = None) -> Iterator[Subscription]:
+        """Like `plan_members`, and also yields the keys that are only scheduled to get the plan."""
+        return Listing(partial(self._connection.billing().subscriptions, plan))
 
     def list_usage(
         self, policy: str, *, ended: bool = False, over_percent: float | None = None, plan: str | None = None
-    ) -> Iterator[Usage]:
+    ) -> Listing[Usage]:
         """Yields the running or the `ended` windows of every key, a page at a time."""
-        return _items(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
+        return Listing(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
 
     def close(self) -> None:
         """Returns the unused parts of leases, and disconnects. This also happens when the program exits."""
@@ -97,8 +82,11 @@ class AsyncClient(BaseClient):
     refund = awaitable(_calls.refund)
     adjust = awaitable(_calls.adjust)
     reset = awaitable(_calls.reset)
+    reset_outcome = awaitable(_calls.reset_outcome)
     assign_plan = awaitable(_calls.assign_plan)
     unassign_plan = awaitable(_calls.unassign_plan)
+    unassign_plan_outcome = awaitable(_calls.unassign_plan_outcome)
+    unschedule_plan = awaitable(_calls.unschedule_plan)
     plans = awaitable(_calls.plans)
     usage = awaitable(_calls.usage)
     set_override = awaitable(_calls.set_override)
@@ -106,13 +94,17 @@ class AsyncClient(BaseClient):
 
     def plan_members(self, plan: str | None = None) -> AsyncIterator[Assignment]:
         """Yields the assignments of one plan or of all, a page at a time."""
-        return _async_items(partial(self._connection.billing().members, plan))
+        return AsyncListing(partial(self._connection.billing().members, plan))
+
+    def plan_subscriptions(self, plan: str | None = None) -> AsyncIterator[Subscription]:
+        """Like `plan_members`, and also yields the keys that are only scheduled to get the plan."""
+        return AsyncListing(partial(self._connection.billing().subscriptions, plan))
 
     def list_usage(
         self, policy: str, *, ended: bool = False, over_percent: float | None = None, plan: str | None = None
-    ) -> AsyncIterator[Usage]:
+    ) -> AsyncListing[Usage]:
         """Yields the running or the `ended` windows of every key, a page at a time."""
-        return _async_items(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
+        return AsyncListing(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
 
     async def close(self) -> None:
         """Returns the unused parts of leases, and disconnects. This also happens when the program exits."""

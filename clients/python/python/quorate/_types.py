@@ -1,10 +1,13 @@
 """The types of arguments."""
 
-from datetime import timedelta
+from datetime import date, datetime, timedelta
 from typing import Literal, NamedTuple, TypeAlias
 
 Key: TypeAlias = str | int
 Seconds: TypeAlias = float | timedelta
+# A string is in RFC 3339, and a number is in Unix seconds.
+Instant: TypeAlias = datetime | str | float
+Anchor: TypeAlias = date | str | float
 Fallback: TypeAlias = Literal["fail_open", "local", "fail_closed"]
 
 
