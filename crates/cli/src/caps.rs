@@ -11,7 +11,9 @@ pub(crate) const PROBE_KEYS: u32 = 1 << 17;
 /// Maximum length of a trace line. The largest valid check is far shorter.
 pub(crate) const TRACE_LINE_BYTES: u64 = 1 << 20;
 /// Maximum size of a file of assignments: about five million rows.
-pub(crate) const IMPORT_BYTES: usize = 256 << 20;
+pub(crate) const IMPORT_BYTES: u64 = 256 << 20;
+/// Maximum number of errors, or of warnings, that are listed for a file of assignments.
+pub(crate) const IMPORT_MESSAGES: usize = 50;
 /// Number of rows from which a listing's table is printed, and another started.
 pub(crate) const TABLE_ROWS: usize = 10_000;
 /// Maximum size of the file of contexts: room for about 3,000.

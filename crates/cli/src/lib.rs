@@ -6,6 +6,7 @@
 
 pub mod args;
 mod argument_error;
+mod assignments;
 pub mod backtest;
 pub mod bench;
 mod bundle;
@@ -22,7 +23,7 @@ pub mod endpoints;
 pub mod exit;
 pub mod global;
 pub mod human;
-mod import;
+mod input;
 mod listing;
 pub mod names;
 pub mod output;

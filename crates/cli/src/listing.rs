@@ -7,6 +7,7 @@ use serde::Serialize;
 
 use crate::caps;
 use crate::exit::Failure;
+use crate::input::time::is_month;
 use crate::output::{Format, print, table};
 
 /// One row of a listing.
@@ -61,9 +62,15 @@ impl<R: Row> Listing<R> {
     }
 
     /// Ends the output, and returns the number of rows.
-    pub(crate) fn finish(mut self) -> Result<u64, Failure> {
+    pub(crate) fn finish(self) -> Result<u64, Failure> {
+        self.finish_with(&[])
+    }
+
+    /// Like [`finish`](Self::finish). In JSON, the named `counts` follow the rows.
+    pub(crate) fn finish_with(mut self, counts: &[(&str, u64)]) -> Result<u64, Failure> {
+        let counts: String = counts.iter().map(|(name, count)| format!(",\"{name}\":{count}")).collect();
         let header = if self.count == 0 { self.header() } else { String::new() };
-        let end = if self.format == Format::Json { "]}\n".to_owned() } else { self.take_table() };
+        let end = if self.format == Format::Json { format!("]{counts}}}\n") } else { self.take_table() };
         print(&(header + &end)).map(|()| self.count)
     }
 
@@ -117,17 +124,62 @@ fn needs_guard(text: &str) -> bool {
     let is_numeric = start.starts_with(|c: char| c.is_ascii_digit() || c == '.')
         && start.chars().all(|c| c.is_ascii_digit() || ".,:/-+%eE ".contains(c))
         && start.matches('.').count() < 3;
-    start.starts_with(['=', '+', '-', '@', '\'']) || (is_numeric && !is_kept)
+    start.starts_with(['=', '+', '-', '@', '\'']) || (is_numeric && !is_kept) || is_typed_value(text.trim())
 }
 
-/// Returns `text` for a cell of CSV, after an apostrophe if a spreadsheet would not keep it as it is.
+/// Returns whether a spreadsheet would read `text` as a boolean, an error, an amount of money, or a date with words.
+fn is_typed_value(text: &str) -> bool {
+    const CONSTANTS: [&str; 9] = ["true", "false", "#n/a", "#name?", "#null!", "#num!", "#ref!", "#value!", "#div/0!"];
+    let is_one_of = |word: &str, all: &[&str]| all.iter().any(|other| word.eq_ignore_ascii_case(other));
+    let starts_with_digit = text.starts_with(|c: char| c.is_ascii_digit());
+    let is_unit = |word: &str| {
+        is_month(word)
+            || word.chars().all(|c| "$€£¥₹₩₽()".contains(c))
+            || starts_with_digit && text.len() > 2 && is_one_of(word, &["am", "pm", "t"])
+    };
+    let words = || text.split(|c: char| c.is_ascii_digit() || ".,:/- ".contains(c)).filter(|word| !word.is_empty());
+    is_one_of(text, &CONSTANTS)
+        || text.contains(|c: char| c.is_ascii_digit()) && words().next().is_some() && words().all(is_unit)
+}
+
+/// Returns `text` for a cell of CSV, after an apostrophe if a spreadsheet would not keep it as it is, or if it has
+/// control characters. Only after an apostrophe does a backslash start an escape.
 pub(crate) fn guarded(text: &str) -> String {
-    if needs_guard(text) { format!("'{text}") } else { text.to_owned() }
+    if needs_guard(text) || escape::line(text) != text {
+        format!("'{}", escape::line(&text.replace('\\', "\\\\")))
+    } else {
+        text.to_owned()
+    }
 }
 
 /// Reverses [`guarded`].
-pub(crate) fn unguarded(cell: &str) -> &str {
-    cell.strip_prefix('\'').filter(|text| needs_guard(text)).unwrap_or(cell)
+pub(crate) fn unguarded(cell: &str) -> String {
+    let Some(rest) = cell.strip_prefix('\'') else { return cell.to_owned() };
+    match unescaped(rest) {
+        Some(text) if guarded(&text) == cell => text,
+        _ if needs_guard(rest) => rest.to_owned(),
+        _ => cell.to_owned(),
+    }
+}
+
+fn unescaped(mut text: &str) -> Option<String> {
+    let mut out = String::new();
+    while let Some((before, escape)) = text.split_once('\\') {
+        let code = |end| Some((char::from_u32(u32::from_str_radix(escape.get(1..end)?, 16).ok()?)?, end));
+        let (character, length) = match escape.chars().next()? {
+            '\\' => ('\\', 1),
+            'n' => ('\n', 1),
+            'r' => ('\r', 1),
+            't' => ('\t', 1),
+            'u' => code(5)?,
+            'U' => code(9)?,
+            _ => return None,
+        };
+        out.push_str(before);
+        out.push(character);
+        text = &escape[length..];
+    }
+    Some(out + text)
 }
 
 #[cfg(test)]
@@ -136,11 +188,24 @@ mod tests {
 
     #[test]
     fn text_that_a_spreadsheet_would_change_is_guarded_reversibly() {
-        for text in ["=1+1", " =1", "+49", "-x", "@a", "'a", "007", "1e5", "1-2", "1234567890123456", "1.50"] {
-            assert_eq!((guarded(text), unguarded(&guarded(text))), (format!("'{text}"), text));
+        let typed = ["dec-10", "SEPT2", "1 March 2026", "true", "$100", "5 €", "(7)", "9am", "#N/A"];
+        for text in typed.into_iter().chain([
+            "=1+1",
+            " =1",
+            "+49",
+            "-x",
+            "@a",
+            "'a",
+            "007",
+            "1e5",
+            "1-2",
+            "1234567890123456",
+            "1.50",
+        ]) {
+            assert_eq!((guarded(text), unguarded(&guarded(text))), (format!("'{text}"), text.to_owned()));
         }
-        for text in ["", "acme", "0", "4711", "10.0.0.1", "a=b", "7-eleven"] {
-            assert_eq!((guarded(text), unguarded(text)), (text.to_owned(), text));
+        for text in ["", "acme", "0", "4711", "10.0.0.1", "a=b", "7-eleven", "may", "t1", "CORP\\tom"] {
+            assert_eq!((guarded(text), unguarded(text)), (text.to_owned(), text.to_owned()));
         }
         assert_eq!(csv_line(["a,b", "c;=d", "e\"", "f\n", ""].into_iter()), "\"a,b\",\"c;=d\",\"e\"\"\",f\\n,\n");
     }

@@ -8,27 +8,10 @@ pub(super) const MERGE_BUFFER_BYTES: usize = 64 << 10;
 pub(super) const SPOOL_BYTES: usize = 4 << 20;
 /// Maximum size of the per-key denial counts in memory. Counts beyond it go to a temporary file.
 pub(super) const DENIED_KEY_BYTES: usize = 32 << 20;
-/// Maximum length of a log line, and of a CSV record that spans several lines.
-pub(super) const LOG_LINE_BYTES: usize = 1 << 20;
-/// The size to which any gzip file may unpack.
-pub(super) const GZIP_BYTES: u64 = 1 << 30;
-/// Maximum ratio of unpacked to packed size beyond [`GZIP_BYTES`]. It bounds the time and the temporary files that a
-/// small file can take.
-pub(super) const GZIP_RATIO: u64 = 200;
 /// Maximum number of nested wrappers around a log's lines.
 pub(super) const WRAPPERS: usize = 4;
 /// Number of keys that a summary shows as a sample.
 pub(super) const SAMPLE_KEYS: usize = 5;
-/// Maximum number of lines from which a log's format and fields are detected.
-pub(super) const SAMPLE_LINES: usize = 200;
-/// Maximum total size of those lines.
-pub(super) const SAMPLE_BYTES: usize = 4 << 20;
-/// Maximum number of fields that detection considers.
-pub(super) const SAMPLE_FIELDS: usize = 1024;
-/// Maximum number of field or policy names in one message.
-pub(super) const LISTED_NAMES: usize = 40;
-/// Maximum number of characters that a message quotes from the input.
-pub(super) const QUOTED_CHARS: usize = 80;
 /// Maximum number of bars in a chart.
 pub(super) const CHART_BARS: usize = 180;
 /// Number of most-denied keys that are kept for each policy.

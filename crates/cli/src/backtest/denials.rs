@@ -58,7 +58,7 @@ impl Denials {
         for (policy, counts) in self.counts.iter_mut().enumerate() {
             for (key, value) in std::mem::take(counts) {
                 let order = self.hasher.hash_one((policy, &key));
-                self.spilled.push(Record { order, value, limit: None, policy: Some(policy), key: &key })?;
+                self.spilled.push(Record { order, value, limit: None, plan: None, policy: Some(policy), key: &key })?;
             }
         }
         Ok(())

@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use quorate_core::text::escape;
 
 use super::spool::SpoolError;
+use crate::assignments::FileError;
 use crate::policies::PolicyFileError;
 
 /// An error that stopped a backtest.
@@ -50,6 +51,8 @@ pub(crate) enum RunError {
     Backtest(#[from] BacktestError),
     #[error(transparent)]
     Spool(#[from] SpoolError),
+    #[error(transparent)]
+    Assignments(#[from] FileError),
     /// A log is unreadable or ambiguous. `place` names the file, and the line if one is to blame.
     #[error("{}: {}", escape::line(place), escape::line(message))]
     Log { place: String, message: String },

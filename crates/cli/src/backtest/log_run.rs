@@ -6,7 +6,7 @@ use std::io::Write;
 use std::path::PathBuf;
 
 use quorate_core::text::escape;
-use quorate_core::{Mode, PolicyDef, Stamp};
+use quorate_core::{Assignment, Mode, PolicyDef, Stamp};
 
 use super::caps::SAMPLE_KEYS;
 use super::error::RunError;
@@ -16,10 +16,14 @@ use super::progress::Progress;
 use super::replay::Replay;
 use super::summary::{Results, Tally, Verdict};
 use super::timeline::Timeline;
+use crate::assignments::change_to;
 use crate::caps::LISTED_ITEMS;
 use crate::human::count;
+use crate::input::names;
 use crate::policies;
 
+const UNUSED_PLANS: &str =
+    "the plans are unused, because no key in the log has one; use --assignments FILE or --plan FIELD";
 const SECOND_US: u64 = 1_000_000;
 /// The precisions that a log's times may have, coarsest first, in microseconds and in words.
 const PRECISIONS: [(u64, &str); 3] =
@@ -41,11 +45,17 @@ pub(super) fn run(
     let enabled: Vec<usize> = (0..policies.len()).filter(|index| policies[*index].mode != Mode::Disabled).collect();
     let (mut tally, mut timeline, mut precisions) = (Tally::default(), Timeline::default(), &PRECISIONS[..]);
     let (mut first_keys, mut without_limit) = (Vec::<String>::new(), 0);
+    let mut are_plans_unused = replay.has_plans();
     progress.start("replaying", Some(requests.records()));
     let mut reader = requests.reader()?;
     while let Some(request) = reader.next_record()? {
         progress.step(|done| done);
-        timeline.add(0, Stamp(request.order as i64));
+        let at = Stamp(request.order as i64);
+        timeline.add(0, at);
+        if let Some(plan) = request.plan {
+            follow_plan(&mut replay, at, request.key, selection.plans.get(plan))?;
+        }
+        are_plans_unused = are_plans_unused && replay.assignment(at, request.key).is_none();
         if first_keys.len() < SAMPLE_KEYS && !first_keys.iter().any(|key| key == request.key) {
             first_keys.push(request.key.to_owned());
         }
@@ -55,7 +65,7 @@ pub(super) fn run(
         }
         for &policy in &enabled {
             let decision = replay.check_request(policy, &request).map_err(|reason| {
-                let (name, key) = (&policies[policy].name, log::listed([request.key]));
+                let (name, key) = (&policies[policy].name, names::listed([request.key]));
                 RunError::Replay(format!("policy {name} cannot check the key {}: {reason}", escape::line(&key)))
             })?;
             let verdict = match &decision {
@@ -70,7 +80,7 @@ pub(super) fn run(
             }
         }
     }
-    drop(replay);
+    let assigned = replay.into_assigned();
     let precision = precisions.first().filter(|_| requests.records() >= PRECISION_MIN_REQUESTS);
     let mut warnings = match requests.records() {
         0 => vec!["the log has no requests, so every total is 0".to_owned()],
@@ -78,15 +88,27 @@ pub(super) fn run(
     };
     warnings.extend(selection.time_unit.and_then(|_| timeline.time_unit_warning()));
     warnings.extend(log_warnings);
+    warnings.extend(are_plans_unused.then(|| UNUSED_PLANS.to_owned()));
     warnings.extend(caller_limit_warnings(&policies, selection.limit.is_some(), without_limit));
     let key_sample = (!first_keys.is_empty()).then(|| {
-        let keys = log::listed(first_keys.iter().map(String::as_str));
+        let keys = names::listed(first_keys.iter().map(String::as_str));
         let treatment = key_treatment.map(|treatment| format!(" ({treatment})"));
         format!("{}{}", escape::line(&keys), treatment.unwrap_or_default())
     });
     let files = files.iter().map(|file| policies::name(file)).collect();
     let span = timeline.description("request");
-    Ok(Results { files, formats, key_sample, span, skipped, warnings, requests, ..tally.finish(policies)? })
+    Ok(Results { files, formats, key_sample, span, skipped, warnings, requests, assigned, ..tally.finish(policies)? })
+}
+
+/// Gives `key` the plan that its request names. It keeps its anchor.
+fn follow_plan(replay: &mut Replay, at: Stamp, key: &str, plan: Option<&String>) -> Result<(), RunError> {
+    let old = replay.assignment(at, key);
+    let anchor = old.as_ref().and_then(|old| old.anchor);
+    let new = plan.map(|plan| Assignment::new(key, plan.as_str()).with_anchor(anchor));
+    if new != old {
+        replay.import(at, change_to(key, new))?;
+    }
+    Ok(())
 }
 
 /// Says how the policies with `caller_limit` judged the requests that had no limit, of which there are `without_limit`.

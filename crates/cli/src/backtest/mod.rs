@@ -21,13 +21,13 @@ mod report;
 mod series;
 mod sizing;
 mod sort;
-mod source;
 mod spool;
 mod summary;
 mod timeline;
 pub mod trace;
 mod trace_run;
 
+use std::collections::BTreeSet;
 use std::io::{BufWriter, Write};
 use std::path::PathBuf;
 
@@ -36,11 +36,10 @@ use quorate_core::policy::file::PolicyFile;
 
 pub use self::error::BacktestError;
 pub(crate) use self::error::RunError;
-pub(crate) use self::log::input::{Line, Lines};
 use self::progress::Progress;
 use self::replay::Replay;
 use self::report::ReportFile;
-pub(crate) use self::source::Source;
+use crate::assignments::{self, Layout};
 use crate::output::{Format, note};
 use crate::policies::{self, PolicyFileError};
 
@@ -96,7 +95,8 @@ pub fn run(args: &BacktestArgs, out: &mut impl Write) -> Result<(), BacktestErro
 /// Fails in the same cases as [`run`].
 pub fn run_with_warnings(args: &BacktestArgs, out: &mut impl Write) -> Result<Vec<String>, BacktestError> {
     let BacktestArgs { policies, trace, output } = args.clone();
-    let job = Job { policies, input: Input::Trace(trace), output, report: None, shows_progress: false };
+    let job =
+        Job { policies, input: Input::Trace(trace), output, assignments: None, report: None, shows_progress: false };
     Ok(job.run(out)?.warnings)
 }
 
@@ -105,6 +105,8 @@ pub fn run_with_warnings(args: &BacktestArgs, out: &mut impl Write) -> Result<Ve
 pub(crate) struct Job {
     pub(crate) policies: PathBuf,
     pub(crate) input: Input,
+    /// The file that gives keys their plans before the first request.
+    pub(crate) assignments: Option<PathBuf>,
     pub(crate) output: Format,
     /// The path of the HTML report to write.
     pub(crate) report: Option<PathBuf>,
@@ -133,19 +135,27 @@ pub(crate) struct Messages {
 impl Job {
     /// Runs the backtest, and writes its results to `out`.
     pub(crate) fn run(&self, out: &mut impl Write) -> Result<Messages, RunError> {
-        let file = self.read_policies()?;
-        let replay = self.install(&file)?;
+        let mut file = self.read_policies()?;
+        let plans: BTreeSet<_> = file.defs.iter().flat_map(|def| &def.plans).map(|it| it.plan.clone()).collect();
+        let plans = Vec::from_iter(plans);
+        self.select_policies(&mut file)?;
+        let mut replay = self.install(&file)?;
+        let assignment_warnings = self.assign(&mut replay, &plans)?;
         // Fail now rather than after a long run.
         let report = self.report.as_deref().map(ReportFile::create).transpose()?;
         let (mut out, mut progress) = (BufWriter::new(out), Progress::new(self.shows_progress));
         let lines = (self.output == Format::Jsonl).then_some(&mut out);
         let results = match &self.input {
             Input::Trace(trace) => trace_run::run(replay, trace, report.is_some(), lines, &mut progress),
-            Input::Logs { files, selection, .. } => log_run::run(replay, files, selection, lines, &mut progress),
+            Input::Logs { files, selection, .. } => {
+                let selection = log::Selection { plans, ..(**selection).clone() };
+                log_run::run(replay, files, &selection, lines, &mut progress)
+            }
         };
         progress.clear();
         out.flush().map_err(RunError::write)?;
-        let results = results?;
+        let mut results = results?;
+        results.warnings.extend(assignment_warnings);
         if let Some(report) = report {
             let sizes = sizing::measure(&results, &file.overrides, &mut progress)?;
             progress.clear();
@@ -161,13 +171,18 @@ impl Job {
         Ok(Messages { notes: if needs_notes { results.notes() } else { Vec::new() }, warnings: results.warnings })
     }
 
-    /// Returns the policies to run, with their overrides.
+    /// Returns the policies, with their plans and overrides.
     fn read_policies(&self) -> Result<PolicyFile, RunError> {
         let mut file = policies::read_file(&self.policies).map_err(BacktestError::from)?;
         let name = policies::name(&self.policies);
         file.defs =
             file.merged_with(&[], &name).map_err(|found| BacktestError::from(PolicyFileError::Mistakes(found)))?;
-        let Input::Logs { policies: names, .. } = &self.input else { return Ok(file) };
+        Ok(file)
+    }
+
+    /// Keeps only the policies to run.
+    fn select_policies(&self, file: &mut PolicyFile) -> Result<(), RunError> {
+        let Input::Logs { policies: names, .. } = &self.input else { return Ok(()) };
         if file.defs.is_empty() {
             return Err(RunError::Log {
                 place: policies::name(&self.policies),
@@ -182,7 +197,26 @@ impl Job {
             file.defs.retain(|policy| names.contains(&policy.name));
             file.overrides.retain(|spec| names.contains(&spec.policy));
         }
-        Ok(file)
+        Ok(())
+    }
+
+    /// Applies the file of assignments, if there is one, and returns the warnings about it.
+    fn assign(&self, replay: &mut Replay, plans: &[String]) -> Result<Vec<String>, RunError> {
+        let Some(path) = &self.assignments else { return Ok(Vec::new()) };
+        let mut layout = Layout::default();
+        if let Input::Logs { selection, .. } = &self.input {
+            layout.date_order = selection.date_order;
+        }
+        let file = assignments::read(path, &layout, plans, replay.policies())?;
+        for row in &file.rows {
+            for change in std::iter::once(row.immediate()).chain(row.later()) {
+                replay.import(Stamp(0), change).map_err(|error| RunError::Log {
+                    place: format!("{}:{}", policies::name(path), row.line),
+                    message: error.to_string(),
+                })?;
+            }
+        }
+        Ok(file.warnings)
     }
 
     fn install(&self, file: &PolicyFile) -> Result<Replay, BacktestError> {

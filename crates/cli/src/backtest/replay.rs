@@ -3,21 +3,21 @@
 //! The shard's results are passed on unchanged, and log indexes count the commands applied. The hashing secrets are
 //! fixed because an offline replay has no attacker who could exploit collisions.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::{
-    Answer, Assign, Assignment, Bounds, Charge, Check, CheckKind, Cost, Decision, EntryError, Fingerprint, HashRange,
-    Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId,
-    PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard, ShardCommand, ShardEntry, ShardId,
-    ShardVersion, Stamp, TableSecret, Term, caps,
+    Anchor, Answer, Assign, Assignment, Bounds, Charge, Check, CheckKind, Cost, Decision, EntryError, Fingerprint,
+    HashRange, Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PlanChange, PolicyChange, PolicyDef, PolicyDefs,
+    PolicyId, PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard, ShardCommand, ShardEntry,
+    ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
 };
 
-use super::caps::LISTED_NAMES;
 use super::error::RunError;
 use super::sort::Record;
 use super::trace::NamedLimit;
+use crate::input::caps::LISTED_NAMES;
 
 const RING: RingSecret = RingSecret(*b"a backtest: ring");
 const TABLE: TableSecret = TableSecret(*b"a backtest: keys");
@@ -58,6 +58,9 @@ impl ReplayError {
 /// The limits and the windows that the caller of a check supplies. Each list is empty, or has an element per limit.
 pub(super) type Supplied = (Vec<Option<u64>>, Vec<Option<Micros>>);
 
+/// Each key with every plan and anchor that it has been given.
+pub(super) type Assigned = HashSet<(Box<str>, Arc<str>, Option<Anchor>)>;
+
 /// An in-memory shard, with a lookup of its policies by name.
 #[derive(Debug)]
 pub(super) struct Replay {
@@ -65,6 +68,7 @@ pub(super) struct Replay {
     last_index: u64,
     /// The index of each policy in the shard's set, by name.
     index_by_name: HashMap<String, usize>,
+    assigned: Assigned,
 }
 
 /// The data needed to refund or renew a granted check.
@@ -106,7 +110,7 @@ impl Replay {
     pub(super) fn new(policies: Vec<PolicyDef>) -> Result<Replay, ReplayError> {
         let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
         shard.sweep_by_commands_only();
-        let mut replay = Replay { shard, last_index: 0, index_by_name: HashMap::new() };
+        let mut replay = Replay { shard, last_index: 0, index_by_name: HashMap::new(), assigned: Assigned::new() };
         replay.apply_entry(&ShardEntry::Upgrade(ShardVersion::NEWEST))?;
         // Lift the shard's capacity limits: only the machine's memory bounds a backtest.
         let bounds = Bounds { keys: u64::MAX, log_bytes: u64::MAX, ..Bounds::default() };
@@ -202,15 +206,50 @@ impl Replay {
         self.apply(at, &ShardCommand::SetOverride { policy, key, value, top_up: false }).map(drop)
     }
 
-    /// Replaces a key's assignment, or removes it if the plan's name is empty. No tokens are added.
-    pub(super) fn assign(&mut self, at: Stamp, assignment: Assignment) -> Result<(), ReplayError> {
-        let plans = self.shard.policy_defs().plans();
-        let change = match &*assignment.plan {
-            "" => Assign::remove(&RING, &TABLE, assignment.key),
-            plan if plans.contains(plan) => Assign::set(&RING, &TABLE, assignment),
-            plan => return Err(ReplayError::unknown("plan", "plans", plan, plans.iter().copied())),
-        };
-        self.apply(at, &change.into()).map(drop)
+    /// Makes or schedules a change of a key's plan. With `top_up`, a bucket that grows gets the difference.
+    pub(super) fn assign(&mut self, at: Stamp, change: PlanChange, top_up: bool) -> Result<(), ReplayError> {
+        if let Some(new) = change.assignment() {
+            if !self.has_plan(&new.plan) {
+                return Err(ReplayError::unknown(
+                    "plan",
+                    "plans",
+                    &new.plan,
+                    self.shard.policy_defs().plans().into_iter(),
+                ));
+            }
+            self.assigned.insert((new.key.clone(), Arc::clone(&new.plan), new.anchor));
+        }
+        self.apply(at, &Assign::new(&RING, &TABLE, change).with_top_up(top_up).into()).map(drop)
+    }
+
+    /// Makes a change as `plan import` does. A plan that names none of the policies in this replay counts as no plan.
+    pub(super) fn import(&mut self, at: Stamp, change: PlanChange) -> Result<(), ReplayError> {
+        if change.assignment().is_some_and(|new| self.has_plan(&new.plan)) {
+            return self.assign(at, change, true);
+        }
+        self.assign(at, PlanChange::unassign(change.key()).with_at(change.at).with_end_period(change.end_period), false)
+    }
+
+    fn has_plan(&self, name: &str) -> bool {
+        self.shard.policy_defs().plan(name).next().is_some()
+    }
+
+    /// Returns whether any policy has a plan.
+    pub(super) fn has_plans(&self) -> bool {
+        self.policies().iter().any(|policy| !policy.plans.is_empty())
+    }
+
+    /// Returns the assignment that `key` has at `at`.
+    pub(super) fn assignment(&self, at: Stamp, key: &str) -> Option<Assignment> {
+        if self.assigned.is_empty() {
+            return None;
+        }
+        self.shard.subscription(at, &Assign::remove(&RING, &TABLE, key)).assignment
+    }
+
+    /// Frees the shard, and returns the assignments that were made.
+    pub(super) fn into_assigned(self) -> Assigned {
+        self.assigned
     }
 
     /// Adds or replaces a plan.

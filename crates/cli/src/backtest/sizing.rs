@@ -9,7 +9,7 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{BuildHasher as _, RandomState};
 
 use quorate_core::policy::file::OverrideSpec;
-use quorate_core::{AlgorithmDef, Mode, PolicyDef, caps};
+use quorate_core::{AlgorithmDef, Assignment, Mode, PolicyDef, caps};
 
 use super::caps::PEAK_SLOTS;
 use super::error::RunError;
@@ -30,6 +30,8 @@ pub(super) struct Sizes {
     pub(super) candidates: [Option<Candidate>; 3],
     /// True if keys were left out because they have overrides.
     pub(super) has_overrides: bool,
+    /// True if keys were left out because their plans or anchors change the policy.
+    pub(super) has_plans: bool,
     /// The number of checks of each of the most-denied keys.
     pub(super) top_key_checks: Vec<u64>,
 }
@@ -49,9 +51,16 @@ pub(super) fn measure(
     let mut all = Vec::new();
     for (index, policy) in results.policies.iter().enumerate() {
         let own = overrides.iter().filter(|spec| spec.policy == policy.spec.name);
-        let overridden: HashSet<&str> = own.map(|spec| spec.value.key.as_str()).collect();
+        let mut overridden: HashSet<&str> = own.map(|spec| spec.value.key.as_str()).collect();
         let mut sizes =
             Sizes { field: policy.spec.algorithm.units(), has_overrides: !overridden.is_empty(), ..Sizes::default() };
+        for (key, plan, anchor) in &results.assigned {
+            let planned = policy.spec.algorithm_for(&Assignment::new("", plan.clone()).with_anchor(*anchor));
+            if planned != policy.spec.algorithm || policy.spec.plan(plan).is_some_and(|numbers| !numbers.is_empty()) {
+                overridden.insert(key);
+                sizes.has_plans = true;
+            }
+        }
         if policy.counts.asked() > 0 {
             let slots = vec![Slot::default(); (results.requests.records() as usize).clamp(1, PEAK_SLOTS)];
             let (spec, hasher) = (&policy.spec, RandomState::new());

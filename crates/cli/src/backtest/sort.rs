@@ -13,8 +13,8 @@ use quorate_core::caps::KEY_BYTES;
 use super::caps::{MERGE_BUFFER_BYTES, SORT_RUN_BYTES};
 use super::spool::{Spool, SpoolError, damaged, put_varint, take_varint};
 
-/// The longest encoded record: five varints and a key.
-const RECORD_BYTES: usize = 50 + KEY_BYTES;
+/// The longest encoded record: six varints and a key.
+const RECORD_BYTES: usize = 60 + KEY_BYTES;
 
 /// One record. For a request, `order` is its time in microseconds and `value` is its cost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +25,8 @@ pub(super) struct Record<'a> {
     pub(super) limit: Option<u64>,
     /// The index of the policy that the record belongs to, or `None` if it belongs to all.
     pub(super) policy: Option<usize>,
+    /// The index of the plan that a request names.
+    pub(super) plan: Option<usize>,
     /// At most [`KEY_BYTES`] long.
     pub(super) key: &'a str,
 }
@@ -40,6 +42,8 @@ struct Entry {
     key_length: u16,
     /// The policy's index plus 1, or 0.
     policy: u16,
+    /// The plan's index plus 1, or 0.
+    plan: u16,
 }
 
 #[derive(Debug)]
@@ -57,11 +61,14 @@ impl Default for Sorter {
 }
 
 impl Sorter {
-    pub(super) fn push(&mut self, Record { order, value, limit, policy, key }: Record<'_>) -> Result<(), SpoolError> {
+    pub(super) fn push(
+        &mut self,
+        Record { order, value, limit, policy, plan, key }: Record<'_>,
+    ) -> Result<(), SpoolError> {
         let (key_start, key_length) = (self.keys.len() as u32, key.len() as u16);
-        let policy = policy.map_or(0, |index| index as u16 + 1);
+        let [policy, plan] = [policy, plan].map(|index| index.map_or(0, |index| index as u16 + 1));
         let limit = limit.map_or(0, |limit| limit + 1);
-        self.entries.push(Entry { order, value, limit, key_start, key_length, policy });
+        self.entries.push(Entry { order, value, limit, key_start, key_length, policy, plan });
         self.keys.extend_from_slice(key.as_bytes());
         // The extra byte keeps the starts distinct, so they give the order of arrival even if keys are empty.
         self.keys.push(0);
@@ -83,9 +90,14 @@ impl Sorter {
         *records += self.entries.len() as u64;
         for entry in self.entries.drain(..) {
             bytes.clear();
-            for number in
-                [entry.order - previous, entry.value, entry.limit, entry.policy.into(), entry.key_length.into()]
-            {
+            for number in [
+                entry.order - previous,
+                entry.value,
+                entry.limit,
+                entry.policy.into(),
+                entry.plan.into(),
+                entry.key_length.into(),
+            ] {
                 put_varint(&mut bytes, number);
             }
             bytes.extend_from_slice(&self.keys[entry.key_start as usize..][..entry.key_length.into()]);
@@ -149,7 +161,7 @@ impl Merge<'_> {
         let Some(&Reverse((order, index))) = self.heap.peek() else { return Ok(None) };
         let run = &self.runs[index];
         let key = run.buffer.get(run.key.clone()).and_then(|key| str::from_utf8(key).ok()).ok_or_else(damaged)?;
-        Ok(Some(Record { order, value: run.value, limit: run.limit, policy: run.policy, key }))
+        Ok(Some(Record { order, value: run.value, limit: run.limit, policy: run.policy, plan: run.plan, key }))
     }
 }
 
@@ -162,6 +174,7 @@ struct Run {
     value: u64,
     limit: Option<u64>,
     policy: Option<usize>,
+    plan: Option<usize>,
     /// The place of the key in `buffer`. The next record follows it.
     key: Range<usize>,
 }
@@ -187,6 +200,7 @@ impl Run {
         self.value = take_varint(&mut bytes)?;
         self.limit = take_varint(&mut bytes)?.checked_sub(1);
         self.policy = (take_varint(&mut bytes)? as usize).checked_sub(1);
+        self.plan = (take_varint(&mut bytes)? as usize).checked_sub(1);
         let length = take_varint(&mut bytes)? as usize;
         let key_start = self.buffer.len() - bytes.len();
         self.key = key_start..key_start + length;
@@ -202,6 +216,7 @@ mod tests {
     fn records_that_exceed_the_memory_come_back_in_stable_order() {
         let keys: Vec<String> = (0..2_000).map(|n| "é".repeat(n * 7 % 513)).collect();
         let record = |n: usize| Record {
+            plan: (n % 5).checked_sub(1),
             order: (n as u64 * 7919 % 101) << 40,
             value: n as u64,
             limit: (n as u64 % 5).checked_sub(1),

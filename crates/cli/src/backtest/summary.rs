@@ -9,6 +9,7 @@ use serde::Serialize;
 
 use super::denials::{Denials, DeniedKeys};
 use super::log::Skipped;
+use super::replay::Assigned;
 use super::series::Series;
 use super::sort::Sorted;
 use super::spool::SpoolError;
@@ -103,6 +104,7 @@ pub(super) struct Results {
     pub(super) warnings: Vec<String>,
     /// The requests in order of time. A trace's are kept only for a report.
     pub(super) requests: Sorted,
+    pub(super) assigned: Assigned,
 }
 
 #[derive(Debug)]

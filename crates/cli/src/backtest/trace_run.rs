@@ -6,7 +6,7 @@
 use std::io::{BufReader, Write};
 use std::path::{Path, PathBuf};
 
-use quorate_core::{AlgorithmDef, Micros, Mode, PolicyDef, Stamp};
+use quorate_core::{AlgorithmDef, Assignment, ChangeTime, Micros, Mode, PlanChange, PolicyDef, Stamp};
 
 use super::error::{BacktestError, RunError};
 use super::jsonl;
@@ -15,12 +15,12 @@ use super::lines::{LineError, Lines};
 use super::progress::Progress;
 use super::replay::{CheckResult, RefusedLimit, Replay, ReplayError, Supplied, validate_plans};
 use super::sort::{Record, Sorter};
-use super::source::Source;
 use super::spool::SpoolError;
 use super::summary::{Results, Tally, Verdict};
 use super::timeline::Timeline;
-use super::trace::{Event, EventKind, NamedLimit};
+use super::trace::{AssignOptions, Event, EventKind, NamedLimit};
 use crate::caps::LISTED_ITEMS;
+use crate::input::source::Source;
 use crate::policies;
 
 /// The advice for a file whose first line is not an event.
@@ -60,10 +60,10 @@ pub(super) fn run(
         if text.is_empty() {
             continue;
         }
-        let event = Event::parse(text).map_err(|message| invalid(line, message + advice))?;
+        let (event, options) = Event::parse_with_options(text).map_err(|message| invalid(line, message + advice))?;
         advice = "";
         timeline.add(line + 1, event.at);
-        let answer = run.step(line, event).map_err(|error| match error {
+        let answer = run.step(line, event, options).map_err(|error| match error {
             StepError::Invalid(message) => RunError::from(invalid(line, message)),
             StepError::Spool(error) => error.into(),
         })?;
@@ -71,14 +71,21 @@ pub(super) fn run(
             writeln!(out, "{answer}").map_err(RunError::write)?;
         }
     }
+    let policies = run.replay.policies().to_vec();
+    let has_plans = run.replay.has_plans();
+    let assigned = run.replay.into_assigned();
+    if has_plans && assigned.is_empty() {
+        run.policy_warnings.push("the plans are unused; add assign events, or use --assignments FILE".into());
+    }
     Ok(Results {
+        assigned,
         files: vec![name],
         is_trace: true,
         span: timeline.description("event"),
         forfeits: run.forfeits,
         warnings: timeline.warnings().chain(run.policy_warnings).collect(),
         requests: run.requests.unwrap_or_default().finish()?,
-        ..run.tally.finish(run.replay.policies().to_vec())?
+        ..run.tally.finish(policies)?
     })
 }
 
@@ -120,7 +127,7 @@ struct Run {
     /// True if the results of checks are printed.
     formats_checks: bool,
     forfeits: u64,
-    /// Warnings about the first few policy changes whose effect is easy to misjudge.
+    /// Warnings about the first few changes of policies and plans whose effect is easy to misjudge.
     policy_warnings: Vec<String>,
 }
 
@@ -135,7 +142,7 @@ struct CheckOptions {
 impl Run {
     /// Runs the event on the zero-based `line` and returns its result as JSON. A check returns an empty string unless
     /// the results of checks are printed.
-    fn step(&mut self, line: usize, Event { at, kind }: Event) -> Result<String, StepError> {
+    fn step(&mut self, line: usize, Event { at, kind }: Event, options: AssignOptions) -> Result<String, StepError> {
         let earlier = |event: &str, target: usize| match target < line {
             true => Ok(target),
             false => Err(format!(
@@ -176,10 +183,7 @@ impl Run {
                 self.replay.set_override(at, &spec)?;
                 Ok(jsonl::applied(None)?)
             }
-            EventKind::Assign(assignment) => {
-                self.replay.assign(at, *assignment)?;
-                Ok(jsonl::applied(None)?)
-            }
+            EventKind::Assign(assignment) => self.assign(line, at, *assignment, options),
             EventKind::Plan(plan) => {
                 self.replay.set_plan(at, &plan)?;
                 Ok(jsonl::applied(None)?)
@@ -192,6 +196,19 @@ impl Run {
                 Ok(jsonl::applied(None)?)
             }
         }
+    }
+
+    fn assign(&mut self, line: usize, at: Stamp, new: Assignment, options: AssignOptions) -> Result<String, StepError> {
+        if self.policy_warnings.len() < LISTED_ITEMS
+            && let Some(anchor) = &options.anchor
+            && let Some(warning) = anchor.zone_warning(&new.plan, self.replay.policies())
+        {
+            self.policy_warnings.push(format!("line {}: {warning}", line + 1));
+        }
+        let change = if new.plan.is_empty() { PlanChange::unassign(new.key) } else { PlanChange::assign(new) };
+        let from = options.from.map_or(ChangeTime::Now, ChangeTime::from);
+        self.replay.assign(at, change.with_at(from).with_end_period(options.end_period), false)?;
+        Ok(jsonl::applied(None)?)
     }
 
     fn apply(&mut self, line: usize, at: Stamp, mut policy: PolicyDef) -> Result<String, StepError> {
@@ -251,7 +268,14 @@ impl Run {
         };
         let now = self.replay.now();
         if let Some(requests) = &mut self.requests {
-            requests.push(Record { order: now, value: limit.cost.get(), limit: None, policy, key: &limit.key })?;
+            requests.push(Record {
+                order: now,
+                value: limit.cost.get(),
+                limit: None,
+                plan: None,
+                policy,
+                key: &limit.key,
+            })?;
         }
         self.tally.add(index, &limit.key, now, verdict)
     }

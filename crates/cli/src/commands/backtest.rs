@@ -7,15 +7,28 @@ use clap::{ArgGroup, Args};
 use quorate_client::identity::ClientIp;
 use regex::Regex;
 
-use crate::backtest::log::{DateOrder, Selection, TimeUnit};
+use crate::backtest::log::Selection;
 use crate::backtest::{BacktestError, Input, Job, RunError};
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
+use crate::input::date_order::DateOrder;
+use crate::input::epoch::TimeUnit;
 use crate::output::{Format, note};
 
 const LOG_HEADING: &str = "Options for --log";
-const LOG_FLAGS: [&str; 10] =
-    ["key", "cost", "limit", "time", "pattern", "trusted_proxies", "ipv6_prefix", "policy", "date_order", "time_unit"];
+const LOG_FLAGS: [&str; 11] = [
+    "key",
+    "cost",
+    "limit",
+    "plan",
+    "time",
+    "pattern",
+    "trusted_proxies",
+    "ipv6_prefix",
+    "policy",
+    "date_order",
+    "time_unit",
+];
 
 /// Arguments of `backtest`.
 #[derive(Debug, Args)]
@@ -39,6 +52,7 @@ A trace has one JSON event per line:
   {"at_us": 0, "renew": 17}                                         renew the permit that line 17 took
   {"at_us": 0, "adjust": {"policy": …, "key": …, "units": -5}}      record usage, or give it back
   {"at_us": 0, "override": {"policy": …, "key": …, "limit": 50}}    set an override (optional: "until_us")
+  {"at_us": 0, "assign": {"key": …, "plan": …}}                     assign a plan (optional: "anchor", "from_us")
   {"at_us": 0, "apply": {"name": …, "algorithm": …, …}}             add or replace a policy
   {"at_us": 0, "forfeit": true}                                     charge every key its escrow, as after a crash
 
@@ -58,6 +72,9 @@ pub struct BacktestArgs {
     /// Trace file with one JSON event per line, or - for standard input
     #[arg(long, value_name = "FILE", conflicts_with_all = LOG_FLAGS)]
     trace: Option<PathBuf>,
+    /// File that gives keys their plans and anchors, as for `plan import`
+    #[arg(long, value_name = "FILE")]
+    assignments: Option<PathBuf>,
     /// Also write an HTML page with charts, the keys most affected, and suggested limits
     #[arg(long, value_name = "FILE")]
     report: Option<PathBuf>,
@@ -70,6 +87,9 @@ pub struct BacktestArgs {
     /// Field that holds the caller's limit, for policies with caller_limit
     #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
     limit: Option<String>,
+    /// Field that holds the key's plan
+    #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
+    plan: Option<String>,
     /// Field that holds the time; repeat it for separate date and time fields [default: detected]
     #[arg(long, value_name = "FIELD", help_heading = LOG_HEADING)]
     time: Vec<String>,
@@ -105,8 +125,10 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
         policies,
         log,
         trace,
+        assignments,
         report,
         key,
+        plan,
         cost,
         limit,
         time,
@@ -116,12 +138,23 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
         time_unit,
         ..
     } = args;
-    let selection = Box::new(Selection { key, time, cost, date_order, time_unit, limit, pattern, proxies });
+    let selection = Box::new(Selection {
+        key,
+        time,
+        cost,
+        date_order,
+        time_unit,
+        limit,
+        plan,
+        plans: Vec::new(),
+        pattern,
+        proxies,
+    });
     let input = trace.map_or(Input::Logs { files: log, selection, policies: policy }, Input::Trace);
     // A bar would mix with the results that scroll by.
     let shows_progress = !(global.output == Format::Jsonl && io::stdout().is_terminal());
     let mut out = Stdout { lock: io::stdout().lock(), outlasts_reader: report.is_some() };
-    match (Job { policies, input, output: global.output, report, shows_progress }).run(&mut out) {
+    match (Job { policies, input, assignments, output: global.output, report, shows_progress }).run(&mut out) {
         Ok(messages) => {
             messages.notes.iter().for_each(|line| note(&format!("quorate: {line}")));
             messages.warnings.iter().for_each(|line| note(&format!("quorate: warning: {line}")));
@@ -175,7 +208,7 @@ impl Write for Stdout {
 
 /// Fails if standard input is named twice, or if the report would replace an input.
 fn check_paths(args: &BacktestArgs) -> Result<(), Failure> {
-    let inputs = || args.log.iter().chain(&args.trace).chain([&args.policies]);
+    let inputs = || args.log.iter().chain(&args.trace).chain(&args.assignments).chain([&args.policies]);
     if inputs().filter(|path| path.as_os_str() == "-").count() > 1 {
         return Err(Failure::usage("only one file can be -, since standard input can be read only once"));
     }

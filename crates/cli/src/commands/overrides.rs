@@ -7,6 +7,7 @@ use quorate_client::admin::{NewOverride, OverrideChange};
 use quorate_core::{Anchor, Micros, Override, Rate};
 
 use super::relative::{Amount, Relative, next_reset, parse_rate, parse_units};
+use crate::assignments::times::parse_anchor;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, show};
@@ -75,7 +76,7 @@ pub struct SetArgs {
 #[command(
     group = ArgGroup::new("numbers").args(NUMBERS).args(["anchor", "unlimited"]).required(true).multiple(true),
     after_help = "Numbers that are not given follow the key's plan or the policy. Units and rates may be multiples of those, \
-                  such as 10x or 1.5x. A larger capacity is available to the key at once. \
+                  such as 10x or 1.5x, and units may add to them: +500. A larger capacity is available to the key at once. \
                   `quorate explain KEY` shows the numbers that a key has now."
 )]
 struct Flags {
@@ -83,14 +84,14 @@ struct Flags {
     policy: String,
     /// Key that gets the other numbers
     key: String,
-    /// For a window or a concurrency limit: the key's limit, such as 500 or 10x; 0 denies everything
+    /// For a window or a concurrency limit: the key's limit, such as 500, +500 or 10x; 0 denies everything
     #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_negative_numbers = true)]
     limit: Option<Amount<u64>>,
     /// For a window: its length, such as 1h
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     window: Option<Micros>,
-    /// For a calendar: the start of one of the key's windows, such as 2026-03-15
-    #[arg(long, value_name = "TIME", conflicts_with = "window")]
+    /// For a calendar: the start of the key's first window, such as 2026-03-15
+    #[arg(long, value_name = "TIME", value_parser = parse_anchor, conflicts_with = "window")]
     anchor: Option<Anchor>,
     /// For a token bucket: its capacity
     #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_negative_numbers = true)]
@@ -133,11 +134,11 @@ impl FromArgMatches for SetArgs {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
         let flags = Flags::from_arg_matches(matches)?;
         let relative = Relative {
-            limit: flags.limit.and_then(Amount::factor),
-            capacity: flags.capacity.and_then(Amount::factor),
-            queue: flags.queue.and_then(Amount::factor),
-            refill: flags.refill.and_then(Amount::factor),
-            rate: flags.rate.and_then(Amount::factor),
+            limit: flags.limit.and_then(Amount::formula),
+            capacity: flags.capacity.and_then(Amount::formula),
+            queue: flags.queue.and_then(Amount::formula),
+            refill: flags.refill.and_then(Amount::formula),
+            rate: flags.rate.and_then(Amount::formula),
             until_reset: flags.until.is_some(),
         };
         Ok(SetArgs {
@@ -229,6 +230,9 @@ async fn resolve(global: &Global, relative: Relative, new: &mut NewOverride) -> 
     };
     let mut planned = report.def.clone();
     if let Some(assignment) = &report.assignment {
+        if relative.adds() && report.def.plan(&assignment.plan).is_some_and(|numbers| numbers.unlimited) {
+            return Err(Failure::failed("the key's plan is unlimited, so there is nothing to add to; give a number"));
+        }
         planned.algorithm = report.def.algorithm_for(assignment);
     }
     relative.multiply(&planned, &mut new.value)?;

@@ -1,6 +1,6 @@
-//! The parts of `override set` that depend on the policy: multiples such as `10x`, and `--until reset`.
+//! The parts of `override set` that depend on the policy: multiples such as `10x`, additions such as `+500`, and `--until reset`.
 //!
-//! A multiple refers to the policy's number, never to the key's override, so that repeating a command changes nothing.
+//! Each refers to the policy's number, never to the key's override, so that repeating a command changes nothing.
 
 use std::time::Duration;
 
@@ -11,28 +11,33 @@ use crate::argument_error::ArgumentError;
 use crate::exit::Failure;
 use crate::human::count;
 
-/// The factor 1, in the unit of a [`Factor`].
+/// The factor 1, in the unit of [`Formula::Times`].
 const ONE: u64 = 100;
 
-/// A positive factor, in hundredths.
+/// A way to derive a number from the policy's or the plan's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Factor(u64);
+pub(super) enum Formula {
+    /// A positive factor, in hundredths.
+    Times(u64),
+    /// Further units.
+    Plus(u64),
+}
 
 /// A number on the command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Amount<T> {
     Exact(T),
-    Times(Factor),
+    Derived(Formula),
 }
 
-/// The multiple of each number, and whether the override ends when the key resets.
+/// The formula of each number, and whether the override ends when the key resets.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct Relative {
-    pub(super) limit: Option<Factor>,
-    pub(super) capacity: Option<Factor>,
-    pub(super) queue: Option<Factor>,
-    pub(super) refill: Option<Factor>,
-    pub(super) rate: Option<Factor>,
+    pub(super) limit: Option<Formula>,
+    pub(super) capacity: Option<Formula>,
+    pub(super) queue: Option<Formula>,
+    pub(super) refill: Option<Formula>,
+    pub(super) rate: Option<Formula>,
     pub(super) until_reset: bool,
 }
 
@@ -41,35 +46,41 @@ impl<T> Amount<T> {
         if let Amount::Exact(value) = self { Some(value) } else { None }
     }
 
-    pub(super) fn factor(self) -> Option<Factor> {
-        if let Amount::Times(factor) = self { Some(factor) } else { None }
+    pub(super) fn formula(self) -> Option<Formula> {
+        if let Amount::Derived(factor) = self { Some(factor) } else { None }
     }
 }
 
-/// Parses a whole number or a multiple.
+/// Parses a whole number, a multiple or an addition.
 pub(super) fn parse_units(text: &str) -> Result<Amount<u64>, ArgumentError> {
-    match Factor::parse(text)? {
-        Some(factor) => Ok(Amount::Times(factor)),
-        None => parse_whole(text).map(Amount::Exact).map_err(ArgumentError::Syntax),
+    match Formula::parse(text)? {
+        Some(factor) => Ok(Amount::Derived(factor)),
+        None => Ok(match text.trim().strip_prefix('+') {
+            Some(units) => Amount::Derived(Formula::Plus(parse_whole(units)?)),
+            None => Amount::Exact(parse_whole(text)?),
+        }),
     }
 }
 
 /// Parses a rate or a multiple.
 pub(super) fn parse_rate(text: &str) -> Result<Amount<Rate>, ArgumentError> {
-    match Factor::parse(text)? {
-        Some(factor) => Ok(Amount::Times(factor)),
+    match Formula::parse(text)? {
+        Some(factor) => Ok(Amount::Derived(factor)),
+        None if text.trim().starts_with('+') => {
+            Err(ArgumentError::Rule("a rate cannot be added; give the whole rate, or a multiple such as 2x".into()))
+        }
         None => Rate::parse(text).map(Amount::Exact).map_err(ArgumentError::Syntax),
     }
 }
 
-impl Factor {
+impl Formula {
     /// Parses `10x` or `1.5x`. Returns `None` if the text does not end in `x`.
-    fn parse(text: &str) -> Result<Option<Factor>, ArgumentError> {
+    fn parse(text: &str) -> Result<Option<Formula>, ArgumentError> {
         let Some(number) = text.trim().strip_suffix(['x', 'X', '×']) else { return Ok(None) };
         let (whole, fraction) = number.split_once('.').unwrap_or((number, ""));
         match format!("{whole}{fraction:0<2}").parse::<u64>() {
             Ok(hundredths) if hundredths > 0 && fraction.len() <= 2 && !whole.starts_with('+') => {
-                Ok(Some(Factor(hundredths)))
+                Ok(Some(Formula::Times(hundredths)))
             }
             _ => Err(ArgumentError::Rule(
                 "a multiple must be above 0 and have at most two decimals, such as 10x or 1.5x".into(),
@@ -79,12 +90,18 @@ impl Factor {
 
     /// Rounds up, so that a fraction never bans a key. The cluster rejects a product that is too large.
     fn of_units(self, units: u64) -> u64 {
-        units.saturating_mul(self.0).div_ceil(ONE)
+        match self {
+            Formula::Times(hundredths) => units.saturating_mul(hundredths).div_ceil(ONE),
+            Formula::Plus(more) => units.saturating_add(more),
+        }
     }
 
     /// Returns the exact product, with a longer period if it has a fraction.
     fn of_rate(self, rate: Rate) -> Rate {
-        let hundredths = rate.units.saturating_mul(self.0);
+        let hundredths = match self {
+            Formula::Times(hundredths) => rate.units.saturating_mul(hundredths),
+            Formula::Plus(_) => return Rate { units: self.of_units(rate.units), ..rate },
+        };
         let periods = (1..ONE).find(|periods| (hundredths % ONE * periods).is_multiple_of(ONE)).unwrap_or(ONE);
         let period = Micros(rate.period.0.saturating_mul(periods.cast_signed()));
         Rate { units: hundredths.saturating_mul(periods) / ONE, period }
@@ -92,10 +109,15 @@ impl Factor {
 }
 
 impl Relative {
+    /// Returns whether any number is an addition.
+    pub(super) fn adds(&self) -> bool {
+        [self.limit, self.capacity, self.queue].iter().any(|it| matches!(it, Some(Formula::Plus(_))))
+    }
+
     /// Sets the numbers of `value` that are multiples of those of `policy`.
     pub(super) fn multiply(&self, policy: &PolicyDef, value: &mut Override) -> Result<(), Failure> {
         let (name, (field, units)) = (&policy.name, policy.algorithm.units());
-        let lacks = |flag: &str| Failure::failed(format!("policy {name} has no {flag} to multiply; use --{field}"));
+        let lacks = |flag: &str| Failure::failed(format!("policy {name} has no {flag}; use --{field}"));
         for (flag, factor, number) in [
             ("limit", self.limit, &mut value.limit),
             ("capacity", self.capacity, &mut value.capacity),
@@ -107,7 +129,7 @@ impl Relative {
             }
             if policy.caller_limit {
                 return Err(Failure::failed(format!(
-                    "policy {name} has caller_limit, so a multiple of its own limit could be less than the key has \
+                    "policy {name} has caller_limit, so a number based on its own limit could be less than the key has \
                      now; nothing was changed: raise the limit that the caller supplies, or give a number"
                 )));
             }
@@ -120,15 +142,20 @@ impl Relative {
         Ok(())
     }
 
-    /// Returns a warning if a multiple above 1 gives the key less than the override that it replaces.
+    /// Returns a warning if a multiple above 1 gives the key less than the override that it replaces, or if an addition
+    /// does not add to that override.
     pub(super) fn cut_warning(&self, previous: &Override, current: &Override) -> Option<String> {
         let units = |value: &Override| value.limit.or(value.capacity).or(value.queue);
         let (factor, before, after) = (self.limit.or(self.capacity).or(self.queue)?, units(previous)?, units(current)?);
-        (factor.0 > ONE && after < before).then(|| {
+        let (name, is_cut) = match factor {
+            Formula::Times(hundredths) => ("multiple", hundredths > ONE && after < before),
+            Formula::Plus(more) => ("addition", after < before.saturating_add(more)),
+        };
+        is_cut.then(|| {
             format!(
-                "quorate: warning: the multiple refers to the policy's number, so the key now has {} instead of {}",
+                "quorate: warning: the {name} refers to the policy's number, so the key now has {} instead of {}",
                 count(after),
-                count(before)
+                count(if let Formula::Plus(_) = factor { factor.of_units(before) } else { before })
             )
         })
     }
@@ -176,7 +203,7 @@ mod tests {
     #[test]
     fn multiples_have_at_most_two_decimals() {
         for (text, hundredths) in [("10x", 1_000), ("1.5X", 150), ("0.25×", 25)] {
-            assert_eq!(parse_units(text), Ok(Amount::Times(Factor(hundredths))));
+            assert_eq!(parse_units(text), Ok(Amount::Derived(Formula::Times(hundredths))));
         }
         assert_eq!(parse_units("10k"), Ok(Amount::Exact(10_000)));
         assert_eq!(parse_rate("1/s"), Ok(Amount::Exact(Rate { units: 1, period: SECOND })));
@@ -186,12 +213,21 @@ mod tests {
     }
 
     #[test]
+    fn plus_sign_adds_to_the_policy_and_not_to_an_override() {
+        let more = Relative { limit: parse_units("+1k").unwrap().formula(), ..Relative::default() };
+        let value = multiplied(more, &window()).unwrap();
+        assert_eq!(value.limit, Some(1_005));
+        assert!(more.cut_warning(&value, &value).unwrap().ends_with("has 1,005 instead of 2,005"));
+        assert!(parse_rate("+5/s").is_err());
+    }
+
+    #[test]
     fn units_are_rounded_up_and_rates_are_exact() {
-        let limit = |hundredths| Relative { limit: Some(Factor(hundredths)), ..Relative::default() };
+        let limit = |hundredths| Relative { limit: Some(Formula::Times(hundredths)), ..Relative::default() };
         let limits = [1_000, 150, 1].map(|factor| multiplied(limit(factor), &window()).unwrap().limit);
         assert_eq!(limits, [Some(50), Some(8), Some(1)]);
         for (factor, units, seconds) in [(1_000, 10, 1), (150, 3, 2), (1, 1, 100)] {
-            let refill = Relative { refill: Some(Factor(factor)), ..Relative::default() };
+            let refill = Relative { refill: Some(Formula::Times(factor)), ..Relative::default() };
             let expected = Rate { units, period: Micros(seconds * SECOND.0) };
             assert_eq!(multiplied(refill, &bucket()).unwrap().refill, Some(expected));
         }
@@ -199,7 +235,7 @@ mod tests {
 
     #[test]
     fn multiple_that_may_cut_a_key_is_refused_or_warned_of() {
-        let tenfold = Relative { limit: Some(Factor(1_000)), ..Relative::default() };
+        let tenfold = Relative { limit: Some(Formula::Times(1_000)), ..Relative::default() };
         assert!(multiplied(tenfold, &bucket()).unwrap_err().message.contains("use --capacity"));
         let mut supplied = window();
         supplied.caller_limit = true;

@@ -1,12 +1,14 @@
 //! `quorate reset`: clears a key's usage under one policy.
 
 use clap::Args;
+use quorate_client::ResetOutcome;
 use quorate_core::text::escape;
 use serde::Serialize;
 
 use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
+use crate::human::count;
 use crate::output::{View, show};
 use crate::views::keys::spelling_hint;
 use crate::views::overrides::OverrideView;
@@ -28,6 +30,9 @@ struct ResetView {
     /// Absent below cluster version 3.
     #[serde(skip_serializing_if = "Option::is_none")]
     had_state: Option<bool>,
+    /// The recorded total that was cleared, if there was one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    cleared: Option<u64>,
     /// For a key without state: recently active keys that may have been meant.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     similar_keys: Vec<String>,
@@ -47,7 +52,12 @@ impl View for ResetView {
                 };
                 format!("{policy} {key} had no state, so nothing changed\n{hint}")
             }
-            Some(true) | None => format!("{policy} {key} was reset\n"),
+            Some(true) | None => match self.cleared {
+                Some(units) => {
+                    format!("{policy} {key} was reset, which cleared a recorded total of {}\n", count(units))
+                }
+                None => format!("{policy} {key} was reset\n"),
+            },
         }
     }
 }
@@ -58,7 +68,7 @@ impl View for ResetView {
 /// Fails if the key was not reset, or if the outcome is unknown.
 pub async fn run(global: &Global, args: ResetArgs) -> Outcome {
     let ResetArgs { policy, key } = args;
-    let had_state = connect::reset(global, &policy, &key).await?;
+    let ResetOutcome { had_state, cleared, .. } = connect::reset(global, &policy, &key).await?;
     let (similar_keys, report) = match had_state {
         Some(false) => {
             tokio::join!(connect::similar_keys(global, Some(&policy), &key), connect::key_report(global, &policy, &key))
@@ -66,6 +76,6 @@ pub async fn run(global: &Global, args: ResetArgs) -> Outcome {
         _ => (Vec::new(), None),
     };
     let key_override = report.and_then(|report| report.key_override).map(|value| OverrideView::new(&policy, &value));
-    show(global.output, &ResetView { policy, key, reset: true, had_state, similar_keys, key_override })?;
+    show(global.output, &ResetView { policy, key, reset: true, had_state, cleared, similar_keys, key_override })?;
     Ok(Code::Ok)
 }

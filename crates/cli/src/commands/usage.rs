@@ -8,6 +8,7 @@ use quorate_core::text::number::parse_cost;
 use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
+use crate::human::count;
 use crate::listing::Listing;
 use crate::output::{Format, note};
 use crate::views::plans::UsageView;
@@ -32,7 +33,7 @@ pub enum UsageCommand {
         #[arg(long, value_name = "NAME")]
         plan: Option<String>,
     },
-    /// Show one key's ended windows and its running one
+    /// Show one key's ended and closing windows, and its running one
     #[non_exhaustive]
     Get {
         /// Name of a policy with record_usage
@@ -53,6 +54,7 @@ fn parse_threshold(text: &str) -> Result<Portion, &'static str> {
     portion.ok_or("expected a percentage such as 80%, or a whole number of units")
 }
 
+const CLOSING: &str = "their totals are final once the policy's final_after has passed";
 const INCOMPLETE: &str = "quorate: warning: the cluster was restored from a backup, so some totals may be incomplete \
     (`?` in the table, `incomplete` in JSON) and keys may be missing; see `quorate audit --action cluster.restore`";
 
@@ -63,10 +65,17 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
             connect::validate_key(&policy, &key)?;
             let windows = admin.usage_get(&policy, &key).await?;
             let is_incomplete = windows.iter().any(|window| window.incomplete);
+            let closing = windows.iter().filter(|window| window.closing).count() as u64;
             listing.add(windows.into_iter().map(UsageView::from))?;
             listing.finish()?;
             if is_incomplete {
                 note(INCOMPLETE);
+            }
+            if closing > 0 && global.output == Format::Csv {
+                note(&format!(
+                    "quorate: warning: windows before the last that are still closing: {}; {CLOSING}",
+                    count(closing)
+                ));
             }
             return Ok(Code::Ok);
         }
@@ -77,8 +86,10 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
         }
     };
     let mut is_incomplete = false;
+    let mut closing = 0;
     loop {
         let page = admin.usage_list(&query, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
+        closing += page.closing;
         is_incomplete |= page.items.iter().any(|window| window.incomplete);
         listing.add(page.items.into_iter().map(UsageView::from))?;
         next = page.next;
@@ -86,7 +97,10 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
             break;
         }
     }
-    let is_empty = listing.finish()? == 0;
+    let is_empty = listing.finish_with(&[("closing", closing)])? == 0;
+    if closing > 0 {
+        note(&format!("quorate: windows left out as closing: {}; {CLOSING}", count(closing)));
+    }
     if is_incomplete {
         note(INCOMPLETE);
     }
@@ -96,7 +110,7 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
     {
         note(&format!("quorate: warning: no plan is named {name:?}; `quorate plan ls` lists them"));
     }
-    if is_empty && global.output == Format::Table {
+    if is_empty && !(query.ended && closing > 0) && global.output == Format::Table {
         let such = if query.over.is_some() || query.plan.is_some() { "such " } else { "" };
         note(&format!(
             "no key has {such}usage in {}",

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{CheckSpec, Decision, Fallback, LimitDecision, Receipt, limit};
+use quorate_client::{CheckSpec, Decision, Fallback, LimitDecision, Receipt, ResetOutcome, limit};
 use quorate_core::Micros;
 
 use super::clients::client;
@@ -47,11 +47,11 @@ pub(crate) async fn check(
     Ok(check_view(&decision, peek))
 }
 
-/// Clears the usage of `key` under `policy`. Returns whether it had any, if the cluster tells.
-pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<Option<bool>, Failure> {
+/// Clears the usage of `key` under `policy`.
+pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<ResetOutcome, Failure> {
     validated(limit(policy, key).into())?;
     let client = client(global).await?;
-    let done = client.reset(policy, key).deadline(global.timeout).had_state().await;
+    let done = client.reset(policy, key).deadline(global.timeout).outcome().await;
     client.close().await;
     Ok(done?)
 }

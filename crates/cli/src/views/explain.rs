@@ -7,7 +7,7 @@ use serde::Serialize;
 
 use super::keys::{forfeited_ppm, spelling_hint, takes_caller_limit, units_used};
 use super::overrides::{NumbersView, OverrideView};
-use super::plans::AssignmentView;
+use super::plans::{AssignmentView, ScheduledView};
 use super::policy::PolicyView;
 use crate::human::{count, duration, micros, to_the_second};
 use crate::output::View;
@@ -19,6 +19,8 @@ pub(crate) struct ExplainView {
     shard: u32,
     stamp_us: i64,
     policies: Vec<ReportView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    scheduled: Option<ScheduledView>,
     /// For a key that the cluster does not know: recently active keys that may have been meant.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) similar_keys: Vec<String>,
@@ -137,6 +139,7 @@ impl ExplainView {
             shard: explanation.shard.0,
             stamp_us: explanation.stamp.0,
             policies: explanation.policies.iter().map(ReportView::from).collect(),
+            scheduled: explanation.scheduled.as_ref().map(Into::into),
             similar_keys: Vec::new(),
             unreachable: explanation.unreachable,
         }
@@ -144,9 +147,10 @@ impl ExplainView {
 
     /// Returns whether the cluster knows nothing about the key.
     pub(crate) fn is_unknown(&self) -> bool {
-        self.policies.iter().all(|report| {
-            !report.has_state && report.plan.is_none() && report.key_override.is_none() && report.denials == 0
-        })
+        self.scheduled.is_none()
+            && self.policies.iter().all(|report| {
+                !report.has_state && report.plan.is_none() && report.key_override.is_none() && report.denials == 0
+            })
     }
 }
 
@@ -154,6 +158,8 @@ impl View for ExplainView {
     fn table(&self) -> String {
         let key = escape::line(&self.key);
         let mut blocks: Vec<String> = self.policies.iter().map(|report| report.text(&key, self.stamp_us)).collect();
+        blocks
+            .extend(self.scheduled.as_ref().map(|next| format!("{key} has a scheduled change: {}\n", next.summary())));
         if self.is_unknown() {
             let hint = spelling_hint(&self.similar_keys);
             blocks.push(format!("{key} has no usage, override or recent denial\n{hint}"));

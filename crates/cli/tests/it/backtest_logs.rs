@@ -530,3 +530,38 @@ fn caller_limit_comes_from_a_field_or_is_warned_of() {
     assert!(err.contains("policy p has caller_limit, but judged every request by its own limit of 1"), "{err}");
     assert!(folder.run("--log log --key k --limit plan --policy q").err.contains("--limit has no effect"));
 }
+
+#[test]
+fn first_column_has_one_meaning_in_a_whole_file() {
+    let log = |first: &str| format!("198.51.100.1 192.0.2.1 - - {COMBINED}\n{first} 192.0.2.2 - - {COMBINED}");
+    for (first, expected, warns) in [
+        ("shop.example", ["0 192.0.2.1 1", "0 192.0.2.2 1"], false),
+        ("203.0.113.7, 10.0.0.1", ["0 198.51.100.1 1", "0 203.0.113.7 1"], false),
+        ("203.0.113.7", ["0 198.51.100.1 1", "0 203.0.113.7 1"], true),
+    ] {
+        assert_eq!(requests(log(first), "--key ip"), expected);
+        assert_eq!(notes(&log(first), "--key ip").contains("start with two addresses"), warns, "{first}");
+    }
+}
+
+#[test]
+fn keys_get_their_plans_from_a_file_or_a_field() {
+    let policies = "[[policy]]\nname = 'm'\nalgorithm = 'fixed_window'\nlimit = 1\ncalendar = 'month'\n\
+                    [[plan]]\nname = 'pro'\nlimits.m = { limit = 9 }";
+    let folder = Folder::new(&format!("{POLICIES}{policies}"))
+        .with("log", "time,k,tier\n2026-03-12,a,basic\n2026-03-10,a,pro\n2026-03-11,a,")
+        .with("keys", "key,plan,scheduled_at\na,pro,2026-03-11")
+        .with("others", "key,plan\nb,pro");
+    for (flags, limits, warning) in [
+        ("m", [1, 1, 1], Some("the plans are unused")),
+        ("m --assignments others", [1, 1, 1], Some("the plans are unused")),
+        ("m --assignments keys", [9, 1, 1], None),
+        ("p --assignments keys", [1, 1, 1], None),
+        ("m --plan tier", [9, 9, 1], Some("log:2: no plan is named \"basic\"")),
+    ] {
+        let Output { out, err, .. } = folder.run(&format!("--log log --key k -o jsonl --policy {flags}"));
+        let found = out.lines().map(|line| serde_json::from_str::<Value>(line).unwrap()["limit"].clone());
+        assert_eq!(Vec::from_iter(found), limits, "{flags}: {err}");
+        assert_eq!(err.contains(warning.unwrap_or("warning")), warning.is_some(), "{flags}: {err}");
+    }
+}

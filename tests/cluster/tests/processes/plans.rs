@@ -190,3 +190,98 @@ async fn command_line_imports_lists_and_protects_plans() {
     ok(&["plan", "unassign", "c1"]);
     assert_eq!(quorate(&cluster, &["plan", "unassign", "c1"]).code, 6);
 }
+
+/// A cluster of one node with [`PLANS`], whose windows are closing for an hour.
+struct Shop(Cluster);
+
+impl Shop {
+    async fn start() -> Shop {
+        let cluster = Cluster::start(1);
+        let plans = PLANS.replace("record_usage = true", "record_usage = true\nfinal_after = '1h'");
+        apply(&cluster.init(Some(FEW_SHARDS)).await, &plans).await;
+        Shop(cluster)
+    }
+
+    /// Runs the space-separated `command`, which must exit with `code`. Returns its standard output and error.
+    fn run(&self, command: &str, code: i32) -> String {
+        let output = quorate(&self.0, &Vec::from_iter(command.split_whitespace()));
+        assert_eq!(output.code, code, "{output:?}");
+        output.stdout + &output.stderr
+    }
+
+    #[track_caller]
+    fn says(&self, command: &str, expected: &str) {
+        let output = self.run(command, 0);
+        assert!(output.contains(expected), "{output}");
+    }
+
+    /// Imports `text`, after a dry run that must report the same.
+    fn import(&self, text: &str, code: i32) -> String {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        fs::write(file.path(), text).expect("a file can be written");
+        let [dry, real] =
+            ["--dry-run", ""].map(|flag| self.run(&format!("plan import {} {flag}", file.path().display()), code));
+        let dry = dry.replace("would lose", "has lost");
+        assert!(dry.lines().filter(|line| !line.contains("this was a dry run")).eq(real.lines()), "{dry}{real}");
+        real
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn command_line_follows_a_subscription() {
+    let shop = Shop::start().await;
+    let anchor = SystemClock.wall().0 / 1_000_000 - 86_400;
+    shop.says(&format!("plan assign a pro --anchor {anchor} --as-of 1700000005"), "(before: no plan)");
+    shop.says("plan assign a max --as-of 1700000000", "the change was ignored");
+    shop.run("check monthly a --cost 90", 0);
+    shop.says(&format!("plan assign a max --anchor {anchor} --end-period"), "a: plan max");
+    shop.says("usage get monthly a -o jsonl", r#""used":90,"limit":1000000,"closing":true}"#);
+    shop.says("usage ls monthly --ended -o json", r#"{"usage":[],"closing":1}"#);
+    shop.says("usage ls monthly --ended -o csv", "windows left out as closing: 1");
+
+    shop.says("plan unassign a --at period-end", "(unchanged)\nscheduled: no plan from 2");
+    shop.says(&format!("plan assign a max --anchor {anchor}"), "kept the scheduled change: no plan from");
+    shop.says("plan assign a pro --at 4000000000", "will lose its anchor");
+    for command in ["plan members", "explain a"] {
+        shop.says(command, "plan pro, from 2096-10-02T07:06:40Z");
+    }
+    shop.says("plan ls -o json", r#""scheduled_keys":1"#);
+    shop.says("plan unschedule a", "dropped the scheduled change: plan pro");
+    shop.run("check monthly a --cost 7", 0);
+    shop.says("reset monthly a -o json", r#""cleared":7"#);
+    shop.says("plan assign b pro --anchor 2026-03-01T00:00:00+01:00[Europe/Copenhagen]", "zone Europe/Copenhagen");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn imports_match_their_dry_runs_and_exports() {
+    let shop = Shop::start().await;
+    let keys =
+        ["a ", " ", "n\ts", "n\\ts", "=\\t", "=\t", "x\r\n\u{1b}", "1E+5", "'q", " \"q\"", "-", "key", "],", "true"];
+    let rows = keys.map(|key| json!({ "key": key, "plan": "pro" }).to_string()).join("\n");
+    assert_eq!(shop.import(&rows, 0), "14 added, 0 changed, 0 unchanged\n");
+    let scheduled = "key,plan,scheduled_at,scheduled_plan,scheduled_anchor,scheduled_end_period\n\
+        ends,pro,2090-01-01T00:00:00.000001Z\nstarts,,2090-01-01,max,2090-01-01,true\npassed,pro,2020-01-01,max,,true";
+    assert_eq!(shop.import(scheduled, 0), "3 added, 0 changed, 0 unchanged\n");
+    for row in [
+        "ends,pro,,2090-01-01T00:00:00.000001Z,,,false",
+        "starts,,,2090-01-01T00:00:00Z,max,2090-01-01T00:00:00,true",
+        "passed,max,,,,,",
+    ] {
+        shop.says("plan members -o csv", row);
+    }
+    shop.run("check monthly passed", 0);
+    assert_eq!(shop.import(scheduled, 0), "0 added, 0 changed, 3 unchanged\n");
+    for format in ["csv", "jsonl", "json"] {
+        let exported = shop.run(&format!("plan members -o {format}"), 0);
+        assert_eq!(shop.import(&exported, 0), "0 added, 0 changed, 17 unchanged\n", "{exported}");
+    }
+    assert_eq!(shop.import("key,plan\nends,pro", 0), "0 added, 0 changed, 1 unchanged\n");
+    assert!(shop.import("key,plan\nends,max", 0).contains("has lost its scheduled change: no plan from 2090"));
+
+    let tagged =
+        |keys: std::ops::Range<u32>| keys.fold("key,plan\n".to_owned(), |all, n| all + &format!("{{t}}{n},pro\n"));
+    shop.import(&tagged(0..999), 0);
+    assert!(shop.import(&tagged(998..1_001), 1).contains(":4: more than 1,000 assigned keys would share the tag {t}"));
+    assert_eq!(shop.import(&tagged(998..1_000), 0), "1 added, 0 changed, 1 unchanged\n");
+    assert!(shop.import(&tagged(998..1_002), 1).contains(":4: the key \"{t}1000\" is refused"));
+}

@@ -2,11 +2,10 @@
 //!
 //! All consist of words, quoted strings and bracketed times. Fields that a server appends are ignored.
 
-use std::net::{IpAddr, SocketAddr};
-
 use super::address::{self, Route};
-use super::names;
+use super::first_column::FirstColumn;
 use super::words::words;
+use crate::input::names;
 
 /// The number of words that are read from a line.
 const WORDS: usize = 24;
@@ -84,7 +83,7 @@ const NAMES: [(Field, &[&str]); 24] = [
 
 /// The fields of one line. A field that the line lacks is empty.
 #[derive(Default)]
-pub(super) struct Entry<'a>([&'a str; NAMES.len()]);
+pub(super) struct Entry<'a>([&'a str; NAMES.len()], FirstColumn);
 
 impl<'a> Entry<'a> {
     fn of<const N: usize>(fields: [(Field, &'a str); N]) -> Entry<'a> {
@@ -93,6 +92,10 @@ impl<'a> Entry<'a> {
             entry.0[field as usize] = text;
         }
         entry
+    }
+
+    pub(super) fn first_column(&self) -> FirstColumn {
+        self.1
     }
 
     pub(super) fn get(&self, field: Field) -> &'a str {
@@ -172,9 +175,10 @@ impl AccessFormat {
     }
 
     /// Returns the fields of `line`, or `None` if it is not in this format.
-    pub(super) fn parse(self, line: &str) -> Option<Entry<'_>> {
+    /// `has_host` says that the lines of a common log start with the virtual host.
+    pub(super) fn parse(self, line: &str, has_host: bool) -> Option<Entry<'_>> {
         match self {
-            AccessFormat::Common => common(line.trim_ascii()),
+            AccessFormat::Common => common(line.trim_ascii(), has_host),
             AccessFormat::Envoy => envoy(line.trim_ascii()),
             AccessFormat::LoadBalancer => load_balancer(line.trim_ascii()),
             AccessFormat::Haproxy => haproxy(line.trim_ascii()),
@@ -182,14 +186,14 @@ impl AccessFormat {
     }
 }
 
-fn common(line: &str) -> Option<Entry<'_>> {
+fn common(line: &str, has_host: bool) -> Option<Entry<'_>> {
     let (end, _) = line.match_indices(']').find(|(end, _)| line[*end..].starts_with("] \""))?;
     let (prefix, time) = line[..end].rsplit_once('[')?;
     let (words, count) = split(&line[end + 2..]);
     if count < 3 || !is_status(words[1]) {
         return None;
     }
-    let (host, rest) = split_host(prefix.trim_ascii_end())?;
+    let (first_column, host, rest) = split_host(prefix.trim_ascii_end(), has_host)?;
     let (client, rest) = split_list(rest)?;
     let client = without_file_name(client);
     // A forwarded list can precede the peer's address, follow it, replace it, or end the line.
@@ -203,7 +207,7 @@ fn common(line: &str) -> Option<Entry<'_>> {
         None => (words[5], client, rest),
     };
     let user = rest.split_once("- ").or(rest.split_once(' '))?.1;
-    Some(Entry::of([
+    let Entry(fields, _) = Entry::of([
         (Field::Ip, client),
         (Field::Peer, peer),
         (Field::Host, host),
@@ -215,26 +219,27 @@ fn common(line: &str) -> Option<Entry<'_>> {
         (Field::Referer, words[3]),
         (Field::UserAgent, words[4]),
         (Field::ForwardedFor, forwarded),
-    ]))
+    ]);
+    Some(Entry(fields, first_column))
 }
 
 /// Splits the text before a common log's time into the virtual host, if there is one, and the part from the client's
 /// address on. A log collector's prefix is dropped.
-fn split_host(text: &str) -> Option<(&str, &str)> {
+fn split_host(text: &str, has_host: bool) -> Option<(FirstColumn, &str, &str)> {
     // A syslog header ends with a tag, and can have the server's address.
     let text = text.split_once(": ").filter(|(tag, _)| !tag.ends_with(':')).map_or(text, |(_, rest)| rest);
     if text.bytes().filter(|byte| *byte == b' ').count() <= 2 {
-        return Some(("", text));
+        return Some((FirstColumn::Absent, "", text));
     }
     let (first, rest) = text.split_once(' ')?;
-    // A server without a name logs its address and port as the virtual host.
-    if first.parse::<SocketAddr>().is_ok() && rest.split(' ').next()?.parse::<IpAddr>().is_ok() {
-        return Some((first, rest));
+    let column = FirstColumn::of(without_file_name(first), rest.split(' ').next()?);
+    if column == FirstColumn::Host || has_host && column == FirstColumn::Address {
+        return Some((column, first, rest));
     }
     match text.split(' ').position(|word| address::starts(without_file_name(word))) {
-        Some(1) if !first.ends_with([',', '"']) => Some((first, rest)),
-        Some(place) => Some(("", text.splitn(place + 1, ' ').last()?)),
-        None => Some(("", text)),
+        Some(1) if !first.ends_with([',', '"']) => Some((column, first, rest)),
+        Some(place) => Some((column, "", text.splitn(place + 1, ' ').last()?)),
+        None => Some((column, "", text)),
     }
 }
 

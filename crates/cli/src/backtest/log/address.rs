@@ -8,8 +8,8 @@ use std::net::{IpAddr, SocketAddr};
 use http::HeaderValue;
 use quorate_client::identity::{ClientIp, Identify as _, Peer};
 
-use super::names::{self, Sampled};
 use crate::human::count;
+use crate::input::names::{self, Sampled, is_forwarded_name};
 
 /// The usual names of the address of a request's connection, the most certain first.
 const PEER_NAMES: [&str; 13] = [
@@ -55,13 +55,6 @@ pub(super) fn first(list: &str) -> Option<IpAddr> {
 /// Returns whether the first entry of `list` is an address.
 pub(super) fn starts(list: &str) -> bool {
     list.split(',').next().and_then(parse).is_some()
-}
-
-/// Returns whether `name` is that of `X-Forwarded-For` or `Forwarded`, in any server's spelling.
-pub(super) fn is_forwarded_name(name: &str) -> bool {
-    let own = name.rsplit('.').next().unwrap_or(name);
-    let letters = own.replace(|c: char| !c.is_alphanumeric(), "").to_lowercase();
-    letters.ends_with("forwardedfor") || ["xff", "forwarded", "httpforwarded"].contains(&letters.as_str())
 }
 
 /// Returns whether a field called `name` is meant to hold a client's address.

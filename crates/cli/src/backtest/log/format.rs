@@ -5,13 +5,14 @@ use std::io;
 use regex::Regex;
 
 use super::access::AccessFormat;
-use super::input::{Line, Lines};
-use super::names::{self, Sampled};
 use super::requests::Selection;
-use super::table::Table;
 use super::wrapper::Wrapper;
-use super::{json, pattern, w3c};
+use super::{pattern, w3c};
 use crate::backtest::caps::WRAPPERS;
+use crate::input::json;
+use crate::input::lines::{Line, Lines};
+use crate::input::names::{self, Sampled};
+use crate::input::table::Table;
 
 /// A format, with the fields of the sample if the format does not fix them.
 pub(super) enum Format {
@@ -58,7 +59,7 @@ fn is_wrapped(sample: &[Line], wrapper: Wrapper, selection: &Selection) -> bool 
         Wrapper::Prefix => {
             (is_usual || has_key(&inner))
                 && count(&inner, json::is_object) > likeliest(sample).1
-                && Table::detect(sample, key).is_none_or(|table| !table.has_key)
+                && Table::detect(sample, &[key]).is_none_or(|table| !table.has_key)
         }
     }
 }
@@ -70,7 +71,7 @@ fn count(sample: &[Line], matches: impl Fn(&str) -> bool) -> usize {
 /// Returns the access format or JSON, whichever the most lines of `sample` are in, and the number of those lines.
 fn likeliest(sample: &[Line]) -> (Format, usize) {
     let objects = count(sample, json::is_object);
-    let access = AccessFormat::ALL.map(|format| (format, count(sample, |line| format.parse(line).is_some())));
+    let access = AccessFormat::ALL.map(|format| (format, count(sample, |line| format.parse(line, false).is_some())));
     match access.into_iter().max_by_key(|(_, lines)| *lines) {
         Some((format, lines)) if lines > objects => (Format::Access(format), lines),
         _ => (Format::Json(json::fields(sample)), objects),
@@ -97,7 +98,7 @@ pub(super) fn detect(sample: &[Line], selection: &Selection, wrappers: &str) -> 
         return Ok(format);
     }
     let is_binary = sample.iter().any(|line| line.text.contains('\0'));
-    match Table::detect(sample, selection.first_key()) {
+    match Table::detect(sample, &[selection.first_key()]) {
         Some(table) if table.has_key || lines == 0 && !is_binary && !first.starts_with('{') => Ok(Format::Table(table)),
         _ if lines > 0 => Ok(format),
         _ => Err(format!(

@@ -1,23 +1,19 @@
 //! Reads the requests of access logs and exports, and sorts them by time.
 //!
 //! ```text
-//! file ─► input: lines ─► wrapper ─► access | json | pattern | table | w3c: fields ─► requests ─► sort
+//! file ─► lines ─► wrapper ─► access | export | pattern | w3c: fields ─► requests ─► sort
 //! ```
 //!
 //! `format` recognizes each file's wrappers and format from its first lines.
 
 mod access;
 mod address;
-mod epoch;
+mod export;
+mod first_column;
 mod format;
-pub(super) mod input;
-mod json;
-mod names;
 mod pattern;
 mod requests;
 mod skipped;
-mod table;
-mod time;
 mod w3c;
 mod words;
 mod wrapper;
@@ -28,18 +24,18 @@ use quorate_core::text::escape;
 
 use self::access::AccessFormat;
 use self::address::Addresses;
-pub(crate) use self::epoch::TimeUnit;
+use self::first_column::Counts;
 use self::format::Format;
-use self::input::{Line, Lines};
-pub(super) use self::names::listed;
 use self::requests::Requests;
-pub(crate) use self::requests::{DateOrder, Selection};
+pub(crate) use self::requests::Selection;
 use self::skipped::Reason;
 pub(super) use self::skipped::Skipped;
 use super::error::RunError;
 use super::progress::Progress;
 use super::sort::{Sorted, Sorter};
-use super::source::Source;
+use crate::input::lines::{Line, Lines};
+use crate::input::source::Source;
+use crate::input::{json, names};
 use crate::policies;
 
 /// The content of all logs.
@@ -57,6 +53,7 @@ pub(super) struct Logs {
 pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Progress) -> Result<Logs, RunError> {
     let (mut sorter, mut skipped, mut formats) = (Sorter::default(), Skipped::default(), Vec::new());
     let mut addresses = Addresses::new(selection.proxies.clone());
+    let mut warnings = Vec::new();
     for file in files {
         let name = policies::name(file);
         let unreadable = |error| RunError::Log { place: name.clone(), message: format!("cannot be read: {error}") };
@@ -73,15 +70,19 @@ pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Prog
         let shared = (&mut sorter, &mut skipped, &mut addresses);
         let mut requests = Requests::new(&name, selection.clone(), shared, (progress, &position));
         let format = match format::detect(sample, selection, &wrappers).map_err(|message| requests.error(message))? {
-            Format::Access(format) => read_access_log(format, &mut lines, &mut requests).map(|()| format.name()),
-            Format::Json(fields) => json::read(&mut lines, &fields, &mut requests).map(|()| json::NAME),
+            Format::Access(format) => {
+                warnings.extend(read_access_log(format, &mut lines, &mut requests)?);
+                Ok(format.name())
+            }
+            Format::Json(fields) => export::read_json(&mut lines, &fields, &mut requests).map(|()| json::NAME),
             Format::Pattern(regex, fields) => {
                 pattern::read(&regex, &mut lines, &fields, &mut requests).map(|()| pattern::NAME)
             }
-            Format::Table(table) => table.read(&mut lines, &mut requests).map(|()| table.name()),
+            Format::Table(table) => export::read_table(&table, &mut lines, &mut requests).map(|()| table.name()),
             Format::W3c(fields) => w3c::read(&mut lines, &fields, &mut requests).map(|()| w3c::NAME),
         }?;
         requests.finish()?;
+        warnings.extend(requests.unknown_plan.take());
         let format = format!("{format}{wrappers}, {}", escape::line(&requests.sources()));
         if !formats.contains(&format) {
             formats.push(format);
@@ -97,32 +98,45 @@ pub(super) fn read(files: &[PathBuf], selection: &Selection, progress: &mut Prog
         let message = format!("no line holds a request with {fields}; {}", reasons.join("; "));
         return Err(RunError::Log { place, message });
     }
-    let mut warnings = addresses.warnings(requests.records());
+    warnings.extend(addresses.warnings(requests.records()));
     if skipped.total() > requests.records() {
         warnings.push("most lines were skipped; if the format is not the right one, use --pattern".into());
     }
     Ok(Logs { requests, skipped, formats, key_treatment: addresses.treatment(), warnings })
 }
 
-fn read_access_log(format: AccessFormat, lines: &mut Lines, requests: &mut Requests<'_>) -> Result<(), RunError> {
+/// Returns a warning if the first column may have been misread.
+fn read_access_log(
+    format: AccessFormat,
+    lines: &mut Lines,
+    requests: &mut Requests<'_>,
+) -> Result<Option<String>, RunError> {
     if requests.selection.time.is_empty() {
         requests.selection.time.push(format.time_name().into());
     }
     requests.route = format.route(&requests.selection.key);
     let fields: Result<Vec<_>, _> = requests.names().iter().map(|name| format.field(name)).collect();
     let fields = fields.map_err(|message| requests.error(message))?;
+    let (mut sampled, mut all) = (Counts::default(), Counts::default());
+    for line in lines.sample().map_err(|error| requests.error(error))? {
+        if let Some(entry) = format.parse(&line.text, false) {
+            sampled.add(entry.first_column(), line.number);
+        }
+    }
+    let has_host = sampled.has_host();
     let mut line = Line::default();
     while lines.next_into(&mut line).map_err(|error| requests.error(error))? {
-        let Some(entry) = format.parse(&line.text) else {
+        let Some(entry) = format.parse(&line.text, has_host) else {
             let reason = if line.too_long { Reason::TooLong } else { Reason::Malformed(format.name()) };
             requests.skip(line.number, reason, &line.text);
             continue;
         };
+        all.add(entry.first_column(), line.number);
         for (value, field) in requests.values.iter_mut().zip(&fields) {
             value.clear();
             value.push_str(entry.get(*field));
         }
         requests.add(line.number)?;
     }
-    Ok(())
+    Ok(all.warning(requests.file, has_host))
 }

@@ -2,11 +2,11 @@
 
 use regex::{Captures, Regex};
 
-use super::input::{Line, Lines};
-use super::names::{self, Sampled, WRAPPER_TIME};
 use super::requests::Requests;
 use super::skipped::Reason;
 use crate::backtest::error::RunError;
+use crate::input::lines::{Line, Lines};
+use crate::input::names::{self, Sampled, WRAPPER_TIME};
 
 pub(super) const NAME: &str = "regular expression";
 

@@ -3,30 +3,23 @@
 //! A line with a missing or invalid value is skipped and counted. A value with two plausible meanings stops the run,
 //! because a guess would change the results without a sign.
 
-use clap::ValueEnum;
 use quorate_client::identity::ClientIp;
 use quorate_core::caps::{KEY_BYTES, UNITS};
 use quorate_core::text::number::parse_cost;
 use regex::Regex;
 
 use super::address::{self, Addresses, Route};
-use super::epoch::{Number, TimeUnit};
-use super::names::{self, Sampled, quoted};
 use super::skipped::{Reason, Skipped};
-use super::time::{self, TimeError};
 use crate::backtest::error::RunError;
 use crate::backtest::progress::Progress;
 use crate::backtest::sort::{Record, Sorter};
+use crate::input::date_order::{DateOrder, Dates};
+use crate::input::epoch::{Number, TimeUnit};
+use crate::input::names::{self, Sampled, quoted};
+use crate::input::time::{self, TimeError};
 
 /// The problem with a number such as `1.77245E+12`.
 const LOST_DIGITS: &str = "has lost digits in a spreadsheet; format the column as text or as a whole number";
-
-/// The order of the day and the month in a date such as `02/03/2026`.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(crate) enum DateOrder {
-    Dmy,
-    Mdy,
-}
 
 /// The fields to read from a log, and how to read them.
 #[derive(Clone, Debug, Default)]
@@ -40,6 +33,10 @@ pub(crate) struct Selection {
     pub(crate) time_unit: Option<TimeUnit>,
     /// The field that holds the caller's limit.
     pub(crate) limit: Option<String>,
+    /// The field that holds the key's plan.
+    pub(crate) plan: Option<String>,
+    /// The names of the plans in the policy file, in ascending order.
+    pub(crate) plans: Vec<String>,
     /// The layout of a line. If `None`, the format is detected.
     pub(crate) pattern: Option<Regex>,
     /// The trusted proxies, behind which the clients are found.
@@ -74,6 +71,8 @@ pub(super) struct Requests<'a> {
     pub(super) has_decimal_comma: bool,
     /// The number of requests found.
     pub(super) found: u64,
+    /// A warning about the first plan that the policy file lacks.
+    pub(super) unknown_plan: Option<String>,
     sorter: &'a mut Sorter,
     skipped: &'a mut Skipped,
     addresses: &'a mut Addresses,
@@ -84,8 +83,7 @@ pub(super) struct Requests<'a> {
     key: String,
     time: String,
     has_read_a_number: bool,
-    /// The line whose date settled the order of day and month.
-    order_line: Option<u64>,
+    dates: Dates,
     undecided: Option<Undecided>,
 }
 
@@ -114,6 +112,8 @@ impl<'a> Requests<'a> {
         let is_address = selection.key.iter().map(|name| address::is_address_name(name)).collect();
         Requests {
             file,
+            dates: Dates::new(selection.date_order),
+            unknown_plan: None,
             selection,
             route: None,
             values: Vec::new(),
@@ -128,7 +128,7 @@ impl<'a> Requests<'a> {
             key: String::new(),
             time: String::new(),
             has_read_a_number: false,
-            order_line: None,
+
             undecided: None,
         }
     }
@@ -142,11 +142,12 @@ impl<'a> Requests<'a> {
         Ok(self.names())
     }
 
-    /// Returns the names of the selected fields, in this order: key, time, cost, limit, route.
+    /// Returns the names of the selected fields, in this order: key, time, cost, limit, plan, route.
     pub(super) fn names(&mut self) -> Vec<String> {
-        let Selection { key, time, cost, limit, .. } = &self.selection;
+        let Selection { key, time, cost, limit, plan, .. } = &self.selection;
         let route = self.route.iter().flat_map(|route| [&route.forwarded, &route.peer]);
-        let names: Vec<String> = key.iter().chain(time).chain(cost).chain(limit).chain(route).cloned().collect();
+        let names: Vec<String> =
+            key.iter().chain(time).chain(cost).chain(limit).chain(plan).chain(route).cloned().collect();
         self.values.resize(names.len(), String::new());
         names
     }
@@ -196,7 +197,8 @@ impl<'a> Requests<'a> {
             }
         };
         self.found += 1;
-        let record = Record { order: day_first, value, limit, policy: None, key: &self.key };
+        let plan = self.read_plan(line);
+        let record = Record { order: day_first, plan, value, limit, policy: None, key: &self.key };
         if day_first == month_first {
             return Ok(self.sorter.push(record)?);
         }
@@ -215,7 +217,7 @@ impl<'a> Requests<'a> {
         let Some(Undecided { day_first, month_first, first_line, first_text }) = self.undecided.take() else {
             return Ok(());
         };
-        let chosen = match self.selection.date_order {
+        let chosen = match self.dates.order {
             Some(DateOrder::Dmy) => day_first.finish()?,
             Some(DateOrder::Mdy) => month_first.finish()?,
             None => {
@@ -282,18 +284,7 @@ impl<'a> Requests<'a> {
                 stop("is ambiguous, because the clocks change then; export it with an offset")
             }
         })?;
-        let (at, order) = match (moment.day_first, moment.month_first, self.selection.date_order) {
-            (Some(day_first), Some(month_first), None) => return Ok((day_first, month_first)),
-            (Some(at), _, Some(DateOrder::Dmy)) | (_, Some(at), Some(DateOrder::Mdy)) => return Ok((at, at)),
-            (Some(at), None, None) => (at, DateOrder::Dmy),
-            (None, Some(at), None) => (at, DateOrder::Mdy),
-            _ => {
-                let source = self.order_line.map_or("--date-order".to_owned(), |line| format!("line {line}"));
-                return Err(stop(&format!("has its day and month in the other order than {source}")));
-            }
-        };
-        (self.selection.date_order, self.order_line) = (Some(order), Some(line));
-        Ok((at, at))
+        self.dates.read(moment, line).map_err(|error| stop(&error.to_string()))
     }
 
     fn read_number(&mut self, number: Number) -> Result<u64, Problem> {
@@ -333,6 +324,24 @@ impl<'a> Requests<'a> {
             return Ok(None);
         }
         self.read_units(self.selection.limit_place(), "limit", Reason::InvalidLimit)
+    }
+
+    /// Returns the index of the request's plan, which is past the end for an unknown one.
+    fn read_plan(&mut self, line: u64) -> Option<usize> {
+        let Selection { plan: Some(_), plans, limit, .. } = &self.selection else { return None };
+        let name = &self.values[self.selection.limit_place() + usize::from(limit.is_some())];
+        if is_absent(name) {
+            return None;
+        }
+        let index = plans.binary_search(name);
+        if index.is_err() && self.unknown_plan.is_none() {
+            self.unknown_plan = Some(format!(
+                "{}:{line}: no plan is named {}; requests with an unknown plan have their policies' numbers",
+                self.file,
+                quoted(name)
+            ));
+        }
+        Some(index.unwrap_or(plans.len()))
     }
 
     /// Returns the whole number at `place` among the values, or `None` if it is absent. `name` is for messages.

@@ -5,9 +5,9 @@ use std::collections::BTreeMap;
 use quorate_core::caps::KEY_BYTES;
 use quorate_core::text::escape;
 
-use super::names::quoted;
-use crate::backtest::caps::LOG_LINE_BYTES;
 use crate::human::{bytes, count};
+use crate::input::caps::LOG_LINE_BYTES;
+use crate::input::names::quoted;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Reason {

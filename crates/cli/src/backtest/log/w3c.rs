@@ -3,13 +3,13 @@
 //! Lines that start with `#` are directives, which a server repeats after each restart. A `#Fields:` directive names
 //! the fields of the lines up to the next one, which may name others.
 
-use super::input::{Line, Lines};
-use super::names::{self, Sampled};
 use super::requests::Requests;
 use super::skipped::Reason;
 use super::words::words;
-use crate::backtest::caps::SAMPLE_FIELDS;
 use crate::backtest::error::RunError;
+use crate::input::caps::SAMPLE_FIELDS;
+use crate::input::lines::{Line, Lines};
+use crate::input::names::{self, Sampled};
 
 pub(super) const NAME: &str = "W3C extended log";
 

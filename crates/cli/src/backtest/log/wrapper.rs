@@ -7,9 +7,9 @@ use std::io;
 
 use serde::Deserialize;
 
-use super::input::{Line, Lines, ReadLine};
-use super::time;
-use crate::backtest::caps::LOG_LINE_BYTES;
+use crate::input::caps::LOG_LINE_BYTES;
+use crate::input::lines::{Line, Lines, ReadLine};
+use crate::input::time;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Wrapper {

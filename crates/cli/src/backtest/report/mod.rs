@@ -201,6 +201,9 @@ fn limits(policy: &PolicyResult, sizes: &Sizes, is_trace: bool) -> String {
     });
     let rows = targets.chain([vec!["as tested".into(), count(value), count(policy.counts.denied)]]);
     let mut note = format!("The smallest {field} that would have denied so few, with the other fields unchanged.");
+    if sizes.has_plans {
+        note += " Keys with numbers or an anchor from a plan are left out.";
+    }
     if sizes.has_overrides {
         note += " Keys with an override in the policy file are left out.";
     }

@@ -2,8 +2,10 @@
 
 use std::fmt::Display;
 
+use quorate_core::caps;
 use quorate_core::policy::fields::Mistake;
-use quorate_core::{InvalidAnchor, caps};
+
+use crate::assignments::times::InvalidTime;
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum EventError {
@@ -21,7 +23,7 @@ pub(super) enum EventError {
     #[error("limits has {0} entries; expected 1 to {max}", max = caps::LIMITS_PER_CHECK)]
     LimitCount(usize),
     #[error("invalid anchor: {0}")]
-    Anchor(#[from] InvalidAnchor),
+    Anchor(#[from] InvalidTime),
     /// The fields break the rules of a policy file.
     #[error("{0}: {messages}", messages = joined(.1))]
     Mistakes(&'static str, Vec<Mistake>),

@@ -19,6 +19,7 @@ use quorate_core::{Assignment, Cost, Micros, Stamp, caps};
 use serde_json::Value;
 
 use self::error::EventError;
+pub(super) use self::plans::AssignOptions;
 use self::plans::{read_assignment, read_plan};
 use self::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, type_name};
 
@@ -128,10 +129,18 @@ const FRACTIONAL_TIME_MIN_US: f64 = 1e14;
 impl Event {
     /// Parses one line of a trace. The error describes the problem and the valid values.
     pub fn parse(line: &str) -> Result<Event, String> {
+        match Event::parse_with_options(line)? {
+            (event, AssignOptions { from: None, end_period: false, .. }) => Ok(event),
+            _ => Err("an `Event` cannot hold from_us or end_period; replay the trace with `backtest::run`".into()),
+        }
+    }
+
+    /// Like [`parse`](Self::parse), and also returns the options of an assignment.
+    pub(super) fn parse_with_options(line: &str) -> Result<(Event, AssignOptions), String> {
         Event::read(line).map_err(|error| error.to_string())
     }
 
-    fn read(line: &str) -> Result<Event, EventError> {
+    fn read(line: &str) -> Result<(Event, AssignOptions), EventError> {
         let mut value = json::read(line).map_err(|error| EventError::Json(error).advise(syntax_hint(line)))?;
         remove_nulls(&mut value);
         let Value::Object(fields) = value else {
@@ -147,7 +156,8 @@ impl Event {
         } else if fields.contains_key("override") {
             EventKind::Override(Box::new(read_override(object(&fields, "override")?)?))
         } else if fields.contains_key("assign") {
-            EventKind::Assign(Box::new(read_assignment(object(&fields, "assign")?)?))
+            let (assignment, options) = read_assignment(object(&fields, "assign")?)?;
+            return Ok((Event { at, kind: EventKind::Assign(Box::new(assignment)) }, options));
         } else if fields.get("plan").is_some_and(Value::is_object) {
             EventKind::Plan(Box::new(read_plan(object(&fields, "plan")?)?))
         } else if fields.contains_key("adjust") {
@@ -164,7 +174,7 @@ impl Event {
         } else {
             read_check(&fields)?
         };
-        Ok(Event { at, kind })
+        Ok((Event { at, kind }, AssignOptions::default()))
     }
 }
 

@@ -2,12 +2,13 @@
 
 use quorate_core::policy::fields::{Field, read_plan_limit};
 use quorate_core::policy::file::PlanSpec;
-use quorate_core::{Assignment, caps};
+use quorate_core::{Assignment, Stamp, caps};
 use serde_json::Value;
 
 use super::error::EventError;
 use super::field_value;
-use super::values::{Fields, reject_unknown_fields, shown, type_name};
+use super::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, type_name};
+use crate::assignments::times::WrittenAnchor;
 
 fn text(fields: &Fields, name: &str) -> Result<Option<String>, EventError> {
     match fields.get(name) {
@@ -18,20 +19,36 @@ fn text(fields: &Fields, name: &str) -> Result<Option<String>, EventError> {
     }
 }
 
-pub(super) fn read_assignment(fields: &Fields) -> Result<Assignment, EventError> {
-    reject_unknown_fields(fields, &["key", "plan", "anchor"])?;
+/// The parts of an `assign` event for which the released `EventKind` has no place.
+#[derive(Debug, Default)]
+pub(crate) struct AssignOptions {
+    pub(crate) from: Option<Stamp>,
+    pub(crate) end_period: bool,
+    pub(crate) anchor: Option<WrittenAnchor>,
+}
+
+pub(super) fn read_assignment(fields: &Fields) -> Result<(Assignment, AssignOptions), EventError> {
+    reject_unknown_fields(fields, &["key", "plan", "anchor", "from_us", "end_period"])?;
     let key = text(fields, "key")?.ok_or(EventError::Missing { event: "assignment", field: "key" })?;
     if key.len() > caps::KEY_BYTES {
         return Err(EventError::LongKey(key.len()));
     }
-    let anchor = text(fields, "anchor")?.map(|text| text.parse::<quorate_core::Anchor>()).transpose();
+    let anchor = text(fields, "anchor")?.map(|text| text.parse::<WrittenAnchor>()).transpose();
     let (plan, anchor) = (text(fields, "plan")?, anchor?);
     if plan.is_none() && anchor.is_some() {
         return Err(EventError::Rule(
             "the assignment has an anchor but no plan; add the plan, or give only the key to remove it",
         ));
     }
-    Ok(Assignment::new(key, plan.unwrap_or_default()).with_anchor(anchor))
+    let from = integer_field(fields, "from_us", caps::LONGEST_US as u64)?.map(|us| Stamp(us as i64));
+    let end_period = match fields.get("end_period") {
+        Some(flag) => {
+            boolean(flag).ok_or_else(|| EventError::value("end_period", shown(flag), "expected true or false"))?
+        }
+        None => false,
+    };
+    let assignment = Assignment::new(key, plan.unwrap_or_default()).with_anchor(anchor.as_ref().map(|it| it.anchor));
+    Ok((assignment, AssignOptions { from, end_period, anchor }))
 }
 
 pub(super) fn read_plan(fields: &Fields) -> Result<PlanSpec, EventError> {

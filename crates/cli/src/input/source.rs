@@ -10,9 +10,9 @@ use std::rc::Rc;
 pub(crate) struct Source {
     input: Box<dyn Read>,
     /// The size of the input, if it is a regular file.
-    pub(super) size: Option<u64>,
+    pub(crate) size: Option<u64>,
     /// The number of bytes read so far.
-    pub(super) position: Rc<Cell<u64>>,
+    pub(crate) position: Rc<Cell<u64>>,
 }
 
 impl Source {

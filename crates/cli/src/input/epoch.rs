@@ -32,7 +32,7 @@ pub(crate) enum TimeUnit {
 
 impl TimeUnit {
     /// Returns the unit that a field's name ends with, as in `at_us` or `Time (ms)`.
-    pub(super) fn in_name(name: &str) -> Option<TimeUnit> {
+    pub(crate) fn in_name(name: &str) -> Option<TimeUnit> {
         let last = name.rsplit(|c: char| !c.is_alphanumeric()).find(|word| !word.is_empty())?;
         TimeUnit::from_str(last, true).ok()
     }
@@ -40,16 +40,16 @@ impl TimeUnit {
 
 /// A non-negative decimal number: `digits` times 10 to the power of `exponent`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Number {
+pub(crate) struct Number {
     digits: u128,
     exponent: i32,
     /// True for the form in which a spreadsheet saves a long number, such as `1.77245E+12`.
-    pub(super) is_abbreviated: bool,
+    pub(crate) is_abbreviated: bool,
 }
 
 impl Number {
     /// Parses a number such as `1772452800`, `1772452800.25`, `1772452800,25`, `1,772,452,800` or `1.7724528e9`.
-    pub(super) fn parse(text: &str) -> Option<Number> {
+    pub(crate) fn parse(text: &str) -> Option<Number> {
         let mut number = Number { digits: 0, exponent: 0, is_abbreviated: false };
         let (first, mut rest) = split_digits(text.trim());
         if first.is_empty() {
@@ -92,13 +92,13 @@ impl Number {
     }
 
     /// Returns the time in microseconds, if the number is a plausible Unix time in some unit.
-    pub(super) fn as_unix_time(self) -> Option<u64> {
+    pub(crate) fn as_unix_time(self) -> Option<u64> {
         let units = [TimeUnit::S, TimeUnit::Ms, TimeUnit::Us, TimeUnit::Ns];
         units.into_iter().filter_map(|unit| self.in_unit(unit)).find(|at| PLAUSIBLE_US.contains(at))
     }
 
     /// Returns the time in microseconds, or `None` if it is out of range.
-    pub(super) fn in_unit(self, unit: TimeUnit) -> Option<u64> {
+    pub(crate) fn in_unit(self, unit: TimeUnit) -> Option<u64> {
         let at = match unit {
             TimeUnit::S => self.scaled(1, 6)?,
             TimeUnit::Ms => self.scaled(1, 3)?,
@@ -121,6 +121,6 @@ impl Number {
 }
 
 /// Splits `text` after its leading digits.
-pub(super) fn split_digits(text: &str) -> (&str, &str) {
+pub(crate) fn split_digits(text: &str) -> (&str, &str) {
     text.split_at(text.bytes().take_while(u8::is_ascii_digit).count())
 }

@@ -1,4 +1,4 @@
-//! Splits a log into lines of text, however it was compressed or encoded.
+//! Splits a file into lines of text, however it was compressed or encoded.
 //!
 //! gzip is unpacked, UTF-16 is converted, and a line that is not UTF-8 is read as Windows-1252, in which spreadsheets
 //! save CSV. Lines may end with LF, CRLF or CR. The first lines can be inspected before they are read.
@@ -11,8 +11,9 @@ use std::rc::Rc;
 use encoding_rs_io::DecodeReaderBytes;
 use flate2::read::MultiGzDecoder;
 
-use crate::backtest::caps::{GZIP_BYTES, GZIP_RATIO, LOG_LINE_BYTES, SAMPLE_BYTES, SAMPLE_LINES};
-use crate::backtest::source::Source;
+use super::array::{self, Items};
+use super::caps::{GZIP_BYTES, GZIP_RATIO, LOG_LINE_BYTES, SAMPLE_BYTES, SAMPLE_LINES};
+use super::source::Source;
 use crate::human;
 
 /// The size of the read buffer, and of the start of a file from which its encoding and line ending are detected.
@@ -20,9 +21,9 @@ const BUFFER_BYTES: usize = 64 << 10;
 
 /// The first bytes of files that are no logs, each with a description and a remedy.
 const UNSUPPORTED: [(&[u8], &str); 6] = [
-    (b"\x28\xb5\x2f\xfd", "it is compressed with zstd; pipe `zstd -dc` into `--log -`"),
-    (b"\xfd7zXZ\0", "it is compressed with xz; pipe `xz -dc` into `--log -`"),
-    (b"BZh91AY", "it is compressed with bzip2; pipe `bzip2 -dc` into `--log -`"),
+    (b"\x28\xb5\x2f\xfd", "it is compressed with zstd; pipe `zstd -dc` into the command, with - as the file"),
+    (b"\xfd7zXZ\0", "it is compressed with xz; pipe `xz -dc` into the command, with - as the file"),
+    (b"BZh91AY", "it is compressed with bzip2; pipe `bzip2 -dc` into the command, with - as the file"),
     (b"PK\x03\x04", "it is a zip archive or a spreadsheet's workbook; unpack it, or save it as CSV"),
     (b"\xd0\xcf\x11\xe0", "it is an Excel workbook; save it as CSV"),
     (b"PAR1", "it is a Parquet file; export it as CSV or JSON lines"),
@@ -39,12 +40,14 @@ pub(crate) struct Line {
     /// The text. Empty if the line is too long.
     pub(crate) text: String,
     pub(crate) too_long: bool,
+    /// True if the line is not UTF-8, so that Windows-1252 was assumed.
+    pub(crate) is_guessed: bool,
     /// The time that the line's wrapper gives. Empty if there is none.
-    pub(super) wrapper_time: String,
+    pub(crate) wrapper_time: String,
 }
 
 /// A source of lines.
-pub(super) trait ReadLine {
+pub(crate) trait ReadLine {
     /// Replaces `line` by the next line that is not blank. Returns false at the end of the log.
     fn read_line(&mut self, line: &mut Line) -> io::Result<bool>;
 }
@@ -57,15 +60,24 @@ pub(crate) struct Lines {
 
 impl Lines {
     pub(crate) fn new(source: Source) -> io::Result<Lines> {
-        Splitter::new(source).map(Lines::over)
+        Splitter::new(source, None).map(Lines::over)
     }
 
-    pub(super) fn over(source: impl ReadLine + 'static) -> Lines {
+    /// Like [`new`](Self::new), for a file of at most `max_bytes`. It may also be a JSON array, by itself or as the member
+    /// `name` of an object. Each item is then a line.
+    pub(crate) fn of_listing(source: Source, name: &str, max_bytes: u64) -> io::Result<Lines> {
+        if source.size.is_some_and(|size| size > max_bytes) {
+            return Err(too_large(max_bytes));
+        }
+        Ok(Lines::over(Splitter { max_bytes, ..Splitter::new(source, Some(name))? }))
+    }
+
+    pub(crate) fn over(source: impl ReadLine + 'static) -> Lines {
         Lines { source: Box::new(source), ahead: VecDeque::new() }
     }
 
     /// Returns the first lines that are not blank. They remain to be read.
-    pub(super) fn sample(&mut self) -> io::Result<&[Line]> {
+    pub(crate) fn sample(&mut self) -> io::Result<&[Line]> {
         let mut bytes: usize = self.ahead.iter().map(|line| line.text.len()).sum();
         while self.ahead.len() < SAMPLE_LINES && bytes < SAMPLE_BYTES {
             let mut line = Line::default();
@@ -94,10 +106,12 @@ struct Splitter {
     ending: u8,
     bytes: Vec<u8>,
     lines_read: u64,
+    bytes_read: u64,
+    max_bytes: u64,
 }
 
 impl Splitter {
-    fn new(source: Source) -> io::Result<Splitter> {
+    fn new(source: Source, array_name: Option<&str>) -> io::Result<Splitter> {
         let packed = Rc::clone(&source.position);
         let (mut head, mut input) = peek(Box::new(source))?;
         if head.starts_with(&[0x1f, 0x8b]) {
@@ -107,7 +121,7 @@ impl Splitter {
             return Err(io::Error::other(*cause));
         }
         if head.get(257..262) == Some(b"ustar") && head.contains(&0) {
-            return Err(io::Error::other("it is a tar archive; unpack it, and name each log with --log"));
+            return Err(io::Error::other("it is a tar archive; unpack it, and name the files in it"));
         }
         // A log starts with ASCII, which has zero bytes in UTF-16 only. The decoder needs a byte-order mark.
         let missing_mark: Option<&'static [u8]> = match head[..] {
@@ -119,11 +133,14 @@ impl Splitter {
         if let Some(mark) = missing_mark {
             (head, input) = peek(Box::new(DecodeReaderBytes::new(mark.chain(input))))?;
         }
+        if array_name.is_some_and(|name| array::starts(&head, name)) {
+            (head, input) = peek(Box::new(Items::new(input)))?;
+        }
         // A file whose lines end with CR can still have a line feed inside a cell.
         let count = |ending| head.iter().filter(|byte| **byte == ending).count();
         let ending = if count(b'\r') > 2 * count(b'\n') { b'\r' } else { b'\n' };
         let input = BufReader::with_capacity(BUFFER_BYTES, input);
-        Ok(Splitter { input, ending, bytes: Vec::new(), lines_read: 0 })
+        Ok(Splitter { input, ending, bytes: Vec::new(), lines_read: 0, bytes_read: 0, max_bytes: u64::MAX })
     }
 }
 
@@ -140,8 +157,15 @@ impl ReadLine for Splitter {
             self.lines_read += 1;
             line.number = self.lines_read;
             line.too_long = length == LOG_LINE_BYTES && self.bytes.last() != Some(&self.ending);
+            self.bytes_read += length as u64;
             if line.too_long {
-                self.input.skip_until(self.ending)?;
+                let mut rest = self.input.by_ref().take(self.max_bytes);
+                self.bytes_read += rest.skip_until(self.ending)? as u64;
+            }
+            if self.bytes_read > self.max_bytes {
+                return Err(too_large(self.max_bytes));
+            }
+            if line.too_long {
                 return Ok(true);
             }
             // Concatenated files leave byte-order marks, and a log that was truncated in place starts with zeros.
@@ -150,7 +174,9 @@ impl ReadLine for Splitter {
                 bytes = rest;
             }
             if !bytes.trim_ascii().is_empty() {
-                match str::from_utf8(bytes) {
+                let text = str::from_utf8(bytes);
+                line.is_guessed = text.is_err();
+                match text {
                     Ok(text) => line.text.push_str(text),
                     Err(_) => line.text.extend(bytes.iter().map(|byte| windows_1252(*byte))),
                 }
@@ -158,6 +184,10 @@ impl ReadLine for Splitter {
             }
         }
     }
+}
+
+fn too_large(max_bytes: u64) -> io::Error {
+    io::Error::other(format!("it is larger than {}; split it", human::bytes(max_bytes)))
 }
 
 fn windows_1252(byte: u8) -> char {
@@ -192,7 +222,7 @@ impl Read for Gzip {
         if self.unpacked > GZIP_BYTES.max(self.packed.get().saturating_mul(GZIP_RATIO)) {
             return Err(io::Error::other(format!(
                 "it unpacks to more than {} and more than {GZIP_RATIO} times its size; if that is expected, pipe \
-                 `gzip -dc` into `--log -`",
+                 `gzip -dc` into the command, with - as the file",
                 human::bytes(GZIP_BYTES)
             )));
         }

@@ -49,16 +49,18 @@ const ZONES: [(&str, i32); 17] = [
 
 /// A time in microseconds since the Unix epoch. Its two readings differ only for a date such as `02/03/2026`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) struct Moment {
+pub(crate) struct Moment {
     /// The time if the day comes before the month, or `None` if that gives no valid date.
-    pub(super) day_first: Option<u64>,
+    pub(crate) day_first: Option<u64>,
     /// The time if the month comes before the day, or `None` if that gives no valid date.
-    pub(super) month_first: Option<u64>,
-    pub(super) has_time_of_day: bool,
+    pub(crate) month_first: Option<u64>,
+    pub(crate) has_time_of_day: bool,
+    /// The offset from UTC in seconds, if the text gives one as a number or an abbreviation.
+    pub(crate) offset: Option<i32>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum TimeError {
+pub(crate) enum TimeError {
     /// The text is not a time from 1970 on.
     Invalid,
     NoDate,
@@ -87,7 +89,7 @@ struct Parts {
     has_unclear_zone: bool,
 }
 
-pub(super) fn parse(text: &str) -> Result<Moment, TimeError> {
+pub(crate) fn parse(text: &str) -> Result<Moment, TimeError> {
     let mut parts = Parts::default();
     parts.scan(text).ok_or(TimeError::Invalid)?;
     let year = |(year, digits)| match digits {
@@ -112,8 +114,29 @@ pub(super) fn parse(text: &str) -> Result<Moment, TimeError> {
     match at.or(other) {
         None => Err(TimeError::Invalid),
         Some(_) if parts.has_unclear_zone => Err(TimeError::UnclearZone),
-        Some(_) => Ok(Moment { day_first: at, month_first: other, has_time_of_day: parts.clock.is_some() }),
+        Some(_) => Ok(Moment {
+            day_first: at,
+            month_first: other,
+            has_time_of_day: parts.clock.is_some(),
+            offset: parts.offset,
+        }),
     }
+}
+
+/// Returns the zone that a time names, such as `Europe/Paris`.
+pub(crate) fn named_zone(text: &str) -> Option<TimeZone> {
+    let words = text.split([' ', '[', ']', '(', ')', '!']);
+    let mut names = words.filter(|word| word.contains('/') && word.starts_with(char::is_alphabetic));
+    names.find_map(|name| TimeZone::get(name).ok())
+}
+
+/// Returns whether `word` is the English name of a month, or its abbreviation.
+pub(crate) fn is_month(word: &str) -> bool {
+    MONTHS.iter().any(|name| abbreviates(word, name))
+}
+
+fn abbreviates(word: &str, name: &str) -> bool {
+    word.len() >= 3 && name.get(..word.len()).is_some_and(|start| word.eq_ignore_ascii_case(start))
 }
 
 impl Parts {
@@ -207,7 +230,7 @@ impl Parts {
     fn word<'a>(&mut self, text: &'a str) -> Option<&'a str> {
         let (word, rest) = text.split_at(text.bytes().take_while(u8::is_ascii_alphabetic).count());
         let is = |other: &str| word.eq_ignore_ascii_case(other);
-        let abbreviates = |name: &&str| word.len() >= 3 && name.get(..word.len()).is_some_and(is);
+        let abbreviates = |name: &&str| abbreviates(word, name);
         let after_clock = self.clock.is_some();
         if FILLERS.into_iter().any(is) {
             return Some(rest);
@@ -306,8 +329,8 @@ mod tests {
             "Mar 2, 2026 @ 14:05:09.000",
             "14:05:09 2026-03-02",
         ] {
-            let moment = Moment { day_first: Some(AT), month_first: Some(AT), has_time_of_day: true };
-            assert_eq!(parse(text), Ok(moment), "{text}");
+            let moment = parse(text).map(|it| (it.day_first, it.month_first, it.has_time_of_day));
+            assert_eq!(moment, Ok((Some(AT), Some(AT), true)), "{text}");
         }
         assert_eq!(parse("2026-03-02 14:05:09,25").unwrap().day_first, Some(AT + 250_000));
         assert_eq!(parse("2026-03-02T14:05:09.1234569Z").unwrap().day_first, Some(AT + 123_456));

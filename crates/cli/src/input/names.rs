@@ -1,8 +1,8 @@
 //! Finds a log's fields by the names on the command line, and its time field if none is named.
 
+use super::caps::{LISTED_NAMES, QUOTED_CHARS, SAMPLE_FIELDS};
 use super::epoch::Number;
 use super::time::{self, TimeError};
-use crate::backtest::caps::{LISTED_NAMES, QUOTED_CHARS, SAMPLE_FIELDS};
 
 /// The usual names of a request's time. They win over other fields that hold times.
 const TIME_NAMES: [&str; 6] = ["time", "timestamp", "ts", "datetime", "at_us", "at"];
@@ -13,11 +13,11 @@ const START_NAMES: [&str; 2] = ["start_time", "started_at"];
 /// The longest time from a start to a line's own time, in seconds, for which the start counts as the arrival.
 const REQUEST_SECONDS: u64 = 3_600;
 /// The name of the field that holds the time of a line's wrapper.
-pub(super) const WRAPPER_TIME: &str = "wrapper_time";
+pub(crate) const WRAPPER_TIME: &str = "wrapper_time";
 
 /// How well a field's name matches the one that was asked for.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Match {
+pub(crate) enum Match {
     #[default]
     None,
     /// The names differ only in letter case, spaces and punctuation, as `User ID` and `user_id` do.
@@ -25,7 +25,7 @@ pub(super) enum Match {
     Exact,
 }
 
-pub(super) fn compare(name: &str, wanted: &str) -> Match {
+pub(crate) fn compare(name: &str, wanted: &str) -> Match {
     fn ascii(text: &str) -> impl Iterator<Item = u8> {
         text.bytes().filter(u8::is_ascii_alphanumeric).map(|byte| byte.to_ascii_lowercase())
     }
@@ -42,12 +42,12 @@ pub(super) fn compare(name: &str, wanted: &str) -> Match {
     if same && unicode(name).next().is_some() { Match::Loose } else { Match::None }
 }
 
-pub(super) fn is(name: &str, wanted: &str) -> bool {
+pub(crate) fn is(name: &str, wanted: &str) -> bool {
     compare(name, wanted) != Match::None
 }
 
 /// Returns the place of the column that matches `wanted` best, if any does. Fails if several match equally well.
-pub(super) fn place(columns: &[&str], wanted: &str) -> Result<Option<usize>, String> {
+pub(crate) fn place(columns: &[&str], wanted: &str) -> Result<Option<usize>, String> {
     let best = columns.iter().map(|column| compare(column, wanted)).max().unwrap_or_default();
     let found: Vec<usize> = (0..columns.len()).filter(|place| compare(columns[*place], wanted) == best).collect();
     match found[..] {
@@ -62,7 +62,7 @@ pub(super) fn place(columns: &[&str], wanted: &str) -> Result<Option<usize>, Str
 }
 
 /// Quotes the start of a name or value for a message.
-pub(super) fn quoted(text: &str) -> String {
+pub(crate) fn quoted(text: &str) -> String {
     match text.char_indices().nth(QUOTED_CHARS) {
         Some((end, _)) => format!("\"{}…\"", &text[..end]),
         None => format!("\"{text}\""),
@@ -79,13 +79,13 @@ pub(crate) fn listed<'a>(names: impl IntoIterator<Item = &'a str>) -> String {
 
 /// A field, with its values in the first lines of a log.
 #[derive(Debug)]
-pub(super) struct Sampled {
-    pub(super) name: String,
-    pub(super) values: Vec<String>,
+pub(crate) struct Sampled {
+    pub(crate) name: String,
+    pub(crate) values: Vec<String>,
 }
 
 /// Adds a value of the field `name` to a sample's `fields`.
-pub(super) fn record(fields: &mut Vec<Sampled>, name: &str, value: String) {
+pub(crate) fn record(fields: &mut Vec<Sampled>, name: &str, value: String) {
     match fields.iter().position(|field| field.name == name) {
         Some(place) => fields[place].values.push(value),
         None if fields.len() == SAMPLE_FIELDS => {}
@@ -152,12 +152,12 @@ impl Sampled {
 }
 
 /// Returns whether a value is a date or a Unix time, which the name of a column is not.
-pub(super) fn is_time(value: &str) -> bool {
+pub(crate) fn is_time(value: &str) -> bool {
     Number::parse(value).map_or_else(|| time::parse(value).is_ok(), |number| number.as_unix_time().is_some())
 }
 
 /// Returns the name of the field that holds the time, or of two fields that hold its date and its time of day.
-pub(super) fn find_time(fields: &[Sampled]) -> Result<Vec<String>, String> {
+pub(crate) fn find_time(fields: &[Sampled]) -> Result<Vec<String>, String> {
     // A wrapper's time is that at which the line was collected, so it is the last resort.
     let own_content = |field: &Sampled| if field.name == WRAPPER_TIME { Content::Other } else { field.content() };
     let contents: Vec<Content> = fields.iter().map(own_content).collect();
@@ -199,4 +199,11 @@ pub(super) fn find_time(fields: &[Sampled]) -> Result<Vec<String>, String> {
             listed(found.iter().map(|field| &*field.name))
         )),
     }
+}
+
+/// Returns whether `name` is that of `X-Forwarded-For` or `Forwarded`, in any server's spelling.
+pub(crate) fn is_forwarded_name(name: &str) -> bool {
+    let own = name.rsplit('.').next().unwrap_or(name);
+    let letters = own.replace(|c: char| !c.is_alphanumeric(), "").to_lowercase();
+    letters.ends_with("forwardedfor") || ["xff", "forwarded", "httpforwarded"].contains(&letters.as_str())
 }

@@ -1,0 +1,146 @@
+//! Finds the columns of a file of assignments, and hands each row's values to the [`Collector`].
+
+use super::error::{FileError, RowError};
+use super::rows::{Collector, Values, is_absent};
+use super::{FIELDS, Layout};
+use crate::input::json::{Fidelity, Picker};
+use crate::input::lines::{Line, Lines};
+use crate::input::names::{self, Sampled, listed, quoted};
+use crate::input::table::{RowKind, Rows, Table};
+use crate::listing::unguarded;
+
+const FLAGS: &str = "`plan import` chooses columns with --key, --plan and --anchor";
+
+/// Returns the file's name for each of [`FIELDS`], and the number of leading ones that it must have.
+fn select(fields: &[Sampled], layout: &Layout, out: &mut Collector<'_>) -> Result<(Values, usize), FileError> {
+    let mut wanted = FIELDS.map(String::from);
+    [wanted[0], wanted[1]] = layout.required().map(String::from);
+    if let Some(anchor) = &layout.anchor {
+        wanted[2].clone_from(anchor);
+    } else if !fields.iter().any(|field| names::is(&field.name, "anchor")) {
+        let is_unused =
+            |field: &&Sampled| !field.name.is_empty() && !wanted.iter().any(|it| names::is(&field.name, it));
+        if let Some(anchor) = find_anchor(&Vec::from_iter(fields.iter().filter(is_unused)), out)? {
+            wanted[2] = anchor;
+        }
+    }
+    out.anchors_are_utc = wanted[2].to_lowercase().contains("utc");
+    Ok((wanted, 2 + usize::from(layout.anchor.is_some())))
+}
+
+/// Returns the one of the `unused` fields that holds the anchor under a name such as `billing_cycle_anchor`.
+fn find_anchor(unused: &[&Sampled], out: &mut Collector<'_>) -> Result<Option<String>, FileError> {
+    let list = |fields: &[&Sampled]| listed(fields.iter().map(|field| &*field.name));
+    let has_times = |field: &Sampled| field.values.iter().any(|value| names::is_time(value));
+    let mut found = unused.to_vec();
+    found.retain(|field| field.name.to_lowercase().contains("anchor"));
+    if found.iter().any(|field| has_times(field)) {
+        found.retain(|field| has_times(field));
+    } else {
+        found.retain(|field| field.values.iter().all(|value| is_absent(value)));
+    }
+    match found[..] {
+        [] if unused.is_empty() => {}
+        [] => out.warn(&format!("no anchor column was found, and these are ignored: {}; {FLAGS}", list(unused))),
+        [only] => return Ok(Some(only.name.clone())),
+        _ => return Err(out.bad_columns(format!("several columns could be the anchor: {}; {FLAGS}", list(&found)))),
+    }
+    Ok(None)
+}
+
+pub(super) fn read_table(
+    lines: &mut Lines,
+    table: &Table,
+    layout: &Layout,
+    out: &mut Collector<'_>,
+) -> Result<(), FileError> {
+    let (wanted, required) = select(&table.columns, layout, out)?;
+    let mut places = [None; FIELDS.len()];
+    for (index, name) in wanted.iter().enumerate() {
+        if index < required || table.columns.iter().any(|column| names::is(&column.name, name)) {
+            places[index] = Some(table.column(name).map_err(|problem| out.bad_columns(format!("{problem}; {FLAGS}")))?);
+        }
+    }
+    let is_row = |out: &Collector<'_>, line: &str| places[1].is_some_and(|plan| out.is_plan(table.cell_in(line, plan)));
+    let rows = table.rows(lines, |line| {
+        if is_row(out, &line.text) {
+            out.reject(line.number, &RowError::AboveHeader);
+        }
+    });
+    let mut rows = rows.map_err(|error| out.unreadable(error))?;
+    while let Some(kind) = rows.advance(|line| is_row(out, line)).map_err(|error| out.unreadable(error))? {
+        let values = match kind {
+            RowKind::RepeatedHeader => continue,
+            RowKind::Cells if is_decoration(&rows) => continue,
+            RowKind::Cells => cells(&rows, places, table.columns.len()),
+            RowKind::TooLong => Err(RowError::TooLong),
+            RowKind::ExtraCells => Err(RowError::ExtraCells),
+            RowKind::OpenQuote => Err(RowError::OpenQuote),
+        };
+        out.add(rows.line(), values);
+    }
+    Ok(())
+}
+
+/// Returns whether the row is a rule, or a count such as `(2 rows)`, as database shells print them.
+fn is_decoration(rows: &Rows<'_>) -> bool {
+    let text = &rows.line().text;
+    if text.contains("---") && text.chars().all(|c| c.is_whitespace() || "-+|,;:".contains(c)) {
+        return true;
+    }
+    let mut words = rows.cell(0).trim_matches(['(', ')']).split(' ');
+    (1..rows.width()).all(|place| rows.cell(place).is_empty())
+        && words.next().is_some_and(|count| count.parse::<u64>().is_ok())
+        && matches!(words.next(), Some("row" | "rows" | "row(s)"))
+}
+
+fn cells(rows: &Rows<'_>, places: [Option<usize>; FIELDS.len()], columns: usize) -> Result<Values, RowError> {
+    if places[0].max(places[1]) >= Some(rows.width()) {
+        return Err(RowError::MissingCells { text: rows.line().text.trim_end().into(), cells: rows.width(), columns });
+    }
+    let mut cells = places.map(|place| place.map_or("", |place| rows.cell(place)));
+    let key = places[0].map_or("", |place| rows.exact_cell(place));
+    cells[0] = key;
+    if cells.iter().any(|text| text.contains('\n')) {
+        return Err(RowError::OpenQuote);
+    }
+    // An exported key of this form has an apostrophe.
+    if key.contains("E+") && key.replace(',', ".").parse::<f64>().is_ok() {
+        return Err(RowError::RoundedKey(key.into()));
+    }
+    Ok(cells.map(unguarded))
+}
+
+/// Reads all lines. `fields` are those of the sample.
+pub(super) fn read_json(
+    lines: &mut Lines,
+    fields: &[Sampled],
+    layout: &Layout,
+    out: &mut Collector<'_>,
+) -> Result<(), FileError> {
+    let (wanted, required) = select(fields, layout, out)?;
+    let (mut picker, mut line) = (Picker::new(wanted), Line::default());
+    while lines.next_into(&mut line).map_err(|error| out.unreadable(error))? {
+        out.add(&line, members(&mut picker, &line));
+    }
+    match picker.wanted[..required].iter().find(|wanted| !wanted.was_seen) {
+        Some(missing) if !fields.is_empty() && !fields.iter().any(|field| names::is(&field.name, &missing.name)) => {
+            let all = listed(fields.iter().map(|field| &*field.name));
+            Err(out
+                .bad_columns(format!("no line has a field {}; the fields are {all}; {FLAGS}", quoted(&missing.name))))
+        }
+        _ => Ok(()),
+    }
+}
+
+fn members(picker: &mut Picker, line: &Line) -> Result<Values, RowError> {
+    if line.too_long {
+        return Err(RowError::TooLong);
+    }
+    let mut values = Values::default();
+    picker.pick(line, &mut values)?;
+    match picker.wanted[..2].iter().find(|wanted| wanted.fidelity != Fidelity::Exact) {
+        Some(wanted) => Err(RowError::NoText(wanted.name.clone())),
+        None => Ok(values),
+    }
+}

@@ -1,0 +1,123 @@
+//! Reads a file of assignments, for `plan import` and `backtest`: a table, JSON lines, or the JSON of `plan members`.
+//!
+//! Unlike a log, such a file has no row that may be skipped: one invalid row makes it invalid.
+
+mod columns;
+mod error;
+mod rows;
+#[cfg(test)]
+mod tests;
+pub(crate) mod times;
+
+use std::path::Path;
+
+use quorate_core::{Assignment, PlanChange, PolicyDef, ScheduledChange};
+
+pub(crate) use self::error::{FileError, Messages};
+use self::rows::Collector;
+use crate::input::date_order::DateOrder;
+use crate::input::epoch::TimeUnit;
+use crate::input::json;
+use crate::input::lines::Lines;
+use crate::input::source::Source;
+use crate::input::table::Table;
+use crate::{caps, policies};
+
+/// The columns that `plan members` writes, and that are read by default. They also match JSON's `scheduled.at` and so on.
+pub(crate) const FIELDS: [&str; 7] =
+    ["key", "plan", "anchor", "scheduled_at", "scheduled_plan", "scheduled_anchor", "scheduled_end_period"];
+/// The name of the array in the JSON of `plan members`.
+pub(crate) const ARRAY: &str = "members";
+
+/// The options that say how to read a file of assignments.
+#[derive(Debug, Default, clap::Args)]
+#[non_exhaustive]
+pub struct Layout {
+    /// Column that holds the key [default: key]
+    #[arg(long, value_name = "COLUMN")]
+    key: Option<String>,
+    /// Column that holds the plan [default: plan]
+    #[arg(long, value_name = "COLUMN")]
+    plan: Option<String>,
+    /// Column that holds the original billing anchor [default: the one with "anchor" in its name]
+    #[arg(long, value_name = "COLUMN")]
+    anchor: Option<String>,
+    /// Order of day and month in dates such as 02/03/2026 [default: detected]
+    #[arg(long, value_name = "ORDER", ignore_case = true)]
+    pub(crate) date_order: Option<DateOrder>,
+    /// Unit of times that are numbers [default: detected for Unix times]
+    #[arg(long, value_name = "UNIT", ignore_case = true)]
+    time_unit: Option<TimeUnit>,
+}
+
+impl Layout {
+    /// Returns the names of the columns of the key and the plan.
+    fn required(&self) -> [&str; 2] {
+        [self.key.as_deref().unwrap_or("key"), self.plan.as_deref().unwrap_or("plan")]
+    }
+}
+
+/// One key of a file. It has a plan now, or is scheduled to get one.
+#[derive(Debug)]
+pub(crate) struct Row {
+    pub(crate) line: u64,
+    pub(crate) assignment: Option<Assignment>,
+    pub(crate) scheduled: Option<Box<ScheduledChange>>,
+}
+
+impl Row {
+    /// Returns the scheduled assignment, or else the present one.
+    pub(crate) fn last_assignment(&self) -> &Assignment {
+        let next = self.scheduled.as_ref().and_then(|next| next.assignment.as_ref());
+        next.or(self.assignment.as_ref()).expect("a row names a plan")
+    }
+
+    pub(crate) fn key(&self) -> &str {
+        &self.last_assignment().key
+    }
+
+    /// Returns the change that gives the key its present assignment.
+    pub(crate) fn immediate(&self) -> PlanChange {
+        change_to(self.key(), self.assignment.clone())
+    }
+
+    /// Returns the change that is scheduled after it.
+    pub(crate) fn later(&self) -> Option<PlanChange> {
+        let next = self.scheduled.as_ref()?;
+        Some(change_to(self.key(), next.assignment.clone()).with_at(next.at).with_end_period(next.end_period))
+    }
+}
+
+/// Returns the change after which `key` has `assignment`, or none.
+pub(crate) fn change_to(key: &str, assignment: Option<Assignment>) -> PlanChange {
+    assignment.map_or_else(|| PlanChange::unassign(key), PlanChange::assign)
+}
+
+/// The content of a valid file.
+#[derive(Debug)]
+pub(crate) struct File {
+    /// The rows, whose keys are distinct.
+    pub(crate) rows: Vec<Row>,
+    pub(crate) warnings: Vec<String>,
+}
+
+/// Reads the file at `path`, or standard input for `-`. `plans` are the valid names, and `defs` give their time zones.
+pub(crate) fn read(path: &Path, layout: &Layout, plans: &[String], defs: &[PolicyDef]) -> Result<File, FileError> {
+    let mut rows = Collector::new(policies::name(path), layout, plans, defs);
+    let lines = Source::open(path).and_then(|source| Lines::of_listing(source, ARRAY, caps::IMPORT_BYTES));
+    let mut lines = lines.map_err(|error| rows.unreadable(error))?;
+    let sample = lines.sample().map_err(|error| rows.unreadable(error))?;
+    let Some(first) = sample.first() else { return rows.finish() };
+    if 2 * sample.iter().filter(|line| json::is_object(&line.text)).count() > sample.len()
+        || first.text.trim_start().starts_with("{\"")
+        || first.text.trim() == "{"
+    {
+        let fields = json::fields(sample);
+        columns::read_json(&mut lines, &fields, layout, &mut rows)?;
+    } else if let Some(table) = Table::detect(sample, &layout.required()) {
+        columns::read_table(&mut lines, &table, layout, &mut rows)?;
+    } else {
+        return Err(rows.bad_columns("there is no header; the first row must name the columns, such as key,plan"));
+    }
+    rows.finish()
+}

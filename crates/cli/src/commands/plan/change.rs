@@ -1,0 +1,117 @@
+//! `plan assign`, `plan unassign` and `plan unschedule`: one change of one key.
+
+use clap::{ArgMatches, Args, FromArgMatches};
+use quorate_client::admin::{Admin, PlanChangeResult};
+use quorate_core::caps::KEY_BYTES;
+use quorate_core::{ChangeTime, PlanChange, Stamp};
+
+use super::zones;
+use crate::argument_error::ArgumentError;
+use crate::assignments::times::{WrittenAnchor, parse_instant};
+use crate::exit::{Code, Failure};
+use crate::input::names;
+use crate::output::{Format, note, show};
+use crate::views::plans::AssignedView;
+
+/// The options of an assignment or its removal.
+#[derive(Debug, Args)]
+#[non_exhaustive]
+pub struct ChangeOptions {
+    /// Schedule the change for period-end, or for a time such as 2026-04-15T10:22:00Z or Unix seconds [default: now]
+    #[arg(long, value_name = "WHEN", value_parser = parse_at)]
+    at: Option<ChangeTime>,
+    /// End the running period with the change, keep its total, and start an empty one
+    #[arg(long)]
+    end_period: bool,
+    /// Time of the event in the billing system; a change older than the key's last one is ignored
+    #[arg(long, value_name = "TIME", value_parser = parse_instant)]
+    as_of: Option<Stamp>,
+}
+
+impl ChangeOptions {
+    pub(super) fn apply_to(self, change: PlanChange) -> PlanChange {
+        change.with_at(self.at.unwrap_or_default()).with_end_period(self.end_period).with_as_of(self.as_of)
+    }
+}
+
+fn parse_at(text: &str) -> Result<ChangeTime, ArgumentError> {
+    match parse_instant(text) {
+        Ok(instant) => Ok(instant.into()),
+        Err(_) if names::is(text, "period-end") => Ok(ChangeTime::PeriodEnd),
+        Err(_) if names::is(text, "now") => Ok(ChangeTime::Now),
+        Err(error) => Err(ArgumentError::Rule(format!("it is not period-end, nor a time: {error}").into())),
+    }
+}
+
+/// The value of `--anchor` with its zone, which the released field cannot hold. It adds no flag.
+#[doc(hidden)]
+#[derive(Debug)]
+pub struct AnchorZone(pub(super) Option<WrittenAnchor>);
+
+impl Args for AnchorZone {
+    fn augment_args(command: clap::Command) -> clap::Command {
+        command
+    }
+
+    fn augment_args_for_update(command: clap::Command) -> clap::Command {
+        command
+    }
+}
+
+impl FromArgMatches for AnchorZone {
+    fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
+        Ok(AnchorZone(matches.get_raw("anchor").and_then(|mut texts| texts.next()?.to_str()?.parse().ok())))
+    }
+
+    fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
+        *self = AnchorZone::from_arg_matches(matches)?;
+        Ok(())
+    }
+}
+
+pub(super) async fn run(
+    admin: &Admin,
+    format: Format,
+    change: PlanChange,
+    anchor: Option<WrittenAnchor>,
+) -> Result<(), Failure> {
+    let key = change.key();
+    if !(1..=KEY_BYTES).contains(&key.len()) {
+        return Err(Failure::usage(format!("the key has {} bytes; it must have 1 to {KEY_BYTES}", key.len())));
+    }
+    let result = admin.plan_change(change.clone()).await?;
+    // With `as_of`, a removal counts even for a key without a plan, because its sign-up may still arrive.
+    let needs_plan = change.assignment().is_none() && change.at != ChangeTime::Never && change.as_of.is_none();
+    if needs_plan && result.previous.assignment.is_none() && result.previous == result.current {
+        let advice = match result.current.scheduled {
+            Some(_) => "it keeps its scheduled change, which `quorate plan unschedule` removes",
+            None => "`quorate plan members` lists those that have one",
+        };
+        return Err(Failure::new(Code::NotFound, format!("the key {key:?} has no plan; {advice}")));
+    }
+    let mut view = AssignedView::from(result.clone());
+    if let Some(warning) = lost_anchor(&change, &result) {
+        view.warn("anchor_lost", warning);
+    }
+    if let Some((new, written)) = change.assignment().zip(anchor)
+        && written.anchor.is_instant()
+        && !result.ignored
+        && let Some(warning) = written.zone_warning(&new.plan, &Box::pin(zones::policies(admin, Some(&new.plan))).await)
+    {
+        view.warn("anchor_zone", warning);
+    }
+    show(format, &view)?;
+    for warning in &view.warnings {
+        note(&format!("quorate: warning: {}", warning.message));
+    }
+    Ok(())
+}
+
+fn lost_anchor(change: &PlanChange, result: &PlanChangeResult) -> Option<String> {
+    let lost = result.previous.assignment.as_ref()?.anchor?;
+    if result.ignored || change.assignment()?.anchor.is_some() {
+        return None;
+    }
+    let loses = if result.current.assignment == result.previous.assignment { "will lose" } else { "has lost" };
+    Some(format!("the key {loses} its anchor; to keep its periods, repeat with --anchor {lost}"))
+}

@@ -1,0 +1,144 @@
+//! `quorate plan`: assigns keys to plans, and lists plans and their keys.
+
+mod change;
+mod effects;
+mod import;
+mod zones;
+
+use std::path::PathBuf;
+
+use clap::Subcommand;
+use quorate_client::admin::Admin;
+use quorate_core::{Anchor, Assignment, PlanChange, Stamp};
+
+pub use self::change::{AnchorZone, ChangeOptions};
+pub use crate::assignments::Layout;
+use crate::assignments::times::{parse_anchor, parse_instant};
+use crate::connect;
+use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
+use crate::listing::Listing;
+use crate::output::{Format, note, show};
+use crate::views::plans::{MemberView, PlansView};
+
+/// The subcommands of `plan`. Plans are defined in policy files.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum PlanCommand {
+    /// Assign a key to a plan, replacing its plan and its anchor
+    #[command(after_help = "The key keeps its usage, and a larger capacity is available to it at once. \
+                            Plans are the [[plan]] tables of `quorate policy apply`.")]
+    #[non_exhaustive]
+    Assign {
+        /// Key to assign
+        key: String,
+        /// Name of the plan
+        plan: String,
+        // Precedes `anchor`, whose parser takes the text away.
+        #[doc(hidden)]
+        #[command(flatten)]
+        zone: AnchorZone,
+        /// The subscription's original billing anchor, such as 2026-01-31T10:22:00Z or Unix seconds; not the start of its
+        /// current period, which a short month may have moved [default: the policy's]
+        #[arg(long, value_name = "TIME", value_parser = parse_anchor)]
+        anchor: Option<Anchor>,
+        /// The options of the change.
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// Return a key to its policies' own numbers
+    #[non_exhaustive]
+    Unassign {
+        /// Key whose assignment to end
+        key: String,
+        /// The options of the change.
+        #[command(flatten)]
+        options: ChangeOptions,
+    },
+    /// List the plans, with their limits and the number of their keys
+    #[command(alias = "list")]
+    Ls,
+    /// List the assigned keys, with their scheduled changes
+    #[non_exhaustive]
+    Members {
+        /// List only the keys of this plan
+        plan: Option<String>,
+    },
+    /// Assign the keys in a file; nothing is changed unless all rows are valid
+    #[command(after_help = "The file is CSV with the columns key, plan and optionally anchor, or has one JSON object \
+                            with those fields per line. It may also be the CSV or JSON of `plan members`, with \
+                            its scheduled changes. Keys that it does not name keep their plans.")]
+    #[non_exhaustive]
+    Import {
+        /// File to read, or - for standard input
+        #[arg(value_name = "FILE", required_unless_present = "file")]
+        path: Option<PathBuf>,
+        /// The same as FILE
+        #[arg(short, long, value_name = "FILE", conflicts_with = "path")]
+        file: Option<PathBuf>,
+        /// Report what the import would do, and change nothing
+        #[arg(long)]
+        dry_run: bool,
+        /// The way to read the file.
+        #[command(flatten)]
+        layout: Layout,
+    },
+    /// Remove a key's scheduled change
+    #[non_exhaustive]
+    Unschedule {
+        /// Key whose scheduled change to remove
+        key: String,
+        /// Time of the event in the billing system; an event older than the scheduled change is ignored
+        #[arg(long, value_name = "TIME", value_parser = parse_instant)]
+        as_of: Option<Stamp>,
+    },
+}
+
+pub(super) async fn run(global: &Global, command: PlanCommand) -> Outcome {
+    let admin = connect::admin(global)?;
+    match command {
+        PlanCommand::Assign { key, plan, zone, anchor, options } => {
+            let change = PlanChange::assign(Assignment::new(key, plan).with_anchor(anchor));
+            change::run(&admin, global.output, options.apply_to(change), zone.0).await?;
+        }
+        PlanCommand::Unassign { key, options } => {
+            change::run(&admin, global.output, options.apply_to(PlanChange::unassign(key)), None).await?;
+        }
+        PlanCommand::Unschedule { key, as_of } => {
+            change::run(&admin, global.output, PlanChange::unschedule(key).with_as_of(as_of), None).await?;
+        }
+        PlanCommand::Ls => {
+            let plans = admin.plan_list().await?;
+            if plans.is_empty() && global.output == Format::Table {
+                note(
+                    "there are no plans that you may use; add [[plan]] tables to a policy file, and run `quorate policy apply`",
+                );
+            }
+            show(global.output, &PlansView::new(&plans))?;
+        }
+        PlanCommand::Members { plan } => list_members(&admin, global.output, plan.as_deref()).await?,
+        PlanCommand::Import { path, file, dry_run, layout } => {
+            show(
+                global.output,
+                &Box::pin(import::run(&admin, &path.or(file).unwrap_or_default(), &layout, dry_run)).await?,
+            )?;
+        }
+    }
+    Ok(Code::Ok)
+}
+
+async fn list_members(admin: &Admin, format: Format, plan: Option<&str>) -> Result<(), Failure> {
+    let (mut listing, mut next) = (Listing::new(format), None);
+    loop {
+        let page = admin.plan_subscriptions(plan, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
+        listing.add(page.items.iter().map(MemberView::from))?;
+        next = page.next;
+        if next.is_none() {
+            break;
+        }
+    }
+    if listing.finish()? == 0 && format == Format::Table {
+        note("no key is assigned; use `quorate plan assign`");
+    }
+    Ok(())
+}
