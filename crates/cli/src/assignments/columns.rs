@@ -77,14 +77,14 @@ pub(super) fn read_table(
             RowKind::ExtraCells => Err(RowError::ExtraCells),
             RowKind::OpenQuote => Err(RowError::OpenQuote),
         };
-        out.add(rows.line(), values);
+        out.add(rows.record(), values);
     }
     Ok(())
 }
 
 /// Returns whether the row is a rule, or a count such as `(2 rows)`, as database shells print them.
 fn is_decoration(rows: &Rows<'_>) -> bool {
-    let text = &rows.line().text;
+    let text = &rows.record().text;
     if text.contains("---") && text.chars().all(|c| c.is_whitespace() || "-+|,;:".contains(c)) {
         return true;
     }
@@ -96,7 +96,11 @@ fn is_decoration(rows: &Rows<'_>) -> bool {
 
 fn cells(rows: &Rows<'_>, places: [Option<usize>; FIELDS.len()], columns: usize) -> Result<Values, RowError> {
     if places[0].max(places[1]) >= Some(rows.width()) {
-        return Err(RowError::MissingCells { text: rows.line().text.trim_end().into(), cells: rows.width(), columns });
+        return Err(RowError::MissingCells {
+            text: rows.record().text.trim_end().into(),
+            cells: rows.width(),
+            columns,
+        });
     }
     let mut cells = places.map(|place| place.map_or("", |place| rows.cell(place)));
     let key = places[0].map_or("", |place| rows.exact_cell(place));

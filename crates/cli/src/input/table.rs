@@ -174,7 +174,7 @@ impl Rows<'_> {
     }
 
     /// Returns the row as it was written, with the number of its first line.
-    pub(crate) fn line(&self) -> &Line {
+    pub(crate) fn record(&self) -> &Line {
         &self.reader.get_ref().record
     }
 
@@ -196,7 +196,7 @@ impl Rows<'_> {
 
     /// Returns whether the cell `text` was written in well-formed quotes, which the parser does not tell.
     fn is_quoted(&self, text: &str) -> bool {
-        let has = |text: &str| self.line().text.contains(&format!("\"{}\"", text.replace('"', "\"\"")));
+        let has = |text: &str| self.record().text.contains(&format!("\"{}\"", text.replace('"', "\"\"")));
         // Padding after the closing quote becomes part of the cell.
         has(text) || text.contains('\n') && has(text.trim_end_matches(' '))
     }

@@ -24,7 +24,7 @@ pub(super) fn read_table(table: &Table, lines: &mut Lines, requests: &mut Reques
     let mut rows = rows.map_err(|error| requests.error(error))?;
     let is_row = |line: &str| names::is_time(table.cell_in(line, time_place));
     while let Some(kind) = rows.advance(is_row).map_err(|error| requests.error(error))? {
-        let line = rows.line();
+        let line = rows.record();
         match kind {
             RowKind::OpenQuote => return Err(requests.error_at(line.number, OPEN_QUOTE.into())),
             RowKind::TooLong => requests.skip(line.number, Reason::TooLong, ""),
