@@ -62,14 +62,16 @@ impl Forwarder {
             let Some((command, outcome)) = results.get_mut(place) else { continue };
             let Ok(result) = outcome else { continue };
             result.ignored = matches!(&answer, Some(Answer::Refused(it)) if it.reason() == Some(Reason::StaleChange));
+            // Another attempt, another change or the end of a period may have come between the preview and the commit.
+            let committed = || read(handle, |shard| subscription_to_wire(&shard.subscription(shard.stamp(), command)));
+            let was_scheduled = result.previous.as_ref().is_some_and(|previous| previous.scheduled.is_some());
             match answer {
                 Some(Answer::Refused(refusal)) if !result.ignored => *outcome = Err(refusal_to_wire(&refusal)),
-                None | Some(Answer::Refused(_)) => result.current.clone_from(&result.previous),
-                // Another change, or the end of a period, may have come between the preview and the commit.
-                Some(_) if command.change().has_options() => {
-                    let now = read(handle, |shard| shard.subscription(shard.stamp(), command))?;
-                    result.current = Some(subscription_to_wire(&now));
+                None | Some(Answer::Refused(_)) => {
+                    result.current = Some(committed()?);
+                    result.previous.clone_from(&result.current);
                 }
+                Some(_) if command.change().has_options() || was_scheduled => result.current = Some(committed()?),
                 Some(_) => {}
             }
         }
