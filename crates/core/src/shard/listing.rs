@@ -11,7 +11,7 @@ use super::keys::resolved::ResolvedLimit;
 use crate::caps;
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
-use crate::limit::{EndedWindow, State};
+use crate::limit::{EndedWindow, State, UsageRecord};
 use crate::policy::Assignment;
 use crate::policy::Subscription;
 use crate::table::Key;
@@ -103,7 +103,14 @@ impl Shard {
     pub fn key_usage(&self, stamp: Stamp, policy: PolicyId, key: Fingerprint, text: &[u8]) -> Option<Vec<WindowUsage>> {
         let t = self.time_at(stamp);
         let resolved = self.keys.resolve_key_at(policy, key, t).ok()?;
-        Some(self.windows(&resolved, &self.keys.stored_state(&resolved, t), &text.into(), t).collect())
+        let text: Arc<[u8]> = text.into();
+        let mut state = self.keys.stored_state(&resolved, t);
+        // Only a record sets a total aside, and an unused key must show the window in which its first charge would count.
+        if self.keys.tracks_totals() && state.record().is_none() {
+            state.to_mut().annotate().record = Some(UsageRecord::new(Arc::clone(&text)));
+            self.keys.effective(&resolved).track(state.to_mut(), t);
+        }
+        Some(self.windows(&resolved, &state, &text, t).collect())
     }
 
     /// Lists the windows with usage of the keys that `policy` has recorded, at `stamp` (or at the shard's time, if later).
