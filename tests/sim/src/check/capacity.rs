@@ -16,6 +16,8 @@ use super::{CheckResult, Entry, named_keys};
 const SLACK_BYTES: u64 = 1 << 10;
 /// The most that an owner may hold, as a multiple of what stays free.
 const HELD_PER_FREE: u64 = 8;
+/// The same for all owners together, after a resize has cut a bound.
+const HELD_PER_FREE_AFTER_CUT: u64 = 32;
 /// The reserve of a resized shard beyond the bound of each budget.
 const RESERVE: [u64; 4] = [256, 128 << 10, 0, 0];
 /// A lower bound on the bytes of a stored denial.
@@ -27,6 +29,7 @@ fn takes_free_space(command: &ShardCommand) -> bool {
         command.unwrapped(),
         ShardCommand::Reset { .. }
             | ShardCommand::ResetAndCount { .. }
+            | ShardCommand::Clear { .. }
             | ShardCommand::SetOverride { .. }
             | ShardCommand::Assign(_)
     )
@@ -59,6 +62,9 @@ impl BoundsCheck {
             let BudgetStatus { held, bound, .. } = shard.budget(budget);
             if is_resized && bound < *last_bound {
                 *kept = 0;
+                // Only the first resize may leave a budget almost full. Other commands may have filled it since.
+                let may_be_full = shard.bounds_generation() == 1 || commands.len() > 1;
+                is_within &= may_be_full || held + held / HELD_PER_FREE_AFTER_CUT <= bound;
             }
             let reserve = if has_reserve { RESERVE[budget as usize] } else { 0 };
             let most = (bound + reserve).max(*kept);

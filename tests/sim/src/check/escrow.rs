@@ -136,6 +136,7 @@ pub(super) fn gives_back(command: &ShardCommand, policy: PolicyId, key: Fingerpr
         }
         ShardCommand::Reset { key: of, .. }
         | ShardCommand::ResetAndCount { key: of, .. }
+        | ShardCommand::Clear { key: of, .. }
         | ShardCommand::Adjust { key: of, units: ..0, .. }
         | ShardCommand::SetOverride { key: of, .. }
         | ShardCommand::RemoveOverride { key: of, .. } => *of == key,

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use quorate_client::{DecidedBy, ErrorKind};
-use quorate_core::{GroupId, PolicyDefs, Receipt, ShardCommand, ShardEntry, ShardId};
+use quorate_core::{GroupId, PolicyDefs, Receipt, ShardEntry, ShardId};
 use quorate_node::log::EntryKind;
 
 use super::cluster_view::Committed;
@@ -78,9 +78,7 @@ pub fn run(
     });
     coverage.add(Fault::DenialUnlogged, unlogged.count() as u64);
     coverage.add(Fault::PeekUnlogged, replays.values().map(|replay| replay.unlogged_peeks.len() as u64).sum());
-    let operations = replays.values().flat_map(|replay| replay.operations.values());
-    coverage
-        .add(Fault::BoundsResized, operations.filter(|it| matches!(it, ShardCommand::Resize { .. })).count() as u64);
+    coverage.add(Fault::BoundsResized, wholes.values().map(|whole| whole.resizes).sum());
     let is_by = |who: DecidedBy| move |op: &&Op| matches!(op.outcome, Outcome::Fallback(by, _) if by == who);
     coverage.add(Fault::FailedOpen, ops.iter().filter(is_by(DecidedBy::FailOpen)).count() as u64);
     coverage.add(Fault::LocalShareUsed, ops.iter().filter(is_by(DecidedBy::Local)).count() as u64);
@@ -103,6 +101,7 @@ pub fn run(
         report("bounded", floods::check_others_are_served(&logs, &wholes, &key_space, seen.first_removal_at, coverage));
     }
     report("alone", alone::check(history));
+    report("totals add up", super::totals::check(&seen.accounts, coverage));
     let once = Once::new(&seen.idempotent, &replays, &key_space);
     report("never twice", once.check_answers(coverage));
     report("never twice", once.check_expiring_ids(coverage));
@@ -114,7 +113,7 @@ pub fn run(
             if seen.origin.is_none() {
                 report("leases", leases::check(history, &traffic, &replays, &results.charged, &key_space, coverage));
                 report("corrected", operations::check(ops, &seen.overrides, &replays, &results, &key_space));
-                report("usage", super::usage::check(&seen.exports, &results, &key_space));
+                report("totals add up", super::usage::check(&seen.exports, &results, &key_space));
             }
             report("never over", permits::check(&seen.idempotent, &once, &results, &logs, &replays, coverage));
             report("never twice", once.check_charges(&results, coverage));

@@ -60,6 +60,10 @@ impl<'a> Tracer<'a> {
             let loss = match &result.answer {
                 Answer::Decision(decision) if decision.degraded => self.of_check(place, commands[place], decision)?,
                 Answer::Undone(_) => self.of_correction(place, commands[place]),
+                // A rollback lists the charges that it has left in recorded totals.
+                Answer::Decision(_) if matches!(commands[place].unwrapped(), ShardCommand::Refund { .. }) => {
+                    self.of_correction(place, commands[place])
+                }
                 _ => continue,
             };
             losses.insert(result.receipt.position(), loss);

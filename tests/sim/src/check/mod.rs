@@ -43,6 +43,7 @@ pub mod records;
 pub mod remembered;
 pub mod replay;
 pub mod time_forward;
+pub mod totals;
 pub mod traffic;
 pub mod true_waits;
 pub mod usage;
@@ -148,7 +149,9 @@ pub fn stand_in(command: &ShardCommand) -> ShardCommand {
         ShardCommand::CheckWithLimits { check, ttl: Some(ttl), .. } | ShardCommand::Lease { check, ttl } => {
             ShardCommand::Reserve { check: check.clone(), ttl: *ttl }
         }
-        ShardCommand::ResetAndCount { policy, key } => ShardCommand::Reset { policy: *policy, key: *key },
+        ShardCommand::ResetAndCount { policy, key } | ShardCommand::Clear { policy, key, .. } => {
+            ShardCommand::Reset { policy: *policy, key: *key }
+        }
         basic if basic.min_version() == ShardVersion::FIRST => basic.clone(),
         _ => ShardCommand::Tick,
     }

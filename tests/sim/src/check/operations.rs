@@ -93,7 +93,7 @@ fn check_override(request: &OverrideRequest, replays: &Replays, key_space: &KeyS
             && value.until.take().is_some() == request.lifetime.is_some()
             && value == request.value
     };
-    if logged(replays).any(is_as_requested) {
+    if replays.values().flat_map(|replay| replay.operations.values()).any(is_as_requested) {
         return Ok(());
     }
     Err(format!("{request:?} was reported as set, but is in no log"))

@@ -54,8 +54,8 @@ pub struct Replay {
     pub lost: BTreeMap<Position, LostGrant>,
     /// The positions in the receipts of unlogged peeks. [`cluster_view`](super::cluster_view) adds them.
     pub unlogged_peeks: HashSet<Position>,
-    /// The index of the upgrade to [`ShardVersion::SHARES`] or later, if there is one.
-    pub shares_since: Option<u64>,
+    /// The versions to which the shard was upgraded, by index.
+    pub upgrades: BTreeMap<u64, ShardVersion>,
     /// The number of amendments that took effect.
     pub amended: u64,
     /// The number of commands that appeared again after they had been executed.
@@ -107,7 +107,12 @@ impl Replay {
 
     /// Returns whether the shard had reached [`ShardVersion::SHARES`] at `position`.
     pub fn has_shares_at(&self, position: Position) -> bool {
-        self.shares_since.is_some_and(|index| index < position.index.0)
+        self.version_at(position) >= ShardVersion::SHARES
+    }
+
+    /// Returns the shard's version at `position`.
+    pub fn version_at(&self, position: Position) -> ShardVersion {
+        self.upgrades.range(..position.index.0).map(|(_, version)| *version).max().unwrap_or(ShardVersion::FIRST)
     }
 
     /// If a forfeit is at `position`, returns its period and the early grants that it lost.
@@ -193,8 +198,8 @@ fn deduplicate(
         if restored_after.is_some_and(|last| *index == last + 1) {
             records.restore();
         }
-        if matches!(entry.proposal, Some(ShardEntry::Upgrade(version)) if version >= ShardVersion::SHARES) {
-            replay.shares_since.get_or_insert(*index);
+        if let Some(ShardEntry::Upgrade(version)) = entry.proposal {
+            replay.upgrades.insert(*index, version);
         }
         let Some(first) = entry.stamps().next() else { continue };
         now = now.max(first);

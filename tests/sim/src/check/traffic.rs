@@ -96,8 +96,8 @@ pub fn decode(messages: &Messages, key_space: &KeySpace) -> Result<Traffic, Stri
             let request = frames.get(&(*channel, answer.tag)).and_then(|(client, frame, commands, _)| {
                 Some((*client, *frame, &commands.iter().find(|(place, _)| *place == outcome.place)?.1))
             });
-            // An adjustment is answered like a check.
-            if receipt.is_logged() && matches!(request, Some((.., ShardCommand::Tick))) {
+            // An adjustment, and a reset that clears a total, are answered like a check.
+            if receipt.is_logged() && matches!(request, Some((.., ShardCommand::Tick | ShardCommand::Reset { .. }))) {
                 continue;
             }
             let Some((client, frame, command @ (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }))) =

@@ -1,5 +1,5 @@
-//! Checker `usage`: an export names each window of a key once, with the total that the reference model has for it at the
-//! end of the run. So a total that has been exported never changes.
+//! The part of checker `totals add up` that uses the reference model: an export names each window of a key once, with the
+//! total that the model has for it at the end of the run.
 
 use std::collections::BTreeSet;
 

@@ -54,6 +54,8 @@ pub struct Whole {
     pub losses: BTreeMap<Position, Loss>,
     /// The number of keys that the shard evicted.
     pub evicted: u64,
+    /// The number of resizes that took effect.
+    pub resizes: u64,
 }
 
 impl Whole {
@@ -72,7 +74,7 @@ pub fn all(logs: &Logs, key_space: &KeySpace) -> BTreeMap<ShardId, Whole> {
 
 fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Whole {
     let (digests, refusals, denials, shrunk, losses) = Default::default();
-    let mut whole = Whole { digests, within: Ok(()), refusals, denials, shrunk, losses, evicted: 0 };
+    let mut whole = Whole { digests, within: Ok(()), refusals, denials, shrunk, losses, evicted: 0, resizes: 0 };
     let (mut keys, mut bounds, mut quota) = (BTreeSet::new(), BoundsCheck::default(), DenialQuota::default());
     let mut cut = None;
     let last = log.iter().rfind(|(_, entry)| entry.proposal.is_some()).map(|(index, _)| index);
@@ -124,6 +126,7 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
         whole.digests.insert(*index, shard.digest());
     }
     whole.evicted = shard.usage().evicted;
+    whole.resizes = shard.bounds_generation();
     whole
 }
 

@@ -160,14 +160,16 @@ async fn await_response<T>(
     }
 }
 
-/// Returns whether the network may duplicate `call`. A stream never does, and a command that skips the record of its
-/// denial depends on that: a node that resends it clears the option.
+/// Returns whether the network may duplicate `call`. A stream never does. A command that skips the record of its denial
+/// depends on that, and so does the first attempt of a change: a node marks either when it resends it.
 fn may_be_copied(call: &Call) -> bool {
-    match v1::KeysCall::decode(&call.body[..]).ok().and_then(|keys| keys.call) {
-        Some(v1::keys_call::Call::Command(command)) if call.kind == Kind::Keys => {
-            !command.options.is_some_and(|options| options.skips_denial)
-        }
-        _ => true,
+    if call.kind != Kind::Keys {
+        return true;
+    }
+    let keys = v1::KeysCall::decode(&call.body[..]).expect("a node has encoded it");
+    match keys.call {
+        Some(v1::keys_call::Call::Command(command)) => !command.options.is_some_and(|options| options.skips_denial),
+        _ => keys.change_id.is_empty() || keys.is_resend,
     }
 }
 

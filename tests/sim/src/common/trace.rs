@@ -13,7 +13,7 @@ use tokio::runtime::{self, Handle, Runtime};
 use super::layout::MachineId;
 
 /// The names under which the invariant checkers report violations.
-pub const CHECKER_NAMES: [&str; 22] = [
+pub const CHECKER_NAMES: [&str; 23] = [
     "alone",
     "durable",
     "never over",
@@ -36,6 +36,7 @@ pub const CHECKER_NAMES: [&str; 22] = [
     "versions",
     "escrow",
     "leases",
+    "totals add up",
 ];
 
 thread_local! {

@@ -11,9 +11,11 @@ use futures::{FutureExt as _, Stream, StreamExt as _};
 use quorate_client::wire::{Incoming, ReportError, Wire, WireError};
 use quorate_node::node::Node;
 use quorate_node::services::{Frames, NO_CLUSTER};
+use quorate_proto::capabilities;
 use quorate_proto::v1;
 use tokio::sync::{mpsc, oneshot};
 use tokio_stream::wrappers::{UnboundedReceiverStream, WatchStream};
+use tonic::metadata::MetadataValue;
 
 use super::net::{ChannelId, Net};
 use super::nodes::Nodes;
@@ -100,6 +102,26 @@ impl SimWire {
     /// Returns a copy of this transport for a new client, with its own `dead` flag.
     pub fn for_new_client(&self) -> SimWire {
         SimWire { dead: Arc::default(), tap: self.tap.for_new_client(), ..self.clone() }
+    }
+
+    /// Runs `call` on the node of machine `to`. The receiver fails or stays pending if a message is lost.
+    pub fn unary<F>(
+        &self,
+        to: MachineId,
+        call: impl FnOnce(Arc<Node>) -> F + Send + 'static,
+    ) -> oneshot::Receiver<F::Output>
+    where
+        F: Future<Output: Send> + Send + 'static,
+    {
+        let (answer, answered) = oneshot::channel();
+        let SimWire { machine_id, net, nodes, .. } = self.clone();
+        let serve = async move {
+            let Some(node) = nodes.get(to) else { return };
+            let response = call(node).await;
+            net.send(to, machine_id, Box::new(move || _ = answer.send(response)), || None);
+        };
+        self.net.send(machine_id, to, Box::new(move || drop(tokio::spawn(serve))), || None);
+        answered
     }
 
     fn is_dead(&self) -> bool {
@@ -239,4 +261,11 @@ impl Wire for SimWire {
         }
         .boxed()
     }
+}
+
+/// Wraps `message` in a request that announces this release's capabilities, as the CLI does.
+pub fn with_capabilities<T>(message: T) -> tonic::Request<T> {
+    let mut request = tonic::Request::new(message);
+    request.metadata_mut().insert(capabilities::HEADER, MetadataValue::from_static(capabilities::CURRENT));
+    request
 }

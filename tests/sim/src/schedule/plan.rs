@@ -139,7 +139,12 @@ impl Plan {
         let large = large
             && !matches!(
                 theme,
-                Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::SplitRaces | Theme::FullSplits
+                Theme::Billing
+                    | Theme::Crowds
+                    | Theme::Floods
+                    | Theme::CrashLoop
+                    | Theme::SplitRaces
+                    | Theme::FullSplits
             );
         // Odd seeds start on one of the three previous releases, and their first rolling restart is an upgrade.
         let release = COMMANDS_VERSION - [0, 3, 0, 2, 0, 1, 0, 1][(options.seed % 8) as usize];
@@ -149,7 +154,7 @@ impl Plan {
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
             theme,
             rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
-            splits: matches!(theme, Theme::Splits | Theme::SplitRaces | Theme::FullSplits)
+            splits: matches!(theme, Theme::Billing | Theme::Splits | Theme::SplitRaces | Theme::FullSplits)
                 || (options.seed.is_multiple_of(3)
                     && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::Absence)),
             spread_leaders: options.seed % 11 < 5,

@@ -98,6 +98,8 @@ pub enum Theme {
     Restores,
     /// Shards split while nodes crash, join and leave, replicas move and backups are taken
     Splits,
+    /// Customers compare their recorded totals with their answers, while plans change, shards split and leaders fail
+    Billing,
     /// Splits race with resent frames, settlements, a crash of all nodes and a move. No seed draws this theme
     SplitRaces,
     /// Shards split while they are full. No seed draws this theme
@@ -107,7 +109,8 @@ pub enum Theme {
 impl Theme {
     pub(super) fn draw(random: &mut SmallRng) -> Theme {
         match random.random_range(0..40) {
-            0..8 => Theme::Usurpers,
+            0..6 => Theme::Usurpers,
+            6..8 => Theme::Billing,
             8..12 => Theme::LateFrames,
             12..14 => Theme::Nodes,
             14..16 => Theme::Policies,
@@ -175,6 +178,17 @@ impl Theme {
                 (FaultKind::Placement, 2),
                 (FaultKind::Backup, 1),
             ],
+            Theme::Billing => &[
+                (FaultKind::Kill, 2),
+                (FaultKind::PowerLoss, 1),
+                (FaultKind::Pause, 1),
+                (FaultKind::CutOneWay, 1),
+                (FaultKind::CutTwoWay, 2),
+                (FaultKind::Network, 1),
+                (FaultKind::SlowDisk, 1),
+                (FaultKind::Policy, 3),
+                (FaultKind::Placement, 1),
+            ],
             Theme::SplitRaces => &[(FaultKind::Kill, 1), (FaultKind::CutTwoWay, 1)],
             Theme::FullSplits => {
                 &[(FaultKind::Kill, 2), (FaultKind::CutTwoWay, 2), (FaultKind::Policy, 2), (FaultKind::Placement, 1)]
@@ -218,6 +232,7 @@ impl Theme {
             Theme::Escrow | Theme::Leases | Theme::HandOvers | Theme::Operations | Theme::Restores => {
                 ShardVersion::ESCROW
             }
+            Theme::Billing => ShardVersion::SUBSCRIPTIONS,
             _ => ShardVersion::FIRST,
         }
     }
@@ -226,6 +241,7 @@ impl Theme {
     pub(super) fn draw_options(self, random: &mut SmallRng) -> OptionMix {
         let (escrow, leases) = match self {
             Theme::Escrow | Theme::HandOvers | Theme::CrashLoop => (true, false),
+            Theme::Billing => (false, false),
             Theme::Leases => (random.random(), true),
             _ => [(false, false), (true, false), (true, false), (true, true), (false, true)][random.random_range(0..5)],
         };
@@ -235,13 +251,21 @@ impl Theme {
         let operations =
             (random.random() && is_mixed) || matches!(self, Theme::Operations | Theme::Restores | Theme::Splits);
         let (floods, quotas) = (workload == Workload::Flood, workload == Workload::Steady);
-        OptionMix { escrow, leases: leases && is_mixed, operations, plans: false, floods, quotas }
+        OptionMix {
+            escrow,
+            leases: leases && is_mixed,
+            operations,
+            plans: false,
+            floods,
+            quotas,
+            billing: self == Theme::Billing,
+        }
     }
 
     pub(super) fn workload(self) -> Workload {
         match self {
             Theme::Usurpers => Workload::Denials,
-            Theme::LateFrames => Workload::Sparse,
+            Theme::LateFrames | Theme::Billing => Workload::Sparse,
             Theme::Crowds | Theme::FullSplits => Workload::ManyKeys,
             Theme::Floods => Workload::Flood,
             Theme::CrashLoop => Workload::Steady,

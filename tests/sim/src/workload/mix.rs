@@ -38,4 +38,6 @@ pub struct OptionMix {
     pub floods: bool,
     /// Whether the run has the additional policies of [`quotas`](super::quotas).
     pub quotas: bool,
+    /// Whether the run has the policies and customers of [`billing`](super::billing).
+    pub billing: bool,
 }

@@ -1,6 +1,7 @@
 //! The workload: the policies, the calls that the simulated clients make, and the history that records them.
 
 pub mod application;
+pub mod billing;
 mod bursts;
 mod calls;
 pub mod flood;

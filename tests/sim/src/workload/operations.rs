@@ -10,7 +10,7 @@ use rand::rngs::SmallRng;
 
 use super::application::{Application, SavedCharge};
 use super::history::{Call, LimitRequest, Outcome};
-use super::plans::PLANNED;
+use super::plans::{METERED, PLANNED};
 use super::policies::{FAIL_OPEN, LEAKY, LOGINS, PERMITS, PLANS, QUOTA};
 use super::supplied::{ESCROWED, FIRST_USE};
 
@@ -62,6 +62,11 @@ impl Application {
             3 | 4 => self.peek(client, limited, deadline).await,
             5..9 if one.policy != LEAKY => self.adjust(client, one, random.random_range(-6..6), deadline).await,
             9 if one.policy != LEAKY => self.reserve(client, vec![limited], random, deadline).await,
+            10..14 if one.policy == METERED => {
+                let tag = Some(self.tag(random, &one.key));
+                self.check(client, charges, vec![one, Self::random_limit(random)], tag, (deadline, Duration::MAX))
+                    .await;
+            }
             _ => {
                 let tag = random.random::<bool>().then(|| self.tag(random, &one.key));
                 self.check(client, charges, vec![limited], tag, (deadline, Duration::MAX)).await;

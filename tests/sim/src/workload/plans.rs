@@ -1,6 +1,9 @@
 //! The policies that have plans, and the assignments that the operator makes.
 
-use quorate_core::{AlgorithmDef, Anchor, Assignment, Calendar, Override, Period, PlanLimit, PolicyDef, Portion};
+use quorate_core::{
+    AlgorithmDef, Anchor, Assignment, Calendar, ChangeTime, Override, Period, PlanChange, PlanLimit, PolicyDef,
+    Portion, Stamp,
+};
 use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
@@ -46,9 +49,32 @@ pub(super) fn policies(turns: usize, mix: OptionMix) -> [PolicyDef; 3] {
     all
 }
 
-/// Draws an assignment of a key that the clients use often. Its anchor may end a day soon after `now_us`.
-pub fn draw_assignment(random: &mut SmallRng, now_us: i64) -> Assignment {
+/// Draws a change of a key that the clients use often.
+pub fn draw_shared_change(random: &mut SmallRng, now_us: i64) -> PlanChange {
     let key = format!("{{k{}}}", random.random_range(0..OPERATION_KEYS));
+    draw_change(random, key, &NAMES, now_us)
+}
+
+/// Draws a removal, or an assignment to one of `plans`. Its anchor may end a day soon after `now_us`.
+pub(super) fn draw_change(random: &mut SmallRng, key: String, plans: &[&str], now_us: i64) -> PlanChange {
+    if random.random_range(0..4) == 0 {
+        return PlanChange::unassign(key);
+    }
     let anchor = Anchor::new(now_us / 1_000_000 + random.random_range(0..5), true).filter(|_| random.random());
-    Assignment::new(key, NAMES[random.random_range(0..NAMES.len())]).with_anchor(anchor)
+    PlanChange::assign(Assignment::new(key, plans[random.random_range(0..plans.len())]).with_anchor(anchor))
+}
+
+/// Draws the options of `change`. Half of the instants are whole seconds, at which windows end.
+pub(super) fn with_options(change: PlanChange, random: &mut SmallRng, now_us: i64) -> PlanChange {
+    let change = change.with_end_period(random.random_range(0..3) == 0);
+    let instant = now_us + random.random_range(-200_000..3_000_000);
+    let change = match random.random_range(0..14) {
+        0 => PlanChange::unschedule(change.key()),
+        1..3 => change.with_at(Stamp(instant)),
+        3..5 => change.with_at(Stamp(instant - instant % 1_000_000)),
+        5..7 => change.with_at(ChangeTime::PeriodEnd),
+        _ => change,
+    };
+    let as_of = Stamp(now_us - random.random_range(0..4_000_000));
+    change.with_as_of((random.random_range(0..3) == 0).then_some(as_of))
 }

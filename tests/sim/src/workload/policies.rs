@@ -222,6 +222,7 @@ pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef
         .chain(others)
         .chain(planned)
         .chain(mix.operations.then(|| super::supplied::policies(changes / 2, mix)).into_iter().flatten())
+        .chain(mix.billing.then(|| super::billing::policies::policies(changes)).into_iter().flatten())
         .chain(constant)
         .collect()
 }
@@ -246,7 +247,15 @@ mod tests {
 
     #[test]
     fn policy_sets_are_valid_and_repeat() {
-        let mix = OptionMix { escrow: true, leases: true, operations: true, plans: true, floods: true, quotas: true };
+        let mix = OptionMix {
+            escrow: true,
+            leases: true,
+            operations: true,
+            plans: true,
+            floods: true,
+            quotas: true,
+            billing: true,
+        };
         for changes in 0..PERIOD {
             assert!(defs(changes, mix, true).iter().all(|policy| policy.validate().is_ok()));
             assert_eq!(defs(changes, mix, true), defs(changes + PERIOD, mix, true));

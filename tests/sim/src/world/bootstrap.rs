@@ -13,9 +13,9 @@ use quorate_proto::v1::admin_server::Admin as _;
 use rand::RngExt as _;
 use rand::seq::SliceRandom as _;
 
-use super::operator::with_capabilities;
 use super::{PHASE_TIMEOUT_US, World};
 use crate::common::layout::{MachineId, SHARDS, address};
+use crate::environment::wire::with_capabilities;
 use crate::schedule::action::Action;
 
 /// Retries the cluster initialization on `node` until it succeeds, then sets `made`.

@@ -58,6 +58,14 @@ impl World {
             let _inside = self.clients.enter();
             self.client_tasks.push(tokio::spawn(async move { app.run(seed, lifetimes).await }));
         }
+        if self.plan.mix.billing {
+            let (app, seed, shared) = (self.client(CLIENT_COUNT + 5), self.random.random(), self.shared.clone());
+            self.client_tasks.push(self.clients.spawn(async move {
+                let Some(client) = app.connect(seed).await else { return };
+                let accounts = app.bill(client, seed, &shared.trace).await;
+                shared.observer.observations().accounts = accounts;
+            }));
+        }
     }
 
     /// Returns whether the workload has started, and has not been told to stop.

@@ -9,7 +9,6 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::operator::with_capabilities;
 use super::{TICK, World};
 use crate::check::{durable, log_matching};
 use crate::cluster::machine::{LATENCY, NodeMachine, Role};
@@ -17,6 +16,7 @@ use crate::common::coverage::Fault;
 use crate::common::layout::MachineId;
 use crate::environment::clock::STOPPED_DRIFT;
 use crate::environment::net::NetworkProfile;
+use crate::environment::wire::with_capabilities;
 use crate::schedule::action::Action;
 use crate::schedule::scenarios;
 

@@ -12,14 +12,13 @@ use quorate_core::{GroupId, NodeId};
 use quorate_node::control::{COMMANDS_VERSION, ControlState, MembershipState, NodeInfo};
 use quorate_node::node::Node;
 use quorate_node::services::{Admin, Cluster as _};
+use quorate_proto::v1;
 use quorate_proto::v1::admin_server::Admin as _;
 use quorate_proto::v1::shards_server::Shards as _;
 use quorate_proto::v1::versions_server::Versions as _;
-use quorate_proto::{capabilities, v1};
 use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tonic::Status;
-use tonic::metadata::MetadataValue;
 
 use super::{TICK, World};
 use crate::cluster::machine::Role;
@@ -78,13 +77,6 @@ async fn call_admin(node: Arc<Node>, request: Request) -> Result<(), Status> {
         Request::Split(request) => admin.split(tonic::Request::new(request)).await.map(drop),
         Request::Upgrade(request) => admin.cluster_upgrade(tonic::Request::new(request)).await.map(drop),
     }
-}
-
-/// Wraps `message` in a request that announces this release's capabilities, as the CLI does.
-pub(super) fn with_capabilities<T>(message: T) -> tonic::Request<T> {
-    let mut request = tonic::Request::new(message);
-    request.metadata_mut().insert(capabilities::HEADER, MetadataValue::from_static(capabilities::CURRENT));
-    request
 }
 
 fn is_full_member(state: &ControlState, node: NodeId) -> bool {

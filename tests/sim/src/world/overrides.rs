@@ -12,7 +12,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::World;
-use super::operator::with_capabilities;
+use crate::environment::wire::with_capabilities;
 use crate::workload::mix::Workload;
 use crate::workload::overrides::OverrideRequest;
 use crate::workload::{flood, quotas};

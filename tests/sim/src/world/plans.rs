@@ -3,15 +3,15 @@
 use std::time::Duration;
 
 use quorate_node::services::Cluster as _;
-use quorate_proto::convert::assignment_to_wire;
+use quorate_proto::convert::plan_change_to_wire;
 use quorate_proto::v1;
 use quorate_proto::v1::plans_server::Plans as _;
 use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::World;
-use super::operator::with_capabilities;
-use crate::workload::plans::{METERED, draw_assignment};
+use crate::environment::wire::with_capabilities;
+use crate::workload::plans::{METERED, draw_shared_change};
 
 /// The pause between two pages of an export, which lets failovers and splits happen within it.
 const PAGE_INTERVAL: Duration = Duration::from_millis(300);
@@ -27,17 +27,14 @@ impl World {
         let (kind, top_up, mut random) = (random.random_range(0..12), random.random(), random.clone());
         self.machines[machine_id].spawn(async move {
             // A node's clock is simulated only on its own machine.
-            let (plans, assignment) = (node.keys(), draw_assignment(&mut random, node.now().0));
+            let (plans, now_us) = (node.keys(), node.now().0);
             match kind {
-                0 => {
-                    let request = v1::PlanUnassignRequest { keys: vec![assignment.key.to_string()] };
-                    let result = plans.unassign(with_capabilities(request)).await.map(drop).map_err(|it| it.code());
-                    trace.line(format_args!("the operator unassigns {}: {result:?}", assignment.key));
-                }
-                1..4 => {
-                    let request = v1::PlanAssignRequest { assignments: vec![assignment_to_wire(&assignment)], top_up };
-                    let result = plans.assign(with_capabilities(request)).await.map(drop).map_err(|it| it.code());
-                    trace.line(format_args!("the operator assigns {assignment:?}: {result:?}"));
+                0..4 => {
+                    let change = draw_shared_change(&mut random, now_us);
+                    let request =
+                        v1::PlanChangeRequest { changes: vec![plan_change_to_wire(&change)], top_up, dry_run: false };
+                    let result = plans.change(with_capabilities(request)).await.map(drop).map_err(|it| it.code());
+                    trace.line(format_args!("the operator makes {change:?}: {result:?}"));
                 }
                 4 => {
                     let (policy, mut rows) = (METERED.to_owned(), Vec::new());

@@ -108,6 +108,9 @@ impl Model {
                     }
                     key.update(|key| key.supply_window(expected.window));
                     let charge = key.update(|key| key.charge(self.events, expected.cost.get(), expires));
+                    if let Some(total) = &mut key.total {
+                        total.charges.push(charge.id);
+                    }
                     self.open.insert((at, place.0, place.1), charge);
                 }
             }

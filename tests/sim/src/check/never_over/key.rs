@@ -1,6 +1,9 @@
 //! The reference model's state of one key.
 
+use quorate_core::ShardVersion;
 use quorate_law::{Escrow, Key, Time};
+
+use super::total::Total;
 
 /// The state of one key under one policy.
 #[derive(Clone)]
@@ -12,12 +15,15 @@ pub(super) struct KeyState {
     granted: Option<Key>,
     /// The end of a fixed window with callers' limits, and the largest limit of any check in it. That limit is the promise.
     largest: Option<(Time, u64)>,
+    /// The recorded total, once the shard follows its charges.
+    pub(super) total: Option<Total>,
 }
 
 impl KeyState {
-    pub(super) fn new(mut reference: Key) -> KeyState {
-        reference.upgrade(quorate_core::ShardVersion::NEWEST);
-        KeyState { reference, granted: None, largest: None }
+    pub(super) fn new(mut reference: Key, version: Option<ShardVersion>) -> KeyState {
+        reference.upgrade(version.unwrap_or(ShardVersion::FIRST));
+
+        KeyState { reference, granted: None, largest: None, total: None }
     }
 
     /// Applies `update` to both states, and returns its result for the shard's state.
@@ -26,12 +32,20 @@ impl KeyState {
         let rule = self.reference.rule();
         let running = self.largest.filter(|(end, _)| Some(*end) == self.window_end());
         let result = update(&mut self.reference);
+        self.update_total(update);
         if self.reference.rule() != rule {
             // The usage has moved into another window, and with it the limit under which it was granted.
             self.largest = self.window_end().zip(running.map(|(_, limit)| limit));
         }
         self.granted.take_if(|granted| *granted == self.reference);
         result
+    }
+
+    fn update_total<T>(&mut self, update: impl Fn(&mut Key) -> T) {
+        if let Some(total) = &mut self.total {
+            update(&mut total.own);
+            total.align(&mut self.reference);
+        }
     }
 
     fn window_end(&self) -> Option<Time> {
@@ -53,9 +67,10 @@ impl KeyState {
 
     /// Applies an operator's change that gives units back. Those are outside the promise, so the callers' grants count
     /// from the shard's state afterwards.
-    pub(super) fn give_back(&mut self, change: impl FnOnce(&mut Key)) {
+    pub(super) fn give_back(&mut self, change: impl Fn(&mut Key)) {
         self.granted = None;
         change(&mut self.reference);
+        self.update_total(change);
     }
 
     /// Adds an early grant that the shard never saw. Returns whether it was within the limit.
@@ -83,7 +98,7 @@ mod tests {
 
     #[test]
     fn forfeit_that_is_too_small_leaves_no_room_for_later_grants() {
-        let mut key = KeyState::new(Key::new(Rule::FixedWindow { limit: 5, window: 60 }));
+        let mut key = KeyState::new(Key::new(Rule::FixedWindow { limit: 5, window: 60 }), Some(ShardVersion::NEWEST));
         assert!(key.add_lost_grant(1, 3));
         key.forfeit(2, Escrow { size: quorate_core::Portion::Units(2), is_per_key: true, has_caller_limits: false });
         assert!(key.reference.grants(3, None) && !key.has_room_for(3) && key.has_room_for(2));

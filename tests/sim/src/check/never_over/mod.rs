@@ -22,6 +22,7 @@ mod decision;
 mod key;
 mod memory;
 mod model;
+mod total;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 
@@ -106,6 +107,7 @@ pub fn check(
             due.extend(std::iter::from_fn(|| unlogged.next_if(|(.., part)| part.receipt.position() < *position)));
             due = results.record_unlogged(due, &model, (*position, *now), replay, key_space)?;
             let (place, now) = ((*shard, *position), Time::from(*now));
+            model.upgrade(replay.version_at(*position));
             if let Some((period, lost)) = replay.lost_before_forfeit(*position) {
                 results.record(place, None, model.forfeit(now, period, lost).map(Ok))?;
             }
@@ -136,7 +138,7 @@ pub fn check(
         due.extend(unlogged);
         results.record_unlogged(due, &model, (END, i64::MAX), replay, key_space)?;
         for ((_, key), state) in model.keys.iter().filter(|((_, key), _)| key_space.shard_of(*key) == Some(*shard)) {
-            let mut ended = state.reference.clone();
+            let mut ended = state.total.as_ref().map_or(&state.reference, |total| &total.own).clone();
             if let Some((end, _)) = ended.window_total() {
                 ended.pass(end + 60_000_000);
                 results.totals.insert(*key, ended.totals().to_vec());
@@ -303,7 +305,7 @@ mod tests {
         let loss = evicted.map(|_| (place(2), Loss { evicted: vec![(policy, key)], skipped: Vec::new() }));
         let (digests, refusals, denials) = Default::default();
         let (shrunk, losses) = (Default::default(), loss.into_iter().collect());
-        let whole = Whole { digests, within: Ok(()), refusals, denials, shrunk, losses, evicted: 1 };
+        let whole = Whole { digests, within: Ok(()), refusals, denials, shrunk, losses, evicted: 1, resizes: 0 };
 
         let receipt = Receipt { shard: SHARD, index: Index(1), place: 2, ..Receipt::default() };
         let result = LimitResult {

@@ -10,6 +10,7 @@ use quorate_law::{Key, Rule, Time};
 
 use super::decision::Request;
 use super::key::KeyState;
+use super::total::Total;
 use super::{CallPart, Comparison};
 use crate::check::periods::Period;
 use crate::check::replay::{LostGrant, Replay};
@@ -24,6 +25,8 @@ use crate::workload::policies::LEASED;
 #[derive(Default)]
 pub(super) struct Model {
     pub(super) set: PolicyDefs,
+    /// The shard's version at the last command.
+    version: Option<ShardVersion>,
     /// The time of the last command.
     now: Time,
     pub(super) keys: HashMap<(PolicyId, Fingerprint), KeyState>,
@@ -52,6 +55,7 @@ impl Model {
     pub(super) fn child(&self) -> Model {
         Model {
             set: self.set.clone(),
+            version: self.version,
             now: self.now,
             keys: self.keys.clone(),
             defaults: self.defaults.clone(),
@@ -59,6 +63,16 @@ impl Model {
             events: self.events,
             evicted: self.evicted.clone(),
             ..Model::default()
+        }
+    }
+
+    /// Makes all keys follow the rules of `version` from now on.
+    pub(super) fn upgrade(&mut self, version: ShardVersion) {
+        if self.version.replace(version) != Some(version) {
+            for key in self.keys.values_mut().chain(self.defaults.values_mut()) {
+                key.update(|key| key.pass(self.now));
+                key.update(|key| key.upgrade(version));
+            }
         }
     }
 
@@ -90,11 +104,11 @@ impl Model {
                 return self.check(at, now, Request { check, callers, windows, ttl: Some(*ttl) }, part);
             }
             ShardCommand::Refund { receipt, charges, .. } => {
-                charges.iter().for_each(|charge| self.correct(*receipt, charge, Key::refund));
+                charges.iter().for_each(|charge| self.correct(*receipt, charge, None));
             }
             ShardCommand::Settle { receipt, charges, actual, .. } => {
                 for (charge, actual) in charges.iter().zip(actual) {
-                    self.correct(*receipt, charge, |key, open| key.settle(open, actual.get()));
+                    self.correct(*receipt, charge, Some(actual.get()));
                 }
             }
             ShardCommand::Reset { policy, key } => {
@@ -279,7 +293,7 @@ impl Model {
         let set = self.set.clone();
         for policy in set.iter().filter(|policy| policy.mode != Mode::Disabled) {
             if let Some(escrow) = period.escrow(&set, policy.id) {
-                let new = || KeyState::new(Key::new(Rule::from(&policy.algorithm)));
+                let new = || KeyState::new(Key::new(Rule::from(&policy.algorithm)), self.version);
                 self.defaults.entry(policy.id).or_insert_with(new);
                 self.states_of(policy.id).for_each(|key| key.forfeit(now, escrow));
                 self.coverage.add(Fault::FractionForfeited, escrow.has_caller_limits.into());
@@ -338,7 +352,8 @@ impl Model {
     pub(super) fn key(&mut self, policy: PolicyId, key: Fingerprint, now: Time) -> Option<&mut KeyState> {
         let rule = Model::rule(&self.set, policy)?;
         let is_metered = self.set.get(policy).is_some_and(|policy| policy.name == METERED);
-        let new = || KeyState::new(if is_metered { Key::new(rule).with_totals() } else { Key::new(rule) });
+        let new =
+            || KeyState::new(if is_metered { Key::new(rule).with_totals() } else { Key::new(rule) }, self.version);
         let unused = || self.defaults.get(&policy).cloned().unwrap_or_else(new);
         let key = self.keys.entry((policy, key)).or_insert_with(unused);
         if key.reference.override_end().is_some_and(|end| end <= now) {
@@ -346,22 +361,35 @@ impl Model {
         }
         let is_used_quota = matches!(key.reference.rule(), Rule::Calendar { .. }) && !key.reference.is_new();
         key.update(|key| key.pass(now));
+        if is_metered && self.set.records_usage() && self.version >= Some(ShardVersion::SUBSCRIPTIONS) {
+            key.total.get_or_insert_with(|| Total::of(&mut key.reference));
+        }
         if is_used_quota && key.reference.is_new() {
             self.coverage.count(Fault::CalendarWindowEnded);
         }
         Some(key)
     }
 
-    /// Applies `correction` to the key that `charge` was made to, and counts whether the key changed.
-    fn correct(&mut self, receipt: Position, charge: &Charge, correction: impl Fn(&mut Key, &quorate_law::Charge)) {
+    /// Settles `charge` at `actual` or else refunds it, and counts whether the key changed.
+    fn correct(&mut self, receipt: Position, charge: &Charge, actual: Option<u64>) {
         let Some(open) = self.open.get(&(receipt, charge.policy, charge.key)).cloned() else { return };
         if self.skipped.contains(&(charge.policy, charge.key)) {
             return;
         }
+        let has_expired = actual.is_some() && open.expires.is_some_and(|expires| expires <= self.now);
+        let units = if has_expired { 0 } else { actual.unwrap_or(0) as i64 - open.cost as i64 };
+        let usual = |key: &mut Key| match actual {
+            Some(actual) => key.settle(&open, actual),
+            None => key.refund(&open),
+        };
         let Some(key) = self.key(charge.policy, charge.key, self.now) else { return };
-        let before = key.reference.clone();
-        key.update(|key| correction(key, &open));
-        let changed = key.reference != before;
+        let changed = if let Some(total) = &mut key.total {
+            total.correct(&mut key.reference, &open, units, usual)
+        } else {
+            let before = key.reference.clone();
+            key.update(usual);
+            key.reference != before
+        };
         *self.changed_limits.entry(receipt).or_default() += usize::from(changed);
     }
 

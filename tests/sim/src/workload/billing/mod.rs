@@ -1,0 +1,69 @@
+//! Customers whose usage is billed. Each keeps a [ledger](Account) of what it was told and of the totals that it read.
+//!
+//! A customer alone uses its key, in *steps*: one use and one operator's change at once, and then a read of its totals.
+//!
+//! Invariants, which let the [checker](crate::check::totals) demand an exact sum after every step:
+//! - A call that can be repeated is repeated until its outcome is known. Any other unknown outcome ends the steps.
+//! - A step adds at most one row, and only if that cannot push out a row that has not been read as final.
+
+mod changes;
+mod charges;
+mod customer;
+mod door;
+pub mod policies;
+
+use std::ops::RangeInclusive;
+
+use quorate_proto::v1;
+
+/// The ledger of one key under one policy.
+#[derive(Debug)]
+pub struct Account {
+    /// The policy's name.
+    pub policy: &'static str,
+    /// The key.
+    pub key: String,
+    /// The steps, in order.
+    pub steps: Vec<Step>,
+}
+
+/// Concurrent calls, and the read that followed their answers.
+#[derive(Debug, Default)]
+pub struct Step {
+    /// The answers.
+    pub told: Vec<Told>,
+    /// The key's final and closing windows, and then its running one.
+    pub rows: Vec<v1::WindowUsage>,
+}
+
+/// The meaning of an answer for one account.
+#[derive(Clone, Debug)]
+pub enum Told {
+    /// These units were granted. The time is unknown if an earlier round of the call may have charged them.
+    Granted(i64, Option<i64>),
+    /// A node denied a call, and its finished rollback has left these units charged.
+    KeptByNode(i64),
+    /// A client did so.
+    KeptByClient(i64),
+    /// The key was adjusted by these units.
+    Adjusted(i64),
+    /// A grant was refunded or settled.
+    Corrected {
+        /// The index of the grant's step.
+        grant: usize,
+        /// The actual cost less the granted one.
+        units: i64,
+        /// Whether the answer reports a change.
+        is_applied: bool,
+    },
+    /// A reset cleared these units.
+    Cleared(i64),
+    /// A call may change the sum by any of these amounts, now or later.
+    Unknown(RangeInclusive<i64>),
+    /// This change of the plan has led to this subscription.
+    Subscribed(v1::PlanChange, Box<v1::Subscription>),
+    /// The override was set or removed. One without an end has this limit.
+    Overridden(Option<u64>),
+    /// A listing of the policy's final windows, or else of its running ones, had these rows of the key.
+    Listed(bool, v1::UsageResponse),
+}

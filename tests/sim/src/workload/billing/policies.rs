@@ -1,0 +1,40 @@
+//! The billed policies and their plans. All of their windows end on whole seconds.
+
+use quorate_core::{AlgorithmDef, Calendar, Micros, Override, Period, PlanLimit, PolicyDef};
+
+use crate::workload::policies::secs;
+
+/// The names of two policies with short windows and of a calendar, each with its successive `final_after` in milliseconds.
+pub const BILLED: [(&str, [i64; 4]); 3] = [
+    ("billed-final", [0, 0, 0, 2_000]),
+    ("billed-closing", [2_000, 3_500, 1_500, 2_000]),
+    ("billed-daily", [2_000, 2_000, 0, 3_000]),
+];
+/// The plans. The second has its own short window, and the third is unlimited.
+pub(super) const PLANS: [&str; 3] = ["trial", "pro", "enterprise"];
+/// The lowest limit of an override without an end. All other limits are lower.
+pub const MIN_LASTING_LIMIT: u64 = 1_000;
+
+/// Returns the policies of [`BILLED`] after `changes` changes.
+pub(in crate::workload) fn policies(changes: usize) -> [PolicyDef; 3] {
+    BILLED.map(|(name, final_after_ms)| {
+        let is_calendar = name == BILLED[2].0;
+        let algorithm = if is_calendar {
+            AlgorithmDef::calendar_window(40, Calendar::new(Period::Day, "UTC").expect("the time zone exists"))
+        } else {
+            AlgorithmDef::FixedWindow { limit: 15, window: secs([1, 1, 2][changes % 3]) }
+        };
+        let mut policy = PolicyDef::new(name, algorithm);
+        policy.record_usage = true;
+        policy.final_after = Some(Micros(final_after_ms[changes % 4] * 1_000)).filter(|span| span.0 > 0);
+        let [mut trial, mut pro, mut enterprise] = PLANS.map(|_| Override::default());
+        trial.limit = Some(12);
+        pro.limit = Some(60);
+        pro.window = (!is_calendar).then(|| secs([3, 2][changes % 2]));
+        enterprise.unlimited = true;
+        for (plan, numbers) in PLANS.into_iter().zip([trial, pro, enterprise]) {
+            policy.set_plan(PlanLimit::new(plan, numbers));
+        }
+        policy
+    })
+}
