@@ -65,10 +65,20 @@ impl EffectiveLimit<'_> {
     pub(crate) fn track(&self, state: &mut State, t: Stamp) {
         let Some(record) = state.record().filter(|record| record.running.is_none()) else { return };
         let not_before = record.ended.last().map_or(Stamp(0), |window| window.end);
-        let aside =
-            self.sets_aside(state).then(|| state.usage().clone().migrate(&self.algorithm(state), &self.base(), t));
+        let aside = self.sets_aside(state).then(|| {
+            // Migrating would let a first-use window end with the override's shorter one.
+            match (&*self.base(), state.usage().clone().migrate(&self.algorithm(state), &self.base(), t)) {
+                (AlgorithmDef::FirstUseWindow { window, .. }, State::FirstUse { used, .. }) => {
+                    State::FirstUse { start: t, end: Stamp(t.0 + window.0), used }
+                }
+                (_, total) => total,
+            }
+        });
         if let Some(record) = state.record_mut() {
             record.running = Some(Box::new(Running { charges: Charges::default(), not_before, aside }));
+        }
+        if self.sets_aside(state) {
+            state.void_charges_so_far(t);
         }
     }
 
@@ -177,12 +187,28 @@ impl EffectiveLimit<'_> {
         let sets_aside = self.sets_aside(state);
         let Some(running) = state.running_mut() else { return };
         if sets_aside {
-            if running.aside.replace(total.migrate(&old, &self.base(), t)).is_none() {
+            let starts = running.aside.replace(total.migrate(&old, &self.base(), t)).is_none();
+            if starts {
                 *state.usage_mut() = State::NEW;
+            }
+            if starts || state.annotate().void.is_none() {
+                state.void_charges_so_far(t);
             }
         } else if running.aside.take().is_some() {
             *state.usage_mut() = total.migrate(&old, &self.algorithm(state), t);
+            state.void_charges_so_far(t);
         }
         debug_assert_eq!(self.window_at(state, t).map(|it| it.used), Some(units), "a change has altered a total");
+    }
+}
+
+impl State {
+    /// Lets corrections of the charges so far reach only the totals that have them. Setting a total aside or back replaces
+    /// the usage, even if the key's window stays the same.
+    fn void_charges_so_far(&mut self, t: Stamp) {
+        let last = self.running().map(|running| running.charges.last).unwrap_or_default();
+        let void = self.annotate().void.get_or_insert_default();
+        void.position = void.position.max(Position { place: last.place.saturating_add(1), ..last });
+        void.stamp = t;
     }
 }

@@ -149,10 +149,18 @@ impl Keys {
         let carried = old.carried(&state, t);
         if let Some(position) = position {
             let annotated = state.annotate();
+            let keep_until = annotated.void.unwrap_or_default().keep_until.max(annotated.refundable_until);
             if ends_period {
                 annotated.void = Some(void(position));
             }
             annotated.change_numbers(&from, &to, t, void(position));
+            // A charge from under a larger capacity outlasts those that the present numbers allow.
+            if self.tracks_totals()
+                && matches!(to, AlgorithmDef::TokenBucket { .. })
+                && let Some(void) = &mut annotated.void
+            {
+                void.keep_until = void.keep_until.max(keep_until);
+            }
         } else {
             state = state.change_policy(&from, &to, t);
         }
