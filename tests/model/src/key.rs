@@ -4,7 +4,7 @@
 //! when it is made. The implementation does both lazily.
 
 use num_bigint::BigInt;
-use quorate_core::{Assignment, Mode, Override, PolicyDef, Portion, ShardVersion};
+use quorate_core::{Assignment, Mode, Override, PolicyDef, Portion, ScheduledChange, ShardVersion};
 
 use crate::charge::Charge;
 use crate::escrow::Escrow;
@@ -70,7 +70,7 @@ impl Key {
         }
     }
 
-    /// Makes the key keep the [totals](Self::totals) of its fixed windows.
+    /// Makes the key keep the [totals](Self::totals) of its fixed windows, as shard version 4 does.
     #[must_use]
     pub fn with_totals(self) -> Key {
         Key { totals: Some(Vec::new()), ..self }
@@ -363,6 +363,36 @@ impl Key {
         if top_up {
             self.top_up(before);
         }
+    }
+
+    /// Returns whether `change`, which gives the key another assignment, ends its running window under `policy`.
+    pub(crate) fn ends_period(&self, change: &ScheduledChange, policy: &PolicyDef) -> bool {
+        let is_named = self.planned.is_some() || Key::planned(change.assignment.as_ref(), policy).is_some();
+        change.end_period && is_named && matches!(self.policy, Rule::Calendar { .. })
+    }
+
+    /// Advances to the instant of `change`, which gives the key another assignment, and applies it.
+    pub fn change_plan(&mut self, change: &ScheduledChange, policy: &PolicyDef, top_up: bool) {
+        self.pass(change.at.0.into());
+        if self.ends_period(change, policy) {
+            let block = self.blocked_until;
+            self.reset();
+            self.blocked_until = block;
+        }
+        self.assign(change.assignment.clone(), policy, top_up);
+    }
+
+    /// Returns the end of the billing period, if the policy has a calendar. An override that has an end does not move it.
+    pub fn period_end(&self) -> Option<Time> {
+        let lasting = self.overridden.iter().filter(|value| value.until.is_none());
+        let rule = self.planned.iter().chain(lasting).fold(self.policy, Rule::overridden);
+        let (end, _) = Limiter::new(rule).idle_until(self.now).window_total()?;
+        matches!(self.policy, Rule::Calendar { .. }).then_some(end)
+    }
+
+    /// Returns this key with the usage of `other`, converted to its own rule.
+    pub(crate) fn with_usage_of(self, other: &Key) -> Key {
+        Key { usage: other.usage.clone().change(self.now, self.rule()), ..self }
     }
 
     /// Replaces or removes the override. With `top_up`, a token bucket whose capacity grows also gets the difference.

@@ -17,11 +17,13 @@
 //! ```
 //!
 //! A [`Key`] adds what outlasts a rule: policy changes, an override, a block, and which charges are void. An
-//! [`Escrow`] gives the size of its forfeits.
+//! [`Escrow`] gives the size of its forfeits. A [`Subscriber`] schedules changes of its plan, and a [`Meter`] records
+//! its totals.
 //!
 //! [`history`] runs random events through a shard and the model and compares them, with choices from [`random`] and the
 //! shard wrapped by [`subject`]. [`log_generator`] generates random shard logs for tests that need no model.
 
+mod billing_log;
 mod buckets;
 mod calendar;
 mod charge;
@@ -30,17 +32,22 @@ pub mod history;
 mod key;
 mod limiter;
 pub mod log_generator;
+mod meter;
 mod numbers;
 mod permits;
 pub mod random;
 mod rule;
 pub mod subject;
+mod subscriber;
 mod windows;
 
+pub use billing_log::billing_log;
 pub use calendar::{Calendar, ZONES};
 pub use charge::Charge;
 pub use escrow::Escrow;
 pub use key::Key;
 pub use limiter::Limiter;
+pub use meter::{Meter, Total};
 pub use numbers::Time;
 pub use rule::Rule;
+pub use subscriber::Subscriber;

@@ -4,8 +4,8 @@
 
 use quorate_core::{
     Answer, Assign, Assignment, Charge, Check, CommandList, Cost, Decision, Fingerprint, HashRange, Index, KeyStatus,
-    Limit, Micros, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, RingSecret, Shard,
-    ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term,
+    Limit, Micros, PlanChange, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, RingSecret,
+    Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term,
 };
 
 const RING: RingSecret = RingSecret([1; 16]);
@@ -65,6 +65,11 @@ pub fn assign(key: usize, assignment: Option<Assignment>, top_up: bool) -> Shard
         None => Assign::remove(&RING, &TABLE, key_text(key)),
     };
     change.with_top_up(top_up).into()
+}
+
+/// Returns the command for `change`.
+pub fn plan_command(change: PlanChange) -> Assign {
+    Assign::new(&RING, &TABLE, change)
 }
 
 impl Subject {
@@ -135,6 +140,22 @@ impl Subject {
             assert_eq!(self.apply(t, &ShardCommand::ChangePolicies(change)).1, Answer::Done);
         }
         assert_eq!(*self.shard.policy_defs(), set);
+    }
+
+    /// Returns the shard, for read-only views.
+    pub fn shard(&self) -> &Shard {
+        &self.shard
+    }
+
+    /// Splits the shard at `stamp`, and continues with the half that has all keys: the child if `moves_keys`.
+    pub fn split(&mut self, stamp: Stamp, moves_keys: bool) {
+        let range = self.shard.arc();
+        let at = if moves_keys { range.start + 1 } else { range.end_inclusive };
+        self.apply_log_entry(&ShardEntry::Split { stamp, child: ShardId(self.index as u32 + 1), at });
+        let child = self.shard.take_child().unwrap();
+        if moves_keys {
+            self.shard = child;
+        }
     }
 
     /// Replaces the shard with one restored from its snapshot.

@@ -193,6 +193,17 @@ fn plans_of_several_limits_in_any_mode() {
 }
 
 #[test]
+fn scheduled_changes_of_several_limits() {
+    let tally = run_histories("scheduled_changes_of_several_limits", |seed| {
+        let kinds = [Kind::FixedWindow, Random::new(!seed).pick(&KINDS)];
+        let history = History::new(Random::new(seed), &kinds, true).with_operations().with_plans().with_subscriptions();
+        if seed % 2 == 0 { history.with_escrow() } else { history }
+    });
+    let is_one_seed = std::env::var_os("QUORATE_SEED").is_some();
+    assert!(is_one_seed || (tally.scheduled_changes > 300 && tally.periods_ended > 30), "{tally:?}");
+}
+
+#[test]
 fn consecutive_calendar_windows_match_the_time_zone_database() {
     const YEAR_US: i64 = 365 * 86_400_000_000;
     let periods = [Period::Day, Period::Week { starts_on: 7 }, Period::Month { starts_on: 30 }, Period::Year];

@@ -30,25 +30,25 @@ pub(crate) fn with_policies(text: &str) -> Fixture {
     fixture
 }
 
-fn named(fixture: &mut Fixture, key: usize, command: ShardCommand) -> CommandResult {
+pub(crate) fn named(fixture: &mut Fixture, key: usize, command: ShardCommand) -> CommandResult {
     let text = key_text(key);
     fixture.run(command.named(|_, _| Some(text.as_bytes())))
 }
 
-fn check(key: usize, cost: u64) -> Check {
+pub(crate) fn check(key: usize, cost: u64) -> Check {
     let limit = Limit { policy: POLICY, key: fingerprint(0, key), cost: Cost::new(cost).unwrap() };
     Check { limits: [limit].into_iter().collect(), ..Check::default() }
 }
 
-fn charge(fixture: &mut Fixture, key: usize, cost: u64) -> Answer {
+pub(crate) fn charge(fixture: &mut Fixture, key: usize, cost: u64) -> Answer {
     named(fixture, key, ShardCommand::Check(check(key, cost))).answer
 }
 
-fn join(fixture: &mut Fixture, key: usize, plan: &str) -> Answer {
+pub(crate) fn join(fixture: &mut Fixture, key: usize, plan: &str) -> Answer {
     fixture.operate(assign(key, Some(Assignment::new(key_text(key), plan)), true))
 }
 
-fn usage(fixture: &Fixture, key: usize) -> Vec<WindowUsage> {
+pub(crate) fn usage(fixture: &Fixture, key: usize) -> Vec<WindowUsage> {
     fixture.shard.key_usage(Stamp(fixture.now), POLICY, fingerprint(0, key), key_text(key).as_bytes()).unwrap()
 }
 
@@ -144,7 +144,7 @@ fn listings_name_each_key_once_across_a_split() {
 }
 
 #[test]
-fn recorded_totals_equal_those_of_the_model() {
+fn totals_of_version_4_equal_those_of_the_model() {
     let mut ended = 0;
     for seed in 0..60 {
         let random = &mut Random::new(seed);
@@ -158,7 +158,7 @@ fn recorded_totals_equal_those_of_the_model() {
                  plan = [{{ name = 'pro', limits.p = {{ {pro} }} }}]"
             )
         };
-        let mut fixture = Fixture::new(WINDOW);
+        let mut fixture = Fixture::at(ShardVersion::SHARES, &[WINDOW]);
         let mut policy = install(&mut fixture, &draw(random));
         let mut model = Key::new(Rule::from(&policy.algorithm)).with_totals();
         let key = fingerprint(0, 0);

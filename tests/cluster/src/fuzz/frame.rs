@@ -89,6 +89,7 @@ impl Texts {
                     );
                 }
                 ShardCommand::ResetAndCount { policy, key } => packer.reset_and_report(*place, *policy, text(*key)),
+                ShardCommand::Clear { policy, key, .. } => packer.reset_and_report_total(*place, *policy, text(*key)),
                 _ => panic!("a client frame must never decode to {command:?}"),
             }
         }
@@ -156,6 +157,8 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     operations.adjust(4, PolicyId(1), b"alice", -3);
     operations.renew(5, &receipt, &[ChargeRef { mark: None, ..charge }]);
     operations.reset_and_report(6, PolicyId(1), b"alice");
+    let mut clear = FramePacker::default();
+    clear.reset_and_report_total(0, PolicyId(1), b"alice");
     let mut session = FramePacker::default();
     session.open_session(0);
     session.close_session(1, SessionId(3));
@@ -165,6 +168,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("checks", checks.pack(&head).encode_to_vec()),
         ("others", others.pack(&head).encode_to_vec()),
         ("operations", operations.pack(&head).encode_to_vec()),
+        ("clear", clear.pack(&head).encode_to_vec()),
         ("session", session.pack(&without).encode_to_vec()),
     ]
 }

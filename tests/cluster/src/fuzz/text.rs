@@ -104,8 +104,10 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         "\n",
         r#"{"at_us": 6, "forfeit": true}"#,
     );
+    let closing = options.replace("escrow = \"2%\"\nlease = 20", "record_usage = true\nfinal_after = \"1h\"");
     vec![
         ("options", options.as_bytes().to_vec()),
+        ("closing", closing.into_bytes()),
         ("forfeit", forfeit.as_bytes().to_vec()),
         ("node", node.as_bytes().to_vec()),
         ("trace", trace.as_bytes().to_vec()),

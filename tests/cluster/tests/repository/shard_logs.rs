@@ -20,6 +20,7 @@ const PLANS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/pl
 const SUPPLIED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/supplied.tar.gz");
 const KEY_FORFEITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/key-forfeits.tar.gz");
 const REQUESTS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/requests.tar.gz");
+const SUBSCRIPTIONS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/subscriptions.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -421,4 +422,27 @@ fn write_requests_fixture() {
         ShardEntry::Split { stamp, child: ShardId(2), at: SPLIT_AT },
     ];
     write(REQUESTS_FIXTURE, &log);
+}
+
+#[test]
+fn snapshot_in_the_subscriptions_fixture_has_its_totals_and_scheduled_changes() {
+    const HOUR_US: i64 = DAY_US / 24;
+    let (_, restored) = verified(SUBSCRIPTIONS_FIXTURE);
+    let mut rows = restored.recorded_usage(Stamp(3 * HOUR_US), PolicyId(1), Cursor::default(), 10).items;
+    rows.sort_by_key(|row| (row.key.clone(), row.end));
+    let rows = Vec::from_iter(rows.iter().map(|row| (row.end.0 / HOUR_US, row.used, row.is_closing)));
+    assert_eq!(rows, [(2, 7, true), (26, 7, false), (24, 14, false)]);
+    let old_event = |key| subject::plan_command(PlanChange::unassign(subject::key_text(key)).with_as_of(Stamp(1)));
+    let due = |key| restored.subscription(Stamp(0), &old_event(key)).scheduled.map(|next| next.at.0 / HOUR_US);
+    assert_eq!([0, 3, 4].map(due), [Some(26), None, Some(30)]);
+    assert_eq!(
+        restored.preview(Stamp(0), &old_event(3)).expect_err("it is stale").reason(),
+        Some(reasons::Reason::StaleChange)
+    );
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/subscriptions.tar.gz"]
+fn write_subscriptions_fixture() {
+    write(SUBSCRIPTIONS_FIXTURE, &quorate_law::billing_log().0);
 }

@@ -226,9 +226,11 @@ impl History {
         else {
             return;
         };
-        // A wait does not look past the end of an override, and a peek at another time cannot bring a limit.
+        // A wait does not look past the end of an override or a scheduled change, and a later peek cannot bring a limit.
         let is_unobservable = |(policy, key, _, callers): &LimitSpec| {
-            callers.is_some() || self.keys[*policy][*key].override_end().is_some_and(|end| end <= then.into())
+            callers.is_some()
+                || self.subscribers[*key].0.scheduled.as_ref().is_some_and(|next| next.at.0 <= then)
+                || self.keys[*policy][*key].override_end().is_some_and(|end| end <= then.into())
         };
         if limits.iter().any(is_unobservable) {
             return;

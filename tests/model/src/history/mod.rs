@@ -12,16 +12,16 @@ mod escrow;
 mod operations;
 mod options;
 mod plans;
+mod subscriptions;
 
-use quorate_core::{
-    AlgorithmDef, Assignment, Cost, Micros, Mode, PolicyDef, PolicyId, Position, ShardVersion, Stamp, caps,
-};
+use quorate_core::{AlgorithmDef, Cost, Micros, Mode, PolicyDef, PolicyId, Position, ShardVersion, Stamp, caps};
 
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::random::{self, KINDS, Kind, Random};
 use crate::rule::Rule;
-use crate::subject::{Subject, Undo};
+use crate::subject::{Subject, Undo, key_text};
+use crate::subscriber::Subscriber;
 
 /// The number of keys per policy that events choose from. One more key is only observed, so the shard never stores it.
 const KEYS: usize = 2;
@@ -85,6 +85,10 @@ pub struct Tally {
     pub callers_windows: u64,
     /// Forfeits under a policy with callers' limits.
     pub forfeited_fractions: u64,
+    /// Scheduled changes that gave their key another assignment.
+    pub scheduled_changes: u64,
+    /// Windows with usage that a change of plan ended.
+    pub periods_ended: u64,
 }
 
 /// A charge that can still be refunded or settled.
@@ -112,8 +116,11 @@ pub struct History {
     has_operations: bool,
     /// Whether policies get the options of shard version 4, and the events include plans and assignments.
     has_plans: bool,
-    /// The assignment of each key.
-    assignments: [Option<Assignment>; KEYS],
+    /// Whether changes of plans get options, and the events include splits.
+    has_subscriptions: bool,
+    subscribers: [Subscriber; KEYS],
+    /// Whether the next change of each key tops up its buckets.
+    tops_up: [bool; KEYS],
     /// The version to which the history has raised the shard.
     version: ShardVersion,
     keys: Vec<Vec<Key>>,
@@ -179,7 +186,9 @@ impl History {
             has_escrow: false,
             has_operations: false,
             has_plans: false,
-            assignments: Default::default(),
+            has_subscriptions: false,
+            subscribers: std::array::from_fn(|key| Subscriber::new(&key_text(key))),
+            tops_up: [false; KEYS],
             version: ShardVersion::FIRST,
             keys,
             now,
@@ -201,6 +210,7 @@ impl History {
             0..=11 if self.has_escrow => self.escrow_event(tally),
             12..=35 if self.has_operations => self.operation(tally),
             36..=47 if self.has_plans => self.plan_event(tally),
+            48 if self.has_subscriptions => self.split(),
             0..=69 => self.check(tally, false),
             70..=79 => self.undo(tally),
             80..=89 => self.check(tally, true),
@@ -240,6 +250,13 @@ impl History {
     }
 
     fn advance_keys(&mut self, tally: &mut Tally) {
+        for key in 0..KEYS {
+            if self.apply_due_change(key, tally) {
+                tally.scheduled_changes += 1;
+                // The shard's own time is still before the change.
+                (0..self.policies.len()).for_each(|policy| self.compare_key(policy, key));
+            }
+        }
         for key in self.keys.iter_mut().flatten() {
             let (was_used, had_override) = (!key.is_new(), key.overridden().is_some());
             key.pass(self.now.into());

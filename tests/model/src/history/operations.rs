@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use quorate_core::{
-    AlgorithmDef, Answer, Check, Cost, Limit, LimitAnswer, Micros, Override, PolicyDef, Refusal, ShardCommand, Stamp,
-    caps, reasons,
+    AlgorithmDef, Answer, Assignment, Check, Cost, Limit, LimitAnswer, Micros, Override, PolicyDef, Refusal,
+    ShardCommand, Stamp, caps, reasons,
 };
 
 use super::plans::random_anchor;
@@ -88,9 +88,16 @@ impl History {
         decision.limits.iter().for_each(|answer| self.compare_status(policy, key, None, answer));
     }
 
-    /// Returns whether the numbers that `value` gives the key, on top of its plan, would be valid in a policy.
+    /// Returns whether the numbers that `value` gives the key, on top of its plan and of the scheduled one, would be
+    /// valid in a policy.
     fn is_in_bounds(&self, policy: usize, key: usize, value: &Override) -> bool {
-        let (def, assignment) = (&self.policies[policy], self.assignments.get(key).and_then(Option::as_ref));
+        let subscription = &self.subscribers[key].0;
+        let next = subscription.scheduled.iter().map(|next| &next.assignment);
+        next.chain([&subscription.assignment]).all(|it| self.is_in_bounds_with(policy, it.as_ref(), value))
+    }
+
+    fn is_in_bounds_with(&self, policy: usize, assignment: Option<&Assignment>, value: &Override) -> bool {
+        let def = &self.policies[policy];
         let base = assignment.map_or_else(|| def.algorithm.clone(), |assignment| def.algorithm_for(assignment));
         PolicyDef::new("p", base.overridden(value)).validate().is_ok()
     }
@@ -98,6 +105,18 @@ impl History {
     /// The semantics do not cover an override that a change of its policy or plan takes out of bounds.
     pub(super) fn remove_override_unless_valid(&mut self, policy: usize, key: usize) {
         if self.keys[policy][key].overridden().is_some_and(|value| !self.is_in_bounds(policy, key, value)) {
+            self.remove_override(policy, key);
+        }
+    }
+
+    /// Like [`remove_override_unless_valid`](Self::remove_override_unless_valid), for a key that is to get `assignment`.
+    pub(super) fn remove_override_unless_valid_with(
+        &mut self,
+        policy: usize,
+        key: usize,
+        assignment: Option<&Assignment>,
+    ) {
+        if self.keys[policy][key].overridden().is_some_and(|value| !self.is_in_bounds_with(policy, assignment, value)) {
             self.remove_override(policy, key);
         }
     }
@@ -166,7 +185,12 @@ impl History {
     }
 
     pub(super) fn reset_with_report(&mut self, policy: usize, key: usize, had_state: bool) {
-        let reset = ShardCommand::ResetAndCount { policy: self.policies[policy].id, key: fingerprint(policy, key) };
+        let (policy, key) = (self.policies[policy].id, fingerprint(policy, key));
+        let reset = if self.has_subscriptions {
+            ShardCommand::clear(policy, key)
+        } else {
+            ShardCommand::ResetAndCount { policy, key }
+        };
         assert_eq!(self.operate(reset), Answer::Undone(had_state.into()));
     }
 

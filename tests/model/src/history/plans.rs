@@ -2,11 +2,11 @@
 //!
 //! The model converts every key's usage at the change itself. The shard does so lazily when a plan is edited.
 
-use quorate_core::{Anchor, Answer, Assignment, Override, PlanLimit, ShardVersion, reasons};
+use quorate_core::{Anchor, Assignment, Override, PlanChange, PlanLimit, ShardVersion};
 
 use super::{History, KEYS, Tally};
 use crate::random::Random;
-use crate::subject::{assign, key_text};
+use crate::subject::key_text;
 
 const PLANS: [&str; 2] = ["free", "pro"];
 
@@ -41,19 +41,11 @@ impl History {
         let anchor = self.random.one_in(2).then(|| random_anchor(&mut self.random));
         let assignment = (!self.random.one_in(4)).then(|| Assignment::new(key_text(key), plan).with_anchor(anchor));
         let top_up = self.random.one_in(2);
-        let (command, is_change) = (assign(key, assignment.clone(), top_up), assignment != self.assignments[key]);
-        if is_change && assignment.is_some() && self.policies.iter().all(|policy| policy.plan(plan).is_none()) {
-            return super::operations::assert_refused(&self.operate(command), reasons::UNKNOWN_PLAN);
+        let mut change = assignment.map_or_else(|| PlanChange::unassign(key_text(key)), PlanChange::assign);
+        if self.has_subscriptions {
+            change = self.draw_timing(change);
         }
-        tally.assignments += 1;
-        self.assignments[key].clone_from(&assignment);
-        for policy in 0..self.policies.len() {
-            self.remove_override_unless_valid(policy, key);
-            self.note_other_limit(policy, key);
-            self.keys[policy][key].assign(assignment.clone(), &self.policies[policy], top_up);
-        }
-        assert_eq!(self.operate(command), Answer::Undone(is_change.into()));
-        (0..self.policies.len()).for_each(|policy| self.compare_key(policy, key));
+        self.change_plan(key, change, top_up, tally);
     }
 
     /// Gives `plan` other numbers under `policy`, or the policy's own, or takes the policy out of it.

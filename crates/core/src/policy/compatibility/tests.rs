@@ -8,14 +8,15 @@ use crate::policy::file::parse_file;
 fn doubtful_combinations_get_a_warning() {
     const DAILY: &str = "calendar = 'day'";
     for (window, options, plan, expected) in [
-        (DAILY, "record_usage = true", Some(DAY), None),
-        ("window = '1d'", "record_usage = true", None, None),
+        (DAILY, "final_after = '1h'\nrecord_usage = true", Some(DAY), None),
+        ("window = '1d'", "final_after = '1h'\nrecord_usage = true", None, None),
         ("window = '1s'", "lease = 10\non_unavailable = 'local'", None, None),
         (DAILY, "on_unavailable = 'fail_open'", Some(DAY), None),
-        (DAILY, "record_usage = true\non_unavailable = 'fail_open'", None, Some("never billed")),
-        (DAILY, "record_usage = true\non_unavailable = 'local'", None, Some("never billed")),
-        ("window = '23h'", "record_usage = true", None, Some("under a day")),
-        (DAILY, "record_usage = true", Some(Micros(DAY.0 / 2)), Some("under a day")),
+        (DAILY, "final_after = '1h'\nrecord_usage = true\non_unavailable = 'fail_open'", None, Some("never billed")),
+        (DAILY, "final_after = '1h'\nrecord_usage = true\non_unavailable = 'local'", None, Some("never billed")),
+        ("window = '23h'", "final_after = '1h'\nrecord_usage = true", None, Some("under a day")),
+        (DAILY, "final_after = '1h'\nrecord_usage = true", Some(Micros(DAY.0 / 2)), Some("under a day")),
+        (DAILY, "record_usage = true", None, Some("without final_after")),
         (DAILY, "lease = 10", Some(DAY), Some("get no lease")),
         (DAILY, "on_unavailable = 'local'", Some(DAY), Some("knows no plans")),
     ] {

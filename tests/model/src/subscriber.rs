@@ -1,0 +1,49 @@
+//! The model of a key's assignment and its scheduled change, for changes without `as_of`.
+
+use quorate_core::{Assignment, ChangeTime, PlanChange, ScheduledChange, Stamp, Subscription};
+
+use crate::numbers::Time;
+
+/// The reference model of one subscription. The caller applies each change that takes effect to the key's limits.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Subscriber(pub Subscription);
+
+impl Subscriber {
+    /// Creates the model of a key without a plan.
+    pub fn new(key: &str) -> Subscriber {
+        Subscriber(Subscription::new(key, None))
+    }
+
+    /// Accepts `change` at `now`. An immediate one is [due](Self::take_due) at once. `period_end` returns the latest end of
+    /// the key's windows under the calendar policies of a plan. Returns `false` if the change needs a period and has none.
+    pub fn request(&mut self, change: &PlanChange, now: Stamp, period_end: impl Fn(&str) -> Option<Time>) -> bool {
+        let (current, new) = (self.0.assignment.as_ref(), change.assignment());
+        let plans: Vec<&Assignment> = current.into_iter().chain(new).collect();
+        let at = match change.at {
+            ChangeTime::Now => Some(now),
+            ChangeTime::At { instant, .. } => Some(instant.max(now)),
+            ChangeTime::PeriodEnd if !plans.is_empty() => match plans.iter().find_map(|it| period_end(&it.plan)) {
+                Some(end) => Some(Stamp(end as i64)),
+                None => return false,
+            },
+            _ => None,
+        };
+        if at == Some(now) && current == new {
+            return true;
+        }
+        self.0.scheduled = None;
+        if let Some(at) = at
+            && !plans.is_empty()
+        {
+            self.0.scheduled.insert(ScheduledChange::new(at, new.cloned())).end_period = change.end_period;
+        }
+        true
+    }
+
+    /// Puts the scheduled change in force if it is due by `t`. Returns it, unless it changes nothing.
+    pub fn take_due(&mut self, t: Stamp) -> Option<ScheduledChange> {
+        let due = self.0.scheduled.take_if(|next| next.at <= t)?;
+        let before = std::mem::replace(&mut self.0.assignment, due.assignment.clone());
+        (before != due.assignment).then_some(due)
+    }
+}
