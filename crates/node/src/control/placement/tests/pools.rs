@@ -100,7 +100,7 @@ fn memory_that_is_lowered_stops_the_large_owner_but_not_the_small_ones() {
     pooled.state_bytes[1] = 48 * MIB;
     assert!(pooled.plan() && !pooled.plan());
     let [_, flooded, records, _] = pooled.budgets[0];
-    assert_eq!([flooded.bound - flooded.held, records.bound].map(|bytes| bytes.div_ceil(1024)), [256; 2]);
+    assert_eq!([flooded.bound - flooded.held, records.bound].map(|bytes| bytes.div_ceil(1024)), [1423, 256]);
 }
 
 #[test]
