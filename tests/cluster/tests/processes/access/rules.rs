@@ -82,7 +82,7 @@ fn roles_for_call(path: &str) -> &'static str {
     match call.split_once('/').expect("a path has a service and a method") {
         ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
         ("Limits", "Authenticate" | "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
-        ("Plans", "Assign" | "Unassign") | ("Keys", "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
+        ("Plans", "Assign" | "Unassign" | "Change") | ("Keys", "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
