@@ -245,7 +245,7 @@ fn one_entry_stores_a_bounded_number_of_due_changes() {
     while stored < KEYS as u64 {
         fixture.operate(ShardCommand::Tick);
         let before = std::mem::replace(&mut stored, fixture.shard.plan_sizes().map(|(_, keys)| keys).sum());
-        assert!((1..=2_048).contains(&(stored - before)), "one entry went from {before} to {stored}");
+        assert!((1..=128).contains(&(stored - before)), "one entry went from {before} to {stored}");
         assert!((0..KEYS).all(|key| usage(&fixture, key)[1].limit == Some(1_000)));
         fixture.now += MINUTE;
     }

@@ -30,8 +30,20 @@ const KEYS_PER_COMMAND: u64 = 2;
 const MIN_STEP_KEYS: u64 = 32;
 /// The maximum number of keys visited for one log entry.
 const MAX_STEP_KEYS: u64 = 65_536;
-/// The same while scheduled changes are due, each of which rewrites all states of its key.
+/// The maximum number of members visited for one log entry.
 const MAX_STEP_MEMBERS: u64 = 1024;
+/// The time that earns the storing of one due change. That rewrites all states of its key, and reads do not wait for it.
+const STORE_INTERVAL: Micros = Micros(500);
+/// The maximum number of due changes stored for one log entry.
+const MAX_STEP_STORES: u64 = 128;
+
+/// What a step of the sweep does with a key whose scheduled change is due.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DueChanges {
+    Store,
+    /// Leaves the key until the round of the members, which is paced, has stored its change.
+    Skip,
+}
 
 /// The progress of one round of the sweep.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -122,12 +134,11 @@ impl Sweep {
 impl Keys {
     /// Does the sweep work earned by an entry with `commands` commands that advanced the shard's time from `before`.
     pub(in crate::shard) fn sweep(&mut self, commands: u64, before: Stamp) {
-        let mut max_step = MAX_STEP_KEYS;
         if self.sweep.members.due <= self.stamp {
-            max_step = MAX_STEP_MEMBERS;
-            let earned =
-                KEYS_PER_COMMAND * commands + self.assignments.len() * self.elapsed(before) / ROUND_DURATION.0 as u64;
-            self.sweep_members(earned.clamp(MIN_STEP_KEYS, max_step));
+            let elapsed = self.elapsed(before);
+            let visits = KEYS_PER_COMMAND * commands + self.assignments.len() * elapsed / ROUND_DURATION.0 as u64;
+            let stores = elapsed / STORE_INTERVAL.0 as u64;
+            self.sweep_members(visits.clamp(MIN_STEP_KEYS, MAX_STEP_MEMBERS), stores.clamp(1, MAX_STEP_STORES));
         }
         if self.stamp < self.sweep.keys.due.min(self.sweep.resets.due) {
             return;
@@ -140,8 +151,8 @@ impl Keys {
         let earned = KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / round.0 as u64 + 1;
         self.sweep.credit = self.sweep.credit.saturating_add(earned);
         if self.sweep.credit >= MIN_STEP_KEYS {
-            let credit = std::mem::take(&mut self.sweep.credit).min(max_step);
-            self.sweep_some(credit);
+            let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
+            self.sweep_step(credit, DueChanges::Skip);
         }
     }
 
@@ -154,19 +165,23 @@ impl Keys {
     pub(in crate::shard) fn store_due_changes(&mut self) {
         if self.sweep.members.due <= self.stamp {
             self.sweep.members = Round::default();
-            self.sweep_members(self.assignments.len());
+            self.sweep_members(self.assignments.len(), u64::MAX);
         }
     }
 
+    /// Visits up to `visits` members, and stops early once it has stored `stores` due changes.
     #[inline(never)]
-    fn sweep_members(&mut self, count: u64) {
+    fn sweep_members(&mut self, visits: u64, stores: u64) {
         let mut members = self.assignments.from(self.sweep.members.cursor);
         let mut due_ids = Vec::new();
-        for (id, member) in members.by_ref().take(count as usize).filter(|(id, _)| self.owned.contains(id.ring)) {
+        for (id, member) in members.by_ref().take(visits as usize).filter(|(id, _)| self.owned.contains(id.ring)) {
             match member.due() {
                 Some(due) if due <= self.stamp => due_ids.push(id),
                 Some(due) => self.sweep.members.note(due),
                 None => {}
+            }
+            if due_ids.len() as u64 == stores {
+                break;
             }
         }
         let next = members.next().map(|(id, _)| place(id));
@@ -180,7 +195,11 @@ impl Keys {
 
     /// Sweeps up to `count` keys, reset records and foreign assignments each.
     pub(in crate::shard) fn sweep_some(&mut self, count: u64) {
-        self.sweep_keys(count.min(self.table.len() + 1));
+        self.sweep_step(count, DueChanges::Store);
+    }
+
+    fn sweep_step(&mut self, count: u64, changes: DueChanges) {
+        self.sweep_keys(count.min(self.table.len() + 1), changes);
         self.sweep_resets(count.min(self.resets.len() + 1));
         self.assignments.sweep(count as usize, self.owned);
         if self.assignments.sweep_cursor.is_some() {
@@ -191,11 +210,11 @@ impl Keys {
     /// Sweeps every key, migrating each to its policy's current generation: finishes the current round, then does a
     /// full one.
     pub(in crate::shard) fn sweep_all(&mut self) {
-        self.sweep_keys(self.table.len() + 1);
-        self.sweep_keys(self.table.len() + 1);
+        self.sweep_keys(self.table.len() + 1, DueChanges::Store);
+        self.sweep_keys(self.table.len() + 1, DueChanges::Store);
     }
 
-    fn sweep_keys(&mut self, count: u64) {
+    fn sweep_keys(&mut self, count: u64, changes: DueChanges) {
         if self.sweep.has_foreign_keys && self.sweep.keys.cursor == Key::default() {
             self.table.start_halving();
         }
@@ -238,7 +257,9 @@ impl Keys {
         }
         for key in slow_path_keys {
             match self.table.get(key).and_then(|entry| self.due_of(key, &entry)) {
-                Some(due) if due > now => visited_due = visited_due.min(due),
+                Some(due) if due > now || (changes == DueChanges::Skip && self.has_due_change(key)) => {
+                    visited_due = visited_due.min(due);
+                }
                 _ => self.migrate_or_drop(key),
             }
         }
@@ -251,6 +272,10 @@ impl Keys {
         } else {
             self.sweep.keys.cursor = last.next();
         }
+    }
+
+    fn has_due_change(&self, key: Key) -> bool {
+        self.resolve_key(key.policy, key.fingerprint).is_ok_and(|resolved| resolved.has_due_change())
     }
 
     /// Returns the time from which a key can be dropped, or `None` if it belongs to a past generation, a deleted
