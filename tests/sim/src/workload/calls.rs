@@ -263,11 +263,15 @@ impl Application {
     }
 
     /// Checks one of many keys under one or two policies, and sometimes refunds that a little later. The key may have
-    /// been evicted by then.
+    /// been evicted by then. Some calls reserve nothing instead, so that their overrun needs memory for a new key.
     async fn check_many_keys(&self, client: &Client, random: &mut SmallRng) {
         let enforced = &POLICIES[..POLICIES.len() - 1];
         let (key, count) = (format!("{{c{}}}", random.random_range(0..MANY_KEYS)), random.random_range(1..3));
         let cost = random.random_range(1..4);
+        if random.random_range(0..20) == 0 {
+            let first = LimitRequest { key, cost: 0, ..Self::random_limit(random) };
+            return self.reserve(client, Self::reservable_limits(first, random), random, Duration::from_secs(2)).await;
+        }
         let limits = enforced
             .sample(random, count)
             .map(|policy| LimitRequest { policy, key: key.clone(), cost, limit: None })
