@@ -4,7 +4,7 @@
 //! sets it. `docs/operations/sizing.md` has the same arithmetic.
 
 use quorate_client::admin::{BudgetStatus, ClusterStatus, MemoryBudget, ShardStatus};
-use quorate_core::{ShardVersion, caps};
+use quorate_core::{Budget, ShardVersion, caps};
 use serde::Serialize;
 
 use crate::human::{bytes, count};
@@ -23,8 +23,6 @@ const RECORD_SECONDS: f64 = caps::IDEMPOTENCY_TTL.0 as f64 / 1e6;
 /// An answer on another shard outlives its claim by a minute.
 const CLAIMED_RECORD_SECONDS: f64 = RECORD_SECONDS + 60.0;
 const RESERVATION_SECONDS: f64 = caps::RESERVATION.0 as f64 / 1e6;
-/// The part of a budget that one owner may hold.
-const OWNER_SHARE: f64 = 8.0 / 9.0;
 
 /// A cluster's health, followed by its capacity.
 #[derive(Debug, Serialize)]
@@ -38,8 +36,17 @@ pub(crate) struct HealthWithCapacity {
 #[derive(Debug, Serialize)]
 #[serde(untagged)]
 pub(crate) enum CapacityView {
-    Known { sustains: Loads, held: Held },
+    Known { sustains: Loads, held: Held, limited_by: Bottleneck },
     Unknown { unknown: String },
+}
+
+/// The resource that bounds the rates and the customers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[serde(rename_all = "snake_case")]
+pub(crate) enum Bottleneck {
+    Memory,
+    /// A shard would reach the fixed maximum of a budget before its nodes run out of memory.
+    Shards,
 }
 
 /// The largest loads that fit, each if it is alone.
@@ -76,7 +83,7 @@ impl Loads {
         let most = |budget| {
             let in_cluster = |shard: &ShardStatus| {
                 let ceiling = reports(shard, budget).map(|status| status.ceiling).min().unwrap_or_default();
-                ceiling as f64 * OWNER_SHARE / ring_share(shard)
+                Budget::one_owner(ceiling) as f64 / ring_share(shard)
             };
             shards.iter().map(in_cluster).fold(f64::INFINITY, f64::min)
         };
@@ -94,6 +101,26 @@ impl Loads {
             hour_reservations_per_second: (most(MemoryBudget::Handles) / (HANDLE_BYTES * RESERVATION_SECONDS)) as u64,
             keys: keys as u64,
             customers: customers_in_pool.min(most(MemoryBudget::Bytes) / CUSTOMER_BYTES) as u64,
+        }
+    }
+}
+
+impl Bottleneck {
+    fn of(shards: &[ShardStatus]) -> Bottleneck {
+        let mut budgets = shards.iter().flat_map(|shard| reports(shard, MemoryBudget::IdempotencyKeys));
+        match budgets.all(|status| status.ceiling >= Budget::IdempotencyKeys.cap()) {
+            true => Bottleneck::Shards,
+            false => Bottleneck::Memory,
+        }
+    }
+
+    fn advice(self) -> &'static str {
+        match self {
+            Bottleneck::Memory => "to sustain more, raise memory.state_bytes or add nodes",
+            Bottleneck::Shards => {
+                "the number of shards limits the rates, and not the memory; shards split as they fill, unless auto_split is \
+                 off, or with `quorate cluster reshard`"
+            }
         }
     }
 }
@@ -128,7 +155,8 @@ impl From<&ClusterStatus> for CapacityView {
         } else if let Some(shard) = shards.iter().find(|shard| reports(shard, MemoryBudget::Keys).next().is_none()) {
             format!("no replica of shard {} reports its memory; retry once the shard is serving", shard.id.0)
         } else {
-            return CapacityView::Known { sustains: Loads::of(shards), held: Held::of(shards) };
+            let limited_by = Bottleneck::of(shards);
+            return CapacityView::Known { sustains: Loads::of(shards), held: Held::of(shards), limited_by };
         };
         CapacityView::Unknown { unknown }
     }
@@ -137,8 +165,8 @@ impl From<&ClusterStatus> for CapacityView {
 impl View for HealthWithCapacity {
     fn table(&self) -> String {
         let health = self.health.table();
-        let (sustains, held) = match &self.capacity {
-            CapacityView::Known { sustains, held } => (sustains, held),
+        let (sustains, held, advice) = match &self.capacity {
+            CapacityView::Known { sustains, held, limited_by } => (sustains, held, limited_by.advice()),
             CapacityView::Unknown { unknown } => return format!("{health}\nthe capacity is unknown: {unknown}\n"),
         };
         let loads = [
@@ -155,7 +183,7 @@ impl View for HealthWithCapacity {
             ("handles", bytes(held.handles)),
         ];
         format!(
-            "{health}\nthe memory sustains any one of these loads, for one policy or principal:\n{}\n{}",
+            "{health}\nthe memory sustains any one of these loads, for one policy or principal:\n{}{advice}\n\n{}",
             columns(["LOAD", "ABOUT"], &["ABOUT"], loads.map(|(load, most)| [load.to_owned(), count(most)]).into()),
             columns(["BUDGET", "HELD NOW"], &["HELD NOW"], budgets.map(|(name, held)| [name.to_owned(), held]).into()),
         )
@@ -201,6 +229,7 @@ mod tests {
                 "hour_reservations_per_second": 2_761, "keys": 9_942_053, "customers": 1_009_004,
             },
             "held": {"keys": 3_000, "bytes": 3_072, "idempotency_keys": 3_145_728, "handles": 216},
+            "limited_by": "shards",
         });
         assert_eq!(json!(view), json!({"healthy": true, "problems": [], "capacity": capacity}));
         let expected = "healthy
@@ -212,6 +241,8 @@ checks/s with an Idempotency-Key                     8,127
 one-hour reservations/s, settled promptly            2,761
 plain keys                                       9,942,053
 customers with a plan and recorded usage         1,009,004
+the number of shards limits the rates, and not the memory; shards split as they fill, unless auto_split is off, or with \
+`quorate cluster reshard`
 
 BUDGET                                HELD NOW
 keys                                     3,000
@@ -228,7 +259,10 @@ handles                                  216 B
         status.shards[1].replicas[1].budgets[1].ceiling /= 2;
         status.shards[2].replicas[1].budgets[2].ceiling /= 2;
         kill(&mut status, 1);
-        let CapacityView::Known { sustains, .. } = view(status, 5).capacity else { panic!("two nodes report") };
+        let CapacityView::Known { sustains, limited_by, .. } = view(status, 5).capacity else {
+            panic!("two nodes report")
+        };
+        assert_eq!(limited_by, Bottleneck::Memory);
         assert_eq!((sustains.request_ids_per_second, sustains.customers, sustains.keys), (6_483, 539_027, 9_942_053));
     }
 

@@ -128,7 +128,7 @@ impl ReceiptView {
         let ReceiptView { shard, term, index, place, stamp_us } = self;
         let entry = match *place < Receipt::UNLOGGED {
             true => format!("log entry {index}, term {term}"),
-            false => format!("term {term}; this denial needed no log entry"),
+            false => format!("term {term}; this answer needed no log entry"),
         };
         format!("decided by shard {shard} at {} ({entry})\n", time(*stamp_us))
     }
@@ -236,11 +236,11 @@ decided by shard 7 at 2026-11-30 00:53:20.250000 UTC (log entry 57, term 2)
     }
 
     #[test]
-    fn unlogged_denial_shows_its_place_only_in_json() {
+    fn unlogged_answer_shows_its_place_only_in_json() {
         let receipt = ReceiptView { shard: 4, term: 2, index: 57, place: 2_147_483_960, stamp_us: 0 };
         assert_eq!(
             receipt.line(),
-            "decided by shard 4 at 1970-01-01 00:00:00 UTC (term 2; this denial needed no log entry)\n"
+            "decided by shard 4 at 1970-01-01 00:00:00 UTC (term 2; this answer needed no log entry)\n"
         );
         assert!(serde_json::to_string(&receipt).unwrap().contains(r#""index":57,"place":2147483960,"#));
     }

@@ -133,6 +133,9 @@ pub(crate) struct AssignedView {
     pub(crate) warnings: Vec<WarningView>,
     #[serde(skip)]
     keeps_schedule: bool,
+    /// Whether the change had `--end-period`, and has taken effect.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) ended_period: bool,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -156,6 +159,7 @@ impl From<PlanChangeResult> for AssignedView {
             ignored,
             warnings: warnings.collect(),
             keeps_schedule,
+            ended_period: false,
         }
     }
 }
@@ -179,6 +183,9 @@ impl View for AssignedView {
             format!("before: {}", describe(&self.previous))
         };
         let mut text = format!("{}: {} ({before})\n", escape::line(&self.key), describe(&self.current));
+        if self.ended_period {
+            text += "ended the running period under each calendar policy of these plans\n";
+        }
         if let Some(dropped) = &self.dropped {
             text += &format!("dropped the scheduled change: {}\n", dropped.summary());
         }

@@ -1,7 +1,7 @@
 //! Describes what a change of a plan does, for nodes and for the fake cluster. Not part of the stable API.
 
 use quorate_core::reasons::Reason;
-use quorate_core::{Assign, AssignPreview, PolicyDefs, PolicyId, Refusal, Shard, Stamp};
+use quorate_core::{Assign, AssignPreview, ChangeTime, PolicyDefs, PolicyId, Refusal, Shard, Stamp};
 
 use super::subscription_to_wire;
 use crate::v1;
@@ -38,9 +38,13 @@ fn warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPreview) ->
     }
     for &(policy, units) in &preview.moved {
         let policy = name(policy);
+        let (cause, advice) = match command.change().at {
+            ChangeTime::PeriodEnd => ("the period had already ended, so the change took effect now, and ", "also with"),
+            _ => ("", "at period-end, or with"),
+        };
         let message = format!(
-            "the {units} units recorded under policy {policy} move to the key's new period and plan; to invoice them \
-             under the old ones, make such a change at period-end, or with end-period"
+            "{cause}the {units} units recorded under policy {policy} move to the key's new period and plan; to invoice \
+             such units under the old ones, make the change {advice} end-period"
         );
         warn("usage_moved", policy, message);
     }

@@ -234,7 +234,9 @@ async fn command_line_follows_a_subscription() {
     shop.says(&format!("plan assign a pro --anchor {anchor} --as-of 1700000005"), "(before: no plan)");
     shop.says("plan assign a max --as-of 1700000000", "the change was ignored");
     shop.run("check monthly a --cost 90", 0);
-    shop.says(&format!("plan assign a max --anchor {anchor} --end-period"), "a: plan max");
+    let convert = format!("plan assign a max --anchor {anchor} --end-period");
+    shop.says(&convert, "\nended the running period");
+    assert!(shop.run(&convert, 0).ends_with("(unchanged)\n"));
     shop.says("usage get monthly a -o jsonl", r#""used":90,"limit":1000000,"closing":true}"#);
     shop.says("usage ls monthly --ended -o json", r#"{"usage":[],"closing":1}"#);
     shop.says("usage ls monthly --ended -o csv", "windows left out as closing: 1");
@@ -250,6 +252,14 @@ async fn command_line_follows_a_subscription() {
     shop.run("check monthly a --cost 7", 0);
     shop.says("reset monthly a -o json", r#""cleared":7"#);
     shop.says("plan assign b pro --anchor 2026-03-01T00:00:00+01:00[Europe/Copenhagen]", "zone Europe/Copenhagen");
+
+    for (key, flag, expected) in [("c", "", "the period had already ended"), ("d", "--end-period", "ended the running")]
+    {
+        shop.run(&format!("plan assign {key} pro --anchor {anchor}"), 0);
+        shop.run(&format!("check monthly {key} --cost 5"), 0);
+        shop.says(&format!("plan unassign {key} --at period-end --as-of {} {flag}", anchor - 60), expected);
+    }
+    shop.says("usage get monthly d -o jsonl", r#""used":5,"limit":1000000,"closing":true}"#);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -90,6 +90,7 @@ pub(super) async fn run(
         return Err(Failure::new(Code::NotFound, format!("the key {key:?} has no plan; {advice}")));
     }
     let mut view = AssignedView::from(result.clone());
+    view.ended_period = change.end_period && result.current.assignment != result.previous.assignment;
     if let Some(warning) = lost_anchor(&change, &result) {
         view.warn("anchor_lost", warning);
     }
