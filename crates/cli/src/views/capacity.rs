@@ -226,7 +226,7 @@ mod tests {
         let capacity = json!({
             "sustains": {
                 "request_ids_per_second": 12_967, "idempotency_keys_per_second": 8_127,
-                "hour_reservations_per_second": 2_761, "keys": 9_942_053, "customers": 1_009_004,
+                "hour_reservations_per_second": 2_761, "keys": 9_942_051, "customers": 1_009_003,
             },
             "held": {"keys": 3_000, "bytes": 3_072, "idempotency_keys": 3_145_728, "handles": 216},
             "limited_by": "shards",
@@ -239,8 +239,8 @@ LOAD                                                 ABOUT
 checks/s with a request ID, kept for 10 minutes     12,967
 checks/s with an Idempotency-Key                     8,127
 one-hour reservations/s, settled promptly            2,761
-plain keys                                       9,942,053
-customers with a plan and recorded usage         1,009,004
+plain keys                                       9,942,051
+customers with a plan and recorded usage         1,009,003
 the number of shards limits the rates, and not the memory; shards split as they fill, unless auto_split is off, or with \
 `quorate cluster reshard`
 
@@ -263,7 +263,7 @@ handles                                  216 B
             panic!("two nodes report")
         };
         assert_eq!(limited_by, Bottleneck::Memory);
-        assert_eq!((sustains.request_ids_per_second, sustains.customers, sustains.keys), (6_483, 539_027, 9_942_053));
+        assert_eq!((sustains.request_ids_per_second, sustains.customers, sustains.keys), (6_483, 539_027, 9_942_051));
     }
 
     #[test]
