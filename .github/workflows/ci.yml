@@ -35,6 +35,6 @@ jobs:
       - name: Install the tools that .ci/run cannot install without root or micromamba
         run: |
           sudo apt-get update -qq
-          sudo apt-get install -qq --no-install-recommends nginx
+          sudo apt-get install -qq --no-install-recommends nginx rubocop ruby ruby-rack-attack ruby-minitest
           go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
       - run: .ci/run

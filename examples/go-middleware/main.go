@@ -1,0 +1,33 @@
+// A web server with a limit per address.
+package main
+
+import (
+	"fmt"
+	"log"
+	"net"
+	"net/http"
+	"os"
+)
+
+func setting(name, fallback string) string {
+	if value := os.Getenv(name); value != "" {
+		return value
+	}
+	return fallback
+}
+
+func main() {
+	// Keep a connection for each concurrent check. The default is two.
+	http.DefaultTransport.(*http.Transport).MaxIdleConnsPerHost = 100
+	limiter := &Limiter{
+		URL:    setting("QUORATE_URL", "http://127.0.0.1:8080"),
+		Token:  os.Getenv("QUORATE_TOKEN"),
+		Policy: "per-user",
+		Key: func(r *http.Request) string {
+			host, _, _ := net.SplitHostPort(r.RemoteAddr)
+			return host
+		},
+	}
+	hello := http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprintln(w, "Hello") })
+	log.Fatal(http.ListenAndServe(setting("LISTEN", "127.0.0.1:3000"), limiter.Wrap(hello)))
+}
