@@ -1,4 +1,4 @@
-# An image with quorated, quorate and quorate-gateway, their libraries, and nothing else.
+# An image with quorated, quorate and quorate-gateway, their libraries, a CA bundle, and nothing else.
 #
 #   From source:          docker build -f deploy/Dockerfile -t quorate .
 #   From built programs:  deploy/image/build target/dist quorate

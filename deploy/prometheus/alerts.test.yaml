@@ -182,6 +182,29 @@ tests:
           - exp_labels: {job: quorate-gateway, instance: g, file: rules, severity: warning}
             exp_annotations: {summary: "Gateway g rejected its new rules files, and uses the previous ones"}
 
+  - name: a gateway that cannot enforce its rules fires, and denials do not
+    interval: 1m
+    input_series:
+      - {series: 'quorate_gateway_xds_connected{job="gw", instance="g"}', values: 0x10}
+      - {series: 'quorate_gateway_xds_connected{job="gw", instance="h"}', values: 1 0 1x8}
+      - {series: 'quorate_gateway_requests_total{job="gw", instance="g", route="rls", code="Unknown"}', values: 0+5x10}
+      - {series: 'quorate_gateway_requests_total{job="gw", instance="h", route="rls", code="Ok"}', values: 0+5x10}
+      - {series: 'quorate_gateway_requests_total{job="gw", instance="h", route="/auth", code="429"}', values: 0+5x10}
+      - {series: 'quorate_gateway_requests_total{job="gw", instance="h", route="/v1/check", code="503"}', values: 0+5x10}
+    alert_rule_test:
+      - alertname: QuorateGatewayErrors
+        eval_time: 4m
+        exp_alerts:
+          - exp_labels: {job: gw, instance: g, route: rls, severity: critical}
+            exp_annotations: {summary: Gateway g fails calls of rls}
+          - exp_labels: {job: gw, instance: h, route: /v1/check, severity: critical}
+            exp_annotations: {summary: Gateway h fails calls of /v1/check}
+      - alertname: QuorateGatewayXds
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: gw, instance: g, severity: warning}
+            exp_annotations: {summary: Gateway g gets no rules from its xDS server}
+
   - name: a lasting fallback fires, and a full shard's degraded answers do not
     interval: 1m
     input_series:

@@ -55,10 +55,12 @@ def check_manifests() -> None:
     manifests = namespace.helm("template", "quorate", CHART, "--values", VALUES / "everything.yaml")
     expect(manifests.count("\nimmutable: true\n") == 2, "applying the rendered chart again would replace its Secrets")
     expect('replacement: "${1}/dry-run/quorate"' in manifests, "the Prometheus job is not that of the release")
-    for escrow, count in (("false", 0), ("true", 3)):
+    for escrow, count in (("false", 0), ("null", 0), ("true", 3)):
         setting = f"--set=gateway.envoy.configMap=rules,gateway.envoy.escrow={escrow}"
         manifests = namespace.helm("template", "quorate", CHART, setting)
         expect(manifests.count("escrow = ") == count, f"gateway.envoy.escrow={escrow} has the wrong effect")
+    pruning = ("--set=policies.prune=true,policies.confirm=true", "--set-file=policies.file=deploy/adapter-policy.toml")
+    expect("envoy/minute" in namespace.helm("template", "quorate", CHART, *pruning), "pruning removes Envoy's counters")
     for mistake, message in MISTAKES.items():
         done = attempt(*INSIDE, "helm", "template", CHART, "--set", mistake)
         expect(done.returncode != 0 and message in done.stderr, f"{mistake} is not refused clearly: {done.stderr}")

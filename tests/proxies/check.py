@@ -102,8 +102,8 @@ def callers_cannot_evade_a_limit(deployment: Deployment) -> None:
 
 
 def callers_behind_a_load_balancer_have_their_own_limits(deployment: Deployment) -> None:
-    def login(headers: dict[str, str], source: str = LOAD_BALANCER) -> Answer:
-        return send(deployment.proxy_ports[1], "POST", "/login", headers, source=source)
+    def login(headers: dict[str, str]) -> Answer:
+        return send(deployment.proxy_ports[1], "POST", "/login", headers, source=LOAD_BALANCER)
 
     statuses = [login({"X-Forwarded-For": f"192.0.2.{number}"}).status for number in range(LOGIN_LIMIT + 1)]
     expect("logins of different callers", statuses, [200] * (LOGIN_LIMIT + 1))
@@ -112,7 +112,11 @@ def callers_behind_a_load_balancer_have_their_own_limits(deployment: Deployment)
     forged = {"X-Forwarded-For": "203.0.113.7, 198.51.100.1", "X-Forwarded-Uri": "/health", "X-Forwarded-Method": "GET"}
     for name, value in forged.items():
         expect_denial(f"a login with {name}", login({**caller, name: value}), LOGIN_WINDOW_SECONDS)
-    statuses = [login({"X-Forwarded-For": f"192.0.2.{at}"}, "127.9.9.1").status for at in range(LOGIN_LIMIT + 1)]
+
+
+def only_the_load_balancer_is_believed(deployment: Deployment) -> None:
+    port, forged = deployment.proxy_ports[1], ({"X-Forwarded-For": f"192.0.2.{at}"} for at in range(LOGIN_LIMIT + 1))
+    statuses = [send(port, "POST", "/login", headers, source="127.9.9.1").status for headers in forged]
     expect("logins past the load balancer", statuses, [200] * LOGIN_LIMIT + [429])
 
 
@@ -166,7 +170,7 @@ def proxy_rejects_once_its_gateway_has_stopped(deployment: Deployment) -> None:
 
 # These concern the configurations for forward auth, so Envoy skips them.
 FORWARD_AUTH_STEPS = [
-    callers_behind_a_load_balancer_have_their_own_limits,
+    only_the_load_balancer_is_believed,
     preflights_are_not_charged_to_the_request,
     web_page_can_read_a_denial,
     long_delay_is_a_denial,
@@ -180,6 +184,7 @@ STEPS = [
     gateways_wait_for_the_cluster,
     two_gateways_grant_exactly_the_limit,
     callers_cannot_evade_a_limit,
+    callers_behind_a_load_balancer_have_their_own_limits,
     *FORWARD_AUTH_STEPS,
     limit_stays_exact_while_a_leader_is_killed,
     proxy_rejects_once_its_gateway_has_stopped,

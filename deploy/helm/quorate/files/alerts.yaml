@@ -102,6 +102,22 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Gateway {{ $labels.instance }} is down or not ready"
+      - alert: QuorateGatewayErrors
+        expr: >
+          sum by (job, instance, route) (
+            irate(quorate_gateway_requests_total{route!~"other|/healthcheck", code=~"5.."}[5m])
+            or irate(quorate_gateway_requests_total{route="rls", code!="Ok"}[5m])
+          ) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} fails calls of {{ $labels.route }}"
+      - alert: QuorateGatewayXds
+        expr: quorate_gateway_xds_connected == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} gets no rules from its xDS server"
       - alert: QuorateGatewayReload
         expr: quorate_gateway_reload_failing == 1
         for: 5m

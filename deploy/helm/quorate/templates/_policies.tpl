@@ -1,9 +1,13 @@
 {{/* The policy file that the Job applies. It is empty if there is nothing to apply. */}}
 {{- define "quorate.policyFile" -}}
-{{- if and .Values.gateway.enabled (include "quorate.envoyConfigMap" .) }}
+{{- /* Pruning must keep the counters of a gateway that runs outside this release. */}}
+{{- $prunes := and .Values.policies.prune (or .Values.policies.definitions .Values.policies.file) }}
+{{- $text := print (toJson .Values.policies.definitions) .Values.policies.file }}
+{{- $hasCounters := regexMatch "[\"']envoy/(second|minute|hour|day|week|month|year)[\"']" $text }}
+{{- if or (and $prunes (not $hasCounters)) (and .Values.gateway.enabled (include "quorate.envoyConfigMap" .)) }}
 {{- /* The Job runs at every upgrade, which must not change what a crash costs. */}}
 {{- $counters := .Files.Get "files/envoy-policies.toml" }}
-{{ ternary $counters (regexReplaceAll "(?m)^escrow = .*\n" $counters "") .Values.gateway.envoy.escrow }}
+{{ ternary $counters (regexReplaceAll "(?m)^escrow = .*\n" $counters "") (.Values.gateway.envoy.escrow | default false) }}
 {{- end }}
 {{- range $name, $fields := .Values.policies.definitions }}
 {{- if $fields }}
