@@ -14,6 +14,8 @@ const CHECK_TIMEOUT_MS = 1500;
 /** The least default timeout of calls that wait for a commit. It covers the election of a leader. */
 const OPERATION_TIMEOUT_MS = 5000;
 const OUTAGE_RETRY_AFTER_SECONDS = 1;
+/** Names a method that only the store may call. */
+const GIVE_BACK = Symbol("give back");
 /** The members of a denial that name no key. */
 const PROBLEM_MEMBERS = ["type", "title", "status", "detail", "policies", "retry_after_seconds", "violated-policies"];
 
@@ -161,14 +163,14 @@ class Client {
     // An identity would keep a plain check from using leases, cached denials and early grants.
     const isPlain = !options.refundable && !Identity.isIn(options);
     const identity = isPlain ? undefined : new Identity(this.#identityState, options);
-    return this.#decide({ route: "check", body, identity }, options);
+    return this.#decide({ route: "check", body, identity }, body.limits, options);
   }
 
   /** @type {Api.Client["peek"]} */
   async peek(policy, key, options = {}) {
     const [limit] = single(policy, key, options, PEEK);
     const body = { ...limitBody(limit), max_delay_ms: options.maxDelayMs };
-    return this.#decide({ route: "peek", body, isReadOnly: true }, options);
+    return this.#decide({ route: "peek", body, isReadOnly: true }, [limitBody(limit)], options);
   }
 
   /** @type {Api.Client["reserve"]} */
@@ -216,6 +218,16 @@ class Client {
     const body = { policy, key: keyText(key), units, window_ms: options.windowMs };
     const answer = await this.#once("adjust", body, options);
     return { ...camelCased(answer.body), ...replayMark(answer.headers) };
+  }
+
+  /**
+   * Gives one unit back at most once. Unlike `adjust`, it stores no answer, so any rate of these takes no memory.
+   * @param {string} policy
+   * @param {string} key
+   * @returns {Promise<void>}
+   */
+  async [GIVE_BACK](policy, key) {
+    await this.#operate({ route: "adjust", body: { policy, key, units: -1 } }, {});
   }
 
   /** @type {Api.Client["reset"]} */
@@ -292,13 +304,19 @@ class Client {
 
   /**
    * @param {Omit<Call, "timeoutMs">} call
+   * @param {object[]} limits
    * @param {Api.PeekOptions} options
    * @returns {Promise<Api.Decision>}
    */
-  async #decide(call, { timeoutMs = this.#timeoutMs, onUnavailable = this.#onUnavailable, signal }) {
+  async #decide(call, limits, { timeoutMs = this.#timeoutMs, onUnavailable = this.#onUnavailable, signal }) {
     const choice = outageChoice(onUnavailable);
+    const send = () => this.#transport.send({ ...call, timeoutMs, signal });
+    const peek = { route: "peek", body: { limits }, isReadOnly: true, timeoutMs: this.#timeoutMs };
+    const probe = () => this.#transport.send(peek);
     try {
-      return decision(await this.#transport.send({ ...call, timeoutMs, signal }));
+      signal?.throwIfAborted();
+      if (timeoutMs > this.#timeoutMs) return decision(await send());
+      return decision(await this.#transport.breaker.run(send, probe, timeoutMs === this.#timeoutMs));
     } catch (error) {
       if (choice === "throw" || !(error instanceof QuorateError && error.isUnavailable)) throw error;
       return outageDecision(choice === "allow", error);
@@ -336,4 +354,4 @@ class Client {
   }
 }
 
-module.exports = { Client };
+module.exports = { Client, GIVE_BACK };

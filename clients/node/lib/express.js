@@ -9,6 +9,9 @@ const { sleep } = require("./transport.js");
 
 /** @typedef {Record<string, unknown>} Problem */
 
+const NO_ADDRESS =
+  'quorate: requests without a client address get 400; on a Unix socket, set "trust proxy" to the number of proxies';
+
 /**
  * @param {Api.ExpressResponse} response
  * @param {Problem} problem
@@ -70,6 +73,7 @@ function clientAddress(request) {
 function expressMiddleware(settings) {
   const { client, policy, key = clientAddress, cost = 1 } = only(settings, ["client", "policy", "key", "cost"]);
   if (!client || !policy) throw new TypeError("expressMiddleware needs the options client and policy");
+  let hasWarned = false;
 
   /**
    * @param {Parameters<typeof key>[0]} request
@@ -80,7 +84,11 @@ function expressMiddleware(settings) {
     const name = typeof policy === "function" ? policy(request) : policy;
     if (name === undefined) return true;
     const caller = (await key(request)) ?? "";
-    if (caller === "") return reject(response, PROBLEMS.noKey(name));
+    if (caller === "") {
+      if (key === clientAddress && !hasWarned) console.warn(NO_ADDRESS);
+      hasWarned = true;
+      return reject(response, PROBLEMS.noKey(name));
+    }
     let decision;
     try {
       const options = { cost: typeof cost === "function" ? cost(request) : cost };

@@ -2,7 +2,7 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
-const { Client } = require("./client.js");
+const { Client, GIVE_BACK } = require("./client.js");
 const { QuorateError } = require("./error.js");
 const { bounded } = require("./keys.js");
 const { CLIENT, only } = require("./options.js");
@@ -61,7 +61,9 @@ class QuorateStore {
   /** @type {Api.QuorateStore["decrement"]} */
   async decrement(key) {
     try {
-      await this.#client.adjust(this.#policy, await this.#key(key), -1);
+      const name = await this.#key(key);
+      if (this.#client instanceof Client) await this.#client[GIVE_BACK](this.#policy, name);
+      else await this.#client.adjust(this.#policy, name, -1);
     } catch (error) {
       // The library calls this after the response and ignores the promise, so a rejection would end the process.
       console.warn(`quorate: a request stays counted, because it could not be given back: ${error}`);

@@ -3,6 +3,7 @@
 /** @import * as Api from "../types.d.ts" */
 /** @import { Identity } from "./identity.js" */
 
+const { Breaker, timedOut } = require("./breaker.js");
 const { QuorateError } = require("./error.js");
 
 const FIRST_BACKOFF_MS = 20;
@@ -98,6 +99,7 @@ class Transport {
   #token;
   /** The index of the gateway in use. */
   #current = 0;
+  breaker = new Breaker();
 
   /** @param {Api.ClientOptions} options */
   constructor({ url = "http://127.0.0.1:8080", token }) {
@@ -125,6 +127,7 @@ class Transport {
       return await this.#retry({ ...call, timeoutMs: boundedMs }, stop.signal);
     } catch (error) {
       signal?.throwIfAborted();
+      if (stop.signal.aborted && error instanceof QuorateError) timedOut.add(error);
       throw error;
     } finally {
       clearTimeout(timer);
@@ -158,6 +161,7 @@ class Transport {
         });
       if (!(result instanceof QuorateError)) {
         identity?.recordAnswer();
+        this.breaker.recordAnswer();
         return result;
       }
       mayHaveCharged ||= result.mayHaveCharged && !call.isReadOnly;

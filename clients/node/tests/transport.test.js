@@ -4,6 +4,7 @@
 const assert = require("node:assert/strict");
 const { json } = require("node:stream/consumers");
 const { test } = require("node:test");
+const { setTimeout } = require("node:timers/promises");
 const { Client, QuorateStore, expressMiddleware } = require("..");
 const { addressKey } = require("../lib/keys.js");
 const { collect, serve } = require("./cluster.js");
@@ -231,4 +232,45 @@ test("a listing follows empty pages, repeats a failed one, and adds up the closi
   assert.deepEqual([(await collect(listing)).map((row) => row.key), listing.closing], [["a", "b"], 3]);
   assert.deepEqual(seen.map(({ body }) => body.page), [undefined, "p", "q", "q"]);
   await assert.rejects(collect(listing), { code: "protocol", mayHaveCharged: false });
+});
+
+test("checks fail at once while an outage is known, and other calls still wait", async (context) => {
+  let isDown = true;
+  const routes = [];
+  const url = await serve(context, (request, response) => {
+    routes.push(request.url);
+    const [status, body] = isDown ? NOT_CHARGED : GRANT;
+    response.writeHead(status).end(JSON.stringify(body));
+  });
+  const client = new Client({ url, timeoutMs: 300 });
+  const waited = (error) => error.isUnavailable && !/fail fast/.test(error.message);
+  await assert.rejects(client.check("p", "k", { timeoutMs: 50 }), waited);
+  await assert.rejects(client.check("p", "k"), waited);
+  const checks = () => routes.filter((route) => route === "/v1/check").length;
+  const before = checks();
+  await assert.rejects(client.check("p", "k"), { code: "overloaded", mayHaveCharged: false, message: /fail fast/ });
+  assert.equal((await client.check("p", "k", { onUnavailable: "allow" })).degraded, true);
+  assert.equal(checks(), before);
+  await assert.rejects(client.check("p", "k", { timeoutMs: 301 }), waited);
+  await assert.rejects(client.refund("handle", { timeoutMs: 100 }), waited);
+
+  isDown = false;
+  while ((await client.check("p", "k", { onUnavailable: "deny" })).degraded) await setTimeout(20);
+  assert.deepEqual(routes.slice(-2), ["/v1/peek", "/v1/check"]);
+});
+
+test("a check that times out while others get answers opens no breaker", async (context) => {
+  const { url, seen } = await scripted(context, undefined, GRANT, GRANT);
+  const client = new Client({ url, timeoutMs: 1000 });
+  const silent = assert.rejects(client.check("p", "silent"), { code: "deadline" });
+  while (seen.length === 0) await setTimeout(5);
+  await client.check("p", "k");
+  await silent;
+  assert.equal((await client.check("p", "k")).allowed, true);
+});
+
+test("the store's decrement stores no answer", async (context) => {
+  const { url, seen } = await scripted(context, GRANT);
+  await new QuorateStore(url).decrement("k");
+  assert.deepEqual([seen.map(kind), seen[0].body], [[""], { policy: "counters", key: "rl:k", units: -1 }]);
 });
