@@ -33,7 +33,9 @@ const STRICT: [&str; 7] = [
 ];
 
 /// The messages that were released with `Eq` and `Hash`, and now contain repeated messages, for which prost derives neither.
-const HASHABLE: &[&str] = &["IdentifyResponse", "Policy", "PolicyEdit", "PolicyGetResponse"];
+/// The messages in them need both traits too.
+const HASHABLE: &[&str] =
+    &["AssignmentOutcome", "IdentifyResponse", "PlanChangeResult", "Policy", "PolicyEdit", "PolicyGetResponse"];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("proto");
