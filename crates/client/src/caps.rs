@@ -217,6 +217,8 @@ pub(crate) const BREAKER_FAILURES: u32 = 5;
 /// Minimum time between the first and last of the timeouts that open a breaker, because one brief stall fails many
 /// checks at once. The slow-call threshold applies instead if it is longer.
 pub(crate) const BREAKER_WINDOW: Duration = Duration::from_millis(100);
+/// One timeout opens the breaker of a shard that has left its calls unanswered for this long, which exceeds an election.
+pub(crate) const BREAKER_OUTAGE: Duration = Duration::from_millis(1750);
 /// A breaker that reopens within this time after closing needs a trial period, not just one response, to close again.
 pub(crate) const BREAKER_FLAP_WINDOW: Duration = Duration::from_secs(10);
 /// Initial and maximum trial period: how long responses must stay timely before a flapping breaker closes. The period
@@ -301,6 +303,7 @@ const _: () = assert!(
     DEFAULT_DEADLINE.as_micros() < OPERATION_TIMEOUT.as_micros()
         && BACKOFF_MAX.as_micros() < OPERATION_TIMEOUT.as_micros()
 );
+const _: () = assert!(SILENT_STREAM_TIMEOUT.as_micros() < BREAKER_OUTAGE.as_micros());
 const _: () = assert!(BREAKER_PROBE_INTERVAL.as_micros() < BREAKER_TRIAL.as_micros());
 const _: () = assert!(IN_FLIGHT_MAX < tokio::sync::Semaphore::MAX_PERMITS && IN_FLIGHT_MAX < u32::MAX as usize);
 const _: () = assert!(RESERVATION_TTL.as_micros() <= quorate_core::caps::RESERVATION.0 as u128);

@@ -34,6 +34,7 @@ pub struct Adjust<'a> {
     limit: Limit<'a>,
     units: i64,
     deadline: Option<Duration>,
+    fails_fast: bool,
 }
 
 /// A key's allowance after an [adjustment](crate::Client::adjust).
@@ -54,7 +55,7 @@ pub struct Adjusted {
 
 impl<'a> Adjust<'a> {
     pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, limit: Limit<'a>, units: i64) -> Self {
-        Adjust { dispatcher, limit, units, deadline: None }
+        Adjust { dispatcher, limit, units, deadline: None, fails_fast: false }
     }
 
     /// Sets a caller-supplied window, in case the adjustment starts one. See [`Limit::window`].
@@ -69,6 +70,12 @@ impl<'a> Adjust<'a> {
         self
     }
 
+    /// Makes the adjustment fail at once while its shard's circuit breaker is open, as a check does. Use this if a request
+    /// waits for it.
+    pub fn fail_fast(self) -> Self {
+        Adjust { fails_fast: true, ..self }
+    }
+
     async fn run(self) -> Result<Adjusted, Error> {
         let (units, deadline) = (self.units, self.dispatcher.operation_deadline(self.deadline));
         if Cost::new(units.unsigned_abs()).is_none() {
@@ -77,6 +84,11 @@ impl<'a> Adjust<'a> {
         }
         let mut spec = CheckSpec::from(self.limit);
         spec.validate()?;
+        if self.fails_fast
+            && let Some(error) = self.dispatcher.breaker_error(&mut spec)
+        {
+            return Err(error);
+        }
         let result = self.dispatcher.change_key(&mut spec, Some(units), deadline).await?;
         let Answer::Decision(decision) = &result.answer else { return Err(unexpected_response(&result.answer)) };
         let after = decision.limits.first();

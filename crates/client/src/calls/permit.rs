@@ -113,8 +113,8 @@ impl<'a> IntoFuture for TakePermit<'a> {
 /// The result of [`Client::permit`](crate::Client::permit): a place under a concurrency limit, or a denial. Look at
 /// [`allowed`](Self::allowed) before doing the work.
 ///
-/// A background task renews the permit three times per `ttl`, and releases it when this value is dropped. If the
-/// process dies, the permit ends after its `ttl`. Under a policy that is not a concurrency limit, nothing is held and
+/// A background task renews the permit three times per `ttl`, and releases it when this value is dropped. The
+/// same client's next permit is not denied because of that one. If the process dies, the permit ends after its `ttl`. Under a policy that is not a concurrency limit, nothing is held and
 /// the charge stays.
 ///
 /// # Examples
@@ -151,6 +151,11 @@ impl Permit {
     /// can help sooner.
     pub fn decision(&self) -> &Decision {
         &self.decision
+    }
+
+    /// Returns whether there is anything to release: the call was granted under a concurrency limit.
+    pub fn is_held(&self) -> bool {
+        self.held.is_some()
     }
 
     /// Returns whether the cluster may have stopped counting the permit, so that another caller can get its place.

@@ -7,7 +7,7 @@
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
 //!   calls.
 //! - `request` sends the first use of a request ID.
-//! - `permits` renews and releases the permits of concurrency limits.
+//! - `permits` renews and releases the permits of concurrency limits, and `releases` lets a new one wait for that.
 //!
 //! This code runs in the caller's task, except for background refunds and the tasks of leases and permits. The engine
 //! sends the queued commands.
@@ -18,6 +18,7 @@ mod lease_task;
 mod leased;
 mod multi_shard;
 pub(crate) mod permits;
+mod releases;
 mod request;
 mod retry;
 mod route;
@@ -33,6 +34,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
 use self::auto_refund::{BackgroundRefunds, PendingCheck};
+use self::releases::Releases;
 use self::retry::RetryState;
 use self::route_wait::UnknownPolicies;
 use crate::caps;
@@ -63,6 +65,7 @@ pub(crate) struct Dispatcher {
     fallbacks: Fallbacks,
     pub(crate) in_flight_limit: Option<InFlightLimit>,
     pub(crate) background_refunds: BackgroundRefunds,
+    releases: Releases,
     denial_log: PolicyLogSamplers,
     pub(crate) late_settlement_log: PolicyLogSamplers,
     lost_permit_log: LogSampler,
@@ -101,6 +104,7 @@ impl Dispatcher {
             fallbacks,
             in_flight_limit,
             background_refunds: BackgroundRefunds::new(),
+            releases: Releases::default(),
             denial_log: PolicyLogSamplers::default(),
             late_settlement_log: PolicyLogSamplers::default(),
             lost_permit_log: LogSampler::default(),
@@ -165,8 +169,11 @@ impl Dispatcher {
         {
             return leased.decide(self, spec, retry, deadline, options).await;
         }
-        let overdue_at = self.takes_permit(spec).then_some(deadline);
-        self.decide_on_shards(spec, retry, deadline, overdue_at, options).await
+        if self.takes_permit(spec) {
+            // Boxed, so that other checks keep a small future.
+            return Box::pin(self.decide_permit(spec, retry, deadline, options)).await;
+        }
+        self.decide_on_shards(spec, retry, deadline, None, options).await
     }
 
     /// Runs a validated check, or the reservation that `options` describe, on the shards that own its keys. A split may

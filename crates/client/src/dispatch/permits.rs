@@ -20,6 +20,7 @@ use tokio::time::{Instant, sleep};
 
 use super::Dispatcher;
 use super::auto_refund::RefundPermit;
+use super::releases::PendingRelease;
 use crate::caps;
 use crate::error::Error;
 use crate::queue::frame::KeyCommand;
@@ -78,6 +79,7 @@ pub(crate) struct HeldPermits {
     /// `None` once a permit is lost.
     validity: watch::Receiver<Option<Validity>>,
     stop: Option<oneshot::Sender<Stop>>,
+    keys: Vec<Box<[u8]>>,
 }
 
 /// Tells the task to release the permits.
@@ -87,6 +89,7 @@ struct Stop {
     result: Option<oneshot::Sender<Result<usize, Error>>>,
     /// Makes closing the client wait for the release.
     _in_flight: RefundPermit,
+    _pending: PendingRelease,
 }
 
 impl HeldPermits {
@@ -118,7 +121,8 @@ impl HeldPermits {
             publish,
         };
         dispatcher.background_refunds.runtime.spawn(task.run(granted, stopped));
-        Some(HeldPermits { dispatcher: Arc::clone(dispatcher), validity, stop: Some(stop) })
+        let keys = held().map(|limit| limit.key.as_bytes().into()).collect();
+        Some(HeldPermits { dispatcher: Arc::clone(dispatcher), validity, stop: Some(stop), keys })
     }
 
     /// Returns whether a permit may have stopped counting. It reads the clock itself, since the task may be starved.
@@ -144,7 +148,8 @@ impl HeldPermits {
     fn stop(&mut self, deadline: Instant, result: Option<oneshot::Sender<Result<usize, Error>>>) {
         if let Some(stop) = self.stop.take() {
             let _in_flight = self.dispatcher.background_refunds.force_permit();
-            drop(stop.send(Stop { deadline, result, _in_flight }));
+            let _pending = self.dispatcher.releases.start(std::mem::take(&mut self.keys));
+            drop(stop.send(Stop { deadline, result, _in_flight, _pending }));
         }
     }
 }

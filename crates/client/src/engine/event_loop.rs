@@ -103,7 +103,8 @@ impl Engine {
         self.decided = self.decided.saturating_add(decisions(answer));
         let shard = ShardId(answer.shard);
         self.dirty.push(shard);
-        let (senders, mut ctx) = self.senders_and_context(Instant::now());
+        self.last_response = Instant::now();
+        let (senders, mut ctx) = self.senders_and_context(self.last_response);
         if let Some(sender) = senders.get_mut(&shard) {
             sender.on_response(node, answer, &mut ctx);
         }

@@ -110,6 +110,8 @@ pub(crate) struct Engine {
     received: Vec<Received>,
     /// The number of decisions since the engine last took commands, which estimates the callers that it woke.
     decided: usize,
+    /// The time of the last response of any node, or else the engine's start.
+    last_response: Instant,
     /// Covers `close`, `events`, `reports` and the timer.
     rare_inputs: WakeFlag,
     events: mpsc::Receiver<Event>,
@@ -180,6 +182,7 @@ pub(crate) fn start(
         connections: Connections::new(wire, dial_timeout, event.clone()),
         received: Vec::new(),
         decided: 0,
+        last_response: Instant::now(),
         rare_inputs: WakeFlag::default(),
         events,
         wakeup_tx,
@@ -370,7 +373,18 @@ impl Engine {
             drop(self.switch_node.try_send(SwitchNode::Stalled));
         }
         self.for_each_sender(|sender, ctx| sender.flush(ctx));
+        self.share_outages(now);
         self.next_timer = self.next_wakeup();
+    }
+
+    /// Spares the callers of other shards a timeout, if a shard has an outage and no node responds.
+    fn share_outages(&mut self, now: Instant) {
+        let outages: Vec<_> = self.senders.values_mut().filter_map(ShardSender::take_outage).collect();
+        if self.closing.is_none() && now >= self.last_response + caps::BREAKER_OUTAGE {
+            for outage in outages {
+                self.for_each_sender(|sender, ctx| sender.share_outage(&outage, ctx));
+            }
+        }
     }
 
     fn next_wakeup(&self) -> Option<Instant> {

@@ -11,6 +11,10 @@
 //!     └──────────────── any response within the slow-call threshold ─────── probe ──┘ with full jitter
 //! ```
 //!
+//! With a deadline of seconds, five timeouts would take too long. So one is enough after an *outage*: the shard has
+//! answered nothing for longer than an election, and for nearly the whole deadline. If no node has answered meanwhile
+//! either, the breakers of all shards on the same nodes open with it.
+//!
 //! If a shard works only intermittently, closing on each success would make the following checks time out again. So a
 //! breaker that reopens soon after closing starts a *trial*: it closes only after responses have been timely for 100 ms
 //! without interruption. The trial doubles on each reopening, up to 800 ms.
@@ -89,7 +93,18 @@ impl Breaker {
     pub(crate) fn record_timeouts(&mut self, checks: u32, threshold: Duration, now: Instant) -> bool {
         let window_elapsed = now >= *self.first_timeout.get_or_insert(now) + caps::BREAKER_WINDOW.max(threshold);
         self.timeouts = self.timeouts.saturating_add(checks);
-        let opens = !self.open && self.timeouts >= caps::BREAKER_FAILURES && window_elapsed;
+        self.timeouts >= caps::BREAKER_FAILURES && window_elapsed && self.open(now)
+    }
+
+    /// Returns whether a shard that has left calls unanswered for `silence` has an outage.
+    pub(crate) fn is_outage(silence: Duration, threshold: Duration) -> bool {
+        // The engine sees a call a little after its deadline has started to run.
+        silence >= caps::BREAKER_OUTAGE.max(threshold - threshold / 8)
+    }
+
+    /// Opens the breaker. Returns false if it was open already.
+    pub(crate) fn open(&mut self, now: Instant) -> bool {
+        let opens = !self.open;
         if opens {
             self.open = true;
             let is_flapping = self.closed_at.is_some_and(|closed_at| now < closed_at + caps::BREAKER_FLAP_WINDOW);

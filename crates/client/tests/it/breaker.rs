@@ -7,6 +7,7 @@ use futures::FutureExt as _;
 use http::{Request, Response};
 use quorate_client::identity::Everyone;
 use quorate_client::layer::RateLimitLayer;
+use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, DecidedBy, ErrorKind, Fallback, limit};
 use quorate_proto::v1;
 use quorate_proto::v1::ErrorCode;
@@ -392,4 +393,47 @@ async fn a_client_closes_while_its_breaker_is_open() {
     let before = Instant::now();
     client.close().await;
     assert!(before.elapsed() <= Duration::from_secs(1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn one_long_timeout_opens_the_breakers_of_all_shards_on_the_silent_nodes() {
+    const POLICY: &str = "policy = [{ name = 'p', algorithm = 'fixed_window', limit = 99, window = '1h' }]";
+    let cluster = FakeCluster::builder().toml(POLICY).shards(3).build().unwrap();
+    let client = cluster.connect_lazily_with(Client::builder().deadline(Duration::from_secs(3))).unwrap();
+    assert!(client.check("p", "first").await.unwrap().allowed);
+
+    cluster.hang();
+    let release = async {
+        sleep(Duration::from_millis(2_500)).await;
+        cluster.release();
+    };
+    let (short, long, ()) = tokio::join!(
+        client.check("p", "first").deadline(Duration::from_secs(2)),
+        async {
+            sleep(Duration::from_millis(2_100)).await;
+            client.check("p", "first").await
+        },
+        release
+    );
+    assert!(short.is_err() && long.is_ok(), "a shorter deadline must not open the breaker: {long:?}");
+
+    cluster.hang();
+    assert!(client.adjust("p", "first", 1).fail_fast().await.is_err());
+    let known = Instant::now();
+    for key in (0..20).map(|number| number.to_string()) {
+        assert!(!client.check("p", &key).await.unwrap_err().may_have_charged());
+        assert!(!client.adjust("p", &key, 1).fail_fast().await.unwrap_err().may_have_charged());
+    }
+    assert_eq!(known.elapsed(), Duration::ZERO);
+
+    let release = async {
+        sleep(Duration::from_secs(1)).await;
+        cluster.release();
+    };
+    let (adjusted, ()) = tokio::join!(client.adjust("p", "waits", 1).into_future(), release);
+    assert_eq!(adjusted.unwrap().used, 1);
+    sleep(Duration::from_secs(2)).await;
+    for key in (0..20).map(|number| number.to_string()) {
+        assert_eq!(client.check("p", &key).await.unwrap().used(), 1);
+    }
 }

@@ -31,6 +31,20 @@ async fn start() -> (Fake, Client) {
 }
 
 #[tokio::test(start_paused = true)]
+async fn lone_caller_is_not_denied_by_the_permit_that_it_has_dropped() {
+    let (_fake, client) = start().await;
+    for round in 0..20 {
+        let permit = client.permit_all([limit("jobs", "acme").cost(2), limit("daily", format!("k{round}"))]).await;
+        assert!(permit.unwrap().is_held(), "round {round}");
+        assert!(client.permit("jobs", "acme").cost(2).await.unwrap().is_held(), "round {round}");
+    }
+    let _held = client.permit("jobs", "acme").await.unwrap();
+    drop(client.permit("jobs", "acme").await.unwrap());
+    assert!(!client.permit("jobs", "acme").cost(2).await.unwrap().allowed());
+    assert!(!client.permit("daily", "acme").await.unwrap().is_held());
+}
+
+#[tokio::test(start_paused = true)]
 async fn permit_outlives_its_ttl_and_is_released_on_drop() {
     let (fake, client) = start().await;
     let other = fake.connect().await;

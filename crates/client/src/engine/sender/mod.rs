@@ -25,6 +25,7 @@ mod backoff;
 mod in_flight_frame;
 mod internal_frame;
 mod last_failure;
+mod outage;
 mod refusal;
 mod responses;
 
@@ -38,7 +39,7 @@ use tokio::time::Instant;
 use self::abandoned::AbandonedAttempts;
 use self::in_flight_frame::{Attempt, InFlightFrame};
 use self::internal_frame::InternalFrame;
-use self::last_failure::{LastFailure, breaker_open, deadline_exceeded, outcome_unknown};
+use self::last_failure::{LastFailure, deadline_exceeded, outcome_unknown};
 use super::connections::{Connections, Generation, Reachability};
 use crate::backoff::Jitter;
 use crate::caps;
@@ -100,6 +101,9 @@ pub(crate) struct ShardSender {
     redirected: bool,
     last_failure: Option<LastFailure>,
     breaker: Breaker,
+    /// The time since which commands have waited, and the shard has answered none.
+    waiting_since: Option<Instant>,
+    has_new_outage: bool,
     /// Whether the queue may be non-empty, and a lower bound on the first timeout in it.
     queued: bool,
     queue_deadline: Option<Instant>,
@@ -127,6 +131,8 @@ impl ShardSender {
             redirected: false,
             last_failure: None,
             breaker: Breaker::default(),
+            waiting_since: None,
+            has_new_outage: false,
             queued: false,
             queue_deadline: None,
         }
@@ -187,6 +193,7 @@ impl ShardSender {
     /// queue.
     pub(crate) fn flush(&mut self, ctx: &mut SendContext<'_>) {
         self.send_pending(ctx);
+        self.track_waiting(ctx.now);
         let in_flight = self.frames.iter().map(|frame| frame.sealed.awaited()).sum();
         if std::mem::replace(&mut self.in_flight, in_flight) != in_flight {
             self.queue.set_in_flight(in_flight);
@@ -353,8 +360,8 @@ impl ShardSender {
                 is_awaited
             });
         }
-        if timeouts.get() > 0 && !is_revoked && self.breaker.record_timeouts(timeouts.get(), slow_call_threshold, now) {
-            self.queue.gate.set_open(breaker_open(self.shard, self.last_failure.as_ref()));
+        if timeouts.get() > 0 && !is_revoked {
+            self.record_timeouts(timeouts.get(), ctx);
         }
         if self.internal_frame.take_if(|frame| frame.until <= now).is_some() {
             self.is_slow = true;
@@ -366,6 +373,7 @@ impl ShardSender {
 
     /// Reports the response to `attempt` to the circuit breaker. Only a timely response counts toward closing it.
     fn record_response(&mut self, attempt: Attempt, ctx: &mut SendContext<'_>) {
+        self.waiting_since = None;
         let latency = ctx.now.saturating_duration_since(attempt.at);
         if self.breaker.record_response(latency, ctx.slow_call_threshold, ctx.now) {
             if quorate_core::planted!(BreakerStaysOpen) {

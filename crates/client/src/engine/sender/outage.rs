@@ -1,0 +1,49 @@
+//! Opens a shard's [circuit breaker](crate::queue::breaker) after timeouts, or for an outage that another shard has found.
+
+use quorate_core::NodeId;
+use tokio::time::Instant;
+
+use super::last_failure::{LastFailure, breaker_open};
+use super::{SendContext, ShardSender};
+use crate::queue::breaker::Breaker;
+
+/// The outage of one shard, which may be that of its nodes.
+pub(crate) struct Outage {
+    replicas: Vec<NodeId>,
+    cause: Option<LastFailure>,
+}
+
+impl ShardSender {
+    /// Reports that `count` commands have timed out.
+    pub(super) fn record_timeouts(&mut self, count: u32, ctx: &SendContext<'_>) {
+        let (now, threshold) = (ctx.now, ctx.slow_call_threshold);
+        let is_outage = self.waiting_since.is_some_and(|since| Breaker::is_outage(now - since, threshold));
+        if self.breaker.record_timeouts(count, threshold, now) || (is_outage && self.breaker.open(now)) {
+            self.queue.gate.set_open(breaker_open(self.shard, self.last_failure.as_ref()));
+            self.has_new_outage = is_outage;
+        }
+    }
+
+    /// Starts or ends the time for which commands have waited without any response.
+    pub(super) fn track_waiting(&mut self, now: Instant) {
+        if self.queued || !self.frames.is_empty() {
+            self.waiting_since.get_or_insert(now);
+        } else {
+            self.waiting_since = None;
+        }
+    }
+
+    /// Returns the outage that has opened the breaker since the last call, if one has.
+    pub(crate) fn take_outage(&mut self) -> Option<Outage> {
+        std::mem::take(&mut self.has_new_outage)
+            .then(|| Outage { replicas: self.replicas.clone(), cause: self.last_failure.clone() })
+    }
+
+    /// Opens the breaker and starts to probe, if the shard has only nodes that `outage` has shown to be silent.
+    pub(crate) fn share_outage(&mut self, outage: &Outage, ctx: &mut SendContext<'_>) {
+        if self.replicas.iter().all(|node| outage.replicas.contains(node)) && self.breaker.open(ctx.now) {
+            self.queue.gate.set_open(breaker_open(self.shard, outage.cause.as_ref()));
+            self.flush(ctx);
+        }
+    }
+}
