@@ -52,12 +52,13 @@ pub(crate) trait With: Sized {
 
 impl<B> With for B {}
 
-/// Reads a string or an integer. Anything else, such as `None` for a missing user, would put many callers on one key.
+/// Reads a string, an integer or a UUID. Anything else, such as `None` for a missing user, would put many callers on one key.
 pub(crate) fn key(value: &Any<'_>) -> PyResult<String> {
     match value.cast::<PyString>() {
         Ok(text) => Ok(text.to_string_lossy().into_owned()),
         Err(_) if value.is_instance_of::<PyInt>() && !value.is_instance_of::<PyBool>() => Ok(value.str()?.to_string()),
-        Err(_) => Err(invalid(format!("a key must be a str or an int, not {}", value.get_type().name()?))),
+        Err(_) if value.is_instance(&value.py().import("uuid")?.getattr("UUID")?)? => Ok(value.str()?.to_string()),
+        Err(_) => Err(invalid(format!("a key must be a str or an int, or a UUID, not {}", value.get_type().name()?))),
     }
 }
 

@@ -313,12 +313,14 @@ impl Connection {
         units: Any<'_>,
         window: Option<Any<'_>>,
         timeout: Option<Any<'_>>,
+        fails_fast: bool,
     ) -> PyResult<Call> {
         let (py, key) = (key.py(), arguments::key(&key)?);
         let units = arguments::adjustment(&units)?;
         let (window, timeout) = (optional_duration("the window", window)?, optional_duration("the timeout", timeout)?);
         self.call(py, async move |client, _| {
             let adjust = client.adjust(&policy, key, units).with(window, Adjust::window);
+            let adjust = if fails_fast { adjust.fail_fast() } else { adjust };
             adjust.with(timeout, Adjust::deadline).await.map(|inner| Adjusted { inner, replayed: false })
         })
     }

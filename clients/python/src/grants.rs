@@ -65,6 +65,10 @@ impl Permit {
         Ok(self.0.lock()?.as_ref().is_some_and(quorate_client::Permit::is_lost))
     }
 
+    fn is_held(&self) -> PyResult<bool> {
+        Ok(self.0.lock()?.as_ref().is_some_and(quorate_client::Permit::is_held))
+    }
+
     fn release(&self, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let timeout = optional_duration("the timeout", timeout)?;
         let permit = self.0.lock()?.take();

@@ -43,6 +43,32 @@ def test_sliding_window_weighs_the_previous_period(fake: FakeCluster, storage: A
     assert limiter.get_window_stats(TEN, "}k{").remaining == 10
 
 
+@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+def test_cost_may_be_a_whole_float(storage: Any, strategy: str) -> None:
+    limiter = strategies.STRATEGIES[strategy](storage)
+    assert [limiter.hit(TEN, "k", cost=4.0) for _ in range(3)] == [True, True, False]
+    with pytest.raises(quorate.InvalidError, match="2.5"):
+        limiter.hit(TEN, "other", cost=2.5)
+
+
+def test_settings_survive_the_change_from_redis() -> None:
+    uri = "quorates://a:1,2?socket_timeout=1&retry_on_timeout=true"
+    storage: Any = storage_from_string(uri, socket_connect_timeout=None, max_connections=9)
+    assert isinstance(storage.storage, Client)
+    assert storage_from_string("quorate://a:1?allow_plaintext_token=true", token="x")
+
+
+def test_known_outage_fails_hits_without_sending_them(fake: FakeCluster) -> None:
+    storage: Any = storage_from_string("quorate://", client=fake.client(timeout=2))
+    assert storage.incr("k", 60) == 1
+    fake.set_unavailable()
+    with pytest.raises(quorate.UnavailableError):
+        storage.incr("k", 60)
+    for number in range(20):
+        with pytest.raises(quorate.UnavailableError, match="circuit breaker"):
+            storage.incr(f"k{number}", 60)
+
+
 def test_hit_that_arrives_after_its_period_counts_in_the_next(fake: FakeCluster, client: Client) -> None:
     steps = Counters(client, "counters", "").take("k", 10, 60, 4)
     call = next(steps)
@@ -94,6 +120,7 @@ def test_outage_gives_no_count_even_if_the_policy_fails_open(fake: FakeCluster) 
     [
         ("quorate://a:1?tiemout=1", "no option 'tiemout'"),
         ("quorate://a:1?timeout=soon", "soon"),
+        ("quorate://a:1?allow_plaintext_token=maybe", "maybe"),
         ("quorate://:secret@a:1", "no user or password"),
         ("quorate://a:port", "a:port"),
     ],

@@ -1,7 +1,10 @@
 """The four web integrations give the same responses."""
 
+import io
+import uuid
 from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias
+from wsgiref.util import FileWrapper
 
 import django.conf
 import fastapi
@@ -52,7 +55,7 @@ def dependency(*limits: Limits) -> httpx.Client:
     return TestClient(app, client=("10.0.0.1", 4711))
 
 
-def drf(*limits: Limits) -> httpx.Client:
+def drf(*limits: Limits, **members: Any) -> httpx.Client:
     from django.core.handlers.wsgi import WSGIRequest
     from rest_framework.response import Response
     from rest_framework.views import APIView
@@ -67,7 +70,7 @@ def drf(*limits: Limits) -> httpx.Client:
             return Response("hello")
 
     def app(environ: dict[str, Any], start: Any) -> Iterator[bytes]:
-        response = Hello.as_view()(WSGIRequest(environ))
+        response = type("View", (Hello,), members).as_view()(WSGIRequest(environ))
         response = response.render() if hasattr(response, "render") else response
         start(f"{response.status_code} {response.reason_phrase}", list(response.items()))
         yield response.content
@@ -103,7 +106,8 @@ def test_denial_is_that_of_the_tower_layer(build: Build, client: Client) -> None
 @pytest.mark.parametrize(
     ("settings", "status"),
     [
-        ({"key": lambda _: None}, 400),
+        ({"key": lambda _: ""}, 400),
+        ({"key": lambda _: uuid.uuid4()}, 200),
         ({"key": lambda _: "k" * 5000}, 200),
         ({"cost": lambda _: 3}, 429),
         ({"policy": "unknown"}, 500),
@@ -147,14 +151,77 @@ def test_permit_ends_with_the_response(build: Build, fake: FakeCluster, client: 
     eventually(lambda: fake.remaining("jobs", "10.0.0.1") == 1)
 
 
-def test_websocket_handshake_is_denied(fake: FakeCluster, client: Client) -> None:
-    fake.deny("two")
-    with (
-        pytest.raises(WebSocketDenialResponse) as denial,
-        asgi({"client": client, "policy": "two"}).websocket_connect("/"),
-    ):
+def test_missing_key_gets_400_or_under_drf_the_address(build: Build, fake: FakeCluster, client: Client) -> None:
+    status = build({"client": client, "policy": "two", "key": lambda _: None}).get("/").status_code
+    assert (status, fake.granted("two", "10.0.0.1")) == ((200, 1) if build is drf else (400, 0))
+
+
+@pytest.mark.parametrize("build", [asgi, dependency])
+def test_websocket_handshake_is_limited(build: Build, client: Client) -> None:
+    async def greet(socket: fastapi.WebSocket) -> None:
+        await socket.accept()
+        await socket.send_text("hello")
+
+    web: Any = build({"client": client, "policy": "two", "cost": 2})
+    web.app.websocket("/")(greet)
+    with web.websocket_connect("/") as socket:
+        assert socket.receive_text() == "hello"
+    with pytest.raises(WebSocketDenialResponse) as denial, web.websocket_connect("/"):
         pytest.fail("the handshake succeeded")
     assert denial.value.status_code == 429
+
+
+def test_drf_sends_the_applications_errors(client: Client) -> None:
+    from rest_framework.response import Response
+
+    def handler(error: Any, _: object) -> Response | None:
+        return Response({"wait": error.wait}, 429) if error.status_code == 429 else None
+
+    def web(policy: str) -> httpx.Client:
+        return drf({"client": client, "policy": policy, "cost": 2}, get_exception_handler=lambda _: handler)
+
+    _, denied = web("two").get("/"), web("two").get("/")
+    assert (denied.status_code, denied.json()) == (429, {"wait": 3600})
+    assert (denied.headers["content-type"], denied.headers["x-ratelimit-limit"]) == ("application/json", "2")
+    assert web("unknown").get("/").json()["status"] == 500
+
+
+def test_drf_releases_the_permit_of_a_view_that_fails(fake: FakeCluster, client: Client) -> None:
+    with pytest.raises(ZeroDivisionError) as _keeps_the_view:
+        drf({"client": client, "policy": "jobs"}, get=lambda *_: 1 / 0).get("/")
+    eventually(lambda: fake.remaining("jobs", "10.0.0.1") == 1)
+
+
+@pytest.mark.parametrize(
+    ("trusted", "forwarded", "key"),
+    [
+        (["unix"], "192.0.2.1, 127.0.0.1", "127.0.0.1"),
+        (["unix", "10.0.0.0/8"], "192.0.2.1, 10.0.0.9", "192.0.2.1"),
+        (["127.0.0.1/32"], "192.0.2.1", "192.0.2.1"),
+        (["10.0.0.0/8"], "192.0.2.1", None),
+        (["unix"], None, None),
+    ],
+)
+def test_proxy_on_a_unix_socket_can_be_trusted(
+    client: Client, caplog: pytest.LogCaptureFixture, trusted: list[str], forwarded: str | None, key: str | None
+) -> None:
+    environ: dict[str, Any] = {"REMOTE_ADDR": "", "HTTP_X_FORWARDED_FOR": forwarded}
+    quorate.wsgi.RateLimitMiddleware(lambda *_: [], client, "two", trusted_proxies=trusted)(environ, lambda *_: None)
+    decision = environ.get("quorate.decision")
+    assert (decision and decision.limits[0].key, 'trusted_proxies=["unix"]' in caplog.text) == (key, key is None)
+
+
+def test_default_test_client_has_a_key(client: Client) -> None:
+    assert TestClient(asgi({"client": client, "policy": "two"}).app).get("/").status_code == 200
+
+
+def test_wsgi_body_is_wrapped_only_to_hold_a_permit(client: Client) -> None:
+    def serve(body: Any, policy: str) -> Any:
+        return quorate.wsgi.RateLimitMiddleware(lambda *_: body, client, policy)({"REMOTE_ADDR": "10.0.0.1"}, print)
+
+    file = FileWrapper(io.BytesIO(b"hello"))
+    assert serve(file, "two") is file
+    assert len(serve([b"hello"], "jobs")) == 1
 
 
 def test_bad_settings_fail_at_the_start(client: Client) -> None:

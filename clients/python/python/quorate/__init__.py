@@ -11,6 +11,7 @@ fake cluster is in `quorate.testing`.
 """
 
 from ._clients import AsyncClient, Client
+from ._copies import pickle_as_copies as _pickle_as_copies
 from ._errors import (
     ClosedError,
     CostAboveMaxError,
@@ -75,3 +76,6 @@ __all__ = [
     "UnsupportedError",
     "Usage",
 ]
+
+_pickle_as_copies(Adjusted, Decision, LimitDecision, ResetOutcome)
+_pickle_as_copies(Assignment, Plan, PlanChangeResult, PlanWarning, ScheduledChange, Subscription, Usage)

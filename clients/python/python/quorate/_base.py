@@ -7,6 +7,7 @@ from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
 from ._native import Connection, FakeCluster
+from ._run import wait
 from ._types import Fallback, Seconds
 
 File: TypeAlias = str | os.PathLike[str]
@@ -77,7 +78,7 @@ class BaseClient:
 
     def _close(self) -> None:
         if call := self._connection.close():
-            call.wait()
+            wait(call)
 
 
 @atexit.register

@@ -181,7 +181,7 @@ def adjust(
 ) -> Call[Adjusted]:
     """Records usage without checking the limit. Negative `units` give usage back, which needs the right to."""
     if request_id is None and request_ttl is None and not retry:
-        return self._connection.adjust(policy, key, units, window, timeout)
+        return self._connection.adjust(policy, key, units, window, timeout, False)
     return self._connection.adjust_once(policy, key, units, window, (request_id, request_ttl, retry, timeout))
 
 

@@ -19,7 +19,7 @@ _ATTEMPTS = 5
 
 class Counters:
     def __init__(self, client: BaseClient, policy: str, prefix: str) -> None:
-        self._client, self._policy, self._prefix = client, policy, prefix
+        self.client, self._policy, self._prefix = client, policy, prefix
         # The cluster's clock minus this machine's, as last seen.
         self._offset = 0.0
 
@@ -32,10 +32,10 @@ class Counters:
 
     def _peek(self, key: str) -> Call[Decision]:
         # A fallback would have to invent a count.
-        return self._client._connection.peek((self._policy, key, 0, None, None), None, "fail_closed")
+        return self.client._connection.peek((self._policy, key, 0, None, None), None, "fail_closed")
 
     def add(self, key: str, expiry: int, amount: int) -> Steps[int]:
-        adjusted = yield self._client._connection.adjust(self._policy, self._key(key), amount, expiry, None)
+        adjusted = yield self.client._connection.adjust(self._policy, self._key(key), amount, expiry, None, True)
         return int(adjusted.used)
 
     def count(self, key: str) -> Steps[int]:
@@ -46,7 +46,7 @@ class Counters:
         return time.time() + decision.reset_after
 
     def clear(self, key: str) -> Steps[None]:
-        yield self._client._connection.reset(self._policy, self._key(key), None)
+        yield self.client._connection.reset(self._policy, self._key(key), None)
 
     def is_healthy(self) -> Steps[bool]:
         try:
@@ -66,7 +66,7 @@ class Counters:
         raise _too_slow(expiry)
 
     def take(self, key: str, limit: int, expiry: int, amount: int) -> Steps[bool]:
-        connection = self._client._connection
+        connection = self.client._connection
         for _ in range(_ATTEMPTS):
             period, previous, left = yield from self._previous(key, expiry)
             allowance = limit - math.floor(previous * left / expiry)
@@ -92,7 +92,7 @@ class Counters:
     def clear_periods(self, key: str, expiry: int) -> Steps[None]:
         period, _, _ = yield from self._previous(key, expiry)
         for one in (period - 1, period):
-            yield self._client._connection.reset(self._policy, self._period_key(key, one), None)
+            yield self.client._connection.reset(self._policy, self._period_key(key, one), None)
 
 
 def _too_slow(expiry: int) -> Error:

@@ -65,6 +65,9 @@ class RateLimited(Exception):
         super().__init__(f"the limit {policies} denied the request; {advice}")
         self.decision = decision
 
+    def __reduce__(self) -> tuple[type["RateLimited"], tuple[Decision]]:
+        return type(self), (self.decision,)
+
 
 _CLASSES: dict[str, type[Error]] = {
     "invalid": InvalidError,

@@ -1,12 +1,13 @@
 """Reservations and permits."""
 
+import logging
 from collections.abc import Callable, Coroutine, Generator, Sequence
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 from . import _native
-from ._errors import RateLimited
+from ._errors import Error, RateLimited
 from ._native import Call, Decision
-from ._run import awaitable, blocking, describe, finish
+from ._run import Steps, awaitable, blocking, describe, finish, finish_steps, wait, wait_for_steps
 from ._types import Seconds
 
 if TYPE_CHECKING:
@@ -39,24 +40,24 @@ class _Grant(Generic[N]):
             raise RateLimited(self.decision)
         return self
 
-    def _exit(self) -> None:
-        pass
+    def _exit(self, exception: object) -> Steps[None]:
+        yield from ()
 
 
 class _WithBlock(_Grant[N]):
     def __enter__(self) -> "Self":
         return self._enter()
 
-    def __exit__(self, *exception: object) -> None:
-        self._exit()
+    def __exit__(self, exception: object = None, *_: object) -> None:
+        wait_for_steps(self._exit(exception))
 
 
 class _AsyncWithBlock(_Grant[N]):
     async def __aenter__(self) -> "Self":
         return self._enter()
 
-    async def __aexit__(self, *exception: object) -> None:
-        self._exit()
+    async def __aexit__(self, exception: object = None, *_: object) -> None:
+        await finish_steps(self._exit(exception))
 
 
 def settle(
@@ -101,14 +102,20 @@ class _Permit(_Grant[_native.Permit]):
         """Whether the cluster may have stopped counting the permit, as after a long outage. Stop the work if so."""
         return self._native.is_lost()
 
-    def _exit(self) -> None:
-        self._native.discard()
+    def _exit(self, exception: object) -> Steps[None]:
+        # A coroutine that is being closed may not wait.
+        if exception is GeneratorExit:
+            return self._native.discard()
+        try:
+            yield self._native.release(None)
+        except Error as error:
+            logging.getLogger("quorate").warning("cannot release a permit, so it ends after its ttl: %s", error)
 
 
 class Permit(_Permit, _WithBlock[_native.Permit]):
     """A place under a concurrency limit, or a denial.
 
-    It renews itself. It is released in the background when its `with` block ends or it is garbage collected.
+    It renews itself. Its `with` block ends once it is released. Garbage collection releases it in the background.
     """
 
     release = blocking(release)
@@ -144,13 +151,13 @@ class Pending(Coroutine[Any, Any, G]):
         self._grant = await self._coroutine
         return self._grant._enter()
 
-    async def __aexit__(self, *exception: object) -> None:
-        self._grant._exit()
+    async def __aexit__(self, exception: object = None, *_: object) -> None:
+        await finish_steps(self._grant._exit(exception))
 
 
 def blocking_grant(start: Callable[P, Call[tuple[Decision, N]]], wrap: Callable[[Decision, N], G]) -> Callable[P, G]:
     def method(*arguments: P.args, **options: P.kwargs) -> G:
-        return wrap(*start(*arguments, **options).wait())
+        return wrap(*wait(start(*arguments, **options)))
 
     describe(method, start, wrap)
     return method

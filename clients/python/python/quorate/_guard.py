@@ -6,10 +6,11 @@ import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
+from ._addresses import NO_ADDRESS, Addresses
 from ._base import BaseClient
 from ._errors import CostAboveMaxError, Error
 from ._keys import bounded
-from ._native import ClientIp, Decision, Permit, Responder, sleep
+from ._native import Decision, Permit, Responder, sleep
 from ._run import Steps
 from ._types import Key
 
@@ -20,6 +21,8 @@ Origin: TypeAlias = tuple[str, list[str]]
 
 # The name under which the ASGI scope or the WSGI environment has the decision.
 DECISION = "quorate.decision"
+# The code with which a WebSocket is closed if its handshake cannot get a response.
+TRY_AGAIN_LATER = 1013
 _LOG_INTERVAL_SECONDS = 1
 
 _log = logging.getLogger("quorate")
@@ -57,6 +60,11 @@ def combined(headers: Headers) -> dict[str, str]:
     return {name: ", ".join(value for other, value in headers if other == name) for name, _ in headers}
 
 
+def can_respond(scope: Mapping[str, Any]) -> bool:
+    """Returns whether the server can answer this request or WebSocket handshake with an HTTP response."""
+    return scope["type"] == "http" or "websocket.http.response" in (scope.get("extensions") or {})
+
+
 def asgi_origin(scope: Mapping[str, Any]) -> Origin:
     forwarded = [value.decode("latin-1") for name, value in scope["headers"] if name == b"x-forwarded-for"]
     return (scope.get("client") or [""])[0], forwarded
@@ -81,10 +89,12 @@ class Guard(Generic[Request]):
         trusted_proxies: Sequence[str],
         headers: Sequence[str],
         origin: Callable[[Request], Origin],
+        falls_back_to_address: bool = False,
     ) -> None:
-        client_ip = ClientIp(_listed(trusted_proxies))
+        addresses = Addresses(_listed(trusted_proxies))
         self._client, self._policy, self._cost = client, policy, cost
-        self._key = key or (lambda request: client_ip.key(*origin(request)))
+        self._address: Callable[[Request], str | None] = lambda request: addresses.key(*origin(request))
+        self._key, self._falls_back_to_address = key, falls_back_to_address
         self._responder = Responder(client._connection, _listed(headers))
         self._logged_at = -math.inf
 
@@ -93,9 +103,13 @@ class Guard(Generic[Request]):
         policy = self._policy(request) if callable(self._policy) else self._policy
         if policy is None:
             return None
-        key = self._key(request)
+        key = self._key(request) if self._key else None
+        uses_address = self._key is None or (key is None and self._falls_back_to_address)
+        if uses_address:
+            key = self._address(request)
         if key is None or key == "":
-            self._warn("a request has no key for the policy %s, so it gets 400", policy)
+            advice = NO_ADDRESS if uses_address else "the function `key` returned none"
+            self._warn("a request has no key for the policy %s, so it gets 400: %s", policy, advice)
             return Rejected(*self._responder.missing_key(policy))
         cost = self._cost(request) if callable(self._cost) else self._cost
         limit = (policy, bounded(key) if isinstance(key, str) else key, cost, None, None)

@@ -4,7 +4,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Callable, Generator, 
 from typing import TypeAlias, TypeVar
 
 from ._native import Call
-from ._run import finish
+from ._run import finish, wait
 
 T = TypeVar("T")
 # Takes the token of a page, and returns that page's items, the next token and the number of closing windows.
@@ -21,7 +21,7 @@ class Listing(Iterator[T]):
     def _fetch(self, pages: Pages[T]) -> Generator[T, None, None]:
         token = None
         while True:
-            items, token, closing = pages(token).wait()
+            items, token, closing = wait(pages(token))
             self.closing += closing
             yield from items
             if token is None:

@@ -9,7 +9,8 @@ import weakref
 from collections.abc import Callable, Coroutine, Generator
 from typing import Any, ParamSpec, TypeAlias, TypeVar, cast, get_args
 
-from ._errors import Error
+from ._errors import Error, UnsupportedError
+from ._green import current_waiters
 from ._native import Call, Poller
 
 T = TypeVar("T")
@@ -40,9 +41,20 @@ _waiters: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _Waiters] = weakr
 os.register_at_fork(after_in_child=_waiters.clear)
 
 
+def wait(call: Call[T]) -> T:
+    """Blocks this thread, or only this greenlet, until the call ends."""
+    waiters = current_waiters()
+    return call.wait() if waiters is None else waiters.wait(call)
+
+
 async def finish(call: Call[T]) -> T:
     """Awaits a call. Canceling the task cancels it."""
-    loop = asyncio.get_running_loop()
+    try:
+        loop = asyncio.get_running_loop()
+    except RuntimeError:
+        call.cancel()
+        advice = "under trio, call a Client through trio.to_thread.run_sync, or run the server on asyncio"
+        raise UnsupportedError(f"asynchronous calls need an asyncio event loop; {advice}", "unsupported") from None
     waiters = _waiters.get(loop) or _waiters.setdefault(loop, _Waiters(loop))
     poller, token = waiters.poller, next(waiters.tokens)
     try:
@@ -61,7 +73,7 @@ def wait_for_steps(steps: Steps[T]) -> T:
         call = next(steps)
         while True:
             try:
-                result = call.wait()
+                result = wait(call)
             except Error as error:
                 call = steps.throw(error)
             else:
@@ -96,7 +108,7 @@ def blocking(start: Callable[P, Call[T]]) -> Callable[P, T]:
     """Returns a method that starts a call and waits for it."""
 
     def method(*arguments: P.args, **options: P.kwargs) -> T:
-        return start(*arguments, **options).wait()
+        return wait(start(*arguments, **options))
 
     describe(method, start)
     return method

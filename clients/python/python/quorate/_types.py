@@ -2,8 +2,9 @@
 
 from datetime import date, datetime, timedelta
 from typing import Literal, NamedTuple, TypeAlias
+from uuid import UUID
 
-Key: TypeAlias = str | int
+Key: TypeAlias = str | int | UUID
 Seconds: TypeAlias = float | timedelta
 # A string is in RFC 3339, and a number is in Unix seconds.
 Instant: TypeAlias = datetime | str | float

@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable, MutableMapping, Sequence
 from typing import Any, TypeAlias
 
 from ._clients import AsyncClient, Client
-from ._guard import DECISION, Guard, Headers, Rejected, asgi_origin
+from ._guard import DECISION, TRY_AGAIN_LATER, Guard, Headers, Rejected, asgi_origin, can_respond
 from ._run import finish_steps
 from ._types import Key
 
@@ -15,17 +15,15 @@ Message: TypeAlias = MutableMapping[str, Any]
 Receive: TypeAlias = Callable[[], Awaitable[Message]]
 Send: TypeAlias = Callable[[Message], Awaitable[None]]
 
-_TRY_AGAIN_LATER = 1013
-
 
 def _encoded(headers: Headers) -> list[tuple[bytes, bytes]]:
     return [(name.encode("latin-1"), value.encode("latin-1")) for name, value in headers]
 
 
 async def _reject(scope: Scope, send: Send, rejected: Rejected) -> None:
+    if not can_respond(scope):
+        return await send({"type": "websocket.close", "code": TRY_AGAIN_LATER})
     prefix = "" if scope["type"] == "http" else "websocket."
-    if prefix and "websocket.http.response" not in (scope.get("extensions") or {}):
-        return await send({"type": "websocket.close", "code": _TRY_AGAIN_LATER})
     headers = _encoded([*rejected.headers, ("content-length", str(len(rejected.body)))])
     await send({"type": f"{prefix}http.response.start", "status": rejected.status, "headers": headers})
     await send({"type": f"{prefix}http.response.body", "body": rejected.body})
@@ -42,7 +40,7 @@ class RateLimitMiddleware:
         policy: The policy's name, or a function of the scope that returns it. None exempts a request.
         key: A function of the scope that returns the key. None gets 400. The default is the client's IP address.
         cost: The cost, or a function of the scope that returns it.
-        trusted_proxies: The networks whose X-Forwarded-For the default key believes.
+        trusted_proxies: The networks whose X-Forwarded-For the default key believes, and "unix" for a Unix socket.
         headers: The kinds of rate limit headers: "x-ratelimit", "x-ratelimit-epoch", "draft6", or "draft8" to
             "draft10".
     """

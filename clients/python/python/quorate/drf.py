@@ -1,10 +1,14 @@
 """A throttle for Django REST Framework."""
 
+import contextlib
+import importlib
+import json
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Any
 
 from django.http import HttpResponse
 from django.http.response import HttpResponseBase
+from rest_framework.exceptions import APIException, Throttled
 from rest_framework.throttling import BaseThrottle
 
 from ._clients import Client
@@ -24,21 +28,52 @@ def _origin(request: "Request") -> Origin:
     return wsgi_origin(request.META)
 
 
+def _formats_errors(view: "APIView") -> bool:
+    """Returns whether the application has its own format for the errors of this view."""
+    views = importlib.import_module("rest_framework.views")
+    is_inherited = (getattr(type(view), it) is getattr(views.APIView, it) for it in ("throttled", "handle_exception"))
+    return view.get_exception_handler() is not views.exception_handler or not all(is_inherited)
+
+
+class _Failure(APIException):
+    """A rejection that is no denial, for the application's exception handler."""
+
+    def __init__(self, rejected: Rejected) -> None:
+        super().__init__(json.loads(rejected.body)["detail"], "rate_limit_failed")
+        self.status_code = rejected.status
+
+
+def _response(rejected: Rejected) -> HttpResponse:
+    return HttpResponse(rejected.body, status=rejected.status, headers=dict(rejected.headers))
+
+
 def _amend_response(view: "APIView", verdict: Admitted | Rejected) -> None:
     """Adds the headers to the view's response, or replaces it. A throttle has no other way to reach it."""
-    finalize = view.finalize_response
+    handle, finalize = view.handle_exception, view.finalize_response
+
+    def handle_with_verdict(error: Exception) -> HttpResponseBase:
+        if isinstance(verdict, Admitted):
+            # If no handler takes the exception, there is no response to finalize.
+            verdict.permit.discard()
+            return handle(error)
+        if _formats_errors(view):
+            with contextlib.suppress(Throttled, _Failure):
+                return handle(error)
+        return _response(verdict)
 
     def finalize_with_verdict(*arguments: Any, **options: Any) -> HttpResponseBase:
         response: HttpResponseBase = finalize(*arguments, **options)
-        if isinstance(verdict, Rejected):
-            return HttpResponse(verdict.body, status=verdict.status, headers=dict(verdict.headers))
-        verdict.permit.discard()
-        for name, value in combined(verdict.rate_limit_headers(response.status_code, response.items())).items():
+        if isinstance(verdict, Admitted):
+            verdict.permit.discard()
+            headers = verdict.rate_limit_headers(response.status_code, response.items())
+        else:
+            headers = [(name, value) for name, value in verdict.headers if not response.has_header(name)]
+        for name, value in combined([one for one in headers if one[0] != "content-type"]).items():
             response[name] = value
         return response
 
     # Each request has its own view object.
-    view.__dict__["finalize_response"] = finalize_with_verdict
+    view.__dict__.update(handle_exception=handle_with_verdict, finalize_response=finalize_with_verdict)
     view.__dict__["_quorate_rejected"] = isinstance(verdict, Rejected)
 
 
@@ -55,12 +90,16 @@ def throttle(
 
         throttle_classes = [throttle(limiter, "per-user", key=lambda request: request.user.pk)]
 
-    The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of DRF's `Request`. A concurrency
-    limit is held until the view returns.
+    The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of DRF's `Request`. If `key` returns
+    None, as for an anonymous user, the client's address is the key. A concurrency limit is held until the view returns.
     """
-    guard: Guard[Request] = Guard(client, policy, key, cost, trusted_proxies, headers, _origin)
+    guard: Guard[Request] = Guard(
+        client, policy, key, cost, trusted_proxies, headers, _origin, falls_back_to_address=True
+    )
 
     class QuorateThrottle(BaseThrottle):
+        _wait: float | None = None
+
         def allow_request(self, request: "Request", view: "APIView") -> bool:
             # DRF asks every throttle, but a rejected request must not be charged by the later ones.
             if getattr(view, "_quorate_rejected", False):
@@ -68,6 +107,14 @@ def throttle(
             verdict = wait_for_steps(guard.admit(request))
             if verdict is not None:
                 _amend_response(view, verdict)
-            return not isinstance(verdict, Rejected)
+            if not isinstance(verdict, Rejected):
+                return True
+            if verdict.status != 429:
+                raise _Failure(verdict)
+            self._wait = json.loads(verdict.body).get("retry_after_seconds")
+            return False
+
+        def wait(self) -> float | None:
+            return self._wait
 
     return QuorateThrottle

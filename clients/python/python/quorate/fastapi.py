@@ -2,11 +2,13 @@
 
 import json
 from collections.abc import AsyncIterator, Callable, Sequence
+from typing import cast
 
-from fastapi import HTTPException, Request, Response
+from fastapi import HTTPException, Request, Response, WebSocketException
+from fastapi.requests import HTTPConnection
 
 from ._clients import AsyncClient, Client
-from ._guard import Guard, Rejected, asgi_origin, combined
+from ._guard import TRY_AGAIN_LATER, Guard, Rejected, asgi_origin, can_respond, combined
 from ._native import Decision
 from ._run import finish_steps
 from ._types import Key
@@ -23,7 +25,7 @@ class _Rejection(HTTPException):
         self.response = Response(rejected.body, rejected.status, dict(rejected.headers))
 
 
-async def _respond(_: Request, rejection: _Rejection) -> Response:
+async def _respond(_: HTTPConnection, rejection: _Rejection) -> Response:
     return rejection.response
 
 
@@ -32,8 +34,8 @@ class RateLimit:
 
         @app.get("/search", dependencies=[Depends(RateLimit(limiter, "per-address"))])
 
-    The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the `Request`. FastAPI adds no
-    headers to a `Response` that the route builds itself.
+    The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the `Request`, or of the
+    `WebSocket` in a handshake. FastAPI adds no headers to a `Response` that the route builds itself.
     """
 
     def __init__(
@@ -48,10 +50,12 @@ class RateLimit:
     ) -> None:
         self._guard: Guard[Request] = Guard(client, policy, key, cost, trusted_proxies, headers, asgi_origin)
 
-    async def __call__(self, request: Request, response: Response) -> AsyncIterator[Decision | None]:
-        verdict = await finish_steps(self._guard.admit(request))
+    async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
+        verdict = await finish_steps(self._guard.admit(cast("Request", request)))
         if verdict is None:
             yield None
+        elif isinstance(verdict, Rejected) and not can_respond(request.scope):
+            raise WebSocketException(TRY_AGAIN_LATER)
         elif isinstance(verdict, Rejected):
             # Starlette keeps its handlers in the scope. Adding one there saves every application a line of set-up.
             by_class, _ = request.scope.get("starlette.exception_handlers", ({}, {}))

@@ -5,8 +5,8 @@
 They support the strategies "fixed-window" and "sliding-window-counter". The cluster needs the policy `counters`.
 """
 
-from collections.abc import Callable
-from typing import Any, NoReturn
+from collections.abc import Callable, Iterable
+from typing import Any, NoReturn, cast
 from urllib.parse import parse_qsl
 
 from limits.aio import storage as aio
@@ -25,6 +25,13 @@ _SCHEMES = ["quorate", "quorates"]
 # A call waits out the election of a new leader, as it would wait for a failover of Redis.
 _TIMEOUT_SECONDS = 3
 
+
+def _boolean(text: str) -> bool:
+    if text.lower() not in ("true", "false", "1", "0"):
+        raise ValueError(f"{text!r} is not true or false")
+    return text.lower() in ("true", "1")
+
+
 # The options, and how to read each from a URI.
 _OPTIONS: dict[str, Callable[[str], object]] = {
     "policy": str,
@@ -35,7 +42,29 @@ _OPTIONS: dict[str, Callable[[str], object]] = {
     "tls_cert": str,
     "tls_key": str,
     "token_file": str,
+    "allow_plaintext_token": _boolean,
 }
+# The options of Redis that have an equivalent, and those that tune what the client does by itself.
+_REDIS_NAMES = {"socket_timeout": "timeout", "socket_connect_timeout": "connect_timeout"}
+_REDIS_TUNING = {"health_check_interval", "max_connections", "retry_on_timeout", "socket_keepalive"}
+
+
+def _translated(options: Iterable[tuple[str, Any]]) -> dict[str, Any]:
+    """Renames the options of Redis, whose None means no timeout."""
+    kept = [(name, value) for name, value in options if name not in _REDIS_TUNING]
+    return {
+        _REDIS_NAMES.get(name, name): value for name, value in kept if name not in _REDIS_NAMES or value is not None
+    }
+
+
+def _whole(units: float) -> int:
+    """Accepts a cost such as 2.0. The client refuses any other float."""
+    return int(units) if isinstance(units, float) and units.is_integer() else cast("int", units)
+
+
+def _endpoints(hosts: str, scheme: str) -> list[str]:
+    """Gives each host the scheme. A bare port belongs to the host before it, and so has that scheme."""
+    return [host if host.isdigit() else scheme + host for host in map(str.strip, hosts.rstrip("/").split(",")) if host]
 
 
 def _counters(uri: str | None, options: dict[str, Any]) -> Counters:
@@ -43,15 +72,15 @@ def _counters(uri: str | None, options: dict[str, Any]) -> Counters:
     hosts, _, query = rest.partition("?")
     if "@" in hosts:
         raise ConfigurationError("a Quorate URI has no user or password; use the option token or token_file")
-    given = parse_qsl(query, keep_blank_values=True)
-    unknown = ({name for name, _ in given} | (options.keys() - {"client", "token"})) - _OPTIONS.keys()
+    given, options = _translated(parse_qsl(query, keep_blank_values=True)), _translated(options.items())
+    unknown = (given.keys() | (options.keys() - {"client", "token"})) - _OPTIONS.keys()
     if unknown:
         raise ConfigurationError(f"the Quorate storage has no option {min(unknown)!r}; it has {', '.join(_OPTIONS)}")
     try:
-        options = {"timeout": _TIMEOUT_SECONDS, **{name: _OPTIONS[name](text) for name, text in given}, **options}
+        read = {name: _OPTIONS[name](text) for name, text in given.items()}
+        options = {"timeout": _TIMEOUT_SECONDS, **read, **options}
         policy, prefix = options.pop("policy", "counters"), options.pop("key_prefix", "")
-        prefix_of_host = "https://" if scheme.endswith("quorates") else ""
-        endpoints = [prefix_of_host + host for host in hosts.rstrip("/").split(",") if host] or None
+        endpoints = _endpoints(hosts, "https://" if scheme.endswith("quorates") else "") or None
         # A cached denial would hide a `clear` by another process.
         client = options.pop("client", None) or Client(endpoints, remember_denials=0, **options)
     except ValueError as error:
@@ -69,7 +98,7 @@ class QuorateStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWin
     """The storage for `quorate://host:port,host:port`, or `quorates://` for TLS with the system's CAs.
 
     The URI's query or `options` may set `policy`, `key_prefix`, `timeout`, `connect_timeout`, `tls_ca`, `tls_cert`,
-    `tls_key` and `token_file`. `options` may also have a `token`, or a whole `client`.
+    `tls_key`, `token_file` and `allow_plaintext_token`. `options` may also have a `token`, or a whole `client`.
     """
 
     STORAGE_SCHEME = _SCHEMES
@@ -77,13 +106,15 @@ class QuorateStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWin
     def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         self._counters = _counters(uri, options)
+        # Flask-Limiter's command line shows this backend.
+        self.storage = self._counters.client
 
     @property
     def base_exceptions(self) -> type[Exception]:
         return Error
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return wait_for_steps(self._counters.add(key, expiry, amount))
+        return wait_for_steps(self._counters.add(key, expiry, _whole(amount)))
 
     def get(self, key: str) -> int:
         return wait_for_steps(self._counters.count(key))
@@ -101,7 +132,7 @@ class QuorateStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWin
         _no_reset()
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return wait_for_steps(self._counters.take(key, limit, expiry, amount))
+        return wait_for_steps(self._counters.take(key, limit, expiry, _whole(amount)))
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         return wait_for_steps(self._counters.periods(key, expiry))
@@ -118,13 +149,15 @@ class AsyncQuorateStorage(aio.Storage, aio.SlidingWindowCounterSupport, Timestam
     def __init__(self, uri: str | None = None, wrap_exceptions: bool = False, **options: Any) -> None:
         super().__init__(uri, wrap_exceptions=wrap_exceptions)
         self._counters = _counters(uri, options)
+        # Flask-Limiter's command line shows this backend.
+        self.storage = self._counters.client
 
     @property
     def base_exceptions(self) -> type[Exception]:
         return Error
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return await finish_steps(self._counters.add(key, expiry, amount))
+        return await finish_steps(self._counters.add(key, expiry, _whole(amount)))
 
     async def get(self, key: str) -> int:
         return await finish_steps(self._counters.count(key))
@@ -142,7 +175,7 @@ class AsyncQuorateStorage(aio.Storage, aio.SlidingWindowCounterSupport, Timestam
         _no_reset()
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return await finish_steps(self._counters.take(key, limit, expiry, amount))
+        return await finish_steps(self._counters.take(key, limit, expiry, _whole(amount)))
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         return await finish_steps(self._counters.periods(key, expiry))

@@ -1,8 +1,8 @@
 """Middleware for WSGI applications, such as those of Flask and Django."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
 from http import HTTPStatus
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, cast
 
 from ._clients import Client
 from ._guard import DECISION, Guard, Headers, Rejected, wsgi_origin
@@ -29,6 +29,13 @@ class _Body:
         self._permit.discard()
         if hasattr(self._body, "close"):
             self._body.close()
+
+
+class _SizedBody(_Body):
+    """A body with the length from which servers derive a Content-Length."""
+
+    def __len__(self) -> int:
+        return len(cast("Sized", self._body))
 
 
 class RateLimitMiddleware:
@@ -66,7 +73,10 @@ class RateLimitMiddleware:
 
         environ[DECISION] = verdict.decision
         try:
-            return _Body(self._app(environ, start_with_headers), verdict.permit)
+            body = self._app(environ, start_with_headers)
         except BaseException:
             verdict.permit.discard()
             raise
+        if not verdict.permit.is_held():
+            return body
+        return (_SizedBody if isinstance(body, Sized) else _Body)(body, verdict.permit)
