@@ -185,6 +185,8 @@ tests:
   - name: a gateway that cannot enforce its rules fires, and denials do not
     interval: 1m
     input_series:
+      - {series: 'quorate_gateway_missing_policies{job="gw", instance="g", rules="envoy"}', values: 2x10}
+      - {series: 'quorate_gateway_missing_policies{job="gw", instance="g", rules="forward_auth"}', values: 0x10}
       - {series: 'quorate_gateway_xds_connected{job="gw", instance="g"}', values: 0x10}
       - {series: 'quorate_gateway_xds_connected{job="gw", instance="h"}', values: 1 0 1x8}
       - {series: 'quorate_gateway_requests_total{job="gw", instance="g", route="rls", code="Unknown"}', values: 0+5x10}
@@ -192,6 +194,11 @@ tests:
       - {series: 'quorate_gateway_requests_total{job="gw", instance="h", route="/auth", code="429"}', values: 0+5x10}
       - {series: 'quorate_gateway_requests_total{job="gw", instance="h", route="/v1/check", code="503"}', values: 0+5x10}
     alert_rule_test:
+      - alertname: QuorateGatewayPolicies
+        eval_time: 2m
+        exp_alerts:
+          - exp_labels: {job: gw, instance: g, rules: envoy, severity: critical}
+            exp_annotations: {summary: The envoy rules of gateway g name policies that do not exist}
       - alertname: QuorateGatewayErrors
         eval_time: 4m
         exp_alerts:

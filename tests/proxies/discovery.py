@@ -161,7 +161,7 @@ def run(deployment: Deployment, rules: Any, stack: contextlib.ExitStack) -> None
     expect_limit("without the server", 5)
     server = XdsServer(directory, rule_set("4", 7))
     stack.callback(server.stop)
-    expect("requests after a restart", server.received(2), {("edge", "2", "", False), ("edge", "4", "n4", False)})
+    expect("requests after a restart", server.received(2), {("edge", "", "", False), ("edge", "4", "n4", False)})
     expect_limit("after a restart", 7)
 
     trace, parent = "0af7651916cd43dd8448eb211c80319c", "b7ad6b7169203331"

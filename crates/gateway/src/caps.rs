@@ -34,3 +34,5 @@ pub(crate) const OUTBOUND_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const OUTBOUND_PING_INTERVAL: Duration = Duration::from_secs(310);
 /// The spans that may wait for export. The SDK allocates the whole queue at its start, at about 370 bytes for each.
 pub(crate) const QUEUED_SPANS: u64 = 100_000;
+/// The time for which rules may lack their policies before the health check fails.
+pub(crate) const MISSING_POLICY_GRACE: Duration = Duration::from_secs(3);

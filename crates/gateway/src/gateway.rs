@@ -1,7 +1,7 @@
 //! Assembles the gateway from its settings, and runs it until it is told to stop.
 
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use axum::Router;
 use axum::routing::{MethodRouter, get};
@@ -17,16 +17,15 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-use crate::caps;
 use crate::connect::wait_for_cluster;
 use crate::envoy::Rls;
 use crate::error::Error;
 use crate::forward_auth::ForwardAuth;
 use crate::health::Health;
 use crate::listen::{self, Routes};
-use crate::metrics;
 use crate::settings::Settings;
 use crate::traces::Traces;
+use crate::{caps, metrics, process};
 
 const DEBUG_INDEX: &str = "/healthcheck: readiness\n/livez: liveness\n/metrics: metrics for Prometheus\n\
                            /rlconfig: the rules of Envoy's rate limit service\n/stats: their counters\n";
@@ -83,7 +82,8 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     background.spawn(Arc::clone(&auth).watch_policies());
     let serve = async {
         wait_for_cluster(&client, &builder, || is_api_only && rls.is_ready()).await;
-        report_health(&health, || rls.is_ready(), || client.refusal().filter(|_| !is_api_only)).await;
+        let is_ready = || rls.is_ready() && !auth.missing.fails_health_check();
+        report_health(&health, is_ready, || client.refusal().filter(|_| !is_api_only)).await;
     };
     tokio::select! {
         () = signals.next() => {}
@@ -111,11 +111,14 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     Ok(())
 }
 
+#[expect(clippy::disallowed_methods, reason = "the gateway is not simulated")]
 fn metrics_route(recorder: Recorder, rls: Rls) -> MethodRouter {
+    let started = SystemTime::now();
     get(move || {
         let mut text = String::new();
         recorder.write(&mut text);
         rls.write_metrics(&mut text);
+        process::write_metrics(&mut text, started);
         std::future::ready(([(CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text))
     })
 }

@@ -2,7 +2,8 @@
 //!
 //! A gateway is ready once it has reached the cluster, and until it is told to stop. It stays ready during an outage:
 //! all gateways would fail together, and each policy's `on_unavailable` already says what to answer. It is not
-//! ready while the cluster refuses its credentials, because no fallback covers that.
+//! ready while the cluster refuses its credentials or [lacks its rules' policies](crate::missing), because no fallback covers
+//! that. Envoy Gateway restarts a gateway that is not ready, so nothing that the last good rules outlast may count.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

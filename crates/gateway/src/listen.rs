@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use axum::Router;
-use quorate_http::server::{Acceptor, Listener, Server, connection_limit};
+use quorate_http::server::{Acceptor, Address, Listener, Server, connection_limit};
 
-use crate::caps;
 use crate::error::Error;
 use crate::settings::Listeners;
 use crate::traces::Traces;
+use crate::{caps, ratelimit};
 
 const HTTP_EXPOSURE: &str =
     "anyone who can reach it can use /v1 with their own token, or without one if the cluster requires none";
@@ -64,22 +64,29 @@ pub(crate) async fn bind(
 
     let grpc_listener = match &settings.grpc_uds {
         Some(path) => Listener::unix(path, "GRPC_UDS").await?,
-        None => Listener::tcp(&settings.grpc(), "GRPC_HOST or GRPC_PORT").await?,
+        None => tcp(&settings.grpc(), "GRPC_HOST or GRPC_PORT").await?,
     };
-    let http_listener = Listener::tcp(&settings.http(), "HOST or PORT").await?;
+    let http_listener = tcp(&settings.http(), "HOST or PORT").await?;
     let http_exposure = if settings.serve_json { JSON_EXPOSURE } else { HTTP_EXPOSURE };
     let mut bound = vec![(http, http_listener, http_exposure), (grpc, grpc_listener, GRPC_EXPOSURE)];
     if settings.use_prometheus {
-        let listener = Listener::tcp(&settings.prometheus_addr, "PROMETHEUS_ADDR").await?;
+        let listener = tcp(&settings.prometheus_addr, "PROMETHEUS_ADDR").await?;
         bound.push((Server::for_probes("prometheus", routes.prometheus), listener, PROMETHEUS_EXPOSURE));
     }
     // As in envoyproxy/ratelimit, the gateway works without this listener.
-    match Listener::tcp(&settings.debug(), "DEBUG_HOST or DEBUG_PORT").await {
+    match tcp(&settings.debug(), "DEBUG_HOST or DEBUG_PORT").await {
         Ok(listener) => bound.push((Server::for_probes("debug", routes.debug), listener, DEBUG_EXPOSURE)),
         Err(error) => tracing::error!("serving without the debug listener: {error}"),
     }
     bound.iter().for_each(|(server, listener, exposure)| announce(server, listener, exposure));
     Ok(bound.into_iter().map(|(server, listener, _)| (server, listener)).collect())
+}
+
+async fn tcp(address: &Address, setting: &'static str) -> Result<Listener, Error> {
+    match ratelimit::is_program_name() {
+        true => Ok(Listener::dual_stack(address, setting).await?),
+        false => Ok(Listener::tcp(address, setting).await?),
+    }
 }
 
 fn announce(server: &Server, listener: &Listener, exposure: &str) {

@@ -29,6 +29,8 @@ pub(crate) const FIRST_REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const BODY_TIMEOUT: Duration = Duration::from_secs(10);
 /// The time that an HTTP connection may go without a request. Proxies close theirs sooner, so they never race with it.
 pub(crate) const IDLE_TIMEOUT: Duration = Duration::from_secs(150);
+/// The time for which a stopping server keeps an idle HTTP/1 connection, so that its next response can announce the end.
+pub(crate) const LAST_REQUEST_WAIT: Duration = Duration::from_millis(500);
 /// The time that a closing connection gets to send its last response.
 pub(crate) const LINGER_TIMEOUT: Duration = Duration::from_secs(1);
 /// The time between the HTTP/2 pings that find dead peers.

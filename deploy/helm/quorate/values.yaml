@@ -63,7 +63,7 @@ policies:
   definitions: {}
   # The text of a policy file, which may also have overrides: --set-file policies.file=policies.toml
   file: ""
-  # Removes the cluster's other policies, except the counters of Envoy's rules (`envoy/minute` and so on). It needs `confirm`.
+  # Removes the cluster's other policies, and needs `confirm`. Envoy's counters stay, as `gateway.envoy.escrow` says.
   prune: false
   # Allows changes that forget charges, such as another algorithm.
   confirm: false

@@ -27,7 +27,8 @@ pub struct ExplainArgs {
 /// # Errors
 /// Fails if the policy does not exist or the cluster does not respond.
 pub async fn run(global: &Global, args: ExplainArgs) -> Outcome {
-    let (key, policy) = (args.key, args.policy.as_deref());
+    let policy = args.policy.as_deref();
+    let key = Box::pin(connect::counted_key(global, policy, args.key)).await;
     if !(1..=KEY_BYTES).contains(&key.len()) {
         return Err(Failure::usage(format!("the key has {} bytes; it must have 1 to {KEY_BYTES}", key.len())));
     }

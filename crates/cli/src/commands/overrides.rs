@@ -171,7 +171,8 @@ impl FromArgMatches for SetArgs {
 /// does not respond.
 pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     match command {
-        OverrideCommand::Set(args) => {
+        OverrideCommand::Set(mut args) => {
+            args.key = Box::pin(connect::counted_key(global, Some(&args.policy), args.key.clone())).await;
             connect::validate_key(&args.policy, &args.key)?;
             let (relative, mut new) = (args.relative, request(*args));
             if relative != Relative::default() {
@@ -198,6 +199,7 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
             show(global.output, &OverrideListView::new(&all))?;
         }
         OverrideCommand::Rm { policy, key } => {
+            let key = Box::pin(connect::counted_key(global, Some(&policy), key)).await;
             connect::validate_key(&policy, &key)?;
             if !connect::admin(global)?.override_remove(&policy, &key).await? {
                 let text = format!("the key {key:?} has no override under {policy}; `quorate override ls` lists them");

@@ -68,6 +68,7 @@ impl View for ResetView {
 /// Fails if the key was not reset, or if the outcome is unknown.
 pub async fn run(global: &Global, args: ResetArgs) -> Outcome {
     let ResetArgs { policy, key } = args;
+    let key = Box::pin(connect::counted_key(global, Some(&policy), key)).await;
     let ResetOutcome { had_state, cleared, .. } = connect::reset(global, &policy, &key).await?;
     let (similar_keys, report) = match had_state {
         Some(false) => {

@@ -5,13 +5,16 @@ use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use quorate_client::admin::{KeyReport, MemoryOwner, PressureState, TopQuery};
+use quorate_client::identity::envoy::{SHORT_KEY_BYTES, shortened};
 use quorate_client::{Client, Fallback, Permit, ShardId, limit};
+use quorate_core::text::escape;
 
 use super::checks::{check_view, validated};
 use super::clients::{admin, client};
 use crate::exit::Failure;
 use crate::global::Global;
 use crate::human::micros;
+use crate::output::note;
 use crate::views::check::CheckView;
 use crate::views::keys::AdjustView;
 
@@ -79,6 +82,32 @@ pub(crate) async fn permit(
 pub(crate) async fn key_report(global: &Global, policy: &str, key: &str) -> Option<KeyReport> {
     let admin = admin(global).ok()?.deadline(global.timeout.min(HINT_TIMEOUT));
     admin.explain(key, Some(policy)).await.ok()?.policies.pop()
+}
+
+/// Returns the key under which a gateway counts the Envoy descriptor `key`, which it may have shortened. Returns any other
+/// key as it is.
+pub(crate) async fn counted_key(global: &Global, policy: Option<&str>, key: String) -> String {
+    if key.len() <= SHORT_KEY_BYTES || !(key.contains('|') && key.contains('=')) {
+        return key;
+    }
+    let is_in_use = async |key: &str| {
+        let Ok(admin) = admin(global) else { return false };
+        let reports = admin.explain(key, policy).await.map(|it| it.policies).unwrap_or_default();
+        reports.iter().any(|report| report.has_state || report.key_override.is_some())
+    };
+    if is_in_use(&key).await {
+        return key;
+    }
+    let short = shortened(key.clone(), SHORT_KEY_BYTES);
+    if is_in_use(&short).await {
+        note("quorate: a gateway has shortened this key, so the command applies to its short form");
+        return short;
+    }
+    note(&format!(
+        "quorate: warning: unless it has QUORATE_GATEWAY_LONG_KEYS=true, a gateway counts this descriptor as {}",
+        escape::line(&short)
+    ));
+    key
 }
 
 /// Returns a few recently active keys that `key` may have been meant as. Returns none if the cluster does not tell.

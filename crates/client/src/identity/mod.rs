@@ -53,6 +53,8 @@
 
 mod client_ip;
 mod combine;
+#[doc(hidden)]
+pub mod envoy;
 mod forwarded;
 mod headers;
 mod peer;

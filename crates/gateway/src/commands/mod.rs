@@ -15,7 +15,7 @@ use tokio::runtime::Builder;
 
 use crate::error::Error;
 use crate::settings::{Listeners, Settings, unsupported};
-use crate::{envoy, gateway};
+use crate::{envoy, gateway, ratelimit};
 
 const PROGRAM: &str = "quorate-gateway";
 
@@ -63,7 +63,14 @@ enum Command {
 
 /// Runs the program with the arguments and the environment of this process.
 pub fn main() -> ExitCode {
-    let parsed = command().try_get_matches().and_then(|matches| Cli::from_arg_matches(&matches));
+    let command = command();
+    let mut arguments: Vec<_> = env::args_os().collect();
+    if ratelimit::is_program_name() {
+        for flag in arguments.extract_if(1.., |it| ratelimit::is_foreign_flag(&command, &it.to_string_lossy())) {
+            note(&format!("warning: ignoring the unknown argument {}", flag.display()));
+        }
+    }
+    let parsed = command.try_get_matches_from(arguments).and_then(|matches| Cli::from_arg_matches(&matches));
     match parsed.map(run) {
         Ok(Ok(())) => ExitCode::SUCCESS,
         Ok(Err(error)) => {

@@ -10,8 +10,6 @@ pub(super) const DESCRIPTORS: usize = 1024;
 pub(super) const ENTRIES: usize = 256;
 /// The maximum number of descriptors in all calls that are being charged in steps. Such calls outlive their callers.
 pub(super) const DESCRIPTORS_IN_STEPS: usize = 64 * DESCRIPTORS;
-/// The maximum length of a counter's key. A longer one is shortened and ends in its hash.
-pub(super) const KEY_BYTES: usize = 256;
 /// The maximum number of characters that a message quotes from a file or a request.
 pub(super) const QUOTED_CHARS: usize = 200;
 

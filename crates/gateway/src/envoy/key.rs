@@ -5,21 +5,18 @@
 
 use std::fmt::Write as _;
 
-use sha2::{Digest as _, Sha256};
+use quorate_client::identity::envoy::{SHORT_KEY_BYTES, shortened};
+use quorate_core::caps::KEY_BYTES;
 
-use super::caps;
-
-/// Precedes the hash in a shortened key. It occurs in no other key.
-const HASH_MARK: &str = "%#";
-/// The length of the text that a shortened key keeps.
-const KEPT_BYTES: usize = caps::KEY_BYTES - HASH_MARK.len() - 64;
+use super::Settings;
 
 /// Returns the key for the `entries` of a descriptor, as pairs of key and value.
 pub(super) fn counter<'a>(
-    prefix: Option<&str>,
+    settings: &Settings,
     domain: &str,
     entries: impl Iterator<Item = (&'a str, &'a str)> + Clone,
 ) -> String {
+    let prefix = settings.cache_key_prefix.as_deref();
     let entry_bytes: usize = entries.clone().map(|(key, value)| key.len() + value.len() + 2).sum();
     let mut text = String::with_capacity(prefix.map_or(0, |prefix| prefix.len() + 1) + domain.len() + entry_bytes);
     if let Some(prefix) = prefix {
@@ -33,7 +30,7 @@ pub(super) fn counter<'a>(
         text.push('=');
         push_encoded(&mut text, value);
     }
-    if text.len() <= caps::KEY_BYTES { text } else { shortened(&text) }
+    shortened(text, if settings.long_keys { KEY_BYTES } else { SHORT_KEY_BYTES })
 }
 
 fn push_encoded(text: &mut String, mut part: &str) {
@@ -45,20 +42,12 @@ fn push_encoded(text: &mut String, mut part: &str) {
     text.push_str(part);
 }
 
-fn shortened(text: &str) -> String {
-    let mut key = format!("{}{HASH_MARK}", &text[..text.floor_char_boundary(KEPT_BYTES)]);
-    for byte in Sha256::digest(text) {
-        let _ = write!(key, "{byte:02x}");
-    }
-    key
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
     fn key(entries: &[(&str, &str)]) -> String {
-        counter(None, "edge", entries.iter().copied())
+        counter(&Settings::default(), "edge", entries.iter().copied())
     }
 
     #[test]
@@ -66,13 +55,25 @@ mod tests {
         assert_eq!(key(&[("user", "ann"), ("path", "/é")]), "edge|user=ann|path=/é");
         assert_eq!(key(&[("user", "ann|path=/é")]), "edge|user=ann%7Cpath%3D/é");
         assert_eq!(key(&[("a", "{tag}%7B\n")]), "edge|a=%7Btag%7D%257B%0A");
-        assert_eq!(counter(Some("eu|1"), "edge", [("a", "")].into_iter()), "eu%7C1|edge|a=");
+        let mut settings = Settings::default();
+        settings.cache_key_prefix = Some("eu|1".into());
+        assert_eq!(counter(&settings, "edge", [("a", "")].into_iter()), "eu%7C1|edge|a=");
     }
 
     #[test]
     fn long_keys_are_shortened_and_stay_distinct() {
         let [one, other] = ["1", "2"].map(|last| key(&[("token", &("é".repeat(3000) + last))]));
         assert_ne!(one, other);
-        assert!(one.len() <= caps::KEY_BYTES && one.starts_with("edge|token=éé"), "{one}");
+        assert!(one.len() <= SHORT_KEY_BYTES && one.starts_with("edge|token=éé"), "{one}");
+    }
+
+    #[test]
+    fn setting_keeps_long_keys_whole() {
+        let (mut settings, route) = (Settings::default(), "r".repeat(300));
+        let entries = [("route", &*route), ("user", "ann")];
+        let hash = "26ef8e5cc16f0a1ae4c71ec385d4882d31a4c2e5893a03d55c033abf6236fd76";
+        assert_eq!(key(&entries), format!("edge|route={}%#{hash}", &route[..179]));
+        settings.long_keys = true;
+        assert_eq!(counter(&settings, "edge", entries.into_iter()), format!("edge|route={route}|user=ann"));
     }
 }

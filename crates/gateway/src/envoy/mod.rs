@@ -49,6 +49,7 @@ use self::response::Answer;
 pub use self::settings::Settings;
 use self::stats::Stats;
 pub use self::window::POLICIES;
+use crate::missing::MissingPolicies;
 
 /// Envoy's rate limit service. Clones share their state.
 #[derive(Clone, Debug)]
@@ -66,6 +67,7 @@ struct Shared {
     first_snapshot: Mutex<Option<reload::Snapshot>>,
     /// Whether the client has ever known the policies of all windows that the rules use.
     has_windows: AtomicBool,
+    missing: MissingPolicies,
     /// One permit for each of [`caps::DESCRIPTORS_IN_STEPS`].
     steps: Arc<Semaphore>,
     stats: Stats,
@@ -113,6 +115,7 @@ impl Rls {
             subscription,
             first_snapshot,
             has_windows,
+            missing: MissingPolicies::default(),
             steps,
             stats,
             failure_log,
@@ -129,7 +132,7 @@ impl Rls {
         } else {
             tracing::warn!(?directory, "{}", reload::absence_warning(&rls.0.settings));
         }
-        // A gateway that may run without rules is ready now, and rules that come later must not fail its health check.
+        // A gateway that may run without rules is ready now, and rules that come later get time for their policies.
         let needs_windows =
             rls.has_domains() || rls.0.settings.healthy_with_at_least_one_config_loaded || rls.awaits_xds();
         rls.0.has_windows.store(!needs_windows, Ordering::Relaxed);
@@ -155,12 +158,13 @@ impl Rls {
         tokio::join!(rules, self.watch_policies(&admin));
     }
 
-    /// Returns whether the health check should pass: the policies of the rules' units exist, and a domain is loaded if
-    /// the settings require one. With xDS, it also waits for the first set, unless `force_start_without_initial_config`
+    /// Returns whether the health check should pass: the policies of the rules' units exist, some rule has its policy, and
+    /// a domain is loaded if the settings require one. With xDS, it also waits for the first set, unless `force_start_without_initial_config`
     /// is set.
     pub fn is_ready(&self) -> bool {
         let has_no_rules = || self.0.config.load().is_some() && !self.has_domains();
         (self.0.has_windows.load(Ordering::Relaxed) || (self.0.subscription.is_some() && has_no_rules()))
+            && !self.0.missing.fails_health_check()
             && (!self.0.settings.healthy_with_at_least_one_config_loaded || self.has_domains())
     }
 

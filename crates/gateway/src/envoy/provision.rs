@@ -13,6 +13,8 @@ use tokio::time::{Instant, sleep};
 use super::window::Window;
 use super::{Rls, caps};
 
+/// The label of these rules in the metrics.
+const RULES: &str = "envoy";
 const BY_HAND: &str = "quorate-gateway policies | quorate policy apply -f -";
 
 impl Rls {
@@ -53,7 +55,10 @@ impl Rls {
     /// `None` until the client has reached the cluster.
     pub(super) fn survey(&self) -> Option<Survey> {
         let config = self.0.config.load_full().filter(|config| !config.is_empty());
-        let Some(config) = config else { return Some(Survey::default()) };
+        let Some(config) = config else {
+            self.0.missing.record(RULES, 0, false);
+            return Some(Survey::default());
+        };
         if self.0.client.topology().shards.is_empty() {
             return None;
         }
@@ -63,6 +68,9 @@ impl Rls {
         let (windows, unknown): (Vec<&str>, Vec<&str>) =
             config.policies().into_iter().filter(|name| !present.contains(name)).partition(is_window);
         self.0.has_windows.fetch_or(windows.is_empty(), Ordering::Relaxed);
+        // One misspelled name must not take the other rules out of service.
+        let has_no_policy = !unknown.is_empty() && unknown.len() == config.policies().len();
+        self.0.missing.record(RULES, windows.len() + unknown.len(), !windows.is_empty() || has_no_policy);
         // A descriptor's own limit can have any unit, so all windows are wanted.
         let lacks_windows = Window::policies().iter().any(|policy| !present.contains(&*policy.name));
         Some(Survey { lacks_windows, unknown: unknown.into_iter().map(str::to_owned).collect() })

@@ -185,13 +185,13 @@ impl Planner<'_> {
         descriptor: &'a RateLimitDescriptor,
         replaced: &mut HashSet<&'a str>,
     ) -> Result<Resolved, CallError> {
-        let (name, prefix) = (&*self.request.domain, self.settings.cache_key_prefix.as_deref());
+        let name = &*self.request.domain;
         let (limit, key, is_plain, rule, stats) = if let Some(own) = &descriptor.limit {
             let entries = descriptor.entries.iter().map(|entry| (&*entry.key, &*entry.value));
             let stats = self.stats.of_values(stats::metric_name(name, entries.clone()));
             let stats = stats.unwrap_or_else(|| self.stats.of_rule(&stats::metric_name(name, [("override", "")])));
             let limit = self.own_limit(own).ok_or(CallError::NoUnit(position))?;
-            (limit, key::counter(prefix, name, entries), false, None, stats)
+            (limit, key::counter(self.settings, name, entries), false, None, stats)
         } else {
             let Some(found) = domain.find(&descriptor.entries) else { return Ok(Resolved::Unmatched) };
             let rule = found.rule;
@@ -203,7 +203,7 @@ impl Planner<'_> {
             let plain = found.plain_value();
             let key = match plain {
                 Some(value) => bound_key(value.to_owned()),
-                None => key::counter(prefix, name, found.counted_entries()),
+                None => key::counter(self.settings, name, found.counted_entries()),
             };
             (limit, key, plain.is_some(), Some(rule.clone()), stats)
         };

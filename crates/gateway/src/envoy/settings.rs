@@ -47,6 +47,9 @@ pub struct Settings {
     #[arg(long, env = "CACHE_KEY_PREFIX", value_name = "TEXT")]
     pub cache_key_prefix: Option<String>,
 
+    /// Keep keys of up to 1,024 bytes whole, instead of 256; the counters of keys between these lengths start anew
+    #[arg(long, env = "QUORATE_GATEWAY_LONG_KEYS", value_parser = boolean)]
+    pub(super) long_keys: bool,
     /// Add Retry-After to every denial, or to none [default: if a rule that names a policy denies]
     #[arg(long, env = "QUORATE_GATEWAY_RETRY_AFTER", value_name = "BOOL", value_parser = boolean)]
     #[arg(num_args = 0..=1, require_equals = true, default_missing_value = "true")]

@@ -40,6 +40,7 @@ use self::rules::{Found, RuleLimit, Rules};
 use self::target::Target;
 use crate::caps;
 use crate::error::Error;
+use crate::missing::MissingPolicies;
 
 /// The header in which nginx gets the status that it should answer with.
 const STATUS: HeaderName = HeaderName::from_static("x-quorate-status");
@@ -50,6 +51,7 @@ pub(crate) struct ForwardAuth {
     client: Client,
     responder: Responder,
     log: Throttle,
+    pub(crate) missing: MissingPolicies,
 }
 
 /// The reason why a request was not checked.
@@ -75,7 +77,7 @@ impl ForwardAuth {
             ),
             None => None,
         };
-        Ok(Arc::new(ForwardAuth { rules, client, responder, log: Throttle::default() }))
+        Ok(Arc::new(ForwardAuth { rules, client, responder, log: Throttle::default(), missing: Default::default() }))
     }
 
     /// Returns `/auth` and `/auth/nginx`.
@@ -99,7 +101,9 @@ impl ForwardAuth {
                 continue;
             }
             let mut unknown: BTreeSet<_> = rules.load().policies().map(str::to_owned).collect();
+            let named = unknown.len();
             self.client.policy_defs().iter().for_each(|policy| _ = unknown.remove(&policy.name));
+            self.missing.record("forward_auth", unknown.len(), named > 0 && unknown.len() == named);
             for policy in unknown.difference(&reported) {
                 tracing::warn!(policy, "a rule names a policy that the cluster does not have, so its requests get 500");
             }

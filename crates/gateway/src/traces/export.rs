@@ -3,12 +3,13 @@
 use std::path::Path;
 
 use bytes::Bytes;
-use http::{Request, Response, Uri};
+use http::{HeaderMap, Request, Response, Uri};
 use http_body_util::{BodyExt as _, Full, Limited};
 use opentelemetry_http::{HttpClient, HttpError};
 use opentelemetry_otlp::{SpanExporter, WithExportConfig as _, WithHttpConfig as _, WithTonicConfig as _};
 use quorate_http::throttle::Throttle;
 use tokio::runtime::Handle;
+use tonic::metadata::MetadataMap;
 
 use super::settings::{Protocol, Settings};
 use super::standard;
@@ -24,12 +25,21 @@ pub(super) fn exporter(settings: &Settings) -> Result<(SpanExporter, String), In
     let protocol = settings.protocol()?;
     let collector = collector(protocol)?;
     let address = collector.authority().to_owned();
+    let headers = standard::dropped_headers();
     let built = match protocol {
-        Protocol::Grpc => SpanExporter::builder().with_tonic().with_channel(collector.channel()).build(),
+        Protocol::Grpc => {
+            let builder = SpanExporter::builder().with_tonic().with_channel(collector.channel());
+            builder.with_metadata(MetadataMap::from_headers(headers)).build()
+        }
         Protocol::Http => {
             let builder = SpanExporter::builder().with_http().with_protocol(opentelemetry_otlp::Protocol::HttpBinary);
             builder
-                .with_http_client(Poster { collector, runtime: Handle::current(), failure_log: Throttle::default() })
+                .with_http_client(Poster {
+                    collector,
+                    headers,
+                    runtime: Handle::current(),
+                    failure_log: Throttle::default(),
+                })
                 .build()
         }
     };
@@ -57,13 +67,15 @@ fn collector(protocol: Protocol) -> Result<Server, InvalidSetting> {
 #[derive(Debug)]
 struct Poster {
     collector: Server,
+    headers: HeaderMap,
     runtime: Handle,
     failure_log: Throttle,
 }
 
 #[tonic::async_trait]
 impl HttpClient for Poster {
-    async fn send_bytes(&self, request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+    async fn send_bytes(&self, mut request: Request<Bytes>) -> Result<Response<Bytes>, HttpError> {
+        request.headers_mut().extend(self.headers.clone());
         let posting = Box::pin(post(self.collector.clone(), request));
         let posted = self.runtime.spawn(async { tokio::time::timeout(caps::OUTBOUND_TIMEOUT, posting).await? }).await?;
         // The SDK logs the failure too, but without its cause.

@@ -74,8 +74,9 @@ impl Settings {
         let standard = Resource::builder().build();
         let text = |key: &'static str| standard.get(&key.into()).map(|value| value.to_string());
         let given = |variable, value: &Option<Deferred>| parse(variable, value.as_ref(), values::text);
-        let name = text("service.name").filter(|name| !name.starts_with("unknown_service"));
-        let name = given("TRACING_SERVICE_NAME", &self.tracing_service_name)?.or(name);
+        let attribute = text("service.name").filter(|name| !name.starts_with("unknown_service"));
+        let name = given("TRACING_SERVICE_NAME", &self.tracing_service_name)?;
+        let name = name.or_else(|| standard::value("OTEL_SERVICE_NAME")).or(attribute);
         let instance = given("TRACING_SERVICE_INSTANCE_ID", &self.tracing_service_instance_id)?;
         #[expect(clippy::disallowed_methods, reason = "the gateway is not simulated")]
         let instance = instance.or(text("service.instance.id")).unwrap_or(format!("{:032x}", rand::random::<u128>()));

@@ -6,7 +6,8 @@
 use std::env;
 use std::ops::RangeInclusive;
 
-use http::HeaderName;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use percent_encoding::percent_decode_str;
 
 use crate::caps;
 use crate::values::InvalidSetting;
@@ -27,13 +28,25 @@ const TIMEOUT: Otlp = ["OTEL_EXPORTER_OTLP_TRACES_TIMEOUT", "OTEL_EXPORTER_OTLP_
 
 const DAY_MILLIS: u64 = 86_400_000;
 
-fn value(variable: &str) -> Option<String> {
+pub(super) fn value(variable: &str) -> Option<String> {
     env::var(variable).ok().filter(|value| !value.is_empty())
 }
 
 /// Returns the variable that applies, and its value.
 pub(super) fn otlp([traces, all]: Otlp) -> (&'static str, Option<String>) {
     value(traces).map_or_else(|| (all, value(all)), |value| (traces, Some(value)))
+}
+
+/// Returns the general headers if the SDK would drop them, because it takes an empty variable for traces as set.
+pub(super) fn dropped_headers() -> HeaderMap {
+    let [traces, all] = HEADERS;
+    let text = value(all).filter(|_| env::var_os(traces).is_some_and(|it| it.is_empty())).unwrap_or_default();
+    let header = |pair: &str| {
+        let (name, value) = pair.split_once('=')?;
+        let value = Vec::from_iter(percent_decode_str(value.trim()));
+        Some((HeaderName::try_from(name.trim()).ok()?, HeaderValue::try_from(value).ok()?))
+    };
+    text.split(',').filter_map(header).collect()
 }
 
 /// Returns whether the variables ask for traces by OTLP.

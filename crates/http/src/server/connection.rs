@@ -2,6 +2,9 @@
 //!
 //! A connection is asked to close when it is idle or old, or the server stops. It is dropped once it has had no request
 //! in flight for a moment, so that a peer that ignores the request to close cannot keep it.
+//!
+//! HTTP/1 can announce the end only in a response, and closing an idle connection may fail a request that is on its way. So
+//! a stopping server first waits a moment for one more request.
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
@@ -9,8 +12,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use axum::response::{IntoResponse as _, Response};
-use http::header::RETRY_AFTER;
-use http::{Request, StatusCode};
+use http::header::{CONNECTION, RETRY_AFTER};
+use http::{HeaderValue, Request, StatusCode, Version};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
@@ -32,9 +35,10 @@ pub(super) async fn serve(
     peer: Option<SocketAddr>,
     mut stopped: watch::Receiver<()>,
 ) {
+    let mut stopped_in_handshake = stopped.clone();
     let stream = tokio::select! {
         stream = secure(&server, stream) => stream,
-        _ = stopped.changed() => None,
+        () = async { _ = stopped_in_handshake.changed().await; sleep(caps::LAST_REQUEST_WAIT).await } => None,
     };
     let Some(stream) = stream else { return };
 
@@ -47,13 +51,19 @@ pub(super) async fn serve(
         .max_concurrent_streams(caps::STREAMS)
         .keep_alive_interval(caps::PING_INTERVAL);
     let activity = Arc::new(Activity::new());
-    let service = service_fn(|request| respond(Arc::clone(&server), activity.begin(), peer, request));
+    let service = service_fn(|request: Request<Incoming>| {
+        respond(Arc::clone(&server), activity.begin(request.version()), peer, request)
+    });
     let connection = builder.serve_connection(TokioIo::new(stream), service);
     tokio::pin!(connection);
 
+    let drained = async {
+        _ = stopped.changed().await;
+        activity.drain().await;
+    };
     tokio::select! {
         _ = &mut connection => return,
-        _ = stopped.changed() => {}
+        () = drained => {}
         () = sleep(server.max_age) => {}
         () = activity.idle(caps::FIRST_REQUEST_TIMEOUT, server.idle_timeout) => {}
     }
@@ -81,7 +91,7 @@ async fn secure(server: &Server, stream: Stream) -> Option<Stream> {
 
 async fn respond(
     server: Arc<Server>,
-    _in_flight: InFlight,
+    in_flight: InFlight,
     peer: Option<SocketAddr>,
     request: Request<Incoming>,
 ) -> Result<Response, Infallible> {
@@ -91,13 +101,16 @@ async fn respond(
     if let Some(peer) = peer {
         request.extensions_mut().insert(Peer(peer));
     }
-    let response = match server.requests.try_acquire() {
+    let mut response = match server.requests.try_acquire() {
         // A router is always ready.
         Ok(_permit) => server.router.clone().call(request).await?,
         Err(_) => {
             (StatusCode::SERVICE_UNAVAILABLE, [(RETRY_AFTER, "1")], "too many requests in flight\n").into_response()
         }
     };
+    if in_flight.0.is_last_response() {
+        response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
+    }
     server.responses.record(route, &response, start.elapsed());
     if let Some(mut span) = span {
         span.record(&response);
@@ -112,6 +125,9 @@ struct Activity(Mutex<State>);
 struct State {
     in_flight: usize,
     is_used: bool,
+    /// False once the connection has had a request of a later version.
+    is_http1: bool,
+    is_draining: bool,
     /// The end of the latest request, or else the start of the connection.
     since: Instant,
 }
@@ -121,22 +137,43 @@ struct InFlight(Arc<Activity>);
 
 impl Activity {
     fn new() -> Activity {
-        Activity(Mutex::new(State { in_flight: 0, is_used: false, since: Instant::now() }))
+        Activity(Mutex::new(State {
+            in_flight: 0,
+            is_used: false,
+            is_http1: true,
+            is_draining: false,
+            since: Instant::now(),
+        }))
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn begin(self: &Arc<Self>) -> InFlight {
-        self.state().in_flight += 1;
+    fn begin(self: &Arc<Self>, version: Version) -> InFlight {
+        let mut state = self.state();
+        state.in_flight += 1;
+        state.is_http1 = version < Version::HTTP_2;
         InFlight(Arc::clone(self))
+    }
+
+    /// Makes the next response of an HTTP/1 connection its last, and waits a moment for that.
+    async fn drain(&self) {
+        self.state().is_draining = true;
+        if self.is_last_response() {
+            sleep(caps::LAST_REQUEST_WAIT).await;
+        }
+    }
+
+    fn is_last_response(&self) -> bool {
+        let state = self.state();
+        state.is_draining && state.is_http1
     }
 
     /// Resolves once the connection has had no request for `first` since it started, or for `later` since the last.
     async fn idle(&self, first: Duration, later: Duration) {
         loop {
-            let (State { in_flight, is_used, since }, now) = (*self.state(), Instant::now());
+            let (State { in_flight, is_used, since, .. }, now) = (*self.state(), Instant::now());
             let due = if in_flight > 0 { now } else { since } + if is_used { later } else { first };
             if due <= now {
                 return;
@@ -149,6 +186,6 @@ impl Activity {
 impl Drop for InFlight {
     fn drop(&mut self) {
         let mut state = self.0.state();
-        *state = State { in_flight: state.in_flight - 1, is_used: true, since: Instant::now() };
+        *state = State { in_flight: state.in_flight - 1, is_used: true, since: Instant::now(), ..*state };
     }
 }

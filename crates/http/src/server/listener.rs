@@ -1,6 +1,6 @@
 //! TCP and Unix sockets that accept connections.
 
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::os::unix::fs::FileTypeExt as _;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
@@ -36,6 +36,21 @@ impl Listener {
             socket.listen(caps::BACKLOG)
         };
         bound.await.map(Listener::Tcp).map_err(|source| Error::Listen { address: address.to_string(), setting, source })
+    }
+
+    /// Like [`tcp`](Self::tcp), but takes `0.0.0.0` for all addresses of both families, if the machine has IPv6.
+    pub async fn dual_stack(address: &Address, setting: &'static str) -> Result<Listener, Error> {
+        let bind = || {
+            let socket = TcpSocket::new_v6()?;
+            socket2::SockRef::from(&socket).set_only_v6(false)?;
+            socket.set_reuseaddr(true)?;
+            socket.bind((Ipv6Addr::UNSPECIFIED, address.port).into())?;
+            socket.listen(caps::BACKLOG)
+        };
+        match (address.host == "0.0.0.0").then(bind) {
+            Some(Ok(listener)) => Ok(Listener::Tcp(listener)),
+            _ => Listener::tcp(address, setting).await,
+        }
     }
 
     /// Listens on a Unix socket, replacing one that a crashed process has left behind.

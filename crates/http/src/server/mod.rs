@@ -16,6 +16,7 @@ use std::time::Duration;
 
 use axum::Router;
 use axum::response::Response;
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use http::HeaderMap;
 use tokio::sync::{Semaphore, watch};
@@ -138,6 +139,13 @@ impl Server {
                     }
                 },
             }
+        }
+        // Closing the listener would reset the connections in its backlog, whose clients may have sent their requests.
+        while connections.len() < server.max_connections
+            && let Some(Ok((stream, peer))) = tokio::task::unconstrained(listener.accept()).now_or_never()
+        {
+            metrics::connections_changed(server.name, 1);
+            connections.spawn(connection::serve(Arc::clone(&server), stream, peer, stopped.clone()));
         }
         drop(listener);
         while connections.join_next().await.is_some() {

@@ -104,6 +104,22 @@ async fn unfinished_bodies_share_a_budget() {
     assert_eq!(server.body_budget.available_permits(), 1000);
 }
 
+#[tokio::test(start_paused = true)]
+async fn stopping_server_answers_the_next_request_of_an_idle_connection() {
+    const KEEP_ALIVE: &str = "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
+    for earlier in ["", KEEP_ALIVE] {
+        let ((mut near, far), (stop, stopped)) = (tokio::io::duplex(1 << 20), watch::channel(()));
+        tokio::spawn(connection::serve(Arc::new(server()), Box::new(far), None, stopped));
+        near.write_all(earlier.as_bytes()).await.unwrap();
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        drop(stop);
+        tokio::time::sleep(caps::LAST_REQUEST_WAIT / 2).await;
+        let answers = exchange(near, KEEP_ALIVE).await;
+        let closes = Vec::from_iter(answers.split_terminator("hello").map(|it| it.contains("connection: close")));
+        assert_eq!(closes, if earlier.is_empty() { &[true][..] } else { &[false, true] }, "{answers}");
+    }
+}
+
 #[tokio::test]
 async fn shutdown_finishes_the_request_in_flight() {
     let (arrived, release) = (Arc::new(Notify::new()), Arc::new(Notify::new()));

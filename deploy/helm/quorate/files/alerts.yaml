@@ -102,6 +102,12 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Gateway {{ $labels.instance }} is down or not ready"
+      - alert: QuorateGatewayPolicies
+        expr: quorate_gateway_missing_policies > 0
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "The {{ $labels.rules }} rules of gateway {{ $labels.instance }} name policies that do not exist"
       - alert: QuorateGatewayErrors
         expr: >
           sum by (job, instance, route) (

@@ -69,6 +69,29 @@ async fn readiness_waits_for_the_policies_only_if_there_are_rules() {
     assert!(rls.is_ready());
 }
 
+#[tokio::test(start_paused = true)]
+async fn later_rules_fail_the_health_check_while_they_lack_their_policies() {
+    const NAMED: &str = "domain: d\ndescriptors:\n  - {key: typo, rate_limit: {policy: unknown}}\n";
+    let cluster = FakeCluster::from_toml(BUCKET).unwrap();
+    let (root, mut settings) = directory("");
+    settings.force_start_without_initial_config = true;
+    let rls = Rls::new(settings, cluster.connect().await.unwrap()).unwrap();
+    let readiness = async |rules: &str| {
+        fs::write(root.path().join("config/d.yaml"), rules).unwrap();
+        reload(&rls).await;
+        rls.survey();
+        let at_first = rls.is_ready();
+        tokio::time::sleep(crate::caps::MISSING_POLICY_GRACE).await;
+        rls.survey();
+        [at_first, rls.is_ready()]
+    };
+    assert_eq!(readiness(RULES).await, [true, false]);
+    cluster.apply_toml(POLICIES).unwrap();
+    assert_eq!(readiness(RULES).await, [true, true]);
+    assert_eq!(readiness(NAMED).await, [true, false]);
+    assert_eq!(readiness(&format!("{NAMED}  - {{key: b, rate_limit: {{policy: bucket}}}}")).await, [true, true]);
+}
+
 #[test]
 fn missing_directory_warning_suggests_the_setting_that_finds_the_files() {
     let (root, mut settings) = directory(RULES);

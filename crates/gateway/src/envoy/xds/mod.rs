@@ -42,7 +42,7 @@ static RULES: LazyLock<MessageDescriptor> = LazyLock::new(|| {
 #[derive(Clone, Debug)]
 pub(crate) struct Subscription {
     options: Options,
-    /// The version of the rules in force.
+    /// The version of the last set that was accepted on this stream.
     version: String,
     /// The streams that have ended since a set was last accepted.
     failures: u32,
@@ -55,6 +55,7 @@ impl Subscription {
 
     /// Keeps the rules of `rls` up to date. Never returns.
     pub(super) async fn run(mut self, rls: &Rls) {
+        metrics::xds_connected(false);
         loop {
             let Err(status) = Box::pin(self.follow(rls)).await;
             metrics::xds_connected(false);
@@ -75,6 +76,8 @@ impl Subscription {
         // A request is sent only after a response. A server that does not read them loses its stream.
         let (mut requests, sent) = mpsc::channel(16);
         let unread = |_| Status::unavailable("the server does not read requests");
+        // A server that has restarted may count its versions anew, and would take the old one for its own.
+        self.version.clear();
         requests.try_send(self.request()).map_err(unread)?;
         let mut call = Request::new(sent);
         for (name, value) in self.options.headers.clone() {

@@ -1,0 +1,25 @@
+//! The form in which the gateway counts Envoy's long keys, which the CLI must know too. Not part of the stable API.
+
+use std::fmt::Write as _;
+
+use sha2::{Digest as _, Sha256};
+
+/// The length above which a key is shortened, unless the gateway keeps long keys.
+pub const SHORT_KEY_BYTES: usize = 256;
+/// Precedes the hash in a shortened key. It occurs in no other key.
+const HASH_MARK: &str = "%#";
+const HASH_DIGITS: usize = 64;
+
+/// Returns `key`, or if it has more than `longest` bytes its start and its hash. The format must not change: it names live
+/// counters.
+pub fn shortened(key: String, longest: usize) -> String {
+    if key.len() <= longest {
+        return key;
+    }
+    let kept = key.floor_char_boundary(longest - HASH_MARK.len() - HASH_DIGITS);
+    let mut short = format!("{}{HASH_MARK}", &key[..kept]);
+    for byte in Sha256::digest(&key) {
+        let _ = write!(short, "{byte:02x}");
+    }
+    short
+}
