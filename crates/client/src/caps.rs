@@ -104,6 +104,10 @@ pub(crate) const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) const ACQUIRE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Minimum sleep between attempts of an `acquire`: the resolution of tokio's timer.
 pub(crate) const ACQUIRE_MIN_BACKOFF: Duration = Duration::from_millis(1);
+/// The longest time between two attempts of the first waiter, because a settlement can free units at any moment.
+pub(crate) const ACQUIRE_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// The most waiters that one grant lets make their attempts together.
+pub(crate) const WAITERS_PER_GRANT: usize = 256;
 /// Deadline of a background refund. Also how long after its own deadline the client waits for the response to a
 /// canceled check, to learn what to refund.
 pub(crate) const BACKGROUND_REFUND_TIMEOUT: Duration = Duration::from_secs(10);

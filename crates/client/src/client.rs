@@ -7,6 +7,7 @@ use quorate_core::{PolicyDefs, ShardId};
 
 use crate::calls::acquire::Acquire;
 use crate::calls::adjust::Adjust;
+use crate::calls::block::Block;
 use crate::calls::check::Check;
 use crate::calls::check_many::CheckMany;
 use crate::calls::operations::{Refund, Reset};
@@ -176,6 +177,29 @@ impl Client {
         Acquire::new(&self.dispatcher, limit(policy, key).into())
     }
 
+    /// Like [`acquire`](Self::acquire), for 1 to 16 limits that are charged together, as by [`check_all`](Self::check_all).
+    pub fn acquire_all<'a>(&'a self, limits: impl IntoIterator<Item = Limit<'a>>) -> Acquire<'a> {
+        Acquire::new(&self.dispatcher, limits.into_iter().collect())
+    }
+
+    /// Denies every cost above 0 for `key` under `policy`, for all clients and from now on for `duration`. Use it when an
+    /// upstream answers 429. It never shortens a block; [`reset`](Self::reset) lifts one.
+    ///
+    /// It needs cluster version 5, and for more than an hour the operator role.
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// client.block("llm-tokens", "acme", std::time::Duration::from_secs(20)).await?;
+    /// assert!(!client.check("llm-tokens", "acme").await?.allowed);
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
+    pub fn block<'a>(&'a self, policy: &'a str, key: impl Into<String>, duration: Duration) -> Block<'a> {
+        Block::new(&self.dispatcher, limit(policy, key), duration)
+    }
+
     /// Reports a denial as a false positive. Operators see the number of reports per policy in `quorate policy get`. A
     /// report changes no limit and refunds nothing; to unblock the key, [`reset`](Self::reset) it.
     ///
@@ -293,7 +317,7 @@ impl Client {
     }
 
     /// Like [`check`](Self::check), but the charge can be corrected once, when the actual cost is known: see
-    /// [`Reservation`](crate::Reservation). Leaky buckets do not support reservations.
+    /// [`Reservation`](crate::Reservation). A leaky bucket can only be a [fixed](Limit::fixed) part of one.
     pub fn reserve<'a>(&'a self, policy: &'a str, key: impl Into<String>) -> Reserve<'a> {
         Reserve::new(&self.dispatcher, limit(policy, key).into())
     }

@@ -179,11 +179,12 @@ mod types;
 pub use builder::ClientBuilder;
 pub use calls::acquire::Acquire;
 pub use calls::adjust::{Adjust, Adjusted};
+pub use calls::block::Block;
 pub use calls::check::Check;
 pub use calls::check_many::CheckMany;
 pub use calls::operations::{Refund, Reset, ResetOutcome};
 pub use calls::permit::{Permit, Release, Renew, TakePermit};
-pub use calls::reservation::{Reservation, Reserve, Settle};
+pub use calls::reservation::{Reservation, Reserve, Settle, Settled};
 pub use client::Client;
 #[allow(deprecated)]
 pub use compat::*;
@@ -196,7 +197,7 @@ pub use quorate_core::{
     Period, PolicyDef, PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Position, Rate, Receipt,
     SettingValue, ShardId, Stamp, Term, UnitsError,
 };
-pub use quorate_core::{Anchor, Assignment, ChangeTime, PlanChange, PlanLimit, ScheduledChange, Subscription};
+pub use quorate_core::{Anchor, Assignment, ChangeTime, Floor, PlanChange, PlanLimit, ScheduledChange, Subscription};
 pub use quorate_tls::{Error as TlsError, Role, Tls};
 pub use transport::token::Token;
 #[doc(hidden)]

@@ -4,6 +4,8 @@ use crate::units::{self, Micros};
 
 /// The maximum cost, limit, capacity, queue length, or number of units in a rate: 10^12.
 pub const UNITS: u64 = units::MAX_UNITS;
+/// The longest block that the role `client` may ask for.
+pub const CLIENT_BLOCK: Micros = Micros(3_600 * 1_000_000);
 /// The largest unit count for which the algorithms stay exact: 4 × 10^12. It exceeds what a cluster accepts, so that
 /// traces from other systems can be replayed.
 pub const EXACT_UNITS: u64 = units::MAX_EXACT_UNITS;

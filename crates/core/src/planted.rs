@@ -382,6 +382,14 @@ faults! {
     RefundMissesAsideTotal,
     /// A closing total knows only its last charge, so a refund of an earlier one does not lower it.
     ClosingTotalForgetsCharges,
+    /// A floor's percentage refers to the policy's limit, and not to that of the key's plan or override.
+    FloorIgnoresOwnLimit,
+    /// A denial that only a floor causes starts a block.
+    FloorStartsBlock,
+    /// A short block on request replaces a longer one.
+    BlockShortened,
+    /// A cached denial is served to a check with another floor.
+    CachedDenialIgnoresFloor,
 }
 
 impl Planted {

@@ -11,10 +11,17 @@ pub const CALLER_LIMIT_RANGE: &str = "a caller's limit must be at most 10^12, or
 /// The list of callers' limits is not as long as the check's list of limits.
 pub const CALLER_LIMIT_COUNT: &str = "a check with callers' limits must have one entry for each of its limits";
 /// A call brings a window for a policy without `caller_window`.
-pub const NO_CALLER_WINDOW: &str = "the policy does not take a window from the caller; set caller_window = true and \
-                                    align = \"first_use\" in the policy, or leave the window out";
+pub const NO_CALLER_WINDOW: &str = "the policy does not take a window from the caller; set caller_window = true in \
+                                    the policy, or leave the window out";
 /// A caller's window is too short, or longer than the policy's.
 pub const CALLER_WINDOW_RANGE: &str = "a caller's window must be at least 1ms, and at most the policy's window";
+/// A limit of a leaky bucket has a floor.
+pub(crate) const NO_FLOOR: &str = "a leaky_bucket has no floor; remove leave, or use a token_bucket";
+/// A reservation names a key twice, and only once as fixed.
+pub(crate) const PARTLY_FIXED: &str =
+    "a reservation names a key twice, once as fixed and once not; mark both or neither";
+/// A block is negative or too long.
+pub(crate) const BLOCK_RANGE: &str = "a block must last from 0 to 366d";
 /// The policy's algorithm cannot be adjusted.
 pub const NOT_ADJUSTABLE: &str =
     "a leaky_bucket or a concurrency limit cannot be adjusted; reset the key, or give it an override";

@@ -27,6 +27,8 @@ impl ShardVersion {
     pub const REQUEST_IDS: ShardVersion = ShardVersion(5);
     /// The first version with scheduled changes of plans, closing windows, and totals that follow their charges.
     pub const SUBSCRIPTIONS: ShardVersion = ShardVersion(5);
+    /// The first version with floors, fixed parts of reservations, and blocks on request.
+    pub const FLOORS: ShardVersion = ShardVersion(5);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(5);
 

@@ -4,7 +4,7 @@
 //! when it is made. The implementation does both lazily.
 
 use num_bigint::BigInt;
-use quorate_core::{Assignment, Mode, Override, PolicyDef, Portion, ScheduledChange, ShardVersion};
+use quorate_core::{Assignment, Floor, Mode, Override, PolicyDef, Portion, ScheduledChange, ShardVersion};
 
 use crate::charge::Charge;
 use crate::escrow::Escrow;
@@ -155,12 +155,14 @@ impl Key {
         self.forfeited.or(self.key_forfeited).is_some()
     }
 
-    /// Gives the window that the next charge at this time starts the caller's `length`. The window of a plan or
+    /// Gives the window or log that the next charge at this time starts the caller's `length`. The window of a plan or
     /// override wins.
     pub fn supply_window(&mut self, length: Option<Time>) {
         let is_replaced = self.planned.iter().chain(&self.overridden).any(|value| value.window.is_some());
-        if let (Some(length), false, Limiter::FixedWindow(window)) = (length, is_replaced, &mut self.usage) {
-            window.plan_end(self.now + length);
+        match (length.filter(|_| !is_replaced), &mut self.usage) {
+            (Some(length), Limiter::FixedWindow(window)) => window.plan_end(self.now + length),
+            (Some(length), Limiter::SlidingLog(log)) => log.supply_window(length),
+            _ => {}
         }
     }
 
@@ -219,6 +221,13 @@ impl Key {
         (cost == 0 || self.blocked_until.is_none()) && self.counted().grants(cost, max_delay)
     }
 
+    /// Returns the cost that must be grantable for a check of `cost` with this `floor` to be granted.
+    pub fn with_floor(&self, cost: u64, floor: Floor) -> u64 {
+        let (units, ppm) = floor.parts();
+        let part = (self.limit() * ppm + 999_999) / 1_000_000;
+        if cost == 0 { 0 } else { cost + units.max(u64::try_from(part).expect("a part of a limit fits")) }
+    }
+
     /// Returns whether `cost` would be granted after a long enough wait.
     pub fn can_ever_grant(&self, cost: u64) -> bool {
         self.limit() >= cost.into()
@@ -263,6 +272,15 @@ impl Key {
             self.blocked_until = Some(self.now + block_for);
         }
         starts
+    }
+
+    /// Blocks the key for `duration` under a policy in mode `policy`. Returns the rest of its block, if that applies.
+    pub fn block(&mut self, duration: Time, policy: Mode) -> Option<Time> {
+        if self.mode(policy) != Mode::Enforce {
+            return None;
+        }
+        self.blocked_until = self.blocked_until.max((duration > 0).then_some(self.now + duration));
+        self.blocked_until.map(|until| until - self.now)
     }
 
     /// Charges a forfeit of at most the key's units of `escrow`, unless the key is unlimited.

@@ -3,9 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
 
 use quorate_core::{
-    Answer, Assign, Assignment, Charge, Check, CommandList, Cost, Decision, Fingerprint, HashRange, Index, KeyStatus,
-    Limit, Micros, PlanChange, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Position, RingSecret,
-    Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term,
+    Answer, Assign, Assignment, Charge, Check, CheckKind, CommandList, Cost, Decision, Fingerprint, Floor, HashRange,
+    Index, KeyStatus, Limit, LimitOptions, Micros, PlanChange, PolicyChange, PolicyDef, PolicyDefs, PolicyId,
+    PolicyVersion, Position, RingSecret, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret,
+    Term,
 };
 
 const RING: RingSecret = RingSecret([1; 16]);
@@ -32,6 +33,15 @@ pub struct Undo {
     /// Whether the reference model considers the charge void, because of a reset or a change of algorithm, window or
     /// rate.
     pub is_void: bool,
+}
+
+/// The options of one limit that need shard version 5.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Extras {
+    /// The part of the limit to leave.
+    pub floor: Floor,
+    /// Whether a reservation charges the limit as a check does.
+    pub is_fixed: bool,
 }
 
 /// A shard under test, with counters for its log index and policy version.
@@ -189,7 +199,7 @@ impl Subject {
         policies: &[PolicyDef],
         stamp: Stamp,
         t: Stamp,
-        limits: &[LimitSpec],
+        (limits, extras): (&[LimitSpec], &[Extras]),
         peek: bool,
         max_delay: Option<Micros>,
         ttl: Option<Micros>,
@@ -200,15 +210,17 @@ impl Subject {
         let split = self.index.is_multiple_of(3);
         let check = Check { peek, max_delay, ..self.build_check(policies, limits, split) };
         let (position, answer) = match ttl {
-            _ if limits.iter().any(|limit| limit.3.is_some()) => {
-                let window = |limit: &LimitSpec| callers_window(&policies[limit.0], limit.3);
-                let mut windows: Vec<_> =
-                    limits.iter().flat_map(|limit| vec![window(limit); 1 + usize::from(split)]).collect();
-                if windows.iter().all(Option::is_none) {
-                    windows.clear();
-                }
-                let limits = limits.iter().flat_map(|limit| vec![limit.3; 1 + usize::from(split)]).collect();
-                self.operate(stamp, ShardCommand::CheckWithLimits { check, limits, windows, ttl })
+            _ if limits.iter().any(|limit| limit.3.is_some()) || extras.iter().any(|it| *it != Extras::default()) => {
+                let options = |(limit, &Extras { floor, is_fixed }): (&LimitSpec, &Extras)| {
+                    let window = callers_window(&policies[limit.0], limit.3);
+                    let whole = LimitOptions { limit: limit.3, window, floor, is_fixed };
+                    // Of the floors of both halves, the larger must count.
+                    let half = LimitOptions { floor: Floor::from_parts(floor.parts().0 / 2, 0), ..whole };
+                    if split { vec![whole, half] } else { vec![whole] }
+                };
+                let options: Vec<_> = limits.iter().zip(extras).flat_map(options).collect();
+                let kind = ttl.map_or(CheckKind::Check, CheckKind::Reserve);
+                self.operate(stamp, ShardCommand::from_check(check, kind, &options))
             }
             None => self.apply(stamp, &ShardCommand::Check(check)),
             Some(ttl) => self.apply(stamp, &ShardCommand::Reserve { check, ttl }),

@@ -108,19 +108,34 @@ impl FixedWindow {
 pub struct SlidingLog {
     pub(crate) limit: u64,
     window: Time,
+    /// The window of the caller that has added the first entry, while there is any entry.
+    own: Option<Time>,
+    /// The window of the caller that is about to be charged.
+    supplied: Option<Time>,
     now: Time,
     granted: Vec<(Time, u64)>,
 }
 
 impl SlidingLog {
     pub fn new(limit: u64, window: Time) -> Self {
-        SlidingLog { limit, window, now: 0, granted: Vec::new() }
+        SlidingLog { limit, window, own: None, supplied: None, now: 0, granted: Vec::new() }
     }
 
     pub fn pass(&mut self, t: Time) {
         self.now = t;
-        let window = self.window;
-        self.granted.retain(|(at, _)| *at > t - window);
+        let window = self.own.unwrap_or(self.window);
+        self.keep(|(at, _)| *at > t - window);
+    }
+
+    fn keep(&mut self, counts: impl Fn(&(Time, u64)) -> bool) {
+        self.granted.retain(counts);
+        self.own.take_if(|_| self.granted.is_empty());
+        self.supplied = None;
+    }
+
+    /// Makes the next charge, if it is the first entry, give the log this window.
+    pub fn supply_window(&mut self, window: Time) {
+        self.supplied = Some(window);
     }
 
     fn sum(&self) -> u64 {
@@ -148,7 +163,11 @@ impl SlidingLog {
     }
 
     pub fn charge(&mut self, cost: u64) {
+        let supplied = self.supplied.take();
         if cost > 0 {
+            if self.granted.is_empty() {
+                self.own = supplied;
+            }
             self.granted.push((self.now, cost));
         }
     }
@@ -159,7 +178,7 @@ impl SlidingLog {
             entry.1 -= part;
             units -= part;
         }
-        self.granted.retain(|entry| entry.1 > 0);
+        self.keep(|entry| entry.1 > 0);
     }
 
     pub fn can_add(&self, units: u64) -> bool {
@@ -172,11 +191,12 @@ impl SlidingLog {
             entry.1 -= part;
             units -= part;
         }
-        self.granted.retain(|entry| entry.1 > 0);
+        self.keep(|entry| entry.1 > 0);
     }
 
     pub fn inherit(&mut self, old: SlidingLog) {
         self.granted = old.granted;
+        self.own = old.own.map(|own| own.min(self.window));
         self.pass(self.now);
     }
 }

@@ -9,9 +9,9 @@ use std::sync::Arc;
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::{
     Anchor, Answer, Assign, Assignment, Bounds, Charge, Check, CheckKind, Cost, Decision, EntryError, Fingerprint,
-    HashRange, Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PlanChange, PolicyChange, PolicyDef, PolicyDefs,
-    PolicyId, PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard, ShardCommand, ShardEntry,
-    ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
+    Floor, HashRange, Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PlanChange, PolicyChange, PolicyDef,
+    PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard, ShardCommand,
+    ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
 };
 
 use super::error::RunError;
@@ -55,8 +55,12 @@ impl ReplayError {
     }
 }
 
-/// The limits and the windows that the caller of a check supplies. Each list is empty, or has an element per limit.
-pub(super) type Supplied = (Vec<Option<u64>>, Vec<Option<Micros>>);
+/// The options of a check's limits. Each list is empty, or has one element for each limit.
+pub(super) struct Supplied {
+    pub(super) caller_limits: Vec<Option<u64>>,
+    pub(super) windows: Vec<Option<Micros>>,
+    pub(super) floors: Vec<Floor>,
+}
 
 /// Each key with every plan and anchor that it has been given.
 pub(super) type Assigned = HashSet<(Box<str>, Arc<str>, Option<Anchor>)>;
@@ -306,7 +310,7 @@ impl Replay {
         &mut self,
         at: Stamp,
         named: Vec<NamedLimit>,
-        (caller_limits, windows): Supplied,
+        Supplied { caller_limits, windows, floors }: Supplied,
         peek: bool,
         max_delay: Option<Micros>,
     ) -> Result<CheckResult, ReplayError> {
@@ -315,6 +319,7 @@ impl Replay {
         let mut options = vec![LimitOptions::default(); named.len()];
         options.iter_mut().zip(caller_limits).for_each(|(options, limit)| options.limit = limit);
         options.iter_mut().zip(windows).for_each(|(options, window)| options.window = window);
+        options.iter_mut().zip(floors).for_each(|(options, floor)| options.floor = floor);
         let (receipt, answer) = self.submit(at, &ShardCommand::from_check(check, CheckKind::Check, &options));
         let limits = merge_duplicates(named);
         let Some(decision) = decision(answer)? else { return Ok(CheckResult::Refused(self.refused(limits))) };

@@ -149,18 +149,32 @@ impl Run {
                 "{event} must refer to an earlier line, but line {line} refers to line {target} (counting from 0)"
             )),
         };
+        let (kind, floors) = match kind {
+            EventKind::WithFloors(kind, floors) => (*kind, floors),
+            kind => (kind, Vec::new()),
+        };
         let (kind, windows) = match kind {
             EventKind::WithWindows(kind, windows) => (*kind, windows),
             kind => (kind, Vec::new()),
         };
         match kind {
-            EventKind::WithWindows(..) => Err("an event has only one list of windows".to_owned().into()),
-            EventKind::Check { limits, list, peek, max_delay } => {
-                self.check(line, at, limits, (Vec::new(), windows), CheckOptions { list, peek, max_delay })
+            EventKind::WithWindows(..) | EventKind::WithFloors(..) => {
+                Err("an event has only one list of floors, and one of windows".to_owned().into())
             }
-            EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay } => {
-                self.check(line, at, limits, (caller_limits, windows), CheckOptions { list, peek, max_delay })
-            }
+            EventKind::Check { limits, list, peek, max_delay } => self.check(
+                line,
+                at,
+                limits,
+                Supplied { caller_limits: Vec::new(), windows, floors },
+                CheckOptions { list, peek, max_delay },
+            ),
+            EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay } => self.check(
+                line,
+                at,
+                limits,
+                Supplied { caller_limits, windows, floors },
+                CheckOptions { list, peek, max_delay },
+            ),
             EventKind::Refund { line: target } => {
                 let entry = self.ledger.take(earlier("refund", target)?)?;
                 // Only a repeated refund reports false. Refunding a line that charged nothing is a successful no-op.

@@ -4,8 +4,8 @@ use std::str::FromStr;
 
 use clap::error::ErrorKind;
 use clap::{ArgMatches, Args, FromArgMatches};
-use quorate_core::Micros;
 use quorate_core::text::number::{parse_cost, parse_whole};
+use quorate_core::{Floor, LimitOptions, Micros};
 
 use crate::connect;
 use crate::duration;
@@ -28,6 +28,8 @@ pub struct CheckArgs {
     pub also: Vec<LimitArg>,
     /// The longest acceptable delay under a leaky bucket.
     pub max_delay: Option<Micros>,
+    /// The first limit's floor.
+    pub leave: Option<Floor>,
 }
 
 /// The command line from which [`CheckArgs`] is built.
@@ -49,6 +51,9 @@ struct CheckFlags {
     /// Use this number in place of the policy's limit; the policy needs caller_limit = true
     #[arg(long, value_name = "UNITS", value_parser = parse_whole, allow_negative_numbers = true)]
     caller_limit: Option<u64>,
+    /// Allow the request only if this much of the limit would be left: units, or a percentage such as 30%
+    #[arg(long, value_name = "UNITS|PERCENT", allow_negative_numbers = true)]
+    leave: Option<Floor>,
     /// Additional limit that must also allow the request; can be repeated
     #[arg(long, num_args = 3, value_names = ["POLICY", "KEY", "COST"], allow_hyphen_values = true)]
     limit: Vec<String>,
@@ -77,8 +82,8 @@ impl FromArgMatches for CheckArgs {
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         let (policy, key, also) = (self.policy.clone(), self.key.clone(), self.also.clone());
-        let (cost, caller_limit, max_delay) = (self.cost, self.caller_limit, self.max_delay);
-        let mut flags = CheckFlags { policy, key, cost, caller_limit, limit: Vec::new(), also, max_delay };
+        let CheckArgs { cost, caller_limit, max_delay, leave, .. } = *self;
+        let mut flags = CheckFlags { policy, key, cost, caller_limit, leave, limit: Vec::new(), also, max_delay };
         flags.update_from_arg_matches(matches)?;
         *self = flags.into_args()?;
         Ok(())
@@ -87,13 +92,13 @@ impl FromArgMatches for CheckArgs {
 
 impl CheckFlags {
     fn into_args(self) -> Result<CheckArgs, clap::Error> {
-        let CheckFlags { policy, key, cost, caller_limit, limit, mut also, max_delay } = self;
+        let CheckFlags { policy, key, cost, caller_limit, leave, limit, mut also, max_delay } = self;
         for [policy, key, cost] in limit.as_chunks().0 {
             let invalid =
                 |error| clap::Error::raw(ErrorKind::InvalidValue, format!("invalid COST of --limit: {error}"));
             also.push(LimitArg { policy: policy.clone(), key: key.clone(), cost: parse_cost(cost).map_err(invalid)? });
         }
-        Ok(CheckArgs { policy, key, cost, caller_limit, also, max_delay })
+        Ok(CheckArgs { policy, key, cost, caller_limit, also, max_delay, leave })
     }
 }
 
@@ -151,7 +156,9 @@ pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
     let first = LimitArg { policy: args.policy, key: args.key, cost: args.cost };
     let limits: Vec<LimitArg> = std::iter::once(first).chain(args.also).collect();
     let limits: Vec<_> = limits.iter().map(|limit| (limit.policy.as_str(), limit.key.as_str(), limit.cost)).collect();
-    let view = connect::check(global, &limits, args.caller_limit, args.max_delay, peek).await?;
+    let options =
+        LimitOptions { limit: args.caller_limit, floor: args.leave.unwrap_or_default(), ..Default::default() };
+    let view = connect::check(global, &limits, options, args.max_delay, peek).await?;
     show(global.output, &view)?;
     Ok(if view.allowed { Code::Ok } else { Code::Denied })
 }

@@ -4,7 +4,7 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use super::{
-    adjust, audit, backtest, bench, cert, check, cluster, completions, context, debug, explain, keys, man, node,
+    adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, debug, explain, keys, man, node,
     overrides, permit, plan, policy, reset, shard, snapshot, token, top, usage,
 };
 use crate::exit;
@@ -126,4 +126,7 @@ pub enum Command {
     /// List recorded usage, also of ended windows
     #[command(subcommand, display_order = 8)]
     Usage(usage::UsageCommand),
+    /// Deny a key's checks for a time
+    #[command(display_order = 5)]
+    Block(block::BlockArgs),
 }

@@ -4,6 +4,7 @@ pub mod adjust;
 pub mod audit;
 pub mod backtest;
 pub mod bench;
+pub mod block;
 pub mod cert;
 pub mod check;
 pub(crate) mod cli;
@@ -99,5 +100,6 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Man(args) => man::run(args),
         Command::Plan(command) => block_on(plan::run(global, command)),
         Command::Usage(command) => block_on(usage::run(global, command)),
+        Command::Block(args) => block_on(block::run(global, args)),
     }
 }

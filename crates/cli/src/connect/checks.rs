@@ -1,9 +1,9 @@
-//! Checks, peeks and resets of keys, and the views of their decisions.
+//! Checks, peeks, blocks and resets of keys, and the views of their decisions.
 
 use std::time::Duration;
 
 use quorate_client::{CheckSpec, Decision, Fallback, LimitDecision, Receipt, ResetOutcome, limit};
-use quorate_core::Micros;
+use quorate_core::{LimitOptions, Micros};
 
 use super::clients::client;
 use crate::exit::Failure;
@@ -17,20 +17,17 @@ pub(super) fn validated(mut spec: CheckSpec<'_>) -> Result<CheckSpec<'_>, Failur
     Ok(spec)
 }
 
-/// Sends one check of `limits`, each given as (policy, key, cost), and returns the decision. `caller_limit` is the size
+/// Sends one check of `limits`, each given as (policy, key, cost), and returns the decision. `options` are those
 /// of the first limit.
 pub(crate) async fn check(
     global: &Global,
     limits: &[(&str, &str, u64)],
-    caller_limit: Option<u64>,
+    options: LimitOptions,
     max_delay: Option<Micros>,
     peek: bool,
 ) -> Result<CheckView, Failure> {
     let mut limits = limits.iter().map(|&(policy, key, cost)| limit(policy, key).cost(cost));
-    let first = limits.next().map(|first| match caller_limit {
-        Some(units) => first.limit(units),
-        None => first,
-    });
+    let first = limits.next().map(|first| first.with_options(options));
     let mut spec = validated(first.into_iter().chain(limits).collect())?;
     let client = client(global).await?;
     if peek {
@@ -52,6 +49,15 @@ pub(crate) async fn reset(global: &Global, policy: &str, key: &str) -> Result<Re
     validated(limit(policy, key).into())?;
     let client = client(global).await?;
     let done = client.reset(policy, key).deadline(global.timeout).outcome().await;
+    client.close().await;
+    Ok(done?)
+}
+
+/// Blocks `key` under `policy`, and returns the time until its block ends.
+pub(crate) async fn block(global: &Global, policy: &str, key: &str, duration: Duration) -> Result<Duration, Failure> {
+    validated(limit(policy, key).into())?;
+    let client = client(global).await?;
+    let done = client.block(policy, key, duration).deadline(global.timeout).await;
     client.close().await;
     Ok(done?)
 }

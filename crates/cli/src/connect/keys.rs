@@ -90,16 +90,16 @@ pub(crate) async fn counted_key(global: &Global, policy: Option<&str>, key: Stri
     if key.len() <= SHORT_KEY_BYTES || !(key.contains('|') && key.contains('=')) {
         return key;
     }
+    let Ok(admin) = admin(global) else { return key };
     let is_in_use = async |key: &str| {
-        let Ok(admin) = admin(global) else { return false };
-        let reports = admin.explain(key, policy).await.map(|it| it.policies).unwrap_or_default();
-        reports.iter().any(|report| report.has_state || report.key_override.is_some())
+        let reports = admin.explain(key, policy).await.ok()?.policies;
+        Some(reports.iter().any(|report| report.has_state || report.key_override.is_some()))
     };
-    if is_in_use(&key).await {
+    if is_in_use(&key).await != Some(false) {
         return key;
     }
     let short = shortened(key.clone(), SHORT_KEY_BYTES);
-    if is_in_use(&short).await {
+    if is_in_use(&short).await == Some(true) {
         note("quorate: a gateway has shortened this key, so the command applies to its short form");
         return short;
     }

@@ -11,7 +11,7 @@ mod probes;
 mod unusable;
 
 pub(crate) use self::bench::ClusterChecker;
-pub(crate) use self::checks::{check, reset};
+pub(crate) use self::checks::{block, check, reset};
 pub(crate) use self::clients::{admin, admin_at, prefer_other_nodes, rotate_endpoints, with_all_nodes};
 pub(crate) use self::keys::*;
 pub(crate) use self::operations::{

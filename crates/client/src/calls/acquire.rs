@@ -5,28 +5,33 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use tokio::time::{Instant, sleep};
+use quorate_core::{AlgorithmDef, Floor, Micros, PolicyDef};
+use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::auto_refund::RefundGuard;
 use crate::dispatch::permits::Stopwatch;
+use crate::dispatch::waiters::Place;
 use crate::error::{Error, ErrorKind};
 use crate::local::fallback::{Fallback, FallbackOptions};
 use crate::telemetry::observe::{self, StartTime};
 use crate::types::charge::Charge;
-use crate::types::check_spec::CheckSpec;
-use crate::types::decision::{DecidedBy, Decision};
+use crate::types::check_spec::{CheckSpec, Limit};
+use crate::types::decision::{DecidedBy, Decision, LimitDecision};
 use crate::types::policies::Property;
 
-/// A call that waits until the limit allows the request. Created by [`Client::acquire`](crate::Client::acquire); it
-/// does nothing until it is awaited.
+/// A call that waits until its limits allow the request. Created by [`Client::acquire`](crate::Client::acquire) and
+/// [`Client::acquire_all`](crate::Client::acquire_all); it does nothing until it is awaited.
 ///
 /// With a **leaky bucket**, it takes a slot in the bucket's queue and sleeps until that slot is due. With **any other
-/// algorithm**, it sleeps until enough of the limit has recovered and then checks again. That is not fair: the units go
-/// to the caller that checks first, not to the one that has waited longest. A **concurrency limit** is polled with a
-/// backoff until the deadline, because a permit can be released at any time. Under **`block_for`** the call peeks
-/// before it checks, so that waiting starts no block, unless another caller takes the units in between.
+/// algorithm**, it checks again when enough of the limit has recovered, and at least twice a second, because a
+/// settlement can free units earlier. A **concurrency limit** is polled with a backoff until the deadline. Under
+/// **`block_for`** the call peeks before it checks, so that waiting starts no block, unless another caller takes the
+/// units in between.
+///
+/// The waiters of one client with the same limits and floors are served in order, whatever their costs. Among clients,
+/// the units go to the one that checks first.
 ///
 /// It resolves to a [`Decision`]:
 ///
@@ -34,6 +39,7 @@ use crate::types::policies::Property;
 /// - If it is denied, the limit cannot allow the request within the [deadline](Self::deadline). The denial is returned
 ///   as soon as that is known, without waiting for the deadline. [`retry_after`](Decision::retry_after) is then the
 ///   deadline that would have been long enough without other callers, or `None` if the cost can never be granted.
+///   While reservations hold units of a token bucket that denies, the call waits for their settlement instead.
 ///
 /// If the cluster is unavailable, the call waits for it until the deadline.
 ///
@@ -63,11 +69,18 @@ pub struct Acquire<'a> {
     spec: CheckSpec<'a>,
     deadline: Duration,
     fallback: Option<Fallback>,
+    /// The time to live, if each attempt is a reservation.
+    reserve: Option<Micros>,
 }
 
 impl<'a> Acquire<'a> {
     pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, spec: CheckSpec<'a>) -> Self {
-        Acquire { dispatcher, spec, deadline: caps::ACQUIRE_TIMEOUT, fallback: None }
+        Acquire { dispatcher, spec, deadline: caps::ACQUIRE_TIMEOUT, fallback: None, reserve: None }
+    }
+
+    /// Makes each attempt a reservation with this `ttl`.
+    pub(super) fn reserving(self, ttl: Micros, fallback: Option<Fallback>) -> Self {
+        Acquire { reserve: Some(ttl), fallback, ..self }
     }
 
     /// Sets the cost in units, from 0 to 10^12. The default is 1.
@@ -85,6 +98,12 @@ impl<'a> Acquire<'a> {
     /// Sets a caller-supplied window for the key. See [`Limit::window`](crate::Limit::window).
     pub fn window(mut self, length: Duration) -> Self {
         self.spec.set_caller_window(length);
+        self
+    }
+
+    /// Sets a floor for every limit of this call. See [`Limit::leave`](crate::Limit::leave).
+    pub fn leave(mut self, floor: impl Into<Floor>) -> Self {
+        self.spec.set_floor(floor.into());
         self
     }
 
@@ -110,45 +129,120 @@ impl<'a> Acquire<'a> {
     pub(super) async fn run(mut self) -> Result<(Decision, Stopwatch), Error> {
         let until = Instant::now() + self.deadline.min(caps::DEADLINE_MAX);
         self.spec.validate().map_err(|error| observe::check_rejected(observe::start_timer(), &self.spec, error))?;
+        let dispatcher = self.dispatcher;
+        let mut place = dispatcher.waiters.arrive(&self.spec);
         let mut polls = 0;
         loop {
-            let (start, asked) = (observe::start_timer(), Stopwatch::start(self.dispatcher));
-            if let Some(granted) = self.dispatcher.leased_decision(&mut self.spec, Instant::now()) {
-                let options = self.options();
-                return Ok((self.dispatcher.finish_check(&mut self.spec, options, start, Ok(granted))?, asked));
+            if !place.is_turn()
+                && let Some(denial) = self.wait_in_line(&place, until).await?
+            {
+                return Ok((denial, Stopwatch::start(dispatcher)));
             }
-            let peek_first = self.dispatcher.involves(&self.spec, Property::Blocking);
-            let mut decision = self.attempt(until, peek_first).await?;
-            if peek_first && decision.allowed {
-                decision = self.attempt(until, false).await?;
-            }
-            let left = until.saturating_duration_since(Instant::now());
+            let asked = Stopwatch::start(dispatcher);
+            let mut decision = self.decide(until).await?;
             if decision.allowed {
-                let refund_guard = RefundGuard::new(self.dispatcher, Charge::from_decision(&decision));
-                sleep(decision.delay.take().unwrap_or_default()).await;
-                refund_guard.keep();
+                place.leave(Some(&decision));
+                if let Some(delay) = decision.delay.take() {
+                    let refund_guard = RefundGuard::new(dispatcher, Charge::from_decision(&decision));
+                    sleep(delay).await;
+                    refund_guard.keep();
+                }
                 return Ok((decision, asked));
             }
-            if decision.decided_by == DecidedBy::Local {
-                // A local denial is never permanent: the cluster may come back and grant a cost that exceeds this
-                // client's share.
-                decision.retry_after = decision.retry_after.or(Some(caps::LOCAL_RETRY_AFTER_MAX));
-            }
-            if let Some(wait) = self.wait_apart_from_permits(&decision).filter(|wait| *wait < left) {
-                polls += 1;
-                let backoff = self.dispatcher.backoff(polls).min(decision.retry_after.unwrap_or(left)).min(left);
-                sleep(wait.max(backoff).max(caps::ACQUIRE_MIN_BACKOFF)).await;
-                continue;
-            }
-            let required_wait = self.required_wait(&decision);
-            match decision.retry_after.filter(|_| !left.is_zero() && required_wait.is_some_and(|wait| wait <= left)) {
-                Some(wait) => sleep(wait.max(caps::ACQUIRE_MIN_BACKOFF)).await,
-                None => {
-                    decision.retry_after = required_wait;
-                    return Ok((decision, asked));
-                }
+            polls += 1;
+            let Some(pause) = self.pause(&mut decision, until, polls) else { return Ok((decision, asked)) };
+            place.join(&self.spec);
+            // The others ask as soon as they are first, whatever they were told.
+            if place.is_turn() {
+                sleep(pause.max(caps::ACQUIRE_MIN_BACKOFF)).await;
+            } else if timeout_at(until, place.turn()).await.is_ok() {
+                polls = 0;
             }
         }
+    }
+
+    /// Waits behind earlier callers. Returns a denial instead if the call's turn comes too late, or would not help.
+    async fn wait_in_line(&self, place: &Place<'_>, until: Instant) -> Result<Option<Decision>, Error> {
+        let mut peeked = tokio::select! {
+            biased;
+            () = place.turn() => return Ok(None),
+            peeked = self.attempt(until, true) => peeked?,
+        };
+        if !peeked.allowed && self.pause(&mut peeked, until, 1).is_none() {
+            return Ok(Some(peeked));
+        }
+        if Instant::now() < until {
+            if timeout_at(until, place.turn()).await.is_ok() {
+                return Ok(None);
+            }
+            peeked = self.attempt(until, true).await?;
+        }
+        if peeked.allowed {
+            // The units are there, but an earlier caller is waiting for them.
+            (peeked.allowed, peeked.delay, peeked.retry_after) = (false, None, Some(caps::ACQUIRE_POLL_INTERVAL));
+        }
+        Ok(Some(peeked))
+    }
+
+    /// Asks a lease or the cluster once, and charges the limits if they allow the request.
+    async fn decide(&mut self, until: Instant) -> Result<Decision, Error> {
+        let (dispatcher, options, start) = (self.dispatcher, self.options(), observe::start_timer());
+        if self.reserve.is_none()
+            && let Some(granted) = dispatcher.leased_decision(&mut self.spec, Instant::now())
+        {
+            return dispatcher.finish_check(&mut self.spec, options, start, Ok(granted));
+        }
+        // A reservation has no `max_delay`, so only a peek can tell that a leaky bucket's slot would be too late.
+        let peek_first = dispatcher.involves(&self.spec, Property::Blocking) || self.reserves_slot();
+        let decision = self.attempt(until, peek_first).await?;
+        if peek_first && decision.allowed { self.attempt(until, false).await } else { Ok(decision) }
+    }
+
+    fn reserves_slot(&self) -> bool {
+        self.reserve.is_some()
+            && self.spec.limits.iter().any(|limit| {
+                let is_leaky = |policy: &PolicyDef| matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. });
+                limit.options.is_fixed && self.dispatcher.with_policy(limit.policy, is_leaky) == Some(true)
+            })
+    }
+
+    /// Returns the time until the next attempt after `denial`. Returns `None` if the call should end, and then sets the
+    /// denial's `retry_after` to the wait that it would have needed.
+    fn pause(&self, denial: &mut Decision, until: Instant, polls: u32) -> Option<Duration> {
+        if denial.decided_by == DecidedBy::Local {
+            // A local denial is never permanent: the cluster may come back and grant a cost that exceeds this client's
+            // share.
+            denial.retry_after = denial.retry_after.or(Some(caps::LOCAL_RETRY_AFTER_MAX));
+        }
+        let left = until.saturating_duration_since(Instant::now());
+        let retry_after = denial.retry_after?;
+        let (mut certain, mut required, mut pause) = (Duration::ZERO, retry_after, retry_after.min(left));
+        for limit in denial.limits.iter().filter(|limit| !limit.allowed && !limit.shadow) {
+            let mut wait = limit.retry_after.unwrap_or(retry_after);
+            if self.dispatcher.is_leaky_bucket(limit.id) {
+                // Without other callers, the request proceeds once the queue has drained.
+                wait = wait.max(limit.reset_after);
+            } else if self.dispatcher.has_property(&limit.policy, Property::Concurrency) {
+                pause = pause.min(self.dispatcher.backoff(polls));
+            } else {
+                pause = pause.min(caps::ACQUIRE_POLL_INTERVAL);
+            }
+            required = required.max(wait);
+            certain = certain.max(if self.may_be_freed(limit) { Duration::ZERO } else { wait });
+        }
+        if left.is_zero() || certain > left {
+            denial.retry_after = Some(required);
+            return None;
+        }
+        Some(pause.max(certain.min(retry_after).min(caps::ACQUIRE_POLL_INTERVAL)))
+    }
+
+    /// Returns whether a release or a settlement is likely to help before the limit's `retry_after`.
+    fn may_be_freed(&self, denied: &LimitDecision) -> bool {
+        let is_held = |limit: &Limit<'_>| denied.is_for(limit) && !limit.options.is_fixed;
+        (self.reserve.is_some() && self.spec.limits.iter().any(is_held))
+            || self.dispatcher.has_property(&denied.policy, Property::Concurrency)
+            || self.dispatcher.has_holds(denied)
     }
 
     /// Makes one attempt. It submits a single command, because a second one could charge twice. Dropping the future
@@ -208,29 +302,7 @@ impl<'a> Acquire<'a> {
     }
 
     fn options(&self) -> FallbackOptions {
-        FallbackOptions { fallback: self.fallback, reserve: None }
-    }
-
-    /// If a concurrency limit denied and a release could help, returns the longest wait of the other limits.
-    fn wait_apart_from_permits(&self, denial: &Decision) -> Option<Duration> {
-        let (mut lacks_permit, mut longest) = (false, Duration::ZERO);
-        for limit in denial.limits.iter().filter(|limit| !limit.allowed && !limit.shadow) {
-            let wait = limit.retry_after?;
-            if self.dispatcher.has_property(&limit.policy, Property::Concurrency) {
-                lacks_permit = true;
-            } else {
-                longest = longest.max(wait);
-            }
-        }
-        lacks_permit.then_some(longest)
-    }
-
-    /// Returns how long a denied caller would have to wait without other callers: until the current queue has drained
-    /// for a leaky bucket, and `retry_after` for any other algorithm.
-    fn required_wait(&self, decision: &Decision) -> Option<Duration> {
-        let wait = decision.retry_after?;
-        let limit = decision.limits.first()?;
-        Some(if self.dispatcher.is_leaky_bucket(limit.id) { wait.max(limit.reset_after) } else { wait })
+        FallbackOptions { fallback: self.fallback, reserve: self.reserve }
     }
 }
 

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use quorate_core::{Answer, Cost, Receipt};
 
 use crate::dispatch::Dispatcher;
+use crate::dispatch::adjust::KeyChange;
 use crate::error::{Error, unexpected_response};
 use crate::telemetry::observe;
 use crate::time::to_duration;
@@ -89,7 +90,7 @@ impl<'a> Adjust<'a> {
         {
             return Err(error);
         }
-        let result = self.dispatcher.change_key(&mut spec, Some(units), deadline).await?;
+        let result = self.dispatcher.change_key(&mut spec, KeyChange::Adjust(units), deadline).await?;
         let Answer::Decision(decision) = &result.answer else { return Err(unexpected_response(&result.answer)) };
         let after = decision.limits.first();
         Ok(Adjusted {

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
+use quorate_core::Floor;
 use tokio::task::coop::poll_proceed;
 use tokio::time::Instant;
 
@@ -88,6 +89,12 @@ impl<'a> Check<'a> {
     /// Sets a caller-supplied window for every key in this check. See [`Limit::window`](crate::Limit::window).
     pub fn window(mut self, length: Duration) -> Self {
         self.spec.set_caller_window(length);
+        self
+    }
+
+    /// Sets a floor for every limit of this check. See [`Limit::leave`](crate::Limit::leave).
+    pub fn leave(mut self, floor: impl Into<Floor>) -> Self {
+        self.spec.set_floor(floor.into());
         self
     }
 

@@ -4,6 +4,7 @@
 
 pub(crate) mod acquire;
 pub(crate) mod adjust;
+pub(crate) mod block;
 pub(crate) mod check;
 pub(crate) mod check_many;
 mod context;

@@ -8,6 +8,7 @@ use futures::future::BoxFuture;
 use quorate_core::Answer;
 
 use crate::dispatch::Dispatcher;
+use crate::dispatch::adjust::KeyChange;
 use crate::error::{Error, unexpected_response};
 use crate::telemetry::observe;
 use crate::types::charge::Charge;
@@ -75,7 +76,7 @@ impl<'a> Reset<'a> {
         let deadline = self.dispatcher.operation_deadline(self.deadline);
         let mut spec = CheckSpec::from(self.limit);
         spec.validate()?;
-        let answer = self.dispatcher.change_key(&mut spec, None, deadline).await?.answer;
+        let answer = self.dispatcher.change_key(&mut spec, KeyChange::Reset, deadline).await?.answer;
         let had_state = match answer {
             Answer::Decision(_) => Some(true),
             Answer::Undone(changed) => Some(changed > 0),

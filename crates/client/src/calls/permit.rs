@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
+use quorate_core::Floor;
 
 use super::acquire::Acquire;
 use super::check::Check;
@@ -51,6 +52,12 @@ impl<'a> TakePermit<'a> {
     /// Sets the units to take under every limit. The default is 1.
     pub fn cost(mut self, units: u64) -> Self {
         self.spec.limits.iter_mut().for_each(|limit| limit.cost = units);
+        self
+    }
+
+    /// Sets a floor for every limit of this call. See [`Limit::leave`](crate::Limit::leave).
+    pub fn leave(mut self, floor: impl Into<Floor>) -> Self {
+        self.spec.set_floor(floor.into());
         self
     }
 
@@ -113,9 +120,9 @@ impl<'a> IntoFuture for TakePermit<'a> {
 /// The result of [`Client::permit`](crate::Client::permit): a place under a concurrency limit, or a denial. Look at
 /// [`allowed`](Self::allowed) before doing the work.
 ///
-/// A background task renews the permit three times per `ttl`, and releases it when this value is dropped. The
-/// same client's next permit is not denied because of that one. If the process dies, the permit ends after its `ttl`. Under a policy that is not a concurrency limit, nothing is held and
-/// the charge stays.
+/// A background task renews the permit three times per `ttl`, and releases it when this value is dropped. The same
+/// client's next permit is not denied because of that one. If the process dies, the permit ends after its `ttl`. Under a
+/// policy that is not a concurrency limit, nothing is held and the charge stays.
 ///
 /// # Examples
 ///

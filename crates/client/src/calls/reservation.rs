@@ -5,9 +5,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use quorate_core::{Cost, caps as core_caps};
+use quorate_core::{Cost, Floor, LimitOptions, Micros, caps as core_caps};
 use tokio::time::Instant;
 
+use super::acquire::Acquire;
+use super::check::Check;
 use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::adjust::total_changed;
@@ -17,8 +19,8 @@ use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
 use crate::time::to_micros;
 use crate::types::charge::{Charge, ShardCharge};
-use crate::types::check_spec::CheckSpec;
-use crate::types::decision::{DecidedBy, Decision};
+use crate::types::check_spec::{CheckSpec, limit};
+use crate::types::decision::{DecidedBy, Decision, LimitDecision};
 
 /// A call that charges an estimated cost, and resolves to a [`Reservation`]. Created by
 /// [`Client::reserve`](crate::Client::reserve) and [`Client::reserve_all`](crate::Client::reserve_all); nothing is sent
@@ -48,17 +50,18 @@ pub struct Reserve<'a> {
     spec: CheckSpec<'a>,
     ttl: Duration,
     deadline: Option<Duration>,
+    wait: Option<Duration>,
     fallback: Option<Fallback>,
 }
 
 impl<'a> Reserve<'a> {
     pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, spec: CheckSpec<'a>) -> Self {
-        Reserve { dispatcher, spec, ttl: caps::RESERVATION_TTL, deadline: None, fallback: None }
+        Reserve { dispatcher, spec, ttl: caps::RESERVATION_TTL, deadline: None, wait: None, fallback: None }
     }
 
-    /// Sets the units to reserve under every limit, from 0 to 10^12. The default is 1.
+    /// Sets the units to reserve under every limit that is not [fixed](crate::Limit::fixed), from 0 to 10^12. The default is 1.
     pub fn cost(mut self, units: u64) -> Self {
-        self.spec.limits.iter_mut().for_each(|limit| limit.cost = units);
+        self.spec.limits.iter_mut().filter(|limit| !limit.options.is_fixed).for_each(|limit| limit.cost = units);
         self
     }
 
@@ -74,6 +77,20 @@ impl<'a> Reserve<'a> {
         self
     }
 
+    /// Sets a floor for every limit of this reservation. See [`Limit::leave`](crate::Limit::leave).
+    pub fn leave(mut self, floor: impl Into<Floor>) -> Self {
+        self.spec.set_floor(floor.into());
+        self
+    }
+
+    /// Waits up to `longest` for the limits instead of returning a denial, as [`Acquire`] does. The `ttl` counts from
+    /// the grant. Since other reservations may be settled for less, a long `retry_after` ends the wait early only if it is
+    /// that of a [fixed](crate::Limit::fixed) limit.
+    pub fn wait(mut self, longest: Duration) -> Self {
+        self.wait = Some(longest);
+        self
+    }
+
     /// Sets how long the reservation can be settled, from 1 µs to one hour. The default is one minute. After that, the
     /// full reserved cost stays charged.
     pub fn ttl(mut self, ttl: Duration) -> Self {
@@ -82,7 +99,7 @@ impl<'a> Reserve<'a> {
     }
 
     /// Sets how long to wait for the decision, counted from when the call is awaited. The default is the client's
-    /// [deadline](crate::ClientBuilder::deadline).
+    /// [deadline](crate::ClientBuilder::deadline). It has no effect with [`wait`](Self::wait).
     pub fn deadline(mut self, deadline: Duration) -> Self {
         self.deadline = Some(deadline);
         self
@@ -98,7 +115,7 @@ impl<'a> Reserve<'a> {
     }
 
     /// Validates the reservation, and returns its lifetime.
-    fn validate(&mut self) -> Result<quorate_core::Micros, Error> {
+    fn validate(&mut self) -> Result<Micros, Error> {
         self.spec.validate()?;
         let ttl = to_micros(self.ttl);
         if ttl.0 < 1 || ttl > core_caps::RESERVATION {
@@ -113,14 +130,24 @@ impl<'a> Reserve<'a> {
         let start = observe::start_timer();
         let deadline = self.dispatcher.deadline_from(Instant::now(), self.deadline);
         let ttl = self.validate().map_err(|error| observe::check_rejected(start, &self.spec, error))?;
-        let (dispatcher, spec) = (self.dispatcher, &mut self.spec);
-        let guard = dispatcher.enter(deadline).await.map_err(|error| observe::check_rejected(start, spec, error))?;
-        let options = FallbackOptions { fallback: self.fallback, reserve: Some(ttl) };
-        let decided = dispatcher.run_refundable(spec, deadline, deadline, options).await;
-        drop(guard);
-        let decision = dispatcher.finish_check(spec, options, start, decided)?;
-        let charge = Charge::from_decision(&decision);
-        Ok(Reservation { dispatcher: Arc::clone(self.dispatcher), decision, charge, ttl: self.ttl })
+        let Reserve { dispatcher, mut spec, fallback, .. } = self;
+        let with_options: Vec<_> = spec.limits.iter().filter(|limit| !limit.options.is_empty()).cloned().collect();
+        let decision = match self.wait {
+            Some(longest) => Acquire::new(dispatcher, spec).deadline(longest).reserving(ttl, fallback).run().await?.0,
+            None => {
+                let guard = dispatcher.enter(deadline).await;
+                let guard = guard.map_err(|error| observe::check_rejected(start, &spec, error))?;
+                let options = FallbackOptions { fallback, reserve: Some(ttl) };
+                let decided = dispatcher.run_refundable(&mut spec, deadline, deadline, options).await;
+                drop(guard);
+                dispatcher.finish_check(&mut spec, options, start, decided)?
+            }
+        };
+        let options_of = |decided: &LimitDecision| {
+            with_options.iter().find(|limit| decided.is_for(limit)).map(|limit| limit.options).unwrap_or_default()
+        };
+        let (charge, options) = (Charge::from_decision(&decision), decision.limits.iter().map(options_of).collect());
+        Ok(Reservation { dispatcher: Arc::clone(dispatcher), decision, charge, options, ttl: self.ttl })
     }
 }
 
@@ -159,6 +186,8 @@ pub struct Reservation {
     dispatcher: Arc<Dispatcher>,
     decision: Decision,
     charge: Option<Charge>,
+    /// The options of each of the decision's limits.
+    options: Vec<LimitOptions>,
     ttl: Duration,
 }
 
@@ -173,8 +202,8 @@ impl Reservation {
         &self.decision
     }
 
-    /// Corrects the charge of every reserved limit to `actual` units, and resolves to the number of limits that
-    /// changed.
+    /// Corrects the charge of every limit that is not [fixed](crate::Limit::fixed) to `actual` units, and resolves to
+    /// the number of limits that changed. [`Settle::outcome`] also tells what remains.
     ///
     /// If `actual` is less than the reserved cost, the difference is refunded. If it is more, the difference is charged
     /// without checking the limit, as far as the shard has memory to record it.
@@ -186,18 +215,18 @@ impl Reservation {
     ///
     /// The future fails with [`Invalid`](crate::ErrorKind::Invalid) if the reservation was denied or `actual` is above
     /// 10^12. It also does if the limits were reserved at different costs, such as 4,000 tokens and one request, and
-    /// `actual` is not 0: use [`settle_each`](Self::settle_each) for those. After an error, the full reserved cost may
+    /// `actual` is not 0: mark the request as fixed, or use [`settle_each`](Self::settle_each). After an error, the full reserved cost may
     /// stay charged.
     pub fn settle(self, actual: u64) -> Settle {
-        let limits = &self.decision.limits;
-        let is_ambiguous = actual > 0 && limits.windows(2).any(|pair| pair[0].cost != pair[1].cost);
-        let actual = vec![actual; limits.len()];
+        let costs = || self.held().map(|(limit, _)| limit.cost);
+        let is_ambiguous = actual > 0 && costs().min() != costs().max();
+        let actual = vec![actual; self.decision.limits.len()];
         Settle { reservation: self, actual: Some(actual), is_ambiguous, deadline: None }
     }
 
     /// Like [`settle`](Self::settle), with a separate amount for each limit, in the order of the decision's
-    /// [`limits`](Decision::limits). It also fails as invalid if the number of amounts differs from the number of
-    /// limits.
+    /// [`limits`](Decision::limits). Those of all fixed limits may be left out. It also fails as invalid for any other
+    /// number of amounts.
     pub fn settle_each(self, actual: &[u64]) -> Settle {
         Settle { reservation: self, actual: Some(actual.to_vec()), is_ambiguous: false, deadline: None }
     }
@@ -205,6 +234,52 @@ impl Reservation {
     /// Returns the full reserved cost, because nothing was used. It does nothing for a denied reservation.
     pub fn refund(self) -> Settle {
         Settle { reservation: self, actual: None, is_ambiguous: false, deadline: None }
+    }
+
+    /// Returns the limits that are not fixed.
+    fn held(&self) -> impl Iterator<Item = (&LimitDecision, &LimitOptions)> {
+        self.decision.limits.iter().zip(&self.options).filter(|(_, options)| !options.is_fixed)
+    }
+
+    /// Returns the cost at which to settle each limit, given the caller's amounts. A fixed limit keeps its own.
+    fn actual_costs(&self, actual: &[u64]) -> Result<Vec<Cost>, Error> {
+        let (limits, held) = (&self.decision.limits, self.held().count());
+        if ![limits.len(), held].contains(&actual.len()) {
+            let text = format!("settle_each got {} amounts for {held} limits; pass one amount per limit", actual.len());
+            return Err(Error::invalid(text));
+        }
+        let mut amounts = actual.iter().copied();
+        let cost = |(limit, options): (&LimitDecision, &LimitOptions)| {
+            let given = if actual.len() == limits.len() || !options.is_fixed { amounts.next() } else { None };
+            let units = given.filter(|_| !options.is_fixed).unwrap_or(limit.cost);
+            Cost::new(units)
+                .ok_or_else(|| Error::invalid(format!("cannot settle at cost {units}: the maximum is {}", Cost::MAX)))
+        };
+        limits.iter().zip(&self.options).map(cost).collect()
+    }
+}
+
+/// The result of [`Settle::outcome`]. It describes the limit that has the least remaining, and is not fixed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Settled {
+    /// The number of limits that the settlement changed.
+    pub changed: usize,
+    /// The size of the limit. This and the next two are `None` if no limit applies, or its state could not be read.
+    pub limit: Option<u64>,
+    /// The units that the key has left.
+    pub remaining: Option<u64>,
+    /// The units that count. See [`LimitDecision::used`].
+    pub used: Option<u64>,
+    /// The time until the key has fully recovered if nothing else is charged.
+    pub reset_after: Duration,
+}
+
+impl Settled {
+    /// Adds the state of a limit, whose size is [`u64::MAX`] if the key is only counted.
+    pub(crate) fn with_state(self, limit: u64, remaining: u64, used: u64, reset_after: Duration) -> Settled {
+        let limit = Some(limit).filter(|limit| *limit != u64::MAX);
+        Settled { limit, remaining: limit.and(Some(remaining)), used: Some(used), reset_after, ..self }
     }
 }
 
@@ -244,12 +319,36 @@ impl Settle {
         self
     }
 
-    async fn run(self) -> Result<usize, Error> {
-        let Reservation { dispatcher, decision, charge, ttl: lifetime } = self.reservation;
+    /// Runs the settlement, and then peeks at its limits.
+    ///
+    /// # Errors
+    /// Same as awaiting the settlement itself. A failed peek is no error.
+    pub async fn outcome(self) -> Result<Settled, Error> {
+        let settled = Settled { changed: observe::call("settle", None, self.run()).await?, ..Settled::default() };
+        let Reservation { dispatcher, decision, .. } = &self.reservation;
+        let peeked = self.reservation.held().map(|(held, options)| {
+            limit(&held.policy, &*held.key)
+                .cost(0)
+                .with_options(LimitOptions { limit: options.limit, ..Default::default() })
+        });
+        let spec = peeked.collect::<CheckSpec<'_>>().peek();
+        if spec.limits.is_empty() || !decision.allowed || decision.decided_by != DecidedBy::Cluster {
+            return Ok(settled);
+        }
+        Ok(match Check::new(dispatcher, spec).on_unavailable(Fallback::FailClosed).await {
+            Ok(now) if !now.limits.is_empty() => {
+                settled.with_state(now.limit, now.remaining, now.used(), now.reset_after)
+            }
+            _ => settled,
+        })
+    }
+
+    async fn run(&self) -> Result<usize, Error> {
+        let Reservation { dispatcher, decision, charge, options, ttl: lifetime } = &self.reservation;
         let limits = &decision.limits;
-        let actual = match self.actual {
+        let actual = match &self.actual {
             None if charge.is_none() => return Ok(0),
-            None => vec![0; limits.len()],
+            None => &vec![0; limits.len()],
             Some(actual) => actual,
         };
         if !decision.allowed {
@@ -263,27 +362,14 @@ impl Settle {
         if self.is_ambiguous {
             return Err(Error::invalid(
                 "settle got one amount for limits that were reserved at different costs, so those costs stay charged; \
-                 use settle_each, with one amount per limit",
+                 use settle_each, with one amount per limit, or mark the limits whose cost is known as fixed",
             ));
         }
-        if actual.len() != limits.len() {
-            let text = format!(
-                "settle_each got {} amounts for {} limits; pass one amount per limit",
-                actual.len(),
-                limits.len()
-            );
-            return Err(Error::invalid(text));
-        }
-        let used = |units: u64| {
-            Cost::new(units)
-                .ok_or_else(|| Error::invalid(format!("cannot settle at cost {units}: the maximum is {}", Cost::MAX)))
-        };
-        let charged = limits.iter().zip(actual).filter(|(limit, _)| limit.charged);
-        let actual =
-            charged.map(|(limit, units)| Ok((limit.receipt, used(units)?))).collect::<Result<Vec<_>, Error>>()?;
+        let charged = limits.iter().zip(self.reservation.actual_costs(actual)?).filter(|(limit, _)| limit.charged);
+        let actual: Vec<_> = charged.map(|(limit, cost)| (limit.receipt, cost)).collect();
         let Some(charge) = charge else { return Ok(0) };
 
-        let (deadline, ttl) = (dispatcher.operation_deadline(self.deadline), to_micros(lifetime));
+        let (deadline, ttl) = (dispatcher.operation_deadline(self.deadline), to_micros(*lifetime));
         let amounts = |part: &ShardCharge| -> Vec<Cost> {
             actual.iter().filter(|(receipt, _)| *receipt == part.receipt).map(|(_, cost)| *cost).collect()
         };
@@ -291,13 +377,17 @@ impl Settle {
         let settlements = parts
             .iter()
             .map(|(part, actual)| dispatcher.adjust_charge(part, deadline, KeyCommand::Settle { part, ttl, actual }));
-        let results = join_all(settlements.collect::<Vec<_>>()).await;
+        let fixed = limits.iter().zip(options).filter(|(_, options)| options.is_fixed && self.actual.is_none());
+        let fixed = Charge::of(fixed.map(|(limit, _)| limit));
+        let refunds = fixed.iter().flat_map(|charge| &charge.parts);
+        let refunds = refunds.map(|part| dispatcher.adjust_charge(part, deadline, KeyCommand::Refund(part)));
+        let results = join_all(settlements.chain(refunds).collect::<Vec<_>>()).await;
         let is_expired = charge.parts.iter().zip(&results).any(|(part, result)| {
             result.as_ref().is_ok_and(|settled| settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl))
         });
         let changed = total_changed(results)?;
         if is_expired && let Some(limit) = limits.iter().find(|limit| limit.cost > 0) {
-            observe::late_settlement(&dispatcher.late_settlement_log, limit, lifetime);
+            observe::late_settlement(&dispatcher.late_settlement_log, limit, *lifetime);
         }
         Ok(changed)
     }
@@ -309,6 +399,6 @@ impl IntoFuture for Settle {
     type IntoFuture = BoxFuture<'static, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        observe::call("settle", None, self.run())
+        observe::call("settle", None, async move { self.run().await })
     }
 }

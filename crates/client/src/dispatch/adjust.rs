@@ -1,30 +1,39 @@
-//! Runs resets, adjustments, refunds, settlements and renewals.
+//! Runs resets, adjustments, blocks, refunds, settlements and renewals.
 //!
-//! All but renewals can return units to a key, so each invalidates the key's cached denials, even if it fails or
-//! is canceled.
+//! All but renewals can change a key's denials, so each invalidates the cached ones, even if it fails or is canceled.
+
+use std::time::Duration;
 
 use futures::future::join_all;
-use quorate_core::{Answer, CommandResult};
+use quorate_core::{Answer, CommandResult, Micros};
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
 use super::Dispatcher;
 use super::retry::{RetryState, retry_until_final};
+use super::route::require_version_5;
 use crate::error::{Error, unexpected_response};
 use crate::local::denial_cache::InvalidateOnDrop;
 use crate::queue::frame::KeyCommand;
 use crate::queue::outcome::Failure;
 use crate::queue::reply::ReplySlot;
 use crate::types::charge::{Charge, ShardCharge};
-use crate::types::check_spec::CheckSpec;
+use crate::types::check_spec::{CheckSpec, Limit};
+
+/// A change of one key that no receipt names.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum KeyChange {
+    Reset,
+    Adjust(i64),
+    Block(Micros),
+}
 
 impl Dispatcher {
-    /// Adjusts the key of `spec` by `units`, or resets it if that is `None`. Ends its lease, and invalidates its cached
-    /// denials.
+    /// Changes the key of `spec`. Ends its lease, and invalidates its cached denials.
     pub(crate) async fn change_key(
         &self,
         spec: &mut CheckSpec<'_>,
-        units: Option<i64>,
+        change: KeyChange,
         deadline: Instant,
     ) -> Result<CommandResult, Error> {
         let keys: SmallVec<[Vec<u8>; 1]> = spec.limits.iter().map(|limit| limit.key.clone().into_bytes()).collect();
@@ -32,8 +41,15 @@ impl Dispatcher {
         self.end_leases(spec);
         let result = retry_until_final(RetryState::for_operation(self, deadline), || {
             self.with_queue(spec, |spec, version, queue| {
+                let operation = match change {
+                    KeyChange::Reset => KeyCommand::Reset(spec),
+                    KeyChange::Adjust(units) => KeyCommand::Adjust { spec, units },
+                    KeyChange::Block(duration) => {
+                        require_version_5(&self.topology())?;
+                        KeyCommand::Block { spec, duration }
+                    }
+                };
                 let (slot, outcome) = ReplySlot::single(deadline);
-                let operation = units.map_or(KeyCommand::Reset(spec), |units| KeyCommand::Adjust { spec, units });
                 queue.operation(&operation, version, slot);
                 Ok(outcome)
             })
@@ -41,10 +57,15 @@ impl Dispatcher {
         .await;
         // A lease may have been taken while the command was in flight.
         self.end_leases(spec);
-        if units.is_none() && result.is_ok() {
+        if change == KeyChange::Reset && result.is_ok() {
             spec.limits.iter().for_each(|limit| self.fallbacks.lockouts().remove(limit.policy, &limit.key));
         }
         result
+    }
+
+    /// Makes the `local` fallback deny the key of `limit` for `span`.
+    pub(crate) fn lock_out(&self, limit: &Limit<'_>, span: Duration) {
+        self.fallbacks.lockouts().insert(limit.policy, &limit.key, Instant::now() + span);
     }
 
     fn end_leases(&self, spec: &CheckSpec<'_>) {

@@ -136,6 +136,7 @@ impl PendingCheck {
         let (cancellation, timeout) = dispatcher.takes_permit(spec).then(Cancellation::at_deadline).unzip();
         let cancellation = Arc::new(cancellation.unwrap_or_default());
         let slot = |deadline| ReplySlot::refundable(deadline, overdue_at, Arc::clone(&cancellation));
+        let ttl = ttl.filter(|_| !spec.peek);
         let outcome = dispatcher.submit_with_slot(spec, deadline, ttl, slot)?;
         let record = |limit: &Limit<'_>| (limit.policy_id(), limit.key.as_bytes().into(), limit.units());
         let limits = if spec.peek { Vec::new() } else { spec.limits.iter().map(record).collect() };

@@ -7,6 +7,7 @@
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
 //!   calls.
 //! - `request` sends the first use of a request ID.
+//! - `waiters` keeps the calls that wait for the same limits in order.
 //! - `permits` renews and releases the permits of concurrency limits, and `releases` lets a new one wait for that.
 //!
 //! This code runs in the caller's task, except for background refunds and the tasks of leases and permits. The engine
@@ -24,6 +25,7 @@ mod retry;
 mod route;
 mod route_wait;
 mod submit;
+pub(crate) mod waiters;
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -37,6 +39,7 @@ use self::auto_refund::{BackgroundRefunds, PendingCheck};
 use self::releases::Releases;
 use self::retry::RetryState;
 use self::route_wait::UnknownPolicies;
+use self::waiters::Waiters;
 use crate::caps;
 use crate::engine::EngineHandle;
 use crate::error::{Error, unexpected_response};
@@ -66,6 +69,7 @@ pub(crate) struct Dispatcher {
     pub(crate) in_flight_limit: Option<InFlightLimit>,
     pub(crate) background_refunds: BackgroundRefunds,
     releases: Releases,
+    pub(crate) waiters: Waiters,
     denial_log: PolicyLogSamplers,
     pub(crate) late_settlement_log: PolicyLogSamplers,
     lost_permit_log: LogSampler,
@@ -105,6 +109,7 @@ impl Dispatcher {
             in_flight_limit,
             background_refunds: BackgroundRefunds::new(),
             releases: Releases::default(),
+            waiters: Waiters::default(),
             denial_log: PolicyLogSamplers::default(),
             late_settlement_log: PolicyLogSamplers::default(),
             lost_permit_log: LogSampler::default(),
@@ -250,7 +255,11 @@ impl Dispatcher {
         let denied = denial.limits.iter().filter(|limit| !limit.allowed && !limit.shadow);
         for limit in denied.filter(|limit| limit.receipt.shard != LOCAL_SHARD) {
             let span = match limit.retry_after {
-                Some(wait) if self.has_property(&limit.policy, Property::Blocking) => {
+                // A denial with a floor need not be a block.
+                Some(wait)
+                    if self.has_property(&limit.policy, Property::Blocking)
+                        && spec.options().all(|options| options.floor.is_none()) =>
+                {
                     let routes = self.engine.routes.load();
                     let block_for = routes.as_ref().and_then(|routes| routes.policies.set.get(limit.id)?.block_for);
                     wait.min(block_for.map(to_duration).unwrap_or_default())

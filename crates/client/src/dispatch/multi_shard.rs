@@ -103,8 +103,12 @@ impl<'a> ShardCheck<'a> {
         deadline: Instant,
         options: FallbackOptions,
     ) -> ShardCheck<'a> {
-        let takes_queue_slot = |limit: &Limit<'_>| limit.cost > 0 && dispatcher.is_leaky_bucket(limit.policy_id());
-        let peek_first = !spec.peek && options.reserve.is_none() && spec.limits.iter().any(takes_queue_slot);
+        let takes_queue_slot = |limit: &Limit<'_>| {
+            limit.cost > 0
+                && (options.reserve.is_none() || limit.options.is_fixed)
+                && dispatcher.is_leaky_bucket(limit.policy_id())
+        };
+        let peek_first = !spec.peek && spec.limits.iter().any(takes_queue_slot);
         let mut peek_spec = peek_first.then(|| spec.clone().peek());
         let pending = PendingCheck::submit(
             dispatcher,

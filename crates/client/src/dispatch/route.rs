@@ -1,15 +1,17 @@
 //! Routes a check: resolves its policies and finds the shards that own its keys.
 
-use quorate_core::{AlgorithmDef, Mode, PolicyId, ShardId};
+use quorate_core::{AlgorithmDef, Mode, PolicyId, ShardId, ShardVersion};
 
 use super::Dispatcher;
 use crate::error::{Error, ErrorKind};
 use crate::queue::Queue;
 use crate::queue::outcome::Failure;
 use crate::queue::routes::Routes;
+use crate::time::to_duration;
 use crate::types::check_spec::CheckSpec;
-use crate::types::decision::Decision;
+use crate::types::decision::{Decision, LimitDecision};
 use crate::types::policies::Property;
+use crate::types::topology::Topology;
 
 const KEYS_SPLIT: &str = "a topology change moved the keys to different shards; nothing was charged: retry the call";
 
@@ -37,6 +39,16 @@ impl Dispatcher {
         let policy = routes.as_ref().and_then(|routes| routes.policies.set.get(policy));
         let policy = policy.filter(|policy| policy.mode != Mode::Disabled);
         policy.is_some_and(|policy| matches!(policy.algorithm, AlgorithmDef::LeakyBucket { .. }))
+    }
+
+    /// Returns whether `limit` is a token bucket that seems to have open reservations: it takes longer to recover than
+    /// to refill.
+    pub(crate) fn has_holds(&self, limit: &LimitDecision) -> bool {
+        let routes = self.engine.routes.load();
+        let Some(policy) = routes.as_ref().and_then(|routes| routes.policies.set.get(limit.id)) else { return false };
+        let AlgorithmDef::TokenBucket { refill, .. } = policy.algorithm else { return false };
+        let missing = AlgorithmDef::TokenBucket { capacity: limit.used, refill };
+        policy.block_for.is_none() && limit.reset_after > to_duration(missing.recovery_time())
     }
 
     /// Returns whether the policy called `name` has `property`. For most policies that takes one atomic load.
@@ -71,7 +83,6 @@ impl Dispatcher {
     }
 
     /// Calls `f` with the policy called `name` in the latest policy set, if there is one.
-    #[cfg(feature = "tower")]
     pub(crate) fn with_policy<T>(&self, name: &str, f: impl FnOnce(&quorate_core::PolicyDef) -> T) -> Option<T> {
         self.engine.routes.load().as_ref().and_then(|routes| routes.policies.named(name)).map(f)
     }
@@ -124,7 +135,18 @@ pub(crate) fn queue_for<'r>(routes: &'r Routes, spec: &mut CheckSpec<'_>) -> Res
 }
 
 fn resolve(routes: &Routes, spec: &mut CheckSpec<'_>) -> Result<(), Failure> {
-    spec.resolve(&routes.policies).map_err(|name| Failure::StaleRoute(unknown_policy(routes, name)))
+    spec.resolve(&routes.policies).map_err(|name| Failure::StaleRoute(unknown_policy(routes, name)))?;
+    if spec.needs_version_5() { require_version_5(&routes.topology) } else { Ok(()) }
+}
+
+/// Fails below cluster version 5, where a node would refuse the command together with its whole frame.
+#[cold]
+pub(super) fn require_version_5(topology: &Topology) -> Result<(), Failure> {
+    if topology.cluster_version >= ShardVersion::FLOORS.get() {
+        return Ok(());
+    }
+    let text = "leave, fixed and blocks need cluster version 5; upgrade the nodes, and run `quorate cluster upgrade`";
+    Err(Failure::Final(Error::new(ErrorKind::Unsupported, text)))
 }
 
 fn unknown_policy(routes: &Routes, name: &str) -> Error {

@@ -71,6 +71,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
+use quorate_core::Floor;
 use tower_layer::Layer;
 
 pub use body::ResponseBody;
@@ -176,6 +177,23 @@ impl RateLimitLayer {
     #[must_use]
     pub fn limit(self, limit: impl Fn(&Parts) -> Option<u64> + Send + Sync + 'static) -> Self {
         self.with(|rules| rules.first.limit = Some(Arc::new(limit)))
+    }
+
+    /// Sets the floor for each request under the limit that was added last: the layer's first, or that of the latest
+    /// [`also`](Self::also). As the limit runs low, it sheds the requests with the highest floors first. See
+    /// [`Limit::leave`](crate::Limit::leave).
+    ///
+    /// ```
+    /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
+    /// use quorate_client::Floor;
+    /// use quorate_client::identity::Parts;
+    /// let is_batch = |request: &Parts| request.uri.path().starts_with("/batch/");
+    /// let layer = layer.leave(move |request: &Parts| if is_batch(request) { Floor::percent(30) } else { Floor::NONE });
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn leave(self, floor: impl Fn(&Parts) -> Floor + Send + Sync + 'static) -> Self {
+        self.with(|rules| rules.others.last_mut().unwrap_or(&mut rules.first).floor = Some(Arc::new(floor)))
     }
 
     /// Sets the cost of a request in units: a constant, or a closure that takes the request. The default is 1. It

@@ -178,8 +178,8 @@ pub(super) fn no_key(policy: &str) -> Rejection<'_> {
 
 /// Returns whether a check that fails with `kind` keeps failing until an operator changes something.
 pub(super) fn is_misconfiguration(kind: ErrorKind) -> bool {
-    use ErrorKind::{Conflict, Forbidden, Invalid, NotFound, UnknownPolicy};
-    matches!(kind, Invalid | UnknownPolicy | NotFound | Conflict | Forbidden)
+    use ErrorKind::{Conflict, Forbidden, Invalid, NotFound, UnknownPolicy, Unsupported};
+    matches!(kind, Invalid | UnknownPolicy | NotFound | Conflict | Forbidden | Unsupported)
 }
 
 pub(super) fn misconfigured(request: &Parts) -> Response<Bytes> {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::Response;
-use quorate_core::{Mode, PolicyDef, PolicyVersion};
+use quorate_core::{Floor, Mode, PolicyDef, PolicyVersion};
 use tokio::time::Instant;
 
 use super::cost::RequestCost;
@@ -32,6 +32,7 @@ const NO_KEY: &str = "the request has no rate limit key, so no limit was checked
 
 type ChoosePolicy = dyn Fn(&Parts) -> Option<Arc<str>> + Send + Sync;
 type ChooseLimit = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
+type ChooseFloor = dyn Fn(&Parts) -> Floor + Send + Sync;
 type OnDenied = dyn Fn(&Denied<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnMissingKey = dyn Fn(&Parts, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnNoDecision = dyn Fn(&NoDecision<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
@@ -45,11 +46,13 @@ pub(super) struct Rule {
     pub(super) cost: Option<Arc<dyn RequestCost>>,
     /// Returns the caller-supplied limit for a request, if any.
     pub(super) limit: Option<Arc<ChooseLimit>>,
+    /// Returns the floor for a request.
+    pub(super) floor: Option<Arc<ChooseFloor>>,
 }
 
 impl Rule {
     pub(super) fn new(policy: impl Into<Arc<str>>, key: impl Identify) -> Rule {
-        Rule { policy: policy.into(), key: Arc::new(key), cost: None, limit: None }
+        Rule { policy: policy.into(), key: Arc::new(key), cost: None, limit: None, floor: None }
     }
 }
 
@@ -179,6 +182,7 @@ impl Rules {
         let caller_limit = rule.limit.as_ref().and_then(|choose| choose(request));
         let mut limit = limit(policy, bound_key(key)).cost(self.cost(rule, request));
         limit.options.limit = caller_limit;
+        limit.options.floor = rule.floor.as_ref().map_or(Floor::NONE, |choose| choose(request));
         Some(limit)
     }
 

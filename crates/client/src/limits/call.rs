@@ -74,7 +74,9 @@ impl Failures<'_> {
         let errors = if errors.is_empty() { "the deadline has passed" } else { &errors };
         let may_have_run = self.failover.may_have_run;
         let advice = match (kind, may_have_run) {
-            (ErrorKind::Unsupported, _) => "upgrade the nodes, which lack the service quorate.v1.Limits or request IDs",
+            (ErrorKind::Unsupported, _) => {
+                "upgrade the nodes, which lack the service quorate.v1.Limits or quorate.v1.Requests"
+            }
             (_, true) if !self.failover.may_retry() => {
                 "it may have been executed, so a repeat may charge again; send a request ID or an idempotency key to retry safely"
             }
@@ -258,6 +260,7 @@ async fn send_alone(channel: Channel, request: Request<Option<Method>>) -> Resul
         Some(Method::CheckWithId(call)) => requests.check(head.map(|()| call)).await.map(result),
         Some(Method::ReserveWithId(call)) => requests.reserve(head.map(|()| call)).await.map(result),
         Some(Method::AdjustWithId(call)) => requests.adjust(head.map(|()| call)).await.map(result),
+        Some(Method::Block(call)) => requests.block(head.map(|()| call)).await.map(result),
         None => limits.authenticate(head.map(|()| v1::AuthenticateRequest {})).await.map(result),
     }
 }

@@ -23,6 +23,16 @@ pub(super) enum Identity {
     Key(String),
 }
 
+impl Identity {
+    /// Returns the request ID, and the idempotency key or an empty one.
+    pub(super) fn into_wire(self) -> (Option<v1::RequestId>, String) {
+        match self {
+            Identity::Request(request) => (Some(request), String::new()),
+            Identity::Key(key) => (None, key),
+        }
+    }
+}
+
 /// The state of one call that charges.
 pub(super) struct Charge<'a> {
     limits: &'a Limits,

@@ -15,8 +15,10 @@ use self::call::Caller;
 use self::charge::Identity;
 pub use self::principal::{Action, Principal};
 pub use self::results::{Checked, Handle, Renewed, Reserved};
-use self::results::{adjusted, decision};
+use self::results::{adjusted, decision, settled};
 use crate::calls::adjust::Adjusted;
+use crate::calls::block::block_length;
+use crate::calls::reservation::Settled;
 use crate::error::{Error, ErrorKind};
 use crate::time::to_micros;
 use crate::transport::pool::Pool;
@@ -197,11 +199,13 @@ impl Limits {
         }
         let call =
             v1::ReserveRequest { limits: limits_to_wire(&mut spec)?, ttl_us: ttl.map(micros), ..Default::default() };
-        let method = |identity| match identity {
-            Identity::Request(request) => {
-                Method::ReserveWithId(v1::ReserveWithId { request: Some(request), call: Some(call.clone()) })
+        let method = |identity: Identity| {
+            let (request, idempotency_key) = identity.into_wire();
+            let call = v1::ReserveRequest { idempotency_key, ..call.clone() };
+            match needs_requests(request.as_ref(), &call.limits) {
+                true => Method::ReserveWithId(v1::ReserveWithId { request, call: Some(call) }),
+                false => Method::Reserve(call),
             }
-            Identity::Key(idempotency_key) => Method::Reserve(v1::ReserveRequest { idempotency_key, ..call.clone() }),
         };
         let response: v1::ReserveResponse = self.charge()?.send(method).await?;
         Ok(Reserved { decision: decision(response.decision)?, handle: response.handle.map(Handle::from_wire) })
@@ -217,13 +221,26 @@ impl Limits {
     /// Corrects a reservation to the units that were used: one amount for each of the decision's
     /// [`limits`](crate::Decision::limits). Returns the number of limits that changed.
     ///
-    /// A single amount applies to all limits. If it is not 0 and their reserved costs differ, the call fails as invalid,
-    /// and the handle stays usable.
+    /// The amounts of all [fixed](Limit::fixed) limits may be left out. A single amount applies to all others. If it is not
+    /// 0 and their reserved costs differ, the call fails as invalid, and the handle stays usable.
     pub async fn settle(&self, handle: &str, actual: &[u64]) -> Result<usize, Error> {
+        Ok(self.settle_and_report(handle, actual).await?.changed)
+    }
+
+    /// Like [`settle`](Self::settle), and also returns what remains now.
+    pub async fn settle_and_report(&self, handle: &str, actual: &[u64]) -> Result<Settled, Error> {
         let v1::HandleRequest { handle, idempotency_key } = self.handle_request(handle)?;
         let request = v1::SettleRequest { handle, actual: actual.to_vec(), idempotency_key };
         let response: v1::CorrectionResponse = self.call(Method::Settle(request)).await?;
-        Ok(response.changed as usize)
+        Ok(settled(response))
+    }
+
+    /// Blocks a key as [`Client::block`] does, and returns the time until its block ends.
+    pub async fn block(&self, policy: &str, key: &str, duration: Duration) -> Result<Duration, Error> {
+        CheckSpec::from(limit(policy, key)).validate()?;
+        let duration_us = block_length(duration)?.0.unsigned_abs();
+        let request = v1::BlockRequest { policy: policy.into(), key: key.into(), duration_us };
+        Ok(Duration::from_micros(self.call::<v1::BlockResponse>(Method::Block(request)).await?.blocked_for_us))
     }
 
     /// Records `units` of usage without a check, or gives them back if negative.
@@ -289,11 +306,13 @@ impl Limits {
         }
         let (limits, peek, max_delay_us) = (limits_to_wire(&mut spec)?, spec.peek, spec.max_delay.map(micros));
         let call = v1::LimitsCheckRequest { limits, peek, max_delay_us, ..options };
-        let method = |identity| match identity {
-            Identity::Request(request) => {
-                Method::CheckWithId(v1::CheckWithId { request: Some(request), call: Some(call.clone()) })
+        let method = |identity: Identity| {
+            let (request, idempotency_key) = identity.into_wire();
+            let call = v1::LimitsCheckRequest { idempotency_key, ..call.clone() };
+            match needs_requests(request.as_ref(), &call.limits) {
+                true => Method::CheckWithId(v1::CheckWithId { request, call: Some(call) }),
+                false => Method::Check(call),
             }
-            Identity::Key(idempotency_key) => Method::Check(v1::LimitsCheckRequest { idempotency_key, ..call.clone() }),
         };
         let response: v1::LimitsCheckResponse = match charge {
             Some(charge) => charge.send(method).await?,
@@ -346,6 +365,11 @@ fn limits_to_wire(spec: &mut CheckSpec<'_>) -> Result<Vec<v1::CallerLimit>, Erro
         .drain(..)
         .map(|one| v1::CallerLimit::new(one.policy.to_owned(), one.key, Some(one.cost), one.options));
     Ok(limits.collect())
+}
+
+/// Returns whether a call must go to the service `Requests`, which the nodes that would ignore its members lack.
+fn needs_requests(request: Option<&v1::RequestId>, limits: &[v1::CallerLimit]) -> bool {
+    request.is_some() || limits.iter().any(|limit| limit.options().needs_version_5())
 }
 
 fn micros(duration: Duration) -> u64 {

@@ -7,6 +7,7 @@ use quorate_proto::convert::receipt_from_wire;
 use quorate_proto::v1;
 
 use crate::calls::adjust::Adjusted;
+use crate::calls::reservation::Settled;
 use crate::error::{Error, ErrorKind};
 use crate::time::to_duration;
 use crate::types::decision::{Decision, LimitDecision};
@@ -111,6 +112,12 @@ pub(super) fn adjusted(wire: &v1::LimitsAdjustResponse) -> Result<Adjusted, Erro
         reset_after: Duration::from_micros(wire.reset_after_us),
         receipt: receipt(wire.receipt.as_ref())?,
     })
+}
+
+pub(super) fn settled(wire: v1::CorrectionResponse) -> Settled {
+    let settled = Settled { changed: wire.changed as usize, ..Settled::default() };
+    let Some(now) = wire.allowance else { return settled };
+    settled.with_state(now.limit, now.remaining, now.used, Duration::from_micros(now.reset_after_us))
 }
 
 fn receipt(wire: Option<&v1::Receipt>) -> Result<Receipt, Error> {

@@ -18,13 +18,14 @@
 //! Invariants: the cache is direct-mapped, so memory is bounded and nothing is searched or swept; a hit compares the
 //! whole check, not just its hash; no caller waits for a lock.
 
-use std::hash::{BuildHasher as _, Hasher as _};
+use std::hash::{BuildHasher as _, Hash as _, Hasher as _};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use arc_swap::ArcSwapOption;
 use foldhash::quality::{FixedState, FoldHasher};
+use quorate_core::Floor;
 use smallvec::SmallVec;
 use tokio::time::Instant;
 
@@ -57,8 +58,8 @@ struct Slot {
 struct CachedDenial {
     decision: Decision,
     max_delay: Option<Duration>,
-    /// The caller-supplied limit of each key, if any.
-    caller_limits: SmallVec<[Option<u64>; 1]>,
+    /// The caller-supplied limit of each key, if any, and its floor.
+    options: SmallVec<[(Option<u64>, Floor); 1]>,
     invalidations: Counters,
     received: Instant,
     until: Instant,
@@ -133,7 +134,7 @@ impl DenialCache {
         let denial = CachedDenial {
             decision,
             max_delay: spec.max_delay,
-            caller_limits: spec.limits.iter().map(|limit| limit.options.limit).collect(),
+            options: spec.limits.iter().map(deciding_options).collect(),
             invalidations: miss.invalidations.clone(),
             received,
             until,
@@ -160,8 +161,9 @@ impl DenialCache {
             invalidations.push(self.counter(hasher.finish()).load(Ordering::Acquire));
             hasher.write_u64(all);
             hash_cost(&mut hasher, limit.cost);
-            if let Some(units) = limit.options.limit {
-                hasher.write_u64(units);
+            let options = deciding_options(limit);
+            if options != (None, Floor::NONE) {
+                options.hash(&mut hasher);
             }
             hasher.write(limit.policy.as_bytes());
             all = hasher.finish();
@@ -203,7 +205,7 @@ impl CachedDenial {
             && !spec.peek
             && self.decision.limits.len() == spec.limits.len()
             && limits().all(|(cached, wanted)| is_same_cost(cached.cost, wanted.cost) && cached.is_for(wanted))
-            && self.caller_limits.iter().zip(&spec.limits).all(|(cached, wanted)| *cached == wanted.options.limit)
+            && self.options.iter().zip(&spec.limits).all(|(cached, wanted)| *cached == deciding_options(wanted))
     }
 
     /// Returns a copy of the denial, with its wait times reduced by the time since it was received.
@@ -257,6 +259,15 @@ fn shortest_wait(denial: &Decision) -> Option<Duration> {
         return None;
     }
     denial.limits.iter().filter(|limit| !limit.allowed).filter_map(|limit| limit.retry_after).min()
+}
+
+/// Returns the options of `limit` that a denial depends on.
+#[inline]
+fn deciding_options(limit: &Limit<'_>) -> (Option<u64>, Floor) {
+    if quorate_core::planted!(CachedDenialIgnoresFloor) {
+        return (limit.options.limit, Floor::NONE);
+    }
+    (limit.options.limit, limit.options.floor)
 }
 
 /// Adds a limit's cost to the hash of its check: a denial says nothing about the same key at another cost.

@@ -29,6 +29,7 @@ pub(crate) enum KeyCommand<'a, 'q> {
     Reserve { spec: &'a CheckSpec<'q>, ttl: Micros },
     Reset(&'a CheckSpec<'q>),
     Adjust { spec: &'a CheckSpec<'q>, units: i64 },
+    Block { spec: &'a CheckSpec<'q>, duration: Micros },
     Renew(&'a ShardCharge),
 }
 
@@ -37,9 +38,10 @@ impl KeyCommand<'_, '_> {
     pub(crate) fn bytes(&self) -> usize {
         match self {
             KeyCommand::Refund(part) | KeyCommand::Renew(part) | KeyCommand::Settle { part, .. } => part.bytes(),
-            KeyCommand::Reserve { spec, .. } | KeyCommand::Reset(spec) | KeyCommand::Adjust { spec, .. } => {
-                spec.bytes()
-            }
+            KeyCommand::Reserve { spec, .. }
+            | KeyCommand::Reset(spec)
+            | KeyCommand::Adjust { spec, .. }
+            | KeyCommand::Block { spec, .. } => spec.bytes(),
         }
     }
 }
@@ -128,6 +130,11 @@ impl FrameBuilder {
                 for limit in &spec.limits {
                     self.packer.adjust(position, limit.policy_id(), limit.key.as_bytes(), *units);
                     self.packer.supply([limit.options].into_iter());
+                }
+            }
+            KeyCommand::Block { spec, duration } => {
+                for limit in &spec.limits {
+                    self.packer.block(position, limit.policy_id(), limit.key.as_bytes(), *duration);
                 }
             }
             KeyCommand::Reset(spec) => {

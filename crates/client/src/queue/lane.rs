@@ -42,9 +42,10 @@ impl Order {
             KeyCommand::Refund(part) | KeyCommand::Renew(part) | KeyCommand::Settle { part, .. } => {
                 Order::new(Lane::Durable, part.items.iter().map(|item| item.policy))
             }
-            KeyCommand::Reserve { spec, .. } | KeyCommand::Reset(spec) | KeyCommand::Adjust { spec, .. } => {
-                Order::new(Lane::Durable, spec.limits.iter().map(Limit::policy_id))
-            }
+            KeyCommand::Reserve { spec, .. }
+            | KeyCommand::Reset(spec)
+            | KeyCommand::Adjust { spec, .. }
+            | KeyCommand::Block { spec, .. } => Order::new(Lane::Durable, spec.limits.iter().map(Limit::policy_id)),
         }
     }
 

@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use quorate_core::caps::{SPAN_MAX_US, SPAN_MIN_US};
-use quorate_core::{Cost, LimitOptions, PolicyId};
+use quorate_core::{Cost, Floor, LimitOptions, PolicyId};
 use quorate_proto::v1;
 use smallvec::SmallVec;
 
@@ -69,13 +69,36 @@ impl Limit<'_> {
         self
     }
 
-    /// Sets the length of the key's window, in case this call starts one. A running window keeps its end.
+    /// Sets the length of the key's window, in case this call starts one. A running window keeps its end, and a sliding
+    /// log keeps its window until it is empty.
     ///
     /// The check fails as [invalid](crate::ErrorKind::Invalid) unless the policy has `caller_window = true`, and
     /// `length` is from 1 ms to the policy's `window`.
     #[inline]
     pub fn window(mut self, length: Duration) -> Self {
         self.options.window = Some(to_micros(length));
+        self
+    }
+
+    /// Sets a floor: the cost is granted only if `floor` more would be too, so that it is left to calls without one. A
+    /// denial's `retry_after` includes the floor. It needs cluster version 5, and a leaky bucket refuses it.
+    ///
+    /// ```
+    /// use quorate_client::{Floor, limit};
+    /// let batch = limit("llm-tokens", "acme").cost(4_000).leave(Floor::percent(30));
+    /// # drop(batch);
+    /// ```
+    #[inline]
+    pub fn leave(mut self, floor: impl Into<Floor>) -> Self {
+        self.options.floor = floor.into();
+        self
+    }
+
+    /// Makes a reservation charge this limit as a check does, for a cost that is known, such as one request. It holds
+    /// nothing and needs no amount in the settlement, but a refund undoes it. It needs cluster version 5.
+    #[inline]
+    pub fn fixed(mut self) -> Self {
+        self.options.is_fixed = true;
         self
     }
 
@@ -181,18 +204,21 @@ impl<'a> CheckSpec<'a> {
         if self.limits.len() > 1 { self.join() } else { Ok(()) }
     }
 
-    /// Merges limits with the same policy and key into one, adding up their costs.
+    /// Merges limits with the same policy and key into one, with the sum of their costs and the larger floor.
     fn join(&mut self) -> Result<(), Error> {
         let mut joined: SmallVec<[Limit<'_>; 1]> = SmallVec::with_capacity(self.limits.len());
         for limit in self.limits.drain(..) {
             match joined.iter_mut().find(|one| one.policy == limit.policy && one.key == limit.key) {
-                Some(one) if one.options != limit.options => {
+                Some(one) if one.options != (LimitOptions { floor: one.options.floor, ..limit.options }) => {
                     return Err(Error::invalid(format!(
-                        "the check names a key of policy {} twice, with different limits or windows; supply the same ones",
+                        "the check names a key of policy {} twice, with different limits, windows or `fixed`; supply the same ones",
                         limit.policy
                     )));
                 }
-                Some(one) => one.cost += limit.cost,
+                Some(one) => {
+                    one.cost += limit.cost;
+                    one.options.floor = one.options.floor.max(limit.options.floor);
+                }
                 None => joined.push(limit),
             }
         }
@@ -208,6 +234,17 @@ impl<'a> CheckSpec<'a> {
     /// Sets the caller's window for every limit of the check.
     pub(crate) fn set_caller_window(&mut self, length: Duration) {
         self.limits.iter_mut().for_each(|limit| limit.options.window = Some(to_micros(length)));
+    }
+
+    /// Sets the floor for every limit of the check.
+    pub(crate) fn set_floor(&mut self, floor: Floor) {
+        self.limits.iter_mut().for_each(|limit| limit.options.floor = floor);
+    }
+
+    /// Returns whether a limit has a floor or is fixed.
+    #[inline]
+    pub(crate) fn needs_version_5(&self) -> bool {
+        self.limits.iter().any(|limit| limit.options.needs_version_5())
     }
 
     /// Returns the options of each limit.

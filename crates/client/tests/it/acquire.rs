@@ -112,7 +112,7 @@ async fn acquire_retries_a_token_bucket_after_retry_after() {
     assert!(!denied.allowed && ms_since(started) < 50);
     assert!(client.acquire("bucket", "a").cost(2).deadline(denied.retry_after.unwrap()).await.unwrap().allowed);
     assert!((2_000..2_100).contains(&ms_since(started)), "{}", ms_since(started));
-    assert_eq!(cluster.asked("bucket", "a"), 4);
+    assert_eq!(cluster.asked("bucket", "a"), 2 + 5, "the wait of 2 s asks at its start, and then every 500 ms");
 }
 
 #[tokio::test(start_paused = true)]

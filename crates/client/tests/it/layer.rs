@@ -13,7 +13,7 @@ use http_body_util::{BodyExt as _, Full};
 use quorate_client::ErrorKind;
 use quorate_client::identity::{ApiKey, ClientIp, Everyone, Header, Identify as _, Parts, Peer};
 use quorate_client::layer::{Decided, Dialect, MissingKey, RateLimitLayer, ResponseBody, too_many_requests};
-use quorate_core::{AlgorithmDef, Cost, Micros, Mode, OnUnavailable, PolicyDef, Rate};
+use quorate_core::{AlgorithmDef, Cost, Floor, Micros, Mode, OnUnavailable, PolicyDef, Rate};
 use tokio::time::Instant;
 use tower::limit::ConcurrencyLimit;
 use tower::{Layer as _, Service, ServiceExt as _};
@@ -820,4 +820,16 @@ async fn panic_in_the_service_does_not_affect_other_requests() {
     let denied = answer(service.clone().oneshot(from("mallory")).await.unwrap()).await;
     assert_eq!(denied.status, StatusCode::TOO_MANY_REQUESTS);
     assert_eq!(answer(service.oneshot(from("alice")).await.unwrap()).await.body, "2");
+}
+
+#[tokio::test(start_paused = true)]
+async fn floor_sheds_the_requests_of_low_priority_first() {
+    let (_fake, layer) = by_user("per-user").await;
+    let floor = |request: &Parts| Floor::from(if request.method == Method::PUT { 2 } else { 0 });
+    let service = layer.leave(floor).layer(tower::service_fn(handle));
+    for (method, status) in [("PUT", 200), ("PUT", 429), ("GET", 200), ("GET", 200), ("GET", 429)] {
+        let mut request = from("ann");
+        *request.method_mut() = method.parse().unwrap();
+        assert_eq!(service.clone().oneshot(request).await.unwrap().status(), status, "{method}");
+    }
 }

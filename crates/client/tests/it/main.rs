@@ -5,6 +5,7 @@
 mod acquire;
 mod adjustments;
 mod breaker;
+mod budgets;
 mod calls;
 mod compat;
 mod credentials;

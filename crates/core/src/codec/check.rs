@@ -5,13 +5,16 @@
 //! reserve      = ttl:int  check
 //! lease        = check  ttl:int
 //! with columns = check  count:uint  (limit:uint)?*  (ttl:int)?  (window:int)?*        the windows need version 4
+//! with options = check  count:uint  options*  (ttl:int)?                              version 5
+//! options      = (limit:uint)?  (window:int)?  floor units:uint  floor ppm:uint  fixed:byte
 //! ```
 
 use smallvec::SmallVec;
 
 use super::fields::{get_cost, get_fingerprint, get_policy_id, put_fingerprint};
 use super::{DecodeError, Reader, put_optional, put_part};
-use crate::command::{Check, CheckCommand, CheckKind, Limit, ShardCommand, StoredOptions};
+use crate::command::{Check, CheckCommand, CheckKind, Limit, LimitOptions, ShardCommand, StoredOptions};
+use crate::floor::Floor;
 use crate::units::Micros;
 use crate::varint::{put_int, put_uint};
 
@@ -21,6 +24,7 @@ const RESERVE: u64 = 3;
 /// Kinds among the operations.
 const WITH_COLUMNS: u64 = 0;
 const LEASE: u64 = 1;
+const WITH_OPTIONS: u64 = 12;
 
 const PEEK: u8 = 1;
 const MAX_DELAY: u8 = 2;
@@ -49,7 +53,31 @@ pub(super) fn put_check_command(out: &mut Vec<u8>, command: CheckCommand<'_>) {
             put_duration(out, kind.ttl());
             windows.iter().for_each(|window| put_duration(out, *window));
         }),
+        (StoredOptions::Rows(rows), kind) => put_kind(out, WITH_OPTIONS, |out| {
+            put_check(out, check);
+            put_uint(out, rows.len() as u64);
+            rows.iter().for_each(|options| put_options(out, options));
+            put_duration(out, kind.ttl());
+        }),
     }
+}
+
+fn put_options(out: &mut Vec<u8>, &LimitOptions { limit, window, floor, is_fixed }: &LimitOptions) {
+    put_optional(out, limit, put_uint);
+    put_duration(out, window);
+    let (units, ppm) = floor.parts();
+    put_uint(out, units);
+    put_uint(out, ppm.into());
+    out.push(is_fixed.into());
+}
+
+fn get_options(body: &mut Reader<'_>) -> Result<LimitOptions, DecodeError> {
+    Ok(LimitOptions {
+        limit: body.optional(Reader::uint)?,
+        window: get_duration(body)?,
+        floor: Floor::from_parts(body.uint()?, body.uint32("a floor")?),
+        is_fixed: body.flags(1, "a limit's flags")? == 1,
+    })
 }
 
 fn put_kind(out: &mut Vec<u8>, kind: u64, body: impl FnOnce(&mut Vec<u8>)) {
@@ -75,6 +103,11 @@ pub(super) fn get_check_operation(kind: u64, body: &mut Reader<'_>) -> Result<Sh
             limits: (0..body.count(1)?).map(|_| body.optional(Reader::uint)).collect::<Result<_, _>>()?,
             ttl: get_duration(body)?,
             windows: std::iter::from_fn(|| (body.left() > 0).then(|| get_duration(body))).collect::<Result<_, _>>()?,
+        }),
+        WITH_OPTIONS => Ok(ShardCommand::CheckWithOptions {
+            check: get_check(body)?,
+            options: (0..body.count(5)?).map(|_| get_options(body)).collect::<Result<_, _>>()?,
+            ttl: get_duration(body)?,
         }),
         _ => Err(DecodeError::OutOfBounds("an operation's kind")),
     }

@@ -10,6 +10,7 @@
 //! named      = item  (name:part)?*                                                one name per key     version 4
 //! adjust     = policy:uint  fingerprint  units:int  [(window:int)?]                  the window needs version 4
 //! resize     = generation:uint  bound:uint × 4                                                         version 5
+//! block      = policy:uint  fingerprint  duration:int                                                  version 5
 //! value?     = 0  |  1 value
 //! ```
 
@@ -31,7 +32,7 @@ use crate::units::{Micros, Stamp};
 use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
 
-/// The kinds of operations. Checks have 0 and 1.
+/// The kinds of operations. Checks have 0, 1 and 12.
 const ADJUST: u64 = 2;
 const RENEW: u64 = 3;
 const RESET: u64 = 4;
@@ -42,6 +43,7 @@ const ASSIGN: u64 = 8;
 const NAMED: u64 = 9;
 const RESIZE: u64 = 10;
 const CLEAR: u64 = 11;
+const BLOCK: u64 = 13;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
@@ -99,6 +101,7 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             ShardCommand::Named(_) => NAMED,
             ShardCommand::Resize(_) => RESIZE,
             ShardCommand::Clear { .. } => CLEAR,
+            ShardCommand::Block { .. } => BLOCK,
             _ => unreachable!("`group` encodes the basic commands"),
         },
     );
@@ -107,6 +110,10 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             put_target(out, *policy, *key);
             put_int(out, *units);
             window.iter().for_each(|window| put_optional(out, Some(window.0), put_int));
+        }
+        ShardCommand::Block { policy, key, duration } => {
+            put_target(out, *policy, *key);
+            put_int(out, duration.0);
         }
         ShardCommand::Renew { receipt, charges } => {
             put_position(out, *receipt);
@@ -154,6 +161,7 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
         },
         REMOVE_OVERRIDE => ShardCommand::RemoveOverride { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
         CLEAR => ShardCommand::clear(get_policy_id(body)?, get_fingerprint(body)?),
+        BLOCK => ShardCommand::block(get_policy_id(body)?, get_fingerprint(body)?, Micros(body.int()?)),
         IDEMPOTENT => get_idempotent(body)?,
         ASSIGN => get_assign(body)?.into(),
         RESIZE => {

@@ -5,19 +5,21 @@
 //! calendar  = end:int  used:uint                                                    version 3
 //! permits   = count:uint  (receipt  (time - the previous one):uint  units:uint)*    version 3
 //! first use = start:int  end:int  used:uint                                         version 4
+//! own log   = window:int  log                                                       version 5
 //! ```
 
 use super::fields::{get_cost, get_position, get_time, put_position};
 use super::{DecodeError, Reader};
 use crate::caps;
 use crate::limit::{HeldBucket, Hold, Permits, SlidingLog, State};
-use crate::units::Stamp;
+use crate::units::{Micros, Stamp};
 use crate::varint::{put_int, put_uint, put_wide_int};
 
 /// The kinds 8, 9, 11 and 12 are those of [states with metadata](super::state).
 const CALENDAR: u8 = 6;
 const PERMITS: u8 = 7;
 const FIRST_USE: u8 = 10;
+const LOG_WITH_WINDOW: u8 = 13;
 
 pub(super) fn put_usage(out: &mut Vec<u8>, state: &State) {
     match state {
@@ -41,7 +43,8 @@ pub(super) fn put_usage(out: &mut Vec<u8>, state: &State) {
             put_wide_int(out, *next);
         }
         State::SlidingLog(log) => {
-            out.push(4);
+            out.push(if log.window().is_some() { LOG_WITH_WINDOW } else { 4 });
+            log.window().into_iter().for_each(|window| put_int(out, window.0));
             put_log(out, log);
         }
         State::HeldBucket(bucket) => {
@@ -83,6 +86,7 @@ pub(super) fn get_usage(from: &mut Reader<'_>) -> Result<State, DecodeError> {
         5 => State::HeldBucket(Box::new(get_held(from)?)),
         CALENDAR => get_calendar(from)?,
         FIRST_USE => get_first_use(from)?,
+        LOG_WITH_WINDOW => get_log_with_window(from)?,
         PERMITS => State::Permits(Box::new(get_permits(from)?)),
         other => return Err(DecodeError::Version(other.into())),
     })
@@ -113,6 +117,15 @@ fn get_log(from: &mut Reader<'_>) -> Result<SlidingLog, DecodeError> {
         log.push(Stamp(before), from.uint()?);
     }
     Ok(log)
+}
+
+fn get_log_with_window(from: &mut Reader<'_>) -> Result<State, DecodeError> {
+    let (window, mut log) = (from.int()?, get_log(from)?);
+    if log.is_empty() || !(caps::SPAN_MIN_US..=caps::SPAN_MAX_US).contains(&window) {
+        return Err(DecodeError::OutOfBounds("a sliding log's window"));
+    }
+    log.set_window(Micros(window));
+    Ok(State::SlidingLog(Box::new(log)))
 }
 
 fn get_held(from: &mut Reader<'_>) -> Result<HeldBucket, DecodeError> {

@@ -1,10 +1,11 @@
 //! One form for all commands that evaluate a check.
 //!
-//! [`ShardCommand`] has four released variants for them, which programs match on and the log encodes differently. Other
+//! [`ShardCommand`] has five variants for them, which programs match on and the log encodes differently. Other
 //! code builds them with [`ShardCommand::from_check`], and reads them as a [`CheckCommand`]. Only the fast paths match on
 //! the plain variant.
 
 use super::{Check, ShardCommand};
+use crate::floor::Floor;
 use crate::units::Micros;
 use crate::version::ShardVersion;
 
@@ -15,6 +16,7 @@ macro_rules! any_check {
             | ShardCommand::Reserve { .. }
             | ShardCommand::Lease { .. }
             | ShardCommand::CheckWithLimits { .. }
+            | ShardCommand::CheckWithOptions { .. }
     };
 }
 pub(crate) use any_check;
@@ -27,12 +29,21 @@ pub struct LimitOptions {
     pub limit: Option<u64>,
     /// The caller's window. Of several for one key, the longest counts.
     pub window: Option<Micros>,
+    /// Of several for one key, the largest counts.
+    pub floor: Floor,
+    /// Whether a reservation charges the limit as a check does. Of several for one key, all must agree.
+    pub is_fixed: bool,
 }
 
 impl LimitOptions {
     #[inline]
     pub fn is_empty(&self) -> bool {
-        *self == LimitOptions::default()
+        self.limit.is_none() && self.window.is_none() && !self.needs_version_5()
+    }
+
+    #[inline]
+    pub fn needs_version_5(&self) -> bool {
+        !self.floor.is_none() || self.is_fixed
     }
 }
 
@@ -77,6 +88,7 @@ pub(crate) enum StoredOptions<'a> {
         limits: &'a [Option<u64>],
         windows: &'a [Option<Micros>],
     },
+    Rows(&'a [LimitOptions]),
 }
 
 impl ShardCommand {
@@ -95,6 +107,9 @@ impl ShardCommand {
             };
         }
         assert!(!matches!(kind, CheckKind::Lease(_)), "a lease has no options");
+        if options.iter().any(LimitOptions::needs_version_5) {
+            return Self::CheckWithOptions { check, options: options.to_vec(), ttl: kind.ttl() };
+        }
         let limits = options.iter().map(|options| options.limit).collect();
         let has_windows = options.iter().any(|options| options.window.is_some());
         let windows = if has_windows { options.iter().map(|options| options.window).collect() } else { Vec::new() };
@@ -111,6 +126,9 @@ impl ShardCommand {
             Self::Lease { check, ttl } => (check, CheckKind::Lease(*ttl), StoredOptions::None),
             Self::CheckWithLimits { check, limits, windows, ttl } => {
                 (check, ttl.map_or(CheckKind::Check, CheckKind::Reserve), StoredOptions::Columns { limits, windows })
+            }
+            Self::CheckWithOptions { check, options, ttl } => {
+                (check, ttl.map_or(CheckKind::Check, CheckKind::Reserve), StoredOptions::Rows(options))
             }
             _ => return None,
         };
@@ -130,7 +148,7 @@ impl ShardCommand {
     }
 
     /// Returns the check and its caller-supplied limits, if this is a check or peek that a leader can answer before its
-    /// commit. The limits are empty if the caller supplies none.
+    /// commit. The limits are empty if the caller supplies none, and if the check has a floor.
     #[inline]
     pub fn as_early_check(&self) -> Option<(&Check, &[Option<u64>])> {
         let CheckCommand { check, options, .. } = self.early_check()?;
@@ -163,6 +181,7 @@ impl<'a> CheckCommand<'a> {
                 options.limit = limits.get(at).copied().flatten();
                 options.window = windows.get(at).copied().flatten();
             }
+            StoredOptions::Rows(rows) => options = rows.get(at).copied().unwrap_or_default(),
         }
         options
     }
@@ -179,6 +198,7 @@ impl<'a> CheckCommand<'a> {
         match self.options {
             StoredOptions::None => true,
             StoredOptions::Columns { limits, windows } => limits.len() == count && [0, count].contains(&windows.len()),
+            StoredOptions::Rows(rows) => rows.len() == count,
         }
     }
 
@@ -189,7 +209,12 @@ impl<'a> CheckCommand<'a> {
 
     #[inline]
     fn can_be_early(&self) -> bool {
-        self.kind == CheckKind::Check && self.min_version() <= ShardVersion::ESCROW && self.is_well_formed()
+        let has_windows = match self.options {
+            StoredOptions::None => false,
+            StoredOptions::Columns { windows, .. } => !windows.is_empty(),
+            StoredOptions::Rows(rows) => rows.iter().any(|options| options.window.is_some()),
+        };
+        self.kind == CheckKind::Check && !has_windows && self.is_well_formed()
     }
 
     #[inline]
@@ -199,6 +224,7 @@ impl<'a> CheckCommand<'a> {
             (StoredOptions::None, CheckKind::Lease(_)) => ShardVersion::ESCROW,
             (StoredOptions::Columns { windows: [], .. }, _) => ShardVersion::ESCROW,
             (StoredOptions::Columns { .. }, _) => ShardVersion::SHARES,
+            (StoredOptions::Rows(_), _) => ShardVersion::FLOORS,
         }
     }
 
@@ -207,6 +233,7 @@ impl<'a> CheckCommand<'a> {
         match self.options {
             StoredOptions::None => 0,
             StoredOptions::Columns { limits, .. } => 22 * limits.len(),
+            StoredOptions::Rows(rows) => 36 * rows.len(),
         }
     }
 }
@@ -223,6 +250,8 @@ mod tests {
         let none = LimitOptions::default();
         let limited = LimitOptions { limit: Some(0), ..none };
         let windowed = LimitOptions { window: Some(Micros(1_000)), ..none };
+        let floored = LimitOptions { floor: Floor::percent(30).max(8.into()), ..limited };
+        let fixed = LimitOptions { is_fixed: true, ..windowed };
         for (kind, options, version, is_early) in [
             (CheckKind::Check, [none, none], ShardVersion::FIRST, true),
             (CheckKind::Reserve(Micros(5)), [none, none], ShardVersion::FIRST, false),
@@ -230,6 +259,9 @@ mod tests {
             (CheckKind::Check, [none, limited], ShardVersion::ESCROW, true),
             (CheckKind::Reserve(Micros(5)), [limited, none], ShardVersion::ESCROW, false),
             (CheckKind::Check, [windowed, limited], ShardVersion::SHARES, false),
+            (CheckKind::Check, [none, floored], ShardVersion::FLOORS, true),
+            (CheckKind::Check, [windowed, floored], ShardVersion::FLOORS, false),
+            (CheckKind::Reserve(Micros(5)), [fixed, floored], ShardVersion::FLOORS, false),
         ] {
             let command = ShardCommand::from_check(check.clone(), kind, &options);
             assert_eq!((command.min_version(), command.early_check().is_some()), (version, is_early), "{command:?}");

@@ -183,10 +183,12 @@ impl CommandList {
     }
 
     /// Returns whether the list can be an [early step](crate::ShardStep::early) in a shard of `version`: its commands
-    /// are basic, or from [`ShardVersion::SHARES`] on checks with caller-supplied limits.
+    /// are basic, or from [`ShardVersion::SHARES`] on checks with caller-supplied limits, or with floors.
     #[inline]
     pub fn can_be_early(&self, version: ShardVersion) -> bool {
-        let is_early = |command: &ShardCommand| version >= ShardVersion::SHARES && command.early_check().is_some();
+        let is_early = |command: &ShardCommand| {
+            version >= command.min_version().max(ShardVersion::SHARES) && command.early_check().is_some()
+        };
         self.commands.iter().all(|(_, command)| command.min_version() == ShardVersion::FIRST || is_early(command))
     }
 }

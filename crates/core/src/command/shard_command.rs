@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::Retention;
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
 use super::plans::{Assign, Named};
-use super::{Bounds, Charge, Check, Resize, any_check};
+use super::{Bounds, Charge, Check, LimitOptions, Resize, any_check};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
 use crate::policy::Override;
@@ -162,9 +162,36 @@ pub enum ShardCommand {
         /// The key to reset.
         key: Fingerprint,
     },
+    /// A check, a peek or a reservation with floors or fixed parts. Answers with a decision.
+    #[non_exhaustive]
+    CheckWithOptions {
+        /// The check to evaluate.
+        check: Check,
+        /// The options of each of the check's limits.
+        #[doc(hidden)]
+        options: Vec<LimitOptions>,
+        /// The time to live if the check is a reservation.
+        ttl: Option<Micros>,
+    },
+    /// Blocks a key under an enforced policy, unless it is blocked for longer already. Answers like
+    /// [`Adjust`](Self::Adjust), with the rest of the key's block, if any, as the limit's `retry_after`.
+    #[non_exhaustive]
+    Block {
+        /// The policy under which the key is blocked.
+        policy: PolicyId,
+        /// The key to block.
+        key: Fingerprint,
+        /// The length of the block: at most 366 days.
+        duration: Micros,
+    },
 }
 
 impl ShardCommand {
+    /// Returns a [`Block`](Self::Block).
+    pub fn block(policy: PolicyId, key: Fingerprint, duration: Micros) -> ShardCommand {
+        Self::Block { policy, key, duration }
+    }
+
     /// Returns a [`Clear`](Self::Clear).
     pub fn clear(policy: PolicyId, key: Fingerprint) -> ShardCommand {
         Self::Clear { policy, key }
@@ -240,6 +267,7 @@ impl ShardCommand {
             Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
             Self::Assign(assign) if assign.change.has_options() => ShardVersion::SUBSCRIPTIONS,
             Self::Clear { .. } => ShardVersion::SUBSCRIPTIONS,
+            Self::Block { .. } => ShardVersion::FLOORS,
             Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
             Self::Adjust { .. } | Self::Renew { .. } => ShardVersion::ESCROW,
             Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::ESCROW,
@@ -285,6 +313,7 @@ impl ShardCommand {
             | Self::ResetAndCount { policy, key }
             | Self::Clear { policy, key }
             | Self::Adjust { policy, key, .. }
+            | Self::Block { policy, key, .. }
             | Self::SetOverride { policy, key, .. }
             | Self::RemoveOverride { policy, key } => (Some((*policy, *key)), &[][..]),
             Self::Assign(assign) => (Some((Assign::POLICY, assign.fingerprint())), &[][..]),
@@ -298,7 +327,7 @@ impl ShardCommand {
     pub fn may_restore_allowance(&self) -> bool {
         match self.unwrapped() {
             any_check!() => false,
-            Self::Tick | Self::Renew { .. } | Self::Idempotent(_) | Self::Named(_) => false,
+            Self::Tick | Self::Renew { .. } | Self::Block { .. } | Self::Idempotent(_) | Self::Named(_) => false,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
             Self::Assign(_) | Self::Resize(_) | Self::Clear { .. } => true,
             Self::Adjust { units, .. } => *units < 0,

@@ -46,8 +46,8 @@ pub(crate) struct LimitToPeek<'a> {
 /// Decides a check and, if it is granted, charges every limit that is not skipped.
 ///
 /// `position` is the check's receipt, and a reservation has the time at which it `expires`. The caller must reject
-/// reservations on leaky buckets, must pass a `t` no earlier than any time the states have seen, must start the blocks
-/// that a denial earns, and must fill in the decision's `version` and `degraded`.
+/// reservations that would hold a leaky bucket, must pass a `t` no earlier than any time the states have seen, must start
+/// the blocks that a denial earns, and must fill in the decision's `version` and `degraded`.
 pub(crate) fn decide(
     limits: &mut [LimitToCharge<'_>],
     t: Stamp,
@@ -63,6 +63,7 @@ pub(crate) fn decide(
     let mut answers = decision.limits.iter_mut();
     for limit in limits.iter_mut().filter(|limit| !limit.effective.is_disabled(limit.state)) {
         let Some(answer) = answers.next() else { break };
+        let expires = expires.filter(|_| !limit.effective.options.is_fixed);
         let is_chargeable = !limit.is_skipped && (limit.cost > Cost::ZERO || expires.is_some());
         answer.charged = decision.allowed && (answer.allowed || limit.effective.policy.record_usage) && is_chargeable;
         if crate::planted!(ShadowChargedAlone) && answer.shadow {

@@ -1,4 +1,4 @@
-//! Everything that decides one limit of a check: the policy, a caller-supplied limit and window, and the key's plan,
+//! Everything that decides one limit of a check: the policy, the caller's limit, window and floor, and the key's plan,
 //! override and block. The numbers of each replace those before it.
 //!
 //! Most limits have only a policy. Each method tests for that first, and then calls the algorithm directly.
@@ -10,6 +10,7 @@ use super::state::State;
 use super::verdict::{LimitStatus, Verdict};
 use crate::answer::LimitAnswer;
 use crate::command::LimitOptions;
+use crate::floor::Floor;
 use crate::ids::Position;
 use crate::policy::{AlgorithmDef, Assignment, Mode, Override, PolicyDef};
 use crate::units::{Cost, Micros, Stamp};
@@ -137,16 +138,22 @@ impl<'a> EffectiveLimit<'a> {
 
     #[inline]
     pub(super) fn verdict(&self, state: &State, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
-        if self.is_plain(state) {
+        if self.is_plain(state) && self.options.floor.is_none() {
             return state.verdict(&self.policy.algorithm, t, cost, max_delay);
         }
-        self.general_verdict(state, t, cost, max_delay)
+        self.general_verdict(state, t, cost, self.options.floor, max_delay)
     }
 
     #[inline(never)]
-    fn general_verdict(&self, state: &State, t: Stamp, cost: Cost, max_delay: Option<Micros>) -> Verdict {
+    fn general_verdict(&self, state: &State, t: Stamp, cost: Cost, floor: Floor, max_delay: Option<Micros>) -> Verdict {
         let algorithm = self.algorithm(state);
-        let usual = self.counted(state, &algorithm, t).verdict(&algorithm, t, cost, max_delay);
+        let mut needed = if cost > Cost::ZERO { cost.get() + floor.of(algorithm.size()) } else { 0 };
+        if crate::planted!(FloorIgnoresOwnLimit) && cost > Cost::ZERO {
+            needed = cost.get() + floor.of(self.policy.algorithm.size());
+        }
+        // No limit is above the largest exact cost.
+        let Some(needed) = Cost::exact(needed) else { return Verdict::denied(None) };
+        let usual = self.counted(state, &algorithm, t).verdict(&algorithm, t, needed, max_delay);
         let Some(until) = state.blocked_until(t).filter(|_| cost > Cost::ZERO) else { return usual };
         let usual_wait = if usual.allowed { Some(Micros(0)) } else { usual.retry_after };
         Verdict::denied(usual_wait.map(|wait| wait.max(Micros(until.0 - t.0))))
@@ -183,16 +190,34 @@ impl<'a> EffectiveLimit<'a> {
             return state.charge(&self.policy.algorithm, t, cost, position, expires);
         }
         let algorithm = self.algorithm(state);
+        let window = self.window_of_new_log(state, &algorithm, t);
         let mark = state.usage_mut().charge(&algorithm, t, cost, position, expires);
+        if let Some(window) = window.filter(|_| cost > Cost::ZERO) {
+            state.usage_mut().log().set_window(window);
+        }
         self.count(state, t, cost.get() as i64, Some(position));
         mark
+    }
+
+    /// Returns the caller's window, if an entry at `t` would start the key's sliding log with it. The window of a plan
+    /// or an override wins.
+    fn window_of_new_log(&self, state: &State, algorithm: &AlgorithmDef, t: Stamp) -> Option<Micros> {
+        let window = self.options.window?;
+        let is_empty = matches!(algorithm, AlgorithmDef::SlidingLog { .. }) && state.usage().is_recovered(algorithm, t);
+        let planned = self.assignment.and_then(|it| self.policy.plan(&it.plan)?.window);
+        let overridden = state.overridden().and_then(|value| value.window);
+        (is_empty && planned.or(overridden).is_none()).then_some(window)
     }
 
     /// Records `units` of usage at `t`, or gives them back if they are negative.
     pub(crate) fn adjust(&self, state: &mut State, t: Stamp, units: i64) {
         let algorithm = self.algorithm(state);
         let before = state.usage().recovered_at(&algorithm);
+        let window = self.window_of_new_log(state, &algorithm, t);
         state.usage_mut().adjust(&algorithm, t, units);
+        if let Some(window) = window.filter(|_| units > 0) {
+            state.usage_mut().log().set_window(window);
+        }
         self.count(state, t, units, None);
         // A later refund may end a first-use window in which other charges remain.
         let may_end_early = units < 0 && algorithm.is_first_use() && t < before;
@@ -202,9 +227,22 @@ impl<'a> EffectiveLimit<'a> {
         }
     }
 
-    /// Returns the length of the block that `answer` starts, unless it answers a peek or the key is already blocked.
+    /// Returns the length of the block that `answer` starts at `t`, unless it answers a peek or the key is already
+    /// blocked. `state` is called only for a denial with a floor, which counts only if its cost alone is denied.
     #[inline]
-    pub(crate) fn block_after(&self, answer: &LimitAnswer) -> Option<Micros> {
-        self.policy.block_for.filter(|_| !answer.allowed && !answer.shadow && answer.retry_after.is_some())
+    pub(crate) fn block_after<'s>(
+        &self,
+        answer: &LimitAnswer,
+        state: impl FnOnce() -> Cow<'s, State>,
+        t: Stamp,
+    ) -> Option<Micros> {
+        let span = self.policy.block_for.filter(|_| !answer.allowed && !answer.shadow)?;
+        if crate::planted!(FloorStartsBlock) {
+            return answer.retry_after.and(Some(span));
+        }
+        if self.options.floor.is_none() {
+            return answer.retry_after.and(Some(span));
+        }
+        self.general_verdict(&state(), t, answer.cost, Floor::NONE, None).retry_after.and(Some(span))
     }
 }

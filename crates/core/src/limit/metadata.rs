@@ -180,7 +180,9 @@ impl State {
 
     /// Returns whether the state needs shard version 5.
     pub(crate) fn needs_version_5(&self) -> bool {
-        self.own_fraction().ppm > 0 || self.record().is_some_and(UsageRecord::needs_version_5)
+        self.own_fraction().ppm > 0
+            || self.record().is_some_and(UsageRecord::needs_version_5)
+            || matches!(self.usage(), State::SlidingLog(log) if log.window().is_some())
     }
 
     /// Voids the charges before `position`, where the key's first-use window has lost its last unit. The next window may

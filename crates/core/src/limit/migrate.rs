@@ -72,8 +72,8 @@ impl State {
                 let new = SlidingCounter { limit: new_limit, window: new_window.0 };
                 return SlidingCounter { limit, window: window.0 }.migrate(new, self.counts(), t).into();
             }
-            (&A::SlidingLog { limit, window }, _, State::SlidingLog(log)) => {
-                sliding_log::Rule { limit, window: window.0 }.migrate(log, t);
+            (&A::SlidingLog { limit, window }, &A::SlidingLog { window: new_window, .. }, State::SlidingLog(log)) => {
+                sliding_log::Rule { limit, window: window.0 }.migrate(new_window, log, t);
             }
             (A::Concurrency { .. }, _, State::Permits(permits)) => {
                 permit_cutoff(old, t).into_iter().for_each(|cutoff| permits.prune(cutoff));

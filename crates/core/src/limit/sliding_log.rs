@@ -22,12 +22,19 @@ pub(super) struct Rule {
 }
 
 impl Rule {
+    /// Returns the rule that applies to `log`, whose own window may be shorter.
+    #[inline]
+    fn of(self, log: &SlidingLog) -> Rule {
+        Rule { window: log.window().map_or(self.window, |own| own.0.min(self.window)), ..self }
+    }
+
     /// Returns the start of the window that ends at `t`. Only later entries count.
     pub(super) fn cutoff(self, t: Stamp) -> Stamp {
         Stamp(t.0 - self.window)
     }
 
-    pub(super) fn verdict(self, log: &SlidingLog, t: Stamp, cost: Cost) -> Verdict {
+    pub(super) fn verdict(mut self, log: &SlidingLog, t: Stamp, cost: Cost) -> Verdict {
+        self = self.of(log);
         if cost == Cost::ZERO || log.sum_after(self.cutoff(t)) + u128::from(cost.get()) <= u128::from(self.limit) {
             return Verdict::granted();
         }
@@ -40,12 +47,13 @@ impl Rule {
     }
 
     pub(super) fn charge(self, log: &mut SlidingLog, t: Stamp, units: u64) {
-        log.prune(self.cutoff(t));
+        log.prune(self.of(log).cutoff(t));
         log.push(t, units);
         log.keep_newest(caps::SLIDING_LOG_KEPT);
     }
 
-    pub(super) fn status(self, log: &SlidingLog, t: Stamp) -> LimitStatus {
+    pub(super) fn status(mut self, log: &SlidingLog, t: Stamp) -> LimitStatus {
+        self = self.of(log);
         let sum = log.sum_after(self.cutoff(t));
         let remaining = u128::from(self.limit).saturating_sub(sum) as u64;
         let until = if sum == 0 { Micros(0) } else { Micros(log.newest().0 + self.window - t.0) };
@@ -55,11 +63,12 @@ impl Rule {
     /// Refunds `units` from the entries with time `at`, if they are still in the window. Returns whether anything was
     /// refunded.
     pub(super) fn refund(self, log: &mut SlidingLog, t: Stamp, at: Stamp, units: u64) -> bool {
-        at > self.cutoff(t) && log.take(at, units)
+        at > self.of(log).cutoff(t) && log.take(at, units)
     }
 
     /// Takes up to `units` from the newest entries that are still in the window.
-    pub(super) fn give_back(self, log: &mut SlidingLog, t: Stamp, units: u64) {
+    pub(super) fn give_back(mut self, log: &mut SlidingLog, t: Stamp, units: u64) {
+        self = self.of(log);
         log.prune(self.cutoff(t));
         let target = log.sum_after(self.cutoff(t)).saturating_sub(units.into());
         while let excess @ 1.. = log.sum_after(self.cutoff(t)) - target {
@@ -69,11 +78,15 @@ impl Rule {
 
     /// Returns the time in microseconds at which the key has fully recovered, or 0 if the log is empty.
     pub(super) fn recovered_at_us(self, log: &SlidingLog) -> i128 {
-        if log.is_empty() { 0 } else { i128::from(log.newest().0) + i128::from(self.window) }
+        if log.is_empty() { 0 } else { i128::from(log.newest().0) + i128::from(self.of(log).window) }
     }
 
-    /// Prepares the log for a policy change at `t` by dropping expired entries. The rest count under the new window.
-    pub(super) fn migrate(self, log: &mut SlidingLog, t: Stamp) {
-        log.prune(self.cutoff(t));
+    /// Prepares the log for a policy change at `t` by dropping expired entries. The rest count under the `new` window, or
+    /// under the log's own if that is shorter.
+    pub(super) fn migrate(self, new: Micros, log: &mut SlidingLog, t: Stamp) {
+        log.prune(self.of(log).cutoff(t));
+        if let Some(own) = log.window() {
+            log.set_window(own.min(new));
+        }
     }
 }

@@ -31,7 +31,7 @@ const WINDOWS_AND_BUCKET: &[&str] = &["token_bucket", "fixed_window", "sliding_c
 const ESCROW: Setting = Setting::new("escrow", WINDOWS_AND_BUCKET, |it| is_positive(it.escrow));
 const LEASE: Setting = Setting::new("lease", COUNTERS, |it| is_positive(it.lease));
 const CALLER_LIMIT: Setting = Setting::new("caller_limit", WINDOWS, |it| it.caller_limit);
-const CALLER_WINDOW: Setting = Setting::new("caller_window", FIXED, |it| it.caller_window);
+const CALLER_WINDOW: Setting = Setting::new("caller_window", &["fixed_window", "sliding_log"], |it| it.caller_window);
 const BLOCK_FOR: Setting = Setting::new("block_for", WINDOWS_AND_BUCKET, |it| it.block_for.is_some());
 const RECORD_USAGE: Setting = Setting::new("record_usage", FIXED, |it| it.record_usage);
 const FINAL_AFTER: Setting = Setting::new("final_after", &ALGORITHMS, |it| it.final_after.is_some());
@@ -96,11 +96,12 @@ const RULES: &[(Setting, Rule)] = &[
     (
         CALLER_WINDOW,
         Rule::Error(
-            |it| !it.algorithm.is_first_use(),
+            |it| is_fixed(it) && !it.algorithm.is_first_use(),
             "caller_window needs align = \"first_use\"; set that on a window without calendar, escrow or lease, or \
              remove caller_window",
         ),
     ),
+    (CALLER_WINDOW, Rule::Excludes(ESCROW)),
     (
         RECORD_USAGE,
         Rule::Warning(

@@ -40,7 +40,7 @@ pub struct PolicyDef {
     pub lease: Option<Portion>,
     /// Whether a check may have a caller-supplied limit.
     pub caller_limit: bool,
-    /// Whether a call that starts a key's window may supply its length, up to the policy's.
+    /// Whether a call that starts a key's window or log may supply the window's length, up to the policy's.
     pub caller_window: bool,
     /// The time for which a key is locked out after a denial.
     pub block_for: Option<Micros>,

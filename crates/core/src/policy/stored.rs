@@ -88,7 +88,7 @@ impl PolicyOptions {
 
     /// Returns the lowest shard version that can store the options.
     pub(crate) fn min_version(&self) -> ShardVersion {
-        if self.final_after.is_some() {
+        if self.final_after.is_some() || (self.caller_window && !self.first_use) {
             ShardVersion::SUBSCRIPTIONS
         } else if self.needs_version_4() {
             ShardVersion::SHARES
@@ -256,12 +256,16 @@ impl PolicyDef {
 
     /// Returns the policy as release 0.3.0 could store it, so that it can verify a snapshot.
     pub(crate) fn at_version_4(&self) -> PolicyDef {
-        PolicyDef { final_after: None, ..self.clone() }
+        PolicyDef {
+            final_after: None,
+            caller_window: self.caller_window && self.algorithm.is_first_use(),
+            ..self.clone()
+        }
     }
 
     /// Returns whether the policy uses anything that needs shard version 5.
     pub(crate) fn needs_version_5(&self) -> bool {
-        self.final_after.is_some()
+        self.final_after.is_some() || (self.caller_window && !self.algorithm.is_first_use())
     }
 
     /// Returns the policy as release 0.2.0 could store it, so that it can verify a snapshot.

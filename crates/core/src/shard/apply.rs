@@ -288,6 +288,7 @@ impl Shard {
             ShardCommand::Adjust { policy, key, units, window } => {
                 answer(self.adjust(*policy, *key, *units, *window, position))
             }
+            ShardCommand::Block { policy, key, duration } => answer(self.block(*policy, *key, *duration)),
             ShardCommand::Reset { policy, key } => {
                 self.reset(*policy, *key, position).map_or_else(Answer::Refused, |_| Answer::Done)
             }

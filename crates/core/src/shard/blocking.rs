@@ -1,14 +1,51 @@
-//! Blocking, which locks a key out after a denial. It is the one case in which a denial changes state.
+//! Blocking, which locks a key out on request or after a denial. That is the one case in which a denial changes state.
 
 use super::Shard;
 use super::keys::resolved::ResolvedLimit;
 use super::keys::space::Space;
 use super::keys::states::Loaded;
-use crate::answer::{Decision, LimitAnswer};
+use crate::answer::{Decision, LimitAnswer, Refusal};
+use crate::ids::PolicyId;
+use crate::key::Fingerprint;
 use crate::limit::composite::longest_wait;
-use crate::units::{Micros, Stamp};
+use crate::policy::Mode;
+use crate::units::{Cost, Micros, Stamp};
+use crate::{caps, reasons};
 
 impl Shard {
+    /// Executes a [`Block`](crate::ShardCommand::Block).
+    pub(super) fn block(&mut self, policy: PolicyId, key: Fingerprint, duration: Micros) -> Result<Decision, Refusal> {
+        let (resolved, t) = (self.keys.resolve_key(policy, key)?, self.stamp());
+        if !(0..=caps::SPAN_MAX_US).contains(&duration.0) {
+            return Err(Refusal::Invalid(reasons::BLOCK_RANGE));
+        }
+        let (effective, state) = (self.keys.effective(&resolved), self.keys.stored_state(&resolved, t));
+        let is_enforced = effective.policy.mode == Mode::Enforce && !effective.is_unlimited(&state);
+        let until = Stamp((t.0 + duration.0).min(caps::LONGEST_US));
+        let mut is_longer = until > state.blocked_until(t).unwrap_or(t);
+        if crate::planted!(BlockShortened) {
+            is_longer = until > t;
+        }
+        if is_enforced && is_longer {
+            if !self.keys.secure_annotation(&resolved, Space::Share) {
+                return Err(Refusal::TableFull);
+            }
+            self.block_until(&resolved, until);
+        }
+        let state = self.keys.stored_state(&resolved, t);
+        let mut decision = self.report(&resolved, &state, Cost::ZERO);
+        let until = state.blocked_until(t).filter(|_| is_enforced);
+        decision.limits[0].retry_after = until.map(|until| Micros(until.0 - t.0));
+        Ok(decision)
+    }
+
+    /// Blocks a key that has the memory for it.
+    fn block_until(&mut self, resolved: &ResolvedLimit, until: Stamp) {
+        let Loaded { mut state, origin } = self.keys.load(resolved);
+        state.annotate().blocked_until = until;
+        self.keys.store(resolved, state, origin);
+    }
+
     /// Returns the length of the block that `answer` starts, if it answers a check at `t` that is not a peek.
     #[inline]
     pub(super) fn block_started_by(
@@ -18,7 +55,7 @@ impl Shard {
         t: Stamp,
     ) -> Option<Micros> {
         let resolved = &resolved[usize::from(answer.ordinal)];
-        let span = self.keys.effective(resolved).block_after(answer)?;
+        let span = self.keys.effective(resolved).block_after(answer, || self.keys.view_state(resolved, t), t)?;
         if crate::planted!(DenialExtendsBlock) {
             return Some(span);
         }
@@ -36,11 +73,9 @@ impl Shard {
                 decision.degraded = true;
                 continue;
             }
-            let Loaded { mut state, origin } = self.keys.load(resolved);
-            state.annotate().blocked_until = Stamp(self.stamp().0 + span.0);
-            self.keys.store(resolved, state, origin);
+            self.block_until(resolved, Stamp(self.stamp().0 + span.0));
             answer.remaining = 0;
-            answer.retry_after = answer.retry_after.max(Some(span));
+            answer.retry_after = answer.retry_after.map(|wait| wait.max(span));
             answer.reset_after = answer.reset_after.max(span);
             has_blocked = true;
         }

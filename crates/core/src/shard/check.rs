@@ -202,8 +202,8 @@ impl Shard {
     fn check_reservable(&self, resolved: &[ResolvedLimit]) -> Result<u32, Refusal> {
         let held = |key| self.keys.table().get(key).map_or(0, |entry| entry.state.holds(self.stamp()));
         let mut skip_mask = 0;
-        for (ordinal, resolved) in resolved.iter().enumerate().filter(|(_, resolved)| !self.keys.is_disabled(resolved))
-        {
+        let holds = |resolved: &ResolvedLimit| !resolved.options.is_fixed && !self.keys.is_disabled(resolved);
+        for (ordinal, resolved) in resolved.iter().enumerate().filter(|(_, resolved)| holds(resolved)) {
             let policy = self.keys.installed.policy(resolved.policy_index);
             let refusal = match policy.algorithm {
                 AlgorithmDef::LeakyBucket { .. } => Refusal::NotReservable,

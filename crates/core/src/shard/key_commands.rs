@@ -53,7 +53,7 @@ impl Shard {
     }
 
     /// Returns a granted decision that charged nothing and shows the key's status.
-    fn report(&self, resolved: &ResolvedLimit, state: &State, cost: Cost) -> Decision {
+    pub(super) fn report(&self, resolved: &ResolvedLimit, state: &State, cost: Cost) -> Decision {
         let effective = self.keys.effective(resolved);
         let mut limit = LimitAnswer {
             policy: resolved.key.policy,

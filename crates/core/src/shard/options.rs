@@ -4,6 +4,7 @@ use super::Shard;
 use super::keys::resolved::ResolvedLimit;
 use crate::answer::Refusal;
 use crate::command::CheckCommand;
+use crate::floor::Floor;
 use crate::policy::AlgorithmDef;
 use crate::table::Key;
 use crate::units::Micros;
@@ -20,10 +21,26 @@ impl Shard {
             for limit in options.clone().filter_map(|options| options.limit) {
                 self.add_caller_limit(resolved, limit)?;
             }
-            for window in options.filter_map(|options| options.window) {
+            for window in options.clone().filter_map(|options| options.window) {
                 self.add_caller_window(resolved, window)?;
             }
+            for floor in options.clone().map(|options| options.floor).filter(|floor| !floor.is_none()) {
+                self.add_floor(resolved, floor)?;
+            }
+            let fixed = options.clone().filter(|options| options.is_fixed).count();
+            if fixed > 0 && fixed < options.count() {
+                return Err(Refusal::Invalid(reasons::PARTLY_FIXED));
+            }
+            resolved.options.is_fixed = fixed > 0;
         }
+        Ok(())
+    }
+
+    fn add_floor(&self, resolved: &mut ResolvedLimit, floor: Floor) -> Result<(), Refusal> {
+        if matches!(self.keys.installed.policy(resolved.policy_index).algorithm, AlgorithmDef::LeakyBucket { .. }) {
+            return Err(Refusal::Invalid(reasons::NO_FLOOR));
+        }
+        resolved.options.floor = resolved.options.floor.max(floor);
         Ok(())
     }
 

@@ -204,6 +204,18 @@ fn scheduled_changes_of_several_limits() {
 }
 
 #[test]
+fn floors_fixed_parts_and_blocks() {
+    let tally = run_histories("floors_fixed_parts_and_blocks", |seed| {
+        let random = &mut Random::new(!seed);
+        let kinds = [random.pick(&[Kind::SlidingLog, Kind::TokenBucket, Kind::FixedWindow]), random.pick(&KINDS)];
+        let history = History::new(Random::new(seed), &kinds, true).with_operations().with_plans().with_floors();
+        if seed % 3 == 0 { history.with_escrow() } else { history }
+    });
+    let counts = [tally.floor_denials, tally.fixed_parts, tally.shorter_blocks, tally.callers_windows];
+    assert!(std::env::var_os("QUORATE_SEED").is_some() || counts.iter().all(|count| *count > 50), "{tally:?}");
+}
+
+#[test]
 fn consecutive_calendar_windows_match_the_time_zone_database() {
     const YEAR_US: i64 = 365 * 86_400_000_000;
     let periods = [Period::Day, Period::Week { starts_on: 7 }, Period::Month { starts_on: 30 }, Period::Year];

@@ -47,3 +47,10 @@ pub(super) const POLICY_WAIT_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) const POLICY_INTERVAL: Duration = Duration::from_secs(1);
 /// The time between two attempts to create the policies if the cluster refuses the gateway's credentials.
 pub(super) const POLICY_REFUSED_INTERVAL: Duration = Duration::from_secs(30);
+
+/// The time for which a rule's reservation can be settled, unless the rule sets another.
+pub(super) const RESERVATION_TTL: Duration = Duration::from_secs(300);
+/// The time for which the cluster recognizes a resent reservation. It is the shortest that it allows.
+pub(super) const RESERVATION_REQUEST_TTL: Duration = Duration::from_secs(10);
+/// The time limit for the settlement or refund of a reservation.
+pub(super) const CORRECTION_TIMEOUT: Duration = Duration::from_secs(5);

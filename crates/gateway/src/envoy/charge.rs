@@ -2,8 +2,8 @@
 //!
 //! The usual request is one all-or-nothing check. Any other takes steps:
 //!
-//! 1. Negative hits are given back.
-//! 2. All hits are checked. Those that deny the request by themselves go together, 16 to a check.
+//! 1. Earlier reservations are settled, and negative hits are given back.
+//! 2. All hits are checked or reserved. Those that deny the request by themselves go together, 16 to a call.
 //! 3. A hit with its own cost that did not fit is counted past the limit.
 //! 4. If the request is denied or fails, its other charges are refunded. If it is admitted, shadow and quota hits that
 //!    did not fit are counted past the limit.
@@ -15,19 +15,22 @@ use std::collections::HashMap;
 use std::sync::LazyLock;
 use std::time::Duration;
 
-use futures::future::join_all;
+use futures::future::{join, join_all};
+use quorate_client::limits::Limits;
 use quorate_client::{CheckSpec, Client, DecidedBy, Decision, Error, ErrorKind};
 use quorate_core::caps::LIMITS_PER_CHECK;
 use quorate_http::throttle::Throttle;
 
 use super::config::Limit;
 use super::request_limits::{Action, Hit, Outcome, RequestLimits};
+use super::reservations::{self, Reserved};
 
 /// Returns whether `requested` can be charged with [`at_once`].
 pub(super) fn is_one_check(requested: &RequestLimits, admits_all: bool) -> bool {
     let hits = &requested.hits;
     let is_repeat = |at: usize| hits[..at].iter().any(|earlier| earlier.counter() == hits[at].counter());
     hits.len() <= LIMITS_PER_CHECK
+        && !requested.has_handles()
         && hits.iter().all(|hit| is_binding(hit, admits_all))
         && !(1..hits.len()).any(|at| hits[at].same_as.is_none() && is_repeat(at))
 }
@@ -43,14 +46,21 @@ pub(super) async fn at_once(client: &Client, hits: &mut [Hit]) -> Result<(), Err
         check = check.max_delay(Duration::ZERO);
     }
     let result = check.await;
-    hits.iter_mut().for_each(|hit| record(hit, &result, names_policy));
+    hits.iter_mut().for_each(|hit| record(hit, result.as_ref(), names_policy));
     result.map(drop).or_else(unless_denial)
 }
 
 /// Charges any limits. The future must run to its end, or a denied request could stay charged. `admits_all` is
-/// `SHADOW_MODE`.
-pub(super) async fn in_steps(client: &Client, requested: &mut RequestLimits, admits_all: bool) -> Result<(), Error> {
-    let mut steps = Steps { client, admits_all, grants: Vec::new(), failure: None };
+/// `SHADOW_MODE`. There must be `limits` if the request [has handles](RequestLimits::has_handles).
+pub(super) async fn in_steps(
+    client: &Client,
+    limits: Option<&Limits>,
+    requested: &mut RequestLimits,
+    admits_all: bool,
+) -> Result<(), Error> {
+    let mut steps = Steps { client, limits, admits_all, grants: Vec::new(), failure: None };
+    let settled = join_all(requested.settlements.iter().map(|settlement| settlement.run(steps.limits()))).await;
+    settled.into_iter().collect::<Result<(), _>>()?;
     for round in rounds(&requested.hits) {
         steps.run_round(&mut requested.hits, &round).await;
         if steps.failure.is_some() {
@@ -66,6 +76,7 @@ pub(super) async fn in_steps(client: &Client, requested: &mut RequestLimits, adm
         // Debt would outlast the window under other algorithms, and falsify what shadow mode predicts.
         let unfit = requested.hits.iter_mut().filter(|hit| hit.action == Action::Charge && !hit.names_policy());
         join_all(unfit.map(|hit| count_past_limit(client, hit))).await;
+        requested.reserved.extend(steps.grants.drain(..).filter_map(|grant| grant.reserved));
     }
     // A denial stands, whatever the failed hits would have said.
     steps.failure.filter(|_| !is_denied).map_or(Ok(()), Err)
@@ -100,14 +111,33 @@ fn rounds(hits: &[Hit]) -> Vec<Vec<usize>> {
 
 struct Steps<'a> {
     client: &'a Client,
+    limits: Option<&'a Limits>,
     admits_all: bool,
-    /// The charges to refund if the request is not admitted, with the positions of their hits.
-    grants: Vec<(Vec<usize>, Decision)>,
+    /// The charges to refund if the request is not admitted.
+    grants: Vec<Grant>,
     /// The first error.
     failure: Option<Error>,
 }
 
-impl Steps<'_> {
+struct Grant {
+    /// The positions of the hits.
+    group: Vec<usize>,
+    decision: Decision,
+    reserved: Option<Reserved>,
+}
+
+impl<'a> Steps<'a> {
+    fn limits(&self) -> &'a Limits {
+        self.limits.expect("a request with handles is refused if the service has no `Limits`")
+    }
+
+    /// Divides the positions in `round` into the groups that are decided together.
+    fn groups<'r>(&self, hits: &[Hit], round: impl Iterator<Item = &'r usize>) -> Vec<Vec<usize>> {
+        let (together, alone): (Vec<usize>, Vec<usize>) =
+            round.partition(|at| is_binding(&hits[**at], self.admits_all));
+        together.chunks(LIMITS_PER_CHECK).chain(alone.chunks(1)).map(<[usize]>::to_vec).collect()
+    }
+
     async fn run_round(&mut self, hits: &mut [Hit], round: &[usize]) {
         let client = self.client;
         let returns = round.iter().map(|at| &hits[*at]).filter(|hit| hit.action == Action::GiveBack);
@@ -117,16 +147,23 @@ impl Steps<'_> {
             self.failure.get_or_insert(error);
         }
 
-        let (together, alone): (Vec<usize>, Vec<usize>) =
-            round.iter().partition(|at| is_binding(&hits[**at], self.admits_all));
-        let groups = || together.chunks(LIMITS_PER_CHECK).chain(alone.chunks(1));
-        let results = client.check_many(groups().map(|group| to_check(hits, group))).await;
-        for (group, result) in groups().zip(results) {
+        let [checks, reserving] = [false, true]
+            .map(|reserves| self.groups(hits, round.iter().filter(|at| hits[**at].reserve.is_some() == reserves)));
+        let reserve = |group: &Vec<usize>| {
+            let members = || group.iter().map(|at| &hits[*at]);
+            let ttl = members().filter_map(|hit| hit.reserve).max().unwrap_or_default();
+            reservations::reserve((client, self.limits()), members().map(to_limit).collect(), ttl)
+        };
+        let checked = client.check_many(checks.iter().map(|group| to_check(hits, group))).into_future();
+        let (checked, reserved) = join(checked, join_all(reserving.iter().map(reserve))).await;
+        let results = checked.into_iter().map(|result| result.map(|decision| (decision, None))).chain(reserved);
+        for (group, result) in checks.into_iter().chain(reserving).zip(results) {
             let names_policy = group.iter().any(|at| hits[*at].names_policy());
-            group.iter().for_each(|at| record(&mut hits[*at], &result, names_policy));
+            let decided = result.as_ref().map(|(decision, _)| decision);
+            group.iter().for_each(|at| record(&mut hits[*at], decided, names_policy));
             match result {
-                Ok(decision) if decision.allowed && hits[group[0]].action == Action::Charge => {
-                    self.grants.push((group.to_vec(), decision));
+                Ok((decision, reserved)) if decision.allowed && hits[group[0]].action == Action::Charge => {
+                    self.grants.push(Grant { group, decision, reserved });
                 }
                 other => self.failure = self.failure.take().or(other.map(drop).or_else(unless_denial).err()),
             }
@@ -138,9 +175,12 @@ impl Steps<'_> {
     }
 
     async fn refund(&mut self, hits: &mut [Hit]) {
-        let (groups, decisions): (Vec<_>, Vec<_>) = self.grants.drain(..).unzip();
-        let results = join_all(decisions.into_iter().map(|decision| self.client.refund(decision).into_future())).await;
-        for (group, result) in groups.into_iter().zip(results) {
+        let grants = std::mem::take(&mut self.grants);
+        let refund = async |Grant { group, decision, reserved }| match reserved {
+            Some(reserved) => (group, reserved.refund(self.limits()).await),
+            None => (group, self.client.refund(decision).await),
+        };
+        for (group, result) in join_all(grants.into_iter().map(refund)).await {
             if let Err(error) = result {
                 log_failure("a request that was not admitted may stay charged", &error);
                 continue;
@@ -195,7 +235,9 @@ fn asked_size(hit: &Hit) -> Option<u64> {
 }
 
 fn to_limit(hit: &Hit) -> quorate_client::Limit<'_> {
-    let limit = quorate_client::limit(hit.limit.policy(), &*hit.key).cost(if is_peek(hit) { 1 } else { hit.cost });
+    let limit = quorate_client::limit(hit.limit.policy(), &*hit.key)
+        .cost(if is_peek(hit) { 1 } else { hit.cost })
+        .leave(hit.floor);
     match asked_size(hit) {
         Some(size) => limit.limit(size),
         None => limit,
@@ -208,7 +250,7 @@ fn unless_denial(error: Error) -> Result<(), Error> {
 }
 
 /// Stores in `hit` its part of a check's result. `names_policy` is whether any hit of that check names a policy.
-fn record(hit: &mut Hit, result: &Result<Decision, Error>, names_policy: bool) {
+fn record(hit: &mut Hit, result: Result<&Decision, &Error>, names_policy: bool) {
     let decision = match result {
         Ok(decision) => decision,
         Err(error) => {

@@ -5,6 +5,12 @@ use super::caps;
 /// A failed call. As in envoyproxy/ratelimit, each is the gRPC status `UNKNOWN`, or HTTP 400.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CallError {
+    #[error(
+        "descriptor {0} has the entry quorate_reservation, so it needs the unchanged `reservation` of a response's dynamic metadata, and no negative hits"
+    )]
+    BadSettlement(usize),
+    #[error("a rule reserves, but the service has no client for that; give it one with Rls::with_limits")]
+    NoLimits,
     #[error("rate limit domain must not be empty")]
     NoDomain,
     #[error("rate limit descriptor list must not be empty")]

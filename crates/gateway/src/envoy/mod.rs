@@ -20,6 +20,7 @@ pub mod proto;
 mod provision;
 mod reload;
 mod request_limits;
+mod reservations;
 mod response;
 mod routes;
 mod settings;
@@ -30,11 +31,12 @@ mod window;
 mod xds;
 
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use arc_swap::ArcSwapOption;
 use quorate_client::Client;
 use quorate_client::admin::Admin;
+use quorate_client::limits::Limits;
 use quorate_http::throttle::Throttle;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
@@ -45,6 +47,7 @@ pub use self::config::{ConfigError, Problem, Summary, validate};
 use self::error::CallError;
 use self::proto::{RateLimitRequest, RateLimitResponse, RateLimitService, RateLimitServiceServer};
 use self::request_limits::RequestLimits;
+use self::reservations::Settlement;
 use self::response::Answer;
 pub use self::settings::Settings;
 use self::stats::Stats;
@@ -59,6 +62,8 @@ pub struct Rls(Arc<Shared>);
 struct Shared {
     settings: Settings,
     client: Client,
+    /// Makes and settles reservations.
+    limits: OnceLock<Limits>,
     /// `None` until a valid configuration has been read.
     config: ArcSwapOption<Config>,
     /// Set if the rules come from an xDS server.
@@ -112,6 +117,7 @@ impl Rls {
             settings,
             client,
             config,
+            limits: OnceLock::new(),
             subscription,
             first_snapshot,
             has_windows,
@@ -139,6 +145,14 @@ impl Rls {
         rls.survey();
         *rls.0.first_snapshot.lock().unwrap_or_else(PoisonError::into_inner) = Some(snapshot);
         Ok(rls)
+    }
+
+    /// Sets the client for the rules with `reserve`, whose calls fail without one. Its deadline applies to reservations.
+    /// Only the first call has an effect.
+    #[must_use]
+    pub fn with_limits(self, limits: Limits) -> Rls {
+        self.0.limits.get_or_init(|| limits);
+        self
     }
 
     /// Returns the gRPC service.
@@ -195,11 +209,16 @@ impl Rls {
             return Ok(requested);
         }
         // The steps get their own task, because Envoy cancels a call when its timeout passes.
-        let permits = self.0.steps.clone().try_acquire_many_owned(requested.hits.len() as u32);
+        let limits = self.0.limits.get().cloned();
+        if limits.is_none() && requested.has_handles() {
+            return Err(CallError::NoLimits);
+        }
+        let calls = requested.hits.len() + requested.settlements.iter().map(Settlement::len).sum::<usize>();
+        let permits = self.0.steps.clone().try_acquire_many_owned(calls as u32);
         let (permits, client) = (permits.map_err(|_| CallError::Overloaded)?, client.clone());
         let steps = tokio::spawn(async move {
             let _permits = permits;
-            charge::in_steps(&client, &mut requested, admits_all).await.map(|()| requested)
+            charge::in_steps(&client, limits.as_ref(), &mut requested, admits_all).await.map(|()| requested)
         });
         Ok(steps.await??)
     }

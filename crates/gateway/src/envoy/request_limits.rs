@@ -5,11 +5,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_client::identity::bound_key;
+use quorate_core::Floor;
 use quorate_core::caps::UNITS;
 
 use super::config::{Config, Level, Limit, Rule};
 use super::error::CallError;
 use super::proto::{Code, DescriptorStatus, RateLimitDescriptor, RateLimitOverride, RateLimitRequest, Unit};
+use super::reservations::{Reserved, Settlement};
 use super::stats::{self, RuleStats, Stats};
 use super::window::Window;
 use super::{Settings, caps, key};
@@ -19,6 +21,10 @@ pub(super) struct RequestLimits {
     /// One status per descriptor. Those of the hits are filled in last.
     pub(super) statuses: Vec<DescriptorStatus>,
     pub(super) hits: Vec<Hit>,
+    /// The descriptors that settle the reservations of an earlier request. They match no rule.
+    pub(super) settlements: Vec<Settlement>,
+    /// The reservations that the hits have got, if the request is admitted.
+    pub(super) reserved: Vec<Reserved>,
     /// Whether a descriptor without a limit counts as a quota that is not over, as it does under `QUOTA_MODE`.
     pub(super) has_free_quota: bool,
 }
@@ -34,6 +40,9 @@ pub(super) struct Hit {
     /// The index of an earlier hit that charges the request to the same plain key. This one only shares its outcome.
     pub(super) same_as: Option<usize>,
     pub(super) cost: u64,
+    pub(super) floor: Floor,
+    /// The time to live, if the cost is reserved. The action is then `Charge`.
+    pub(super) reserve: Option<Duration>,
     pub(super) action: Action,
     /// `None` if the descriptor has its own limit.
     pub(super) rule: Option<Arc<Rule>>,
@@ -103,7 +112,13 @@ impl RequestLimits {
         validate(request)?;
         let count = request.descriptors.len();
         let statuses = vec![DescriptorStatus { code: Code::Ok.into(), ..Default::default() }; count];
-        let mut requested = RequestLimits { statuses, hits: Vec::with_capacity(count), has_free_quota: false };
+        let mut requested = RequestLimits {
+            statuses,
+            hits: Vec::with_capacity(count),
+            settlements: Vec::new(),
+            reserved: Vec::new(),
+            has_free_quota: false,
+        };
         let Some(domain) = config.ok_or(CallError::NoConfig)?.domain(&request.domain) else {
             stats.domain_not_found.add(count as u64);
             return Ok(requested);
@@ -111,6 +126,10 @@ impl RequestLimits {
         let planner = Planner { request, settings, stats };
         let (mut replaced, mut unlimited) = (HashSet::new(), 0);
         for (position, descriptor) in request.descriptors.iter().enumerate() {
+            if let Some(settlement) = Settlement::of(descriptor, position)? {
+                requested.settlements.push(settlement);
+                continue;
+            }
             match planner.resolve(domain, position, descriptor, &mut replaced)? {
                 Resolved::Limited(hit) => requested.hits.push(hit),
                 Resolved::Unlimited => {
@@ -122,11 +141,13 @@ impl RequestLimits {
         }
         requested.hits.retain(|hit| !hit.rule.as_ref().is_some_and(|rule| replaced.contains(&*rule.name)));
         requested.link_plain_keys();
-        requested.has_free_quota = settings.quota_mode && requested.hits.len() + unlimited < count;
+        requested.has_free_quota =
+            settings.quota_mode && requested.hits.len() + requested.settlements.len() + unlimited < count;
         Ok(requested)
     }
 
-    /// Sets [`Hit::same_as`], so that a request which meets several rules is billed once.
+    /// Sets [`Hit::same_as`], so that a request which meets several rules is billed once, with their largest floor and
+    /// estimate.
     fn link_plain_keys(&mut self) {
         if self.hits.iter().filter(|hit| hit.is_plain).count() < 2 {
             return;
@@ -138,6 +159,17 @@ impl RequestLimits {
                 *same_as = (first < at).then_some(first);
             }
         }
+        for at in 0..self.hits.len() {
+            let Hit { same_as: Some(first), floor, reserve, cost, .. } = self.hits[at] else { continue };
+            let first = &mut self.hits[first];
+            (first.floor, first.reserve, first.cost) =
+                (first.floor.max(floor), first.reserve.max(reserve), first.cost.max(cost));
+        }
+    }
+
+    /// Returns whether the request makes or settles a reservation.
+    pub(super) fn has_handles(&self) -> bool {
+        !self.settlements.is_empty() || self.hits.iter().any(|hit| hit.reserve.is_some())
     }
 
     /// Returns whether every descriptor in quota mode is over its limit, and there is one.
@@ -207,13 +239,18 @@ impl Planner<'_> {
             };
             (limit, key, plain.is_some(), Some(rule.clone()), stats)
         };
+        let reserve = rule.as_ref().and_then(|rule| rule.reserve);
         let action = match descriptor.hits_addend {
             _ if descriptor.is_negative_hits => Action::GiveBack,
             None => Action::Charge,
             Some(0) => Action::Ask,
+            // The descriptor brings its own estimate.
+            Some(_) if reserve.is_some() => Action::Charge,
             Some(_) => Action::Report,
         };
-        let cost = descriptor.hits_addend.unwrap_or(self.request.hits_addend.max(1).into()).min(UNITS);
+        let reserve = reserve.filter(|_| action == Action::Charge);
+        let usual_cost = reserve.map_or(self.request.hits_addend.max(1).into(), |reserve| reserve.cost);
+        let cost = descriptor.hits_addend.unwrap_or(usual_cost).min(UNITS);
         let is_quota = self.settings.quota_mode || rule.as_ref().is_some_and(|rule| rule.is_quota);
         Ok(Resolved::Limited(Hit {
             position,
@@ -222,6 +259,8 @@ impl Planner<'_> {
             is_plain,
             same_as: None,
             cost,
+            floor: rule.as_ref().map_or(Floor::NONE, |rule| rule.floor),
+            reserve: reserve.map(|reserve| reserve.ttl),
             action,
             rule,
             is_quota,

@@ -6,7 +6,7 @@ use super::config::Limit;
 use super::proto::{Code, DescriptorStatus, HeaderValue, RateLimit, RateLimitRequest, RateLimitResponse, Unit};
 use super::request_limits::{Action, Hit, Outcome, RequestLimits};
 use super::stats::Stats;
-use super::{Settings, metadata};
+use super::{Settings, metadata, reservations};
 
 /// The decision on a request.
 pub(super) struct Answer {
@@ -53,6 +53,10 @@ pub(super) fn answer(
     }
     if settings.response_dynamic_metadata {
         response.dynamic_metadata = Some(metadata::describe(request, &requested.hits));
+    }
+    if !requested.reserved.is_empty() {
+        let token = reservations::token(&requested.reserved).into();
+        response.dynamic_metadata.get_or_insert_default().fields.insert(reservations::METADATA_FIELD.into(), token);
     }
     response.statuses = requested.statuses;
     Answer { response, retry_after }

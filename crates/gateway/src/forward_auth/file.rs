@@ -10,6 +10,7 @@ use http::{HeaderName, Method};
 use ipnet::IpNet;
 use quorate_client::identity::{ClientIp, Identify as _};
 use quorate_client::layer::MissingKey;
+use quorate_core::Floor;
 use quorate_core::Micros;
 use quorate_core::caps::{POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
 use quorate_core::policy::file::Problem;
@@ -27,7 +28,7 @@ use crate::error::Error;
 
 const FILE_FIELDS: [&str; 5] = ["trusted_proxies", "trusted_headers", "ipv6_prefix", "max_delay", "rule"];
 const CONDITION_FIELDS: [&str; 5] = ["host", "path", "method", "header", "address"];
-const LIMIT_FIELDS: [&str; 5] = ["policy", "key", "fallback_key", "missing_key", "cost"];
+const LIMIT_FIELDS: [&str; 6] = ["policy", "key", "fallback_key", "missing_key", "cost", "leave"];
 const LOOPBACK: [&str; 2] = ["127.0.0.0/8", "::1"];
 
 /// A string that does not have the form that its field needs.
@@ -159,12 +160,22 @@ impl Reader<'_> {
             None => key,
         };
         let cost = self.document.number(table, "cost", UNITS).unwrap_or(1);
+        let floor = table.get("leave").and_then(|value| match value.get_ref().as_integer() {
+            Some(_) => self.document.number(table, "leave", UNITS).map(Floor::from),
+            None => self.document.string("leave", value, str::parse),
+        });
         let missing =
             table.get("missing_key").and_then(|value| self.document.string("missing_key", value, missing_key));
         let named = table.get("policy")?;
         let policy = self.document.string("policy", named, policy)?;
         self.policy_lines.entry(policy.clone()).or_insert(self.document.line(named.span().start));
-        Some(RuleLimit { policy, key, cost, missing_key: missing.unwrap_or_default() })
+        Some(RuleLimit {
+            policy,
+            key,
+            cost,
+            floor: floor.unwrap_or_default(),
+            missing_key: missing.unwrap_or_default(),
+        })
     }
 
     fn key(&mut self, table: &DeTable<'_>, field: &str) -> Option<Key> {

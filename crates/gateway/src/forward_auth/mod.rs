@@ -28,7 +28,7 @@ use http::{HeaderName, HeaderValue, Response, StatusCode};
 use problem_details::ProblemDetails;
 use quorate_client::identity::{Parts, Peer};
 use quorate_client::layer::Responder;
-use quorate_client::{Client, ErrorKind, Limit, Mode, limit};
+use quorate_client::{Client, ErrorKind, Floor, Limit, Mode, limit};
 use quorate_http::error::Error as FileError;
 use quorate_http::reload::{self, Current};
 use quorate_http::throttle::Throttle;
@@ -119,20 +119,21 @@ impl ForwardAuth {
             Ok(selected) => selected,
             Err(refusal) => return self.refuse(&refusal),
         };
-        // A counter that several rules name is charged once, at the highest of their costs.
-        let mut charges: Vec<(&str, String, u64)> = Vec::new();
+        // A counter that several rules name is charged once, at the highest of their costs and floors.
+        let mut charges: Vec<(&str, String, u64, Floor)> = Vec::new();
         for rule in selected {
             match rule.key(&request) {
                 Found::Key(key) => match charges.iter_mut().find(|other| other.0 == rule.policy && other.1 == key) {
-                    Some((_, _, cost)) => *cost = rule.cost.max(*cost),
-                    None => charges.push((&rule.policy, key, rule.cost)),
+                    Some((_, _, cost, floor)) => (*cost, *floor) = (rule.cost.max(*cost), rule.floor.max(*floor)),
+                    None => charges.push((&rule.policy, key, rule.cost, rule.floor)),
                 },
                 Found::Missing if self.is_enforced(&rule.policy) => return self.responder.missing_key(&rule.policy),
                 Found::Missing | Found::Skip => {}
             }
         }
         let policies: Vec<_> = charges.iter().map(|(policy, ..)| *policy).collect();
-        let limits = charges.into_iter().map(|(policy, key, cost)| limit(policy, key).cost(cost)).collect();
+        let limits =
+            charges.into_iter().map(|(policy, key, cost, floor)| limit(policy, key).cost(cost).leave(floor)).collect();
         self.check(&policies, limits, rules.max_delay).await
     }
 

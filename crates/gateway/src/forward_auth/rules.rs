@@ -8,6 +8,7 @@ use http::HeaderName;
 use ipnet::IpNet;
 use quorate_client::identity::{ClientIp, Identify as _, Parts, bound_key};
 use quorate_client::layer::MissingKey;
+use quorate_core::Floor;
 use quorate_core::policy::file::Problem;
 use wildmatch::WildMatch;
 
@@ -46,6 +47,7 @@ pub(super) struct RuleLimit {
     pub(super) policy: String,
     pub(super) key: Key,
     pub(super) cost: u64,
+    pub(super) floor: Floor,
     pub(super) missing_key: MissingKey,
 }
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::{CheckSpec, Client, Decision, Error, Limit, limit};
 use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
-use quorate_core::{LimitOptions, Micros};
+use quorate_core::{Floor, LimitOptions, Micros};
 
 use super::billing::{self, BillingCall};
 use super::caps;
@@ -23,7 +23,7 @@ pub(super) struct Route {
 /// Lists the members of one limit, followed by `$more`.
 macro_rules! limit_members {
     ($($more:literal),*) => {
-        &["policy", "key", "cost", "limit", "window_ms", $($more),*]
+        &["policy", "key", "cost", "limit", "window_ms", "leave", $($more),*]
     };
 }
 
@@ -44,7 +44,7 @@ pub(super) const ROUTES: &[Route] = &[
     Route { path: "/v1/refund", members: &["handle"], decode: |body| handle(body).map(Call::Refund) },
     Route {
         path: "/v1/reserve",
-        members: limit_members!["limits", "ttl_ms", "request_id", "request_ttl_ms", "retry"],
+        members: limit_members!["fixed", "limits", "ttl_ms", "request_id", "request_ttl_ms", "retry"],
         decode: |body| {
             let ttl = body.number("ttl_ms", 1..=caps::RESERVATION_MS)?.map(Duration::from_millis);
             decide(body, Kind::Reserve { ttl })
@@ -55,6 +55,15 @@ pub(super) const ROUTES: &[Route] = &[
         path: "/v1/adjust",
         members: &["policy", "key", "units", "window_ms", "request_id", "request_ttl_ms", "retry"],
         decode: adjust,
+    },
+    Route {
+        path: "/v1/block",
+        members: &["policy", "key", "duration_ms"],
+        decode: |body| {
+            let (policy, key) = policy_and_key(body)?;
+            let duration = Duration::from_millis(body.required("duration_ms")?.integer(0..=caps::WINDOW_MS)?);
+            Ok(Call::Block { policy, key, duration })
+        },
     },
     Route {
         path: "/v1/reset",
@@ -81,6 +90,8 @@ pub(super) const ROUTES: &[Route] = &[
 
 /// The members that describe one limit, in the body itself or in an element of `limits`.
 pub(super) const LIMIT_MEMBERS: &[&str] = limit_members![];
+/// The same for a reservation.
+pub(super) const RESERVED_MEMBERS: &[&str] = limit_members!["fixed"];
 
 /// A decoded request body. The strings of `Refund`, `Renew` and `Release` are handles.
 #[derive(Debug)]
@@ -90,6 +101,7 @@ pub(super) enum Call {
     Settle { handle: String, actual: Vec<u64> },
     Adjust { policy: String, key: String, units: i64, window: Option<Duration> },
     Reset { policy: String, key: String },
+    Block { policy: String, key: String, duration: Duration },
     Renew(String),
     Release(String),
     Billing(Box<BillingCall>),
@@ -158,6 +170,8 @@ impl OwnedLimit {
         let options = LimitOptions {
             limit: members.number("limit", 0..=UNITS)?,
             window: window(members)?.map(|window| Micros(window.as_micros() as i64)),
+            floor: members.optional("leave").map(floor).transpose()?.unwrap_or_default(),
+            is_fixed: members.optional("fixed").map(Member::bool).transpose()?.unwrap_or_default(),
         };
         Ok(OwnedLimit { policy, key, cost, options })
     }
@@ -172,11 +186,12 @@ fn decide(body: &mut Members, kind: Kind) -> Result<Call, Problem> {
     let limits = match body.optional("limits") {
         None => vec![OwnedLimit::decode(body)?],
         Some(limits) => {
-            if let Some(name) = LIMIT_MEMBERS.iter().find(|name| body.optional(name).is_some()) {
+            let members = if matches!(kind, Kind::Reserve { .. }) { RESERVED_MEMBERS } else { LIMIT_MEMBERS };
+            if let Some(name) = members.iter().find(|name| body.optional(name).is_some()) {
                 let text = format!("`{name}` cannot stand beside `limits`; put it into the elements of `limits`");
                 return Err(Problem::malformed(text));
             }
-            let decode = |element: Member| OwnedLimit::decode(&mut element.object(LIMIT_MEMBERS)?);
+            let decode = |element: Member| OwnedLimit::decode(&mut element.object(members)?);
             limits.array(LIMITS_PER_CHECK)?.map(decode).collect::<Result<_, _>>()?
         }
     };
@@ -194,6 +209,10 @@ fn adjust(body: &mut Members) -> Result<Call, Problem> {
     let (policy, key) = policy_and_key(body)?;
     let units = body.required("units")?.integer(-UNITS.cast_signed()..=UNITS.cast_signed())?;
     Ok(Call::Adjust { policy, key, units, window: window(body)? })
+}
+
+fn floor(member: Member) -> Result<Floor, Problem> {
+    if member.is_text() { member.parsed(str::parse) } else { member.integer(0..=UNITS).map(Floor::from) }
 }
 
 fn window(members: &mut Members) -> Result<Option<Duration>, Problem> {

@@ -21,7 +21,7 @@ use super::cluster::Cluster;
 use super::options::Options;
 use super::problem::{Code, Problem};
 use super::request::Headers;
-use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, StateView};
+use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, SettledView, StateView};
 
 /// Marks an answer that the cluster had stored for an earlier request with the same request ID or `Idempotency-Key`.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
@@ -76,7 +76,17 @@ impl Executor {
         let mut response = match call {
             Call::Decide(check) => self.decide(headers, &check, limits).await?,
             Call::Refund(handle) => ok(&json!({ "changed": limits()?.refund(&handle).await? })),
-            Call::Settle { handle, actual } => ok(&json!({ "changed": limits()?.settle(&handle, &actual).await? })),
+            Call::Settle { handle, actual } => {
+                ok(&SettledView::new(limits()?.settle_and_report(&handle, &actual).await?))
+            }
+            Call::Block { policy, key, duration } => {
+                // The caller's own client also ends its lease, and forgets denials whose waits are now too short.
+                let rest = match self.callers.get(headers.token) {
+                    Some(caller) => caller.client.block(&policy, key, duration).await?,
+                    None => limits()?.block(&policy, &key, duration).await?,
+                };
+                ok(&json!({ "blocked_for_ms": response::millis(rest) }))
+            }
             Call::Adjust { policy, key, units, window } => {
                 let after = limits()?.adjust_in_window(&policy, &key, units, window).await?;
                 ok(&AdjustedView { state: StateView::new(after.limit, after.remaining, after.used, after.reset_after) })

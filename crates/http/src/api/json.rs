@@ -69,6 +69,10 @@ impl Member {
         matches!(self.value, Json::Array(_))
     }
 
+    pub(super) fn is_text(&self) -> bool {
+        matches!(self.value, Json::Text(_))
+    }
+
     pub(super) fn bool(self) -> Result<bool, Problem> {
         match self.value {
             Json::Bool(value) => Ok(value),

@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, StatusCode};
 use quorate_client::limits::Handle;
-use quorate_client::{Decision, LimitDecision};
+use quorate_client::{Decision, LimitDecision, Settled};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -100,6 +100,13 @@ pub(super) struct AdjustedView {
 }
 
 #[derive(Serialize)]
+pub(super) struct SettledView {
+    changed: usize,
+    #[serde(flatten)]
+    state: Option<StateView>,
+}
+
+#[derive(Serialize)]
 pub(super) struct ResetView {
     /// Absent below cluster version 3.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -155,6 +162,13 @@ impl StateView {
     }
 }
 
+impl SettledView {
+    pub(super) fn new(Settled { changed, limit, remaining, used, reset_after, .. }: Settled) -> Self {
+        let state = used.map(|used| StateView { limit, remaining, used, reset_after_ms: millis(reset_after) });
+        SettledView { changed, state }
+    }
+}
+
 impl<'a> HandleView<'a> {
     pub(super) fn new(handle: &'a Handle) -> Self {
         let since_epoch = handle.expires_at.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -163,6 +177,6 @@ impl<'a> HandleView<'a> {
 }
 
 /// Rounds up, so that a caller that waits this long does not retry too early.
-fn millis(span: Duration) -> u64 {
+pub(super) fn millis(span: Duration) -> u64 {
     u64::try_from(span.as_nanos().div_ceil(1_000_000)).unwrap_or(u64::MAX)
 }

@@ -27,6 +27,7 @@ pub(crate) enum Action {
     PlanUnschedule,
     KeyReset,
     KeyGiveBack,
+    KeyBlock,
     TokenCreate,
     TokenRevoke,
     CertRevoke,
@@ -46,6 +47,11 @@ pub(crate) enum Action {
     BackupStored,
 }
 
+/// Returns the audit log's detail of a block.
+pub(crate) fn block_detail(duration_us: u64) -> String {
+    format!("for {}", quorate_core::Micros(i64::try_from(duration_us).unwrap_or(i64::MAX)))
+}
+
 impl Action {
     /// Returns the name in the audit log.
     pub(super) fn as_str(self) -> &'static str {
@@ -58,6 +64,7 @@ impl Action {
             Action::PlanUnassign => "plan.unassign",
             Action::PlanUnschedule => "plan.unschedule",
             Action::KeyReset => "key.reset",
+            Action::KeyBlock => "key.block",
             Action::KeyGiveBack => "key.give_back",
             Action::TokenCreate => "token.create",
             Action::TokenRevoke => "token.revoke",

@@ -32,7 +32,7 @@ mod sessions;
 mod tests;
 
 pub(crate) use access::Access;
-pub(crate) use audit::{Action, give_back_detail, log_entry, reset_detail};
+pub(crate) use audit::{Action, block_detail, give_back_detail, log_entry, reset_detail};
 pub(crate) use gate::{AuthMode, Gate};
 pub(crate) use rules::Permission;
 pub(crate) use scope::Scope;

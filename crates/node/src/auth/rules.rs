@@ -20,6 +20,9 @@ pub(crate) enum Permission {
     Charge,
     /// An adjustment that removes usage. A client's token can have this permission too.
     GiveBack,
+    /// A block of at most an hour.
+    Block,
+    LongBlock,
     /// A client's token can have this permission too.
     Reset,
     /// Setting or removing an override.
@@ -62,9 +65,10 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Limits/Adjust"), CLIENTS),
     (Call("/quorate.v1.Limits/Renew"), CLIENTS),
     (Call("/quorate.v1.Limits/Release"), CLIENTS),
-    (Call("/quorate.v1.Requests/Check"), CLIENTS),
+    (Call("/quorate.v1.Requests/Check"), ALL_AND_BILLING),
     (Call("/quorate.v1.Requests/Reserve"), CLIENTS),
     (Call("/quorate.v1.Requests/Adjust"), CLIENTS),
+    (Call("/quorate.v1.Requests/Block"), CLIENTS),
     (Call("/quorate.v1.LimitsBatches/Run"), ALL_AND_BILLING),
     (Call("/quorate.v1.Keys/Adjust"), CLIENTS),
     (Call("/quorate.v1.Keys/Renew"), CLIENTS),
@@ -128,6 +132,8 @@ const RULES: &[(Subject, &[Role])] = &[
     (OnKeys(Permission::Renew), CLIENTS),
     (OnKeys(Permission::Charge), CLIENTS),
     (OnKeys(Permission::Report), CLIENTS),
+    (OnKeys(Permission::Block), CLIENTS),
+    (OnKeys(Permission::LongBlock), OPERATORS),
     (OnKeys(Permission::GiveBack), OPERATORS),
     (OnKeys(Permission::Reset), OPERATORS),
     (OnKeys(Permission::Override), KEY_MANAGERS),
@@ -187,6 +193,8 @@ impl Permission {
             CommandKind::Charge => Permission::Charge,
             CommandKind::GiveBack => Permission::GiveBack,
             CommandKind::Reset => Permission::Reset,
+            CommandKind::Block => Permission::Block,
+            CommandKind::LongBlock => Permission::LongBlock,
             _ => return None,
         })
     }
@@ -204,6 +212,8 @@ impl Permission {
             Permission::Charge => "an adjustment",
             Permission::GiveBack => "giving units back",
             Permission::Reset => "a reset",
+            Permission::Block => "a block",
+            Permission::LongBlock => "a block of more than an hour",
             Permission::Override => "an override",
             Permission::Report => "a report",
         }

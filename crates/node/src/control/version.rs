@@ -60,6 +60,8 @@ impl Feature {
     pub(crate) const REPAIR: Feature = Feature { version: 5, name: "automatic repair" };
     /// Request IDs.
     pub(crate) const REQUEST_IDS: Feature = Feature { version: 5, name: "a request ID" };
+    /// Floors, fixed parts of reservations, and blocks on request.
+    pub(crate) const FLOORS: Feature = Feature { version: 5, name: "leave, fixed or a block" };
     /// The options and dry runs of the changes of plans.
     pub(crate) const SUBSCRIPTIONS: Feature = Feature { version: 5, name: "at, end_period, as_of or a dry run" };
     /// Tokens with the role backup.

@@ -112,6 +112,7 @@ impl v1::checks_server::Checks for Checks {
         let access = Access::of(request.extensions());
         let mut request = request.into_inner();
         let limits = take_limits(&mut request)?;
+        super::limits::refuse_later_options(&limits)?;
         // The internal client has the node's rights, so the caller's must be checked here.
         for one in &limits {
             access.permit(if request.peek { Permission::Peek } else { Permission::Check }, &one.policy)?;

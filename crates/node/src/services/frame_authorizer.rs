@@ -1,4 +1,4 @@
-//! Applies a caller's rights to the frames of one stream, and audits their resets and adjustments.
+//! Applies a caller's rights to the frames of one stream, and audits their resets, adjustments and long blocks.
 //!
 //! A frame carries the commands of many independent callers in one client, so a forbidden command is refused alone and
 //! the others are decided. A frame of nothing but permitted checks costs one lookup per change of policy within it.
@@ -13,7 +13,7 @@ use quorate_proto::v1::operation::Operation as WireOperation;
 use quorate_proto::v1::{self, ErrorCode, place_answer};
 use tonic::Status;
 
-use crate::auth::{Access, Action, Permission, SessionCipher, give_back_detail, reset_detail};
+use crate::auth::{Access, Action, Permission, SessionCipher, block_detail, give_back_detail, reset_detail};
 use crate::control::ControlState;
 use crate::sequencer::Failure;
 
@@ -179,12 +179,15 @@ fn starting() -> v1::Error {
     error(ErrorCode::Unavailable, "the node is starting; nothing was charged: try another node".to_owned())
 }
 
-/// Returns the audit record of `operation`, if it restores allowance without a receipt.
+/// Returns the audit record of `operation`, if it restores allowance without a receipt, or is a long block.
 fn audited(operation: &v1::Operation) -> Option<AuditedCommand> {
     let (action, policy, key, detail) = match operation.operation.as_ref()? {
         WireOperation::Reset(reset) => (Action::KeyReset, reset.policy, &reset.key, String::new()),
         WireOperation::Adjust(adjust) if operation_kind(operation) == CommandKind::GiveBack => {
             (Action::KeyGiveBack, adjust.policy, &adjust.key, give_back_detail(adjust.units))
+        }
+        WireOperation::Block(block) if operation_kind(operation) == CommandKind::LongBlock => {
+            (Action::KeyBlock, block.policy, &block.key, block_detail(block.duration_us))
         }
         _ => return None,
     };

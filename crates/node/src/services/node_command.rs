@@ -5,8 +5,9 @@
 use bytes::Bytes;
 use quorate_core::reasons::Reason;
 use quorate_core::{
-    Answer, Charge, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Micros, PolicyId, Receipt,
-    RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId, ShardVersion, Stamp, reasons,
+    Answer, Charge, Check, CheckKind, CommandResult, Cost, Fingerprint, HashRange, IdempotencyKey, Limit, LimitOptions,
+    Micros, PolicyId, Receipt, RecordClass, RecordOptions, Refusal, Retention, Shard, ShardCommand, ShardId,
+    ShardVersion, Stamp, reasons,
 };
 use quorate_proto::convert::{mark_from_wire, pack_answers, receipt_from_wire};
 use quorate_proto::trailers;
@@ -57,7 +58,7 @@ pub(super) fn unpack_correction(command: Option<&WireCommand>) -> Result<Command
             let (receipt, charges) = unpack_grant(grant)?;
             ShardCommand::Renew { receipt: receipt.position(), charges }
         }
-        Some(WireCommand::Settle(v1::Settlement { grant, ttl_us, actual })) => {
+        Some(WireCommand::Settle(v1::Settlement { grant, ttl_us, actual, .. })) => {
             let (receipt, charges) = unpack_grant(grant.as_ref().ok_or_else(|| malformed("settlement"))?)?;
             let actual = (actual.len() == charges.len()).then(|| actual.iter().copied().map(Cost::new).collect());
             ShardCommand::Settle {
@@ -196,6 +197,32 @@ pub(super) fn lost_permits_of(shard: &Shard, now: Stamp, grant: &v1::Grant) -> R
     Ok(grant.charges.iter().zip(&charges).filter(|(_, charge)| is_lost(charge)).map(|(wire, _)| wire.index).collect())
 }
 
+/// Returns the limit with the least remaining. Enforced limits come first.
+pub(super) fn tightest(allowances: impl Iterator<Item = v1::Allowance>) -> Option<v1::Allowance> {
+    allowances.min_by_key(|it| (it.shadow, it.remaining, std::cmp::Reverse(it.reset_after_us)))
+}
+
+/// Returns the current state of the [`tightest`] limit of `settlement` that `shard` has, and that is not fixed.
+fn allowance_after(shard: &Shard, settlement: &v1::Settlement) -> Option<v1::Allowance> {
+    let allowance = |charge: &v1::HashedCharge| {
+        let key = Fingerprint { ring: charge.ring_hash, table: charge.table_hash };
+        let limit = Limit { policy: PolicyId(charge.policy), key, cost: Cost::ZERO };
+        let peek = Check { limits: [limit].into(), peek: true, max_delay: None };
+        let options = LimitOptions { limit: charge.caller_limit, ..LimitOptions::default() };
+        let peek = ShardCommand::from_check(peek, CheckKind::Check, &[options]);
+        let Answer::Decision(decision) = shard.peek(shard.stamp(), peek.as_check()?) else { return None };
+        decision.limits.first().map(|limit| v1::Allowance {
+            shadow: limit.shadow,
+            limit: limit.limit,
+            remaining: limit.remaining,
+            used: limit.used(),
+            reset_after_us: limit.reset_after.0.unsigned_abs(),
+        })
+    };
+    let held = settlement.grant.as_ref()?.charges.iter().filter(|it| settlement.fixed.unbounded_shr(it.index) & 1 == 0);
+    tightest(held.filter_map(allowance))
+}
+
 /// Fails if a split has moved `hash` away from `shard`.
 pub(super) fn ensure_owned(shard: &Shard, hash: Option<u64>) -> Result<(), v1::Error> {
     match hash.is_none_or(|hash| shard.arc().contains(hash)) {
@@ -249,6 +276,9 @@ pub(super) fn reply(
         has_other_permits: has_other_permits(shard, result, &command.permits),
         ..v1::KeysReply::default()
     };
+    if let Some(WireCommand::Settle(settlement)) = &command.command {
+        reply.allowance = allowance_after(shard, settlement);
+    }
     if replayed {
         reply.lost_permits = lost_permits(shard, result, &command.permits);
     }

@@ -11,7 +11,7 @@ use crate::v1::policy::Algorithm;
 /// - `stand-ins`: if the caller cannot read a policy, it keeps using the others and leaves that one to the leader.
 /// - Each of the others: the caller reads this option of a policy, and sends it back when it changes the policy.
 pub const CURRENT: &str = "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency,record_usage,plans,anchor,quarter,\
-     caller_escrow,first_use,caller_window,final_after";
+     caller_escrow,first_use,caller_window,final_after,log_window";
 
 /// An algorithm, field or enum value of a policy that release 0.1.0 does not have.
 #[derive(Debug)]
@@ -39,6 +39,19 @@ pub const FEATURES: &[Feature] = &[
             4,
             |policy| wire_options(policy).is_some_and(|options| options.caller_limit && options.escrow.is_some()),
             |policy| remove_option(policy, |options| options.escrow = None),
+        )
+    },
+    // Release 0.3.0 knows the option, but rejects it for this algorithm.
+    Feature {
+        name: "caller_window in a sliding_log",
+        ..Feature::option(
+            "log_window",
+            5,
+            |policy| {
+                wire_options(policy).is_some_and(|options| options.caller_window)
+                    && matches!(plain_algorithm(policy), Some(Algorithm::SlidingLog(_)))
+            },
+            |policy| remove_option(policy, |options| options.caller_window = false),
         )
     },
     Feature::option(

@@ -192,9 +192,17 @@ impl FramePacker {
         let Some(last) = frame.operations.last_mut() else { return };
         match &mut last.operation {
             Some(Operation::Adjust(adjust)) => adjust.caller_window_us = options[0].window.map(window_to_wire),
-            Some(Operation::Reserve(reserve) | Operation::ReserveWithLimits(reserve)) => {
+            Some(
+                Operation::Reserve(reserve)
+                | Operation::ReserveWithLimits(reserve)
+                | Operation::ReserveWithOptions(reserve),
+            ) => {
                 reserve.limits.iter_mut().zip(options).for_each(|(limit, options)| limit.add_options(*options));
-                last.operation = Some(Operation::ReserveWithLimits(std::mem::take(reserve)));
+                let reserve = std::mem::take(reserve);
+                last.operation = Some(match reserve.limits.iter().any(v1::Limit::needs_version_5) {
+                    true => Operation::ReserveWithOptions(reserve),
+                    false => Operation::ReserveWithLimits(reserve),
+                });
             }
             _ => {}
         }
@@ -241,6 +249,13 @@ impl FramePacker {
     pub fn adjust(&mut self, place: u32, policy: PolicyId, key: &[u8], units: i64) {
         let adjust = v1::Adjust { policy: policy.0, key: Bytes::copy_from_slice(key), units, caller_window_us: None };
         self.operation(place, Operation::Adjust(adjust));
+    }
+
+    /// Adds a block of the key for `duration`.
+    pub fn block(&mut self, place: u32, policy: PolicyId, key: &[u8], duration: Micros) {
+        let block =
+            v1::Block { policy: policy.0, key: Bytes::copy_from_slice(key), duration_us: window_to_wire(duration) };
+        self.operation(place, Operation::Block(block));
     }
 
     /// Adds the renewal of permits that the check with `receipt` took.

@@ -34,6 +34,18 @@ pub enum CommandKind {
     Renew,
     /// A command that this build does not know.
     Unknown,
+    /// A block of at most [`caps::CLIENT_BLOCK`].
+    Block,
+    /// A longer block.
+    LongBlock,
+}
+
+impl CommandKind {
+    /// Returns the kind of a block that lasts this long.
+    #[doc(hidden)]
+    pub fn of_block(duration_us: u64) -> CommandKind {
+        if duration_us <= caps::CLIENT_BLOCK.0.unsigned_abs() { CommandKind::Block } else { CommandKind::LongBlock }
+    }
 }
 
 /// The kind and the policies of one command of a frame.
@@ -53,7 +65,10 @@ pub fn operation_kind(operation: &v1::Operation) -> CommandKind {
     match &operation.operation {
         None => CommandKind::Unknown,
         Some(Operation::Refund(_)) => CommandKind::Refund,
-        Some(Operation::Reserve(_) | Operation::ReserveWithLimits(_)) => CommandKind::Reserve,
+        Some(Operation::Reserve(_) | Operation::ReserveWithLimits(_) | Operation::ReserveWithOptions(_)) => {
+            CommandKind::Reserve
+        }
+        Some(Operation::Block(block)) => CommandKind::of_block(block.duration_us),
         Some(Operation::Settle(_)) => CommandKind::Settle,
         Some(Operation::Reset(_)) => CommandKind::Reset,
         Some(Operation::OpenSession(_)) => CommandKind::OpenSession,
@@ -102,11 +117,15 @@ fn operation_policies(operation: &v1::Operation) -> SmallVec<[PolicyId; 1]> {
         None | Some(Operation::OpenSession(_) | Operation::CloseSession(_)) => SmallVec::new(),
         Some(Operation::Refund(refund) | Operation::Renew(refund)) => charged(&refund.charges),
         Some(Operation::Settle(settle)) => charged(&settle.charges),
-        Some(Operation::Reserve(reserve) | Operation::ReserveWithLimits(reserve)) => {
-            reserve.limits.iter().map(|limit| PolicyId(limit.policy)).collect()
-        }
-        Some(Operation::Reset(v1::Reset { policy, .. }) | Operation::Adjust(v1::Adjust { policy, .. })) => {
-            SmallVec::from_buf([PolicyId(*policy)])
-        }
+        Some(
+            Operation::Reserve(reserve)
+            | Operation::ReserveWithLimits(reserve)
+            | Operation::ReserveWithOptions(reserve),
+        ) => reserve.limits.iter().map(|limit| PolicyId(limit.policy)).collect(),
+        Some(
+            Operation::Reset(v1::Reset { policy, .. })
+            | Operation::Adjust(v1::Adjust { policy, .. })
+            | Operation::Block(v1::Block { policy, .. }),
+        ) => SmallVec::from_buf([PolicyId(*policy)]),
     }
 }

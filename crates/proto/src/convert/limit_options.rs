@@ -5,7 +5,7 @@
 
 use std::ops::Range;
 
-use quorate_core::{LimitOptions, Micros, caps};
+use quorate_core::{Floor, LimitOptions, Micros, caps};
 use smallvec::{SmallVec, smallvec};
 
 use super::Malformed;
@@ -23,7 +23,7 @@ struct Column {
     values_mut: fn(&mut v1::Frame) -> &mut Vec<u64>,
     get: fn(&LimitOptions) -> Option<u64>,
     set: fn(&mut LimitOptions, u64),
-    /// Whether a value is a number of units, and so has their bound. The shard checks the others.
+    /// Whether a value is a number of units, and so has their bound. The shard checks a window, and a floor saturates.
     is_units: bool,
 }
 
@@ -44,6 +44,24 @@ const COLUMNS: &[Column] = &[
         values_mut: |frame| &mut frame.caller_windows_us,
         get: |options| options.window.map(window_to_wire),
         set: |options, us| options.window = Some(window_from_wire(us)),
+        is_units: false,
+    },
+    Column {
+        name: "leave_units",
+        flag: 8,
+        values: |frame| &frame.leave_units,
+        values_mut: |frame| &mut frame.leave_units,
+        get: |options| Some(options.floor.parts().0).filter(|units| *units > 0),
+        set: |options, units| options.floor = options.floor.max(units.into()),
+        is_units: false,
+    },
+    Column {
+        name: "leave_ppm",
+        flag: 16,
+        values: |frame| &frame.leave_ppm,
+        values_mut: |frame| &mut frame.leave_ppm,
+        get: |options| Some(options.floor.parts().1.into()).filter(|ppm| *ppm > 0),
+        set: |options, ppm| options.floor = options.floor.max(Floor::from_parts(0, ppm.try_into().unwrap_or(u32::MAX))),
         is_units: false,
     },
 ];
@@ -132,25 +150,52 @@ impl v1::Frame {
 impl v1::Limit {
     pub(super) fn options(&self) -> Result<LimitOptions, Malformed> {
         cost("limits.caller_limit", 0, self.caller_limit())?;
-        Ok(LimitOptions { limit: self.caller_limit, window: self.caller_window_us.map(window_from_wire) })
+        Ok(LimitOptions {
+            limit: self.caller_limit,
+            window: self.caller_window_us.map(window_from_wire),
+            floor: Floor::from_parts(self.leave_units, self.leave_ppm),
+            is_fixed: self.fixed,
+        })
     }
 
     /// Adds the options that are set.
-    pub(super) fn add_options(&mut self, LimitOptions { limit, window }: LimitOptions) {
+    pub(super) fn add_options(&mut self, LimitOptions { limit, window, floor, is_fixed }: LimitOptions) {
         self.caller_limit = limit.or(self.caller_limit);
         self.caller_window_us = window.map(window_to_wire).or(self.caller_window_us);
+        (self.leave_units, self.leave_ppm) = floor.max(Floor::from_parts(self.leave_units, self.leave_ppm)).parts();
+        self.fixed |= is_fixed;
+    }
+
+    pub(super) fn needs_version_5(&self) -> bool {
+        self.leave_units > 0 || self.leave_ppm > 0 || self.fixed
     }
 }
 
 #[doc(hidden)]
 impl v1::CallerLimit {
-    pub fn new(policy: String, key: String, cost: Option<u64>, LimitOptions { limit, window }: LimitOptions) -> Self {
-        v1::CallerLimit { policy, key, cost, limit, window_us: window.map(window_to_wire) }
+    pub fn new(policy: String, key: String, cost: Option<u64>, options: LimitOptions) -> Self {
+        let LimitOptions { limit, window, floor, is_fixed: fixed } = options;
+        let (leave_units, leave_ppm) = floor.parts();
+        v1::CallerLimit {
+            policy,
+            key,
+            cost,
+            limit,
+            window_us: window.map(window_to_wire),
+            leave_units,
+            leave_ppm,
+            fixed,
+        }
     }
 
     /// Returns the options, which are not validated yet.
     pub fn options(&self) -> LimitOptions {
-        LimitOptions { limit: self.limit, window: self.window_us.map(window_from_wire) }
+        LimitOptions {
+            limit: self.limit,
+            window: self.window_us.map(window_from_wire),
+            floor: Floor::from_parts(self.leave_units, self.leave_ppm),
+            is_fixed: self.fixed,
+        }
     }
 }
 

@@ -265,7 +265,7 @@ fn default_columns_are_omitted() {
 #[test]
 fn malformed_frames_get_specific_errors() {
     type Corrupt = fn(&mut v1::Frame);
-    let cases: [(Corrupt, &str); 18] = [
+    let cases: [(Corrupt, &str); 20] = [
         (|f| f.policies.clear(), "key_lengths: 2 elements; expected 0 to match the other columns"),
         (|f| f.key_lengths[1] = 1025, "key_lengths[1]: key of 1025 bytes; expected at most 1024"),
         (|f| f.key_lengths[1] = u32::MAX, "key_lengths[1]: key of 4294967295 bytes; expected at most 1024"),
@@ -275,7 +275,9 @@ fn malformed_frames_get_specific_errors() {
         (|f| f.places = vec![3, 3], "places[1]: duplicate position 3; each command needs its own"),
         (|f| f.places = vec![3, 1024], "places[1]: position 1024 is out of range; expected 0 to 1023"),
         (|f| f.places = vec![3, u32::MAX], "places[1]: position 4294967295 is out of range; expected 0 to 1023"),
-        (|f| f.flags = vec![0, 8], "flags[1]: unknown flag in 8; expected 0 to 7"),
+        (|f| f.flags = vec![0, 32], "flags[1]: unknown flag in 32; expected 0 to 31"),
+        (|f| f.flags = vec![0, 8], "flags[1]: flag 8 must be set exactly if the check has leave_units"),
+        (|f| f.flags = vec![0, 16], "flags[1]: flag 16 must be set exactly if the check has leave_ppm"),
         (|f| f.flags = vec![0, 4], "flags[1]: flag 4 must be set exactly if the check has caller_windows_us"),
         (|f| f.limit_counts = vec![0, 2], "limit_counts[0]: 0 limits; expected 1 to 16"),
         (|f| f.limit_counts = vec![17], "limit_counts[0]: 17 limits; expected 1 to 16"),

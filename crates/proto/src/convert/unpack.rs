@@ -249,7 +249,17 @@ fn unpack_operation<E>(
             ShardCommand::Renew { receipt, charges: unpack_charges(&renew.charges, hash)?.into_vec() }
         }
         Some(Wire::Reserve(reserve)) => unpack_reserve(reserve, false, hash)?,
-        Some(Wire::ReserveWithLimits(reserve)) => unpack_reserve(reserve, true, hash)?,
+        Some(Wire::ReserveWithLimits(reserve)) if reserve.limits.iter().any(v1::Limit::needs_version_5) => {
+            let problem = "a floor or a fixed part is allowed only in `reserve_with_options`";
+            return Err(Malformed::new("limits", problem).into());
+        }
+        Some(Wire::ReserveWithLimits(reserve) | Wire::ReserveWithOptions(reserve)) => {
+            unpack_reserve(reserve, true, hash)?
+        }
+        Some(Wire::Block(block)) => {
+            let policy = PolicyId(block.policy);
+            ShardCommand::block(policy, hash(policy, &block.key)?, window_from_wire(block.duration_us))
+        }
         Some(Wire::Settle(settle)) => {
             let (receipt, at) = receipt(settle.receipt.as_ref())?;
             check_length("actual", settle.actual.len(), settle.charges.len())?;
@@ -301,7 +311,7 @@ fn unpack_reserve<E>(
     let (check, ttl) = (Check { limits, peek: false, max_delay: None }, ttl(reserve.ttl_us)?);
     let options = reserve.limits.iter().map(v1::Limit::options).collect::<Result<OptionList, _>>()?;
     if (!allows_limits || reserve.lease) && !options.iter().all(LimitOptions::is_empty) {
-        let problem = "allowed only in `reserve_with_limits`, and not for a lease";
+        let problem = "allowed only in `reserve_with_limits` or `reserve_with_options`, and not for a lease";
         return Err(Malformed::new("limits.caller_limit", problem).into());
     }
     let kind = if reserve.lease { CheckKind::Lease(ttl) } else { CheckKind::Reserve(ttl) };

@@ -1,16 +1,23 @@
-//! The policies that Envoy's rate limit service creates in a real cluster.
+//! Envoy's rate limit service on a real cluster: the policies that it creates, and its reservations.
 
 use std::fs;
 use std::time::Duration;
 
+use futures::future::join_all;
 use quorate_client::{Client, OnUnavailable};
-use quorate_gateway::envoy::proto::{Code, Entry, RateLimitDescriptor, RateLimitRequest, RateLimitService as _};
+use quorate_gateway::envoy::proto::{
+    Code, Entry, RateLimitDescriptor, RateLimitRequest, RateLimitResponse, RateLimitService as _,
+};
 use quorate_gateway::envoy::{Rls, Settings};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::operator::{apply, init_cluster, yearly};
 use quorate_tests::wait::until;
 
-const RULES: &str = "domain: d\ndescriptors: [{key: user, rate_limit: {unit: year, requests_per_unit: 2}}]";
+const RULES: &str = "domain: d
+descriptors:
+  - {key: user, rate_limit: {unit: year, requests_per_unit: 2}}
+  - {key: chat, rate_limit: {policy: tokens, key_from: chat, reserve: {cost: 200}}}
+  - {key: batch, rate_limit: {policy: tokens, key_from: batch, leave: 30%, reserve: {cost: 200, ttl: 10m}}}";
 const EDITED: &str = r#"
 [[policy]]
 name = "envoy/day"
@@ -25,7 +32,7 @@ on_unavailable = "fail_open"
 async fn gateways_that_start_together_create_only_the_missing_policies() {
     let cluster = Cluster::start(3);
     let admin = init_cluster(cluster.endpoints(), Some(2)).await;
-    apply(&admin, &(yearly("other", 1) + EDITED)).await;
+    apply(&admin, &(yearly("tokens", 1_000) + EDITED)).await;
     let before = admin.policies().list().await.expect("a node answers").version();
 
     let (root, mut settings) = (tempfile::tempdir().unwrap(), Settings::default());
@@ -34,8 +41,10 @@ async fn gateways_that_start_together_create_only_the_missing_policies() {
     fs::write(settings.directory().join("d.yaml"), RULES).unwrap();
     let mut gateways = Vec::new();
     for _ in 0..3 {
-        let client = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60)).connect().await;
-        gateways.push(Rls::new(settings.clone(), client.expect("the cluster can be reached")).unwrap());
+        let builder = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
+        let limits = builder.clone().limits().unwrap();
+        let client = builder.connect().await.expect("the cluster can be reached");
+        gateways.push(Rls::new(settings.clone(), client).unwrap().with_limits(limits));
     }
     assert!(!gateways.iter().any(Rls::is_ready));
     for gateway in &gateways {
@@ -48,11 +57,47 @@ async fn gateways_that_start_together_create_only_the_missing_policies() {
     let (edited, _) = admin.policies().get("envoy/day").await.expect("the policy exists");
     assert_eq!(edited.on_unavailable, OnUnavailable::FailOpen);
 
-    let entries = vec![Entry { key: "user".into(), value: "ann".into() }];
-    let descriptors = vec![RateLimitDescriptor { entries, ..Default::default() }];
-    let request = RateLimitRequest { domain: "d".into(), descriptors, hits_addend: 0 };
     for (gateway, expected) in gateways.iter().zip([Code::Ok, Code::Ok, Code::OverLimit]) {
-        let response = gateway.should_rate_limit(tonic::Request::new(request.clone())).await.expect("it is decided");
-        assert_eq!(response.get_ref().overall_code(), expected);
+        assert_eq!(ask(gateway, &[("user", "ann")], None).await.overall_code(), expected);
+    }
+    estimates_are_held_until_any_gateway_settles_them(&gateways).await;
+}
+
+/// Sends one descriptor for each entry.
+async fn ask(gateway: &Rls, entries: &[(&str, &str)], hits_addend: Option<u64>) -> RateLimitResponse {
+    let descriptor = |&(key, value): &(&str, &str)| RateLimitDescriptor {
+        entries: vec![Entry { key: key.into(), value: value.into() }],
+        hits_addend,
+        ..Default::default()
+    };
+    let request =
+        RateLimitRequest { domain: "d".into(), descriptors: entries.iter().map(descriptor).collect(), hits_addend: 0 };
+    gateway.should_rate_limit(tonic::Request::new(request)).await.expect("it is decided").into_inner()
+}
+
+async fn estimates_are_held_until_any_gateway_settles_them(gateways: &[Rls]) {
+    let token = |response: RateLimitResponse| match response.dynamic_metadata?.fields.remove("reservation")?.kind? {
+        prost_types::value::Kind::StringValue(token) => Some(token),
+        other => panic!("{other:?}"),
+    };
+    let admitted = async |priority| -> Vec<String> {
+        let entries = [(priority, "acme")];
+        let responses = join_all(gateways.iter().cycle().take(20).map(|gateway| ask(gateway, &entries, None))).await;
+        responses.into_iter().filter_map(token).collect()
+    };
+    let remaining = async || ask(&gateways[0], &[("chat", "acme")], Some(0)).await.statuses[0].limit_remaining;
+
+    let denied = ask(&gateways[0], &[("chat", "acme"), ("user", "ann")], None).await;
+    assert_eq!((denied.overall_code(), token(denied)), (Code::OverLimit, None));
+    until("the estimate of a denied request is refunded", || async { (remaining().await == 1_000).then_some(()) })
+        .await;
+
+    let (batch, chat) = (admitted("batch").await, admitted("chat").await);
+    assert_eq!((batch.len(), chat.len(), remaining().await), (3, 2, 0));
+    for gateway in gateways {
+        for (token, count) in [(&batch[0], Some(50)), (&batch[1], None), (&chat[0], Some(230))] {
+            assert_eq!(ask(gateway, &[("quorate_reservation", token)], count).await.overall_code(), Code::Ok);
+        }
+        assert_eq!(remaining().await, 120, "a repeated settlement changes nothing");
     }
 }

@@ -238,6 +238,36 @@ async fn handles_work_once(first: &Caller, second: &Caller, stranger: &Caller) {
     assert_eq!(second.post("permits/take", &export).await.0, 429, "the new permit is untouched");
 }
 
+async fn floors_fixed_parts_and_blocks_hold_across_gateways(first: &Caller, second: &Caller) {
+    let limits = json!({ "limits": [
+        { "policy": "api", "key": "calls", "fixed": true },
+        { "policy": "api", "key": "tokens", "cost": 40, "leave": "30%" },
+    ]});
+    let handle = first.ok("reserve", &limits).await["handle"].take();
+    assert_eq!(second.post("reserve", &limits).await.0, 429, "40 more would leave 20");
+    for caller in [first, second] {
+        let settled = caller.ok("settle", &json!({ "handle": handle, "actual": 25 })).await;
+        assert_eq!([&settled["changed"], &settled["used"], &settled["remaining"]], [1, 25, 75]);
+    }
+    let handle = second.ok("reserve", &limits).await["handle"].take();
+    assert_eq!(first.ok("refund", &json!({ "handle": handle })).await, json!({ "changed": 2 }));
+    assert_eq!([first.remaining("calls").await, first.remaining("tokens").await], [99, 75]);
+    for (leave, status) in [(75, 429), (74, 200)] {
+        assert_eq!(first.post("check", &json!({ "policy": "api", "key": "tokens", "leave": leave })).await.0, status);
+    }
+    assert_eq!(first.refused("check", &limits).await, "400 malformed", "only a reservation has fixed parts");
+
+    let block = |duration_ms: u64| json!({ "policy": "api", "key": "calls", "duration_ms": duration_ms });
+    assert_eq!(first.refused("block", &block(3_600_001)).await, "403 forbidden");
+    assert_eq!(first.ok("block", &block(3_600_000)).await, json!({ "blocked_for_ms": 3_600_000 }));
+    assert!(second.ok("block", &block(1)).await["blocked_for_ms"].as_u64() > Some(3_000_000));
+    let (status, denial) = second.post("reserve", &limits).await;
+    assert!(
+        status == 429 && (3_000_000..=3_600_000).contains(&denial["retry_after_ms"].as_u64().unwrap_or(0)),
+        "{denial}"
+    );
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
     let mut cluster = Cluster::planned(3).with_tls().started();
@@ -269,6 +299,7 @@ async fn keys_handles_and_tokens_hold_across_gateways_and_a_failover() {
     let other = gateways[0].caller(&create_token(&admin, "other", &[]).await);
     handles_work_once(&first, &second, &other).await;
     request_ids_charge_once_per_principal(&first, &second, &other).await;
+    floors_fixed_parts_and_blocks_hold_across_gateways(&first, &second).await;
 
     let shop = json!({ "policy": "shop", "key": "alice" });
     restricted.ok("peek", &shop).await;

@@ -21,6 +21,7 @@ const SUPPLIED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures
 const KEY_FORFEITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/key-forfeits.tar.gz");
 const REQUESTS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/requests.tar.gz");
 const SUBSCRIPTIONS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/subscriptions.tar.gz");
+const FLOORS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/floors.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -445,4 +446,46 @@ fn snapshot_in_the_subscriptions_fixture_has_its_totals_and_scheduled_changes() 
 #[ignore = "writes tests/fixtures/subscriptions.tar.gz"]
 fn write_subscriptions_fixture() {
     write(SUBSCRIPTIONS_FIXTURE, &quorate_law::billing_log().0);
+}
+
+#[test]
+fn snapshot_in_the_floors_fixture_has_its_fixed_part_its_block_and_its_logs_window() {
+    let (_, restored) = verified(FLOORS_FIXTURE);
+    let remaining = |seconds: i64, policy: usize, key| {
+        let (stamp, id) = (Stamp(seconds * 1_000_000), PolicyId(policy as u32 + 1));
+        restored.key_status(stamp, id, subject::fingerprint(policy, key)).expect("a status").remaining
+    };
+    // The held part does not refill, the fixed part does, and the log forgets its entry after its own window.
+    assert_eq!([remaining(9, 0, 0), remaining(9, 0, 1), remaining(9, 1, 0), remaining(10, 1, 0)], [60, 69, 60, 100]);
+    assert_eq!([remaining(19, 0, 2), remaining(20, 0, 2)], [0, 100]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/floors.tar.gz"]
+fn write_floors_fixture() {
+    let text = "policy = [
+        { name = 'b', algorithm = 'token_bucket', capacity = 100, refill = '1/s' },
+        { name = 'l', algorithm = 'sliding_log', limit = 100, window = '1d', caller_window = true },
+    ]";
+    let defs = policy::file::parse_file(text, "fixture").expect("the file is valid").defs;
+    let defs = PolicyDefs::new(PolicyVersion(1), (1..).zip(defs).map(|(id, def)| def.with_id(PolicyId(id))));
+    let limit = |(policy, key): (usize, _)| Limit {
+        policy: PolicyId(policy as u32 + 1),
+        key: subject::fingerprint(policy, key),
+        cost: Cost::new(40).expect("the cost is valid"),
+    };
+    let check = Check { limits: [(0, 0), (0, 1), (1, 0)].map(limit).into_iter().collect(), ..Check::default() };
+    let options = [
+        LimitOptions { floor: Floor::percent(30).max(8.into()), ..LimitOptions::default() },
+        LimitOptions { is_fixed: true, ..LimitOptions::default() },
+        LimitOptions { is_fixed: true, window: Some(Micros(10_000_000)), ..LimitOptions::default() },
+    ];
+    let reserve = ShardCommand::from_check(check, CheckKind::Reserve(Micros(60_000_000)), &options);
+    let block = ShardCommand::block(PolicyId(1), subject::fingerprint(0, 2), Micros(20_000_000));
+    let log = [
+        ShardEntry::Upgrade(ShardVersion::FLOORS),
+        ShardEntry::Policies { stamp: Stamp(0), change: replacement(&defs) },
+        ShardEntry::batch(ShardVersion::FLOORS, Stamp(0), [CommandList::of([reserve, block])]),
+    ];
+    write(FLOORS_FIXTURE, &log);
 }

@@ -5,7 +5,7 @@ use quorate_core::{Cost, Decision, LimitAnswer, Micros, Mode, Position, Stamp, c
 use super::{History, KEYS, OpenCharge, Tally, pace};
 use crate::numbers::Time;
 use crate::random::Kind;
-use crate::subject::{LimitSpec, callers_window};
+use crate::subject::{Extras, LimitSpec, callers_window};
 
 impl History {
     /// Draws a cost for a key whose limit is `max`.
@@ -29,7 +29,7 @@ impl History {
         let mut limits: Vec<LimitSpec> = Vec::new();
         for policy in 0..self.policies.len() {
             let leaky = self.kinds[policy] == Kind::LeakyBucket;
-            if (several && self.random.one_in(2)) || (reserve && leaky) {
+            if (several && self.random.one_in(2)) || (reserve && leaky && !self.has_floors) {
                 continue;
             }
             let key = self.random.up_to(KEYS as u64 - 1) as usize;
@@ -40,6 +40,7 @@ impl History {
         if limits.is_empty() {
             return;
         }
+        let extras: Vec<Extras> = limits.iter().map(|limit| self.extras(limit, reserve)).collect();
         let is_peek = !reserve && self.random.one_in(6);
         let hour = caps::RESERVATION.0;
         let ttl = self.random.pick(&[1, 1_000, 1_000_000, 60_000_000, hour, hour, hour, hour]);
@@ -51,20 +52,24 @@ impl History {
             )),
             _ => None,
         };
-        self.trace
-            .push(format!("{} check {limits:?} peek {is_peek} max_delay {max_delay:?} expires {expires:?}", self.now));
+        self.trace.push(format!(
+            "{} check {limits:?} {extras:?} peek {is_peek} max_delay {max_delay:?} expires {expires:?}",
+            self.now
+        ));
 
         let peeked = self.peek_at(&limits, self.t(), max_delay);
         let (stamp, t, ttl) = (Stamp(self.stamp), self.t(), reserve.then_some(Micros(ttl)));
-        let (receipt, decision) = self.subject.check(&self.policies, stamp, t, &limits, is_peek, max_delay, ttl);
+        let (receipt, decision) =
+            self.subject.check(&self.policies, stamp, t, (&limits, &extras), is_peek, max_delay, ttl);
         let untouched = |answer: &LimitAnswer| LimitAnswer { charged: false, mark: None, ..answer.clone() };
         let brings_limit = limits.iter().any(|limit| limit.3.is_some());
         tally.callers_limits += u64::from(brings_limit);
-        if is_peek && !brings_limit {
+        let has_options = brings_limit || extras.iter().any(|extras| !extras.floor.is_none());
+        if is_peek && !has_options {
             assert_eq!(peeked, decision, "a logged peek must match Shard::evaluate");
         }
         let starts_block = !is_peek && self.start_blocks(&limits, tally);
-        for (a, b) in peeked.limits.iter().zip(&decision.limits).filter(|_| !brings_limit) {
+        for (a, b) in peeked.limits.iter().zip(&decision.limits).filter(|_| !has_options) {
             let (a, b) = (untouched(a), untouched(b));
             let same = (a.allowed, a.limit, a.delay) == (b.allowed, b.limit, b.delay);
             assert!(
@@ -72,8 +77,8 @@ impl History {
                 "a peek must predict the check: {a:?} {b:?}"
             );
         }
-        self.compare(&limits, &decision, is_peek, max_delay, expires, receipt, tally);
-        self.verify_waits(&limits, &decision, max_delay, tally);
+        self.compare((&limits, &extras), &decision, is_peek, max_delay, expires, receipt, tally);
+        self.verify_waits((&limits, &extras), &decision, max_delay, tally);
     }
 
     pub(super) fn peek_at(&self, limits: &[LimitSpec], t: Stamp, max_delay: Option<Micros>) -> Decision {
@@ -85,7 +90,7 @@ impl History {
     #[allow(clippy::too_many_arguments, reason = "the comparison needs every parameter of the check")]
     fn compare(
         &mut self,
-        limits: &[LimitSpec],
+        (limits, extras): (&[LimitSpec], &[Extras]),
         decision: &Decision,
         is_peek: bool,
         max_delay: Option<Micros>,
@@ -96,9 +101,11 @@ impl History {
         let late = max_delay.map(|span| Time::from(span.0));
         let mut verdicts = Vec::new();
         let mut enforced = true;
-        for (policy, key, cost, callers) in limits {
+        for ((policy, key, cost, callers), extras) in limits.iter().zip(extras) {
             let model = self.keys[*policy][*key].with_limit(*callers);
-            let (granted, delay) = (model.grants(cost.get(), late), model.delay(cost.get()));
+            let (granted, delay) =
+                (model.grants(model.with_floor(cost.get(), extras.floor), late), model.delay(cost.get()));
+            tally.floor_denials += u64::from(!granted && model.grants(cost.get(), late));
             let mode = model.mode(self.policies[*policy].mode);
             enforced &= granted || mode != Mode::Enforce;
             verdicts.push((granted, delay, mode));
@@ -124,6 +131,7 @@ impl History {
                 tally.asked += u64::from(cost > Cost::ZERO);
                 tally.denied += u64::from(!granted);
             }
+            let expires = expires.filter(|_| !extras[i].is_fixed);
             if granted && enforced && !is_peek && (cost > Cost::ZERO || expires.is_some()) {
                 assert!(answer.charged);
                 let window = callers_window(&self.policies[policy], callers);
@@ -131,6 +139,7 @@ impl History {
                 self.keys[policy][key].supply_window(window.map(|window| window.0.into()));
                 let model = self.keys[policy][key].charge(self.events, cost.get(), expires.map(|stamp| stamp.0.into()));
                 tally.reservations += u64::from(expires.is_some());
+                tally.fixed_parts += u64::from(extras[i].is_fixed);
                 // The end of an override may lower the limit.
                 let (mark, is_limit_lowered) = (answer.mark, self.keys[policy][key].overridden().is_some());
                 self.open.push(OpenCharge { policy, key, receipt, cost, mark, is_limit_lowered, model });
@@ -178,7 +187,7 @@ impl History {
     /// and not earlier.
     fn verify_waits(
         &mut self,
-        limits: &[LimitSpec],
+        (limits, extras): (&[LimitSpec], &[Extras]),
         decision: &Decision,
         max_delay: Option<Micros>,
         tally: &mut Tally,
@@ -193,8 +202,9 @@ impl History {
                 continue;
             }
             let model = self.keys[policy][key].with_limit(callers);
-            let grants = |t: Time| model.forecast(t).grants(cost.get(), late);
-            let never = !model.can_ever_grant(cost.get());
+            let needed = model.with_floor(cost.get(), extras[usize::from(answer.ordinal)].floor);
+            let grants = |t: Time| model.forecast(t).grants(needed, late);
+            let never = !model.can_ever_grant(needed);
             assert_eq!(
                 answer.retry_after.is_none(),
                 never,
@@ -226,13 +236,13 @@ impl History {
         else {
             return;
         };
-        // A wait does not look past the end of an override or a scheduled change, and a later peek cannot bring a limit.
+        // A wait does not look past the end of an override or a scheduled change, and a later peek has no options.
         let is_unobservable = |(policy, key, _, callers): &LimitSpec| {
             callers.is_some()
                 || self.subscribers[*key].0.scheduled.as_ref().is_some_and(|next| next.at.0 <= then)
                 || self.keys[*policy][*key].override_end().is_some_and(|end| end <= then.into())
         };
-        if limits.iter().any(is_unobservable) {
+        if limits.iter().any(is_unobservable) || extras.iter().any(|extras| !extras.floor.is_none()) {
             return;
         }
         assert!(

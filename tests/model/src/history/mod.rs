@@ -9,6 +9,7 @@
 
 mod checks;
 mod escrow;
+mod floors;
 mod operations;
 mod options;
 mod plans;
@@ -89,6 +90,12 @@ pub struct Tally {
     pub scheduled_changes: u64,
     /// Windows with usage that a change of plan ended.
     pub periods_ended: u64,
+    /// Limits that only their floor denied.
+    pub floor_denials: u64,
+    /// Fixed parts of reservations that were charged.
+    pub fixed_parts: u64,
+    /// Requested blocks that were shorter than the one in force.
+    pub shorter_blocks: u64,
 }
 
 /// A charge that can still be refunded or settled.
@@ -118,6 +125,8 @@ pub struct History {
     has_plans: bool,
     /// Whether changes of plans get options, and the events include splits.
     has_subscriptions: bool,
+    /// Whether checks get floors and fixed parts, logs get callers' windows, and the events include blocks.
+    has_floors: bool,
     subscribers: [Subscriber; KEYS],
     /// Whether the next change of each key tops up its buckets.
     tops_up: [bool; KEYS],
@@ -187,6 +196,7 @@ impl History {
             has_operations: false,
             has_plans: false,
             has_subscriptions: false,
+            has_floors: false,
             subscribers: std::array::from_fn(|key| Subscriber::new(&key_text(key))),
             tops_up: [false; KEYS],
             version: ShardVersion::FIRST,
@@ -211,6 +221,7 @@ impl History {
             12..=35 if self.has_operations => self.operation(tally),
             36..=47 if self.has_plans => self.plan_event(tally),
             48 if self.has_subscriptions => self.split(),
+            49..=51 if self.has_floors => self.block(tally),
             0..=69 => self.check(tally, false),
             70..=79 => self.undo(tally),
             80..=89 => self.check(tally, true),

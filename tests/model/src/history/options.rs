@@ -70,7 +70,8 @@ impl History {
         if has_fraction || (def.escrow.is_some() && (def.algorithm.is_concurrency() || def.algorithm.is_first_use())) {
             def.algorithm = plain(&def.algorithm);
         }
-        def.caller_window = def.algorithm.is_first_use();
+        let is_log = matches!(def.algorithm, AlgorithmDef::SlidingLog { .. });
+        def.caller_window = def.algorithm.is_first_use() || (self.has_floors && is_log && def.escrow.is_none());
         let is_fraction = self.has_plans && kind == Kind::FixedWindow && matches!(def.escrow, Some(Portion::Ppm(_)));
         let is_exclusive = kind == Kind::LeakyBucket || def.algorithm.is_concurrency() || def.escrow.is_some();
         def.caller_limit &= (is_fraction || !is_exclusive) && kind != Kind::TokenBucket;

@@ -113,7 +113,16 @@ mod tests {
     const SECOND: i64 = 1_000_000;
 
     fn requests(policies: &[&'static str]) -> Vec<LimitRequest> {
-        policies.iter().map(|policy| LimitRequest { policy, key: "alice".to_owned(), cost: 3, limit: None }).collect()
+        policies
+            .iter()
+            .map(|policy| LimitRequest {
+                policy,
+                key: "alice".to_owned(),
+                cost: 3,
+                limit: None,
+                extras: Default::default(),
+            })
+            .collect()
     }
 
     /// Returns a limit result with `receipt`, which may be a shard's or a local one.

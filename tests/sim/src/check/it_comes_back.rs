@@ -181,7 +181,13 @@ mod tests {
     #[test]
     fn unanswered_final_call_is_a_violation() {
         let op = |client, key: &str, outcome| {
-            let call = Call::Peek(LimitRequest { policy: TAGS, key: key.to_owned(), cost: 1, limit: None });
+            let call = Call::Peek(LimitRequest {
+                policy: TAGS,
+                key: key.to_owned(),
+                cost: 1,
+                limit: None,
+                extras: Default::default(),
+            });
             Op { client, started_at: 0, ended_at: Some(1), call, tag: None, outcome }
         };
         let decided = || Outcome::of(&quorate_client::Decision::default());

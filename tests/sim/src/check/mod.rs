@@ -53,8 +53,8 @@ pub mod whole;
 use std::collections::BTreeMap;
 
 use quorate_core::{
-    Fingerprint, PolicyDefs, PolicyId, Receipt, RingSecret, ShardCommand, ShardEntry, ShardId, ShardStep, ShardVersion,
-    TableSecret,
+    CheckKind, Fingerprint, LimitOptions, PolicyDefs, PolicyId, Receipt, RingSecret, ShardCommand, ShardEntry, ShardId,
+    ShardStep, ShardVersion, TableSecret,
 };
 
 use self::lineage::Lineage;
@@ -144,17 +144,23 @@ pub fn operation(command: &ShardCommand) -> Option<&ShardCommand> {
 /// Returns the command of the first shard version that is closest to `command`, or a tick. Most checkers need to know no
 /// more.
 pub fn stand_in(command: &ShardCommand) -> ShardCommand {
+    if let Some(command) = command.unwrapped().as_check() {
+        let kind = command.kind().ttl().map_or(CheckKind::Check, CheckKind::Reserve);
+        return ShardCommand::from_check(command.check().clone(), kind, &[]);
+    }
     match command.unwrapped() {
-        ShardCommand::CheckWithLimits { check, ttl: None, .. } => ShardCommand::Check(check.clone()),
-        ShardCommand::CheckWithLimits { check, ttl: Some(ttl), .. } | ShardCommand::Lease { check, ttl } => {
-            ShardCommand::Reserve { check: check.clone(), ttl: *ttl }
-        }
         ShardCommand::ResetAndCount { policy, key } | ShardCommand::Clear { policy, key, .. } => {
             ShardCommand::Reset { policy: *policy, key: *key }
         }
         basic if basic.min_version() == ShardVersion::FIRST => basic.clone(),
         _ => ShardCommand::Tick,
     }
+}
+
+/// Returns the options of each limit of `command`, if it is a check.
+pub fn options_of(command: &ShardCommand) -> Vec<LimitOptions> {
+    let Some(command) = command.unwrapped().as_check() else { return Vec::new() };
+    (0..command.check().limits.len()).map(|at| command.options(at)).collect()
 }
 
 /// Returns the keys that `command` checks, corrects or resets.

@@ -135,7 +135,13 @@ mod tests {
         assert!(after.adjust(2));
         let model = ModelResults { adjusted: [((SHARD, receipt.position()), after)].into(), ..ModelResults::default() };
         let run = |logged: &[i64], remaining| {
-            let one = LimitRequest { policy: "window", key: "alice".to_owned(), cost: 1, limit: None };
+            let one = LimitRequest {
+                policy: "window",
+                key: "alice".to_owned(),
+                cost: 1,
+                limit: None,
+                extras: Default::default(),
+            };
             let ops = [op(Call::Adjust(one, 2), Outcome::Adjusted { receipt, limit: 5, remaining, reset_after: 60 })];
             let logged =
                 logged.iter().map(|units| ShardCommand::Adjust { policy, key, units: *units, window: None }).collect();

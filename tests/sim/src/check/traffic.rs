@@ -57,8 +57,8 @@ pub fn limit_of(callers: &[(Fingerprint, u64)], key: Fingerprint) -> Option<u64>
 }
 
 fn callers_limits(command: &ShardCommand) -> Vec<(Fingerprint, u64)> {
-    let ShardCommand::CheckWithLimits { check, limits, .. } = command else { return Vec::new() };
-    check.limits.iter().zip(limits).filter_map(|(limit, units)| Some((limit.key, (*units)?))).collect()
+    let limits = command.check().into_iter().flat_map(|check| &check.limits);
+    limits.zip(super::options_of(command)).filter_map(|(limit, options)| Some((limit.key, options.limit?))).collect()
 }
 
 /// Decodes `messages`. Fails if one is malformed, or if two unlogged decisions have the same receipt.

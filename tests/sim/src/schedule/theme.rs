@@ -256,6 +256,7 @@ impl Theme {
             leases: leases && is_mixed,
             operations,
             plans: false,
+            log_windows: false,
             floods,
             quotas,
             billing: self == Theme::Billing,

@@ -128,7 +128,13 @@ impl Application {
 
     /// Returns the limit for this client's `nth` final call.
     fn final_limit(&self, nth: usize) -> LimitRequest {
-        LimitRequest { policy: TAGS, key: format!("{FINAL_KEY_PREFIX}{nth} of {}", self.index), cost: 1, limit: None }
+        LimitRequest {
+            policy: TAGS,
+            key: format!("{FINAL_KEY_PREFIX}{nth} of {}", self.index),
+            cost: 1,
+            limit: None,
+            extras: Default::default(),
+        }
     }
 
     /// Makes the final calls: peeks at several keys, retrying each until it succeeds. The deadline is below the

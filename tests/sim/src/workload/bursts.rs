@@ -26,8 +26,13 @@ impl Application {
             if self.stop.load(Ordering::Relaxed) {
                 break;
             }
-            let one =
-                LimitRequest { policy, key: key.clone(), cost: [1, 1, 1, 2][random.random_range(0..4)], limit: None };
+            let one = LimitRequest {
+                policy,
+                key: key.clone(),
+                cost: [1, 1, 1, 2][random.random_range(0..4)],
+                limit: None,
+                extras: Default::default(),
+            };
             calls.push(self.hot_call(client, &charges, one, random.random()));
             let interval_ms = if random.random_range(0..60) == 0 { 1_500 } else { max_interval_ms };
             let pause = tokio::time::sleep(Duration::from_millis(random.random_range(1..interval_ms)));

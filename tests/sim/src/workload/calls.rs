@@ -30,7 +30,8 @@ const OPERATIONS_ONE_IN: u32 = 4;
 /// Converts recorded limits to the client library's type.
 fn to_client_limits(requested: &[LimitRequest]) -> impl Iterator<Item = Limit<'_>> {
     requested.iter().map(|one| {
-        let plain = limit(one.policy, one.key.as_str()).cost(one.cost);
+        let plain = limit(one.policy, one.key.as_str()).cost(one.cost).leave(one.extras.floor);
+        let plain = if one.extras.is_fixed { plain.fixed() } else { plain };
         one.window().into_iter().fold(one.limit.into_iter().fold(plain, Limit::limit), Limit::window)
     })
 }
@@ -110,7 +111,13 @@ impl Application {
             0 => format!("{{hot{}}}", random.random_range(0..HOT_KEYS)),
             _ => format!("{{k{}}}", random.random_range(0..KEYS)),
         };
-        LimitRequest { policy, key, cost: [1, 1, 1, 2, 3][random.random_range(0..5)], limit: None }
+        LimitRequest {
+            policy,
+            key,
+            cost: [1, 1, 1, 2, 3][random.random_range(0..5)],
+            limit: None,
+            extras: Default::default(),
+        }
     }
 
     pub(super) fn tag(&self, random: &mut SmallRng, route: &str) -> String {
@@ -154,7 +161,13 @@ impl Application {
         (deadline, cancel_after): (Duration, Duration),
     ) -> usize {
         let mut requested = limits;
-        requested.extend(tag.iter().map(|key| LimitRequest { policy: TAGS, key: key.clone(), cost: 1, limit: None }));
+        requested.extend(tag.iter().map(|key| LimitRequest {
+            policy: TAGS,
+            key: key.clone(),
+            cost: 1,
+            limit: None,
+            extras: Default::default(),
+        }));
         let op = self.history.begin(self.index, Call::Check(requested.clone()), tag, self.now());
         let check = client.check_all(to_client_limits(&requested)).deadline(deadline).into_future();
         match tokio::time::timeout(cancel_after, check).await {
@@ -169,7 +182,7 @@ impl Application {
 
     pub(super) async fn peek(&self, client: &Client, one: LimitRequest, deadline: Duration) {
         let op = self.history.begin(self.index, Call::Peek(one.clone()), None, self.now());
-        let peek = client.peek(one.policy, &one.key).cost(one.cost).deadline(deadline);
+        let peek = client.peek(one.policy, &one.key).cost(one.cost).leave(one.extras.floor).deadline(deadline);
         self.end(op, if let Some(callers) = one.limit { peek.limit(callers) } else { peek }.await);
     }
 
@@ -252,13 +265,19 @@ impl Application {
             Workload::Sparse => (LOCAL_SHARE, 3, random.random_range(1_000..4_000)),
             _ => (FAIL_OPEN, 1, random.random_range(60..250)),
         };
-        let one = LimitRequest { policy, key, cost, limit: None };
+        let one = LimitRequest { policy, key, cost, limit: None, extras: Default::default() };
         self.check(client, charges, vec![one], Some(tag), (Duration::from_millis(deadline), Duration::MAX)).await;
     }
 
     async fn peek_at_hot_key(&self, client: &Client, random: &mut SmallRng) {
         let key = format!("{{hot{}}}", random.random_range(0..HOT_KEYS));
-        let one = LimitRequest { policy: FAIL_OPEN, key, cost: random.random_range(1..14), limit: None };
+        let one = LimitRequest {
+            policy: FAIL_OPEN,
+            key,
+            cost: random.random_range(1..14),
+            limit: None,
+            extras: Default::default(),
+        };
         self.peek(client, one, Duration::from_millis(random.random_range(60..1_500))).await;
     }
 
@@ -274,7 +293,7 @@ impl Application {
         }
         let limits = enforced
             .sample(random, count)
-            .map(|policy| LimitRequest { policy, key: key.clone(), cost, limit: None })
+            .map(|policy| LimitRequest { policy, key: key.clone(), cost, limit: None, extras: Default::default() })
             .collect();
         let (charges, deadline) = (Mutex::default(), Duration::from_millis(random.random_range(300..4_000)));
         self.check(client, &charges, limits, None, (deadline, Duration::MAX)).await;
@@ -307,7 +326,13 @@ impl Application {
     /// Sends a rapid burst of checks for a hot key, so that most of them are denied.
     async fn flood(&self, client: &Client, charges: &Mutex<Vec<SavedCharge>>, random: &mut SmallRng) {
         let key = format!("{{hot{}}}", random.random_range(0..HOT_KEYS));
-        let one = LimitRequest { policy: FAIL_OPEN, key, cost: random.random_range(1..9), limit: None };
+        let one = LimitRequest {
+            policy: FAIL_OPEN,
+            key,
+            cost: random.random_range(1..9),
+            limit: None,
+            extras: Default::default(),
+        };
         for _ in 0..random.random_range(5..30) {
             if self.stop.load(Ordering::Relaxed) {
                 return;
@@ -346,7 +371,13 @@ impl Application {
         let count = random.random_range(4..16);
         let checks = (0..count).map(|_| {
             let route = Self::random_limit(random).key;
-            vec![LimitRequest { policy: TAGS, key: self.tag(random, &route), cost: 1, limit: None }]
+            vec![LimitRequest {
+                policy: TAGS,
+                key: self.tag(random, &route),
+                cost: 1,
+                limit: None,
+                extras: Default::default(),
+            }]
         });
         self.check_many(client, checks.collect(), deadline).await;
     }
@@ -386,8 +417,10 @@ impl Application {
         }
         let results = &reserved.decision().limits;
         let actual: Vec<u64> = results.iter().map(|limit| random.random_range(0..=limit.cost + 2)).collect();
-        // The client sends a settlement only for the limits that were charged.
-        let sent = results.iter().zip(&actual).filter(|(limit, _)| limit.charged).map(|(_, units)| *units).collect();
+        // The client sends a settlement only for the limits that were charged, and keeps the cost of a fixed one.
+        let is_fixed = |policy: &str| limits.iter().any(|one| one.policy == policy && one.extras.is_fixed);
+        let sent = results.iter().zip(&actual).filter(|(limit, _)| limit.charged);
+        let sent = sent.map(|(limit, units)| if is_fixed(&limit.policy) { limit.cost } else { *units }).collect();
         let mut charged = Vec::new();
         for limit in results.iter().filter(|limit| limit.charged) {
             if !charged.contains(&limit.receipt) {

@@ -182,7 +182,13 @@ impl Application {
             let count = if random.random_range(0..4) == 0 { random.random_range(1..4) } else { 16 };
             let first = u64::from(random.random::<u32>());
             let keys = (first..first + count).map(|nth| if policy == FLOODING[1] { nth % LOG_KEYS } else { nth });
-            let limits = keys.map(|nth| LimitRequest { policy, key: format!("{ROUTE}/{nth}"), cost: 1, limit: None });
+            let limits = keys.map(|nth| LimitRequest {
+                policy,
+                key: format!("{ROUTE}/{nth}"),
+                cost: 1,
+                limit: None,
+                extras: Default::default(),
+            });
             let op = self.check(client, &Mutex::default(), limits.collect(), None, (TIMEOUT, Duration::MAX)).await;
             if self.stop.load(Ordering::Relaxed) || !matches!(self.history.ops()[op].outcome, Outcome::Decided(_)) {
                 return;

@@ -16,7 +16,7 @@ pub fn is_from_shard(receipt: &Receipt) -> bool {
 }
 
 /// One limit of a request.
-#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LimitRequest {
     /// The policy name.
     pub policy: &'static str,
@@ -26,6 +26,8 @@ pub struct LimitRequest {
     pub cost: u64,
     /// The limit that the caller brings, if any.
     pub limit: Option<u64>,
+    /// The floor, and whether the limit is fixed.
+    pub extras: quorate_law::subject::Extras,
 }
 
 /// A call that a client made.
@@ -47,6 +49,8 @@ pub enum Call {
     Reset(LimitRequest),
     /// An adjustment of one key by this many units.
     Adjust(LimitRequest, i64),
+    /// A block of one key for this many microseconds.
+    Block(LimitRequest, i64),
     /// A renewal: the limits of the original check, and the receipts of its charges.
     Renew(Vec<LimitRequest>, Vec<Receipt>),
 }
@@ -284,7 +288,9 @@ impl Call {
             | Call::Renew(requested, _)
             | Call::Reserve(requested)
             | Call::Settle(requested, ..) => requested,
-            Call::Peek(one) | Call::Reset(one) | Call::Acquire(one) | Call::Adjust(one, _) => std::slice::from_ref(one),
+            Call::Peek(one) | Call::Reset(one) | Call::Acquire(one) | Call::Adjust(one, _) | Call::Block(one, _) => {
+                std::slice::from_ref(one)
+            }
         }
     }
 

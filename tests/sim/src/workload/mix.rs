@@ -34,6 +34,8 @@ pub struct OptionMix {
     /// Whether the policies of [`plans`](super::plans), which a run with operations has, get their plans. The operator
     /// sets it from cluster version 4 on.
     pub plans: bool,
+    /// Whether a sliding log of such a run takes the caller's window. The operator sets it from cluster version 5 on.
+    pub log_windows: bool,
     /// Whether the run has the additional policies of [`flood`](super::flood).
     pub floods: bool,
     /// Whether the run has the additional policies of [`quotas`](super::quotas).

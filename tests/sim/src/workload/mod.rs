@@ -5,6 +5,7 @@ pub mod billing;
 mod bursts;
 mod calls;
 pub mod flood;
+mod floors;
 pub mod history;
 pub mod idempotent;
 pub mod mix;

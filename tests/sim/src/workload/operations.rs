@@ -9,10 +9,11 @@ use rand::RngExt as _;
 use rand::rngs::SmallRng;
 
 use super::application::{Application, SavedCharge};
+use super::floors::{may_use_floors, with_random_floor};
 use super::history::{Call, LimitRequest, Outcome};
 use super::plans::{METERED, PLANNED};
 use super::policies::{FAIL_OPEN, LEAKY, LOGINS, PERMITS, PLANS, QUOTA};
-use super::supplied::{ESCROWED, FIRST_USE};
+use super::supplied::{ESCROWED, FIRST_USE, MOVING};
 
 /// The number of keys that these calls use. They are the first of the ordinary keys.
 pub(super) const OPERATION_KEYS: usize = 3;
@@ -22,7 +23,8 @@ impl Application {
     pub(super) async fn operate(&self, client: &Client, random: &mut SmallRng) {
         let key = format!("{{k{}}}", random.random_range(0..OPERATION_KEYS));
         let one = LimitRequest { key, ..Self::random_limit(random) };
-        let one = match random.random_range(0..19) {
+        let one = match random.random_range(0..21) {
+            19.. => LimitRequest { policy: MOVING, ..one },
             18 => return self.check_escrowed(client, random).await,
             17 => LimitRequest { policy: ESCROWED, key: "{k0}0".to_owned(), ..one },
             14.. => LimitRequest { policy: FIRST_USE, ..one },
@@ -54,9 +56,12 @@ impl Application {
     ) {
         let deadline = random_deadline(random);
         let brings_limit =
-            [PLANS[0], PLANS[1], FIRST_USE, ESCROWED].contains(&one.policy) && random.random_range(0..4) > 0;
+            [PLANS[0], PLANS[1], FIRST_USE, ESCROWED, MOVING].contains(&one.policy) && random.random_range(0..4) > 0;
         let limited = LimitRequest { limit: brings_limit.then(|| random.random_range(0..12)), ..one.clone() };
-        match random.random_range(0..20) {
+        let limited = with_random_floor(client, limited, random);
+        match random.random_range(0..23) {
+            20 if may_use_floors(client, &one) => self.block(client, one, random, deadline).await,
+            21.. if may_use_floors(client, &one) => self.reserve_fixed(client, limited, random, deadline).await,
             0 => self.reset(client, one, deadline).await,
             1 | 2 => self.refund(client, charges, random, deadline).await,
             3 | 4 => self.peek(client, limited, deadline).await,

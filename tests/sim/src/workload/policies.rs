@@ -230,7 +230,7 @@ pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef
 /// Returns whether `set` equals one of the sets that [`defs`] returns for `mix`, ignoring policy IDs.
 pub fn is_applied(set: &PolicyDefs, mix: OptionMix) -> bool {
     let has = |requested: &PolicyDef| set.iter().any(|policy| *policy == requested.clone().with_id(policy.id));
-    let mix = OptionMix { plans: set.records_usage(), ..mix };
+    let mix = OptionMix { plans: set.records_usage(), log_windows: super::supplied::has_log_windows(set), ..mix };
     let mut sets = (0..PERIOD).map(|changes| defs(changes, mix, set.has_options()));
     sets.any(|all| all.len() == set.as_slice().len() && all.iter().all(has))
 }
@@ -252,6 +252,7 @@ mod tests {
             leases: true,
             operations: true,
             plans: true,
+            log_windows: true,
             floods: true,
             quotas: true,
             billing: true,

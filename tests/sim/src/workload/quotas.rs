@@ -43,7 +43,12 @@ impl Application {
     /// Peeks at each unused key.
     pub async fn peek_at_unused_keys(&self, client: &Client) {
         for (policy, key) in unused_keys() {
-            self.peek(client, LimitRequest { policy, key, cost: 1, limit: None }, Duration::from_secs(20)).await;
+            self.peek(
+                client,
+                LimitRequest { policy, key, cost: 1, limit: None, extras: Default::default() },
+                Duration::from_secs(20),
+            )
+            .await;
         }
     }
 }

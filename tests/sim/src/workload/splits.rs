@@ -31,7 +31,13 @@ impl Application {
     pub async fn reserve_pairs(&self, client: &Client, pairs: Vec<[String; 2]>, seed: u64) {
         let (mut random, mut calls) = (SmallRng::seed_from_u64(seed), JoinSet::new());
         for pair in pairs {
-            let limits = Vec::from(pair.map(|key| LimitRequest { policy: POLICIES[2], key, cost: 3, limit: None }));
+            let limits = Vec::from(pair.map(|key| LimitRequest {
+                policy: POLICIES[2],
+                key,
+                cost: 3,
+                limit: None,
+                extras: Default::default(),
+            }));
             let (app, client, mut random) = (self.clone(), client.clone(), SmallRng::seed_from_u64(random.random()));
             calls.spawn(async move { app.reserve(&client, limits, &mut random, DEADLINE).await });
         }

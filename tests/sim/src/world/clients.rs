@@ -106,7 +106,15 @@ impl World {
                 for round in 0..FILL_ROUNDS {
                     let limits = |route: usize| {
                         let key = move |i: usize| format!("{{p{}}}/{i}", (round * FILL_CHECKS + route) % FILL_ROUTES);
-                        (0..16).map(|i| LimitRequest { policy: TAGS, key: key(i), cost: 1, limit: None }).collect()
+                        (0..16)
+                            .map(|i| LimitRequest {
+                                policy: TAGS,
+                                key: key(i),
+                                cost: 1,
+                                limit: None,
+                                extras: Default::default(),
+                            })
+                            .collect()
                     };
                     app.check_many(&client, (0..FILL_CHECKS).map(limits).collect(), Duration::from_secs(5)).await;
                     rounds.store(round + 1, Ordering::Relaxed);
@@ -133,7 +141,13 @@ impl World {
         self.serve(CLIENT_COUNT + 1, |app, client| async move {
             let keys = (0..24)
                 .map(|i| {
-                    vec![LimitRequest { policy: TAGS, key: format!("{FINAL_KEY_PREFIX}{i}"), cost: 1, limit: None }]
+                    vec![LimitRequest {
+                        policy: TAGS,
+                        key: format!("{FINAL_KEY_PREFIX}{i}"),
+                        cost: 1,
+                        limit: None,
+                        extras: Default::default(),
+                    }]
                 })
                 .collect();
             app.check_many(&client, keys, Duration::from_secs(20)).await;

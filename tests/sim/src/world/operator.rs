@@ -105,7 +105,7 @@ impl World {
     /// Returns the request that applies the current policies, with their options if the cluster version allows them.
     pub(super) fn policy_request(&self) -> v1::PolicyApplyRequest {
         let version = self.control_state().map_or(0, |state| state.cluster_version);
-        let mix = OptionMix { plans: version >= PLANS_VERSION, ..self.plan.mix };
+        let mix = OptionMix { plans: version >= PLANS_VERSION, log_windows: version > PLANS_VERSION, ..self.plan.mix };
         policies::apply_request(self.policy_changes, mix, version >= OPTIONS_VERSION)
     }
 

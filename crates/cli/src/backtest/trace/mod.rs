@@ -15,7 +15,7 @@ mod values;
 use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue};
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::text::number::parse_cost;
-use quorate_core::{Assignment, Cost, Micros, Stamp, caps};
+use quorate_core::{Assignment, Cost, Floor, Micros, Stamp, UnitsError, caps};
 use serde_json::Value;
 
 use self::error::EventError;
@@ -104,6 +104,9 @@ pub enum EventKind {
     Plan(Box<PlanSpec>),
     /// A check or an adjustment in which the caller supplies a window, with the window for each of its limits.
     WithWindows(Box<EventKind>, Vec<Option<Micros>>),
+    /// A check in which a limit has a floor, with the floor of each of its limits. It may contain `WithWindows`.
+    #[non_exhaustive]
+    WithFloors(Box<EventKind>, Vec<Floor>),
 }
 
 /// A limit identified by policy name and key text.
@@ -281,9 +284,10 @@ fn read_adjustment(fields: &Fields) -> Result<EventKind, EventError> {
 }
 
 fn read_check(fields: &Fields) -> Result<EventKind, EventError> {
-    let (mut caller_limits, mut windows) = (Vec::new(), Vec::new());
+    let (mut caller_limits, mut windows, mut floors) = (Vec::new(), Vec::new(), Vec::new());
     let mut read = |place: usize, fields: &Fields| {
         windows.push(read_window(fields)?);
+        floors.push(read_floor(fields)?);
         if let Some(limit) = integer_field(fields, "limit", caps::UNITS)? {
             caller_limits.resize(place, None);
             caller_limits.push(Some(limit));
@@ -294,7 +298,7 @@ fn read_check(fields: &Fields) -> Result<EventKind, EventError> {
         None => {
             reject_unknown_fields(
                 fields,
-                &["at_us", "policy", "key", "cost", "limit", "window_us", "peek", "max_delay_us"],
+                &["at_us", "policy", "key", "cost", "limit", "window_us", "leave", "peek", "max_delay_us"],
             )?;
             (vec![read(0, fields)?], false)
         }
@@ -305,7 +309,7 @@ fn read_check(fields: &Fields) -> Result<EventKind, EventError> {
             }
             let limits = limits.iter().enumerate().map(|(place, limit)| match limit {
                 Value::Object(fields) => {
-                    reject_unknown_fields(fields, &["policy", "key", "cost", "limit", "window_us"])
+                    reject_unknown_fields(fields, &["policy", "key", "cost", "limit", "window_us", "leave"])
                         .and_then(|()| read(place, fields))
                 }
                 other => {
@@ -321,11 +325,23 @@ fn read_check(fields: &Fields) -> Result<EventKind, EventError> {
         Some(peek) => boolean(peek).ok_or_else(|| EventError::value("peek", shown(peek), "expected true or false"))?,
     };
     let max_delay = integer_field(fields, "max_delay_us", caps::LONGEST_US as u64)?.map(|us| Micros(us as i64));
-    if caller_limits.is_empty() {
-        return Ok(with_windows(EventKind::Check { limits, list, peek, max_delay }, windows));
+    let kind = if caller_limits.is_empty() {
+        EventKind::Check { limits, list, peek, max_delay }
+    } else {
+        caller_limits.resize(limits.len(), None);
+        EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay }
+    };
+    let kind = with_windows(kind, windows);
+    Ok(if floors.iter().all(|floor| floor.is_none()) { kind } else { EventKind::WithFloors(Box::new(kind), floors) })
+}
+
+fn read_floor(fields: &Fields) -> Result<Floor, EventError> {
+    match fields.get("leave") {
+        Some(value @ Value::String(text)) => {
+            text.parse().map_err(|why: UnitsError| EventError::value("leave", shown(value), why.reason().to_owned()))
+        }
+        _ => Ok(integer_field(fields, "leave", caps::UNITS)?.map_or(Floor::NONE, Floor::from)),
     }
-    caller_limits.resize(limits.len(), None);
-    Ok(with_windows(EventKind::CheckWithLimits { limits, caller_limits, list, peek, max_delay }, windows))
 }
 
 fn read_window(fields: &Fields) -> Result<Option<Micros>, EventError> {

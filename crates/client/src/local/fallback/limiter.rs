@@ -20,9 +20,9 @@ use std::collections::{HashMap, HashSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use quorate_core::{
-    AlgorithmDef, Answer, Bounds, Check, CheckKind, CommandResult, Cost, Decision, Fingerprint, HashRange, Index,
-    Limit, LimitOptions, Micros, Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Receipt, Refusal,
-    RingSecret, Shard, ShardCommand, ShardEntry, ShardVersion, Stamp, TableSecret, Term,
+    AlgorithmDef, Answer, Bounds, Check, CheckKind, CommandResult, Cost, Decision, Fingerprint, Floor, HashRange,
+    Index, Limit, LimitOptions, Micros, Mode, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Receipt,
+    Refusal, RingSecret, Shard, ShardCommand, ShardEntry, ShardVersion, Stamp, TableSecret, Term,
 };
 use smallvec::SmallVec;
 use tokio::time::Instant;
@@ -124,13 +124,16 @@ impl LocalLimiter {
         let check = Check { limits, peek, max_delay: spec.max_delay.map(to_micros) };
         let ttl = reserve.filter(|_| !peek);
         let wanted = ordinals.iter().map(|at| &spec.limits[*at]);
-        let caller_share = |limit: &check_spec::Limit<'_>| {
-            let policy = policies.set.get(limit.policy_id())?;
-            Some(share_of(policy, topology.clients_of(policy.id)).units(limit.options.limit?))
+        let scaled = |limit: &check_spec::Limit<'_>| {
+            let Some(policy) = policies.set.get(limit.policy_id()) else { return limit.options };
+            let share = share_of(policy, topology.clients_of(policy.id));
+            let (units, ppm) = limit.options.floor.parts();
+            let floor = Floor::from_parts(share.units_up(units), ppm);
+            LimitOptions { limit: limit.options.limit.map(|units| share.units(units)), floor, ..limit.options }
         };
-        let options: SmallVec<[LimitOptions; 1]> =
-            wanted.map(|one| LimitOptions { limit: caller_share(one), ..one.options }).collect();
+        let options: SmallVec<[LimitOptions; 1]> = wanted.map(scaled).collect();
         let command = ShardCommand::from_check(check, ttl.map_or(CheckKind::Check, CheckKind::Reserve), &options);
+        table.require(command.min_version());
         let CommandResult { receipt, answer, .. } = table.apply(stamp, &command);
         match answer {
             Answer::Decision(mut decision) => {
@@ -212,7 +215,7 @@ impl Table {
         };
         let bounds = Bounds { keys: caps::LOCAL_KEYS, log_bytes: caps::LOCAL_LOG_BYTES, ..Bounds::default() };
         // The table serves one application, so a single policy may fill it. Later versions divide it into shares, so
-        // the table gets one only when a policy needs it.
+        // the table gets one only when a policy or a call needs it.
         table.apply_entry(&ShardEntry::Upgrade(ShardVersion::ESCROW));
         table.apply(origin, &ShardCommand::Bounds(bounds));
         table
@@ -270,10 +273,15 @@ impl Table {
         let change =
             PolicyChange::new(self.shard.policy_defs(), &PolicyDefs::new(PolicyVersion(self.installs), policies));
         let entry = ShardEntry::Policies { stamp, change };
-        if entry.version() > self.shard.version() {
-            self.apply_entry(&ShardEntry::Upgrade(entry.version()));
-        }
+        self.require(entry.version());
         self.apply_entry(&entry);
+    }
+
+    /// Upgrades the shard to `version`, unless it has that already.
+    fn require(&mut self, version: ShardVersion) {
+        if version > self.shard.version() {
+            self.apply_entry(&ShardEntry::Upgrade(version));
+        }
     }
 
     fn is_denied(&self, limit: &Limit) -> bool {

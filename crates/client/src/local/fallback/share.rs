@@ -31,6 +31,11 @@ impl LocalShare {
         (u128::from(units) * u128::from(self.part) / u128::from(self.whole)) as u64
     }
 
+    /// Like [`units`](Self::units), but rounds up.
+    pub(super) fn units_up(self, units: u64) -> u64 {
+        (u128::from(units) * u128::from(self.part)).div_ceil(u128::from(self.whole)) as u64
+    }
+
     /// Scales `rate` by stretching its period, or by reducing its units if the period would be too long. Returns `None`
     /// if that rounds to zero.
     fn rate(self, rate: Rate) -> Option<Rate> {

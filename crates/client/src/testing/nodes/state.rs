@@ -143,8 +143,7 @@ impl ClusterState {
             v1::Shard { id: id.0, first, last, replicas: (1..=NODES).collect(), leader, term, ..Default::default() }
         };
         v1::TopologyUpdate {
-            // The fake has no records, so its frames take no request IDs.
-            cluster_version: 0,
+            cluster_version: quorate_core::ShardVersion::NEWEST.get(),
             cluster_id: vec![self.cluster_id; 16].into(),
             cluster_name: "fake".into(),
             epoch: self.epoch,
@@ -191,6 +190,9 @@ impl ClusterState {
             }
             Ok::<_, String>(key)
         };
+        if !frame.requests.is_empty() {
+            return Err("the fake has no records, so its frames take no request IDs".to_owned());
+        }
         let commands = convert::unpack_commands(frame, hash).map_err(|problem| format!("{problem:?}"))?;
         let text = |_, key: Fingerprint| recorded.get(&key.table).map(Vec::as_slice);
         let commands: Commands = commands.into_iter().map(|(place, command)| (place, command.named(text))).collect();

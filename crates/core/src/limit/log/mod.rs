@@ -14,11 +14,12 @@
 //!   bits wide, so that no debt can overflow them.
 //! - The contents, [`SlidingLog::coded_len`] and [`SlidingLog::digest`] depend on the entries alone. Checkpoints are
 //!   only an index, and differ between a log that grew and the same log restored from a snapshot.
+//! - An empty log has no window of its own.
 
 use std::collections::VecDeque;
 
 use crate::digest::{Hash, Part, Sum};
-use crate::units::Stamp;
+use crate::units::{Micros, Stamp};
 use crate::varint::put_uint;
 
 /// The distance between checkpoints in the encoded entries.
@@ -30,6 +31,8 @@ pub(crate) struct SlidingLog {
     /// The oldest entry. Its units are 0 if the log is empty.
     first: (Stamp, u64),
     newest: Stamp,
+    /// The window that the caller of the first entry has supplied, if any.
+    window: Option<Micros>,
     sum: u128,
     dropped: u128,
     /// The sum of the hashes of all entries.
@@ -123,9 +126,22 @@ impl SlidingLog {
         self.bytes.len() - self.head
     }
 
-    /// Returns the digest of the entries, which is maintained incrementally.
+    /// Returns the digest of the entries and the window, which is maintained incrementally.
     pub(crate) fn digest(&self) -> u128 {
-        self.digest.0
+        match self.window {
+            None => self.digest.0,
+            Some(window) => self.digest.0.wrapping_add(entry_hash((Stamp(window.0), 0))),
+        }
+    }
+
+    /// Returns the log's own window. The key's window is at most that long.
+    pub(crate) fn window(&self) -> Option<Micros> {
+        self.window
+    }
+
+    /// Gives the log a window of its own until it is empty. Does nothing if it is empty now.
+    pub(crate) fn set_window(&mut self, window: Micros) {
+        self.window = (!self.is_empty()).then_some(window);
     }
 
     /// Appends an entry, no earlier than the newest one. Does nothing if `units` is 0.
@@ -344,7 +360,7 @@ impl Clone for SlidingLog {
 
 impl PartialEq for SlidingLog {
     fn eq(&self, other: &Self) -> bool {
-        self.entries().eq(other.entries())
+        self.window == other.window && self.entries().eq(other.entries())
     }
 }
 

@@ -138,7 +138,7 @@ impl Keys {
         }
         let grows = match algorithm {
             AlgorithmDef::SlidingLog { .. } | AlgorithmDef::Concurrency { .. } => true,
-            AlgorithmDef::TokenBucket { .. } => reserve,
+            AlgorithmDef::TokenBucket { .. } => reserve && !resolved.options.is_fixed,
             _ => false,
         };
         if !grows || !self.has_shares() {
@@ -175,12 +175,13 @@ impl Keys {
             return Ok(Capacity::NotNeeded(decision));
         }
         let records_usage = |at: u16| self.installed.policy(resolved[usize::from(at)].policy_index).record_usage;
+        let is_held = |at: u16| reserve && !resolved[usize::from(at)].options.is_fixed;
         let charged = decision
             .limits
             .iter()
             .filter(|answer| match records_usage(answer.ordinal) {
                 // A settlement has no text, so even an empty reservation needs its key's record.
-                true => answer.cost > Cost::ZERO || (reserve && self.tracks_totals()),
+                true => answer.cost > Cost::ZERO || (is_held(answer.ordinal) && self.tracks_totals()),
                 false => answer.cost > Cost::ZERO && answer.allowed,
             })
             .map(|answer| usize::from(answer.ordinal))

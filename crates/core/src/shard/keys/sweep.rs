@@ -37,7 +37,7 @@ const STORE_INTERVAL: Micros = Micros(500);
 /// The maximum number of due changes stored for one log entry.
 const MAX_STEP_STORES: u64 = 128;
 
-/// What a step of the sweep does with a key whose scheduled change is due.
+/// Whether a step of the sweep stores or skips a scheduled change that is due.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum DueChanges {
     Store,

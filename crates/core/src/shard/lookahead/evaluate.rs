@@ -123,7 +123,8 @@ impl ResolvedCheck {
                 .collect();
             let starts_block = |answer: &LimitAnswer| {
                 let limit = &peeked[usize::from(answer.ordinal)];
-                limit.effective.block_after(answer).is_some() && limit.state.blocked_until(self.t).is_none()
+                limit.effective.block_after(answer, || Cow::Borrowed(limit.state), self.t).is_some()
+                    && limit.state.blocked_until(self.t).is_none()
             };
             match peek(&peeked, self.t, self.max_delay) {
                 decision if !self.is_peek && decision.limits.iter().any(starts_block) => {

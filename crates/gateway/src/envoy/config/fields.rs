@@ -3,6 +3,7 @@
 //! It accepts what envoyproxy/ratelimit accepts: a null is an absent field, any scalar but a fraction is text as
 //! written, and a known word in the wrong place is ignored.
 
+use std::fmt::Display;
 use std::rc::Rc;
 use std::sync::Arc;
 
@@ -32,8 +33,11 @@ pub(super) const DESCRIPTOR: Section = Section(
         "metadata",
     ],
 );
-pub(super) const RATE_LIMIT: Section =
-    Section("rate_limit", &["unit", "requests_per_unit", "unlimited", "policy", "key_from", "name", "replaces"]);
+pub(super) const RATE_LIMIT: Section = Section(
+    "rate_limit",
+    &["unit", "requests_per_unit", "unlimited", "policy", "key_from", "leave", "reserve", "name", "replaces"],
+);
+pub(super) const RESERVE: Section = Section("reserve", &["cost", "ttl"]);
 pub(super) const REPLACED: Section = Section("an entry of replaces", &["name"]);
 
 /// The fields of one mapping that belong to its section.
@@ -117,7 +121,7 @@ impl Reader {
         let (word, line) = (member.key.text().unwrap_or_default(), member.key.line);
         match [FILE, DESCRIPTOR, RATE_LIMIT].iter().find(|Section(_, words)| words.contains(&word)) {
             // Only envoyproxy/ratelimit's own words are tolerated.
-            Some(Section(home, _)) if matches!(word, "policy" | "key_from") => {
+            Some(Section(home, _)) if matches!(word, "policy" | "key_from" | "leave" | "reserve") => {
                 self.error(line, format!("{word} belongs in {home}"));
             }
             Some(Section(home, _)) => {
@@ -169,6 +173,18 @@ impl Reader {
             _ => self.error(node.line, format!("{word} must be text, not a list or mapping")),
         }
         None
+    }
+
+    /// Returns what `parse` makes of a field's text, or `None` if the field is absent or has a mistake.
+    pub(super) fn parsed<T, E: Display>(
+        &mut self,
+        fields: &Fields<'_>,
+        word: &str,
+        parse: impl FnOnce(&str) -> Result<T, E>,
+    ) -> Option<T> {
+        let node = fields.get(word)?;
+        let Value::Scalar(text, _) = &node.value else { return self.text_of(node, word).and(None) };
+        parse(text).map_err(|why| self.error(node.line, format!("{word}: {why}"))).ok()
     }
 
     pub(super) fn flag(&mut self, fields: &Fields<'_>, word: &str) -> bool {

@@ -3,20 +3,23 @@
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
+use quorate_core::caps::{RESERVATION, UNITS as UNITS_MAX};
 use quorate_core::text::diagnostics;
+use quorate_core::text::number::whole_in;
 use quorate_core::{AlgorithmDef, Micros, PolicyDef};
 
 use super::budget::{self, Budget};
 use super::fields::{self, Fields, Reader};
 use super::files::Source;
 use super::problem::{ConfigError, Place, quoted};
-use super::tree::{Config, Level, Limit, Metric, Node, Rule};
+use super::tree::{Config, Level, Limit, Metric, Node, Reserve, Rule};
 use super::{Summary, address, yaml};
-use crate::envoy::Settings;
 use crate::envoy::proto::Unit;
 use crate::envoy::stats::{self, Stats};
 use crate::envoy::window::Window;
+use crate::envoy::{Settings, caps};
 
 const UNITS: &str = "second, minute, hour, day, week, month or year";
 
@@ -187,9 +190,15 @@ impl Loader<'_> {
         }
         let (limit, stats) = (self.limit(&fields, node.line), self.stats.of_rule(path));
         let key_entry = self.key_entry(&fields);
+        let (floor, reserve) = (self.reader.parsed(&fields, "leave", str::parse), self.reserve(&fields));
+        if (floor.is_some() || reserve.is_some()) && limit.is_none() && self.reader.flag(&fields, "unlimited") {
+            self.reader.error(node.line, "an unlimited rule takes neither leave nor reserve");
+        }
         Some(Rule {
             limit,
             key_entry,
+            floor: floor.unwrap_or_default(),
+            reserve,
             name,
             replaces,
             is_shadow,
@@ -199,6 +208,21 @@ impl Loader<'_> {
             metric,
             path: path.to_owned(),
         })
+    }
+
+    fn reserve(&mut self, rule: &Fields<'_>) -> Option<Reserve> {
+        let node = rule.get("reserve")?;
+        let fields = self.reader.fields(node, &fields::RESERVE)?;
+        if fields.get("cost").is_none() {
+            self.reader.error(node.line, "reserve needs a cost: the units to hold until the true count is known");
+        }
+        let ttl = self.reader.parsed(&fields, "ttl", |text| match Micros::parse(text) {
+            Ok(ttl) if (Micros(1)..=RESERVATION).contains(&ttl) => Ok(Duration::from_micros(ttl.0.unsigned_abs())),
+            Ok(_) => Err(format!("it must be above 0, and at most {RESERVATION}")),
+            Err(why) => Err(why.to_string()),
+        });
+        let cost = self.reader.parsed(&fields, "cost", whole_in(0..=UNITS_MAX))?;
+        Some(Reserve { cost, ttl: ttl.unwrap_or(caps::RESERVATION_TTL) })
     }
 
     /// Returns the deepest level with the key that `key_from` names.

@@ -6,8 +6,10 @@
 use std::collections::{BTreeSet, HashMap};
 use std::fmt::Write as _;
 use std::sync::Arc;
+use std::time::Duration;
 
 use prost_types::Struct;
+use quorate_core::Floor;
 use quorate_core::text::escape;
 
 use super::problem::Place;
@@ -51,6 +53,8 @@ pub(in crate::envoy) struct Rule {
     pub(in crate::envoy) limit: Option<Limit>,
     /// Under `key_from`, the position of the entry whose value is the key.
     pub(super) key_entry: Option<usize>,
+    pub(in crate::envoy) floor: Floor,
+    pub(in crate::envoy) reserve: Option<Reserve>,
     pub(in crate::envoy) name: String,
     pub(in crate::envoy) replaces: Vec<String>,
     pub(in crate::envoy) is_shadow: bool,
@@ -60,6 +64,13 @@ pub(in crate::envoy) struct Rule {
     pub(super) metric: Metric,
     /// The domain, keys and values that lead to the rule, as its metrics name them.
     pub(super) path: String,
+}
+
+/// The estimate that a rule reserves, and the time for which it can be settled.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::envoy) struct Reserve {
+    pub(in crate::envoy) cost: u64,
+    pub(in crate::envoy) ttl: Duration,
 }
 
 /// The part of a request's values that goes into a rule's metric name.

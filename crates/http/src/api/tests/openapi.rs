@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::caps as core;
 
-use super::super::call::{LIMIT_MEMBERS, ROUTES};
+use super::super::call::{LIMIT_MEMBERS, RESERVED_MEMBERS, ROUTES};
 use super::super::caps;
 use super::*;
 
@@ -33,8 +33,9 @@ async fn document_has_exactly_the_routes_and_their_members() {
         assert_eq!(members, route.members.iter().copied().collect(), "{}", route.path);
         route.decode(body["example"].to_string().as_bytes()).expect(route.path);
     }
-    let limit = &document["components"]["schemas"]["Limit"];
-    assert_eq!(names(&limit["properties"]), LIMIT_MEMBERS.iter().copied().collect());
+    for (schema, members) in [("Limit", LIMIT_MEMBERS), ("ReservedLimit", RESERVED_MEMBERS)] {
+        assert_eq!(names(&document["components"]["schemas"][schema]["properties"]), members.iter().copied().collect());
+    }
 }
 
 #[tokio::test]

@@ -267,6 +267,7 @@ fn kind(command: &ShardCommand) -> &'static str {
         C::Settle { .. } => "settle",
         C::Adjust { .. } => "adjust",
         C::Renew { .. } => "renew",
+        C::Block { .. } => "block",
         C::Reset { .. } | C::ResetAndCount { .. } | C::Clear { .. } => "reset",
         C::SetOverride { .. } => "set_override",
         C::RemoveOverride { .. } => "remove_override",

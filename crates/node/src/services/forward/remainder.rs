@@ -225,6 +225,7 @@ fn correction_to_wire(command: &ShardCommand) -> Option<Command> {
             grant: Some(grant(*receipt, *at, charges)),
             ttl_us: ttl.0,
             actual: actual.iter().map(|cost| cost.get()).collect(),
+            fixed: 0,
         }),
         _ => return None,
     })
@@ -240,6 +241,7 @@ fn charge_to_wire(&Charge { policy, key, cost, mark }: &Charge) -> v1::HashedCha
         cost: cost.get(),
         mark: mark_to_wire(mark),
         index: 0,
+        caller_limit: None,
     }
 }
 
@@ -252,7 +254,8 @@ mod tests {
         let settlement = |keys: &[(u64, u64)]| {
             let charges = keys.iter().map(|&(ring_hash, _)| v1::HashedCharge { ring_hash, ..Default::default() });
             let grant = Some(v1::Grant { receipt: None, charges: charges.collect() });
-            Command::Settle(v1::Settlement { grant, ttl_us: 1, actual: keys.iter().map(|(_, units)| *units).collect() })
+            let actual = keys.iter().map(|(_, units)| *units).collect();
+            Command::Settle(v1::Settlement { grant, ttl_us: 1, actual, fixed: 0 })
         };
         let remainder =
             outside(settlement(&[(5, 1), (20, 2), (9, 3), (10, 4)]), HashRange { start: 0, end_inclusive: 9 });

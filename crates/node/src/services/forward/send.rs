@@ -12,7 +12,7 @@ use super::errors::{DIVIDED, charged, may_have_charged, mismatch, refusal, refus
 use super::remainder::{first_hash, outside};
 use super::route::{Repeat, Routed};
 use crate::auth::Action;
-use crate::services::node_command::{range_from_wire, record_to_wire};
+use crate::services::node_command::{range_from_wire, record_to_wire, tightest};
 
 /// The audit log's note on a change that was sent but not confirmed.
 pub(crate) const UNCONFIRMED: &str = "not confirmed, but possibly applied";
@@ -63,6 +63,8 @@ pub(crate) struct Executed<A = Answer> {
     pub(crate) layout: u32,
     /// The time at which a replayed claim expires, if the leader reports it.
     pub(crate) claim_until: Option<Stamp>,
+    /// The tightest limit after a settlement.
+    pub(crate) allowance: Option<v1::Allowance>,
     /// The range that the shard owned when it executed the command.
     range: HashRange,
     /// The range that it owns now.
@@ -131,6 +133,7 @@ impl Executed {
             has_other_permits,
             layout,
             claim_until,
+            allowance,
             range,
             owned_now,
         } = self;
@@ -143,6 +146,7 @@ impl Executed {
             has_other_permits,
             layout,
             claim_until,
+            allowance,
             range,
             owned_now,
         })
@@ -183,7 +187,9 @@ impl Call {
         let result = outcomes.and_then(|mut outcomes| outcomes.pop()).ok_or_else(|| charged(mismatch(), true))?;
         let status = match result.outcome {
             Outcome::Answer(answer) => {
-                let v1::KeysReply { replayed, lost_permits, has_other_permits, range, current_range, .. } = reply;
+                let v1::KeysReply {
+                    replayed, lost_permits, has_other_permits, allowance, range, current_range, ..
+                } = reply;
                 let layout = if replayed { reply.layout } else { layout };
                 let claim_until = reply.claim_until_us.map(Stamp);
                 let [range, owned_now] = [range, current_range].map(range_from_wire);
@@ -195,6 +201,7 @@ impl Call {
                     has_other_permits,
                     layout,
                     claim_until,
+                    allowance,
                     range,
                     owned_now,
                 });
@@ -227,7 +234,9 @@ impl Call {
             let mut part = part.map_err(|status| if done.is_some() { charged(status, true) } else { status })?;
             outgoing.command = outgoing.command.filter(|_| part.range.contains(hash)).map(|it| outside(it, part.range));
             if let Some(done) = done {
-                part = Executed { answer: done.answer + part.answer, replayed: done.replayed && part.replayed, ..done };
+                let allowance = tightest(done.allowance.into_iter().chain(part.allowance));
+                let (answer, replayed) = (done.answer + part.answer, done.replayed && part.replayed);
+                part = Executed { answer, replayed, allowance, ..done };
             }
             done = Some(part);
         }

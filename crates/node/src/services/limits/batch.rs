@@ -72,6 +72,7 @@ impl<C: Cluster> Limits<C> {
             Some(Method::AdjustWithId(request)) => {
                 result(requests_server::Requests::adjust(&self, head.with(request)).await)
             }
+            Some(Method::Block(request)) => result(requests_server::Requests::block(&self, head.with(request)).await),
             None => result::<()>(Err(Status::unimplemented("this node does not know the call; upgrade it"))),
         }
     }

@@ -163,13 +163,15 @@ impl Call {
     fn issue(&self, kind: Kind, lifetime: Micros, check: &ShardedCheck, outcomes: &[Outcome]) -> v1::Handle {
         let parts = || check.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
         let select = |limit: &RoutedLimit| kind != Kind::Permit || limit.is_concurrency;
+        let answered = || parts().flat_map(|(part, decided)| part.answers(decided)).map(|(limit, _)| limit);
+        let index = |limit: &RoutedLimit| answered().filter(|other| other.order < limit.order).count() as u32;
         let grant = |(part, decided): (&Part, &Decided)| {
             let mut grant = part.grant(&self.state, decided, select)?;
             // A settlement's amounts follow the decision of the whole reservation.
             for charge in grant.charges.iter_mut().filter(|_| kind == Kind::Reservation) {
                 let (limit, _) = part.answers(decided).nth(charge.index as usize)?;
-                let answered = parts().flat_map(|(part, decided)| part.answers(decided));
-                charge.index = answered.filter(|(other, _)| other.order < limit.order).count() as u32;
+                charge.index = index(limit);
+                charge.caller_limit = limit.request.limit;
             }
             Some(grant)
         };
@@ -185,6 +187,7 @@ impl Call {
             lifetime_us: lifetime.0,
             grants: parts().filter_map(grant).collect(),
             limits: parts().map(|(_, decided)| decided.answer.limits.len() as u32).sum(),
+            fixed: answered().filter(|limit| limit.request.fixed).map(|limit| 1 << index(limit)).sum(),
             ..v1::HandleContents::default()
         };
         if quorate_core::planted!(RepeatExtendsHandle) {

@@ -23,6 +23,7 @@ use crate::caps;
 use crate::control::ControlState;
 use crate::services::forward::errors::{charged, has_reason, may_have_charged};
 use crate::services::forward::{Call, Denials, Executed, Outgoing, RetrySafety};
+use crate::services::node_command::tightest;
 
 const RELEASE: &str = "release";
 /// The content of a refund. That of a settlement is its amounts.
@@ -33,16 +34,18 @@ impl Call {
         let contents = self.open(&request.handle, &[Kind::Check, Kind::Reservation], Permission::Refund).await?;
         self.claim_key(&take(&mut request.idempotency_key), "Refund", &request).await?;
         let refund = |grant: &v1::Grant| match contents.kind() {
-            Kind::Reservation => settlement(&contents, grant, |_| 0),
+            // A refund treats the other limits of an open reservation as a settlement of 0 does.
+            Kind::Reservation if contents.fixed == 0 => settlement(&contents, grant, |_| 0),
             _ => Command::Refund(grant.clone()),
         };
-        self.spend(&contents, REFUND, refund).await
+        let (response, is_replayed) = self.spend(&contents, REFUND, refund).await?;
+        Ok((v1::CorrectionResponse { allowance: None, ..response }, is_replayed))
     }
 
     pub(super) async fn settle(mut self, mut request: v1::SettleRequest) -> Answered<v1::CorrectionResponse> {
         let contents = self.open(&request.handle, &[Kind::Reservation], Permission::Settle).await?;
-        let (amounts, limits) = (request.actual.len(), contents.limits as usize);
-        if amounts != 1 && amounts != limits {
+        let (amounts, limits) = (request.actual.len(), (contents.limits - contents.fixed.count_ones()) as usize);
+        if ![1, limits, contents.limits as usize].contains(&amounts) {
             let problem =
                 format!("the settlement has {amounts} amounts for {limits} limits; send one, or one per limit");
             return Err(Status::invalid_argument(problem));
@@ -60,11 +63,12 @@ impl Call {
                  changed: settle the handle again with one amount per limit, in the order of the decision's limits"
             )));
         }
-        request.actual.resize(limits, request.actual.first().copied().unwrap_or_default());
+        request.actual = amount_per_limit(&contents, &request.actual);
         self.claim_key(&take(&mut request.idempotency_key), "Settle", &request).await?;
         let content: Vec<u8> = request.actual.iter().flat_map(|units| units.to_be_bytes()).collect();
         let actual = |charge: &v1::HashedCharge| {
-            request.actual.get(charge.index as usize).map_or(charge.cost, |units| units.saturating_sub(charge.kept))
+            let units = request.actual.get(charge.index as usize).filter(|_| !is_fixed(&contents, charge.index));
+            units.map_or(charge.cost, |units| units.saturating_sub(charge.kept))
         };
         self.spend(&contents, &content, |grant| settlement(&contents, grant, actual)).await
     }
@@ -189,13 +193,35 @@ fn shard(grant: &v1::Grant) -> ShardId {
 }
 
 fn costs_differ(contents: &v1::HandleContents) -> bool {
-    let costs = || contents.grants.iter().flat_map(|grant| &grant.charges).map(|charge| charge.cost + charge.kept);
-    costs().min() != costs().max()
+    let held = contents.grants.iter().flat_map(|grant| &grant.charges).filter(|it| !is_fixed(contents, it.index));
+    let costs = held.map(|charge| charge.cost + charge.kept);
+    costs.clone().min() != costs.max()
+}
+
+fn is_fixed(contents: &v1::HandleContents, index: u32) -> bool {
+    contents.fixed & 1 << index != 0
+}
+
+/// Returns one amount for each limit of the reservation, which is 0 for a fixed one. `actual` has one for all limits, one
+/// for each, or one for each that is not fixed.
+fn amount_per_limit(contents: &v1::HandleContents, actual: &[u64]) -> Vec<u64> {
+    let mut others = actual.iter().copied().cycle();
+    let amount = |index: u32| match is_fixed(contents, index) {
+        true => 0,
+        false if actual.len() == contents.limits as usize => actual[index as usize],
+        false => others.next().unwrap_or_default(),
+    };
+    (0..contents.limits).map(amount).collect()
 }
 
 fn settlement(contents: &v1::HandleContents, grant: &v1::Grant, actual: impl Fn(&v1::HashedCharge) -> u64) -> Command {
     let actual = grant.charges.iter().map(actual).collect();
-    Command::Settle(v1::Settlement { grant: Some(grant.clone()), ttl_us: contents.lifetime_us, actual })
+    Command::Settle(v1::Settlement {
+        grant: Some(grant.clone()),
+        ttl_us: contents.lifetime_us,
+        actual,
+        fixed: contents.fixed,
+    })
 }
 
 /// Runs the corrections of all shards to their end, even if one fails.
@@ -212,7 +238,8 @@ fn unfinished(status: Status) -> Status {
 }
 
 fn corrected(results: &[Executed<u32>]) -> (v1::CorrectionResponse, bool) {
-    (v1::CorrectionResponse { changed: changed(results) }, is_replayed(results))
+    let allowance = tightest(results.iter().filter_map(|result| result.allowance));
+    (v1::CorrectionResponse { changed: changed(results), allowance }, is_replayed(results))
 }
 
 fn changed(results: &[Executed<u32>]) -> u32 {

@@ -144,6 +144,7 @@ mod tests {
             cost: bigger,
             mark,
             index: 15,
+            caller_limit: Some(bigger),
         };
         let grants = vec![v1::Grant { receipt: Some(receipt), charges: vec![charge] }; 16];
         v1::HandleContents { kind: Kind::Check.into(), issued_us: 100, lifetime_us: 50, grants, ..Default::default() }

@@ -8,6 +8,7 @@
 //! Commands reach the shards' leaders in the same way as those of [`Keys`].
 
 mod batch;
+mod blocks;
 mod charges;
 mod corrections;
 mod denials;
@@ -59,6 +60,16 @@ fn require_service(state: &ControlState) -> Result<(), Status> {
         .map_err(|status| errors::refused(trailers::UNSUPPORTED, status.message()))
 }
 
+/// Fails for the options that only `Requests` takes. A program must not come to rely on a call in which older nodes
+/// would ignore them.
+pub(super) fn refuse_later_options(limits: &[v1::CallerLimit]) -> Result<(), Status> {
+    if limits.iter().any(|limit| limit.options().needs_version_5()) {
+        let problem = "leave_units, leave_ppm and fixed are valid only in the service quorate.v1.Requests; call that";
+        return Err(Status::invalid_argument(problem));
+    }
+    Ok(())
+}
+
 type Reply<T> = Result<Response<T>, Status>;
 
 /// A handler's response, and whether it is the stored answer to an earlier call.
@@ -76,11 +87,13 @@ fn mark_replay<T>(response: Response<(T, bool)>) -> Response<T> {
 #[tonic::async_trait]
 impl<C: Cluster> limits_server::Limits for Limits<C> {
     async fn check(&self, request: Request<v1::LimitsCheckRequest>) -> Reply<v1::LimitsCheckResponse> {
+        refuse_later_options(&request.get_ref().limits)?;
         let random = Arc::clone(&self.random);
         self.forwarder.handle(request, |call, request| call.check(request, None, random)).await.map(mark_replay)
     }
 
     async fn reserve(&self, request: Request<v1::ReserveRequest>) -> Reply<v1::ReserveResponse> {
+        refuse_later_options(&request.get_ref().limits)?;
         let random = Arc::clone(&self.random);
         self.forwarder.handle(request, |call, request| call.reserve(request, None, random)).await.map(mark_replay)
     }

@@ -144,8 +144,7 @@ impl Call {
         let requester = Requester { principal: self.access.name(), secret: self.state.table_secret() };
         let record = requester.record(&request, first_key, method, content);
         let record = record.map_err(|problem| Status::invalid_argument(problem.to_string()))?;
-        let allowed = self.validated(|state| require_feature(state, Feature::REQUEST_IDS)).await;
-        allowed.map_err(|status| refused(trailers::UNSUPPORTED, status.message()))?;
+        self.require(Feature::REQUEST_IDS).await?;
         let mut skips_denial = !request.retry;
         if quorate_core::planted!(RetryDenialNotStored) {
             skips_denial = true;
@@ -154,6 +153,12 @@ impl Call {
             return Ok(Some(CallId { record, home: u128::from_be_bytes(record.id) as u64, skips_denial }));
         }
         Ok(Some(CallId { record, home: self.hash_of(first_key), skips_denial }))
+    }
+
+    /// Fails if the cluster's version is too low for `feature`.
+    pub(super) async fn require(&mut self, feature: Feature) -> Result<(), Status> {
+        let allowed = self.validated(|state| require_feature(state, feature)).await;
+        allowed.map_err(|status| refused(trailers::UNSUPPORTED, status.message()))
     }
 
     /// Returns the record that lets `grant` be corrected once for each `purpose`, until `until`. A second correction

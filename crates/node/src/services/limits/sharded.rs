@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 use super::records::CallId;
 use super::require_service;
 use crate::auth::Permission;
-use crate::control::ControlState;
+use crate::control::{ControlState, Feature};
 use crate::services::forward::errors::{charged, mismatch};
 use crate::services::forward::{Call, Denials, Executed, Outgoing, Repeat, RetrySafety, policy_named};
 
@@ -105,6 +105,7 @@ impl Part {
             cost: limit.cost(),
             kept: limit.request.cost() - limit.cost(),
             mark: mark_to_wire(answer.mark),
+            caller_limit: None,
             index,
         });
         let grant = v1::Grant { receipt: Some(receipt_to_wire(&decided.receipt)), charges: charges.collect() };
@@ -125,7 +126,10 @@ pub(super) fn normalize(limits: Vec<v1::CallerLimit>) -> Result<Vec<v1::CallerLi
     for one in limits {
         let cost = one.cost.unwrap_or(1);
         match merged.iter_mut().find(|other| other.policy == one.policy && other.key == one.key) {
-            Some(other) => other.cost = Some(other.cost() + cost),
+            Some(other) => {
+                other.cost = Some(other.cost() + cost);
+                (other.leave_units, other.leave_ppm) = other.options().floor.max(one.options().floor).parts();
+            }
             None => merged.push(v1::CallerLimit { cost: Some(cost), ..one }),
         }
     }
@@ -143,10 +147,14 @@ impl Call {
         key: Option<CallId>,
     ) -> Result<ShardedCheck, Status> {
         limits.iter().try_for_each(|limit| self.access.permit(permission, &limit.policy))?;
+        if limits.iter().any(|limit| limit.options().needs_version_5()) {
+            self.require(Feature::FLOORS).await?;
+        }
         let missing_policy = self.find_policies(limits.iter().map(|limit| limit.policy.as_str()), key).await?;
         let limits = limits.iter().enumerate().map(|(order, limit)| {
             let mut limit = resolve(&self.state, order, limit);
-            limit.takes_slot &= missing_policy.is_none() && matches!(kind, ChargeKind::Check { .. });
+            limit.takes_slot &=
+                missing_policy.is_none() && (limit.request.fixed || matches!(kind, ChargeKind::Check { .. }));
             limit
         });
         let layout = self.state.layout();

@@ -81,12 +81,12 @@ fn roles_for_call(path: &str) -> &'static str {
     let Some(call) = path.strip_prefix("/quorate.v1.") else { return ANY_AND_BILLING };
     match call.split_once('/').expect("a path has a service and a method") {
         ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
-        ("Limits", "Authenticate" | "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
+        ("Limits", "Authenticate" | "Check") | ("Requests", "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
         ("Plans", "Assign" | "Unassign" | "Change") | ("Keys", "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
-        | ("Requests", "Check" | "Reserve" | "Adjust")
+        | ("Requests", "Reserve" | "Adjust" | "Block")
         | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
         | ("PolicyHistory", "List" | "Get")
@@ -123,6 +123,7 @@ fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
     let reserve = v1::Reserve { limits, ttl_us: 1_000_000, ..Default::default() };
     let settle = v1::Settle { receipt, charges, ttl_us: 1_000_000, actual: vec![1] };
     let adjust = |units| frame_of(Operation::Adjust(v1::Adjust { policy, key: key(), units, caller_window_us: None }));
+    let block = |duration_us| frame_of(Operation::Block(v1::Block { policy, key: key(), duration_us }));
     let mut commands = vec![
         ("check".to_owned(), checks(&[policy]), CHECKS),
         ("peek".to_owned(), v1::Frame { flags: vec![1], ..checks(&[policy]) }, ANY),
@@ -132,6 +133,7 @@ fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
             CHECKS,
         ),
         ("give back".to_owned(), adjust(-1), OPERATES),
+        ("long block".to_owned(), block(3_600_000_001), OPERATES),
     ];
     let operation =
         descriptors().into_iter().flat_map(|file| file.messages).find(|message| message.name == "Operation");
@@ -142,6 +144,8 @@ fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
             "renew" => (frame_of(Operation::Renew(refund.clone())), CHECKS),
             "reserve" => (frame_of(Operation::Reserve(reserve.clone())), CHECKS),
             "reserve_with_limits" => (frame_of(Operation::ReserveWithLimits(reserve.clone())), CHECKS),
+            "reserve_with_options" => (frame_of(Operation::ReserveWithOptions(reserve.clone())), CHECKS),
+            "block" => (block(3_600_000_000), CHECKS),
             "settle" => (frame_of(Operation::Settle(settle.clone())), CHECKS),
             "adjust" => (adjust(1), CHECKS),
             "reset" => (
@@ -198,8 +202,13 @@ async fn assert_role_has_exactly_its_rights(caller: &Caller, role: &str) {
     let caller_limits = vec![v1::CallerLimit { policy: "shop-cart".into(), key: "k".into(), ..Default::default() }];
     for (peek, roles) in [(false, CHECKS), (true, ANY)] {
         let check = v1::CheckRequest { limits: limits.clone(), peek, ..Default::default() }.encode_to_vec();
-        let once = v1::LimitsCheckRequest { limits: caller_limits.clone(), peek, ..Default::default() }.encode_to_vec();
-        for (path, request) in [("/quorate.v1.Checks/Check", check), ("/quorate.v1.Limits/Check", once)] {
+        let once = v1::LimitsCheckRequest { limits: caller_limits.clone(), peek, ..Default::default() };
+        let with_id = v1::CheckWithId { request: None, call: Some(once.clone()) }.encode_to_vec();
+        for (path, request) in [
+            ("/quorate.v1.Checks/Check", check),
+            ("/quorate.v1.Limits/Check", once.encode_to_vec()),
+            ("/quorate.v1.Requests/Check", with_id),
+        ] {
             let code = caller.call(&connection, path, Some(&request)).await.err().map(|(code, _)| code);
             assert_eq!(code, (!has_role(roles)).then_some(PERMISSION_DENIED), "{role} calls {path}, peek: {peek}");
         }
@@ -219,7 +228,11 @@ async fn assert_everything_is_refused(caller: &Caller, cause: &str) {
 async fn assert_patterns_bind_every_operation(caller: &Caller) {
     let mut stream = caller.frames(true).await.expect("a client may open a stream");
     for ((name, inside, _), (_, outside, _)) in commands(SHOP).into_iter().zip(commands(BILLING)) {
-        assert_eq!(is_forbidden(&mut stream, &name, &inside).await, name == "reset", "{name}");
+        assert_eq!(
+            is_forbidden(&mut stream, &name, &inside).await,
+            ["reset", "long block"].contains(&&*name),
+            "{name}"
+        );
         assert_eq!(is_forbidden(&mut stream, &name, &outside).await, !name.ends_with("session"), "{name}");
     }
     let both = v1::Frame { limit_counts: vec![2], ..checks(&[SHOP, BILLING]) };
@@ -245,6 +258,7 @@ async fn assert_patterns_bind_every_operation(caller: &Caller) {
             v1::FalsePositiveReport { policies: vec![policy()], ..Default::default() }.encode_to_vec(),
         ),
         ("Keys/Adjust", v1::AdjustRequest { policy: policy(), key: key(), units: 1 }.encode_to_vec()),
+        ("Requests/Block", v1::BlockRequest { policy: policy(), key: key(), duration_us: 1 }.encode_to_vec()),
         ("Keys/Renew", permits.clone()),
         ("Keys/Release", permits),
     ] {

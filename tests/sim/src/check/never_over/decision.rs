@@ -1,6 +1,6 @@
 //! Decides one check in the reference model, and compares the caller's decision with it.
 
-use quorate_core::{Check, Cost, Fingerprint, Micros, Mode, PolicyDef, Position};
+use quorate_core::{Check, Cost, Fingerprint, LimitOptions, Micros, Mode, PolicyDef, Position};
 use quorate_law::{Key, Time};
 
 use super::model::Model;
@@ -12,10 +12,8 @@ use crate::workload::history::LimitResult;
 /// A check or reservation.
 pub(super) struct Request<'a> {
     pub(super) check: &'a Check,
-    /// The limits that the caller brings, by ordinal. It may be empty.
-    pub(super) callers: &'a [Option<u64>],
-    /// The windows that the caller brings, likewise.
-    pub(super) windows: &'a [Option<Micros>],
+    /// The options of each limit, by ordinal. It may be empty.
+    pub(super) options: &'a [LimitOptions],
     /// The time to live of a reservation.
     pub(super) ttl: Option<Micros>,
 }
@@ -25,6 +23,9 @@ struct Expected<'p> {
     policy: &'p PolicyDef,
     key: Fingerprint,
     cost: Cost,
+    /// The cost with the floor.
+    needed: u64,
+    is_fixed: bool,
     callers: Option<u64>,
     window: Option<Time>,
     /// The policy's mode for this key.
@@ -39,7 +40,7 @@ impl Model {
         &mut self,
         at: Position,
         now: Time,
-        Request { check, callers, windows, ttl }: Request<'_>,
+        Request { check, options, ttl }: Request<'_>,
         part: Option<&Part<'_>>,
     ) -> Comparison {
         let max_delay = check.max_delay.map(|duration| Time::from(duration.0));
@@ -49,25 +50,27 @@ impl Model {
             return if part.is_some() { violation() } else { Ok(Ok(())) };
         }
         let set = self.set.clone();
-        let mut brought = check.limits.iter().zip(callers).filter(|(_, callers)| callers.is_some());
+        let mut brought = check.limits.iter().zip(options).filter(|(_, options)| options.limit.is_some());
         if brought.any(|(limit, _)| !set.get(limit.policy).is_some_and(|policy| policy.caller_limit)) {
             let violation = || Err("the caller brought a limit, which the policy does not allow".to_owned());
             return if part.is_some() { violation() } else { Ok(Ok(())) };
         }
-        self.coverage.add(Fault::CallersLimitUsed, callers.iter().flatten().count() as u64);
-        self.coverage.add(Fault::CallersWindowUsed, windows.iter().flatten().count() as u64);
+        self.coverage.add(Fault::CallersLimitUsed, options.iter().filter_map(|it| it.limit).count() as u64);
+        self.coverage.add(Fault::CallersWindowUsed, options.iter().filter_map(|it| it.window).count() as u64);
         let mut expectations = Vec::new();
         for (ordinal, limit) in check.limits.iter().enumerate() {
             let (Some(policy), Some(key)) = (set.get(limit.policy), self.key(limit.policy, limit.key, now)) else {
                 continue;
             };
-            let (cost, callers) = (limit.cost, callers.get(ordinal).copied().flatten());
-            let window = windows.get(ordinal).copied().flatten().map(|window| Time::from(window.0));
+            let LimitOptions { limit: callers, window, floor, is_fixed } =
+                options.get(ordinal).copied().unwrap_or_default();
+            let (cost, window) = (limit.cost, window.map(|window| Time::from(window.0)));
             if policy.caller_limit {
                 key.note_limit(callers);
             }
             let seen = key.reference.with_limit(callers);
-            let (mode, granted) = (seen.mode(policy.mode), seen.grants(cost.get(), max_delay));
+            let needed = seen.with_floor(cost.get(), floor);
+            let (mode, granted) = (seen.mode(policy.mode), seen.grants(needed, max_delay));
             let delay = seen.delay(cost.get()).and_then(|delay| i64::try_from(delay).ok());
             if let Some(block_for) = policy.block_for.filter(|_| mode == Mode::Enforce && !check.peek) {
                 let is_blocked = key.update(|key| key.block_if_denied(cost.get(), callers, block_for.0.into()));
@@ -76,7 +79,19 @@ impl Model {
                 }
                 self.coverage.add(Fault::KeyBlocked, is_blocked.into());
             }
-            expectations.push(Expected { policy, key: limit.key, cost, callers, window, mode, granted, delay });
+            self.coverage.add(Fault::DeniedByFloor, (!granted && seen.grants(cost.get(), max_delay)).into());
+            expectations.push(Expected {
+                policy,
+                key: limit.key,
+                cost,
+                needed,
+                is_fixed,
+                callers,
+                window,
+                mode,
+                granted,
+                delay,
+            });
         }
         let allowed = expectations.iter().all(|expected| expected.granted || expected.mode != Mode::Enforce);
         let mismatch = |problem: &str, reference: &dyn std::fmt::Debug| {
@@ -93,11 +108,13 @@ impl Model {
                 continue;
             }
             let place = (expected.policy.id, expected.key);
+            let ttl = ttl.filter(|_| !expected.is_fixed);
             let charges = allowed && expected.granted && !check.peek && (expected.cost > Cost::ZERO || ttl.is_some());
             let charges = charges && !self.skipped.contains(&place);
             if charges {
                 self.events += 1;
                 self.charged.insert(at);
+                self.coverage.add(Fault::FixedPartCharged, expected.is_fixed.into());
                 let expires = ttl.map(|ttl| now + Time::from(ttl.0));
                 if let Some(key) = self.keys.get_mut(&place) {
                     if !key.has_room_for(expected.cost.get()) {
@@ -166,7 +183,7 @@ fn compare_limit(expected: &Expected<'_>, reference: &Key, answer: &LimitResult,
     if answer.delay != delay {
         return differs("delay", &delay);
     }
-    let query = true_waits::WaitQuery { now, cost: expected.cost.get(), max_delay, granted: expected.granted };
+    let query = true_waits::WaitQuery { now, cost: expected.needed, max_delay, granted: expected.granted };
     let waits = true_waits::check_limit(reference, answer, &query);
     Ok(waits.map_err(|problem| format!("policy {}: {problem}", expected.policy.name)))
 }

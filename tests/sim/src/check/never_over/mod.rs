@@ -331,7 +331,13 @@ mod tests {
             is_partial: false,
             limits: vec![result],
         };
-        let call = Call::Check(vec![LimitRequest { policy: "window", key: "alice".to_owned(), cost, limit: None }]);
+        let call = Call::Check(vec![LimitRequest {
+            policy: "window",
+            key: "alice".to_owned(),
+            cost,
+            limit: None,
+            extras: Default::default(),
+        }]);
         let op =
             Op { client: 0, started_at: 0, ended_at: Some(1), call, tag: None, outcome: Outcome::Decided(verdict) };
         check(&[op], &replays, &[(SHARD, whole)].into(), &key_space)

@@ -3,8 +3,8 @@
 use std::collections::{HashMap, HashSet};
 
 use quorate_core::{
-    Charge, Check, Cost, Fingerprint, Limit, Mode, PolicyDef, PolicyDefs, PolicyId, Position, Receipt, ShardCommand,
-    ShardVersion,
+    Charge, Check, Cost, Fingerprint, Limit, LimitOptions, Mode, PolicyDef, PolicyDefs, PolicyId, Position, Receipt,
+    ShardCommand, ShardVersion,
 };
 use quorate_law::{Key, Rule, Time};
 
@@ -15,7 +15,7 @@ use super::{CallPart, Comparison};
 use crate::check::periods::Period;
 use crate::check::replay::{LostGrant, Replay};
 use crate::check::traffic::limit_of;
-use crate::check::{CheckResult, KeySpace};
+use crate::check::{CheckResult, KeySpace, options_of};
 use crate::common::coverage::{Coverage, Fault};
 use crate::workload::history::{Call, LimitRequest, Op};
 use crate::workload::plans::{METERED, PLANNED};
@@ -85,12 +85,9 @@ impl Model {
         key_space: &KeySpace,
     ) -> Comparison {
         self.now = now;
-        let (callers, windows) = match operation {
-            Some(ShardCommand::CheckWithLimits { limits, windows, .. }) => (&limits[..], &windows[..]),
-            _ => Default::default(),
-        };
+        let options = &operation.map(options_of).unwrap_or_default();
         if let Some((_, op, part)) = answer {
-            self.check_request(command, callers, op, &part.receipt, key_space)?;
+            self.check_request(command, options, op, &part.receipt, key_space)?;
         }
         if operation.is_some_and(|operation| !self.operate(at, operation)) {
             return Ok(Ok(()));
@@ -98,10 +95,10 @@ impl Model {
         let part = answer.map(|(_, _, part)| part);
         match command {
             ShardCommand::Check(check) => {
-                return self.check(at, now, Request { check, callers, windows, ttl: None }, part);
+                return self.check(at, now, Request { check, options, ttl: None }, part);
             }
             ShardCommand::Reserve { check, ttl } => {
-                return self.check(at, now, Request { check, callers, windows, ttl: Some(*ttl) }, part);
+                return self.check(at, now, Request { check, options, ttl: Some(*ttl) }, part);
             }
             ShardCommand::Refund { receipt, charges, .. } => {
                 charges.iter().for_each(|charge| self.correct(*receipt, charge, None));
@@ -145,6 +142,12 @@ impl Model {
                 self.adjusted.insert(at, after);
                 coverage.count(Fault::Adjusted);
             }
+            ShardCommand::Block { policy, key, duration, .. } => {
+                let Some(mode) = self.policy(*policy).map(|policy| policy.mode) else { return false };
+                let Some(key) = self.key(*policy, *key, now) else { return false };
+                key.update(|key| key.block(duration.0.into(), mode));
+                coverage.count(Fault::BlockRequested);
+            }
             ShardCommand::Renew { receipt, charges } => {
                 let renews = |charge: &&Charge| {
                     let open = self.open.get(&(*receipt, charge.policy, charge.key)).cloned();
@@ -181,11 +184,14 @@ impl Model {
         true
     }
 
-    /// Returns the limits of `op` that `receipt` is for, resolved with the current policy set, and the callers' limits.
-    fn requested_limits(&self, op: &Op, receipt: &Receipt, key_space: &KeySpace) -> (Vec<Limit>, Vec<Option<u64>>) {
+    /// Returns the limits of `op` that `receipt` is for, resolved with the current policy set, and their options. These
+    /// lack the window, which follows from the caller's limit.
+    fn requested_limits(&self, op: &Op, receipt: &Receipt, key_space: &KeySpace) -> (Vec<Limit>, Vec<LimitOptions>) {
         let limit = |one: &LimitRequest| {
             let (policy, key) = key_space.fingerprint_in(&self.set, one.policy, &one.key)?;
-            Some((Limit { policy, key, cost: Cost::new(one.cost).unwrap_or(Cost::ZERO) }, one.limit))
+            let options =
+                LimitOptions { limit: one.limit, window: None, floor: one.extras.floor, is_fixed: one.extras.is_fixed };
+            Some((Limit { policy, key, cost: Cost::new(one.cost).unwrap_or(Cost::ZERO) }, options))
         };
         // A leased policy is always enforced, so its result is missing only if a lease gave it.
         let results = op.outcome.verdict().map_or(&[][..], |verdict| &verdict.limits);
@@ -199,20 +205,18 @@ impl Model {
     fn check_request(
         &self,
         command: &ShardCommand,
-        callers: &[Option<u64>],
+        options: &[LimitOptions],
         op: &Op,
         receipt: &Receipt,
         key_space: &KeySpace,
     ) -> CheckResult {
         let (ShardCommand::Check(check) | ShardCommand::Reserve { check, .. }) = command else { return Ok(()) };
         let requested = self.requested_limits(op, receipt, key_space);
-        if check.limits[..] == requested.0[..] && callers.iter().flatten().eq(requested.1.iter().flatten()) {
+        let logged = |at| LimitOptions { window: None, ..options.get(at).copied().unwrap_or_default() };
+        if check.limits[..] == requested.0[..] && (0..check.limits.len()).map(logged).eq(requested.1.iter().copied()) {
             return Ok(());
         }
-        Err(format!(
-            "the caller requested {requested:?}, but the log has {:?} with the limits {callers:?}",
-            check.limits
-        ))
+        Err(format!("the caller requested {requested:?}, but the log has {:?} with {options:?}", check.limits))
     }
 
     /// Returns whether a policy of this part of a call has an escrow.
@@ -236,13 +240,13 @@ impl Model {
         if matches!(op.call, Call::Acquire(_)) && !part.allowed {
             return Ok(Ok(()));
         }
-        let (limits, callers) = self.requested_limits(op, &part.receipt, key_space);
+        let (limits, options) = self.requested_limits(op, &part.receipt, key_space);
         let check = Check { limits: limits.into(), peek: replay.is_peek(position), max_delay: None };
         let mut model = Model { set: self.set.clone(), ..Model::default() };
         for limit in &check.limits {
             model.keys.extend(self.state(limit.policy, limit.key).map(|key| ((limit.policy, limit.key), key.clone())));
         }
-        let request = Request { check: &check, callers: &callers, windows: &[], ttl: None };
+        let request = Request { check: &check, options: &options, ttl: None };
         model.check(position, Time::from(part.receipt.stamp.0), request, Some(part))
     }
 

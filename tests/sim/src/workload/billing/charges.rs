@@ -152,7 +152,13 @@ impl Caller {
 
     fn draw(&mut self, [first, second]: &[Account; 2]) -> Call {
         let door = &mut self.door;
-        let own = |policy, cost| LimitRequest { policy, key: first.key.clone(), cost, limit: None };
+        let own = |policy, cost| LimitRequest {
+            policy,
+            key: first.key.clone(),
+            cost,
+            limit: None,
+            extras: Default::default(),
+        };
         let mut limits = vec![own(first.policy, door.random.random_range(1..9))];
         if second.may_grow() && door.one_in(3) {
             limits.push(own(second.policy, door.random.random_range(1..9)));

@@ -10,7 +10,7 @@ use std::time::Duration;
 use quorate_client::admin::{Admin, NewCluster};
 use quorate_client::{Error, ErrorKind};
 use quorate_core::policy::file as policy_file;
-use quorate_core::{PolicyDef, PolicyVersion, ShardVersion};
+use quorate_core::{AlgorithmDef, PolicyDef, PolicyVersion, ShardVersion};
 use quorate_tls::Tls;
 use tokio::time::Instant;
 
@@ -19,7 +19,7 @@ use crate::report::print_notice;
 
 /// The policies applied to a new cluster: a copy of `deploy/starter-policies.toml`, which is outside this package.
 const STARTER: &str = include_str!("starter-policies.toml");
-/// The policy for the adapters of other languages: a copy of `deploy/adapter-policy.toml`.
+/// The policies for the adapters of other languages: a copy of `deploy/adapter-policy.toml`.
 const ADAPTERS: &str = include_str!("adapter-policy.toml");
 /// Total time for which a call is retried, and the delay before leaderless shards are reported. Restarted nodes may
 /// need this long to replay their logs.
@@ -107,6 +107,10 @@ fn starter_policies(cluster_version: u32) -> Vec<PolicyDef> {
     if ShardVersion::for_cluster(cluster_version) >= ShardVersion::SHARES {
         policies.extend(parse(ADAPTERS));
     }
+    if ShardVersion::for_cluster(cluster_version) < ShardVersion::FLOORS {
+        policies
+            .retain(|policy| !(policy.caller_window && matches!(policy.algorithm, AlgorithmDef::SlidingLog { .. })));
+    }
     if ShardVersion::for_cluster(cluster_version) < ShardVersion::ESCROW {
         policies.iter_mut().for_each(|policy| policy.escrow = None);
     }
@@ -152,9 +156,9 @@ mod tests {
     }
 
     #[test]
-    fn adapters_get_their_policy_if_the_cluster_version_allows_it() {
-        let has_it = |version| starter_policies(version).iter().any(|policy| policy.caller_window);
-        assert_eq!([has_it(3), has_it(4)], [false, true]);
+    fn adapters_get_the_policies_that_the_cluster_version_allows() {
+        let count = |version| starter_policies(version).iter().filter(|policy| policy.caller_window).count();
+        assert_eq!([count(3), count(4), count(5)], [0, 1, 2]);
     }
 
     #[test]

@@ -1,0 +1,36 @@
+//! The call that blocks a key.
+
+use quorate_core::Micros;
+use quorate_core::caps::LONGEST_US;
+use quorate_proto::convert::{CommandKind, FramePacker};
+use quorate_proto::v1;
+use tonic::Status;
+
+use super::response::us;
+use super::sharded::{decided, normalize};
+use crate::auth::{Action, Permission, block_detail};
+use crate::control::Feature;
+use crate::services::forward::{Call, Outgoing, RetrySafety, policy_named};
+
+impl Call {
+    pub(super) async fn block(mut self, request: v1::BlockRequest) -> Result<v1::BlockResponse, Status> {
+        let v1::BlockRequest { policy: name, key, duration_us } = request;
+        let is_long = CommandKind::of_block(duration_us) == CommandKind::LongBlock;
+        self.access.permit(if is_long { Permission::LongBlock } else { Permission::Block }, &name)?;
+        normalize(vec![v1::CallerLimit::new(name.clone(), key.clone(), None, Default::default())])?;
+        self.require(Feature::FLOORS).await?;
+        self.find_policies([name.as_str()].into_iter(), None).await?;
+        if is_long {
+            self.confirm_caller().await?;
+        }
+        let mut packer = FramePacker::default();
+        let duration = Micros(duration_us.min(LONGEST_US as u64) as i64);
+        packer.block(0, policy_named(&self.state, &name)?.id, key.as_bytes(), duration);
+        let result = self.send(self.hash_of(&key), Outgoing::new(self.frame(packer), RetrySafety::Idempotent)).await;
+        if is_long {
+            self.audit(&result, Action::KeyBlock, &name, &key, &block_detail(duration_us));
+        }
+        let rest = decided(result?)?.answer.limits.first().and_then(|limit| limit.retry_after);
+        Ok(v1::BlockResponse { blocked_for_us: rest.map_or(0, us) })
+    }
+}
