@@ -75,11 +75,17 @@ bench-core *args:
     cargo bench --package quorate-bench --bench checks -- {{args}}
 
 # Compares the Python package with redis-py. Needs redis-server.
-bench-python:
+bench-python: (python-program "compare" "redis[hiredis]")
+
+# Runs eight workers on one model's budget, through the `openai` package, and kills a leader.
+bench-fleet: (python-program "fleet" "openai")
+
+[private]
+python-program name package:
     cargo build --release --bin quorated --bin quorate
     python3 -m venv target/bench-python
-    target/bench-python/bin/pip install --quiet --force-reinstall './clients/python[limits]' 'redis[hiredis]'
-    QUORATE_BINARIES=target/release target/bench-python/bin/python -B clients/python/benches/compare.py
+    target/bench-python/bin/pip install --quiet --force-reinstall './clients/python[limits]' '{{package}}'
+    QUORATE_BINARIES=target/release target/bench-python/bin/python -B clients/python/benches/{{name}}.py
 
 # Counts the state machine's instructions per check. Needs valgrind and gungraun-runner.
 bench-instructions *args:

@@ -50,11 +50,18 @@ export interface Amounts {
   limit?: number;
   /** The length of the window that this call may start, under a policy with `caller_window = true`. */
   windowMs?: number;
+  /** A floor, in units or as "30%" of the limit. The cost is granted only if that much more would be. */
+  leave?: number | string;
 }
 
 export interface Limit extends Amounts {
   policy: string;
   key: Key;
+}
+
+export interface ReservedLimit extends Limit {
+  /** Charges the limit as a check does. The settlement needs no amount for it. */
+  fixed?: boolean;
 }
 
 export interface PeekOptions extends CallOptions {
@@ -72,6 +79,15 @@ export interface CheckOptions extends PeekOptions, KeyedOptions {
 export interface ReserveOptions extends KeyedOptions {
   /** How long the reservation can be settled. The default is 60,000. */
   ttlMs?: number;
+  /** Waits up to this long, as `acquire` does. It excludes `requestId` and `idempotencyKey`. */
+  waitMs?: number;
+}
+
+export interface AcquireOptions extends CallOptions {
+  /** The longest wait, up to an hour. The default is 10,000. `timeoutMs` applies to each attempt. */
+  waitMs?: number;
+  /** Replaces the client's choice. Unless it is "allow", the call waits for the cluster. */
+  onUnavailable?: OnUnavailable;
 }
 
 /** The state of a limit. Its members are absent if no limit applies. */
@@ -216,11 +232,23 @@ export class Client {
   checkAll(limits: readonly Limit[], options?: CheckOptions): Promise<Decision>;
   /** Returns the decision that `check` would return, and charges nothing. */
   peek(policy: string, key: Key, options?: Amounts & PeekOptions): Promise<Decision>;
+  /**
+   * Waits until the limit allows the request, and charges it. Resolves to a denial after `waitMs`, or if waiting cannot
+   * help. This client's calls for the same limits and floors are served in order.
+   */
+  acquire(policy: string, key: Key, options?: Amounts & AcquireOptions): Promise<Decision>;
+  acquireAll(limits: readonly Limit[], options?: AcquireOptions): Promise<Decision>;
   /** Charges an estimate. Pass the decision's `handle` to `settle` or `refund`. */
   reserve(policy: string, key: Key, options?: Amounts & ReserveOptions): Promise<Decision>;
-  reserveAll(limits: readonly Limit[], options?: ReserveOptions): Promise<Decision>;
-  /** Corrects a reservation to one amount, or one for each limit. Returns the number of limits that changed. */
+  reserveAll(limits: readonly ReservedLimit[], options?: ReserveOptions): Promise<Decision>;
+  /** Corrects a reservation to one amount, or one for each limit that is not fixed. Returns how many changed. */
   settle(handle: string, actual: number | readonly number[], options?: CallOptions): Promise<number>;
+  /** Like `settle`, and also returns the state of the limit that has the least remaining and is not fixed. */
+  settleOutcome(
+    handle: string,
+    actual: number | readonly number[],
+    options?: CallOptions,
+  ): Promise<Allowance & { changed: number }>;
   /** Undoes a reservation or a refundable check. Returns the number of limits that changed. */
   refund(handle: string, options?: CallOptions): Promise<number>;
   /** Takes a place under a concurrency limit. It lasts for the policy's `ttl` unless it is renewed. */
@@ -236,6 +264,8 @@ export class Client {
     units: number,
     options?: { windowMs?: number } & KeyedOptions,
   ): Promise<Allowance & Replayable>;
+  /** Denies the key's calls for `durationMs`, for all clients. Returns the time until its block ends, which it never shortens. */
+  block(policy: string, key: Key, durationMs: number, options?: CallOptions): Promise<number>;
   /** Clears a key's usage and block, and returns whether it had any. It needs the right to reset. */
   reset(policy: string, key: Key, options?: CallOptions): Promise<boolean>;
   /** Like `reset`, and also returns the recorded total that was cleared, if there was one. */

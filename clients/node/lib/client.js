@@ -6,14 +6,16 @@
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
 const { listing, rows } = require("./listing.js");
-const { AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only } = require("./options.js");
+const { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only } = require("./options.js");
 const { Transport } = require("./transport.js");
+const { Waiters } = require("./waiters.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
 const CHECK_TIMEOUT_MS = 1500;
 /** The least default timeout of calls that wait for a commit. It covers the election of a leader. */
 const OPERATION_TIMEOUT_MS = 5000;
 const OUTAGE_RETRY_AFTER_SECONDS = 1;
+const ACQUIRE_WAIT_MS = 10_000;
 /** Names a method that only the store may call. */
 const GIVE_BACK = Symbol("give back");
 /** The members of a denial that name no key. */
@@ -34,8 +36,17 @@ function keyText(key) {
  * @returns {object}
  */
 function limitBody(one) {
-  const { policy, key, cost, limit, windowMs } = only(one, ["policy", "key"], AMOUNTS);
-  return { policy, key: keyText(key), cost, limit, window_ms: windowMs };
+  const { policy, key, cost, limit, windowMs, leave } = only(one, ["policy", "key"], AMOUNTS);
+  return { policy, key: keyText(key), cost, limit, window_ms: windowMs, leave };
+}
+
+/**
+ * @param {Api.ReservedLimit} one
+ * @returns {object}
+ */
+function reservedBody(one) {
+  const { fixed, ...limit } = only(one, ["policy", "key", "fixed"], AMOUNTS);
+  return { ...limitBody(limit), fixed: unlessFalse(fixed) };
 }
 
 /**
@@ -48,8 +59,8 @@ function limitBody(one) {
  * @returns {[Api.Limit, Omit<T, keyof Api.Amounts>]}
  */
 function single(policy, key, options, names) {
-  const { cost, limit, windowMs, ...others } = only(options, AMOUNTS, names);
-  return [{ policy, key, cost, limit, windowMs }, others];
+  const { cost, limit, windowMs, leave, ...others } = only(options, AMOUNTS, names);
+  return [{ policy, key, cost, limit, windowMs, leave }, others];
 }
 
 /**
@@ -140,6 +151,7 @@ class Client {
   #timeoutMs;
   #onUnavailable;
   #identityState;
+  #waiters = new Waiters();
 
   /** @param {Api.ClientOptions | string} [options] */
   constructor(options = {}) {
@@ -173,6 +185,26 @@ class Client {
     return this.#decide({ route: "peek", body, isReadOnly: true }, [limitBody(limit)], options);
   }
 
+  /** @type {Api.Client["acquire"]} */
+  async acquire(policy, key, options = {}) {
+    const [limit, others] = single(policy, key, options, ACQUIRE);
+    return this.acquireAll([limit], others);
+  }
+
+  /** @type {Api.Client["acquireAll"]} */
+  async acquireAll(limits, options = {}) {
+    const { waitMs = ACQUIRE_WAIT_MS } = only(options, ACQUIRE);
+    const body = { limits: limits.map(limitBody) };
+    /** @type {(leftMs: number) => Promise<Api.Decision>} */
+    const charge = (leftMs) => {
+      const call = { route: "check", body: { ...body, max_delay_ms: leftMs } };
+      const identity = new Identity(this.#identityState, {});
+      const timeoutMs = options.timeoutMs ?? Math.max(this.#timeoutMs, OPERATION_TIMEOUT_MS);
+      return this.#decide({ ...call, identity }, body.limits, { ...options, timeoutMs });
+    };
+    return this.#wait(limits, charge, { ...options, waitMs });
+  }
+
   /** @type {Api.Client["reserve"]} */
   async reserve(policy, key, options = {}) {
     const [limit, others] = single(policy, key, options, RESERVE);
@@ -181,13 +213,24 @@ class Client {
 
   /** @type {Api.Client["reserveAll"]} */
   async reserveAll(limits, options = {}) {
-    only(options, RESERVE);
-    return decision(await this.#once("reserve", { limits: limits.map(limitBody), ttl_ms: options.ttlMs }, options));
+    const { ttlMs, waitMs } = only(options, RESERVE);
+    const body = { limits: limits.map(reservedBody), ttl_ms: ttlMs };
+    const charge = async () => decision(await this.#once("reserve", body, options));
+    if (waitMs === undefined) return charge();
+    if (Identity.isIn(options)) {
+      throw new TypeError("a reservation with a requestId or an idempotencyKey cannot wait: a repeat may get its first denial");
+    }
+    return this.#wait(limits, charge, { ...options, waitMs, onUnavailable: "throw" });
   }
 
   /** @type {Api.Client["settle"]} */
   async settle(handle, actual, options = {}) {
-    return (await this.#withHandle("settle", { handle, actual }, options)).changed;
+    return (await this.settleOutcome(handle, actual, options)).changed;
+  }
+
+  /** @type {Api.Client["settleOutcome"]} */
+  async settleOutcome(handle, actual, options = {}) {
+    return camelCased(await this.#withHandle("settle", { handle, actual }, options));
   }
 
   /** @type {Api.Client["refund"]} */
@@ -228,6 +271,12 @@ class Client {
    */
   async [GIVE_BACK](policy, key) {
     await this.#operate({ route: "adjust", body: { policy, key, units: -1 } }, {});
+  }
+
+  /** @type {Api.Client["block"]} */
+  async block(policy, key, durationMs, options = {}) {
+    const body = { policy, key: keyText(key), duration_ms: Math.ceil(durationMs) };
+    return (await this.#operate({ route: "block", body, isRepeatable: true }, only(options, CALL))).body.blocked_for_ms;
   }
 
   /** @type {Api.Client["reset"]} */
@@ -300,6 +349,22 @@ class Client {
    */
   async #read(route, body, options) {
     return (await this.#operate({ route, body, isReadOnly: true }, options)).body;
+  }
+
+  /**
+   * @param {readonly Api.ReservedLimit[]} limits
+   * @param {(leftMs: number) => Promise<Api.Decision>} charge
+   * @param {Api.AcquireOptions & { waitMs: number }} options
+   * @returns {Promise<Api.Decision>}
+   */
+  #wait(limits, charge, options) {
+    const peeked = limits.map((one) => ({ ...reservedBody(one), fixed: undefined }));
+    /** @type {(leftMs: number) => Promise<Api.Decision>} */
+    const peek = (leftMs) => {
+      const call = { route: "peek", body: { limits: peeked, max_delay_ms: leftMs }, isReadOnly: true };
+      return this.#decide(call, peeked, options);
+    };
+    return this.#waiters.run({ limits, waitMs: options.waitMs, signal: options.signal, peek, charge });
   }
 
   /**

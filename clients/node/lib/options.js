@@ -2,13 +2,14 @@
 "use strict";
 
 const CLIENT = ["url", "token", "timeoutMs", "onUnavailable", "proxyRetries"];
-const AMOUNTS = ["cost", "limit", "windowMs"];
+const AMOUNTS = ["cost", "limit", "windowMs", "leave"];
 const CALL = ["timeoutMs", "signal"];
 const IDENTITY = ["requestId", "requestTtlMs", "retry", "idempotencyKey"];
 const KEYED = [...CALL, ...IDENTITY];
 const PEEK = [...CALL, "maxDelayMs", "onUnavailable"];
 const CHECK = [...PEEK, ...IDENTITY, "refundable"];
-const RESERVE = [...KEYED, "ttlMs"];
+const ACQUIRE = [...CALL, "waitMs", "onUnavailable"];
+const RESERVE = [...KEYED, "ttlMs", "waitMs"];
 const UNSCHEDULE = [...CALL, "asOf", "idempotencyKey"];
 const CHANGE = [...UNSCHEDULE, "at", "endPeriod"];
 
@@ -29,4 +30,4 @@ function only(options, ...lists) {
   return options;
 }
 
-module.exports = { AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only };
+module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only };

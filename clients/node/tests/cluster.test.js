@@ -50,6 +50,38 @@ test("reservations and permits", async () => {
   assert.equal((await client.takePermit("jobs", "b")).allowed, true);
 });
 
+test("a floor, a fixed part and a block", async () => {
+  const limits = [{ policy: "two", key: "f", fixed: true }, { policy: "fifty", key: "f", cost: 30, leave: "30%" }];
+  const { handle } = await client.reserveAll(limits);
+  assert.equal((await client.check("fifty", "f", { cost: 6, leave: 15 })).allowed, false);
+  assert.equal((await client.peek("fifty", "f", { cost: 5, leave: "30%" })).allowed, true);
+  const { changed, used, remaining } = await client.settleOutcome(handle, 12);
+  assert.deepEqual([changed, used, remaining, (await client.peek("two", "f", { cost: 0 })).used], [1, 12, 38, 1]);
+  assert.equal(await client.block("fifty", "f", 60_000), 60_000);
+  assert.ok((await client.block("fifty", "f", 1)) > 30_000);
+  assert.equal((await client.check("fifty", "f")).allowed, false);
+  await assert.rejects(client.check("fifty", "f", { leave: 0.3 }), { code: "malformed", message: /leave/ });
+  await assert.rejects(client.checkAll(limits), { name: "TypeError", message: /fixed/ });
+});
+
+test("waiters notice a settlement, and are served in order", async () => {
+  const { handle } = await client.reserve("fifty", "w", { cost: 45 });
+  const large = client.reserve("fifty", "w", { cost: 30, waitMs: 20_000 });
+  // Once the large call waits, a small one that would fit may not pass it.
+  while ((await client.acquire("fifty", "w", { cost: 0, waitMs: 0 })).allowed);
+  const small = [1, 2, 3].map(() => client.acquire("fifty", "w", { cost: 2, waitMs: 20_000 }));
+  const stop = new AbortController();
+  const canceled = client.acquire("fifty", "w", { signal: stop.signal });
+  stop.abort(new Error("canceled"));
+  await assert.rejects(canceled, /canceled/);
+  await client.settle(handle, 10);
+  assert.equal((await large).used, 40);
+  assert.deepEqual((await Promise.all(small)).map((one) => one.used).sort(), [42, 44, 46]);
+  assert.equal((await client.acquireAll([{ policy: "fifty", key: "w", cost: 5 }], { waitMs: 10 })).allowed, false);
+  assert.equal((await client.acquire("fifty", "w", { cost: 40, leave: 11, waitMs: 3_600_000 })).retryAfterMs, undefined);
+  await assert.rejects(client.reserve("fifty", "w", { waitMs: 1, requestId: "r" }), /cannot wait/);
+});
+
 test("a subscription is converted, canceled and resumed", async () => {
   const seconds = Math.floor(Date.now() / 1000) - 60;
   const anchor = new Date(seconds * 1000).toISOString().replace(".000", "");

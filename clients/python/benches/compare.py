@@ -66,7 +66,7 @@ def compare(name: str, measure: Callable[[Any], float], ours: object, theirs: ob
 
 def hit(uri: str, strategy: str) -> Callable[[str], bool]:
     limiter = limits.strategies.STRATEGIES[strategy](limits.storage.storage_from_string(uri))
-    item = limits.parse("1000000/hour")
+    item = limits.parse("100000/hour")
     return lambda key: limiter.hit(item, key)
 
 
@@ -90,7 +90,7 @@ def main() -> None:
                 lambda key, p=policy: async_client.check(p, key),
                 lambda key: async_script([key]),
             )
-        for strategy in ["fixed-window", "sliding-window-counter"]:
+        for strategy in limits.strategies.STRATEGIES:
             uris = [f"quorate://{cluster.endpoints}", f"redis://127.0.0.1:{REDIS_PORT}"]
             compare(f"limits, {strategy}", rate, *(hit(uri, strategy) for uri in uris))
 

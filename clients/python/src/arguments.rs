@@ -4,14 +4,15 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::{PyBool, PyInt, PyString};
-use quorate_client::{Cost, Fallback, Limit, limit};
+use quorate_client::{Cost, Fallback, Floor, Limit, limit};
 
 use crate::error::invalid;
 
 pub(crate) type Any<'py> = Bound<'py, PyAny>;
 
 /// The fields of `quorate.Limit`.
-pub(crate) type LimitFields<'py> = (String, Any<'py>, Any<'py>, Option<Any<'py>>, Option<Any<'py>>);
+pub(crate) type LimitFields<'py> =
+    (String, Any<'py>, Any<'py>, Option<Any<'py>>, Option<Any<'py>>, Option<Any<'py>>, bool);
 
 /// A [`Limit`] that owns its policy's name.
 #[derive(Clone, PartialEq)]
@@ -21,16 +22,20 @@ pub(crate) struct OwnedLimit {
     pub(crate) cost: u64,
     pub(crate) limit: Option<u64>,
     pub(crate) window: Option<Duration>,
+    pub(crate) floor: Floor,
+    pub(crate) is_fixed: bool,
 }
 
 impl OwnedLimit {
-    pub(crate) fn read((policy, name, cost, limit, window): LimitFields<'_>) -> PyResult<OwnedLimit> {
+    pub(crate) fn read((policy, name, cost, limit, window, leave, is_fixed): LimitFields<'_>) -> PyResult<OwnedLimit> {
         Ok(OwnedLimit {
             policy,
             key: key(&name)?,
             cost: units("the cost", &cost)?,
             limit: limit.map(|limit| units("the limit", &limit)).transpose()?,
             window: optional_duration("the window", window)?,
+            floor: leave.as_ref().map(floor).transpose()?.unwrap_or_default(),
+            is_fixed,
         })
     }
 
@@ -39,7 +44,9 @@ impl OwnedLimit {
     }
 
     pub(crate) fn borrowed(&self) -> Limit<'_> {
-        limit(&self.policy, &self.key).cost(self.cost).with(self.limit, Limit::limit).with(self.window, Limit::window)
+        let one = limit(&self.policy, &self.key).cost(self.cost).leave(self.floor);
+        let one = one.with(self.limit, Limit::limit).with(self.window, Limit::window);
+        if self.is_fixed { one.fixed() } else { one }
     }
 }
 
@@ -65,6 +72,14 @@ pub(crate) fn key(value: &Any<'_>) -> PyResult<String> {
 pub(crate) fn units(name: &str, value: &Any<'_>) -> PyResult<u64> {
     let units = value.extract().ok().filter(|units| Cost::new(*units).is_some());
     units.ok_or_else(|| invalid(format!("{name} must be an int from 0 to {}, not {value:?}", Cost::MAX)))
+}
+
+/// Reads a number of units, or text such as `"30%"`.
+fn floor(value: &Any<'_>) -> PyResult<Floor> {
+    match value.cast::<PyString>() {
+        Ok(text) => text.to_string_lossy().parse().map_err(|error| invalid(format!("leave: {error}"))),
+        Err(_) => units("leave, unless it is a percentage such as \"30%\",", value).map(Floor::from),
+    }
 }
 
 pub(crate) fn adjustment(units: &Any<'_>) -> PyResult<i64> {

@@ -9,8 +9,8 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use quorate_client::admin::Admin;
 use quorate_client::{
-    Acquire, Adjust, Check, Client, ClientBuilder, Error, ErrorKind, Fallback, OnUnavailable, Refund, Reserve, Reset,
-    TakePermit, Tls, Token,
+    Acquire, Adjust, Block, Check, Client, ClientBuilder, Error, ErrorKind, Fallback, OnUnavailable, Refund, Reserve,
+    Reset, TakePermit, Tls, Token,
 };
 use tokio::time::Instant;
 
@@ -243,7 +243,7 @@ impl Connection {
     ) -> PyResult<Call> {
         let (one, options) = (OwnedLimit::read(limit)?, Options::read(timeout, on_unavailable)?);
         self.call(py, async move |client, process| {
-            let peek = client.peek(&one.policy, one.key).cost(one.cost).with(one.limit, Check::limit);
+            let peek = client.peek(&one.policy, one.key).cost(one.cost).leave(one.floor).with(one.limit, Check::limit);
             let peek = peek.with(one.window, Check::window).with(options.timeout, Check::deadline);
             Ok(Decision::new(process, peek.with(options.fallback, Check::on_unavailable).await?))
         })
@@ -252,14 +252,14 @@ impl Connection {
     fn acquire(
         &self,
         py: Python<'_>,
-        limit: LimitFields<'_>,
+        limits: Vec<LimitFields<'_>>,
         wait: Option<Any<'_>>,
         on_unavailable: Option<&str>,
     ) -> PyResult<Call> {
-        let (one, options) = (OwnedLimit::read(limit)?, Options::read(wait, on_unavailable)?);
+        let (limits, options) = (OwnedLimit::read_all(limits)?, Options::read(wait, on_unavailable)?);
         self.call(py, async move |client, process| {
-            let acquire = client.acquire(&one.policy, one.key).cost(one.cost).with(one.limit, Acquire::limit);
-            let acquire = acquire.with(one.window, Acquire::window).with(options.timeout, Acquire::deadline);
+            let acquire = client.acquire_all(limits.iter().map(OwnedLimit::borrowed));
+            let acquire = acquire.with(options.timeout, Acquire::deadline);
             Ok(Decision::new(process, acquire.with(options.fallback, Acquire::on_unavailable).await?))
         })
     }
@@ -269,14 +269,15 @@ impl Connection {
         py: Python<'_>,
         limits: Vec<LimitFields<'_>>,
         ttl: Option<Any<'_>>,
+        wait: Option<Any<'_>>,
         timeout: Option<Any<'_>>,
         on_unavailable: Option<&str>,
     ) -> PyResult<Call> {
         let (limits, options) = (OwnedLimit::read_all(limits)?, Options::read(timeout, on_unavailable)?);
-        let ttl = optional_duration("the ttl", ttl)?;
+        let (ttl, wait) = (optional_duration("the ttl", ttl)?, optional_duration("the wait", wait)?);
         self.call(py, async move |client, process| {
             let reserve = client.reserve_all(limits.iter().map(OwnedLimit::borrowed)).with(ttl, Reserve::ttl);
-            let reserve = reserve.with(options.timeout, Reserve::deadline);
+            let reserve = reserve.with(wait, Reserve::wait).with(options.timeout, Reserve::deadline);
             Ok(Reservation::new(process, reserve.with(options.fallback, Reserve::on_unavailable).await?))
         })
     }
@@ -361,6 +362,14 @@ impl Connection {
         let window = optional_duration("the window", window)?;
         let content = Content::Adjust { policy, key: arguments::key(&key)?, units, window };
         self.call_once(key.py(), Request::read(request, None, content)?)
+    }
+
+    fn block(&self, policy: String, key: Any<'_>, length: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let (py, key, timeout) = (key.py(), arguments::key(&key)?, optional_duration("the timeout", timeout)?);
+        let length = duration("the duration", &length)?;
+        self.call(py, async move |client, _| {
+            Ok(client.block(&policy, key, length).with(timeout, Block::deadline).await?.as_secs_f64())
+        })
     }
 
     fn reset(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {

@@ -1,7 +1,7 @@
 //! Reservations and permits: grants that the caller finishes later, once.
 
 use pyo3::prelude::*;
-use quorate_client::{Release, Settle};
+use quorate_client::{Release, Settle, Settled};
 
 use crate::arguments::{Any, With as _, optional_duration, units};
 use crate::call::Call;
@@ -11,6 +11,21 @@ use crate::process::{Process, ProcessBound};
 
 fn finished() -> PyErr {
     invalid("the reservation was already settled or refunded")
+}
+
+/// Becomes a `quorate.Settled`. That class extends `int`, which a native class cannot.
+pub(crate) struct Settlement(pub(crate) Settled);
+
+impl<'py> IntoPyObject<'py> for Settlement {
+    type Target = PyAny;
+    type Output = Any<'py>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Any<'py>> {
+        let Settled { changed, limit, remaining, used, reset_after, .. } = self.0;
+        let class = py.import("quorate._types")?.getattr("Settled")?;
+        class.call1((changed, limit, remaining, used, reset_after.as_secs_f64()))
+    }
 }
 
 #[pyclass(frozen, module = "quorate._native")]
@@ -25,11 +40,14 @@ impl Reservation {
         &self,
         timeout: Option<Any<'_>>,
         how: impl FnOnce(quorate_client::Reservation) -> Settle,
-    ) -> PyResult<Call> {
+    ) -> PyResult<Settle> {
         let timeout = optional_duration("the timeout", timeout)?;
         let reservation = self.0.lock()?.take();
-        let settle = how(reservation.ok_or_else(finished)?).with(timeout, Settle::deadline);
-        Ok(Call::new(self.0.process, async { settle.await }))
+        Ok(how(reservation.ok_or_else(finished)?).with(timeout, Settle::deadline))
+    }
+
+    fn report(&self, settle: Settle) -> Call {
+        Call::new(self.0.process, async { settle.outcome().await.map(Settlement) })
     }
 }
 
@@ -37,16 +55,17 @@ impl Reservation {
 impl Reservation {
     fn settle(&self, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let actual = units("the actual cost", &actual)?;
-        self.finish(timeout, |reservation| reservation.settle(actual))
+        Ok(self.report(self.finish(timeout, |reservation| reservation.settle(actual))?))
     }
 
     fn settle_each(&self, actual: Vec<Any<'_>>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let actual = actual.iter().map(|one| units("the actual cost", one)).collect::<PyResult<Vec<_>>>()?;
-        self.finish(timeout, |reservation| reservation.settle_each(&actual))
+        Ok(self.report(self.finish(timeout, |reservation| reservation.settle_each(&actual))?))
     }
 
     fn refund(&self, timeout: Option<Any<'_>>) -> PyResult<Call> {
-        self.finish(timeout, quorate_client::Reservation::refund)
+        let refund = self.finish(timeout, quorate_client::Reservation::refund)?;
+        Ok(Call::new(self.0.process, async { refund.await }))
     }
 }
 

@@ -1,6 +1,7 @@
 """The storages for `limits`. The fake cluster's clock is far from this machine's, so they must follow the cluster's."""
 
 import asyncio
+import time
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
@@ -12,7 +13,7 @@ from limits.storage import storage_from_string
 import quorate.limits
 from quorate import Client
 from quorate._counters import Counters
-from quorate.testing import FakeCluster
+from quorate.testing import ADAPTER_POLICY, FakeCluster
 
 TEN = parse("10/minute")
 
@@ -43,7 +44,39 @@ def test_sliding_window_weighs_the_previous_period(fake: FakeCluster, storage: A
     assert limiter.get_window_stats(TEN, "}k{").remaining == 10
 
 
-@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+def test_moving_window_frees_each_hit_after_its_own_minute(fake: FakeCluster, storage: Any) -> None:
+    limiter = strategies.MovingWindowRateLimiter(storage)
+    assert limiter.hit(TEN, "k", cost=4)
+    fake.advance(45)
+    assert [limiter.hit(TEN, "k", cost=cost) for cost in (11, 5, 2)] == [False, True, False]
+    reset_time, remaining = limiter.get_window_stats(TEN, "k")
+    assert (round(reset_time - time.time()), remaining) == (15, 1)
+    fake.advance(15)
+    assert [limiter.hit(TEN, "k", cost=5), limiter.hit(TEN, "k")] == [True, False]
+
+
+def test_sliding_year_counts_its_hits_for_a_year(fake: FakeCluster, storage: Any) -> None:
+    limiter, item = strategies.SlidingWindowCounterRateLimiter(storage), parse("2/year")
+    assert [limiter.hit(item, "k") for _ in range(3)] == [True, True, False]
+    fake.advance(item.get_expiry() - 1)
+    assert limiter.get_window_stats(item, "k").remaining == 0
+    fake.advance(1)
+    assert limiter.hit(item, "k")
+    limiter.clear(item, "k")
+    assert limiter.get_window_stats(item, "k").remaining == 2
+
+
+def test_only_moving_windows_need_their_policy() -> None:
+    counters_only = ADAPTER_POLICY[: ADAPTER_POLICY.rindex("[[policy]]")]
+    storage: Any = storage_from_string("quorate://", client=FakeCluster(counters_only).client())
+    storage.incr("k", 60)
+    storage.clear("k")
+    assert storage.get("k") == 0
+    with pytest.raises(quorate.UnknownPolicyError, match="counters-moving"):
+        storage.acquire_entry("k", 10, 60)
+
+
+@pytest.mark.parametrize("strategy", strategies.STRATEGIES)
 def test_cost_may_be_a_whole_float(storage: Any, strategy: str) -> None:
     limiter = strategies.STRATEGIES[strategy](storage)
     assert [limiter.hit(TEN, "k", cost=4.0) for _ in range(3)] == [True, True, False]
@@ -84,7 +117,7 @@ def test_hit_that_arrives_after_its_period_counts_in_the_next(fake: FakeCluster,
     assert [fake.remaining("counters", f"{{k}}/{period}") for period in (30_000_000, 30_000_001)] == [1000, 996]
 
 
-@pytest.mark.parametrize("strategy", ["fixed-window", "sliding-window-counter"])
+@pytest.mark.parametrize("strategy", strategies.STRATEGIES)
 def test_async_storage_admits_exactly_the_limit(client: Client, strategy: str) -> None:
     limiter = aio.strategies.STRATEGIES[strategy](storage_from_string("async+quorate://", client=client))
 
@@ -98,8 +131,6 @@ def test_async_storage_admits_exactly_the_limit(client: Client, strategy: str) -
 
 
 def test_unsupported_calls_are_errors(storage: Any) -> None:
-    with pytest.raises(NotImplementedError, match="MovingWindow"):
-        strategies.MovingWindowRateLimiter(storage)
     with pytest.raises(NotImplementedError, match="cannot reset all keys"):
         storage.reset()
     with pytest.raises(quorate.InvalidError, match="366d"):

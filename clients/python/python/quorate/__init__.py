@@ -40,7 +40,7 @@ from ._native import (
     Subscription,
     Usage,
 )
-from ._types import Fallback, Limit
+from ._types import Fallback, Limit, Settled
 
 __all__ = [
     "Adjusted",
@@ -70,6 +70,7 @@ __all__ = [
     "Reservation",
     "ResetOutcome",
     "ScheduledChange",
+    "Settled",
     "Subscription",
     "UnavailableError",
     "UnknownPolicyError",

@@ -4,9 +4,10 @@ from collections.abc import Iterable
 
 from . import _native
 from ._base import BaseClient
+from ._errors import InvalidError
 from ._grants import NativeReservation
 from ._native import Adjusted, Call, Decision, Plan, PlanChangeResult, PlanWarning, ResetOutcome, Usage
-from ._types import Anchor, Fallback, Instant, Key, Limit, Seconds
+from ._types import Anchor, Fallback, Floor, Instant, Key, Limit, Seconds, fields_of
 
 
 def check(
@@ -17,6 +18,7 @@ def check(
     *,
     limit: int | None = None,
     window: Seconds | None = None,
+    leave: Floor | None = None,
     max_delay: Seconds | None = None,
     request_id: str | None = None,
     request_ttl: Seconds | None = None,
@@ -32,6 +34,7 @@ def check(
         cost: The units to charge.
         limit: The key's limit, under a policy with `caller_limit = true`.
         window: The length of the window that this call may start, under a policy with `caller_window = true`.
+        leave: A floor, in units or as "30%" of the limit. The cost is granted only if that much more would be.
         max_delay: Under a leaky bucket, the longest `delay` to accept.
         request_id: Makes the call safe to repeat from any process: a repeat for this key gets the first grant.
         request_ttl: How long that answer is kept, from 10 seconds to 24 hours. The default is 10 minutes.
@@ -39,7 +42,7 @@ def check(
         timeout: Replaces the client's timeout.
         on_unavailable: Replaces the policy's outcome for an outage. With `request_id`, it can only be "fail_closed".
     """
-    fields = ((policy, key, cost, limit, window),)
+    fields = ((policy, key, cost, limit, window, leave, False),)
     if request_id is None and request_ttl is None and not retry:
         return self._connection.check(fields, max_delay, timeout, on_unavailable)
     return self._connection.check_once(fields, max_delay, (request_id, request_ttl, retry, timeout), on_unavailable)
@@ -57,7 +60,7 @@ def check_all(
     on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
     """Checks 1 to 16 limits together. Either all of them are charged, or none is."""
-    fields = [Limit(*one) for one in limits]
+    fields = [fields_of(one) for one in limits]
     if request_id is None and request_ttl is None and not retry:
         return self._connection.check(fields, max_delay, timeout, on_unavailable)
     return self._connection.check_once(fields, max_delay, (request_id, request_ttl, retry, timeout), on_unavailable)
@@ -71,11 +74,12 @@ def peek(
     *,
     limit: int | None = None,
     window: Seconds | None = None,
+    leave: Floor | None = None,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
     """Returns the decision that `check` would return, and charges nothing."""
-    return self._connection.peek((policy, key, cost, limit, window), timeout, on_unavailable)
+    return self._connection.peek((policy, key, cost, limit, window, leave, False), timeout, on_unavailable)
 
 
 def acquire(
@@ -87,13 +91,22 @@ def acquire(
     wait: Seconds = 10,
     limit: int | None = None,
     window: Seconds | None = None,
+    leave: Floor | None = None,
     on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
     """Waits up to `wait` until the limit allows the request. Returns a denial as soon as that is known to be too short.
 
-    If the call is interrupted or canceled, its charge is refunded.
+    Calls of this process that wait for the same limits and floors are served in order. If the call is interrupted or
+    canceled, its charge is refunded.
     """
-    return self._connection.acquire((policy, key, cost, limit, window), wait, on_unavailable)
+    return self._connection.acquire(((policy, key, cost, limit, window, leave, False),), wait, on_unavailable)
+
+
+def acquire_all(
+    self: BaseClient, limits: Iterable[Limit], *, wait: Seconds = 10, on_unavailable: Fallback | None = None
+) -> Call[Decision]:
+    """Like `acquire`, for several limits that are charged together or not at all."""
+    return self._connection.acquire([fields_of(one) for one in limits], wait, on_unavailable)
 
 
 def reserve(
@@ -103,19 +116,21 @@ def reserve(
     cost: int = 1,
     *,
     ttl: Seconds = 60,
+    wait: Seconds | None = None,
     limit: int | None = None,
     window: Seconds | None = None,
+    leave: Floor | None = None,
     request_id: str | None = None,
     request_ttl: Seconds | None = None,
     retry: bool = False,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
 ) -> Call[tuple[Decision, NativeReservation]]:
-    """Charges an estimate that can be corrected once, within `ttl`. A `with` block raises `RateLimited` if denied."""
-    fields = ((policy, key, cost, limit, window),)
-    if request_id is None and request_ttl is None and not retry:
-        return self._connection.reserve(fields, ttl, timeout, on_unavailable)
-    return self._connection.reserve_once(fields, ttl, (request_id, request_ttl, retry, timeout), on_unavailable)
+    """Charges an estimate that can be corrected once, within `ttl`. A `with` block raises `RateLimited` if denied.
+
+    With `wait`, it waits up to that long as `acquire` does, and `timeout` has no effect.
+    """
+    return reserve_all(self, [Limit(policy, key, cost, limit, window, leave=leave)], ttl=ttl, wait=wait, request_id=request_id, request_ttl=request_ttl, retry=retry, timeout=timeout, on_unavailable=on_unavailable)
 
 
 def reserve_all(
@@ -123,6 +138,7 @@ def reserve_all(
     limits: Iterable[Limit],
     *,
     ttl: Seconds = 60,
+    wait: Seconds | None = None,
     request_id: str | None = None,
     request_ttl: Seconds | None = None,
     retry: bool = False,
@@ -130,9 +146,11 @@ def reserve_all(
     on_unavailable: Fallback | None = None,
 ) -> Call[tuple[Decision, NativeReservation]]:
     """Like `reserve`, for several limits that are charged together or not at all."""
-    fields = [Limit(*one) for one in limits]
+    fields = [fields_of(one) for one in limits]
     if request_id is None and request_ttl is None and not retry:
-        return self._connection.reserve(fields, ttl, timeout, on_unavailable)
+        return self._connection.reserve(fields, ttl, wait, timeout, on_unavailable)
+    if wait is not None:
+        raise InvalidError("a reservation with a request_id cannot wait, since a repeat may get its first denial", "invalid")
     return self._connection.reserve_once(fields, ttl, (request_id, request_ttl, retry, timeout), on_unavailable)
 
 
@@ -143,11 +161,12 @@ def permit(
     cost: int = 1,
     *,
     wait: Seconds | None = None,
+    leave: Floor | None = None,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
 ) -> Call[tuple[Decision, _native.Permit]]:
     """Takes a place under a concurrency limit, within `wait` if given. A `with` block raises `RateLimited` if denied."""
-    return self._connection.permit(((policy, key, cost, None, None),), wait, timeout, on_unavailable)
+    return self._connection.permit(((policy, key, cost, None, None, leave, False),), wait, timeout, on_unavailable)
 
 
 def permit_all(
@@ -159,7 +178,7 @@ def permit_all(
     on_unavailable: Fallback | None = None,
 ) -> Call[tuple[Decision, _native.Permit]]:
     """Like `check_all`, but holds the concurrency limits among `limits` as one permit. The others stay charged."""
-    return self._connection.permit([Limit(*one) for one in limits], wait, timeout, on_unavailable)
+    return self._connection.permit([fields_of(one) for one in limits], wait, timeout, on_unavailable)
 
 
 def refund(self: BaseClient, decision: Decision, *, timeout: Seconds | None = None) -> Call[int]:
@@ -183,6 +202,14 @@ def adjust(
     if request_id is None and request_ttl is None and not retry:
         return self._connection.adjust(policy, key, units, window, timeout, False)
     return self._connection.adjust_once(policy, key, units, window, (request_id, request_ttl, retry, timeout))
+
+
+def block(self: BaseClient, policy: str, key: Key, duration: Seconds, *, timeout: Seconds | None = None) -> Call[float]:
+    """Denies the key's calls for `duration`, in all processes. Returns the seconds until its block ends.
+
+    It never shortens a block. More than an hour needs the operator role.
+    """
+    return self._connection.block(policy, key, duration, timeout)
 
 
 def reset(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = None) -> Call[bool | None]:

@@ -1,25 +1,31 @@
 """Counters with an expiry, as `limits` needs them, on one policy with windows that start at the first use.
 
+A moving window is a sliding log, under a second policy.
+
 A sliding window counter uses one counter for each period of the cluster's clock. The previous period's count no longer
-changes, so the current one can be checked atomically against what that count leaves of the limit.
+changes, so the current one can be checked atomically against what that count leaves of the limit. If two
+periods are longer than a counter can last, the log takes their place.
 """
 
 import math
 import time
 
 from ._base import BaseClient
-from ._errors import Error, UnavailableError
+from ._errors import Error, ForbiddenError, UnavailableError, UnknownPolicyError
 from ._keys import bounded
 from ._native import Call, Decision
 from ._run import Steps
+from ._types import Fields
 
 # An attempt is repeated if the period ends during it, or if this machine's clock had suggested another period.
 _ATTEMPTS = 5
+_LONGEST_WINDOW_SECONDS = 366 * 86_400
 
 
 class Counters:
     def __init__(self, client: BaseClient, policy: str, prefix: str) -> None:
         self.client, self._policy, self._prefix = client, policy, prefix
+        self._log_policy, self._uses_logs = f"{policy}-moving", False
         # The cluster's clock minus this machine's, as last seen.
         self._offset = 0.0
 
@@ -32,7 +38,7 @@ class Counters:
 
     def _peek(self, key: str) -> Call[Decision]:
         # A fallback would have to invent a count.
-        return self.client._connection.peek((self._policy, key, 0, None, None), None, "fail_closed")
+        return self.client._connection.peek((self._policy, key, 0, None, None, None, False), None, "fail_closed")
 
     def add(self, key: str, expiry: int, amount: int) -> Steps[int]:
         adjusted = yield self.client._connection.adjust(self._policy, self._key(key), amount, expiry, None, True)
@@ -47,6 +53,31 @@ class Counters:
 
     def clear(self, key: str) -> Steps[None]:
         yield self.client._connection.reset(self._policy, self._key(key), None)
+        try:
+            yield self.client._connection.reset(self._log_policy, self._key(key), None)
+        except (UnknownPolicyError, ForbiddenError):
+            # Only an application with moving windows needs that policy.
+            if self._uses_logs:
+                raise
+
+    def _log(self, key: str, cost: int, limit: int | None, expiry: int) -> Fields:
+        self._uses_logs = True
+        return (self._log_policy, self._key(key), cost, limit, expiry, None, False)
+
+    def append(self, key: str, limit: int, expiry: int, amount: int) -> Steps[bool]:
+        if amount > limit:
+            return False
+        check = self.client._connection.check((self._log(key, amount, limit, expiry),), None, None, "fail_closed")
+        return bool((yield check))
+
+    def entries(self, key: str, expiry: int) -> Steps[tuple[float, int]]:
+        """Returns the time of the oldest entry of a moving window, and the units in it."""
+        peek = self.client._connection.peek
+        decision: Decision = yield peek(self._log(key, 0, None, expiry), None, "fail_closed")
+        if decision.used:
+            # Under a limit of what is used, one more unit must wait for the oldest.
+            decision = yield peek(self._log(key, 1, decision.used, expiry), None, "fail_closed")
+        return time.time() + (decision.retry_after or expiry) - expiry, decision.used
 
     def is_healthy(self) -> Steps[bool]:
         try:
@@ -66,13 +97,15 @@ class Counters:
         raise _too_slow(expiry)
 
     def take(self, key: str, limit: int, expiry: int, amount: int) -> Steps[bool]:
+        if _needs_log(expiry):
+            return (yield from self.append(key, limit, expiry, amount))
         connection = self.client._connection
         for _ in range(_ATTEMPTS):
             period, previous, left = yield from self._previous(key, expiry)
             allowance = limit - math.floor(previous * left / expiry)
             if amount > allowance:
                 return False
-            current = (self._policy, self._period_key(key, period), amount, allowance, left + expiry)
+            current = (self._policy, self._period_key(key, period), amount, allowance, left + expiry, None, False)
             decision: Decision = yield connection.check((current,), None, None, "fail_closed")
             if decision.decided_at // expiry == period:
                 return decision.allowed
@@ -81,6 +114,9 @@ class Counters:
         raise _too_slow(expiry)
 
     def periods(self, key: str, expiry: int) -> Steps[tuple[int, float, int, float]]:
+        if _needs_log(expiry):
+            oldest, used = yield from self.entries(key, expiry)
+            return 0, 0.0, used, oldest + 2 * expiry - time.time()
         for _ in range(_ATTEMPTS):
             period, previous, _left = yield from self._previous(key, expiry)
             current: Decision = yield self._peek(self._period_key(key, period))
@@ -90,9 +126,15 @@ class Counters:
         raise _too_slow(expiry)
 
     def clear_periods(self, key: str, expiry: int) -> Steps[None]:
+        if _needs_log(expiry):
+            return (yield from self.clear(key))
         period, _, _ = yield from self._previous(key, expiry)
         for one in (period - 1, period):
             yield self.client._connection.reset(self._policy, self._period_key(key, one), None)
+
+
+def _needs_log(expiry: int) -> bool:
+    return 2 * expiry > _LONGEST_WINDOW_SECONDS
 
 
 def _too_slow(expiry: int) -> Error:

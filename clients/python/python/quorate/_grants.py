@@ -8,7 +8,7 @@ from . import _native
 from ._errors import Error, RateLimited
 from ._native import Call, Decision
 from ._run import Steps, awaitable, blocking, describe, finish, finish_steps, wait, wait_for_steps
-from ._types import Seconds
+from ._types import Seconds, Settled
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -62,10 +62,10 @@ class _AsyncWithBlock(_Grant[N]):
 
 def settle(
     self: _Grant[NativeReservation], actual: int | Sequence[int], *, timeout: Seconds | None = None
-) -> Call[int]:
-    """Corrects the charge to `actual`, and returns the number of limits that changed.
+) -> Call[Settled]:
+    """Corrects the charge to `actual`. Returns the number of limits that changed, which has `used` and `remaining`.
 
-    If limits were reserved at different costs, pass one amount for each of `decision.limits`.
+    If limits that are not fixed were reserved at different costs, pass one amount for each of them, in order.
     """
     if isinstance(actual, list | tuple):
         return self._native.settle_each(actual, timeout)

@@ -112,7 +112,7 @@ class Guard(Generic[Request]):
             self._warn("a request has no key for the policy %s, so it gets 400: %s", policy, advice)
             return Rejected(*self._responder.missing_key(policy))
         cost = self._cost(request) if callable(self._cost) else self._cost
-        limit = (policy, bounded(key) if isinstance(key, str) else key, cost, None, None)
+        limit = (policy, bounded(key) if isinstance(key, str) else key, cost, None, None, None, False)
         try:
             decision, permit = yield self._client._connection.permit((limit,), None, None, None)
         except Error as error:

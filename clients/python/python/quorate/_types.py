@@ -1,7 +1,7 @@
-"""The types of arguments."""
+"""The types of arguments, and of the results that are not native."""
 
 from datetime import date, datetime, timedelta
-from typing import Literal, NamedTuple, TypeAlias
+from typing import Any, Literal, NamedTuple, TypeAlias
 from uuid import UUID
 
 Key: TypeAlias = str | int | UUID
@@ -10,16 +10,95 @@ Seconds: TypeAlias = float | timedelta
 Instant: TypeAlias = datetime | str | float
 Anchor: TypeAlias = date | str | float
 Fallback: TypeAlias = Literal["fail_open", "local", "fail_closed"]
+# Units, or a percentage of the key's limit such as "30%".
+Floor: TypeAlias = int | str
+# A limit as the native module takes it: the arguments of `Limit`, in order.
+Fields: TypeAlias = tuple[str, Key, int, int | None, Seconds | None, Floor | None, bool]
 
 
-class Limit(NamedTuple):
-    """One limit of a call on several.
-
-    `limit` needs a policy with `caller_limit = true`, and `window` one with `caller_window = true`.
-    """
-
+class _LimitTuple(NamedTuple):
     policy: str
     key: Key
     cost: int = 1
     limit: int | None = None
     window: Seconds | None = None
+
+
+class Limit(_LimitTuple):
+    """One limit of a call on several. It is a tuple of its five positional arguments.
+
+    `limit` needs a policy with `caller_limit = true`, and `window` one with `caller_window = true`. `leave` is a floor:
+    the cost is granted only if that much more would be. A reservation charges a `fixed` limit as a check does, and its
+    settlement needs no amount for it.
+    """
+
+    leave: Floor | None = None
+    fixed: bool = False
+
+    def __new__(
+        cls,
+        policy: str,
+        key: Key,
+        cost: int = 1,
+        limit: int | None = None,
+        window: Seconds | None = None,
+        *,
+        leave: Floor | None = None,
+        fixed: bool = False,
+    ) -> "Limit":
+        self = super().__new__(cls, policy, key, cost, limit, window)
+        if leave is not None or fixed:
+            vars(self).update(leave=leave, fixed=fixed)
+        return self
+
+    def __setattr__(self, name: str, value: object) -> None:
+        raise AttributeError(f"a Limit cannot be changed; use _replace({name}=...)")
+
+    def _replace(self, /, **changes: Any) -> "Limit":
+        options = {name: changes.pop(name, getattr(self, name)) for name in ("leave", "fixed")}
+        return type(self)(*super()._replace(**changes), **options)
+
+    __replace__ = _replace
+
+    def __eq__(self, other: object) -> bool:
+        options = getattr(other, "leave", None), getattr(other, "fixed", False)
+        return super().__eq__(other) if (self.leave, self.fixed) == options else False
+
+    def __ne__(self, other: object) -> bool:
+        return not self == other
+
+    __hash__ = tuple.__hash__
+
+    def __repr__(self) -> str:
+        return super().__repr__()[:-1] + "".join(f", {name}={value!r}" for name, value in vars(self).items()) + ")"
+
+
+def fields_of(one: Limit) -> Fields:
+    """Reads a `Limit`, or any sequence of its positional arguments."""
+    one = one if isinstance(one, Limit) else Limit(*one)
+    return (*one, one.leave, bool(one.fixed))
+
+
+class Settled(int):
+    """The result of a settlement: the number of limits that changed, with the state of the key afterwards.
+
+    The attributes describe the limit that has the least remaining and is not fixed. They are None if there is none, or
+    if its state could not be read. `reset_after` is then 0.
+    """
+
+    limit: int | None
+    remaining: int | None
+    used: int | None
+    reset_after: float
+
+    def __new__(
+        cls,
+        changed: int,
+        limit: int | None = None,
+        remaining: int | None = None,
+        used: int | None = None,
+        reset_after: float = 0,
+    ) -> "Settled":
+        self = super().__new__(cls, changed)
+        self.limit, self.remaining, self.used, self.reset_after = limit, remaining, used, reset_after
+        return self

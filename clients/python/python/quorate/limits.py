@@ -2,7 +2,7 @@
 
     Limiter(get_remote_address, app=app, storage_uri="quorate://a:7600,b:7600")
 
-They support the strategies "fixed-window" and "sliding-window-counter". The cluster needs the policy `counters`.
+They support all three strategies. The cluster needs the policy `counters`, and `counters-moving` for "moving-window".
 """
 
 from collections.abc import Callable, Iterable
@@ -11,7 +11,7 @@ from urllib.parse import parse_qsl
 
 from limits.aio import storage as aio
 from limits.errors import ConfigurationError
-from limits.storage import SlidingWindowCounterSupport, Storage
+from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 from limits.storage.base import TimestampedSlidingWindow
 
 from ._clients import Client
@@ -94,7 +94,7 @@ def _no_reset() -> NoReturn:
     )
 
 
-class QuorateStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWindow):
+class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, TimestampedSlidingWindow):
     """The storage for `quorate://host:port,host:port`, or `quorates://` for TLS with the system's CAs.
 
     The URI's query or `options` may set `policy`, `key_prefix`, `timeout`, `connect_timeout`, `tls_ca`, `tls_cert`,
@@ -131,6 +131,12 @@ class QuorateStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWin
     def reset(self) -> NoReturn:
         _no_reset()
 
+    def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return wait_for_steps(self._counters.append(key, limit, expiry, _whole(amount)))
+
+    def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        return wait_for_steps(self._counters.entries(key, expiry))
+
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         return wait_for_steps(self._counters.take(key, limit, expiry, _whole(amount)))
 
@@ -141,7 +147,7 @@ class QuorateStorage(Storage, SlidingWindowCounterSupport, TimestampedSlidingWin
         wait_for_steps(self._counters.clear_periods(key, expiry))
 
 
-class AsyncQuorateStorage(aio.Storage, aio.SlidingWindowCounterSupport, TimestampedSlidingWindow):
+class AsyncQuorateStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport, TimestampedSlidingWindow):
     """The storage for `async+quorate://` and `async+quorates://`. See `QuorateStorage`."""
 
     STORAGE_SCHEME = [f"async+{scheme}" for scheme in _SCHEMES]  # noqa: RUF012 (the base class declares it)
@@ -173,6 +179,12 @@ class AsyncQuorateStorage(aio.Storage, aio.SlidingWindowCounterSupport, Timestam
 
     async def reset(self) -> NoReturn:
         _no_reset()
+
+    async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
+        return await finish_steps(self._counters.append(key, limit, expiry, _whole(amount)))
+
+    async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
+        return await finish_steps(self._counters.entries(key, expiry))
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         return await finish_steps(self._counters.take(key, limit, expiry, _whole(amount)))

@@ -10,12 +10,21 @@ from ._types import Key, Seconds
 
 __all__ = ["ADAPTER_POLICY", "FakeCluster"]
 
-# The policy that `quorate.limits` needs.
+# The policies that `quorate.limits` needs.
 ADAPTER_POLICY = """
 [[policy]]
 name = "counters"
 algorithm = "fixed_window"
 align = "first_use"
+limit = 1000
+window = "366d"
+caller_limit = true
+caller_window = true
+description = "Counters of the adapters for Python and Node"
+
+[[policy]]
+name = "counters-moving"
+algorithm = "sliding_log"
 limit = 1000
 window = "366d"
 caller_limit = true

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Adjust, Check, Client, Error, ErrorKind, Fallback, Reservation};
+use quorate_client::{Adjust, Check, Client, Error, ErrorKind, Fallback, Reservation, Settled};
 use tokio::sync::{Mutex as AsyncMutex, OnceCell};
 use tokio::time::Instant;
 
@@ -150,12 +150,12 @@ pub(super) struct FakeHandle {
 
 struct HandleState {
     reservation: Option<Reservation>,
-    /// The first correction, and the number of limits that it changed.
-    spent: Option<(Correction, usize)>,
+    /// The first correction, and its result.
+    spent: Option<(Correction, Settled)>,
 }
 
 impl FakeHandle {
-    pub(super) async fn correct(&self, correction: Correction, timeout: Duration) -> Result<usize, CallError> {
+    pub(super) async fn correct(&self, correction: Correction, timeout: Duration) -> Result<Settled, CallError> {
         self.probe.run(timeout).await?;
         let mut state = self.state.lock().await;
         if *lock(&self.clock) >= self.expires_at {
@@ -163,7 +163,7 @@ impl FakeHandle {
         }
         let Some(reservation) = state.reservation.take() else {
             return match &state.spent {
-                Some((first, changed)) if *first == correction => Ok(*changed),
+                Some((first, settled)) if *first == correction => Ok(*settled),
                 _ => {
                     Err(CallError::Rejected(ErrorKind::HandleSpent, "the reservation was already settled or refunded"))
                 }
@@ -174,8 +174,8 @@ impl FakeHandle {
             Correction::Settle(actual) => reservation.settle_each(actual),
             Correction::Refund => reservation.refund(),
         };
-        let changed = settle.deadline(timeout).await?;
-        state.spent = Some((correction, changed));
-        Ok(changed)
+        let settled = settle.deadline(timeout).outcome().await?;
+        state.spent = Some((correction, settled));
+        Ok(settled)
     }
 }

@@ -4,12 +4,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use pyo3::prelude::*;
+use quorate_client::Settled;
 use quorate_client::limits::Limits;
 
 use super::fake::FakeHandle;
 use crate::arguments::{Any, optional_duration, units};
 use crate::call::Call;
 use crate::error::CallError;
+use crate::grants::Settlement;
 use crate::process::{Process, ProcessBound};
 
 #[derive(Clone)]
@@ -25,18 +27,19 @@ pub(super) enum Correction {
     Refund,
 }
 
-async fn correct(handle: Option<Handle>, correction: Correction, timeout: Duration) -> Result<usize, CallError> {
-    match handle {
-        Some(Handle::Cluster(limits, text)) => {
-            let limits = limits.deadline(timeout);
-            Ok(match correction {
-                Correction::Settle(actual) => limits.settle(&text, &actual).await?,
-                Correction::Refund => limits.refund(&text).await?,
-            })
+async fn correct(handle: Option<Handle>, correction: Correction, timeout: Duration) -> Result<Settled, CallError> {
+    let mut settled = Settled::default();
+    match (handle, correction) {
+        (Some(Handle::Cluster(limits, text)), Correction::Settle(actual)) => {
+            settled = limits.deadline(timeout).settle_and_report(&text, &actual).await?;
         }
-        Some(Handle::Fake(fake)) => Box::pin(fake.correct(correction, timeout)).await,
-        None => Ok(0),
+        (Some(Handle::Cluster(limits, text)), Correction::Refund) => {
+            settled.changed = limits.deadline(timeout).refund(&text).await?;
+        }
+        (Some(Handle::Fake(fake)), correction) => settled = Box::pin(fake.correct(correction, timeout)).await?,
+        (None, _) => {}
     }
+    Ok(settled)
 }
 
 /// Has the methods of a [`Reservation`](crate::grants::Reservation), but they are safe to repeat.
@@ -51,10 +54,13 @@ impl SharedReservation {
         SharedReservation { handle: ProcessBound::new(process, handle), timeout }
     }
 
-    fn finish(&self, correction: Correction, timeout: Option<Any<'_>>) -> PyResult<Call> {
+    fn finish<T>(&self, correction: Correction, timeout: Option<Any<'_>>, output: fn(Settled) -> T) -> PyResult<Call>
+    where
+        T: for<'py> IntoPyObject<'py> + Send + 'static,
+    {
         let timeout = optional_duration("the timeout", timeout)?.unwrap_or(self.timeout);
         let handle = self.handle.lock()?.clone();
-        Ok(Call::rejectable(self.handle.process, correct(handle, correction, timeout)))
+        Ok(Call::rejectable(self.handle.process, async move { correct(handle, correction, timeout).await.map(output) }))
     }
 }
 
@@ -66,10 +72,10 @@ impl SharedReservation {
 
     fn settle_each(&self, actual: Vec<Any<'_>>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let actual = actual.iter().map(|one| units("the actual cost", one)).collect::<PyResult<_>>()?;
-        self.finish(Correction::Settle(actual), timeout)
+        self.finish(Correction::Settle(actual), timeout, Settlement)
     }
 
     fn refund(&self, timeout: Option<Any<'_>>) -> PyResult<Call> {
-        self.finish(Correction::Refund, timeout)
+        self.finish(Correction::Refund, timeout, |settled| settled.changed)
     }
 }
