@@ -390,6 +390,16 @@ faults! {
     BlockShortened,
     /// A cached denial is served to a check with another floor.
     CachedDenialIgnoresFloor,
+    /// A check with a floor whose cost alone is denied too reports the wait for that cost only. Breaks "True waits".
+    WaitOmitsFloor,
+    /// The client grants a check with a floor from a lease, so the floor is not applied.
+    FloorSpendsLease,
+    /// The client's refund of a reservation returns the held limits, and leaves the fixed ones charged.
+    RefundSkipsFixedPart,
+    /// A block on request does nothing under a policy without `block_for`.
+    BlockNeedsBlockFor,
+    /// A caller's window replaces that of a sliding log that is not empty. Breaks "Never over".
+    LaterCallSetsLogWindow,
 }
 
 impl Planted {

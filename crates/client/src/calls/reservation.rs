@@ -378,6 +378,7 @@ impl Settle {
             .iter()
             .map(|(part, actual)| dispatcher.adjust_charge(part, deadline, KeyCommand::Settle { part, ttl, actual }));
         let fixed = limits.iter().zip(options).filter(|(_, options)| options.is_fixed && self.actual.is_none());
+        let fixed = fixed.filter(|_| !quorate_core::planted!(RefundSkipsFixedPart));
         let fixed = Charge::of(fixed.map(|(limit, _)| limit));
         let refunds = fixed.iter().flat_map(|charge| &charge.parts);
         let refunds = refunds.map(|part| dispatcher.adjust_charge(part, deadline, KeyCommand::Refund(part)));

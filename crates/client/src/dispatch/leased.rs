@@ -64,6 +64,9 @@ impl Dispatcher {
     /// Returns the table of leases, unless the limit's policy certainly has no lease, or the limit has options.
     #[inline]
     fn leases_for(&self, limit: &Limit<'_>) -> Option<&Arc<Leases>> {
+        if quorate_core::planted!(FloorSpendsLease) && limit.options.limit.is_none() && limit.options.window.is_none() {
+            return self.leases.as_ref().filter(|_| self.engine.policy_version.may_have_lease(limit.policy));
+        }
         let may_have_lease = self.engine.policy_version.may_have_lease(limit.policy) && limit.options.is_empty();
         self.leases.as_ref().filter(|_| may_have_lease)
     }

@@ -153,7 +153,11 @@ impl<'a> EffectiveLimit<'a> {
         }
         // No limit is above the largest exact cost.
         let Some(needed) = Cost::exact(needed) else { return Verdict::denied(None) };
-        let usual = self.counted(state, &algorithm, t).verdict(&algorithm, t, needed, max_delay);
+        let mut usual = self.counted(state, &algorithm, t).verdict(&algorithm, t, needed, max_delay);
+        if crate::planted!(WaitOmitsFloor) && usual.retry_after.is_some() {
+            let alone = self.counted(state, &algorithm, t).verdict(&algorithm, t, cost, max_delay);
+            usual.retry_after = alone.retry_after.or(usual.retry_after);
+        }
         let Some(until) = state.blocked_until(t).filter(|_| cost > Cost::ZERO) else { return usual };
         let usual_wait = if usual.allowed { Some(Micros(0)) } else { usual.retry_after };
         Verdict::denied(usual_wait.map(|wait| wait.max(Micros(until.0 - t.0))))
@@ -206,6 +210,9 @@ impl<'a> EffectiveLimit<'a> {
         let is_empty = matches!(algorithm, AlgorithmDef::SlidingLog { .. }) && state.usage().is_recovered(algorithm, t);
         let planned = self.assignment.and_then(|it| self.policy.plan(&it.plan)?.window);
         let overridden = state.overridden().and_then(|value| value.window);
+        if crate::planted!(LaterCallSetsLogWindow) && matches!(algorithm, AlgorithmDef::SlidingLog { .. }) {
+            return planned.or(overridden).is_none().then_some(window);
+        }
         (is_empty && planned.or(overridden).is_none()).then_some(window)
     }
 

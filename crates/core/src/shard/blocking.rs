@@ -26,6 +26,9 @@ impl Shard {
         if crate::planted!(BlockShortened) {
             is_longer = until > t;
         }
+        if crate::planted!(BlockNeedsBlockFor) {
+            is_longer &= effective.policy.block_for.is_some();
+        }
         if is_enforced && is_longer {
             if !self.keys.secure_annotation(&resolved, Space::Share) {
                 return Err(Refusal::TableFull);
