@@ -28,11 +28,11 @@ def test_bad_floor_is_named(client: Client, leave: int) -> None:
 
 
 def test_settlement_skips_the_fixed_part_and_reports_the_rest(client: Client) -> None:
-    for request_id, used in ((None, 700), ("once", 1400)):
-        settled = client.reserve_all(CALL, request_id=request_id).settle(700)
+    for request_id, used in ((None, 400), ("once", 800)):
+        settled = client.reserve_all(CALL, request_id=request_id).settle(400)
         assert (settled, settled.used, settled.remaining, settled.limit) == (1, used, 5000 - used, 5000)
     assert client.peek("two", "k", 0).used == 2
-    assert pickle.loads(pickle.dumps(settled)).used == 1400
+    assert pickle.loads(pickle.dumps(settled)).used == 800
 
 
 def test_refund_undoes_the_fixed_part(client: Client) -> None:

@@ -26,6 +26,8 @@ def job(name):
         {library}.sleep(0.05)
     print(name)
 
+# The calls of a client that is still connecting start in any order.
+client.peek("jobs", "k")
 first, killed, last = ({library}.spawn(job, name) for name in "abc")
 {library}.sleep(0.01)
 killed.kill()

@@ -130,7 +130,17 @@ def reserve(
 
     With `wait`, it waits up to that long as `acquire` does, and `timeout` has no effect.
     """
-    return reserve_all(self, [Limit(policy, key, cost, limit, window, leave=leave)], ttl=ttl, wait=wait, request_id=request_id, request_ttl=request_ttl, retry=retry, timeout=timeout, on_unavailable=on_unavailable)
+    return reserve_all(
+        self,
+        [Limit(policy, key, cost, limit, window, leave=leave)],
+        ttl=ttl,
+        wait=wait,
+        request_id=request_id,
+        request_ttl=request_ttl,
+        retry=retry,
+        timeout=timeout,
+        on_unavailable=on_unavailable,
+    )
 
 
 def reserve_all(
@@ -150,7 +160,9 @@ def reserve_all(
     if request_id is None and request_ttl is None and not retry:
         return self._connection.reserve(fields, ttl, wait, timeout, on_unavailable)
     if wait is not None:
-        raise InvalidError("a reservation with a request_id cannot wait, since a repeat may get its first denial", "invalid")
+        raise InvalidError(
+            "a reservation with a request_id cannot wait, since a repeat may get its first denial", "invalid"
+        )
     return self._connection.reserve_once(fields, ttl, (request_id, request_ttl, retry, timeout), on_unavailable)
 
 

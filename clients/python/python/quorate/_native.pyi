@@ -283,9 +283,16 @@ class Connection:
         on_unavailable: Fallback | None,
     ) -> Call[Decision]: ...
     def peek(self, limit: Fields, timeout: Seconds | None, on_unavailable: Fallback | None) -> Call[Decision]: ...
-    def acquire(self, limits: Sequence[Fields], wait: Seconds | None, on_unavailable: Fallback | None) -> Call[Decision]: ...
+    def acquire(
+        self, limits: Sequence[Fields], wait: Seconds | None, on_unavailable: Fallback | None
+    ) -> Call[Decision]: ...
     def reserve(
-        self, limits: Sequence[Fields], ttl: Seconds | None, wait: Seconds | None, timeout: Seconds | None, on_unavailable: Fallback | None
+        self,
+        limits: Sequence[Fields],
+        ttl: Seconds | None,
+        wait: Seconds | None,
+        timeout: Seconds | None,
+        on_unavailable: Fallback | None,
     ) -> Call[tuple[Decision, Reservation]]: ...
     def permit(
         self, limits: Sequence[Fields], wait: Seconds | None, timeout: Seconds | None, on_unavailable: Fallback | None

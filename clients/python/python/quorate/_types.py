@@ -1,8 +1,11 @@
 """The types of arguments, and of the results that are not native."""
 
 from datetime import date, datetime, timedelta
-from typing import Any, Literal, NamedTuple, TypeAlias
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 from uuid import UUID
+
+if TYPE_CHECKING:
+    from typing_extensions import Self
 
 Key: TypeAlias = str | int | UUID
 Seconds: TypeAlias = float | timedelta
@@ -45,7 +48,7 @@ class Limit(_LimitTuple):
         *,
         leave: Floor | None = None,
         fixed: bool = False,
-    ) -> "Limit":
+    ) -> "Self":
         self = super().__new__(cls, policy, key, cost, limit, window)
         if leave is not None or fixed:
             vars(self).update(leave=leave, fixed=fixed)
@@ -54,7 +57,7 @@ class Limit(_LimitTuple):
     def __setattr__(self, name: str, value: object) -> None:
         raise AttributeError(f"a Limit cannot be changed; use _replace({name}=...)")
 
-    def _replace(self, /, **changes: Any) -> "Limit":
+    def _replace(self, /, **changes: Any) -> "Self":
         options = {name: changes.pop(name, getattr(self, name)) for name in ("leave", "fixed")}
         return type(self)(*super()._replace(**changes), **options)
 
@@ -98,7 +101,7 @@ class Settled(int):
         remaining: int | None = None,
         used: int | None = None,
         reset_after: float = 0,
-    ) -> "Settled":
+    ) -> "Self":
         self = super().__new__(cls, changed)
         self.limit, self.remaining, self.used, self.reset_after = limit, remaining, used, reset_after
         return self

@@ -147,7 +147,9 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         wait_for_steps(self._counters.clear_periods(key, expiry))
 
 
-class AsyncQuorateStorage(aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport, TimestampedSlidingWindow):
+class AsyncQuorateStorage(
+    aio.Storage, aio.MovingWindowSupport, aio.SlidingWindowCounterSupport, TimestampedSlidingWindow
+):
     """The storage for `async+quorate://` and `async+quorates://`. See `QuorateStorage`."""
 
     STORAGE_SCHEME = [f"async+{scheme}" for scheme in _SCHEMES]  # noqa: RUF012 (the base class declares it)

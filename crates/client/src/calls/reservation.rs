@@ -146,8 +146,8 @@ impl<'a> Reserve<'a> {
         let options_of = |decided: &LimitDecision| {
             with_options.iter().find(|limit| decided.is_for(limit)).map(|limit| limit.options).unwrap_or_default()
         };
-        let (charge, options) = (Charge::from_decision(&decision), decision.limits.iter().map(options_of).collect());
-        Ok(Reservation { dispatcher: Arc::clone(dispatcher), decision, charge, options, ttl: self.ttl })
+        let options = decision.limits.iter().map(options_of).collect();
+        Ok(Reservation { dispatcher: Arc::clone(dispatcher), decision, options, ttl: self.ttl })
     }
 }
 
@@ -185,7 +185,6 @@ impl<'a> IntoFuture for Reserve<'a> {
 pub struct Reservation {
     dispatcher: Arc<Dispatcher>,
     decision: Decision,
-    charge: Option<Charge>,
     /// The options of each of the decision's limits.
     options: Vec<LimitOptions>,
     ttl: Duration,
@@ -215,8 +214,8 @@ impl Reservation {
     ///
     /// The future fails with [`Invalid`](crate::ErrorKind::Invalid) if the reservation was denied or `actual` is above
     /// 10^12. It also does if the limits were reserved at different costs, such as 4,000 tokens and one request, and
-    /// `actual` is not 0: mark the request as fixed, or use [`settle_each`](Self::settle_each). After an error, the full reserved cost may
-    /// stay charged.
+    /// `actual` is not 0: mark the request as fixed, or use [`settle_each`](Self::settle_each). After an error, the
+    /// full reserved cost may stay charged.
     pub fn settle(self, actual: u64) -> Settle {
         let costs = || self.held().map(|(limit, _)| limit.cost);
         let is_ambiguous = actual > 0 && costs().min() != costs().max();
@@ -241,21 +240,19 @@ impl Reservation {
         self.decision.limits.iter().zip(&self.options).filter(|(_, options)| !options.is_fixed)
     }
 
-    /// Returns the cost at which to settle each limit, given the caller's amounts. A fixed limit keeps its own.
+    /// Returns the cost at which to settle each limit that is [held](Self::held), given the caller's amounts.
     fn actual_costs(&self, actual: &[u64]) -> Result<Vec<Cost>, Error> {
-        let (limits, held) = (&self.decision.limits, self.held().count());
-        if ![limits.len(), held].contains(&actual.len()) {
+        let (mut actual, held) = (actual.to_vec(), self.held().count());
+        if actual.len() == self.options.len() {
+            let mut options = self.options.iter();
+            actual.retain(|_| options.next().is_some_and(|options| !options.is_fixed));
+        }
+        if actual.len() != held {
             let text = format!("settle_each got {} amounts for {held} limits; pass one amount per limit", actual.len());
             return Err(Error::invalid(text));
         }
-        let mut amounts = actual.iter().copied();
-        let cost = |(limit, options): (&LimitDecision, &LimitOptions)| {
-            let given = if actual.len() == limits.len() || !options.is_fixed { amounts.next() } else { None };
-            let units = given.filter(|_| !options.is_fixed).unwrap_or(limit.cost);
-            Cost::new(units)
-                .ok_or_else(|| Error::invalid(format!("cannot settle at cost {units}: the maximum is {}", Cost::MAX)))
-        };
-        limits.iter().zip(&self.options).map(cost).collect()
+        let too_high = |units| Error::invalid(format!("cannot settle at cost {units}: the maximum is {}", Cost::MAX));
+        actual.into_iter().map(|units| Cost::new(units).ok_or_else(|| too_high(units))).collect()
     }
 }
 
@@ -344,10 +341,11 @@ impl Settle {
     }
 
     async fn run(&self) -> Result<usize, Error> {
-        let Reservation { dispatcher, decision, charge, options, ttl: lifetime } = &self.reservation;
+        let Reservation { dispatcher, decision, options, ttl: lifetime } = &self.reservation;
         let limits = &decision.limits;
+        let is_charged = limits.iter().any(|limit| limit.charged);
         let actual = match &self.actual {
-            None if charge.is_none() => return Ok(0),
+            None if !is_charged => return Ok(0),
             None => &vec![0; limits.len()],
             Some(actual) => actual,
         };
@@ -356,7 +354,7 @@ impl Settle {
                 "the reservation was denied, so there is nothing to settle; look at allowed() first",
             ));
         }
-        if decision.decided_by == DecidedBy::FailOpen && charge.is_none() {
+        if decision.decided_by == DecidedBy::FailOpen && !is_charged {
             return Ok(0);
         }
         if self.is_ambiguous {
@@ -365,9 +363,10 @@ impl Settle {
                  use settle_each, with one amount per limit, or mark the limits whose cost is known as fixed",
             ));
         }
-        let charged = limits.iter().zip(self.reservation.actual_costs(actual)?).filter(|(limit, _)| limit.charged);
+        let held = || self.reservation.held().map(|(limit, _)| limit);
+        let charged = held().zip(self.reservation.actual_costs(actual)?).filter(|(limit, _)| limit.charged);
         let actual: Vec<_> = charged.map(|(limit, cost)| (limit.receipt, cost)).collect();
-        let Some(charge) = charge else { return Ok(0) };
+        let charge = Charge::of(held()).unwrap_or(Charge { parts: Vec::new() });
 
         let (deadline, ttl) = (dispatcher.operation_deadline(self.deadline), to_micros(*lifetime));
         let amounts = |part: &ShardCharge| -> Vec<Cost> {
@@ -387,7 +386,7 @@ impl Settle {
             result.as_ref().is_ok_and(|settled| settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl))
         });
         let changed = total_changed(results)?;
-        if is_expired && let Some(limit) = limits.iter().find(|limit| limit.cost > 0) {
+        if is_expired && let Some(limit) = held().find(|limit| limit.cost > 0) {
             observe::late_settlement(&dispatcher.late_settlement_log, limit, *lifetime);
         }
         Ok(changed)

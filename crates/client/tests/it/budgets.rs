@@ -65,7 +65,7 @@ async fn local_fallback_scales_the_floor_with_its_share() {
 
 #[tokio::test(start_paused = true)]
 async fn fixed_part_refills_while_its_reservation_is_open() {
-    let (_cluster, client) = start().await;
+    let (cluster, client) = start().await;
     let mut open = Vec::new();
     for _ in 0..20 {
         open.push(client.reserve_all(call("daily", 50)).await.unwrap());
@@ -75,6 +75,11 @@ async fn fixed_part_refills_while_its_reservation_is_open() {
     let settled = open.remove(0).settle(10).outcome().await.unwrap();
     assert_eq!((settled.changed, settled.used, settled.remaining), (1, Some(960), Some(40)));
     assert_eq!(open.remove(0).settle_each(&[10]).await.unwrap(), 1);
+    assert_eq!(open.remove(0).settle_each(&[7, 10]).await.unwrap(), 1);
+    assert_eq!(
+        (cluster.corrected("requests", "calls"), client.peek("daily", "tokens").await.unwrap().remaining),
+        (0, 120)
+    );
 
     let last = client.reserve_all(call("daily", 50)).await.unwrap();
     assert_eq!(last.refund().await.unwrap(), 2);
@@ -95,6 +100,19 @@ async fn waiter_notices_the_settlement_of_another_client_within_a_second() {
         let (granted, settled_at) = tokio::join!(client.reserve_all(call(policy, 800)).wait(MINUTE), settle);
         assert!(granted.unwrap().decision().allowed && settled_at.elapsed() < Duration::from_secs(1), "{policy}");
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn reservations_wait_for_their_turns_under_a_fixed_leaky_bucket() {
+    let (_cluster, client) = start().await;
+    let started = Instant::now();
+    let reserve = |wait| client.reserve_all([limit("paced", "k").fixed(), limit("daily", "k").cost(90)]).wait(wait);
+    for turn in 0..3 {
+        assert_eq!(reserve(MINUTE).await.unwrap().settle(5).await.unwrap(), 1);
+        assert_eq!(started.elapsed().as_secs(), turn);
+    }
+    assert!(!reserve(Duration::from_millis(500)).await.unwrap().allowed());
+    assert_eq!(client.peek("daily", "k").await.unwrap().remaining, 985);
 }
 
 #[tokio::test(start_paused = true)]

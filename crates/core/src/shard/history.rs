@@ -1,11 +1,11 @@
 //! The generations of one installed policy. [`installed`](super::installed) explains how keys use them.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
 use super::forfeit::default_state::DefaultState;
 use super::forfeit::generation::{NO_FORFEIT, PastGeneration};
-use super::forfeit::plan_history::PlanHistory;
+use super::forfeit::plan_history::{PlanHistory, anchored};
 use super::plan_codec::put_plan_history;
 use crate::codec::options::put_past_options;
 use crate::codec::state::put_state;
@@ -117,9 +117,14 @@ impl PolicyHistory {
         (version >= ShardVersion::KEY_FORFEITS && self.forfeited.ppm > 0).then_some(&self.forfeited)
     }
 
-    /// Returns the log position before which the charges of the keys of `plan` are void.
-    pub(super) fn void_before_for(&self, plan: &str) -> Position {
-        self.plans.void_before.get(plan).copied().unwrap_or(self.void_before)
+    /// Returns the log position before which the charges of the keys with this plan and anchor are void.
+    pub(super) fn void_before_for(&self, key: &Assignment) -> Position {
+        let boundaries = &self.plans.void_before;
+        let of_plan = boundaries.get(&key.plan).copied().unwrap_or(self.void_before);
+        if key.anchor.is_none() || boundaries.is_empty() {
+            return of_plan;
+        }
+        boundaries.get(&*anchored(&key.plan)).map_or(of_plan, |of_anchored| of_plan.max(*of_anchored))
     }
 
     /// Replaces the policy `before` by `after`, at `position` and time `t`. `plans` are those that have keys. Returns
@@ -143,16 +148,28 @@ impl PolicyHistory {
         if crate::planted!(RefundSurvivesRateChange) {
             return affects_keys;
         }
-        let boundary = |plan: &Arc<str>| {
+        let of_policy = if old.has_same_pace(new) { self.void_before } else { position };
+        let mut boundaries = BTreeMap::new();
+        for plan in plans {
             let key = Assignment::new("", Arc::clone(plan));
-            let has_same_pace = before.algorithm_for(&key).has_same_pace(&after.algorithm_for(&key));
-            (key.plan, if has_same_pace { self.void_before_for(plan) } else { position })
-        };
-        self.plans.void_before = plans.map(boundary).collect();
-        if !old.has_same_pace(new) {
-            self.void_before = position;
+            let algorithm = after.algorithm_for(&key);
+            let has_same_pace = before.algorithm_for(&key).has_same_pace(&algorithm);
+            let of_plan = if has_same_pace { self.void_before_for(&key) } else { position };
+            if of_plan != of_policy {
+                boundaries.insert(Arc::clone(plan), of_plan);
+            }
+
+            // A key's anchor applies only while its plan names the policy.
+            let moves_anchors =
+                algorithm.calendar().is_some() && before.plan(plan).is_some() != after.plan(plan).is_some();
+            let name: Arc<str> = anchored(plan).into();
+            if moves_anchors && version >= ShardVersion::SUBSCRIPTIONS {
+                boundaries.insert(name, position);
+            } else if let Some(earlier) = self.plans.void_before.get(&name).filter(|_| has_same_pace) {
+                boundaries.insert(name, *earlier);
+            }
         }
-        self.plans.void_before.retain(|_, boundary| *boundary != self.void_before);
+        (self.void_before, self.plans.void_before) = (of_policy, boundaries);
         affects_keys
     }
 

@@ -82,6 +82,28 @@ fn ended_windows_keep_their_plan_and_limit_for_forty_days() {
 }
 
 #[test]
+fn plan_that_starts_to_name_a_calendar_voids_the_charges_of_its_anchored_keys() {
+    const DAILY: &str = "policy = [{ name = 'p', algorithm = 'fixed_window', limit = 10, calendar = 'day' }]\n";
+    let mut fixture = with_policies(DAILY);
+    let noon = Some("1970-01-01T12:00:00Z".parse().unwrap());
+    for (key, anchor) in [(0, noon), (1, None)] {
+        fixture.operate(assign(key, Some(Assignment::new(key_text(key), "pro").with_anchor(anchor)), false));
+    }
+    // The first key's charge lies in the window that its anchor will give it, but has ended by then.
+    let grants = [(0, DAY - MINUTE), (1, DAY + MINUTE)].map(|(key, now)| {
+        fixture.now = now;
+        (key, named(&mut fixture, key, ShardCommand::Check(check(key, 10))).receipt)
+    });
+    install(&mut fixture, &format!("{DAILY}plan = [{{ name = 'pro', limits.p = {{}} }}]"));
+    assert!(decision(charge(&mut fixture, 0, 10)).allowed);
+    let refunded = grants.map(|(key, grant)| {
+        let charge = Charge { policy: POLICY, key: fingerprint(0, key), cost: Cost::new(10).unwrap(), mark: None };
+        fixture.operate(ShardCommand::Refund { receipt: grant.position(), at: grant.stamp, charges: [charge].into() })
+    });
+    assert_eq!(refunded, [Answer::Undone(0), Answer::Undone(1)]);
+}
+
+#[test]
 fn unlimited_key_reports_its_usage_and_no_limit() {
     let mut fixture = with_policies(RECORDED);
     assert_eq!(join(&mut fixture, 0, "max"), Answer::Undone(1));

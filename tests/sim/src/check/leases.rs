@@ -4,6 +4,7 @@
 //! - A denied check keeps a leased charge only if it outlasted the wait for it before the settlement, and then says so.
 //! - No grant is made after the lease's lifetime or, under a window algorithm, after its window. Both count from when
 //!   the client first asked.
+//! - A check with a floor spends no lease.
 //! - A client never holds more of a key than the policy's lease, so it takes no more than that if it dies.
 //!
 //! [`never_over`](super::never_over) executes the reservations and settlements in the reference model.
@@ -135,7 +136,7 @@ fn find_leases<'a>(traffic: &'a Traffic, replays: &BTreeMap<ShardId, Replay>) ->
 /// Adds what `op` took from a lease or gave back to it. The workload names at most one leased policy in a call.
 fn add_call(op: &Op, leases: &mut Leases<'_>, key_space: &KeySpace) -> CheckResult {
     let requested = op.call.limits().iter().find(|one| LEASED.contains(&one.policy));
-    let Some(LimitRequest { policy, key, cost, .. }) = requested else {
+    let Some(LimitRequest { policy, key, cost, extras, .. }) = requested else {
         let is_leased = op.outcome.verdict().is_some_and(|verdict| verdict.limits.iter().any(|limit| limit.leased));
         return if is_leased { Err("a policy without leases was decided by a lease".to_owned()) } else { Ok(()) };
     };
@@ -165,6 +166,9 @@ fn add_call(op: &Op, leases: &mut Leases<'_>, key_space: &KeySpace) -> CheckResu
                 return Err("`decided_by` does not match the results".to_owned());
             }
             let Some(result) = verdict.limits.iter().find(|limit| limit.leased) else { return Ok(()) };
+            if !extras.floor.is_none() {
+                return Err("a check with a floor was decided by a lease".to_owned());
+            }
             let is_grant = verdict.allowed && matches!(call, Call::Check(_));
             let may_stay_charged = matches!(call, Call::Check(_))
                 && op.ended_at.is_some_and(|ended_at| ended_at - op.started_at >= PROVISIONAL_WAIT_US);

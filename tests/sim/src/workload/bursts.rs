@@ -11,6 +11,7 @@ use rand::rngs::SmallRng;
 use rand::{RngExt as _, SeedableRng as _};
 
 use super::application::{Application, SavedCharge};
+use super::floors::with_random_floor;
 use super::history::LimitRequest;
 use super::policies::{LEASED, POLICIES, SHADOW};
 
@@ -52,6 +53,10 @@ impl Application {
         match random.random_range(0..100) {
             0..6 => self.refund(client, charges, random, deadline).await,
             6..8 => self.peek(client, one, deadline).await,
+            20..24 => {
+                let floored = vec![with_random_floor(client, one, random)];
+                self.check(client, charges, floored, None, (deadline, Duration::MAX)).await;
+            }
             8..20 => {
                 let other = Self::random_limit(random);
                 // A disabled policy reports no result, so the history could not tell who decided the check.

@@ -417,12 +417,18 @@ impl Application {
         }
         let results = &reserved.decision().limits;
         let actual: Vec<u64> = results.iter().map(|limit| random.random_range(0..=limit.cost + 2)).collect();
-        // The client sends a settlement only for the limits that were charged, and keeps the cost of a fixed one.
         let is_fixed = |policy: &str| limits.iter().any(|one| one.policy == policy && one.extras.is_fixed);
-        let sent = results.iter().zip(&actual).filter(|(limit, _)| limit.charged);
-        let sent = sent.map(|(limit, units)| if is_fixed(&limit.policy) { limit.cost } else { *units }).collect();
+        if limits.iter().all(|one| one.extras.is_fixed) {
+            let receipts = results.iter().filter(|limit| limit.charged).map(|limit| limit.receipt).collect();
+            let op = self.history.begin(self.index, Call::Refund(limits, receipts), None, self.now());
+            let outcome = reserved.refund().await.map_or_else(|error| Outcome::from(&error), Outcome::Corrected);
+            return self.history.end(op, outcome, self.now());
+        }
+        // The client sends a settlement only for the limits that were charged, and are not fixed.
+        let settled = || results.iter().zip(&actual).filter(|(limit, _)| limit.charged && !is_fixed(&limit.policy));
+        let sent = settled().map(|(_, units)| *units).collect();
         let mut charged = Vec::new();
-        for limit in results.iter().filter(|limit| limit.charged) {
+        for (limit, _) in settled() {
             if !charged.contains(&limit.receipt) {
                 charged.push(limit.receipt);
             }
