@@ -85,7 +85,9 @@ pub fn without_leases(ops: &[Op], traffic: &Traffic) -> Vec<Op> {
         match (&mut op.call, &mut op.outcome) {
             (_, Outcome::Leased(_)) => op.outcome = Outcome::Done,
             (_, Outcome::Decided(verdict) | Outcome::Fallback(_, verdict)) => remove_leased_results(verdict),
-            (Call::Refund(requested, receipts), _) if receipts.iter().any(is_lease) => {
+            (Call::Refund(requested, receipts), _)
+                if requested.iter().any(|one| LEASED.contains(&one.policy)) && receipts.iter().any(is_lease) =>
+            {
                 requested.retain(|one| !LEASED.contains(&one.policy));
                 receipts.retain(|receipt| !is_lease(receipt));
                 // The number of changed limits does not say whether it includes the lease.
