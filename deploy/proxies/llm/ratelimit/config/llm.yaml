@@ -1,0 +1,9 @@
+# The limit for the descriptor that envoy.yaml sends.
+domain: llm
+descriptors:
+  - key: tenant
+    rate_limit:
+      policy: llm-daily
+      key_from: tenant
+      # The cost should be the most that one request can use, and the ttl longer than the route's timeout.
+      reserve: {cost: 4000, ttl: 10m}
