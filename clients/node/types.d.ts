@@ -88,6 +88,8 @@ export interface AcquireOptions extends CallOptions {
   waitMs?: number;
   /** Replaces the client's choice. Unless it is "allow", the call waits for the cluster. */
   onUnavailable?: OnUnavailable;
+  /** Asks for a `handle` for `refund`. A call with a `signal` gets one too, to refund itself if it is canceled. */
+  refundable?: boolean;
 }
 
 /** The state of a limit. Its members are absent if no limit applies. */

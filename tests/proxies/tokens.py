@@ -16,7 +16,17 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
 from check import expect
-from deployment import COMMANDS, HOST, SHIPPED, TIMEOUT_SECONDS, Deployment, Failure, replace_words, send, wait_for_status
+from deployment import (
+    COMMANDS,
+    HOST,
+    SHIPPED,
+    TIMEOUT_SECONDS,
+    Deployment,
+    Failure,
+    replace_words,
+    send,
+    wait_for_status,
+)
 
 BUDGET, ESTIMATE = 1000, 200
 
@@ -58,7 +68,7 @@ def start(deployment: Deployment, model: Model) -> None:
     shipped, directory = SHIPPED / "llm", deployment.directory
     policies = (shipped / "policies.toml").read_text().replace("100_000", str(BUDGET))
     (directory / "policies.toml").write_text(policies.replace('"day"', '"year"'))
-    (directory / "rules.toml").write_text("")
+    (directory / "rules.toml").write_text('[[rule]]\npolicy = "llm-daily"\n')
     (directory / "ratelimit" / "config").mkdir(parents=True)
     rules = (shipped / "ratelimit" / "config" / "llm.yaml").read_text().replace("4000", str(ESTIMATE))
     (directory / "ratelimit" / "config" / "llm.yaml").write_text(rules)
@@ -85,8 +95,9 @@ def expect_used(deployment: Deployment, tenant: str, expected: int) -> None:
     deadline = time.monotonic() + TIMEOUT_SECONDS
     while True:
         state = json.loads(deployment.quorate_until_ok("peek", "llm-daily", tenant, "--cost=0", "--output=json"))
-        if BUDGET - state["remaining"] == expected or time.monotonic() > deadline:
-            return expect(f"tokens of {tenant}", BUDGET - state["remaining"], expected)
+        used = BUDGET - state["limits"][0]["remaining"]
+        if used == expected or time.monotonic() > deadline:
+            return expect(f"tokens of {tenant}", used, expected)
         time.sleep(0.05)
 
 

@@ -7,7 +7,7 @@ const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
 const { listing, rows } = require("./listing.js");
 const { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only } = require("./options.js");
-const { Transport } = require("./transport.js");
+const { Transport, sleep } = require("./transport.js");
 const { Waiters } = require("./waiters.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
@@ -194,13 +194,13 @@ class Client {
   /** @type {Api.Client["acquireAll"]} */
   async acquireAll(limits, options = {}) {
     const { waitMs = ACQUIRE_WAIT_MS } = only(options, ACQUIRE);
-    const body = { limits: limits.map(limitBody) };
+    const body = { limits: limits.map(limitBody), refundable: unlessFalse(Boolean(options.refundable || options.signal)) };
     /** @type {(leftMs: number) => Promise<Api.Decision>} */
     const charge = (leftMs) => {
       const call = { route: "check", body: { ...body, max_delay_ms: leftMs } };
       const identity = new Identity(this.#identityState, {});
       const timeoutMs = options.timeoutMs ?? Math.max(this.#timeoutMs, OPERATION_TIMEOUT_MS);
-      return this.#decide({ ...call, identity }, body.limits, { ...options, timeoutMs });
+      return this.#decide({ ...call, identity }, body.limits, { ...options, timeoutMs, signal: undefined });
     };
     return this.#wait(limits, charge, { ...options, waitMs });
   }
@@ -215,8 +215,8 @@ class Client {
   async reserveAll(limits, options = {}) {
     const { ttlMs, waitMs } = only(options, RESERVE);
     const body = { limits: limits.map(reservedBody), ttl_ms: ttlMs };
-    const charge = async () => decision(await this.#once("reserve", body, options));
-    if (waitMs === undefined) return charge();
+    if (waitMs === undefined) return decision(await this.#once("reserve", body, options));
+    const charge = async () => decision(await this.#once("reserve", body, { ...options, signal: undefined }));
     if (Identity.isIn(options)) {
       throw new TypeError("a reservation with a requestId or an idempotencyKey cannot wait: a repeat may get its first denial");
     }
@@ -353,18 +353,24 @@ class Client {
 
   /**
    * @param {readonly Api.ReservedLimit[]} limits
-   * @param {(leftMs: number) => Promise<Api.Decision>} charge
+   * @param {(leftMs: number) => Promise<Api.Decision>} charge It ignores the signal, so that its grant can be refunded.
    * @param {Api.AcquireOptions & { waitMs: number }} options
    * @returns {Promise<Api.Decision>}
    */
-  #wait(limits, charge, options) {
+  async #wait(limits, charge, options) {
+    const { waitMs, signal } = options;
     const peeked = limits.map((one) => ({ ...reservedBody(one), fixed: undefined }));
     /** @type {(leftMs: number) => Promise<Api.Decision>} */
     const peek = (leftMs) => {
       const call = { route: "peek", body: { limits: peeked, max_delay_ms: leftMs }, isReadOnly: true };
       return this.#decide(call, peeked, options);
     };
-    return this.#waiters.run({ limits, waitMs: options.waitMs, signal: options.signal, peek, charge });
+    const { delayMs, ...result } = await this.#waiters.run({ limits, waitMs, signal, peek, charge });
+    if (delayMs && !signal?.aborted) await sleep(delayMs, signal);
+    // The caller asked to stop, so a failed refund is not its error.
+    if (signal?.aborted && result.handle) await this.refund(result.handle).catch(() => {});
+    signal?.throwIfAborted();
+    return result;
   }
 
   /**
@@ -414,7 +420,7 @@ class Client {
    * @returns {Promise<Record<string, any>>}
    */
   async #withHandle(route, body, options) {
-    if (typeof body.handle !== "string") throw new TypeError("there is no handle; a denied call has none");
+    if (typeof body.handle !== "string") throw new TypeError("there is no handle; a denied call has none, and a check only if it is refundable");
     return (await this.#operate({ route, body, isRepeatable: true }, only(options, CALL))).body;
   }
 }

@@ -157,7 +157,9 @@ class Transport {
         .then(async (response) => read(url, response, await response.text()))
         .catch((error) => {
           if (!stop.aborted) return networkError(url, error);
-          return new QuorateError("deadline", `${url} gave no answer in ${call.timeoutMs} ms`, { mayHaveCharged: true });
+          return new QuorateError("deadline", `${url} gave no answer in ${call.timeoutMs} ms; it or its cluster may be down`, {
+            mayHaveCharged: true,
+          });
         });
       if (!(result instanceof QuorateError)) {
         identity?.recordAnswer();

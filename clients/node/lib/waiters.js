@@ -65,7 +65,7 @@ function handOutPasses(line, free) {
 
 /**
  * Makes one attempt. It peeks first, so that waiting starts no block and stores no denial.
- * @param {Wait} wait
+ * @param {Pick<Wait, "peek"> & Partial<Wait>} wait Without `charge`, it only peeks.
  * @param {number} until
  * @returns {Promise<Api.Decision | undefined>} Undefined if the cluster is unavailable, and there is time to wait for it.
  */
@@ -73,11 +73,22 @@ async function attempt({ peek, charge }, until) {
   const left = () => Math.max(0, Math.floor(until - performance.now()));
   try {
     const peeked = await peek(left());
-    return peeked.allowed && peeked.decidedBy !== "on_unavailable" ? await charge(left()) : peeked;
+    return charge && peeked.allowed && peeked.decidedBy !== "on_unavailable" ? await charge(left()) : peeked;
   } catch (error) {
     if (error instanceof QuorateError && error.isUnavailable && !error.mayHaveCharged && left() > 0) return undefined;
     throw error;
   }
+}
+
+/**
+ * Returns the denial of a call whose turn has not come. If the units are there, an earlier caller is waiting for them.
+ * @param {Api.Decision} peeked
+ * @returns {Api.Decision}
+ */
+function deniedInLine(peeked) {
+  if (!peeked.allowed) return peeked;
+  const denial = { allowed: false, delayMs: undefined, retryAfterMs: POLL_INTERVAL_MS };
+  return { ...peeked, ...denial, limits: peeked.limits.map((one) => (one.shadow ? one : { ...one, ...denial })) };
 }
 
 class Waiters {
@@ -89,12 +100,12 @@ class Waiters {
   #arrivals = 0;
 
   /**
-   * Resolves to a grant that may proceed at once, or to the denial that has ended the wait.
+   * Resolves to a grant, or to the denial that has ended the wait.
    * @param {Wait} wait
    * @returns {Promise<Api.Decision>}
    */
   async run(wait) {
-    const { limits, waitMs, signal } = wait;
+    const { limits, waitMs } = wait;
     if (!(waitMs >= 0 && waitMs <= LONGEST_WAIT_MS)) {
       throw new RangeError(`waitMs must be from 0 to ${LONGEST_WAIT_MS}, not ${waitMs}`);
     }
@@ -105,15 +116,10 @@ class Waiters {
     let result;
     try {
       result = await this.#waitInLine(wait, name, waiter);
+      return result;
     } finally {
       this.#leave(name, waiter, result);
     }
-    const { delayMs, ...decision } = result;
-    if (delayMs) {
-      await sleep(delayMs, signal);
-      signal?.throwIfAborted();
-    }
-    return decision;
   }
 
   /**
@@ -125,15 +131,17 @@ class Waiters {
   async #waitInLine(wait, name, waiter) {
     const until = performance.now() + wait.waitMs;
     const isTurn = () => waiter.hasPass || (this.#lines.get(name)?.[0] ?? waiter) === waiter;
-    if (this.#lines.has(name)) this.#join(name, waiter);
+    if (this.#lines.has(name)) {
+      this.#join(name, waiter);
+      const peeked = await attempt({ ...wait, charge: undefined }, until);
+      if (peeked && !peeked.allowed && peeked.retryAfterMs === undefined) return peeked;
+    }
     for (;;) {
       if (!isTurn()) await park(waiter, until, wait.signal);
       wait.signal?.throwIfAborted();
       if (!isTurn()) {
         if (performance.now() < until) continue;
-        // If the units are there, an earlier caller is waiting for them.
-        const peeked = await wait.peek(0);
-        return peeked.allowed ? { ...peeked, allowed: false, delayMs: 0, retryAfterMs: POLL_INTERVAL_MS } : peeked;
+        return deniedInLine(await wait.peek(0));
       }
       const decision = await attempt(wait, until);
       const leftMs = until - performance.now();

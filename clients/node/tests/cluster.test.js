@@ -14,6 +14,7 @@ const POLICIES = `policy = [
     { name = "two", algorithm = "sliding_log", limit = 2, window = "1h", max_cost = 2 },
     { name = "fifty", algorithm = "sliding_log", limit = 50, window = "1h" },
     { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1m" },
+    { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/m" },
     { name = "billed", algorithm = "fixed_window", limit = 9, calendar = "month", record_usage = true, final_after = "1h" },
 ]
 plan = [{ name = "trial", limits.billed = {} }, { name = "pro", limits.billed = { limit = 1000 } }]`;
@@ -74,12 +75,27 @@ test("waiters notice a settlement, and are served in order", async () => {
   const canceled = client.acquire("fifty", "w", { signal: stop.signal });
   stop.abort(new Error("canceled"));
   await assert.rejects(canceled, /canceled/);
+  assert.equal((await client.acquire("fifty", "w", { cost: 51, waitMs: 3_600_000 })).retryAfterMs, undefined);
+  assert.deepEqual((await client.acquire("fifty", "w", { waitMs: 1 })).limits.map((one) => one.allowed), [false]);
   await client.settle(handle, 10);
   assert.equal((await large).used, 40);
   assert.deepEqual((await Promise.all(small)).map((one) => one.used).sort(), [42, 44, 46]);
   assert.equal((await client.acquireAll([{ policy: "fifty", key: "w", cost: 5 }], { waitMs: 10 })).allowed, false);
   assert.equal((await client.acquire("fifty", "w", { cost: 40, leave: 11, waitMs: 3_600_000 })).retryAfterMs, undefined);
   await assert.rejects(client.reserve("fifty", "w", { waitMs: 1, requestId: "r" }), /cannot wait/);
+});
+
+test("a call that is canceled in a queue refunds its charge", async () => {
+  const limits = [{ policy: "paced", key: "q" }, { policy: "fifty", key: "q", cost: 20 }];
+  const used = async () => (await client.peek("fifty", "q", { cost: 0 })).used;
+  const { handle } = await client.acquireAll(limits, { refundable: true });
+  const stop = new AbortController();
+  const queued = client.acquireAll(limits, { waitMs: 3_600_000, signal: stop.signal });
+  while ((await used()) < 40);
+  stop.abort(new Error("canceled"));
+  await assert.rejects(queued, /canceled/);
+  await client.refund(handle);
+  assert.equal(await used(), 0);
 });
 
 test("a subscription is converted, canceled and resumed", async () => {

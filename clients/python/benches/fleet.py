@@ -99,7 +99,7 @@ def work(endpoints: str, port: int, start: float, is_batch: bool) -> Counter[str
     kind, leave = ("batch", "30%") if is_batch else ("interactive", None)
     counts: Counter[str] = Counter()
     time.sleep(max(0, start - time.time()))
-    while (left := start + SECONDS - time.time()) > 0:
+    while (left := start + SECONDS - time.time()) > 0.5:
         began, estimate = time.time(), random.choice([200, 1000, 4000]) if is_batch else INTERACTIVE_TOKENS
         limits = [Limit("requests", "a", fixed=True, leave=leave), Limit("tokens", "a", estimate, leave=leave)]
         try:

@@ -256,10 +256,11 @@ impl Connection {
         wait: Option<Any<'_>>,
         on_unavailable: Option<&str>,
     ) -> PyResult<Call> {
-        let (limits, options) = (OwnedLimit::read_all(limits)?, Options::read(wait, on_unavailable)?);
+        let (limits, options) = (OwnedLimit::read_all(limits)?, Options::read(None, on_unavailable)?);
+        let wait = optional_duration("the wait", wait)?;
         self.call(py, async move |client, process| {
             let acquire = client.acquire_all(limits.iter().map(OwnedLimit::borrowed));
-            let acquire = acquire.with(options.timeout, Acquire::deadline);
+            let acquire = acquire.with(wait, Acquire::deadline);
             Ok(Decision::new(process, acquire.with(options.fallback, Acquire::on_unavailable).await?))
         })
     }

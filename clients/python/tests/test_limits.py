@@ -91,7 +91,7 @@ def test_settings_survive_the_change_from_redis() -> None:
     assert storage_from_string("quorate://a:1?allow_plaintext_token=true", token="x")
 
 
-def test_known_outage_fails_hits_without_sending_them(fake: FakeCluster) -> None:
+def test_known_outage_fails_hits_without_sending_them(fake: FakeCluster, caplog: pytest.LogCaptureFixture) -> None:
     storage: Any = storage_from_string("quorate://", client=fake.client(timeout=2))
     assert storage.incr("k", 60) == 1
     fake.set_unavailable()
@@ -100,6 +100,7 @@ def test_known_outage_fails_hits_without_sending_them(fake: FakeCluster) -> None
     for number in range(20):
         with pytest.raises(quorate.UnavailableError, match="circuit breaker"):
             storage.incr(f"k{number}", 60)
+    assert caplog.messages[0].startswith("cannot count a hit: ")
 
 
 def test_hit_that_arrives_after_its_period_counts_in_the_next(fake: FakeCluster, client: Client) -> None:

@@ -76,6 +76,9 @@ class BaseClient:
         )
         _clients.add(self)
 
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}>"
+
     def _close(self) -> None:
         if call := self._connection.close():
             wait(call)

@@ -9,13 +9,17 @@ periods are longer than a counter can last, the log takes their place.
 
 import math
 import time
+from typing import TypeVar
 
 from ._base import BaseClient
 from ._errors import Error, ForbiddenError, UnavailableError, UnknownPolicyError
 from ._keys import bounded
+from ._log import Warnings
 from ._native import Call, Decision
 from ._run import Steps
 from ._types import Fields
+
+T = TypeVar("T")
 
 # An attempt is repeated if the period ends during it, or if this machine's clock had suggested another period.
 _ATTEMPTS = 5
@@ -28,6 +32,15 @@ class Counters:
         self._log_policy, self._uses_logs = f"{policy}-moving", False
         # The cluster's clock minus this machine's, as last seen.
         self._offset = 0.0
+        self._warnings = Warnings()
+
+    def logged(self, hit: Steps[T]) -> Steps[T]:
+        """Warns if `hit` fails, because the libraries can swallow the error without a trace."""
+        try:
+            return (yield from hit)
+        except Error as error:
+            self._warnings.warn("cannot count a hit: %s", error)
+            raise
 
     def _key(self, key: str) -> str:
         return bounded(self._prefix + key)

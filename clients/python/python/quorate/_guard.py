@@ -1,8 +1,5 @@
 """The part of the web integrations that no framework affects. It behaves like the Rust client's tower layer."""
 
-import logging
-import math
-import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
 
@@ -10,6 +7,7 @@ from ._addresses import NO_ADDRESS, Addresses
 from ._base import BaseClient
 from ._errors import CostAboveMaxError, Error
 from ._keys import bounded
+from ._log import Warnings
 from ._native import Decision, Permit, Responder, sleep
 from ._run import Steps
 from ._types import Key
@@ -23,9 +21,6 @@ Origin: TypeAlias = tuple[str, list[str]]
 DECISION = "quorate.decision"
 # The code with which a WebSocket is closed if its handshake cannot get a response.
 TRY_AGAIN_LATER = 1013
-_LOG_INTERVAL_SECONDS = 1
-
-_log = logging.getLogger("quorate")
 
 
 def _is_rate_limit(header: tuple[str, str]) -> bool:
@@ -96,7 +91,7 @@ class Guard(Generic[Request]):
         self._address: Callable[[Request], str | None] = lambda request: addresses.key(*origin(request))
         self._key, self._falls_back_to_address = key, falls_back_to_address
         self._responder = Responder(client._connection, _listed(headers))
-        self._logged_at = -math.inf
+        self._warn = Warnings().warn
 
     def admit(self, request: Request) -> Steps[Admitted | Rejected | None]:
         """Checks the request's limit, and serves a leaky bucket's delay. Returns None if the request has no policy."""
@@ -128,8 +123,3 @@ class Guard(Generic[Request]):
         if decision.delay:
             yield sleep(decision.delay)
         return Admitted(decision, permit, self._responder)
-
-    def _warn(self, message: str, *arguments: object) -> None:
-        if time.monotonic() - self._logged_at >= _LOG_INTERVAL_SECONDS:
-            self._logged_at = time.monotonic()
-            _log.warning(message, *arguments)

@@ -114,7 +114,7 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return Error
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return wait_for_steps(self._counters.add(key, expiry, _whole(amount)))
+        return wait_for_steps(self._counters.logged(self._counters.add(key, expiry, _whole(amount))))
 
     def get(self, key: str) -> int:
         return wait_for_steps(self._counters.count(key))
@@ -132,13 +132,13 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         _no_reset()
 
     def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return wait_for_steps(self._counters.append(key, limit, expiry, _whole(amount)))
+        return wait_for_steps(self._counters.logged(self._counters.append(key, limit, expiry, _whole(amount))))
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         return wait_for_steps(self._counters.entries(key, expiry))
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return wait_for_steps(self._counters.take(key, limit, expiry, _whole(amount)))
+        return wait_for_steps(self._counters.logged(self._counters.take(key, limit, expiry, _whole(amount))))
 
     def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         return wait_for_steps(self._counters.periods(key, expiry))
@@ -165,7 +165,7 @@ class AsyncQuorateStorage(
         return Error
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return await finish_steps(self._counters.add(key, expiry, _whole(amount)))
+        return await finish_steps(self._counters.logged(self._counters.add(key, expiry, _whole(amount))))
 
     async def get(self, key: str) -> int:
         return await finish_steps(self._counters.count(key))
@@ -183,13 +183,13 @@ class AsyncQuorateStorage(
         _no_reset()
 
     async def acquire_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return await finish_steps(self._counters.append(key, limit, expiry, _whole(amount)))
+        return await finish_steps(self._counters.logged(self._counters.append(key, limit, expiry, _whole(amount))))
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
         return await finish_steps(self._counters.entries(key, expiry))
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
-        return await finish_steps(self._counters.take(key, limit, expiry, _whole(amount)))
+        return await finish_steps(self._counters.logged(self._counters.take(key, limit, expiry, _whole(amount))))
 
     async def get_sliding_window(self, key: str, expiry: int) -> tuple[int, float, int, float]:
         return await finish_steps(self._counters.periods(key, expiry))

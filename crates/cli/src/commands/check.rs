@@ -153,7 +153,8 @@ impl FromStr for LimitArg {
 /// # Errors
 /// Fails if the arguments are invalid or the cluster returns no decision.
 pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
-    let first = LimitArg { policy: args.policy, key: args.key, cost: args.cost };
+    let key = Box::pin(connect::counted_key(global, Some(&args.policy), args.key)).await;
+    let first = LimitArg { policy: args.policy, key, cost: args.cost };
     let limits: Vec<LimitArg> = std::iter::once(first).chain(args.also).collect();
     let limits: Vec<_> = limits.iter().map(|limit| (limit.policy.as_str(), limit.key.as_str(), limit.cost)).collect();
     let options =

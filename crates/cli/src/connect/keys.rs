@@ -7,6 +7,7 @@ use std::time::Duration;
 use quorate_client::admin::{KeyReport, MemoryOwner, PressureState, TopQuery};
 use quorate_client::identity::envoy::{SHORT_KEY_BYTES, shortened};
 use quorate_client::{Client, Fallback, Permit, ShardId, limit};
+use quorate_core::caps::KEY_BYTES;
 use quorate_core::text::escape;
 
 use super::checks::{check_view, validated};
@@ -86,28 +87,32 @@ pub(crate) async fn key_report(global: &Global, policy: &str, key: &str) -> Opti
 
 /// Returns the key under which a gateway counts the Envoy descriptor `key`, which it may have shortened. Returns any other
 /// key as it is.
+///
+/// The form depends on a setting of the gateway. The one with usage wins, and then the one with a block or an override.
 pub(crate) async fn counted_key(global: &Global, policy: Option<&str>, key: String) -> String {
     if key.len() <= SHORT_KEY_BYTES || !(key.contains('|') && key.contains('=')) {
         return key;
     }
     let Ok(admin) = admin(global) else { return key };
-    let is_in_use = async |key: &str| {
+    let evidence = async |key: &str| {
         let reports = admin.explain(key, policy).await.ok()?.policies;
-        Some(reports.iter().any(|report| report.has_state || report.key_override.is_some()))
+        let has_usage = reports.iter().any(|report| report.used.is_some_and(|used| used > 0));
+        Some((has_usage, reports.iter().any(|report| report.has_state || report.key_override.is_some())))
     };
-    if is_in_use(&key).await != Some(false) {
-        return key;
-    }
-    let short = shortened(key.clone(), SHORT_KEY_BYTES);
-    if is_in_use(&short).await == Some(true) {
-        note("quorate: a gateway has shortened this key, so the command applies to its short form");
+    let (short, long) = (shortened(key.clone(), SHORT_KEY_BYTES), shortened(key.clone(), KEY_BYTES));
+    let (Some(for_short), Some(for_long)) = tokio::join!(evidence(&short), evidence(&long)) else { return key };
+    let is_gateways = policy.is_some_and(|policy| policy.starts_with("envoy/"));
+    if for_short > for_long || (for_short == for_long && is_gateways) {
+        note("quorate: the command applies to the short form under which a gateway counts this key by default");
         return short;
     }
-    note(&format!(
-        "quorate: warning: unless it has QUORATE_GATEWAY_LONG_KEYS=true, a gateway counts this descriptor as {}",
-        escape::line(&short)
-    ));
-    key
+    if !for_long.0 {
+        note(&format!(
+            "quorate: warning: unless it has QUORATE_GATEWAY_LONG_KEYS=true, a gateway counts this descriptor as {}",
+            escape::line(&short)
+        ));
+    }
+    if is_gateways || for_long.1 { long } else { key }
 }
 
 /// Returns a few recently active keys that `key` may have been meant as. Returns none if the cluster does not tell.

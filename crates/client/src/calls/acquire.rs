@@ -108,7 +108,7 @@ impl<'a> Acquire<'a> {
     }
 
     /// Sets the longest time to wait, counted from when the call is awaited. The default is 10 s and the maximum is one
-    /// hour. The call can overrun this by the latency of the cluster's response.
+    /// hour. The call can overrun this by the latency of the cluster's last response, up to the client's deadline.
     ///
     /// If the cluster does not respond within the client's own [deadline](crate::ClientBuilder::deadline), the policy's
     /// `on_unavailable` setting may allow the request; anything that the cluster charges afterwards is refunded. If the
@@ -179,7 +179,11 @@ impl<'a> Acquire<'a> {
         }
         if peeked.allowed {
             // The units are there, but an earlier caller is waiting for them.
-            (peeked.allowed, peeked.delay, peeked.retry_after) = (false, None, Some(caps::ACQUIRE_POLL_INTERVAL));
+            let retry_after = Some(caps::ACQUIRE_POLL_INTERVAL);
+            (peeked.allowed, peeked.delay, peeked.retry_after) = (false, None, retry_after);
+            for limit in peeked.limits.iter_mut().filter(|limit| !limit.shadow) {
+                (limit.allowed, limit.delay, limit.retry_after) = (false, None, retry_after);
+            }
         }
         Ok(Some(peeked))
     }
@@ -249,10 +253,12 @@ impl<'a> Acquire<'a> {
     /// refunds the charge.
     async fn attempt(&self, until: Instant, peek: bool) -> Result<Decision, Error> {
         let (dispatcher, start) = (self.dispatcher, observe::start_timer());
-        let guard = dispatcher.enter(until.max(Instant::now() + caps::ACQUIRE_RESPONSE_TIMEOUT)).await;
+        // The last attempt starts when the time is up, and a slow answer must not turn its denial into an error.
+        let timeout = dispatcher.deadline.max(caps::ACQUIRE_RESPONSE_TIMEOUT);
+        let guard = dispatcher.enter(until.max(Instant::now() + timeout)).await;
         let guard = guard.map_err(|error| observe::check_rejected(start, &self.spec, error))?;
         let now = Instant::now();
-        let deadline = until.max(now + caps::ACQUIRE_RESPONSE_TIMEOUT);
+        let deadline = until.max(now + timeout);
         let mut spec = self.next_spec(until, peek);
         // If the fallback may allow the request after the client's deadline, the circuit breaker counts a timeout at
         // that point already.

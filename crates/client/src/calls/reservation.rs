@@ -248,7 +248,10 @@ impl Reservation {
             actual.retain(|_| options.next().is_some_and(|options| !options.is_fixed));
         }
         if actual.len() != held {
-            let text = format!("settle_each got {} amounts for {held} limits; pass one amount per limit", actual.len());
+            let text = format!(
+                "the settlement has {} amounts, but needs {held}; pass one amount per limit that is not fixed",
+                actual.len()
+            );
             return Err(Error::invalid(text));
         }
         let too_high = |units| Error::invalid(format!("cannot settle at cost {units}: the maximum is {}", Cost::MAX));

@@ -144,6 +144,28 @@ async fn waiters_are_served_in_order_and_a_canceled_one_makes_way() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn short_wait_gives_a_slow_cluster_the_clients_deadline() {
+    let (cluster, client) = start().await;
+    cluster.set_slow(Duration::from_millis(300));
+    for (wait_ms, is_allowed) in [(0, true), (0, false), (700, false)] {
+        let reserved = client.reserve("tokens", "k").cost(900).wait(Duration::from_millis(wait_ms)).await.unwrap();
+        assert_eq!((reserved.allowed(), reserved.decision().decided_by), (is_allowed, DecidedBy::Cluster));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_whose_turn_comes_too_late_is_denied_by_its_limits() {
+    let (_cluster, client) = start().await;
+    assert!(client.check("tokens", "k").cost(900).await.unwrap().allowed);
+    let late = async {
+        sleep(Duration::from_millis(10)).await;
+        client.acquire("tokens", "k").deadline(Duration::from_secs(1)).await.unwrap()
+    };
+    let (first, late) = tokio::join!(client.acquire("tokens", "k").cost(500), late);
+    assert_eq!((first.unwrap().allowed, late.allowed, late.limits[0].allowed), (true, false, false));
+}
+
+#[tokio::test(start_paused = true)]
 async fn block_pauses_the_waiters_of_every_client() {
     let (cluster, client) = start().await;
     let other = cluster.connect().await.unwrap();

@@ -212,7 +212,13 @@ fn adjust(body: &mut Members) -> Result<Call, Problem> {
 }
 
 fn floor(member: Member) -> Result<Floor, Problem> {
-    if member.is_text() { member.parsed(str::parse) } else { member.integer(0..=UNITS).map(Floor::from) }
+    if member.is_text() {
+        return member.parsed(str::parse);
+    }
+    let invalid = |_| {
+        Problem::malformed(format!("`leave` must be an integer from 0 to {UNITS}, or a percentage such as \"30%\""))
+    };
+    member.integer(0..=UNITS).map(Floor::from).map_err(invalid)
 }
 
 fn window(members: &mut Members) -> Result<Option<Duration>, Problem> {

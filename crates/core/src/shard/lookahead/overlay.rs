@@ -53,6 +53,7 @@ struct Touch {
 
 /// A change that cannot be followed yet.
 #[derive(Debug)]
+#[allow(clippy::large_enum_variant, reason = "most changes are checks, and a box would allocate for each")]
 enum Change {
     /// A change whose effect only applying it shows.
     Uncertain(Key),
