@@ -200,12 +200,12 @@ impl Shard {
             let seen = place < fresh_from;
             fresh_from = fresh_from.max(place.saturating_add(1));
             if let (ShardCommand::Check(check), Admitted::Fresh, false) = (command, &admitted, seen)
-                && let Some(limit) = self.keys.check_fast_path(check)
+                && let Some(limit) = &self.keys.check_fast_path(check)
             {
                 let version = self.policy_version();
-                run.add_single(&mut bytes, place, receipt.place, &limit, version);
+                run.add_single(&mut bytes, place, receipt.place, limit, version);
                 if let Some(answers) = answers {
-                    let answer = Answer::Decision(Decision::single(limit, version));
+                    let answer = Answer::Decision(Decision::single(limit.clone(), version));
                     answers.push(CommandResult { place, receipt: *receipt, answer });
                 }
                 receipt.place += 1;
