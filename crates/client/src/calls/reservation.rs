@@ -380,8 +380,10 @@ impl Settle {
             .iter()
             .map(|(part, actual)| dispatcher.adjust_charge(part, deadline, KeyCommand::Settle { part, ttl, actual }));
         let fixed = limits.iter().zip(options).filter(|(_, options)| options.is_fixed && self.actual.is_none());
-        let fixed = fixed.filter(|_| !quorate_core::planted!(RefundSkipsFixedPart));
-        let fixed = Charge::of(fixed.map(|(limit, _)| limit));
+        let mut fixed = Charge::of(fixed.map(|(limit, _)| limit));
+        if quorate_core::planted!(RefundSkipsFixedPart) {
+            fixed = None;
+        }
         let refunds = fixed.iter().flat_map(|charge| &charge.parts);
         let refunds = refunds.map(|part| dispatcher.adjust_charge(part, deadline, KeyCommand::Refund(part)));
         let results = join_all(settlements.chain(refunds).collect::<Vec<_>>()).await;

@@ -8,7 +8,7 @@ use quorate_core::{Fingerprint, Position, ShardCommand, ShardId};
 use super::replay::{self, Replay};
 use super::{CheckResult, KeySpace};
 use crate::workload::history::{Call, LimitRequest, Op, Outcome};
-use crate::workload::policies::{LEASED, TAGS};
+use crate::workload::policies::{LEASED, PERMITS, TAGS};
 
 /// Returns whether the call is a check whose keys may belong to several shards. Keys with the same `{...}` routing
 /// prefix always share a shard, but the client treats a lease like another shard.
@@ -48,7 +48,10 @@ pub fn check(
         let is_still_charged =
             |place: &&(ShardId, Position)| charged.contains(place) && !corrected.contains_key(&(**place, fingerprint));
         // If one part of a multi-shard check fails, the client refunds the other parts and sends the whole check again.
-        let may_be_resent = spans_shards(&op.call);
+        // It also asks once more for a permit that was denied, and so not charged, while it was releasing one.
+        let is_asked_again = matches!(positions, [first, _] if !charged.contains(first))
+            && op.call.limits().iter().any(|one| one.policy == PERMITS);
+        let may_be_resent = spans_shards(&op.call) || is_asked_again;
         if (positions.len() > 1 && !may_be_resent) || positions.iter().filter(is_still_charged).count() > 1 {
             return Err(format!("call {number} was executed {} times: {positions:?}", positions.len()));
         }

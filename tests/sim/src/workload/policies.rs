@@ -38,7 +38,7 @@ pub(super) const PLANS: [&str; 2] = ["plan-log", "plan-counter"];
 /// The policies that block a key after a denial. The first of [`PLANS`] does too.
 pub(super) const LOGINS: [&str; 2] = ["login-window", "login-bucket"];
 /// The concurrency policy. Without its options, it is a sliding log.
-pub(super) const PERMITS: &str = "permits";
+pub const PERMITS: &str = "permits";
 /// The concurrency policy for permits with handles. It never changes.
 pub const LOCKS: &str = "locks";
 /// The time for which a permit of [`LOCKS`] counts.
