@@ -49,7 +49,7 @@ pub fn check(
             |place: &&(ShardId, Position)| charged.contains(place) && !corrected.contains_key(&(**place, fingerprint));
         // If one part of a multi-shard check fails, the client refunds the other parts and sends the whole check again.
         // It also asks once more for a permit that was denied, and so not charged, while it was releasing one.
-        let is_asked_again = matches!(positions, [first, _] if !charged.contains(first))
+        let is_asked_again = matches!(positions, [first] | [first, _] if !charged.contains(first))
             && op.call.limits().iter().any(|one| one.policy == PERMITS);
         let may_be_resent = spans_shards(&op.call) || is_asked_again;
         if (positions.len() > 1 && !may_be_resent) || positions.iter().filter(is_still_charged).count() > 1 {
