@@ -93,19 +93,20 @@ class Completion(BaseHTTPRequestHandler):
         pass
 
 
-def work(endpoints: str, port: int, start: float, is_batch: bool) -> Counter[str]:
+def work(endpoints: str, port: int, ready: threading.Barrier, is_batch: bool) -> Counter[str]:
     limiter = quorate.Client(endpoints, timeout=10)
-    model = openai.OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="none", max_retries=0)
+    model = openai.OpenAI(base_url=f"http://127.0.0.1:{port}/v1", api_key="none", max_retries=0).chat.completions
     kind, leave = ("batch", "30%") if is_batch else ("interactive", None)
     counts: Counter[str] = Counter()
-    time.sleep(max(0, start - time.time()))
+    ready.wait()
+    start = time.time()
     while (left := start + SECONDS - time.time()) > 0.5:
         began, estimate = time.time(), random.choice([200, 1000, 4000]) if is_batch else INTERACTIVE_TOKENS
         limits = [Limit("requests", "a", fixed=True, leave=leave), Limit("tokens", "a", estimate, leave=leave)]
         try:
             with limiter.reserve_all(limits, wait=left if is_batch else None) as reservation:
                 try:
-                    response = model.chat.completions.create(
+                    response = model.create(
                         model="a", messages=[{"role": "user", "content": "Hello"}], max_tokens=estimate - PROMPT_TOKENS
                     )
                 except openai.RateLimitError as error:
@@ -125,12 +126,13 @@ def work(endpoints: str, port: int, start: float, is_batch: bool) -> Counter[str
 def main() -> int:
     with dev_cluster(24300, POLICIES) as cluster, Model() as model:
         threading.Thread(target=model.serve_forever, daemon=True).start()
-        # The workers first need some seconds for their imports.
-        start, kinds = time.time() + 10, [True] * BATCH_WORKERS + [False] * INTERACTIVE_WORKERS
-        with multiprocessing.get_context("spawn").Pool(len(kinds)) as pool:
-            jobs = [(cluster.endpoints, model.server_port, start, is_batch) for is_batch in kinds]
+        kinds, processes = [True] * BATCH_WORKERS + [False] * INTERACTIVE_WORKERS, multiprocessing.get_context("spawn")
+        with processes.Manager() as manager, processes.Pool(len(kinds)) as pool:
+            ready = manager.Barrier(len(kinds) + 1, timeout=SECONDS)
+            jobs = [(cluster.endpoints, model.server_port, ready, is_batch) for is_batch in kinds]
             results = pool.starmap_async(work, jobs, chunksize=1)
-            time.sleep(start + SECONDS / 2 - time.time())
+            ready.wait()
+            time.sleep(SECONDS / 2)
             os.kill(cluster.leader_of("a"), signal.SIGKILL)
             counts = sum(results.get(), Counter[str]())
     share = model.used / (TOKENS_PER_SECOND * (SECONDS + BURST_SECONDS))
