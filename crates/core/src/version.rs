@@ -29,8 +29,10 @@ impl ShardVersion {
     pub const SUBSCRIPTIONS: ShardVersion = ShardVersion(5);
     /// The first version with floors, fixed parts of reservations, and blocks on request.
     pub const FLOORS: ShardVersion = ShardVersion(5);
+    /// The first version that logs by how much its time is behind the cluster clock.
+    pub const TIME_LAG: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
-    pub const NEWEST: ShardVersion = ShardVersion(5);
+    pub const NEWEST: ShardVersion = ShardVersion(6);
 
     /// Returns the newest version that this build may give a shard in a cluster at `cluster_version`.
     pub fn for_cluster(cluster_version: u32) -> ShardVersion {
