@@ -10,6 +10,35 @@ use crate::input::table::{RowKind, Rows, Table};
 use crate::listing::unguarded;
 
 const FLAGS: &str = "`plan import` chooses columns with --key, --plan and --anchor";
+/// The indexes in [`FIELDS`] of the anchor, and of the first field of a scheduled change.
+const ANCHOR: usize = 2;
+const SCHEDULED_AT: usize = 3;
+/// The words by which a name such as `old_anchor` says that its column does not hold the present anchor.
+const OTHER_ANCHOR_WORDS: &[&str] = &[
+    "archived",
+    "backup",
+    "bak",
+    "before",
+    "changed",
+    "created",
+    "deprecated",
+    "former",
+    "future",
+    "last",
+    "legacy",
+    "modified",
+    "next",
+    "obsolete",
+    "old",
+    "past",
+    "pending",
+    "prev",
+    "previous",
+    "prior",
+    "proposed",
+    "updated",
+    "was",
+];
 
 /// Returns the file's name for each of [`FIELDS`], and the number of leading ones that it must have.
 fn select(fields: &[Sampled], layout: &Layout, out: &mut Collector<'_>) -> Result<(Values, usize), FileError> {
@@ -17,7 +46,7 @@ fn select(fields: &[Sampled], layout: &Layout, out: &mut Collector<'_>) -> Resul
     [wanted[0], wanted[1]] = layout.required().map(String::from);
     if let Some(anchor) = &layout.anchor {
         wanted[2].clone_from(anchor);
-    } else if !fields.iter().any(|field| names::is(&field.name, "anchor")) {
+    } else if !layout.no_anchor && !fields.iter().any(|field| names::is(&field.name, "anchor")) {
         let is_unused =
             |field: &&Sampled| !field.name.is_empty() && !wanted.iter().any(|it| names::is(&field.name, it));
         if let Some(anchor) = find_anchor(&Vec::from_iter(fields.iter().filter(is_unused)), out)? {
@@ -39,13 +68,68 @@ fn find_anchor(unused: &[&Sampled], out: &mut Collector<'_>) -> Result<Option<St
     } else {
         found.retain(|field| field.values.iter().all(|value| is_absent(value)));
     }
+    if found.iter().all(|field| names_other_anchor(&field.name)) {
+        found.clear();
+    }
     match found[..] {
         [] if unused.is_empty() => {}
         [] => out.warn(&format!("no anchor column was found, and these are ignored: {}; {FLAGS}", list(unused))),
-        [only] => return Ok(Some(only.name.clone())),
-        _ => return Err(out.bad_columns(format!("several columns could be the anchor: {}; {FLAGS}", list(&found)))),
+        [only] => {
+            let name = quoted(&only.name);
+            out.warn(&format!("the column {name} is read as the anchor; `plan import` confirms that with --anchor, and ignores it with --no-anchor"));
+            return Ok(Some(only.name.clone()));
+        }
+        _ => {
+            return Err(out.bad_columns(format!(
+                "several columns could be the anchor: {}; {FLAGS} or --no-anchor",
+                list(&found)
+            )));
+        }
     }
     Ok(None)
+}
+
+fn names_other_anchor(name: &str) -> bool {
+    let mut words = String::new();
+    let mut follows_lowercase = false;
+    for character in name.chars() {
+        if follows_lowercase && character.is_uppercase() {
+            words.push(' ');
+        }
+        follows_lowercase = character.is_lowercase();
+        words.extend(character.to_lowercase());
+    }
+    words.replace("anchor", " ").split(|c: char| !c.is_alphabetic()).any(|word| OTHER_ANCHOR_WORDS.contains(&word))
+}
+
+/// Clears the values of columns that have a name of [`FIELDS`], but are the user's own.
+struct OwnColumns<'a> {
+    layout: &'a Layout,
+    has_warned: bool,
+}
+
+impl OwnColumns<'_> {
+    /// `has_field` tells whether the file has the field at an index. A time alone would cancel the row's plan, so a
+    /// scheduled change needs the column of its time and one more.
+    fn clear(&mut self, values: &mut Values, has_field: impl Fn(usize) -> bool, out: &mut Collector<'_>) {
+        if self.layout.no_anchor {
+            values[ANCHOR].clear();
+        }
+        let is_change = has_field(SCHEDULED_AT) && (SCHEDULED_AT + 1..FIELDS.len()).any(has_field);
+        if self.layout.scheduled || (is_change && !self.layout.no_scheduled) {
+            return;
+        }
+        for (name, value) in FIELDS.iter().zip(values).skip(SCHEDULED_AT) {
+            if !is_absent(value) && !self.layout.no_scheduled && !self.has_warned {
+                self.has_warned = true;
+                out.warn(&format!(
+                    "the column {name} is ignored; a scheduled change needs both scheduled_at and scheduled_plan, or \
+                     --scheduled for cancellations"
+                ));
+            }
+            value.clear();
+        }
+    }
 }
 
 pub(super) fn read_table(
@@ -68,15 +152,27 @@ pub(super) fn read_table(
         }
     });
     let mut rows = rows.map_err(|error| out.unreadable(error))?;
+    let mut own_columns = OwnColumns { layout, has_warned: false };
+    // `plan members` writes all columns, and quotes spaces only if the key has them.
+    let is_export = places.iter().all(Option::is_some);
     while let Some(kind) = rows.advance(|line| is_row(out, line)).map_err(|error| out.unreadable(error))? {
-        let values = match kind {
+        let mut values = match kind {
             RowKind::RepeatedHeader => continue,
             RowKind::Cells if is_decoration(&rows) => continue,
-            RowKind::Cells => cells(&rows, places, table.columns.len()),
+            RowKind::Cells => cells(&rows, places, table.columns.len(), layout),
             RowKind::TooLong => Err(RowError::TooLong),
             RowKind::ExtraCells => Err(RowError::ExtraCells),
             RowKind::OpenQuote => Err(RowError::OpenQuote),
         };
+        if let Ok(values) = &mut values {
+            own_columns.clear(values, |index| places[index].is_some(), out);
+            let has_spaces = places[0].is_some_and(|place| rows.exact_cell(place) != rows.cell(place));
+            if has_spaces && !is_export && !layout.trim_keys {
+                let key = quoted(&values[0]);
+                let warning = format!("the key {key} keeps its spaces; `plan import` removes them with --trim-keys");
+                out.warn_of_row(rows.record().number, &warning);
+            }
+        }
         out.add(rows.record(), values);
     }
     Ok(())
@@ -94,7 +190,12 @@ fn is_decoration(rows: &Rows<'_>) -> bool {
         && matches!(words.next(), Some("row" | "rows" | "row(s)"))
 }
 
-fn cells(rows: &Rows<'_>, places: [Option<usize>; FIELDS.len()], columns: usize) -> Result<Values, RowError> {
+fn cells(
+    rows: &Rows<'_>,
+    places: [Option<usize>; FIELDS.len()],
+    columns: usize,
+    layout: &Layout,
+) -> Result<Values, RowError> {
     if places[0].max(places[1]) >= Some(rows.width()) {
         return Err(RowError::MissingCells {
             text: rows.record().text.trim_end().into(),
@@ -103,8 +204,10 @@ fn cells(rows: &Rows<'_>, places: [Option<usize>; FIELDS.len()], columns: usize)
         });
     }
     let mut cells = places.map(|place| place.map_or("", |place| rows.cell(place)));
-    let key = places[0].map_or("", |place| rows.exact_cell(place));
-    cells[0] = key;
+    if !layout.trim_keys {
+        cells[0] = places[0].map_or("", |place| rows.exact_cell(place));
+    }
+    let key = cells[0];
     if cells.iter().any(|text| text.contains('\n')) {
         return Err(RowError::OpenQuote);
     }
@@ -124,8 +227,14 @@ pub(super) fn read_json(
 ) -> Result<(), FileError> {
     let (wanted, required) = select(fields, layout, out)?;
     let (mut picker, mut line) = (Picker::new(wanted), Line::default());
+    let mut own_columns = OwnColumns { layout, has_warned: false };
+    let is_sampled = FIELDS.map(|name| fields.iter().any(|field| names::is(&field.name, name)));
     while lines.next_into(&mut line).map_err(|error| out.unreadable(error))? {
-        out.add(&line, members(&mut picker, &line));
+        let mut values = members(&mut picker, &line);
+        if let Ok(values) = &mut values {
+            own_columns.clear(values, |index| is_sampled[index] || picker.wanted[index].was_seen, out);
+        }
+        out.add(&line, values);
     }
     match picker.wanted[..required].iter().find(|wanted| !wanted.was_seen) {
         Some(missing) if !fields.is_empty() && !fields.iter().any(|field| names::is(&field.name, &missing.name)) => {

@@ -42,6 +42,18 @@ pub struct Layout {
     /// Column that holds the original billing anchor [default: the one with "anchor" in its name]
     #[arg(long, value_name = "COLUMN")]
     anchor: Option<String>,
+    /// Read no column as the anchor
+    #[arg(long, conflicts_with = "anchor")]
+    no_anchor: bool,
+    /// Read scheduled_at as a cancellation even if the file has no other column of a scheduled change
+    #[arg(long)]
+    pub(crate) scheduled: bool,
+    /// Ignore the columns of scheduled changes
+    #[arg(long, conflicts_with = "scheduled")]
+    no_scheduled: bool,
+    /// Remove the spaces around a table's keys even inside quotes
+    #[arg(long)]
+    trim_keys: bool,
     /// Order of day and month in dates such as 02/03/2026 [default: detected]
     #[arg(long, value_name = "ORDER", ignore_case = true)]
     pub(crate) date_order: Option<DateOrder>,

@@ -74,6 +74,10 @@ impl<'a> Collector<'a> {
         self.file_warnings.push(format!("{}: {warning}", self.file));
     }
 
+    pub(super) fn warn_of_row(&mut self, line: u64, warning: &str) {
+        self.row_warnings.add(&self.file, line, warning);
+    }
+
     pub(super) fn is_plan(&self, name: &str) -> bool {
         self.plans.contains(name)
     }

@@ -75,8 +75,8 @@ fn files_that_could_lose_rows_or_anchors_are_refused() {
         ("key,plan\na,pro\nTotal\n", "f:3: the row \"Total\" has only 1 of the header's 2 cells"),
         ("key,plan,old_anchor,new_anchor\na,pro,2026-01-01,2026-01-02", "f: several columns could be the anchor"),
         ("key,plan,anchor\na,pro,13/1/26\nb,pro,1/13/26", "f:3: invalid anchor \"1/13/26\": it has its day and"),
-        ("key,plan,scheduled_plan\na,pro,free", "f:2: the scheduled change has no time"),
-        ("key,plan,scheduled_at\na,,2030-01-01", "f:2: the key \"a\" has no plan"),
+        ("key,plan,scheduled_plan,scheduled_at\na,pro,free", "f:2: the scheduled change has no time"),
+        ("key,plan,scheduled_at,scheduled_plan\na,,2030-01-01", "f:2: the key \"a\" has no plan"),
         (r#"{"key":1.5,"plan":"pro"}"#, "f:1: the field key is missing, or is not a string"),
         (r#"{"key":["a","b"],"plan":"pro"}"#, "f:1: the field key is missing, or is not a string"),
         (r#"{"members":[{"key":"a","plan":"pro"}"#, "f cannot be read: its JSON array does not end"),
@@ -140,4 +140,41 @@ fn anchor_gets_a_warning_only_if_its_zone_matters() {
         let warning = anchor.parse::<WrittenAnchor>().unwrap().zone_warning("pro", &defs);
         assert_eq!(warning.is_some(), warns, "{anchor} in {zone}");
     }
+}
+
+#[test]
+fn columns_of_the_users_own_are_ignored_with_a_warning() {
+    let times =
+        ["scheduled_at", "Scheduled At", "scheduled_anchor", "old_anchor", "prevBillingAnchor", "anchor_updated_at"];
+    let others = [("scheduled_plan", "free"), ("scheduled_end_period", "soon")];
+    for (name, value) in times.map(|name| (name, "2026-03-01")).into_iter().chain(others) {
+        let json = format!(r#"{{"key":"a","plan":"pro","{name}":"{value}"}}"#);
+        for text in [format!("key,plan,{name}\na,pro,{value}"), json] {
+            let file = read_with(&text, &Layout::default()).unwrap();
+            assert_eq!(described(&file), ["a/pro/"], "{text}");
+            assert!(file.rows[0].scheduled.is_none(), "{text}");
+            assert!(matches!(&file.warnings[..], [only] if only.contains("ignored")), "{file:?}");
+        }
+    }
+}
+
+#[test]
+fn flags_decide_whether_a_row_schedules_a_change() {
+    for (columns, scheduled, no_scheduled, expected) in
+        [("", true, false, true), (",scheduled_plan", false, false, true), (",scheduled_plan", false, true, false)]
+    {
+        let layout = Layout { scheduled, no_scheduled, ..Layout::default() };
+        let file = read_with(format!("key,plan,scheduled_at{columns}\na,pro,2030-01-01"), &layout).unwrap();
+        assert_eq!((file.rows[0].scheduled.is_some(), file.warnings.len()), (expected, 0));
+    }
+}
+
+#[test]
+fn guessed_anchor_and_quoted_spaces_get_warnings_and_flags() {
+    let text = "key,plan,household_anchor\n\"K1 \",pro,2026-03-15";
+    let file = read_with(text, &Layout::default()).unwrap();
+    assert_eq!(described(&file), ["K1 /pro/2026-03-15T00:00:00"]);
+    assert!(file.warnings[0].contains("--no-anchor") && file.warnings[1].contains("--trim-keys"), "{file:?}");
+    let file = read_with(text, &Layout { no_anchor: true, trim_keys: true, ..Layout::default() }).unwrap();
+    assert_eq!((described(&file), file.warnings.len()), (vec!["K1/pro/".to_owned()], 0));
 }

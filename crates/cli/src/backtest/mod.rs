@@ -204,6 +204,7 @@ impl Job {
     fn assign(&self, replay: &mut Replay, plans: &[String]) -> Result<Vec<String>, RunError> {
         let Some(path) = &self.assignments else { return Ok(Vec::new()) };
         let mut layout = Layout::default();
+        layout.scheduled = true;
         if let Input::Logs { selection, .. } = &self.input {
             layout.date_order = selection.date_order;
         }

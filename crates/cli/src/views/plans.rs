@@ -36,6 +36,25 @@ impl AssignmentView {
     }
 }
 
+impl Row for AssignmentView {
+    const NAME: &str = assignments::ARRAY;
+    const FIELDS: &[&str] = &["key", "plan", "anchor"];
+    const COLUMNS: &[&str] = &["KEY", "PLAN", "ANCHOR"];
+    const NUMBERS: &[&str] = &[];
+
+    fn fields(&self) -> Vec<String> {
+        vec![guarded(&self.key), guarded(&self.plan), self.anchor.clone().unwrap_or_default()]
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.key.clone(), self.plan.clone(), or_dash(self.anchor.clone())]
+    }
+
+    fn order(&self, other: &Self) -> Ordering {
+        self.key.cmp(&other.key)
+    }
+}
+
 fn summary(plan: &str, anchor: Option<&str>) -> String {
     anchor.map_or(plan.to_owned(), |anchor| format!("{plan}, anchor {anchor}"))
 }

@@ -279,6 +279,7 @@ async fn imports_match_their_dry_runs_and_exports() {
     ] {
         shop.says("plan members -o csv", row);
     }
+    assert_eq!(shop.run("plan members max --no-scheduled -o csv", 0), "key,plan,anchor\npassed,max,\n");
     shop.run("check monthly passed", 0);
     assert_eq!(shop.import(scheduled, 0), "0 added, 0 changed, 3 unchanged\n");
     for format in ["csv", "jsonl", "json"] {

@@ -9,7 +9,7 @@ use std::path::PathBuf;
 
 use clap::Subcommand;
 use quorate_client::admin::Admin;
-use quorate_core::{Anchor, Assignment, PlanChange, Stamp};
+use quorate_core::{Anchor, Assignment, PlanChange, Stamp, Subscription};
 
 pub use self::change::{AnchorZone, ChangeOptions};
 pub use crate::assignments::Layout;
@@ -17,9 +17,9 @@ use crate::assignments::times::{parse_anchor, parse_instant};
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::listing::Listing;
+use crate::listing::{Listing, Row};
 use crate::output::{Format, note, show};
-use crate::views::plans::{MemberView, PlansView};
+use crate::views::plans::{AssignmentView, MemberView, PlansView};
 
 /// The subcommands of `plan`. Plans are defined in policy files.
 #[derive(Debug, Subcommand)]
@@ -63,6 +63,9 @@ pub enum PlanCommand {
     Members {
         /// List only the keys of this plan
         plan: Option<String>,
+        /// List only the present assignments, in the three columns key, plan and anchor
+        #[arg(long)]
+        no_scheduled: bool,
     },
     /// Assign the keys in a file; nothing is changed unless all rows are valid
     #[command(after_help = "The file is CSV with the columns key, plan and optionally anchor, or has one JSON object \
@@ -116,7 +119,14 @@ pub(super) async fn run(global: &Global, command: PlanCommand) -> Outcome {
             }
             show(global.output, &PlansView::new(&plans))?;
         }
-        PlanCommand::Members { plan } => list_members(&admin, global.output, plan.as_deref()).await?,
+        PlanCommand::Members { plan, no_scheduled: false } => {
+            list_members(&admin, global.output, plan.as_deref(), |member| Some(MemberView::from(member))).await?;
+        }
+        PlanCommand::Members { plan, no_scheduled: true } => {
+            let is_listed = |it: &&Assignment| plan.as_deref().is_none_or(|plan| plan.is_empty() || *plan == *it.plan);
+            let view = |member: &Subscription| member.assignment.as_ref().filter(is_listed).map(AssignmentView::from);
+            list_members(&admin, global.output, plan.as_deref(), view).await?;
+        }
         PlanCommand::Import { path, file, dry_run, layout } => {
             show(
                 global.output,
@@ -127,11 +137,16 @@ pub(super) async fn run(global: &Global, command: PlanCommand) -> Outcome {
     Ok(Code::Ok)
 }
 
-async fn list_members(admin: &Admin, format: Format, plan: Option<&str>) -> Result<(), Failure> {
+async fn list_members<R: Row>(
+    admin: &Admin,
+    format: Format,
+    plan: Option<&str>,
+    view: impl Fn(&Subscription) -> Option<R>,
+) -> Result<(), Failure> {
     let (mut listing, mut next) = (Listing::new(format), None);
     loop {
         let page = admin.plan_subscriptions(plan, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
-        listing.add(page.items.iter().map(MemberView::from))?;
+        listing.add(page.items.iter().filter_map(&view))?;
         next = page.next;
         if next.is_none() {
             break;
