@@ -203,6 +203,28 @@ impl Error {
         self
     }
 
+    /// Returns the error of a retry: unless it shows that no earlier attempt has been granted, the call may have been
+    /// charged. Not part of the stable API.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn after_earlier_attempt(mut self) -> Self {
+        // These come only after the call's record was read, or from a cluster without such records.
+        let is_conclusive = matches!(
+            self.kind(),
+            ErrorKind::KeyReused
+                | ErrorKind::IdempotencyFull
+                | ErrorKind::TableFull
+                | ErrorKind::CostAboveMax
+                | ErrorKind::UnknownPolicy
+                | ErrorKind::Unsupported
+        );
+        if is_conclusive || self.may_have_charged() {
+            return self;
+        }
+        self.0.message = quorate_proto::trailers::after_earlier_attempt(&self.0.message).into();
+        self.charged(true)
+    }
+
     pub(crate) fn caused_by(mut self, source: impl Into<Box<dyn std::error::Error + Send + Sync>>) -> Self {
         self.0.source = Some(source.into());
         self

@@ -32,3 +32,15 @@ pub const REQUEST_IDS: &str = "quorate-request-ids";
 pub const CHANGE_ID: &str = "quorate-change-id";
 /// The request header, with the value `true`, of an attempt that an earlier one with its [`CHANGE_ID`] may still follow.
 pub const RESEND: &str = "quorate-resend";
+
+/// The request header, with the value `true`, of a caller that remembers the outcomes of its earlier attempts. An error
+/// then describes only this attempt, even if the request ID has `retry`.
+pub const ATTEMPT_ONLY: &str = "quorate-attempt-only";
+
+/// Rewrites the `message` of an attempt that changed nothing, for a call whose earlier attempt may have been charged.
+#[doc(hidden)]
+pub fn after_earlier_attempt(message: &str) -> String {
+    let message = message.replace("nothing was charged", "this attempt charged nothing");
+    let message = message.replace("nothing was changed", "this attempt changed nothing");
+    format!("{message}; an earlier attempt with the request ID may have been charged")
+}

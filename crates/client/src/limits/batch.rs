@@ -176,6 +176,7 @@ pub(super) fn request<Q>(message: Q, authorization: Option<AsciiMetadataValue>, 
     if let Some(authorization) = authorization {
         request.metadata_mut().insert("authorization", authorization);
     }
+    request.metadata_mut().insert(trailers::ATTEMPT_ONLY, MetadataValue::from_static("true"));
     request.set_timeout(deadline.saturating_duration_since(Instant::now()));
     request
 }

@@ -13,6 +13,7 @@ use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::limits_client::LimitsClient;
 use quorate_proto::v1::requests_client::RequestsClient;
 use quorate_proto::{trailers, v1};
+use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::Channel;
@@ -174,6 +175,8 @@ impl Limits {
         timeout: Duration,
         method: Option<Method>,
     ) -> Result<v1::BatchedResult, Error> {
+        // A call can fail without waiting, and a loop that repeats it must still let other tasks run.
+        consume_budget().await;
         let failover = Failover::new(idempotency, timeout);
         let deadline = failover.deadline;
         let late = |_| Error::new(ErrorKind::Deadline, "the token could not be read in time; nothing was changed");

@@ -1,6 +1,7 @@
 //! Gives a check, reservation or adjustment its request ID or idempotency key, and sends it.
 //!
-//! A generated identity is a request ID once a response has shown that the cluster has them, and a key until then.
+//! A generated identity is a request ID once a response has shown that the cluster has them, and a key until then. Like a
+//! key, it has its denial stored, because a proxy may deliver another copy later.
 //!
 //! Invariant: all attempts of a call that may have been executed have the same kind of identity.
 
@@ -45,8 +46,8 @@ pub(super) struct Charge<'a> {
 impl Limits {
     /// Starts a call that charges.
     pub(super) fn charge(&self) -> Result<Charge<'_>, Error> {
-        let request =
-            |id| Identity::Request(v1::RequestId { id, ttl_us: self.request_ttl.map(micros), retry: self.is_retry });
+        let retry = self.is_retry || self.keeps_denials.unwrap_or(self.request_id.is_none());
+        let request = |id| Identity::Request(v1::RequestId { id, ttl_us: self.request_ttl.map(micros), retry });
         let identity = match (&self.request_id, &self.idempotency_key) {
             (Some(_), Some(_)) => {
                 return Err(Error::invalid("the call has both a request ID and an idempotency key; send one of them"));
@@ -86,7 +87,14 @@ impl Charge<'_> {
 
     /// Sends the call that `method` makes of an identity.
     pub(super) async fn send<A: Message + Default>(self, method: impl Fn(Identity) -> Method) -> Result<A, Error> {
+        let is_retry = self.limits.is_retry;
+        let result = self.send_attempts(method).await;
+        if is_retry { result.map_err(Error::after_earlier_attempt) } else { result }
+    }
+
+    async fn send_attempts<A: Message + Default>(self, method: impl Fn(Identity) -> Method) -> Result<A, Error> {
         let Charge { limits, mut identity, deadline, lost } = self;
+        let mut may_skip_denial = !limits.is_retry && limits.keeps_denials.is_none();
         loop {
             let is_generated = limits.request_id.is_none() && matches!(identity, Identity::Request(_));
             let idempotency = match &identity {
@@ -94,7 +102,7 @@ impl Charge<'_> {
                 _ => Idempotency::Idempotent,
             };
             let timeout = deadline.saturating_duration_since(Instant::now());
-            match (limits.call_with(idempotency, timeout, Some(method(identity))).await, &lost) {
+            match (limits.call_with(idempotency, timeout, Some(method(identity.clone()))).await, &lost) {
                 (Err(error), Some(lost)) if error.kind().is_unavailable() => {
                     let advice = "it may have been executed; repeat it with the same request ID as a retry";
                     return Err(
@@ -110,6 +118,19 @@ impl Charge<'_> {
                 {
                     limits.has_request_ids.store(false, Ordering::Relaxed);
                     identity = Identity::Key(random_key()?);
+                }
+                // The quota of stored denials may be full. This error is not stored either, so it is no safer than a
+                // denial without a record.
+                (Err(error), None)
+                    if is_generated
+                        && may_skip_denial
+                        && !error.may_have_charged()
+                        && error.kind() == ErrorKind::IdempotencyFull =>
+                {
+                    may_skip_denial = false;
+                    if let Identity::Request(request) = &mut identity {
+                        request.retry = false;
+                    }
                 }
                 (result, _) => return result,
             }

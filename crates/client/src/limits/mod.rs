@@ -74,6 +74,8 @@ pub struct Limits {
     request_id: Option<Arc<str>>,
     request_ttl: Option<Duration>,
     is_retry: bool,
+    /// `None` keeps the denials of generated request IDs, while there is memory for them.
+    keeps_denials: Option<bool>,
     /// A client of the same principal, whose frames carry the checks that have a request ID.
     client: Option<Client>,
     /// Whether a response has shown that the cluster has request IDs.
@@ -96,6 +98,7 @@ impl Limits {
             request_id: None,
             request_ttl: None,
             is_retry: false,
+            keeps_denials: None,
             client: None,
             has_request_ids: Arc::default(),
             replayed: Arc::default(),
@@ -133,9 +136,19 @@ impl Limits {
 
     /// Sets whether an earlier call with the request ID may still arrive, as it may after [`Error::may_have_charged`]. A
     /// denial is then stored, so that the late call is not charged. The attempts of one call set this by themselves.
+    ///
+    /// An error then has [`Error::may_have_charged`], unless the cluster has found no grant under the ID.
     #[must_use]
     pub fn retry(self, is_retry: bool) -> Self {
         Limits { is_retry, ..self }
+    }
+
+    /// Sets whether the denial of a request ID is stored even without [`retry`](Self::retry), so that a copy from a proxy
+    /// that resends is never charged later. By default that holds only for generated IDs, and only until stored denials
+    /// fill their quota. Without such a proxy, `false` saves their memory.
+    #[must_use]
+    pub fn keep_denials(self, keeps_denials: bool) -> Self {
+        Limits { keeps_denials: Some(keeps_denials), ..self }
     }
 
     /// Sends checks with a request ID in the frames of `client`, which must have the same principal. Not part of the
@@ -218,8 +231,8 @@ impl Limits {
         Ok(response.changed as usize)
     }
 
-    /// Corrects a reservation to the units that were used: one amount for each of the decision's
-    /// [`limits`](crate::Decision::limits). Returns the number of limits that changed.
+    /// Corrects a reservation to the units that were used: one amount for each of its limits, as for
+    /// [`Reservation::settle_each`](crate::Reservation::settle_each). Returns the number of limits that changed.
     ///
     /// The amounts of all [fixed](Limit::fixed) limits may be left out. A single amount applies to all others. If it is not
     /// 0 and their reserved costs differ, the call fails as invalid, and the handle stays usable.
@@ -230,9 +243,18 @@ impl Limits {
     /// Like [`settle`](Self::settle), and also returns what remains now.
     pub async fn settle_and_report(&self, handle: &str, actual: &[u64]) -> Result<Settled, Error> {
         let v1::HandleRequest { handle, idempotency_key } = self.handle_request(handle)?;
-        let request = v1::SettleRequest { handle, actual: actual.to_vec(), idempotency_key };
-        let response: v1::CorrectionResponse = self.call(Method::Settle(request)).await?;
-        Ok(settled(response))
+        let request = v1::SettleRequest { handle, actual: actual.to_vec(), idempotency_key, named: Vec::new() };
+        Ok(settled(self.call(Method::Settle(request)).await?))
+    }
+
+    /// Like [`settle_and_report`](Self::settle_and_report), with an amount for each policy whose limit is not fixed.
+    /// Nodes of releases up to 0.4.0 refuse it as invalid.
+    pub async fn settle_named(&self, handle: &str, actual: &[(&str, u64)]) -> Result<Settled, Error> {
+        let v1::HandleRequest { handle, idempotency_key } = self.handle_request(handle)?;
+        let named =
+            actual.iter().map(|&(policy, units)| v1::NamedAmount { policy: policy.to_owned(), units }).collect();
+        let request = v1::SettleRequest { handle, actual: Vec::new(), idempotency_key, named };
+        Ok(settled(self.call(Method::Settle(request)).await?))
     }
 
     /// Blocks a key as [`Client::block`] does, and returns the time until its block ends.

@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
+use http_body_util::{BodyExt as _, Full};
 use prost::Message as _;
 use quorate_client::limits::Limits;
 use quorate_client::{CheckSpec, Client, ErrorKind, limit};
@@ -158,5 +159,65 @@ async fn node_without_batches_gets_the_calls_one_by_one() {
             let errors = [one, other].map(Result::unwrap_err).map(|error| (error.kind(), error.may_have_charged()));
             assert_eq!((errors, received.lock().unwrap().len()), ([(ErrorKind::UnknownPolicy, false); 2], requests));
         }
+    }
+}
+
+#[tokio::test]
+async fn error_of_a_retry_never_denies_an_earlier_attempt() {
+    let busy: fn(usize) -> Status = |_| Status::resource_exhausted("nothing was changed");
+    let forbidden = |_| Status::permission_denied("nothing was charged");
+    let reused = |_| with_trailer(Status::invalid_argument(""), trailers::REASON, trailers::KEY_REUSED);
+    for (script, seconds, expected) in [(busy, 0, true), (forbidden, 60, true), (reused, 60, false)] {
+        let limits = limits(&nodes(script).await.0).deadline(Duration::from_secs(seconds)).request_id("r");
+        assert!(!limits.clone().keep_denials(true).adjust("api", "alice", 1).await.unwrap_err().may_have_charged());
+        let retry = limits.retry(true);
+        for error in [
+            retry.check(limit("api", "alice")).await.unwrap_err(),
+            retry.reserve(limit("api", "alice"), None).await.unwrap_err(),
+            retry.adjust("api", "alice", 1).await.unwrap_err(),
+        ] {
+            assert_eq!(error.may_have_charged(), expected, "{error}");
+            assert!(!error.to_string().contains("nothing was"), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn loop_of_calls_that_fail_at_once_lets_other_tasks_run() {
+    let limits = limits(&nodes(|_| Status::not_found("")).await.0).with_token("never sent");
+    let other = tokio::spawn(async {});
+    for _ in 0..1_000 {
+        limits.check(limit("api", "alice")).await.unwrap_err();
+    }
+    assert!(other.is_finished());
+}
+
+#[tokio::test]
+async fn generated_request_id_keeps_its_denial_while_there_is_memory() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let limits = limits(&[listener.local_addr().unwrap().to_string()]);
+    let (sender, received) = std::sync::mpsc::channel();
+    let router = axum::Router::new().fallback(move |uri: axum::http::Uri, body: Bytes| async move {
+        if uri.path().ends_with("/Refund") {
+            let response = axum::http::Response::builder().header(trailers::REQUEST_IDS, "true");
+            let status = axum::http::HeaderMap::from_iter([("grpc-status".parse().unwrap(), 0.into())]);
+            let empty_message = Full::new(Bytes::from_static(&[0; 5])).with_trailers(async { Some(Ok(status)) });
+            return response.body(axum::body::Body::new(empty_message)).unwrap();
+        }
+        sender.send(v1::CheckWithId::decode(body.slice(5..)).unwrap().request.unwrap().retry).unwrap();
+        lost_then_refused(2).into_http()
+    });
+    let server = tonic::transport::Server::builder().add_routes(Routes::from(router));
+    tokio::spawn(server.serve_with_incoming(TcpListenerStream::new(listener)));
+
+    limits.refund("shows that the cluster has request IDs").await.unwrap();
+    for (limits, expected) in [
+        (limits.clone(), vec![true, false]),
+        (limits.clone().keep_denials(true), vec![true]),
+        (limits.clone().keep_denials(false), vec![false]),
+        (limits.request_id("r"), vec![false]),
+    ] {
+        assert!(!limits.check(limit("api", "alice")).await.unwrap_err().may_have_charged());
+        assert_eq!(Vec::from_iter(received.try_iter()), expected);
     }
 }

@@ -89,7 +89,9 @@ pub(super) async fn reserve(
     spec: CheckSpec<'_>,
     ttl: Duration,
 ) -> Result<(Decision, Option<Reserved>), Error> {
-    match limits.clone().request_ttl(caps::RESERVATION_REQUEST_TTL).reserve(spec.clone(), Some(ttl)).await {
+    // The gateway reaches the nodes directly, and a flood of denied requests must take no memory.
+    let limits = limits.clone().keep_denials(false).request_ttl(caps::RESERVATION_REQUEST_TTL);
+    match limits.reserve(spec.clone(), Some(ttl)).await {
         Ok(reserved) => {
             let limits = reserved.decision.limits.len();
             let handle = reserved.handle.filter(|_| limits > 0);

@@ -39,7 +39,7 @@ use self::cluster::Remote;
 use self::execute::Executor;
 pub use self::options::{Options, SetupError};
 use self::problem::{Code, Problem};
-use self::request::{Headers, read_body};
+use self::request::{Headers, RequestId, read_body};
 
 const OPENAPI: &str = include_str!("openapi.json");
 
@@ -77,14 +77,20 @@ impl Api {
         let (parts, body) = request.into_parts();
         // Reading the body first keeps the connection usable after a refusal.
         let body = read_body(body).await?;
-        let headers = Headers::read(&parts)?;
-        let (call, request_id) = route.decode(&body)?;
+        let headers = Headers::read(&parts);
+        let (call, request_id) = match route.decode(&body) {
+            Ok((call, request_id)) => (call, request_id.map(|id| id.with_headers(&parts))),
+            Err(problem) => return Err(headers.err().unwrap_or(problem)),
+        };
+        let is_retry = request_id.as_ref().is_some_and(RequestId::covers_earlier_attempts);
+        let cover = |problem: Problem| if is_retry { problem.after_earlier_attempt() } else { problem };
+        let headers = headers.map_err(cover)?;
         if request_id.is_some() && headers.idempotency_key.is_some() {
             return Err(Problem::malformed(
                 "the call has both a `request_id` and an Idempotency-Key; send one of them",
             ));
         }
-        self.0.execute(Headers { request_id, ..headers }, call).await
+        self.0.execute(Headers { request_id, ..headers }, call).await.map_err(cover)
     }
 }
 

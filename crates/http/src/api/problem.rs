@@ -104,6 +104,25 @@ impl Problem {
         Problem::new(Code::Malformed, detail)
     }
 
+    /// Returns the error of a retry. `Limits` marks its own errors; these codes can also arise before it is called.
+    pub(super) fn after_earlier_attempt(self) -> Problem {
+        let leaves_outcome_open = matches!(
+            self.code,
+            Code::Unauthenticated
+                | Code::Forbidden
+                | Code::NotApplicable
+                | Code::Internal
+                | Code::Unavailable
+                | Code::Overloaded
+        );
+        if self.may_have_charged || !leaves_outcome_open {
+            return self;
+        }
+        let detail = self.detail.replace("nothing was changed", "this attempt changed nothing");
+        let detail = format!("{detail}; an earlier attempt with the request ID may have been charged");
+        Problem { code: self.code, detail, may_have_charged: true }
+    }
+
     pub(super) fn cause(&self) -> Cause {
         let is_temporary = self.code.status() == StatusCode::SERVICE_UNAVAILABLE;
         let retry_after_seconds = is_temporary.then_some(caps::RETRY_AFTER_SECONDS);

@@ -27,16 +27,32 @@ pub(super) struct RequestId {
     id: String,
     ttl: Option<Duration>,
     is_retry: bool,
+    /// Whether the caller remembers the outcomes of its earlier attempts.
+    is_attempt_only: bool,
 }
 
 impl RequestId {
+    /// Reads the header `Quorate-Attempt-Only`. It is no member of the body, which older gateways would refuse.
+    pub(super) fn with_headers(self, request: &Parts) -> RequestId {
+        let is_attempt_only = request.headers.get("quorate-attempt-only").is_some_and(|value| value == "true");
+        RequestId { is_attempt_only, ..self }
+    }
+
+    /// Returns whether an error must answer for earlier attempts too.
+    pub(super) fn covers_earlier_attempts(&self) -> bool {
+        self.is_retry && !self.is_attempt_only
+    }
+
     pub(super) fn decode(body: &mut Members) -> Result<Option<RequestId>, Problem> {
         let ttl = body.number("request_ttl_ms", caps::REQUEST_TTL_MS)?.map(Duration::from_millis);
         let retry = body.optional("retry").map(Member::bool).transpose()?;
         match body.optional("request_id") {
-            Some(id) => {
-                Ok(Some(RequestId { id: id.text(caps::IDEMPOTENCY_KEY_BYTES)?, ttl, is_retry: retry == Some(true) }))
-            }
+            Some(id) => Ok(Some(RequestId {
+                id: id.text(caps::IDEMPOTENCY_KEY_BYTES)?,
+                ttl,
+                is_retry: retry == Some(true),
+                is_attempt_only: false,
+            })),
             None if ttl.is_none() && retry.is_none() => Ok(None),
             None => Err(Problem::malformed("`request_ttl_ms` and `retry` need a `request_id`")),
         }
@@ -68,11 +84,11 @@ impl Headers<'_> {
         if let Some(key) = &self.idempotency_key {
             limits = limits.idempotency_key(key);
         }
-        let Some(RequestId { id, ttl, is_retry }) = &self.request_id else { return limits };
-        if let Some(ttl) = ttl {
-            limits = limits.request_ttl(*ttl);
+        let Some(request) = &self.request_id else { return limits };
+        if let Some(ttl) = request.ttl {
+            limits = limits.request_ttl(ttl);
         }
-        limits.request_id(id).retry(*is_retry)
+        limits.request_id(&request.id).keep_denials(request.is_retry).retry(request.covers_earlier_attempts())
     }
 }
 

@@ -133,3 +133,20 @@ async fn unanswered_check_may_have_charged() {
     let answer = check_as(&api, "good", "api").await;
     assert_eq!((answer.status, &answer.body["may_have_charged"]), (503, &json!(true)));
 }
+
+#[tokio::test(start_paused = true)]
+async fn error_of_a_retry_never_denies_an_earlier_attempt() {
+    let (fake, api) = start();
+    fake.silent_node.set(std::net::TcpListener::bind("127.0.0.1:0").unwrap()).unwrap();
+    fake.go_down();
+    for (path, authorization) in
+        [("/v1/check", "Bearer good"), ("/v1/check", "Basic x"), ("/v1/reserve", "Bearer good")]
+    {
+        for (retry, attempt_only, expected) in [(true, "false", true), (true, "true", false), (false, "false", false)] {
+            let headers = [("authorization", authorization), ("quorate-attempt-only", attempt_only)];
+            let body = json!({ "policy": "api", "key": "alice", "request_id": "r", "retry": retry });
+            let answer = post(&api, path, &headers, body).await;
+            assert_eq!(answer.body["may_have_charged"], expected, "{path}: {answer:?}");
+        }
+    }
+}

@@ -4,12 +4,50 @@
 
 use std::sync::Arc;
 
+use quorate_proto::trailers;
 use quorate_proto::v1::{self, requests_server};
-use tonic::Request;
+use tonic::metadata::MetadataMap;
+use tonic::{Code, Request, Status};
 
 use super::{Limits, Reply, mark_replay};
 use crate::services::Cluster;
 use crate::services::forward::Call;
+use crate::services::forward::errors::{charged, has_reason, may_have_charged};
+
+/// The refusals that a shard gives only after it has read the call's record, and that of a cluster without such records.
+const CONCLUSIVE_REASONS: [&str; 5] = [
+    trailers::KEY_REUSED,
+    trailers::IDEMPOTENCY_FULL,
+    trailers::TABLE_FULL,
+    trailers::COST_ABOVE_MAX,
+    trailers::UNSUPPORTED,
+];
+
+/// The attempts for which the error of a call must answer.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Attempts {
+    This,
+    AlsoEarlier,
+}
+
+impl Attempts {
+    fn of(metadata: &MetadataMap, id: Option<&v1::RequestId>) -> Attempts {
+        let is_attempt_only = metadata.get(trailers::ATTEMPT_ONLY).is_some_and(|value| value == "true");
+        if id.is_some_and(|id| id.retry) && !is_attempt_only { Attempts::AlsoEarlier } else { Attempts::This }
+    }
+
+    /// Marks `status` as possibly charged, if it leaves the outcome of an earlier attempt open.
+    fn cover(self, status: Status) -> Status {
+        // A missing policy is reported only after a lookup of the record.
+        let is_conclusive =
+            status.code() == Code::NotFound || CONCLUSIVE_REASONS.iter().any(|reason| has_reason(&status, reason));
+        if self == Attempts::This || is_conclusive || may_have_charged(&status) {
+            return status;
+        }
+        let message = trailers::after_earlier_attempt(status.message());
+        charged(Status::with_metadata(status.code(), message, status.metadata().clone()), true)
+    }
+}
 
 #[tonic::async_trait]
 impl<C: Cluster> requests_server::Requests for Limits<C> {
@@ -17,21 +55,24 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
         let random = Arc::clone(&self.random);
         let handler =
             |call: Call, wire: v1::CheckWithId| call.check(wire.call.unwrap_or_default(), wire.request, random);
-        self.forwarder.handle(request, handler).await.map(mark_replay)
+        let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
+        self.forwarder.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
     }
 
     async fn reserve(&self, request: Request<v1::ReserveWithId>) -> Reply<v1::ReserveResponse> {
         let random = Arc::clone(&self.random);
         let handler =
             |call: Call, wire: v1::ReserveWithId| call.reserve(wire.call.unwrap_or_default(), wire.request, random);
-        self.forwarder.handle(request, handler).await.map(mark_replay)
+        let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
+        self.forwarder.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
     }
 
     async fn adjust(&self, request: Request<v1::AdjustWithId>) -> Reply<v1::LimitsAdjustResponse> {
         let handler = |call: Call, wire: v1::AdjustWithId| {
             call.adjust_once(wire.call.unwrap_or_default(), Some(wire.request.unwrap_or_default()))
         };
-        self.forwarder.handle(request, handler).await.map(mark_replay)
+        let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
+        self.forwarder.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
     }
 
     async fn block(&self, request: Request<v1::BlockRequest>) -> Reply<v1::BlockResponse> {

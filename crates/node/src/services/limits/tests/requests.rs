@@ -3,12 +3,14 @@
 use std::time::Duration;
 
 use quorate_core::{Bounds, ShardVersion};
+use quorate_proto::trailers;
 use quorate_proto::v1::requests_server::Requests;
 use quorate_proto::v1::{self, CallerLimit};
 use tonic::{Request, Response, Status};
 
 use super::cluster::{Delivery, MemoryCluster, PROMPT};
 use super::{is_allowed, limit, reason};
+use crate::services::forward::errors::may_have_charged;
 
 pub(super) fn id(id: &str) -> v1::RequestId {
     v1::RequestId { id: id.to_owned(), ..Default::default() }
@@ -118,5 +120,31 @@ async fn flood_of_denials_takes_a_quarter_of_the_memory_and_grants_go_on() {
             assert!(is_allowed(&granted) && (!has_key || check(number, 1).await.unwrap() == granted));
         }
         assert_eq!(cluster.used("bucket", &a), 10);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn error_of_a_retry_never_denies_an_earlier_attempt() {
+    for shards in [1, 2] {
+        let cluster = MemoryCluster::new();
+        let limits = &cluster.keys().map(|key| limit("api", &key, 1))[..shards];
+        let retry = || v1::RequestId { retry: true, ..id("r") };
+        cluster.request(limits, id("r")).await.unwrap();
+        let reused = cluster.request(&[limit("api", &limits[0].key, 2)], retry()).await;
+        assert!(!may_have_charged(&reused.unwrap_err()));
+
+        // A node refuses this reservation before it reads the record.
+        for (is_retry, attempt_only, expected) in
+            [(true, "false", true), (true, "true", false), (false, "false", false)]
+        {
+            let call = v1::ReserveRequest { limits: limits.to_vec(), ttl_us: Some(0), ..Default::default() };
+            let request = Some(v1::RequestId { retry: is_retry, ..id("r") });
+            let mut request = Request::new(v1::ReserveWithId { request, call: Some(call) });
+            request.metadata_mut().insert(trailers::ATTEMPT_ONLY, attempt_only.parse().unwrap());
+            assert_eq!(may_have_charged(&cluster.service().reserve(request).await.unwrap_err()), expected);
+        }
+
+        cluster.set_network(|_, _| Delivery::Unreachable);
+        assert!(may_have_charged(&cluster.request(limits, retry()).await.unwrap_err()));
     }
 }
