@@ -13,8 +13,10 @@ export interface ClientOptions {
   timeoutMs?: number;
   /** Applies if the gateway is unreachable or the policy fails closed. The default is "throw". */
   onUnavailable?: OnUnavailable;
-  /** Set it behind a proxy that resends requests. Every request ID is then sent with `retry`, and never replaced by a key. */
+  /** Set it behind a proxy that resends requests. Every request ID then counts as a `retry`. */
   proxyRetries?: boolean;
+  /** Whether the denials of generated request IDs are stored, so that a late copy is not charged. The default is true. */
+  keepDenials?: boolean;
 }
 
 export interface CallOptions {
@@ -32,7 +34,7 @@ export interface KeyedOptions extends CallOptions {
   requestId?: string;
   /** How long the answer to `requestId` is kept, from 10 seconds to 24 hours. The default is 600,000. */
   requestTtlMs?: number;
-  /** Whether an earlier call with `requestId` may still arrive. A denial is then kept too. */
+  /** Whether an earlier call with `requestId` may still arrive. A denial is then kept too, and errors cover that call. */
   retry?: boolean;
   /** In place of `requestId`, makes a repeat within 10 minutes return the first answer, even a denial. */
   idempotencyKey?: string;
@@ -75,6 +77,9 @@ export interface CheckOptions extends PeekOptions, KeyedOptions {
   /** Asks for a `handle` for `refund`. */
   refundable?: boolean;
 }
+
+/** The used units: by policy name, as one amount for all limits that are not fixed, or in the order of the reserved limits. */
+export type Actual = Readonly<Record<string, number>> | number | readonly number[];
 
 export interface ReserveOptions extends KeyedOptions {
   /** How long the reservation can be settled. The default is 60,000. */
@@ -243,12 +248,12 @@ export class Client {
   /** Charges an estimate. Pass the decision's `handle` to `settle` or `refund`. */
   reserve(policy: string, key: Key, options?: Amounts & ReserveOptions): Promise<Decision>;
   reserveAll(limits: readonly ReservedLimit[], options?: ReserveOptions): Promise<Decision>;
-  /** Corrects a reservation to one amount, or one for each limit that is not fixed. Returns how many changed. */
-  settle(handle: string, actual: number | readonly number[], options?: CallOptions): Promise<number>;
+  /** Corrects a reservation to the units that were used. Returns how many limits changed. */
+  settle(handle: string, actual: Actual, options?: CallOptions): Promise<number>;
   /** Like `settle`, and also returns the state of the limit that has the least remaining and is not fixed. */
   settleOutcome(
     handle: string,
-    actual: number | readonly number[],
+    actual: Actual,
     options?: CallOptions,
   ): Promise<Allowance & { changed: number }>;
   /** Undoes a reservation or a refundable check. Returns the number of limits that changed. */

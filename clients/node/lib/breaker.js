@@ -26,6 +26,8 @@ class Breaker {
    * @returns {Promise<T>}
    */
   async run(check, probe, hasWholeTimeout) {
+    // Without a turn of the event loop, a caller that repeats its check would keep the probe from running.
+    if (this.#outage) await new Promise((resolve) => setTimeout(resolve));
     if (this.#outage) {
       // The latest check's shard may be up although the first one's is not.
       Object.assign(this.#outage, { probe, askedAt: performance.now() });

@@ -50,6 +50,19 @@ function reservedBody(one) {
 }
 
 /**
+ * @param {Api.Actual} actual
+ * @returns {Api.Actual}
+ */
+function amountsBody(actual) {
+  if (typeof actual !== "object" || actual === null || Array.isArray(actual)) return actual;
+  // JSON would drop an undefined amount, and turn NaN into null.
+  for (const [policy, amount] of Object.entries(actual)) {
+    if (amount === undefined || Number.isNaN(amount)) throw new TypeError(`the amount of ${policy} is ${amount}`);
+  }
+  return actual;
+}
+
+/**
  * Divides the options of a call about one key into its limit and the others, which must be among `names`.
  * @template {Api.Amounts} T
  * @param {string} policy
@@ -159,7 +172,8 @@ class Client {
     this.#transport = new Transport(settings);
     this.#timeoutMs = settings.timeoutMs ?? CHECK_TIMEOUT_MS;
     this.#onUnavailable = outageChoice(settings.onUnavailable ?? "throw");
-    this.#identityState = { proxyRetries: Boolean(settings.proxyRetries), usesKeysUntil: 0 };
+    const { proxyRetries, keepDenials } = settings;
+    this.#identityState = { proxyRetries: Boolean(proxyRetries), keepDenials: keepDenials ?? true, usesKeysUntil: 0 };
   }
 
   /** @type {Api.Client["check"]} */
@@ -230,7 +244,7 @@ class Client {
 
   /** @type {Api.Client["settleOutcome"]} */
   async settleOutcome(handle, actual, options = {}) {
-    return camelCased(await this.#withHandle("settle", { handle, actual }, options));
+    return camelCased(await this.#withHandle("settle", { handle, actual: amountsBody(actual) }, options));
   }
 
   /** @type {Api.Client["refund"]} */
@@ -382,13 +396,14 @@ class Client {
   async #decide(call, limits, { timeoutMs = this.#timeoutMs, onUnavailable = this.#onUnavailable, signal }) {
     const choice = outageChoice(onUnavailable);
     const send = () => this.#transport.send({ ...call, timeoutMs, signal });
-    const peek = { route: "peek", body: { limits }, isReadOnly: true, timeoutMs: this.#timeoutMs };
+    const peek = { route: "peek", body: { limits }, isReadOnly: true, isProbe: true, timeoutMs: this.#timeoutMs };
     const probe = () => this.#transport.send(peek);
     try {
       signal?.throwIfAborted();
       if (timeoutMs > this.#timeoutMs) return decision(await send());
       return decision(await this.#transport.breaker.run(send, probe, timeoutMs === this.#timeoutMs));
     } catch (error) {
+      if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
       if (choice === "throw" || !(error instanceof QuorateError && error.isUnavailable)) throw error;
       return outageDecision(choice === "allow", error);
     }

@@ -11,10 +11,13 @@ const SHORTEST_TTL_MS = 10_000;
 const LONGEST_TTL_MS = 86_400_000;
 /** The refusals of a gateway without request IDs, and of a cluster without them. */
 const UNSUPPORTED = ["malformed", "unsupported"];
+/** The errors that come only after the call's record was read, or from a cluster without such records. */
+const CONCLUSIVE = ["idempotency_key_reused", "full", "cost_above_max", "unknown_policy", "unsupported"];
 
 /**
  * @typedef {object} SharedState The state that all calls of a client share.
  * @property {boolean} proxyRetries
+ * @property {boolean} keepDenials
  * @property {number} usesKeysUntil A time of `performance.now`.
  */
 
@@ -24,7 +27,10 @@ class Identity {
   #isKey;
   #isGenerated;
   #ttlMs;
-  #isRetry;
+  /** Whether even the first attempt has its denial stored, so that a late copy is not charged. */
+  #keepsDenial;
+  /** Whether the caller or a proxy may have made an attempt that this client has not seen. */
+  #hasUnseenAttempt;
   #hasFallenBack = false;
 
   /**
@@ -54,7 +60,8 @@ class Identity {
     this.#isGenerated = requestId === undefined && key === undefined;
     this.#isKey = this.#isGenerated ? performance.now() < shared.usesKeysUntil : key !== undefined;
     this.#ttlMs = requestTtlMs;
-    this.#isRetry = retry || shared.proxyRetries;
+    this.#keepsDenial = retry || shared.proxyRetries || (this.#isGenerated && shared.keepDenials);
+    this.#hasUnseenAttempt = retry;
     /** An attempt that arrives after the stored answer has expired would be charged again. */
     this.longestTimeoutMs = (requestTtlMs ?? DEFAULT_TTL_MS) / 2;
   }
@@ -75,8 +82,10 @@ class Identity {
    */
   attempt(isResent) {
     if (this.#isKey) return { headers: { "idempotency-key": this.#text } };
-    const retry = isResent || this.#isRetry || undefined;
-    return { members: { request_id: this.#text, request_ttl_ms: this.#ttlMs, retry } };
+    const retry = isResent || this.#keepsDenial || undefined;
+    // Without this header, `retry` would make even the error of a first attempt say that it may have charged.
+    const headers = { "quorate-attempt-only": "true" };
+    return { headers, members: { request_id: this.#text, request_ttl_ms: this.#ttlMs, retry } };
   }
 
   /**
@@ -94,13 +103,50 @@ class Identity {
    * @returns {boolean} Whether the identity has changed.
    */
   fallBack(error) {
-    // A proxy may have reached a newer gateway before the one that refused.
-    if (this.#isKey || !this.#isGenerated || error.mayHaveCharged || this.#shared.proxyRetries) return false;
+    if (this.#isKey || !this.#isGenerated || error.mayHaveCharged) return false;
+    // A proxy may have reached a newer gateway before the one that refused, so only later calls can use keys.
+    if (this.#shared.proxyRetries && error.code === "malformed") {
+      this.#shared.usesKeysUntil = performance.now() + PROBE_INTERVAL_MS;
+      return false;
+    }
     // Nodes that authenticate their callers forbid the calls that they do not know.
     if (!this.isRefusedBy(error) && error.code !== "forbidden") return false;
     this.#isKey = true;
     this.#hasFallenBack = true;
     return true;
+  }
+
+  /**
+   * Stops asking for a stored denial, if `error` may mean that those fill their quota. The error is not stored either, so
+   * it is no safer than a denial without a record.
+   * @param {Api.QuorateError} error Its `mayHaveCharged` must cover all attempts.
+   * @returns {boolean} Whether the call is worth another attempt.
+   */
+  skipDenial(error) {
+    const isOptional = this.#keepsDenial && this.#isGenerated && !this.#isKey && !this.#shared.proxyRetries;
+    if (!isOptional || error.code !== "full" || error.mayHaveCharged) return false;
+    this.#keepsDenial = false;
+    return true;
+  }
+
+  /**
+   * Marks the call's final `error` as possibly charged, if it leaves the outcome of an unseen attempt open.
+   * @param {{ code: string, message: string, mayHaveCharged: boolean }} error
+   * @returns {void}
+   */
+  coverEarlierAttempts(error) {
+    if (!this.#hasUnseenAttempt || error.mayHaveCharged || CONCLUSIVE.includes(error.code)) return;
+    const message = error.message.replace(/nothing was (charged|changed)/g, "this attempt $1 nothing");
+    error.message = `${message}; an earlier attempt may have been charged`;
+    error.mayHaveCharged = true;
+  }
+
+  /**
+   * Records that an attempt has reached a gateway, or the proxy in front of it.
+   * @returns {void}
+   */
+  recordDelivery() {
+    this.#hasUnseenAttempt ||= this.#shared.proxyRetries;
   }
 
   /**

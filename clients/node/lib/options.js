@@ -1,7 +1,7 @@
 // Refuses options that would be ignored, such as a misspelled or positional cost.
 "use strict";
 
-const CLIENT = ["url", "token", "timeoutMs", "onUnavailable", "proxyRetries"];
+const CLIENT = ["url", "token", "timeoutMs", "onUnavailable", "proxyRetries", "keepDenials"];
 const AMOUNTS = ["cost", "limit", "windowMs", "leave"];
 const CALL = ["timeoutMs", "signal"];
 const IDENTITY = ["requestId", "requestTtlMs", "retry", "idempotencyKey"];

@@ -8,6 +8,8 @@ const { QuorateError } = require("./error.js");
 
 const FIRST_BACKOFF_MS = 20;
 const LONGEST_BACKOFF_MS = 500;
+/** A repeat needs this much time, or a quarter of the timeout. One that is cut off leaves its outcome unknown. */
+const SHORTEST_REPEAT_MS = 100;
 const LONGEST_TIMEOUT_MS = 3_600_000;
 /** The errors that occur before any byte of a request is sent. */
 const NOT_SENT = new Set(["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"]);
@@ -21,6 +23,7 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
  * @property {number} timeoutMs
  * @property {boolean} [isRepeatable] Whether a repeat is harmless even without an identity.
  * @property {boolean} [isReadOnly] Whether the call changes nothing, and so is repeatable.
+ * @property {boolean} [isProbe] Whether to ask each gateway only once, so that no backoff keeps the process alive.
  * @property {Identity} [identity]
  * @property {AbortSignal} [signal]
  */
@@ -128,6 +131,7 @@ class Transport {
     } catch (error) {
       signal?.throwIfAborted();
       if (stop.signal.aborted && error instanceof QuorateError) timedOut.add(error);
+      if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
       throw error;
     } finally {
       clearTimeout(timer);
@@ -142,19 +146,23 @@ class Transport {
    */
   async #retry(call, stop) {
     const { identity } = call;
+    const lastRepeatAt = performance.now() + call.timeoutMs - Math.min(SHORTEST_REPEAT_MS, call.timeoutMs / 4);
     const common = await this.#headers();
     const isRepeatable = call.isReadOnly || call.isRepeatable || identity !== undefined;
     let mayHaveCharged = false;
     /** @type {QuorateError | undefined} */
     let outage;
     for (let attempt = 1; ; attempt++) {
-      const { headers, members } = identity?.attempt(attempt > 1) ?? {};
+      const { headers, members } = identity?.attempt(outage !== undefined) ?? {};
       const body = JSON.stringify({ ...call.body, ...members });
       const request = { method: "POST", headers: { ...common, ...headers }, body };
       const index = this.#current;
       const url = this.#urls[index] + call.route;
       const result = await fetch(url, { ...request, redirect: "manual", signal: stop })
-        .then(async (response) => read(url, response, await response.text()))
+        .then(async (response) => {
+          identity?.recordDelivery();
+          return read(url, response, await response.text());
+        })
         .catch((error) => {
           if (!stop.aborted) return networkError(url, error);
           return new QuorateError("deadline", `${url} gave no answer in ${call.timeoutMs} ms; it or its cluster may be down`, {
@@ -168,16 +176,18 @@ class Transport {
       }
       mayHaveCharged ||= result.mayHaveCharged && !call.isReadOnly;
       result.mayHaveCharged = mayHaveCharged;
-      if (identity?.fallBack(result)) continue;
+      if (identity?.fallBack(result) || identity?.skipDenial(result)) continue;
       // During an upgrade, only a gateway with request IDs can finish a call that may have been executed under one.
       const needsNewerGateway = outage?.mayHaveCharged && identity?.isRefusedBy(result);
       if (result.isUnavailable) outage = result;
       else if (!needsNewerGateway) throw result;
       this.#current = (index + 1) % this.#urls.length;
       if (mayHaveCharged && !isRepeatable) throw result;
+      if (call.isProbe && attempt >= this.#urls.length) throw result;
       if (attempt >= this.#urls.length && !stop.aborted) {
         const backoff = Math.min(FIRST_BACKOFF_MS * 2 ** (attempt - this.#urls.length), LONGEST_BACKOFF_MS);
         await sleep(backoff * (0.5 + Math.random() / 2), stop);
+        if (!stop.aborted && performance.now() > lastRepeatAt) await sleep(call.timeoutMs, stop);
       }
       if (stop.aborted) throw outage;
     }

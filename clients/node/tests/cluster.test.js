@@ -13,6 +13,7 @@ const { collect, serve, startCluster } = require("./cluster.js");
 const POLICIES = `policy = [
     { name = "two", algorithm = "sliding_log", limit = 2, window = "1h", max_cost = 2 },
     { name = "fifty", algorithm = "sliding_log", limit = 50, window = "1h" },
+    { name = "off", algorithm = "sliding_log", limit = 9999, window = "1h", mode = "disabled" },
     { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1m" },
     { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/m" },
     { name = "billed", algorithm = "fixed_window", limit = 9, calendar = "month", record_usage = true, final_after = "1h" },
@@ -49,6 +50,25 @@ test("reservations and permits", async () => {
   assert.equal((await client.takePermit("jobs", "b")).allowed, false);
   assert.equal(await client.releasePermit(handle), true);
   assert.equal((await client.takePermit("jobs", "b")).allowed, true);
+});
+
+test("a settlement's amounts follow the caller's limits, or their names", async () => {
+  for (const [key, actual] of [["listed", [9000, 7]], ["named", { fifty: 7, off: 9000 }]]) {
+    const limits = [{ policy: "off", key, cost: 9999 }, { policy: "fifty", key, cost: 10 }, { policy: "two", key, fixed: true }];
+    const { handle } = await client.reserveAll(limits);
+    await assert.rejects(client.settle(handle, { fifty: undefined }), { name: "TypeError" });
+    await assert.rejects(client.settle(handle, { fity: 7 }), { code: "not_applicable" });
+    assert.equal((await client.settleOutcome(handle, actual)).used, 7);
+  }
+});
+
+test("a late copy of a denied call is not charged", async (context) => {
+  const { handle } = await client.reserve("fifty", "late", { cost: 50 });
+  const sent = context.mock.method(globalThis, "fetch");
+  assert.equal((await client.reserve("fifty", "late")).allowed, false);
+  await client.refund(handle);
+  assert.equal((await fetch(...sent.mock.calls[0].arguments)).status, 429);
+  await assert.rejects(client.takePermit("fifty", "late"), { code: "not_applicable", mayHaveCharged: false });
 });
 
 test("a floor, a fixed part and a block", async () => {

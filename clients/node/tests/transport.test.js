@@ -57,7 +57,7 @@ test("a call that charges is repeated under one request ID, as a retry", async (
   for (const [method, argument] of calls) {
     const { url, seen } = await scripted(context, UNKNOWN, "drop", GRANT);
     assert.equal((await new Client({ url, token: "t\n", timeoutMs: 60_000 })[method]("p", "k", argument)).allowed, true);
-    assert.deepEqual(seen.map(kind), ["id", "id+retry", "id+retry"]);
+    assert.deepEqual(seen.map(kind), [argument?.requestId ? "id" : "id+retry", "id+retry", "id+retry"]);
     assert.equal(new Set(seen.map(({ body }) => body.request_id)).size, 1);
     assert.equal(seen[2].authorization, "Bearer t");
   }
@@ -73,7 +73,7 @@ test("a refused request ID becomes one key, and later calls use keys for five mi
       now += step;
       await client.reserve("p", "k");
     }
-    assert.deepEqual(seen.map(kind), ["id", "key", "key", "key", "id"]);
+    assert.deepEqual(seen.map(kind), ["id+retry", "key", "key", "key", "id+retry"]);
     assert.match(seen[1]["idempotency-key"], /^[\w-]{36}$/);
     assert.equal(seen[2]["idempotency-key"], seen[1]["idempotency-key"]);
     assert.notEqual(seen[3]["idempotency-key"], seen[1]["idempotency-key"]);
@@ -85,13 +85,13 @@ test("a call that is refused with a key too does not turn request IDs off", asyn
   const client = new Client(url);
   await assert.rejects(client.reserve("p", "k", { cost: -1 }), { code: "malformed" });
   await client.reserve("p", "k");
-  assert.deepEqual(seen.map(kind), ["id", "key", "id"]);
+  assert.deepEqual(seen.map(kind), ["id+retry", "key", "id+retry"]);
 });
 
 test("a call that may have been executed keeps its request ID", async (context) => {
   const [newer, older] = [await scripted(context, "drop", GRANT), await scripted(context, MALFORMED, GRANT)];
   await new Client({ url: [newer.url, older.url] }).reserve("p", "k");
-  assert.deepEqual([newer.seen.map(kind), older.seen.map(kind)], [["id", "id+retry"], ["id+retry"]]);
+  assert.deepEqual([newer.seen.map(kind), older.seen.map(kind)], [["id+retry", "id+retry"], ["id+retry"]]);
 
   const { url } = await scripted(context, [501, { ...UNSUPPORTED[1], may_have_charged: true }], GRANT);
   await assert.rejects(new Client(url).reserve("p", "k"), { code: "unsupported", mayHaveCharged: true });
@@ -107,13 +107,55 @@ test("the caller's identity is sent as it is, and never replaced", async (contex
   assert.deepEqual([seen.map(kind), seen[2]["idempotency-key"]], [["id+retry", "key", "key"], "mine"]);
 });
 
-test("behind a proxy that resends, every request ID is a retry and none becomes a key", async (context) => {
+test("behind a proxy that resends, every request ID is a retry, and an old gateway gets keys from the next call on", async (context) => {
   const { url, seen } = await scripted(context, GRANT, GRANT, MALFORMED, GRANT);
   const client = new Client({ url, timeoutMs: 60_000, proxyRetries: true });
   await client.check("p", "k");
   await client.check("p", "k", { requestId: "r", retry: false });
-  await assert.rejects(client.reserve("p", "k"), { code: "malformed" });
-  assert.deepEqual(seen.map(kind), ["", "id+retry", "id+retry"]);
+  await assert.rejects(client.reserve("p", "k"), { code: "malformed", mayHaveCharged: true });
+  await client.reserve("p", "k");
+  assert.deepEqual(seen.map(kind), ["", "id+retry", "id+retry", "key"]);
+});
+
+test("behind a proxy that resends, a cluster without request IDs gets keys", async (context) => {
+  for (const refusal of [UNSUPPORTED, FORBIDDEN]) {
+    const { url, seen } = await scripted(context, refusal, GRANT);
+    await new Client({ url, proxyRetries: true }).reserve("p", "k");
+    assert.deepEqual(seen.map(kind), ["id+retry", "key"]);
+  }
+});
+
+test("a generated request ID keeps its denial while there is memory", async (context) => {
+  const full = [503, { code: "full", detail: "no memory", may_have_charged: false }];
+  for (const [options, expected] of [[{}, ["id+retry", "id"]], [{ keepDenials: false }, ["id"]], [{ proxyRetries: true }, ["id+retry"]]]) {
+    const { url, seen } = await scripted(context, full, full);
+    await assert.rejects(new Client({ url, ...options }).reserve("p", "k"), { code: "full", mayHaveCharged: false });
+    assert.deepEqual(seen.map(kind), expected);
+  }
+});
+
+test("the error of a retry never denies an earlier attempt", async (context) => {
+  const retry = { requestId: "r", retry: true };
+  const reused = [409, { code: "idempotency_key_reused", detail: "reused", may_have_charged: false }];
+  const refused = new Client((await scripted(context, FORBIDDEN, FORBIDDEN, reused)).url);
+  await assert.rejects(refused.reserve("p", "k", { requestId: "r" }), { mayHaveCharged: false });
+  await assert.rejects(refused.reserve("p", "k", retry), { code: "forbidden", mayHaveCharged: true });
+  await assert.rejects(refused.reserve("p", "k", retry), { mayHaveCharged: false });
+
+  const down = new Client({ url: (await scripted(context)).url, timeoutMs: 30 });
+  await assert.rejects(down.check("p", "k"));
+  await assert.rejects(down.check("p", "k", retry), { message: /fail fast/, mayHaveCharged: true });
+  assert.equal((await down.check("p", "k", { ...retry, onUnavailable: "deny" })).cause.mayHaveCharged, true);
+});
+
+test("a loop that repeats a failed check sees the outage end", async (context) => {
+  let isDown = true;
+  const url = await serve(context, (_, response) => isDown || response.end(JSON.stringify(GRANT[1])));
+  const client = new Client({ url, timeoutMs: 200, onUnavailable: "deny" });
+  assert.equal((await client.check("p", "k")).degraded, true);
+  isDown = false;
+  const until = Date.now() + 20_000;
+  while ((await client.check("p", "k")).degraded) assert.ok(Date.now() < until, "the probe has not run");
 });
 
 test("a call ends before the answer to its request ID expires", async (context) => {
