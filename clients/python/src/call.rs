@@ -3,7 +3,7 @@
 use std::io::{Read as _, Write as _};
 use std::os::fd::{AsRawFd as _, RawFd};
 use std::os::unix::net::UnixStream;
-use std::sync::{Arc, Mutex};
+use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
@@ -92,7 +92,7 @@ impl Call {
 
     /// Returns the result. If there is none yet, returns `poller`, which reports `token` when it is time to poll again.
     fn poll(&self, poller: &Bound<'_, Poller>, token: u64) -> PyResult<Py<PyAny>> {
-        let waker = Waker::from(Arc::new(Notify { ready: Arc::clone(&poller.get().0), token }));
+        let waker = Waker::from(Arc::new(Notify { ready: Arc::downgrade(&poller.get().0), token }));
         match self.poll_with(&waker).ok_or_else(not_running)? {
             Poll::Ready(output) => output(poller.py()),
             Poll::Pending => Ok(poller.clone().into_any().unbind()),
@@ -126,18 +126,20 @@ struct Ready {
 }
 
 struct Notify {
-    ready: Arc<Ready>,
+    /// The client may keep a canceled call's waker, which must not keep the sockets open.
+    ready: Weak<Ready>,
     token: u64,
 }
 
 impl Wake for Notify {
     fn wake(self: Arc<Self>) {
-        let mut tokens = lock(&self.ready.tokens);
+        let Some(ready) = self.ready.upgrade() else { return };
+        let mut tokens = lock(&ready.tokens);
         tokens.push(self.token);
         if tokens.len() == 1 {
             drop(tokens);
             // This cannot fail: both ends are open, and the socket is nearly empty.
-            let _ = (&self.ready.writer).write_all(&[0]);
+            let _ = (&ready.writer).write_all(&[0]);
         }
     }
 }

@@ -171,7 +171,7 @@ impl Connection {
     }
 
     fn call_once(&self, py: Python<'_>, request: Request) -> PyResult<Call> {
-        let (process, started) = self.start(py)?;
+        let (process, started) = self.start(py).map_err(|error| request.unsent(py, error))?;
         Ok(Call::rejectable(process, async move { started.requests.run(&started.connected().await, &request).await }))
     }
 }

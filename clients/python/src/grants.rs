@@ -1,16 +1,31 @@
 //! Reservations and permits: grants that the caller finishes later, once.
 
+use std::collections::BTreeMap;
+
 use pyo3::prelude::*;
-use quorate_client::{Release, Settle, Settled};
+use pyo3::types::PyDict;
+use quorate_client::{Amounts, Release, Settle, Settled};
 
 use crate::arguments::{Any, With as _, optional_duration, units};
 use crate::call::Call;
 use crate::decision::Decision;
-use crate::error::invalid;
+use crate::error::{invalid, raise};
 use crate::process::{Process, ProcessBound};
 
 fn finished() -> PyErr {
     invalid("the reservation was already settled or refunded")
+}
+
+/// Reads the amounts of a settlement by the names of their policies.
+pub(crate) fn named_units(actual: &Bound<'_, PyDict>) -> PyResult<BTreeMap<String, u64>> {
+    let mut named = BTreeMap::new();
+    for (policy, amount) in actual.iter() {
+        let Ok(name) = policy.extract::<String>() else {
+            return Err(invalid(format!("the name of a policy must be a str, not {policy:?}")));
+        };
+        named.insert(name, units("the actual cost", &amount)?);
+    }
+    Ok(named)
 }
 
 /// Becomes a `quorate.Settled`. That class extends `int`, which a native class cannot.
@@ -46,8 +61,13 @@ impl Reservation {
         Ok(how(reservation.ok_or_else(finished)?).with(timeout, Settle::deadline))
     }
 
-    fn report(&self, settle: Settle) -> Call {
-        Call::new(self.0.process, async { settle.outcome().await.map(Settlement) })
+    /// Starts the settlement. Amounts that do not fit leave the reservation usable.
+    fn settle_with(&self, actual: Amounts, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        // Raising runs Python code, which must not happen under the lock.
+        let validated = self.0.lock()?.as_ref().map(|reservation| reservation.validate(&actual));
+        validated.transpose().map_err(raise)?;
+        let settle = self.finish(timeout, |reservation| reservation.settle_with(actual))?;
+        Ok(Call::new(self.0.process, async { settle.outcome().await.map(Settlement) }))
     }
 }
 
@@ -55,12 +75,16 @@ impl Reservation {
 impl Reservation {
     fn settle(&self, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let actual = units("the actual cost", &actual)?;
-        Ok(self.report(self.finish(timeout, |reservation| reservation.settle(actual))?))
+        self.settle_with(Amounts::same(actual), timeout)
     }
 
     fn settle_each(&self, actual: Vec<Any<'_>>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let actual = actual.iter().map(|one| units("the actual cost", one)).collect::<PyResult<Vec<_>>>()?;
-        Ok(self.report(self.finish(timeout, |reservation| reservation.settle_each(&actual))?))
+        self.settle_with(Amounts::list(&actual), timeout)
+    }
+
+    fn settle_named(&self, actual: &Bound<'_, PyDict>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        self.settle_with(Amounts::named(named_units(actual)?), timeout)
     }
 
     fn refund(&self, timeout: Option<Any<'_>>) -> PyResult<Call> {
@@ -94,6 +118,17 @@ impl Permit {
         Ok(Call::new(self.0.process, async move {
             match permit {
                 Some(permit) => permit.release().with(timeout, Release::deadline).await,
+                None => Ok(0),
+            }
+        }))
+    }
+
+    /// Like `release`, but leaves it to the background in a known outage.
+    fn release_or_detach(&self) -> PyResult<Call> {
+        let permit = self.0.lock()?.take();
+        Ok(Call::new(self.0.process, async move {
+            match permit {
+                Some(permit) => permit.release_or_detach().await,
                 None => Ok(0),
             }
         }))

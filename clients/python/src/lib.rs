@@ -44,5 +44,5 @@ mod _native {
     #[pymodule_export]
     use crate::responses::{ClientIp, Responder};
     #[pymodule_export]
-    use crate::subscriptions::{Assignment, PlanChangeResult, PlanWarning, ScheduledChange, Subscription};
+    use crate::subscriptions::{Assignment, ScheduledChange, Subscription};
 }

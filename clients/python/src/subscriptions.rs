@@ -5,6 +5,7 @@ use std::time::SystemTime;
 use pyo3::prelude::*;
 use quorate_client::admin;
 
+use crate::arguments::Any;
 use crate::decision::repr;
 use crate::times::system_time;
 
@@ -58,24 +59,24 @@ impl ScheduledChange {
     }
 }
 
-/// An effect of a change that its author may not expect.
-#[pyclass(frozen, get_all, module = "quorate")]
-#[derive(Clone)]
+/// Becomes a `quorate.PlanWarning`, which is written in Python because it extends `dict`.
 pub(crate) struct PlanWarning {
     code: String,
     policy: Option<String>,
     message: String,
 }
 
-#[pymethods]
-impl PlanWarning {
-    fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
-        repr(this, &["code", "policy", "message"])
+impl<'py> IntoPyObject<'py> for PlanWarning {
+    type Target = PyAny;
+    type Output = Any<'py>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Any<'py>> {
+        py.import("quorate._changes")?.call_method1("warning", (self.code, self.policy, self.message))
     }
 }
 
-/// The effect of a change. It is `ignored` if its `as_of` is older than that of the key's last one.
-#[pyclass(frozen, get_all, module = "quorate")]
+/// Becomes a `quorate.PlanChangeResult`, which extends `dict` too.
 pub(crate) struct PlanChangeResult {
     previous: Option<Assignment>,
     scheduled: Option<ScheduledChange>,
@@ -83,10 +84,14 @@ pub(crate) struct PlanChangeResult {
     warnings: Vec<PlanWarning>,
 }
 
-#[pymethods]
-impl PlanChangeResult {
-    fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
-        repr(this, &["previous", "scheduled", "ignored", "warnings"])
+impl<'py> IntoPyObject<'py> for PlanChangeResult {
+    type Target = PyAny;
+    type Output = Any<'py>;
+    type Error = PyErr;
+
+    fn into_pyobject(self, py: Python<'py>) -> PyResult<Any<'py>> {
+        let fields = (self.previous, self.scheduled, self.ignored, self.warnings);
+        py.import("quorate._changes")?.call_method1("result", fields)
     }
 }
 

@@ -34,6 +34,13 @@ algorithm = "leaky_bucket"
 queue = 5
 rate = "1/m"
 
+[[policy]]
+name = "off"
+algorithm = "sliding_log"
+limit = 9999
+window = "1h"
+mode = "disabled"
+
 [[plan]]
 name = "pro"
 limits.monthly = { limit = 90_000 }

@@ -197,3 +197,8 @@ def test_both_clients_have_the_same_documented_methods() -> None:
 
 def test_adapter_policy_is_the_shipped_one() -> None:
     assert ADAPTER_POLICY.strip() in (Path(__file__).parents[3] / "deploy" / "adapter-policy.toml").read_text()
+
+
+def test_file_for_cluster_version_4_has_only_the_first_adapter_policy() -> None:
+    text = (Path(__file__).parents[3] / "deploy" / "adapter-policy-v4.toml").read_text()
+    assert text[text.index("[[policy]]") :].strip() == ADAPTER_POLICY.split("\n\n")[0].strip()

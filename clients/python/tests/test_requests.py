@@ -1,6 +1,8 @@
 """Request IDs. The cases that need no clock or outage run on both the fake cluster and real nodes."""
 
 import asyncio
+import itertools
+import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
@@ -71,6 +73,19 @@ def test_another_client_settles_a_repeated_reservation_once(connect: Connect) ->
     assert client.peek("counters", "reserved", 0).used == 12
 
 
+@pytest.mark.parametrize("request_id", [None, "r"])
+def test_amounts_follow_the_callers_limits_or_their_names(connect: Connect, request_id: str | None) -> None:
+    client = connect()
+    for number, actual in enumerate([[9000, 7], (9000, 7, 1), {"counters": 7, "off": 9000}]):
+        key = f"amounts-{request_id}-{number}"
+        limits = [Limit("off", key, 9999), Limit("counters", key, 10), Limit("two", key, fixed=True)]
+        reservation = client.reserve_all(limits, request_id=request_id)
+        for refused in [{}, {"off": 1}, {"counters": -1}, {1: 1}, [1] * 4, [9000, 1]]:
+            with pytest.raises(quorate.InvalidError):
+                reservation.settle(refused)
+        assert reservation.settle(actual).used == 7
+
+
 @pytest.mark.parametrize(("ttl", "seconds"), [(None, 600), (timedelta(hours=24), 86_400)])
 def test_answer_is_kept_for_its_ttl(fake: FakeCluster, ttl: timedelta | None, seconds: int) -> None:
     client, used = fake.async_client(timeout=20), []
@@ -118,3 +133,17 @@ def test_only_a_check_falls_back_and_that_is_not_stored(fake: FakeCluster) -> No
 def test_bad_options_are_named(client: Client, options: dict[str, Any], message: str) -> None:
     with pytest.raises(quorate.InvalidError, match=message):
         client.check("two", "k", **options)
+
+
+def test_error_of_a_retry_never_denies_an_earlier_attempt(fake: FakeCluster) -> None:
+    closed = fake.client()
+    closed.close()
+    fake.set_unavailable()
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        unreachable = Client(f"127.0.0.1:{refusing.getsockname()[1]}", connect_timeout=0.01)
+        for client in [closed, fake.client(connect_timeout=0.01), unreachable]:
+            for call, retry in itertools.product([client.check, client.reserve, client.adjust], [False, True]):
+                with pytest.raises(quorate.Error) as error:
+                    call("monthly", "acme", 1, request_id="r", retry=retry, timeout=0.02)
+                assert error.value.may_have_charged is retry, error.value

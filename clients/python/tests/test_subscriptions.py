@@ -1,6 +1,8 @@
 """Changes of plans, on the fake cluster and on real nodes."""
 
 import asyncio
+import json
+import pickle
 import time
 from collections.abc import Iterator
 from datetime import datetime, timedelta, timezone
@@ -58,6 +60,20 @@ def test_conversion_and_cancellation_keep_their_totals() -> None:
     rows = [(row.plan, row.used, row.ended) for row in client.usage("billed", "acme")]
     assert rows == [("trial", 7, True), ("paid", 30, True), (None, 2, False)]
     assert [client.reset_outcome("billed", "acme").cleared for _ in range(2)] == [2, None]
+
+
+def test_results_of_changes_can_be_written_as_json(client: Client) -> None:
+    anchor = "2026-03-01T00:00:00+09:00[Asia/Tokyo]"
+    results = [
+        client.assign_plan("a", "pro", anchor=anchor),
+        client.unassign_plan_outcome("a", at="2030-01-01T00:00:00Z"),
+        client.unschedule_plan("a"),
+        client.set_override("monthly", "a", anchor=anchor),
+    ]
+    assigned, canceled, resumed, warning = json.loads(json.dumps(results))
+    assert assigned == {"previous": None, "scheduled": None, "ignored": False, "warnings": [warning]}
+    assert canceled["scheduled"]["at"] == resumed["previous"]["scheduled"]["at"] == "2030-01-01T00:00:00+00:00"
+    assert (repr(pickle.loads(pickle.dumps(results))), len(set(results))) == (repr(results), 4)
 
 
 def test_anchor_with_a_named_zone_gets_a_warning(client: Client) -> None:

@@ -156,6 +156,11 @@ def test_missing_key_gets_400_or_under_drf_the_address(build: Build, fake: FakeC
     assert (status, fake.granted("two", "10.0.0.1")) == ((200, 1) if build is drf else (400, 0))
 
 
+def test_drf_can_require_a_key(client: Client) -> None:
+    web = drf({"client": client, "policy": "two", "key": lambda _: None, "require_key": True})
+    assert web.get("/").status_code == 400
+
+
 @pytest.mark.parametrize("build", [asgi, dependency])
 def test_websocket_handshake_is_limited(build: Build, client: Client) -> None:
     async def greet(socket: fastapi.WebSocket) -> None:

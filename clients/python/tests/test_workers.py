@@ -1,10 +1,12 @@
 """Permits, results and waits in the workers that applications use: tasks, children, pools and greenlets."""
 
 import asyncio
+import contextlib
 import multiprocessing
 import pickle
 import subprocess
 import sys
+import time
 
 import pytest
 
@@ -34,6 +36,55 @@ killed.kill()
 first.{join}(), last.{join}()
 print(client.peek("jobs", "k").remaining)
 """
+
+# Prints the number of files that calls leave open, beyond those that the library leaves by itself.
+ENDED_THREADS = """
+import {library}
+{patch}
+import contextlib, gc, os, threading
+from quorate.testing import FakeCluster
+
+client = FakeCluster('policy = [{{ name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1h" }}]').client(timeout=20)
+held = client.permit("jobs", "k")
+
+def left_open(*steps):
+    before = len(os.listdir("/dev/fd"))
+    for _ in range(20):
+        thread = threading.Thread(target=lambda: [step() for step in steps])
+        thread.start()
+        thread.join()
+    gc.collect()
+    return len(os.listdir("/dev/fd")) - before
+
+def cancel():
+    with {library}.Timeout(0.002, False):
+        client.permit("jobs", "k", wait=20)
+
+start_hub, peek = lambda: {library}.sleep(0.001), lambda: client.peek("jobs", "k")
+own = left_open(start_hub)
+print(max(left_open(peek), left_open(start_hub, peek) - own, left_open(start_hub, cancel) - own))
+"""
+
+GREEN_LOOP = """
+import {library}
+{patch}
+import contextlib, quorate
+from quorate.testing import FakeCluster
+
+client = FakeCluster('policy = [{{ name = "p", algorithm = "sliding_log", limit = 1, window = "1h" }}]').client(timeout=20)
+client.check("p", "k"), client.check("p", "k")
+for key in ["k", ""]:
+    other = {library}.spawn(lambda: None)
+    for _ in range(100):
+        with contextlib.suppress(quorate.InvalidError):
+            client.check("p", key)
+    assert other.dead, key
+"""
+
+PATCHED_SOCKETS = [
+    ("gevent", "import gevent.monkey; gevent.monkey.patch_all(thread=False)"),
+    ("eventlet", "eventlet.monkey_patch(socket=True)"),
+]
 
 
 def test_block_that_has_ended_has_released_its_permit(fake: FakeCluster, client: Client) -> None:
@@ -92,3 +143,43 @@ def test_denial_and_results_can_be_pickled(client: Client) -> None:
 def test_call_without_asyncio_says_so(fake: FakeCluster) -> None:
     with pytest.raises(quorate.UnsupportedError, match="need an asyncio event loop; under trio"):
         fake.async_client().check("two", "k").send(None)
+
+
+@pytest.mark.parametrize(("library", "patch"), PATCHED_SOCKETS)
+def test_ended_threads_leave_no_files_open(library: str, patch: str) -> None:
+    script = ENDED_THREADS.format(library=library, patch=patch)
+    assert int(subprocess.check_output([sys.executable, "-B", "-c", script])) < 10
+
+
+@pytest.mark.parametrize(("library", "patch"), PATCHED_SOCKETS)
+def test_calls_that_end_at_once_yield_to_other_greenlets(library: str, patch: str) -> None:
+    subprocess.run([sys.executable, "-B", "-c", GREEN_LOOP.format(library=library, patch=patch)], check=True)
+
+
+@pytest.mark.parametrize("fallback", ["fail_closed", "fail_open"])
+def test_calls_that_fail_fast_yield_to_other_tasks(fake: FakeCluster, fallback: quorate.Fallback) -> None:
+    async def repeat() -> None:
+        client = fake.async_client(timeout=0.02)
+        await client.peek("two", "k", timeout=20)
+        fake.set_unavailable()
+        # The first round opens the circuit breaker.
+        for _ in range(2):
+            other = asyncio.create_task(asyncio.sleep(0))
+            for _ in range(100):
+                with contextlib.suppress(quorate.UnavailableError):
+                    await client.check("two", "k", on_unavailable=fallback)
+            assert other.done()
+
+    asyncio.run(repeat())
+
+
+def test_block_ends_in_a_known_outage_and_its_release_goes_on(fake: FakeCluster) -> None:
+    client = fake.client(timeout=0.02)
+    with client.permit("jobs", "k", timeout=20):
+        fake.set_unavailable()
+        for _ in range(20):
+            client.peek("jobs", "k", on_unavailable="fail_open")
+        start = time.monotonic()
+    assert time.monotonic() - start < 2
+    fake.set_unavailable(False)
+    assert fake.client(timeout=20).permit("jobs", "k", wait=20)

@@ -111,6 +111,9 @@ pub(crate) const WAITERS_PER_GRANT: usize = 256;
 /// Deadline of a background refund. Also how long after its own deadline the client waits for the response to a
 /// canceled check, to learn what to refund.
 pub(crate) const BACKGROUND_REFUND_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How often a caller that waits for a background release looks for an open circuit breaker.
+pub(crate) const RELEASE_OUTAGE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Default deadline of a check.
 pub(crate) const DEFAULT_DEADLINE: Duration = Duration::from_millis(50);
 /// The part of a deadline that is set aside for waking the caller, capped at an eighth of the deadline. Timers fire up
@@ -202,6 +205,10 @@ pub(crate) const MISSING_POLICY_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the known cluster must be silent before the client trusts a single node that reports a cluster restored
 /// from its backup.
 pub(crate) const CLUSTER_LOST_TIMEOUT: Duration = Duration::from_secs(30);
+/// A shard's frames go to another replica if their node has executed none of them for this long.
+pub(crate) const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(2);
+/// That timeout doubles up to this value each time it expires, in case the node is only slow.
+pub(crate) const NO_PROGRESS_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 /// A stream with an outstanding frame is closed if it receives nothing for this long.
 pub(crate) const SILENT_STREAM_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of a silent stream doubles up to this value each time it expires, in case the node is only slow. A

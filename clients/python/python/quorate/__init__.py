@@ -10,6 +10,7 @@ The integrations are in `quorate.asgi`, `quorate.wsgi`, `quorate.fastapi`, `quor
 fake cluster is in `quorate.testing`.
 """
 
+from ._changes import PlanChangeResult, PlanWarning
 from ._clients import AsyncClient, Client
 from ._copies import pickle_as_copies as _pickle_as_copies
 from ._errors import (
@@ -33,8 +34,6 @@ from ._native import (
     Decision,
     LimitDecision,
     Plan,
-    PlanChangeResult,
-    PlanWarning,
     ResetOutcome,
     ScheduledChange,
     Subscription,
@@ -79,4 +78,4 @@ __all__ = [
 ]
 
 _pickle_as_copies(Adjusted, Decision, LimitDecision, ResetOutcome)
-_pickle_as_copies(Assignment, Plan, PlanChangeResult, PlanWarning, ScheduledChange, Subscription, Usage)
+_pickle_as_copies(Assignment, Plan, ScheduledChange, Subscription, Usage)

@@ -4,9 +4,10 @@ from collections.abc import Iterable
 
 from . import _native
 from ._base import BaseClient
+from ._changes import PlanChangeResult, PlanWarning
 from ._errors import InvalidError
 from ._grants import NativeReservation
-from ._native import Adjusted, Call, Decision, Plan, PlanChangeResult, PlanWarning, ResetOutcome, Usage
+from ._native import Adjusted, Call, Decision, Plan, ResetOutcome, Usage
 from ._types import Anchor, Fallback, Floor, Instant, Key, Limit, Seconds, fields_of
 
 
@@ -38,7 +39,8 @@ def check(
         max_delay: Under a leaky bucket, the longest `delay` to accept.
         request_id: Makes the call safe to repeat from any process: a repeat for this key gets the first grant.
         request_ttl: How long that answer is kept, from 10 seconds to 24 hours. The default is 10 minutes.
-        retry: Whether an earlier call with `request_id` may still arrive. A denial is then kept too.
+        retry: Whether an earlier call with `request_id` may still arrive. A denial is then kept too, and
+            `may_have_charged` covers that call.
         timeout: Replaces the client's timeout.
         on_unavailable: Replaces the policy's outcome for an outage. With `request_id`, it can only be "fail_closed".
     """

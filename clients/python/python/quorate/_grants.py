@@ -1,7 +1,7 @@
 """Reservations and permits."""
 
 import logging
-from collections.abc import Callable, Coroutine, Generator, Sequence
+from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar
 
 from . import _native
@@ -61,12 +61,15 @@ class _AsyncWithBlock(_Grant[N]):
 
 
 def settle(
-    self: _Grant[NativeReservation], actual: int | Sequence[int], *, timeout: Seconds | None = None
+    self: _Grant[NativeReservation], actual: int | Mapping[str, int] | Sequence[int], *, timeout: Seconds | None = None
 ) -> Call[Settled]:
     """Corrects the charge to `actual`. Returns the number of limits that changed, which has `used` and `remaining`.
 
-    If limits that are not fixed were reserved at different costs, pass one amount for each of them, in order.
+    For several limits, name the policy of each that is not fixed, as in `{"tokens": 900, "cents": 7}`. A list follows
+    the limits as they were passed to `reserve_all`. Amounts that do not fit leave the reservation usable.
     """
+    if isinstance(actual, Mapping):
+        return self._native.settle_named(dict(actual), timeout)
     if isinstance(actual, list | tuple):
         return self._native.settle_each(actual, timeout)
     return self._native.settle(actual, timeout)  # type: ignore[arg-type]  # The native module rejects other types.
@@ -107,15 +110,16 @@ class _Permit(_Grant[_native.Permit]):
         if exception is GeneratorExit:
             return self._native.discard()
         try:
-            yield self._native.release(None)
+            yield self._native.release_or_detach()
         except Error as error:
-            logging.getLogger("quorate").warning("cannot release a permit, so it ends after its ttl: %s", error)
+            logging.getLogger("quorate").warning("a permit may be held until its ttl ends: %s", error)
 
 
 class Permit(_Permit, _WithBlock[_native.Permit]):
     """A place under a concurrency limit, or a denial.
 
-    It renews itself. Its `with` block ends once it is released. Garbage collection releases it in the background.
+    It renews itself. Its `with` block ends once it is released. In a known outage, and after garbage collection, it is
+    released in the background.
     """
 
     release = blocking(release)

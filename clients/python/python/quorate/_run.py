@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine, Generator
 from typing import Any, ParamSpec, TypeAlias, TypeVar, cast, get_args
 
 from ._errors import Error, UnsupportedError
+from ._fairness import should_yield
 from ._green import current_waiters
 from ._native import Call, Poller
 
@@ -57,14 +58,19 @@ async def finish(call: Call[T]) -> T:
         raise UnsupportedError(f"asynchronous calls need an asyncio event loop; {advice}", "unsupported") from None
     waiters = _waiters.get(loop) or _waiters.setdefault(loop, _Waiters(loop))
     poller, token = waiters.poller, next(waiters.tokens)
+    future = None
     try:
         while (result := call.poll(poller, token)) is poller:
             future = waiters.futures[token] = loop.create_future()
             await future
-    except BaseException:
+    except BaseException as error:
         waiters.futures.pop(token, None)
         call.cancel()
+        if future is None and isinstance(error, Error):
+            await asyncio.sleep(0)
         raise
+    if future is None and should_yield(result):
+        await asyncio.sleep(0)
     return cast("T", result)
 
 

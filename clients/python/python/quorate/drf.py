@@ -85,16 +85,18 @@ def throttle(
     cost: "int | Callable[[Request], int]" = 1,
     trusted_proxies: Sequence[str] = (),
     headers: Sequence[str] = ("x-ratelimit",),
+    require_key: bool = False,
 ) -> type[BaseThrottle]:
     """Returns a throttle class that answers denials with 429.
 
         throttle_classes = [throttle(limiter, "per-user", key=lambda request: request.user.pk)]
 
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of DRF's `Request`. If `key` returns
-    None, as for an anonymous user, the client's address is the key. A concurrency limit is held until the view returns.
+    None, as for an anonymous user, the client's address is the key; with `require_key`, the request gets 400.
+    A concurrency limit is held until the view returns.
     """
     guard: Guard[Request] = Guard(
-        client, policy, key, cost, trusted_proxies, headers, _origin, falls_back_to_address=True
+        client, policy, key, cost, trusted_proxies, headers, _origin, falls_back_to_address=not require_key
     )
 
     class QuorateThrottle(BaseThrottle):

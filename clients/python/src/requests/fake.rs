@@ -55,7 +55,10 @@ impl FakeRequests {
         let client = self.client.get_or_try_init(connect).await?;
         let (policy, key) = first_limit(&request.content)?;
         let probe = Probe { client: client.clone(), policy: policy.to_owned(), key: key.to_owned() };
-        probe.run(timeout).await?;
+        probe
+            .run(timeout)
+            .await
+            .map_err(|error| if request.is_retry { error.after_earlier_attempt() } else { error })?;
 
         let mut records = self.records.lock().await;
         let name = (request.id.clone(), tag(key).to_owned());
@@ -161,6 +164,10 @@ impl FakeHandle {
         if *lock(&self.clock) >= self.expires_at {
             return Err(CallError::Rejected(ErrorKind::HandleExpired, "the reservation has expired"));
         }
+        let amounts = correction.amounts();
+        if let (Some(reservation), Some(amounts)) = (&state.reservation, &amounts) {
+            reservation.validate(amounts)?;
+        }
         let Some(reservation) = state.reservation.take() else {
             return match &state.spent {
                 Some((first, settled)) if *first == correction => Ok(*settled),
@@ -169,10 +176,9 @@ impl FakeHandle {
                 }
             };
         };
-        let settle = match &correction {
-            Correction::Settle(actual) if actual.len() == 1 => reservation.settle(actual[0]),
-            Correction::Settle(actual) => reservation.settle_each(actual),
-            Correction::Refund => reservation.refund(),
+        let settle = match amounts {
+            Some(amounts) => reservation.settle_with(amounts),
+            None => reservation.refund(),
         };
         let settled = settle.deadline(timeout).outcome().await?;
         state.spent = Some((correction, settled));

@@ -71,6 +71,12 @@ impl Request {
         Ok(Request { id, ttl, is_retry, timeout, fails_closed: on_unavailable.is_some(), content })
     }
 
+    /// Returns the exception of a client that cannot send the request, and so knows nothing about an earlier attempt.
+    pub(crate) fn unsent(&self, py: Python<'_>, error: PyErr) -> PyErr {
+        let marked = error.value(py).setattr("may_have_charged", self.is_retry);
+        marked.err().unwrap_or(error)
+    }
+
     /// Returns the check that the fallback of `client` decides in an outage, if any.
     fn for_fallback(&self, client: &Client) -> Option<CheckSpec<'_>> {
         let Content::Check { limits, max_delay } = &self.content else { return None };

@@ -185,6 +185,18 @@ impl Permit {
     pub fn release(self) -> Release {
         Release { held: self.held, deadline: None }
     }
+
+    /// Like [`release`](Self::release), but does not wait through a known outage. Not part of the stable API.
+    ///
+    /// # Errors
+    /// Fails if the release has failed, or goes on in the background.
+    #[doc(hidden)]
+    pub async fn release_or_detach(self) -> Result<usize, Error> {
+        match self.held {
+            Some(held) => held.release_or_detach().await,
+            None => Ok(0),
+        }
+    }
 }
 
 /// A call that releases a permit, and resolves to the number of its limits that still counted it. Created by

@@ -16,13 +16,13 @@ use std::time::Duration;
 use futures::future::join_all;
 use quorate_core::AlgorithmDef;
 use tokio::sync::{oneshot, watch};
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::Dispatcher;
 use super::auto_refund::RefundPermit;
 use super::releases::PendingRelease;
 use crate::caps;
-use crate::error::Error;
+use crate::error::{Error, ErrorKind};
 use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
 use crate::time::to_duration;
@@ -143,6 +143,23 @@ impl HeldPermits {
         let (result, released) = oneshot::channel();
         self.stop(self.dispatcher.operation_deadline(deadline), Some(result));
         released.await.unwrap_or_else(|_| Err(Error::closed()))
+    }
+
+    /// Releases the permits as dropping them does. Waits for that, unless it is slow and an outage is known.
+    pub(crate) async fn release_or_detach(mut self) -> Result<usize, Error> {
+        let (result, mut released) = oneshot::channel();
+        let deadline = self.dispatcher.operation_deadline(None);
+        self.stop(deadline.max(Instant::now() + caps::BACKGROUND_REFUND_TIMEOUT), Some(result));
+        while Instant::now() < deadline {
+            if let Ok(released) = timeout(caps::RELEASE_OUTAGE_POLL_INTERVAL, &mut released).await {
+                return released.unwrap_or_else(|_| Err(Error::closed()));
+            }
+            if self.dispatcher.engine.routes.load().as_ref().is_some_and(|routes| routes.has_open_breaker()) {
+                break;
+            }
+        }
+        let text = "the cluster has not confirmed the release, which goes on in the background";
+        Err(Error::new(ErrorKind::Unavailable, text).charged(true))
     }
 
     fn stop(&mut self, deadline: Instant, result: Option<oneshot::Sender<Result<usize, Error>>>) {

@@ -57,6 +57,11 @@ impl Routes {
         self.secret.0 == *secret
     }
 
+    /// Returns whether the checks of any shard fail fast.
+    pub(crate) fn has_open_breaker(&self) -> bool {
+        self.queues.iter().any(|(_, queue)| queue.gate.error().is_some())
+    }
+
     pub(crate) fn queue(&self, shard: ShardId) -> Option<&Arc<Queue>> {
         let at = self.queues.binary_search_by_key(&shard, |(id, _)| *id).ok()?;
         Some(&self.queues.get(at)?.1)
