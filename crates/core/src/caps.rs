@@ -48,6 +48,8 @@ pub const ASSIGNMENTS_PER_TAG: usize = 1000;
 pub const KEYS_PER_PAGE: usize = 1024;
 /// The maximum number of a key's closing windows. With one more, the oldest becomes final.
 pub(crate) const CLOSING_WINDOWS: usize = 64;
+/// The maximum number of sets of patterns whose removals one key remembers.
+pub(crate) const REMOVAL_SCOPES: usize = 8;
 /// The time for which a key without a plan remembers the `as_of` of its last change: 7 days.
 pub(crate) const REMOVAL_TTL: Micros = Micros(7 * 24 * 3600 * 1_000_000);
 /// The most by which the `as_of` of a change may be ahead of the shard's time: one day.

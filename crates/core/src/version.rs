@@ -31,6 +31,8 @@ impl ShardVersion {
     pub const FLOORS: ShardVersion = ShardVersion(5);
     /// The first version that logs by how much its time is behind the cluster clock.
     pub const TIME_LAG: ShardVersion = ShardVersion(6);
+    /// The first version in which the removal of an assignment carries the patterns of its principal.
+    pub const SCOPED_REMOVALS: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(6);
 

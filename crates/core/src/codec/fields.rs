@@ -97,3 +97,16 @@ pub(crate) fn get_principal(from: &mut Reader<'_>) -> Result<Arc<str>, DecodeErr
 pub(crate) fn record_class(number: u8) -> Result<RecordClass, DecodeError> {
     RecordClass::ALL.get(usize::from(number)).copied().ok_or(DecodeError::OutOfBounds("a record's class"))
 }
+
+pub(crate) fn put_patterns(out: &mut Vec<u8>, patterns: &[Box<str>]) {
+    put_uint(out, patterns.len() as u64);
+    patterns.iter().for_each(|pattern| super::put_text(out, pattern));
+}
+
+/// Decodes a principal's patterns, of which there must be at least one.
+pub(crate) fn get_patterns(from: &mut Reader<'_>) -> Result<Box<[Box<str>]>, DecodeError> {
+    match from.count(1)? {
+        0 => Err(DecodeError::OutOfBounds("the number of patterns")),
+        count => (0..count).map(|_| Ok(from.text("a pattern")?.into())).collect(),
+    }
+}

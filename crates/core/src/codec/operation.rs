@@ -6,7 +6,8 @@
 //! item       = 1 basic command  |  2 other
 //! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
 //! assign     = key:text  ring:fixed  secret:16  top up:byte  (plan:text  anchor?)?  [timing]           version 4
-//! timing     = (0 | 1 at:int | 2 period end | 3 never)  end period:byte  (as of:int)?                  version 5
+//! timing     = (0 | 1 at:int | 2 period end | 3 never)  end period:byte  (as of:int)?  [patterns]      version 5
+//! patterns   = count:uint  text*                                                  only in a removal    version 6
 //! named      = item  (name:part)?*                                                one name per key     version 4
 //! adjust     = policy:uint  fingerprint  units:int  [(window:int)?]                  the window needs version 4
 //! resize     = generation:uint  bound:uint × 4                                                         version 5
@@ -18,8 +19,8 @@ use std::sync::Arc;
 
 use super::check::{get_check_operation, get_duration, put_check_command};
 use super::fields::{
-    get_anchor, get_fingerprint, get_name, get_policy_id, get_position, get_principal, put_anchor, put_fingerprint,
-    put_name, put_position, record_class,
+    get_anchor, get_fingerprint, get_name, get_patterns, get_policy_id, get_position, get_principal, put_anchor,
+    put_fingerprint, put_name, put_patterns, put_position, record_class,
 };
 use super::group::{get_charges, get_command, put_charges, put_command};
 use super::overrides::{get_override, put_override};
@@ -199,7 +200,7 @@ fn get_item(tag: u8, body: &mut Reader<'_>, refused: &[u64]) -> Result<Option<Sh
     }
 }
 
-fn put_assign(out: &mut Vec<u8>, Assign { change, ring, secret, top_up }: &Assign) {
+fn put_assign(out: &mut Vec<u8>, Assign { change, ring, secret, top_up, patterns }: &Assign) {
     put_text(out, change.key());
     put_fixed(out, *ring);
     out.extend_from_slice(&secret.0);
@@ -208,7 +209,7 @@ fn put_assign(out: &mut Vec<u8>, Assign { change, ring, secret, top_up }: &Assig
         put_text(out, &assignment.plan);
         put_optional(out, assignment.anchor, put_anchor);
     });
-    if change.has_options() {
+    if change.has_options() || !patterns.is_empty() {
         match change.at {
             ChangeTime::Now => out.push(0),
             ChangeTime::At { instant } => {
@@ -220,6 +221,9 @@ fn put_assign(out: &mut Vec<u8>, Assign { change, ring, secret, top_up }: &Assig
         }
         out.push(change.end_period.into());
         put_optional(out, change.as_of.map(|as_of| as_of.0), put_int);
+    }
+    if !patterns.is_empty() {
+        put_patterns(out, patterns);
     }
 }
 
@@ -241,7 +245,8 @@ fn get_assign(body: &mut Reader<'_>) -> Result<Assign, DecodeError> {
         change.end_period = body.flags(1, "an assignment's options")? == 1;
         change.as_of = body.optional(Reader::int)?.map(Stamp);
     }
-    Ok(Assign { change, ring, secret, top_up })
+    let patterns = if body.left() > 0 && change.assignment().is_none() { get_patterns(body)? } else { Box::default() };
+    Ok(Assign { change, ring, secret, top_up, patterns })
 }
 
 fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {

@@ -1,5 +1,6 @@
 //! The commands that carry the text of keys: assignments, and charges under policies that record usage.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::ShardCommand;
@@ -25,6 +26,8 @@ pub struct Assign {
     pub(crate) secret: TableSecret,
 
     pub(crate) top_up: bool,
+    /// The patterns that limit a removal, sorted. Empty for an assignment, and for a principal without patterns.
+    pub(crate) patterns: Box<[Box<str>]>,
 }
 
 impl Assign {
@@ -33,7 +36,13 @@ impl Assign {
 
     /// Creates the command for `change`.
     pub fn new(ring: &RingSecret, table: &TableSecret, change: PlanChange) -> Assign {
-        Assign { ring: ring.hash(change.key().as_bytes()), change, secret: *table, top_up: false }
+        Assign {
+            ring: ring.hash(change.key().as_bytes()),
+            change,
+            secret: *table,
+            top_up: false,
+            patterns: Box::default(),
+        }
     }
 
     /// Creates the change that sets or replaces an assignment.
@@ -55,6 +64,23 @@ impl Assign {
     #[must_use]
     pub fn with_top_up(self, top_up: bool) -> Assign {
         Assign { top_up, ..self }
+    }
+
+    /// Limits a removal or an unscheduling to the plans whose policies all match one of `patterns`, if there are any.
+    /// That needs shard version 6. An assignment stays as it is.
+    #[must_use]
+    pub fn with_patterns(self, patterns: &[String]) -> Assign {
+        if self.change.assignment().is_some() {
+            return self;
+        }
+        let sorted = BTreeSet::from_iter(patterns.iter().map(String::as_str));
+        Assign { patterns: sorted.into_iter().map(Box::from).collect(), ..self }
+    }
+
+    /// Returns an upper bound of the bytes that the command's texts take in an entry.
+    pub(super) fn text_bytes(&self) -> usize {
+        let patterns: usize = self.patterns.iter().map(|pattern| pattern.len() + 4).sum();
+        self.key().len() + self.change.target.plan.len() + patterns
     }
 
     /// Returns the key's text.

@@ -265,6 +265,7 @@ impl ShardCommand {
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
             Self::Adjust { window: Some(_), .. } => ShardVersion::SHARES,
             Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
+            Self::Assign(assign) if !assign.patterns.is_empty() => ShardVersion::SCOPED_REMOVALS,
             Self::Assign(assign) if assign.change.has_options() => ShardVersion::SUBSCRIPTIONS,
             Self::Clear { .. } => ShardVersion::SUBSCRIPTIONS,
             Self::Block { .. } => ShardVersion::FLOORS,
@@ -363,7 +364,7 @@ impl ShardCommand {
         let more = match self.unwrapped() {
             Self::Settle { actual, .. } => 10 * actual.len(),
             command @ any_check!() => command.expect_check().max_options_bytes(),
-            Self::Assign(assign) => 96 + assign.key().len() + assign.change.target.plan.len(),
+            Self::Assign(assign) => 96 + assign.text_bytes(),
             Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
             _ => 0,
         };

@@ -3,6 +3,7 @@
 //! A billing system delivers its events in any order, and more than once. The rules in [`Member::changed`] aim at the
 //! result that the events would have had in the order of their `as_of`.
 
+use super::scoped_removals::ScopedRemovals;
 use crate::answer::Refusal;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
@@ -16,7 +17,7 @@ const ASSIGNMENT_BYTES: u64 = 144;
 const TIMELINE_BYTES: u64 = 96;
 const SCHEDULED_BYTES: u64 = 16;
 
-const STALE: Refusal = Refusal::Invalid(reasons::STALE_CHANGE);
+pub(super) const STALE: Refusal = Refusal::Invalid(reasons::STALE_CHANGE);
 
 /// A key that has an assignment or a scheduled change, or that remembers the time of a removal.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +41,8 @@ pub(crate) struct Timeline {
     pub(crate) scheduled: Option<Transition>,
     /// The time at which a key with neither an assignment nor a scheduled change forgets the rest.
     pub(crate) forget_at: Stamp,
+    /// The removals by principals with patterns, which the times above leave out. They need shard version 6.
+    pub(super) scoped: Box<[ScopedRemovals]>,
 }
 
 /// A change with the instant at which it takes effect.
@@ -59,6 +62,26 @@ impl Transition {
         let follows_period = change.at == ChangeTime::PeriodEnd && change.as_of.is_some();
         Transition { at, target: change.target.clone(), end_period: change.end_period, top_up, follows_period }
     }
+
+    pub(super) fn bytes(&self) -> u64 {
+        SCHEDULED_BYTES + self.target.key.len() as u64
+    }
+
+    pub(super) fn add_to(&self, hash: Hash) -> Hash {
+        let &Transition { at, ref target, end_period, top_up, follows_period } = self;
+        let words = [at.0 as u64, end_period.into(), top_up.into(), follows_period.into()];
+        words.into_iter().chain(anchor_words(target)).fold(hash.bytes(target.plan.as_bytes()), Hash::word)
+    }
+}
+
+fn anchor_words(assignment: &Assignment) -> [u64; 2] {
+    assignment.anchor.map_or([0, 2], |it| [it.seconds() as u64, it.is_instant().into()])
+}
+
+/// Returns a key's `as_of` once its scheduled change has taken effect. An event that could not have replaced the change
+/// must not undo it now.
+pub(super) fn as_of_after_schedule(as_of: Stamp, scheduled_as_of: Stamp) -> Stamp {
+    if scheduled_as_of > Stamp(0) { as_of.max(Stamp(scheduled_as_of.0 + 1)) } else { as_of }
 }
 
 impl Member {
@@ -91,10 +114,7 @@ impl Member {
             && let Some(mut timeline) = self.timeline.take()
             && let Some(next) = timeline.scheduled.take()
         {
-            // An event that could not have replaced the change must not undo it now.
-            if timeline.scheduled_as_of > Stamp(0) {
-                timeline.as_of = timeline.as_of.max(Stamp(timeline.scheduled_as_of.0 + 1));
-            }
+            timeline.as_of = as_of_after_schedule(timeline.as_of, timeline.scheduled_as_of);
             self.assignment = next.target;
             self.set_timeline(*timeline, next.at);
         }
@@ -104,24 +124,27 @@ impl Member {
         self
     }
 
-    fn set_timeline(&mut self, mut timeline: Timeline, t: Stamp) {
+    pub(super) fn set_timeline(&mut self, mut timeline: Timeline, t: Stamp) {
         timeline.forget_at = Stamp(0);
         let is_empty = timeline == Timeline::default();
         if self.current().is_none() && timeline.scheduled.is_none() {
-            timeline.forget_at = t.saturating_add(caps::REMOVAL_TTL);
+            let last =
+                timeline.scoped.iter().filter_map(|it| it.scheduled.as_ref()).map(|next| next.at).fold(t, Ord::max);
+            timeline.forget_at = last.saturating_add(caps::REMOVAL_TTL);
         }
         self.timeline = (!is_empty).then(|| Box::new(timeline));
     }
 
-    /// Returns the member after `change` at `t`. Its scheduled change may be due at once. `period_end` returns the end of
-    /// the period at some time, for a key with one assignment that is to get another.
+    /// Returns the member after `change` at `t`, and whether that is an immediate one. The member's scheduled change
+    /// may be due at once. `period_end` returns the end of the period at some time, for a key with one assignment that
+    /// is to get another.
     pub(super) fn changed(
         mut self,
         change: &PlanChange,
         top_up: bool,
         t: Stamp,
         period_end: impl Fn(&Assignment, &Assignment, Stamp) -> Option<Stamp>,
-    ) -> Result<Member, Refusal> {
+    ) -> Result<(Member, bool), Refusal> {
         let as_of = change.as_of.map(|as_of| as_of.max(Stamp(1)));
         let happened = as_of.unwrap_or(t);
         if happened > t.saturating_add(caps::AS_OF_LEAD) {
@@ -143,7 +166,8 @@ impl Member {
         let mut timeline = self.timeline.take().map(|timeline| *timeline).unwrap_or_default();
         let is_older = |last: Stamp| as_of.is_some_and(|as_of| as_of < last);
         let is_newer = as_of.is_none_or(|as_of| as_of > timeline.scheduled_as_of);
-        if at.is_some_and(|at| at <= happened.min(t)) {
+        let is_immediate = at.is_some_and(|at| at <= happened.min(t));
+        if is_immediate {
             if is_older(timeline.as_of) {
                 return Err(STALE);
             }
@@ -171,7 +195,7 @@ impl Member {
             timeline.scheduled_as_of = as_of.unwrap_or(timeline.scheduled_as_of);
         }
         self.set_timeline(timeline, t);
-        Ok(self)
+        Ok((self, is_immediate))
     }
 
     /// Returns the public view, which leaves out the removal of an assignment that the key does not have.
@@ -187,22 +211,24 @@ impl Member {
 
     pub(super) fn bytes(&self) -> u64 {
         let text = self.assignment.key.len() as u64;
-        let timeline = self.timeline.as_ref().map_or(0, |_| TIMELINE_BYTES);
-        ASSIGNMENT_BYTES + text + timeline + self.scheduled().map_or(0, |_| SCHEDULED_BYTES + text)
+        let timeline = self
+            .timeline
+            .as_ref()
+            .map_or(0, |it| TIMELINE_BYTES + it.scoped.iter().map(ScopedRemovals::bytes).sum::<u64>());
+        ASSIGNMENT_BYTES + text + timeline + self.scheduled().map_or(0, Transition::bytes)
     }
 
     pub(super) fn hash(&self, id: Fingerprint) -> u128 {
-        let anchor = |it: &Assignment| it.anchor.map_or([0, 2], |it| [it.seconds() as u64, it.is_instant().into()]);
         let words = [id.table, id.ring, self.void_before.index.0, self.void_before.place.into()];
         let hash =
             Hash::of(Part::Assignment).bytes(self.assignment.key.as_bytes()).bytes(self.assignment.plan.as_bytes());
-        let mut hash = words.into_iter().chain(anchor(&self.assignment)).fold(hash, Hash::word);
-        if let Some(Timeline { as_of, scheduled_as_of, forget_at, scheduled: _ }) = self.timeline.as_deref() {
+        let mut hash = words.into_iter().chain(anchor_words(&self.assignment)).fold(hash, Hash::word);
+        if let Some(Timeline { as_of, scheduled_as_of, forget_at, scoped, scheduled: _ }) = self.timeline.as_deref() {
             hash = hash.word(as_of.0 as u64).word(scheduled_as_of.0 as u64).word(forget_at.0 as u64);
+            hash = scoped.iter().fold(hash, |hash, removals| removals.add_to(hash));
         }
-        if let Some(&Transition { at, ref target, end_period, top_up, follows_period }) = self.scheduled() {
-            let words = [at.0 as u64, end_period.into(), top_up.into(), follows_period.into()];
-            hash = words.into_iter().chain(anchor(target)).fold(hash.bytes(target.plan.as_bytes()), Hash::word);
+        if let Some(next) = self.scheduled() {
+            hash = next.add_to(hash);
         }
         hash.end()
     }

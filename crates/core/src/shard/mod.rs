@@ -37,6 +37,7 @@ mod plan_codec;
 mod plans;
 pub(crate) mod preview;
 mod recording;
+mod scoped_removals;
 mod session;
 pub(crate) mod snapshot;
 mod split;
@@ -63,6 +64,7 @@ use crate::codec::policy::put_defs;
 use crate::command::{Bounds, Check, FrameId};
 use crate::digest::{Digest, Hash, Part, Sum};
 use crate::ids::{PolicyVersion, ShardId};
+use crate::lag::TimeLag;
 use crate::policy::PolicyDefs;
 use crate::ring::HashRange;
 use crate::units::Stamp;
@@ -95,6 +97,7 @@ pub struct Shard {
     sessions: Sessions,
     records: Records,
     escrow: Escrow,
+    lag: TimeLag,
     /// A scratch buffer for encoding a frame's answers. Not replicated state.
     run: Vec<u8>,
     /// The cached hash of the bounds and policies, which rarely change and can be megabytes in size.
@@ -137,6 +140,7 @@ impl Shard {
             sessions: Sessions::new(shard),
             records: Records::default(),
             escrow: Escrow::default(),
+            lag: TimeLag::default(),
             run: Vec::new(),
             config_hash: sync::OnceLock::new(),
             child: None,
@@ -183,6 +187,11 @@ impl Shard {
     #[inline]
     pub fn stamp(&self) -> Stamp {
         self.keys.stamp
+    }
+
+    /// Returns the lag that a leader has last logged.
+    pub fn time_lag(&self) -> TimeLag {
+        self.lag
     }
 
     /// Returns the time at which a command with `stamp` would be applied.
@@ -253,6 +262,9 @@ impl Shard {
         }
         if let Some(resized) = self.keys.resized {
             sum.add(resized.hash());
+        }
+        if self.lag != TimeLag::default() {
+            sum.add(Hash::of(Part::Lag).word(self.lag.stamp.0 as u64).word(self.lag.behind.0 as u64).end());
         }
         sum.add(self.records.sum().0);
         Digest(sum.0)

@@ -4,16 +4,19 @@
 //! plan history = count:uint  (plan:text  position)*  recovered at:int  state  count:uint  event*
 //! event        = until:int  units:uint  ppm:uint  part(policy)  options?
 //! member       = ring:fixed  key:text  plan:text  anchor?  position
-//! timeline     = as of:int  scheduled as of:int  forget at:int  (at:int  plan:text  anchor?  flags:byte)?    version 5
+//! timeline     = as of:int  scheduled as of:int  forget at:int  flags:byte  [transition]  [scoped]           version 5
+//! transition   = at:int  plan:text  anchor?  flags:byte
+//! scoped       = count:uint  (patterns  as of:int  scheduled as of:int  transition?  active:byte)*           version 6
 //! ```
 
 use super::forfeit::generation::PastGeneration;
 use super::forfeit::plan_history::{MAX_EVENTS, PlanHistory};
 use super::member::Member;
 use super::member::{Timeline, Transition};
+use super::scoped_removals::ScopedRemovals;
 use crate::caps;
-use crate::codec::fields::get_time;
 use crate::codec::fields::{get_anchor, get_position, put_anchor, put_position};
+use crate::codec::fields::{get_patterns, get_time, put_patterns};
 use crate::codec::options::{get_past_options, put_past_options};
 use crate::codec::policy::{get_def, put_def};
 use crate::codec::state::{get_state, put_state};
@@ -21,6 +24,11 @@ use crate::codec::{DecodeError, Reader, put_fixed, put_optional, put_part, put_t
 use crate::policy::{Assignment, Portion};
 use crate::units::Stamp;
 use crate::varint::{put_int, put_uint};
+use crate::version::ShardVersion;
+
+/// The flags of a timeline.
+const HAS_SCHEDULED: u8 = 1;
+const HAS_SCOPED: u8 = 2;
 
 pub(super) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
     put_uint(out, history.void_before.len() as u64);
@@ -78,35 +86,62 @@ pub(super) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeE
     Ok((ring, Member { assignment, void_before: get_position(from)?, timeline: None }))
 }
 
-pub(super) fn put_timeline(out: &mut Vec<u8>, Timeline { as_of, scheduled_as_of, forget_at, scheduled }: &Timeline) {
+pub(super) fn put_timeline(out: &mut Vec<u8>, timeline: &Timeline) {
+    let Timeline { as_of, scheduled_as_of, forget_at, scheduled, scoped } = timeline;
     for time in [as_of, scheduled_as_of, forget_at] {
         put_int(out, time.0);
     }
-    put_optional(out, scheduled.as_ref(), |out, next| {
-        put_int(out, next.at.0);
-        put_text(out, &next.target.plan);
-        put_optional(out, next.target.anchor, put_anchor);
-        out.push(u8::from(next.end_period) | u8::from(next.top_up) << 1 | u8::from(next.follows_period) << 2);
-    });
+    out.push(if scheduled.is_some() { HAS_SCHEDULED } else { 0 } | if scoped.is_empty() { 0 } else { HAS_SCOPED });
+    if let Some(next) = scheduled {
+        put_transition(out, next);
+    }
+    if !scoped.is_empty() {
+        put_uint(out, scoped.len() as u64);
+        scoped.iter().for_each(|removals| put_removals(out, removals));
+    }
 }
 
-pub(super) fn get_timeline(from: &mut Reader<'_>, key: &str) -> Result<Timeline, DecodeError> {
-    let get_transition = |from: &mut Reader<'_>| {
-        let at = get_time(from)?;
-        let target = Assignment::new(key, from.text("a plan")?).with_anchor(from.optional(get_anchor)?);
-        let flags = from.flags(7, "a scheduled change's flags")?;
-        Ok(Transition {
-            at,
-            target,
-            end_period: flags & 1 != 0,
-            top_up: flags & 2 != 0,
-            follows_period: flags & 4 != 0,
-        })
-    };
-    Ok(Timeline {
+pub(super) fn get_timeline(from: &mut Reader<'_>, key: &str, version: ShardVersion) -> Result<Timeline, DecodeError> {
+    let [as_of, scheduled_as_of, forget_at] = [get_time(from)?, get_time(from)?, get_time(from)?];
+    let known = if version >= ShardVersion::SCOPED_REMOVALS { HAS_SCHEDULED | HAS_SCOPED } else { HAS_SCHEDULED };
+    let flags = from.flags(known, "a timeline's flags")?;
+    let scheduled = (flags & HAS_SCHEDULED != 0).then(|| get_transition(from, key)).transpose()?;
+    let count = if flags & HAS_SCOPED == 0 { 0 } else { from.count(6)? };
+    if count > caps::REMOVAL_SCOPES {
+        return Err(DecodeError::OutOfBounds("the number of a key's remembered removals"));
+    }
+    let scoped = (0..count).map(|_| get_removals(from, key)).collect::<Result<_, _>>()?;
+    Ok(Timeline { as_of, scheduled_as_of, scheduled, forget_at, scoped })
+}
+
+fn put_transition(out: &mut Vec<u8>, next: &Transition) {
+    put_int(out, next.at.0);
+    put_text(out, &next.target.plan);
+    put_optional(out, next.target.anchor, put_anchor);
+    out.push(u8::from(next.end_period) | u8::from(next.top_up) << 1 | u8::from(next.follows_period) << 2);
+}
+
+fn get_transition(from: &mut Reader<'_>, key: &str) -> Result<Transition, DecodeError> {
+    let at = get_time(from)?;
+    let target = Assignment::new(key, from.text("a plan")?).with_anchor(from.optional(get_anchor)?);
+    let flags = from.flags(7, "a scheduled change's flags")?;
+    Ok(Transition { at, target, end_period: flags & 1 != 0, top_up: flags & 2 != 0, follows_period: flags & 4 != 0 })
+}
+
+fn put_removals(out: &mut Vec<u8>, removals: &ScopedRemovals) {
+    put_patterns(out, &removals.patterns);
+    put_int(out, removals.as_of.0);
+    put_int(out, removals.scheduled_as_of.0);
+    put_optional(out, removals.scheduled.as_ref(), put_transition);
+    out.push(removals.is_active.into());
+}
+
+fn get_removals(from: &mut Reader<'_>, key: &str) -> Result<ScopedRemovals, DecodeError> {
+    Ok(ScopedRemovals {
+        patterns: get_patterns(from)?,
         as_of: get_time(from)?,
         scheduled_as_of: get_time(from)?,
-        forget_at: get_time(from)?,
-        scheduled: from.optional(get_transition)?,
+        scheduled: from.optional(|from| get_transition(from, key))?,
+        is_active: from.flags(1, "a remembered removal's flags")? == 1,
     })
 }

@@ -51,7 +51,7 @@ impl Shard {
         if new.is_some_and(|new| self.policy_defs().plan(&new.plan).next().is_none()) {
             return Err(Refusal::Invalid(reasons::UNKNOWN_PLAN));
         }
-        let after = before.clone().changed(&command.change, command.top_up, t, |current, next, at| {
+        let after = before.clone().changed_in_scope(command, self.policy_defs(), t, |current, next, at| {
             [current, next].into_iter().find_map(|named| self.period_end(command, current, &named.plan, at))
         })?;
         // A change of plan must work on a full shard, so that a customer can be upgraded.

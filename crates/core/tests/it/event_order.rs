@@ -13,11 +13,22 @@ const DAILY: &str = "policy = [{ name = 'p', algorithm = 'fixed_window', limit =
 
 /// Delivers each event at its time, and returns the subscription at `t`.
 fn deliver<'a>(events: impl IntoIterator<Item = (i64, &'a PlanChange)>, t: i64) -> Subscription {
+    let commands = events.into_iter().map(|(at, event)| (at, plan_command(event.clone())));
+    execute(ShardVersion::SUBSCRIPTIONS, DAILY, commands, t)
+}
+
+fn execute(
+    version: ShardVersion,
+    file: &str,
+    commands: impl IntoIterator<Item = (i64, Assign)>,
+    t: i64,
+) -> Subscription {
     let mut subject = Subject::new(&[], 1);
-    subject.upgrade(ShardVersion::SUBSCRIPTIONS);
-    subject.install(&[file::parse_file(DAILY, "test").unwrap().defs.remove(0).with_id(POLICY)], Stamp(0));
-    for (at, event) in events {
-        let (_, answer) = subject.operate(Stamp(at), plan_command(event.clone()).into());
+    subject.upgrade(version);
+    let defs = (POLICY.0..).zip(file::parse_file(file, "test").unwrap().defs);
+    subject.install(&Vec::from_iter(defs.map(|(id, def)| def.with_id(PolicyId(id)))), Stamp(0));
+    for (at, command) in commands {
+        let (_, answer) = subject.operate(Stamp(at), command.into());
         let is_ignored = matches!(&answer, Answer::Refused(it) if it.reason() == Some(reasons::Reason::StaleChange));
         assert!(matches!(answer, Answer::Undone(_)) || is_ignored, "{answer:?}");
     }
@@ -126,4 +137,64 @@ fn removal_remembers_its_time_for_seven_days() {
     let (sign_up, removal) = (join("pro").with_as_of(Stamp(1)), cancel().with_as_of(Stamp(2)));
     let has_plan = |t| deliver([(HOUR, &removal), (HOUR + t, &sign_up)], 9 * DAY).assignment.is_some();
     assert_eq!([7 * DAY - 1, 7 * DAY].map(has_plan), [false, true]);
+}
+
+const TEAMS: &str = "policy = [
+        { name = 'p', algorithm = 'fixed_window', limit = 10, calendar = 'day' },
+        { name = 'other-p', algorithm = 'fixed_window', limit = 10, calendar = 'day' },
+    ]
+    plan = [
+        { name = 'free', limits.p = {} },
+        { name = 'pro', limits.p = {}, limits.other-p = {} },
+        { name = 'other', limits.other-p = {} },
+    ]";
+
+fn by(patterns: &str, event: PlanChange) -> Assign {
+    plan_command(event).with_patterns(&Vec::from_iter(patterns.split_whitespace().map(String::from)))
+}
+
+fn draw_removal(random: &mut Random) -> PlanChange {
+    let instant = Stamp(random.up_to(60) as i64 * HOUR).into();
+    let at = random.pick(&[ChangeTime::Now, ChangeTime::PeriodEnd, ChangeTime::Never, instant]);
+    cancel().with_at(at).with_as_of(Stamp(1 + random.up_to(20 * HOUR as u64) as i64))
+}
+
+#[test]
+fn removals_count_fully_for_plans_within_their_patterns_and_not_at_all_for_others() {
+    for random in &mut Vec::from_iter((0..1_000).map(Random::new)) {
+        let mut events = draw_events(random, 3 * HOUR, true);
+        events.push(draw_removal(random));
+        let copies = delayed(random, &events, 2 * DAY);
+        let own = random.pick(&["", "*p", "other-? p"]);
+        let mut commands = Vec::new();
+        for (at, event) in &copies {
+            commands.push((*at, by(random.pick(&["other-*", "none"]), draw_removal(random))));
+            commands.push((*at, by(own, (*event).clone())));
+        }
+        let t = copies.last().unwrap().0 + random.pick(&[0, DAY]);
+        assert_eq!(execute(ShardVersion::NEWEST, TEAMS, commands, t), deliver(copies.clone(), t), "{own}: {copies:?}");
+    }
+}
+
+#[test]
+fn removal_of_a_covered_plan_does_not_extend_to_a_late_assignment_of_another() {
+    for (at, arrival) in [(ChangeTime::Now, HOUR), (ChangeTime::PeriodEnd, HOUR), (ChangeTime::PeriodEnd, 2 * DAY)] {
+        let ends_with_plan = |plan| {
+            let events = [(9, join("other"), 1), (9, cancel().with_at(at), 3), (arrival, join(plan), 2)];
+            let commands = events.map(|(t, event, as_of)| (t, by("other-*", event.with_as_of(Stamp(as_of)))));
+            execute(ShardVersion::NEWEST, TEAMS, commands, 3 * DAY).assignment.is_some()
+        };
+        assert_eq!(["other", "pro"].map(ends_with_plan), [false, true], "{at:?} {arrival}");
+    }
+}
+
+#[test]
+fn key_remembers_the_removals_of_eight_sets_of_patterns_for_seven_days() {
+    let ends_with_plan = |(others, t): (i64, i64)| {
+        let mut commands = vec![(0, by("p", cancel().with_as_of(Stamp(2))))];
+        commands.extend((0..others).map(|team| (0, by(&team.to_string(), cancel().with_as_of(Stamp(3))))));
+        commands.push((t, by("", join("free").with_as_of(Stamp(1)))));
+        execute(ShardVersion::NEWEST, TEAMS, commands, t).assignment.is_some()
+    };
+    assert_eq!([(7, 7 * DAY - 1), (7, 7 * DAY), (8, 0)].map(ends_with_plan), [false, true, true]);
 }

@@ -22,6 +22,8 @@ const KEY_FORFEITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixt
 const REQUESTS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/requests.tar.gz");
 const SUBSCRIPTIONS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/subscriptions.tar.gz");
 const FLOORS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/floors.tar.gz");
+const REMOVALS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/removals.tar.gz");
+const LAG_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lag.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -488,4 +490,59 @@ fn write_floors_fixture() {
         ShardEntry::batch(ShardVersion::FLOORS, Stamp(0), [CommandList::of([reserve, block])]),
     ];
     write(FLOORS_FIXTURE, &log);
+}
+
+fn sign_up(key: usize) -> Assign {
+    subject::plan_command(PlanChange::assign(Assignment::new(subject::key_text(key), "pro")).with_as_of(Stamp(1)))
+}
+
+#[test]
+fn removals_in_their_fixture_keep_their_patterns() {
+    let (_, restored) = verified(REMOVALS_FIXTURE);
+    let is_canceled = |key| restored.preview(Stamp(9), &sign_up(key)).ok().map(|it| it.after.scheduled.is_some());
+    assert_eq!([0, 1, 2, 3].map(is_canceled), [None, Some(false), Some(true), Some(true)]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/removals.tar.gz"]
+fn write_removals_fixture() {
+    let text = "policy = [{ name = 'shop-api', algorithm = 'fixed_window', limit = 10, calendar = 'day' }]
+        plan = [{ name = 'pro', limits.shop-api = {} }]";
+    let def = policy::file::parse_file(text, "fixture").expect("the file is valid").defs.remove(0);
+    let (stamp, version) = (Stamp(5), ShardVersion::SCOPED_REMOVALS);
+    let cancel = |key, at: ChangeTime, pattern: &str| {
+        let change = PlanChange::unassign(subject::key_text(key)).with_at(at).with_as_of(Stamp(2));
+        subject::plan_command(change).with_patterns(&[pattern.to_owned(), "login".to_owned()])
+    };
+    let commands = [
+        cancel(0, ChangeTime::Now, "shop-*"),
+        cancel(1, ChangeTime::PeriodEnd, "other-*"),
+        cancel(2, ChangeTime::Now, "other-*"),
+        cancel(2, ChangeTime::PeriodEnd, "shop-*"),
+        sign_up(3),
+        cancel(3, ChangeTime::PeriodEnd, "shop-*"),
+    ];
+    let log = [
+        ShardEntry::Upgrade(version),
+        ShardEntry::Policies {
+            stamp,
+            change: replacement(&PolicyDefs::new(PolicyVersion(1), [def.with_id(PolicyId(1))])),
+        },
+        ShardEntry::batch(version, stamp, [CommandList::of(commands.map(ShardCommand::from))]),
+    ];
+    write(REMOVALS_FIXTURE, &log);
+}
+
+#[test]
+fn lag_in_its_fixture_passes_to_a_child() {
+    let (_, mut restored) = verified(LAG_FIXTURE);
+    let child = restored.split_off(ShardId(2), SPLIT_AT, Index(3)).expect("both halves own hashes");
+    assert_eq!([restored.time_lag(), child.time_lag()], [TimeLag::between(Stamp(5), Stamp(DAY_US)); 2]);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/lag.tar.gz"]
+fn write_lag_fixture() {
+    let lag = TimeLag::between(Stamp(5), Stamp(DAY_US));
+    write(LAG_FIXTURE, &[ShardEntry::Upgrade(ShardVersion::TIME_LAG), ShardEntry::Lag(lag)]);
 }

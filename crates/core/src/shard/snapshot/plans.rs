@@ -9,6 +9,7 @@
 //! final options, final past options                             like the later ones            version 5
 //! member sweep       = round                                                                   version 5
 //! timelines          = (member  timeline)*                      replaces any earlier member    version 5
+//! scoped timelines                                              likewise                       version 6
 //! ```
 //!
 //! The sections of format 3 have the policies [as release 0.2.0 could store them](PolicyDef::at_version_3). These
@@ -78,14 +79,21 @@ pub(super) fn write_final(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Re
         put_round(&mut blocks.payload, &shard.keys.sweep.members);
         blocks.flush(MEMBER_SWEEP)?;
     }
+    write_timelines(blocks, shard, TIMELINES)
+}
+
+/// Writes the timelines that belong in `section`. Those with scoped removals have their own, which release 0.4.0 skips.
+pub(super) fn write_timelines(blocks: &mut BlockWriter<'_>, shard: &Shard, section: u32) -> io::Result<()> {
     for (id, member) in shard.keys.assignments.from(Key::default()) {
-        if let Some(timeline) = &member.timeline {
+        if let Some(timeline) = &member.timeline
+            && timeline.scoped.is_empty() == (section == TIMELINES)
+        {
             put_member(&mut blocks.payload, id.ring, member);
             put_timeline(&mut blocks.payload, timeline);
-            blocks.flush_if_full(TIMELINES)?;
+            blocks.flush_if_full(section)?;
         }
     }
-    blocks.flush(TIMELINES)
+    blocks.flush(section)
 }
 
 /// Loads one block of a section other than the later past options and keys, strictly whatever the snapshot's label.
@@ -116,10 +124,10 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
                 let (ring, mut member) = get_member(from)?;
                 let hash = |secret: TableSecret| secret.hash(Assign::POLICY, member.assignment.key.as_bytes());
                 let id = shard.keys.assignments.secret.map(|secret| Fingerprint { table: hash(secret), ring });
-                let earlier = (section == TIMELINES && member.current().is_some()).then_some(&member);
+                let earlier = (section >= TIMELINES && member.current().is_some()).then_some(&member);
                 let id = id.filter(|id| shard.keys.assignments.get(*id) == earlier);
-                if section == TIMELINES {
-                    member.timeline = Some(Box::new(get_timeline(from, &member.assignment.key)?));
+                if section >= TIMELINES {
+                    member.timeline = Some(Box::new(get_timeline(from, &member.assignment.key, shard.version())?));
                 }
                 id.map(|id| shard.keys.assignments.put(id, member)).is_some()
             }

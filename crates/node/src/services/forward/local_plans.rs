@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_core::reasons::Reason;
-use quorate_core::{Answer, Assign, Cursor, Micros, Page, PolicyId, Shard, ShardCommand, WindowUsage};
+use quorate_core::{Answer, Assign, Cursor, Micros, Page, PolicyId, Shard, ShardCommand, ShardVersion, WindowUsage};
 use quorate_proto::convert::{assignment_to_wire, refusal_to_wire};
 use quorate_proto::convert::{plan_change_from_wire, preview_to_wire, subscription_to_wire};
 use quorate_proto::v1::portion::Amount;
@@ -40,10 +40,13 @@ impl Forwarder {
         self.confirm_leadership(handle, true, budget).await?;
         let (ring, table, policies) = (state.ring_secret(), state.table_secret(), reader.policies());
         let may_leave = Scope::new(patterns).plan_filter(&policies);
+        let logged_patterns = if reader.version() >= ShardVersion::SCOPED_REMOVALS { patterns } else { &[] };
         let (mut results, mut commands) = (Vec::new(), Vec::new());
         for (place, wire) in (0..).zip(&request.changes) {
             let change = plan_change_from_wire(wire).map_err(|it| error(ErrorCode::Invalid, it.to_string()))?;
-            let command = Assign::new(&ring, &table, change).with_top_up(request.top_up && wire.plan.is_some());
+            let command = Assign::new(&ring, &table, change)
+                .with_top_up(request.top_up && wire.plan.is_some())
+                .with_patterns(logged_patterns);
             let foreseen = read(handle, |shard| {
                 ensure_owned(shard, Some(ring.hash(wire.key.as_bytes())))?;
                 if !shard.subscription(shard.stamp(), &command).plans().all(&may_leave) {
