@@ -16,6 +16,7 @@
 use quorate_core::{Bounds, ShardId};
 use quorate_proto::v1::NodeProblem;
 
+use crate::control::placement::pool;
 use crate::control::{ControlState, Feature};
 use crate::settings::Settings;
 use crate::{caps, platform};
@@ -143,12 +144,23 @@ pub(crate) async fn release_freed() {
 
 /// Returns the capacity of `shard` if every node has a budget of `state_bytes`, or `None` if it is not in the topology.
 pub(crate) fn shard_bounds(state_bytes: u64, state: &ControlState, shard: ShardId) -> Option<Bounds> {
+    Some(bounds(shard_bytes(state_bytes, state, shard)?, 1))
+}
+
+/// Returns the bound for keys with which a new `shard` fits the pool, or `None` if the cluster's version has no pool.
+pub(crate) fn first_keys(state_bytes: u64, state: &ControlState, shard: ShardId) -> Option<u64> {
+    Feature::REQUEST_IDS.ensure_allowed(state.cluster_version).ok()?;
+    let share = shard_bytes(state_bytes, state, shard)?;
+    Some(pool::keys_beside(bounds(share, 1), share))
+}
+
+fn shard_bytes(state_bytes: u64, state: &ControlState, shard: ShardId) -> Option<u64> {
     let shard = state.shard(shard)?;
     if Feature::SPLITS.ensure_allowed(state.cluster_version).is_err() {
-        return Some(bounds(state_bytes, state.shards.len()));
+        return Some(state_bytes / state.shards.len() as u64);
     }
     let held = shard.replicas.iter().map(|node| state.held_by(*node)).max()?;
-    Some(bounds((u128::from(state_bytes) * u128::from(shard.weight()) / u128::from(held)) as u64, 1))
+    Some((u128::from(state_bytes) * u128::from(shard.weight()) / u128::from(held)) as u64)
 }
 
 /// Returns the capacity of each shard if `shards` shards share a budget of `state_bytes`.

@@ -11,13 +11,14 @@ use bytes::Bytes;
 use futures::future::{BoxFuture, FutureExt};
 use quorate_client::task;
 use quorate_core::{
-    Answer, Applied, Bounds, Budget, BudgetStatus, CommandResult, Index, NodeId, PolicyDefs, PolicySet, Receipt, Shard,
-    ShardId, ShardVersion, Stamp, Term,
+    Answer, Applied, Bounds, Budget, BudgetStatus, CommandResult, Index, Micros, NodeId, PolicyDefs, PolicySet,
+    Receipt, Shard, ShardId, ShardVersion, Stamp, Term,
 };
 use quorate_proto::v1;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::clock::lag;
 use crate::control::ControlState;
 use crate::log::RoundMember;
 use crate::metrics::ShardMetrics;
@@ -85,7 +86,9 @@ impl Replica {
 
     /// Returns whether a leader with another memory budget than this node's has set the shard's capacity.
     pub(super) fn has_foreign_bounds(&self) -> bool {
-        let (own, shard) = (self.feeds.directives.borrow().bounds, self.state.lock());
+        let directives = *self.feeds.directives.borrow();
+        let shard = self.state.lock();
+        let own = directives.bounds_for(*shard.bounds());
         // Once a shard has applied an entry, its bounds come from a leader's memory budget.
         shard.stamp() > Stamp(0) && own.is_some_and(|own| *shard.bounds() != shard.bounds_after_split(own))
     }
@@ -110,7 +113,13 @@ impl Replica {
     /// Returns the memory that each policy and principal holds at the cluster time `now`.
     pub(super) fn shares(&self, now: Stamp) -> ReplicaShares {
         let is_leader = self.group.leadership().borrow().is_self;
-        ReplicaShares::read(&self.state.lock(), is_leader, now)
+        let shard_time = Stamp(now.0 - self.lag(now).0);
+        ReplicaShares::read(&self.state.lock(), is_leader, shard_time)
+    }
+
+    /// Returns the time by which the shard is behind the cluster time `now`, according to its log.
+    pub(super) fn lag(&self, now: Stamp) -> Micros {
+        lag::remaining(self.state.lock().time_lag(), now)
     }
 
     /// Returns the use of each memory budget.
@@ -304,6 +313,7 @@ pub(super) fn watch_directives(
 ) -> watch::Receiver<Directives> {
     let directives = move |state: &ControlState| Directives {
         bounds: memory::shard_bounds(state_bytes, state, shard),
+        first_keys: memory::first_keys(state_bytes, state, shard),
         split: state.splits.pending.filter(|split| split.parent == shard),
     };
     let (sender, receiver) = watch::channel(directives(&control.borrow_and_update()));

@@ -1,7 +1,7 @@
-//! The entries that a leader proposes by itself: upgrades, its capacity bounds, policy changes and splits.
+//! The entries that a leader proposes by itself: upgrades, the lag of its time, its capacity bounds, policy changes and splits.
 
 use quorate_core::{
-    Bounds, CommandList, PolicyChange, PolicyDefs, PolicyVersion, ShardCommand, ShardEntry, ShardVersion,
+    Bounds, CommandList, PolicyChange, PolicyDefs, PolicyVersion, ShardCommand, ShardEntry, ShardVersion, TimeLag,
 };
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -12,6 +12,7 @@ use super::in_flight::{Contents, Pipeline};
 use super::proposer::Proposer;
 use super::version::VersionGate;
 use crate::caps;
+use crate::clock::lag;
 use crate::control::Split;
 
 /// A channel with the cluster's newest policies.
@@ -29,6 +30,8 @@ pub(super) struct OwnEntries {
     /// The bounds that this term has last proposed, or found already applied.
     proposed_bounds: Option<Bounds>,
     proposed_split: Option<Split>,
+    /// The lag that this term has last proposed, or found already applied.
+    proposed_lag: Option<TimeLag>,
     /// The time at which to propose all of these again after a failed entry. Raft can reject a
     /// proposal in the middle of a term, while the leader cannot reach a quorum.
     retry_at: Option<Instant>,
@@ -46,6 +49,7 @@ impl OwnEntries {
             proposed_policies: None,
             proposed_bounds: None,
             proposed_split: None,
+            proposed_lag: None,
             retry_at: None,
             may_be_due: true,
         }
@@ -72,6 +76,7 @@ impl OwnEntries {
             return;
         }
         (self.proposed_policies, self.proposed_bounds, self.proposed_split, self.may_be_due) = (None, None, None, true);
+        self.proposed_lag = None;
         self.version.retry();
         self.retry_at = Some(Instant::now() + caps::TICK_MIN_INTERVAL);
     }
@@ -93,7 +98,11 @@ impl OwnEntries {
             contents.may_restore_allowance = true;
             return Some((ShardEntry::Upgrade(version), contents));
         }
-        let Directives { bounds, split } = *self.directives.borrow();
+        if let Some(lag) = self.due_lag(context) {
+            tracing::info!(shard = %context.shard.id(), behind = %lag.behind, "the lag of the shard's time has changed");
+            return Some((ShardEntry::Lag(lag), contents));
+        }
+        let directives @ Directives { split, .. } = *self.directives.borrow();
         if let Some(Split { parent, child, at }) = split.filter(|split| self.is_due(context, *split)) {
             tracing::info!(shard = %parent, %child, "splitting the shard");
             self.proposed_split = split;
@@ -101,6 +110,7 @@ impl OwnEntries {
             contents.may_restore_allowance = true;
             return Some((ShardEntry::Split { stamp: context.stamp().1, child, at }, contents));
         }
+        let bounds = directives.bounds_for(self.proposed_bounds.unwrap_or_else(|| context.shard.bounds()));
         let mut commands = Vec::from_iter(self.due_bounds(context, bounds.unwrap_or(self.bounds)));
         if let Some(newest) = self.due_policies(context, pipeline) {
             let step = Some((context.policies.version(), newest.version()));
@@ -117,6 +127,22 @@ impl OwnEntries {
         self.may_be_due = !commands.is_empty();
         // These get a batch of their own: added to a full batch, they would make the entry too long to decode.
         self.may_be_due.then(|| self.batch(context, commands))
+    }
+
+    /// Returns the shard's lag, if a new leader would derive another one from the log.
+    fn due_lag<S: Proposer>(&mut self, context: &mut Context<S>) -> Option<TimeLag> {
+        if self.version() < ShardVersion::TIME_LAG {
+            return None;
+        }
+        let logged = self.proposed_lag.or_else(|| context.shard.read(|shard, _| shard.time_lag()))?;
+        let actual = context.lag();
+        let predicted = lag::remaining(logged, actual.stamp.saturating_add(actual.behind));
+        if quorate_core::planted!(SecondStepNotLogged) && predicted.0 > 0 && actual.behind.0 > predicted.0 {
+            return None;
+        }
+        let is_due = (actual.behind.0 - predicted.0).abs() > caps::CLOCK_STEP_THRESHOLD.0;
+        self.proposed_lag = Some(if is_due { actual } else { logged });
+        is_due.then_some(actual)
     }
 
     fn is_due<S: Proposer>(&self, context: &Context<S>, split: Split) -> bool {

@@ -142,13 +142,6 @@ async fn flood_stops_only_its_own_policies_and_principal() {
     };
     let (flooder, neighbor) = (team("a").await, team("b").await);
     work(&neighbor, "before", "old").await;
-    // A new cluster starts with fixed bounds, which add up to more than the pool.
-    let is_pooled = until("the first bounds are cut to fit the pool", || async {
-        let status = admin.status().await.ok()?;
-        let budgets = &status.shards.first()?.replicas.first()?.budgets;
-        (75 * budgets.first()?.bound + budgets.get(1)?.bound < 896 << 10).then_some(())
-    });
-    is_pooled.await;
 
     let (mut floods, stop) = (JoinSet::new(), Arc::default());
     Flood::Keys.call(&flooder, 0).await.expect("the first keys have space");

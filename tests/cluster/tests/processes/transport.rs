@@ -284,13 +284,17 @@ async fn full_key_table_rejects_new_keys_and_keeps_existing_ones() {
     canary.wait_for_checks(10).await;
     let client = Client::builder().endpoints(cluster.endpoints()).deadline(Duration::from_secs(60));
     let client = client.connect().await.expect("the cluster can be reached");
-    // The budget allows one key per 100 bytes. One policy gets 8/9 of those 10,485, and the canary uses one of them.
-    let keys: Vec<String> = (1..9_320).map(|key| format!("key-{key}")).collect();
-    for keys in keys.chunks(500) {
-        for decision in client.check_many(keys.iter().map(|key| limit(canary::POLICY, key.as_str()))).await {
-            assert!(decision.expect("a decision").allowed);
-        }
+    let check =
+        async |keys: &[String]| client.check_many(keys.iter().map(|key| limit(canary::POLICY, key.as_str()))).await;
+    // The bound grows to at least one key per 100 bytes. One policy gets 8/9 of those 10,485, and the canary uses one.
+    let keys: Vec<String> = (1..9_710).map(|key| format!("key-{key}")).collect();
+    let (fitting, rest) = keys.split_at(9_319);
+    for keys in fitting.chunks(500) {
+        let are_granted = async || check(keys).await.into_iter().all(|it| it.is_ok_and(|decision| decision.allowed));
+        until("the bound has grown", || async { are_granted().await.then_some(()) }).await;
     }
+    // The minimums of the other budgets leave the policy at most 9,708.
+    check(rest).await;
     let refused = client.check(canary::POLICY, "one too many").await.expect_err("the key table is full");
     assert_eq!(refused.kind(), ErrorKind::TableFull, "{refused}");
     canary.wait_for_checks(10).await;

@@ -15,7 +15,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{Budget, NodeId, Resize, ShardId};
+use quorate_core::{Bounds, Budget, NodeId, Resize, ShardId};
 use quorate_proto::v1;
 
 use super::{CrashBackoff, Planner};
@@ -127,6 +127,12 @@ fn record_floor(budget: Budget, share: u64) -> u64 {
 /// Returns the part of the ring that `node` holds, including the replicas that are moving.
 fn weight_on(state: &ControlState, node: NodeId) -> u64 {
     state.shards_of(node).map(ShardInfo::weight).sum()
+}
+
+/// Returns the keys that fit the pool of a shard with `share` bytes, beside the `fixed` bounds of its other budgets.
+pub(crate) fn keys_beside(fixed: Bounds, share: u64) -> u64 {
+    let records = 2 * (fixed.session_bytes - record_floor(Budget::Handles, share));
+    (pool_bytes(share) - fixed.log_bytes - records) / KEY_BYTES
 }
 
 /// Sets the `ceiling` of the budgets in the status of `node`.

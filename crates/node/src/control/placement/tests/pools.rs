@@ -19,9 +19,11 @@ struct Pooled {
 impl Pooled {
     fn new(state_bytes: u64) -> Pooled {
         let first = memory::bounds(state_bytes, 3);
-        let bounds = [first.keys, first.log_bytes, first.session_bytes, first.session_bytes];
+        let keys = pool::keys_beside(first, state_bytes / 3);
+        let bounds = [keys, first.log_bytes, first.session_bytes, first.session_bytes];
         let budgets = [bounds.map(|bound| v1::BudgetStatus { bound, ..Default::default() }); 3];
         let mut pooled = Pooled { cluster: model(3, 3), state_bytes: vec![state_bytes; 4], budgets, generation: 0 };
+        assert!(pooled.bounds_bytes() <= state_bytes / 8 * 7 + 3, "the first bounds fit the pool");
         pooled.cluster.settle();
         assert!(pooled.plan() && !pooled.plan());
         pooled
