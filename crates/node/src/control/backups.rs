@@ -6,7 +6,9 @@
 
 use std::ops::Range;
 
-use quorate_proto::v1::AuditEntry;
+use quorate_core::Micros;
+use quorate_proto::convert::def_from_wire;
+use quorate_proto::v1::{AuditEntry, WindowUsage};
 
 use super::{ControlState, Feature};
 
@@ -14,6 +16,8 @@ use super::{ControlState, Feature};
 pub(crate) const BACKUP_STORED: &str = "backup.stored";
 const GAP_START: &str = "restore.point";
 const GAP_END: &str = "cluster.restore";
+/// The longest `final_after` that a policy can have.
+const LONGEST_FINAL_AFTER: Micros = Micros(24 * 3_600 * 1_000_000);
 
 fn entry(action: &str, at_us: i64, target: String, detail: String) -> AuditEntry {
     AuditEntry {
@@ -50,6 +54,31 @@ impl ControlState {
         Some(entry(GAP_END, now_us.max(gap.start), self.name.clone(), detail))
     }
 
+    /// Marks the totals of `policy` that a gap may have changed: those that were running or closing at some time in it.
+    pub(crate) fn mark_incomplete(&self, policy: &str, usage: &mut [WindowUsage]) {
+        for gap in self.gaps() {
+            let final_after = self.final_after_at(policy, gap.start).unwrap_or(LONGEST_FINAL_AFTER);
+            for window in &mut *usage {
+                window.incomplete |=
+                    window.start_us < gap.end && gap.start < window.end_us.saturating_add(final_after.0);
+            }
+        }
+    }
+
+    /// Returns the `final_after` that `policy` had at `at_us`, or `None` if the history does not tell.
+    fn final_after_at(&self, policy: &str, at_us: i64) -> Option<Micros> {
+        let version = self.history.iter().rfind(|record| record.at.0 <= at_us)?.version;
+        if version == self.policy_defs().version() {
+            return Some(self.policy_defs().named(policy)?.final_after.unwrap_or_default());
+        }
+        let mut rewind = self.revisions.rewind(self.policy_defs());
+        while rewind.version() > version {
+            rewind.undo()?;
+        }
+        let earlier = rewind.into_set().policies.into_iter().find(|earlier| earlier.name == policy)?;
+        Some(def_from_wire(&earlier).ok()?.final_after.unwrap_or_default())
+    }
+
     /// Returns the gaps in microseconds since the Unix epoch, oldest first.
     pub(crate) fn gaps(&self) -> Vec<Range<i64>> {
         let mut gaps: Vec<Range<i64>> = Vec::new();
@@ -66,8 +95,38 @@ impl ControlState {
 
 #[cfg(test)]
 mod tests {
-    use crate::control::ControlCommand;
+    use quorate_core::{AlgorithmDef, PolicyDef, Stamp};
+
+    use super::{Micros, WindowUsage};
     use crate::control::state::tests::sample_state;
+    use crate::control::{COMMANDS_VERSION, ControlCommand, ControlState, PutPolicies};
+
+    #[test]
+    fn total_that_was_closing_in_a_gap_is_incomplete_whatever_final_after_becomes() {
+        let put = |state: &mut ControlState, at, final_after: Option<i64>| {
+            let mut policy =
+                PolicyDef::new("billed", AlgorithmDef::FixedWindow { limit: 1, window: Micros(1_000_000) });
+            (policy.record_usage, policy.final_after) = (true, final_after.map(Micros));
+            state.apply(ControlCommand::PutPolicies(PutPolicies { at: Stamp(at), ..PutPolicies::new(&[policy]) }));
+        };
+        let marks = |state: &ControlState| {
+            let windows = [(0, 7_000), (0, 7_001), (19_999, 30_000), (20_000, 30_000)];
+            let mut usage = windows.map(|(start_us, end_us)| WindowUsage { start_us, end_us, ..Default::default() });
+            state.mark_incomplete("billed", &mut usage);
+            usage.map(|window| window.incomplete)
+        };
+        let mut state = sample_state();
+        state.cluster_version = COMMANDS_VERSION;
+        put(&mut state, 1, Some(3_000));
+        state.begin_gap(10_000);
+        state.apply(ControlCommand::AppendAudit(Vec::from_iter(state.end_of_gap(20_000))));
+        for later in [Some(3_000), None, Some(9_000)] {
+            put(&mut state, 40_000, later);
+            assert_eq!(marks(&state), [false, true, true, false], "{later:?}");
+        }
+        state.history.clear();
+        assert_eq!(marks(&state), [true, true, true, false]);
+    }
 
     #[test]
     fn restored_cluster_has_no_backup() {

@@ -127,7 +127,8 @@ impl Call {
         let mut usage =
             self.page(&mut remaining, part.page_size, ask, |reply| (reply.usage, reply.next_cursor)).await?;
         let closing = usage.extract_if(.., |window| window.closing).count() as u64;
-        Ok(v1::UsageResponse { usage: mark_gaps(&self.state, usage), next_page_token: remaining.to_token(), closing })
+        self.state.mark_incomplete(&part.policy, &mut usage);
+        Ok(v1::UsageResponse { usage, next_page_token: remaining.to_token(), closing })
     }
 
     async fn get_usage(mut self, request: v1::NamedKey) -> Result<v1::UsageResponse, Status> {
@@ -135,19 +136,13 @@ impl Call {
         check_key(&request.key)?;
         self.validated(|state| ensure_recorded(state, &request.policy)).await?;
         let hash = self.hash_of(&request.key);
-        let reply =
-            self.ask_leader(hash, self.request(keys_call::Call::KeyUsage(request)), Repeat::Allowed).await.reply?;
-        Ok(v1::UsageResponse { usage: mark_gaps(&self.state, reply.usage), ..Default::default() })
+        let mut reply = self
+            .ask_leader(hash, self.request(keys_call::Call::KeyUsage(request.clone())), Repeat::Allowed)
+            .await
+            .reply?;
+        self.state.mark_incomplete(&request.policy, &mut reply.usage);
+        Ok(v1::UsageResponse { usage: reply.usage, ..Default::default() })
     }
-}
-
-/// Marks the windows that a restore may have taken usage from.
-fn mark_gaps(state: &ControlState, mut usage: Vec<v1::WindowUsage>) -> Vec<v1::WindowUsage> {
-    let gaps = state.gaps();
-    for window in &mut usage {
-        window.incomplete = gaps.iter().any(|gap| window.start_us < gap.end && gap.start < window.end_us);
-    }
-    usage
 }
 
 /// Fails unless the cluster has plans, and all of `names` exist.
