@@ -147,6 +147,9 @@ where
                 let entries = request.entries.iter().map(|entry| entry.log_id);
                 self.check_consistency(&request.vote, request.prev_log_id.into_iter().chain(entries))?;
                 let is_heartbeat = request.entries.is_empty();
+                if is_heartbeat && self.node_log().is_hung() {
+                    self.overhear_leader(&request.vote);
+                }
                 let result = self.raft().append_entries(request).await.map_err(DispatchError::raft)?;
                 let response = AppendEntriesResponse::of(result);
                 if response.is_success() {

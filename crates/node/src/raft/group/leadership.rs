@@ -12,7 +12,7 @@ use tokio::sync::watch;
 use super::Group;
 use crate::caps;
 use crate::raft::snapshots::SnapshotHandle;
-use crate::raft::types::TypeConfig;
+use crate::raft::types::{TypeConfig, Vote};
 
 /// This node's view of a group's leadership.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -44,6 +44,20 @@ where
     pub(crate) async fn confirm_leadership(&self, timeout: std::time::Duration) -> bool {
         let confirmed = self.raft().ensure_linearizable(openraft::ReadPolicy::ReadIndex);
         matches!(tokio::time::timeout(timeout, confirmed).await, Ok(Ok(_)))
+    }
+
+    /// Records that a leader with `vote` exists. Raft reports a new term only after storing its vote, so a node whose disk
+    /// hangs would otherwise go on accepting frames as the leader, or send clients to a former one.
+    pub(in crate::raft) fn overhear_leader(&self, vote: &Vote) {
+        let heard =
+            Leadership { term: Term(vote.leader_id.term), leader: Some(vote.leader_id.voted_for), is_self: false };
+        self.overheard.send_if_modified(|known| {
+            let is_newer = heard.term > known.term;
+            if is_newer {
+                *known = heard;
+            }
+            is_newer
+        });
     }
 
     /// Returns the ID of the node that holds this replica.
@@ -141,6 +155,7 @@ where
 pub(super) async fn watch_leadership<M: RaftStateMachine<TypeConfig>>(
     me: NodeId,
     raft: Raft<TypeConfig, M>,
+    mut overheard: watch::Receiver<Leadership>,
     sender: watch::Sender<Leadership>,
 ) {
     let mut server = raft.server_metrics();
@@ -152,17 +167,17 @@ pub(super) async fn watch_leadership<M: RaftStateMachine<TypeConfig>>(
         };
         let applied = data.borrow_watched().last_applied.map(|id| id.committed_leader_id().term);
         let is_self = is_leader && leader == Some(me) && applied == Some(term);
-        let now = Leadership { term: Term(term), leader, is_self };
+        let heard = *overheard.borrow_and_update();
+        let is_outdated = heard.leader.is_some() && heard.term >= Term(term);
+        let now = if is_outdated { heard } else { Leadership { term: Term(term), leader, is_self } };
         sender.send_if_modified(|before| std::mem::replace(before, now) != now);
         // The data metrics change with every entry, so watch them only while a new leader waits for its first entry to
         // be applied.
-        let changed = if is_leader && !is_self {
-            tokio::select! {
-                changed = server.changed() => changed,
-                changed = data.changed() => changed,
-            }
-        } else {
-            server.changed().await
+        let changed = tokio::select! {
+            biased;
+            changed = server.changed() => changed,
+            changed = data.changed(), if is_leader && !is_self => changed,
+            Ok(()) = overheard.changed() => Ok(()),
         };
         if changed.is_err() {
             sender.send_replace(Leadership::default());

@@ -73,6 +73,8 @@ pub struct Group<M: RaftStateMachine<TypeConfig>> {
     log: GroupLog,
     files: SnapshotFiles,
     leadership: watch::Receiver<Leadership>,
+    /// The newest leader that has sent a heartbeat while this node's disk hung.
+    overheard: watch::Sender<Leadership>,
     lease: LeaderLease,
     hold: ElectionHold,
     handover: Handover,
@@ -93,6 +95,7 @@ impl<M: RaftStateMachine<TypeConfig>> Clone for Group<M> {
             log: self.log.clone(),
             files: self.files.clone(),
             leadership: self.leadership.clone(),
+            overheard: self.overheard.clone(),
             lease: self.lease.clone(),
             hold: self.hold.clone(),
             handover: self.handover.clone(),
@@ -161,7 +164,8 @@ where
         let raft = Raft::new(me, config, peers, storage, machine).await.map_err(|error| start_error(&error))?;
         task::spawn(recoveries.resume_replication(raft.clone()));
         let (sender, leadership) = watch::channel(Leadership::default());
-        task::spawn(watch_leadership(me, raft.clone(), sender));
+        let overheard = watch::Sender::default();
+        task::spawn(watch_leadership(me, raft.clone(), overheard.subscribe(), sender));
         let (may_campaign, divergence) = (Arc::new(AtomicBool::new(!has_history)), watch::Sender::default());
         let handover = Handover::default();
         let group = Group {
@@ -171,6 +175,7 @@ where
             log,
             files,
             leadership,
+            overheard,
             lease,
             hold,
             handover,

@@ -102,6 +102,13 @@ impl Peer {
         self.transport.call(self.to, Call { group: self.group, kind, body }, timeout)
     }
 
+    /// Returns how long a heartbeat waits for its answer. openraft sends the next one only then, and needs an answer
+    /// within each vote timeout. With half of that, a leader outlasts a lost heartbeat, and slower answers could not keep
+    /// its quorum anyway.
+    fn heartbeat_timeout(&self) -> Duration {
+        Duration::from_micros(self.lease.vote_timeout().0.unsigned_abs() / 2)
+    }
+
     async fn request_response<Q: Message, A: Message>(
         &self,
         kind: Kind,
@@ -153,15 +160,14 @@ impl NetStreamAppend<TypeConfig> for Peer {
     fn stream_append<'s, S>(
         &'s mut self,
         input: S,
-        option: RPCOption,
+        _option: RPCOption,
     ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResult>, RpcError>>
     where
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         let mut throttle = CommitThrottle::new(self.group);
         let input = input.filter_map(move |request| ready(throttle.filter(request)));
-        // openraft sends no heartbeat while the previous one is in flight, so a lost one must time out by then.
-        let timeout = if self.sends_heartbeats { option.hard_ttl() } else { caps::APPEND_TIMEOUT };
+        let timeout = if self.sends_heartbeats { self.heartbeat_timeout() } else { caps::APPEND_TIMEOUT };
         let peer = &*self;
         let answers = input.then(move |request| peer.append(request, timeout)).buffered(caps::APPENDS_IN_FLIGHT);
         // Deliver the response that ends the pipeline, but none after it.

@@ -141,7 +141,14 @@ async fn leader_whose_disk_hangs_is_replaced() {
         let leader = replicas.leader_other_than(None).await;
         set_latency(&replicas.nodes[&leader.me].1, HUNG);
         propose(&leader).await.expect("the followers are a quorum");
-        replicas.leader_other_than(Some(leader.me)).await;
+        let mut current = leader.clone();
+        // The hung node can store no vote, but must still send clients to each later leader.
+        for _ in 0..2 {
+            current = replicas.leader_other_than(Some(current.me)).await;
+            sleep(SLOW[1]).await;
+            assert_eq!(leader.status().leadership, Leadership { is_self: false, ..current.status().leadership });
+            current.transfer_leadership().await;
+        }
     }
 }
 
@@ -309,5 +316,18 @@ async fn leader_whose_transfer_fails_is_elected_again() {
         let elected = replicas.leader_other_than(None).await;
         assert!(elected.me == leader.me && elected.status().leadership.term > term);
         replicas.assert_leader_stays(&elected).await;
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn idle_leader_stays_if_heartbeats_take_longer_than_their_interval() {
+    for round_trip in [120, 250].map(Duration::from_millis) {
+        let mut replicas = Replicas::start(1, &[FAST; 3]).await;
+        let leader = replicas.leader_other_than(None).await;
+        *replicas.net.round_trip.lock().unwrap() = round_trip;
+        sleep(Duration::from_secs(10)).await;
+        replicas.assert_leader_stays(&leader).await;
+        replicas.kill(leader.me, false).await;
+        replicas.leader_other_than(None).await;
     }
 }

@@ -42,6 +42,8 @@ struct FakeNetwork {
     drops_transfers: Arc<AtomicBool>,
     /// The nodes whose address refuses connections.
     refusing: Arc<Mutex<BTreeSet<NodeId>>>,
+    /// The time that each answer takes to arrive.
+    round_trip: Arc<Mutex<Duration>>,
     /// The number of snapshots sent.
     snapshots: Arc<AtomicU64>,
 }
@@ -84,7 +86,14 @@ impl Transport for FakeTransport {
             let lost = CallError::Lost { node: to, problem: "the request was dropped".to_owned() };
             return tokio::time::sleep(timeout).map(|()| Err(lost)).boxed();
         };
-        let answer = tokio::time::timeout(timeout, tokio::spawn(handler.handle(call)));
+        let (handled, round_trip) = (tokio::spawn(handler.handle(call)), *self.net.round_trip.lock().unwrap());
+        let answer = tokio::time::timeout(timeout, async move {
+            let answer = handled.await;
+            if !round_trip.is_zero() {
+                tokio::time::sleep(round_trip).await;
+            }
+            answer
+        });
         answer
             .map(move |answer| match answer {
                 Ok(answer) => answer.unwrap().map_err(|problem| CallError::Remote { node: to, problem }),
