@@ -330,6 +330,12 @@ impl Connections {
         }
     }
 
+    /// Returns whether the stream to `node` has awaited a response since `time`, and received none.
+    pub(crate) fn is_silent_since(&self, node: NodeId, time: Instant) -> bool {
+        let state = self.connections.get(&node).map(|connection| &connection.state);
+        matches!(state, Some(State::Up(_, Some(since))) if *since <= time)
+    }
+
     /// Returns the streams that have waited too long for a response.
     pub(crate) fn silent(&self, now: Instant) -> Vec<(NodeId, Generation)> {
         let silent = |(id, connection): (&NodeId, &Connection)| match &connection.state {

@@ -86,3 +86,37 @@ async fn dropped_client_finishes_its_refunds_before_it_closes() {
     sleep(Duration::from_millis(200)).await;
     assert_eq!((fake.used("ten", "alice"), fake.sessions()), (0, 0));
 }
+
+#[tokio::test(start_paused = true)]
+async fn client_leaves_nodes_that_execute_nothing_although_their_streams_are_alive() {
+    let errors = [None, Some(ErrorCode::Deadline), Some(ErrorCode::Overloaded), Some(ErrorCode::Unknown)];
+    for (error, deadline_ms) in errors.into_iter().flat_map(|error| [(error, 50), (error, 60_000)]) {
+        // A second stuck node adds the timeout of its silent stream, and a doubled timeout.
+        for (leader, bound) in [(2, 3), (3, 9)] {
+            let fake = Fake::new(2);
+            let (key, other) = fake.keys_on_different_shards();
+            (1..=2).for_each(|shard| fake.elect(shard, 1));
+            fake.publish();
+            let builder = fake.builder().deadline(Duration::from_millis(deadline_ms));
+            let client = builder.connect_over(fake.wire(), 1).await.unwrap();
+            check_one(&client, &key).await.unwrap();
+            (1..leader).for_each(|node| fake.set_stuck(node, fake.shard_of(&key), error));
+            fake.elect(fake.shard_of(&key), leader);
+            let recovered = async {
+                while check_one(&client, &key).await.is_err() {
+                    sleep(Duration::from_millis(100)).await;
+                }
+            };
+            let other_shard = async {
+                for _ in 0..10 * bound {
+                    check_one(&client, &other).await.ok();
+                    sleep(Duration::from_millis(100)).await;
+                }
+            };
+            tokio::select! {
+                () = recovered => assert_eq!(fake.used("plenty", &key), 2),
+                () = other_shard => panic!("node {leader} is not found after {error:?}, deadline {deadline_ms} ms"),
+            }
+        }
+    }
+}

@@ -87,6 +87,7 @@ impl ShardSender {
         let attempt = Attempt::new(node, generation, head.tag, ctx.now);
         let accepted = ctx.connections.send(node, generation, &packer.pack(&head), ctx.now);
         if accepted {
+            self.progress.record_attempt(node, ctx.now);
             self.internal_frame = Some(InternalFrame { attempt, kind, until: ctx.now + timeout });
         }
         accepted

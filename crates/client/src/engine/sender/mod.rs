@@ -26,6 +26,7 @@ mod in_flight_frame;
 mod internal_frame;
 mod last_failure;
 mod outage;
+mod progress;
 mod refusal;
 mod responses;
 
@@ -40,6 +41,7 @@ use self::abandoned::AbandonedAttempts;
 use self::in_flight_frame::{Attempt, InFlightFrame};
 use self::internal_frame::InternalFrame;
 use self::last_failure::{LastFailure, deadline_exceeded, outcome_unknown};
+use self::progress::Progress;
 use super::connections::{Connections, Generation, Reachability};
 use crate::backoff::Jitter;
 use crate::caps;
@@ -100,6 +102,7 @@ pub(crate) struct ShardSender {
     /// Whether the sender has followed a leader redirect since the last backoff.
     redirected: bool,
     last_failure: Option<LastFailure>,
+    progress: Progress,
     breaker: Breaker,
     /// The time since which commands have waited, and the shard has answered none.
     waiting_since: Option<Instant>,
@@ -130,6 +133,7 @@ impl ShardSender {
             failures: 0,
             redirected: false,
             last_failure: None,
+            progress: Progress::default(),
             breaker: Breaker::default(),
             waiting_since: None,
             has_new_outage: false,
@@ -152,16 +156,22 @@ impl ShardSender {
         }
         (self.term, self.leader) = (info.term, info.leader);
         let Some(leader) = info.leader else { return };
-        self.target = Some(leader);
-        // Failures and redirects concerned the former leader, and must not delay the new one.
+        self.progress = Progress::default();
+        self.switch_to(leader);
+    }
+
+    /// Makes `node` the target, and gives up the attempts on other nodes.
+    fn switch_to(&mut self, node: NodeId) {
+        self.target = Some(node);
+        // Failures and redirects concerned the former target, and must not delay the new one.
         (self.backoff_until, self.dial_deadline) = (None, None);
         (self.failures, self.redirected) = (0, false);
         for frame in &mut self.frames {
-            if frame.attempt.is_some_and(|attempt| attempt.node != leader) {
+            if frame.attempt.is_some_and(|attempt| attempt.node != node) {
                 frame.mark_lost();
             }
         }
-        if self.internal_frame.as_ref().is_some_and(|frame| frame.attempt.node != leader) {
+        if self.internal_frame.as_ref().is_some_and(|frame| frame.attempt.node != node) {
             self.internal_frame = None;
         }
     }
@@ -169,6 +179,7 @@ impl ShardSender {
     /// Handles a broken stream. The frames sent on it will get no response and may have been executed.
     pub(crate) fn on_broken(&mut self, node: NodeId, generation: Generation, why: &str, ctx: &mut SendContext<'_>) {
         self.abandoned.on_broken(node, generation);
+        self.progress.forget(node);
         for frame in &mut self.frames {
             if frame.attempt.is_some_and(|attempt| attempt.is_on(node, generation)) {
                 frame.mark_lost();
@@ -202,9 +213,11 @@ impl ShardSender {
 
     fn send_pending(&mut self, ctx: &mut SendContext<'_>) {
         if self.fail_if_refused(ctx) {
+            self.progress = Progress::default();
             return;
         }
         self.expire(ctx);
+        self.leave_stuck_node(ctx);
         if !self.has_to_send() || self.backoff_until.is_some() {
             return;
         }
@@ -309,6 +322,7 @@ impl ShardSender {
             return SendResult::Congested;
         }
         frame.start_attempt(attempt);
+        self.progress.record_attempt(node, ctx.now);
         SendResult::Kept
     }
 
@@ -402,7 +416,7 @@ impl ShardSender {
         let internal_frame =
             self.internal_frame.iter().flat_map(|frame| [Some(frame.until), Some(frame.attempt.stalled_at)]);
         let next_send = self.backoff_until.or(self.dial_deadline).filter(|_| self.has_to_send());
-        let rest = [self.queue_deadline, next_send];
+        let rest = [self.queue_deadline, next_send, self.progress.deadline().filter(|_| self.has_work())];
         frames.chain(internal_frame).chain(rest).flatten().min()
     }
 

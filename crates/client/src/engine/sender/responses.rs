@@ -25,6 +25,13 @@ enum Action {
 
 impl ShardSender {
     pub(crate) fn on_response(&mut self, node: NodeId, answer: &v1::FrameAnswer, ctx: &mut SendContext<'_>) {
+        match answer.error.as_ref().map(v1::Error::code) {
+            None => self.progress.record_result(node, ctx.now),
+            // A node that commits nothing can answer in these ways forever. A redirect may come too late to be followed.
+            Some(ErrorCode::Deadline | ErrorCode::Overloaded | ErrorCode::Unknown | ErrorCode::PoliciesBehind) => {}
+            Some(ErrorCode::NotLeader | ErrorCode::Unavailable) => {}
+            Some(_) => drop(self.progress.forget(node)),
+        }
         if self.internal_frame.as_ref().is_some_and(|frame| frame.attempt.tag == answer.tag) {
             return self.on_internal_response(node, answer, ctx);
         }

@@ -191,6 +191,11 @@ impl Nodes {
         self.lock().hung.insert(node);
     }
 
+    /// Makes the node answer each frame for the shard with `error`, or not at all, whichever node leads it.
+    pub fn set_stuck(&self, node: u64, shard: u32, error: Option<v1::ErrorCode>) {
+        self.lock().stuck.push(((node, shard), error));
+    }
+
     /// Makes new connections to the node hang, as if it were still starting or partitioned.
     pub fn stall_connections(&self, node: u64) {
         self.lock().stalled.insert(node);

@@ -34,6 +34,10 @@ impl Nodes {
         if state.hung.contains(&node) {
             return true;
         }
+        if let Some(&(_, error)) = state.stuck.iter().find(|(replica, _)| *replica == (node, frame.shard)) {
+            drop(state);
+            return self.serve(error.map_or(FrameOutcome::Lost, FrameOutcome::Refused), frame, id, commands, answers);
+        }
         let leader = state.shards.get(&frame.shard).map_or(0, |fake_shard| fake_shard.leader);
         if leader != node {
             let epoch = state.epoch;

@@ -32,6 +32,8 @@ pub(super) struct ClusterState {
     pub(super) clock: Clock,
     pub(super) down: HashSet<u64>,
     pub(super) hung: HashSet<u64>,
+    /// The nodes and shards whose frames are never executed, each with the error that they get, if any.
+    pub(super) stuck: Vec<((u64, u32), Option<quorate_proto::v1::ErrorCode>)>,
     pub(super) stalled: HashSet<u64>,
     pub(super) overloaded: HashSet<u32>,
     pub(super) script: VecDeque<FrameOutcome>,
@@ -90,6 +92,7 @@ impl ClusterState {
             clock,
             down: HashSet::new(),
             hung: HashSet::new(),
+            stuck: Vec::new(),
             stalled: HashSet::new(),
             overloaded: HashSet::new(),
             script: VecDeque::new(),
