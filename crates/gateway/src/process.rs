@@ -1,4 +1,5 @@
-//! The standard `process_*` metrics of Prometheus, which dashboards for envoyproxy/ratelimit use.
+//! The metrics of the process: its dropped log lines, and the standard `process_*` metrics of Prometheus, which dashboards
+//! for envoyproxy/ratelimit use.
 
 use std::fmt::Write as _;
 use std::fs;
@@ -30,6 +31,9 @@ pub(crate) fn write_metrics(out: &mut String, started: SystemTime) {
             let _ = writeln!(out, "# HELP process_{name} {help}\n# TYPE process_{name} {kind}\nprocess_{name} {value}");
         }
     }
+    let (name, help) = ("quorate_stderr_dropped_lines_total", "Log lines that standard error did not take");
+    let dropped = quorate_http::stderr::dropped_lines();
+    let _ = writeln!(out, "# HELP {name} {help}\n# TYPE {name} counter\n{name} {dropped}");
 }
 
 #[cfg(test)]

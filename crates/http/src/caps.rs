@@ -50,3 +50,7 @@ pub const FILE_BYTES: u64 = 1 << 20;
 pub const RELOAD_INTERVAL: Duration = Duration::from_millis(500);
 /// The time that the requests in flight get to finish when a node stops.
 pub(crate) const DRAIN_TIMEOUT: Duration = Duration::from_secs(3);
+/// The bytes of log lines that may wait for the reader of standard error.
+pub(crate) const STDERR_QUEUE_BYTES: usize = 1 << 20;
+/// The time for which a process that exits or panics waits for that reader.
+pub(crate) const STDERR_FLUSH_TIMEOUT: Duration = Duration::from_secs(1);

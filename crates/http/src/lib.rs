@@ -7,7 +7,7 @@
 //
 //   embedded                          the API inside a node or `quorated dev`
 //   api, server                       the routes under /v1; listeners and connections
-//   reload, metrics                   files that are followed; metrics
+//   reload, metrics, stderr           files that are followed; metrics; the log's output
 //   header, throttle, error, caps     small shared helpers
 
 #[doc(hidden)]
@@ -26,5 +26,7 @@ pub mod metrics;
 pub mod reload;
 #[doc(hidden)]
 pub mod server;
+#[doc(hidden)]
+pub mod stderr;
 #[doc(hidden)]
 pub mod throttle;

@@ -113,6 +113,8 @@ fn variable_hint(usage: &clap::Error) -> String {
 fn run(cli: Cli) -> Result<(), Error> {
     match cli.command {
         None => {
+            quorate_http::stderr::start();
+            quorate_http::stderr::report_panics();
             cli.settings.logging.install();
             review_environment();
             block_on(cli.settings.threads(), gateway::run(cli.settings))
@@ -148,6 +150,7 @@ fn block_on(threads: usize, command: impl Future<Output = Result<(), Error>>) ->
     let result = runtime.block_on(Box::pin(command));
     // A name lookup that hangs must not delay the exit.
     runtime.shutdown_background();
+    quorate_http::stderr::flush();
     result
 }
 
@@ -161,7 +164,7 @@ fn print(bytes: &[u8]) -> Result<(), Error> {
 
 /// Writes a line to standard error, where a failure could not be reported.
 fn note(line: &str) {
-    let _ = writeln!(stderr(), "{}", escape::line(line));
+    quorate_http::stderr::print_line(&escape::line(line));
 }
 
 #[cfg(test)]

@@ -48,7 +48,10 @@ impl Logging {
         // The HTTP libraries log every frame at their lower levels.
         let filter = Targets::new().with_default(level.min(LevelFilter::WARN)).with_target("quorate", level);
         let registry = tracing_subscriber::registry().with(filter);
-        let lines = tracing_subscriber::fmt::layer().with_writer(stderr).with_target(false).log_internal_errors(false);
+        let lines = tracing_subscriber::fmt::layer()
+            .with_writer(quorate_http::stderr::writer)
+            .with_target(false)
+            .log_internal_errors(false);
         match self.log_format {
             Format::Text => registry.with(lines.with_ansi(stderr().is_terminal())).init(),
             Format::Json => registry.with(lines.json().flatten_event(true)).init(),

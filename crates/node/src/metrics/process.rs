@@ -1,4 +1,4 @@
-//! The metrics of the node's process: its CPU time and its memory.
+//! The metrics of the node's process: its CPU time, its memory and its dropped log lines.
 
 use std::time::Duration;
 
@@ -36,5 +36,7 @@ impl ProcessReading {
         }
         let help = "Memory of the machine, or the limit of the process's cgroup if that was lower at its start";
         registry.register_with_unit("memory_limit", help, Unit::Bytes, gauge(self.limit_bytes));
+        let dropped = ConstCounter::new(quorate_http::stderr::dropped_lines());
+        registry.register("stderr_dropped_lines", "Log lines that standard error did not take", dropped);
     }
 }

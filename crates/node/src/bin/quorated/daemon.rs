@@ -34,6 +34,7 @@ pub(crate) fn run(matches: &ArgMatches) -> Result<(), Failure> {
         // This must come after `owner::enter`, because changing the user clears the parent-death signal.
         die_with(*parent)?;
     }
+    quorate_http::stderr::report_panics();
     process::run_with_tls(config, tls, |parts| parts).map_err(|failure| match failure {
         node::Failure::Removed(why) => Failure::removed(why),
         node::Failure::Failed(why) => Failure::failed(why),

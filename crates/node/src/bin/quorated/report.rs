@@ -1,7 +1,6 @@
 //! Exit codes, and messages to the operator on standard error.
 
 use std::fmt;
-use std::io::Write as _;
 
 use quorate_core::text::escape;
 
@@ -35,5 +34,5 @@ impl Failure {
 /// Prints a line for the operator on standard error, with terminal control characters escaped. Write errors are
 /// ignored.
 pub(crate) fn print_notice(line: impl fmt::Display) {
-    let _ = writeln!(std::io::stderr().lock(), "quorated: {}", escape::line(&line.to_string()));
+    quorate_http::stderr::print_line(&format!("quorated: {}", escape::line(&line.to_string())));
 }

@@ -4,6 +4,7 @@ use std::io::IsTerminal as _;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use quorate_http::stderr;
 use tracing::{Event, Level, Subscriber};
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::layer::{Context, Layer, SubscriberExt as _};
@@ -38,11 +39,12 @@ impl<S: Subscriber> Layer<S> for ShutdownFilter {
 
 /// Installs the global tracing subscriber. Call this at most once per process.
 pub(super) fn init(logging: &LoggingSettings) -> ShutdownFilter {
+    stderr::start();
     let filter = EnvFilter::new(format!("{LIBRARY_FILTERS},{}", logging.level));
     // Drop events that cannot be written. Reporting the error on the same broken stream would panic the task that
     // logged the event.
     let lines = tracing_subscriber::fmt().log_internal_errors(false);
-    let lines = lines.with_env_filter(filter).with_writer(std::io::stderr);
+    let lines = lines.with_env_filter(filter).with_writer(stderr::writer);
     let shutdown = ShutdownFilter::default();
     match logging.format {
         LogFormat::Text => lines.with_ansi(std::io::stderr().is_terminal()).finish().with(shutdown.clone()).init(),

@@ -85,6 +85,7 @@ fn run_boxed(config: Config, tls: NodeTls, env: Customize<'_>) -> Result<(), Fai
     log_filter.activate();
     // Any remaining tasks have no responses left to send, so do not wait long for them.
     runtime.shutdown_timeout(Duration::from_secs(1));
+    quorate_http::stderr::flush();
     done
 }
 
