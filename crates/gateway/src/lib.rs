@@ -12,7 +12,7 @@
 //   health, connect                      health checks; the wait for the cluster
 //   traces                               OpenTelemetry
 //   metrics, outbound                    metrics; connections to other servers
-//   values, caps                         small shared helpers
+//   policy_use, values, caps             small shared helpers
 //
 // `error` wraps the errors of all of them.
 
@@ -32,6 +32,7 @@ mod listen;
 mod metrics;
 mod missing;
 mod outbound;
+mod policy_use;
 mod process;
 mod ratelimit;
 mod settings;

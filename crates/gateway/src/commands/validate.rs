@@ -1,11 +1,12 @@
 //! `quorate-gateway validate`: checks files as the gateway would at its start.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use quorate_core::PolicyDef;
 use quorate_core::policy::file::{Problem, parse_file};
 use quorate_core::text::{diagnostics, escape};
 
@@ -13,16 +14,17 @@ use super::{note, print, review_environment};
 use quorate_http::reload;
 
 use crate::error::Error;
+use crate::policy_use::PolicyUse;
 use crate::settings::Settings;
 use crate::{caps, envoy, forward_auth, listen};
 
-/// The names of the policies that exist.
-type Names = BTreeSet<String>;
+/// The policies that exist, by name.
+type Policies = BTreeMap<String, PolicyDef>;
 
 /// Checks `paths` or, if there are none, the settings and every file that they name. If there are `policies`, rules may
 /// name only the policies in those files.
 pub(super) async fn run(settings: &Settings, paths: &[PathBuf], policies: &[PathBuf]) -> Result<(), Error> {
-    let known = if policies.is_empty() { None } else { Some(policy_names(policies)?) };
+    let known = if policies.is_empty() { None } else { Some(read_policies(policies)?) };
     let is_rules = |path: &PathBuf| path.extension().is_some_and(|extension| extension.eq_ignore_ascii_case("toml"));
     let (mut rules, yaml): (Vec<_>, Vec<_>) = paths.iter().cloned().partition(is_rules);
     let mut results = Vec::new();
@@ -47,9 +49,9 @@ pub(super) async fn run(settings: &Settings, paths: &[PathBuf], policies: &[Path
     if errors.is_empty() { Ok(()) } else { Err(Error::Several(errors)) }
 }
 
-fn check_envoy(settings: &envoy::Settings, paths: &[PathBuf], known: Option<&Names>) -> Result<(), Error> {
+fn check_envoy(settings: &envoy::Settings, paths: &[PathBuf], known: Option<&Policies>) -> Result<(), Error> {
     let summary = envoy::validate(settings, paths)?;
-    let named = summary.policy_places.iter().map(|(policy, (file, line))| (policy.as_str(), file.as_str(), *line));
+    let named = summary.policy_places.iter().map(|(policy, (file, line))| (policy, file.as_str(), *line));
     check_policies(named, known)?;
     report(&summary.to_string(), &summary.warnings)
 }
@@ -59,10 +61,10 @@ fn check_xds(settings: &envoy::Settings) -> Result<(), Error> {
     print(b"valid: the settings for xDS; the server was not contacted\n")
 }
 
-async fn check_rules(path: &Path, known: Option<&Names>) -> Result<(), Error> {
+async fn check_rules(path: &Path, known: Option<&Policies>) -> Result<(), Error> {
     let rules = forward_auth::parse(&reload::read_all(&[path.to_owned()]).await?[0], path)?;
     let file = escape::line(&path.to_string_lossy()).into_owned();
-    check_policies(rules.policy_lines.iter().map(|(policy, line)| (policy.as_str(), file.as_str(), *line)), known)?;
+    check_policies(rules.policy_lines.iter().map(|(policy, line)| (policy, file.as_str(), *line)), known)?;
     report(&format!("{} in {file}", counted(rules.len(), "forward auth rule")), &rules.warnings)
 }
 
@@ -76,10 +78,11 @@ fn counted(count: usize, noun: &str) -> String {
     format!("{count} {noun}{}", if count == 1 { "" } else { "s" })
 }
 
-/// Fails unless the `named` policies, each with its file and line, are `known`. Without `known`, it warns.
+/// Fails unless the `named` policies, each with its file and line, are `known` and allow their use. Without `known`,
+/// it warns.
 fn check_policies<'a>(
-    mut named: impl Iterator<Item = (&'a str, &'a str, usize)>,
-    known: Option<&Names>,
+    mut named: impl Iterator<Item = (&'a (String, PolicyUse), &'a str, usize)>,
+    known: Option<&Policies>,
 ) -> Result<(), Error> {
     let Some(known) = known else {
         if named.next().is_some() {
@@ -87,19 +90,28 @@ fn check_policies<'a>(
         }
         return Ok(());
     };
-    let unknown = named.filter(|(policy, ..)| !known.contains(*policy)).take(quorate_core::caps::REPORTED_ERRORS);
-    let problem = |(policy, file, line): (&str, &str, usize)| {
-        let near = known.iter().map(|name| (strsim::osa_distance(policy, name), name)).min();
-        let hint = near.filter(|(steps, _)| *steps <= 2).map(|(_, name)| format!("; did you mean {name}?"));
-        let message = format!("the policy files have no policy {policy:?}{}", hint.unwrap_or_default());
-        Problem { file: file.to_owned(), line, message }
-    };
-    let problems: Vec<Problem> = unknown.map(problem).collect();
+    let problems = named.filter_map(|((policy, usage), file, line)| {
+        Some(Problem { file: file.to_owned(), line, message: mistake(policy, *usage, known)? })
+    });
+    let problems: Vec<Problem> = problems.take(quorate_core::caps::REPORTED_ERRORS).collect();
     if problems.is_empty() { Ok(()) } else { Err(Error::Rules(problems)) }
 }
 
-fn policy_names(paths: &[PathBuf]) -> Result<Names, Error> {
-    let mut names = Names::new();
+/// Returns the mistake in one use of the policy `name`, if there is one.
+fn mistake(name: &str, usage: PolicyUse, known: &Policies) -> Option<String> {
+    match known.get(name) {
+        Some(policy) => Some(format!("policy {name:?} {}", usage.refusal(policy)?)),
+        None if usage == PolicyUse::Name => {
+            let near = known.keys().map(|other| (strsim::osa_distance(name, other), other)).min();
+            let hint = near.filter(|(steps, _)| *steps <= 2).map(|(_, other)| format!("; did you mean {other}?"));
+            Some(format!("the policy files have no policy {name:?}{}", hint.unwrap_or_default()))
+        }
+        None => None,
+    }
+}
+
+fn read_policies(paths: &[PathBuf]) -> Result<Policies, Error> {
+    let mut policies = Policies::new();
     for path in paths {
         let bytes =
             read_policy_file(path).map_err(|source| quorate_http::error::Error::Read { path: path.clone(), source })?;
@@ -107,9 +119,11 @@ fn policy_names(paths: &[PathBuf]) -> Result<Names, Error> {
         let text = diagnostics::text(&bytes).map_err(|why| {
             Error::Rules(vec![Problem { file: file.clone(), line: why.line, message: why.to_string() }])
         })?;
-        names.extend(parse_file(text, &file).map_err(Error::Rules)?.defs.into_iter().map(|policy| policy.name));
+        policies.extend(
+            parse_file(text, &file).map_err(Error::Rules)?.defs.into_iter().map(|policy| (policy.name.clone(), policy)),
+        );
     }
-    Ok(names)
+    Ok(policies)
 }
 
 fn read_policy_file(path: &Path) -> io::Result<Vec<u8>> {
@@ -126,6 +140,29 @@ mod tests {
     use super::*;
 
     #[tokio::test]
+    async fn option_that_its_policy_refuses_is_reported_with_its_line() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("rules.yaml");
+        let leaky = "algorithm = 'leaky_bucket'\nqueue = 5\nrate = '1/s'";
+        let window = "algorithm = 'fixed_window'\nlimit = 5\nwindow = '1s'\ncaller_limit = true";
+        for (policy, is_refused) in [(leaky, true), (window, false)] {
+            std::fs::write(&path, format!("[[policy]]\nname = 'p'\n{policy}")).unwrap();
+            let known = read_policies(std::slice::from_ref(&path)).unwrap();
+            std::fs::write(&path, "[[rule]]\npolicy = 'p'\n[[rule]]\npolicy = 'p'\nleave = 1").unwrap();
+            let mut results = vec![check_rules(&path, Some(&known)).await];
+            for option in ["leave: 10%", "reserve: {cost: 1}", "requests_per_unit: 3"] {
+                let first = "domain: d\ndescriptors:\n- {key: a, rate_limit: {policy: p}}";
+                std::fs::write(&path, format!("{first}\n- key: b\n  rate_limit: {{policy: p, {option}}}")).unwrap();
+                results.push(check_envoy(&envoy::Settings::default(), std::slice::from_ref(&path), Some(&known)));
+            }
+            for error in results.into_iter().map(|result| result.err().map(|error| error.to_string())) {
+                let has_place = error.as_ref().map(|error| error.contains(":5: policy \"p\""));
+                assert_eq!(has_place, is_refused.then_some(true), "{error:?}");
+            }
+        }
+    }
+
+    #[tokio::test]
     async fn misspelled_policy_is_reported_with_its_line() {
         let directory = tempfile::tempdir().unwrap();
         let write = |name: &str, text: &str| {
@@ -134,7 +171,7 @@ mod tests {
             path
         };
         let policies = "policy = [{ name = 'login', algorithm = 'sliding_log', limit = 1, window = '1m' }]";
-        let known = policy_names(&[write("policies.toml", policies)]).unwrap();
+        let known = read_policies(&[write("policies.toml", policies)]).unwrap();
         let rules = write("rules.toml", "[[rule]]\npolicy = 'login'\n[[rule]]\npolicy = 'logni'");
         let yaml = write("d.yaml", "domain: d\ndescriptors:\n- key: a\n  rate_limit: {policy: logni}");
         let results =

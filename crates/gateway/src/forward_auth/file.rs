@@ -25,6 +25,7 @@ use super::rules::{PathPattern, Rule, RuleLimit, Rules};
 use super::target::{Needs, normalize_host};
 use crate::caps;
 use crate::error::Error;
+use crate::policy_use::PolicyUse;
 
 const FILE_FIELDS: [&str; 5] = ["trusted_proxies", "trusted_headers", "ipv6_prefix", "max_delay", "rule"];
 const CONDITION_FIELDS: [&str; 5] = ["host", "path", "method", "header", "address"];
@@ -92,7 +93,7 @@ struct Reader<'a> {
     client_ip: ClientIp,
     trusted_headers: Vec<HeaderName>,
     needs: Needs,
-    policy_lines: BTreeMap<String, usize>,
+    policy_lines: BTreeMap<(String, PolicyUse), usize>,
     /// Whether an earlier rule is the last for every request.
     is_closed: bool,
 }
@@ -168,7 +169,14 @@ impl Reader<'_> {
             table.get("missing_key").and_then(|value| self.document.string("missing_key", value, missing_key));
         let named = table.get("policy")?;
         let policy = self.document.string("policy", named, policy)?;
-        self.policy_lines.entry(policy.clone()).or_insert(self.document.line(named.span().start));
+        self.policy_lines.entry((policy.clone(), PolicyUse::Name)).or_insert(self.document.line(named.span().start));
+        if let Some(leave) = table.get("leave")
+            && floor.is_some_and(|floor| floor != Floor::NONE)
+        {
+            self.policy_lines
+                .entry((policy.clone(), PolicyUse::Leave))
+                .or_insert(self.document.line(leave.span().start));
+        }
         Some(RuleLimit {
             policy,
             key,

@@ -15,6 +15,7 @@ use wildmatch::WildMatch;
 use super::key::Key;
 use super::path::normalize;
 use super::target::{BadHeader, Needs, Target, header_text};
+use crate::policy_use::PolicyUse;
 
 /// The contents of a rules file.
 pub(crate) struct Rules {
@@ -24,8 +25,8 @@ pub(crate) struct Rules {
     /// The longest time for which a leaky bucket may hold a request, if there is one.
     pub(super) max_delay: Option<Duration>,
     pub(super) rules: Vec<Rule>,
-    /// The line that first names each policy.
-    pub(crate) policy_lines: BTreeMap<String, usize>,
+    /// The line of the first use of each kind of each policy.
+    pub(crate) policy_lines: BTreeMap<(String, PolicyUse), usize>,
     /// The places that are accepted but probably not meant.
     pub(crate) warnings: Vec<Problem>,
 }
@@ -74,7 +75,7 @@ impl Rules {
     }
 
     pub(super) fn policies(&self) -> impl Iterator<Item = &str> {
-        self.policy_lines.keys().map(String::as_str)
+        self.policy_lines.keys().filter(|(_, usage)| *usage == PolicyUse::Name).map(|(policy, _)| policy.as_str())
     }
 
     pub(super) fn trusts(&self, peer: IpAddr) -> bool {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use quorate_core::caps::{RESERVATION, UNITS as UNITS_MAX};
 use quorate_core::text::diagnostics;
 use quorate_core::text::number::whole_in;
-use quorate_core::{AlgorithmDef, Micros, PolicyDef};
+use quorate_core::{AlgorithmDef, Floor, Micros, PolicyDef};
 
 use super::budget::{self, Budget};
 use super::fields::{self, Fields, Reader};
@@ -20,6 +20,7 @@ use crate::envoy::proto::Unit;
 use crate::envoy::stats::{self, Stats};
 use crate::envoy::window::Window;
 use crate::envoy::{Settings, caps};
+use crate::policy_use::PolicyUse;
 
 const UNITS: &str = "second, minute, hour, day, week, month or year";
 
@@ -50,7 +51,7 @@ struct Loader<'a> {
     reader: Reader,
     config: Config,
     domain_places: HashMap<String, Place>,
-    policy_places: BTreeMap<String, (String, usize)>,
+    policy_places: BTreeMap<(String, PolicyUse), (String, usize)>,
     /// The `key` and `share_threshold` of each level down to the descriptor that is being read.
     levels: Vec<(String, bool)>,
     expanded_bytes: usize,
@@ -194,10 +195,24 @@ impl Loader<'_> {
         if (floor.is_some() || reserve.is_some()) && limit.is_none() && self.reader.flag(&fields, "unlimited") {
             self.reader.error(node.line, "an unlimited rule takes neither leave nor reserve");
         }
+        let floor: Floor = floor.unwrap_or_default();
+        if let Some(Limit::Policy(policy, size)) = &limit {
+            for (word, usage, is_used) in [
+                ("policy", PolicyUse::Name, true),
+                ("leave", PolicyUse::Leave, floor != Floor::NONE),
+                ("reserve", PolicyUse::Reserve, reserve.is_some()),
+                ("requests_per_unit", PolicyUse::CallerLimit, size.is_some()),
+            ] {
+                if is_used && let Some(field) = fields.get(word) {
+                    let place = (self.reader.file.to_string(), field.line);
+                    self.policy_places.entry((policy.to_string(), usage)).or_insert(place);
+                }
+            }
+        }
         Some(Rule {
             limit,
             key_entry,
-            floor: floor.unwrap_or_default(),
+            floor,
             reserve,
             name,
             replaces,
@@ -256,11 +271,7 @@ impl Loader<'_> {
             _ if !policy.is_empty() && (is_unlimited || !unit.is_empty()) => {
                 (line_of("policy"), "a rule with a policy takes neither unit nor unlimited".to_owned())
             }
-            _ if is_policy_name(policy) => {
-                let place = (self.reader.file.to_string(), line_of("policy"));
-                self.policy_places.entry(policy.to_owned()).or_insert(place);
-                return Some(Limit::Policy(policy.into(), size));
-            }
+            _ if is_policy_name(policy) => return Some(Limit::Policy(policy.into(), size)),
             _ if !policy.is_empty() => {
                 (line_of("policy"), format!("{} is no policy name; use letters, digits and - _ . /", quoted(policy)))
             }

@@ -24,6 +24,7 @@ pub(super) use tree::{Config, Level, Limit, Rule};
 
 use super::Settings;
 use super::stats::Stats;
+use crate::policy_use::PolicyUse;
 
 /// The description of a valid set of files. It displays as one line, without the warnings.
 #[derive(Clone, Debug)]
@@ -34,8 +35,8 @@ pub struct Summary {
     sources: usize,
     domains: usize,
     rules: usize,
-    /// The file and line that first name each policy.
-    pub(crate) policy_places: BTreeMap<String, (String, usize)>,
+    /// The file and line of the first use of each kind of each policy.
+    pub(crate) policy_places: BTreeMap<(String, PolicyUse), (String, usize)>,
     /// The places that are accepted but probably not meant, such as a word that has no effect where it stands.
     pub warnings: Vec<Problem>,
 }
