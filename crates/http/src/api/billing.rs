@@ -159,6 +159,14 @@ fn set_override(body: &mut Members) -> Result<Call, Problem> {
     call(BillingCall::SetOverride { new, warning })
 }
 
+/// Returns whether the nodes refused a call because they are in no cluster yet, or have no connection to spare. A feature
+/// that the cluster lacks has another status.
+fn is_node_unready(error: &(dyn std::error::Error + 'static)) -> bool {
+    let status = error.downcast_ref::<tonic::Status>();
+    status.is_some_and(|status| status.code() == tonic::Code::FailedPrecondition)
+        || error.source().is_some_and(is_node_unready)
+}
+
 impl BillingCall {
     /// Makes the call, and returns the response's body.
     pub(super) async fn execute(self, admin: &Admin) -> Result<Value, Problem> {
@@ -168,6 +176,7 @@ impl BillingCall {
             problem.code = match error.kind() {
                 ErrorKind::NotFound if names_plan => Code::UnknownPlan,
                 ErrorKind::NotFound => Code::UnknownPolicy,
+                ErrorKind::Conflict if is_node_unready(&error) => Code::Unavailable,
                 ErrorKind::Conflict => Code::Unsupported,
                 _ => problem.code,
             };

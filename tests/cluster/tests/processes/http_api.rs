@@ -79,6 +79,10 @@ impl Caller {
 
     /// Like [`post_text`](Self::post_text), but returns the whole head.
     async fn exchange(&self, path: &str, body: &str) -> (String, String) {
+        self.exchange_until(path, body, |response| !response.starts_with("HTTP/1.1 503")).await
+    }
+
+    async fn exchange_until(&self, path: &str, body: &str, is_final: fn(&str) -> bool) -> (String, String) {
         let (length, headers) = (body.len(), &self.headers);
         let request = format!(
             "POST {path} HTTP/1.1\r\nHost: gateway\r\nConnection: close\r\nContent-Length: {length}\r\n{headers}\r\n{body}"
@@ -90,7 +94,7 @@ impl Caller {
         };
         let response = until_ok(path, || async {
             let response = exchange().await.map_err(|why| why.to_string())?;
-            if response.starts_with("HTTP/1.1 503") { Err(response) } else { Ok(response) }
+            if is_final(&response) { Ok(response) } else { Err(response) }
         })
         .await;
         let (head, body) = response.split_once("\r\n\r\n").expect("the response has a head");
@@ -457,5 +461,21 @@ async fn delayed_copies_undo_nothing(billing: &Caller) {
         billing.keyed(id).ok("overrides/remove", &target).await;
         assert_eq!(billing.ok("plans/unassign", &key).await.get("previous"), (!is_new).then_some(&pro));
         assert_eq!(billing.ok("overrides/remove", &target).await["removed"], !is_new);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn billing_routes_are_unavailable_on_a_node_that_has_yet_to_join() {
+    let caller = Caller { port: three_ports(), headers: String::new() };
+    let mut cluster = Cluster::planned(2).with_flags(&[&format!("--http={}", caller.port)]);
+    cluster.join(0, &cluster.endpoints()[1..]);
+    for (path, body) in [
+        ("/v1/plans/assign", json!({ "key": "acme", "plan": "pro" })),
+        ("/v1/plans/list", json!({})),
+        ("/v1/usage/list", json!({ "policy": "api" })),
+        ("/v1/overrides/set", json!({ "policy": "api", "key": "acme", "limit": 1 })),
+    ] {
+        let (head, body) = caller.exchange_until(path, &body.to_string(), |_| true).await;
+        assert!(head.starts_with("HTTP/1.1 503"), "{path}: {head} {body}");
     }
 }

@@ -17,6 +17,7 @@ mod remainder;
 mod resend;
 mod route;
 mod send;
+mod time;
 
 use std::fmt;
 use std::sync::Arc;
@@ -147,6 +148,10 @@ impl Call {
                 };
             }
         }
+        // A node that replays the control log from before its own admission knows only an earlier version and policies.
+        if self.forwarder.cluster.me().is_some_and(|me| me > self.state.last_node) {
+            return Err(Status::unavailable(JOINING));
+        }
         Err(problem)
     }
 
@@ -205,7 +210,7 @@ impl Call {
         Ok(())
     }
 
-    /// Returns the cluster's time.
+    /// Returns this node's estimate of the cluster clock. Expiry goes by [`shard_time`](Self::shard_time).
     pub(super) fn now(&self) -> Stamp {
         self.forwarder.cluster.now()
     }

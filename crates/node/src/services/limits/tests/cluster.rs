@@ -24,6 +24,8 @@ use crate::random::SeededRandom;
 use crate::services::{Cluster, Ingress, Keys, Limits, correction_id, node_command};
 use crate::transport::{CallError, SnapshotOut};
 
+/// The node that takes the calls. It has no replica.
+const COORDINATOR: NodeId = NodeId(9);
 const POLICIES: &str = r#"policy = [
     { name = "api", algorithm = "sliding_log", limit = 10, window = "366d", max_cost = 20 },
     { name = "plan", algorithm = "sliding_log", limit = 3, window = "366d", caller_limit = true },
@@ -70,6 +72,7 @@ impl MemoryCluster {
         let mut state = ControlState::default();
         state.apply(ControlCommand::Genesis(genesis()));
         state.cluster_version = version.get();
+        state.last_node = COORDINATOR;
         let file = quorate_core::policy::file::parse_file(POLICIES, "policies").unwrap();
         let answer = state.apply(ControlCommand::PutPolicies(put_of(&file.defs)));
         assert!(matches!(answer, ControlAnswer::Policies { .. }), "{answer:?}");
@@ -230,7 +233,7 @@ impl World {
 #[tonic::async_trait]
 impl Cluster for MemoryCluster {
     fn me(&self) -> Option<NodeId> {
-        Some(NodeId(9))
+        Some(COORDINATOR)
     }
 
     fn state(&self) -> Option<Arc<ControlState>> {
@@ -248,6 +251,11 @@ impl Cluster for MemoryCluster {
             Some(keys_call::Call::Command(command)) => command,
             Some(keys_call::Call::Frame(frame)) => {
                 v1::NodeCommand { command: Some(v1::node_command::Command::Frame(frame)), ..Default::default() }
+            }
+            Some(keys_call::Call::Time(_)) => {
+                let time = Some(v1::ShardTime { stamp_us: self.world().now.0, behind_us: 0 });
+                return std::future::ready(Ok(v1::KeysReply { time, ..Default::default() }.encode_to_vec().into()))
+                    .boxed();
             }
             _ => unreachable!(),
         };

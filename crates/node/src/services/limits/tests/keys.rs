@@ -121,3 +121,10 @@ async fn full_memory_refuses_new_keys_but_not_repeats_or_releases() {
     let release = v1::HandleRequest { handle: first.permit_handle.unwrap().text, idempotency_key: String::new() };
     assert!(cluster.service().release(Request::new(release)).await.unwrap().get_ref().released);
 }
+
+#[tokio::test(start_paused = true)]
+async fn joining_node_does_not_refuse_a_call_by_a_state_from_before_its_admission() {
+    let cluster = MemoryCluster::new();
+    Arc::make_mut(&mut cluster.world().state).last_node.0 -= 1;
+    assert_eq!(reason(cluster.check(&[limit("missing", "a", 1)], "k").await), "Unavailable");
+}
