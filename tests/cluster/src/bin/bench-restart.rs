@@ -49,7 +49,7 @@ async fn main() {
 }
 
 async fn run(args: Args) {
-    let mut cluster = Cluster::planned(NODES.len());
+    let mut cluster = Cluster::planned(NODES.len()).with_spread_leaders();
     if let Some(program) = &args.quorated {
         NODES.into_iter().for_each(|node| cluster.set_program(node, program));
     }

@@ -6,17 +6,31 @@
 
 use std::process::ExitCode;
 
+use clap::{Parser, ValueEnum};
 use quorate_tests::chaos::{Environment, Outcome, Scenario};
 use quorate_tests::faults::netns;
 
-const USAGE: &str = "usage: just chaos [SEED] [WORD…]: runs all scenarios, or those whose name contains a WORD";
+/// Runs the chaos scenarios
+#[derive(Parser)]
+#[command(bin_name = "just chaos")]
+struct Args {
+    /// The nodes' `spread_leaders`: true (or spread), or false (or together)
+    #[arg(long, value_name = "VALUE", default_value = "false")]
+    leader_placement: Placement,
+    /// An optional seed, and then words. With any, only the scenarios whose name contains one run
+    words: Vec<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum Placement {
+    #[value(name = "false", alias = "together")]
+    Together,
+    #[value(name = "true", alias = "spread")]
+    Spread,
+}
 
 fn main() -> ExitCode {
-    let mut words: Vec<String> = std::env::args().skip(1).collect();
-    if words.iter().any(|word| word.starts_with('-')) {
-        eprintln!("{USAGE}");
-        return ExitCode::from(2);
-    }
+    let Args { leader_placement, mut words } = Args::parse();
     let seed = words.first().and_then(|word| word.parse().ok());
     if seed.is_some() {
         words.remove(0);
@@ -28,19 +42,19 @@ fn main() -> ExitCode {
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     runtime.expect("a runtime can be made").block_on(async {
         tokio::select! {
-            code = all(seed.unwrap_or(1), &words) => code,
+            code = all(seed.unwrap_or(1), leader_placement == Placement::Spread, &words) => code,
             _ = tokio::signal::ctrl_c() => ExitCode::from(130),
         }
     })
 }
 
-async fn all(seed: u64, words: &[String]) -> ExitCode {
+async fn all(seed: u64, spread_leaders: bool, words: &[String]) -> ExitCode {
     let meant = |event: &Scenario| words.is_empty() || words.iter().any(|word| event.name().contains(word.as_str()));
-    println!("seed {seed}\n\n{}", Outcome::head());
+    println!("seed {seed}, spread_leaders = {spread_leaders}\n\n{}", Outcome::head());
     let mut broken = Vec::new();
     for event in Scenario::ALL.into_iter().filter(meant) {
         // Each scenario starts from the seed, so its random choices do not depend on which others run.
-        match tokio::spawn(event.run(Environment::Namespaces, seed)).await {
+        match tokio::spawn(event.run_with(Environment::Namespaces, seed, spread_leaders)).await {
             Ok(outcome) => println!("{outcome}"),
             Err(_) => broken.push(event.name()),
         }

@@ -145,6 +145,11 @@ impl Scenario {
     ///
     /// Panics if a safety guarantee was violated.
     pub async fn run(self, environment: Environment, seed: u64) -> Outcome {
+        self.run_with(environment, seed, false).await
+    }
+
+    /// Like [`run`](Self::run), with this value of the nodes' `spread_leaders`.
+    pub async fn run_with(self, environment: Environment, seed: u64, spread_leaders: bool) -> Outcome {
         let (nodes, members) = match self {
             Scenario::RollingFive => (5, 5),
             Scenario::Growing => (5, 3),
@@ -152,6 +157,9 @@ impl Scenario {
             _ => (3, 3),
         };
         let mut cluster = environment.cluster(nodes).await;
+        if spread_leaders {
+            cluster = cluster.with_spread_leaders();
+        }
         if self.needs_faulty_nodes() {
             cluster = cluster.faulty();
         }

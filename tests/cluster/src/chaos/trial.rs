@@ -57,9 +57,11 @@ impl Trial {
     /// # Panics
     ///
     /// Panics if the cluster cannot be initialized.
-    pub async fn start(cluster: Cluster, members: usize, environment: Environment, draw: SeededRng) -> Trial {
+    pub async fn start(mut cluster: Cluster, members: usize, environment: Environment, draw: SeededRng) -> Trial {
         // The scenarios that add nodes expect the shards to stay equally wide.
-        let mut cluster = cluster.with_flags(&["--auto-split=false"]);
+        if cluster.len() > 3 {
+            cluster = cluster.with_flags(&["--auto-split=false"]);
+        }
         (0..members).for_each(|node| cluster.restart(node));
         let first = cluster.endpoints()[..members].to_vec();
         apply(&init_cluster(first, Some(environment.shards())).await, &policies(1_000_000_000)).await;

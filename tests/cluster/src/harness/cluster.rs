@@ -22,6 +22,7 @@ use crate::wait::until;
 
 /// Listen port of a node that runs in its own network namespace.
 const NAMESPACE_PORT: u16 = 7600;
+const SPREAD_LEADERS: &str = "--spread-leaders=true";
 
 /// Node processes, each with a data directory and an address. Dropping the cluster kills them all.
 pub struct Cluster {
@@ -69,15 +70,10 @@ impl Node {
 
     fn command(&self, program: &str) -> Command {
         let program = self.program.clone().unwrap_or_else(|| binary(program));
-        let mut command = match &self.route {
+        match &self.route {
             Route::Namespace(machine) => without_quorate_env(machine.command(&program)),
             Route::Direct | Route::Proxy(_) => without_quorate_env(Command::new(program)),
-        };
-        // Most tests choose a node by what it leads, which must not change after the start. A flag overrides this.
-        if self.program.is_none() {
-            command.env("QUORATE_SPREAD_LEADERS", "true");
         }
-        command
     }
 }
 
@@ -125,6 +121,16 @@ impl Cluster {
     pub fn with_flags(mut self, flags: &[&str]) -> Cluster {
         self.flags.extend(flags.iter().map(|flag| (*flag).to_owned()));
         self
+    }
+
+    /// Sets `spread_leaders` on every node that is started from now on.
+    #[must_use]
+    pub fn with_spread_leaders(self) -> Cluster {
+        self.with_flags(&[SPREAD_LEADERS])
+    }
+
+    pub(super) fn spreads_leaders(&self) -> bool {
+        self.flags.iter().any(|flag| flag == SPREAD_LEADERS)
     }
 
     /// Gives certificates to every node that is started from now on, so that it requires TLS and authentication.

@@ -66,7 +66,8 @@ pub async fn agree(admin: &Admin) -> ClusterStatus {
     .await
 }
 
-/// Waits until `nodes` are the only members, and replicas and leaders are spread evenly over them.
+/// Waits until `nodes` are the only members, and replicas and leaders are spread evenly over them. Without
+/// `spread_leaders`, one of three nodes may lead all shards instead, which depends on the load that they have had.
 pub async fn spread(admin: &Admin, cluster: &Cluster, nodes: &[usize]) {
     let mut expected: Vec<String> = nodes.iter().map(|node| cluster.endpoints()[*node].clone()).collect();
     expected.sort();
@@ -78,13 +79,29 @@ pub async fn spread(admin: &Admin, cluster: &Cluster, nodes: &[usize]) {
             status.shards.iter().filter(|shard| shard.replicas.iter().any(|replica| replica.node == node)).count()
         };
         let level = |counts: Vec<usize>| counts.iter().max().zip(counts.iter().min()).is_some_and(|(a, b)| a - b < 2);
+        let may_gather = !cluster.spreads_leaders() && nodes.len() == 3;
+        let is_gathered = status.nodes.iter().any(|node| node.leads as usize == status.shards.len());
         let is_spread = known == expected
             && status.nodes.iter().all(|node| node.reachable && node.standing == MembershipState::Member)
             && status.shards.iter().all(|shard| shard.leader.is_some() && shard.moving_to.is_empty())
             && status.shards.iter().all(|shard| shard.replicas.len() == 3)
             && level(status.nodes.iter().map(|node| held(node.id)).collect())
-            && level(status.nodes.iter().map(|node| node.leads as usize).collect());
+            && ((may_gather && is_gathered) || level(status.nodes.iter().map(|node| node.leads as usize).collect()));
         is_spread.then_some(())
+    })
+    .await;
+}
+
+/// Moves all shards' leaders to one node, as the rebalancer of a new cluster of three would a few seconds later.
+pub async fn gather(admin: &Admin) {
+    until("one node leads all shards", || async {
+        let status = admin.status().await.ok()?;
+        let host = status.nodes.iter().max_by_key(|node| node.leads)?.id;
+        let elsewhere = Vec::from_iter(status.shards.iter().filter(|shard| shard.leader != Some(host)));
+        for shard in &elsewhere {
+            admin.transfer_leader(shard.id, host).await.ok()?;
+        }
+        elsewhere.is_empty().then_some(())
     })
     .await;
 }

@@ -62,8 +62,12 @@ fn restore(cluster: &Cluster, node: usize, file: &Path, token: &str) -> ProgramO
 
 /// Restores the backup `file` into `nodes` nodes and starts them, with a zone setting that the backup does not have.
 pub(crate) fn restored(nodes: usize, file: &Path) -> Cluster {
-    let cluster = Cluster::planned(nodes).with_flags(&["--zone", "north"]);
-    for node in 0..nodes {
+    restored_into(Cluster::planned(nodes), file)
+}
+
+fn restored_into(cluster: Cluster, file: &Path) -> Cluster {
+    let cluster = cluster.with_flags(&["--zone", "north"]);
+    for node in 0..cluster.len() {
         let service = cluster.give_directory(node);
         let ended = restore(&cluster, node, file, "the first");
         assert_eq!(ended.code, 0, "{ended:?}");
@@ -135,11 +139,11 @@ async fn backup_taken_under_load_restores_into_new_clusters() {
     let shown = run("quorate", ["snapshot", "inspect", path, "-o", "json"]);
     assert_eq!(shown.code, 0, "{shown:?}");
     assert_eq!(shown.json()["groups"].as_array().map(Vec::len), Some(13));
-    assert_eq!(shown.json()["cluster_version"], 5);
-    assert!(saved.stdout.contains("cluster version 5, which the quorated that restores it must support"), "{saved:?}");
+    assert_eq!(shown.json()["cluster_version"], 6);
+    assert!(saved.stdout.contains("cluster version 6, which the quorated that restores it must support"), "{saved:?}");
 
     for nodes in [1, 3] {
-        let mut other = restored(nodes, &file);
+        let mut other = restored_into(Cluster::planned(nodes).with_spread_leaders(), &file);
         let used = used_up(&other).await;
         for ((used, before), (asked, _)) in used_in_order(&used).zip(&before).zip(counts.iter()) {
             let asked = asked.load(Ordering::SeqCst);

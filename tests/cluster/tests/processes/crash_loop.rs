@@ -41,7 +41,8 @@ async fn crash(cluster: &mut Cluster, admin: &Admin, node: usize) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn second_crash_delays_the_leaderships_and_an_orderly_restart_is_no_crash() {
-    let mut cluster = Cluster::start_with(3, &TIMINGS);
+    // Only spread leaderships return to a node.
+    let mut cluster = Cluster::planned(3).with_flags(&TIMINGS).with_spread_leaders().started();
     let admin = init_cluster(cluster.endpoints(), Some(FEW_SHARDS)).await;
     healthy(&admin).await;
     // The control group's leader counts the crashes, so it keeps running.

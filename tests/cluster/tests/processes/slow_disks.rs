@@ -10,7 +10,7 @@ use quorate_client::admin::Admin;
 use quorate_core::{NodeId, Term};
 use quorate_tests::faults::faulty_node::Fault;
 use quorate_tests::harness::Cluster;
-use quorate_tests::harness::health::{healthy, leader, spread, wait_for_leaders};
+use quorate_tests::harness::health::{gather, healthy, leader, wait_for_leaders};
 use quorate_tests::harness::operator::{FEW_SHARDS, MANY_SHARDS, apply, init_cluster, yearly};
 use quorate_tests::load::background::{CheckResult, LIMIT, Load, POLICY};
 use quorate_tests::random::times;
@@ -60,8 +60,8 @@ async fn cluster_on_slow_disks_warns_keeps_its_leaders_and_fails_over() {
     let mut cluster = Cluster::planned(3).faulty().started();
     let admin = init_cluster(cluster.endpoints(), Some(FEW_SHARDS)).await;
     apply(&admin, &yearly(POLICY, LIMIT)).await;
+    gather(&admin).await;
     healthy(&admin).await;
-    spread(&admin, &cluster, &[0, 1, 2]).await;
     (0..3).for_each(|node| cluster.inject(node, Fault::SlowSync(Duration::from_millis(400))));
     assert_slow_but_available(cluster, &admin).await;
 
