@@ -34,8 +34,15 @@ const STRICT: [&str; 7] = [
 
 /// The messages that were released with `Eq` and `Hash`, and now contain repeated messages, for which prost derives neither.
 /// The messages in them need both traits too.
-const HASHABLE: &[&str] =
-    &["AssignmentOutcome", "IdentifyResponse", "PlanChangeResult", "Policy", "PolicyEdit", "PolicyGetResponse"];
+const HASHABLE: &[&str] = &[
+    "AssignmentOutcome",
+    "IdentifyResponse",
+    "PlanChangeResult",
+    "Policy",
+    "PolicyEdit",
+    "PolicyGetResponse",
+    "SettleRequest",
+];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let root = PathBuf::from(std::env::var("CARGO_MANIFEST_DIR")?).join("proto");

@@ -197,7 +197,9 @@ pub use quorate_core::{
     Period, PolicyDef, PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Portion, Position, Rate, Receipt,
     SettingValue, ShardId, Stamp, Term, UnitsError,
 };
-pub use quorate_core::{Anchor, Assignment, ChangeTime, Floor, PlanChange, PlanLimit, ScheduledChange, Subscription};
+pub use quorate_core::{
+    Amounts, Anchor, Assignment, ChangeTime, Floor, PlanChange, PlanLimit, ScheduledChange, Subscription,
+};
 pub use quorate_tls::{Error as TlsError, Role, Tls};
 pub use transport::token::Token;
 #[doc(hidden)]

@@ -10,6 +10,7 @@
 
 use crate::command::CommandList;
 use crate::ids::{PolicyId, ShardId};
+use crate::lag::TimeLag;
 use crate::policy::amendment::PolicyChange;
 use crate::units::Stamp;
 use crate::version::ShardVersion;
@@ -118,6 +119,8 @@ pub enum ShardEntry {
         /// The first hash of the new shard.
         at: u64,
     },
+    /// Records the [lag](crate::Shard::time_lag) of the shard's time. Needs [`ShardVersion::TIME_LAG`].
+    Lag(TimeLag),
 }
 
 impl ShardEntry {
@@ -152,6 +155,7 @@ impl ShardEntry {
             Self::Policies { change, .. } => change.min_version(),
             Self::OpenEscrow { .. } | Self::CloseEscrow { .. } | Self::Forfeit { .. } => ShardVersion::ESCROW,
             Self::OpenEscrowFor { .. } | Self::Split { .. } => ShardVersion::SHARES,
+            Self::Lag(_) => ShardVersion::TIME_LAG,
         }
     }
 

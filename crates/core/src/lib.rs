@@ -11,6 +11,7 @@
 //! - A rate is R units per period of P microseconds. Buckets measure time in *1/R microseconds*, which keeps their
 //!   arithmetic in whole numbers.
 
+mod amounts;
 pub mod answer;
 pub mod caps;
 mod codec;
@@ -22,6 +23,7 @@ mod floor;
 pub mod ids;
 mod invariant;
 pub mod key;
+mod lag;
 mod limit;
 #[cfg(feature = "planted")]
 #[doc(hidden)]
@@ -36,6 +38,7 @@ pub mod units;
 mod varint;
 mod version;
 
+pub use amounts::{Amounts, AmountsError, ListedLimit};
 pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Mark, Receipt, Refusal};
 pub use codec::DecodeError;
 pub use codec::entry::EntryError;
@@ -50,6 +53,7 @@ pub use floor::Floor;
 pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, Sequence, SessionId, ShardId, Term};
 pub use invariant::InvariantError;
 pub use key::{Fingerprint, RingSecret, TableSecret};
+pub use lag::TimeLag;
 pub use policy::amendment::PolicyChange;
 pub use policy::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, Override, Period};
 pub use policy::{Anchor, Assignment, InvalidAnchor, PlanLimit};

@@ -400,6 +400,17 @@ faults! {
     BlockNeedsBlockFor,
     /// A caller's window replaces that of a sliding log that is not empty. Breaks "Never over".
     LaterCallSetsLogWindow,
+    /// A node refuses a handle that has expired by its own time, and not by its shard's. Breaks "Totals add up".
+    HandleExpiresByNodeTime,
+    /// A new leader jumps to a stepped clock with which its shard was catching up. Breaks "Time only moves forward".
+    LagNotResumed,
+    /// The amount of a limit that the decision leaves out goes to the next limit in the list. Breaks "Totals add up".
+    OmittedLimitShiftsAmounts,
+    /// A split's child does not inherit the lag, so it can jump to a stepped clock. Breaks "Time only moves forward".
+    ChildLacksLag,
+    /// A step of the clocks is not logged while an earlier lag remains, so a restarted leader jumps by that step.
+    /// Breaks "Time only moves forward".
+    SecondStepNotLogged,
 }
 
 impl Planted {

@@ -1,5 +1,5 @@
 //! `quorate cluster`: initializes a cluster, reports its status and health, transfers leadership, and raises the
-//! cluster version or the shard count.
+//! cluster version, the shard count or the shards' time.
 
 use clap::{Args, Subcommand};
 use quorate_client::admin::NewCluster;
@@ -8,7 +8,6 @@ use quorate_core::{NodeId, ShardId, caps};
 
 use super::split::{ReshardArgs, reshard};
 use crate::argument_error::ArgumentError;
-use crate::connect;
 use crate::consent::Consent;
 use crate::endpoints::Nodes;
 use crate::exit::{Code, Failure, Outcome};
@@ -18,8 +17,9 @@ use crate::output::{note, show};
 use crate::views::capacity::{CapacityView, HealthWithCapacity};
 use crate::views::cluster::{InitView, StatusView};
 use crate::views::health::HealthView;
-use crate::views::shard::LeaderView;
+use crate::views::shard::{LeaderView, TimeAdvanceView};
 use crate::views::upgrade::{UpgradeView, VersionedStatusView};
+use crate::{connect, human};
 
 /// The subcommands of `cluster`.
 #[derive(Debug, Subcommand)]
@@ -36,6 +36,8 @@ pub enum ClusterCommand {
     Upgrade(UpgradeArgs),
     /// Split the widest shards until the cluster has a given number; safe to rerun if interrupted
     Reshard(ReshardArgs),
+    /// Make the shards' time jump to clocks that were stepped forward, instead of catching up slowly
+    AdvanceTime(AdvanceTimeArgs),
 }
 
 /// Arguments of `cluster init`.
@@ -95,6 +97,13 @@ pub struct UpgradeArgs {
     consent: Consent,
 }
 
+/// Arguments of `cluster advance-time`.
+#[derive(Debug, Args)]
+pub struct AdvanceTimeArgs {
+    #[command(flatten)]
+    consent: Consent,
+}
+
 /// Runs a `cluster` subcommand.
 ///
 /// # Errors
@@ -107,6 +116,7 @@ pub async fn run(global: &Global, command: ClusterCommand) -> Outcome {
         ClusterCommand::TransferLeader(args) => transfer_leader(global, args).await,
         ClusterCommand::Upgrade(args) => upgrade(global, args.consent).await,
         ClusterCommand::Reshard(args) => reshard(global, args).await,
+        ClusterCommand::AdvanceTime(args) => advance_time(global, args.consent).await,
     }
 }
 
@@ -190,6 +200,24 @@ async fn upgrade(global: &Global, consent: Consent) -> Outcome {
     }
     // Name the version, so that the cluster cannot go beyond what the operator has confirmed.
     show(global.output, &UpgradeView::from(admin.cluster_upgrade(Some(to)).await?))?;
+    Ok(Code::Ok)
+}
+
+async fn advance_time(global: &Global, consent: Consent) -> Outcome {
+    let (status, admin) = (connect::cluster(global).await?, connect::admin(global)?);
+    let mut advance = admin.advance_time_plan().await?;
+    if advance.shards > 0 {
+        consent.ensure_possible()?;
+        let action = format!(
+            "the shards' time will jump forward by up to {}. This cannot be undone. Windows, request IDs and \
+             reservations that would end in that time end at once, so a retry may be charged again, and an open \
+             reservation stays charged at its estimate",
+            human::duration(human::micros(advance.longest))
+        );
+        consent.ask(&status.name, &action)?;
+        advance = admin.advance_time().await?;
+    }
+    show(global.output, &TimeAdvanceView { shards: advance.shards, longest_us: human::micros(advance.longest) })?;
     Ok(Code::Ok)
 }
 

@@ -1,9 +1,28 @@
-//! The output of the `quorate shard` commands and of `quorate cluster transfer-leader` and `reshard`.
+//! The output of the `quorate shard` commands and of `quorate cluster transfer-leader`, `advance-time` and `reshard`.
 
 use serde::Serialize;
 
+use crate::human;
 use crate::output::View;
 use crate::views::cluster::{ShardView, shards_table};
+
+/// The output of `cluster advance-time`.
+#[derive(Debug, Serialize)]
+pub(crate) struct TimeAdvanceView {
+    pub(crate) shards: u32,
+    pub(crate) longest_us: u64,
+}
+
+impl View for TimeAdvanceView {
+    fn table(&self) -> String {
+        let longest = human::duration(self.longest_us);
+        match self.shards {
+            0 => "no shard is behind the cluster clock\n".to_owned(),
+            1 => format!("advanced the time of 1 shard by {longest}\n"),
+            shards => format!("advanced the time of {shards} shards by up to {longest}\n"),
+        }
+    }
+}
 
 /// The output of `shard ls`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]

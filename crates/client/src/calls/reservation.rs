@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::{BoxFuture, join_all};
-use quorate_core::{Cost, Floor, LimitOptions, Micros, caps as core_caps};
+use quorate_core::{Amounts, Cost, Floor, LimitOptions, ListedLimit, Micros, caps as core_caps};
 use tokio::time::Instant;
 
 use super::acquire::Acquire;
@@ -19,7 +19,7 @@ use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
 use crate::time::to_micros;
 use crate::types::charge::{Charge, ShardCharge};
-use crate::types::check_spec::{CheckSpec, limit};
+use crate::types::check_spec::{CheckSpec, Limit, limit};
 use crate::types::decision::{DecidedBy, Decision, LimitDecision};
 
 /// A call that charges an estimated cost, and resolves to a [`Reservation`]. Created by
@@ -129,9 +129,10 @@ impl<'a> Reserve<'a> {
     async fn run(mut self) -> Result<Reservation, Error> {
         let start = observe::start_timer();
         let deadline = self.dispatcher.deadline_from(Instant::now(), self.deadline);
+        // Validation merges the limits that are named twice.
+        let listed = self.spec.limits.clone();
         let ttl = self.validate().map_err(|error| observe::check_rejected(start, &self.spec, error))?;
         let Reserve { dispatcher, mut spec, fallback, .. } = self;
-        let with_options: Vec<_> = spec.limits.iter().filter(|limit| !limit.options.is_empty()).cloned().collect();
         let decision = match self.wait {
             Some(longest) => Acquire::new(dispatcher, spec).deadline(longest).reserving(ttl, fallback).run().await?.0,
             None => {
@@ -144,11 +145,22 @@ impl<'a> Reserve<'a> {
             }
         };
         let options_of = |decided: &LimitDecision| {
-            with_options.iter().find(|limit| decided.is_for(limit)).map(|limit| limit.options).unwrap_or_default()
+            listed.iter().find(|limit| decided.is_for(limit)).map(|limit| limit.options).unwrap_or_default()
         };
         let options = decision.limits.iter().map(options_of).collect();
-        Ok(Reservation { dispatcher: Arc::clone(dispatcher), decision, options, ttl: self.ttl })
+        let listed = listed.iter().map(|limit| locate(limit, &decision)).collect();
+        Ok(Reservation { dispatcher: Arc::clone(dispatcher), decision, options, listed, ttl: self.ttl })
     }
+}
+
+/// Finds a caller's `limit` in the `decision`.
+fn locate(limit: &Limit<'_>, decision: &Decision) -> ListedLimit {
+    let mut listed = ListedLimit::default();
+    listed.policy = Some(limit.policy.to_owned());
+    listed.cost = Some(limit.cost);
+    listed.is_fixed = limit.options.is_fixed;
+    listed.decided = decision.limits.iter().position(|decided| decided.is_for(limit));
+    listed
 }
 
 impl<'a> IntoFuture for Reserve<'a> {
@@ -187,6 +199,7 @@ pub struct Reservation {
     decision: Decision,
     /// The options of each of the decision's limits.
     options: Vec<LimitOptions>,
+    listed: Vec<ListedLimit>,
     ttl: Duration,
 }
 
@@ -214,25 +227,50 @@ impl Reservation {
     ///
     /// The future fails with [`Invalid`](crate::ErrorKind::Invalid) if the reservation was denied or `actual` is above
     /// 10^12. It also does if the limits were reserved at different costs, such as 4,000 tokens and one request, and
-    /// `actual` is not 0: mark the request as fixed, or use [`settle_each`](Self::settle_each). After an error, the
+    /// `actual` is not 0: mark the request as fixed, or use [`settle_named`](Self::settle_named). After an error, the
     /// full reserved cost may stay charged.
     pub fn settle(self, actual: u64) -> Settle {
-        let costs = || self.held().map(|(limit, _)| limit.cost);
-        let is_ambiguous = actual > 0 && costs().min() != costs().max();
-        let actual = vec![actual; self.decision.limits.len()];
-        Settle { reservation: self, actual: Some(actual), is_ambiguous, deadline: None }
+        self.settle_with(Amounts::same(actual))
     }
 
-    /// Like [`settle`](Self::settle), with a separate amount for each limit, in the order of the decision's
-    /// [`limits`](Decision::limits). Those of all fixed limits may be left out. It also fails as invalid for any other
-    /// number of amounts.
+    /// Like [`settle`](Self::settle), with an amount for each policy whose limit is not fixed, as in
+    /// `settle_named(&[("tokens", 900), ("cents", 7)])`. It also fails as invalid for a missing or unknown name.
+    pub fn settle_named(self, actual: &[(&str, u64)]) -> Settle {
+        self.settle_with(Amounts::named(actual.iter().copied()))
+    }
+
+    /// Like [`settle`](Self::settle), with a separate amount for each limit, in the order in which they were passed to
+    /// [`reserve_all`](crate::Client::reserve_all). Those of all fixed limits may be left out.
+    ///
+    /// A list may also follow the decision's [`limits`](Decision::limits), which lack those that do not apply to the key.
+    /// It fails as invalid if it fits neither or is ambiguous, so prefer [`settle_named`](Self::settle_named).
     pub fn settle_each(self, actual: &[u64]) -> Settle {
-        Settle { reservation: self, actual: Some(actual.to_vec()), is_ambiguous: false, deadline: None }
+        self.settle_with(Amounts::list(actual))
+    }
+
+    /// Like [`settle`](Self::settle), with amounts in any form.
+    pub fn settle_with(self, actual: Amounts) -> Settle {
+        Settle { reservation: self, actual: Some(actual), deadline: None }
+    }
+
+    /// Checks that `actual` fits the reservation, without consuming it as a settlement does.
+    ///
+    /// # Errors
+    /// Fails with the [`Invalid`](crate::ErrorKind::Invalid) error that a settlement would get for these amounts.
+    pub fn validate(&self, actual: &Amounts) -> Result<(), Error> {
+        if !self.decision.allowed || self.has_failed_open() {
+            return Ok(());
+        }
+        actual.per_decided_limit(&self.listed).map(drop).map_err(|problem| Error::invalid(problem.to_string()))
     }
 
     /// Returns the full reserved cost, because nothing was used. It does nothing for a denied reservation.
     pub fn refund(self) -> Settle {
-        Settle { reservation: self, actual: None, is_ambiguous: false, deadline: None }
+        Settle { reservation: self, actual: None, deadline: None }
+    }
+
+    fn has_failed_open(&self) -> bool {
+        self.decision.decided_by == DecidedBy::FailOpen && !self.decision.limits.iter().any(|limit| limit.charged)
     }
 
     /// Returns the limits that are not fixed.
@@ -241,21 +279,17 @@ impl Reservation {
     }
 
     /// Returns the cost at which to settle each limit that is [held](Self::held), given the caller's amounts.
-    fn actual_costs(&self, actual: &[u64]) -> Result<Vec<Cost>, Error> {
-        let (mut actual, held) = (actual.to_vec(), self.held().count());
-        if actual.len() == self.options.len() {
-            let mut options = self.options.iter();
-            actual.retain(|_| options.next().is_some_and(|options| !options.is_fixed));
-        }
-        if actual.len() != held {
-            let text = format!(
-                "the settlement has {} amounts, but needs {held}; pass one amount per limit that is not fixed",
-                actual.len()
-            );
-            return Err(Error::invalid(text));
-        }
-        let too_high = |units| Error::invalid(format!("cannot settle at cost {units}: the maximum is {}", Cost::MAX));
-        actual.into_iter().map(|units| Cost::new(units).ok_or_else(|| too_high(units))).collect()
+    fn actual_costs(&self, actual: &Amounts) -> Result<Vec<Cost>, Error> {
+        let costs = actual.per_decided_limit(&self.listed).map_err(|problem| {
+            Error::invalid(format!("{problem}; the reserved costs stay charged (see settle_named and settle_each)"))
+        })?;
+        debug_assert_eq!(costs.len(), self.options.len(), "the caller has listed each limit of the decision");
+        Ok(costs
+            .into_iter()
+            .zip(&self.options)
+            .filter(|(_, options)| !options.is_fixed)
+            .map(|(cost, _)| cost)
+            .collect())
     }
 }
 
@@ -302,9 +336,7 @@ impl Settled {
 pub struct Settle {
     reservation: Reservation,
     /// The actual cost of each limit, or `None` for a full refund.
-    actual: Option<Vec<u64>>,
-    /// Whether one amount was given for limits that were reserved at different costs.
-    is_ambiguous: bool,
+    actual: Option<Amounts>,
     deadline: Option<Duration>,
 }
 
@@ -344,12 +376,12 @@ impl Settle {
     }
 
     async fn run(&self) -> Result<usize, Error> {
-        let Reservation { dispatcher, decision, options, ttl: lifetime } = &self.reservation;
+        let Reservation { dispatcher, decision, options, ttl: lifetime, .. } = &self.reservation;
         let limits = &decision.limits;
         let is_charged = limits.iter().any(|limit| limit.charged);
         let actual = match &self.actual {
             None if !is_charged => return Ok(0),
-            None => &vec![0; limits.len()],
+            None => &Amounts::same(0),
             Some(actual) => actual,
         };
         if !decision.allowed {
@@ -357,14 +389,8 @@ impl Settle {
                 "the reservation was denied, so there is nothing to settle; look at allowed() first",
             ));
         }
-        if decision.decided_by == DecidedBy::FailOpen && !is_charged {
+        if self.reservation.has_failed_open() {
             return Ok(0);
-        }
-        if self.is_ambiguous {
-            return Err(Error::invalid(
-                "settle got one amount for limits that were reserved at different costs, so those costs stay charged; \
-                 use settle_each, with one amount per limit, or mark the limits whose cost is known as fixed",
-            ));
         }
         let held = || self.reservation.held().map(|(limit, _)| limit);
         let charged = held().zip(self.reservation.actual_costs(actual)?).filter(|(limit, _)| limit.charged);

@@ -12,6 +12,7 @@
 //!       | version:uint  kind=7  steps:uint  step*               steps outside the escrow
 //!       | version:uint  kind=8  stamp:int  count:uint  policy:uint*   open the escrow of some policies; version 4
 //!       | version:uint  kind=9  stamp:int  child:uint  at:fixed       split; version 4
+//!       | version:uint  kind=10  stamp:int  behind:int                the lag of the time; version 6
 //! batch = stamp:int  groups:uint  group*
 //! step  = (stamp - the previous step's):int  flags:byte  group  [commands of later versions]
 //! ```
@@ -28,7 +29,8 @@ use super::{DecodeError, Reader, put_fixed};
 use crate::caps;
 use crate::entry::{Form, ShardEntry, ShardStep, StepList};
 use crate::ids::{PolicyId, ShardId};
-use crate::units::Stamp;
+use crate::lag::TimeLag;
+use crate::units::{Micros, Stamp};
 use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
 
@@ -45,6 +47,7 @@ const FORFEIT: u64 = 6;
 const STEPS: u64 = 7;
 const OPEN_ESCROW_FOR: u64 = 8;
 const SPLIT: u64 = 9;
+const LAG: u64 = 10;
 
 /// The flags of a step.
 const EARLY: u8 = 1;
@@ -144,6 +147,10 @@ impl ShardEntry {
                 put_uint(out, child.0.into());
                 put_fixed(out, *at);
             }
+            ShardEntry::Lag(lag) => {
+                put_header(out, self.version(), LAG);
+                put_lag(out, *lag);
+            }
         }
     }
 
@@ -188,6 +195,7 @@ impl ShardEntry {
                 child: ShardId(reader.uint32("a shard ID").map_err(unknown)?),
                 at: reader.fixed()?,
             },
+            LAG if version >= ShardVersion::TIME_LAG => ShardEntry::Lag(get_lag(&mut reader).map_err(unknown)?),
             kind => return Err(EntryError::Unknown(format!("entry kind {kind}"))),
         };
         reader.end().map_err(unknown)?;
@@ -226,6 +234,18 @@ pub(crate) fn get_policy_ids(from: &mut Reader<'_>) -> Result<Vec<PolicyId>, Dec
     match from.count(1)? {
         count @ ..=caps::POLICIES => (0..count).map(|_| get_policy_id(from)).collect(),
         _ => Err(DecodeError::OutOfBounds("the number of policies")),
+    }
+}
+
+pub(crate) fn put_lag(out: &mut Vec<u8>, lag: TimeLag) {
+    put_int(out, lag.stamp.0);
+    put_int(out, lag.behind.0);
+}
+
+pub(crate) fn get_lag(from: &mut Reader<'_>) -> Result<TimeLag, DecodeError> {
+    match (from.int()?, from.int()?) {
+        (stamp @ 0.., behind @ 0..) => Ok(TimeLag { stamp: Stamp(stamp), behind: Micros(behind) }),
+        _ => Err(DecodeError::OutOfBounds("the lag of the time")),
     }
 }
 

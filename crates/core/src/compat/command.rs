@@ -122,6 +122,7 @@ pub enum LogEntry {
     Steps { steps: Vec<Step> },
     OpenEscrowFor { stamp: Stamp, policies: Vec<PolicyId> },
     Split { stamp: Stamp, child: crate::ShardId, at: u64 },
+    Lag(crate::TimeLag),
 }
 
 impl From<Command> for ShardCommand {
@@ -262,6 +263,7 @@ impl From<&LogEntry> for ShardEntry {
             LogEntry::CloseEscrow { sequence } => Self::CloseEscrow { sequence },
             LogEntry::Forfeit { stamp } => Self::Forfeit { stamp },
             LogEntry::OpenEscrowFor { stamp, policies } => Self::OpenEscrowFor { stamp, policies },
+            LogEntry::Lag(lag) => Self::Lag(lag),
             LogEntry::Split { stamp, child, at } => Self::Split { stamp, child, at },
         }
     }
@@ -286,6 +288,7 @@ impl From<ShardEntry> for LogEntry {
             ShardEntry::CloseEscrow { sequence } => Self::CloseEscrow { sequence },
             ShardEntry::Forfeit { stamp } => Self::Forfeit { stamp },
             ShardEntry::OpenEscrowFor { stamp, policies } => Self::OpenEscrowFor { stamp, policies },
+            ShardEntry::Lag(lag) => Self::Lag(lag),
             ShardEntry::Split { stamp, child, at } => Self::Split { stamp, child, at },
         }
     }

@@ -79,6 +79,10 @@ impl Shard {
             ShardEntry::Split { stamp, child, at } if !is_open => {
                 self.apply_single(term, index, *stamp, |shard, _, _| shard.split(*child, *at, index))
             }
+            ShardEntry::Lag(lag) if !is_open => self.apply_single(term, index, lag.stamp, |shard, _, _| {
+                shard.lag = *lag;
+                Answer::Done
+            }),
             _ => return Ok(NO_ANSWERS),
         };
         Ok(if want_answers { Applied { groups: vec![vec![result]] } } else { NO_ANSWERS })

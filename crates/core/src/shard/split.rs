@@ -104,6 +104,9 @@ impl Shard {
         if crate::planted!(ChildLacksVersion) {
             upper.keys.version = ShardVersion::FIRST;
         }
+        if crate::planted!(ChildLacksLag) {
+            upper.lag = Default::default();
+        }
         upper.narrow(HashRange { start: at, ..self.arc });
         self.narrow(HashRange { end_inclusive: at - 1, ..self.arc });
         Some(upper)

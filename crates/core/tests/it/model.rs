@@ -2,7 +2,7 @@
 //!
 //! A short run is part of every `cargo test`. For a long run, with at least 10^6 events per algorithm, use
 //! `QUORATE_LONG=1 cargo test -p quorate-core --test it model::`. A failure prints its seed and the command to
-//! reproduce it.
+//! reproduce it. `QUORATE_FIRST_SEED` selects other histories.
 
 #![allow(
     clippy::print_stdout,
@@ -31,7 +31,7 @@ fn run_histories(test: &str, new_history: impl Fn(u64) -> History) -> Tally {
     let only = number("QUORATE_SEED");
     let events = if number("QUORATE_LONG").is_some_and(|long| long > 0) { LONG } else { SHORT };
     let mut tally = Tally::default();
-    let mut seed = only.unwrap_or(1);
+    let mut seed = only.or(number("QUORATE_FIRST_SEED")).unwrap_or(1);
     while tally.events < events {
         let mut history = new_history(seed);
         for _ in 0..EVENTS_PER_HISTORY {

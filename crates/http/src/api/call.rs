@@ -99,6 +99,7 @@ pub(super) enum Call {
     Decide(Check),
     Refund(String),
     Settle { handle: String, actual: Vec<u64> },
+    SettleNamed { handle: String, actual: Vec<(String, u64)> },
     Adjust { policy: String, key: String, units: i64, window: Option<Duration> },
     Reset { policy: String, key: String },
     Block { policy: String, key: String, duration: Duration },
@@ -200,6 +201,11 @@ fn decide(body: &mut Members, kind: Kind) -> Result<Call, Problem> {
 
 fn settle(body: &mut Members) -> Result<Call, Problem> {
     let (handle, actual) = (handle(body)?, body.required("actual")?);
+    if actual.is_object() {
+        let amounts =
+            actual.entries(LIMITS_PER_CHECK)?.map(|(policy, amount)| Ok((policy, amount.integer(0..=UNITS)?)));
+        return Ok(Call::SettleNamed { handle, actual: amounts.collect::<Result<_, Problem>>()? });
+    }
     let amounts = if actual.is_array() { actual.array(LIMITS_PER_CHECK)?.collect() } else { vec![actual] };
     let actual = amounts.into_iter().map(|amount| amount.integer(0..=UNITS)).collect::<Result<_, _>>()?;
     Ok(Call::Settle { handle, actual })

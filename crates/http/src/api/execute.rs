@@ -79,6 +79,10 @@ impl Executor {
             Call::Settle { handle, actual } => {
                 ok(&SettledView::new(limits()?.settle_and_report(&handle, &actual).await?))
             }
+            Call::SettleNamed { handle, actual } => {
+                let actual: Vec<_> = actual.iter().map(|(policy, units)| (policy.as_str(), *units)).collect();
+                ok(&SettledView::new(limits()?.settle_named(&handle, &actual).await?))
+            }
             Call::Block { policy, key, duration } => {
                 // The caller's own client also ends its lease, and forgets denials whose waits are now too short.
                 let rest = match self.callers.get(headers.token) {

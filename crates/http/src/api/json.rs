@@ -69,6 +69,10 @@ impl Member {
         matches!(self.value, Json::Array(_))
     }
 
+    pub(super) fn is_object(&self) -> bool {
+        matches!(self.value, Json::Object(_))
+    }
+
     pub(super) fn is_text(&self) -> bool {
         matches!(self.value, Json::Text(_))
     }
@@ -135,6 +139,20 @@ impl Member {
         }
     }
 
+    /// Returns the members of an object that has 1 to `max` of them, with any names.
+    pub(super) fn entries(self, max: usize) -> Result<impl Iterator<Item = (String, Member)>, Problem> {
+        let Member { path, value } = self;
+        match value {
+            Json::Object(members) if (1..=max).contains(&members.len()) => {
+                Ok(members.into_iter().map(move |(name, value)| {
+                    let path = format!("{path}.{}", quoted(&name)).into();
+                    (name, Member { path, value })
+                }))
+            }
+            _ => Err(must_be(&path, format_args!("an object of 1 to {max} members"))),
+        }
+    }
+
     /// Returns the members of an object that has none but the `known` ones, and none twice.
     pub(super) fn object(self, known: &[&str]) -> Result<Members, Problem> {
         let Json::Object(members) = self.value else { return Err(must_be(&self.path, "a JSON object")) };
@@ -142,7 +160,7 @@ impl Member {
         // The loop ends within `known.len() + 1` rounds, however many members there are.
         for (at, (name, _)) in members.iter().enumerate() {
             if !known.contains(&name.as_str()) {
-                let name: String = name.chars().take(caps::QUOTED_CHARS).flat_map(char::escape_debug).collect();
+                let name = quoted(name);
                 return Err(Problem::malformed(format!(
                     "unknown member `{prefix}{name}`; the members are {}",
                     known.join(", ")
@@ -154,6 +172,10 @@ impl Member {
         }
         Ok(Members { prefix, members })
     }
+}
+
+fn quoted(name: &str) -> String {
+    name.chars().take(caps::QUOTED_CHARS).flat_map(char::escape_debug).collect()
 }
 
 fn must_be(path: &str, expected: impl fmt::Display) -> Problem {

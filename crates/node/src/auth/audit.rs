@@ -43,6 +43,7 @@ pub(crate) enum Action {
     LeaderTransfer,
     ClusterInit,
     ClusterUpgrade,
+    ClusterAdvanceTime,
     BackupSave,
     BackupStored,
 }
@@ -81,6 +82,7 @@ impl Action {
             Action::LeaderTransfer => "leader.transfer",
             Action::ClusterInit => "cluster.init",
             Action::ClusterUpgrade => "cluster.upgrade",
+            Action::ClusterAdvanceTime => "cluster.advance_time",
             Action::BackupSave => "backup.save",
             Action::BackupStored => BACKUP_STORED,
         }

@@ -79,6 +79,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Keys/OverrideList"), USAGE_READERS),
     (Call("/quorate.v1.Keys/Top"), VIEWERS),
     (Call("/quorate.v1.Keys/Explain"), USAGE_READERS),
+    (Call("/quorate.v1.Keys/AdvanceTime"), ADMINS),
     (Call("/quorate.v1.Plans/Assign"), KEY_MANAGERS),
     (Call("/quorate.v1.Plans/Unassign"), KEY_MANAGERS),
     (Call("/quorate.v1.Plans/Change"), KEY_MANAGERS),

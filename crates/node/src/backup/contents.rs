@@ -8,8 +8,9 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use quorate_backup::{BackupError, Group, Head, ReadPosition, Reader};
-use quorate_core::{GroupId, PolicyDefs, PolicyVersion, Shard, ShardEntry, ShardId, ShardVersion, Stamp};
+use quorate_core::{GroupId, PolicyDefs, PolicyVersion, Shard, ShardEntry, ShardId, ShardVersion, Stamp, TimeLag};
 
+use crate::clock::lag;
 use crate::control::state::{LayoutError, check_ring};
 use crate::control::{COMMANDS_VERSION, ControlRefusal, ControlState, PutPolicies, Split};
 use crate::identity::ClusterId;
@@ -39,6 +40,7 @@ struct GroupLocation {
     /// The shard's version, or `None` for the control group.
     version: Option<ShardVersion>,
     has_spent_handles: bool,
+    lag: TimeLag,
     /// The shard that this one was split from.
     parent: Option<ShardId>,
     /// The splits that came after the data, each with whether this group is on its child's side.
@@ -75,6 +77,13 @@ fn open(path: &Path) -> io::Result<File> {
 }
 
 impl Contents {
+    /// Returns the time of the shard that was furthest behind the cluster clock when the backup was saved.
+    pub(super) fn shard_time(&self) -> Stamp {
+        let saved_at = Stamp(self.head.saved_at_us);
+        let behind = self.groups.values().map(|group| lag::remaining(group.lag, saved_at).0).max();
+        Stamp(saved_at.0.saturating_sub(behind.unwrap_or(0)))
+    }
+
     /// Reads and validates the files completely. The path `-` means standard input. Blocks the thread.
     ///
     /// # Errors
@@ -102,6 +111,7 @@ impl Contents {
             while let Some(group) = reader.next_group().map_err(|error| describe(&error))? {
                 let (position, mut arc, mut version) = (reader.position(), None, None);
                 let (mut has_spent_handles, mut parent) = (false, None);
+                let mut lag = TimeLag::default();
                 if group.id == GroupId::CONTROL {
                     let mut bytes = Vec::new();
                     reader.group_data().read_to_end(&mut bytes).map_err(|error| describe(&BackupError::from(error)))?;
@@ -120,12 +130,22 @@ impl Contents {
                     }
                     (arc, version, parent) = (Some(shard.arc()), Some(shard.version()), shard.parent());
                     has_spent_handles = shard.idempotency_usage().handles > 0;
+                    lag = shard.time_lag();
                     installed.entry(shard.policy_defs().version()).or_insert_with(|| shard.policy_defs().clone());
                 }
                 if groups.get(&group.id).is_none_or(|known| is_more_recent(&group, &known.group)) {
                     let (file, later_splits) = (Arc::clone(&file), Vec::new());
-                    let found =
-                        GroupLocation { file, position, group, arc, version, has_spent_handles, parent, later_splits };
+                    let found = GroupLocation {
+                        file,
+                        position,
+                        group,
+                        arc,
+                        version,
+                        has_spent_handles,
+                        lag,
+                        parent,
+                        later_splits,
+                    };
                     groups.insert(group.id, found);
                 }
             }

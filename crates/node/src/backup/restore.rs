@@ -168,7 +168,7 @@ fn check(contents: &Contents, plan: &RestoreOptions) -> Result<(NodeId, ControlS
     let nodes = members.iter().enumerate();
     let nodes = nodes.map(|(at, address)| NodeInfo::new(NodeId(at as u64 + 1), address.clone(), zone(at)));
     let mut state = contents.control().for_restore(name, nodes.collect(), replicas);
-    state.begin_gap(contents.head().saved_at_us);
+    state.begin_gap(contents.shard_time().0);
     state.cluster_id = cluster_id(contents, &state, &plan.token);
     Ok((me, state))
 }

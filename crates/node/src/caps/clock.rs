@@ -21,6 +21,8 @@ pub const ISOLATION_TIMEOUT: Micros = Micros(3_000_000);
 pub const CLOCK_MAX_UNCERTAINTY: Micros = Micros(500_000);
 /// A node warns if its system clock differs from the cluster clock by more than this.
 pub const CLOCK_SKEW_THRESHOLD: Micros = Micros(2_000_000);
+/// A change of the cluster clock by more than this is a step, and a leader logs a change of its shard's lag by more.
+pub(crate) const CLOCK_STEP_THRESHOLD: Micros = Micros(1_000_000);
 /// A node warns if a shard's time is ahead of the cluster clock by more than this.
 pub const TIME_AHEAD_THRESHOLD: Micros = Micros(60_000_000);
 

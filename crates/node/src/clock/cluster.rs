@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use futures::future::{BoxFuture, join_all};
-use quorate_core::{Micros, NodeId, Stamp};
+use quorate_core::{Micros, NodeId, Stamp, TimeLag};
 use quorate_proto::v1::NodeProblem;
 use tokio::sync::watch;
 
@@ -31,6 +31,7 @@ pub struct ClusterClock {
     clock: Arc<dyn Clock>,
     estimator: Arc<Mutex<Estimator>>,
     estimate: watch::Sender<Estimate>,
+    steps: watch::Sender<TimeLag>,
 }
 
 impl ClusterClock {
@@ -38,7 +39,7 @@ impl ClusterClock {
     pub fn new(me: NodeId, clock: Arc<dyn Clock>) -> ClusterClock {
         let estimator = Estimator::new(me, clock.monotonic(), clock.wall());
         let estimate = watch::Sender::new(estimator.current());
-        ClusterClock { clock, estimator: Arc::new(Mutex::new(estimator)), estimate }
+        ClusterClock { clock, estimator: Arc::new(Mutex::new(estimator)), estimate, steps: watch::Sender::default() }
     }
 
     /// Returns the local monotonic time and the current estimate.
@@ -50,6 +51,11 @@ impl ClusterClock {
     pub fn now(&self) -> Stamp {
         let (now, estimate) = self.read();
         estimate.at(now)
+    }
+
+    /// Returns a channel that changes whenever the estimate jumps. It has the lag that the last step of the clocks causes.
+    pub(crate) fn steps(&self) -> watch::Receiver<TimeLag> {
+        self.steps.subscribe()
     }
 
     /// Waits until a majority of the voters' clocks have been sampled. Nothing may be stamped before that, because this
@@ -103,8 +109,17 @@ impl ClusterClock {
     }
 
     fn update_estimate(&self) {
-        let fresh = locked(&self.estimator).estimate(self.clock.monotonic(), self.clock.wall());
+        let mut estimator = locked(&self.estimator);
+        let now = self.clock.monotonic();
+        let had_converged = estimator.has_converged();
+        let fresh = estimator.estimate(now, self.clock.wall());
         let old = self.estimate.send_replace(fresh);
+        if fresh.offset.abs_diff(old.offset) > caps::CLOCK_STEP_THRESHOLD.0.unsigned_abs() {
+            let is_forward = had_converged && fresh.offset > old.offset;
+            let step = TimeLag::between(old.at(now), fresh.at(now));
+            self.steps.send_replace(if is_forward { step } else { TimeLag::default() });
+        }
+        drop(estimator);
         let is_uncertain = |estimate: &Estimate| estimate.doubt > caps::CLOCK_MAX_UNCERTAINTY;
         if is_uncertain(&fresh) && !is_uncertain(&old) {
             tracing::warn!(

@@ -11,6 +11,7 @@
 mod cluster;
 mod compat;
 mod estimate;
+pub(crate) mod lag;
 mod manual;
 mod stamper;
 mod system;

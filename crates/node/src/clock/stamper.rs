@@ -1,7 +1,7 @@
 //! Assigns stamps to a leader's batches. A shard's leader creates one [`Stamper`] per term.
 //!
 //! There are two rules. First, the clock behind the stamps is slewed: a new leader adopts the estimate of the cluster
-//! clock as is, and later changes to the estimate are applied at no more than a tenth of the elapsed time. Second, a
+//! clock, less the [lag](super::lag) that it inherits, and corrects by no more than a tenth of the elapsed time. Second, a
 //! stamp is never earlier than the shard's last stamp. If the last stamp is ahead of the clock (because an earlier
 //! leader's clock was), logical time advances at half speed until the clock catches up. Stopping time instead would
 //! deny every caller.
@@ -16,7 +16,7 @@ use quorate_core::{Stamp, caps};
 use super::{Estimate, Monotonic};
 
 /// A clock correction is limited to the elapsed time divided by this number.
-const SLEW_DIVISOR: i64 = 10;
+pub(super) const SLEW_DIVISOR: i64 = 10;
 
 /// Produces the stamps for the batches of a shard that this node leads.
 #[derive(Clone, Debug)]

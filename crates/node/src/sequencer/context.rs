@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use quorate_core::{PolicyDefs, Receipt, Stamp, Term};
+use quorate_core::{PolicyDefs, Receipt, Stamp, Term, TimeLag};
 
 use super::proposer::Proposer;
 use super::queue::Queue;
-use crate::clock::{ClusterClock, Monotonic, Stamper};
+use crate::caps;
+use crate::clock::{ClusterClock, Estimate, Monotonic, Stamper, lag};
 
 /// A leader's access to its shard and its clock in one term.
 pub(super) struct Context<S> {
@@ -17,6 +18,8 @@ pub(super) struct Context<S> {
     /// The shard's applied policies, as of the last completed policy change.
     pub(super) policies: PolicyDefs,
     stamper: Stamper,
+    /// The estimate by which the latest stamp was made.
+    estimate: Estimate,
     /// The latest stamp that was handed out.
     last_stamp: Stamp,
     /// The earliest stamp that may be handed out next.
@@ -29,10 +32,24 @@ impl<S: Proposer> Context<S> {
     /// Starts `term`. The cluster clock must be trusted.
     pub(super) fn new(shard: Arc<S>, clock: ClusterClock, queue: Arc<Queue>, term: Term) -> Self {
         let last_stamp = shard.stamp();
-        clock.observe_stamp(last_stamp);
+        let logged = shard.read(|shard, _| shard.time_lag()).unwrap_or_default();
+        clock.observe_stamp(lag::clock_at(logged, last_stamp));
         let (now, estimate) = clock.read();
-        let (stamper, policies) = (Stamper::new(&estimate, now, last_stamp), shard.policy_defs());
-        Context { shard, clock, queue, term, policies, stamper, last_stamp, min_stamp: last_stamp, unlogged_answers: 0 }
+        let behind = lag::inherited(logged, last_stamp, *clock.steps().borrow(), estimate.at(now));
+        let start = Estimate { offset: estimate.offset.saturating_sub(behind.0), ..estimate };
+        let (stamper, policies) = (Stamper::new(&start, now, last_stamp), shard.policy_defs());
+        Context {
+            shard,
+            clock,
+            queue,
+            term,
+            policies,
+            stamper,
+            estimate,
+            last_stamp,
+            min_stamp: last_stamp,
+            unlogged_answers: 0,
+        }
     }
 
     /// Returns the node's monotonic time.
@@ -43,8 +60,25 @@ impl<S: Proposer> Context<S> {
     /// Returns the node's monotonic time and the stamp for it, which is never earlier than a previous stamp.
     pub(super) fn stamp(&mut self) -> (Monotonic, Stamp) {
         let (now, estimate) = self.clock.read();
+        if estimate.offset.abs_diff(self.estimate.offset) > caps::CLOCK_STEP_THRESHOLD.0.unsigned_abs() {
+            // The time before a step must not count toward its correction, or an idle shard would get ahead of the others.
+            self.stamper.stamp(&self.estimate, now);
+        }
+        self.estimate = estimate;
         self.last_stamp = self.stamper.stamp(&estimate, now).max(self.min_stamp);
         (now, self.last_stamp)
+    }
+
+    /// Returns the shard's current time, and its distance from the cluster clock.
+    pub(super) fn lag(&mut self) -> TimeLag {
+        let (now, stamp) = self.stamp();
+        TimeLag::between(stamp, self.estimate.at(now))
+    }
+
+    /// Makes the time jump forward to the cluster clock.
+    pub(super) fn end_lag(&mut self) {
+        let (now, stamp) = self.stamp();
+        self.stamper = Stamper::new(&self.estimate, now, stamp);
     }
 
     /// Makes all future stamps strictly later than all past ones.

@@ -84,6 +84,7 @@ async fn lead<S: Proposer>(
             changes(versions),
             changes(shard.directives()),
             changes(handovers),
+            changes(context.clock.steps()),
         ]),
         tickets: VecDeque::new(),
         timer: pin!(tokio::time::sleep_until(Instant::now())),
@@ -150,7 +151,7 @@ fn final_outcome(ticket: impl Future<Output = Result<Applied, ProposeError>>) ->
 
 /// An event that wakes the leader's loop.
 enum Event {
-    /// The leadership, the policies, the allowed version, the directives or the state of a hand-over has changed.
+    /// The leadership, the policies, the allowed version, the directives, the clock or the state of a hand-over has changed.
     Change,
     /// The oldest entry in flight has been applied, or has failed.
     Outcome(Result<Applied, ProposeError>),

@@ -31,7 +31,7 @@
 //! - Every submitted frame gets exactly one reply. A dropped [`ReplySlot`] replies automatically.
 //! - Nothing is stamped until the cluster clock is trusted.
 //! - Within a term, batches are proposed in the order of their stamps.
-//! - Upgrades, policies, capacity bounds, splits, forfeits and the ticks that advance an idle shard's time enter the log only
+//! - Upgrades, lags, policies, capacity bounds, splits, forfeits and the ticks that advance an idle shard's time enter the log only
 //!   here.
 //! - No entry has a version above the cluster version, and no batch has a version above the shard's.
 
@@ -58,7 +58,8 @@ use std::sync::Arc;
 
 use quorate_client::task;
 use quorate_core::{
-    Answer, Bounds, CommandList, CommandResult, NodeId, PolicyDefs, Receipt, Refusal, ShardId, ShardVersion, reasons,
+    Answer, Bounds, CommandList, CommandResult, NodeId, PolicyDefs, Receipt, Refusal, ShardId, ShardVersion, TimeLag,
+    reasons,
 };
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -129,6 +130,19 @@ impl Sequencer {
     pub(crate) fn version_below(&self, group: &CommandList) -> Option<ShardVersion> {
         let needed = group.min_version();
         (needed > ShardVersion::FIRST).then(|| self.reader.version()).filter(|version| *version < needed)
+    }
+
+    /// Returns the time at which a command would be decided now, if this node leads. Must not be called under the
+    /// shard's lock.
+    pub(crate) fn time(&self) -> Option<TimeLag> {
+        Some(self.queue.fast_path()?.time())
+    }
+
+    /// Makes the shard's time jump forward to the cluster clock, if this node leads.
+    pub(crate) fn end_lag(&self) {
+        if let Some(leader) = self.queue.fast_path() {
+            leader.end_lag();
+        }
     }
 
     /// Returns read access to the replica's applied state.

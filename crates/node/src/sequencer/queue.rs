@@ -14,10 +14,10 @@ use std::collections::VecDeque;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::net::IpAddr;
 use std::panic::RefUnwindSafe;
-use std::sync::{Mutex, MutexGuard, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 use std::task::{Context, Poll, Waker};
 
-use quorate_core::{CommandList, NodeId};
+use quorate_core::{CommandList, NodeId, TimeLag};
 
 use super::admission::{AdmissionLimit, fits_share};
 use super::reply::{Failure, ReplySlot};
@@ -59,10 +59,14 @@ impl QueuedFrame {
     }
 }
 
-/// The part of a leader that can take a frame without its task.
+/// The part of a leader that can be used without its task.
 pub(super) trait FastPath: Send + Sync + RefUnwindSafe {
     /// Answers the frame or adds it to an entry. Returns what is left of it if it must be queued instead.
     fn serve(&self, submission: QueuedFrame) -> Option<QueuedFrame>;
+    /// Returns the shard's current time.
+    fn time(&self) -> TimeLag;
+    /// Makes the shard's time jump forward to the cluster clock.
+    fn end_lag(&self);
 }
 
 #[derive(Debug)]
@@ -311,6 +315,11 @@ impl Queue {
     /// Offers frames to `fast_path` while the queue is open and empty.
     pub(super) fn set_fast_path(&self, fast_path: Weak<dyn FastPath>) {
         self.lock().fast_path = Some(fast_path);
+    }
+
+    /// Returns the leader, while its term lasts.
+    pub(super) fn fast_path(&self) -> Option<Arc<dyn FastPath>> {
+        self.lock().fast_path.as_ref()?.upgrade()
     }
 
     /// Stops accepting frames, and fails the queued ones with [`Failure::NotLeader`].

@@ -6,7 +6,7 @@
 use std::sync::Mutex;
 use std::time::Duration;
 
-use quorate_core::{Applied, NodeId, ShardCommand, ShardEntry};
+use quorate_core::{Applied, NodeId, ShardCommand, ShardEntry, TimeLag};
 use tokio::time::Instant;
 
 use super::context::Context;
@@ -21,6 +21,7 @@ use super::queue::{FastPath, QueuedFrame, Size};
 use super::reply::Failure;
 use crate::caps;
 use crate::log::{RoundMember, Seat};
+use crate::mutex::locked;
 use crate::raft::ProposeError;
 
 /// The sequencer's state for one Raft term in which this node leads.
@@ -204,7 +205,7 @@ impl<S: Proposer> LeaderTerm<S> {
         }
         if let Tick::Unknown = self.tick {
             self.tick = self.context.shard.expires_at().map_or(Tick::Never, |expires| {
-                let left = Duration::from_micros(expires.0.saturating_sub(self.context.clock.now().0).max(0) as u64);
+                let left = Duration::from_micros(expires.0.saturating_sub(self.context.stamp().1.0).max(0) as u64);
                 Tick::At(now + left.clamp(caps::TICK_MIN_INTERVAL, caps::TICK_MAX_INTERVAL))
             });
         }
@@ -326,5 +327,16 @@ impl<S: Proposer> FastPath for Mutex<LeaderTerm<S>> {
             Ok(mut term) => term.serve(submission),
             Err(_) => Some(submission),
         }
+    }
+
+    fn time(&self) -> TimeLag {
+        locked(self).context.lag()
+    }
+
+    fn end_lag(&self) {
+        let mut term = locked(self);
+        term.context.end_lag();
+        term.recheck();
+        term.context.queue.wake();
     }
 }

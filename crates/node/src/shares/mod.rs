@@ -36,7 +36,7 @@ struct OwnerUse {
 }
 
 impl ReplicaShares {
-    /// Reads the shares of `shard` at the cluster time `now`.
+    /// Reads the shares of `shard` at its time `now`.
     pub(crate) fn read(shard: &Shard, is_leader: bool, now: Stamp) -> ReplicaShares {
         let shares = shard.memory_shares().into_iter().filter_map(|share| {
             let budget = match share.budget {

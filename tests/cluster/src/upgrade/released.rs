@@ -27,6 +27,9 @@ pub enum Release {
     /// Commit ff4b472d, with cluster version 4
     #[value(name = "0.3.0")]
     V0_3_0,
+    /// Commit ccf175b6, with cluster version 5
+    #[value(name = "0.4.0")]
+    V0_4_0,
 }
 
 impl Release {
@@ -36,6 +39,7 @@ impl Release {
             Release::V0_1_0 => 2,
             Release::V0_2_0 => 3,
             Release::V0_3_0 => 4,
+            Release::V0_4_0 => 5,
         }
     }
 
@@ -44,6 +48,7 @@ impl Release {
             Release::V0_1_0 => "6b87269159665728983c15b73efd8df884052c87",
             Release::V0_2_0 => "63bd9d3430a113a42903d447fe6d0e09e3a3c257",
             Release::V0_3_0 => "ff4b472ddf7c0c7597dbd09cad01ce8ef92f3b47",
+            Release::V0_4_0 => "ccf175b6dbbddc3d1f5d5af01bb996bc00cbe54a",
         }
     }
 
@@ -54,6 +59,7 @@ impl Release {
             Release::V0_2_0 | Release::V0_3_0 => {
                 &["backup", "cli", "client", "core", "gateway", "node", "proto", "tls"]
             }
+            Release::V0_4_0 => &["backup", "cli", "client", "core", "gateway", "http", "node", "proto", "tls"],
         }
     }
 }

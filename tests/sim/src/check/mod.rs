@@ -130,6 +130,7 @@ impl Entry {
                 | ShardEntry::Split { stamp, .. }
                 | ShardEntry::Forfeit { stamp },
             ) => Some(stamp),
+            Some(ShardEntry::Lag(lag)) => Some(lag.stamp),
             _ => None,
         };
         own.into_iter().chain(self.steps().iter().map(|step| step.stamp)).map(|stamp| stamp.0)

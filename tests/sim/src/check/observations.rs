@@ -11,6 +11,7 @@ use quorate_node::log::Ballot;
 
 use super::cluster_view::Committed;
 use crate::common::layout::MachineId;
+use crate::environment::clock::CommonStep;
 use crate::workload::billing::Account;
 use crate::workload::flood::HandleFlood;
 use crate::workload::idempotent::IdempotentCalls;
@@ -122,6 +123,8 @@ pub struct Observations {
     pub exports: Vec<Vec<quorate_proto::v1::WindowUsage>>,
     /// The ledgers of the billed customers, once they have stopped.
     pub accounts: Vec<Account>,
+    /// The step of all clocks, if the run has one.
+    pub common_step: Option<CommonStep>,
     /// The calls with idempotency keys and handles.
     pub idempotent: IdempotentCalls,
     /// The times at which a fault could end a leadership without a hand-over, or fail a proposal.

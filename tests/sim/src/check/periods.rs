@@ -53,7 +53,7 @@ pub fn remove_ineffective(log: &mut BTreeMap<u64, Entry>) {
             (Some(ShardEntry::CloseEscrow { .. }), _) if is_expected => expected = None,
             (Some(ShardEntry::Forfeit { .. }), Some(_)) => expected = None,
             (Some(ShardEntry::Upgrade(_)), _)
-            | (Some(ShardEntry::Policies { .. } | ShardEntry::Split { .. }), None) => {}
+            | (Some(ShardEntry::Policies { .. } | ShardEntry::Split { .. } | ShardEntry::Lag(_)), None) => {}
             _ => entry.proposal = None,
         }
     }

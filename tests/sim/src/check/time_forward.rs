@@ -3,6 +3,8 @@
 //!
 //! A leader that is elected while no majority of clocks agrees continues from the shard's last timestamp. Its time may
 //! then lag by at most as long as the shard was idle before.
+//!
+//! After a step of all clocks, time may run a tenth faster, or slower, but no election or restart may make it jump.
 
 use std::collections::BTreeMap;
 
@@ -11,7 +13,7 @@ use quorate_node::caps;
 
 use super::{CheckResult, Logs};
 use crate::common::coverage::{Coverage, Fault};
-use crate::environment::clock::EPOCH;
+use crate::environment::clock::{CommonStep, EPOCH};
 use crate::workload::history::Op;
 
 /// The allowed difference between a decision's timestamp and the true time, in microseconds. Nodes sample each other's
@@ -23,8 +25,19 @@ const AGREEMENT_US: i64 = caps::CLOCK_MAX_UNCERTAINTY.0;
 /// The allowed lag in a term that logged no batch, whose start was therefore not observed, in microseconds.
 const UNOBSERVED_LAG_US: i64 = 30_000_000;
 
+/// Returns the most that a shard's time can have gained by `now` in following `step`: a tenth of the time since then, on
+/// a monotonic clock that is 2% fast.
+fn gained(step: Option<CommonStep>, now: i64) -> i64 {
+    step.filter(|step| step.offset_us > 0).map_or(0, |step| (now - step.at).max(0) * 122 / 1_000)
+}
+
+/// Returns the most that a shard's time can have lost by `now`. After a backward step it stands still without a leader.
+fn lost(step: Option<CommonStep>, now: i64) -> i64 {
+    step.filter(|step| step.offset_us < 0).map_or(0, |step| (now - step.at).max(0))
+}
+
 /// Checks the timestamp of every log entry and every decision.
-pub fn check(ops: &[Op], logs: &Logs, coverage: &Coverage) -> CheckResult {
+pub fn check(ops: &[Op], logs: &Logs, coverage: &Coverage, step: Option<CommonStep>) -> CheckResult {
     let has_occurred = |fault| coverage.times(fault) > 0;
     // A drifting or stopped clock is at first so close to the true time that nodes accept it.
     let has_drifted = has_occurred(Fault::ClockDrifted) || has_occurred(Fault::ClockStopped);
@@ -41,7 +54,7 @@ pub fn check(ops: &[Op], logs: &Logs, coverage: &Coverage) -> CheckResult {
             if let Some(last) = last.filter(|last| stamp < *last) {
                 return Err(format!("the time of {shard} goes backward at index {index}: from {last} to {stamp}"));
             }
-            if stamp - observed_at > slack {
+            if stamp - observed_at > slack + gained(step, entry.observed_at) {
                 return Err(format!("the time of {shard} is {} us ahead at index {index}", stamp - observed_at));
             }
             idle_before_term
@@ -58,8 +71,8 @@ pub fn check(ops: &[Op], logs: &Logs, coverage: &Coverage) -> CheckResult {
         for (receipt, _) in verdict.parts() {
             let at = receipt.stamp.0 - EPOCH;
             let idle = idle_before_term.get(&(receipt.shard, receipt.term)).copied().unwrap_or(UNOBSERVED_LAG_US);
-            let late = if clocks_were_right { slack } else { slack + idle };
-            if at < op.started_at - late || at > ended_at + slack {
+            let late = lost(step, op.started_at) + if clocks_were_right { slack } else { slack + idle };
+            if at < op.started_at - late || at > ended_at + slack + gained(step, ended_at) {
                 return Err(format!(
                     "call {number} started at {} and returned at {ended_at}, but its timestamp is {at}; the allowed lag is {late} us",
                     op.started_at
@@ -103,7 +116,7 @@ mod tests {
         let (call, outcome) = (Call::Check(Vec::new()), Outcome::of(&decision));
         let op = Op { client: 0, started_at, ended_at: Some(started_at + 1), call, tag: None, outcome };
         let log: BTreeMap<u64, Entry> = (1..).zip(entries).collect();
-        check(&[op], &[(shard, log)].into(), &coverage)
+        check(&[op], &[(shard, log)].into(), &coverage, None)
     }
 
     #[test]

@@ -26,6 +26,7 @@ pub enum Fault {
     PowerLost,
     Paused,
     ClockStepped,
+    AllClocksStepped,
     ClockDrifted,
     ClockStopped,
     ClientClosed,

@@ -14,12 +14,23 @@ const SAMPLE_TTL_US: i64 = quorate_node::caps::CLOCK_SAMPLE_TTL.0 + 2_000_000;
 /// The drift of a stopped clock, in microseconds per second.
 pub const STOPPED_DRIFT: i64 = -1_000_000;
 
+/// A lasting step of all wall clocks.
+#[derive(Clone, Copy, Debug)]
+pub struct CommonStep {
+    /// The simulated time of the step.
+    pub at: i64,
+    /// Its size in microseconds, which is negative for a backward step.
+    pub offset_us: i64,
+}
+
 /// The injected error of a machine's wall clock. Clones share the same error.
 #[derive(Clone, Debug, Default)]
 pub struct ClockError(Arc<Mutex<Skew>>);
 
 #[derive(Clone, Copy, Debug, Default)]
 struct Skew {
+    /// The offset that all machines have, which does not make this clock wrong, in microseconds.
+    common_us: i64,
     /// The offset at time `since`, in microseconds.
     offset_us: i64,
     /// The drift, in microseconds per second.
@@ -47,16 +58,21 @@ impl ClockError {
         self.change(Skew { drift_ppm, ..Skew::default() }, now);
     }
 
+    /// Steps the clock for good, as one of all clocks.
+    pub fn step_with_all(&self, offset_us: i64) {
+        self.lock().common_us += offset_us;
+    }
+
     fn change(&self, new: Skew, now: i64) {
         let mut skew = self.lock();
         let last_wrong_at = if skew.is_zero() && new.is_zero() { skew.last_wrong_at } else { now };
-        *skew = Skew { since: now, last_wrong_at, ..new };
+        *skew = Skew { since: now, last_wrong_at, common_us: skew.common_us, ..new };
     }
 
     /// Returns the offset at time `now`, in microseconds.
     fn at(&self, now: i64) -> i64 {
         let skew = *self.lock();
-        skew.offset_us + (now - skew.since) * skew.drift_ppm / 1_000_000
+        skew.common_us + skew.offset_us + (now - skew.since) * skew.drift_ppm / 1_000_000
     }
 
     /// Returns whether the clock is wrong, or was wrong so recently that other nodes may still use a sample of it.

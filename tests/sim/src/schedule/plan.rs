@@ -60,6 +60,8 @@ pub struct Plan {
     pub mix: OptionMix,
     /// The release on which the nodes start, as the cluster version that it supports.
     pub release: u32,
+    /// The step of all clocks with which the fault phase starts, in microseconds.
+    pub common_step: Option<i64>,
     /// The Raft timeouts.
     pub raft: RaftSettings,
     /// The log's sync mode. `Interval` is used only in runs without power loss or fsync failures, because only there
@@ -146,8 +148,8 @@ impl Plan {
                     | Theme::SplitRaces
                     | Theme::FullSplits
             );
-        // Odd seeds start on one of the three previous releases, and their first rolling restart is an upgrade.
-        let release = COMMANDS_VERSION - [0, 3, 0, 2, 0, 1, 0, 1][(options.seed % 8) as usize];
+        // Odd seeds start on one of the four previous releases, and their first rolling restart is an upgrade.
+        let release = COMMANDS_VERSION - [0, 4, 0, 3, 0, 2, 0, 1][(options.seed % 8) as usize];
         let has_short_queue = random.random_range(0..3) == 0 && !large && theme != Theme::Floods;
         Plan {
             nodes,
@@ -165,6 +167,12 @@ impl Plan {
             },
             mix: theme.draw_options(&mut SmallRng::seed_from_u64(!options.seed)),
             release: release.max(theme.oldest_version().get()),
+            // Only the even seeds are at a version that logs the lag after a forward step.
+            common_step: match (theme, options.seed % 8) {
+                (Theme::Billing, 0 | 2 | 4) => Some(HOUR / 3),
+                (Theme::Billing, 6 | 7) => Some(-HOUR / 3),
+                _ => None,
+            },
             raft,
             sync: if at_intervals { settings::Sync::Interval } else { settings::Sync::Always },
             fault_duration: options.fault_duration.map_or(drawn, |lasts| lasts.as_micros() as i64),
@@ -251,6 +259,9 @@ impl Plan {
             FaultKind::Flap => Action::Flap(two_way(random, machine_id, nodes)),
             FaultKind::Firewall => Action::Firewall(machine_id, long_outage(random)),
             FaultKind::Clock if self.theme == Theme::Clocks => Action::RestartWithWrongClock(machine_id),
+            FaultKind::Clock if self.theme == Theme::Billing && random.random() => {
+                Action::RestartWithWrongClock(machine_id)
+            }
             FaultKind::Clock if self.theme == Theme::Absence => Action::WrongClockWithoutMinority(machine_id),
             FaultKind::Clock => {
                 let sign: i64 = if random.random_range(0..2) == 0 { 1 } else { -1 };

@@ -98,7 +98,7 @@ pub enum Theme {
     Restores,
     /// Shards split while nodes crash, join and leave, replicas move and backups are taken
     Splits,
-    /// Customers compare their recorded totals with their answers, while plans change, shards split and leaders fail
+    /// Customers compare their recorded totals with their answers, while plans change, shards split, clocks step and leaders fail
     Billing,
     /// Splits race with resent frames, settlements, a crash of all nodes and a move. No seed draws this theme
     SplitRaces,
@@ -186,6 +186,7 @@ impl Theme {
                 (FaultKind::CutTwoWay, 2),
                 (FaultKind::Network, 1),
                 (FaultKind::SlowDisk, 1),
+                (FaultKind::Clock, 2),
                 (FaultKind::Policy, 3),
                 (FaultKind::Placement, 1),
             ],

@@ -146,8 +146,12 @@ impl Reservation {
         let is_keyed = self.id.is_some() || !self.request.idempotency_key.is_empty();
         match reserve(service, TIMEOUT, self.request, self.id).await.map(|response| response.into_inner().handle) {
             Ok(Some(handle)) => {
-                let settle =
-                    v1::SettleRequest { handle: handle.text, actual: vec![1], idempotency_key: self.settlement_key };
+                let settle = v1::SettleRequest {
+                    handle: handle.text,
+                    actual: vec![1],
+                    idempotency_key: self.settlement_key,
+                    named: Vec::new(),
+                };
                 let settled = service.settle(within(TIMEOUT, settle)).await;
                 Reserved::Granted { is_settlement_refused: settled.is_err_and(|status| is_full(&status)) }
             }

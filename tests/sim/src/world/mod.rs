@@ -214,6 +214,9 @@ impl World {
             self.bulk_load();
         }
         self.shared.trace.line(format_args!("fault injection starts"));
+        if let Some(offset_us) = self.plan.common_step {
+            self.step_all_clocks(offset_us);
+        }
         if self.plan.races_splits() {
             self.race_splits();
         }

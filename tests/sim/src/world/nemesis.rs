@@ -14,7 +14,7 @@ use crate::check::{durable, log_matching};
 use crate::cluster::machine::{LATENCY, NodeMachine, Role};
 use crate::common::coverage::Fault;
 use crate::common::layout::MachineId;
-use crate::environment::clock::STOPPED_DRIFT;
+use crate::environment::clock::{CommonStep, STOPPED_DRIFT};
 use crate::environment::net::NetworkProfile;
 use crate::environment::wire::with_capabilities;
 use crate::schedule::action::Action;
@@ -24,6 +24,8 @@ use crate::schedule::scenarios;
 const LEADER_ATTACK_BASE: u32 = 1_000;
 /// The time in which a new leader under steady load opens the escrow, in microseconds.
 const LEADING_US: i64 = 900_000;
+/// The time in which healthy nodes notice a step of their clocks, and log it, in microseconds.
+const NOTICING_US: i64 = 2_000_000;
 
 impl World {
     /// Starts strike `number` and returns true, unless `--strikes` excludes it. Reseeds the generator from the number,
@@ -76,6 +78,26 @@ impl World {
             let (soon, duration) = (self.random.random_range(0..500_000), self.random.random_range(100_000..2_500_000));
             self.schedule(soon, Action::SuspendClients(duration));
         }
+    }
+
+    /// Steps all clocks for good, in two halves, and then restarts all nodes. One may die before it notices the second.
+    pub(super) fn step_all_clocks(&mut self, offset_us: i64) {
+        self.run_for(NOTICING_US);
+        self.shared.coverage.count(Fault::AllClocksStepped);
+        self.shared.trace.line(format_args!("all clocks step by {offset_us} us"));
+        self.shared.observer.observations().common_step = Some(CommonStep { at: self.now, offset_us });
+        let step_half = |world: &World| world.machines.iter().for_each(|it| it.clock.step_with_all(offset_us / 2));
+        step_half(self);
+        self.run_for(NOTICING_US);
+        step_half(self);
+        let nodes = self.node_machines();
+        if nodes.len() >= 3 && self.random.random() {
+            let victim = nodes[self.random.random_range(0..nodes.len())];
+            self.kill(vec![victim], 2 * NOTICING_US, false);
+            self.run_for(NOTICING_US);
+        }
+        self.run_for(NOTICING_US);
+        self.kill(nodes, NOTICING_US / 4, false);
     }
 
     /// Returns whether a fault is active that can end a leadership without a hand-over, or fail a proposal. Every

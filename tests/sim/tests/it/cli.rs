@@ -2,7 +2,10 @@
 
 use std::io::{BufRead, BufReader, Read};
 use std::process::{Command, Stdio};
+use std::sync::Mutex;
 
+use clap::ValueEnum as _;
+use quorate_sim::schedule::theme::Theme;
 use rustix::process::{Pid, Signal, kill_process};
 
 /// Runs `seed` in its own process, as a batch does. Returns the summary line and the whole output.
@@ -66,6 +69,20 @@ fn split_of_a_full_shard_passes_the_checkers() {
     let (_, trace) = seed(1, "full-splits");
     let (before, _) = trace.split_once("splits off s4").expect("the run splits a shard");
     assert!(before.contains("TableFull"), "no shard was full before the split");
+}
+
+#[test]
+fn every_other_theme_passes_the_checkers() {
+    let tested_above = [Theme::Any, Theme::LateFrames, Theme::Restores, Theme::SplitRaces, Theme::FullSplits];
+    let themes = Theme::value_variants().iter().filter(|theme| !tested_above.contains(theme));
+    let themes = Mutex::new(themes.map(|theme| theme.to_possible_value().unwrap()));
+    let next = || themes.lock().unwrap().next();
+    // An even seed starts at the newest cluster version.
+    let work = || std::iter::from_fn(next).for_each(|theme| drop(seed(2, theme.get_name())));
+    std::thread::scope(|scope| {
+        scope.spawn(work);
+        work();
+    });
 }
 
 #[test]

@@ -6,6 +6,7 @@ mod changes;
 mod explain;
 mod overrides;
 mod plans;
+mod time;
 mod top;
 mod usage;
 
@@ -13,6 +14,7 @@ pub use self::changes::{PlanChangeResult, PlanWarning};
 pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
 pub use self::plans::{Page, Plan};
+pub use self::time::TimeAdvance;
 pub use self::top::{TopKey, TopKeys, TopQuery};
 pub use self::usage::{KeyUsage, UsageQuery};
 use crate::error::{Error, ErrorKind};

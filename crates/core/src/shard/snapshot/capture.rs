@@ -5,10 +5,11 @@ use std::io::{self, Write};
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::keys::KeyWriter;
 use super::sections::{
-    ANNOTATED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LATER_VERSION, PLANNED_KEYS, POLICIES, RESETS,
-    SESSIONS, VERSION, put_frame, put_head, put_policies, put_session,
+    ANNOTATED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LAG, LATER_VERSION, PLANNED_KEYS, POLICIES, RESETS,
+    SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, put_frame, put_head, put_policies, put_session,
 };
 use super::{escrow, fractions, idempotency, lineage, past_options, plans};
+use crate::codec::entry::put_lag;
 use crate::codec::fields::{put_key, put_position};
 use crate::digest::Digest;
 use crate::shard::Shard;
@@ -107,12 +108,19 @@ impl CapturedState {
             escrow::write_caller_forfeits(&mut blocks, shard)?;
         }
         if shard.version() >= ShardVersion::KEY_FORFEITS {
-            put_uint(&mut blocks.payload, shard.version().get().into());
+            put_uint(&mut blocks.payload, ShardVersion::KEY_FORFEITS.get().into());
             blocks.flush(FINAL_VERSION)?;
             fractions::write(&mut blocks, shard)?;
             keys.write(&mut blocks, FINAL_KEYS)?;
             idempotency::write_compact(&mut blocks, shard)?;
             plans::write_final(&mut blocks, shard)?;
+        }
+        if shard.version() >= ShardVersion::TIME_LAG {
+            put_uint(&mut blocks.payload, shard.version().get().into());
+            blocks.flush(VERSION_6)?;
+            put_lag(&mut blocks.payload, shard.lag);
+            blocks.flush(LAG)?;
+            plans::write_timelines(&mut blocks, shard, SCOPED_TIMELINES)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -13,8 +13,9 @@ use super::sections::{
     LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS, PAST_FRACTIONS, PAST_OPTIONS, PLAN_HISTORIES, PLANNED_KEYS,
     POLICIES, RECORD_BOUNDS, RECORD_SWEEP, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
 };
-use super::sections::{FINAL_OPTIONS, FINAL_PAST_OPTIONS, MEMBER_SWEEP, TIMELINES};
+use super::sections::{FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG, MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6};
 use super::{escrow, idempotency, lineage, plans};
+use crate::codec::entry::get_lag;
 use crate::codec::fields::{get_key, get_position};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::Digest;
@@ -62,7 +63,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=TIMELINES).contains(&section) {
+        if (HEAD..=SCOPED_TIMELINES).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -83,6 +84,8 @@ impl Restorer {
                     | RECORD_SWEEP
                     | FINAL_OPTIONS
                     | MEMBER_SWEEP
+                    | VERSION_6
+                    | LAG
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -128,7 +131,7 @@ impl Restorer {
                     }
                 }
             }
-            VERSION | LATER_VERSION | FINAL_VERSION => {
+            VERSION | LATER_VERSION | FINAL_VERSION | VERSION_6 => {
                 let number = from.uint()?;
                 shard.set_version(ShardVersion::from_stored(number).ok_or(DecodeError::Version(number))?);
             }
@@ -170,10 +173,16 @@ impl Restorer {
                 }
             }
             LATER_OPTIONS | PLAN_HISTORIES | ASSIGNMENT_HEAD | ASSIGNMENTS | FINAL_OPTIONS | MEMBER_SWEEP
-            | TIMELINES => {
+            | TIMELINES | SCOPED_TIMELINES => {
                 let payload = from.take(from.left())?;
                 if !plans::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid plans or assignments");
+                }
+            }
+            LAG => {
+                shard.lag = get_lag(from)?;
+                if shard.version() < ShardVersion::TIME_LAG {
+                    self.inconsistency = Some("a lag below version 6");
                 }
             }
             END => {

@@ -54,6 +54,9 @@ pub(super) const FINAL_OPTIONS: u32 = 32;
 pub(super) const FINAL_PAST_OPTIONS: u32 = 33;
 pub(super) const MEMBER_SWEEP: u32 = 34;
 pub(super) const TIMELINES: u32 = 35;
+pub(super) const VERSION_6: u32 = 36;
+pub(super) const LAG: u32 = 37;
+pub(super) const SCOPED_TIMELINES: u32 = 38;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {

@@ -133,6 +133,11 @@ impl Estimator {
         self.estimate
     }
 
+    /// Returns whether a majority of clocks has ever agreed. Until then, a change of the estimate is no step of theirs.
+    pub(super) fn has_converged(&self) -> bool {
+        self.has_converged
+    }
+
     /// Returns the current and incoming voters, except this node.
     pub fn others(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.voters.union(&self.incoming).copied().filter(|&node| node != self.me)

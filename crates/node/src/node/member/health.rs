@@ -14,6 +14,7 @@ use quorate_proto::v1::{self, NodeProblem};
 use tokio::time::Instant;
 
 use super::Member;
+use crate::clock::lag;
 use crate::control::placement::pool;
 use crate::disk::Files;
 use crate::metrics::{MemberReading, ShardMetrics};
@@ -37,7 +38,8 @@ impl Member {
         pool::add_ceilings(&state, self.identity().node, self.state_bytes(), &mut replicas);
         let time_ahead = time.and_then(|time| self.clock().time_ahead_problem(time));
         let pressure = Pressure::of(self.shares());
-        let advice: Vec<_> = self.advice().chain(time_ahead).chain(pressure.advice()).collect();
+        let advice: Vec<_> =
+            self.advice().chain(time_ahead).chain(self.time_behind()).chain(pressure.advice()).collect();
         v1::NodeStatus {
             id: me,
             state_bytes: self.state_bytes(),
@@ -58,6 +60,14 @@ impl Member {
             stops: self.is_stopping.load(Ordering::Relaxed),
             ..v1::NodeStatus::default()
         }
+    }
+
+    /// Returns advice if a shard that this node leads is catching up with the cluster clock.
+    fn time_behind(&self) -> Option<NodeProblem> {
+        let now = self.clock().now();
+        let replicas = self.replicas();
+        let led = replicas.values().filter(|replica| replica.group().leadership().borrow().is_self);
+        lag::advice(led.map(|replica| replica.lag(now)).max()?)
     }
 
     /// Collects the current values for the metrics endpoint.

@@ -21,6 +21,7 @@ use tokio::sync::mpsc;
 
 use super::Forwarder;
 use super::resend::{Attempt, Changed};
+use super::time::time_of;
 use crate::caps;
 use crate::control::ControlState;
 use crate::sequencer::{Failure, Reply};
@@ -69,9 +70,11 @@ impl Forwarder {
                 reply.answers = pack_answers(0, shard, &answers).into_vec();
             }
             Call::Command(command) => reply = self.run_command(&*led()?, command, ring_hash, budget).await?,
+            Call::Time(request) => reply = self.serve_time(&*led()?, request, budget).await?,
             Call::Resize(resize) => self.resize(&*led()?, resize, budget).await?,
             Call::Permits(grant) => {
-                let (handle, now) = (led()?, self.cluster.now());
+                let handle = led()?;
+                let now = time_of(&handle)?.stamp;
                 let lost =
                     |shard: &Shard| ensure_owned(shard, ring_hash).and_then(|()| lost_permits_of(shard, now, &grant));
                 reply.lost_permits = read(&handle, lost)??;
@@ -83,12 +86,12 @@ impl Forwarder {
                 reply.changes = self.change_overrides(&state, led()?, request, &attempt, budget).await?
             }
             Call::List(request) => {
-                let now = self.cluster.now();
+                let now = time_of(&*led()?)?.stamp;
                 let (page, range) = read(&*led()?, |shard| (list(shard, now, &request), shard.arc()))?;
                 (reply.page, reply.current_range) = (Some(page), Some(range_to_wire(range)));
             }
             Call::Explain(request) => {
-                let now = self.cluster.now();
+                let now = time_of(&*led()?)?.stamp;
                 let explain = |shard: &Shard| {
                     ensure_owned(shard, ring_hash).map(|()| explain(shard, &state, now, &request, &also_policies))
                 };
@@ -127,7 +130,7 @@ impl Forwarder {
     async fn run_command(
         &self,
         handle: &ShardHandle,
-        command: v1::NodeCommand,
+        mut command: v1::NodeCommand,
         home: Option<u64>,
         budget: Micros,
     ) -> Result<v1::KeysReply, v1::Error> {
@@ -135,6 +138,7 @@ impl Forwarder {
         if handle.sequencer.reader().version() < quorate_core::ShardVersion::ESCROW {
             return Err(upgrading(shard));
         }
+        self.convert_end(handle, &mut command)?;
         let record = node_command::Record::of(&command, home, shard, handle.sequencer.reader().version())?;
         let (to, replies) = mpsc::unbounded_channel();
         match &command.command {
@@ -184,7 +188,7 @@ impl Forwarder {
         attempt: &Attempt,
         budget: Micros,
     ) -> Result<Vec<v1::OverrideOutcome>, v1::Error> {
-        let (shard, now, reader) = (handle.sequencer.shard(), self.cluster.now(), handle.sequencer.reader());
+        let (shard, now, reader) = (handle.sequencer.shard(), time_of(&handle)?.stamp, handle.sequencer.reader());
         let has_anchor = |wire: &v1::KeyOverride| wire.numbers.is_some_and(|numbers| numbers.anchor.is_some());
         if handle.sequencer.reader().version() < quorate_core::ShardVersion::ESCROW
             || (reader.is_upgrading() && request.overrides.iter().any(has_anchor))

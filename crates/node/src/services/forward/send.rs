@@ -22,6 +22,8 @@ pub(crate) const UNCONFIRMED: &str = "not confirmed, but possibly applied";
 pub(crate) enum RetrySafety {
     /// The shard stores the answer under this record.
     Deduplicated(IdempotencyKey),
+    /// The same, for a record whose end is a reading of the cluster clock, and not a time of a shard.
+    DeduplicatedByClock(IdempotencyKey),
     /// Executing the command twice does no harm.
     Idempotent,
     /// The command is not sent again if its outcome is unknown.
@@ -164,13 +166,17 @@ impl Call {
     pub(crate) async fn send(&self, hash: u64, outgoing: Outgoing) -> Result<Executed, Status> {
         let Outgoing { mut command, safety, options, permits, is_bare } = outgoing;
         let layout = self.state.layout();
-        let options = Some(v1::RecordOptions { owner: self.access.name().to_owned(), layout, ..options });
+        let ends_by_cluster_clock = matches!(safety, RetrySafety::DeduplicatedByClock(_));
+        let options =
+            Some(v1::RecordOptions { owner: self.access.name().to_owned(), layout, ends_by_cluster_clock, ..options });
         if let Some(Command::Frame(frame)) = &mut command {
             // The leaders of earlier releases need this, and have no splits.
             frame.shard = self.shard_in(layout, hash)?.0;
         }
         let (record, repeat) = match safety {
-            RetrySafety::Deduplicated(record) => (Some(record_to_wire(record)), Repeat::Allowed),
+            RetrySafety::Deduplicated(record) | RetrySafety::DeduplicatedByClock(record) => {
+                (Some(record_to_wire(record)), Repeat::Allowed)
+            }
             RetrySafety::Idempotent => (None, Repeat::Allowed),
             RetrySafety::AtMostOnce => (None, Repeat::Never),
         };

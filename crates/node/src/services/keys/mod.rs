@@ -126,6 +126,13 @@ impl<C: Cluster> keys_server::Keys for Keys<C> {
         self.forwarder.handle(request, Call::list_overrides).await
     }
 
+    async fn advance_time(
+        &self,
+        request: Request<v1::AdvanceTimeRequest>,
+    ) -> Result<Response<v1::AdvanceTimeResponse>, Status> {
+        self.forwarder.handle(request, Call::advance_time).await
+    }
+
     async fn top(&self, request: Request<v1::TopRequest>) -> Result<Response<v1::TopResponse>, Status> {
         self.forwarder.handle(request, Call::top).await
     }

@@ -1,7 +1,8 @@
 //! Sets, removes and lists overrides, which live in the shards that own their keys.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
+use futures::future::try_join_all;
 use quorate_core::{Micros, Stamp};
 use quorate_proto::convert::override_from_wire;
 use quorate_proto::v1::{self, keys_call};
@@ -37,12 +38,11 @@ impl Batch for v1::OverrideSetRequest {
 impl Call {
     pub(super) async fn set_overrides(
         mut self,
-        mut request: v1::OverrideSetRequest,
+        request: v1::OverrideSetRequest,
         attempt: Attempt,
     ) -> Result<v1::OverrideSetResponse, Status> {
         self.check_keys(&request.overrides)?;
-        let now = self.now();
-        request.overrides.iter_mut().try_for_each(|wire| resolve_end(wire, now))?;
+        request.overrides.iter().try_for_each(check_lifetime)?;
         let validate = |state: &ControlState| {
             require_upgrade(state, "overrides")?;
             request.overrides.iter().try_for_each(|wire| validate(state, wire))
@@ -88,6 +88,23 @@ impl Call {
         Ok(())
     }
 
+    /// Replaces each lifetime by an end time, counted from the time of the key's shard.
+    async fn resolve_ends(&self, mut request: v1::OverrideSetRequest) -> Result<v1::OverrideSetRequest, Status> {
+        let mut by_shard = BTreeMap::<_, Vec<_>>::new();
+        for wire in request.overrides.iter_mut().filter(|wire| wire.lifetime_us.is_some()) {
+            by_shard.entry(self.shard_of(&wire.key)?.id).or_default().push(wire);
+        }
+        let hashes: Vec<u64> = by_shard.values().map(|overrides| self.hash_of(&overrides[0].key)).collect();
+        let times = try_join_all(hashes.into_iter().map(|hash| self.shard_time(hash))).await?;
+        for (overrides, now) in by_shard.into_values().zip(times) {
+            for wire in overrides {
+                wire.until_us = wire.lifetime_us.take().map(|lifetime| now.0.saturating_add(lifetime));
+                validate(&self.state, wire)?;
+            }
+        }
+        Ok(request)
+    }
+
     /// Sends each shard its overrides, and audits those that changed.
     async fn write_overrides(
         &mut self,
@@ -95,7 +112,8 @@ impl Call {
         action: Action,
         attempt: &Attempt,
     ) -> Result<Vec<v1::OverrideChange>, Status> {
-        let written = self.write(&request, attempt).await?;
+        let resolved = self.resolve_ends(request.clone()).await?;
+        let written = self.write(&resolved, attempt).await?;
         let changed = request.overrides.iter().zip(&written).filter(|(_, one)| {
             !request.dry_run && (one.had_lost_attempt || one.change.as_ref().is_ok_and(|it| it.current != it.previous))
         });
@@ -134,16 +152,14 @@ impl Call {
     }
 }
 
-/// Replaces an override's lifetime by its end time. An end time that has passed removes the key's override.
-fn resolve_end(wire: &mut v1::KeyOverride, now: Stamp) -> Result<(), Status> {
-    let Some(lifetime) = wire.lifetime_us.take() else { return Ok(()) };
+fn check_lifetime(wire: &v1::KeyOverride) -> Result<(), Status> {
+    let Some(lifetime) = wire.lifetime_us else { return Ok(()) };
     if wire.until_us.is_some() {
         return Err(invalid(wire, "it has both an end time and a lifetime; give one"));
     }
     if lifetime <= 0 {
         return Err(invalid(wire, &format!("its lifetime is {}; give one above 0", Micros(lifetime))));
     }
-    wire.until_us = Some(now.0.saturating_add(lifetime));
     Ok(())
 }
 
@@ -167,7 +183,8 @@ fn describe(wire: &v1::KeyOverride, now: Stamp) -> String {
     let mut parts: Vec<String> =
         value.settings().into_iter().map(|(name, value)| format!("{name} = {value}")).collect();
     let whole_seconds = |us: i64| Micros((us + 500_000).max(0) / 1_000_000 * 1_000_000);
-    parts.extend(value.until.map(|until| format!("ends in {}", whole_seconds(until.0 - now.0))));
+    let lifetime = wire.lifetime_us.or(value.until.map(|until| until.0 - now.0));
+    parts.extend(lifetime.map(|us| format!("ends in {}", whole_seconds(us))));
     parts.extend((!value.reason.is_empty()).then(|| format!("reason: {}", value.reason)));
     parts.join(", ")
 }

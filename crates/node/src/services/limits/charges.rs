@@ -17,7 +17,7 @@ use super::response::{is_replayed, merge, us};
 use super::sharded::{
     ChargeKind, Decided, NO_POLICY, Part, RoutedLimit, ShardedCheck, decided, name_missing_policy, normalize,
 };
-use super::{Answered, handle};
+use super::{Answered, amounts, handle};
 use crate::auth::{Action, Permission, give_back_detail};
 use crate::caps;
 use crate::random::Random;
@@ -64,9 +64,9 @@ impl Call {
         let is_granted = decision.allowed && !request.peek;
         let response = v1::LimitsCheckResponse {
             refund_handle: (is_granted && request.refundable)
-                .then(|| self.issue(Kind::Check, caps::REFUND_HANDLE_TTL, &check, &outcomes)),
+                .then(|| self.issue(Kind::Check, caps::REFUND_HANDLE_TTL, &check, &outcomes, Vec::new())),
             permit_handle: (is_granted && has_permits)
-                .then(|| self.issue(Kind::Permit, permit_lifetime(&check, &outcomes), &check, &outcomes)),
+                .then(|| self.issue(Kind::Permit, permit_lifetime(&check, &outcomes), &check, &outcomes, Vec::new())),
             decision: Some(decision),
         };
         Ok((response, is_replayed(&outcomes)))
@@ -78,7 +78,8 @@ impl Call {
         id: Option<v1::RequestId>,
         random: Arc<dyn Random>,
     ) -> Answered<v1::ReserveResponse> {
-        request.limits = normalize(take(&mut request.limits))?;
+        let listed = take(&mut request.limits);
+        request.limits = normalize(listed.clone())?;
         let ttl_us = *request.ttl_us.get_or_insert(us(caps::RESERVATION_TTL));
         if !(1..=us(RESERVATION)).contains(&ttl_us) {
             let problem =
@@ -93,7 +94,8 @@ impl Call {
         let (check, outcomes) =
             self.execute(ShardedCheck { correctable_for: Some(ttl), ..check }, key, &*random).await?;
         let decision = merge(&check, &outcomes);
-        let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &check, &outcomes));
+        let listed = amounts::to_listed(&listed, &decision);
+        let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &check, &outcomes, listed));
         Ok((v1::ReserveResponse { decision: Some(decision), handle }, is_replayed(&outcomes)))
     }
 
@@ -160,14 +162,21 @@ impl Call {
 
     /// Returns the handle of a granted check or reservation. It depends only on the stored answers, so every repeat
     /// gets the same one.
-    fn issue(&self, kind: Kind, lifetime: Micros, check: &ShardedCheck, outcomes: &[Outcome]) -> v1::Handle {
+    fn issue(
+        &self,
+        kind: Kind,
+        lifetime: Micros,
+        check: &ShardedCheck,
+        outcomes: &[Outcome],
+        listed: Vec<v1::ListedLimit>,
+    ) -> v1::Handle {
         let parts = || check.parts.iter().zip(outcomes.iter().filter_map(Outcome::decided));
         let select = |limit: &RoutedLimit| kind != Kind::Permit || limit.is_concurrency;
         let answered = || parts().flat_map(|(part, decided)| part.answers(decided)).map(|(limit, _)| limit);
         let index = |limit: &RoutedLimit| answered().filter(|other| other.order < limit.order).count() as u32;
         let grant = |(part, decided): (&Part, &Decided)| {
             let mut grant = part.grant(&self.state, decided, select)?;
-            // A settlement's amounts follow the decision of the whole reservation.
+            // A settlement finds a charge by its place in the decision of the whole reservation.
             for charge in grant.charges.iter_mut().filter(|_| kind == Kind::Reservation) {
                 let (limit, _) = part.answers(decided).nth(charge.index as usize)?;
                 charge.index = index(limit);
@@ -188,6 +197,7 @@ impl Call {
             grants: parts().filter_map(grant).collect(),
             limits: parts().map(|(_, decided)| decided.answer.limits.len() as u32).sum(),
             fixed: answered().filter(|limit| limit.request.fixed).map(|limit| 1 << index(limit)).sum(),
+            listed,
             ..v1::HandleContents::default()
         };
         if quorate_core::planted!(RepeatExtendsHandle) {

@@ -9,13 +9,15 @@ use std::mem::take;
 
 use futures::future::join_all;
 use prost::Message;
-use quorate_core::{Cost, IdempotencyKey, PolicyId, ShardId};
+use quorate_core::{PolicyId, ShardId};
 use quorate_proto::v1::handle_contents::Kind;
 use quorate_proto::v1::node_command::Command;
 use quorate_proto::v1::record_options::Class;
 use quorate_proto::{trailers, v1};
 use tonic::Status;
 
+use super::amounts::{self, is_fixed};
+use super::handle::HandleError;
 use super::records::{CORRECTION, Scope, Step};
 use super::{Answered, handle, require_service};
 use crate::auth::Permission;
@@ -44,26 +46,8 @@ impl Call {
 
     pub(super) async fn settle(mut self, mut request: v1::SettleRequest) -> Answered<v1::CorrectionResponse> {
         let contents = self.open(&request.handle, &[Kind::Reservation], Permission::Settle).await?;
-        let (amounts, limits) = (request.actual.len(), (contents.limits - contents.fixed.count_ones()) as usize);
-        if ![1, limits, contents.limits as usize].contains(&amounts) {
-            let problem =
-                format!("the settlement has {amounts} amounts for {limits} limits; send one, or one per limit");
-            return Err(Status::invalid_argument(problem));
-        }
-        if let Some(units) = request.actual.iter().find(|units| Cost::new(**units).is_none()) {
-            return Err(Status::invalid_argument(format!(
-                "cannot settle at cost {units}: the maximum is {}",
-                Cost::MAX
-            )));
-        }
-        // Different costs mean different units, such as tokens and requests. Only 0 is the same in all of them.
-        if matches!(request.actual[..], [units] if units > 0) && costs_differ(&contents) {
-            return Err(Status::invalid_argument(format!(
-                "the settlement has one amount, but its {limits} limits were reserved at different costs; nothing was \
-                 changed: settle the handle again with one amount per limit, in the order of the decision's limits"
-            )));
-        }
-        request.actual = amount_per_limit(&contents, &request.actual);
+        request.actual = amounts::resolve(&self.state, &contents, &request)?;
+        request.named.clear();
         self.claim_key(&take(&mut request.idempotency_key), "Settle", &request).await?;
         let content: Vec<u8> = request.actual.iter().flat_map(|units| units.to_be_bytes()).collect();
         let actual = |charge: &v1::HashedCharge| {
@@ -114,7 +98,10 @@ impl Call {
         let scope = self.claim_key(&take(&mut request.idempotency_key), "Renew", &request).await?;
         let renewals = contents.grants.iter().map(|grant| {
             let record = scope.map(|scope| scope.record(Step::Execute, 0, shard(grant)));
-            self.change_permits_once(Command::Renew(grant.clone()), record)
+            self.change_permits_once(
+                Command::Renew(grant.clone()),
+                record.map_or(RetrySafety::Idempotent, RetrySafety::Deduplicated),
+            )
         });
         let results = all(renewals.collect()).await?;
         let held = changed(&results) as usize == contents.grants.iter().map(|grant| grant.charges.len()).sum::<usize>();
@@ -138,23 +125,23 @@ impl Call {
         let releases = contents.grants.iter().filter(|grant| !grant.charges.is_empty());
         let releases = releases.map(|grant| {
             let record = self.grant_record(RELEASE, grant, &[], self.now().saturating_add(caps::RELEASE_RECORD_TTL));
-            self.change_permits_once(Command::Refund(grant.clone()), Some(record))
+            self.change_permits_once(Command::Refund(grant.clone()), RetrySafety::DeduplicatedByClock(record))
         });
         let results = all(releases.collect()).await?;
         Ok((v1::ReleaseResponse { released: changed(&results) > 0 }, is_replayed(&results)))
     }
 
     /// Renews or releases the permits of one grant. The record only keeps the answer for a repeat, so a shard that has
-    /// no memory for it goes ahead anyway.
-    async fn change_permits_once(
-        &self,
-        command: Command,
-        record: Option<IdempotencyKey>,
-    ) -> Result<Executed<u32>, Status> {
+    /// no memory for it, or finds its end passed, goes ahead anyway.
+    async fn change_permits_once(&self, command: Command, safety: RetrySafety) -> Result<Executed<u32>, Status> {
         let class = if matches!(command, Command::Refund(_)) { Class::Release } else { Class::Grant };
         let change = |safety| self.correct(Outgoing::new(command.clone(), safety).in_class(class));
-        match change(record.map_or(RetrySafety::Idempotent, RetrySafety::Deduplicated)).await {
-            Err(status) if has_reason(&status, trailers::IDEMPOTENCY_FULL) => change(RetrySafety::Idempotent).await,
+        match change(safety).await {
+            Err(status)
+                if has_reason(&status, trailers::IDEMPOTENCY_FULL) || has_reason(&status, trailers::HANDLE_EXPIRED) =>
+            {
+                change(RetrySafety::Idempotent).await
+            }
             result => result,
         }
     }
@@ -163,7 +150,8 @@ impl Call {
     async fn open(&mut self, text: &str, kinds: &[Kind], permission: Permission) -> Result<v1::HandleContents, Status> {
         self.access.require(permission)?;
         self.validated(require_service).await?;
-        let contents = handle::open(&self.state, self.access.name(), text, kinds, self.now())?;
+        let contents = handle::open(&self.state, self.access.name(), text, kinds)?;
+        self.refuse_if_expired(&contents).await?;
         let charges = contents.grants.iter().flat_map(|grant| &grant.charges);
         let policies: Vec<PolicyId> = charges.map(|charge| PolicyId(charge.policy)).collect();
         let has_policies = |state: &ControlState| match policies.iter().all(|policy| *policy <= state.last_policy) {
@@ -175,6 +163,24 @@ impl Call {
         let mut existing = policies.iter().filter_map(|policy| self.state.policy_defs().get(*policy));
         existing.try_for_each(|policy| self.access.permit_policy(&policy.name))?;
         Ok(contents)
+    }
+
+    /// Fails if a handle has expired by the time of its earliest grant's shard. That shard is asked only if this node's
+    /// clock suggests so, because it refuses a late correction anyway.
+    async fn refuse_if_expired(&self, contents: &v1::HandleContents) -> Result<(), Status> {
+        let expiry = handle::expiry(contents);
+        if self.now() < expiry {
+            return Ok(());
+        }
+        if quorate_core::planted!(HandleExpiresByNodeTime) {
+            return Err(HandleError::Expired(expiry).into());
+        }
+        let first = contents.grants.iter().min_by_key(|grant| handle::expiry_of(contents, grant));
+        let hash = first.and_then(|grant| grant.charges.first()).map_or(0, |charge| charge.ring_hash);
+        if self.shard_time(hash).await? >= expiry {
+            return Err(HandleError::Expired(expiry).into());
+        }
+        Ok(())
     }
 
     /// Claims the caller's key, if it has sent one. The handle makes the call safe to repeat, so it goes ahead without
@@ -190,28 +196,6 @@ impl Call {
 
 fn shard(grant: &v1::Grant) -> ShardId {
     ShardId(grant.receipt.unwrap_or_default().shard)
-}
-
-fn costs_differ(contents: &v1::HandleContents) -> bool {
-    let held = contents.grants.iter().flat_map(|grant| &grant.charges).filter(|it| !is_fixed(contents, it.index));
-    let costs = held.map(|charge| charge.cost + charge.kept);
-    costs.clone().min() != costs.max()
-}
-
-fn is_fixed(contents: &v1::HandleContents, index: u32) -> bool {
-    contents.fixed & 1 << index != 0
-}
-
-/// Returns one amount for each limit of the reservation, which is 0 for a fixed one. `actual` has one for all limits, one
-/// for each, or one for each that is not fixed.
-fn amount_per_limit(contents: &v1::HandleContents, actual: &[u64]) -> Vec<u64> {
-    let mut others = actual.iter().copied().cycle();
-    let amount = |index: u32| match is_fixed(contents, index) {
-        true => 0,
-        false if actual.len() == contents.limits as usize => actual[index as usize],
-        false => others.next().unwrap_or_default(),
-    };
-    (0..contents.limits).map(amount).collect()
 }
 
 fn settlement(contents: &v1::HandleContents, grant: &v1::Grant, actual: impl Fn(&v1::HashedCharge) -> u64) -> Command {

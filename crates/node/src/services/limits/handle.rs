@@ -83,13 +83,12 @@ pub(super) fn seal(state: &ControlState, principal: &str, contents: v1::HandleCo
     v1::Handle { text: URL_SAFE_NO_PAD.encode([tag, body].concat()), expires_us: expiry(&contents).0 }
 }
 
-/// Returns the contents of a handle that is genuine, belongs to `principal`, is of one of `kinds`, and has not expired.
+/// Returns the contents of a handle that is genuine, belongs to `principal`, and is of one of `kinds`.
 pub(super) fn open(
     state: &ControlState,
     principal: &str,
     text: &str,
     kinds: &[Kind],
-    now: Stamp,
 ) -> Result<v1::HandleContents, HandleError> {
     let mut bytes = match text.len() {
         0 => return Err(HandleError::Empty),
@@ -104,7 +103,6 @@ pub(super) fn open(
     match v1::HandleContents::decode(&*body).map_err(|_| HandleError::NotIssued)? {
         contents if contents.owner != owner(state, principal) => Err(HandleError::Foreign),
         contents if !kinds.contains(&contents.kind()) => Err(HandleError::WrongKind(contents.kind())),
-        contents if now >= expiry(&contents) => Err(HandleError::Expired(expiry(&contents))),
         contents => Ok(contents),
     }
 }
@@ -147,11 +145,19 @@ mod tests {
             caller_limit: Some(bigger),
         };
         let grants = vec![v1::Grant { receipt: Some(receipt), charges: vec![charge] }; 16];
-        v1::HandleContents { kind: Kind::Check.into(), issued_us: 100, lifetime_us: 50, grants, ..Default::default() }
+        let listed = vec![v1::ListedLimit { cost: bigger, fixed: true, decided: Some(15) }; 16];
+        v1::HandleContents {
+            kind: Kind::Check.into(),
+            issued_us: 100,
+            lifetime_us: 50,
+            grants,
+            listed,
+            ..Default::default()
+        }
     }
 
     fn open_check(state: &ControlState, text: &str) -> Result<v1::HandleContents, HandleError> {
-        open(state, "token:a", text, &[Kind::Check], Stamp(149))
+        open(state, "token:a", text, &[Kind::Check])
     }
 
     #[test]
@@ -167,7 +173,8 @@ mod tests {
     #[test]
     fn any_change_or_truncation_invalidates_a_handle() {
         let state = sample_state();
-        let text = seal(&state, "token:a", v1::HandleContents { grants: Vec::new(), ..contents() }).text;
+        let text =
+            seal(&state, "token:a", v1::HandleContents { grants: Vec::new(), listed: Vec::new(), ..contents() }).text;
         for at in 0..text.len() {
             let mut changed = text.clone();
             changed.replace_range(at..=at, if &text[at..=at] == "A" { "B" } else { "A" });
@@ -180,13 +187,12 @@ mod tests {
     }
 
     #[test]
-    fn handle_is_bound_to_its_cluster_principal_kind_and_time() {
+    fn handle_is_bound_to_its_cluster_principal_and_kind() {
         let (state, mut restored) = (sample_state(), sample_state());
         restored.cluster_id = [9; 16];
         let text = seal(&state, "token:a", contents()).text;
         assert_eq!(open_check(&restored, &text), Err(HandleError::NotIssued));
-        assert_eq!(open(&state, "cert:a", &text, &[Kind::Check], Stamp(0)), Err(HandleError::Foreign));
-        assert_eq!(open(&state, "token:a", &text, &[Kind::Permit], Stamp(0)), Err(HandleError::WrongKind(Kind::Check)));
-        assert_eq!(open(&state, "token:a", &text, &[Kind::Check], Stamp(150)), Err(HandleError::Expired(Stamp(150))));
+        assert_eq!(open(&state, "cert:a", &text, &[Kind::Check]), Err(HandleError::Foreign));
+        assert_eq!(open(&state, "token:a", &text, &[Kind::Permit]), Err(HandleError::WrongKind(Kind::Check)));
     }
 }

@@ -7,6 +7,7 @@
 //! The node that receives a call keeps no state about it. The shards store the answers, so any node can serve a repeat.
 //! Commands reach the shards' leaders in the same way as those of [`Keys`].
 
+mod amounts;
 mod batch;
 mod blocks;
 mod charges;

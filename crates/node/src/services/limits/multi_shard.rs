@@ -171,7 +171,11 @@ impl Round {
     }
 
     fn retry_safety(&self, step: Step, part: &Part) -> RetrySafety {
-        RetrySafety::Deduplicated(self.scope.record(step, self.number, part.shard))
+        let record = self.scope.record(step, self.number, part.shard);
+        match self.scope.claim {
+            Some(_) => RetrySafety::Deduplicated(record),
+            None => RetrySafety::DeduplicatedByClock(record),
+        }
     }
 
     async fn execute_all(&self) -> Vec<Outcome> {

@@ -179,6 +179,7 @@ impl Audit {
                 }
                 _ => return Ok((units, 0)),
             },
+            Told::Expired => return Err("a handle has expired early, so its estimate stays charged".to_owned()),
             Told::Cleared(units) => {
                 self.coverage.add(Fault::TotalCleared, (units > 0).into());
                 -units

@@ -15,6 +15,7 @@ use tonic::{Code, Status};
 
 use super::customer::Answers;
 use super::door::{Attempt, CLIENT_TIMEOUT, Door};
+use super::policies::DISABLED;
 use super::{Account, Told};
 use crate::common::coverage::Fault;
 use crate::workload::history::LimitRequest;
@@ -66,7 +67,10 @@ enum Verdict {
 
 impl Call {
     fn billed(&self) -> impl Iterator<Item = (&'static str, i64)> {
-        self.limits.iter().filter(|one| one.policy != TAGS).map(|one| (one.policy, one.cost as i64))
+        self.limits
+            .iter()
+            .filter(|one| ![TAGS, DISABLED].contains(&one.policy))
+            .map(|one| (one.policy, one.cost as i64))
     }
 
     fn failed(&self, may_have_charged: bool) -> Answers {
@@ -94,10 +98,9 @@ impl Call {
             };
             response.await.map(|it| it.into_inner()).map(|it| (it.decision, it.refund_handle))
         };
+        let enabled = self.limits.iter().filter(|one| one.policy != DISABLED).count();
         match result {
-            Ok((Some(it), handle))
-                if it.allowed || (it.limits.len() == self.limits.len() && Instant::now() < deadline) =>
-            {
+            Ok((Some(it), handle)) if it.allowed || (it.limits.len() == enabled && Instant::now() < deadline) => {
                 Ok(Verdict::Decided(it, handle))
             }
             Ok(_) => Err(Status::unavailable("the rollback may be unfinished")),
@@ -119,6 +122,10 @@ impl Call {
         };
         self.billed().filter_map(|(policy, cost)| Some((policy, told(policy, cost)?))).collect()
     }
+}
+
+fn is_expired(status: &Status) -> bool {
+    status.metadata().get(trailers::REASON).is_some_and(|reason| reason == trailers::HANDLE_EXPIRED)
 }
 
 impl Caller {
@@ -165,6 +172,9 @@ impl Caller {
         }
         if door.one_in(4) {
             limits.push(own(TAGS, 1));
+        }
+        if door.one_in(4) {
+            limits.push(own(DISABLED, 0));
         }
         if !door.one_in(4) {
             let key = format!("elsewhere-{}", door.random.random_range(0..100));
@@ -221,13 +231,18 @@ impl Caller {
             Handle::Text(handle) => {
                 let spend = move |to: Attempt| async move {
                     let service = to.node.limits();
-                    if call.reserves {
+                    let spent = if call.reserves {
                         service.settle(to.request(v1::SettleRequest { handle, actual, ..Default::default() })).await
                     } else {
                         service.refund(to.request(v1::HandleRequest { handle, ..Default::default() })).await
+                    };
+                    match spent {
+                        Err(status) if is_expired(&status) => Ok(None),
+                        spent => spent.map(Some),
                     }
                 };
-                Ok(self.door.repeat(spend).await.into_inner().changed as usize)
+                let Some(spent) = self.door.repeat(spend).await else { return Some(Told::Expired) };
+                Ok(spent.into_inner().changed as usize)
             }
         };
         match changed {

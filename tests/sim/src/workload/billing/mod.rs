@@ -56,6 +56,8 @@ pub enum Told {
         /// Whether the answer reports a change.
         is_applied: bool,
     },
+    /// A handle was refused as expired, although it outlasts the run.
+    Expired,
     /// A reset cleared these units.
     Cleared(i64),
     /// A call may change the sum by any of these amounts, now or later.

@@ -1,6 +1,6 @@
 //! The billed policies and their plans. All of their windows end on whole seconds.
 
-use quorate_core::{AlgorithmDef, Calendar, Micros, Override, Period, PlanLimit, PolicyDef};
+use quorate_core::{AlgorithmDef, Calendar, Micros, Mode, Override, Period, PlanLimit, PolicyDef};
 
 use crate::workload::policies::secs;
 
@@ -10,13 +10,21 @@ pub const BILLED: [(&str, [i64; 4]); 3] = [
     ("billed-closing", [2_000, 3_500, 1_500, 2_000]),
     ("billed-daily", [2_000, 2_000, 0, 3_000]),
 ];
+/// A policy that decisions leave out, although callers list it.
+pub(super) const DISABLED: &str = "unbilled";
 /// The plans. The second has its own short window, and the third is unlimited.
 pub(super) const PLANS: [&str; 3] = ["trial", "pro", "enterprise"];
 /// The lowest limit of an override without an end. All other limits are lower.
 pub const MIN_LASTING_LIMIT: u64 = 1_000;
 
-/// Returns the policies of [`BILLED`] after `changes` changes.
-pub(in crate::workload) fn policies(changes: usize) -> [PolicyDef; 3] {
+/// Returns the customers' policies after `changes` changes.
+pub(in crate::workload) fn policies(changes: usize) -> impl Iterator<Item = PolicyDef> {
+    let mut disabled = PolicyDef::new(DISABLED, AlgorithmDef::FixedWindow { limit: 1, window: secs(1) });
+    disabled.mode = Mode::Disabled;
+    billed(changes).into_iter().chain([disabled])
+}
+
+fn billed(changes: usize) -> [PolicyDef; 3] {
     BILLED.map(|(name, final_after_ms)| {
         let is_calendar = name == BILLED[2].0;
         let algorithm = if is_calendar {

@@ -55,7 +55,7 @@ async fn settlement_and_refund_exclude_each_other() {
     let limits = [limit("off", "a", 1), limit("bucket", "a", 40), limit("api", "a", 4)];
     let (settled, refunded) =
         (cluster.reserve(&limits, None).await.unwrap(), cluster.reserve(&limits, None).await.unwrap());
-    for invalid in [&[][..], &[1, 2, 3], &[u64::MAX]] {
+    for invalid in [&[][..], &[1, 2, 3, 4], &[u64::MAX]] {
         assert_eq!(reason(cluster.settle(&settled, invalid).await), "InvalidArgument");
     }
     for _ in 0..2 {
@@ -189,4 +189,26 @@ async fn reservation_with_a_slow_shard_expires_with_its_first_part() {
         assert_eq!([cluster.used("api", &a), cluster.used("api", &b)], used);
         assert_eq!(settled.is_ok(), used == [1, 1]);
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn ambiguous_list_keeps_the_handle_for_a_settlement_by_name() {
+    let cluster = MemoryCluster::new();
+    let limits =
+        vec![limit("off", "a", 900), limit("bucket", "a", 10), CallerLimit { fixed: true, ..limit("api", "a", 1) }];
+    let request = v1::ReserveWithId { call: Some(v1::ReserveRequest { limits, ..Default::default() }), request: None };
+    let reserved = v1::requests_server::Requests::reserve(&cluster.service(), Request::new(request)).await;
+    let handle = reserved.unwrap().into_inner().handle.unwrap().text;
+    assert_eq!(reason(cluster.settle(&handle, &[800, 1]).await), "InvalidArgument");
+
+    cluster.remove_policy("off");
+    let named = [("off", 800), ("bucket", 1)].map(|(policy, units)| v1::NamedAmount { policy: policy.into(), units });
+    let request = v1::SettleRequest { handle: handle.clone(), named: named.into(), ..Default::default() };
+    assert_eq!(cluster.service().settle(Request::new(request)).await.unwrap().get_ref().changed, 1);
+    assert_eq!(
+        cluster.settle(&handle, &[800, 1, 1]).await.unwrap(),
+        1,
+        "the same amounts in another form are a repeat"
+    );
+    assert_eq!([cluster.used("bucket", "a"), cluster.used("api", "a")], [1, 1]);
 }

@@ -27,7 +27,12 @@ async fn every_handle_works_when_the_memory_has_filled_since_its_grant() {
     let refused = cluster.reserve(&[limit("bucket", &a, 1)], None).await;
     assert!(!may_have_charged(refused.as_ref().unwrap_err()));
     assert_eq!((reason(refused), cluster.used("bucket", &a)), ("idempotency_full".to_owned(), 90));
-    let settle = v1::SettleRequest { handle: reservation.clone(), actual: vec![1], idempotency_key: "settle".into() };
+    let settle = v1::SettleRequest {
+        handle: reservation.clone(),
+        actual: vec![1],
+        idempotency_key: "settle".into(),
+        named: Vec::new(),
+    };
     assert_eq!(cluster.service().settle(Request::new(settle)).await.unwrap().get_ref().changed, 1);
     assert_eq!(cluster.service().refund(with(&refundable, "refund")).await.unwrap().get_ref().changed, 2);
     assert!(cluster.renew(&permit, "renew").await.unwrap().held);

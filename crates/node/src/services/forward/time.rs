@@ -1,0 +1,103 @@
+//! Reads and advances the time of shards.
+//!
+//! Invariant: only a shard's time decides what has expired. It differs from the cluster clock for long after a step of
+//! that clock, and a node that has just started knows neither.
+
+use quorate_core::{Micros, ShardCommand, Stamp, TimeLag};
+use quorate_proto::v1::idempotency_record::Retention;
+use quorate_proto::v1::{self, ErrorCode, keys_call};
+use tokio::sync::mpsc;
+use tonic::{Code, Status};
+
+use super::errors::mismatch;
+use super::local::read;
+use super::{Call, Forwarder, Repeat};
+use crate::auth::Action;
+use crate::caps;
+use crate::services::ingress::{ShardHandle, error};
+use crate::services::node_command::{range_from_wire, range_to_wire};
+
+impl Call {
+    /// Returns the time of the shard that owns `hash`.
+    pub(crate) async fn shard_time(&self, hash: u64) -> Result<Stamp, Status> {
+        match self.ask_time(hash, false).await {
+            Ok(reply) => Ok(Stamp(reply.time.ok_or_else(mismatch)?.stamp_us)),
+            // The leaders of releases up to 0.4.0 do not know the call.
+            Err(status) if status.code() == Code::InvalidArgument => Ok(self.now()),
+            Err(status) => Err(status),
+        }
+    }
+
+    /// Makes every shard that is behind jump to the cluster clock.
+    pub(crate) async fn advance_time(self, request: v1::AdvanceTimeRequest) -> Result<v1::AdvanceTimeResponse, Status> {
+        self.confirm_caller().await?;
+        // Shards whose times differ cannot decide a check together, so none jumps unless all can be reached.
+        let planned = self.ask_all_times(false).await?;
+        if !request.dry_run && planned.shards > 0 {
+            let detail = format!("by up to {}", Micros(planned.longest_us as i64));
+            self.access.audit(Action::ClusterAdvanceTime, &self.state.name, &[], &detail);
+            self.ask_all_times(true).await?;
+        }
+        Ok(planned)
+    }
+
+    /// Walks the ring by the ranges that the leaders report, so that a split cannot hide a shard.
+    async fn ask_all_times(&self, advance: bool) -> Result<v1::AdvanceTimeResponse, Status> {
+        let mut response = v1::AdvanceTimeResponse::default();
+        let mut next = Some(0);
+        while let Some(hash) = next {
+            let reply = self.ask_time(hash, advance).await?;
+            let behind_us = reply.time.ok_or_else(mismatch)?.behind_us;
+            if behind_us > caps::CLOCK_STEP_THRESHOLD.0.unsigned_abs() {
+                response.shards += 1;
+                response.longest_us = response.longest_us.max(behind_us);
+            }
+            next = range_from_wire(reply.current_range).end_inclusive.checked_add(1);
+        }
+        Ok(response)
+    }
+
+    async fn ask_time(&self, hash: u64, advance: bool) -> Result<v1::KeysReply, Status> {
+        let call = Some(keys_call::Call::Time(v1::TimeRequest { advance }));
+        Box::pin(self.ask_leader(hash, v1::KeysCall { call, ..Default::default() }, Repeat::Allowed)).await.reply
+    }
+}
+
+impl Forwarder {
+    /// Answers `request` as the leader of a shard. A jump is committed before the reply.
+    pub(super) async fn serve_time(
+        &self,
+        handle: &ShardHandle,
+        request: v1::TimeRequest,
+        budget: Micros,
+    ) -> Result<v1::KeysReply, v1::Error> {
+        let TimeLag { stamp, behind, .. } = time_of(handle)?;
+        if request.advance && behind > caps::CLOCK_STEP_THRESHOLD {
+            handle.sequencer.end_lag();
+            let (to, replies) = mpsc::unbounded_channel();
+            self.ingress.submit_own(handle, vec![(0, ShardCommand::Tick)], budget, to);
+            self.answers(handle.sequencer.shard(), replies, budget).await?;
+        }
+        Ok(v1::KeysReply {
+            time: Some(v1::ShardTime { stamp_us: stamp.0, behind_us: behind.0.unsigned_abs() }),
+            current_range: Some(read(handle, |shard| range_to_wire(shard.arc()))?),
+            ..Default::default()
+        })
+    }
+
+    /// Converts the end of the record of `command` to the shard's time, if its sender has taken it from the cluster clock.
+    pub(super) fn convert_end(&self, handle: &ShardHandle, command: &mut v1::NodeCommand) -> Result<(), v1::Error> {
+        if command.options.as_ref().is_some_and(|options| options.ends_by_cluster_clock)
+            && let Some(record) = &mut command.record
+            && let Some(Retention::KeyUntilUs(until) | Retention::HandleUntilUs(until)) = &mut record.retention
+        {
+            *until = until.saturating_add(time_of(handle)?.stamp.0 - self.cluster.now().0);
+        }
+        Ok(())
+    }
+}
+
+/// Returns the time of a shard that this node leads.
+pub(super) fn time_of(handle: &ShardHandle) -> Result<TimeLag, v1::Error> {
+    handle.sequencer.time().ok_or_else(|| error(ErrorCode::Unavailable, "this node has just stopped leading the shard"))
+}
