@@ -23,6 +23,15 @@ fn seed(seed: u64, theme: &str) -> (String, String) {
     (last(&trace).to_owned(), trace)
 }
 
+/// Runs a small cluster under `theme`, without the cost of a trace. An even seed starts at the newest cluster version.
+fn run_briefly(theme: &str) {
+    let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
+    sim.args(["--theme", theme, "--from=2", "--seeds=1", "--shrink=0", "--nodes=3", "--clients=1", "--lasts=3000"]);
+    let output = sim.output().unwrap();
+    let report = String::from_utf8(output.stdout).unwrap();
+    assert!(output.status.success() && report.contains("; 0 failed\n"), "{theme}: {report}");
+}
+
 fn last(trace: &str) -> &str {
     trace.lines().last().unwrap_or_default()
 }
@@ -77,8 +86,7 @@ fn every_other_theme_passes_the_checkers() {
     let themes = Theme::value_variants().iter().filter(|theme| !tested_above.contains(theme));
     let themes = Mutex::new(themes.map(|theme| theme.to_possible_value().unwrap()));
     let next = || themes.lock().unwrap().next();
-    // An even seed starts at the newest cluster version.
-    let work = || std::iter::from_fn(next).for_each(|theme| drop(seed(2, theme.get_name())));
+    let work = || std::iter::from_fn(next).for_each(|theme| run_briefly(theme.get_name()));
     std::thread::scope(|scope| {
         scope.spawn(work);
         work();
