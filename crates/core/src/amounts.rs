@@ -50,7 +50,7 @@ enum Problem {
     TooHigh(u64),
     #[error(
         "the settlement has one amount for limits that were reserved at different costs; give one amount per limit, \
-         or mark the limits whose cost is known as fixed"
+         best by the name of its policy, or mark the limits whose cost is known as fixed"
     )]
     CostsDiffer,
     #[error(

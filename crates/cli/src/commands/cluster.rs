@@ -209,9 +209,9 @@ async fn advance_time(global: &Global, consent: Consent) -> Outcome {
     if advance.shards > 0 {
         consent.ensure_possible()?;
         let action = format!(
-            "the shards' time will jump forward by up to {}. This cannot be undone. Windows, request IDs and \
-             reservations that would end in that time end at once, so a retry may be charged again, and an open \
-             reservation stays charged at its estimate",
+            "the shards' time will jump forward by up to {}. This cannot be undone. Windows, blocks, overrides, \
+             request IDs and reservations that would end in that time end at once, so a retry may be charged again, \
+             and an open reservation stays charged at its estimate",
             human::duration(human::micros(advance.longest))
         );
         consent.ask(&status.name, &action)?;

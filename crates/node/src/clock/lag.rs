@@ -37,13 +37,19 @@ pub(crate) fn inherited(logged: TimeLag, last: Stamp, step: TimeLag, now: Stamp)
     remaining(lag, now).min(TimeLag::between(last, now).behind)
 }
 
+/// Rounds a lag for a message: to minutes if it is long, and otherwise to seconds.
+pub(crate) fn rounded(behind: Micros) -> Micros {
+    const SECOND: i64 = 1_000_000;
+    let unit = if behind.0 < 120 * SECOND { SECOND } else { 60 * SECOND };
+    Micros(behind.0.saturating_add(unit / 2) / unit * unit)
+}
+
 /// Returns advice for the operator if a shard that this node leads is noticeably `behind`.
 pub(crate) fn advice(behind: Micros) -> Option<NodeProblem> {
-    const SECOND: i64 = 1_000_000;
     (behind > caps::CLOCK_SKEW_THRESHOLD).then(|| {
-        let behind = Micros(behind.0 / SECOND * SECOND);
+        let behind = rounded(behind);
         let summary = format!(
-            "the time of shards that this node leads is {behind} behind the cluster clock because the clocks were \
+            "the time of shards that this node leads is about {behind} behind the cluster clock because the clocks were \
              stepped forward, so their windows end late until it has caught up in {}",
             Micros(behind.0.saturating_mul(SLEW_DIVISOR))
         );

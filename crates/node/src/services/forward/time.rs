@@ -14,6 +14,7 @@ use super::local::read;
 use super::{Call, Forwarder, Repeat};
 use crate::auth::Action;
 use crate::caps;
+use crate::clock::lag;
 use crate::services::ingress::{ShardHandle, error};
 use crate::services::node_command::{range_from_wire, range_to_wire};
 
@@ -34,7 +35,7 @@ impl Call {
         // Shards whose times differ cannot decide a check together, so none jumps unless all can be reached.
         let planned = self.ask_all_times(false).await?;
         if !request.dry_run && planned.shards > 0 {
-            let detail = format!("by up to {}", Micros(planned.longest_us as i64));
+            let detail = format!("by up to {}", lag::rounded(Micros(planned.longest_us as i64)));
             self.access.audit(Action::ClusterAdvanceTime, &self.state.name, &[], &detail);
             self.ask_all_times(true).await?;
         }
