@@ -96,6 +96,7 @@ fn roles_for_call(path: &str) -> &'static str {
         ("Admin", "SnapshotSave") | ("Backups", "Confirm") => BACKS_UP,
         ("Admin", "ClusterInit" | "NodeRemove" | "NodeDrain" | "ShardMove" | "LeaderTransfer")
         | ("Shards", "Split")
+        | ("Keys", "AdvanceTime")
         | ("Versions" | "Security" | "Certificates", _) => ADMINISTERS,
         ("Peer", _) => "node",
         _ => panic!("state which roles may call {path}, here and in the node's table of rules"),
