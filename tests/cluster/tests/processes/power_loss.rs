@@ -91,8 +91,10 @@ async fn replica_resets_if_the_majority_lost_committed_entries() {
     let cluster = Cluster::planned(3).with_flags(&AT_INTERVALS).losing_power(draw.below(u64::MAX)).started();
     let mut audit = Audit::start(cluster).await;
     let mut started_over = false;
-    // Retry, because a node may happen to lose nothing in a power loss.
+    // Retry, because a node may happen to sync just before the power loss.
     for _ in 0..20 {
+        // Otherwise only the last few entries are lost, which a follower does not yet know to be committed.
+        (0..3).for_each(|node| audit.cluster.inject(node, Fault::NoWriteback));
         audit.answers(300).await;
         let keeper = draw.below(3) as usize;
         audit.cluster.pause(keeper);

@@ -38,6 +38,8 @@ pub enum Fault {
     FailingSync,
     /// Every fsync reports success, but nothing reaches the disk. Needs the cluster to simulate power loss.
     LyingSync,
+    /// No write reaches the disk before its fsync. Needs the cluster to simulate power loss.
+    NoWriteback,
     /// The wall clock is ahead by this many seconds, or behind if the number is negative.
     Clock(i64),
     /// The process crashes during a write.
@@ -50,6 +52,7 @@ impl fmt::Display for Fault {
             Fault::SlowSync(longer) => write!(f, "slow-sync {}", longer.as_millis()),
             Fault::FailingSync => write!(f, "failing-sync 1"),
             Fault::LyingSync => write!(f, "lying-sync 1"),
+            Fault::NoWriteback => write!(f, "no-writeback 1"),
             Fault::Clock(ahead) => write!(f, "clock {ahead}"),
             Fault::Crash(crash) => write!(f, "die {crash}"),
         }
@@ -66,6 +69,7 @@ impl FromStr for Fault {
                 "slow-sync" => how.parse().ok().map(|ms| Fault::SlowSync(Duration::from_millis(ms))),
                 "failing-sync" => Some(Fault::FailingSync),
                 "lying-sync" => Some(Fault::LyingSync),
+                "no-writeback" => Some(Fault::NoWriteback),
                 "clock" => how.parse().ok().map(Fault::Clock),
                 "die" => how.parse().ok().map(Fault::Crash),
                 _ => None,
@@ -73,8 +77,8 @@ impl FromStr for Fault {
         };
         read().ok_or_else(|| {
             format!(
-                "{line:?} is not a fault; expected `slow-sync MS`, `failing-sync 1`, `lying-sync 1`, `clock SECONDS` or \
-                 `die in append 17`"
+                "{line:?} is not a fault; expected `slow-sync MS`, `failing-sync 1`, `lying-sync 1`, `no-writeback 1`, \
+                 `clock SECONDS` or `die in append 17`"
             )
         })
     }
@@ -89,6 +93,7 @@ struct State {
     sync_us: AtomicU64,
     sync_fails: AtomicBool,
     sync_lies: AtomicBool,
+    lacks_writeback: AtomicBool,
     crash: Mutex<Option<CrashPoint>>,
     ahead_us: AtomicI64,
 }
@@ -100,6 +105,7 @@ impl ActiveFaults {
             Fault::SlowSync(longer) => self.0.sync_us.store(longer.as_micros() as u64, Ordering::Relaxed),
             Fault::FailingSync => self.0.sync_fails.store(true, Ordering::Relaxed),
             Fault::LyingSync => self.0.sync_lies.store(true, Ordering::Relaxed),
+            Fault::NoWriteback => self.0.lacks_writeback.store(true, Ordering::Relaxed),
             Fault::Crash(crash) => *self.0.crash.lock().unwrap_or_else(PoisonError::into_inner) = Some(crash),
             Fault::Clock(ahead) => self.0.ahead_us.store(ahead.saturating_mul(1_000_000), Ordering::Relaxed),
         }
@@ -113,6 +119,10 @@ impl ActiveFaults {
             clock,
             ..environment
         }
+    }
+
+    fn writes_back(&self) -> bool {
+        !self.lies() && !self.0.lacks_writeback.load(Ordering::Relaxed)
     }
 
     fn lies(&self) -> bool {

@@ -299,7 +299,7 @@ impl File for Handle {
     fn write_at(&self, at: u64, bytes: &[u8]) -> io::Result<()> {
         let mut writes = lock(&self.inode.writes);
         writes.push((at, bytes.to_vec()));
-        if self.machine.faults.lies() {
+        if !self.machine.faults.writes_back() {
             return Ok(());
         }
         let random = &mut *lock(&self.machine.random);
