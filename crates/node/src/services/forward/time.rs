@@ -11,7 +11,7 @@ use tonic::{Code, Status};
 
 use super::errors::mismatch;
 use super::local::read;
-use super::{Call, Forwarder, Repeat};
+use super::{Call, Forwarder, Repeat, UNCONFIRMED};
 use crate::auth::Action;
 use crate::caps;
 use crate::clock::lag;
@@ -35,9 +35,13 @@ impl Call {
         // Shards whose times differ cannot decide a check together, so none jumps unless all can be reached.
         let planned = self.ask_all_times(false).await?;
         if !request.dry_run && planned.shards > 0 {
-            let detail = format!("by up to {}", lag::rounded(Micros(planned.longest_us as i64)));
+            let advanced = self.ask_all_times(true).await;
+            let mut detail = format!("by up to {}", lag::rounded(Micros(planned.longest_us as i64)));
+            if advanced.is_err() {
+                detail = format!("{detail}; {UNCONFIRMED}");
+            }
             self.access.audit(Action::ClusterAdvanceTime, &self.state.name, &[], &detail);
-            self.ask_all_times(true).await?;
+            advanced?;
         }
         Ok(planned)
     }
