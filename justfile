@@ -167,6 +167,11 @@ on-processes program *args:
     cargo build --release --package quorate-node --package quorate-cli --package quorate-tests --bins
     target/release/{{program}} {{args}}
 
+# Compares Quorate with etcd while a node is sick or a link is broken; see `just bench-sick --help`. Needs root.
+bench-sick *args:
+    cargo build --release --bin quorated --bin quorate --bin quorate-gateway
+    PYTHONPATH=tests python3 -B -m sick {{args}}
+
 # Measures request latency and recovery time during cluster outages.
 outage:
     cargo bench --package quorate-tests --bench outage
