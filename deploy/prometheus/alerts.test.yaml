@@ -250,3 +250,57 @@ tests:
         exp_alerts:
           - exp_labels: {job: never, severity: warning}
             exp_annotations: {summary: The cluster has never been backed up}
+
+  - name: an unfit node has one alert, and missing replicas add up over the leaders
+    interval: 1m
+    input_series:
+      - {series: 'quorate_unfit{job="quorate", instance="a"}', values: 1x6}
+      - {series: 'quorate_warnings{job="quorate", instance="a"}', values: 1x6}
+      - {series: 'quorate_unfit{job="quorate", instance="b"}', values: 0 1 0x4}
+      - {series: 'quorate_missing_replicas{job="quorate", instance="b"}', values: 2x6}
+      - {series: 'quorate_missing_replicas{job="quorate", instance="c"}', values: 1x6}
+      - {series: 'quorate_missing_replicas{job="quorate-restarted", instance="a"}', values: 0 0 0 3x3}
+    alert_rule_test:
+      - alertname: QuorateNodeUnfit
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: quorate, instance: a, severity: warning}
+            exp_annotations: {summary: Node a is unfit to lead}
+      - {alertname: QuorateWarns, eval_time: 6m, exp_alerts: []}
+      - alertname: QuorateMissingReplicas
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, severity: warning}
+            exp_annotations: {summary: "Replicas that are missing, down or lagging: 3"}
+
+  - name: a slow link fires unless a node that is down explains it
+    interval: 1m
+    input_series:
+      - {series: 'quorate_slow_links{job="quorate", instance="a"}', values: 1x8}
+      - {series: 'up{job="quorate", instance="b"}', values: 1x6 0 0}
+    alert_rule_test:
+      - alertname: QuorateSlowLinks
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: quorate, instance: a, severity: warning}
+            exp_annotations: {summary: Node a has a slow or broken link to another node}
+      - {alertname: QuorateSlowLinks, eval_time: 8m, exp_alerts: []}
+
+  - name: a ready gateway that cannot decide fires with each symptom in turn, and a service does not
+    interval: 1m
+    input_series:
+      - {series: 'quorate_gateway_ready{job="quorate-gateway", instance="g"}', values: 1x6}
+      - {series: 'quorate_client_breakers_open{job="quorate-gateway", instance="g"}', values: 0 1 0x4}
+      - {series: 'quorate_client_degraded_total{job="quorate-gateway", instance="g", by="local"}', values: 0x1 9x4}
+      - {series: 'quorate_client_errors_total{job="quorate-gateway", instance="g", kind="deadline"}', values: 0x2 9x3}
+      - {series: 'quorate_gateway_requests_total{job="quorate-gateway", instance="g", code="503"}', values: 0x3 9x2}
+      - {series: 'quorate_client_errors_total{job="quorate-gateway", instance="g", kind="cost_above_max"}', values: 0+9x6}
+      - {series: 'quorate_client_breakers_open{job="shop", instance="s"}', values: 1x6}
+    alert_rule_test:
+      - alertname: QuorateGatewayCannotDecide
+        eval_time: 3m
+        exp_alerts: &cannot_decide
+          - exp_labels: {job: quorate-gateway, instance: g, severity: critical}
+            exp_annotations: {summary: Gateway g gets no decision from the cluster for some or all checks}
+      - {alertname: QuorateGatewayCannotDecide, eval_time: 4m, exp_alerts: *cannot_decide}
+      - {alertname: QuorateGatewayCannotDecide, eval_time: 5m, exp_alerts: []}

@@ -27,6 +27,26 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ with $labels.shard }}Shard {{ . }}{{ else }}The control group{{ end }} has no leader"
+      - alert: QuorateMissingReplicas
+        # Longer than a node takes to restart and catch up.
+        expr: sum by (job) (quorate_missing_replicas) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Replicas that are missing, down or lagging: {{ $value }}"
+      - alert: QuorateNodeUnfit
+        expr: quorate_unfit == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} is unfit to lead"
+      - alert: QuorateSlowLinks
+        # A node that is down breaks a link of every other node, and has its own alert.
+        expr: quorate_slow_links > on (job) group_left sum by (job) (1 - up)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "Node {{ $labels.instance }} has a slow or broken link to another node"
       - alert: QuorateRefuses
         expr: sum by (job, reason) (irate(quorate_refusals_total{reason=~"overloaded|deadline|table_full"}[5m])) > 0
         for: 2m
@@ -68,7 +88,7 @@ groups:
         annotations:
           summary: "Shard {{ $labels.shard }} has evicted keys within the last hour"
       - alert: QuorateWarns
-        expr: quorate_warnings > 0
+        expr: quorate_warnings > 0 unless quorate_unfit == 1
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -102,6 +122,20 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Gateway {{ $labels.instance }} is down or not ready"
+      - alert: QuorateGatewayCannotDecide
+        # A gateway stays ready in an outage. The last line leaves out services that use the client.
+        expr: >
+          count by (job, instance) (
+            quorate_client_breakers_open > 0
+            or irate(quorate_client_degraded_total{by=~"local|fail_open"}[5m]) > 0
+            or irate(quorate_client_errors_total{kind=~"deadline|unavailable|no_leader|overloaded|unknown"}[5m]) > 0
+            or irate(quorate_gateway_requests_total{code="503"}[5m]) > 0
+          )
+          and on (job, instance) quorate_gateway_ready
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: "Gateway {{ $labels.instance }} gets no decision from the cluster for some or all checks"
       - alert: QuorateGatewayPolicies
         expr: quorate_gateway_missing_policies > 0
         for: 1m
