@@ -24,6 +24,7 @@ MISTAKES = {
     "replicas=5": "replicas",
     "replicaCount=2": "cluster.initialMembers",
     "cluster.replicas=5": "five initial members",
+    "cluster.leaderZone=eu west": "leaderZone",
     "tls.mode=none": "mode",
     "tls.mode=secrets": "set tls.secrets.",
     "backup.keep=0": "keep",
@@ -59,6 +60,9 @@ def check_manifests() -> None:
         setting = f"--set=gateway.envoy.configMap=rules,gateway.envoy.escrow={escrow}"
         manifests = namespace.helm("template", "quorate", CHART, setting)
         expect(manifests.count("escrow = ") == count, f"gateway.envoy.escrow={escrow} has the wrong effect")
+    expect("LEADER_ZONE" not in namespace.helm("template", "quorate", CHART), "leaders have a zone by default")
+    manifests = namespace.helm("template", "quorate", CHART, "--set-string=cluster.leaderZone=1")
+    expect('{name: QUORATE_LEADER_ZONE, value: "1"}' in manifests, "cluster.leaderZone does not reach the nodes")
     pruning = ("--set=policies.prune=true,policies.confirm=true", "--set-file=policies.file=deploy/adapter-policy.toml")
     expect("envoy/minute" in namespace.helm("template", "quorate", CHART, *pruning), "pruning removes Envoy's counters")
     for mistake, message in MISTAKES.items():

@@ -30,6 +30,9 @@ cluster:
   # How long the cluster's DNS may answer with a pod's previous address. A starting node waits for that long before it is
   # ready or leads, because gateways and clients could not reach it.
   dnsCacheSeconds: 30
+  # The zone in which leaders should be, usually that of the callers. Empty means any. A node's zone is its pod's label
+  # topology.kubernetes.io/zone.
+  leaderZone: ""
 
 # Runs the nodes' pods without their nodes, so that a backup can be restored onto their claims. The cluster is down.
 restore: false

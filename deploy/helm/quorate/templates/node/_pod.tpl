@@ -50,6 +50,9 @@ spec:
         {{- with dig "dnsCacheSeconds" 30 .Values.cluster | mul 1000 }}
         - {name: QUORATE_DNS_CACHE_MS, value: {{ quote . }}}
         {{- end }}
+        {{- with .Values.cluster.leaderZone }}
+        - {name: QUORATE_LEADER_ZONE, value: {{ quote . }}}
+        {{- end }}
         {{- end }}
         {{- if eq .Values.tls.mode "disabled" }}
         - {name: QUORATE_INSECURE, value: "true"}
