@@ -9,8 +9,11 @@ use crate::human::{bytes, count};
 use crate::views::cluster::{NEARLY_FULL, ShardView, StatusView};
 use crate::views::health::Problem;
 
+/// The name of [`MemoryBudget::Bytes`]. A status does not say which of these fills it.
+pub(super) const BYTES_BUDGET: &str = "memory for recorded usage, plans, overrides, logs and reservations";
+
 /// Returns advice about shards that will soon reject checks or evict keys: at most one entry for key capacity, and one
-/// for the memory of sliding logs and reservations.
+/// for the budget of bytes.
 pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Problem> {
     let advise = |budget: MemoryBudget, percent: fn(&ShardView) -> u32, resource: &str| {
         let has_named_cause = |shard: &ShardView| {
@@ -30,8 +33,7 @@ pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Pr
         ))
     };
     let keys = advise(MemoryBudget::Keys, |shard| shard.keys_percent, "the key capacity");
-    let logs =
-        advise(MemoryBudget::Bytes, |shard| shard.sliding_logs_percent, "the memory for sliding logs and reservations");
+    let logs = advise(MemoryBudget::Bytes, |shard| shard.sliding_logs_percent, &format!("the {BYTES_BUDGET}"));
     keys.into_iter().chain(logs)
 }
 
@@ -57,7 +59,10 @@ pub(super) fn remedy(budget: MemoryBudget, is_at_cap: bool) -> String {
     let raise = "raise `memory.state_bytes` on all nodes";
     let need_less = match budget {
         MemoryBudget::Keys => "use shorter windows or faster refills so that keys expire sooner",
-        MemoryBudget::Bytes => "use sliding_counter for large limits and settle reservations sooner",
+        MemoryBudget::Bytes => {
+            "use fewer or shorter keys with `record_usage`, plans and overrides, replace a large sliding_log with \
+             sliding_counter, and end reservations and permits sooner"
+        }
         MemoryBudget::IdempotencyKeys => {
             "send request IDs in place of idempotency keys, with a shorter `request_ttl_ms`"
         }

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use quorate_client::admin::{MemoryBudget, MemoryOwner, MemoryPressure, PressureState};
 use quorate_core::Budget;
 
-use super::capacity::{cap, is_at_cap, remedy};
+use super::capacity::{BYTES_BUDGET, cap, is_at_cap, remedy};
 use super::wording::{evictions, shard_names};
 use crate::caps::LISTED_ITEMS;
 use crate::human::{bytes, count, duration};
@@ -78,7 +78,7 @@ fn describe(status: &StatusView, entry: &MemoryPressure) -> Problem {
     };
     let (resource, amount): (_, fn(u64) -> String) = match entry.budget {
         MemoryBudget::Keys => ("memory for keys", count),
-        MemoryBudget::Bytes => ("memory for sliding logs and reservations", bytes),
+        MemoryBudget::Bytes => (BYTES_BUDGET, bytes),
         MemoryBudget::IdempotencyKeys => ("memory for idempotency keys", bytes),
         MemoryBudget::Handles => ("memory for handles", bytes),
         _ => ("memory", count),
@@ -186,6 +186,14 @@ mod tests {
         for text in [remedy(9, 20_000_000), remedy(17_777_777, 0)] {
             assert!(text.contains("otherwise add shards") && !text.contains("memory"), "{text}");
         }
+    }
+
+    #[test]
+    fn refusal_of_bytes_names_recorded_usage() {
+        let entry = v1::MemoryPressure { budget: Budget::Bytes.into(), ..keys("billed", State::Refused, &[1], 9) };
+        let found = HealthView::from(&view(cluster(vec![vec![entry]]))).problems.remove(0);
+        assert!(found.problem.starts_with("policy billed was refused memory for recorded usage, "), "{found:?}");
+        assert!(found.what_to_do.contains("fewer or shorter keys with `record_usage`"), "{found:?}");
     }
 
     #[test]

@@ -173,7 +173,7 @@ fn nearly_full_shard_is_reported_as_advice() {
         [
             "shards 2, 3: up to 100 % of the key capacity used; keys evicted so far, which may have had their \
              usage reset: 1,200",
-            "shard 2: 80 % of the memory for sliding logs and reservations used",
+            "shard 2: 80 % of the memory for recorded usage, plans, overrides, logs and reservations used",
         ]
     );
     assert!(health.advice.iter().all(|advice| advice.what_to_do.contains("`memory.state_bytes`")));
