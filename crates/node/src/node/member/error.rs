@@ -35,7 +35,9 @@ pub(in crate::node) enum MemberError {
     #[error(
         "the cluster knows {node} at {known}, but `advertise` is {advertise}: either this is a copy of that node's \
         data directory, which must not run alongside it, or the setting was changed; set `advertise` to {known} \
-        again"
+        again. If that address is gone for good, replace this node with one that joins with a new data directory; if \
+        most nodes have lost their addresses, stop all nodes, run `quorated salvage` on each, and pass the files to \
+        `quorated restore` with the new addresses"
     )]
     AddressMismatch { node: NodeId, known: String, advertise: String },
     #[error(
@@ -69,6 +71,20 @@ impl MemberError {
         match self {
             MemberError::Removed(_) => Failure::Removed(self.to_string()),
             _ => Failure::Failed(self.to_string()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn changed_address_has_a_remedy_for_one_node_and_for_all() {
+        let error = MemberError::AddressMismatch { node: NodeId(1), known: "a:1".into(), advertise: "b:1".into() };
+        for remedy in ["set `advertise` to a:1 again", "replace this node", "`quorated salvage`", "`quorated restore`"]
+        {
+            assert!(error.to_string().contains(remedy), "{error}");
         }
     }
 }
