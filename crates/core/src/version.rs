@@ -33,6 +33,8 @@ impl ShardVersion {
     pub const TIME_LAG: ShardVersion = ShardVersion(6);
     /// The first version in which the removal of an assignment carries the patterns of its principal.
     pub const SCOPED_REMOVALS: ShardVersion = ShardVersion(6);
+    /// The first version in which the cut of a bound evicts keys of unenforced policies.
+    pub(crate) const EVICTING_CUTS: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(6);
 

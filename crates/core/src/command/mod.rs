@@ -119,6 +119,11 @@ pub struct Resize {
     pub bounds: [u64; 4],
 }
 
+impl Resize {
+    /// The maximum number of keys that the cut of one bound samples for eviction. It is part of how commands decide.
+    pub const SAMPLED_KEYS: u64 = 1 << 15;
+}
+
 impl From<Resize> for ShardCommand {
     fn from(resize: Resize) -> Self {
         ShardCommand::Resize(resize)

@@ -315,7 +315,7 @@ impl Shard {
                 self.sessions.close(*session);
                 Answer::Done
             }
-            ShardCommand::Resize(resize) => count(Ok(self.resize(resize))),
+            ShardCommand::Resize(resize) => count(Ok(self.resize(resize, position))),
             ShardCommand::Bounds(bounds) => {
                 self.keys.bounds = self.keep_resized(*bounds);
                 self.config_hash = sync::OnceLock::new();

@@ -11,6 +11,7 @@ use super::idempotency::Pool;
 use super::keys::shares::Budget;
 use crate::command::{Bounds, Resize};
 use crate::digest::{Hash, Part};
+use crate::ids::Position;
 use crate::table::Key;
 
 /// The number of keys from which a shard estimates whether one `{tag}` fills it.
@@ -62,6 +63,12 @@ impl Shard {
             Budget::Handles => (self.idempotency_usage().handle_bytes, self.records.shared_bytes(Pool::Handles) / 2),
         };
         BudgetStatus { held, bound: self.bound(budget), foreign: foreign.min(held) }
+    }
+
+    /// Returns an upper bound on the keys or bytes of `budget` that cuts of its bound can evict.
+    #[doc(hidden)]
+    pub fn evictable(&self, budget: Budget) -> u64 {
+        self.keys.evictable(budget)
     }
 
     /// Returns the foreign part of `held`, assuming that it is half of what the sweep has yet to visit.
@@ -117,15 +124,27 @@ impl Shard {
         Bounds { keys, log_bytes, ..bounds }
     }
 
-    /// Applies `resize`, unless it is out of date. Returns whether it did.
-    pub(super) fn resize(&mut self, resize: &Resize) -> bool {
-        // A flood may have filled a budget since its cut was planned, which would leave nothing for the other owners.
-        let starves = |budget: &Budget| {
-            let BudgetStatus { held, bound, .. } = self.budget(*budget);
-            resize.bounds[*budget as usize] < bound.min(held + held / HELD_PER_FREE_AFTER_CUT)
-        };
-        if resize.generation != self.bounds_generation() || (resize.generation > 0 && Budget::ALL.iter().any(starves)) {
+    /// Evicts unenforced keys so that `budget` fits the bound `target`. Returns whether that bound leaves enough free: a
+    /// flood may have filled the budget since the cut was planned, which would leave nothing for the other owners.
+    fn secure_cut(&mut self, budget: Budget, target: u64, position: Position) -> bool {
+        let before = self.budget(budget);
+        let cut = before.bound.saturating_sub(target);
+        let surplus = before.held.saturating_sub(Budget::one_owner(target));
+        self.keys.evict_for_cut(budget, cut.min(surplus), position);
+        let held = self.budget(budget).held;
+        before.held - held >= cut || target >= held + held / HELD_PER_FREE_AFTER_CUT
+    }
+
+    /// Applies `resize`, unless it is out of date. Returns whether it did. A refused cut may still have evicted keys.
+    pub(super) fn resize(&mut self, resize: &Resize, position: Position) -> bool {
+        if resize.generation != self.bounds_generation() {
             return false;
+        }
+        // Records come first, because their refusal needs no eviction.
+        for (budget, target) in Budget::ALL.into_iter().zip(resize.bounds).rev() {
+            if resize.generation > 0 && !self.secure_cut(budget, target, position) {
+                return false;
+            }
         }
         let [keys, log_bytes, key_bytes, handle_bytes] = Budget::ALL.map(|budget| {
             // After the first resize, any excess comes from the operators' reserve. Raising the bound would renew that.

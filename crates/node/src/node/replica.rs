@@ -132,11 +132,12 @@ impl Replica {
     pub(super) fn status(&self) -> v1::ReplicaStatus {
         let state = self.state.lock();
         let usage = state.usage();
-        let budgets = Budget::ALL.map(|budget| state.budget(budget));
+        let budgets = Budget::ALL.map(|budget| {
+            let BudgetStatus { held, bound, foreign } = state.budget(budget);
+            v1::BudgetStatus { held, bound, foreign, evictable: state.evictable(budget), ceiling: 0 }
+        });
         let [keys_percent, sliding_logs_percent, keys, handles] =
             budgets.map(|budget| percent(budget.held, budget.bound));
-        let budgets =
-            budgets.map(|BudgetStatus { held, bound, foreign }| v1::BudgetStatus { held, bound, foreign, ceiling: 0 });
         v1::ReplicaStatus {
             keys: usage.keys,
             keys_percent,

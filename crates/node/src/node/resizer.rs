@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep_until};
 use super::Node;
 use crate::caps;
 use crate::control::ControlState;
-use crate::control::placement::pool::{self, Change};
+use crate::control::placement::pool::{self, Change, Eviction, NodeSizes};
 use crate::services::Cluster as _;
 
 /// The rebalancer's memory of the budgets.
@@ -20,6 +20,8 @@ use crate::services::Cluster as _;
 pub(super) struct Resizer {
     /// The use in the last round, by node, shard and budget.
     held: BTreeMap<(u64, u32, usize), u64>,
+    sizes: NodeSizes,
+    eviction: Eviction,
 }
 
 /// Returns whether a budget that held `before` has since used a quarter of what one owner could still take.
@@ -35,7 +37,7 @@ impl Resizer {
         state: &Arc<ControlState>,
         status: &v1::ClusterStatusResponse,
     ) -> bool {
-        let changes = pool::next(state, status);
+        let changes = pool::next(state, status, &mut self.sizes, self.eviction);
         let is_busy = self.observe(status) || !changes.is_empty();
         let (mut cuts, mut increases) = (Vec::new(), Vec::new());
         for Change { shard, current, mut resize } in changes {
@@ -48,7 +50,13 @@ impl Resizer {
                 increases.push((shard, resize));
             }
         }
-        send(node, state, cuts).await && send(node, state, increases).await && is_busy
+        let has_cut = send(node, state, cuts).await;
+        // A shard can evict less than it reports if keys have overrides. Its refusal must not hold up every increase.
+        self.eviction = match self.eviction {
+            Eviction::Planned if !has_cut => Eviction::Skipped,
+            _ => Eviction::Planned,
+        };
+        has_cut && send(node, state, increases).await && is_busy
     }
 
     /// Returns whether a budget has filled quickly since the last round.

@@ -84,6 +84,8 @@ pub struct ShardMachine {
     children: Children,
     /// The position of a child's first snapshot, which may still be being written.
     seeded_at: Option<SnapshotMeta>,
+    /// Held while a snapshot is installed, because the old and the new state are then both in memory.
+    install_lock: Arc<tokio::sync::Mutex<()>>,
     #[cfg(feature = "planted")]
     opened: Instant,
 }
@@ -140,6 +142,7 @@ impl ShardMachine {
             metrics,
             children: Children::default(),
             seeded_at: None,
+            install_lock: Arc::default(),
             #[cfg(feature = "planted")]
             opened: Instant::now(),
         }
@@ -151,6 +154,11 @@ impl ShardMachine {
         self.shard = SharedShard::new(shard, meta.last_log_id);
         (self.covered, self.seeded_at) = (meta.clone(), Some(meta));
         self.capture()
+    }
+
+    /// Makes all machines with the same `install_lock` install their snapshots one at a time.
+    pub(crate) fn with_install_lock(self, install_lock: Arc<tokio::sync::Mutex<()>>) -> Self {
+        ShardMachine { install_lock, ..self }
     }
 
     /// Returns the children of the splits that this machine applies.
@@ -279,17 +287,17 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotHandle) -> Result<(), io::Error> {
+        let _one = self.install_lock.lock().await;
         let restored = restore(&snapshot, self.supported).await?;
-        let mut shard = self.shard.lock();
-        if restored.id() != shard.id() {
-            return Err(io::Error::other(format!(
-                "cannot install a snapshot of shard {} on shard {}",
-                restored.id(),
-                shard.id()
-            )));
+        let id = self.shard.lock().id();
+        if restored.id() != id {
+            let problem = format!("cannot install a snapshot of shard {} on shard {id}", restored.id());
+            return Err(io::Error::other(problem));
         }
-        *shard = Replicated { shard: restored, applied: index(meta.last_log_id) };
+        let new = Replicated { shard: restored, applied: index(meta.last_log_id) };
+        let old = std::mem::replace(&mut *self.shard.lock(), new);
         self.children.notify();
+        snapshot.drop_replaced(old).await?;
         if quorate_core::planted!(InstallKeepsOldVoters) {
             self.covered.last_log_id = meta.last_log_id;
             return Ok(());
@@ -345,6 +353,25 @@ mod tests {
 
     async fn open(supported: ShardVersion, files: SnapshotFiles) -> io::Result<ShardMachine> {
         ShardMachine::open_supporting(supported, ShardId(1), HashRange::WHOLE, files, Arc::default()).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn snapshot_is_not_installed_while_another_shard_installs_one() {
+        let mut leader = open(ShardVersion::NEWEST, files()).await.unwrap();
+        leader.covered.last_log_id = Some(log_id(1, 5));
+        let Snapshot { meta, snapshot } = leader.get_snapshot_builder().await.build_snapshot().await.unwrap();
+        let lock = Arc::new(tokio::sync::Mutex::new(()));
+        let mut lagging = open(ShardVersion::NEWEST, files()).await.unwrap().with_install_lock(Arc::clone(&lock));
+        let state = lagging.shard();
+
+        let other = lock.lock().await;
+        let mut install = std::pin::pin!(lagging.install_snapshot(&meta, snapshot));
+        assert!(tokio::time::timeout(std::time::Duration::from_secs(60), &mut install).await.is_err());
+        assert_eq!(state.lock().applied(), Index(0));
+        drop(other);
+        install.await.unwrap();
+        assert_eq!(state.lock().applied(), Index(5));
+        assert!(lock.try_lock().is_ok());
     }
 
     #[tokio::test(start_paused = true)]

@@ -48,8 +48,8 @@ fn denial_quota(bound: u64) -> u64 {
 /// below the usage, which may then stay, but must not grow. The same holds for what operators put in the reserve.
 #[derive(Debug, Default)]
 pub struct BoundsCheck {
-    /// For each budget, the amount that the shard may keep whatever its bound, and the last bound.
-    last: [(u64, u64); 4],
+    /// For each budget, the amount that the shard may keep whatever its bound, and the last bound and use.
+    last: [(u64, u64, u64); 4],
 }
 
 impl BoundsCheck {
@@ -58,9 +58,10 @@ impl BoundsCheck {
         let (usage, bounds, is_resized) = (shard.usage(), shard.bounds(), shard.bounds_generation() > 0);
         let has_reserve = is_resized && commands.iter().copied().any(takes_free_space);
         let mut is_within = usage.sessions <= bounds.sessions && usage.session_bytes <= bounds.session_bytes;
-        for (budget, (kept, last_bound)) in Budget::ALL.into_iter().zip(&mut self.last) {
+        for (budget, (kept, last_bound, last_held)) in Budget::ALL.into_iter().zip(&mut self.last) {
             let BudgetStatus { held, bound, .. } = shard.budget(budget);
-            if is_resized && bound < *last_bound {
+            // A cut that evicts as much as it takes leaves the budget no fuller.
+            if is_resized && bound + last_held.saturating_sub(held) < *last_bound {
                 *kept = 0;
                 // Only the first resize may leave a budget almost full. Other commands may have filled it since.
                 let may_be_full = shard.bounds_generation() == 1 || commands.len() > 1;
@@ -69,7 +70,7 @@ impl BoundsCheck {
             let reserve = if has_reserve { RESERVE[budget as usize] } else { 0 };
             let most = (bound + reserve).max(*kept);
             is_within &= held <= most + slack(budget);
-            (*kept, *last_bound) = (held.min(most), bound);
+            (*kept, *last_bound, *last_held) = (held.min(most), bound, held);
         }
         if is_within {
             return Ok(());

@@ -44,12 +44,19 @@ pub struct Tracer<'a> {
 
 impl<'a> Tracer<'a> {
     /// Prepares to trace `entry`, which `shard` applies next, and adds its keys to `keys`. Returns `None` if the shard is
-    /// too large or the entry names no key.
+    /// too large, or the entry neither names a key nor resizes the shard.
     pub fn new(shard: &Shard, index: u64, entry: &'a Entry, keys: &'a mut BTreeSet<KeyId>) -> Option<Tracer<'a>> {
         let commands = (shard.bounds().keys <= MAX_TRACED_KEYS).then(|| entry.commands())?;
+        let resizes = commands.iter().any(|command| matches!(command, ShardCommand::Resize { .. }));
         let named: Vec<KeyId> = commands.into_iter().flat_map(named_keys).collect();
         keys.extend(&named);
-        (!named.is_empty()).then(|| Tracer { state: shard.capture(), snapshot: OnceCell::new(), index, entry, keys })
+        (resizes || !named.is_empty()).then(|| Tracer {
+            state: shard.capture(),
+            snapshot: OnceCell::new(),
+            index,
+            entry,
+            keys,
+        })
     }
 
     /// Adds the losses of the entry, whose answers are `applied`, to `losses`.
@@ -59,6 +66,7 @@ impl<'a> Tracer<'a> {
             let place = result.receipt.place as usize;
             let loss = match &result.answer {
                 Answer::Decision(decision) if decision.degraded => self.of_check(place, commands[place], decision)?,
+                Answer::Undone(_) if matches!(commands[place], ShardCommand::Resize { .. }) => self.of_resize(place)?,
                 Answer::Undone(_) => self.of_correction(place, commands[place]),
                 // A rollback lists the charges that it has left in recorded totals.
                 Answer::Decision(_) if matches!(commands[place].unwrapped(), ShardCommand::Refund { .. }) => {
@@ -89,6 +97,16 @@ impl<'a> Tracer<'a> {
         let skipped =
             uncharged.filter(|limit| !is_enforced(limit.policy)).map(|limit| named[usize::from(limit.ordinal)]);
         Ok(Loss { evicted, skipped: skipped.collect() })
+    }
+
+    fn of_resize(&self, place: usize) -> Result<Loss, String> {
+        let (before, after) = (self.up_to(place, 0), self.up_to(place, 1));
+        let evicted: Vec<KeyId> = self.keys.iter().filter(|key| has_changed(&before, &after, **key)).copied().collect();
+        let is_enforced = |policy| before.policy_defs().get(policy).is_some_and(|policy| policy.mode == Mode::Enforce);
+        if let Some(key) = evicted.iter().find(|key| is_enforced(key.0)) {
+            return Err(format!("a resize evicted {key:?}, although its policy is enforced"));
+        }
+        Ok(Loss { evicted, skipped: Vec::new() })
     }
 
     fn of_correction(&self, place: usize, command: &ShardCommand) -> Loss {

@@ -20,11 +20,14 @@
 //! its charge is skipped if there is none.
 //!
 //! Evictions are planned for all limits of a check before any is carried out, so a refused check evicts nothing.
+//!
+//! Unenforced keys also give way to other budgets and shards: a [`Resize`] that cuts their bound evicts them.
 
 use super::Keys;
 use super::resolved::ResolvedLimit;
 use super::shares::{Budget, Owner};
 use crate::answer::{Decision, Refusal};
+use crate::command::Resize;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
@@ -32,11 +35,16 @@ use crate::limit::UsageRecord;
 use crate::policy::{AlgorithmDef, Mode, OnFull, PolicyDef};
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
+use crate::version::ShardVersion;
 
 /// The maximum number of keys scanned for eviction candidates.
 const MAX_SCANNED_KEYS: usize = 64;
 /// The number of evictable keys from which the victim is chosen.
 const SAMPLE_SIZE: usize = 8;
+/// The number of adjacent keys that a cut samples. Long runs would leave ranges in which a check finds no victim.
+const CUT_RUN_KEYS: u64 = 16;
+/// The distance between the hashes at which those runs start. The golden ratio spreads any number of them evenly.
+const CUT_RUN_STRIDE: u64 = 0x9e37_79b9_7f4a_7c15;
 /// The number of keys swept before a check is refused or a key is evicted.
 pub(in crate::shard) const KEYS_SWEPT_FIRST: u64 = 64;
 
@@ -94,6 +102,11 @@ fn evicts(policy: &PolicyDef) -> bool {
         return policy.mode == Mode::Enforce;
     }
     policy.mode == Mode::Enforce && policy.on_full == OnFull::Evict
+}
+
+/// Returns whether the cut of a bound may evict keys of the policy.
+fn yields_to_cuts(policy: &PolicyDef) -> bool {
+    policy.mode != Mode::Enforce && !policy.record_usage
 }
 
 impl Keys {
@@ -310,14 +323,10 @@ impl Keys {
         victims: &[Key],
     ) -> Option<Key> {
         let seed = Hash::of(Part::Head).word(position.index.0).word(position.place.into()).word(at as u64).end();
-        let from = Key { fingerprint: Fingerprint { table: seed as u64, ring: 0 }, ..Key::default() };
         let incoming = self.installed.policy(resolved[at].policy_index);
         let best_of = |is_candidate: &dyn Fn(Key) -> bool| {
-            let sample: Box<dyn Iterator<Item = (Key, Entry<'_>)>> = match budget {
-                Budget::Keys => Box::new(self.table.from(from).chain(self.table.from(Key::default()))),
-                _ => Box::new(self.table.logs_from(from).chain(self.table.logs_from(Key::default()))),
-            };
-            let nearest = sample
+            let nearest = self
+                .sample(budget, seed as u64)
                 .filter(|(key, _)| !victims.contains(key))
                 .take(MAX_SCANNED_KEYS)
                 .filter(|(key, _)| is_candidate(*key) && resolved.iter().all(|resolved| resolved.key != *key))
@@ -334,6 +343,56 @@ impl Keys {
             |key: Key| self.installed.find(key.policy).is_some_and(|at| !self.admits(budget, at, more));
         best_of(&|key: Key| key.policy == incoming.id || !self.is_enforced_here(key))
             .or_else(|| evicts(incoming).then(|| best_of(&has_used_share)).flatten())
+    }
+
+    /// Iterates over the keys that take part of `budget`, from the table hash `start` on and then from the first key.
+    fn sample(&self, budget: Budget, start: u64) -> Box<dyn Iterator<Item = (Key, Entry<'_>)> + '_> {
+        let from = Key { fingerprint: Fingerprint { table: start, ring: 0 }, ..Key::default() };
+        match budget {
+            Budget::Keys => Box::new(self.table.from(from).chain(self.table.from(Key::default()))),
+            _ => Box::new(self.table.logs_from(from).chain(self.table.logs_from(Key::default()))),
+        }
+    }
+
+    /// Returns the part of `budget` that cuts may evict. It includes keys with overrides, although those stay.
+    pub(in crate::shard) fn evictable(&self, budget: Budget) -> u64 {
+        let is_in_table = matches!(budget, Budget::Keys | Budget::LogBytes);
+        // After a split, a policy's share includes foreign keys, whose eviction would free nothing of the pool.
+        if !is_in_table || self.version < ShardVersion::EVICTING_CUTS || self.sweep.has_foreign_keys {
+            return 0;
+        }
+        let yielding = self.installed.policies().iter().enumerate().filter(|(_, policy)| yields_to_cuts(policy));
+        yielding.map(|(at, _)| self.policy_share(budget, at).held).sum()
+    }
+
+    /// Evicts unenforced keys until `amount` of `budget` is freed, or [`Resize::SAMPLED_KEYS`] have been sampled.
+    pub(in crate::shard) fn evict_for_cut(&mut self, budget: Budget, amount: u64, position: Position) {
+        let amount = amount.min(self.evictable(budget));
+        let seed = Hash::of(Part::Budgets).word(position.index.0).word(position.place.into()).end() as u64;
+        let mut freed = 0;
+        for run in 0..self.table.len().min(Resize::SAMPLED_KEYS / CUT_RUN_KEYS) {
+            if freed >= amount {
+                break;
+            }
+            let victims: Vec<Key> = self
+                .sample(budget, seed.wrapping_add(run.wrapping_mul(CUT_RUN_STRIDE)))
+                .take(CUT_RUN_KEYS as usize)
+                .filter_map(|(key, entry)| self.may_cut(key, entry).then_some(key))
+                .collect();
+            for victim in victims {
+                let size = self.size_of(budget, victim);
+                // The sample of a small table repeats keys.
+                if freed < amount && self.remove(victim) {
+                    freed += size;
+                }
+            }
+        }
+    }
+
+    /// Returns whether the cut of a bound may evict `key`.
+    fn may_cut(&self, key: Key, entry: Entry<'_>) -> bool {
+        let policy = self.installed.find(key.policy).map(|at| self.installed.policy(at));
+        policy.is_some_and(|policy| yields_to_cuts(policy) && self.eviction_rank(key, entry, policy).is_some())
     }
 
     fn evict(&mut self, key: Key) {

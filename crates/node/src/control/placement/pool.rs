@@ -6,10 +6,13 @@
 //!  ├─ base ───────────────────────┤ but no more than the current bound
 //! ```
 //!
-//! Each of a shard's nodes offers a bound, and the lowest counts.
+//! Each of a shard's nodes offers a bound, and the lowest counts. A node that is down counts too: see [`NodeSizes`].
+//!
+//! Each budget has an *entitlement*: the need of its enforced state, and its minimum. Keys of unenforced policies may
+//! use all other memory, but are evicted, a step in each round, while a budget on their node lacks its entitlement.
 //!
 //! Invariants:
-//! - If the bases on a node fit its pool, so do the bounds, and no bound is cut below its base.
+//! - If the bases on a node fit its pool, so do the bounds, and no bound is cut below its base except by eviction.
 //! - If they do not, because a node was removed or its memory was lowered, a bound keeps what it holds and a little for
 //!   small owners.
 
@@ -31,6 +34,39 @@ const MINIMUM_PARTS: u64 = 32;
 /// The claim of each empty budget on the free memory, in sixteenths of its minimum.
 const EMPTY_WEIGHTS: [u64; 4] = [10, 7, 3, 3];
 
+/// The keys that a cut is planned to sample. The rest of the shard's sample allows for chance and for new keys.
+const PLANNED_SAMPLE_KEYS: u64 = Resize::SAMPLED_KEYS / 4;
+
+/// Whether a plan may count on the eviction of unenforced keys.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) enum Eviction {
+    #[default]
+    Planned,
+    Skipped,
+}
+
+/// The `memory.state_bytes` of each node, as far as the control group's leader knows it.
+///
+/// A node that is down keeps the size that it last reported. If it has not reported in this term, it gets the size that
+/// its shards' bounds add up to, because the previous leader made those fit.
+#[derive(Debug, Default)]
+pub(crate) struct NodeSizes {
+    term: u64,
+    bytes: BTreeMap<NodeId, u64>,
+}
+
+impl NodeSizes {
+    fn observe(&mut self, planner: &Planner<'_>) {
+        // A node may have changed its size under another leader.
+        let term = planner.status.control.as_ref().map_or(self.term, |control| control.term);
+        let size = |node: &NodeId| {
+            let known = if term == self.term { self.bytes.get(node).copied() } else { None };
+            Some((*node, planner.reported_bytes(*node).or(known).or_else(|| planner.implied_bytes(*node))?))
+        };
+        *self = NodeSizes { term, bytes: planner.state.nodes.keys().filter_map(size).collect() };
+    }
+}
+
 /// The new bounds of one shard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Change {
@@ -40,7 +76,7 @@ pub(crate) struct Change {
 }
 
 /// One budget of one shard, in bytes of the pool.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Demand {
     /// The part of the bound that is outside the pool: the other side of a split, and the floor of tiny record budgets.
     exempt: u64,
@@ -52,6 +88,10 @@ struct Demand {
     weight: u64,
     /// The bytes held beyond the bound.
     excess: u64,
+    /// The bytes by which the base is below the entitlement.
+    shortfall: u64,
+    /// The bytes of the base above the entitlement that one cut can free.
+    reclaimable: u64,
 }
 
 impl Demand {
@@ -65,7 +105,23 @@ impl Demand {
         let held = held.saturating_sub(exempt).min(bound);
         let base = bound.clamp(minimum, need + minimum);
         let weight = held + minimum * EMPTY_WEIGHTS[budget as usize] / 16;
-        Demand { exempt, held, need, bound, base, minimum, weight, excess }
+        Demand { exempt, held, need, bound, base, minimum, weight, excess, ..Demand::default() }
+    }
+
+    /// Compares the base with the entitlement, in a shard with `keys` keys that can evict `evictable` of `budget`.
+    fn with_eviction(self, budget: Budget, evictable: u64, keys: u64) -> Demand {
+        let evictable = evictable * unit(budget);
+        let cap = (budget.cap() * unit(budget)).saturating_sub(self.exempt);
+        let entitlement = self.need.saturating_sub(Budget::bound_for(evictable)) + self.minimum;
+        let step = scale(evictable, PLANNED_SAMPLE_KEYS, keys.max(PLANNED_SAMPLE_KEYS));
+        let shortfall = entitlement.min(cap).saturating_sub(self.base);
+        Demand { shortfall, reclaimable: self.base.saturating_sub(entitlement).min(step), ..self }
+    }
+
+    /// Returns whether a change to `target` is a step of an eviction that should not wait, however small it is.
+    fn is_urgent(&self, target: u64, is_overcommitted: bool) -> bool {
+        let gains = self.shortfall > self.minimum / 3 && target > self.bound + KEY_BYTES;
+        gains || (is_overcommitted && self.reclaimable > 0 && target + KEY_BYTES < self.bound)
     }
 
     /// Returns whether a change to `target` is worth a log entry, which also pauses the shard's early grants.
@@ -85,6 +141,8 @@ struct Pool {
     bounds: u64,
     bases: u64,
     weights: u64,
+    shortfalls: u64,
+    reclaimable: u64,
 }
 
 impl Pool {
@@ -94,15 +152,26 @@ impl Pool {
         self.bounds += demand.bound;
         self.bases += demand.base;
         self.weights += demand.weight;
+        self.shortfalls += demand.shortfall;
+        self.reclaimable += demand.reclaimable;
     }
 
-    fn offer(&self, &Demand { exempt, held, base, minimum, weight, .. }: &Demand) -> u64 {
-        if let Some(free) = self.bytes.checked_sub(self.bases) {
-            return base + scale(free, weight, self.weights);
+    fn offer(&self, demand: &Demand) -> u64 {
+        let Demand { exempt, held, base, minimum, weight, shortfall, reclaimable, .. } = *demand;
+        let least = base - reclaimable;
+        if let Some(available) = self.bytes.checked_sub(self.bases - self.reclaimable) {
+            // Entitlements come before unenforced keys, and those before the headroom of all budgets.
+            let restored = self.shortfalls.min(self.reclaimable).min(available);
+            let kept = self.reclaimable.min(available - restored);
+            let free = available - restored - kept;
+            return least
+                + scale(restored, shortfall, self.shortfalls)
+                + scale(kept, reclaimable, self.reclaimable)
+                + scale(free, weight, self.weights);
         }
         let unused = scale(base - held, self.bytes.saturating_sub(self.held), self.bases - self.held);
         // A shard refuses a cut that leaves half as much.
-        base.min(held + unused.max(minimum / 2).max((exempt + held) / 16))
+        least.min(held + unused.max(minimum / 2).max((exempt + held) / 16))
     }
 }
 
@@ -148,12 +217,32 @@ pub(crate) fn add_ceilings(state: &ControlState, node: NodeId, state_bytes: u64,
     }
 }
 
+/// Returns the demands of a shard whose even share of the memory is `share`.
+fn demands_of(report: &v1::ReplicaStatus, share: u64, eviction: Eviction) -> [Demand; 4] {
+    Budget::ALL.map(|budget| {
+        let status = &report.budgets[budget as usize];
+        let demand = Demand::new(budget, status, share);
+        // A shard's first resize evicts nothing.
+        if eviction == Eviction::Skipped || report.bounds_generation == 0 {
+            return demand;
+        }
+        demand.with_eviction(budget, status.evictable, report.keys)
+    })
+}
+
 /// Returns the changes of bounds that are due. The caller must make all their cuts before any of their increases.
-pub(crate) fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Change> {
+pub(crate) fn next(
+    state: &ControlState,
+    status: &v1::ClusterStatusResponse,
+    known: &mut NodeSizes,
+    eviction: Eviction,
+) -> Vec<Change> {
     let backoff = CrashBackoff::default();
     let planner = Planner::new(state, status, &backoff);
+    known.observe(&planner);
+    let state_bytes = |node: &NodeId| known.bytes.get(node).copied().unwrap_or_else(|| planner.state_bytes(*node));
     let sizes: BTreeMap<NodeId, (u64, u64)> =
-        state.nodes.keys().map(|node| (*node, (planner.state_bytes(*node), weight_on(state, *node)))).collect();
+        state.nodes.keys().map(|node| (*node, (state_bytes(node), weight_on(state, *node)))).collect();
     let empty =
         |(node, (bytes, _)): (&NodeId, &(u64, u64))| (*node, Pool { bytes: pool_bytes(*bytes), ..Pool::default() });
     let mut pools: BTreeMap<NodeId, Pool> = sizes.iter().map(empty).collect();
@@ -162,8 +251,7 @@ pub(crate) fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> 
         let shares = shard.holders().filter_map(|node| sizes.get(&node));
         let share = shares.map(|(bytes, whole)| scale(*bytes, shard.weight(), *whole)).min().unwrap_or_default();
         let report = planner.budgets_of(shard);
-        let demands =
-            report.map(|report| Budget::ALL.map(|budget| Demand::new(budget, &report.budgets[budget as usize], share)));
+        let demands = report.map(|report| demands_of(report, share, eviction));
         // Only a leader can change bounds, and the child of a pending split reports none.
         let can_change = planner.leader(shard.id).is_some() && !state.splits.is_splitting(shard.id);
         for node in shard.holders() {
@@ -188,6 +276,7 @@ pub(crate) fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> 
     for (shard, report, demands) in planned {
         let own_pools = || shard.holders().map(|node| &pools[&node]);
         let is_overcommitted = own_pools().any(|pool| pool.bounds > pool.bytes);
+        let can_reclaim = own_pools().any(|pool| pool.reclaimable > 0);
         let bounds = Budget::ALL.map(|budget| {
             let demand = &demands[budget as usize];
             let offer = own_pools().map(|pool| pool.offer(demand)).min().unwrap_or(demand.bound);
@@ -196,6 +285,7 @@ pub(crate) fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> 
             // Only a bound at the cap leads to a split.
             let reaches_cap = target < offer && demand.bound < target && 2 * demand.need > target;
             is_due |= reaches_cap || demand.is_worth(target, is_overcommitted);
+            is_due |= can_reclaim && demand.is_urgent(target, is_overcommitted);
             bytes / unit(budget)
         });
         let (current, generation) = (std::array::from_fn(|at| report.budgets[at].bound), report.bounds_generation);
@@ -208,10 +298,44 @@ pub(crate) fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> 
 }
 
 impl Planner<'_> {
-    /// Returns the memory of `node`. One that is down is taken to be as small as the smallest.
+    fn reported_bytes(&self, node: NodeId) -> Option<u64> {
+        self.nodes.get(&node).map(|status| status.state_bytes).filter(|bytes| *bytes > 0)
+    }
+
+    /// Returns the memory that `node` reports, or else that of the smallest node.
     fn state_bytes(&self, node: NodeId) -> u64 {
-        let reported = |status: &&v1::NodeStatus| (status.state_bytes > 0).then_some(status.state_bytes);
-        self.nodes.get(&node).and_then(reported).or_else(|| self.nodes.values().filter_map(reported).min()).unwrap_or(0)
+        let smallest = || self.nodes.keys().filter_map(|other| self.reported_bytes(*other)).min();
+        self.reported_bytes(node).or_else(smallest).unwrap_or(0)
+    }
+
+    /// Returns the least memory with which `node` has room for its shards' bounds, but no more than the largest node
+    /// reports. Returns `None` if none of those shards has planned bounds.
+    fn implied_bytes(&self, node: NodeId) -> Option<u64> {
+        let reports = self.state.shards_of(node).filter_map(|shard| Some((shard.weight(), self.budgets_of(shard)?)));
+        let reports: Vec<_> = reports.filter(|(_, report)| report.bounds_generation > 0).collect();
+        if reports.is_empty() {
+            return None;
+        }
+        let whole = weight_on(self.state, node);
+        let reported = reports.iter().map(|(weight, _)| weight).sum();
+        let fits = |bytes| {
+            let demands = reports
+                .iter()
+                .flat_map(|(weight, report)| demands_of(report, scale(bytes, *weight, whole), Eviction::Skipped));
+            demands.map(|demand| demand.bound + demand.excess).sum::<u64>() <= scale(pool_bytes(bytes), reported, whole)
+        };
+        // The part of the bounds that is outside the pool depends on the memory, so this takes a binary search.
+        let mut low = 0;
+        let mut high = self.nodes.keys().filter_map(|other| self.reported_bytes(*other)).max()?;
+        while low < high {
+            let middle = low + (high - low) / 2;
+            if fits(middle) {
+                high = middle;
+            } else {
+                low = middle + 1;
+            }
+        }
+        Some(high)
     }
 
     /// Returns the most recent report on the budgets of `shard`.

@@ -108,6 +108,7 @@ impl Member {
         restarted_at: Instant,
     ) -> Result<Replica, MemberError> {
         let group_log = self.log.group(shard.id.into());
+        let machine = machine.with_install_lock(Arc::clone(&self.install_lock));
         let (state, children) = (machine.shard(), machine.children());
         let (member, mut splits) = (Arc::downgrade(self), children.subscribe());
         task::spawn(async move {

@@ -93,6 +93,16 @@ impl SnapshotHandle {
         read.inspect_err(|_| self.forget_verification())
     }
 
+    /// Drops the `state` that this snapshot has replaced, as a disk job. The serving thread would stall on a large state,
+    /// and the allocator would keep the freed memory for that thread, where the next [read](Self::read) cannot use it.
+    pub(in crate::raft) async fn drop_replaced(&self, state: impl Send + 'static) -> io::Result<()> {
+        let dropped = self.disk.run(move |_| {
+            drop(state);
+            Ok(())
+        });
+        dropped.await
+    }
+
     /// Forgets the cached verification after a failed read, so that the file is verified in full before its next use.
     fn forget_verification(&self) {
         *locked(&self.shared.verified) = None;

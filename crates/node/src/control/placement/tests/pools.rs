@@ -14,6 +14,10 @@ struct Pooled {
     state_bytes: Vec<u64>,
     budgets: [[v1::BudgetStatus; 4]; 3],
     generation: u64,
+    /// The control group's term.
+    term: u64,
+    sizes: pool::NodeSizes,
+    eviction: pool::Eviction,
 }
 
 impl Pooled {
@@ -22,7 +26,15 @@ impl Pooled {
         let keys = pool::keys_beside(first, state_bytes / 3);
         let bounds = [keys, first.log_bytes, first.session_bytes, first.session_bytes];
         let budgets = [bounds.map(|bound| v1::BudgetStatus { bound, ..Default::default() }); 3];
-        let mut pooled = Pooled { cluster: model(3, 3), state_bytes: vec![state_bytes; 4], budgets, generation: 0 };
+        let mut pooled = Pooled {
+            cluster: model(3, 3),
+            state_bytes: vec![state_bytes; 4],
+            budgets,
+            generation: 0,
+            term: 1,
+            sizes: pool::NodeSizes::default(),
+            eviction: pool::Eviction::Planned,
+        };
         assert!(pooled.bounds_bytes() <= state_bytes / 8 * 7 + 3, "the first bounds fit the pool");
         pooled.cluster.settle();
         assert!(pooled.plan() && !pooled.plan());
@@ -31,11 +43,13 @@ impl Pooled {
 
     fn status(&self) -> v1::ClusterStatusResponse {
         let mut status = self.cluster.status();
+        status.control = Some(v1::ShardStatus { term: self.term, ..Default::default() });
         for (node, state_bytes) in status.nodes.iter_mut().zip(&self.state_bytes) {
-            node.state_bytes = *state_bytes;
+            node.state_bytes = if node.reachable { *state_bytes } else { 0 };
             for replica in node.replicas.iter_mut().filter(|replica| replica.shard > 0) {
                 replica.budgets = self.budgets[replica.shard as usize - 1].into();
                 replica.bounds_generation = self.generation;
+                replica.keys = replica.budgets[0].held;
             }
         }
         status
@@ -43,9 +57,12 @@ impl Pooled {
 
     /// Makes the changes that are due. Returns whether there were any.
     fn plan(&mut self) -> bool {
-        let changes = pool::next(&self.cluster.state, &self.status());
+        let changes = pool::next(&self.cluster.state, &self.status(), &mut self.sizes, self.eviction);
         for change in &changes {
             for (budget, bound) in self.budgets[change.shard.0 as usize - 1].iter_mut().zip(change.resize.bounds) {
+                let evicted = budget.held.saturating_sub(Budget::one_owner(bound)).min(budget.evictable);
+                budget.held -= evicted;
+                budget.evictable -= evicted;
                 budget.bound = bound;
             }
         }
@@ -55,7 +72,7 @@ impl Pooled {
 
     /// Fills `budget` on the first `shards` until it gets no more. Returns what it holds.
     fn flood(&mut self, budget: Budget, shards: usize) -> u64 {
-        for _ in 0..20 {
+        for _ in 0..1000 {
             let flooded = self.budgets[..shards].iter_mut().map(|budgets| &mut budgets[budget as usize]);
             let held = flooded
                 .map(|status| {
@@ -68,6 +85,14 @@ impl Pooled {
             }
         }
         panic!("the bounds keep changing");
+    }
+
+    /// Fills `budget` of all shards with state of a shadow policy.
+    fn flood_in_shadow(&mut self, budget: Budget) {
+        self.flood(budget, 3);
+        for status in self.budgets.iter_mut().map(|budgets| &mut budgets[budget as usize]) {
+            status.evictable = status.held;
+        }
     }
 
     fn bounds_bytes(&self) -> u64 {
@@ -114,6 +139,60 @@ fn replica_moves_only_to_a_node_that_has_the_memory() {
         pooled.state_bytes[3] = mib * MIB;
         assert_eq!(next(&pooled.cluster.state, &pooled.status()).len(), moves);
     }
+}
+
+#[test]
+fn unenforced_state_gives_way_to_other_budgets() {
+    for (shadow, mib) in [(Budget::Keys, 96), (Budget::LogBytes, 96), (Budget::Keys, 960)] {
+        let mut pooled = Pooled::new(mib * MIB);
+        pooled.flood_in_shadow(shadow);
+        assert!(!pooled.plan(), "nothing is evicted until the memory is needed");
+        assert_eq!(pooled.flood(Budget::IdempotencyKeys, 3) * 100 / (mib * MIB), 69, "{shadow:?}, {mib} MiB");
+        assert!(pooled.bounds_bytes() <= mib * MIB / 8 * 7);
+    }
+}
+
+#[test]
+fn one_round_evicts_a_bounded_step_or_nothing_if_eviction_is_skipped() {
+    for (eviction, evicted) in [(pool::Eviction::Planned, 1..=8192), (pool::Eviction::Skipped, 0..=0)] {
+        let mut pooled = Pooled { eviction, ..Pooled::new(960 * MIB) };
+        pooled.flood_in_shadow(Budget::Keys);
+        let before = pooled.budgets[0][0].held;
+        pooled.budgets.iter_mut().for_each(|budgets| budgets[2].held = budgets[2].bound * 8 / 9);
+        pooled.plan();
+        assert!(evicted.contains(&(before - pooled.budgets[0][0].held)), "{eviction:?}");
+    }
+}
+
+#[test]
+fn unenforced_state_is_evicted_until_it_fits_memory_that_was_lowered() {
+    let mut pooled = Pooled::new(96 * MIB);
+    pooled.flood_in_shadow(Budget::Keys);
+    pooled.state_bytes[1] = 48 * MIB;
+    assert!((0..100).any(|_| !pooled.plan()));
+    assert_eq!(pooled.bounds_bytes().div_ceil(MIB), 42);
+}
+
+#[test]
+fn node_that_is_down_limits_its_shards_under_any_control_leader() {
+    for (mib, term) in [(16, 1), (16, 2), (48, 2), (128, 2)] {
+        let mut pooled = Pooled::new(128 * MIB);
+        pooled.state_bytes[2] = mib * MIB;
+        pooled.plan();
+        pooled.cluster.kill(NodeId(3));
+        pooled.term = term;
+        assert!(!pooled.plan());
+        assert_eq!(pooled.flood(Budget::LogBytes, 3) * 100 / (mib * MIB), 69, "{mib} MiB, term {term}");
+    }
+}
+
+#[test]
+fn size_from_an_earlier_term_is_not_trusted() {
+    let sizes = Pooled::new(128 * MIB).sizes;
+    let mut pooled = Pooled { sizes, term: 3, ..Pooled::new(48 * MIB) };
+    pooled.state_bytes.fill(128 * MIB);
+    pooled.cluster.kill(NodeId(3));
+    assert_eq!(pooled.flood(Budget::LogBytes, 3) / MIB, 33);
 }
 
 proptest! {
