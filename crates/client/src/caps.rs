@@ -214,6 +214,9 @@ pub(crate) const SILENT_STREAM_TIMEOUT: Duration = Duration::from_millis(1500);
 /// The timeout of a silent stream doubles up to this value each time it expires, in case the node is only slow. A
 /// prompt response resets it.
 pub(crate) const SILENT_STREAM_TIMEOUT_MAX: Duration = Duration::from_secs(6);
+/// Time for which frames that go around a silent link keep doing so, in case it flaps. It doubles with each relapse.
+pub(crate) const LINK_HOLD_DOWN: Duration = Duration::from_secs(30);
+pub(crate) const LINK_HOLD_DOWN_MAX: Duration = Duration::from_secs(300);
 /// How long a check with an unknown policy waits for a newer policy set, in case the policy was applied a moment ago.
 pub(crate) const UNKNOWN_POLICY_TIMEOUT: Duration = Duration::from_millis(250);
 /// Replaces [`UNKNOWN_POLICY_TIMEOUT`] if that wait has already expired once for the same name and policy set. It is
@@ -238,6 +241,10 @@ pub(crate) const BREAKER_TRIAL: Duration = Duration::from_millis(100);
 pub(crate) const BREAKER_TRIAL_MAX: Duration = Duration::from_millis(800);
 /// Interval between probes during a breaker's trial period.
 pub(crate) const BREAKER_PROBE_INTERVAL: Duration = Duration::from_millis(25);
+/// Time for which a breaker stays open before it closes to see whether early grants are timely, although probes are late.
+pub(crate) const BREAKER_ESCROW_INTERVAL: Duration = Duration::from_secs(3);
+/// Time for which it then stays closed, because the leader may first have to open the escrow.
+pub(crate) const BREAKER_ESCROW_GRACE: Duration = Duration::from_millis(750);
 /// Maximum keys in the local fallback's table, over all policies.
 pub(crate) const LOCAL_KEYS: u64 = 100_000;
 /// Maximum bytes of sliding logs and reservations in the local fallback's table.

@@ -411,6 +411,12 @@ faults! {
     /// A step of the clocks is not logged while an earlier lag remains, so a restarted leader jumps by that step.
     /// Breaks "Time only moves forward".
     SecondStepNotLogged,
+    /// No node finds a symptom in itself, so a sick leader keeps its shards.
+    /// Breaks "One sick node or one broken link does not stop service".
+    UnfitLeaderStays,
+    /// A follower does not pass on the frames of a client that cannot reach the leader.
+    /// Breaks "One sick node or one broken link does not stop service".
+    FrameNotRelayed,
 }
 
 impl Planted {

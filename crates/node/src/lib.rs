@@ -11,6 +11,7 @@
 //! | [`log`], [`disk`], [`backup`] | the write-ahead log, file access, restore and salvage |
 //! | [`clock`], [`random`], [`identity`] | time, randomness and IDs |
 //! | [`settings`], [`caps`], [`memory`] | settings, fixed limits and the memory budget |
+//! | `fitness` | compares the node with its peers, and finds broken links |
 //! | `shares` | the memory that each policy and principal holds |
 //! | [`platform`] | calls that differ between Linux and other systems |
 //! | [`testing`] | test doubles |
@@ -24,6 +25,7 @@ pub mod caps;
 pub mod clock;
 pub mod control;
 pub mod disk;
+mod fitness;
 mod hot_keys;
 pub mod identity;
 pub mod log;

@@ -12,6 +12,8 @@ pub mod problem;
 pub mod trailers;
 
 /// Version 1 of the protocol.
+///
+/// Messages gain fields in later releases, so end a struct literal with `..Default::default()`.
 #[allow(missing_docs, clippy::all, unreachable_pub)]
 pub mod v1 {
     tonic::include_proto!("quorate.v1");

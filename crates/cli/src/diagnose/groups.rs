@@ -4,6 +4,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use super::node_messages::REPLICAS_MISSING;
 use super::quorum::{count_voters, has_quorum, is_pending, is_up, lagging_voters};
 use super::removal::removal_blocker;
 use super::wording::{group_names, node_names};
@@ -106,6 +107,13 @@ pub(super) fn without_fault_tolerance(status: &StatusView) -> Option<Problem> {
             "add a third node with --join, or go back to one with `quorate node remove`",
         )
     })
+}
+
+/// Reports shards that have fewer replicas than they should, and that no further node can take.
+pub(super) fn unplaced_replicas(status: &StatusView) -> Option<Problem> {
+    let mut advice = status.nodes.iter().flat_map(|node| &node.advice_details);
+    let report = advice.find(|one| one.code == REPLICAS_MISSING)?;
+    Some(Problem::new(REPLICAS_MISSING, &*report.summary, &*report.remedy))
 }
 
 /// The replicas that a group is missing.

@@ -9,6 +9,9 @@ use crate::views::cluster::NodeView;
 /// The code of a node's summary of its `memory_pressure`.
 const MEMORY_PRESSURE: &str = "memory_pressure";
 
+/// The code of advice from the control group's leader that is a problem of the whole cluster.
+pub(super) const REPLICAS_MISSING: &str = "replicas_missing";
+
 /// A warning or a piece of advice from a node.
 pub(super) struct Reported<'a> {
     pub(super) code: &'a str,
@@ -35,6 +38,7 @@ pub(super) fn warnings(node: &NodeView) -> Vec<Reported<'_>> {
 pub(super) fn advice(node: &NodeView) -> Vec<Reported<'_>> {
     let mut advice = read(&node.advice_details, &node.advice);
     advice.retain(|one| one.code != MEMORY_PRESSURE || node.memory_pressure.is_empty());
+    advice.retain(|one| one.code != REPLICAS_MISSING);
     advice
 }
 

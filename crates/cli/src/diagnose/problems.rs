@@ -16,6 +16,7 @@ pub(super) fn problems(status: &StatusView) -> Vec<Problem> {
         .chain(groups::leaderless(status, &down))
         .chain(status.groups().flat_map(|group| groups::faulty_replicas(group, &down)))
         .chain(groups::under_replicated(status, &down))
+        .chain(groups::unplaced_replicas(status))
         .chain(groups::lagging(status, &down))
         .chain(shares::problems(status))
         .collect()

@@ -53,6 +53,10 @@ struct Connection {
     failures: u32,
     /// How long a stream may wait for a response.
     silence_timeout: Duration,
+    /// The time at which a stream last fell silent, and how long its link is avoided from then on.
+    hold_down: Option<(Instant, Duration)>,
+    /// Whether it has been logged, since the last response, that frames go around this node's link.
+    is_detour_logged: bool,
 }
 
 enum State {
@@ -65,6 +69,7 @@ enum State {
 /// An attempt to open a stream. Dropping it aborts its task.
 struct Dial {
     generation: Generation,
+    started: Instant,
     task: AbortHandle,
 }
 
@@ -149,6 +154,8 @@ impl Connections {
                 state: idle(),
                 failures: 0,
                 silence_timeout: caps::SILENT_STREAM_TIMEOUT,
+                hold_down: None,
+                is_detour_logged: false,
             });
         }
         ended
@@ -179,8 +186,36 @@ impl Connections {
         self.next_generation += 1;
         let to = (node, connection.address.clone(), self.cluster.clone());
         let dial = dial(self.wire.clone(), self.dial_timeout, to, generation, self.events.clone());
-        connection.state = State::Connecting(Dial { generation, task: task::spawn(dial).abort_handle() });
+        connection.state = State::Connecting(Dial { generation, started: now, task: task::spawn(dial).abort_handle() });
         Reachability::Connecting
+    }
+
+    /// Returns whether frames for `node` should go through another node. Keeps dialing, to notice when that ends.
+    pub(crate) fn is_cut_off(&mut self, node: NodeId, now: Instant) -> bool {
+        self.reach(node, now);
+        // A client must not get around a node that refuses its credentials.
+        if self.refusals.contains_key(&node) || self.revocation(now).is_some() {
+            return false;
+        }
+        let Some(connection) = self.connections.get_mut(&node) else { return false };
+        let is_cut_off = match &connection.state {
+            State::Up(..) => connection.hold_down.is_some_and(|(since, length)| now < since + length),
+            State::Connecting(dial) => connection.failures > 0 || now >= dial.started + caps::STALL_TIMEOUT,
+            State::Idle(..) => true,
+        };
+        if is_cut_off && !std::mem::replace(&mut connection.is_detour_logged, true) {
+            tracing::warn!(%node, address = connection.address, "cannot reach the leader; trying through other nodes");
+        }
+        is_cut_off
+    }
+
+    /// Returns the address of the node whose stream has awaited a response for the longest time, if it has stalled.
+    pub(crate) fn longest_silent(&self, now: Instant) -> Option<String> {
+        let waiting = self.connections.values().filter_map(|connection| match connection.state {
+            State::Up(_, since) => Some((since?, &connection.address)),
+            _ => None,
+        });
+        waiting.min().filter(|(since, _)| now >= *since + caps::STALL_TIMEOUT).map(|(_, address)| address.clone())
     }
 
     /// Starts using `frames`, unless the attempt that opened it has been given up.
@@ -278,6 +313,9 @@ impl Connections {
         }
         if connection.silence_deadline().is_some_and(|deadline| deadline <= now) {
             connection.silence_timeout = (2 * connection.silence_timeout).min(caps::SILENT_STREAM_TIMEOUT_MAX);
+            let recent = connection.hold_down.filter(|(since, _)| now < *since + 2 * caps::LINK_HOLD_DOWN_MAX);
+            let length = recent.map_or(caps::LINK_HOLD_DOWN, |(_, length)| (2 * length).min(caps::LINK_HOLD_DOWN_MAX));
+            connection.hold_down = Some((now, length));
         }
         connection.failures = connection.failures.saturating_add(1);
         let until = now + jitter.backoff(connection.failures);
@@ -327,6 +365,7 @@ impl Connections {
                 connection.silence_timeout = caps::SILENT_STREAM_TIMEOUT;
             }
             connection.failures = 0;
+            connection.is_detour_logged = false;
         }
     }
 

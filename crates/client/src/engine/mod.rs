@@ -15,7 +15,7 @@ mod sender;
 mod stale_topology;
 mod topology_watch;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -97,6 +97,8 @@ pub(crate) struct Engine {
     endpoints: Vec<String>,
     /// The epoch of the current topology.
     epoch: Epoch,
+    /// The IDs of the policies that have an escrow.
+    escrow_policies: BTreeSet<u32>,
     cluster_change: ClusterChangeDetector,
     senders: BTreeMap<ShardId, ShardSender>,
     /// The shards that had an event since the last pass.
@@ -174,6 +176,7 @@ pub(crate) fn start(
         endpoint_errors: endpoint_errors.clone(),
         endpoints,
         epoch: Epoch(0),
+        escrow_policies: BTreeSet::new(),
         cluster_change: ClusterChangeDetector::default(),
         senders: BTreeMap::new(),
         dirty: Vec::new(),
@@ -313,6 +316,8 @@ impl Engine {
             stays
         });
         self.epoch = routes.topology.epoch;
+        let with_escrow = routes.policies.set.iter().filter(|policy| policy.escrow.is_some());
+        self.escrow_policies = with_escrow.map(|policy| policy.id.0).collect();
         self.stale_topology.on_routes(&routes);
         self.policy_version.set(&routes.policies);
         self.routes.store(Some(routes));
@@ -370,7 +375,7 @@ impl Engine {
         }
         if overdue && self.stale_topology.may_switch(now) {
             // If the channel is full, a switch is already pending.
-            drop(self.switch_node.try_send(SwitchNode::Stalled));
+            drop(self.switch_node.try_send(SwitchNode::Stalled(self.connections.longest_silent(now))));
         }
         self.for_each_sender(|sender, ctx| sender.flush(ctx));
         self.share_outages(now);
@@ -423,6 +428,7 @@ impl Engine {
             SendContext {
                 now,
                 epoch: self.epoch,
+                escrow_policies: &self.escrow_policies,
                 slow_call_threshold: self.slow_call_threshold.get(),
                 connections,
                 jitter,

@@ -34,8 +34,9 @@ pub(crate) struct TopologyReport {
 
 /// The engine's reason for asking the watch to switch to another node.
 pub(crate) enum SwitchNode {
-    /// A shard has stopped responding, or the watched node's topology is stale.
-    Stalled,
+    /// A shard has stopped responding, or the watched node's topology is stale. The node at this address is silent, so it
+    /// is asked last.
+    Stalled(Option<String>),
     /// The watched node sent an unusable topology.
     Unusable,
 }
@@ -58,8 +59,8 @@ pub(crate) struct TopologyWatch {
 enum StreamExit {
     /// The engine has stopped.
     Shutdown,
-    /// The engine asked for an immediate switch.
-    Switch,
+    /// The engine asked for an immediate switch, preferably not to this address.
+    Switch(Option<String>),
     Failed,
     /// The node sent an unusable topology.
     Unusable,
@@ -91,7 +92,9 @@ impl TopologyWatch {
             let opened_at = Instant::now();
             let exit = self.read_stream(&address, opened).await;
             stagger = match exit {
-                StreamExit::Switch | StreamExit::Unusable if opened_at.elapsed() < caps::DIAL_STAGGER_RESET_TIMEOUT => {
+                StreamExit::Switch(_) | StreamExit::Unusable
+                    if opened_at.elapsed() < caps::DIAL_STAGGER_RESET_TIMEOUT =>
+                {
                     // At the maximum, a silent node is recorded as unresponsive before the next one can win.
                     (2 * stagger).clamp(caps::DIAL_STAGGER_DELAY, caps::DIAL_TIMEOUT + caps::DIAL_STAGGER_DELAY)
                 }
@@ -99,7 +102,12 @@ impl TopologyWatch {
             };
             match exit {
                 StreamExit::Shutdown => return,
-                StreamExit::Switch => (rotation.failures, rotation.next_dial) = (0, Instant::now()),
+                StreamExit::Switch(silent) => {
+                    if let Some((at, _)) = self.candidate(rotation.at, &BTreeSet::from_iter(silent)) {
+                        rotation.at = at;
+                    }
+                    (rotation.failures, rotation.next_dial) = (0, Instant::now());
+                }
                 StreamExit::Failed => {
                     rotation.failures = 0;
                     self.back_off(&mut rotation);
@@ -216,7 +224,7 @@ impl TopologyWatch {
                 biased;
                 request = self.switch_node.recv() => return match request {
                     None => StreamExit::Shutdown,
-                    Some(SwitchNode::Stalled) => StreamExit::Switch,
+                    Some(SwitchNode::Stalled(silent)) => StreamExit::Switch(silent),
                     Some(SwitchNode::Unusable) => StreamExit::Unusable,
                 },
                 next = rest.next() => next.unwrap_or_else(|| Err(WireError::new(STREAM_CLOSED))),

@@ -19,6 +19,9 @@
 //! breaker that reopens soon after closing starts a *trial*: it closes only after responses have been timely for 100 ms
 //! without interruption. The trial doubles on each reopening, up to 800 ms.
 //!
+//! A probe needs a commit, which an early grant does not. So if the shard's checks have an escrow, a late response also
+//! closes the breaker every few seconds, for long enough to see whether those checks are timely.
+//!
 //! An `acquire` whose fallback may allow it counts as timed out once the client's deadline has passed, however long its
 //! caller would wait.
 //!
@@ -72,7 +75,10 @@ impl SlowCallThreshold {
 /// [`SlowCallThreshold`].
 #[derive(Debug, Default)]
 pub(crate) struct Breaker {
-    open: bool,
+    /// The time at which the breaker opened, while it is open.
+    opened_at: Option<Instant>,
+    /// Whether checks with an escrow have been sent to the shard.
+    pub(crate) expects_early_grants: bool,
     /// The number of consecutive checks that timed out, and the time of the first of those timeouts.
     timeouts: u32,
     first_timeout: Option<Instant>,
@@ -86,7 +92,7 @@ pub(crate) struct Breaker {
 
 impl Breaker {
     pub(crate) fn is_open(&self) -> bool {
-        self.open
+        self.opened_at.is_some()
     }
 
     /// Records that `checks` more checks timed out. Returns true if that opens the breaker.
@@ -104,9 +110,9 @@ impl Breaker {
 
     /// Opens the breaker. Returns false if it was open already.
     pub(crate) fn open(&mut self, now: Instant) -> bool {
-        let opens = !self.open;
+        let opens = !self.is_open();
         if opens {
-            self.open = true;
+            self.opened_at = Some(now);
             let is_flapping = self.closed_at.is_some_and(|closed_at| now < closed_at + caps::BREAKER_FLAP_WINDOW);
             let longer = (self.trial * 2).clamp(caps::BREAKER_TRIAL, caps::BREAKER_TRIAL_MAX);
             self.trial = if is_flapping { longer } else { Duration::ZERO };
@@ -118,13 +124,18 @@ impl Breaker {
     pub(crate) fn record_response(&mut self, latency: Duration, threshold: Duration, now: Instant) -> bool {
         if latency > threshold {
             self.record_failure();
-            return false;
+            let is_due = |opened_at: &mut Instant| now >= *opened_at + caps::BREAKER_ESCROW_INTERVAL;
+            let closes = self.expects_early_grants && self.opened_at.take_if(is_due).is_some();
+            if closes {
+                (self.timeouts, self.first_timeout) = (0, Some(now + caps::BREAKER_ESCROW_GRACE));
+            }
+            return closes;
         }
         (self.timeouts, self.first_timeout) = (0, None);
-        if !self.open || now < *self.timely_since.get_or_insert(now) + self.trial {
+        if !self.is_open() || now < *self.timely_since.get_or_insert(now) + self.trial {
             return false;
         }
-        (self.open, self.closed_at, self.timely_since) = (false, Some(now), None);
+        (self.opened_at, self.closed_at, self.timely_since) = (None, Some(now), None);
         true
     }
 
@@ -264,6 +275,19 @@ mod tests {
         assert_eq!(closes_after(caps::BREAKER_FLAP_WINDOW, None), 0, "there is no trial after a long healthy period");
         // The fourth response, at 75 ms, is late, so the 100 ms trial restarts with the fifth.
         assert_eq!(closes_after(soon, Some(4)), 200);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn late_probe_lets_checks_with_an_escrow_try_again() {
+        let (mut breaker, start) = (Breaker::default(), Instant::now());
+        let (late, due) = (2 * THRESHOLD, start + caps::BREAKER_ESCROW_INTERVAL);
+        breaker.open(start);
+        assert!(!breaker.record_response(late, THRESHOLD, due), "no check has had an escrow");
+        breaker.expects_early_grants = true;
+        assert!(!breaker.record_response(late, THRESHOLD, due - THRESHOLD));
+        assert!(breaker.record_response(late, THRESHOLD, due));
+        assert!(!breaker.record_timeouts(100, THRESHOLD, due + caps::BREAKER_ESCROW_GRACE));
+        assert!(breaker.record_timeouts(1, THRESHOLD, due + caps::BREAKER_ESCROW_GRACE + caps::BREAKER_WINDOW));
     }
 
     #[test]

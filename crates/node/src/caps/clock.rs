@@ -10,7 +10,7 @@ use super::placement::LEADER_MIN_UPTIME;
 pub const CLOCK_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Shorter clock poll interval, used until a majority of the voters has responded once.
 pub const CLOCK_INITIAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Longest round trip of a usable clock sample. Slower samples are discarded.
+/// Longest round trip of a precise clock sample. Slower ones count only if the Raft settings are made for that distance.
 pub const CLOCK_MAX_ROUND_TRIP: Micros = Micros(250_000);
 /// Time for which a voter's clock sample stays valid, and for which its response shows that the voter is reachable.
 pub const CLOCK_SAMPLE_TTL: Micros = Micros(10_000_000);

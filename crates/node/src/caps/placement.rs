@@ -28,6 +28,8 @@ pub(crate) const SPLIT_SETTLE_DELAY: Duration = Duration::from_secs(15);
 pub(crate) const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval over which a node measures its load.
 pub(crate) const LOAD_INTERVAL: Duration = Duration::from_secs(2);
+/// A node's load is 100% if one of its serving threads has work for this percentage of the time.
+pub(crate) const NEVER_IDLE_PERCENT: u32 = 95;
 /// The leaders spread once a node's load has been at least this for [`SPREAD_DELAY`].
 pub(crate) const SATURATED_PERCENT: u32 = 85;
 pub(crate) const SPREAD_DELAY: Duration = Duration::from_secs(2);

@@ -42,6 +42,11 @@ impl ClusterClock {
         ClusterClock { clock, estimator: Arc::new(Mutex::new(estimator)), estimate, steps: watch::Sender::default() }
     }
 
+    /// Accepts samples from voters that are up to `round_trip` away, and a quarter more.
+    pub(crate) fn support_round_trip(&self, round_trip: std::time::Duration) {
+        locked(&self.estimator).accept_round_trip(Micros((round_trip * 5 / 4).as_micros() as i64));
+    }
+
     /// Returns the local monotonic time and the current estimate.
     pub fn read(&self) -> (Monotonic, Estimate) {
         (self.clock.monotonic(), *self.estimate.borrow())

@@ -24,6 +24,7 @@ use super::process::ProcessReading;
 use super::security::{self, SecurityReading};
 use crate::clock::Wall;
 use crate::disk::Space;
+use crate::fitness::DISTANT;
 use crate::shares::Totals;
 
 /// The values of a node's metrics at the time of a scrape.
@@ -205,6 +206,16 @@ fn register_member_metrics(registry: &mut Registry, member: &MemberReading) {
     registry.register("splitting", splitting, gauge(status.splitting.into()));
     let warnings = "Number of problems on this node that need an operator; `quorate cluster health` lists them";
     registry.register("warnings", warnings, gauge(status.warnings.len() as u64));
+    let fitness = status.fitness.unwrap_or_default();
+    let unfit =
+        "1 if this node does so much worse than its peers that it gives up its leaderships, other than by distance";
+    // A node at a distant site must not raise an alert forever.
+    let is_distant = status.advice_details.iter().any(|advice| advice.code == DISTANT);
+    registry.register("unfit", unfit, gauge((fitness.unfit && !is_distant).into()));
+    let slow_links = "Number of peers to which this node's link is broken or unstable";
+    registry.register("slow_links", slow_links, gauge(fitness.slow_links.into()));
+    let missing = "Number of replicas that the shards which this node leads lack, or that are down or lagging";
+    registry.register("missing_replicas", missing, gauge(status.missing_replicas.into()));
     let control = status.replicas.iter().any(|replica| replica.shard == 0 && leads_with_quorum(status, replica));
     let is_leader = "1 if this node leads the control group and a quorum responds to it, otherwise 0";
     registry.register("control_is_leader", is_leader, gauge(control.into()));

@@ -60,6 +60,10 @@ impl Cluster for Node {
         self.member().is_some_and(|member| member.is_starting())
     }
 
+    fn is_responsive(&self, node: NodeId) -> bool {
+        self.member.get().is_none_or(|member| member.fitness().is_responsive(node))
+    }
+
     async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError> {
         match self.member() {
             Some(member) => upgrade::propose(self, &member, &command).await,
@@ -109,7 +113,8 @@ impl Cluster for Node {
             false_positives: self.reports.counts().into_iter().collect(),
             ..self.member().map(|member| member.status()).unwrap_or_default()
         };
-        for advice in self.advice_on_shards().into_iter().chain(self.advice_on_repair()) {
+        let on_placement = [self.advice_on_repair(), self.advice_on_shortage(), self.advice_on_leader_zone()];
+        for advice in self.advice_on_shards().into_iter().chain(on_placement.into_iter().flatten()) {
             status.advice.push(advice.to_string());
             status.advice_details.push(advice);
         }

@@ -73,7 +73,7 @@ use self::readiness::{Readiness, Stage};
 use crate::auth::{Access, Gate};
 use crate::caps;
 use crate::clock::Monotonic;
-use crate::control::placement::repair::Obstacle;
+use crate::control::placement::repair::{Obstacle, Shortage};
 use crate::identity::{ClusterId, Identity};
 use crate::log::Log;
 use crate::metrics::Reading;
@@ -105,12 +105,16 @@ pub struct Node {
     auto_split: Option<bool>,
     /// The `spread_leaders` setting.
     spread_leaders: Option<bool>,
+    /// The `leader_zone` setting.
+    leader_zone: Option<String>,
     /// The latest load, if the process measures it.
     load_percent: AtomicU32,
     /// The `repair_after_ms` setting.
     repair_after: Option<std::time::Duration>,
     /// The reason why the last rebalancing round of this node could not repair a shard.
     repair_obstacle: std::sync::Mutex<Option<Obstacle>>,
+    /// The shards to which that round could not add the replicas that they lack.
+    shortage: std::sync::Mutex<Shortage>,
     tls: NodeTls,
     gate: Gate,
     member: OnceLock<Arc<Member>>,

@@ -88,7 +88,7 @@ pub(super) async fn run(node: Weak<Node>) {
             true => Leaders::Spread,
             false => load.observe(&status.nodes, Instant::now()),
         };
-        for step in placement::next_with_backoff(&state, &status, &backoff, leaders) {
+        for step in placement::next_with_backoff(&state, &status, &backoff, leaders, node.leader_zone.as_deref()) {
             tracing::debug!(?step, "executing a rebalancing step");
             let result = execute(&node, &step).await;
             // A failed leadership transfer stalls its shard, so do not retry it quickly. A transfer is always the last
@@ -99,6 +99,17 @@ pub(super) async fn run(node: Weak<Node>) {
                 tracing::info!(?step, problem = problem.to_string(), "a rebalancing step failed and will be retried");
             }
         }
+    }
+}
+
+impl Node {
+    /// Returns advice if no node is in the leader zone.
+    pub(super) fn advice_on_leader_zone(&self) -> Option<v1::NodeProblem> {
+        let zone = self.leader_zone.as_ref()?;
+        self.state()?.nodes.values().all(|node| node.zone != *zone).then(|| {
+            let summary = format!("its `leader_zone` is {zone:?}, but no node is in that zone");
+            v1::NodeProblem::new("leader_zone_empty", summary, "set it to a zone that `quorate cluster status` shows")
+        })
     }
 }
 

@@ -42,6 +42,7 @@ impl Repair {
         if !self.observe(status) {
             return false;
         }
+        *locked(&node.shortage) = repair::shortage(state, status);
         let next = self.next_mark(state, node.repair_delay(state)).or_else(|| node.next_repair(state, status));
         let Some((command, action, target, detail)) = next else { return false };
         if let Err(status) = node.commit_own_change(command, action, target, detail).await {
@@ -57,7 +58,7 @@ impl Repair {
         if std::mem::replace(&mut self.term, control.term) != control.term {
             before.clear();
         }
-        let down = status.nodes.iter().filter(|node| !node.reachable).map(|node| NodeId(node.id));
+        let down = status.nodes.iter().filter(|node| repair::is_down(node)).map(|node| NodeId(node.id));
         self.down_since = down.map(|node| (node, before.remove(&node).unwrap_or_else(Instant::now))).collect();
         true
     }
@@ -97,6 +98,26 @@ impl Node {
         let Move { shard, from, to, replicas } = planned.ok()??;
         let detail = format!("from {from} to {to}, because {from} is lost");
         Some((ControlCommand::PlaceShard(shard, replicas), Action::ShardMove, group_name(shard.into()), detail))
+    }
+
+    /// Returns the report of the control group's leader on shards that cannot get all their replicas. It is sent as
+    /// advice, because a warning would make this node unfit.
+    pub(super) fn advice_on_shortage(&self) -> Option<NodeProblem> {
+        let state = self.state().filter(|_| self.leadership().is_self)?;
+        let (shortage, wanted) = (locked(&self.shortage), state.wanted_replicas());
+        let short = shortage.shards.iter().filter_map(|id| state.shard(*id)).filter(|it| it.replicas.len() < wanted);
+        let ids = Vec::from_iter(short.map(|shard| shard.id.0.to_string()));
+        let shards = match &ids[..] {
+            [] => return None,
+            [id] => format!("shard {id} has"),
+            _ => format!("shards {} have", ids.join(", ")),
+        };
+        let (cause, remedy) = match shortage.lacks_memory {
+            true => ("no other node has the memory", "raise `memory.state_bytes` on the smaller nodes, or add a node"),
+            false => ("no other node is healthy", "resolve the problems of the other nodes"),
+        };
+        let summary = format!("{shards} fewer than {wanted} replicas, because {cause}");
+        Some(NodeProblem::new("replicas_missing", summary, remedy))
     }
 
     /// Returns the advice of the control group's leader, if repair is blocked, or is off without the operator's choice.

@@ -59,7 +59,7 @@ impl Node {
     }
 
     async fn open(config: Config, env: Environment, tls: NodeTls) -> Result<Arc<Node>, Failure> {
-        let Config { settings, forming, auto_split, spread_leaders, repair_after, .. } = config;
+        let Config { settings, forming, auto_split, spread_leaders, leader_zone, repair_after, .. } = config;
         clean_and_sync_directories(&env.disk).await.map_err(|error| error.to_string())?;
         let member_file = MemberFile::load(&env.disk).await.map_err(|error| error.to_string())?;
         let health = Health::default();
@@ -74,6 +74,8 @@ impl Node {
             auto_split,
             repair_after,
             spread_leaders,
+            leader_zone,
+            shortage: Default::default(),
             load_percent: Default::default(),
             repair_obstacle: Default::default(),
             gate: serving::gate(me, &tls),
@@ -145,6 +147,7 @@ impl Node {
             .map_err(MemberError::into_failure)?;
         task::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
         task::spawn(watchdog::detect_duplicate_node(self.me.clone()));
+        task::spawn(Member::monitor_fitness(Arc::downgrade(&member), self.leader_zone.clone()));
         let dns_cache = self.forming.settings.dns_cache;
         member.set_dns_stale(!dns_cache.is_zero());
         let _ = self.member.set(member);
@@ -166,9 +169,11 @@ impl Node {
         Box::new(move |kind, body| match node.upgrade() {
             Some(node) => {
                 node.peer_called.notify_one();
-                match kind {
-                    Kind::Keys => node.keys().answer(body),
-                    Kind::Monitoring => {
+                match (kind, node.member.get()) {
+                    (Kind::Clock, Some(member)) if !body.is_empty() => ready(Ok(member.answer_probe())).boxed(),
+                    (Kind::Relay, Some(member)) => member.relay(body),
+                    (Kind::Keys, _) => node.keys().answer(body),
+                    (Kind::Monitoring, _) => {
                         let report = crate::services::monitoring::answer(&*node, body);
                         ready(report.map_err(|error| error.to_string())).boxed()
                     }

@@ -1,6 +1,7 @@
 //! The openraft configuration, which is the same for all groups.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use openraft::{Config, SnapshotPolicy};
 
@@ -13,7 +14,7 @@ use crate::settings::RaftSettings;
 ///
 /// Returns a description of the problem if the timing settings are inconsistent.
 pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, String> {
-    let millis = |duration: std::time::Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let (heartbeat, min, max) =
         (millis(settings.heartbeat), millis(settings.election_min), millis(settings.election_max));
     let config = Config {
@@ -41,4 +42,10 @@ pub fn config(cluster: &str, settings: &RaftSettings) -> Result<Arc<Config>, Str
         ..Config::default()
     };
     config.validate().map(Arc::new).map_err(|error| format!("the raft timing settings are inconsistent: {error}"))
+}
+
+/// Returns the longest round trip between nodes with which `settings` work. A pre-vote must return within the minimum
+/// election timeout, and a heartbeat within half of the maximum; a third of each is left for other delays.
+pub(crate) fn supported_round_trip(settings: &RaftSettings) -> Duration {
+    (settings.election_min * 2 / 3).min(settings.election_max / 3).min(caps::ROUND_TRIP_MAX)
 }

@@ -18,6 +18,7 @@ use quorate_proto::v1::peer_request::Kind;
 use super::group::{Diverged, Group};
 use super::messages::{AppendEntriesResponse, Appended, Message, MessageError, WithLatency};
 use super::types::{Snapshot, SnapshotMeta, TypeConfig, Vote};
+use crate::caps;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::transport::{Call, Handler, SnapshotOut};
 
@@ -105,6 +106,7 @@ impl Handler for Dispatch {
             | Kind::Drain
             | Kind::Clients
             | Kind::Monitoring
+            | Kind::Relay
             | Kind::Keys => (self.node)(call.kind, call.body),
             Kind::Unspecified => failed(DispatchError::UnknownKind),
         }
@@ -147,7 +149,8 @@ where
                 let entries = request.entries.iter().map(|entry| entry.log_id);
                 self.check_consistency(&request.vote, request.prev_log_id.into_iter().chain(entries))?;
                 let is_heartbeat = request.entries.is_empty();
-                if is_heartbeat && self.node_log().is_hung() {
+                let log = self.node_log();
+                if is_heartbeat && (log.is_hung() || log.latest_sync_latency() >= caps::SUSTAINED_SYNC_THRESHOLD) {
                     self.overhear_leader(&request.vote);
                 }
                 let result = self.raft().append_entries(request).await.map_err(DispatchError::raft)?;

@@ -18,6 +18,8 @@ pub(crate) struct State {
     handovers: usize,
     delays: usize,
     is_stopping: bool,
+    /// Whether a leadership has ended without a hand-over since this was last read.
+    was_deposed: bool,
 }
 
 impl State {
@@ -48,6 +50,24 @@ impl Handover {
     /// Requests a hand-over that never ends, because the node is stopping.
     pub(crate) fn announce_stop(&self) {
         self.0.send_modify(|state| state.is_stopping = true);
+    }
+
+    /// Records that this replica has stopped leading.
+    pub(super) fn end_leadership(&self) {
+        self.0.send_if_modified(|state| {
+            state.was_deposed |= !state.is_requested();
+            false
+        });
+    }
+
+    /// Returns whether an election has ended a leadership of this replica since the last call.
+    pub(crate) fn take_deposed(&self) -> bool {
+        let mut was_deposed = false;
+        self.0.send_if_modified(|state| {
+            was_deposed = std::mem::take(&mut state.was_deposed);
+            false
+        });
+        was_deposed
     }
 
     /// Returns whether a hand-over is in progress.

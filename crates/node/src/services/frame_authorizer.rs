@@ -8,11 +8,12 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 use prost::Message as _;
 use quorate_core::{Answer, CommandResult, PolicyId};
-use quorate_proto::convert::{CommandKind, FrameCommand, frame_commands, operation_kind};
+use quorate_proto::convert::{CommandKind, FrameCommand, Outcome, frame_commands, operation_kind, unpack_answer};
 use quorate_proto::v1::operation::Operation as WireOperation;
 use quorate_proto::v1::{self, ErrorCode, place_answer};
 use tonic::Status;
 
+use super::forward::Relayed;
 use crate::auth::{Access, Action, Permission, SessionCipher, block_detail, give_back_detail, reset_detail};
 use crate::control::ControlState;
 use crate::sequencer::Failure;
@@ -221,6 +222,25 @@ impl PendingAudit {
             Err(Failure::Unknown) => {}
             Err(_) => self.cancel(),
         }
+    }
+
+    /// Like [`finish`](Self::finish), for a frame that another node has answered.
+    pub(super) fn finish_relayed(mut self, outcome: &Relayed) {
+        let answers = match outcome {
+            Ok(answers) => answers,
+            Err(error) if error.code() == ErrorCode::Unknown => return,
+            Err(_) => return self.cancel(),
+        };
+        let mut results = Vec::new();
+        for one in answers.iter().flat_map(unpack_answer).flatten() {
+            match one.outcome {
+                Outcome::Answer(answer) => {
+                    results.push(CommandResult { place: one.place, receipt: one.receipt, answer })
+                }
+                Outcome::Error(_) => self.commands.retain(|command| command.place != one.place),
+            }
+        }
+        self.finish(Ok(&results));
     }
 
     /// Records nothing, because the frame was not proposed.

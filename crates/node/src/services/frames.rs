@@ -18,15 +18,20 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-use futures::{FutureExt as _, Stream};
+use futures::stream::FuturesUnordered;
+use futures::{FutureExt as _, Stream, StreamExt as _};
+use prost::Message as _;
+use quorate_client::task;
 use quorate_core::ShardId;
 use quorate_core::caps::LIMITS_PER_CHECK;
 use quorate_proto::convert::{checks, pack_answers};
 use quorate_proto::v1;
 use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
 use tokio::time::sleep;
 use tonic::Status;
 
+use super::forward::Relayed;
 use super::frame_authorizer::{Findings, FrameAuthorizer};
 use super::ingress::Ingress;
 use crate::auth::Access;
@@ -49,6 +54,8 @@ pub(super) struct Pipeline {
     to: mpsc::UnboundedSender<Reply>,
     replies: mpsc::UnboundedReceiver<Reply>,
     in_flight: Vec<Unanswered>,
+    /// The outcomes of those frames in flight that have been passed on to their leader, with each frame's ID and shard.
+    relayed: FuturesUnordered<JoinHandle<(u64, ShardId, Relayed)>>,
     /// The number of frames submitted so far.
     submitted: u64,
     answers: VecDeque<v1::FrameAnswer>,
@@ -124,6 +131,7 @@ impl Pipeline {
             to,
             replies,
             in_flight,
+            relayed: FuturesUnordered::new(),
             submitted: 0,
             answers,
             unread: 0,
@@ -140,10 +148,41 @@ impl Pipeline {
         Pipeline { authorizer: FrameAuthorizer::new(access), credentials, ..self }
     }
 
-    fn answer(&mut self, reply: Reply) {
-        let index = self.in_flight.iter().position(|frame| frame.id == reply.tag);
+    /// Passes `frame` on to its leader, if the client has asked for that. Otherwise fails with the `refusal` of ingress.
+    fn relay(&self, frame: &v1::Frame, refused: Vec<u32>, refusal: v1::Error) -> Result<(), v1::Error> {
+        let (true, Some(relay)) = (frame.relay, self.ingress.relay()) else { return Err(refusal) };
+        let (id, shard) = (frame.tag, ShardId(frame.shard));
+        let principal = self.authorizer.access().name().to_owned();
+        let relayed = v1::RelayedFrame { frame: Some(frame.clone()), principal, refused };
+        let sent = relay.send(Arc::clone(&self.ingress), shard, relayed, refusal.clone()).ok_or(refusal)?;
+        self.relayed.push(task::spawn(sent.map(move |outcome| (id, shard, outcome))));
+        Ok(())
+    }
+
+    fn take_in_flight(&mut self, id: u64) -> Unanswered {
+        let index = self.in_flight.iter().position(|frame| frame.id == id);
         let frame = index.map(|index| self.in_flight.swap_remove(index)).unwrap_or_default();
         self.unread += frame.bytes;
+        frame
+    }
+
+    fn answer_relayed(&mut self, id: u64, shard: ShardId, outcome: Relayed) {
+        let frame = self.take_in_flight(id);
+        let refused = frame.findings.map_or_else(Vec::new, |findings| {
+            findings.audit.finish_relayed(&outcome);
+            findings.refused
+        });
+        match outcome {
+            Ok(answers) => {
+                self.refuse(frame.tag, shard.0, refused);
+                answers.into_iter().for_each(|answer| self.queue(v1::FrameAnswer { tag: frame.tag, ..answer }));
+            }
+            Err(error) => self.reject(frame.tag, shard.0, error, frame.commands),
+        }
+    }
+
+    fn answer(&mut self, reply: Reply) {
+        let frame = self.take_in_flight(reply.tag);
         let refused = frame.findings.map_or_else(Vec::new, |findings| {
             findings.audit.finish(reply.outcome.as_deref());
             findings.refused
@@ -209,7 +248,8 @@ impl FrameHandler for Pipeline {
         };
         let refused: Vec<u32> = findings.iter().flat_map(|found| &found.refused).map(|answer| answer.place).collect();
         let bytes = (frame.policies.len() + frame.operations.len() * LIMITS_PER_CHECK) * caps::ANSWER_BYTES
-            + findings.as_ref().map_or(0, |findings| findings.bytes());
+            + findings.as_ref().map_or(0, |findings| findings.bytes())
+            + if frame.relay { frame.encoded_len() } else { 0 };
         let submitted = if !self.set_reserved(self.bytes + bytes) {
             Err(self.ingress.failure_to_wire(ShardId(shard), Failure::Overloaded))
         } else if refused.len() >= commands
@@ -220,7 +260,8 @@ impl FrameHandler for Pipeline {
             return self.refuse(tag, shard, findings.refused);
         } else {
             let from = self.allotment.as_ref().map(Allotment::address);
-            self.ingress.submit_as(self.authorizer.access(), frame, from, &self.to, &refused).inspect_err(|_| {
+            let submitted = self.ingress.submit_as(self.authorizer.access().name(), frame, from, &self.to, &refused);
+            submitted.or_else(|refusal| self.relay(frame, refused, refusal)).inspect_err(|_| {
                 self.set_reserved(self.bytes - bytes);
             })
         };
@@ -259,6 +300,12 @@ impl FrameHandler for Pipeline {
             if self.in_flight.is_empty() {
                 return Poll::Ready(None);
             }
+            if !self.relayed.is_empty()
+                && let Poll::Ready(Some(Ok((id, shard, outcome)))) = self.relayed.poll_next_unpin(context)
+            {
+                self.answer_relayed(id, shard, outcome);
+                continue;
+            }
             let Some(reply) = ready!(self.replies.poll_recv(context)) else { return Poll::Ready(None) };
             self.answer(reply);
         }
@@ -290,7 +337,7 @@ impl<S: Stream<Item = v1::Frame> + Unpin> Stream for Frames<S> {
 mod tests {
     use std::collections::BTreeSet;
 
-    use futures::{StreamExt as _, stream};
+    use futures::stream;
     use quorate_core::{
         AlgorithmDef, Bounds, Cost, Epoch, Micros, NodeId, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Ring,
         RingSecret, Stamp, TableSecret,

@@ -20,7 +20,7 @@ use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
 use super::admin::Cluster;
-use super::forward::{Remainders, SplitWatch};
+use super::forward::{Relay, Remainders, SplitWatch};
 use super::node_command::{self, Commands};
 use super::request_id::Requester;
 use crate::auth::Access;
@@ -73,6 +73,7 @@ pub struct Ingress {
     hot_keys: Arc<HotKeys>,
     latency: Arc<DecisionLatency>,
     remainders: OnceLock<Remainders>,
+    relay: OnceLock<Relay>,
 }
 
 /// The reason why ingress rejects a key in a frame.
@@ -88,13 +89,18 @@ impl Ingress {
     pub fn new(clock: Arc<dyn Clock>) -> Ingress {
         let (view, handles) = (ArcSwapOption::empty(), ArcSwap::default());
         let latency = DecisionLatency::new(Arc::clone(&clock));
-        let (refusals, hot_keys, remainders) = Default::default();
-        Ingress { view, handles, clock, latency, refusals, hot_keys, remainders }
+        let (refusals, hot_keys, remainders, relay) = Default::default();
+        Ingress { view, handles, clock, latency, refusals, hot_keys, remainders, relay }
     }
 
-    /// Lets ingress reach other shards through `cluster`, to complete the corrections that a split has divided.
+    /// Lets ingress reach other nodes through `cluster`, to relay frames and to complete divided corrections.
     pub(crate) fn forward_through<C: Cluster>(self: &Arc<Self>, cluster: &Arc<C>) {
         self.remainders.get_or_init(|| Remainders::new(Arc::<C>::downgrade(cluster), Arc::downgrade(self)));
+        self.relay.get_or_init(|| Relay(Arc::<C>::downgrade(cluster)));
+    }
+
+    pub(super) fn relay(&self) -> Option<&Relay> {
+        self.relay.get()
     }
 
     /// Sets whether the sampled denial log names the keys. By default it does not.
@@ -184,19 +190,19 @@ impl Ingress {
         to: &mpsc::UnboundedSender<Reply>,
         refused: &[u32],
     ) -> Result<(), v1::Error> {
-        self.submit_as(&Access::default(), frame, from, to, refused)
+        self.submit_as(Access::default().name(), frame, from, to, refused)
     }
 
     /// Like [`submit_except`](Self::submit_except), for the caller that the frame's request IDs belong to.
     pub(super) fn submit_as(
         &self,
-        caller: &Access,
+        principal: &str,
         frame: &v1::Frame,
         from: Option<IpAddr>,
         to: &mpsc::UnboundedSender<Reply>,
         refused: &[u32],
     ) -> Result<(), v1::Error> {
-        self.submit_edited(caller, frame, from, to, self.remainders.get(), |mut commands| {
+        self.submit_edited(principal, frame, from, to, self.remainders.get(), |mut commands| {
             if !refused.is_empty() {
                 let refused: BTreeSet<u32> = refused.iter().copied().collect();
                 commands.retain(|(place, _)| !refused.contains(place));
@@ -212,13 +218,13 @@ impl Ingress {
         record: node_command::Record,
         to: &mpsc::UnboundedSender<Reply>,
     ) -> Result<(), v1::Error> {
-        self.submit_edited(&Access::default(), frame, None, to, None, |commands| record.wrap(commands))
+        self.submit_edited(Access::default().name(), frame, None, to, None, |commands| record.wrap(commands))
     }
 
     /// Validates a frame, and submits what `edit` makes of its commands.
     fn submit_edited(
         &self,
-        caller: &Access,
+        principal: &str,
         frame: &v1::Frame,
         from: Option<IpAddr>,
         to: &mpsc::UnboundedSender<Reply>,
@@ -286,7 +292,7 @@ impl Ingress {
         let texts = if needs_texts { keys.texts().collect() } else { BTreeMap::new() };
         let mut commands = with_recorded_keys(commands, &texts, &policies);
         if !frame.requests.is_empty() {
-            let requester = Requester { principal: caller.name(), secret: view.table_secret };
+            let requester = Requester { principal, secret: view.table_secret };
             requester.wrap(&frame.requests, &mut commands, &texts, &policies).map_err(with_epoch)?;
         }
         let mut group = CommandList::new(head.frame, edit(commands)?);

@@ -44,6 +44,8 @@ pub struct Config {
     /// Whether the leaders stay spread whatever the load, while this node leads the control group. If `None`, they do if
     /// the cluster was created below cluster version 5.
     pub spread_leaders: Option<bool>,
+    /// The zone whose nodes lead the shards while they are fit to.
+    pub leader_zone: Option<String>,
     /// The downtime after which a node's replicas are rebuilt elsewhere while this node leads the control group. Zero
     /// means never. If `None`, it is 10 minutes, unless the cluster was created below cluster version 5.
     pub repair_after: Option<Duration>,
@@ -64,6 +66,7 @@ impl From<Settings> for Config {
             forming: FormingSettings::default(),
             auto_split: None,
             spread_leaders: None,
+            leader_zone: None,
             repair_after: None,
             http: None,
             log_denied_keys: false,

@@ -136,6 +136,14 @@ pub const SETTINGS: &[Setting] = &[
         set: |config, value| config.spread_leaders = Some(value.bool()),
     },
     Setting {
+        name: "leader_zone",
+        kind: Kind::Text("at most 64 letters, digits, - _ and .", is_zone),
+        default: "",
+        meaning: "The zone whose nodes lead the shards while they are fit to. Choose the zone of most callers, and give \
+            every node the same value.",
+        set: |config, value| config.leader_zone = Some(value.text()).filter(|zone| !zone.is_empty()),
+    },
+    Setting {
         name: "repair_after_ms",
         kind: Kind::Whole(0, 2_592_000_000),
         default: "",
@@ -283,7 +291,7 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Whole(30, 60_000),
         default: "300",
         meaning: "Minimum wait in milliseconds before a node starts an election. The wait begins once the leader has \
-            been silent for `raft.election_max_ms`. It is skipped if the leader's address is unreachable.",
+            been silent for `raft.election_max_ms`. It is skipped if the leader answers no call at all.",
         set: |config, value| config.settings.raft.election_min = Duration::from_millis(value.whole()),
     },
     Setting {

@@ -11,6 +11,7 @@
 
 mod compat;
 mod directory;
+pub(crate) mod relay;
 pub mod tonic;
 
 use std::fmt;

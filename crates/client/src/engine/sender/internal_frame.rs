@@ -85,7 +85,9 @@ impl ShardSender {
         let head =
             FrameHead { tag: ctx.next_tag(), shard: self.shard, epoch: ctx.epoch, budget, ..FrameHead::default() };
         let attempt = Attempt::new(node, generation, head.tag, ctx.now);
-        let accepted = ctx.connections.send(node, generation, &packer.pack(&head), ctx.now);
+        let mut frame = packer.pack(&head);
+        frame.relay = self.needs_relay(node, ctx);
+        let accepted = ctx.connections.send(node, generation, &frame, ctx.now);
         if accepted {
             self.progress.record_attempt(node, ctx.now);
             self.internal_frame = Some(InternalFrame { attempt, kind, until: ctx.now + timeout });

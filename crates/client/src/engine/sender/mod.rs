@@ -31,6 +31,7 @@ mod refusal;
 mod responses;
 
 use std::cell::Cell;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -58,6 +59,7 @@ use crate::types::topology::ShardInfo;
 pub(crate) struct SendContext<'a> {
     pub(crate) now: Instant,
     pub(crate) epoch: Epoch,
+    pub(crate) escrow_policies: &'a BTreeSet<u32>,
     /// The circuit breaker counts a slower response than this as late.
     pub(crate) slow_call_threshold: Duration,
     pub(crate) connections: &'a mut Connections,
@@ -80,6 +82,8 @@ pub(crate) struct ShardSender {
     replicas: Vec<NodeId>,
     /// The leader according to the topology.
     leader: Option<NodeId>,
+    /// The leader that the topology or a redirect has named last.
+    named_leader: Option<NodeId>,
     term: Term,
     /// The node to send to next.
     target: Option<NodeId>,
@@ -119,6 +123,7 @@ impl ShardSender {
             queue,
             replicas: Vec::new(),
             leader: None,
+            named_leader: None,
             term: Term(0),
             target: None,
             session: None,
@@ -156,6 +161,7 @@ impl ShardSender {
         }
         (self.term, self.leader) = (info.term, info.leader);
         let Some(leader) = info.leader else { return };
+        self.named_leader = Some(leader);
         self.progress = Progress::default();
         self.switch_to(leader);
     }
@@ -304,6 +310,7 @@ impl ShardSender {
             return SendResult::Dropped;
         }
         let lowest_unanswered = self.lowest_unanswered(session, sequence);
+        let relay = self.needs_relay(node, ctx);
         let Some(frame) = self.frames.get_mut(at) else { return SendResult::Kept };
         let (is_first, budget_us) =
             (frame.is_unsent(), frame.sealed.latest().map_or(1, |latest| budget(latest, ctx.now)));
@@ -317,13 +324,23 @@ impl ShardSender {
             message.budget_us = budget_us;
             message.lowest_unanswered = lowest_unanswered.0;
             message.first = is_first;
+            message.relay = relay;
         });
+        if !self.breaker.expects_early_grants && !ctx.escrow_policies.is_empty() {
+            self.breaker.expects_early_grants = message.policies.iter().any(|id| ctx.escrow_policies.contains(id));
+        }
         if !ctx.connections.send(node, generation, &message, ctx.now) {
             return SendResult::Congested;
         }
         frame.start_attempt(attempt);
         self.progress.record_attempt(node, ctx.now);
         SendResult::Kept
+    }
+
+    /// Returns whether `node` should pass frames on, because this client cannot reach the leader. Once it can again,
+    /// `node` redirects the next frame as usual.
+    fn needs_relay(&self, node: NodeId, ctx: &mut SendContext<'_>) -> bool {
+        self.named_leader.is_some_and(|leader| leader != node && ctx.connections.is_cut_off(leader, ctx.now))
     }
 
     fn lowest_unanswered(&self, session: SessionId, own: Sequence) -> Sequence {

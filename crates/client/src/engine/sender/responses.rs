@@ -374,6 +374,7 @@ impl ShardSender {
             return self.back_off_for_election(ctx);
         }
         self.target = Some(leader);
+        self.named_leader = Some(leader);
         if std::mem::replace(&mut self.redirected, true) {
             self.back_off_for_election(ctx);
         }

@@ -98,6 +98,8 @@ pub struct Estimator {
     stamp_offset: i64,
     /// The last time at which a majority was reachable, or no voters were known.
     last_quorum: Monotonic,
+    /// The longest round trip of a sample from a voter that has given no precise one.
+    max_round_trip: Micros,
 }
 
 impl Estimator {
@@ -115,7 +117,13 @@ impl Estimator {
             has_converged: false,
             stamp_offset: i64::MIN,
             last_quorum: now,
+            max_round_trip: caps::CLOCK_MAX_ROUND_TRIP,
         }
+    }
+
+    /// Raises the longest round trip of a usable sample to `round_trip`.
+    pub(super) fn accept_round_trip(&mut self, round_trip: Micros) {
+        self.max_round_trip = self.max_round_trip.max(round_trip);
     }
 
     /// Sets the voters of the control group.
@@ -153,9 +161,9 @@ impl Estimator {
     pub fn record_sample(&mut self, voter: NodeId, sample: Sample) {
         let answered = self.last_response.entry(voter).or_insert(sample.answered);
         *answered = sample.answered.max(*answered);
-        if sample.round_trip() <= caps::CLOCK_MAX_ROUND_TRIP
-            && self.samples.get(&voter).is_none_or(|old| old.answered <= sample.answered)
-        {
+        let is_precise = |sample: &Sample| sample.round_trip() <= caps::CLOCK_MAX_ROUND_TRIP;
+        let replaces = |old: &Sample| old.answered <= sample.answered && (is_precise(&sample) || !is_precise(old));
+        if sample.round_trip() <= self.max_round_trip && self.samples.get(&voter).is_none_or(replaces) {
             self.samples.insert(voter, sample);
         }
     }

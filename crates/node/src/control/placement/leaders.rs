@@ -4,6 +4,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use quorate_core::{NodeId, ShardId};
+use quorate_proto::v1::NodeFitness;
 
 use super::growth::is_acceptable;
 use super::load::Leaders;
@@ -31,9 +32,12 @@ impl Planner<'_> {
         let leads = |node: NodeId| self.state.shards.iter().filter(|shard| self.leader(shard.id) == Some(node)).count();
         // A node that has only just started keeps what it leads.
         let hosts = self.nodes.keys().copied().filter(|node| self.is_fit_leader(*node));
-        let host = hosts.max_by_key(|node| (leads(*node), self.is_eligible_leader(*node), Reverse(*node)))?;
+        let host = hosts.max_by_key(|&node| {
+            let may_receive = self.is_eligible_leader(node) && !self.is_on_probation(node);
+            (self.is_in_leader_zone(node) && (may_receive || leads(node) > 0), leads(node), may_receive, Reverse(node))
+        })?;
         let transfers = self.possible_transfers();
-        let is_unfit = |node: NodeId| self.is_leaving(node) || self.has_warnings(node);
+        let is_unfit = |node: NodeId| self.is_leaving(node) || self.is_unfit(node);
         let to_host = transfers.iter().find(|(_, _, to)| *to == host);
         let &(shard, leader, to) = to_host.or_else(|| transfers.iter().find(|(_, leader, _)| is_unfit(*leader)))?;
         Some(Step::HandOver { shard: shard.id, leader, to })
@@ -48,10 +52,14 @@ impl Planner<'_> {
         }
         let leads = |node: NodeId| led.get(&node).copied().unwrap_or_default();
         let transfers = self.possible_transfers();
+        let enters_zone = |(_, from, to): &&Transfer<'_>| self.is_in_leader_zone(*to) && !self.is_in_leader_zone(*from);
+        if let Some(&(shard, leader, to)) = transfers.iter().filter(enters_zone).min_by_key(|(.., to)| leads(*to)) {
+            return Some(Step::HandOver { shard: shard.id, leader, to });
+        }
         let mut best = None;
         for (&from, &load) in &led {
-            // A node that is leaving or has warnings should lead nothing, so treat its load as infinite.
-            let many = if self.is_leaving(from) || self.has_warnings(from) { u64::MAX } else { load };
+            // A node that is leaving or unfit should lead nothing, so treat its load as infinite.
+            let many = if self.is_leaving(from) || self.is_unfit(from) { u64::MAX } else { load };
             for (transfer @ (shard, _, to), length) in chains(&transfers, from) {
                 let gain = many.saturating_sub(leads(to));
                 let rank = (gain, width(shard), Reverse(length));
@@ -67,22 +75,26 @@ impl Planner<'_> {
         Some(Step::HandOver { shard: shard.id, leader, to })
     }
 
-    /// Returns a transfer of the control group's leadership from a node with warnings to a healthy node.
+    /// Returns a transfer of the control group's leadership from an unfit node to a fit one.
     pub(super) fn control(&self) -> Option<Step> {
-        let leader =
-            node_from_wire(self.status.control.as_ref()?.leader).filter(|leader| self.has_warnings(*leader))?;
+        let leader = node_from_wire(self.status.control.as_ref()?.leader).filter(|leader| self.is_unfit(*leader))?;
         let mut others = self.nodes.keys().copied().filter(|node| *node != leader);
         let to = others.find(|node| self.may_lead(ShardId(0), leader, *node))?;
         Some(Step::HandOver { shard: ShardId(0), leader, to })
     }
 
-    /// Returns every currently possible leadership transfer.
+    /// Returns every currently possible leadership transfer. A leader leaves the leader zone only if it must.
     fn possible_transfers(&self) -> Vec<Transfer<'_>> {
         let mut possible_transfers = Vec::new();
         for shard in &self.state.shards {
             let Some(leader) = self.leader(shard.id) else { continue };
             let others = shard.replicas.iter().filter(|to| **to != leader && self.may_lead(shard.id, leader, **to));
-            possible_transfers.extend(others.map(|to| (shard, leader, *to)));
+            let mut targets = Vec::from_iter(others.copied());
+            let may_stay = self.is_in_leader_zone(leader) && !self.is_unfit(leader) && !self.is_leaving(leader);
+            if may_stay || targets.iter().any(|to| self.is_in_leader_zone(*to)) {
+                targets.retain(|to| self.is_in_leader_zone(*to));
+            }
+            possible_transfers.extend(targets.into_iter().map(|to| (shard, leader, to)));
         }
         possible_transfers
     }
@@ -90,10 +102,18 @@ impl Planner<'_> {
     /// Returns whether the replica on `to` can take over as leader: its node is eligible, and it is a healthy,
     /// caught-up voter.
     fn may_lead(&self, shard: ShardId, leader: NodeId, to: NodeId) -> bool {
+        // A node that was unfit is still better than one that is.
+        if self.is_on_probation(to) && !self.is_unfit(leader) {
+            return false;
+        }
         let replica = |node| self.replica(shard, node);
         let (Some(leader), Some(replica)) = (replica(leader), replica(to)) else { return false };
         let close = replica.applied_index + caps::CAUGHT_UP_LAG_ENTRIES >= leader.applied_index;
-        self.is_eligible_leader(to) && replica.voter && replica.problem.is_empty() && close
+        self.is_eligible_leader(to)
+            && replica.voter
+            && replica.problem.is_empty()
+            && close
+            && !leader.lagging.contains(&to.0)
     }
 
     /// Returns whether the node is healthy, is not leaving, and has been up long enough to receive leaderships.
@@ -111,7 +131,24 @@ impl Planner<'_> {
         // are the last to notice that all disks are slow.
         let mut advice = self.nodes.get(&node).into_iter().flat_map(|status| &status.advice_details);
         let is_slow = advice.any(|advice| advice.code == "disk_slow");
-        !is_slow && self.is_healthy(node) && !self.is_leaving(node)
+        !is_slow && self.is_reachable(node) && !self.is_unfit(node) && !self.is_leaving(node)
+    }
+
+    /// Returns whether the node is reachable, but has warnings or does much worse than its peers.
+    fn is_unfit(&self, node: NodeId) -> bool {
+        self.is_reachable(node) && (!self.is_healthy(node) || self.fitness(node).unfit)
+    }
+
+    fn is_on_probation(&self, node: NodeId) -> bool {
+        self.fitness(node).probation_us > 0
+    }
+
+    fn fitness(&self, node: NodeId) -> NodeFitness {
+        self.nodes.get(&node).and_then(|status| status.fitness).unwrap_or_default()
+    }
+
+    fn is_in_leader_zone(&self, node: NodeId) -> bool {
+        self.state.nodes.get(&node).is_some_and(|node| Some(&*node.zone) == self.leader_zone)
     }
 }
 

@@ -8,8 +8,8 @@
 //! 3. Add replicas to shards that are below the target count, if there are enough nodes.
 //! 4. Spread each shard's replicas over zones, then balance the share of the ring that each node holds.
 //! 5. Balance the share of the ring that each node leads, even while a move waits for an unreachable node. A node that
-//!    keeps crashing receives leaderships only after a growing delay. While the `load` allows it, one node leads all
-//!    shards instead.
+//!    keeps crashing or was unfit receives leaderships only after a growing delay. While the `load` allows it, one node
+//!    leads all shards instead. Nodes in the leader zone come first.
 //!
 //! `pool` plans the bounds of the memory.
 //! `growth` decides when to split. A shard that is being split is not moved. `repair` plans the moves away from lost
@@ -69,7 +69,7 @@ pub enum Step {
 
 /// Returns the steps to execute next, or an empty list if the cluster is balanced.
 pub fn next(state: &ControlState, status: &v1::ClusterStatusResponse) -> Vec<Step> {
-    next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread)
+    next_with_backoff(state, status, &CrashBackoff::default(), Leaders::Spread, None)
 }
 
 /// Like [`next`], and gives no leadership to a node that `backoff` still holds back.
@@ -78,8 +78,9 @@ pub(crate) fn next_with_backoff(
     status: &v1::ClusterStatusResponse,
     backoff: &CrashBackoff,
     leaders: Leaders,
+    leader_zone: Option<&str>,
 ) -> Vec<Step> {
-    let planner = Planner::new(state, status, backoff);
+    let planner = Planner { leader_zone, ..Planner::new(state, status, backoff) };
     let mut steps: Vec<Step> = planner.moves_in_progress().collect();
     steps.extend(planner.version());
     steps.extend(planner.forget_node());
@@ -96,12 +97,20 @@ pub(crate) fn next_with_backoff(
     steps
 }
 
+impl ControlState {
+    /// Returns the number of replicas that each shard should have.
+    pub(crate) fn wanted_replicas(&self) -> usize {
+        (self.replicas as usize).min(self.members().count())
+    }
+}
+
 /// The inputs of one planning round.
 struct Planner<'a> {
     state: &'a ControlState,
     status: &'a v1::ClusterStatusResponse,
     nodes: BTreeMap<NodeId, &'a v1::NodeStatus>,
     backoff: &'a CrashBackoff,
+    leader_zone: Option<&'a str>,
 }
 
 /// Returns whether moving a shard of this `weight` evens out two nodes whose loads differ by `difference`. The margin
@@ -112,7 +121,13 @@ fn evens_out(difference: u64, weight: u64) -> bool {
 
 impl<'a> Planner<'a> {
     fn new(state: &'a ControlState, status: &'a v1::ClusterStatusResponse, backoff: &'a CrashBackoff) -> Self {
-        Planner { state, status, nodes: status.nodes.iter().map(|node| (NodeId(node.id), node)).collect(), backoff }
+        Planner {
+            state,
+            status,
+            nodes: status.nodes.iter().map(|node| (NodeId(node.id), node)).collect(),
+            backoff,
+            leader_zone: None,
+        }
     }
 
     /// Returns whether the shard has a leader, and is neither being moved nor split.
@@ -191,7 +206,7 @@ impl<'a> Planner<'a> {
         if leave.is_some() || self.is_repairing() {
             return leave;
         }
-        let wanted = (self.state.replicas as usize).min(self.state.members().count());
+        let wanted = self.state.wanted_replicas();
         let grow = || {
             movable().filter(|shard| self.is_fully_healthy(shard, None)).find_map(|shard| {
                 let mut replicas = shard.replicas.clone();
@@ -257,11 +272,6 @@ impl<'a> Planner<'a> {
     /// Returns whether the node is reachable and has no warnings.
     fn is_healthy(&self, node: NodeId) -> bool {
         self.nodes.get(&node).is_some_and(|status| status.reachable && status.warnings.is_empty())
-    }
-
-    /// Returns whether the node is reachable but has warnings.
-    fn has_warnings(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(|status| status.reachable && !status.warnings.is_empty())
     }
 
     fn is_leaving(&self, node: NodeId) -> bool {

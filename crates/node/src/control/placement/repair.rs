@@ -34,6 +34,35 @@ pub(crate) struct Obstacle {
     pub(crate) lacks_memory: bool,
 }
 
+/// The shards that have fewer replicas than they should, and that no further node can take.
+#[derive(Debug, Default)]
+pub(crate) struct Shortage {
+    pub(crate) shards: Vec<ShardId>,
+    /// Whether a node could take one of them with more memory.
+    pub(crate) lacks_memory: bool,
+}
+
+/// The code of the warning of a node that can store nothing.
+pub(crate) const DISK_HUNG: &str = "disk_hung";
+
+/// Returns whether the node's replicas count toward no quorum.
+pub(crate) fn is_down(node: &v1::NodeStatus) -> bool {
+    !node.reachable || node.warning_details.iter().any(|warning| warning.code == DISK_HUNG)
+}
+
+pub(crate) fn shortage(state: &ControlState, status: &v1::ClusterStatusResponse) -> Shortage {
+    let backoff = CrashBackoff::default();
+    let planner = Planner::new(state, status, &backoff);
+    let (mut shortage, wanted) = (Shortage::default(), state.wanted_replicas());
+    for shard in state.shards.iter().filter(|shard| shard.replicas.len() < wanted) {
+        if planner.least_loaded(shard, &shard.replicas, &shard.replicas).is_none() {
+            shortage.shards.push(shard.id);
+            shortage.lacks_memory |= !planner.candidates(&shard.replicas, &shard.replicas).is_empty();
+        }
+    }
+    shortage
+}
+
 /// Returns the move to start now, if any. Fails if replicas wait for a repair, and none of them has a place to go.
 pub(crate) fn next(
     state: &ControlState,
@@ -47,8 +76,7 @@ pub(crate) fn next(
     }
     let mut damaged: Vec<_> =
         state.shards.iter().filter_map(|shard| Some((shard, planner.lost_replica(shard)?))).collect();
-    damaged
-        .sort_by_key(|(shard, _)| Reverse(shard.replicas.iter().filter(|node| !planner.is_reachable(**node)).count()));
+    damaged.sort_by_key(|(shard, _)| Reverse(shard.replicas.iter().filter(|node| planner.is_down(**node)).count()));
     let mut first_obstacle = None;
     for (shard, lost) in damaged {
         match planner.rebuild(shard, lost, capacity) {
@@ -74,7 +102,11 @@ impl Planner<'_> {
     /// Returns whether the shard's move waits for `node`, which is down and has yet to become a voter.
     fn stalls(&self, shard: &ShardInfo, node: NodeId) -> bool {
         let votes = |leader: &v1::ReplicaStatus| leader.voters.iter().any(|set| set.nodes.contains(&node.0));
-        !self.is_reachable(node) && self.leading_replica(shard.id).is_some_and(|leader| !votes(leader))
+        self.is_down(node) && self.leading_replica(shard.id).is_some_and(|leader| !votes(leader))
+    }
+
+    fn is_down(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_none_or(|status| is_down(status))
     }
 
     fn leading_replica(&self, shard: ShardId) -> Option<&v1::ReplicaStatus> {

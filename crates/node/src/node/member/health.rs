@@ -16,13 +16,14 @@ use tokio::time::Instant;
 use super::Member;
 use crate::clock::lag;
 use crate::control::placement::pool;
+use crate::control::placement::repair::DISK_HUNG;
 use crate::disk::Files;
 use crate::metrics::{MemberReading, ShardMetrics};
 use crate::mutex::locked;
 use crate::node::disk_guard::{SyncSample, log_slow_disk};
 use crate::node::member_file::MemberFile;
 use crate::node::replica::{Replica, status_to_wire};
-use crate::raft::snapshots;
+use crate::raft::{config, snapshots};
 use crate::shares::{Pressure, ReplicaShares, Totals};
 use crate::{caps, memory};
 
@@ -40,7 +41,10 @@ impl Member {
         let pressure = Pressure::of(self.shares());
         let advice: Vec<_> =
             self.advice().chain(time_ahead).chain(self.time_behind()).chain(pressure.advice()).collect();
+        let fitness = Some(self.fitness().status(Instant::now()));
         v1::NodeStatus {
+            fitness,
+            missing_replicas: missing_replicas(me, state.wanted_replicas(), &replicas),
             id: me,
             state_bytes: self.state_bytes(),
             clock_offset_us: self.clock().status().own_offset_us,
@@ -114,7 +118,7 @@ impl Member {
 
     /// Returns the problems that make this node unfit. A node with warnings receives no new replicas, and its
     /// leaderships move to other nodes where possible.
-    fn warnings(&self) -> Vec<NodeProblem> {
+    pub(super) fn warnings(&self) -> Vec<NodeProblem> {
         let clock = self.clock().status();
         let skew = clock.own_offset_us;
         let skew = (skew.unsigned_abs() > caps::CLOCK_SKEW_THRESHOLD.0.unsigned_abs()).then(|| {
@@ -139,10 +143,14 @@ impl Member {
             NodeProblem::new("starting", summary, "wait until its `dns_cache_ms` has passed")
         });
         let starting = dns_stale.or(starting);
-        locked(&self.disk_guard).warnings().chain(skew).chain(isolated).chain(stops).chain(starting).collect()
+        let hung = self.log.is_hung().then(|| {
+            NodeProblem::new(DISK_HUNG, "its disk hangs, so it counts toward no quorum", "check or replace the disk")
+        });
+        let others = [hung, skew, isolated, stops, starting, self.fitness().warning()];
+        locked(&self.disk_guard).warnings().chain(others.into_iter().flatten()).collect()
     }
 
-    /// Returns configuration problems and early signs of a slow disk. Unlike warnings, they move nothing away.
+    /// Returns configuration problems, and delays that may be no fault. Unlike warnings, they keep no replica away.
     fn advice(&self) -> impl Iterator<Item = NodeProblem> {
         let (state, set) = (self.state(), &self.settings.zone);
         let known = state.nodes.get(&self.identity().node).map(|node| &node.zone);
@@ -161,7 +169,11 @@ impl Member {
             )
         });
         let low_memory = memory::shortfall(&self.settings, self.env.memory, Some(state.shards.len()));
-        zone.into_iter().chain(memory).chain(low_memory).chain(locked(&self.disk_guard).advice())
+        let distance = self.fitness().advice_on_distance(config::supported_round_trip(&self.settings.raft));
+        let mut fitness = self.fitness().advice(Instant::now());
+        let disk = locked(&self.disk_guard);
+        fitness.take_if(|advice| disk.warnings().chain(disk.advice()).any(|other| other.code == advice.code));
+        zone.into_iter().chain(memory).chain(low_memory).chain(disk.advice()).chain(fitness).chain(distance)
     }
 
     /// Samples the disk periodically, and fails the node if its data directory was emptied. Transfers all leaderships
@@ -212,4 +224,14 @@ impl Member {
             tokio::time::sleep(caps::DISK_CHECK_INTERVAL).await;
         }
     }
+}
+
+/// Returns how many more working replicas the shards that node `me` leads would need to have `wanted` each.
+fn missing_replicas(me: u64, wanted: usize, replicas: &[v1::ReplicaStatus]) -> u32 {
+    let missing = |replica: &v1::ReplicaStatus| {
+        let voters = replica.voters.iter().flat_map(|set| &set.nodes);
+        let working = BTreeSet::from_iter(voters.filter(|node| !replica.lagging.contains(node)));
+        wanted.saturating_sub(working.len()) as u32
+    };
+    replicas.iter().filter(|replica| replica.shard != 0 && replica.leader == me).map(missing).sum()
 }

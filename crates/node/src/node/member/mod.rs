@@ -7,13 +7,15 @@
 //! ```
 //!
 //! `replicas` starts and stops shard replicas, `children` prepares those that a split creates, `recovery` repairs those
-//! that lost state, `leadership` changes leaders and voters, and `health` reports status and warnings.
+//! that lost state, `leadership` changes leaders and voters, `fitness` probes the peers, and `health` reports status and
+//! warnings.
 //!
 //! Invariant: the failure of any component fails the whole node. A node that kept running without one of its groups
 //! would serve stale state.
 
 mod children;
 mod error;
+mod fitness;
 mod health;
 mod identity;
 mod leadership;
@@ -43,6 +45,7 @@ use super::member_file::MemberFile;
 use super::replica::Replica;
 use crate::clock::{ClockQuery, ClusterClock, Wall, clock_from_wire};
 use crate::control::{ControlAnswer, ControlCommand, ControlRefusal, ControlState};
+use crate::fitness::Fitness;
 use crate::identity::Identity;
 use crate::log::{Log, LogSettings};
 use crate::metrics::ShardMetrics;
@@ -53,7 +56,7 @@ use crate::services::ingress::Ingress;
 use crate::services::registry::ShardRegistry;
 use crate::services::topology::TopologySender;
 use crate::settings::Settings;
-use crate::transport::{Call, CallError, Directory, Handler as _, SnapshotOut, Transport};
+use crate::transport::{Call, CallError, Directory, Handler as _, SnapshotOut, Transport, relay};
 use crate::{caps, memory, settings};
 
 pub(super) use self::error::MemberError;
@@ -75,6 +78,8 @@ pub(super) struct Member {
     replicas: watch::Sender<Arc<BTreeMap<ShardId, Replica>>>,
     /// Shards that are fetching a lost snapshot. Their replicas are not started until the fetch ends.
     fetching_snapshots: Mutex<BTreeSet<ShardId>>,
+    /// Lets one shard at a time install a snapshot, which bounds the memory for catching up.
+    install_lock: Arc<tokio::sync::Mutex<()>>,
     /// Triggers a reconciliation of the replicas although the control state has not changed.
     reconcile_now: Notify,
     /// Whether the control state is at least as recent as it was before the restart. Until then no replica may be
@@ -83,6 +88,7 @@ pub(super) struct Member {
     /// The time at which the control group was started.
     started: Instant,
     disk_guard: Mutex<DiskGuard>,
+    fitness: Mutex<Fitness>,
     metrics: Arc<ShardMetrics>,
     /// Whether the node is about to stop.
     is_stopping: AtomicBool,
@@ -152,10 +158,12 @@ impl Member {
         dispatch.add(&control);
 
         let clock = ClusterClock::new(me.node, Arc::clone(&env.clock));
+        clock.support_round_trip(config::supported_round_trip(&settings.raft));
         let (ask, group) = (ask_clock(Arc::clone(&transport)), control.clone());
         let voters = move || group.voters();
         let registry = ShardRegistry::start(ingress, clock, state.clone(), voters, ask, clients, settings.checks.queue);
         let disk_guard = Mutex::new(DiskGuard::new(settings.log.segment_bytes));
+        let fitness = Mutex::new(Fitness::new(me.node, env.random.next_u64()));
         let member = Arc::new(Member {
             member_file,
             env,
@@ -170,10 +178,12 @@ impl Member {
             registry,
             replicas: watch::Sender::default(),
             fetching_snapshots: Mutex::default(),
+            install_lock: Arc::default(),
             reconcile_now: Notify::new(),
             is_current: AtomicBool::new(false),
             started: Instant::now(),
             disk_guard,
+            fitness,
             metrics: Arc::default(),
             is_stopping: AtomicBool::new(false),
             is_dns_stale: AtomicBool::new(false),
@@ -267,7 +277,7 @@ impl Member {
         !self.is_current.load(Ordering::Relaxed) && self.started.elapsed() < caps::CONFIRM_TIMEOUT
     }
 
-    /// Sends a call to another member.
+    /// Sends a call to another member, through a third one if the link is broken.
     pub(super) fn call(
         &self,
         node: NodeId,
@@ -275,7 +285,17 @@ impl Member {
         body: Bytes,
         timeout: std::time::Duration,
     ) -> BoxFuture<'static, Result<Bytes, CallError>> {
-        self.transport.call(node, Call { group: GroupId::CONTROL, kind, body }, timeout)
+        let call = Call { group: GroupId::CONTROL, kind, body };
+        let detour = self.fitness().detour(node);
+        match detour {
+            Some(via) => relay::call_via(&*self.transport, via, node, call, timeout),
+            None => self.transport.call(node, call, timeout),
+        }
+    }
+
+    /// Passes on the call of a member that cannot reach its target.
+    pub(super) fn relay(&self, body: Bytes) -> BoxFuture<'static, Result<Bytes, String>> {
+        relay::pass_on(&*self.transport, &self.directory, body)
     }
 
     /// Fetches a snapshot of `group` that includes index `at_least` from `node`, which may be this node. Returns `None`

@@ -7,7 +7,6 @@ use tokio::net::TcpListener;
 
 use crate::node::Node;
 use crate::node::failure::Failure;
-use crate::node::readiness::Stage;
 use crate::settings::{Config, Settings};
 use crate::tls::NodeTls;
 use crate::{caps, server};
@@ -38,8 +37,10 @@ pub(super) fn serve(
     tls: &NodeTls,
     limits: &ConnectionLimits,
 ) -> Result<Embedded, Failure> {
-    let stage = node.readiness.watch();
-    let is_ready = Arc::new(move || matches!(*stage.borrow(), Stage::Ready));
+    // A load balancer should avoid a node that is much slower than the majority.
+    let is_fast = |node: &Node| node.member().is_none_or(|member| !member.fitness().delays_callers());
+    let node = node.me.clone();
+    let is_ready = Arc::new(move || node.upgrade().is_some_and(|node| node.is_serving() && is_fast(&node)));
     let is_local = listener.local_addr().is_ok_and(|address| address.ip().is_loopback());
     let endpoints = vec![settings.advertise.clone()];
     let api = Embedded::start(listener, endpoints, tls.certificates().cloned(), limits.http, is_ready)

@@ -1,7 +1,7 @@
 //! Replaces a failed leader sooner than openraft's election timer would.
 //!
 //! After the vote timeout, that timer waits a random time, in case the leader is only late and so that two followers do
-//! not campaign together. If the leader's address is also unreachable, as after a crash of its process, the followers
+//! not campaign together. If the leader also fails a probe, as after a crash or a freeze of its process, the followers
 //! instead take turns in a fixed order from the end of the vote timeout. They start with a pre-vote, and no voter
 //! answers before its own vote timeout has ended, so the leader lease is not affected.
 //!
@@ -114,15 +114,17 @@ where
         // lets the others go first.
         let mut due = expiry + turn / 4 + turn * rank as u32 + self.hold.own_latency().min(min / 2);
         while due.max(Instant::now()) < expiry + min {
-            sleep(due.saturating_duration_since(Instant::now())).await;
+            // The probe's timeout ends with the start of the turn, so a frozen leader costs no more than a dead one.
+            sleep(due.saturating_duration_since(Instant::now() + turn)).await;
             if self.last_contact().await? != Some(contact) {
                 break;
             }
             let probe = Call { group: GroupId::CONTROL, kind: Kind::Clock, body: Bytes::new() };
             let is_unreachable = matches!(
                 transport.call(contact.leader, probe, turn).await,
-                Err(CallError::Unreachable { .. } | CallError::WrongPeer { .. })
+                Err(CallError::Unreachable { .. } | CallError::WrongPeer { .. } | CallError::Lost { .. })
             );
+            sleep(due.saturating_duration_since(Instant::now())).await;
             if is_unreachable
                 && self.may_campaign.load(Ordering::Relaxed)
                 && self.last_contact().await? == Some(contact)

@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::Group;
 use crate::caps;
+use crate::raft::Handover;
 use crate::raft::snapshots::SnapshotHandle;
 use crate::raft::types::{TypeConfig, Vote};
 
@@ -114,6 +115,13 @@ where
         }
     }
 
+    /// Transfers leadership to the first of `targets` that is a voter and keeps up, if there is one and this node leads.
+    pub(crate) async fn transfer_leadership_among(&self, targets: &[NodeId]) {
+        let successors = self.successors();
+        let keeps_up = |node: &NodeId| successors.iter().any(|one| one.node == *node && !one.is_lagging);
+        self.offer_leadership(targets.iter().copied().filter(keeps_up).collect()).await;
+    }
+
     /// Offers leadership to each candidate in turn. The leader stops proposing after the first offer, so an unreachable
     /// candidate must not block the others. If none takes over, this node campaigns again.
     async fn offer_leadership(&self, successors: Vec<NodeId>) {
@@ -156,6 +164,7 @@ pub(super) async fn watch_leadership<M: RaftStateMachine<TypeConfig>>(
     me: NodeId,
     raft: Raft<TypeConfig, M>,
     mut overheard: watch::Receiver<Leadership>,
+    handover: Handover,
     sender: watch::Sender<Leadership>,
 ) {
     let mut server = raft.server_metrics();
@@ -170,6 +179,10 @@ pub(super) async fn watch_leadership<M: RaftStateMachine<TypeConfig>>(
         let heard = *overheard.borrow_and_update();
         let is_outdated = heard.leader.is_some() && heard.term >= Term(term);
         let now = if is_outdated { heard } else { Leadership { term: Term(term), leader, is_self } };
+        let before = *sender.borrow();
+        if before.is_self && now.term > before.term {
+            handover.end_leadership();
+        }
         sender.send_if_modified(|before| std::mem::replace(before, now) != now);
         // The data metrics change with every entry, so watch them only while a new leader waits for its first entry to
         // be applied.

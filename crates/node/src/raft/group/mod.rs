@@ -73,7 +73,7 @@ pub struct Group<M: RaftStateMachine<TypeConfig>> {
     log: GroupLog,
     files: SnapshotFiles,
     leadership: watch::Receiver<Leadership>,
-    /// The newest leader that has sent a heartbeat while this node's disk hung.
+    /// The newest leader that has sent a heartbeat while this node's disk was slow or hung.
     overheard: watch::Sender<Leadership>,
     lease: LeaderLease,
     hold: ElectionHold,
@@ -165,9 +165,9 @@ where
         task::spawn(recoveries.resume_replication(raft.clone()));
         let (sender, leadership) = watch::channel(Leadership::default());
         let overheard = watch::Sender::default();
-        task::spawn(watch_leadership(me, raft.clone(), overheard.subscribe(), sender));
-        let (may_campaign, divergence) = (Arc::new(AtomicBool::new(!has_history)), watch::Sender::default());
         let handover = Handover::default();
+        task::spawn(watch_leadership(me, raft.clone(), overheard.subscribe(), handover.clone(), sender));
+        let (may_campaign, divergence) = (Arc::new(AtomicBool::new(!has_history)), watch::Sender::default());
         let group = Group {
             id,
             me,
@@ -310,6 +310,11 @@ where
                 Ok(Err(_)) | Err(_) => Err(ProposeError::Unknown),
             }
         })
+    }
+
+    /// Returns false once the group has stopped.
+    pub(crate) fn is_running(&self) -> bool {
+        self.leadership.has_changed().is_ok()
     }
 
     /// Waits until the group has stopped. Returns the error that stopped it, or `None` after an orderly shutdown.

@@ -30,6 +30,10 @@ pub trait Cluster: Send + Sync + 'static {
     fn is_starting(&self) -> bool {
         false
     }
+    /// Returns false if calls to `node` are known to fail or to be late.
+    fn is_responsive(&self, _node: NodeId) -> bool {
+        true
+    }
     /// Proposes a command to the control group. Fails unless this node is its leader.
     async fn propose(&self, command: ControlCommand) -> Result<ControlAnswer, ProposeError>;
     /// Calls another node, and waits at most `timeout` for the response.

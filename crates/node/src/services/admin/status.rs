@@ -17,6 +17,7 @@ use tokio::sync::Mutex;
 use super::cluster::Cluster;
 use crate::auth::Access;
 use crate::caps;
+use crate::control::placement::repair::is_down;
 use crate::control::{ControlState, MembershipState};
 use crate::shares::PRESSURE_ADVICE;
 use crate::transport::CallError;
@@ -219,7 +220,9 @@ fn node_status(state: &ControlState, node: NodeId, answer: Result<v1::NodeStatus
 /// nodes while a shard is moving. `listed` is used only if no replica reports any voters.
 fn group_status(shard: u32, listed: Vec<(NodeId, bool)>, nodes: &[v1::NodeStatus]) -> v1::ShardStatus {
     let mut replicas = Vec::new();
-    for node in nodes {
+    // A node whose disk hangs cannot learn that its replica has been rebuilt elsewhere.
+    let is_replaced = |node: &v1::NodeStatus| is_down(node) && listed.iter().all(|(holder, _)| holder.0 != node.id);
+    for node in nodes.iter().filter(|node| !is_replaced(node)) {
         let of_group = node.replicas.iter().filter(|replica| replica.shard == shard);
         replicas.extend(of_group.map(|replica| v1::ReplicaStatus { node: node.id, ..replica.clone() }));
     }

@@ -69,6 +69,7 @@ impl Forwarder {
                 }
                 reply.answers = pack_answers(0, shard, &answers).into_vec();
             }
+            Call::Relayed(relayed) => reply.answers = Box::pin(self.serve_relayed(relayed, budget)).await,
             Call::Command(command) => reply = self.run_command(&*led()?, command, ring_hash, budget).await?,
             Call::Time(request) => reply = self.serve_time(&*led()?, request, budget).await?,
             Call::Resize(resize) => self.resize(&*led()?, resize, budget).await?,

@@ -13,6 +13,7 @@
 pub(super) mod errors;
 mod local;
 mod local_plans;
+mod relay;
 mod remainder;
 mod resend;
 mod route;
@@ -32,6 +33,7 @@ use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Request, Response, Status};
 
+pub(super) use self::relay::{Relay, Relayed};
 pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::resend::Attempt;
 pub(super) use self::route::Repeat;

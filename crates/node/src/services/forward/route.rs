@@ -1,5 +1,6 @@
 //! Sends the parts of a call to the nodes that can answer them.
 
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use futures::future::join_all;
@@ -46,8 +47,9 @@ impl Call {
     /// Sends `request` to the leader of the shard that owns `hash`, and follows redirects and splits until the call's
     /// deadline.
     pub(crate) async fn ask_leader(&self, hash: u64, mut request: v1::KeysCall, repeat: Repeat) -> Routed {
-        let (mut nodes, mut leader, mut had_lost_attempt) = (Vec::new().into_iter().cycle(), None, false);
+        let (mut nodes, mut leader, mut had_lost_attempt) = (VecDeque::new(), None, false);
         let mut problem = "the deadline has passed".to_owned();
+        let mut last_asked = None;
         request.ring_hash = Some(hash);
         loop {
             let newest = self.forwarder.cluster.state();
@@ -55,8 +57,9 @@ impl Call {
             if let Some(owner) = owner.filter(|owner| owner.id.0 != request.shard) {
                 let mut holders: Vec<NodeId> = owner.holders().collect();
                 // A local replica knows the leader, and costs no round trip.
-                holders.sort_by_key(|node| Some(*node) != self.forwarder.cluster.me());
-                (nodes, leader, request.shard) = (holders.into_iter().cycle(), None, owner.id.0);
+                let cluster = &self.forwarder.cluster;
+                holders.sort_by_cached_key(|node| (Some(*node) != cluster.me(), !cluster.is_responsive(*node)));
+                (nodes, leader, request.shard) = (holders.into(), None, owner.id.0);
             }
             if self.time_left().is_zero() || (repeat == Repeat::Never && had_lost_attempt) {
                 break;
@@ -70,9 +73,23 @@ impl Call {
             }
             request.is_resend |= had_lost_attempt;
             let was_redirected = leader.is_some();
-            let Some(node) = leader.take().or_else(|| nodes.next()) else { break };
+            let Some(node) = leader.take().or(nodes.front().copied()) else { break };
+            if !was_redirected {
+                nodes.rotate_left(1);
+            }
             let longest = if repeat == Repeat::Allowed { caps::KEYS_ATTEMPT_TIMEOUT } else { Duration::MAX };
-            match self.ask(node, request.clone(), self.time_left().min(longest)).await {
+            let witness = if was_redirected { last_asked } else { nodes.front().copied() };
+            let reply = tokio::select! {
+                biased;
+                reply = self.ask(node, request.clone(), self.time_left().min(longest)) => reply,
+                next = self.next_leader(request.shard, node, witness), if repeat == Repeat::Allowed => {
+                    (leader, last_asked, had_lost_attempt) = (Some(next), witness, true);
+                    problem = format!("node {node} has stopped responding");
+                    continue;
+                }
+            };
+            last_asked = Some(node);
+            match reply {
                 Ok(v1::KeysReply { error: Some(error), .. }) => {
                     if !is_temporary(error.code()) {
                         return Routed { reply: Err(refusal(&error)), had_lost_attempt };
@@ -101,6 +118,26 @@ impl Call {
             Status::unavailable(format!("{shard} is unavailable ({cause}); retry, or check the cluster's status"))
         };
         Routed { reply: Err(status), had_lost_attempt }
+    }
+
+    /// Waits until the replica on `witness` knows of another leader of `shard` than `asked`. That replica has named
+    /// `asked` if any has, so that an outdated view cannot end attempt after attempt.
+    async fn next_leader(&self, shard: u32, asked: NodeId, witness: Option<NodeId>) -> NodeId {
+        let Some(witness) = witness.filter(|witness| *witness != asked) else { return std::future::pending().await };
+        tokio::time::sleep(caps::FORWARD_STALL_TIMEOUT).await;
+        let is_local = Some(witness) == self.forwarder.cluster.me();
+        loop {
+            // This is the cheapest call that only a leader answers.
+            let call = Some(keys_call::Call::Time(v1::TimeRequest::default()));
+            let question = v1::KeysCall { shard, call, ..Default::default() };
+            if let Ok(reply) = Box::pin(self.ask(witness, question, caps::STATUS_TIMEOUT)).await {
+                let leader = reply.error.map_or(witness, |error| NodeId(error.leader));
+                if leader.0 != 0 && leader != asked {
+                    return leader;
+                }
+            }
+            tokio::time::sleep(if is_local { caps::LEADER_POLL_INTERVAL } else { caps::FORWARD_STALL_TIMEOUT }).await;
+        }
     }
 
     /// Sends `request` to each of `nodes` at once. Returns the replies, and the addresses of the nodes that gave none.

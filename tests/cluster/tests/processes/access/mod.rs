@@ -1,5 +1,6 @@
 //! Tokens, roles and the audit log on real processes.
 
+mod relay;
 mod revocation;
 mod rules;
 mod teams;

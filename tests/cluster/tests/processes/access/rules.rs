@@ -103,12 +103,12 @@ fn roles_for_call(path: &str) -> &'static str {
     }
 }
 
-fn frame_of(operation: Operation) -> v1::Frame {
+pub(super) fn frame_of(operation: Operation) -> v1::Frame {
     let operations = vec![v1::Operation { place: 0, operation: Some(operation) }];
     v1::Frame { shard: 1, operations, ..Default::default() }
 }
 
-fn checks(policies: &[u32]) -> v1::Frame {
+pub(super) fn checks(policies: &[u32]) -> v1::Frame {
     let (key_lengths, keys) = (vec![1; policies.len()], "k".repeat(policies.len()).into());
     v1::Frame { shard: 1, policies: policies.to_vec(), key_lengths, keys, ..Default::default() }
 }
@@ -163,7 +163,7 @@ fn commands(policy: u32) -> Vec<(String, v1::Frame, &'static str)> {
 }
 
 /// Returns the code of the first command's error, if it has one.
-fn error_code(answer: &v1::FrameAnswer) -> Option<ErrorCode> {
+pub(super) fn error_code(answer: &v1::FrameAnswer) -> Option<ErrorCode> {
     match &answer.others.first()?.answer {
         Some(place_answer::Answer::Error(error)) => Some(error.code()),
         _ => None,

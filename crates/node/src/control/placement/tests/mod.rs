@@ -1,5 +1,6 @@
 //! Tests of the placement planner against a model cluster.
 
+mod fitness;
 mod pools;
 mod repairs;
 
@@ -418,7 +419,7 @@ fn node_that_keeps_crashing_receives_leaderships_only_after_its_backoff() {
             let mut status = cluster.status();
             (status.nodes[1].crash_id, status.nodes[1].uptime_us) = (Some(crash), uptime_us);
             backoff.observe(&status.nodes);
-            next_with_backoff(&cluster.state, &status, &backoff, Leaders::Spread)
+            next_with_backoff(&cluster.state, &status, &backoff, Leaders::Spread, None)
         };
         assert_eq!(steps_at(wait_seconds * 1_000_000 - 1), []);
         assert!(matches!(steps_at(wait_seconds * 1_000_000)[..], [Step::HandOver { to: NodeId(2), .. }]));
@@ -482,7 +483,13 @@ fn second_of_two_nodes_can_be_removed_again() {
 fn leaders_gather_on_a_healthy_node_only_while_every_node_holds_every_shard() {
     let hosts = |cluster: &mut ModelCluster| {
         for _ in 0..10 {
-            match next_with_backoff(&cluster.state, &cluster.status(), &CrashBackoff::default(), Leaders::Together)[..]
+            match next_with_backoff(
+                &cluster.state,
+                &cluster.status(),
+                &CrashBackoff::default(),
+                Leaders::Together,
+                None,
+            )[..]
             {
                 [Step::HandOver { shard, to, .. }] => cluster.leaders.insert(shard, to),
                 _ => return Vec::from_iter(BTreeSet::from_iter(cluster.leaders.values().map(|node| node.0))),

@@ -1,0 +1,49 @@
+//! Tests of the placement of leaders with unfit nodes and a leader zone.
+
+use super::*;
+
+/// Executes transfers until none is left, while n1 has `fitness`. Returns the number of shards that each node leads.
+fn leads(cluster: &mut ModelCluster, leaders: Leaders, zone: Option<&str>, fitness: v1::NodeFitness) -> [usize; 3] {
+    for _ in 0..100 {
+        let mut status = cluster.status();
+        status.nodes[0].fitness = Some(fitness);
+        match next_with_backoff(&cluster.state, &status, &CrashBackoff::default(), leaders, zone)[..] {
+            [Step::HandOver { shard, to, .. }] => cluster.leaders.insert(shard, to),
+            [] => return [1, 2, 3].map(|node| cluster.leaders.values().filter(|leader| leader.0 == node).count()),
+            ref other => panic!("unexpected steps: {other:?}"),
+        };
+    }
+    panic!("the leaders did not settle");
+}
+
+const FIT: v1::NodeFitness = v1::NodeFitness { unfit: false, probation_us: 0, slow_links: 0 };
+
+#[test]
+fn leaders_leave_an_unfit_node_and_return_after_its_probation_unless_it_lags() {
+    for (leaders, zone, away, back) in
+        [(Leaders::Spread, None, [0, 3, 3], [2, 2, 2]), (Leaders::Together, Some("a"), [0, 6, 0], [6, 0, 0])]
+    {
+        let mut cluster = model_in_zones(6, &["a", "b", "c"]);
+        cluster.settle();
+        assert_eq!(leads(&mut cluster, leaders, zone, v1::NodeFitness { unfit: true, ..FIT }), away);
+        assert_eq!(leads(&mut cluster, leaders, zone, v1::NodeFitness { probation_us: 1, ..FIT }), away);
+        cluster.slow.insert(NodeId(1));
+        assert_eq!(leads(&mut cluster, leaders, zone, FIT), away);
+        cluster.slow.clear();
+        assert_eq!(leads(&mut cluster, leaders, zone, FIT), back);
+    }
+}
+
+#[test]
+fn leaders_gather_or_spread_within_the_leader_zone() {
+    for (leaders, zone, expected) in [
+        (Leaders::Spread, "a", [6, 0, 0]),
+        (Leaders::Spread, "b", [0, 3, 3]),
+        (Leaders::Together, "b", [0, 6, 0]),
+        (Leaders::Spread, "misspelled", [2, 2, 2]),
+    ] {
+        let mut cluster = model_in_zones(6, &["a", "b", "b"]);
+        cluster.settle();
+        assert_eq!(leads(&mut cluster, leaders, Some(zone), FIT), expected, "{leaders:?} in {zone}");
+    }
+}

@@ -1,0 +1,128 @@
+//! Compares one node's observations with those of its peers. This module is pure.
+//!
+//! Invariant: a delay is a symptom only if a majority of the nodes is known to do much better. So a slow network, slow
+//! disks or overload that affect all nodes make none of them unfit.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use quorate_core::NodeId;
+use quorate_proto::v1::{LinkObservation, Observations};
+
+use super::symptom::Symptom;
+use crate::caps;
+
+/// How much of a node's delays its own work explains.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Load {
+    Light,
+    Busy,
+    Saturated,
+}
+
+pub(super) struct Comparison<'a> {
+    pub(super) me: NodeId,
+    /// The recent observations of this node, and of the peers that have sent any.
+    pub(super) nodes: BTreeMap<NodeId, &'a Observations>,
+    /// The number of nodes, including those without observations.
+    pub(super) count: usize,
+}
+
+pub(super) fn stands_out(own: Duration, peers: Duration) -> bool {
+    own > peers.saturating_mul(caps::OUTLIER_FACTOR).saturating_add(caps::OUTLIER_MARGIN)
+}
+
+/// Returns the shortest delay that `count` of `delays` do not exceed.
+fn met_by(count: usize, delays: impl Iterator<Item = Duration>) -> Option<Duration> {
+    let mut delays = Vec::from_iter(delays);
+    delays.sort_unstable();
+    delays.get(count.checked_sub(1)?).copied()
+}
+
+impl Comparison<'_> {
+    /// Returns this node's gravest symptom. `sync` is the duration of its latest sync.
+    pub(super) fn symptom(&self, load: Load, sync: Duration) -> Option<Symptom> {
+        if quorate_core::planted!(UnfitLeaderStays) {
+            return None;
+        }
+        let timer_delay = self.timer_delay(self.me);
+        let explained = match load {
+            Load::Light => Duration::ZERO,
+            Load::Busy => timer_delay * caps::SCHEDULER_TURNS_PER_PROBE,
+            Load::Saturated => Duration::MAX,
+        };
+        // Peers that were paused have seen no slow probe, but their timers were late.
+        let unsteadiness = |node| Some(self.jitter(node)?.max(self.timer_delay(node)));
+        if self.is_outlier(timer_delay.saturating_sub(explained), unsteadiness) {
+            return Some(Symptom::Starved(timer_delay));
+        }
+        let jitter = self.jitter(self.me).unwrap_or_default();
+        if self.is_outlier(jitter.saturating_sub(explained), unsteadiness) {
+            return Some(Symptom::Unstable(jitter));
+        }
+        for link in &self.nodes[&self.me].links {
+            if let Some(via) = self.detour(NodeId(link.peer)) {
+                return Some(Symptom::BrokenLink { peer: NodeId(link.peer), via });
+            }
+        }
+        if self.is_outlier(sync, |node| Some(Duration::from_micros(self.nodes[&node].sync_us))) {
+            return Some(Symptom::SlowDisk(sync));
+        }
+        let distance = self.distance(self.me)?;
+        self.is_distant(distance.saturating_sub(explained)).then_some(Symptom::Distant(distance))
+    }
+
+    /// Returns a node through which `peer` is always much nearer than it usually is by the direct link.
+    pub(super) fn detour(&self, peer: NodeId) -> Option<NodeId> {
+        let longest = self.link(self.me, peer, |link| link.usual_us)?.checked_sub(caps::DETOUR_MARGIN)?;
+        let worst = |from, to| self.link(from, to, |link| link.worst_us);
+        let thirds = self.peers().filter(|via| *via != peer);
+        let (length, via) = thirds.filter_map(|via| Some((worst(self.me, via)? + worst(via, peer)?, via))).min()?;
+        (length * 2 < longest).then_some(via)
+    }
+
+    fn is_distant(&self, distance: Duration) -> bool {
+        let is_in_zone = |node: &NodeId| self.nodes[node].is_in_leader_zone;
+        // The callers are in the leader zone, so a node there only gives way to another one there.
+        let mut rivals = self.peers().filter(is_in_zone).filter_map(|node| self.distance(node));
+        self.is_outlier(distance, |node| self.distance(node))
+            && (!is_in_zone(&self.me) || rivals.any(|rival| stands_out(distance, rival)))
+    }
+
+    fn is_outlier(&self, own: Duration, of_peer: impl Fn(NodeId) -> Option<Duration>) -> bool {
+        own > caps::OUTLIER_MARGIN
+            && met_by(self.count / 2 + 1, self.peers().filter_map(of_peer)).is_some_and(|peers| stands_out(own, peers))
+    }
+
+    fn peers(&self) -> impl Iterator<Item = NodeId> {
+        self.nodes.keys().copied().filter(|node| *node != self.me)
+    }
+
+    fn timer_delay(&self, node: NodeId) -> Duration {
+        Duration::from_micros(self.nodes[&node].timer_delay_us)
+    }
+
+    fn jitter(&self, node: NodeId) -> Option<Duration> {
+        self.to_majority(node, |link| link.usual_us.saturating_sub(link.best_us))
+    }
+
+    fn distance(&self, node: NodeId) -> Option<Duration> {
+        // A broken link is long, not short.
+        self.to_majority(node, |link| if link.best_us == 0 { link.usual_us } else { link.best_us })
+    }
+
+    /// Returns the `measure` within which `node` reaches enough nodes to form a majority with them.
+    fn to_majority(&self, node: NodeId, measure: fn(&LinkObservation) -> u64) -> Option<Duration> {
+        met_by(self.count / 2, self.nodes.keys().filter_map(|other| self.link(node, *other, measure)))
+    }
+
+    /// Returns the larger of the two ends' values for a link. What one end has seen of the other's previous process
+    /// does not count.
+    fn link(&self, a: NodeId, b: NodeId, measure: fn(&LinkObservation) -> u64) -> Option<Duration> {
+        let seen = |from: NodeId, to: NodeId| {
+            let link = self.nodes.get(&from)?.links.iter().find(|link| link.peer == to.0)?;
+            self.nodes.get(&to).is_none_or(|peer| peer.process == link.process).then(|| measure(link))
+        };
+        seen(a, b).max(seen(b, a)).map(Duration::from_micros)
+    }
+}
