@@ -2,8 +2,8 @@
 //!
 //! The checkers see the clients' calls ([`History`](crate::workload::history::History)) and what the [`observer`]
 //! recorded about the nodes, but not the nodes' internals. The online checkers run during the simulation:
-//! [`one_cluster`], [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], [`versions`], and parts
-//! of [`bounded`], [`digests`] and [`it_comes_back`]. [`final_checks`] runs the others at the end. [`replay`],
+//! [`one_cluster`], [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], [`versions`], [`stays_up`],
+//! and parts of [`bounded`], [`digests`] and [`it_comes_back`]. [`final_checks`] runs the others at the end. [`replay`],
 //! [`lineage`], [`periods`], [`traffic`], [`cluster_view`], [`records`], [`whole`], [`losses`] and [`capacity`] are helpers, not
 //! checkers.
 
@@ -42,6 +42,7 @@ pub mod receipts;
 pub mod records;
 pub mod remembered;
 pub mod replay;
+pub mod stays_up;
 pub mod time_forward;
 pub mod totals;
 pub mod traffic;

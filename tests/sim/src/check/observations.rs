@@ -79,6 +79,10 @@ impl Origin {
 /// Everything that the observer has recorded about the nodes.
 #[derive(Default)]
 pub struct Observations {
+    /// The time at which the node on each machine first reported itself unfit.
+    pub first_unfit_at: BTreeMap<MachineId, i64>,
+    /// The remaining probation that the node on each machine last reported.
+    pub probation_us: BTreeMap<MachineId, i64>,
     /// The first cluster whose control state was observed.
     pub cluster: Option<ClusterId>,
     /// The applied entries of each group, by index.

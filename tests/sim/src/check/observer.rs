@@ -24,7 +24,7 @@ use quorate_node::services::Cluster;
 use super::bounded::{GrowthCheck, PurgeCheck};
 use super::it_comes_back::PolicyLagCheck;
 use super::observations::{AppliedEntry, Backup, DigestSample, Observations};
-use super::{CheckResult, digests, durable, log_matching, members, one_cluster, one_leader, versions};
+use super::{CheckResult, digests, durable, log_matching, members, one_cluster, one_leader, stays_up, versions};
 use crate::common::coverage::{Coverage, Fault};
 use crate::common::layout::MachineId;
 use crate::common::trace::Trace;
@@ -138,6 +138,7 @@ impl Observer {
         let mut bounds: BTreeMap<GroupId, (PurgeCheck, GrowthCheck)> = BTreeMap::new();
         let mut policy_lags: BTreeMap<GroupId, PolicyLagCheck> = BTreeMap::new();
         let mut known: Option<Arc<ControlState>> = None;
+        let mut problems: Vec<String> = Vec::new();
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             let Some(log) = node.log() else { continue };
@@ -154,7 +155,9 @@ impl Observer {
                 self.report("digests", found);
             }
             let (me, allowed) = (log.identity().node, versions::allowed(&self.observations()));
-            for replica in Cluster::status(&*node).replicas {
+            let status = Cluster::status(&*node);
+            self.record_fitness(machine, &mut problems, &status);
+            for replica in status.replicas {
                 let group = GroupId(replica.shard);
                 let applied = replica.applied_index;
                 self.record_state(machine, group, &replica);
@@ -197,6 +200,19 @@ impl Observer {
     fn report(&self, checker: &str, found: CheckResult) {
         if let Err(problem) = found {
             self.trace.violation(checker, problem);
+        }
+    }
+
+    /// Records the node's fitness, and traces the codes of its problems if they differ from `problems`.
+    fn record_fitness(&self, machine: MachineId, problems: &mut Vec<String>, status: &quorate_proto::v1::NodeStatus) {
+        let probation_us = status.fitness.as_ref().map_or(0, |fitness| fitness.probation_us as i64);
+        self.observations().probation_us.insert(machine, probation_us);
+        if status.fitness.as_ref().is_some_and(|fitness| fitness.unfit) {
+            self.observations().first_unfit_at.entry(machine).or_insert(self.trace.now());
+        }
+        if !stays_up::problem_codes(status).eq(problems.iter().map(String::as_str)) {
+            *problems = stays_up::problem_codes(status).map(str::to_owned).collect();
+            self.trace.line(format_args!("machine {machine} reports {problems:?}: {:?}", status.fitness));
         }
     }
 

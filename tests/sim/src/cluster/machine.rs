@@ -317,6 +317,12 @@ impl NodeMachine {
         self.disk.alter_faults(|faults| faults.latency = Some(self.latency));
     }
 
+    /// Makes every disk operation take `latency`.
+    pub fn set_fixed_latency(&mut self, latency: Duration) {
+        self.latency.0 = latency;
+        self.set_latency(latency);
+    }
+
     /// Returns whether the node's member file shows that it has ever initialized itself as a cluster member.
     pub fn was_initialized(&self) -> bool {
         let copy = self.disk.fork(0);

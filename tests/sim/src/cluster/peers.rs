@@ -163,6 +163,10 @@ async fn await_response<T>(
 /// Returns whether the network may duplicate `call`. A stream never does. A command that skips the record of its denial
 /// depends on that, and so does the first attempt of a change: a node marks either when it resends it.
 fn may_be_copied(call: &Call) -> bool {
+    if call.kind == Kind::Relay {
+        let relayed = v1::RelayedCall::decode(&call.body[..]).expect("a node has encoded it");
+        return may_be_copied(&Call { group: call.group, kind: relayed.kind(), body: relayed.body });
+    }
     if call.kind != Kind::Keys {
         return true;
     }

@@ -25,6 +25,19 @@ const MAX_LATE_ARRIVAL_US: i64 = 3_000_000;
 /// The time for which a lost message is kept, in microseconds. Dropping it at once would close its response channel,
 /// but the sender must detect the loss only by a timeout.
 const LOST_RETENTION_US: i64 = 20_000_000;
+/// The minimum retransmission timeout of TCP on Linux, in microseconds.
+const RETRANSMISSION_TIMEOUT_US: i64 = 200_000;
+/// The maximum number of times that one packet is lost.
+const MAX_RETRANSMISSIONS: u32 = 6;
+
+/// A lasting condition of one direction of a link. It delays messages, and keeps their order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Impairment {
+    /// Every message takes this many microseconds longer.
+    Delay(i64),
+    /// This many packets per million are lost. Each is sent again after a timeout that doubles with every loss.
+    PacketLoss(u32),
+}
 
 /// The latency and fault rates of the network.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,6 +66,8 @@ impl NetworkProfile {
         delay_ppm: 0,
         max_extra_delay: 0,
     };
+    /// A healthy network within one zone.
+    pub const FAST: NetworkProfile = NetworkProfile { max_latency: 1_000, ..NetworkProfile::HEALTHY };
 }
 
 /// The ID of one direction of a connection. IDs start at 1.
@@ -73,6 +88,7 @@ struct State {
     peers: BTreeMap<(MachineId, MachineId), ChannelId>,
     next: u64,
     cuts: BTreeMap<(MachineId, MachineId), u32>,
+    impairments: BTreeMap<(MachineId, MachineId), Impairment>,
     /// For each `(asker, named)` pair with a wrong DNS record: the machine that it leads to, and the time when it ends.
     wrong_names: BTreeMap<(MachineId, MachineId), (Option<MachineId>, i64)>,
     /// Deliveries outside any channel's order (duplicates, late messages and break callbacks), by arrival time.
@@ -117,6 +133,7 @@ impl Net {
             peers: BTreeMap::new(),
             next: 1,
             cuts: BTreeMap::new(),
+            impairments: BTreeMap::new(),
             wrong_names: BTreeMap::new(),
             unordered: BTreeMap::new(),
             lost: VecDeque::new(),
@@ -178,6 +195,15 @@ impl Net {
         if *cuts == 0 {
             state.cuts.remove(&(from, to));
         }
+    }
+
+    /// Sets or removes the impairment of the link from `from` to `to`.
+    pub fn impair(&self, from: MachineId, to: MachineId, impairment: Option<Impairment>) {
+        let mut state = self.lock();
+        match impairment {
+            Some(impairment) => state.impairments.insert((from, to), impairment),
+            None => state.impairments.remove(&(from, to)),
+        };
     }
 
     /// Sets whether other nodes' calls to `machine` are rejected. Responses to its own calls still arrive.
@@ -319,8 +345,21 @@ impl State {
         end.up && end.boot == boot && !end.disk.as_ref().is_some_and(MemoryDisk::is_dead)
     }
 
+    /// Draws the delay that an impairment adds to a message on the channel, in microseconds.
+    fn impairment_delay(&mut self, id: ChannelId) -> i64 {
+        let Some(channel) = self.channels.get(&id) else { return 0 };
+        match self.impairments.get(&(channel.from.0, channel.to.0)).copied() {
+            None => 0,
+            Some(Impairment::Delay(delay)) => delay,
+            Some(Impairment::PacketLoss(ppm)) => {
+                let losses = (0..MAX_RETRANSMISSIONS).take_while(|_| self.chance(ppm));
+                losses.map(|earlier| RETRANSMISSION_TIMEOUT_US << earlier).sum()
+            }
+        }
+    }
+
     fn enqueue(&mut self, id: ChannelId, delivery: Delivery) {
-        let arrival = self.arrival();
+        let arrival = self.arrival() + self.impairment_delay(id);
         if let Some(channel) = self.channels.get_mut(&id) {
             channel.last = channel.last.max(arrival);
             let at = channel.last;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use crate::common::layout::MachineId;
-use crate::environment::net::NetworkProfile;
+use crate::environment::net::{Impairment, NetworkProfile};
 
 /// A fault to inject, the end of a fault, or an operator action. Durations are in microseconds.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -48,6 +48,12 @@ pub enum Action {
     SetNetwork(NetworkProfile, i64),
     /// Sets the disk's maximum latency for the given duration, or indefinitely if that is 0.
     SlowDisk(MachineId, Duration, i64),
+    /// Makes every job of the disk take the given time.
+    DelayDisk(MachineId, Duration),
+    /// Ends all faults of the disk.
+    HealDisk(MachineId),
+    /// Sets or removes the impairment of the `(from, to)` links.
+    Impair(Vec<(MachineId, MachineId)>, Option<Impairment>),
     /// The operator changes one policy.
     ChangePolicy,
     /// Cuts a leader off from one follower, and later from the rest while one of them restarts, so that two nodes may

@@ -4,4 +4,5 @@ pub mod action;
 pub mod options;
 pub mod plan;
 pub mod scenarios;
+pub mod sickness;
 pub mod theme;

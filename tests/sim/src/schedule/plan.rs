@@ -11,6 +11,7 @@ use rand::{RngExt as _, SeedableRng as _};
 use super::action::Action;
 use super::options::Options;
 use super::scenarios::{HOUR, draw_victims, long_outage, one_way, two_way};
+use super::sickness::Sickness;
 use super::theme::{FaultKind, Theme};
 use crate::common::layout::{MachineId, SHARDS};
 use crate::environment::clock::STOPPED_DRIFT;
@@ -19,6 +20,10 @@ use crate::workload::flood;
 use crate::workload::idempotent::CallMix;
 use crate::workload::mix::{OptionMix, Workload};
 
+/// The usual step of simulated time.
+const TICK: Duration = Duration::from_millis(8);
+/// The step in a run that judges latency. A message takes at least one step, and a relayed check takes six messages.
+const FINE_TICK: Duration = Duration::from_millis(2);
 /// The number of keys that a shard can hold in a run with too little memory.
 const SMALL_TABLE_KEYS: u64 = 20;
 /// The same in a run that splits full shards. The half of such a shard still has the bytes for one sliding log.
@@ -38,7 +43,13 @@ pub struct Plan {
     pub nodes: usize,
     /// The requested number of replicas per shard, or 0 for the default.
     pub replicas: u32,
-    /// The duration of the fault phase, in microseconds.
+    /// The step by which simulated time advances.
+    pub tick: Duration,
+    /// The network while it has no fault.
+    pub network: NetworkProfile,
+    /// The lasting fault that replaces the random ones.
+    pub sickness: Option<Sickness>,
+    /// The duration of the fault phase, or of the judged part of a lasting fault, in microseconds.
     pub fault_duration: i64,
     /// Whether the cluster is first filled with many keys, to make snapshots large.
     pub large: bool,
@@ -101,6 +112,8 @@ impl Plan {
         } else if theme == Theme::SplitRaces {
             // A move needs a node that lacks the shard.
             nodes = 4;
+        } else if matches!(theme, Theme::Sick | Theme::Distant) {
+            nodes = if nodes <= 3 { 3 } else { 5 };
         } else if theme != Theme::Any {
             nodes = nodes.clamp(3, if matches!(theme, Theme::Usurpers | Theme::Absence) { 3 } else { 5 });
         }
@@ -126,6 +139,7 @@ impl Plan {
             // The random faults only follow the splits that these themes are about.
             Theme::SplitRaces => 2_000_000,
             Theme::FullSplits => 8_000_000,
+            Theme::Sick | Theme::Distant => random.random_range(10_000_000..15_000_000),
             _ => drawn,
         };
         let attack_new_leaders = random.random_range(0..4) == 0
@@ -151,8 +165,11 @@ impl Plan {
         // Odd seeds start on one of the four previous releases, and their first rolling restart is an upgrade.
         let release = COMMANDS_VERSION - [0, 4, 0, 3, 0, 2, 0, 1][(options.seed % 8) as usize];
         let has_short_queue = random.random_range(0..3) == 0 && !large && theme != Theme::Floods;
-        Plan {
+        let plan = Plan {
             nodes,
+            tick: TICK,
+            network: NetworkProfile::HEALTHY,
+            sickness: (theme == Theme::Sick).then(|| Sickness::of(options.seed)),
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
             theme,
             rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
@@ -182,7 +199,36 @@ impl Plan {
             strike_interval,
             weights,
             replace_clients: random.random_range(0..2) == 0 || theme == Theme::Leases,
+        };
+        if plan.is_timed() { plan.on_healthy_cluster(random) } else { plan }
+    }
+
+    /// Returns the plan with a fast network, the newest release, default settings and no other disturbance.
+    fn on_healthy_cluster(self, random: &mut SmallRng) -> Plan {
+        Plan {
+            tick: FINE_TICK,
+            network: NetworkProfile::FAST,
+            replicas: if self.nodes == 5 && random.random() { 5 } else { 0 },
+            release: COMMANDS_VERSION,
+            sync: settings::Sync::Always,
+            queue: Settings::in_dir("/").checks.queue,
+            repair_after: None,
+            large: false,
+            splits: false,
+            attack_new_leaders: false,
+            replace_clients: false,
+            ..self
         }
+    }
+
+    /// Returns whether the run judges the latency of checks, and so has no random faults.
+    pub fn is_timed(&self) -> bool {
+        self.workload == Workload::Timed
+    }
+
+    /// Returns whether all nodes are far from each other.
+    pub fn is_distant(&self) -> bool {
+        self.theme == Theme::Distant
     }
 
     /// Returns whether the nodes have `initial_members`, so that no operator initializes the cluster.

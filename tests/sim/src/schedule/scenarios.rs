@@ -27,7 +27,7 @@ fn others(of: MachineId, nodes: &[MachineId]) -> Vec<MachineId> {
 }
 
 /// Returns the links in both directions between `one` and each of `others`.
-fn both_directions(one: MachineId, others: impl IntoIterator<Item = MachineId>) -> Vec<(MachineId, MachineId)> {
+pub fn both_directions(one: MachineId, others: impl IntoIterator<Item = MachineId>) -> Vec<(MachineId, MachineId)> {
     others.into_iter().flat_map(|other| [(one, other), (other, one)]).collect()
 }
 

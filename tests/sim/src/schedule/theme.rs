@@ -104,6 +104,10 @@ pub enum Theme {
     SplitRaces,
     /// Shards split while they are full. No seed draws this theme
     FullSplits,
+    /// One node or link has a lasting fault, and checks must be fast again after 15 s. No seed draws this theme
+    Sick,
+    /// A round trip between any two nodes takes 150 ms, and no check may fail. No seed draws this theme
+    Distant,
 }
 
 impl Theme {
@@ -137,6 +141,7 @@ impl Theme {
     pub(super) fn weights(self) -> Option<[u32; FaultKind::ALL.len()]> {
         let kinds: &[(FaultKind, u32)] = match self {
             Theme::Any => return None,
+            Theme::Sick | Theme::Distant => &[],
             Theme::Usurpers => &[(FaultKind::StaleLeader, 4), (FaultKind::CutTwoWay, 1)],
             Theme::LateFrames => &[(FaultKind::Network, 5), (FaultKind::CutTwoWay, 1), (FaultKind::LateResponses, 3)],
             Theme::Nodes => {
@@ -243,6 +248,7 @@ impl Theme {
         let (escrow, leases) = match self {
             Theme::Escrow | Theme::HandOvers | Theme::CrashLoop => (true, false),
             Theme::Billing => (false, false),
+            Theme::Sick | Theme::Distant => (random.random_range(0..4) == 0, false),
             Theme::Leases => (random.random(), true),
             _ => [(false, false), (true, false), (true, false), (true, true), (false, true)][random.random_range(0..5)],
         };
@@ -271,6 +277,7 @@ impl Theme {
             Theme::Crowds | Theme::FullSplits => Workload::ManyKeys,
             Theme::Floods => Workload::Flood,
             Theme::CrashLoop => Workload::Steady,
+            Theme::Sick | Theme::Distant => Workload::Timed,
             _ => Workload::Mixed,
         }
     }

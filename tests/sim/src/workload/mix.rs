@@ -19,6 +19,8 @@ pub enum Workload {
     Flood,
     /// Checks of one quota, often enough to keep its escrow open.
     Steady,
+    /// Checks on one shard each, with a deadline of 1 s, whose latency is judged.
+    Timed,
 }
 
 /// The options that a run's policies get once the cluster version allows them.

@@ -43,7 +43,8 @@ impl World {
         let mut targets: Vec<MachineId> = (0..nodes).collect();
         targets.shuffle(&mut self.random);
         targets.truncate(self.random.random_range(1..=nodes));
-        for _ in 0..self.random.random_range(0..4) {
+        let kills = if self.plan.is_timed() { 0 } else { self.random.random_range(0..4) };
+        for _ in 0..kills {
             let (at, victim) = (self.random.random_range(0..1_500_000), self.random.random_range(0..nodes));
             let (down, power) = (self.random.random_range(50_000..1_500_000), self.random.random::<bool>());
             let power = power && self.plan.sync == settings::Sync::Always;

@@ -20,6 +20,8 @@ use crate::workload::policies::TAGS;
 
 /// The default and maximum number of workload clients.
 pub const CLIENT_COUNT: usize = 5;
+/// The default in a run that judges latency, which needs little load.
+const TIMED_CLIENT_COUNT: usize = 2;
 /// The bulk load sends `FILL_ROUNDS` rounds of `FILL_CHECKS` checks with 16 keys each, cycling through `FILL_ROUTES`
 /// distinct checks. That gives each shard a few thousand keys, and then a log several times the size of their snapshot.
 const FILL_CHECKS: usize = 50;
@@ -50,9 +52,14 @@ impl World {
         }
     }
 
+    /// Returns the number of workload clients.
+    pub(super) fn client_count(&self) -> usize {
+        self.options.clients.unwrap_or(if self.plan.is_timed() { TIMED_CLIENT_COUNT } else { CLIENT_COUNT })
+    }
+
     /// Starts the workload clients.
     pub(super) fn start_clients(&mut self) {
-        for index in 0..self.options.clients.unwrap_or(CLIENT_COUNT) {
+        for index in 0..self.client_count() {
             let (app, seed) = (self.client(index), self.random.random());
             let lifetimes = self.plan.lifetimes(&mut self.random);
             let _inside = self.clients.enter();

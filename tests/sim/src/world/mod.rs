@@ -3,7 +3,7 @@
 //! ```text
 //!  boot ─► bootstrap ─► apply policies ─► workload and faults ─► heal ─► converge ─► final checks ─► restore
 //!          bootstrap, forming             clients, nemesis,      recovery                            restore
-//!                                         operator, supervisor
+//!                                         operator, supervisor, lasting
 //! ```
 //!
 //! Time advances in ticks. Each tick delivers the messages that are due, then runs every machine for one tick, one at a
@@ -14,6 +14,7 @@ mod bootstrap;
 mod clients;
 mod forming;
 mod idempotent;
+mod lasting;
 mod nemesis;
 mod operator;
 mod overrides;
@@ -61,8 +62,6 @@ use crate::schedule::options::Options;
 use crate::schedule::plan::Plan;
 use crate::workload::history::History;
 
-/// The step by which simulated time advances.
-const TICK: Duration = Duration::from_millis(8);
 /// The time that a cluster gets to bootstrap, or to converge after all faults are healed, in microseconds.
 const PHASE_TIMEOUT_US: i64 = 60_000_000;
 /// The interval at which `run_until` evaluates its condition, in microseconds. It spans several ticks because
@@ -190,6 +189,10 @@ impl World {
 
     fn run_phases(&mut self) {
         self.shared.net.start(CLIENT_MACHINE, None);
+        self.shared.net.set_profile(self.plan.network);
+        if self.plan.is_distant() {
+            self.separate_regions();
+        }
         if self.plan.forms_itself() {
             if !self.form() {
                 return self.violation("it comes back", "the nodes did not form a cluster in time");
@@ -209,6 +212,9 @@ impl World {
         if self.plan.mix.quotas && !self.override_quotas() {
             return self.violation("it comes back", "setting the initial overrides timed out");
         }
+        if self.plan.is_timed() {
+            self.settle();
+        }
         self.start_clients();
         if self.plan.large {
             self.bulk_load();
@@ -223,6 +229,34 @@ impl World {
         if self.plan.splits_full_shards() {
             self.split_fullest_shard();
         }
+        match self.plan.sickness {
+            Some(sickness) => self.run_sick(sickness),
+            None if self.plan.is_distant() => self.run_distant(),
+            None => self.run_strikes(),
+        }
+        self.heal();
+        if self.shared.trace.has_violation() {
+            return;
+        }
+        let backup = self.shared.observer.observations().latest_backup.take();
+        if !self.plan.is_timed() {
+            self.check_majority_suffices();
+        }
+        self.converge();
+        self.check_snapshots();
+        let committed = self.run_final_checks(&self.shared.coverage);
+        if self.shared.trace.has_violation() {
+            return;
+        }
+        if self.plan.forms_itself() {
+            self.lose_all_disks_but_one();
+        } else if let Some(backup) = backup {
+            self.restore(&backup, committed);
+        }
+    }
+
+    /// Injects random faults until the fault phase ends or a checker fails.
+    fn run_strikes(&mut self) {
         let end = self.now + self.plan.fault_duration;
         let (mut next, mut number) = (self.now + 500_000, 0);
         let mut intervals = SmallRng::seed_from_u64(self.options.seed);
@@ -234,23 +268,6 @@ impl World {
             }
             self.tick();
             self.attack_new_leaders();
-        }
-        self.heal();
-        if self.shared.trace.has_violation() {
-            return;
-        }
-        let backup = self.shared.observer.observations().latest_backup.take();
-        self.check_majority_suffices();
-        self.converge();
-        self.check_snapshots();
-        let committed = self.run_final_checks(&self.shared.coverage);
-        if self.shared.trace.has_violation() {
-            return;
-        }
-        if self.plan.forms_itself() {
-            self.lose_all_disks_but_one();
-        } else if let Some(backup) = backup {
-            self.restore(&backup, committed);
         }
     }
 
@@ -327,7 +344,7 @@ impl World {
         for machine_id in order {
             if machine_id == CLIENT_MACHINE {
                 if !self.clients_suspended {
-                    self.clients.block_on(async { tokio::time::sleep(TICK).await });
+                    self.clients.block_on(async { tokio::time::sleep(self.plan.tick).await });
                 }
                 continue;
             }
@@ -336,11 +353,11 @@ impl World {
                     self.machines[machine_id].run_for(offset);
                     self.machines[machine_id].stop(power_loss);
                 }
-                None => self.machines[machine_id].run_for(TICK),
+                None => self.machines[machine_id].run_for(self.plan.tick),
             }
             self.supervise(machine_id);
         }
-        self.now += TICK.as_micros() as i64;
+        self.now += self.plan.tick.as_micros() as i64;
         self.shared.trace.set_now(self.now);
     }
 

@@ -9,7 +9,7 @@ use rand::rngs::SmallRng;
 use rand::seq::IteratorRandom as _;
 use rand::{RngExt as _, SeedableRng as _};
 
-use super::{TICK, World};
+use super::World;
 use crate::check::{durable, log_matching};
 use crate::cluster::machine::{LATENCY, NodeMachine, Role};
 use crate::common::coverage::Fault;
@@ -238,6 +238,20 @@ impl World {
                     self.schedule(duration, Action::SlowDisk(machine_id, LATENCY.1, 0));
                 }
             }
+            Action::DelayDisk(machine_id, latency) => {
+                trace.line(format_args!("the disk of machine {machine_id} now has a latency of {latency:?}"));
+                self.machines[machine_id].set_fixed_latency(latency);
+            }
+            Action::HealDisk(machine_id) => {
+                trace.line(format_args!("the disk of machine {machine_id} is healthy again"));
+                self.machines[machine_id].heal_disk();
+            }
+            Action::Impair(pairs, impairment) => {
+                trace.line(format_args!("the impairment of {pairs:?} is now {impairment:?}"));
+                for (from, to) in pairs {
+                    self.shared.net.impair(from, to, impairment);
+                }
+            }
             Action::ChangePolicy => self.change_policy(),
             Action::ChangeNodes => self.change_nodes(),
             Action::ChangePlacement => self.change_placement(),
@@ -330,7 +344,7 @@ impl World {
         }
         for machine_id in up {
             self.machines[machine_id].resume();
-            let offset = Duration::from_micros(self.random.random_range(0..TICK.as_micros() as u64));
+            let offset = Duration::from_micros(self.random.random_range(0..self.plan.tick.as_micros() as u64));
             if power_loss && self.random.random_range(0..3) > 0 {
                 // Lose power between two arbitrary disk operations.
                 let changes = self.random.random_range(0..60);
@@ -370,7 +384,7 @@ impl World {
         for (from, to) in &pairs {
             self.shared.net.cut(*from, *to);
         }
-        if self.random.random_range(0..3) == 0 {
+        if !self.plan.is_timed() && self.random.random_range(0..3) == 0 {
             // Change a policy just before the cut heals, so that the change reaches the isolated node right afterward.
             let before = self.random.random_range(50_000..400_000);
             self.schedule((duration - before).max(0), Action::ChangePolicy);

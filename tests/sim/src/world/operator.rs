@@ -20,7 +20,7 @@ use rand::RngExt as _;
 use rand::seq::IndexedRandom as _;
 use tonic::Status;
 
-use super::{TICK, World};
+use super::World;
 use crate::cluster::machine::Role;
 use crate::common::coverage::Fault;
 use crate::common::layout::{MachineId, address, machine_of};
@@ -261,7 +261,7 @@ impl World {
 
     /// Checks the progress of the operator's task, and finishes it or sends its next request.
     pub(super) fn poll_operator(&mut self) {
-        if self.now % POLL_INTERVAL_US >= TICK.as_micros() as i64 {
+        if self.now % POLL_INTERVAL_US >= self.plan.tick.as_micros() as i64 {
             return;
         }
         self.replace_lost_node();

@@ -16,7 +16,6 @@ use crate::check::it_comes_back;
 use crate::cluster::machine::Role;
 use crate::common::coverage::Fault;
 use crate::common::layout::{MachineId, NODE_MACHINES, machine_of};
-use crate::environment::net::NetworkProfile;
 use crate::schedule::action::Action;
 use crate::workload::history::{Op, Outcome};
 
@@ -31,7 +30,7 @@ impl World {
         self.pending_crashes.clear();
         self.resume_clients();
         self.shared.net.heal_all();
-        self.shared.net.set_profile(NetworkProfile::HEALTHY);
+        self.shared.net.set_profile(self.plan.network);
         for machine_id in 0..NODE_MACHINES {
             let machine = &mut self.machines[machine_id];
             machine.clock.set(0, self.now);
@@ -117,27 +116,38 @@ impl World {
             world.history.ops().iter().all(|op| op.ended_at.is_none_or(|at| at < since))
         };
         let backing_off = self.backing_off();
-        if !self.run_until(PHASE_TIMEOUT_US, |world| world.unconverged(&backing_off).is_none() && is_quiet(world)) {
+        let awaited = self.node_machines().into_iter().filter(|machine_id| !backing_off.contains(machine_id));
+        let timeout = PHASE_TIMEOUT_US + awaited.map(|machine_id| self.probation_us(machine_id)).max().unwrap_or(0);
+        if !self.run_until(timeout, |world| world.unconverged(&backing_off).is_none() && is_quiet(world)) {
             return self.violation("it comes back", &self.unconverged(&backing_off).unwrap_or_default());
         }
-        // Waiting out the longest backoff is slow, so only a crash loop does.
+        // Waiting out the longest backoff is slow, so only the themes that are about it do.
+        let waits = self.plan.mix.quotas || self.plan.is_timed();
         let timeout = LEADER_BACKOFF_MAX.as_micros() as i64 + PHASE_TIMEOUT_US;
-        if self.plan.mix.quotas && !self.run_until(timeout, |world| world.unconverged(&[]).is_none()) {
+        if waits && !self.run_until(timeout, |world| world.unconverged(&[]).is_none()) {
             self.violation("it comes back", &self.unconverged(&[]).unwrap_or_default());
         }
     }
 
-    /// Returns the machines that have restarted so often that their nodes may get no leaderships within a phase.
+    /// Returns the machines whose nodes may get no leaderships within a phase, after many restarts or on a long
+    /// probation.
     fn backing_off(&self) -> Vec<MachineId> {
         // Each crash after the first doubles the backoff.
         let longest = |boots: u64| LEADER_MIN_UPTIME.as_secs() << boots.saturating_sub(2).min(16);
         let is_late =
             |machine_id: &MachineId| longest(self.machines[*machine_id].boots()) as i64 * 1_000_000 > PHASE_TIMEOUT_US;
-        self.node_machines().into_iter().filter(is_late).collect()
+        let must_wait =
+            |machine_id: &MachineId| is_late(machine_id) || self.probation_us(*machine_id) > PHASE_TIMEOUT_US;
+        self.node_machines().into_iter().filter(must_wait).collect()
+    }
+
+    /// Returns the remaining probation of the node on `machine_id`, as last observed.
+    fn probation_us(&self, machine_id: MachineId) -> i64 {
+        self.shared.observer.observations().probation_us.get(&machine_id).copied().unwrap_or(0)
     }
 
     /// Describes what has not converged yet, or returns `None` if everything has.
-    fn unconverged(&self, backing_off: &[MachineId]) -> Option<String> {
+    pub(super) fn unconverged(&self, backing_off: &[MachineId]) -> Option<String> {
         let state = self.control_state();
         if let Some(task) = &self.task {
             let nodes = state.iter().flat_map(|state| state.nodes.values());
