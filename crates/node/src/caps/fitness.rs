@@ -10,8 +10,10 @@ pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const PROBE_SAMPLES: usize = 24;
 /// The time that these samples cover.
 pub(crate) const PROBE_WINDOW: Duration = PROBE_INTERVAL.saturating_mul(PROBE_SAMPLES as u32);
-/// Time for which a peer's observations are used.
-pub(crate) const OBSERVATIONS_TTL: Duration = Duration::from_millis(2_500);
+/// Time for which a peer's observations are used. Over a lossy link, new ones can take seconds.
+pub(crate) const OBSERVATIONS_TTL: Duration = Duration::from_secs(10);
+/// A fit node that hears from no peer for this long discards their observations, because they may all be down.
+pub(crate) const PEERS_SILENT_TIMEOUT: Duration = Duration::from_millis(2_500);
 /// A symptom must last this long, because nodes that all become slow do not notice it at the same moment.
 pub(crate) const SYMPTOM_DELAY: Duration = Duration::from_millis(1_500);
 /// A delay stands out if it exceeds this multiple of the peers' delay, plus [`OUTLIER_MARGIN`].

@@ -26,6 +26,8 @@ pub(super) struct Comparison<'a> {
     pub(super) nodes: BTreeMap<NodeId, &'a Observations>,
     /// The number of nodes, including those without observations.
     pub(super) count: usize,
+    /// Whether this node's network has been found unstable. Rarer delays then suffice, so that the symptom is steady.
+    pub(super) was_unstable: bool,
 }
 
 pub(super) fn stands_out(own: Duration, peers: Duration) -> bool {
@@ -56,7 +58,11 @@ impl Comparison<'_> {
         if self.is_outlier(timer_delay.saturating_sub(explained), unsteadiness) {
             return Some(Symptom::Starved(timer_delay));
         }
-        let jitter = self.jitter(self.me).unwrap_or_default();
+        let jitter = match self.was_unstable {
+            true => self.to_majority(self.me, |link| link.worst_us.saturating_sub(link.best_us)),
+            false => self.jitter(self.me),
+        };
+        let jitter = jitter.unwrap_or_default();
         if self.is_outlier(jitter.saturating_sub(explained), unsteadiness) {
             return Some(Symptom::Unstable(jitter));
         }

@@ -48,6 +48,8 @@ pub(crate) struct Fitness {
     /// The current symptom, once it has lasted.
     symptom: Option<Symptom>,
     probation: Probation,
+    /// Whether the current probation follows a symptom, and not only a lost election.
+    was_unfit: bool,
 }
 
 #[derive(Debug, Default)]
@@ -107,6 +109,7 @@ impl Fitness {
             suspicion: None,
             symptom: None,
             probation: Probation::default(),
+            was_unfit: false,
         }
     }
 
@@ -156,7 +159,8 @@ impl Fitness {
         self.observe(round, now);
         let peers = self.peers.iter().filter_map(|(node, peer)| Some((*node, peer.observations()?)));
         let nodes = peers.chain([(self.me, &self.own)]).collect();
-        let comparison = Comparison { me: self.me, nodes, count: self.peers.len() + 1 };
+        let was_unstable = matches!(self.symptom, Some(Symptom::Unstable(_)));
+        let comparison = Comparison { me: self.me, nodes, count: self.peers.len() + 1, was_unstable };
         let symptom = comparison.symptom(self.load(now), round.latest_sync);
         let detours = Vec::from_iter(self.peers.keys().map(|peer| comparison.detour(*peer)));
         for (peer, detour) in self.peers.values_mut().zip(detours) {
@@ -170,6 +174,7 @@ impl Fitness {
         }
         self.own.is_fit = symptom.is_none() && !round.has_warnings;
         self.own.is_on_probation = !self.probation.remaining(now).is_zero();
+        self.was_unfit = self.own.is_on_probation && (self.was_unfit || self.symptom.is_some());
     }
 
     fn observe(&mut self, round: Round, now: Instant) {
@@ -181,9 +186,11 @@ impl Fitness {
         self.own.timer_delay_us = micros(self.timer_delays.usual());
         self.own.sync_us = micros(round.longest_recent_sync);
         self.own.is_in_leader_zone = round.is_in_leader_zone;
+        let last_heard = self.peers.values().filter_map(|peer| Some(peer.observations.as_ref()?.1)).max();
+        let is_alone = self.symptom.is_none() && last_heard.is_none_or(|at| now > at + caps::PEERS_SILENT_TIMEOUT);
         self.own.links.clear();
         for (node, peer) in &mut self.peers {
-            peer.observations.take_if(|(_, at)| now > *at + caps::OBSERVATIONS_TTL);
+            peer.observations.take_if(|(_, at)| is_alone || now > *at + caps::OBSERVATIONS_TTL);
             if peer.round_trips.is_conclusive() {
                 self.own.links.push(v1::LinkObservation {
                     peer: node.0,
@@ -263,17 +270,21 @@ impl Fitness {
         if let Some(symptom) = self.symptom {
             return (!symptom.is_fault()).then(|| symptom.problem());
         }
-        let seconds = self.probation.remaining(now).as_secs();
-        (seconds > 0 && self.probation.has_relapsed()).then(|| {
+        let seconds = self.probation.remaining(now).as_millis().div_ceil(1_000);
+        (seconds > 0 && (self.was_unfit || self.probation.has_relapsed())).then(|| {
             let summary =
-                format!("it was repeatedly slow or cut off, so it receives no leaderships for another {seconds} s");
+                format!("it was recently slow or cut off, so it receives no leaderships for another {seconds} s");
             NodeProblem::new("probation", summary, "its log has the symptoms")
         })
     }
 
     /// Returns advice if a peer is farther away than the `supported` round trip.
     pub(crate) fn advice_on_distance(&self, supported: Duration) -> Option<NodeProblem> {
-        let steady = self.own.links.iter().filter(|link| link.worst_us / 2 < link.best_us);
+        let steady = self
+            .own
+            .links
+            .iter()
+            .filter(|link| link.worst_us < (link.best_us * 3 / 2).min(micros(caps::PROBE_TIMEOUT)));
         let farthest = steady.max_by_key(|link| link.best_us).filter(|link| link.best_us > micros(supported))?;
         let (peer, ms) = (NodeId(farthest.peer), farthest.best_us / 1_000);
         let summary =

@@ -81,6 +81,21 @@ async fn only_the_sick_node_is_unfit() {
 }
 
 #[tokio::test]
+async fn unstable_node_stays_unfit_until_nearly_all_probes_are_timely() {
+    let rarely = |[low, _]: [usize; 2], round: u64| Some(if low == 0 && round.is_multiple_of(8) { 220 } else { 1 });
+    let mut model = Model::new(3);
+    assert_eq!(model.run(9, rarely).codes()[0], "");
+    assert_eq!(model.run(6, first_is_lossy).run(9, rarely).codes()[0], "network_unstable");
+    assert_eq!(model.run(6, |_, _| Some(1)).codes()[0], "");
+    assert_eq!(model.nodes[0].advice(model.now).unwrap().code, "probation");
+}
+
+#[tokio::test]
+async fn survivor_of_all_others_does_not_blame_itself() {
+    assert!(Model::new(3).run(9, |_, _| None).was_never_unfit(0));
+}
+
+#[tokio::test]
 async fn trouble_of_all_nodes_makes_none_unfit() {
     let mut model = Model::new(3);
     model.rounds.fill(Round { delay: ms(90), latest_sync: ms(400), longest_recent_sync: ms(400), ..Round::default() });
@@ -107,7 +122,7 @@ async fn both_ends_of_a_broken_link_give_way_to_the_third_node_and_call_through_
     assert_eq!(model.run(4, |link, _| (link != [0, 1]).then_some(1)).codes(), ["link_down", "link_down", ""]);
     assert_eq!([1, 2].map(|peer| model.nodes[0].detour(NodeId(peer))), [Some(NodeId(2)), None]);
     assert_eq!(model.nodes[0].successors(), [NodeId(2)]);
-    assert_eq!(model.run(5, |_, _| Some(1)).nodes[0].detour(NodeId(1)), None);
+    assert_eq!(model.run(6, |_, _| Some(1)).nodes[0].detour(NodeId(1)), None);
 }
 
 #[tokio::test]

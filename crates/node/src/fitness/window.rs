@@ -26,7 +26,7 @@ impl Window {
 
     /// Returns whether there are enough samples for [`usual`](Self::usual).
     pub(super) fn is_conclusive(&self) -> bool {
-        self.by_age.len() >= caps::PROBE_SAMPLES / 3
+        self.by_age.len() >= caps::PROBE_SAMPLES / 4
     }
 
     /// Returns the shortest sample, or zero if all are timeouts.
@@ -34,9 +34,9 @@ impl Window {
         self.longest_first.last().copied().filter(|best| *best < caps::PROBE_TIMEOUT).unwrap_or_default()
     }
 
-    /// Returns the delay that a third of the samples reach.
+    /// Returns the delay that a quarter of the samples reach.
     pub(super) fn usual(&self) -> Duration {
-        self.longest_first.get(caps::PROBE_SAMPLES / 3 - 1).copied().unwrap_or_default()
+        self.longest_first.get(caps::PROBE_SAMPLES / 4 - 1).copied().unwrap_or_default()
     }
 
     /// Returns the second longest sample.

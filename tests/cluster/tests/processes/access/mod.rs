@@ -89,7 +89,7 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
     };
     let mut streams = Vec::new();
     for node in 0..3 {
-        streams.push(caller(node, &leaked).frames(node == 0).await.expect("a new token works on every node"));
+        streams.push(caller(node, &leaked).frames(false).await.expect("a new token works on every node"));
     }
     let watcher = caller(0, &leaked);
     let watch = watcher.call(&watcher.http2().await, "/quorate.v1.Topology/Watch", Some(b"")).await;
@@ -105,6 +105,8 @@ async fn revocation_ends_only_its_own_streams_and_the_audit_log_survives_a_resto
         until("the load runs", || async { (decided.load(SeqCst) > 50).then_some(()) }).await;
     }
     send_bad_tokens(&caller(0, &kept), &kept).await;
+    // This stream answers no pings, so it must not be open for long.
+    streams.push(caller(0, &leaked).frames(true).await.expect("the token is still valid"));
     assert_eq!(succeeds(&cluster, None, "token revoke leaked").stdout, "revoked token leaked, ID 2\n");
     for mut stream in streams {
         assert!(stream.receive().await.is_err_and(|text| text.contains("revoked")));

@@ -184,7 +184,7 @@ async fn disk_that_hangs_in_a_checkpoint_counts_as_hung() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn unreachable_leader_is_replaced_right_after_the_vote_timeout() {
+async fn dead_or_frozen_leader_is_replaced_right_after_the_vote_timeout() {
     let raft = Settings::in_dir("/").raft;
     for (seed, is_refused) in (0..8).zip([true, false].into_iter().cycle()) {
         let mut replicas = Replicas::start(seed, &[FAST; 3]).await;
@@ -195,12 +195,8 @@ async fn unreachable_leader_is_replaced_right_after_the_vote_timeout() {
         replicas.kill(leader.me, is_refused).await;
         let successor = replicas.leader_other_than(None).await;
         let silence = last_append.elapsed();
-        if is_refused {
-            assert!((raft.election_max..raft.election_max + raft.heartbeat).contains(&silence), "{silence:?}");
-            assert_eq!(successor.status().leadership.term, Term(term + 1));
-        } else {
-            assert!(silence >= raft.election_max + raft.election_min, "a silent leader may be late: {silence:?}");
-        }
+        assert!((raft.election_max..raft.election_max + raft.heartbeat).contains(&silence), "{silence:?}");
+        assert_eq!(successor.status().leadership.term, Term(term + 1));
     }
 }
 
