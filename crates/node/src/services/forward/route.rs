@@ -123,9 +123,13 @@ impl Call {
     /// Waits until the replica on `witness` knows of another leader of `shard` than `asked`. That replica has named
     /// `asked` if any has, so that an outdated view cannot end attempt after attempt.
     async fn next_leader(&self, shard: u32, asked: NodeId, witness: Option<NodeId>) -> NodeId {
-        let Some(witness) = witness.filter(|witness| *witness != asked) else { return std::future::pending().await };
+        let me = self.forwarder.cluster.me();
+        // This node's own replica replies as soon as it stops leading.
+        let Some(witness) = witness.filter(|witness| *witness != asked && Some(asked) != me) else {
+            return std::future::pending().await;
+        };
         tokio::time::sleep(caps::FORWARD_STALL_TIMEOUT).await;
-        let is_local = Some(witness) == self.forwarder.cluster.me();
+        let is_local = Some(witness) == me;
         loop {
             // This is the cheapest call that only a leader answers.
             let call = Some(keys_call::Call::Time(v1::TimeRequest::default()));
