@@ -41,6 +41,10 @@ fn met_by(count: usize, delays: impl Iterator<Item = Duration>) -> Option<Durati
     delays.get(count.checked_sub(1)?).copied()
 }
 
+fn worst_jitter_us(link: &LinkObservation) -> u64 {
+    link.worst_us.saturating_sub(link.best_us)
+}
+
 impl Comparison<'_> {
     /// Returns this node's gravest symptom. `sync` is the duration of its latest sync.
     pub(super) fn symptom(&self, load: Load, sync: Duration) -> Option<Symptom> {
@@ -59,7 +63,7 @@ impl Comparison<'_> {
             return Some(Symptom::Starved(timer_delay));
         }
         let jitter = match self.was_unstable {
-            true => self.to_majority(self.me, |link| link.worst_us.saturating_sub(link.best_us)),
+            true => self.to_majority(self.me, worst_jitter_us),
             false => self.jitter(self.me),
         };
         let jitter = jitter.unwrap_or_default();
@@ -82,7 +86,9 @@ impl Comparison<'_> {
     pub(super) fn detour(&self, peer: NodeId) -> Option<NodeId> {
         let longest = self.link(self.me, peer, |link| link.usual_us)?.checked_sub(caps::DETOUR_MARGIN)?;
         let worst = |from, to| self.link(from, to, |link| link.worst_us);
-        let thirds = self.peers().filter(|via| *via != peer);
+        // If all links of `peer` lose packets, one of them is only lucky.
+        let is_steady = |via| self.link(via, peer, worst_jitter_us).is_some_and(|jitter| jitter < caps::DETOUR_MARGIN);
+        let thirds = self.peers().filter(|via| *via != peer && is_steady(*via));
         let (length, via) = thirds.filter_map(|via| Some((worst(self.me, via)? + worst(via, peer)?, via))).min()?;
         (length * 2 < longest).then_some(via)
     }

@@ -286,7 +286,7 @@ impl Fitness {
             .iter()
             .filter(|link| link.worst_us < (link.best_us * 3 / 2).min(micros(caps::PROBE_TIMEOUT)));
         let farthest = steady.max_by_key(|link| link.best_us).filter(|link| link.best_us > micros(supported))?;
-        let (peer, ms) = (NodeId(farthest.peer), farthest.best_us / 1_000);
+        let (peer, ms) = (NodeId(farthest.peer), farthest.best_us.div_ceil(1_000));
         let summary =
             format!("its round trip to {peer} takes {ms} ms, but its settings support {} ms", supported.as_millis());
         let remedy = match farthest.best_us > micros(caps::ROUND_TRIP_MAX) {

@@ -126,6 +126,13 @@ async fn both_ends_of_a_broken_link_give_way_to_the_third_node_and_call_through_
 }
 
 #[tokio::test]
+async fn stalled_link_of_a_lossy_node_does_not_count_against_its_other_end() {
+    let mut model = Model::new(3);
+    model.run(6, |link, round| if link == [0, 1] { None } else { first_is_lossy(link, round) });
+    assert_eq!(model.codes(), ["network_unstable", "", ""]);
+}
+
+#[tokio::test]
 async fn restart_makes_no_node_unfit() {
     let mut model = Model::new(3);
     model.run(5, |[low, _], _| (low != 0).then_some(1));
