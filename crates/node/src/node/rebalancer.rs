@@ -4,7 +4,7 @@
 //! the shards, starts the repairs and splits that the cluster needs, records the end of a restore, and publishes the
 //! cluster-wide client count.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Weak};
 
 use bytes::Bytes;
@@ -106,9 +106,11 @@ impl Node {
     /// Returns advice if no node is in the leader zone.
     pub(super) fn advice_on_leader_zone(&self) -> Option<v1::NodeProblem> {
         let zone = self.leader_zone.as_ref()?;
-        self.state()?.nodes.values().all(|node| node.zone != *zone).then(|| {
-            let summary = format!("its `leader_zone` is {zone:?}, but no node is in that zone");
-            v1::NodeProblem::new("leader_zone_empty", summary, "set it to a zone that `quorate cluster status` shows")
+        let state = self.state()?;
+        let zones = BTreeSet::from_iter(state.nodes.values().map(|node| &node.zone));
+        (!zones.contains(zone)).then(|| {
+            let summary = format!("its `leader_zone` is {zone:?}, but the nodes' zones are {zones:?}");
+            v1::NodeProblem::new("leader_zone_empty", summary, "set it to the `zone` of a node")
         })
     }
 }

@@ -98,14 +98,17 @@ impl Member {
         let before = fitness.problem();
         fitness.judge(round, Instant::now());
         let (after, suspects_disk) = (fitness.problem(), fitness.suspects_disk());
+        let seconds = fitness.status(Instant::now()).probation_us.div_ceil(1_000_000);
         drop(fitness);
         let node = self.identity().node.0;
         if round.has_lost_election {
-            tracing::info!(node, "this node has lost a leadership in an election, and receives none for a while");
+            tracing::info!(node, "this node has lost a leadership in an election, and receives none for {seconds} s");
         }
         match (&before, &after) {
             (None, Some(problem)) => tracing::warn!(node, code = problem.code, "this node is unfit to lead: {problem}"),
-            (Some(_), None) => tracing::info!(node, "this node no longer does worse than its peers"),
+            (Some(_), None) => {
+                tracing::info!(node, "this node is fit again, and can receive leaderships in {seconds} s")
+            }
             _ => {}
         }
         if suspects_disk && !self.log.is_syncing() && locked(&self.disk_guard).has_space() {

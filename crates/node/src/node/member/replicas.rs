@@ -117,10 +117,9 @@ impl Member {
             }
         });
         let (group_transport, local_clock) = (Arc::clone(&self.transport), Arc::clone(&self.env.clock));
-        let group =
-            Group::start(group_log, files, machine, group_transport, local_clock, Arc::clone(&self.raft), restarted_at)
-                .await
-                .map_err(MemberError::Raft)?;
+        let start =
+            Group::start(group_log, files, machine, group_transport, local_clock, Arc::clone(&self.raft), restarted_at);
+        let group = Box::pin(start).await.map_err(MemberError::Raft)?;
         let directives = watch_directives(self.state.clone(), shard.id, self.state_bytes());
         let feeds = Feeds { allowed_version: self.allowed_version(), directives };
         let replica = Replica::new(state, children, group, feeds, Arc::clone(&self.metrics));
