@@ -377,7 +377,10 @@ impl Engine {
             // If the channel is full, a switch is already pending.
             drop(self.switch_node.try_send(SwitchNode::Stalled(self.connections.longest_silent(now))));
         }
+        self.for_each_sender(|sender, ctx| sender.open_before_timeout(ctx));
+        self.share_outages(now);
         self.for_each_sender(|sender, ctx| sender.flush(ctx));
+        // A deadline may have passed since the first step.
         self.share_outages(now);
         self.next_timer = self.next_wakeup();
     }

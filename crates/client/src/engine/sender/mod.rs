@@ -357,9 +357,7 @@ impl ShardSender {
     fn expire(&mut self, ctx: &mut SendContext<'_>) {
         let (now, slow_call_threshold, timeouts) = (ctx.now, ctx.slow_call_threshold, Cell::new(0));
         let count = || timeouts.set(timeouts.get() + 1);
-        // A command that times out in the queue counts against the shard only if the shard is what blocks the queue.
-        let is_blocked =
-            self.last_failure.is_some() || self.internal_frame.is_some() || self.frames.len() >= caps::FRAMES_IN_FLIGHT;
+        let is_blocked = self.is_blocked();
         let count_if_blocked = || timeouts.set(timeouts.get() + u32::from(is_blocked));
         let revocation = ctx.connections.revocation(now);
         let is_revoked = revocation.is_some();
@@ -435,6 +433,11 @@ impl ShardSender {
         let next_send = self.backoff_until.or(self.dial_deadline).filter(|_| self.has_to_send());
         let rest = [self.queue_deadline, next_send, self.progress.deadline().filter(|_| self.has_work())];
         frames.chain(internal_frame).chain(rest).flatten().min()
+    }
+
+    /// Returns whether the shard is what blocks the queue. Only then does a timeout in the queue count against it.
+    fn is_blocked(&self) -> bool {
+        self.last_failure.is_some() || self.internal_frame.is_some() || self.frames.len() >= caps::FRAMES_IN_FLIGHT
     }
 
     fn has_work(&self) -> bool {

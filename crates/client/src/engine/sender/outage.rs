@@ -17,11 +17,28 @@ impl ShardSender {
     /// Reports that `count` commands have timed out.
     pub(super) fn record_timeouts(&mut self, count: u32, ctx: &SendContext<'_>) {
         let (now, threshold) = (ctx.now, ctx.slow_call_threshold);
-        let is_outage = self.waiting_since.is_some_and(|since| Breaker::is_outage(now - since, threshold));
+        let is_outage = self.has_outage(ctx);
         if self.breaker.record_timeouts(count, threshold, now) || (is_outage && self.breaker.open(now)) {
             self.queue.gate.set_open(breaker_open(self.shard, self.last_failure.as_ref()));
             self.has_new_outage = is_outage;
         }
+    }
+
+    /// Opens the breaker if a command is about to time out in an outage. Its caller may call again from another thread
+    /// as soon as it is woken, and must not wait a second time.
+    pub(crate) fn open_before_timeout(&mut self, ctx: &SendContext<'_>) {
+        if !self.has_outage(ctx) || ctx.connections.revocation(ctx.now).is_some() {
+            return;
+        }
+        let is_due = |deadline: Option<Instant>| deadline.is_some_and(|deadline| deadline <= ctx.now);
+        if self.frames.iter().any(|frame| is_due(frame.earliest)) || (self.is_blocked() && is_due(self.queue_deadline))
+        {
+            self.record_timeouts(0, ctx);
+        }
+    }
+
+    fn has_outage(&self, ctx: &SendContext<'_>) -> bool {
+        self.waiting_since.is_some_and(|since| Breaker::is_outage(ctx.now - since, ctx.slow_call_threshold))
     }
 
     /// Starts or ends the time for which commands have waited without any response.
