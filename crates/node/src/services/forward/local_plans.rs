@@ -66,15 +66,23 @@ impl Forwarder {
             let Ok(result) = outcome else { continue };
             result.ignored = matches!(&answer, Some(Answer::Refused(it)) if it.reason() == Some(Reason::StaleChange));
             // Another attempt, another change or the end of a period may have come between the preview and the commit.
-            let committed = || read(handle, |shard| subscription_to_wire(&shard.subscription(shard.stamp(), command)));
+            // If a split has taken the key since the commit, the shard has nothing newer than the preview.
+            let hash = ring.hash(request.changes[place].key.as_bytes());
+            let foreseen = if result.ignored { &result.previous } else { &result.current };
+            let committed = || {
+                read(handle, |shard| match shard.arc().contains(hash) {
+                    true => Some(subscription_to_wire(&shard.subscription(shard.stamp(), command))),
+                    false => foreseen.clone(),
+                })
+            };
             let was_scheduled = result.previous.as_ref().is_some_and(|previous| previous.scheduled.is_some());
             match answer {
                 Some(Answer::Refused(refusal)) if !result.ignored => *outcome = Err(refusal_to_wire(&refusal)),
                 None | Some(Answer::Refused(_)) => {
-                    result.current = Some(committed()?);
+                    result.current = committed()?;
                     result.previous.clone_from(&result.current);
                 }
-                Some(_) if command.change().has_options() || was_scheduled => result.current = Some(committed()?),
+                Some(_) if command.change().has_options() || was_scheduled => result.current = committed()?,
                 Some(_) => {}
             }
         }
