@@ -293,10 +293,10 @@ async fn full_key_table_rejects_new_keys_and_keeps_existing_ones() {
         let are_granted = async || check(keys).await.into_iter().all(|it| it.is_ok_and(|decision| decision.allowed));
         until("the bound has grown", || async { are_granted().await.then_some(()) }).await;
     }
-    // The minimums of the other budgets leave the policy at most 9,708.
-    check(rest).await;
-    let refused = client.check(canary::POLICY, "one too many").await.expect_err("the key table is full");
-    assert_eq!(refused.kind(), ErrorKind::TableFull, "{refused}");
+    // The bound may still be growing, but the minimums of the other budgets leave the policy at most 9,708.
+    let refused: Vec<_> = check(rest).await.into_iter().filter_map(Result::err).collect();
+    assert!(1 + keys.len() - refused.len() <= 9_708, "only {} keys were refused", refused.len());
+    assert!(refused.iter().all(|error| error.kind() == ErrorKind::TableFull), "{refused:?}");
     canary.wait_for_checks(10).await;
     canary.end().await;
 }
