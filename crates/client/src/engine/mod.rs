@@ -377,22 +377,28 @@ impl Engine {
             // If the channel is full, a switch is already pending.
             drop(self.switch_node.try_send(SwitchNode::Stalled(self.connections.longest_silent(now))));
         }
-        self.for_each_sender(|sender, ctx| sender.open_before_timeout(ctx));
+        // All three steps see the same time, so every breaker is open before a timeout wakes a caller.
+        self.for_each_sender_at(now, |sender, ctx| sender.open_before_timeout(ctx));
         self.share_outages(now);
-        self.for_each_sender(|sender, ctx| sender.flush(ctx));
-        // A deadline may have passed since the first step.
-        self.share_outages(now);
+        self.for_each_sender_at(now, |sender, ctx| sender.flush(ctx));
+        // A flush also finds the timeouts of commands that were queued since the last pass. Another starts the probes.
+        if self.share_outages(now) {
+            self.for_each_sender_at(now, |sender, ctx| sender.flush(ctx));
+        }
         self.next_timer = self.next_wakeup();
     }
 
     /// Spares the callers of other shards a timeout, if a shard has an outage and no node responds.
-    fn share_outages(&mut self, now: Instant) {
+    /// Returns whether that is so.
+    fn share_outages(&mut self, now: Instant) -> bool {
         let outages: Vec<_> = self.senders.values_mut().filter_map(ShardSender::take_outage).collect();
-        if self.closing.is_none() && now >= self.last_response + caps::BREAKER_OUTAGE {
-            for outage in outages {
-                self.for_each_sender(|sender, ctx| sender.share_outage(&outage, ctx));
-            }
+        if self.closing.is_some() || now < self.last_response + caps::BREAKER_OUTAGE {
+            return false;
         }
+        for outage in &outages {
+            self.for_each_sender_at(now, |sender, ctx| sender.share_outage(outage, ctx));
+        }
+        !outages.is_empty()
     }
 
     fn next_wakeup(&self) -> Option<Instant> {
@@ -418,8 +424,12 @@ impl Engine {
         done || until <= Instant::now()
     }
 
-    fn for_each_sender(&mut self, mut f: impl FnMut(&mut ShardSender, &mut SendContext<'_>)) {
-        let (senders, mut ctx) = self.senders_and_context(Instant::now());
+    fn for_each_sender(&mut self, f: impl FnMut(&mut ShardSender, &mut SendContext<'_>)) {
+        self.for_each_sender_at(Instant::now(), f);
+    }
+
+    fn for_each_sender_at(&mut self, now: Instant, mut f: impl FnMut(&mut ShardSender, &mut SendContext<'_>)) {
+        let (senders, mut ctx) = self.senders_and_context(now);
         senders.values_mut().for_each(|sender| f(sender, &mut ctx));
     }
 

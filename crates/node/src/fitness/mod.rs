@@ -62,7 +62,7 @@ struct Peer {
     detour: Option<NodeId>,
 }
 
-/// What a node has measured of itself in one round.
+/// A node's own measurements in one round.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct Round {
     /// The time by which the round is late.

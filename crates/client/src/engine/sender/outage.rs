@@ -56,11 +56,10 @@ impl ShardSender {
             .then(|| Outage { replicas: self.replicas.clone(), cause: self.last_failure.clone() })
     }
 
-    /// Opens the breaker and starts to probe, if the shard has only nodes that `outage` has shown to be silent.
-    pub(crate) fn share_outage(&mut self, outage: &Outage, ctx: &mut SendContext<'_>) {
+    /// Opens the breaker if the shard has only nodes that `outage` has shown to be silent.
+    pub(crate) fn share_outage(&mut self, outage: &Outage, ctx: &SendContext<'_>) {
         if self.replicas.iter().all(|node| outage.replicas.contains(node)) && self.breaker.open(ctx.now) {
             self.queue.gate.set_open(breaker_open(self.shard, outage.cause.as_ref()));
-            self.flush(ctx);
         }
     }
 }
