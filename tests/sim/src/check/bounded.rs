@@ -2,7 +2,8 @@
 //!
 //! - The entries that a snapshot covers are purged once two more snapshots have followed it. One is not always enough:
 //!   a leader defers the purge of entries that it is about to send, and forgets that purge if it loses leadership.
-//! - A new snapshot is taken before the log grows much larger than that snapshot would be.
+//! - A new snapshot is taken before the log grows much larger than that snapshot would be. A hung disk can store
+//!   none, and its log grows by no more than the writer's queue.
 //! - A shard never grows past its bounds, however many keys the clients use. While it has free capacity, it neither
 //!   rejects nor evicts a key. The foreign keys of a split take capacity until the sweep drops them.
 //! - A resize cuts no bound below its use. Only operators use the reserve beyond the bounds, and denials keep to their
@@ -14,7 +15,7 @@ use std::collections::BTreeMap;
 
 use quorate_client::ErrorKind;
 use quorate_core::{ShardCommand, ShardId};
-use quorate_node::caps::{MEMORY_BYTES_PER_KEY, SESSION_MIN_BYTES};
+use quorate_node::caps::{LOG_QUEUE_BYTES, MEMORY_BYTES_PER_KEY, SESSION_MIN_BYTES};
 use quorate_proto::v1::ReplicaStatus;
 
 use super::whole::Whole;
@@ -78,9 +79,20 @@ pub struct GrowthCheck {
     since: Option<(u64, u64)>,
     /// The number of polls for which the log has been too large.
     long: u64,
+    /// The size of the log when its disk began to hang.
+    hung_at_bytes: Option<u64>,
 }
 
 impl GrowthCheck {
+    /// Records one poll while the disk hangs. The deadline for a snapshot resumes afterwards.
+    pub fn poll_hung(&mut self, replica: &ReplicaStatus) -> CheckResult {
+        let before = *self.hung_at_bytes.get_or_insert(replica.log_bytes);
+        if replica.log_bytes > before + LOG_QUEUE_BYTES as u64 {
+            return Err(format!("grew from {before} to {} bytes in memory while its disk hung", replica.log_bytes));
+        }
+        Ok(())
+    }
+
     /// Records one poll: the replica's status and the number of entries in its log. No injected full or slow disk lasts
     /// as long as this check waits for a snapshot.
     pub fn poll(&mut self, replica: &ReplicaStatus, entries: u64) -> CheckResult {
@@ -156,6 +168,14 @@ mod tests {
         assert!((1..DEADLINE_POLLS).all(|_| poll(7, 2_000_000, 100).is_ok()));
         assert!(poll(7, 2_000_000, 100).is_err());
         assert_eq!(poll(7, 2_000_000, 100), Ok(()), "the violation is reported only once");
+    }
+
+    #[test]
+    fn log_of_hung_disk_may_fill_only_the_queue() {
+        let mut log = GrowthCheck::default();
+        let mut poll = |log_bytes| log.poll_hung(&ReplicaStatus { log_bytes, ..ReplicaStatus::default() });
+        assert_eq!((poll(5), poll(5 + LOG_QUEUE_BYTES as u64)), (Ok(()), Ok(())));
+        assert!(poll(6 + LOG_QUEUE_BYTES as u64).is_err());
     }
 
     #[test]

@@ -83,6 +83,8 @@ pub struct Observations {
     pub first_unfit_at: BTreeMap<MachineId, i64>,
     /// The remaining probation that the node on each machine last reported.
     pub probation_us: BTreeMap<MachineId, i64>,
+    /// The machine whose disk completes no job at present.
+    pub hung_disk: Option<MachineId>,
     /// The first cluster whose control state was observed.
     pub cluster: Option<ClusterId>,
     /// The applied entries of each group, by index.

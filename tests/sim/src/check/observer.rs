@@ -174,7 +174,9 @@ impl Observer {
                 let (snapshot, purged) = (replica.snapshot_index, marks.purged.map_or(0, |p| p.index.0));
                 self.record_compaction(machine, &mut covered, group, (snapshot, purged));
                 let (purges, growth) = bounds.entry(group).or_default();
-                let found = purges.poll(snapshot, purged).and(growth.poll(&replica, marks.len()));
+                let is_hung = self.observations().hung_disk == Some(machine);
+                let grown = if is_hung { growth.poll_hung(&replica) } else { growth.poll(&replica, marks.len()) };
+                let found = purges.poll(snapshot, purged).and(grown);
                 let locate = |problem: String| format!("the log of {group} on machine {machine}: {problem}");
                 self.report("bounded", found.map_err(locate));
                 let from = cursors.get(&group).copied().unwrap_or(0);

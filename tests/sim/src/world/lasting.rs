@@ -76,6 +76,7 @@ impl World {
         }
         // This includes the tick in which the fault ends.
         self.run_for(end - self.now + self.plan.tick.as_micros() as i64);
+        self.shared.observer.observations().hung_disk = None;
         self.judge(stays_up::served_promptly(&self.history.ops(), self.client_count(), &window));
     }
 
@@ -98,6 +99,7 @@ impl World {
         self.shared.trace.line(format_args!(
             "machine {sick} gets {sickness:?}; the machines {leaders:?} lead the shards, and {control:?} the control group"
         ));
+        self.shared.observer.observations().hung_disk = (sickness.symptom == Symptom::HungDisk).then_some(sick);
         for (after, action) in sickness.actions(sick, &others, duration) {
             self.schedule(after, action);
         }
