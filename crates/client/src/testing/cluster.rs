@@ -11,7 +11,7 @@ use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
 use super::outcome::FrameOutcome;
 use crate::admin::PlanChangeResult;
-use crate::admin::{KeyUsage, NewOverride};
+use crate::admin::{KeyUsage, NewOverride, UsageQuery};
 use crate::builder::ClientBuilder;
 use crate::caps;
 use crate::client::Client;
@@ -153,7 +153,11 @@ impl FakeCluster {
     /// # Errors
     /// Same as [`ClientBuilder::connect`].
     pub async fn connect_with(&self, builder: ClientBuilder) -> Result<Client, Error> {
-        builder.endpoints(Nodes::endpoints()).connect_over(Arc::new(self.nodes.clone()), 1).await
+        builder
+            .endpoints(Nodes::endpoints())
+            .fake(self.nodes.clone())
+            .connect_over(Arc::new(self.nodes.clone()), 1)
+            .await
     }
 
     /// Like [`connect_with`](Self::connect_with), but the client [connects in the
@@ -162,7 +166,10 @@ impl FakeCluster {
     /// # Errors
     /// Same as [`ClientBuilder::connect_lazily`].
     pub fn connect_lazily_with(&self, builder: ClientBuilder) -> Result<Client, Error> {
-        builder.endpoints(Nodes::endpoints()).connect_lazily_over(Arc::new(self.nodes.clone()), 1)
+        builder
+            .endpoints(Nodes::endpoints())
+            .fake(self.nodes.clone())
+            .connect_lazily_over(Arc::new(self.nodes.clone()), 1)
     }
 
     /// Advances the cluster's clock, up to a total of 100 years. The clients' cached denials age with it, but their
@@ -251,6 +258,24 @@ impl FakeCluster {
     /// Fails if the policy does not exist or does not record usage.
     pub fn recorded_usage(&self, policy: &str, key: &str) -> Result<Vec<KeyUsage>, Error> {
         self.nodes.usage(policy, key)
+    }
+
+    /// Returns the items of all pages of [`Admin::usage_list`](crate::admin::Admin::usage_list), ordered by key.
+    ///
+    /// # Errors
+    /// Fails if the policy or the plan does not exist, or the policy does not record usage.
+    pub fn list_usage(&self, query: &UsageQuery) -> Result<Vec<KeyUsage>, Error> {
+        self.nodes.list_usage(query)
+    }
+
+    /// Fails during an injected outage. The methods that set up and inspect this cluster ignore outages, so call this
+    /// first where one of them stands in for a call of [`Admin`](crate::admin::Admin).
+    ///
+    /// # Errors
+    /// [`ErrorKind::Unavailable`](crate::ErrorKind::Unavailable) if the cluster is [unavailable](Self::set_unavailable) or
+    /// [leaderless](Self::set_leaderless), and [`ErrorKind::Deadline`](crate::ErrorKind::Deadline) if it [hangs](Self::hang).
+    pub fn ensure_available(&self) -> Result<(), Error> {
+        self.nodes.ensure_available()
     }
 
     /// Takes all nodes down, which breaks existing connections and refuses new ones, or brings them back up.

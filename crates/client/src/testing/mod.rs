@@ -1,8 +1,8 @@
 //! An in-memory cluster for testing services that use Quorate. Requires the `testing` feature.
 //!
 //! [`FakeCluster`] runs the same state machine as real nodes, in this process and without a network. Its clock moves
-//! only when the test advances it. It hands out the real [`Client`](crate::Client), so retries, sessions, the denial
-//! cache and fallbacks behave as in production.
+//! only when the test advances it. It hands out the real [`Client`](crate::Client), so retries, sessions, request IDs,
+//! handles, the denial cache and fallbacks behave as in production.
 //!
 //! ```toml
 //! [dev-dependencies]

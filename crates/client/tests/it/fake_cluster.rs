@@ -2,8 +2,10 @@
 
 use std::time::Duration;
 
+use quorate_client::admin::UsageQuery;
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Client, ErrorKind, limit};
+use quorate_client::{Charge, Client, EndCause, ErrorKind, RequestId, limit};
+use quorate_core::{Amounts, Portion};
 
 const POLICIES: &str = r#"
     [[policy]]
@@ -184,4 +186,138 @@ async fn reservation_on_two_shards_is_all_or_nothing_and_settles_each_part_once(
 
     cluster.break_next_connection();
     assert_eq!((granted.settle_each(&[25, 65, 15]).await.unwrap(), remaining()), (3, [75, 35, 85]));
+}
+
+const BILLING: &str = r#"policy = [
+    { name = "monthly", algorithm = "fixed_window", limit = 100, calendar = "month", record_usage = true },
+    { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1m" },
+]"#;
+
+async fn start_billing() -> (FakeCluster, Client) {
+    let cluster = FakeCluster::from_toml(POLICIES).unwrap();
+    cluster.apply_toml(BILLING).unwrap();
+    let client = cluster.connect().await.unwrap();
+    (cluster, client)
+}
+
+#[tokio::test(start_paused = true)]
+async fn request_id_is_charged_once_until_it_expires() {
+    let (cluster, client) = start_billing().await;
+    let check = || client.check("monthly", "acme").request_id("r").into_future();
+    let (one, other) = tokio::try_join!(check(), check()).unwrap();
+    assert_eq!((one.receipt, one.replayed != other.replayed), (other.receipt, true));
+    let reused = client.check("monthly", "acme").cost(2).request_id("r").await.unwrap_err();
+    assert_eq!((reused.kind(), cluster.granted("monthly", "acme")), (ErrorKind::KeyReused, 1));
+
+    assert_eq!(client.refund(one).await.unwrap(), 1);
+    cluster.advance(Duration::from_secs(599));
+    let ended = check().await.unwrap().ended.unwrap();
+    assert_eq!((ended.cause, &ended.charged[..]), (EndCause::Refunded, &[0][..]));
+    cluster.advance(Duration::from_secs(1));
+    assert!(!check().await.unwrap().replayed);
+    assert_eq!(cluster.remaining("monthly", "acme"), Some(99));
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_is_stored_for_a_retry_or_several_shards() {
+    let (cluster, client) = start_billing().await;
+    assert!(!cluster.on_one_shard("acme", "alice"));
+    let first = || client.check("login", "alice").request_id("first");
+    let resent = || client.check("login", "alice").request_id(RequestId::new("resent").retry(true));
+    let both = || client.check_all([limit("monthly", "acme"), limit("login", "alice")]).request_id("both");
+    cluster.deny("login", None).unwrap();
+    for check in [first(), resent(), both()] {
+        assert!(!check.await.unwrap().allowed);
+    }
+    cluster.decide("login").unwrap();
+    for (check, allowed) in [(first(), true), (resent(), false), (both(), false)] {
+        assert_eq!(check.await.unwrap().allowed, allowed);
+    }
+    assert_eq!(cluster.remaining("monthly", "acme"), Some(100));
+}
+
+#[tokio::test(start_paused = true)]
+async fn handle_works_once_and_expires_by_the_clusters_clock() {
+    let (cluster, client) = start_billing().await;
+    let limits = [limit("login", "alice").fixed(), limit("monthly", "acme").cost(30)];
+    let reserve = |id| client.reserve_all(limits.clone()).request_id(id);
+    let handle = reserve("settled").await.unwrap().handle().unwrap().text.clone();
+    for _ in 0..2 {
+        let settled = client.settle(&handle, Amounts::named([("monthly", 7)])).outcome().await.unwrap();
+        assert_eq!((settled.changed, settled.used, cluster.corrected("monthly", "acme")), (1, Some(7), 1));
+    }
+    for (text, kind) in [(&*handle, ErrorKind::HandleSpent), ("other", ErrorKind::InvalidHandle)] {
+        assert_eq!(client.refund(Charge::from_handle(text)).await.unwrap_err().kind(), kind);
+    }
+    let late = reserve("expired").await.unwrap();
+    cluster.advance(Duration::from_secs(60));
+    assert_eq!(late.settle(1).await.unwrap_err().kind(), ErrorKind::HandleExpired);
+    for (id, cause, charged) in [("settled", EndCause::Settled, [1, 7]), ("expired", EndCause::Expired, [1, 30])] {
+        let ended = reserve(id).await.unwrap().decision().ended.clone().unwrap();
+        assert_eq!((ended.cause, &ended.charged[..]), (cause, &charged[..]));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn permit_is_renewed_and_released_by_its_handle() {
+    let (cluster, client) = start_billing().await;
+    let limits = client.limits();
+    let keyed = client.limits().idempotency_key("job");
+    let handle = keyed.check(limit("jobs", "acme")).await.unwrap().permit.unwrap().text;
+    for _ in 0..2 {
+        cluster.advance(Duration::from_secs(40));
+        assert!(limits.renew(&handle).await.unwrap().held);
+        assert!(keyed.check(limit("jobs", "acme")).await.unwrap().decision.allowed);
+    }
+    assert!(limits.release(&handle).await.unwrap());
+    assert!(!limits.renew(&handle).await.unwrap().held);
+    assert!(!keyed.check(limit("jobs", "acme")).await.unwrap().decision.allowed);
+    assert_eq!(limits.block("login", "alice", SHORT).await.unwrap(), SHORT);
+}
+
+#[tokio::test(start_paused = true)]
+async fn faults_apply_to_calls_with_request_ids() {
+    type Switch = fn(&FakeCluster, bool);
+    let faults: [(Switch, bool); 5] = [
+        (FakeCluster::set_unavailable, false),
+        (FakeCluster::set_leaderless, false),
+        (|cluster, on| if on { cluster.fail("monthly") } else { cluster.decide("monthly") }.unwrap(), false),
+        (|cluster, on| cluster.set_slow(Duration::from_secs(on.into())), true),
+        (|cluster, on| if on { cluster.hang() } else { cluster.release() }, true),
+    ];
+    for (set, is_executed) in faults {
+        let (cluster, client) = start_billing().await;
+        let reserve = || client.reserve("monthly", "acme").request_id("r");
+        set(&cluster, true);
+        assert_eq!(reserve().deadline(SHORT).await.unwrap_err().may_have_charged(), is_executed);
+        set(&cluster, false);
+        assert_eq!(reserve().await.unwrap().decision().replayed, is_executed);
+        assert_eq!(cluster.granted("monthly", "acme"), 1);
+    }
+    for lose in [FakeCluster::lose_next_answer, FakeCluster::break_next_connection] {
+        let (cluster, client) = start_billing().await;
+        lose(&cluster);
+        assert!(client.adjust("monthly", "acme", 7).request_id("adjusted").await.unwrap().replayed);
+        lose(&cluster);
+        assert_eq!(client.check("monthly", "acme").request_id("checked").await.unwrap().remaining, 92);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn usage_is_listed_also_in_an_outage() {
+    let (cluster, client) = start_billing().await;
+    assert!(client.check("monthly", "bolt").cost(80).await.unwrap().allowed);
+    assert!(client.reserve("monthly", "acme").cost(79).request_id("r").await.unwrap().allowed());
+    let used = |ended, over| {
+        let mut query = UsageQuery::new("monthly");
+        (query.ended, query.over) = (ended, over);
+        cluster.list_usage(&query).unwrap().iter().map(|window| window.used).collect::<Vec<_>>()
+    };
+    assert_eq!((used(false, Some(Portion::Ppm(800_000))), used(true, None)), (vec![80], vec![]));
+    cluster.advance(Duration::from_secs(32 * 86_400));
+    cluster.ensure_available().unwrap();
+    cluster.set_unavailable(true);
+    assert_eq!(cluster.ensure_available().unwrap_err().kind(), ErrorKind::Unavailable);
+    assert_eq!((used(false, None), used(true, None)), (vec![], vec![79, 80]));
+    assert_eq!(cluster.list_usage(&UsageQuery::new("login")).unwrap_err().kind(), ErrorKind::Invalid);
 }

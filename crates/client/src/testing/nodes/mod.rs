@@ -7,8 +7,9 @@
 //! answers, and no tag is reused on a stream.
 //!
 //! This file has the methods with which tests control and inspect the nodes. `state` holds their shared state, `wire`
-//! connects clients to them, `serve` handles each frame, and `overrides` sets overrides.
+//! connects clients to them, `serve` handles each frame, `limits` each unary call, and `overrides` sets overrides.
 
+mod limits;
 mod overrides;
 mod serve;
 mod state;
@@ -124,7 +125,7 @@ impl Nodes {
         self.clock.stamp()
     }
 
-    /// Sets the outcomes of the next session frames, in order. Later frames are served normally.
+    /// Sets the outcomes of the next session frames and unary calls, in order. Later ones are served normally.
     pub fn script(&self, outcomes: impl IntoIterator<Item = FrameOutcome>) {
         self.lock().script = outcomes.into_iter().collect();
     }
@@ -144,7 +145,7 @@ impl Nodes {
         self.lock().slow = by;
     }
 
-    /// Holds every further frame until [`release`](Self::release).
+    /// Holds every further frame and call until [`release`](Self::release).
     pub fn hold(&self) {
         self.lock().held.get_or_insert_default();
     }

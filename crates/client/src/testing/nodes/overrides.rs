@@ -3,14 +3,14 @@
 use std::sync::Arc;
 
 use quorate_core::PlanChange;
-use quorate_core::{Answer, Assign, Fingerprint, PolicyId, ShardCommand};
+use quorate_core::{Answer, Assign, Cursor, Fingerprint, PolicyId, Portion, ShardCommand};
 use quorate_proto::convert::preview_to_wire;
 
 use super::Nodes;
-use super::state::{ClusterState, RING, TABLE};
+use super::state::{ClusterState, NODES, RING, TABLE};
 use crate::admin::PlanChangeResult;
-use crate::admin::{KeyUsage, NewOverride};
-use crate::error::Error;
+use crate::admin::{KeyUsage, NewOverride, UsageQuery};
+use crate::error::{Error, ErrorKind};
 use crate::time::to_micros;
 
 impl Nodes {
@@ -60,17 +60,71 @@ impl Nodes {
     /// Returns a key's ended windows, and then its running one.
     pub(crate) fn usage(&self, name: &str, text: &str) -> Result<Vec<KeyUsage>, Error> {
         let state = self.lock();
-        let (policy, key) = state.fingerprint(name, text).ok_or_else(|| Error::unknown_policy(name))?;
-        if state.policy(name).is_some_and(|policy| !policy.record_usage) {
-            return Err(Error::invalid(format!("policy {name:?} does not record usage; set record_usage = true")));
-        }
+        let policy = state.recording_policy(name)?;
+        let key = Fingerprint::new(&RING, &TABLE, policy, text.as_bytes());
         let shard = state.fake_shard(&key).map(|fake_shard| &fake_shard.shard);
         let windows = shard.and_then(|shard| shard.key_usage(state.clock.stamp(), policy, key, text.as_bytes()));
         Ok(windows.into_iter().flatten().map(KeyUsage::from_core).collect())
     }
+
+    /// Returns the windows that `query` selects, ordered by key and start.
+    pub(crate) fn list_usage(&self, query: &UsageQuery) -> Result<Vec<KeyUsage>, Error> {
+        let state = self.lock();
+        let policy = state.recording_policy(&query.policy)?;
+        // Ended windows can name a plan that has been removed since.
+        if let Some(plan) = &query.plan
+            && !query.ended
+            && !state.policies.plans().contains(plan.as_str())
+        {
+            return Err(Error::new(ErrorKind::NotFound, format!("no plan is named {plan:?}")));
+        }
+        let mut windows = Vec::new();
+        for fake_shard in state.shards.values() {
+            let mut next = Some(Cursor::default());
+            while let Some(from) = next {
+                let page = fake_shard.shard.recorded_usage(state.clock.stamp(), policy, from, usize::MAX);
+                windows.extend(page.items.into_iter().map(KeyUsage::from_core).filter(|it| is_selected(query, it)));
+                next = page.next;
+            }
+        }
+        windows.sort_by(|one, other| (&one.key, one.start).cmp(&(&other.key, other.start)));
+        Ok(windows)
+    }
+
+    /// Fails if all nodes are down, a shard has no leader, or requests are being held.
+    pub(crate) fn ensure_available(&self) -> Result<(), Error> {
+        let state = self.lock();
+        let (kind, problem) = if (1..=NODES).all(|node| state.down.contains(&node)) {
+            (ErrorKind::Unavailable, "no node is reachable")
+        } else if state.shards.values().any(|fake_shard| fake_shard.leader == 0) {
+            (ErrorKind::Unavailable, "a shard has no leader")
+        } else if state.held.is_some() {
+            (ErrorKind::Deadline, "the cluster does not respond")
+        } else {
+            return Ok(());
+        };
+        Err(Error::new(kind, format!("{problem}; nothing was changed")).charged(false))
+    }
+}
+
+fn is_selected(query: &UsageQuery, window: &KeyUsage) -> bool {
+    let is_over = match query.over {
+        None => true,
+        Some(Portion::Units(units)) => window.used >= units,
+        Some(share) => window.limit.is_some_and(|limit| window.used >= share.of(limit)),
+    };
+    is_over && !window.closing && window.ended == query.ended && (query.plan.is_none() || query.plan == window.plan)
 }
 
 impl ClusterState {
+    fn recording_policy(&self, name: &str) -> Result<PolicyId, Error> {
+        let policy = self.policy(name).ok_or_else(|| Error::unknown_policy(name))?;
+        if !policy.record_usage {
+            return Err(Error::invalid(format!("policy {name:?} does not record usage; set record_usage = true")));
+        }
+        Ok(policy.id)
+    }
+
     /// Applies `command` on the shard that owns `key`.
     fn operate(&mut self, key: Fingerprint, command: ShardCommand) -> Result<Option<Answer>, Error> {
         let (stamp, commands) = (self.clock.stamp(), vec![(0, command)]);

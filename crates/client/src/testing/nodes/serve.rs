@@ -8,7 +8,7 @@ use quorate_proto::{convert, v1};
 use tokio::time::sleep;
 
 use super::Nodes;
-use super::state::{ClusterState, HeldFrame, Responder};
+use super::state::{ClusterState, Responder};
 use crate::testing::fake_shard::Commands;
 use crate::testing::outcome::FrameOutcome;
 
@@ -45,7 +45,11 @@ impl Nodes {
             return send(answers, vec![failed(&frame, error)]);
         }
         if let Some(held) = &mut state.held {
-            held.push(HeldFrame { frame, id, commands, answers: answers.clone() });
+            let answers = answers.clone();
+            held.push(Box::new(move |nodes| {
+                // Ignore send failures: the stream may have closed meanwhile.
+                send(&answers, nodes.execute(&frame, id, commands));
+            }));
             return true;
         }
         let outcome = match id.is_some() && state.overloaded.contains(&frame.shard) {
@@ -123,20 +127,21 @@ impl Nodes {
         }
     }
 
-    /// Serves the held frames in arrival order, and stops holding frames.
+    /// Serves the held frames and calls in arrival order, and stops holding them.
     pub fn release(&self) {
         let held = self.lock().held.take().unwrap_or_default();
-        for one in held {
-            // Ignore send failures: the stream may have closed meanwhile.
-            send(&one.answers, self.execute(&one.frame, one.id, one.commands));
+        for execute in held {
+            execute(self);
         }
     }
 
-    fn execute(&self, frame: &v1::Frame, id: Option<FrameId>, commands: Commands) -> Vec<v1::FrameAnswer> {
+    fn execute(&self, frame: &v1::Frame, id: Option<FrameId>, mut commands: Commands) -> Vec<v1::FrameAnswer> {
         let mut state = self.lock();
+        let first_uses = state.screen_requests(frame, &mut commands);
         let ClusterState { shards, forced, clock, .. } = &mut *state;
         let Some(fake_shard) = shards.get_mut(&frame.shard) else { return Vec::new() };
-        let answers = fake_shard.execute(clock.stamp(), id, commands, forced);
+        let mut answers = fake_shard.execute(clock.stamp(), id, commands, forced);
+        state.record_requests(frame, first_uses, &mut answers);
         convert::pack_answers(frame.tag, ShardId(frame.shard), &answers).into_vec()
     }
 

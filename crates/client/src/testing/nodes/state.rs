@@ -11,6 +11,8 @@ use quorate_proto::{convert, v1};
 use rand::rngs::SmallRng;
 use tokio::sync::{mpsc, watch};
 
+use super::Nodes;
+use super::limits::Records;
 use crate::testing::clock::Clock;
 use crate::testing::fake_shard::{Commands, FakeShard, Forced};
 use crate::testing::outcome::FrameOutcome;
@@ -39,8 +41,9 @@ pub(super) struct ClusterState {
     pub(super) script: VecDeque<FrameOutcome>,
     pub(super) chaos: Option<SmallRng>,
     pub(super) slow: Duration,
-    /// The frames received since `Nodes::hold`, or `None` if frames are not being held.
-    pub(super) held: Option<Vec<HeldFrame>>,
+    /// The frames and calls received since `Nodes::hold`, or `None` if they are not being held.
+    pub(super) held: Option<Vec<Held>>,
+    pub(super) records: Records,
     pub(super) forced: BTreeMap<PolicyId, Forced>,
     /// Every frame received, if auditing is on.
     pub(super) frames: Option<Vec<v1::Frame>>,
@@ -61,13 +64,8 @@ pub(super) struct ClusterState {
     pub(super) addresses: BTreeMap<u64, String>,
 }
 
-/// A frame that is held until `Nodes::release`.
-pub(super) struct HeldFrame {
-    pub(super) frame: v1::Frame,
-    pub(super) id: Option<FrameId>,
-    pub(super) commands: Commands,
-    pub(super) answers: Responder,
-}
+/// Executes and answers a frame or a call that is held until `Nodes::release`.
+type Held = Box<dyn FnOnce(&Nodes) + Send>;
 
 /// Returns the fake address of a node.
 pub fn address(node: u64) -> String {
@@ -99,6 +97,7 @@ impl ClusterState {
             chaos: None,
             slow: Duration::ZERO,
             held: None,
+            records: Records::default(),
             forced: BTreeMap::new(),
             frames: audited.then(Vec::new),
             violations: Vec::new(),
@@ -193,9 +192,6 @@ impl ClusterState {
             }
             Ok::<_, String>(key)
         };
-        if !frame.requests.is_empty() {
-            return Err("the fake has no records, so its frames take no request IDs".to_owned());
-        }
         let commands = convert::unpack_commands(frame, hash).map_err(|problem| format!("{problem:?}"))?;
         let text = |_, key: Fingerprint| recorded.get(&key.table).map(Vec::as_slice);
         let commands: Commands = commands.into_iter().map(|(place, command)| (place, command.named(text))).collect();

@@ -12,6 +12,7 @@ use tokio::time::Instant;
 use tokio_stream::wrappers::{ReceiverStream, WatchStream};
 
 use super::Nodes;
+use crate::dispatch::unary::FakeNodes;
 use crate::transport::wire::{Incoming, ReportError, Wire, WireError};
 
 /// The capacity of each stream's response channel.
@@ -95,7 +96,7 @@ impl Wire for Nodes {
 
 impl Nodes {
     /// Resolves an address to a running node. Also returns a future that completes when the node's streams are cut.
-    fn resolve(&self, address: &str) -> Result<(u64, impl Future<Output = ()> + Send + 'static), WireError> {
+    pub(super) fn resolve(&self, address: &str) -> Result<(u64, impl Future<Output = ()> + Send + use<>), WireError> {
         let number = address.strip_prefix("node-").and_then(|rest| rest.strip_suffix(":7600"));
         let node = number.and_then(|number| number.parse().ok()).unwrap_or(0);
         let state = self.lock();
@@ -114,5 +115,11 @@ impl Nodes {
         if stalled {
             std::future::pending().await
         }
+    }
+}
+
+impl FakeNodes for Nodes {
+    fn call(&self, method: v1::batched_call::Method) -> BoxFuture<'_, Result<v1::BatchedResult, tonic::Status>> {
+        Nodes::call(self, method).boxed()
     }
 }

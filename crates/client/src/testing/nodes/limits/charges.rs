@@ -1,0 +1,299 @@
+//! The calls that charge: checks, reservations, adjustments and blocks.
+
+use std::collections::BTreeMap;
+
+use quorate_core::{
+    Answer, Check, CheckKind, Cost, Decision, Fingerprint, Limit, LimitAnswer, Micros, PolicyId, Receipt, ShardCommand,
+    ShardId, caps,
+};
+use quorate_proto::convert::receipt_to_wire;
+use quorate_proto::v1;
+use quorate_proto::v1::batched_call::Method;
+use quorate_proto::v1::handle_contents::Kind;
+use tonic::Status;
+
+use super::corrections::Correction;
+use super::records::{Identity, Stored};
+use super::{Reply, from_us, invalid, mismatch, respond, to_us};
+use crate::testing::nodes::state::{ClusterState, RING, TABLE};
+use crate::{CheckSpec, Error, limit};
+
+const DEFAULT_RESERVATION_TTL_US: u64 = 60_000_000;
+
+/// A check or a reservation that has been decided.
+#[derive(Clone)]
+pub(super) struct Charged {
+    /// The distinct limits of the call.
+    pub(super) limits: Vec<v1::CallerLimit>,
+    /// The time to live, if it is a reservation.
+    pub(super) ttl: Option<Micros>,
+    pub(super) parts: Vec<Part>,
+    /// The refund or settlement, and the number of limits that it changed.
+    pub(super) corrected: Option<(Correction, u32)>,
+    /// Whether the first release of the permits found any.
+    pub(super) released: Option<bool>,
+}
+
+/// The decision of one shard.
+#[derive(Clone)]
+pub(super) struct Part {
+    /// The index in [`Charged::limits`] of each limit that the shard was asked for.
+    pub(super) orders: Vec<usize>,
+    pub(super) receipt: Receipt,
+    pub(super) decision: Decision,
+}
+
+/// One limit of a decision.
+pub(super) struct Decided<'a> {
+    pub(super) request: &'a v1::CallerLimit,
+    pub(super) key: Fingerprint,
+    pub(super) answer: &'a LimitAnswer,
+    pub(super) receipt: Receipt,
+}
+
+impl Charged {
+    pub(super) fn new(limits: Vec<v1::CallerLimit>, ttl: Option<Micros>, parts: Vec<Part>) -> Charged {
+        Charged { limits, ttl, parts, corrected: None, released: None }
+    }
+
+    pub(super) fn is_granted(&self) -> bool {
+        self.parts.iter().all(|part| part.decision.allowed)
+    }
+
+    /// Returns the limits that the decision reports, in the order of the call.
+    pub(super) fn decided(&self) -> Vec<Decided<'_>> {
+        let mut all = BTreeMap::new();
+        for part in &self.parts {
+            for answer in &part.decision.limits {
+                let order = part.orders[usize::from(answer.ordinal)];
+                let request = &self.limits[order];
+                let key = Fingerprint::new(&RING, &TABLE, answer.policy, request.key.as_bytes());
+                all.insert(order, Decided { request, key, answer, receipt: part.receipt });
+            }
+        }
+        all.into_values().collect()
+    }
+}
+
+impl ClusterState {
+    pub(super) fn check(&mut self, mut call: v1::LimitsCheckRequest, id: Option<v1::RequestId>) -> Reply {
+        let identity = self.identify_check(&mut call, id)?;
+        let mut has_permits = false;
+        for limit in &call.limits {
+            has_permits |= self.is_concurrency(self.find(&limit.policy, &limit.key)?.0);
+        }
+        if call.require_permit && !has_permits {
+            return Err(invalid("no policy of the check is a concurrency limit, so it has no permits"));
+        }
+        let (index, replayed) = self.charge_once(identity, &call, CheckKind::Check)?;
+        let decision = self.merge(&self.records.charges[index]);
+        let is_granted = decision.allowed && !call.peek;
+        let response = v1::LimitsCheckResponse {
+            decision: Some(decision),
+            refund_handle: (is_granted && call.refundable).then(|| self.issue(Kind::Check, index, Vec::new())),
+            permit_handle: (is_granted && has_permits).then(|| self.issue(Kind::Permit, index, Vec::new())),
+            ended: self.ended(index),
+        };
+        Ok(respond(&response, replayed))
+    }
+
+    /// Normalizes the limits of `call`, and returns its identity. A peek has none.
+    pub(super) fn identify_check(
+        &self,
+        call: &mut v1::LimitsCheckRequest,
+        id: Option<v1::RequestId>,
+    ) -> Result<Option<Identity>, Status> {
+        call.limits = self.normalize(&call.limits)?;
+        if call.peek {
+            return Ok(None);
+        }
+        self.identify(&call.idempotency_key, id, &call.limits[0].key, Method::Check(call.clone()))
+    }
+
+    pub(super) fn reserve(&mut self, mut call: v1::ReserveRequest, id: Option<v1::RequestId>) -> Reply {
+        let listed = std::mem::take(&mut call.limits);
+        call.limits = self.normalize(&listed)?;
+        let ttl = from_us(*call.ttl_us.get_or_insert(DEFAULT_RESERVATION_TTL_US));
+        if !(Micros(1)..=caps::RESERVATION).contains(&ttl) {
+            return Err(invalid(format!("the reservation's ttl is {ttl}; it must be from 1 microsecond to one hour")));
+        }
+        let identity = self.identify(&call.idempotency_key, id, &call.limits[0].key, Method::Reserve(call.clone()))?;
+        let check = v1::LimitsCheckRequest { limits: call.limits, ..Default::default() };
+        let (index, replayed) = self.charge_once(identity, &check, CheckKind::Reserve(ttl))?;
+        let decision = self.merge(&self.records.charges[index]);
+        let handle = decision.allowed.then(|| self.issue(Kind::Reservation, index, listed));
+        Ok(respond(&v1::ReserveResponse { decision: Some(decision), handle, ended: self.ended(index) }, replayed))
+    }
+
+    pub(super) fn adjust(&mut self, call: v1::LimitsAdjustRequest, id: Option<v1::RequestId>) -> Reply {
+        let shard = self.led_shard(&call.key)?;
+        let (policy, key) = self.find(&call.policy, &call.key)?;
+        let identity = self.identify(&call.idempotency_key, id, &call.key, Method::Adjust(call.clone()))?;
+        self.once(identity, |state| {
+            let command = ShardCommand::Adjust { policy, key, units: call.units, window: call.options().window };
+            let (receipt, decision) = state.decide(shard, command, &[(key, &call.key)])?;
+            let after = decision.limits.first();
+            let response = v1::LimitsAdjustResponse {
+                limit: after.map_or(u64::MAX, |after| after.limit),
+                remaining: after.map_or(u64::MAX, |after| after.remaining),
+                reset_after_us: after.map_or(0, |after| to_us(after.reset_after)),
+                used: Some(after.map_or(0, LimitAnswer::used)),
+                receipt: Some(receipt_to_wire(&receipt)),
+            };
+            Ok(respond(&response, false))
+        })
+    }
+
+    pub(super) fn block(&mut self, call: &v1::BlockRequest) -> Reply {
+        let (policy, key) = self.find(&call.policy, &call.key)?;
+        let command = ShardCommand::block(policy, key, from_us(call.duration_us));
+        let (_, decision) = self.decide(self.led_shard(&call.key)?, command, &[])?;
+        let rest = decision.limits.first().and_then(|limit| limit.retry_after);
+        Ok(respond(&v1::BlockResponse { blocked_for_us: rest.map_or(0, to_us) }, false))
+    }
+
+    /// Validates `limits` and merges duplicates. Fails if one of their shards has no leader.
+    fn normalize(&self, limits: &[v1::CallerLimit]) -> Result<Vec<v1::CallerLimit>, Status> {
+        let mut spec: CheckSpec<'_> = limits
+            .iter()
+            .map(|it| limit(&it.policy, it.key.as_str()).cost(it.cost.unwrap_or(1)).with_options(it.options()))
+            .collect();
+        spec.validate().map_err(invalid)?;
+        limits.iter().try_for_each(|limit| self.led_shard(&limit.key).map(drop))?;
+        let merged = spec.limits.iter();
+        Ok(merged.map(|it| v1::CallerLimit::new(it.policy.into(), it.key.clone(), Some(it.cost), it.options)).collect())
+    }
+
+    fn find(&self, policy: &str, key: &str) -> Result<(PolicyId, Fingerprint), Status> {
+        self.fingerprint(policy, key).ok_or_else(|| Status::not_found(Error::unknown_policy(policy).to_string()))
+    }
+
+    pub(super) fn is_concurrency(&self, policy: PolicyId) -> bool {
+        self.policies.get(policy).is_some_and(|policy| policy.algorithm.is_concurrency())
+    }
+
+    /// Returns the index of the call's charge, and whether an earlier call has made it.
+    pub(super) fn charge_once(
+        &mut self,
+        identity: Option<Identity>,
+        call: &v1::LimitsCheckRequest,
+        kind: CheckKind,
+    ) -> Result<(usize, bool), Status> {
+        if let Some(Stored::Charge(index)) = self.recall(identity.as_ref())? {
+            return Ok((index, true));
+        }
+        let mut by_shard: BTreeMap<ShardId, Vec<usize>> = BTreeMap::new();
+        for (order, limit) in call.limits.iter().enumerate() {
+            self.find(&limit.policy, &limit.key)?;
+            by_shard.entry(self.led_shard(&limit.key)?).or_default().push(order);
+        }
+        let mut charged = Charged::new(call.limits.clone(), kind.ttl(), Vec::new());
+        let outcome = by_shard.into_iter().try_for_each(|(shard, orders)| {
+            self.charge_part(call, kind, shard, orders).map(|part| charged.parts.push(part))
+        });
+        if outcome.is_err() || !charged.is_granted() {
+            self.correct(&charged, &Correction::Refund)?;
+        }
+        outcome.map(|()| (self.records.add(identity, charged), false))
+    }
+
+    fn charge_part(
+        &mut self,
+        call: &v1::LimitsCheckRequest,
+        kind: CheckKind,
+        shard: ShardId,
+        orders: Vec<usize>,
+    ) -> Result<Part, Status> {
+        let mut check =
+            Check { limits: Default::default(), peek: call.peek, max_delay: call.max_delay_us.map(from_us) };
+        let mut options = Vec::new();
+        let mut texts = Vec::new();
+        for limit in orders.iter().map(|order| &call.limits[*order]) {
+            let (policy, key) = self.find(&limit.policy, &limit.key)?;
+            check.limits.push(Limit { policy, key, cost: Cost::new(limit.cost()).unwrap_or(Cost::MAX) });
+            options.push(limit.options());
+            texts.push((key, &limit.key));
+        }
+        let (receipt, decision) = self.decide(shard, ShardCommand::from_check(check, kind, &options), &texts)?;
+        Ok(Part { orders, receipt, decision })
+    }
+
+    /// Executes a command that is answered with a decision. Policies that record usage need the `texts` of its keys.
+    fn decide(
+        &mut self,
+        shard: ShardId,
+        command: ShardCommand,
+        texts: &[(Fingerprint, &String)],
+    ) -> Result<(Receipt, Decision), Status> {
+        let command = command.named(|policy, key| {
+            let (_, text) = texts.iter().find(|(other, _)| *other == key)?;
+            self.policies.get(policy)?.record_usage.then_some(text.as_bytes())
+        });
+        let result = self.run(shard, command)?;
+        let Answer::Decision(decision) = result.answer else { return Err(mismatch()) };
+        Ok((result.receipt, decision))
+    }
+
+    /// Returns the decision on the whole call. A grant whose permit no longer counts is repeated as a denial.
+    fn merge(&self, charged: &Charged) -> v1::CheckResponse {
+        let decided = charged.decided();
+        let is_granted = charged.is_granted();
+        let allowed = is_granted && !decided.iter().any(|limit| self.has_lost_permit(limit));
+        let mut limits = Vec::new();
+        for limit in &decided {
+            let mut wire = limit.to_wire();
+            if !is_granted && std::mem::take(&mut wire.charged) {
+                wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
+                wire.used = wire.used.map(|used| used.saturating_sub(wire.cost));
+            } else if self.has_lost_permit(limit) {
+                (wire.allowed, wire.charged, wire.remaining) = (false, false, 0);
+            }
+            if !allowed {
+                wire.delay_us = None;
+            }
+            limits.push(wire);
+        }
+        // A denial without `retry_after` is permanent, so it counts as the longest wait.
+        let wait = |part: &&Part| (part.decision.retry_after.is_none(), part.decision.retry_after);
+        let denial = charged.parts.iter().filter(|part| !part.decision.allowed).max_by_key(wait);
+        let Part { decision, receipt, .. } = denial.unwrap_or(&charged.parts[0]);
+        v1::CheckResponse {
+            allowed,
+            shadow_denied: charged.parts.len() == 1 && decision.shadow_denied,
+            degraded: charged.parts.iter().any(|part| part.decision.degraded),
+            retry_after_us: decision.retry_after.map(to_us),
+            delay_us: limits.iter().filter(|limit| !limit.shadow).filter_map(|limit| limit.delay_us).max(),
+            limits,
+            policy_version: decision.version.0,
+            receipt: Some(receipt_to_wire(receipt)),
+        }
+    }
+
+    fn has_lost_permit(&self, &Decided { key, answer, receipt, .. }: &Decided<'_>) -> bool {
+        let counts =
+            || self.fake_shard(&key)?.shard.permit_counts(self.clock.stamp(), receipt.position(), answer.policy, key);
+        answer.charged && !answer.shadow && self.is_concurrency(answer.policy) && counts() != Some(true)
+    }
+}
+
+impl Decided<'_> {
+    fn to_wire(&self) -> v1::LimitAnswer {
+        let answer = self.answer;
+        v1::LimitAnswer {
+            policy: self.request.policy.clone(),
+            key: self.request.key.clone(),
+            allowed: answer.allowed,
+            charged: answer.charged,
+            shadow: answer.shadow,
+            limit: answer.limit,
+            remaining: answer.remaining,
+            reset_after_us: to_us(answer.reset_after),
+            used: Some(answer.used()),
+            retry_after_us: answer.retry_after.map(to_us),
+            delay_us: answer.delay.map(to_us),
+            permit: None,
+            cost: self.request.cost(),
+            receipt: Some(receipt_to_wire(&self.receipt)),
+        }
+    }
+}

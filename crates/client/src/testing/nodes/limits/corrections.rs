@@ -1,0 +1,250 @@
+//! Issues handles, and serves the calls that correct a grant: refunds, settlements, renewals and releases.
+
+use std::cmp::Reverse;
+
+use quorate_core::{
+    Amounts, Answer, Charge, Check, CheckKind, Cost, Limit, LimitOptions, ListedLimit, Micros, ShardCommand, Stamp,
+    reasons,
+};
+use quorate_proto::v1::batched_call::Method;
+use quorate_proto::v1::ended::Cause;
+use quorate_proto::v1::handle_contents::Kind;
+use quorate_proto::{trailers, v1};
+use tonic::{Code, Status};
+
+use super::charges::{Charged, Decided};
+use super::{Reply, invalid, refused, respond, to_us};
+use crate::testing::nodes::state::ClusterState;
+
+const REFUND_HANDLE_TTL: Micros = Micros(600_000_000);
+/// The time for which a handle outlasts its permits.
+const PERMIT_HANDLE_GRACE: Micros = Micros(24 * 3_600_000_000);
+
+/// The meaning of a handle's text.
+#[derive(Clone)]
+pub(super) struct Handle {
+    kind: Kind,
+    /// The index of the grant among the records' charges.
+    index: usize,
+    issued: Stamp,
+    lifetime: Micros,
+    /// The limits of a reservation, as its caller listed them.
+    listed: Vec<v1::CallerLimit>,
+}
+
+#[derive(Clone, PartialEq, Eq)]
+pub(super) enum Correction {
+    Refund,
+    /// A settlement, with an amount for each limit of the decision.
+    Settle(Vec<Cost>),
+}
+
+impl ClusterState {
+    /// Returns a handle for the grant at `index`. Every repeat gets the same one.
+    pub(super) fn issue(&mut self, kind: Kind, index: usize, listed: Vec<v1::CallerLimit>) -> v1::Handle {
+        let charged = &self.records.charges[index];
+        let lifetime = if kind == Kind::Permit {
+            let ttl = self.permits(charged).iter().map(|permit| permit.answer.reset_after.0).max();
+            Micros(ttl.unwrap_or_default() + PERMIT_HANDLE_GRACE.0)
+        } else {
+            charged.ttl.unwrap_or(REFUND_HANDLE_TTL)
+        };
+        self.seal(Handle { kind, index, issued: charged.parts[0].receipt.stamp, lifetime, listed })
+    }
+
+    fn seal(&mut self, handle: Handle) -> v1::Handle {
+        let expires_us = handle.issued.saturating_add(handle.lifetime).0;
+        let text = format!("fake-{:?}-{}-{expires_us}", handle.kind, handle.index);
+        self.records.handles.insert(text.clone(), handle);
+        v1::Handle { text, expires_us }
+    }
+
+    /// Returns a valid handle of one of `kinds`, and its grant.
+    fn open(&self, text: &str, kinds: &[Kind]) -> Result<(Handle, Charged), Status> {
+        let Some(handle) = self.records.handles.get(text).filter(|handle| kinds.contains(&handle.kind)) else {
+            let problem = "invalid handle: this cluster did not issue it, or it is for another kind of call";
+            return Err(refused(Code::InvalidArgument, trailers::INVALID_HANDLE, problem));
+        };
+        let charged = &self.records.charges[handle.index];
+        charged.limits.iter().try_for_each(|limit| self.led_shard(&limit.key).map(drop))?;
+        if self.clock.stamp() >= handle.issued.saturating_add(handle.lifetime) {
+            return Err(expired("the handle has expired; nothing was changed"));
+        }
+        Ok((handle.clone(), charged.clone()))
+    }
+
+    /// Returns how the grant at `index` has ended, if it has.
+    pub(super) fn ended(&self, index: usize) -> Option<v1::Ended> {
+        let charged = &self.records.charges[index];
+        if !charged.is_granted() || !charged.decided().iter().any(|limit| limit.answer.charged) {
+            return None;
+        }
+        let correction = charged.corrected.as_ref().map(|(correction, _)| correction);
+        let cause = match correction {
+            Some(Correction::Refund) => Cause::Refunded,
+            Some(Correction::Settle(_)) => Cause::Settled,
+            None if self.clock.stamp() >= charged.parts[0].receipt.stamp.saturating_add(charged.ttl?) => Cause::Expired,
+            None => return None,
+        };
+        let stays = |(at, limit): (usize, &Decided<'_>)| match correction {
+            _ if !limit.answer.charged => 0,
+            Some(Correction::Refund) => 0,
+            Some(Correction::Settle(amounts)) if !limit.request.fixed => amounts[at].get(),
+            _ => limit.request.cost(),
+        };
+        Some(v1::Ended { cause: cause.into(), charged: charged.decided().iter().enumerate().map(stays).collect() })
+    }
+
+    pub(super) fn refund(&mut self, call: &v1::HandleRequest) -> Reply {
+        let (handle, _) = self.open(&call.handle, &[Kind::Check, Kind::Reservation])?;
+        let identity = self.identify(&call.idempotency_key, None, "", Method::Refund(call.clone()))?;
+        self.once(identity, |state| state.spend(handle.index, Correction::Refund))
+    }
+
+    pub(super) fn refund_check(&mut self, mut call: v1::LimitsCheckRequest, id: Option<v1::RequestId>) -> Reply {
+        let identity = self.identify_check(&mut call, id.map(|id| v1::RequestId { retry: true, ..id }))?;
+        // A check that has not arrived is decided and refunded now, so that a late attempt finds an answer.
+        let (index, was_stored) = self.charge_once(identity, &call, CheckKind::Check)?;
+        let reply = self.spend(index, Correction::Refund)?;
+        if was_stored {
+            return Ok(reply);
+        }
+        Err(expired("no answer is stored under the request ID; nothing was changed"))
+    }
+
+    pub(super) fn settle(&mut self, call: &v1::SettleRequest) -> Reply {
+        let (handle, charged) = self.open(&call.handle, &[Kind::Reservation])?;
+        let amounts = match &call.actual[..] {
+            [] if !call.named.is_empty() => Amounts::named(call.named.iter().map(|it| (&it.policy, it.units))),
+            [units] => Amounts::same(*units),
+            units => Amounts::list(units),
+        };
+        let decided = charged.decided();
+        let describe = |wire: &v1::CallerLimit| {
+            let mut limit = ListedLimit::default();
+            limit.policy = Some(wire.policy.clone());
+            limit.cost = Some(wire.cost.unwrap_or(1));
+            limit.is_fixed = wire.fixed;
+            limit.decided =
+                decided.iter().position(|it| it.request.policy == wire.policy && it.request.key == wire.key);
+            limit
+        };
+        let listed: Vec<ListedLimit> = handle.listed.iter().map(describe).collect();
+        let amounts = amounts.per_decided_limit(&listed).map_err(invalid)?;
+        let identity = self.identify(&call.idempotency_key, None, "", Method::Settle(call.clone()))?;
+        self.once(identity, |state| state.spend(handle.index, Correction::Settle(amounts)))
+    }
+
+    pub(super) fn renew(&mut self, call: &v1::HandleRequest) -> Reply {
+        let (handle, charged) = self.open(&call.handle, &[Kind::Permit])?;
+        let identity = self.identify(&call.idempotency_key, None, "", Method::Renew(call.clone()))?;
+        self.once(identity, |state| {
+            let mut held = true;
+            for permit in state.permits(&charged) {
+                let renewal =
+                    ShardCommand::Renew { receipt: permit.receipt.position(), charges: vec![permit.charge()] };
+                held &= state.change(&permit, renewal)?;
+            }
+            let handle = held.then(|| state.seal(Handle { issued: state.clock.stamp(), ..handle }));
+            Ok(respond(&v1::RenewResponse { held, handle }, false))
+        })
+    }
+
+    pub(super) fn release(&mut self, call: &v1::HandleRequest) -> Reply {
+        let (handle, charged) = self.open(&call.handle, &[Kind::Permit])?;
+        let identity = self.identify(&call.idempotency_key, None, "", Method::Release(call.clone()))?;
+        self.once(identity, |state| {
+            if let Some(released) = charged.released {
+                return Ok(respond(&v1::ReleaseResponse { released }, true));
+            }
+            let mut released = false;
+            for permit in state.permits(&charged) {
+                released |= state.change(&permit, permit.refund())?;
+            }
+            state.records.charges[handle.index].released = Some(released);
+            Ok(respond(&v1::ReleaseResponse { released }, false))
+        })
+    }
+
+    fn permits<'a>(&self, charged: &'a Charged) -> Vec<Decided<'a>> {
+        charged.decided().into_iter().filter(|it| it.answer.charged && self.is_concurrency(it.answer.policy)).collect()
+    }
+
+    /// Corrects the grant at `index` once. Fails if it has been corrected in another way.
+    fn spend(&mut self, index: usize, correction: Correction) -> Reply {
+        let charged = self.records.charges[index].clone();
+        let changed = match &charged.corrected {
+            Some((first, changed)) if *first == correction => *changed,
+            Some(_) => return Err(refused(Code::FailedPrecondition, trailers::HANDLE_SPENT, reasons::HANDLE_SPENT)),
+            None if charged.is_granted() => self.correct(&charged, &correction)?,
+            None => 0,
+        };
+        let allowance = if correction == Correction::Refund { None } else { self.tightest(&charged) };
+        self.records.charges[index].corrected = Some((correction, changed));
+        Ok(respond(&v1::CorrectionResponse { changed, allowance }, charged.corrected.is_some()))
+    }
+
+    /// Corrects each limit that was charged, and returns how many changed.
+    pub(super) fn correct(&mut self, charged: &Charged, correction: &Correction) -> Result<u32, Status> {
+        let mut changed = 0;
+        for (at, limit) in charged.decided().iter().enumerate().filter(|(_, limit)| limit.answer.charged) {
+            let command = match (correction, charged.ttl) {
+                (Correction::Settle(_), _) if limit.request.fixed => continue,
+                (Correction::Settle(amounts), Some(ttl)) => limit.settlement(ttl, amounts[at]),
+                (Correction::Refund, Some(ttl)) if !limit.request.fixed => limit.settlement(ttl, Cost::ZERO),
+                _ => limit.refund(),
+            };
+            changed += u32::from(self.change(limit, command)?);
+        }
+        Ok(changed)
+    }
+
+    /// Executes a command on one limit, and returns whether that changed.
+    fn change(&mut self, limit: &Decided<'_>, command: ShardCommand) -> Result<bool, Status> {
+        Ok(self.run(limit.receipt.shard, command)?.answer == Answer::Undone(1))
+    }
+
+    /// Returns the current state of the limit that has the least remaining and is not fixed.
+    fn tightest(&self, charged: &Charged) -> Option<v1::Allowance> {
+        let allowance = |Decided { request, key, answer, .. }: Decided<'_>| {
+            let limits = [Limit { policy: answer.policy, key, cost: Cost::ZERO }].into();
+            let options = [LimitOptions { limit: request.limit, ..LimitOptions::default() }];
+            let peek =
+                ShardCommand::from_check(Check { limits, peek: true, max_delay: None }, CheckKind::Check, &options);
+            let answer = self.fake_shard(&key)?.shard.peek(self.clock.stamp(), peek.as_check()?);
+            let Answer::Decision(decision) = answer else { return None };
+            decision.limits.first().map(|now| v1::Allowance {
+                shadow: now.shadow,
+                limit: now.limit,
+                remaining: now.remaining,
+                used: now.used(),
+                reset_after_us: to_us(now.reset_after),
+            })
+        };
+        let held = charged.decided().into_iter().filter(|limit| limit.answer.charged && !limit.request.fixed);
+        held.filter_map(allowance).min_by_key(|it| (it.shadow, it.remaining, Reverse(it.reset_after_us)))
+    }
+}
+
+impl Decided<'_> {
+    fn charge(&self) -> Charge {
+        Charge { policy: self.answer.policy, key: self.key, cost: self.answer.cost, mark: self.answer.mark }
+    }
+
+    fn refund(&self) -> ShardCommand {
+        ShardCommand::Refund {
+            receipt: self.receipt.position(),
+            at: self.receipt.stamp,
+            charges: [self.charge()].into(),
+        }
+    }
+
+    fn settlement(&self, ttl: Micros, actual: Cost) -> ShardCommand {
+        let (receipt, at) = (self.receipt.position(), self.receipt.stamp);
+        ShardCommand::Settle { receipt, at, ttl, charges: [self.charge()].into(), actual: [actual].into() }
+    }
+}
+
+fn expired(message: &str) -> Status {
+    refused(Code::FailedPrecondition, trailers::HANDLE_EXPIRED, message)
+}
