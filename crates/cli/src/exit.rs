@@ -38,7 +38,7 @@ pub enum Code {
 /// The list of exit codes that `--help` prints.
 pub const HELP: &str = "\
 Exit codes:
-  0  success; for check and peek: allowed
+  0  success; for check, peek and reserve: allowed
   1  failure without a more specific code
   2  invalid usage
   3  unreachable: no endpoint responded in time
@@ -46,7 +46,7 @@ Exit codes:
   5  no leader: the shard or the control group currently has no leader
   6  not found: no such policy or node
   7  conflict: a concurrent change, a node of another cluster, or a shard would lose its quorum
-  8  denied: the check or peek was denied
+  8  denied: the check, peek or reservation was denied
   9  unhealthy: cluster status or cluster health found a problem
  10  unfinished: the wait timed out, and the operation continues in the background";
 

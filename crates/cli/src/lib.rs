@@ -1,4 +1,7 @@
-//! The `quorate` command-line tool, as a library so that tests can reach all of it.
+//! The `quorate` command-line tool.
+//!
+//! This crate is not meant to be used as a library: its items are public so that tests can reach them. Programs use
+//! `quorate-client`, or run `quorate --output json`.
 //!
 //! [`commands`] has one module per subcommand. A command's output is plain data in [`views`], rendered by pure
 //! functions. The tool uses only a cluster's public API and contains no rate-limiting logic: `backtest` runs

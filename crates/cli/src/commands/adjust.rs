@@ -4,6 +4,7 @@ use clap::Args;
 use quorate_core::Cost;
 use quorate_core::text::number::parse_whole;
 
+use super::request::RequestArgs;
 use crate::argument_error::ArgumentError;
 use crate::connect;
 use crate::exit::{Code, Outcome};
@@ -24,6 +25,8 @@ pub struct AdjustArgs {
     /// Units to record as used, such as 500, or to give back, such as -500
     #[arg(value_parser = parse_units, allow_hyphen_values = true)]
     pub units: i64,
+    #[command(flatten)]
+    request: RequestArgs,
 }
 
 fn parse_units(text: &str) -> Result<i64, ArgumentError> {
@@ -43,10 +46,14 @@ fn parse_units(text: &str) -> Result<i64, ArgumentError> {
 /// # Errors
 /// Fails if the key was not adjusted, or if the outcome is unknown.
 pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
-    let AdjustArgs { policy, key, units } = args;
+    let AdjustArgs { policy, key, units, request } = args;
     // Afterwards, a key that got everything back looks like one that was never used.
     let before = if units < 0 { connect::key_report(global, &policy, &key).await } else { None };
-    let mut adjusted = connect::adjust(global, &policy, &key, units).await?;
+    let mut adjusted = connect::adjust(global, &policy, &key, units, request.into_id()).await?;
+    if adjusted.replayed {
+        // The key's present state says nothing about the earlier adjustment.
+        return show(global.output, &adjusted).map(|()| Code::Ok);
+    }
     let needs_report = adjusted.remaining == Some(0) || adjusted.takes_caller_limit;
     let after = if needs_report { connect::key_report(global, &policy, &key).await } else { None };
     if let Some(report) = &after {

@@ -7,9 +7,10 @@ use clap::{ArgMatches, Args, FromArgMatches};
 use quorate_core::text::number::{parse_cost, parse_whole};
 use quorate_core::{Floor, LimitOptions, Micros};
 
+use super::request::RequestArgs;
 use crate::connect;
 use crate::duration;
-use crate::exit::{Code, Outcome};
+use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::show;
 
@@ -30,6 +31,8 @@ pub struct CheckArgs {
     pub max_delay: Option<Micros>,
     /// The first limit's floor.
     pub leave: Option<Floor>,
+    /// The request ID, which a peek must not have.
+    pub request: RequestArgs,
 }
 
 /// The command line from which [`CheckArgs`] is built.
@@ -63,6 +66,8 @@ struct CheckFlags {
     /// For a leaky bucket: deny the request if it would be delayed longer than this, such as 250ms
     #[arg(long, value_name = "DURATION", value_parser = duration::parse)]
     max_delay: Option<Micros>,
+    #[command(flatten)]
+    request: RequestArgs,
 }
 
 impl Args for CheckArgs {
@@ -83,7 +88,9 @@ impl FromArgMatches for CheckArgs {
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         let (policy, key, also) = (self.policy.clone(), self.key.clone(), self.also.clone());
         let CheckArgs { cost, caller_limit, max_delay, leave, .. } = *self;
-        let mut flags = CheckFlags { policy, key, cost, caller_limit, leave, limit: Vec::new(), also, max_delay };
+        let request = self.request.clone();
+        let mut flags =
+            CheckFlags { policy, key, cost, caller_limit, leave, limit: Vec::new(), also, max_delay, request };
         flags.update_from_arg_matches(matches)?;
         *self = flags.into_args()?;
         Ok(())
@@ -92,13 +99,13 @@ impl FromArgMatches for CheckArgs {
 
 impl CheckFlags {
     fn into_args(self) -> Result<CheckArgs, clap::Error> {
-        let CheckFlags { policy, key, cost, caller_limit, leave, limit, mut also, max_delay } = self;
+        let CheckFlags { policy, key, cost, caller_limit, leave, limit, mut also, max_delay, request } = self;
         for [policy, key, cost] in limit.as_chunks().0 {
             let invalid =
                 |error| clap::Error::raw(ErrorKind::InvalidValue, format!("invalid COST of --limit: {error}"));
             also.push(LimitArg { policy: policy.clone(), key: key.clone(), cost: parse_cost(cost).map_err(invalid)? });
         }
-        Ok(CheckArgs { policy, key, cost, caller_limit, also, max_delay, leave })
+        Ok(CheckArgs { policy, key, cost, caller_limit, also, max_delay, leave, request })
     }
 }
 
@@ -153,13 +160,17 @@ impl FromStr for LimitArg {
 /// # Errors
 /// Fails if the arguments are invalid or the cluster returns no decision.
 pub async fn run(global: &Global, args: CheckArgs, peek: bool) -> Outcome {
+    let id = args.request.into_id();
+    if peek && id.is_some() {
+        return Err(Failure::usage("a peek charges nothing, so it takes no --request-id"));
+    }
     let key = Box::pin(connect::counted_key(global, Some(&args.policy), args.key)).await;
     let first = LimitArg { policy: args.policy, key, cost: args.cost };
     let limits: Vec<LimitArg> = std::iter::once(first).chain(args.also).collect();
     let limits: Vec<_> = limits.iter().map(|limit| (limit.policy.as_str(), limit.key.as_str(), limit.cost)).collect();
     let options =
         LimitOptions { limit: args.caller_limit, floor: args.leave.unwrap_or_default(), ..Default::default() };
-    let view = connect::check(global, &limits, options, args.max_delay, peek).await?;
+    let view = connect::check(global, &limits, options, args.max_delay, peek, id).await?;
     show(global.output, &view)?;
     Ok(if view.allowed { Code::Ok } else { Code::Denied })
 }

@@ -4,8 +4,8 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use super::{
-    adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, debug, explain, keys, man, node,
-    overrides, permit, plan, policy, reset, shard, snapshot, token, top, usage,
+    adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, correct, debug, explain, keys,
+    man, node, overrides, permit, plan, policy, request, reserve, reset, shard, snapshot, token, top, usage,
 };
 use crate::exit;
 use crate::global::Global;
@@ -52,7 +52,7 @@ pub enum Command {
     #[command(display_order = 1)]
     Check(check::CheckArgs),
     /// Check a rate limit without charging it
-    #[command(display_order = 2)]
+    #[command(display_order = 2, mut_args = request::hide)]
     Peek(check::CheckArgs),
     /// Clear a key's usage under a policy
     #[command(display_order = 5)]
@@ -88,7 +88,7 @@ pub enum Command {
     #[command(display_order = 4)]
     Adjust(adjust::AdjustArgs),
     /// Run a command while holding a concurrency permit
-    #[command(display_order = 3)]
+    #[command(display_order = 4)]
     Permit(permit::PermitArgs),
     /// Give single keys other numbers than their policy has
     #[command(subcommand, display_order = 8)]
@@ -129,4 +129,13 @@ pub enum Command {
     /// Deny a key's checks for a time
     #[command(display_order = 5)]
     Block(block::BlockArgs),
+    /// Charge an estimate, to be settled or refunded later
+    #[command(display_order = 2)]
+    Reserve(reserve::ReserveArgs),
+    /// Correct a reservation to the units that were used
+    #[command(display_order = 2)]
+    Settle(correct::SettleArgs),
+    /// Undo a reservation or a refundable check
+    #[command(display_order = 3)]
+    Refund(correct::RefundArgs),
 }

@@ -11,6 +11,7 @@ pub(crate) mod cli;
 pub mod cluster;
 pub mod completions;
 pub mod context;
+pub mod correct;
 pub mod debug;
 pub mod explain;
 pub mod keys;
@@ -21,6 +22,8 @@ pub mod permit;
 pub mod plan;
 pub mod policy;
 mod relative;
+pub mod request;
+pub mod reserve;
 pub mod reset;
 mod revoke;
 mod runtime;
@@ -101,5 +104,8 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Plan(command) => block_on(plan::run(global, command)),
         Command::Usage(command) => block_on(usage::run(global, command)),
         Command::Block(args) => block_on(block::run(global, args)),
+        Command::Reserve(args) => block_on(reserve::run(global, args)),
+        Command::Settle(args) => block_on(correct::settle(global, args)),
+        Command::Refund(args) => block_on(correct::refund(global, args)),
     }
 }

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{CheckSpec, Decision, Fallback, LimitDecision, Receipt, ResetOutcome, limit};
+use quorate_client::{CheckSpec, Decision, Fallback, LimitDecision, Receipt, RequestId, ResetOutcome, limit};
 use quorate_core::{LimitOptions, Micros};
 
 use super::clients::client;
@@ -25,20 +25,30 @@ pub(crate) async fn check(
     options: LimitOptions,
     max_delay: Option<Micros>,
     peek: bool,
+    id: Option<RequestId>,
 ) -> Result<CheckView, Failure> {
     let mut limits = limits.iter().map(|&(policy, key, cost)| limit(policy, key).cost(cost));
     let first = limits.next().map(|first| first.with_options(options));
-    let mut spec = validated(first.into_iter().chain(limits).collect())?;
+    let limits: Vec<_> = first.into_iter().chain(limits).collect();
+    let mut spec = validated(limits.iter().cloned().collect())?;
     let client = client(global).await?;
-    if peek {
-        spec = spec.peek();
-    }
-    if let Some(delay) = max_delay {
-        spec = spec.max_delay(Duration::from_micros(delay.0.unsigned_abs()));
-    }
+    let max_delay = max_delay.map(|delay| Duration::from_micros(delay.0.unsigned_abs()));
     // Fail closed: the operator wants the cluster's decision, never a local fallback.
-    let request = client.check_many([spec]).deadline(global.timeout).on_unavailable(Fallback::FailClosed);
-    let decided = request.await.pop();
+    let decided = if let Some(id) = id {
+        let mut request = client.check_all(limits).request_id(id);
+        if let Some(delay) = max_delay {
+            request = request.max_delay(delay);
+        }
+        Some(request.deadline(global.timeout).on_unavailable(Fallback::FailClosed).await)
+    } else {
+        if peek {
+            spec = spec.peek();
+        }
+        if let Some(delay) = max_delay {
+            spec = spec.max_delay(delay);
+        }
+        client.check_many([spec]).deadline(global.timeout).on_unavailable(Fallback::FailClosed).await.pop()
+    };
     client.close().await;
     let decision = decided.ok_or_else(|| Failure::failed("the client returned no result for the check"))??;
     Ok(check_view(&decision, peek))
@@ -65,14 +75,17 @@ pub(crate) async fn block(global: &Global, policy: &str, key: &str, duration: Du
 pub(super) fn check_view(decision: &Decision, peek: bool) -> CheckView {
     let receipt = receipt_view(&decision.receipt);
     let receipts: Vec<_> = decision.receipts().map(receipt_view).collect();
+    let stays_charged = |at: usize| decision.ended.as_ref()?.charged.get(at).copied();
     CheckView {
         allowed: decision.allowed,
         shadow_denied: decision.shadow_denied,
         degraded: decision.degraded,
         peek,
+        replayed: decision.replayed,
+        ended: decision.ended.as_ref().map(|ended| ended.cause.as_str()),
         retry_after_us: decision.retry_after.map(micros),
         delay_us: decision.delay.map(micros),
-        limits: decision.limits.iter().map(limit_view).collect(),
+        limits: decision.limits.iter().enumerate().map(|(at, limit)| limit_view(limit, stays_charged(at))).collect(),
         policy_version: Some(decision.policy_version.0),
         receipt: Some(receipt),
         receipts: if receipts.len() > 1 { receipts } else { Vec::new() },
@@ -89,7 +102,7 @@ fn receipt_view(receipt: &Receipt) -> ReceiptView {
     }
 }
 
-fn limit_view(limit: &LimitDecision) -> LimitView {
+fn limit_view(limit: &LimitDecision, stays_charged: Option<u64>) -> LimitView {
     LimitView {
         policy: limit.policy.to_string(),
         key: limit.key.clone(),
@@ -103,5 +116,6 @@ fn limit_view(limit: &LimitDecision) -> LimitView {
         reset_after_us: micros(limit.reset_after),
         retry_after_us: limit.retry_after.map(micros),
         delay_us: limit.delay.map(micros),
+        stays_charged,
     }
 }

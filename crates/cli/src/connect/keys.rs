@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use quorate_client::admin::{KeyReport, MemoryOwner, PressureState, TopQuery};
 use quorate_client::identity::envoy::{SHORT_KEY_BYTES, shortened};
-use quorate_client::{Client, Fallback, Permit, ShardId, limit};
+use quorate_client::{Client, Fallback, Permit, RequestId, ShardId, limit};
 use quorate_core::caps::KEY_BYTES;
 use quorate_core::text::escape;
 
@@ -34,10 +34,20 @@ pub(crate) fn validate_key(policy: &str, key: &str) -> Result<(), Failure> {
 }
 
 /// Adds `units` to the usage of `key` under `policy`.
-pub(crate) async fn adjust(global: &Global, policy: &str, key: &str, units: i64) -> Result<AdjustView, Failure> {
+pub(crate) async fn adjust(
+    global: &Global,
+    policy: &str,
+    key: &str,
+    units: i64,
+    id: Option<RequestId>,
+) -> Result<AdjustView, Failure> {
     validate_key(policy, key)?;
     let client = client(global).await?;
-    let adjusted = client.adjust(policy, key, units).deadline(global.timeout).await;
+    let mut request = client.adjust(policy, key, units).deadline(global.timeout);
+    if let Some(id) = id {
+        request = request.request_id(id);
+    }
+    let adjusted = request.await;
     let has_caller_limit = client.policy_defs().named(policy).is_some_and(|def| def.caller_limit);
     client.close().await;
     let after = adjusted?;
@@ -51,6 +61,7 @@ pub(crate) async fn adjust(global: &Global, policy: &str, key: &str, units: i64)
         reset_after_us: micros(after.reset_after),
         takes_caller_limit: has_caller_limit && is_limited,
         used: (is_limited && !has_caller_limit).then_some(after.used),
+        replayed: after.replayed,
     })
 }
 

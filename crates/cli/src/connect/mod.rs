@@ -8,6 +8,7 @@ mod errors;
 mod keys;
 mod operations;
 mod probes;
+mod reservations;
 mod unusable;
 
 pub(crate) use self::bench::ClusterChecker;
@@ -18,3 +19,4 @@ pub(crate) use self::operations::{
     PolicyUpdate, cluster, cluster_init, keep_shared_plans, policy_apply, policy_remove,
 };
 pub(crate) use self::probes::probe;
+pub(crate) use self::reservations::{refund, reserve, settle};

@@ -21,6 +21,12 @@ pub struct CheckView {
     /// True for a peek, which charges nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub peek: bool,
+    /// True if this is the stored answer to an earlier call with the request ID.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub replayed: bool,
+    /// For a replay of a grant that has ended since: `refunded`, `settled` or `expired`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ended: Option<&'static str>,
     /// For a denial: the time until a retry would be allowed, or `None` if it never would be.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub retry_after_us: Option<u64>,
@@ -70,6 +76,9 @@ pub struct LimitView {
     /// For a leaky bucket: the time by which the caller must delay the request.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delay_us: Option<u64>,
+    /// For a grant that has ended: the units that stay charged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub stays_charged: Option<u64>,
 }
 
 /// The position of a decision in a shard's Raft log.
@@ -103,7 +112,14 @@ impl CheckView {
         };
         let shadow = if self.shadow_denied { " (shadow mode; would be denied if enforced)" } else { "" };
         let degraded = if self.degraded { " (degraded)" } else { "" };
-        format!("{verdict}{wait}{shadow}{degraded}\n")
+        let replayed = if self.replayed { " (replayed)" } else { "" };
+        format!("{verdict}{wait}{shadow}{degraded}{replayed}\n")
+    }
+
+    fn ending(&self) -> String {
+        let Some(cause) = self.ended else { return String::new() };
+        let stays = |it: &LimitView| Some(format!("; {} stays charged under {}", count(it.stays_charged?), it.policy));
+        format!("the grant has ended: {cause}{}\n", self.limits.iter().filter_map(stays).collect::<String>())
     }
 }
 
@@ -119,7 +135,7 @@ impl View for CheckView {
         };
         let only = if self.receipts.is_empty() { self.receipt.as_slice() } else { &[] };
         let receipts: String = only.iter().chain(&self.receipts).map(ReceiptView::line).collect();
-        format!("{}{limits}{receipts}", self.headline())
+        format!("{}{}{limits}{receipts}", self.headline(), self.ending())
     }
 }
 

@@ -118,6 +118,9 @@ pub(crate) struct AdjustView {
     /// The units that count, even past the limit.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) used: Option<u64>,
+    /// Whether this is the stored answer to an earlier call with the request ID.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) replayed: bool,
 }
 
 impl View for AdjustView {
@@ -137,7 +140,8 @@ impl View for AdjustView {
             }
             None => "no limit applies".to_owned(),
         };
-        format!("{policy} {key}: {action} {}; {state}\n", count(self.units.unsigned_abs()))
+        let replayed = if self.replayed { " (replayed)" } else { "" };
+        format!("{policy} {key}: {action} {}; {state}{replayed}\n", count(self.units.unsigned_abs()))
     }
 }
 

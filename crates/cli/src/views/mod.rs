@@ -17,6 +17,7 @@ pub mod node;
 pub(crate) mod overrides;
 pub(crate) mod plans;
 pub mod policy;
+pub(crate) mod reservation;
 pub mod security;
 pub mod shard;
 pub mod snapshot;
