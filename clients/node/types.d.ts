@@ -17,12 +17,14 @@ export interface ClientOptions {
   proxyRetries?: boolean;
   /** Whether the denials of generated request IDs are stored, so that a late copy is not charged. The default is true. */
   keepDenials?: boolean;
+  /** The most calls in flight. Others queue, and do not time out while those get answers. The default is 128. */
+  maxConnections?: number;
 }
 
 export interface CallOptions {
   /** Replaces the client's timeout. */
   timeoutMs?: number;
-  /** Cancels the call, which then rejects with the signal's reason. It may still be charged. */
+  /** Cancels the call, which then rejects with the signal's reason. It may still be charged, and a started settlement or refund completes. */
   signal?: AbortSignal;
 }
 
@@ -76,24 +78,35 @@ export interface PeekOptions extends CallOptions {
 export interface CheckOptions extends PeekOptions, KeyedOptions {
   /** Asks for a `handle` for `refund`. */
   refundable?: boolean;
+  /** If the call ends without a grant although the cluster may make one, refunds that in the background. */
+  refundIfLate?: boolean;
+  /** If the grant of `requestId` has been refunded, decides and charges the call anew. */
+  chargeIfRefunded?: boolean;
 }
 
 /** The used units: by policy name, as one amount for all limits that are not fixed, or in the order of the reserved limits. */
 export type Actual = Readonly<Record<string, number>> | number | readonly number[];
 
-export interface ReserveOptions extends KeyedOptions {
-  /** How long the reservation can be settled. The default is 60,000. */
-  ttlMs?: number;
-  /** Waits up to this long, as `acquire` does. It excludes `requestId` and `idempotencyKey`. */
-  waitMs?: number;
+export interface WaitOptions {
+  /** Whether to keep waiting if only a settlement, a refund or a release could help in time. The default is true. */
+  waitForSettlements?: boolean;
 }
 
-export interface AcquireOptions extends CallOptions {
-  /** The longest wait, up to an hour. The default is 10,000. `timeoutMs` applies to each attempt. */
+export interface ReserveOptions extends KeyedOptions, WaitOptions {
+  /** How long the reservation can be settled. The default is 60,000. */
+  ttlMs?: number;
+  /** Waits up to this long, as `acquire` does. It excludes `idempotencyKey`. With a leaky bucket, it extends `ttlMs`. */
+  waitMs?: number;
+  /** Allows `waitMs` together with `requestId`. A repeat needs the same `waitMs`, and waits on after a stored denial. */
+  waitWithId?: boolean;
+}
+
+export interface AcquireOptions extends Omit<KeyedOptions, "idempotencyKey">, WaitOptions {
+  /** The longest wait. The default is 10,000. A repeat of a `requestId` needs the same one. `timeoutMs` applies to each attempt. */
   waitMs?: number;
   /** Replaces the client's choice. Unless it is "allow", the call waits for the cluster. */
   onUnavailable?: OnUnavailable;
-  /** Asks for a `handle` for `refund`. A call with a `signal` gets one too, to refund itself if it is canceled. */
+  /** Asks for a `handle` for `refund`. A call with a `signal` and no `requestId` gets one too, to refund itself if it is canceled. */
   refundable?: boolean;
 }
 
@@ -120,6 +133,8 @@ export interface LimitDecision extends Verdict {
   key: string;
   charged: boolean;
   shadow: boolean;
+  /** If the decision has `ended`, the units that stay charged. */
+  staysCharged?: number;
 }
 
 /** The result of a check. Its allowance is that of the limit with the least remaining. */
@@ -129,6 +144,8 @@ export interface Decision extends Verdict, Replayable {
   /** "on_unavailable" means this client's own option. */
   decidedBy: "cluster" | "lease" | "local" | "fail_open" | "on_unavailable";
   limits: LimitDecision[];
+  /** Present in a replay whose grant no longer stands as it was made. `allowed` is still true. */
+  ended?: "refunded" | "settled" | "expired";
   /** For a granted reservation, permit or refundable check, the text that corrects it. */
   handle?: string;
   handleExpiresAtMs?: number;
@@ -158,7 +175,7 @@ export interface ChangeOptions extends UnscheduleOptions {
 }
 
 export interface AssignOptions extends ChangeOptions {
-  /** The start of one billing period. A string without an offset is in each policy's time zone. */
+  /** The subscription's original billing anchor. A string without an offset is in each policy's time zone. */
   anchor?: Instant;
 }
 
@@ -222,7 +239,7 @@ export interface UsageListing extends AsyncIterable<Usage> {
 /** A call has no result. A denial is not an error. */
 export class QuorateError extends Error {
   constructor(code: string, message: string, details?: { mayHaveCharged?: boolean; cause?: unknown });
-  /** A code of the HTTP API, "deadline", or "protocol". */
+  /** A code of the HTTP API, "deadline", "protocol", or "queue_full". */
   readonly code: string;
   /** If this is false, the call changed nothing. */
   readonly mayHaveCharged: boolean;
@@ -256,8 +273,11 @@ export class Client {
     actual: Actual,
     options?: CallOptions,
   ): Promise<Allowance & { changed: number }>;
-  /** Undoes a reservation or a refundable check. Returns the number of limits that changed. */
-  refund(handle: string, options?: CallOptions): Promise<number>;
+  /**
+   * Undoes a reservation, a refundable check, or a check with a `requestId`. It takes a handle, or the very decision that this
+   * client has returned. Returns the number of limits that changed, which is 0 for a denial.
+   */
+  refund(grant: string | Decision, options?: CallOptions): Promise<number>;
   /** Takes a place under a concurrency limit. It lasts for the policy's `ttl` unless it is renewed. */
   takePermit(policy: string, key: Key, options?: Amounts & KeyedOptions): Promise<Decision>;
   /** Returns a later handle, or undefined if the permit no longer counts. */
@@ -291,6 +311,12 @@ export class Client {
   listUsage(policy: string, options?: UsageOptions): UsageListing;
 }
 
+/**
+ * Returns the milliseconds that a `Retry-After` header asks for, as seconds with an optional fraction or as an HTTP date.
+ * Returns 0 for a date before `now`, and undefined for a header that is missing or malformed.
+ */
+export function parseRetryAfter(value: string | null | undefined, now?: Date | number): number | undefined;
+
 /** The parts of Express's request that the middleware uses. */
 export interface ExpressRequest {
   ip?: string;
@@ -305,8 +331,7 @@ export interface ExpressResponse {
   end(body: string): unknown;
 }
 
-export interface MiddlewareOptions<Request> {
-  client: Client;
+export interface MiddlewareLimit<Request> {
   /** The policy's name, or a function that returns it. Undefined exempts a request. */
   policy: string | ((request: Request) => string | undefined);
   /** A request without a key gets 400. The default is `request.ip`, with IPv6 addresses grouped by /64. */
@@ -314,12 +339,29 @@ export interface MiddlewareOptions<Request> {
   cost?: number | ((request: Request) => number);
 }
 
+export interface MiddlewareOptions<Request> extends MiddlewareLimit<Request> {
+  client: Client;
+  limits?: undefined;
+  /** Returns the request's ID, if it has one. A repeat is not charged, so the handler must check the decision's `replayed`. */
+  requestId?: (request: Request) => string | null | undefined | Promise<string | null | undefined>;
+  /** How long a repeat of `requestId` is recognized. The default is 600,000. */
+  requestTtlMs?: number;
+  /** Whether a refused request's late grant is refunded. The default is true. False allows leases and cached denials. */
+  refundIfLate?: boolean;
+}
+
+export interface SeveralLimitsOptions<Request> extends Omit<MiddlewareOptions<Request>, "policy" | "limits"> {
+  policy?: undefined;
+  /** Either all of these are charged, or none is. `key` and `cost` are their defaults. */
+  limits: readonly MiddlewareLimit<Request>[];
+}
+
 /**
  * Returns middleware that answers a denial with 429 and an outage with 503, and passes other errors to `next`. The
  * decision is in `response.locals.quorate`.
  */
 export function expressMiddleware<Request extends ExpressRequest = ExpressRequest>(
-  options: MiddlewareOptions<Request>,
+  options: MiddlewareOptions<Request> | SeveralLimitsOptions<Request>,
 ): (request: Request, response: ExpressResponse, next: (error?: unknown) => void) => void;
 
 export interface StoreOptions extends Omit<ClientOptions, "onUnavailable"> {

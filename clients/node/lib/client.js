@@ -3,177 +3,35 @@
 /** @import * as Api from "../types.d.ts" */
 /** @import { Answer, Call } from "./transport.js" */
 
+const { amountsBody, blockDuration, keyText, limitBody, reservedBody, single, unlessFalse } = require("./bodies.js");
+const { Decider } = require("./decider.js");
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
 const { listing, rows } = require("./listing.js");
-const { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only } = require("./options.js");
-const { Transport, sleep } = require("./transport.js");
-const { Waiters } = require("./waiters.js");
+const { ACQUIRE, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, flag, only } = require("./options.js");
+const { refundBody } = require("./refunds.js");
+const { camelCased, decision, replayMark, usageRows, withScheduled } = require("./results.js");
+const { within } = require("./time.js");
+const { Transport } = require("./transport.js");
+const { Slots } = require("./waiting/slots.js");
+const { RESERVATION_TTL_MS, Wait } = require("./waiting/wait.js");
+const { Waiters } = require("./waiting/waiters.js");
 
-/** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
-const CHECK_TIMEOUT_MS = 1500;
-/** The least default timeout of calls that wait for a commit. It covers the election of a leader. */
-const OPERATION_TIMEOUT_MS = 5000;
-const OUTAGE_RETRY_AFTER_SECONDS = 1;
-const ACQUIRE_WAIT_MS = 10_000;
 /** Names a method that only the store may call. */
 const GIVE_BACK = Symbol("give back");
-/** The members of a denial that name no key. */
-const PROBLEM_MEMBERS = ["type", "title", "status", "detail", "policies", "retry_after_seconds", "violated-policies"];
-
-/**
- * @param {unknown} key
- * @returns {string}
- */
-function keyText(key) {
-  // Anything else, such as `undefined` for a missing user, would put many callers on one key.
-  if (typeof key === "string" || typeof key === "bigint" || Number.isFinite(key)) return String(key);
-  throw new TypeError(`a key must be a string or a number, not ${key === null ? "null" : typeof key}`);
-}
-
-/**
- * @param {Api.Limit} one
- * @returns {object}
- */
-function limitBody(one) {
-  const { policy, key, cost, limit, windowMs, leave } = only(one, ["policy", "key"], AMOUNTS);
-  return { policy, key: keyText(key), cost, limit, window_ms: windowMs, leave };
-}
-
-/**
- * @param {Api.ReservedLimit} one
- * @returns {object}
- */
-function reservedBody(one) {
-  const { fixed, ...limit } = only(one, ["policy", "key", "fixed"], AMOUNTS);
-  return { ...limitBody(limit), fixed: unlessFalse(fixed) };
-}
-
-/**
- * @param {Api.Actual} actual
- * @returns {Api.Actual}
- */
-function amountsBody(actual) {
-  if (typeof actual !== "object" || actual === null || Array.isArray(actual)) return actual;
-  // JSON would drop an undefined amount, and turn NaN into null.
-  for (const [policy, amount] of Object.entries(actual)) {
-    if (amount === undefined || Number.isNaN(amount)) throw new TypeError(`the amount of ${policy} is ${amount}`);
-  }
-  return actual;
-}
-
-/**
- * Divides the options of a call about one key into its limit and the others, which must be among `names`.
- * @template {Api.Amounts} T
- * @param {string} policy
- * @param {Api.Key} key
- * @param {T} options
- * @param {string[]} names
- * @returns {[Api.Limit, Omit<T, keyof Api.Amounts>]}
- */
-function single(policy, key, options, names) {
-  const { cost, limit, windowMs, leave, ...others } = only(options, AMOUNTS, names);
-  return [{ policy, key, cost, limit, windowMs, leave }, others];
-}
-
-/**
- * @param {Record<string, any>} body
- * @returns {any}
- */
-function camelCased(body) {
-  const entries = Object.entries(body).filter(([name]) => !PROBLEM_MEMBERS.includes(name));
-  return Object.fromEntries(entries.map(([name, value]) => [name.replace(/_(.)/g, (_, c) => c.toUpperCase()), value]));
-}
-
-/**
- * @param {Headers} headers
- * @returns {Api.Replayable}
- */
-function replayMark(headers) {
-  return headers.get("idempotent-replayed") === "true" ? { replayed: true } : {};
-}
-
-/**
- * @param {Answer} answer
- * @returns {Api.Decision}
- */
-function decision({ body, headers }) {
-  if (typeof body.allowed !== "boolean" || !Array.isArray(body.limits)) {
-    throw new QuorateError("protocol", "the answer is no decision; check the gateway's URL", { mayHaveCharged: true });
-  }
-  const problem = Object.entries(body).filter(([name]) => PROBLEM_MEMBERS.includes(name));
-  return {
-    ...camelCased(body),
-    ...replayMark(headers),
-    limits: body.limits.map(camelCased),
-    headers: Object.fromEntries([...headers].filter(([name]) => /^(retry-after$|(x-)?ratelimit)/.test(name))),
-    ...(problem.length > 0 && { problem: Object.fromEntries(problem) }),
-  };
-}
-
-/**
- * @param {unknown} choice
- * @returns {Api.OnUnavailable}
- */
-function outageChoice(choice) {
-  if (choice === "throw" || choice === "allow" || choice === "deny") return choice;
-  throw new TypeError(`onUnavailable must be "throw", "allow" or "deny", not ${JSON.stringify(choice)}`);
-}
-
-/**
- * @param {boolean} allowed
- * @param {QuorateError} cause
- * @returns {Api.Decision}
- */
-function outageDecision(allowed, cause) {
-  /** @type {Api.Decision} */
-  const result = { allowed, degraded: true, decidedBy: "on_unavailable", limits: [], headers: {}, cause };
-  if (allowed) return result;
-  const seconds = OUTAGE_RETRY_AFTER_SECONDS;
-  return { ...result, retryAfterMs: seconds * 1000, headers: { "retry-after": String(seconds) } };
-}
-
-/**
- * @param {Record<string, any>} body
- * @returns {any}
- */
-function withScheduled(body) {
-  return { ...camelCased(body), ...(body.scheduled && { scheduled: camelCased(body.scheduled) }) };
-}
-
-/**
- * @param {Record<string, any>} body
- * @returns {Api.Usage[]}
- */
-function usageRows(body) {
-  return rows(body, "usage").map((row) => ({ closing: false, incomplete: false, ...camelCased(row) }));
-}
-
-/**
- * Leaves out a flag at its default, because an older gateway refuses the members that it does not know.
- * @param {boolean | undefined} flag
- * @returns {true | undefined}
- */
-function unlessFalse(flag) {
-  return flag === false ? undefined : flag;
-}
 
 /** @implements {Api.Client} */
 class Client {
   #transport;
-  #timeoutMs;
-  #onUnavailable;
-  #identityState;
+  #decider;
   #waiters = new Waiters();
+  #slots = new Slots();
 
   /** @param {Api.ClientOptions | string} [options] */
   constructor(options = {}) {
     const settings = typeof options === "string" ? { url: options } : only(options, CLIENT);
     this.#transport = new Transport(settings);
-    this.#timeoutMs = settings.timeoutMs ?? CHECK_TIMEOUT_MS;
-    this.#onUnavailable = outageChoice(settings.onUnavailable ?? "throw");
-    const { proxyRetries, keepDenials } = settings;
-    this.#identityState = { proxyRetries: Boolean(proxyRetries), keepDenials: keepDenials ?? true, usesKeysUntil: 0 };
+    this.#decider = new Decider(this.#transport, settings);
   }
 
   /** @type {Api.Client["check"]} */
@@ -186,17 +44,14 @@ class Client {
   async checkAll(limits, options = {}) {
     only(options, CHECK);
     const body = { limits: limits.map(limitBody), max_delay_ms: options.maxDelayMs, refundable: options.refundable };
-    // An identity would keep a plain check from using leases, cached denials and early grants.
-    const isPlain = !options.refundable && !Identity.isIn(options);
-    const identity = isPlain ? undefined : new Identity(this.#identityState, options);
-    return this.#decide({ route: "check", body, identity }, body.limits, options);
+    return this.#decider.check(body, options);
   }
 
   /** @type {Api.Client["peek"]} */
   async peek(policy, key, options = {}) {
     const [limit] = single(policy, key, options, PEEK);
     const body = { ...limitBody(limit), max_delay_ms: options.maxDelayMs };
-    return this.#decide({ route: "peek", body, isReadOnly: true }, [limitBody(limit)], options);
+    return this.#decider.decide({ route: "peek", body, isReadOnly: true }, [limitBody(limit)], options);
   }
 
   /** @type {Api.Client["acquire"]} */
@@ -207,16 +62,7 @@ class Client {
 
   /** @type {Api.Client["acquireAll"]} */
   async acquireAll(limits, options = {}) {
-    const { waitMs = ACQUIRE_WAIT_MS } = only(options, ACQUIRE);
-    const body = { limits: limits.map(limitBody), refundable: unlessFalse(Boolean(options.refundable || options.signal)) };
-    /** @type {(leftMs: number) => Promise<Api.Decision>} */
-    const charge = (leftMs) => {
-      const call = { route: "check", body: { ...body, max_delay_ms: leftMs } };
-      const identity = new Identity(this.#identityState, {});
-      const timeoutMs = options.timeoutMs ?? Math.max(this.#timeoutMs, OPERATION_TIMEOUT_MS);
-      return this.#decide({ ...call, identity }, body.limits, { ...options, timeoutMs, signal: undefined });
-    };
-    return this.#wait(limits, charge, { ...options, waitMs });
+    return this.#wait("check", limits, only(options, ACQUIRE));
   }
 
   /** @type {Api.Client["reserve"]} */
@@ -228,13 +74,16 @@ class Client {
   /** @type {Api.Client["reserveAll"]} */
   async reserveAll(limits, options = {}) {
     const { ttlMs, waitMs } = only(options, RESERVE);
-    const body = { limits: limits.map(reservedBody), ttl_ms: ttlMs };
-    if (waitMs === undefined) return decision(await this.#once("reserve", body, options));
-    const charge = async () => decision(await this.#once("reserve", body, { ...options, signal: undefined }));
-    if (Identity.isIn(options)) {
-      throw new TypeError("a reservation with a requestId or an idempotencyKey cannot wait: a repeat may get its first denial");
+    let result;
+    if (waitMs === undefined) {
+      result = decision(await this.#once("reserve", { limits: limits.map(reservedBody), ttl_ms: ttlMs }, options));
+    } else if (Identity.isIn(options) && !(flag(options, "waitWithId", false) && options.requestId !== undefined)) {
+      throw new TypeError("a reservation cannot wait with an idempotencyKey, and with a requestId only if it sets waitWithId");
+    } else {
+      result = await this.#wait("reserve", limits, { ...options, onUnavailable: "throw" });
     }
-    return this.#wait(limits, charge, { ...options, waitMs, onUnavailable: "throw" });
+    this.#waiters.holds.open(limits, result, ttlMs ?? RESERVATION_TTL_MS);
+    return result;
   }
 
   /** @type {Api.Client["settle"]} */
@@ -248,8 +97,21 @@ class Client {
   }
 
   /** @type {Api.Client["refund"]} */
-  async refund(handle, options = {}) {
-    return (await this.#withHandle("refund", { handle }, options)).changed;
+  async refund(grant, options = {}) {
+    if (typeof grant !== "object" || grant === null) return (await this.#withHandle("refund", { handle: grant }, options)).changed;
+    if (grant.handle) return this.refund(grant.handle, options);
+    only(options, CALL);
+    if (grant.allowed === false) return 0;
+    const charge = this.#decider.charges.get(grant);
+    const body = charge && refundBody(charge);
+    if (!body) throw new TypeError("there is no handle, and this client has not returned the decision for a call with a requestId");
+    try {
+      return (await this.#complete("refund", body, options)).changed;
+    } catch (error) {
+      // The cluster has no record of a fallback's grant, unless the check arrived late.
+      if (grant.degraded && error instanceof QuorateError && error.code === "handle_expired") return 0;
+      throw error;
+    }
   }
 
   /** @type {Api.Client["takePermit"]} */
@@ -289,7 +151,7 @@ class Client {
 
   /** @type {Api.Client["block"]} */
   async block(policy, key, durationMs, options = {}) {
-    const body = { policy, key: keyText(key), duration_ms: Math.ceil(durationMs) };
+    const body = { policy, key: keyText(key), duration_ms: blockDuration(durationMs) };
     return (await this.#operate({ route: "block", body, isRepeatable: true }, only(options, CALL))).body.blocked_for_ms;
   }
 
@@ -366,47 +228,13 @@ class Client {
   }
 
   /**
+   * @param {"check" | "reserve"} route
    * @param {readonly Api.ReservedLimit[]} limits
-   * @param {(leftMs: number) => Promise<Api.Decision>} charge It ignores the signal, so that its grant can be refunded.
-   * @param {Api.AcquireOptions & { waitMs: number }} options
+   * @param {Api.AcquireOptions & Api.ReserveOptions} options
    * @returns {Promise<Api.Decision>}
    */
-  async #wait(limits, charge, options) {
-    const { waitMs, signal } = options;
-    const peeked = limits.map((one) => ({ ...reservedBody(one), fixed: undefined }));
-    /** @type {(leftMs: number) => Promise<Api.Decision>} */
-    const peek = (leftMs) => {
-      const call = { route: "peek", body: { limits: peeked, max_delay_ms: leftMs }, isReadOnly: true };
-      return this.#decide(call, peeked, options);
-    };
-    const { delayMs, ...result } = await this.#waiters.run({ limits, waitMs, signal, peek, charge });
-    if (delayMs && !signal?.aborted) await sleep(delayMs, signal);
-    // The caller asked to stop, so a failed refund is not its error.
-    if (signal?.aborted && result.handle) await this.refund(result.handle).catch(() => {});
-    signal?.throwIfAborted();
-    return result;
-  }
-
-  /**
-   * @param {Omit<Call, "timeoutMs">} call
-   * @param {object[]} limits
-   * @param {Api.PeekOptions} options
-   * @returns {Promise<Api.Decision>}
-   */
-  async #decide(call, limits, { timeoutMs = this.#timeoutMs, onUnavailable = this.#onUnavailable, signal }) {
-    const choice = outageChoice(onUnavailable);
-    const send = () => this.#transport.send({ ...call, timeoutMs, signal });
-    const peek = { route: "peek", body: { limits }, isReadOnly: true, isProbe: true, timeoutMs: this.#timeoutMs };
-    const probe = () => this.#transport.send(peek);
-    try {
-      signal?.throwIfAborted();
-      if (timeoutMs > this.#timeoutMs) return decision(await send());
-      return decision(await this.#transport.breaker.run(send, probe, timeoutMs === this.#timeoutMs));
-    } catch (error) {
-      if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
-      if (choice === "throw" || !(error instanceof QuorateError && error.isUnavailable)) throw error;
-      return outageDecision(choice === "allow", error);
-    }
+  #wait(route, limits, options) {
+    return new Wait({ decider: this.#decider, slots: this.#slots }, route, limits, options).run(this.#waiters);
   }
 
   /**
@@ -414,7 +242,7 @@ class Client {
    * @param {Api.CallOptions} options
    * @returns {Promise<Answer>}
    */
-  #operate(call, { timeoutMs = Math.max(this.#timeoutMs, OPERATION_TIMEOUT_MS), signal }) {
+  #operate(call, { timeoutMs = this.#decider.operationTimeoutMs, signal }) {
     return this.#transport.send({ ...call, timeoutMs, signal });
   }
 
@@ -425,7 +253,7 @@ class Client {
    * @returns {Promise<Answer>}
    */
   #once(route, body, options) {
-    return this.#operate({ route, body, identity: new Identity(this.#identityState, options) }, options);
+    return this.#operate({ route, body, identity: this.#decider.identity(options) }, options);
   }
 
   /**
@@ -436,7 +264,25 @@ class Client {
    */
   async #withHandle(route, body, options) {
     if (typeof body.handle !== "string") throw new TypeError("there is no handle; a denied call has none, and a check only if it is refundable");
-    return (await this.#operate({ route, body, isRepeatable: true }, only(options, CALL))).body;
+    return this.#complete(route, body, only(options, CALL));
+  }
+
+  /**
+   * Sends a correction. Once it has started, the signal ends only the caller's wait for it.
+   * @param {string} route
+   * @param {{ handle?: string }} body
+   * @param {Api.CallOptions} options
+   * @returns {Promise<Record<string, any>>}
+   */
+  async #complete(route, body, { timeoutMs, signal }) {
+    signal?.throwIfAborted();
+    const sent = this.#operate({ route, body, isRepeatable: true, isUrgent: true }, { timeoutMs }).then((answer) => {
+      if (body.handle) this.#waiters.holds.close(body.handle);
+      return answer.body;
+    });
+    const result = await (signal ? within(sent, Infinity, signal) : sent);
+    if (!result) throw signal?.reason;
+    return result;
   }
 }
 

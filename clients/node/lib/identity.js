@@ -4,9 +4,13 @@
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
+const { sha256 } = require("./keys.js");
+
 /** How long generated identities are keys after a refusal, before request IDs are tried again. */
 const PROBE_INTERVAL_MS = 300_000;
 const DEFAULT_TTL_MS = 600_000;
+/** An optional ID only has to outlast its call and its refund. */
+const OPTIONAL_TTL_MS = 60_000;
 const SHORTEST_TTL_MS = 10_000;
 const LONGEST_TTL_MS = 86_400_000;
 /** The refusals of a gateway without request IDs, and of a cluster without them. */
@@ -21,24 +25,32 @@ const CONCLUSIVE = ["idempotency_key_reused", "full", "cost_above_max", "unknown
  * @property {number} usesKeysUntil A time of `performance.now`.
  */
 
+/**
+ * @typedef {object} Purpose
+ * @property {boolean} [isOptional] Whether the call goes on without an identity if the cluster takes no request ID.
+ * @property {number} [waitMs] How long the call may wait. Its answers are kept that much longer.
+ */
+
 class Identity {
   #shared;
-  #text;
   #isKey;
-  #isGenerated;
+  #isOptional;
   #ttlMs;
   /** Whether even the first attempt has its denial stored, so that a late copy is not charged. */
   #keepsDenial;
   /** Whether the caller or a proxy may have made an attempt that this client has not seen. */
   #hasUnseenAttempt;
   #hasFallenBack = false;
+  /** Whether an attempt has failed after it may have been executed, and none has been answered since. */
+  mayHaveCharged = false;
 
   /**
    * Takes the identity from `options`, or generates one.
    * @param {SharedState} shared
    * @param {Api.KeyedOptions} options
+   * @param {Purpose} [purpose]
    */
-  constructor(shared, { requestId, requestTtlMs, retry = false, idempotencyKey }) {
+  constructor(shared, { requestId, requestTtlMs, retry = false, idempotencyKey }, { isOptional = false, waitMs } = {}) {
     const key = idempotencyKey ?? undefined;
     if (typeof retry !== "boolean") throw new TypeError(`retry must be a boolean, not ${typeof retry}`);
     if (requestId === undefined) {
@@ -56,14 +68,30 @@ class Identity {
       throw new TypeError("an idempotency key must consist of printable ASCII characters");
     }
     this.#shared = shared;
-    this.#text = requestId ?? key ?? crypto.randomUUID();
-    this.#isGenerated = requestId === undefined && key === undefined;
-    this.#isKey = this.#isGenerated ? performance.now() < shared.usesKeysUntil : key !== undefined;
-    this.#ttlMs = requestTtlMs;
-    this.#keepsDenial = retry || shared.proxyRetries || (this.#isGenerated && shared.keepDenials);
+    this.text = requestId ?? key ?? crypto.randomUUID();
+    this.isGenerated = requestId === undefined && key === undefined;
+    this.#isKey = this.isGenerated ? performance.now() < shared.usesKeysUntil : key !== undefined;
+    this.#isOptional = isOptional;
+    this.#ttlMs = isOptional ? OPTIONAL_TTL_MS : requestTtlMs;
+    if (waitMs) this.#ttlMs = Math.min((requestTtlMs ?? DEFAULT_TTL_MS) + waitMs, LONGEST_TTL_MS);
+    this.#keepsDenial = retry || shared.proxyRetries || (this.isGenerated && shared.keepDenials && !isOptional);
     this.#hasUnseenAttempt = retry;
     /** An attempt that arrives after the stored answer has expired would be charged again. */
-    this.longestTimeoutMs = (requestTtlMs ?? DEFAULT_TTL_MS) / 2;
+    this.longestTimeoutMs = (this.#ttlMs ?? DEFAULT_TTL_MS) / 2;
+  }
+
+  /** Whether the attempts carry no identity, and so are not safe to repeat. A key would store every denial of a flood. */
+  get isDropped() {
+    return this.#isOptional && this.#isKey;
+  }
+
+  /**
+   * Returns the request ID that follows this one when it is spent. The clients of all languages derive the same one.
+   * @returns {Promise<Identity>}
+   */
+  async successor() {
+    const requestId = `after:${await sha256(this.text)}`;
+    return new Identity(this.#shared, { requestId, requestTtlMs: this.#ttlMs, retry: this.#hasUnseenAttempt });
   }
 
   /**
@@ -81,11 +109,12 @@ class Identity {
    * @returns {{ headers?: Record<string, string>, members?: object }}
    */
   attempt(isResent) {
-    if (this.#isKey) return { headers: { "idempotency-key": this.#text } };
+    if (this.isDropped) return {};
+    if (this.#isKey) return { headers: { "idempotency-key": this.text } };
     const retry = isResent || this.#keepsDenial || undefined;
     // Without this header, `retry` would make even the error of a first attempt say that it may have charged.
     const headers = { "quorate-attempt-only": "true" };
-    return { headers, members: { request_id: this.#text, request_ttl_ms: this.#ttlMs, retry } };
+    return { headers, members: { request_id: this.text, request_ttl_ms: this.#ttlMs, retry } };
   }
 
   /**
@@ -103,9 +132,13 @@ class Identity {
    * @returns {boolean} Whether the identity has changed.
    */
   fallBack(error) {
-    if (this.#isKey || !this.#isGenerated || error.mayHaveCharged) return false;
+    if (this.#isKey || !this.isGenerated || error.mayHaveCharged) return false;
+    if (this.#isOptional && error.code === "full") {
+      this.#isKey = true;
+      return true;
+    }
     // A proxy may have reached a newer gateway before the one that refused, so only later calls can use keys.
-    if (this.#shared.proxyRetries && error.code === "malformed") {
+    if (this.#shared.proxyRetries && !this.#isOptional && error.code === "malformed") {
       this.#shared.usesKeysUntil = performance.now() + PROBE_INTERVAL_MS;
       return false;
     }
@@ -123,7 +156,7 @@ class Identity {
    * @returns {boolean} Whether the call is worth another attempt.
    */
   skipDenial(error) {
-    const isOptional = this.#keepsDenial && this.#isGenerated && !this.#isKey && !this.#shared.proxyRetries;
+    const isOptional = this.#keepsDenial && this.isGenerated && !this.#isKey && !this.#shared.proxyRetries;
     if (!isOptional || error.code !== "full" || error.mayHaveCharged) return false;
     this.#keepsDenial = false;
     return true;
@@ -151,9 +184,11 @@ class Identity {
 
   /**
    * Records that the call has an answer. Only that shows that a refusal was about the request ID.
+   * @param {boolean} isFallback Whether the gateway has answered in place of the cluster, which may still execute the call.
    * @returns {void}
    */
-  recordAnswer() {
+  recordAnswer(isFallback) {
+    this.mayHaveCharged = isFallback;
     if (this.#hasFallenBack) this.#shared.usesKeysUntil = performance.now() + PROBE_INTERVAL_MS;
   }
 }

@@ -3,7 +3,8 @@
 const { Client } = require("./client.js");
 const { QuorateError } = require("./error.js");
 const { expressMiddleware } = require("./express.js");
+const { parseRetryAfter } = require("./retry-after.js");
 const { QuorateStore } = require("./store.js");
 
 /** @satisfies {Record<keyof typeof import("../types.d.ts"), unknown>} */
-module.exports = { Client, QuorateError, QuorateStore, expressMiddleware };
+module.exports = { Client, QuorateError, QuorateStore, expressMiddleware, parseRetryAfter };

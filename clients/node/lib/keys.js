@@ -4,15 +4,23 @@
 const LONGEST_BYTES = 1024;
 
 /**
- * Returns `key`, or its hash if the cluster would refuse its length.
- * @param {string} key
+ * Returns the SHA-256 of `text` in lowercase hexadecimal.
+ * @param {string} text
  * @returns {Promise<string>}
  */
-async function bounded(key) {
-  const bytes = new TextEncoder().encode(key);
-  if (bytes.length <= LONGEST_BYTES) return key.toWellFormed();
-  const hash = new Uint8Array(await crypto.subtle.digest("SHA-256", bytes));
-  return `sha256:${Array.from(hash, (byte) => byte.toString(16).padStart(2, "0")).join("")}`;
+async function sha256(text) {
+  const hash = new Uint8Array(await crypto.subtle.digest("SHA-256", new TextEncoder().encode(text)));
+  return Array.from(hash, (byte) => byte.toString(16).padStart(2, "0")).join("");
+}
+
+/**
+ * Returns `key`, or its hash if the cluster would refuse its length.
+ * @param {string} key
+ * @param {number} [longestBytes]
+ * @returns {Promise<string>}
+ */
+async function bounded(key, longestBytes = LONGEST_BYTES) {
+  return new TextEncoder().encode(key).length <= longestBytes ? key.toWellFormed() : `sha256:${await sha256(key)}`;
 }
 
 /**
@@ -31,4 +39,4 @@ function addressKey(address) {
   return `${new URL(`http://[${groups.slice(0, 4).join(":")}::]`).hostname.slice(1, -1)}/64`;
 }
 
-module.exports = { addressKey, bounded };
+module.exports = { addressKey, bounded, sha256 };

@@ -1,15 +1,17 @@
 // Refuses options that would be ignored, such as a misspelled or positional cost.
 "use strict";
 
-const CLIENT = ["url", "token", "timeoutMs", "onUnavailable", "proxyRetries", "keepDenials"];
+const CLIENT = ["url", "token", "timeoutMs", "onUnavailable", "proxyRetries", "keepDenials", "maxConnections"];
 const AMOUNTS = ["cost", "limit", "windowMs", "leave"];
 const CALL = ["timeoutMs", "signal"];
-const IDENTITY = ["requestId", "requestTtlMs", "retry", "idempotencyKey"];
+const REQUEST_ID = ["requestId", "requestTtlMs", "retry"];
+const IDENTITY = [...REQUEST_ID, "idempotencyKey"];
 const KEYED = [...CALL, ...IDENTITY];
 const PEEK = [...CALL, "maxDelayMs", "onUnavailable"];
-const CHECK = [...PEEK, ...IDENTITY, "refundable"];
-const ACQUIRE = [...CALL, "waitMs", "onUnavailable", "refundable"];
-const RESERVE = [...KEYED, "ttlMs", "waitMs"];
+const CHECK = [...PEEK, ...IDENTITY, "refundable", "refundIfLate", "chargeIfRefunded"];
+const WAIT = ["waitMs", "waitForSettlements"];
+const ACQUIRE = [...CALL, ...REQUEST_ID, ...WAIT, "onUnavailable", "refundable"];
+const RESERVE = [...KEYED, ...WAIT, "ttlMs", "waitWithId"];
 const UNSCHEDULE = [...CALL, "asOf", "idempotencyKey"];
 const CHANGE = [...UNSCHEDULE, "at", "endPeriod"];
 
@@ -30,4 +32,18 @@ function only(options, ...lists) {
   return options;
 }
 
-module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, only };
+/**
+ * Returns the option `name`, or `otherwise` if it is absent. Throws unless it is a boolean.
+ * @template T
+ * @param {T} options
+ * @param {keyof T & string} name
+ * @param {boolean} otherwise
+ * @returns {boolean}
+ */
+function flag(options, name, otherwise) {
+  const value = options[name] ?? otherwise;
+  if (typeof value !== "boolean") throw new TypeError(`${name} must be a boolean, not ${typeof value}`);
+  return value;
+}
+
+module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, flag, only };

@@ -1,11 +1,24 @@
 // Sends a call to one of the gateways, and repeats it until its deadline if that cannot execute it twice.
+//
+// Calls beyond `maxConnections` wait in a queue. That time does not count as long as other calls get answers, so a burst
+// cannot pass for an outage.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 /** @import { Identity } from "./identity.js" */
 
 const { Breaker, timedOut } = require("./breaker.js");
 const { QuorateError } = require("./error.js");
+const { Semaphore } = require("./semaphore.js");
+const { Stalls } = require("./stalls.js");
+const { sleep, within } = require("./time.js");
 
+/** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
+const CHECK_TIMEOUT_MS = 1500;
+/** The least default timeout of calls that wait for a commit. It covers the election of a leader. */
+const OPERATION_TIMEOUT_MS = 5000;
+const DEFAULT_MAX_CONNECTIONS = 128;
+const MAX_QUEUED_CALLS = 65_536;
+const LATE_ANSWER_TIMEOUT_MS = 10_000;
 const FIRST_BACKOFF_MS = 20;
 const LONGEST_BACKOFF_MS = 500;
 /** A repeat needs this much time, or a quarter of the timeout. One that is cut off leaves its outcome unknown. */
@@ -24,28 +37,13 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
  * @property {boolean} [isRepeatable] Whether a repeat is harmless even without an identity.
  * @property {boolean} [isReadOnly] Whether the call changes nothing, and so is repeatable.
  * @property {boolean} [isProbe] Whether to ask each gateway only once, so that no backoff keeps the process alive.
+ * @property {boolean} [isUrgent] Whether the call passes others in the queue, because its handle expires.
+ * @property {Promise<Answer | QuorateError>[]} [late] If present, a request outlives the call, and its answer is put here.
  * @property {Identity} [identity]
  * @property {AbortSignal} [signal]
  */
 
 /** @typedef {{ body: Record<string, any>, headers: Headers }} Answer */
-
-/**
- * @param {number} ms
- * @param {AbortSignal} [signal] Ends the wait early.
- * @returns {Promise<void>}
- */
-function sleep(ms, signal) {
-  return new Promise((resolve) => {
-    const end = () => {
-      clearTimeout(timer);
-      signal?.removeEventListener("abort", end);
-      resolve();
-    };
-    const timer = setTimeout(end, ms);
-    signal?.addEventListener("abort", end);
-  });
-}
 
 /**
  * @param {string} text
@@ -97,15 +95,55 @@ function read(url, { status, headers }, text) {
   return new QuorateError(code, `${url} answered ${status}, but not as a gateway does`, { mayHaveCharged: true });
 }
 
+/**
+ * @param {Call} call
+ * @param {string} url
+ * @returns {QuorateError}
+ */
+function noAnswer({ timeoutMs }, url) {
+  const message = `${url} gave no answer in ${timeoutMs} ms; it or its cluster may be down`;
+  return new QuorateError("deadline", message, { mayHaveCharged: true });
+}
+
+/**
+ * Makes one attempt. It never rejects.
+ * @param {Call} call
+ * @param {string} url
+ * @param {RequestInit} request
+ * @param {AbortSignal} stop
+ * @returns {Promise<Answer | QuorateError>}
+ */
+async function post(call, url, request, stop) {
+  try {
+    const response = await fetch(url, { ...request, redirect: "manual", signal: stop });
+    call.identity?.recordDelivery();
+    return read(url, response, await response.text());
+  } catch (error) {
+    return stop.aborted ? noAnswer(call, url) : networkError(url, error);
+  }
+}
+
 class Transport {
   #urls;
   #token;
   /** The index of the gateway in use. */
   #current = 0;
+  #connections;
+  /** The requests that outlive their calls have their own bound, so that a hung gateway cannot keep calls from the next one. */
+  #lateConnections;
+  #stalls = new Stalls();
+  /** The time of the last answer, on the clock of `#stalls`. */
+  #answeredAt = -Infinity;
   breaker = new Breaker();
 
   /** @param {Api.ClientOptions} options */
-  constructor({ url = "http://127.0.0.1:8080", token }) {
+  constructor({ url = "http://127.0.0.1:8080", token, timeoutMs, maxConnections = DEFAULT_MAX_CONNECTIONS }) {
+    if (!(maxConnections >= 1 && Math.floor(maxConnections) === maxConnections)) {
+      throw new RangeError(`maxConnections must be a whole number above 0, not ${maxConnections}`);
+    }
+    this.#connections = new Semaphore(maxConnections);
+    this.#lateConnections = new Semaphore(maxConnections);
+    this.timeoutMs = timeoutMs ?? CHECK_TIMEOUT_MS;
     this.#urls = (typeof url === "string" ? url.split(",") : url).map((one) => baseUrl(one.trim()));
     this.#token = token;
     if (this.#urls.length === 0) throw new TypeError("the list of gateways is empty");
@@ -115,7 +153,15 @@ class Transport {
    * @param {Call} call
    * @returns {Promise<Answer>}
    */
-  async send(call) {
+  send(call) {
+    return this.#stalls.track(this.#sendInTime(call));
+  }
+
+  /**
+   * @param {Call} call
+   * @returns {Promise<Answer>}
+   */
+  async #sendInTime(call) {
     const { timeoutMs, signal } = call;
     if (!(timeoutMs > 0 && timeoutMs <= LONGEST_TIMEOUT_MS)) {
       throw new RangeError(`timeoutMs must be above 0 and at most ${LONGEST_TIMEOUT_MS}, not ${timeoutMs}`);
@@ -124,19 +170,45 @@ class Transport {
     const stop = new AbortController();
     const abort = () => stop.abort();
     const boundedMs = Math.min(timeoutMs, call.identity?.longestTimeoutMs ?? timeoutMs);
-    const timer = setTimeout(abort, boundedMs);
+    const leftMs = this.#connections.tryAcquire() ? boundedMs : await this.#queue(call, boundedMs);
+    const cancelTimer = this.#stalls.setTimer(abort, leftMs);
     signal?.addEventListener("abort", abort);
     try {
-      return await this.#retry({ ...call, timeoutMs: boundedMs }, stop.signal);
+      signal?.throwIfAborted();
+      return await this.#retry({ ...call, timeoutMs: leftMs }, stop.signal);
     } catch (error) {
       signal?.throwIfAborted();
       if (stop.signal.aborted && error instanceof QuorateError) timedOut.add(error);
       if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
       throw error;
     } finally {
-      clearTimeout(timer);
+      cancelTimer();
       signal?.removeEventListener("abort", abort);
+      this.#connections.release();
     }
+  }
+
+  /**
+   * Waits for a connection. It gives up only if no call gets an answer for as long as it takes to open the breaker.
+   * @param {Call} call
+   * @param {number} timeoutMs
+   * @returns {Promise<number>} The time that the call has left.
+   */
+  async #queue(call, timeoutMs) {
+    const start = this.#stalls.now();
+    const silenceMs = Math.max(timeoutMs, this.timeoutMs);
+    const leftMs = () => Math.ceil(Math.max(start, this.#answeredAt) + silenceMs - this.#stalls.now());
+    const isFull = this.#connections.queued >= MAX_QUEUED_CALLS && !call.isUrgent;
+    if (!isFull && (await this.#connections.acquire(leftMs, call))) {
+      if (leftMs() >= Math.min(SHORTEST_REPEAT_MS, timeoutMs / 4)) return Math.min(timeoutMs, leftMs());
+      this.#connections.release();
+    }
+    call.signal?.throwIfAborted();
+    const error = isFull
+      ? new QuorateError("queue_full", `${MAX_QUEUED_CALLS} calls are waiting for a connection; start fewer at once`)
+      : new QuorateError("deadline", `no call got an answer in ${silenceMs} ms; the gateway or its cluster may be down`);
+    call.identity?.coverEarlierAttempts(error);
+    throw error;
   }
 
   /**
@@ -148,49 +220,67 @@ class Transport {
     const { identity } = call;
     const lastRepeatAt = performance.now() + call.timeoutMs - Math.min(SHORTEST_REPEAT_MS, call.timeoutMs / 4);
     const common = await this.#headers();
-    const isRepeatable = call.isReadOnly || call.isRepeatable || identity !== undefined;
-    let mayHaveCharged = false;
+    let mayHaveCharged = identity?.mayHaveCharged ?? false;
     /** @type {QuorateError | undefined} */
     let outage;
     for (let attempt = 1; ; attempt++) {
-      const { headers, members } = identity?.attempt(outage !== undefined) ?? {};
+      const { headers, members } = identity?.attempt(mayHaveCharged || outage !== undefined) ?? {};
       const body = JSON.stringify({ ...call.body, ...members });
       const request = { method: "POST", headers: { ...common, ...headers }, body };
       const index = this.#current;
       const url = this.#urls[index] + call.route;
-      const result = await fetch(url, { ...request, redirect: "manual", signal: stop })
-        .then(async (response) => {
-          identity?.recordDelivery();
-          return read(url, response, await response.text());
-        })
-        .catch((error) => {
-          if (!stop.aborted) return networkError(url, error);
-          return new QuorateError("deadline", `${url} gave no answer in ${call.timeoutMs} ms; it or its cluster may be down`, {
-            mayHaveCharged: true,
-          });
-        });
+      const result = await (call.late ? this.#postAndLinger(call, url, request, stop) : post(call, url, request, stop));
+      if (!(result instanceof QuorateError && result.isUnavailable)) this.#answeredAt = this.#stalls.now();
       if (!(result instanceof QuorateError)) {
-        identity?.recordAnswer();
+        identity?.recordAnswer(result.body.degraded === true);
         this.breaker.recordAnswer();
         return result;
       }
       mayHaveCharged ||= result.mayHaveCharged && !call.isReadOnly;
       result.mayHaveCharged = mayHaveCharged;
+      if (identity) identity.mayHaveCharged = mayHaveCharged;
       if (identity?.fallBack(result) || identity?.skipDenial(result)) continue;
       // During an upgrade, only a gateway with request IDs can finish a call that may have been executed under one.
       const needsNewerGateway = outage?.mayHaveCharged && identity?.isRefusedBy(result);
       if (result.isUnavailable) outage = result;
       else if (!needsNewerGateway) throw result;
       this.#current = (index + 1) % this.#urls.length;
+      const isRepeatable = call.isReadOnly || call.isRepeatable || (identity && !identity.isDropped);
       if (mayHaveCharged && !isRepeatable) throw result;
       if (call.isProbe && attempt >= this.#urls.length) throw result;
       if (attempt >= this.#urls.length && !stop.aborted) {
         const backoff = Math.min(FIRST_BACKOFF_MS * 2 ** (attempt - this.#urls.length), LONGEST_BACKOFF_MS);
         await sleep(backoff * (0.5 + Math.random() / 2), stop);
-        if (!stop.aborted && performance.now() > lastRepeatAt) await sleep(call.timeoutMs, stop);
+        if (!stop.aborted && performance.now() > lastRepeatAt) await sleep(Infinity, stop);
       }
       if (stop.aborted) throw outage;
     }
+  }
+
+  /**
+   * Makes one attempt. If `stop` aborts first, the request stays open for a while, and `call.late` gets its answer.
+   * @param {Call} call
+   * @param {string} url
+   * @param {RequestInit} request
+   * @param {AbortSignal} stop
+   * @returns {Promise<Answer | QuorateError>}
+   */
+  async #postAndLinger(call, url, request, stop) {
+    if (stop.aborted) return noAnswer(call, url);
+    const close = new AbortController();
+    const answer = post(call, url, request, close.signal);
+    const result = await within(answer, Infinity, stop);
+    if (result) return result;
+    if (this.#lateConnections.tryAcquire()) {
+      call.late?.push(answer);
+      void within(answer, LATE_ANSWER_TIMEOUT_MS).then(() => {
+        close.abort();
+        this.#lateConnections.release();
+      });
+    } else {
+      close.abort();
+    }
+    return noAnswer(call, url);
   }
 
   /** @returns {Promise<Record<string, string>>} */
@@ -205,4 +295,4 @@ class Transport {
   }
 }
 
-module.exports = { Transport, sleep };
+module.exports = { OPERATION_TIMEOUT_MS, Transport };

@@ -77,4 +77,17 @@ async function collect(listing) {
   return items;
 }
 
-module.exports = { collect, serve, startCluster };
+/**
+ * Waits until `condition` holds.
+ * @param {() => unknown} condition
+ * @returns {Promise<void>}
+ */
+async function until(condition) {
+  const deadline = Date.now() + 60_000;
+  while (!(await condition())) {
+    if (Date.now() > deadline) throw new Error(`still false after a minute: ${condition}`);
+    await new Promise((resolve) => setTimeout(resolve, 5));
+  }
+}
+
+module.exports = { collect, serve, startCluster, until };

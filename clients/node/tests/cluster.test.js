@@ -8,7 +8,7 @@ const path = require("node:path");
 const { after, before, test } = require("node:test");
 const express = require("express");
 const { Client, QuorateStore, expressMiddleware } = require("..");
-const { collect, serve, startCluster } = require("./cluster.js");
+const { collect, serve, startCluster, until } = require("./cluster.js");
 
 const POLICIES = `policy = [
     { name = "two", algorithm = "sliding_log", limit = 2, window = "1h", max_cost = 2 },
@@ -16,6 +16,7 @@ const POLICIES = `policy = [
     { name = "off", algorithm = "sliding_log", limit = 9999, window = "1h", mode = "disabled" },
     { name = "jobs", algorithm = "concurrency", limit = 1, ttl = "1m" },
     { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/m" },
+    { name = "slow", algorithm = "leaky_bucket", queue = 5, rate = "30/h" },
     { name = "billed", algorithm = "fixed_window", limit = 9, calendar = "month", record_usage = true, final_after = "1h" },
 ]
 plan = [{ name = "trial", limits.billed = {} }, { name = "pro", limits.billed = { limit = 1000 } }]`;
@@ -116,6 +117,93 @@ test("a call that is canceled in a queue refunds its charge", async () => {
   await assert.rejects(queued, /canceled/);
   await client.refund(handle);
   assert.equal(await used(), 0);
+});
+
+test("a waiter that only another client could help holds nobody up", async (context) => {
+  const other = new Client({ url: cluster.url, timeoutMs: 20_000 });
+  const { handle } = await other.reserve("fifty", "aside", { cost: 45, ttlMs: 600_000 });
+  const options = { cost: 30, waitMs: 600_000 };
+  assert.equal((await client.acquire("fifty", "aside", { ...options, waitForSettlements: false })).allowed, false);
+  const sent = context.mock.method(globalThis, "fetch");
+  const large = client.acquire("fifty", "aside", options);
+  await until(() => sent.mock.callCount() > 1);
+  assert.equal((await client.acquire("fifty", "aside", { cost: 5, waitMs: 0 })).allowed, true);
+  await other.settle(handle, 10);
+  assert.equal((await large).used, 45);
+});
+
+test("one signal frees all the slots that it cancels", async () => {
+  const used = async () => (await client.peek("slow", "all", { cost: 0 })).used;
+  await client.check("slow", "all");
+  const stop = new AbortController();
+  const calls = [1, 2, 3].map(() => client.acquire("slow", "all", { waitMs: 7_200_000, signal: stop.signal }));
+  await until(async () => (await used()) === 4);
+  stop.abort();
+  await Promise.allSettled(calls);
+  assert.equal(await used(), 1);
+});
+
+test("a wait extends the time to live of a paced reservation only", async () => {
+  for (const policy of ["slow", "two"]) {
+    const limits = [{ policy, key: "ttl", fixed: true }, { policy: "fifty", key: "ttl" }];
+    const { handleExpiresAtMs } = await client.reserveAll(limits, { waitMs: 600_000 });
+    assert.equal(handleExpiresAtMs > Date.now() + 300_000, policy === "slow");
+  }
+});
+
+test("a repeat of a wait finds its grant behind a stored denial", async (context) => {
+  const sent = context.mock.method(globalThis, "fetch");
+  for (const [method, more] of [["acquire", {}], ["reserve", { waitWithId: true }]]) {
+    const { handle } = await client.reserve("two", method, { cost: 2 });
+    const call = () => client[method]("two", method, { cost: 2, requestId: "r", retry: true, waitMs: 60_000, ...more });
+    sent.mock.resetCalls();
+    const first = call();
+    await until(() => sent.mock.callCount() > 1);
+    await client.refund(handle);
+    assert.equal((await first).allowed, true);
+    const { allowed, replayed } = await call();
+    assert.deepEqual([allowed, replayed], [true, true]);
+  }
+});
+
+test("a repeat says how its grant has ended", async () => {
+  const outcome = ({ ended, limits }) => [ended, limits[0].staysCharged];
+  const check = () => client.check("fifty", "ended", { cost: 3, requestId: "checked" });
+  assert.equal(await client.refund(await check()), 1);
+  assert.deepEqual(outcome(await check()), ["refunded", 0]);
+  const reserve = () => client.reserve("fifty", "ended", { cost: 30, requestId: "reserved" });
+  await client.settle((await reserve()).handle, 7);
+  assert.deepEqual(outcome(await reserve()), ["settled", 7]);
+  assert.equal(await client.refund(await client.check("fifty", "ended", { cost: 44 })), 0);
+  await assert.rejects(client.refund(await client.check("fifty", "ended")), /no handle/);
+});
+
+test("the middleware charges several limits once for an ID, and anew after a refund", async (context) => {
+  const limits = [{ policy: "fifty", cost: 5 }, { policy: "two" }, { policy: () => undefined }];
+  const app = express().use(expressMiddleware({ client, limits, key: () => "paid", requestId: (request) => request.query.id }));
+  let decision;
+  const url = await serve(context, app.get("/", (_, response) => response.json((decision = response.locals.quorate))));
+  const get = async (id) => {
+    const response = await fetch(`${url}/?id=${id}`);
+    return [response.status, (await response.json()).replayed, (await client.peek("fifty", "paid", { cost: 0 })).used];
+  };
+  assert.deepEqual([await get("a"), await get("a")], [[200, undefined, 5], [200, true, 5]]);
+  assert.equal(await client.refund(decision), 2);
+  assert.deepEqual([await get("a"), await get("a")], [[200, undefined, 5], [200, true, 5]]);
+  assert.deepEqual([await get("b".repeat(300)), await get("")], [[200, undefined, 10], [429, undefined, 10]]);
+});
+
+test("a grant that its caller has missed is refunded", async (context) => {
+  const send = fetch;
+  const stop = new AbortController();
+  const lose = async (...request) => {
+    assert.equal((await send(...request)).status, 200);
+    stop.abort();
+    throw stop.signal.reason;
+  };
+  context.mock.method(globalThis, "fetch", lose, { times: 1 });
+  await assert.rejects(client.check("fifty", "missed", { refundIfLate: true, signal: stop.signal }), { name: "AbortError" });
+  await until(async () => (await client.peek("fifty", "missed", { cost: 0 })).used === 0);
 });
 
 test("a subscription is converted, canceled and resumed", async () => {

@@ -1,0 +1,90 @@
+// Turns the arguments of calls into the members of request bodies.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+
+const { AMOUNTS, only } = require("./options.js");
+
+let hasWarnedOfText = false;
+
+/**
+ * @param {unknown} key
+ * @returns {string}
+ */
+function keyText(key) {
+  // Anything else, such as `undefined` for a missing user, would put many callers on one key.
+  if (typeof key === "string" || typeof key === "bigint" || Number.isFinite(key)) return String(key);
+  throw new TypeError(`a key must be a string or a number, not ${key === null ? "null" : typeof key}`);
+}
+
+/**
+ * @param {Api.Limit} one
+ * @returns {object}
+ */
+function limitBody(one) {
+  const { policy, key, cost, limit, windowMs, leave } = only(one, ["policy", "key"], AMOUNTS);
+  return { policy, key: keyText(key), cost, limit, window_ms: windowMs, leave };
+}
+
+/**
+ * @param {Api.ReservedLimit} one
+ * @returns {object}
+ */
+function reservedBody(one) {
+  const { fixed, ...limit } = only(one, ["policy", "key", "fixed"], AMOUNTS);
+  return { ...limitBody(limit), fixed: unlessFalse(fixed) };
+}
+
+/**
+ * @param {Api.Actual} actual
+ * @returns {Api.Actual}
+ */
+function amountsBody(actual) {
+  if (typeof actual !== "object" || actual === null || Array.isArray(actual)) return actual;
+  // JSON would drop an undefined amount, and turn NaN into null.
+  for (const [policy, amount] of Object.entries(actual)) {
+    if (amount === undefined || Number.isNaN(amount)) throw new TypeError(`the amount of ${policy} is ${amount}`);
+  }
+  return actual;
+}
+
+/**
+ * Divides the options of a call about one key into its limit and the others, which must be among `names`.
+ * @template {Api.Amounts} T
+ * @param {string} policy
+ * @param {Api.Key} key
+ * @param {T} options
+ * @param {string[]} names
+ * @returns {[Api.Limit, Omit<T, keyof Api.Amounts>]}
+ */
+function single(policy, key, options, names) {
+  const { cost, limit, windowMs, leave, ...others } = only(options, AMOUNTS, names);
+  return [{ policy, key, cost, limit, windowMs, leave }, others];
+}
+
+/**
+ * Leaves out a flag at its default, because an older gateway refuses the members that it does not know.
+ * @param {boolean | undefined} flag
+ * @returns {true | undefined}
+ */
+function unlessFalse(flag) {
+  return flag === false ? undefined : flag;
+}
+
+/**
+ * Returns the duration of a block in whole milliseconds.
+ * @param {unknown} durationMs
+ * @returns {number}
+ */
+function blockDuration(durationMs) {
+  if (typeof durationMs === "number") return Math.ceil(durationMs);
+  const advice = "pass a number of milliseconds, and read a Retry-After header with parseRetryAfter";
+  if (typeof durationMs !== "string" || !(Number(durationMs) > 0)) {
+    throw new TypeError(`the duration of a block is ${durationMs === null ? "null" : `of type ${typeof durationMs}`}; ${advice}`);
+  }
+  // Such text is right if it comes from a setting, and a thousand times too short if it comes from a header.
+  if (!hasWarnedOfText) console.warn(`quorate: a block takes the text "${durationMs}" as milliseconds; ${advice}`);
+  hasWarnedOfText = true;
+  return Math.ceil(Number(durationMs));
+}
+
+module.exports = { amountsBody, blockDuration, keyText, limitBody, reservedBody, single, unlessFalse };

@@ -1,0 +1,155 @@
+// Gets the decision for a check or a peek: from the cluster, or in an outage from `onUnavailable`.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+/** @import { Purpose } from "./identity.js" */
+/** @import { Charge } from "./refunds.js" */
+/** @import { Call, Transport } from "./transport.js" */
+
+const { QuorateError } = require("./error.js");
+const { Identity } = require("./identity.js");
+const { flag } = require("./options.js");
+const { Refunds, isInDoubt } = require("./refunds.js");
+const { decision } = require("./results.js");
+const { within } = require("./time.js");
+const { OPERATION_TIMEOUT_MS } = require("./transport.js");
+
+const OUTAGE_RETRY_AFTER_SECONDS = 1;
+/** Each refund of a request ID costs its later repeats one more round trip. */
+const MAX_SUCCESSORS = 64;
+
+/**
+ * @param {unknown} choice
+ * @returns {Api.OnUnavailable}
+ */
+function outageChoice(choice) {
+  if (choice === "throw" || choice === "allow" || choice === "deny") return choice;
+  throw new TypeError(`onUnavailable must be "throw", "allow" or "deny", not ${JSON.stringify(choice)}`);
+}
+
+/**
+ * @param {boolean} allowed
+ * @param {QuorateError} cause
+ * @returns {Api.Decision}
+ */
+function outageDecision(allowed, cause) {
+  /** @type {Api.Decision} */
+  const result = { allowed, degraded: true, decidedBy: "on_unavailable", limits: [], headers: {}, cause };
+  if (allowed) return result;
+  const seconds = OUTAGE_RETRY_AFTER_SECONDS;
+  return { ...result, retryAfterMs: seconds * 1000, headers: { "retry-after": String(seconds) } };
+}
+
+class Decider {
+  #transport;
+  #onUnavailable;
+  #identityState;
+  /**
+   * The call behind each decision that has an identity.
+   * @type {WeakMap<Api.Decision, Charge>}
+   */
+  charges = new WeakMap();
+
+  /**
+   * @param {Transport} transport
+   * @param {Api.ClientOptions} options
+   */
+  constructor(transport, { onUnavailable, proxyRetries, keepDenials }) {
+    this.#transport = transport;
+    this.#onUnavailable = outageChoice(onUnavailable ?? "throw");
+    this.#identityState = { proxyRetries: Boolean(proxyRetries), keepDenials: keepDenials ?? true, usesKeysUntil: 0 };
+    this.refunds = new Refunds(transport);
+    this.operationTimeoutMs = Math.max(transport.timeoutMs, OPERATION_TIMEOUT_MS);
+  }
+
+  /**
+   * @param {Api.KeyedOptions} options
+   * @param {Purpose} [purpose]
+   * @returns {Identity}
+   */
+  identity(options, purpose) {
+    return new Identity(this.#identityState, options, purpose);
+  }
+
+  /**
+   * @param {{ limits: object[] }} body
+   * @param {Api.CheckOptions} options
+   * @returns {Promise<Api.Decision>}
+   */
+  async check(body, options) {
+    const refundIfLate = flag(options, "refundIfLate", false);
+    const chargeIfRefunded = flag(options, "chargeIfRefunded", false);
+    if (chargeIfRefunded && options.requestId === undefined) throw new TypeError("chargeIfRefunded needs a requestId");
+    const isPlain = !options.refundable && !Identity.isIn(options);
+    // An identity would keep a plain check from using leases, cached denials and early grants.
+    if (isPlain && !refundIfLate) return this.decide({ route: "check", body }, body.limits, options);
+    let identity = this.identity(options, { isOptional: isPlain });
+    for (let successors = 0; successors <= MAX_SUCCESSORS; successors++) {
+      const charge = { route: "check", body, identity };
+      const result = await (refundIfLate ? this.#chargeOrUndo(charge, options) : this.charge(charge, options));
+      // The caller of a plain check would take the client's own retry for a repeat of its request.
+      if (isPlain) delete result.replayed;
+      if (!chargeIfRefunded || result.ended !== "refunded") return result;
+      identity = await identity.successor();
+    }
+    throw new QuorateError("idempotency_key_reused", `the request ID was refunded over ${MAX_SUCCESSORS} times; use a new one`);
+  }
+
+  /**
+   * @param {Charge} charge
+   * @param {Api.PeekOptions} options
+   * @returns {Promise<Api.Decision>}
+   */
+  async charge(charge, options) {
+    const limits = charge.body.limits.map((/** @type {object} */ one) => ({ ...one, fixed: undefined }));
+    const result = await this.decide(charge, limits, options, this.refunds.pending(charge));
+    this.charges.set(result, charge);
+    return result;
+  }
+
+  /**
+   * @param {Omit<Call, "timeoutMs">} call
+   * @param {object[]} limits The limits to peek at in an outage.
+   * @param {Api.PeekOptions} options
+   * @param {Promise<unknown>} [refund] It must finish first, or the call could replay a grant that is about to end.
+   * @returns {Promise<Api.Decision>}
+   */
+  async decide(call, limits, options, refund) {
+    const usualMs = this.#transport.timeoutMs;
+    const { timeoutMs = usualMs, onUnavailable = this.#onUnavailable, signal } = options;
+    const choice = outageChoice(onUnavailable);
+    const send = () => this.#transport.send({ ...call, timeoutMs, signal });
+    const peek = { route: "peek", body: { limits }, isReadOnly: true, isProbe: true, timeoutMs: usualMs };
+    const probe = () => this.#transport.send(peek);
+    try {
+      const isRefunding = refund && !(await within(refund.then(() => true), timeoutMs, signal));
+      signal?.throwIfAborted();
+      if (isRefunding) throw new QuorateError("deadline", "an earlier call with this request ID is still being refunded");
+      if (timeoutMs > usualMs) return decision(await send());
+      return decision(await this.#transport.breaker.run(send, probe, timeoutMs === usualMs));
+    } catch (error) {
+      if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
+      if (choice === "throw" || !(error instanceof QuorateError && error.isUnavailable)) throw error;
+      return outageDecision(choice === "allow", error);
+    }
+  }
+
+  /**
+   * Sends a check, and refunds it in the background if it may be charged although the caller gets no grant.
+   * @param {Charge} charge
+   * @param {Api.PeekOptions} options
+   * @returns {Promise<Api.Decision>}
+   */
+  async #chargeOrUndo(charge, options) {
+    if (!charge.identity.isGenerated) charge.late = [];
+    try {
+      const result = await this.charge(charge, options);
+      if (!result.allowed && isInDoubt(result)) void this.refunds.undo(charge);
+      return result;
+    } catch (error) {
+      if (charge.identity.mayHaveCharged) void this.refunds.undo(charge);
+      throw error;
+    }
+  }
+}
+
+module.exports = { Decider };
