@@ -2,6 +2,7 @@
 
 import argparse
 import contextlib
+import http.client
 import json
 import shlex
 import signal
@@ -32,7 +33,7 @@ BUDGET, ESTIMATE = 1000, 200
 
 
 class Model(ThreadingHTTPServer):
-    """Answers as a language model's API does, with the count that the request asks for, once `may_answer` is set."""
+    """Answers as a language model's API does, with the response that the request asks for, once `may_answer` is set."""
 
     request_queue_size = 128
 
@@ -48,16 +49,14 @@ class Completion(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         request = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         self.server.may_answer.wait(TIMEOUT_SECONDS)
-        last = json.dumps({"usage": None if request["tokens"] is None else {"total_tokens": request["tokens"]}})
-        events = ['{"choices": [{"delta": {"content": "Hello"}}], "usage": null}', last, "[DONE]"]
-        chunks = [f"data: {event}\n\n" for event in events] if request["stream"] else [last]
-        kind = "text/event-stream" if request["stream"] else "application/json"
-        self.send_response(200)
-        self.send_header("Content-Type", f"{kind}; charset=utf-8")
+        self.send_response(request["status"])
+        self.send_header("Content-Type", f"{request['kind']}; charset=utf-8")
         self.send_header("Transfer-Encoding", "chunked")
         self.end_headers()
-        for chunk in [*chunks, ""]:
+        for chunk in request["chunks"]:
             self.wfile.write(f"{len(chunk):x}\r\n{chunk}\r\n".encode())
+        if request["ends"]:
+            self.wfile.write(b"0\r\n\r\n")
 
     def log_message(self, format: str, *args: object) -> None:
         pass
@@ -76,7 +75,8 @@ def start(deployment: Deployment, model: Model) -> None:
     deployment.start_gateways({"RUNTIME_ROOT": str(directory / "ratelimit")})
     for number, port in enumerate(deployment.proxy_ports):
         ports = {"8000": port, "8081": deployment.grpc_ports[number], "3000": model.server_port}
-        changes = {"timeout: 2s": "timeout: 30s", **{old: str(new) for old, new in ports.items()}}
+        changes = {"timeout: 2s": "timeout: 30s", "4000": str(ESTIMATE)}
+        changes.update({old: str(new) for old, new in ports.items()})
         (directory / f"envoy-{number}").mkdir()
         text = replace_words((shipped / "envoy.yaml").read_text(), changes)
         (directory / f"envoy-{number}" / "envoy.yaml").write_text(text)
@@ -85,9 +85,32 @@ def start(deployment: Deployment, model: Model) -> None:
         wait_for_status(port, "/", 401)
 
 
+def whole(body: object, status: int = 200) -> dict[str, object]:
+    return {"status": status, "kind": "application/json", "chunks": [json.dumps(body)], "ends": True}
+
+
+def streamed(*events: object) -> dict[str, object]:
+    chunks = [f"data: {event if isinstance(event, str) else json.dumps(event)}\n\n" for event in events]
+    return {"status": 200, "kind": "text/event-stream", "chunks": chunks, "ends": True}
+
+
+def ask(port: int, tenant: str, response: dict[str, object]) -> int:
+    return send(port, "POST", "/v1/chat/completions", {"X-Tenant": tenant}, body=json.dumps(response).encode()).status
+
+
 def complete(port: int, tenant: str, tokens: int | None, stream: bool = False) -> int:
-    body = json.dumps({"tokens": tokens, "stream": stream}).encode()
-    return send(port, "POST", "/v1/chat/completions", {"X-Tenant": tenant}, body=body).status
+    first = {"choices": [{"delta": {"content": "Hello"}}], "usage": None}
+    last = {"usage": None if tokens is None else {"total_tokens": tokens}}
+    return ask(port, tenant, streamed(first, last, "[DONE]") if stream else whole(last))
+
+
+def hang_up_after(port: int, tenant: str, events: list[object]) -> None:
+    """Reads `events` from a stream that never ends."""
+    with contextlib.closing(http.client.HTTPConnection(HOST, port, timeout=TIMEOUT_SECONDS)) as connection:
+        connection.request("POST", "/", json.dumps({**streamed(*events), "ends": False}), {"X-Tenant": tenant})
+        response = connection.getresponse()
+        for _ in range(2 * len(events)):
+            response.readline()
 
 
 def expect_used(deployment: Deployment, tenant: str, expected: int) -> None:
@@ -127,6 +150,44 @@ def responses_settle_at_their_true_counts(deployment: Deployment, _: Model) -> N
             expect_used(deployment, tenant, used)
 
 
+def counts_are_read_in_each_format(deployment: Deployment, _: Model) -> None:
+    parts = {"input_tokens": 30, "output_tokens": 7}
+    cached = {"input_tokens": 5, "cache_creation_input_tokens": 10, "cache_read_input_tokens": 15, "output_tokens": 1}
+    responses = {
+        "parts": whole({"usage": parts}),
+        "parts-and-total": whole({"usage": {**parts, "total_tokens": 37}}),
+        "nested": streamed({"response": {"usage": None}}, {"response": {"usage": parts}}),
+        "large": streamed({"response": {"output": "x" * 300_000, "usage": {"total_tokens": 37}}}),
+        "split": streamed({"message": {"usage": cached}}, {"usage": {"input_tokens": None, "output_tokens": 7}}),
+        "failed": whole({"usage": parts}, 500),
+    }
+    for tenant, response in responses.items():
+        expect("status", ask(deployment.proxy_ports[0], tenant, response), response["status"])
+        expect_used(deployment, tenant, 37)
+
+
+def refusals_are_free_but_timeouts_are_not(deployment: Deployment, _: Model) -> None:
+    for status in (504, 400, 429, 500, 503):
+        expect("status", ask(deployment.proxy_ports[0], "refused", whole({"error": "busy"}, status)), status)
+        expect_used(deployment, "refused", ESTIMATE)
+
+
+def only_a_final_count_lowers_the_charge_of_a_cut_stream(deployment: Deployment, _: Model) -> None:
+    running = {"usage": {"total_tokens": 3}}
+    streams: list[tuple[list[object], int]] = [
+        ([running, {"text": "\ndata: [DONE]"}], ESTIMATE),
+        ([running, {"usage": {"total_tokens": 450}}], 450),
+        ([running, "[DONE]"], 3),
+        ([running, {"type": "message_stop"}], 3),
+        ([{"type": "response.completed", "response": running}], 3),
+    ]
+    used = 0
+    for events, cost in streams:
+        hang_up_after(deployment.proxy_ports[0], "cut", events)
+        used += cost
+        expect_used(deployment, "cut", used)
+
+
 def settlements_outlast_the_death_of_a_leader(deployment: Deployment, model: Model) -> None:
     admit_five_of_twenty(deployment, model, "failover", deployment.busiest_node().kill)
 
@@ -134,6 +195,9 @@ def settlements_outlast_the_death_of_a_leader(deployment: Deployment, model: Mod
 STEPS = [
     parallel_requests_cannot_overspend,
     responses_settle_at_their_true_counts,
+    counts_are_read_in_each_format,
+    refusals_are_free_but_timeouts_are_not,
+    only_a_final_count_lowers_the_charge_of_a_cut_stream,
     settlements_outlast_the_death_of_a_leader,
 ]
 

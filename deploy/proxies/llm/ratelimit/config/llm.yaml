@@ -6,4 +6,5 @@ descriptors:
       policy: llm-daily
       key_from: tenant
       # The cost should be the most that one request can use, and the ttl longer than the route's timeout.
+      # envoy.yaml repeats the cost as ESTIMATE.
       reserve: {cost: 4000, ttl: 10m}
