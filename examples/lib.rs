@@ -15,6 +15,8 @@ mod pages {
     struct Guide;
     #[doc = include_str!("../docs/client/several-limits.md")]
     struct SeveralLimits;
+    #[doc = include_str!("../docs/client/retries.md")]
+    struct Retries;
     #[doc = include_str!("../docs/client/waiting.md")]
     struct Waiting;
 }

@@ -12,6 +12,7 @@ use crate::address;
 use crate::backoff::Jitter;
 use crate::caps;
 use crate::client::Client;
+use crate::dispatch::unary::{Connections, FakeNodes, Unary};
 use crate::dispatch::{Dispatcher, response_timeout};
 use crate::engine;
 use crate::error::{Error, ErrorKind};
@@ -53,6 +54,21 @@ pub struct ClientBuilder {
     max_in_flight: Option<usize>,
     queue: usize,
     grpc: Grpc,
+    fake: Fake,
+}
+
+/// The fake cluster that answers the client's unary calls, if any.
+#[derive(Clone, Default)]
+struct Fake(Option<Arc<dyn FakeNodes>>);
+
+// The builder only passes it on.
+impl std::panic::UnwindSafe for Fake {}
+impl std::panic::RefUnwindSafe for Fake {}
+
+impl std::fmt::Debug for Fake {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.0.is_some().fmt(f)
+    }
 }
 
 impl Client {
@@ -74,6 +90,7 @@ impl Default for ClientBuilder {
             max_in_flight: None,
             queue: 0,
             grpc: Grpc::default(),
+            fake: Fake::default(),
         }
     }
 }
@@ -292,7 +309,17 @@ impl ClientBuilder {
     pub fn limits(&self) -> Result<Limits, Error> {
         let endpoints = address::endpoints(&self.endpoints)?;
         self.grpc.credentials.validate()?;
-        Ok(Limits::new(Pool::new(endpoints, self.grpc.credentials.clone(), seed())))
+        Ok(Limits { unary: Unary::new(self.connections(endpoints, seed())) })
+    }
+
+    fn connections(&self, endpoints: Vec<String>, seed: u64) -> Arc<Connections> {
+        Connections::new(Pool::new(endpoints, self.grpc.credentials.clone(), seed), self.fake.0.clone())
+    }
+
+    /// Sends the unary calls to `nodes`.
+    #[cfg(feature = "testing")]
+    pub(crate) fn fake(self, nodes: impl FakeNodes + 'static) -> Self {
+        ClientBuilder { fake: Fake(Some(Arc::new(nodes))), ..self }
     }
 
     /// Marks this client as running inside a node, on behalf of that node's callers. Other nodes then admit it even if
@@ -338,12 +365,20 @@ impl ClientBuilder {
         validate_overrides(&self.overrides)?;
         self.grpc.credentials.validate()?;
         observe::describe();
+        let connections = self.connections(endpoints.clone(), seed);
         let fallbacks = Fallbacks::new(self.overrides, Jitter::seeded(!seed));
         let denial_cache = DenialCache::new(self.remember_denials, seed, Arc::clone(&wire));
         let engine = engine::start(Arc::clone(&wire), endpoints, seed, deadline, self.connect_timeout);
         let connect_deadline = Instant::now() + self.connect_timeout.min(caps::DEADLINE_MAX);
-        let dispatcher =
-            Dispatcher::new(engine, wire, deadline, denial_cache, fallbacks, in_flight_limit, connect_deadline);
+        let dispatcher = Dispatcher::new(
+            engine,
+            (wire, connections),
+            deadline,
+            denial_cache,
+            fallbacks,
+            in_flight_limit,
+            connect_deadline,
+        );
         Ok(Client { dispatcher: Arc::new(dispatcher.with_leases(self.lease_lifetime, seed)) })
     }
 }

@@ -48,8 +48,12 @@ pub(crate) const UNKNOWN_POLICY_NAMES: usize = 256;
 pub(crate) const DENIAL_CACHE_SLOTS: usize = 8 * 1024;
 /// Maximum total bytes of keys in a cached denial. Checks with longer keys always go to the cluster.
 pub(crate) const DENIAL_CACHE_KEY_BYTES: usize = 512;
-/// Maximum concurrent background refunds of unused charges. Further charges are not refunded.
-pub(crate) const BACKGROUND_REFUNDS: usize = 1024;
+/// Maximum concurrent background refunds and settlements. Further charges stay as they are.
+pub(crate) const BACKGROUND_REFUNDS: usize = 8 * 1024;
+/// Number of its latest handles whose keys a client remembers. It keeps at most twice as many.
+pub(crate) const KNOWN_HANDLES: usize = 4 * 1024;
+/// Maximum total bytes of the keys that are remembered for one handle.
+pub(crate) const KNOWN_HANDLE_KEY_BYTES: usize = 2 * 1024;
 
 /// Buckets in the table of leases. A key's hash selects the bucket.
 pub(crate) const LEASE_BUCKETS: usize = 128;
@@ -100,6 +104,8 @@ pub(crate) const LOCAL_ZERO_LIMIT_TTL: Duration = Duration::from_secs(600);
 pub(crate) const PERMIT_RENEWAL_DIVISOR: u32 = 3;
 /// Default deadline of an `acquire`.
 pub(crate) const ACQUIRE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The wait that stands for all longer ones, whose end an `Instant` might not represent.
+pub(crate) const ACQUIRE_TIMEOUT_MAX: Duration = Duration::from_secs(30 * 365 * 24 * 3600);
 /// Minimum time that an `acquire` gives the cluster to respond, since its last attempt may start right at its deadline.
 pub(crate) const ACQUIRE_RESPONSE_TIMEOUT: Duration = Duration::from_millis(50);
 /// Minimum sleep between attempts of an `acquire`: the resolution of tokio's timer.
@@ -182,6 +188,14 @@ pub(crate) const LIMITS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
 pub(crate) const LIMITS_ATTEMPT_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 /// The time that a call of `Limits` waits for a connection before it tries the next endpoint. The dial goes on.
 pub(crate) const LIMITS_DIAL_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time after a failed unary call until its node is dialed again. Until that succeeds, calls try the node last.
+pub(crate) const LIMITS_REDIAL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval at which a `Limits` without a client reads the cluster's nodes, while it is in use.
+pub(crate) const LIMITS_DISCOVERY_INTERVAL: Duration = Duration::from_secs(30);
+/// Default time for which the cluster keeps the answer to a request ID.
+pub(crate) const REQUEST_TTL: Duration = Duration::from_secs(600);
+/// Maximum time for which the cluster keeps the answer to a request ID.
+pub(crate) const REQUEST_TTL_MAX: Duration = Duration::from_secs(24 * 3600);
 /// The maximum size of the calls in one batch of `Limits`. Nodes accept 64 KiB.
 pub(crate) const LIMITS_BATCH_BYTES: usize = 60 << 10;
 /// How long calls of `Limits` go one by one after a node has refused a batch.

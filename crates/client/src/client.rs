@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::{PolicyDefs, ShardId};
+use quorate_core::{Amounts, PolicyDefs, ShardId};
 
 use crate::calls::acquire::Acquire;
 use crate::calls::adjust::Adjust;
@@ -14,8 +14,10 @@ use crate::calls::operations::{Refund, Reset};
 use crate::calls::permit::{Renew, TakePermit};
 use crate::calls::report;
 use crate::calls::reservation::Reserve;
+use crate::calls::settle::Settle;
 use crate::dispatch::Dispatcher;
 use crate::error::Error;
+use crate::limits::Limits;
 use crate::local::fallback::FallbackOptions;
 use crate::telemetry::observe;
 use crate::types::charge::Charge;
@@ -121,14 +123,14 @@ impl Client {
     }
 
     /// Returns whether the `on_unavailable` settings of its policies could allow `spec` in an outage. Not part of the
-    /// public API: it exists for this repository's gateway.
+    /// stable API.
     #[doc(hidden)]
     pub fn has_fallback(&self, spec: &CheckSpec<'_>) -> bool {
         self.dispatcher.may_allow(spec, FallbackOptions::default())
     }
 
     /// Applies `on_unavailable` to a check that was sent another way and failed with `error`. Sends nothing. Not part of
-    /// the public API: it exists for this repository's gateway.
+    /// the stable API.
     ///
     /// # Errors
     /// Returns `error` if it is no outage, if the check fails closed, or if the cluster refuses this client.
@@ -152,7 +154,9 @@ impl Client {
     ) -> Option<Result<Decision, Error>> {
         // One invalid command would fail its whole frame.
         spec.validate().ok().zip(request.retention().ok())?;
-        self.dispatcher.try_request(spec, request, tokio::time::Instant::now() + timeout).await
+        self.dispatcher
+            .try_request(spec, request, tokio::time::Instant::now() + timeout.min(self.dispatcher.deadline))
+            .await
     }
 
     /// Returns the decision that [`check`](Self::check) would return, without charging anything.
@@ -301,6 +305,7 @@ impl Client {
     ///
     /// Units that the limit has already recovered with time are not returned again. A charge made by another cluster is
     /// not refunded. A [leased](crate::LimitDecision::leased) charge goes back to its lease, if that is still open.
+    /// The charge of a [request ID](crate::RequestId) is refunded once, however many repeats have received it.
     ///
     /// # Examples
     ///
@@ -314,6 +319,30 @@ impl Client {
     /// ```
     pub fn refund(&self, charge: impl Into<Charge>) -> Refund<'_> {
         Refund::new(&self.dispatcher, charge.into())
+    }
+
+    /// Settles the reservation that has this [`handle`](crate::Reservation::handle), which may come from another process of
+    /// the same principal. It is safe to repeat with the same amounts. To refund it, use [`Charge::from_handle`].
+    ///
+    /// # Examples
+    ///
+    /// ```
+    /// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+    /// use quorate_client::Amounts;
+    /// let reservation = client.reserve("llm-tokens", "acme").cost(4_000).with_handle().await?;
+    /// if let Some(handle) = reservation.handle() {
+    ///     client.settle(&handle.text, Amounts::same(2_500)).await?;
+    /// }
+    /// # Ok(()) }
+    /// # quorate_client::testing::example(f);
+    /// ```
+    pub fn settle(&self, handle: &str, actual: Amounts) -> Settle {
+        Settle::by_handle(&self.dispatcher, handle, Some(actual))
+    }
+
+    /// Returns the calls of the gRPC API, on this client's connections and with its topology.
+    pub fn limits(&self) -> Limits {
+        Limits { unary: self.dispatcher.unary(Some(crate::caps::LIMITS_TIMEOUT)) }
     }
 
     /// Like [`check`](Self::check), but the charge can be corrected once, when the actual cost is known: see

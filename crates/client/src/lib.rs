@@ -137,10 +137,9 @@
 //
 //   layer, identity, testing           middleware and the fake cluster
 //   admin                              the operator API
-//   builder, client                    the public handle
-//   limits                             unary calls with idempotency keys and handles
+//   builder, client, limits            the public handles
 //   calls                              the futures that the handle returns
-//   dispatch                           routing, retries, multi-shard checks and automatic refunds
+//   dispatch                           routing, retries, multi-shard checks, unary calls and automatic refunds
 //   local                              the denial cache, the fallback and the in-flight limit
 //   engine                             the background task that sends frames and follows the topology
 //   queue                              per-shard queues and circuit breakers, between the callers and the engine
@@ -178,13 +177,14 @@ mod types;
 
 pub use builder::ClientBuilder;
 pub use calls::acquire::Acquire;
-pub use calls::adjust::{Adjust, Adjusted};
+pub use calls::adjust::Adjust;
 pub use calls::block::Block;
 pub use calls::check::Check;
 pub use calls::check_many::CheckMany;
 pub use calls::operations::{Refund, Reset, ResetOutcome};
 pub use calls::permit::{Permit, Release, Renew, TakePermit};
-pub use calls::reservation::{Reservation, Reserve, Settle, Settled};
+pub use calls::reservation::{Reservation, Reserve};
+pub use calls::settle::Settle;
 pub use client::Client;
 #[allow(deprecated)]
 pub use compat::*;
@@ -207,6 +207,8 @@ pub use transport::wire;
 pub use types::charge::Charge;
 pub use types::check_spec::{CheckSpec, Limit, limit};
 pub use types::decision::{DecidedBy, Decision, LimitDecision};
+pub use types::request::{EndCause, Ended, RequestId};
+pub use types::results::{Adjusted, Settled};
 pub use types::topology::{NodeInfo, ShardInfo, Topology};
 
 /// Compiles the examples in the README as doctests.

@@ -82,6 +82,23 @@ impl Amounts {
         Amounts(Form::Named(units.into_iter().map(|(policy, units)| (policy.into(), units)).collect()))
     }
 
+    /// Returns the amounts that are given without names.
+    pub fn by_position(&self) -> &[u64] {
+        match &self.0 {
+            Form::Same(units) => std::slice::from_ref(units),
+            Form::List(units) => units,
+            Form::Named(_) => &[],
+        }
+    }
+
+    /// Returns the amounts that are given by the names of policies.
+    pub fn by_name(&self) -> &[(String, u64)] {
+        match &self.0 {
+            Form::Named(units) => units,
+            Form::Same(_) | Form::List(_) => &[],
+        }
+    }
+
     /// Returns the amount of each limit in the decision on `listed`, which is 0 for a fixed one.
     ///
     /// # Errors

@@ -45,8 +45,7 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     // The HTTP API alone needs no credentials, because its callers bring their own.
     let is_api_only = !cluster.has_credentials() && settings.rules.is_none();
 
-    let rls =
-        Rls::new(settings.envoy.clone(), client.clone())?.with_limits(builder.limits()?.deadline(cluster.deadline));
+    let rls = Rls::new(settings.envoy.clone(), client.clone())?.with_limits(client.limits().deadline(cluster.deadline));
     let responder = Responder::new(dialects.clone()).with_policies(client.clone());
     let auth = ForwardAuth::new(settings.rules.as_deref(), client.clone(), responder).await?;
     let mut options = Options::new(vec![cluster.endpoints.clone()]);

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures::future::BoxFuture;
-use quorate_core::{Answer, Cost, Receipt};
+use quorate_core::{Answer, Cost};
 
 use crate::dispatch::Dispatcher;
 use crate::dispatch::adjust::KeyChange;
@@ -13,12 +13,15 @@ use crate::error::{Error, unexpected_response};
 use crate::telemetry::observe;
 use crate::time::to_duration;
 use crate::types::check_spec::{CheckSpec, Limit};
+use crate::types::request::RequestId;
+use crate::types::results::Adjusted;
 
 /// A call that changes a key's usage without checking its limit. Created by [`Client::adjust`](crate::Client::adjust);
 /// nothing is sent until it is awaited.
 ///
 /// The client's retries apply it only once. No fallback applies. After an error that [may have
-/// charged](Error::may_have_charged), or after dropping the future, a second call may adjust twice.
+/// charged](Error::may_have_charged), or after dropping the future, a second call may adjust twice, unless both have
+/// one [request ID](Self::request_id).
 ///
 /// # Examples
 ///
@@ -36,27 +39,12 @@ pub struct Adjust<'a> {
     units: i64,
     deadline: Option<Duration>,
     fails_fast: bool,
-}
-
-/// A key's allowance after an [adjustment](crate::Client::adjust).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Adjusted {
-    /// The size of the key's limit, or [`u64::MAX`] if none applies.
-    pub limit: u64,
-    /// The units that the key has left, or [`u64::MAX`] if no limit applies. It is 0 for a key in debt.
-    pub remaining: u64,
-    /// The units that count. See [`LimitDecision::used`](crate::LimitDecision::used).
-    pub used: u64,
-    /// The time until the key has fully recovered if nothing else is charged.
-    pub reset_after: Duration,
-    /// The adjustment's position in the shard's log, and its timestamp.
-    pub receipt: Receipt,
+    request: Option<RequestId>,
 }
 
 impl<'a> Adjust<'a> {
     pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, limit: Limit<'a>, units: i64) -> Self {
-        Adjust { dispatcher, limit, units, deadline: None, fails_fast: false }
+        Adjust { dispatcher, limit, units, deadline: None, fails_fast: false, request: None }
     }
 
     /// Sets a caller-supplied window, in case the adjustment starts one. See [`Limit::window`].
@@ -77,7 +65,18 @@ impl<'a> Adjust<'a> {
         Adjust { fails_fast: true, ..self }
     }
 
+    /// Makes the adjustment safe to repeat from any process: see [`RequestId`]. Its default deadline is then five seconds.
+    pub fn request_id(self, id: impl Into<RequestId>) -> Self {
+        Adjust { request: Some(id.into()), ..self }
+    }
+
     async fn run(self) -> Result<Adjusted, Error> {
+        let is_retry = self.request.as_ref().is_some_and(|id| id.is_retry);
+        let result = self.send().await;
+        if is_retry { result.map_err(Error::after_earlier_attempt) } else { result }
+    }
+
+    async fn send(self) -> Result<Adjusted, Error> {
         let (units, deadline) = (self.units, self.dispatcher.operation_deadline(self.deadline));
         if Cost::new(units.unsigned_abs()).is_none() {
             let text = format!("cannot adjust by {units} units: the maximum is {} in either direction", Cost::MAX);
@@ -90,6 +89,12 @@ impl<'a> Adjust<'a> {
         {
             return Err(error);
         }
+        if let Some(id) = &self.request {
+            if self.dispatcher.engine.close.is_closed() {
+                return Err(Error::closed());
+            }
+            return self.dispatcher.unary(self.deadline).with_id(id).adjust(spec.limits.remove(0), units).await;
+        }
         let result = self.dispatcher.change_key(&mut spec, KeyChange::Adjust(units), deadline).await?;
         let Answer::Decision(decision) = &result.answer else { return Err(unexpected_response(&result.answer)) };
         let after = decision.limits.first();
@@ -99,6 +104,7 @@ impl<'a> Adjust<'a> {
             used: after.map_or(0, |after| after.used()),
             reset_after: after.map_or(Duration::ZERO, |after| to_duration(after.reset_after)),
             receipt: result.receipt,
+            replayed: false,
         })
     }
 }

@@ -23,6 +23,7 @@ use crate::queue::reply::OutcomeReceiver;
 use crate::telemetry::observe::{self, StartTime};
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::Decision;
+use crate::types::request::RequestId;
 
 /// A rate-limit check, which resolves to a [`Decision`]. Created by [`Client::check`](crate::Client::check),
 /// [`Client::check_all`](crate::Client::check_all) and [`Client::peek`](crate::Client::peek); nothing is sent until it
@@ -31,7 +32,8 @@ use crate::types::decision::Decision;
 /// # Cancellation
 ///
 /// Dropping the future discards the response. A check that was already sent may still be charged. A check of a
-/// concurrency limit is then refunded in the background, and so is one that is granted after its deadline.
+/// concurrency limit is then refunded in the background, and so is one that is granted after its deadline. For other
+/// checks, use [`refund_if_late`](Self::refund_if_late).
 ///
 /// # Examples
 ///
@@ -67,7 +69,7 @@ pub struct Check<'a> {
 impl<'a> Check<'a> {
     #[inline]
     pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, spec: CheckSpec<'a>) -> Self {
-        let state = State::Unpolled(None);
+        let state = State::Unpolled(None, None);
         Check { dispatcher, spec, options: FallbackOptions::default(), state, guard: None, start: None, span: None }
     }
 
@@ -113,7 +115,30 @@ impl<'a> Check<'a> {
     /// workers. To give requests more time, raise the client's deadline instead.
     #[inline]
     pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.state = State::Unpolled(Some(deadline));
+        if let State::Unpolled(custom, _) = &mut self.state {
+            *custom = Some(deadline);
+        }
+        self
+    }
+
+    /// Makes the check safe to repeat from any process: see [`RequestId`]. A peek ignores it.
+    ///
+    /// The cluster decides each such check, never a lease or the denial cache. Unless a fallback could allow it, its
+    /// default [deadline](Self::deadline) is at least five seconds, which outlasts the election of a leader.
+    pub fn request_id(mut self, id: impl Into<RequestId>) -> Self {
+        if let (State::Unpolled(_, request), false) = (&mut self.state, self.spec.peek) {
+            *request = Some(Box::new(id.into()));
+        }
+        self
+    }
+
+    /// Refunds a grant that comes too late: after the check has failed, was denied by its fallback, or was dropped. Use it
+    /// if a request that you refuse must not be billed.
+    ///
+    /// The client waits for such grants until 10 s after their deadline, and for up to 8,192 of them at a time. With a
+    /// request ID, it refunds no replay.
+    pub fn refund_if_late(mut self) -> Self {
+        self.spec.late = Some(Arc::default());
         self
     }
 
@@ -127,8 +152,10 @@ impl<'a> Check<'a> {
 }
 
 enum State<'a> {
-    /// Not polled yet. Holds the deadline, if the caller set one.
-    Unpolled(Option<Duration>),
+    /// Not polled yet. Holds the deadline and the request ID, if the caller set them.
+    Unpolled(Option<Duration>, Option<Box<RequestId>>),
+    /// A check with a request ID. Its future applies the fallback too.
+    Request(BoxFuture<'a, Result<Decision, Error>>),
     /// Waiting for a slot under the client's in-flight limit.
     WaitingForSlot(CheckContext, BoxFuture<'a, Result<InFlightGuard, Error>>),
     /// Queued as a single command, and waiting for the response.
@@ -150,7 +177,7 @@ impl Future for Check<'_> {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = self.get_mut();
         let mut budget = None;
-        if let State::Unpolled(_) = this.state {
+        if let State::Unpolled(..) = this.state {
             // Consume cooperative budget, so that a loop of checks served from the denial cache still yields to other
             // tasks. Later polls wait on tokio primitives, which do that themselves.
             budget = Some(std::task::ready!(poll_proceed(cx)));
@@ -175,9 +202,19 @@ impl Future for Check<'_> {
 impl<'a> Check<'a> {
     fn poll_finished(&mut self, cx: &mut Context<'_>) -> Poll<Result<Decision, Error>> {
         let result = std::task::ready!(self.poll_answer(cx));
+        if let State::Request(_) = self.state {
+            return Poll::Ready(result);
+        }
         self.guard = None;
         let start = self.start.unwrap_or_else(observe::start_timer);
         Poll::Ready(self.dispatcher.finish_check(&mut self.spec, self.options, start, result))
+    }
+
+    #[inline(never)]
+    fn request(&mut self, mut id: RequestId, timeout: Option<Duration>) -> State<'a> {
+        let Check { dispatcher, options, .. } = *self;
+        let spec = std::mem::take(&mut self.spec);
+        State::Request(Box::pin(async move { dispatcher.decide_request(spec, &mut id, timeout, options).await }))
     }
 
     fn slow_path(&mut self, context: CheckContext, failed: Option<Failure>) -> State<'a> {
@@ -205,7 +242,12 @@ impl<'a> Check<'a> {
         let this = self;
         loop {
             this.state = match &mut this.state {
-                State::Unpolled(deadline) => {
+                State::Unpolled(deadline, Some(id)) => {
+                    let (id, timeout) = (RequestId::clone(id), *deadline);
+                    this.request(id, timeout)
+                }
+                State::Request(future) => return future.poll_unpin(cx),
+                State::Unpolled(deadline, None) => {
                     this.spec.validate()?;
                     let (dispatcher, now) = (this.dispatcher, Instant::now());
                     if let Some(granted) = dispatcher.leased_decision(&mut this.spec, now) {

@@ -12,3 +12,4 @@ pub(crate) mod operations;
 pub(crate) mod permit;
 pub(crate) mod report;
 pub(crate) mod reservation;
+pub(crate) mod settle;

@@ -110,8 +110,8 @@ impl<'a> IntoFuture for Reset<'a> {
 /// A call that returns a charge, and resolves to the number of limits that changed. Created by
 /// [`Client::refund`](crate::Client::refund); nothing is sent until it is awaited.
 ///
-/// A charge on several shards is refunded on all of them concurrently. If the refund fails or is canceled, some or all
-/// of the charge may remain, which errs on the side of allowing less.
+/// A charge on several shards is refunded on all of them concurrently. If the refund fails, some or all of the
+/// charge may remain, which errs on the side of allowing less. Once it has started, dropping the future does not stop it.
 ///
 /// # Examples
 ///
@@ -145,7 +145,15 @@ impl<'a> Refund<'a> {
     }
 
     async fn run(self) -> Result<usize, Error> {
-        self.dispatcher.refund(&self.charge, self.dispatcher.operation_deadline(self.deadline)).await
+        let Refund { charge, deadline, .. } = self;
+        let dispatcher = Arc::clone(self.dispatcher);
+        let refund = async move {
+            match &charge.stored {
+                Some(stored) => dispatcher.unary(deadline).refund(stored).await,
+                None => dispatcher.refund(&charge, dispatcher.operation_deadline(deadline)).await,
+            }
+        };
+        self.dispatcher.background_refunds.complete(observe::call("refund", None, refund)).await
     }
 }
 
@@ -155,6 +163,6 @@ impl<'a> IntoFuture for Refund<'a> {
     type IntoFuture = BoxFuture<'a, Self::Output>;
 
     fn into_future(self) -> Self::IntoFuture {
-        observe::call("refund", None, self.run())
+        Box::pin(self.run())
     }
 }

@@ -4,23 +4,23 @@ use std::future::IntoFuture;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::future::{BoxFuture, join_all};
+use futures::future::BoxFuture;
 use quorate_core::{Amounts, Cost, Floor, LimitOptions, ListedLimit, Micros, caps as core_caps};
 use tokio::time::Instant;
 
 use super::acquire::Acquire;
-use super::check::Check;
+use super::settle::{Settle, settle_at_estimate};
 use crate::caps;
 use crate::dispatch::Dispatcher;
-use crate::dispatch::adjust::total_changed;
 use crate::error::Error;
 use crate::local::fallback::{Fallback, FallbackOptions};
-use crate::queue::frame::KeyCommand;
 use crate::telemetry::observe;
-use crate::time::to_micros;
-use crate::types::charge::{Charge, ShardCharge};
-use crate::types::check_spec::{CheckSpec, Limit, limit};
+use crate::time::{to_duration, to_micros};
+use crate::types::charge::StoredCharge;
+use crate::types::check_spec::{CheckSpec, Limit};
 use crate::types::decision::{DecidedBy, Decision, LimitDecision};
+use crate::types::request::RequestId;
+use crate::types::results::Handle;
 
 /// A call that charges an estimated cost, and resolves to a [`Reservation`]. Created by
 /// [`Client::reserve`](crate::Client::reserve) and [`Client::reserve_all`](crate::Client::reserve_all); nothing is sent
@@ -28,7 +28,8 @@ use crate::types::decision::{DecidedBy, Decision, LimitDecision};
 ///
 /// # Cancellation
 ///
-/// If the future is dropped before it resolves, the reserved units are refunded.
+/// If the future is dropped before it resolves, or fails at its deadline, units that the cluster still reserves are
+/// refunded. With a [request ID](Self::request_id) they stay reserved for the repeat.
 ///
 /// # Examples
 ///
@@ -52,11 +53,20 @@ pub struct Reserve<'a> {
     deadline: Option<Duration>,
     wait: Option<Duration>,
     fallback: Option<Fallback>,
+    request: Option<RequestId>,
 }
 
 impl<'a> Reserve<'a> {
     pub(crate) fn new(dispatcher: &'a Arc<Dispatcher>, spec: CheckSpec<'a>) -> Self {
-        Reserve { dispatcher, spec, ttl: caps::RESERVATION_TTL, deadline: None, wait: None, fallback: None }
+        Reserve {
+            dispatcher,
+            spec,
+            ttl: caps::RESERVATION_TTL,
+            deadline: None,
+            wait: None,
+            fallback: None,
+            request: None,
+        }
     }
 
     /// Sets the units to reserve under every limit that is not [fixed](crate::Limit::fixed), from 0 to 10^12. The default is 1.
@@ -83,9 +93,11 @@ impl<'a> Reserve<'a> {
         self
     }
 
-    /// Waits up to `longest` for the limits instead of returning a denial, as [`Acquire`] does. The `ttl` counts from
-    /// the grant. Since other reservations may be settled for less, a long `retry_after` ends the wait early only if it is
-    /// that of a [fixed](crate::Limit::fixed) limit.
+    /// Waits up to `longest` for the limits instead of returning a denial, as [`Acquire`] does. It also
+    /// [waits for settlements](Acquire::wait_for_settlements) under the limits that are not [fixed](crate::Limit::fixed).
+    ///
+    /// The `ttl` counts from the grant. With a leaky bucket it is extended by `longest`, up to one hour, so that all of it is
+    /// left when the reservation's turn comes.
     pub fn wait(mut self, longest: Duration) -> Self {
         self.wait = Some(longest);
         self
@@ -114,6 +126,22 @@ impl<'a> Reserve<'a> {
         self
     }
 
+    /// Makes the reservation safe to repeat from any process: see [`RequestId`]. All repeats get the same
+    /// [handle](Self::with_handle). Look at a repeat's [`ended`](Decision::ended) before you settle it.
+    pub fn request_id(mut self, id: impl Into<RequestId>) -> Self {
+        self.request = Some(id.into());
+        self
+    }
+
+    /// Asks for a [`handle`](Reservation::handle), with which another process can settle the reservation.
+    ///
+    /// Only the cluster issues handles. So the call's default deadline is at least five seconds, and it falls back only if
+    /// it sets [`on_unavailable`](Self::on_unavailable) itself.
+    pub fn with_handle(mut self) -> Self {
+        self.request.get_or_insert_with(RequestId::generated);
+        self
+    }
+
     /// Validates the reservation, and returns its lifetime.
     fn validate(&mut self) -> Result<Micros, Error> {
         self.spec.validate()?;
@@ -131,14 +159,23 @@ impl<'a> Reserve<'a> {
         let deadline = self.dispatcher.deadline_from(Instant::now(), self.deadline);
         // Validation merges the limits that are named twice.
         let listed = self.spec.limits.clone();
-        let ttl = self.validate().map_err(|error| observe::check_rejected(start, &self.spec, error))?;
-        let Reserve { dispatcher, mut spec, fallback, .. } = self;
-        let decision = match self.wait {
-            Some(longest) => Acquire::new(dispatcher, spec).deadline(longest).reserving(ttl, fallback).run().await?.0,
-            None => {
+        let mut ttl = self.validate().map_err(|error| observe::check_rejected(start, &self.spec, error))?;
+        let Reserve { dispatcher, mut spec, mut fallback, request, .. } = self;
+        if request.is_some() {
+            fallback.get_or_insert(Fallback::FailClosed);
+        }
+        let options = FallbackOptions { fallback, reserve: Some(ttl) };
+        let decision = match (self.wait, request) {
+            (Some(longest), request) => {
+                let mut acquire = Acquire::new(dispatcher, spec).deadline(longest);
+                ttl = acquire.reserve(ttl, fallback, request).await;
+                acquire.run().await?.0
+            }
+            (None, Some(mut id)) => Box::pin(dispatcher.decide_request(spec, &mut id, self.deadline, options)).await?,
+            (None, None) => {
+                spec.late = Some(Arc::default());
                 let guard = dispatcher.enter(deadline).await;
                 let guard = guard.map_err(|error| observe::check_rejected(start, &spec, error))?;
-                let options = FallbackOptions { fallback, reserve: Some(ttl) };
                 let decided = dispatcher.run_refundable(&mut spec, deadline, deadline, options).await;
                 drop(guard);
                 dispatcher.finish_check(&mut spec, options, start, decided)?
@@ -149,7 +186,14 @@ impl<'a> Reserve<'a> {
         };
         let options = decision.limits.iter().map(options_of).collect();
         let listed = listed.iter().map(|limit| locate(limit, &decision)).collect();
-        Ok(Reservation { dispatcher: Arc::clone(dispatcher), decision, options, listed, ttl: self.ttl })
+        Ok(Reservation {
+            dispatcher: Arc::clone(dispatcher),
+            decision,
+            options,
+            listed,
+            ttl: to_duration(ttl),
+            is_corrected: false,
+        })
     }
 }
 
@@ -177,8 +221,8 @@ impl<'a> IntoFuture for Reserve<'a> {
 /// [`allowed`](Self::allowed) before doing the work.
 ///
 /// Finish it with [`settle`](Self::settle) to correct the charge, or with [`refund`](Self::refund) to return all of it.
-/// Both consume the reservation. If it is dropped without either, the full cost stays charged. Servers drop a request's
-/// handler when the peer disconnects, so do the work and the settlement in a spawned task.
+/// Both consume the reservation. If it is dropped without either, it is settled at its estimate: the full cost stays charged,
+/// and a token bucket starts to refill it. A reservation with a [`handle`](Self::handle) stays open instead.
 ///
 /// # Examples
 ///
@@ -195,12 +239,22 @@ impl<'a> IntoFuture for Reserve<'a> {
 #[derive(Debug)]
 #[must_use = "a reservation that is neither settled nor refunded stays charged"]
 pub struct Reservation {
-    dispatcher: Arc<Dispatcher>,
-    decision: Decision,
+    pub(super) dispatcher: Arc<Dispatcher>,
+    pub(super) decision: Decision,
     /// The options of each of the decision's limits.
-    options: Vec<LimitOptions>,
+    pub(super) options: Vec<LimitOptions>,
     listed: Vec<ListedLimit>,
-    ttl: Duration,
+    pub(super) ttl: Duration,
+    /// Whether a settlement or refund has been sent. A second one could return units twice.
+    pub(super) is_corrected: bool,
+}
+
+impl Drop for Reservation {
+    fn drop(&mut self) {
+        if self.allowed() && !self.is_corrected && self.decision.stored.is_none() {
+            settle_at_estimate(self);
+        }
+    }
 }
 
 impl Reservation {
@@ -214,6 +268,15 @@ impl Reservation {
         &self.decision
     }
 
+    /// Returns the handle for [`Client::settle`](crate::Client::settle), if the cluster has granted a reservation
+    /// [with a handle](Reserve::with_handle) or a request ID.
+    pub fn handle(&self) -> Option<&Handle> {
+        match self.decision.stored.as_deref()? {
+            StoredCharge::Handle(handle) => Some(handle),
+            StoredCharge::Check(_) | StoredCharge::Unrefundable => None,
+        }
+    }
+
     /// Corrects the charge of every limit that is not [fixed](crate::Limit::fixed) to `actual` units, and resolves to
     /// the number of limits that changed. [`Settle::outcome`] also tells what remains.
     ///
@@ -221,7 +284,7 @@ impl Reservation {
     /// without checking the limit, as far as the shard has memory to record it.
     ///
     /// After the reservation's [`ttl`](Reserve::ttl), settling changes nothing and logs a warning. Set the TTL to the
-    /// longest time that the work can take.
+    /// longest time that the work can take. With a handle, it fails with [`HandleExpired`](crate::ErrorKind::HandleExpired).
     ///
     /// # Errors
     ///
@@ -250,7 +313,7 @@ impl Reservation {
 
     /// Like [`settle`](Self::settle), with amounts in any form.
     pub fn settle_with(self, actual: Amounts) -> Settle {
-        Settle { reservation: self, actual: Some(actual), deadline: None }
+        Settle::new(self, Some(actual))
     }
 
     /// Checks that `actual` fits the reservation, without consuming it as a settlement does.
@@ -266,20 +329,20 @@ impl Reservation {
 
     /// Returns the full reserved cost, because nothing was used. It does nothing for a denied reservation.
     pub fn refund(self) -> Settle {
-        Settle { reservation: self, actual: None, deadline: None }
+        Settle::new(self, None)
     }
 
-    fn has_failed_open(&self) -> bool {
+    pub(super) fn has_failed_open(&self) -> bool {
         self.decision.decided_by == DecidedBy::FailOpen && !self.decision.limits.iter().any(|limit| limit.charged)
     }
 
     /// Returns the limits that are not fixed.
-    fn held(&self) -> impl Iterator<Item = (&LimitDecision, &LimitOptions)> {
+    pub(super) fn held(&self) -> impl Iterator<Item = (&LimitDecision, &LimitOptions)> {
         self.decision.limits.iter().zip(&self.options).filter(|(_, options)| !options.is_fixed)
     }
 
     /// Returns the cost at which to settle each limit that is [held](Self::held), given the caller's amounts.
-    fn actual_costs(&self, actual: &Amounts) -> Result<Vec<Cost>, Error> {
+    pub(super) fn actual_costs(&self, actual: &Amounts) -> Result<Vec<Cost>, Error> {
         let costs = actual.per_decided_limit(&self.listed).map_err(|problem| {
             Error::invalid(format!("{problem}; the reserved costs stay charged (see settle_named and settle_each)"))
         })?;
@@ -290,146 +353,5 @@ impl Reservation {
             .filter(|(_, options)| !options.is_fixed)
             .map(|(cost, _)| cost)
             .collect())
-    }
-}
-
-/// The result of [`Settle::outcome`]. It describes the limit that has the least remaining, and is not fixed.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Settled {
-    /// The number of limits that the settlement changed.
-    pub changed: usize,
-    /// The size of the limit. This and the next two are `None` if no limit applies, or its state could not be read.
-    pub limit: Option<u64>,
-    /// The units that the key has left.
-    pub remaining: Option<u64>,
-    /// The units that count. See [`LimitDecision::used`].
-    pub used: Option<u64>,
-    /// The time until the key has fully recovered if nothing else is charged.
-    pub reset_after: Duration,
-}
-
-impl Settled {
-    /// Adds the state of a limit, whose size is [`u64::MAX`] if the key is only counted.
-    pub(crate) fn with_state(self, limit: u64, remaining: u64, used: u64, reset_after: Duration) -> Settled {
-        let limit = Some(limit).filter(|limit| *limit != u64::MAX);
-        Settled { limit, remaining: limit.and(Some(remaining)), used: Some(used), reset_after, ..self }
-    }
-}
-
-/// A call that finishes a reservation. Created by [`Reservation::settle`], [`Reservation::settle_each`] and
-/// [`Reservation::refund`]; nothing is sent until it is awaited.
-///
-/// # Examples
-///
-/// ```
-/// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
-/// let reservation = client.reserve("llm-tokens", "acme").cost(4_000).await?;
-/// if reservation.allowed() {
-///     reservation.settle(3_000).deadline(std::time::Duration::from_secs(30)).await?;
-/// }
-/// # Ok(()) }
-/// # quorate_client::testing::example(f);
-/// ```
-#[derive(Debug)]
-#[must_use = "a reservation stays charged until its settlement is awaited"]
-pub struct Settle {
-    reservation: Reservation,
-    /// The actual cost of each limit, or `None` for a full refund.
-    actual: Option<Amounts>,
-    deadline: Option<Duration>,
-}
-
-impl Settle {
-    /// Sets how long to wait for the settlement, counted from when it is awaited. The default is three seconds, or the
-    /// client's deadline if that is longer.
-    ///
-    /// A failed settlement cannot be repeated, so background work should allow as much time as an outage may last, up
-    /// to one hour.
-    pub fn deadline(mut self, deadline: Duration) -> Self {
-        self.deadline = Some(deadline);
-        self
-    }
-
-    /// Runs the settlement, and then peeks at its limits.
-    ///
-    /// # Errors
-    /// Same as awaiting the settlement itself. A failed peek is no error.
-    pub async fn outcome(self) -> Result<Settled, Error> {
-        let settled = Settled { changed: observe::call("settle", None, self.run()).await?, ..Settled::default() };
-        let Reservation { dispatcher, decision, .. } = &self.reservation;
-        let peeked = self.reservation.held().map(|(held, options)| {
-            limit(&held.policy, &*held.key)
-                .cost(0)
-                .with_options(LimitOptions { limit: options.limit, ..Default::default() })
-        });
-        let spec = peeked.collect::<CheckSpec<'_>>().peek();
-        if spec.limits.is_empty() || !decision.allowed || decision.decided_by != DecidedBy::Cluster {
-            return Ok(settled);
-        }
-        Ok(match Check::new(dispatcher, spec).on_unavailable(Fallback::FailClosed).await {
-            Ok(now) if !now.limits.is_empty() => {
-                settled.with_state(now.limit, now.remaining, now.used(), now.reset_after)
-            }
-            _ => settled,
-        })
-    }
-
-    async fn run(&self) -> Result<usize, Error> {
-        let Reservation { dispatcher, decision, options, ttl: lifetime, .. } = &self.reservation;
-        let limits = &decision.limits;
-        let is_charged = limits.iter().any(|limit| limit.charged);
-        let actual = match &self.actual {
-            None if !is_charged => return Ok(0),
-            None => &Amounts::same(0),
-            Some(actual) => actual,
-        };
-        if !decision.allowed {
-            return Err(Error::invalid(
-                "the reservation was denied, so there is nothing to settle; look at allowed() first",
-            ));
-        }
-        if self.reservation.has_failed_open() {
-            return Ok(0);
-        }
-        let held = || self.reservation.held().map(|(limit, _)| limit);
-        let charged = held().zip(self.reservation.actual_costs(actual)?).filter(|(limit, _)| limit.charged);
-        let actual: Vec<_> = charged.map(|(limit, cost)| (limit.receipt, cost)).collect();
-        let charge = Charge::of(held()).unwrap_or(Charge { parts: Vec::new() });
-
-        let (deadline, ttl) = (dispatcher.operation_deadline(self.deadline), to_micros(*lifetime));
-        let amounts = |part: &ShardCharge| -> Vec<Cost> {
-            actual.iter().filter(|(receipt, _)| *receipt == part.receipt).map(|(_, cost)| *cost).collect()
-        };
-        let parts: Vec<_> = charge.parts.iter().map(|part| (part, amounts(part))).collect();
-        let settlements = parts
-            .iter()
-            .map(|(part, actual)| dispatcher.adjust_charge(part, deadline, KeyCommand::Settle { part, ttl, actual }));
-        let fixed = limits.iter().zip(options).filter(|(_, options)| options.is_fixed && self.actual.is_none());
-        let mut fixed = Charge::of(fixed.map(|(limit, _)| limit));
-        if quorate_core::planted!(RefundSkipsFixedPart) {
-            fixed = None;
-        }
-        let refunds = fixed.iter().flat_map(|charge| &charge.parts);
-        let refunds = refunds.map(|part| dispatcher.adjust_charge(part, deadline, KeyCommand::Refund(part)));
-        let results = join_all(settlements.chain(refunds).collect::<Vec<_>>()).await;
-        let is_expired = charge.parts.iter().zip(&results).any(|(part, result)| {
-            result.as_ref().is_ok_and(|settled| settled.receipt.stamp >= part.receipt.stamp.saturating_add(ttl))
-        });
-        let changed = total_changed(results)?;
-        if is_expired && let Some(limit) = held().find(|limit| limit.cost > 0) {
-            observe::late_settlement(&dispatcher.late_settlement_log, limit, *lifetime);
-        }
-        Ok(changed)
-    }
-}
-
-impl IntoFuture for Settle {
-    /// The number of limits that the settlement changed.
-    type Output = Result<usize, Error>;
-    type IntoFuture = BoxFuture<'static, Self::Output>;
-
-    fn into_future(self) -> Self::IntoFuture {
-        observe::call("settle", None, async move { self.run().await })
     }
 }

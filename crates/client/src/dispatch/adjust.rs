@@ -68,7 +68,7 @@ impl Dispatcher {
         self.fallbacks.lockouts().insert(limit.policy, &limit.key, Instant::now() + span);
     }
 
-    fn end_leases(&self, spec: &CheckSpec<'_>) {
+    pub(super) fn end_leases(&self, spec: &CheckSpec<'_>) {
         if let Some(leases) = &self.leases {
             spec.limits.iter().for_each(|limit| leases.end(limit.policy, &limit.key));
         }

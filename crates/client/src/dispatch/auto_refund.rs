@@ -4,7 +4,7 @@
 //! need a refund. Dropping either refunds the charge in the background. A dropped check that was certainly not executed
 //! is never sent. For one that may have been, the client awaits the response until [`caps::BACKGROUND_REFUND_TIMEOUT`]
 //! after its deadline. A check that takes a permit is treated as dropped at its deadline, since a permit that nobody
-//! holds would keep others out until it expires.
+//! holds would keep others out until it expires. So is one with [`LateGrants`].
 //!
 //! At most [`caps::BACKGROUND_REFUNDS`] refunds run in the background. Beyond that, a caller that is still waiting
 //! performs the refund itself, within its deadline. If there is no such caller, or the runtime or the client stops
@@ -15,100 +15,27 @@
 
 use std::cmp::Reverse;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 
 use futures::FutureExt as _;
 use futures::future::join_all;
 use quorate_core::{Answer, Cost, Micros, PolicyId};
-use tokio::runtime::Handle;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::yield_now;
 use tokio::time::{Instant, timeout_at};
 
 use super::Dispatcher;
+use super::background::RefundPermit;
 use crate::caps;
 use crate::error::Error;
 use crate::queue::frame::KeyCommand;
 use crate::queue::outcome::{Failure, Outcome};
 use crate::queue::reply::{Cancellation, OutcomeReceiver, ReplySlot};
-use crate::telemetry::log_sampler::LogSampler;
-use crate::types::charge::{Charge, LimitCharge, ShardCharge};
+use crate::types::charge::{Charge, LimitCharge, ShardCharge, StoredCharge};
 use crate::types::check_spec::{CheckSpec, Limit};
+use crate::types::late::{LateGrants, LatePart};
 use crate::types::policies::ClusterTag;
-
-/// Spawns and counts the background refunds.
-pub(crate) struct BackgroundRefunds {
-    pub(super) runtime: Handle,
-    in_flight: Arc<watch::Sender<usize>>,
-    /// Charges that were just abandoned and whose refund task has not started yet.
-    abandoned: Mutex<Vec<(RefundPermit, Vec<ShardCharge>)>>,
-    log: LogSampler,
-}
-
-/// Counts as one background refund in flight until it is dropped.
-#[derive(Debug)]
-pub(super) struct RefundPermit(Arc<watch::Sender<usize>>);
-
-impl Drop for RefundPermit {
-    fn drop(&mut self) {
-        self.0.send_modify(|in_flight| *in_flight -= 1);
-    }
-}
-
-impl BackgroundRefunds {
-    /// Creates the state for refunds on the current tokio runtime.
-    pub(crate) fn new() -> BackgroundRefunds {
-        BackgroundRefunds {
-            runtime: Handle::current(),
-            in_flight: Arc::new(watch::Sender::new(0)),
-            abandoned: Mutex::default(),
-            log: LogSampler::default(),
-        }
-    }
-
-    /// Waits until no background refund is in flight.
-    pub(crate) async fn wait_until_idle(&self) {
-        let mut in_flight = self.in_flight.subscribe();
-        drop(in_flight.wait_for(|in_flight| *in_flight == 0).await);
-    }
-
-    /// Returns a permit for one more background refund, or `None` if the maximum is reached.
-    fn try_permit(&self) -> Option<RefundPermit> {
-        let admitted = self.in_flight.send_if_modified(|in_flight| {
-            let has_space = *in_flight < caps::BACKGROUND_REFUNDS;
-            *in_flight += usize::from(has_space);
-            has_space
-        });
-        admitted.then(|| RefundPermit(Arc::clone(&self.in_flight)))
-    }
-
-    /// Counts one more background refund regardless of the maximum, for a task that exists already.
-    pub(super) fn force_permit(&self) -> RefundPermit {
-        self.in_flight.send_modify(|in_flight| *in_flight += 1);
-        RefundPermit(Arc::clone(&self.in_flight))
-    }
-
-    /// Like [`try_permit`](Self::try_permit), but logs a warning on failure, because the charge will not be refunded.
-    fn permit_or_warn(&self) -> Option<RefundPermit> {
-        let permit = self.try_permit();
-        if permit.is_none()
-            && let Some(before) = self.log.sample(Instant::now())
-        {
-            let (stay, most) = (before + 1, caps::BACKGROUND_REFUNDS);
-            tracing::warn!(
-                stay,
-                most,
-                "too many background refunds are in flight; the charges of canceled calls are not refunded"
-            );
-        }
-        permit
-    }
-
-    fn abandoned(&self) -> MutexGuard<'_, Vec<(RefundPermit, Vec<ShardCharge>)>> {
-        self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-}
 
 /// A queued check that cleans up after cancellation. If it is dropped before it resolves, the check is not sent, or its
 /// charge is refunded.
@@ -118,9 +45,11 @@ pub(crate) struct PendingCheck {
     /// The policy, key and cost of each limit, by ordinal. Empty for a peek, which charges nothing.
     limits: Vec<(PolicyId, Box<[u8]>, Cost)>,
     cancellation: Arc<Cancellation>,
-    /// For a check that takes a permit, receives the error at the deadline, while `outcome` stays pending.
+    /// If a late grant may need a refund, receives the error at the deadline, while `outcome` stays pending.
     timeout: Option<oneshot::Receiver<Error>>,
     outcome: Option<OutcomeReceiver>,
+    /// The owner of the check after its deadline, if any.
+    late: Weak<LateGrants>,
 }
 
 impl PendingCheck {
@@ -133,7 +62,12 @@ impl PendingCheck {
         overdue_at: Instant,
         ttl: Option<Micros>,
     ) -> Result<PendingCheck, Failure> {
-        let (cancellation, timeout) = dispatcher.takes_permit(spec).then(Cancellation::at_deadline).unzip();
+        let takes_permit = dispatcher.takes_permit(spec);
+        let (cancellation, timeout) = (takes_permit || spec.late.is_some()).then(Cancellation::at_deadline).unzip();
+        let late = match &spec.late {
+            Some(late) if !takes_permit => Arc::downgrade(late),
+            _ => Weak::new(),
+        };
         let cancellation = Arc::new(cancellation.unwrap_or_default());
         let slot = |deadline| ReplySlot::refundable(deadline, overdue_at, Arc::clone(&cancellation));
         let ttl = ttl.filter(|_| !spec.peek);
@@ -143,7 +77,20 @@ impl PendingCheck {
         let policy = spec.limits.first().and_then(|limit| limit.resolved.as_ref());
         let cluster = policy.map(|policy| policy.cluster).unwrap_or_default();
         let dispatcher = Arc::clone(dispatcher);
-        Ok(PendingCheck { dispatcher, cluster, limits, cancellation, timeout, outcome: Some(outcome) })
+        Ok(PendingCheck { dispatcher, cluster, limits, cancellation, timeout, outcome: Some(outcome), late })
+    }
+
+    /// Moves the outstanding response into a check of its own.
+    fn take(&mut self) -> PendingCheck {
+        PendingCheck {
+            dispatcher: Arc::clone(&self.dispatcher),
+            cluster: self.cluster,
+            limits: std::mem::take(&mut self.limits),
+            cancellation: Arc::clone(&self.cancellation),
+            timeout: None,
+            outcome: self.outcome.take(),
+            late: Weak::new(),
+        }
     }
 }
 
@@ -154,6 +101,9 @@ impl Future for PendingCheck {
         if let Some(Poll::Ready(timeout)) = self.timeout.as_mut().map(|timeout| timeout.poll_unpin(cx)) {
             self.timeout = None;
             if let Ok(error) = timeout {
+                if let Some(late) = self.late.upgrade() {
+                    late.add(self.take());
+                }
                 return Poll::Ready(Err(Failure::Final(error)));
             }
         }
@@ -161,6 +111,12 @@ impl Future for PendingCheck {
         let result = ready!(outcome.poll_unpin(cx));
         self.outcome = None;
         Poll::Ready(result)
+    }
+}
+
+impl LatePart for PendingCheck {
+    fn keep(&mut self) {
+        self.outcome = None;
     }
 }
 
@@ -211,11 +167,13 @@ fn charge_of(
 pub(crate) struct RefundGuard {
     dispatcher: Arc<Dispatcher>,
     parts: Vec<ShardCharge>,
+    stored: Option<Arc<StoredCharge>>,
 }
 
 impl RefundGuard {
     pub(crate) fn new(dispatcher: &Arc<Dispatcher>, charge: Option<Charge>) -> RefundGuard {
-        RefundGuard { dispatcher: Arc::clone(dispatcher), parts: charge.map(|charge| charge.parts).unwrap_or_default() }
+        let Charge { parts, stored } = charge.unwrap_or(Charge::NONE);
+        RefundGuard { dispatcher: Arc::clone(dispatcher), parts, stored }
     }
 
     pub(crate) fn add(&mut self, charge: Option<Charge>) {
@@ -225,6 +183,7 @@ impl RefundGuard {
     /// Disarms the guard: the charges now belong to the caller.
     pub(crate) fn keep(mut self) {
         self.parts.clear();
+        self.stored = None;
     }
 
     /// Refunds the charges and waits for that until `by`. Returns those not known to be refunded by then.
@@ -253,6 +212,9 @@ impl RefundGuard {
 
 impl Drop for RefundGuard {
     fn drop(&mut self) {
+        if let Some(stored) = self.stored.take() {
+            self.dispatcher.background_refunds.spawn(Arc::clone(&self.dispatcher).refund_unused(stored).boxed());
+        }
         if !self.parts.is_empty()
             && let Some(permit) = self.dispatcher.background_refunds.permit_or_warn()
         {
@@ -281,6 +243,13 @@ impl Dispatcher {
             dispatcher.refund_all(parts).await;
             drop(permits);
         });
+    }
+
+    /// Refunds a stored charge that no caller has received.
+    pub(super) async fn refund_unused(self: Arc<Self>, stored: Arc<StoredCharge>) {
+        if let Err(error) = self.unary(Some(caps::BACKGROUND_REFUND_TIMEOUT)).refund(&stored).await {
+            tracing::debug!(%error, "failed to refund an unused charge; it stays charged");
+        }
     }
 
     /// Refunds all `parts`, keeping their order within each shard. Returns those not known to be refunded.

@@ -111,7 +111,7 @@ impl LeasedLimits<'_> {
         }
         let is_leased = |limit: &Limit<'_>| self.granted.iter().any(|(granted, _)| granted.is_for(limit));
         let limits = spec.limits.iter().filter(|limit| !is_leased(limit)).cloned().collect();
-        let mut others = CheckSpec { limits, request: None, ..*spec };
+        let mut others = CheckSpec { limits, request: None, late: spec.late.clone(), ..*spec };
         let mut parts = Vec::with_capacity(self.granted.len() + 1);
         if !others.limits.is_empty() {
             match multi_shard::run(dispatcher, &mut others, retry, deadline, options).await {

@@ -5,8 +5,8 @@
 //! - `multi_shard` runs a check whose keys belong to several shards.
 //! - `leased` decides checks from leases, and `lease_task` renews and settles those.
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
-//!   calls.
-//! - `request` sends the first use of a request ID.
+//!   calls, in the `background`.
+//! - `request` runs calls with a request ID, and `unary` sends those that no frame can carry.
 //! - `waiters` keeps the calls that wait for the same limits in order.
 //! - `permits` renews and releases the permits of concurrency limits, and `releases` lets a new one wait for that.
 //!
@@ -15,6 +15,7 @@
 
 pub(crate) mod adjust;
 pub(crate) mod auto_refund;
+mod background;
 mod lease_task;
 mod leased;
 mod multi_shard;
@@ -25,6 +26,7 @@ mod retry;
 mod route;
 mod route_wait;
 mod submit;
+pub(crate) mod unary;
 pub(crate) mod waiters;
 
 use std::sync::{Arc, Mutex};
@@ -35,10 +37,12 @@ use quorate_core::{Answer, CommandResult};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 
-use self::auto_refund::{BackgroundRefunds, PendingCheck};
+use self::auto_refund::PendingCheck;
+use self::background::BackgroundRefunds;
 use self::releases::Releases;
 use self::retry::RetryState;
 use self::route_wait::UnknownPolicies;
+use self::unary::{Connections, KnownHandles};
 use self::waiters::Waiters;
 use crate::caps;
 use crate::engine::EngineHandle;
@@ -61,6 +65,8 @@ use crate::types::topology::Topology;
 pub(crate) struct Dispatcher {
     pub(crate) engine: EngineHandle,
     pub(crate) wire: Arc<dyn Wire>,
+    connections: Arc<Connections>,
+    known_handles: KnownHandles,
     /// The time that the cluster has to respond to a check that sets no deadline of its own.
     pub(crate) deadline: Duration,
     denial_cache: Option<DenialCache>,
@@ -69,7 +75,9 @@ pub(crate) struct Dispatcher {
     pub(crate) in_flight_limit: Option<InFlightLimit>,
     pub(crate) background_refunds: BackgroundRefunds,
     releases: Releases,
-    pub(crate) waiters: Waiters,
+    /// The request IDs whose late grants are about to be refunded.
+    late_requests: Releases,
+    pub(crate) waiters: Arc<Waiters>,
     denial_log: PolicyLogSamplers,
     pub(crate) late_settlement_log: PolicyLogSamplers,
     lost_permit_log: LogSampler,
@@ -92,7 +100,7 @@ impl Dispatcher {
     /// Creates the dispatcher. Must be called within a tokio runtime.
     pub(crate) fn new(
         engine: EngineHandle,
-        wire: Arc<dyn Wire>,
+        (wire, connections): (Arc<dyn Wire>, Arc<Connections>),
         deadline: Duration,
         denial_cache: Option<DenialCache>,
         fallbacks: Fallbacks,
@@ -102,6 +110,8 @@ impl Dispatcher {
         Dispatcher {
             engine,
             wire,
+            connections,
+            known_handles: KnownHandles::default(),
             deadline,
             denial_cache,
             leases: None,
@@ -109,7 +119,8 @@ impl Dispatcher {
             in_flight_limit,
             background_refunds: BackgroundRefunds::new(),
             releases: Releases::default(),
-            waiters: Waiters::default(),
+            late_requests: Releases::default(),
+            waiters: Arc::default(),
             denial_log: PolicyLogSamplers::default(),
             late_settlement_log: PolicyLogSamplers::default(),
             lost_permit_log: LogSampler::default(),
@@ -178,7 +189,8 @@ impl Dispatcher {
             // Boxed, so that other checks keep a small future.
             return Box::pin(self.decide_permit(spec, retry, deadline, options)).await;
         }
-        self.decide_on_shards(spec, retry, deadline, None, options).await
+        let overdue_at = spec.late.is_some().then_some(deadline);
+        self.decide_on_shards(spec, retry, deadline, overdue_at, options).await
     }
 
     /// Runs a validated check, or the reservation that `options` describe, on the shards that own its keys. A split may
@@ -237,11 +249,16 @@ impl Dispatcher {
             Err(error) => self.fall_back(spec, options, error),
             decided => decided,
         };
+        if let Some(late) = spec.late.take()
+            && result.as_ref().is_ok_and(|decision| decision.allowed)
+        {
+            late.keep();
+        }
         if let Ok(decision) = &result
             && !(spec.peek || spec.shadow)
         {
             observe::denied(&self.denial_log, decision);
-            if !decision.allowed && !decision.remembered {
+            if !decision.allowed && !decision.remembered && !decision.replayed {
                 self.remember_lockouts(spec, decision);
             }
         }

@@ -386,7 +386,12 @@ impl Dispatcher {
                 None => {
                     groups.push((
                         shard,
-                        CheckSpec { limits: smallvec::smallvec![limit.clone()], request: None, ..*spec },
+                        CheckSpec {
+                            limits: smallvec::smallvec![limit.clone()],
+                            request: None,
+                            late: spec.late.clone(),
+                            ..*spec
+                        },
                     ));
                 }
             }

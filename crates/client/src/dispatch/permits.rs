@@ -19,7 +19,7 @@ use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::Dispatcher;
-use super::auto_refund::RefundPermit;
+use super::background::RefundPermit;
 use super::releases::PendingRelease;
 use crate::caps;
 use crate::error::{Error, ErrorKind};

@@ -43,8 +43,12 @@ impl Releases {
     }
 
     fn of(&self, spec: &CheckSpec<'_>) -> Vec<watch::Receiver<()>> {
-        let latest = self.lock();
-        spec.limits.iter().filter_map(|limit| latest.get(limit.key.as_bytes()).cloned()).collect()
+        spec.limits.iter().filter_map(|limit| self.latest(limit.key.as_bytes())).collect()
+    }
+
+    /// Returns a receiver whose channel closes when the latest release of `key` ends.
+    pub(super) fn latest(&self, key: &[u8]) -> Option<watch::Receiver<()>> {
+        self.lock().get(key).cloned()
     }
 }
 

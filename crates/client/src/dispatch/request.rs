@@ -1,20 +1,179 @@
-//! Sends a check with a request ID in an ordinary frame, straight to its leader.
+//! Runs checks and reservations that have a request ID.
 //!
-//! A frame serves only the usual case: the first use of an ID, with keys that no split can divide. `Limits`
-//! serves all others, and reaches the same record.
+//! A frame serves the usual case: the first use of a check's ID, with keys that no split can divide. A unary call serves all
+//! others, and reaches the same record. Neither a lease nor the denial cache may answer, because a repeat must get its grant.
 
-use quorate_core::ShardVersion;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::FutureExt as _;
 use quorate_core::key::route;
+use quorate_core::{Micros, ShardVersion};
 use quorate_proto::v1;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
-use super::{Dispatcher, into_decision};
+use super::background::Detachable;
+use super::unary::to_wire;
+use super::{Dispatcher, into_decision, response_timeout};
+use crate::local::fallback::{Fallback, FallbackOptions};
 use crate::queue::outcome::Failure;
-use crate::{CheckSpec, Decision, Error};
+use crate::queue::reply::ReplySlot;
+use crate::telemetry::observe;
+use crate::time::to_duration;
+use crate::types::request::{EndCause, Origin, RequestId};
+use crate::{CheckSpec, Decision, Error, ErrorKind, caps};
+
+/// A call that owns its data, so that it can outlive its caller.
+struct Request {
+    dispatcher: Arc<Dispatcher>,
+    id: RequestId,
+    call: v1::LimitsCheckRequest,
+    /// The time to live, for a reservation.
+    reserve: Option<Micros>,
+}
+
+impl Request {
+    /// Returns the answer to the ID, or to the first of its successors that the caller accepts, and the ID that has it.
+    async fn run(mut self, deadline: Instant) -> Result<(Decision, RequestId), Error> {
+        loop {
+            let unary =
+                self.dispatcher.unary(Some(deadline.saturating_duration_since(Instant::now()))).with_id(&self.id);
+            let decision = match self.reserve {
+                None => unary.check(self.call.clone()).await?.decision,
+                Some(ttl) => unary.reserve(self.call.limits.clone(), Some(to_duration(ttl))).await?.decision,
+            };
+            let is_refunded = decision.ended.as_ref().is_some_and(|ended| ended.cause == EndCause::Refunded);
+            let is_stored_denial = decision.replayed && !decision.allowed;
+            if !(is_refunded && self.id.charges_if_refunded || is_stored_denial && self.id.skips_denials) {
+                return Ok((decision, self.id));
+            }
+            self.id.advance();
+        }
+    }
+}
 
 impl Dispatcher {
-    /// Makes one attempt to decide a validated check, without the denial cache, leases or the fallback. Returns `None`
-    /// if no frame can carry it.
+    /// Decides a check with `id`, or the reservation that `options` describe, and finishes it. `timeout` is the caller's
+    /// own, if any. Afterwards `id` is the successor that has the answer, if the call needed one.
+    pub(crate) async fn decide_request(
+        self: &Arc<Self>,
+        mut spec: CheckSpec<'_>,
+        id: &mut RequestId,
+        timeout: Option<Duration>,
+        options: FallbackOptions,
+    ) -> Result<Decision, Error> {
+        let start = observe::start_timer();
+        let is_retry = id.is_retry;
+        let finish = |mut spec: CheckSpec<'_>, result: Result<Decision, Error>| {
+            let result = if is_retry { result.map_err(Error::after_earlier_attempt) } else { result };
+            // A unary call reports failed TLS handshakes as an outage, but a refusal must not fail open.
+            let is_refused = result.is_err() && self.engine.endpoint_errors.is_refused();
+            let fallback = if is_refused { Some(Fallback::FailClosed) } else { options.fallback };
+            self.finish_check(&mut spec, FallbackOptions { fallback, ..options }, start, result)
+        };
+        let has_fallback = self.may_allow(&spec, options);
+        let default_timeout = if has_fallback { self.deadline } else { self.deadline.max(caps::LIMITS_TIMEOUT) };
+        let deadline = Instant::now() + timeout.map_or(default_timeout, response_timeout);
+        let admitted = async {
+            self.admit_request(&mut spec, id, deadline, has_fallback).await?;
+            Ok((self.enter(deadline).await?, to_wire(spec.clone())?))
+        };
+        let (_guard, call) = match admitted.await {
+            Ok(admitted) => admitted,
+            Err(error) => return finish(spec, Err(error)),
+        };
+        let request = Request { dispatcher: Arc::clone(self), id: id.clone(), call, reserve: options.reserve };
+        let mut late = None;
+        let result = if spec.late.is_some() || id.origin == Origin::Generated {
+            let first = id.clone();
+            let run = request.run(deadline + caps::BACKGROUND_REFUND_TIMEOUT).boxed();
+            let run = late.insert(Detachable::new(run, move |rest| self.refund_late_grant(&first, rest)));
+            timeout_at(deadline, run).await.unwrap_or_else(|_| Err(no_response()))
+        } else {
+            request.run(deadline).await
+        };
+        let result = result.map(|(decision, answered)| {
+            *id = answered;
+            decision
+        });
+        if has_fallback && result.as_ref().is_err_and(|error| error.kind().is_unavailable()) {
+            self.probe(&spec);
+        }
+        let result = finish(spec, result);
+        if let (Some(late), Ok(Decision { allowed: true, .. })) = (late, &result) {
+            late.cancel();
+        }
+        result
+    }
+
+    /// Validates the call, and waits until it may be sent. A call without a fallback waits out an open circuit breaker.
+    async fn admit_request(
+        &self,
+        spec: &mut CheckSpec<'_>,
+        id: &RequestId,
+        deadline: Instant,
+        has_fallback: bool,
+    ) -> Result<(), Error> {
+        spec.validate()?;
+        if self.engine.close.is_closed() {
+            return Err(Error::closed());
+        }
+        if spec.late.is_some() && self.takes_permit(spec) {
+            return Err(Error::invalid(
+                "repeats of a request ID would share one permit; check the concurrency limit separately, without an ID",
+            ));
+        }
+        if has_fallback
+            && !self.has_long_deadline(deadline)
+            && let Some(error) = self.any_breaker_error(spec)
+        {
+            return Err(error);
+        }
+        // A repeat must not be served on a grant that this client is about to refund.
+        if let Some(mut refund) = self.late_requests.latest(id.text.as_bytes()) {
+            drop(timeout_at(deadline, refund.changed()).await.map_err(|_| no_response())?);
+        }
+        Ok(())
+    }
+
+    /// Waits in the background for the answer to a call whose caller has gone, and refunds a grant.
+    fn refund_late_grant(
+        self: &Arc<Self>,
+        id: &RequestId,
+        answer: impl Future<Output = Result<(Decision, RequestId), Error>> + Send + 'static,
+    ) {
+        let is_shared = id.origin != Origin::Generated;
+        let pending = is_shared.then(|| self.late_requests.start(vec![id.text.as_bytes().into()]));
+        let dispatcher = Arc::clone(self);
+        self.background_refunds.spawn(Box::pin(async move {
+            // A replay may be the grant of another call, which has been served.
+            if let Ok((Decision { stored: Some(stored), replayed, .. }, _)) = answer.await
+                && !(replayed && is_shared)
+            {
+                dispatcher.refund_unused(stored).await;
+            }
+            drop(pending);
+        }));
+    }
+
+    /// Returns the error of an open circuit breaker of any shard of `spec`.
+    fn any_breaker_error(&self, spec: &CheckSpec<'_>) -> Option<Error> {
+        let routes = self.engine.routes.load();
+        let routes = routes.as_ref()?;
+        spec.limits.iter().find_map(|limit| routes.queue(routes.shard_of(limit.key.as_bytes()))?.gate.error())
+    }
+
+    /// Peeks at the limits in frames, since the circuit breakers do not see the failures of unary calls.
+    fn probe(&self, spec: &CheckSpec<'_>) {
+        for limit in &spec.limits {
+            if let Ok(outcome) = self.submit(&mut CheckSpec::from(limit.clone()).peek(), Instant::now() + self.deadline)
+            {
+                crate::task::spawn(outcome.map(drop));
+            }
+        }
+    }
+
+    /// Makes one attempt to decide a validated check in a frame. Returns `None` if no frame can carry it.
     pub(crate) async fn try_request(
         &self,
         mut spec: CheckSpec<'_>,
@@ -27,10 +186,19 @@ impl Dispatcher {
         if version < ShardVersion::REQUEST_IDS.get() || spec.peek || !has_one_route || self.takes_permit(&spec) {
             return None;
         }
+        if self.any_breaker_error(&spec).is_some() {
+            return None;
+        }
         spec.request = Some(Box::new(request));
-        let outcome = self.submit(&mut spec, deadline.min(self.deadline_from(Instant::now(), None))).ok()?.await;
+        let slot = |deadline| ReplySlot::overdue_at(deadline, Instant::now() + self.deadline);
+        let outcome = self.submit_with_slot(&mut spec, deadline, None, slot).ok()?.await;
         let decision = outcome.map_err(Failure::into_error).and_then(|answer| into_decision(&answer, &mut spec));
-        // A refund through the client would leave the stored grant standing.
+        // A refund by its receipt would leave the stored grant standing.
         Some(decision.map(|decision| Decision { charge_taken: true, ..decision }))
     }
+}
+
+fn no_response() -> Error {
+    let text = "the cluster did not respond in time; the call may have been charged";
+    Error::new(ErrorKind::Deadline, text).charged(true)
 }

@@ -75,11 +75,11 @@ impl Dispatcher {
         self.involves(spec, Property::Concurrency) && !spec.peek
     }
 
-    /// Returns whether a check needs [`decide`](Self::decide) from the start: it may be decided in parts, or it takes a
-    /// permit, which must be released if the caller never gets it.
+    /// Returns whether a check needs [`decide`](Self::decide) from the start: it may be decided in parts, or it has a
+    /// permit or a charge that must be given back if the caller never gets it.
     #[inline]
     pub(crate) fn needs_slow_path(&self, spec: &CheckSpec<'_>) -> bool {
-        self.may_split(spec) || self.takes_permit(spec)
+        self.may_split(spec) || self.takes_permit(spec) || spec.late.is_some()
     }
 
     /// Calls `f` with the policy called `name` in the latest policy set, if there is one.

@@ -47,7 +47,7 @@ impl Dispatcher {
     }
 
     /// Waits for the first topology, if none has arrived yet.
-    pub(super) async fn wait_for_topology(&self, deadline: Instant) -> Result<(), Error> {
+    pub(crate) async fn wait_for_topology(&self, deadline: Instant) -> Result<(), Error> {
         if self.engine.routes.load().is_some() {
             return Ok(());
         }

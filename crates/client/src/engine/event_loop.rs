@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, Sleep};
 
 use super::connections::Generation;
-use super::topology_watch::TopologyReport;
+use super::topology_watch::{SwitchNode, TopologyReport};
 use super::{Engine, Event};
 
 /// An input of the engine other than a queued command or a response.
@@ -91,6 +91,11 @@ impl Engine {
             }
             RareInput::Event(Event::Dialed(node, generation, Err(why))) => self.on_broken(node, generation, why),
             RareInput::Event(Event::PolicyMissing) => self.stale_topology.report_missing_policy(),
+            RareInput::Event(Event::Stalled(address)) => {
+                if self.stale_topology.may_switch(Instant::now()) {
+                    drop(self.switch_node.try_send(SwitchNode::Stalled(Some(address))));
+                }
+            }
             RareInput::Report(report) => self.on_report(*report),
             RareInput::Timer => {}
         }

@@ -50,6 +50,8 @@ pub(crate) enum Event {
     Dialed(NodeId, Generation, Result<Box<dyn FrameStream>, WireError>),
     /// A caller waited for an unknown policy, and it did not arrive.
     PolicyMissing,
+    /// The node at this address has stopped answering unary calls.
+    Stalled(String),
 }
 
 /// The callers' handle to the engine, with the state that they share.
@@ -86,6 +88,11 @@ impl EngineHandle {
     pub(crate) fn report_missing_policy(&self) {
         // If the channel is full or closed, the next such check reports it again.
         drop(self.events.try_send(Event::PolicyMissing));
+    }
+
+    /// Reports that a node has stopped answering unary calls. It would not announce its successor either.
+    pub(crate) fn report_stalled(&self, address: &str) {
+        drop(self.events.try_send(Event::Stalled(address.to_owned())));
     }
 }
 

@@ -87,6 +87,7 @@ pub use service::{RateLimit, ResponseFuture};
 use crate::client::Client;
 use crate::identity::{ClientIp, Identify, Parts};
 use crate::local::fallback::Fallback;
+use crate::types::request::RequestId;
 
 /// A tower `Layer` that checks a rate limit before each request reaches the service.
 ///
@@ -194,6 +195,25 @@ impl RateLimitLayer {
     #[must_use]
     pub fn leave(self, floor: impl Fn(&Parts) -> Floor + Send + Sync + 'static) -> Self {
         self.with(|rules| rules.others.last_mut().unwrap_or(&mut rules.first).floor = Some(Arc::new(floor)))
+    }
+
+    /// Charges the requests for which `id` returns the same [`RequestId`] only once. A request for which it returns `None`
+    /// is always charged, and so is one whose earlier charge was refunded.
+    ///
+    /// A repeat is allowed without a charge, so a visitor who chooses the ID could be served for free. The handler must
+    /// look at [`replayed`](crate::Decision::replayed), and return the result that it has stored for the ID if there is one.
+    /// Keep concurrency limits in another layer.
+    ///
+    /// ```
+    /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
+    /// #[derive(Clone)]
+    /// struct OrderId(String);
+    /// let layer = layer.request_id(|request| Some(request.extensions.get::<OrderId>()?.0.clone()));
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn request_id<I: Into<RequestId>>(self, id: impl Fn(&Parts) -> Option<I> + Send + Sync + 'static) -> Self {
+        self.with(|rules| rules.request_id = Some(Arc::new(move |request| id(request).map(Into::into))))
     }
 
     /// Sets the cost of a request in units: a constant, or a closure that takes the request. The default is 1. It

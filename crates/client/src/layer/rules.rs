@@ -26,6 +26,7 @@ use crate::telemetry::log_sampler::LogSampler;
 use crate::transport::wall;
 use crate::types::check_spec::{CheckSpec, Limit, limit};
 use crate::types::decision::{Decision, LimitDecision};
+use crate::types::request::RequestId;
 
 /// The cause recorded in the placeholder decision if a limit in shadow mode finds no key.
 const NO_KEY: &str = "the request has no rate limit key, so no limit was checked";
@@ -33,6 +34,7 @@ const NO_KEY: &str = "the request has no rate limit key, so no limit was checked
 type ChoosePolicy = dyn Fn(&Parts) -> Option<Arc<str>> + Send + Sync;
 type ChooseLimit = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
 type ChooseFloor = dyn Fn(&Parts) -> Floor + Send + Sync;
+type ChooseRequestId = dyn Fn(&Parts) -> Option<RequestId> + Send + Sync;
 type OnDenied = dyn Fn(&Denied<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnMissingKey = dyn Fn(&Parts, Response<Bytes>) -> Response<Bytes> + Send + Sync;
 type OnNoDecision = dyn Fn(&NoDecision<'_>, Response<Bytes>) -> Response<Bytes> + Send + Sync;
@@ -64,6 +66,7 @@ pub(super) struct Rules {
     pub(super) choose_policy: Option<Arc<ChoosePolicy>>,
     pub(super) others: Vec<Rule>,
     pub(super) cost: Arc<dyn RequestCost>,
+    pub(super) request_id: Option<Arc<ChooseRequestId>>,
     pub(super) missing: MissingKey,
     pub(super) dialects: Vec<Dialect>,
     pub(super) on_denied: Option<Arc<OnDenied>>,
@@ -103,6 +106,7 @@ impl Rules {
             choose_policy: None,
             others: Vec::new(),
             cost: Arc::new(1),
+            request_id: None,
             missing: MissingKey::default(),
             dialects: vec![Dialect::XRateLimit],
             on_denied: None,
@@ -152,6 +156,12 @@ impl Rules {
             return if is_shadowed { pass_undecided(Error::invalid(NO_KEY)) } else { Verdict::Pass(None, None) };
         }
         let mut check = Check::new(&self.client.dispatcher, spec);
+        if !self.shadow {
+            check = check.refund_if_late();
+        }
+        if let Some(id) = self.request_id.as_ref().and_then(|choose| choose(request)) {
+            check = check.request_id(id.charge_if_refunded());
+        }
         if let Some(delay) = self.max_delay {
             check = check.max_delay(delay);
         }
@@ -286,7 +296,8 @@ impl Rules {
 
     /// Delays the request by `wait`. If the request is canceled meanwhile, its charge is refunded.
     pub(super) async fn delay_request(&self, decided: &Decided, wait: Duration) {
-        let guard = RefundGuard::new(&self.client.dispatcher, decided.charge());
+        // The charge of a replay belongs to an earlier request.
+        let guard = RefundGuard::new(&self.client.dispatcher, if decided.replayed { None } else { decided.charge() });
         tokio::time::sleep(wait).await;
         guard.keep();
     }

@@ -41,6 +41,8 @@ pub(crate) struct DenialCache {
     /// Invalidation counters, indexed by a key's hash. Each refund, reset or settlement by this client increments the
     /// key's counter.
     invalidations: Box<[AtomicU64]>,
+    /// The invalidations of all keys at once. It is added to each key's counter.
+    clears: AtomicU64,
     hash_state: FixedState,
     wire: Arc<dyn Wire>,
 }
@@ -85,6 +87,7 @@ impl DenialCache {
             ttl,
             slots: std::iter::repeat_with(Slot::default).take(caps::DENIAL_CACHE_SLOTS).collect(),
             invalidations: std::iter::repeat_with(AtomicU64::default).take(caps::DENIAL_CACHE_SLOTS).collect(),
+            clears: AtomicU64::default(),
             hash_state: FixedState::with_seed(seed),
             wire,
         })
@@ -150,15 +153,21 @@ impl DenialCache {
         self.counter(self.hash(key)).fetch_add(1, Ordering::AcqRel);
     }
 
+    /// Invalidates the denials of all keys.
+    pub(crate) fn clear(&self) {
+        self.clears.fetch_add(1, Ordering::AcqRel);
+    }
+
     #[inline]
     fn snapshot(&self, spec: &CheckSpec<'_>, sent: Instant) -> CacheMiss {
         let (mut all, mut invalidations) = (0, Counters::new());
+        let clears = self.clears.load(Ordering::Acquire);
         for limit in &spec.limits {
             // Hash the key once: the intermediate hash selects its invalidation counter, and the final one covers the
             // whole limit.
             let mut hasher = self.hasher();
             hasher.write(limit.key.as_bytes());
-            invalidations.push(self.counter(hasher.finish()).load(Ordering::Acquire));
+            invalidations.push(clears + self.counter(hasher.finish()).load(Ordering::Acquire));
             hasher.write_u64(all);
             hash_cost(&mut hasher, limit.cost);
             let options = deciding_options(limit);
@@ -230,6 +239,8 @@ impl CachedDenial {
             remembered: true,
             aged_by: passed,
             limits,
+            ended: None,
+            stored: None,
             cause: None,
             ..self.decision
         }

@@ -75,6 +75,12 @@ impl ReplySlot {
         (ReplySlot::new(Reply::Single(reply), deadline), OutcomeReceiver(outcome))
     }
 
+    /// Like [`single`](Self::single), for a command that the circuit breaker counts as timed out at `overdue_at` already.
+    pub(crate) fn overdue_at(deadline: Instant, overdue_at: Instant) -> (ReplySlot, OutcomeReceiver) {
+        let (slot, outcome) = ReplySlot::single(deadline);
+        (ReplySlot { overdue_at: Some(overdue_at.min(deadline)), ..slot }, outcome)
+    }
+
     /// Like [`single`](Self::single), for a command that is refunded if the caller cancels it. The circuit breaker
     /// counts it as timed out at `overdue_at`, when the caller may turn to the fallback.
     pub(crate) fn refundable(

@@ -13,7 +13,7 @@ use quorate_proto::{CLUSTER, NODE, capabilities, v1};
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::metadata::{MetadataMap, MetadataValue};
+use tonic::metadata::{AsciiMetadataValue, MetadataMap, MetadataValue};
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Status};
 
@@ -29,7 +29,7 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The error of an address whose name lookup outlasted the caller's timeout.
 pub(crate) const STILL_RESOLVING: &str = "the name lookup has not finished";
 /// Maximum size of a received message: enough for a topology with 4,096 shards and 4,096 policies.
-const MESSAGE_BYTES: usize = 16 << 20;
+pub(crate) const MESSAGE_BYTES: usize = 16 << 20;
 
 /// The transport that connects to nodes over gRPC.
 #[derive(Clone, Debug, Default)]
@@ -60,8 +60,7 @@ impl Grpc {
         frames: mpsc::Receiver<v1::Frame>,
     ) -> Result<(Incoming<v1::FrameAnswer>, Option<MetadataMap>), WireError> {
         let mut request = self.request(ReceiverStream::new(frames))?;
-        let cluster: String = cluster.iter().map(|byte| format!("{byte:02x}")).collect();
-        if let Ok(cluster) = cluster.parse() {
+        if let Some(cluster) = cluster_header(cluster) {
             request.metadata_mut().insert(CLUSTER, cluster);
         }
         let (metadata, dialed) = (request.metadata().clone(), dial(address, &self.credentials).await?);
@@ -114,6 +113,11 @@ async fn dial_framed(
     };
     let silent = |_| WireError::new(format!("no response within {:?}", caps::DIAL_TIMEOUT_MAX));
     timeout(caps::DIAL_TIMEOUT_MAX, dial).await.map_err(silent)?
+}
+
+/// Returns the value of the header with which a node refuses a call that is meant for another cluster.
+pub(super) fn cluster_header(id: &[u8]) -> Option<AsciiMetadataValue> {
+    id.iter().map(|byte| format!("{byte:02x}")).collect::<String>().parse().ok()
 }
 
 /// Creates a request that announces this client's capabilities.

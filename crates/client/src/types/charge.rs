@@ -1,10 +1,15 @@
 //! [`Charge`]: a token for what a check charged. Refunding consumes the token, so nothing is refunded twice.
 
+use std::sync::Arc;
+use std::time::SystemTime;
+
 use quorate_core::{Answer, CommandResult, Cost, Mark, PolicyId, Receipt, Stamp};
 use quorate_proto::convert::ChargeRef;
+use quorate_proto::v1;
 
 use super::decision::{Decision, LimitDecision};
 use super::policies::ClusterTag;
+use super::results::Handle;
 use crate::time::to_micros;
 
 /// The units that an allowed check charged. Pass it to [`Client::refund`](crate::Client::refund) to return them.
@@ -23,6 +28,17 @@ use crate::time::to_micros;
 pub struct Charge {
     /// One entry per shard that charged. Empty if nothing was charged.
     pub(crate) parts: Vec<ShardCharge>,
+    /// If this is set, there are no `parts`.
+    pub(crate) stored: Option<Arc<StoredCharge>>,
+}
+
+/// A charge that other processes can know of, so that the cluster must ensure that it is corrected once.
+#[derive(Debug)]
+pub(crate) enum StoredCharge {
+    Check(v1::CheckWithId),
+    Handle(Handle),
+    /// A unary check with neither a request ID nor a handle.
+    Unrefundable,
 }
 
 /// The limits that one shard charged in one command.
@@ -49,7 +65,16 @@ pub(crate) struct LimitCharge {
 }
 
 impl Charge {
-    /// Returns the receipt of each shard that charged.
+    pub(crate) const NONE: Charge = Charge { parts: Vec::new(), stored: None };
+
+    /// Returns the charge of a [handle](crate::Reservation::handle), given its text. Any process of the same principal can
+    /// refund it, and a repeat of the refund changes nothing.
+    pub fn from_handle(text: impl Into<String>) -> Charge {
+        let handle = Handle { text: text.into(), expires_at: SystemTime::UNIX_EPOCH };
+        Charge { parts: Vec::new(), stored: Some(Arc::new(StoredCharge::Handle(handle))) }
+    }
+
+    /// Returns the receipt of each shard that charged. A charge with a request ID or a handle has none.
     pub fn receipts(&self) -> impl Iterator<Item = &Receipt> {
         self.parts.iter().map(|part| &part.receipt)
     }
@@ -57,6 +82,9 @@ impl Charge {
     pub(crate) fn from_decision(decision: &Decision) -> Option<Charge> {
         if decision.charge_taken {
             return None;
+        }
+        if decision.stored.is_some() {
+            return Some(Charge { parts: Vec::new(), stored: decision.stored.clone() });
         }
         Charge::of(decision.limits.iter().enumerate().filter(|(at, _)| !decision.is_held(*at)).map(|(_, one)| one))
     }
@@ -79,7 +107,7 @@ impl Charge {
                 None => parts.push(ShardCharge { cluster: one.cluster, receipt: one.receipt, items: vec![item] }),
             }
         }
-        (!parts.is_empty()).then_some(Charge { parts })
+        (!parts.is_empty()).then_some(Charge { parts, stored: None })
     }
 }
 
@@ -87,7 +115,11 @@ impl Charge {
 /// charge was already taken.
 impl From<Decision> for Charge {
     fn from(decision: Decision) -> Self {
-        Charge::from_decision(&decision).unwrap_or(Charge { parts: Vec::new() })
+        match decision.stored.as_deref() {
+            // Its refund must fail, rather than seem to succeed.
+            Some(StoredCharge::Unrefundable) => Charge { parts: Vec::new(), stored: decision.stored },
+            _ => Charge::from_decision(&decision).unwrap_or(Charge::NONE),
+        }
     }
 }
 
@@ -112,6 +144,12 @@ impl Decision {
         let charge = Charge::from_decision(self);
         self.charge_taken = true;
         charge
+    }
+
+    /// Makes `stored` the only way to correct the charge of a grant.
+    pub(crate) fn stored_as(self, stored: StoredCharge) -> Decision {
+        let charge_taken = !self.allowed || matches!(stored, StoredCharge::Unrefundable);
+        Decision { charge_taken, stored: self.allowed.then(|| Arc::new(stored)), ..self }
     }
 
     /// Returns whether a permit holds the charge of the limit at the index `at`.

@@ -3,6 +3,7 @@
 //! Invariant: a spec that passed [`CheckSpec::validate`] is within all the size bounds that the cluster enforces, and
 //! contains no (policy, key) pair twice.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::caps::{SPAN_MAX_US, SPAN_MIN_US};
@@ -10,6 +11,7 @@ use quorate_core::{Cost, Floor, LimitOptions, PolicyId};
 use quorate_proto::v1;
 use smallvec::SmallVec;
 
+use super::late::LateGrants;
 use super::policies::{Policies, ResolvedPolicy};
 use crate::caps;
 use crate::error::Error;
@@ -134,6 +136,8 @@ pub struct CheckSpec<'a> {
     /// Whether this is the reservation of a lease, which the leader refuses for a key with an override.
     pub(crate) is_lease: bool,
     pub(crate) request: Option<Box<v1::RequestId>>,
+    /// If set, grants that arrive after the deadline are refunded, unless the fallback has allowed the check.
+    pub(crate) late: Option<Arc<LateGrants>>,
 }
 
 impl<'a> From<Limit<'a>> for CheckSpec<'a> {

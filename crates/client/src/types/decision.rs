@@ -6,8 +6,10 @@ use std::time::Duration;
 
 use quorate_core::{Cost, PolicyId, PolicyVersion, Receipt, ShardId};
 
+use super::charge::StoredCharge;
 use super::check_spec::{CheckSpec, Limit};
 use super::policies::{ClusterTag, ResolvedPolicy};
+use super::request::Ended;
 use crate::error::Error;
 use crate::time::to_duration;
 
@@ -142,6 +144,13 @@ pub struct Decision {
     /// The result for each limit, in the order of the check. Duplicate limits are merged, and disabled ones are
     /// omitted.
     pub limits: Vec<LimitDecision>,
+    /// Whether this is the stored answer to a [request ID](crate::RequestId). The cluster stored it for an earlier call, or
+    /// for an attempt of this one whose response was lost.
+    pub replayed: bool,
+    /// For a replayed grant that has since been refunded, been settled or expired: what stays charged.
+    pub ended: Option<Ended>,
+    /// Set if the charge is corrected through a record in the cluster, and not by its receipts.
+    pub(crate) stored: Option<Arc<StoredCharge>>,
     pub(crate) charge_taken: bool,
     /// One bit for each of `limits` whose charge belongs to a [`Permit`](crate::Permit), and not to the decision.
     pub(crate) held: u16,
@@ -244,7 +253,8 @@ impl Decision {
 
     /// Returns a copy without the refundable charge and without the cause.
     pub(crate) fn clone_without_charge(&self) -> Self {
-        Decision { limits: self.limits.clone(), charge_taken: true, cause: None, ..*self }
+        let ended = self.ended.clone();
+        Decision { limits: self.limits.clone(), ended, stored: None, charge_taken: true, cause: None, ..*self }
     }
 
     /// Caps `retry_after` at `longest`, for the decision and for each of its limits.

@@ -3,5 +3,8 @@
 pub(crate) mod charge;
 pub(crate) mod check_spec;
 pub(crate) mod decision;
+pub(crate) mod late;
 pub(crate) mod policies;
+pub(crate) mod request;
+pub(crate) mod results;
 pub(crate) mod topology;

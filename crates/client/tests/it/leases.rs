@@ -396,9 +396,11 @@ async fn policy_change_and_reset_end_the_lease() {
 #[tokio::test(start_paused = true)]
 async fn refused_lease_leaves_ordinary_checks_working() {
     let (cluster, client) = setup().await;
+    let mut open = Vec::new();
     for _ in 0..quorate_core::caps::HOLDS_PER_KEY {
-        assert!(client.reserve("bucket", "all").await.unwrap().allowed());
+        open.push(client.reserve("bucket", "all").await.unwrap());
     }
+    assert!(open.iter().all(quorate_client::Reservation::allowed));
     for _ in 0..300 {
         let decision = check(&client, "bucket").await;
         assert_eq!((decision.allowed, decision.decided_by), (true, DecidedBy::Cluster));

@@ -143,7 +143,7 @@ impl ForwardAuth {
         if limits.is_empty() {
             return granted;
         }
-        let mut check = self.client.check_all(limits);
+        let mut check = self.client.check_all(limits).refund_if_late();
         if let Some(delay) = max_delay {
             check = check.max_delay(delay);
         }

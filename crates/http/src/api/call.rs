@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use quorate_client::{CheckSpec, Client, Decision, Error, Limit, limit};
+use quorate_client::{Amounts, CheckSpec, Client, Decision, Error, Limit, limit};
 use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
 use quorate_core::{Floor, LimitOptions, Micros};
 
@@ -27,10 +27,13 @@ macro_rules! limit_members {
     };
 }
 
+const CHECK_MEMBERS: &[&str] =
+    limit_members!["limits", "max_delay_ms", "refundable", "request_id", "request_ttl_ms", "retry"];
+
 pub(super) const ROUTES: &[Route] = &[
     Route {
         path: "/v1/check",
-        members: limit_members!["limits", "max_delay_ms", "refundable", "request_id", "request_ttl_ms", "retry"],
+        members: CHECK_MEMBERS,
         decode: |body| {
             let is_refundable = body.optional("refundable").map(Member::bool).transpose()?.unwrap_or_default();
             decide(body, if is_refundable { Kind::Refundable } else { Kind::Check })
@@ -41,7 +44,7 @@ pub(super) const ROUTES: &[Route] = &[
         members: limit_members!["limits", "max_delay_ms"],
         decode: |body| decide(body, Kind::Peek),
     },
-    Route { path: "/v1/refund", members: &["handle"], decode: |body| handle(body).map(Call::Refund) },
+    Route { path: "/v1/refund", members: &["handle", "check"], decode: refund },
     Route {
         path: "/v1/reserve",
         members: limit_members!["fixed", "limits", "ttl_ms", "request_id", "request_ttl_ms", "retry"],
@@ -98,8 +101,8 @@ pub(super) const RESERVED_MEMBERS: &[&str] = limit_members!["fixed"];
 pub(super) enum Call {
     Decide(Check),
     Refund(String),
-    Settle { handle: String, actual: Vec<u64> },
-    SettleNamed { handle: String, actual: Vec<(String, u64)> },
+    RefundCheck(Box<(Check, RequestId)>),
+    Settle { handle: String, actual: Amounts },
     Adjust { policy: String, key: String, units: i64, window: Option<Duration> },
     Reset { policy: String, key: String },
     Block { policy: String, key: String, duration: Duration },
@@ -148,12 +151,21 @@ impl Check {
         self.limits.iter().map(|one| one.policy.as_str())
     }
 
-    /// Decides a plain check or a peek through `client`.
-    pub(super) async fn send(&self, client: &Client, deadline: Duration) -> Option<Result<Decision, Error>> {
+    /// Decides a check or a peek through `client`. A check with an `id` has the client's default deadline for those.
+    pub(super) async fn send(
+        &self,
+        client: &Client,
+        id: Option<quorate_client::RequestId>,
+        deadline: Duration,
+    ) -> Option<Result<Decision, Error>> {
         if self.kind == Kind::Peek {
             return client.check_many([self.spec()]).deadline(deadline).await.pop();
         }
-        let check = client.check_all(self.limits.iter().map(OwnedLimit::borrowed)).deadline(deadline);
+        let check = client.check_all(self.limits.iter().map(OwnedLimit::borrowed));
+        let check = match id {
+            Some(id) => check.request_id(id),
+            None => check.deadline(deadline),
+        };
         Some(self.max_delay.into_iter().fold(check, quorate_client::Check::max_delay).await)
     }
 
@@ -182,7 +194,27 @@ impl OwnedLimit {
     }
 }
 
+fn refund(body: &mut Members) -> Result<Call, Problem> {
+    let Some(check) = body.optional("check") else { return handle(body).map(Call::Refund) };
+    if body.optional("handle").is_some() {
+        return Err(Problem::malformed("the refund has both `handle` and `check`; send one of them"));
+    }
+    let mut check = check.object(CHECK_MEMBERS)?;
+    if check.optional("refundable").map(Member::bool).transpose()? == Some(true) {
+        return Err(Problem::malformed(
+            "a `refundable` check is refunded by its `handle`; repeat the check to get that",
+        ));
+    }
+    let request =
+        RequestId::decode(&mut check)?.ok_or_else(|| Problem::malformed("the member `check.request_id` is missing"))?;
+    Ok(Call::RefundCheck(Box::new((decode_check(&mut check, Kind::Check)?, request))))
+}
+
 fn decide(body: &mut Members, kind: Kind) -> Result<Call, Problem> {
+    decode_check(body, kind).map(Call::Decide)
+}
+
+fn decode_check(body: &mut Members, kind: Kind) -> Result<Check, Problem> {
     let max_delay = body.number("max_delay_ms", 0..=caps::DELAY_MS)?.map(Duration::from_millis);
     let limits = match body.optional("limits") {
         None => vec![OwnedLimit::decode(body)?],
@@ -196,7 +228,7 @@ fn decide(body: &mut Members, kind: Kind) -> Result<Call, Problem> {
             limits.array(LIMITS_PER_CHECK)?.map(decode).collect::<Result<_, _>>()?
         }
     };
-    Ok(Call::Decide(Check { kind, max_delay, limits }))
+    Ok(Check { kind, max_delay, limits })
 }
 
 fn settle(body: &mut Members) -> Result<Call, Problem> {
@@ -204,11 +236,11 @@ fn settle(body: &mut Members) -> Result<Call, Problem> {
     if actual.is_object() {
         let amounts =
             actual.entries(LIMITS_PER_CHECK)?.map(|(policy, amount)| Ok((policy, amount.integer(0..=UNITS)?)));
-        return Ok(Call::SettleNamed { handle, actual: amounts.collect::<Result<_, Problem>>()? });
+        return Ok(Call::Settle { handle, actual: Amounts::named(amounts.collect::<Result<Vec<_>, Problem>>()?) });
     }
     let amounts = if actual.is_array() { actual.array(LIMITS_PER_CHECK)?.collect() } else { vec![actual] };
-    let actual = amounts.into_iter().map(|amount| amount.integer(0..=UNITS)).collect::<Result<_, _>>()?;
-    Ok(Call::Settle { handle, actual })
+    let actual = amounts.into_iter().map(|amount| amount.integer(0..=UNITS)).collect::<Result<Vec<_>, _>>()?;
+    Ok(Call::Settle { handle, actual: Amounts::list(&actual) })
 }
 
 fn adjust(body: &mut Members) -> Result<Call, Problem> {

@@ -1,13 +1,13 @@
 //! [`Executor`]: sends a decoded call to the cluster as its caller, and turns the result into a response.
 
-use std::sync::{Arc, OnceLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::response::Response;
 use http::{HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
 use quorate_client::limits::{Action, Handle, Limits};
-use quorate_client::{Decision, Error, ErrorKind, ResetOutcome};
+use quorate_client::{Decision, Error, ErrorKind, RequestId, ResetOutcome};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -47,11 +47,7 @@ impl Executor {
     pub(super) async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
         let result = match call {
             // Most calls are these. Every request moves its future several times, so the others have theirs in a box.
-            Call::Decide(check) if check.kind == Kind::Check && !headers.is_repeatable() => {
-                let cell = OnceLock::new();
-                let limits = || cell.get_or_init(|| self.limits(&headers)).as_ref().map_err(Problem::clone);
-                self.decide(&headers, &check, limits).await
-            }
+            Call::Decide(check) => self.decide(&headers, &check).await,
             other => Box::pin(self.dispatch(&headers, other)).await,
         };
         result.map_err(|problem| match problem.code {
@@ -70,46 +66,54 @@ impl Executor {
     }
 
     async fn dispatch(&self, headers: &Headers<'_>, call: Call) -> Result<Response, Problem> {
-        // Plain checks need no `Limits`, so it is created on demand.
-        let cell = OnceLock::new();
-        let limits = || cell.get_or_init(|| self.limits(headers)).as_ref().map_err(Problem::clone);
-        let mut response = match call {
-            Call::Decide(check) => self.decide(headers, &check, limits).await?,
-            Call::Refund(handle) => ok(&json!({ "changed": limits()?.refund(&handle).await? })),
-            Call::Settle { handle, actual } => {
-                ok(&SettledView::new(limits()?.settle_and_report(&handle, &actual).await?))
+        let limits = || async { self.limits(headers, self.callers.admit(headers.token).await?.as_deref()) };
+        match call {
+            Call::Decide(check) => self.decide(headers, &check).await,
+            Call::Refund(handle) => {
+                let limits = limits().await?;
+                Ok(stored(&json!({ "changed": limits.refund(&handle).await? }), &limits))
             }
-            Call::SettleNamed { handle, actual } => {
-                let actual: Vec<_> = actual.iter().map(|(policy, units)| (policy.as_str(), *units)).collect();
-                ok(&SettledView::new(limits()?.settle_named(&handle, &actual).await?))
+            Call::RefundCheck(refund) => {
+                let (check, request) = *refund;
+                let limits = limits().await?.with_id(&request.identity());
+                Ok(stored(&json!({ "changed": limits.refund_check(check.spec()).await? }), &limits))
+            }
+            Call::Settle { handle, actual } => {
+                let limits = limits().await?;
+                Ok(stored(&SettledView::new(limits.settle_with(&handle, &actual).await?), &limits))
             }
             Call::Block { policy, key, duration } => {
                 // The caller's own client also ends its lease, and forgets denials whose waits are now too short.
                 let rest = match self.callers.get(headers.token) {
                     Some(caller) => caller.client.block(&policy, key, duration).await?,
-                    None => limits()?.block(&policy, &key, duration).await?,
+                    None => self.limits(headers, None)?.block(&policy, &key, duration).await?,
                 };
-                ok(&json!({ "blocked_for_ms": response::millis(rest) }))
+                Ok(ok(&json!({ "blocked_for_ms": response::millis(rest) })))
             }
             Call::Adjust { policy, key, units, window } => {
-                let after = limits()?.adjust_in_window(&policy, &key, units, window).await?;
-                ok(&AdjustedView { state: StateView::new(after.limit, after.remaining, after.used, after.reset_after) })
+                let limits = limits().await?;
+                let after = limits.adjust_in_window(&policy, &key, units, window).await?;
+                let state = StateView::new(after.limit, after.remaining, after.used, after.reset_after);
+                Ok(stored(&AdjustedView { state }, &limits))
             }
             Call::Reset { policy, key } => {
                 let ResetOutcome { had_state, cleared, .. } = Box::pin(self.reset(headers.token, &policy, key)).await?;
-                ok(&ResetView { had_state, cleared })
+                Ok(ok(&ResetView { had_state, cleared }))
             }
             Call::Renew(handle) => {
-                let renewed = limits()?.renew(&handle).await?;
-                ok(&RenewedView { held: renewed.held, handle: renewed.handle.as_ref().map(HandleView::new) })
+                let limits = limits().await?;
+                let renewed = limits.renew(&handle).await?;
+                Ok(stored(
+                    &RenewedView { held: renewed.held, handle: renewed.handle.as_ref().map(HandleView::new) },
+                    &limits,
+                ))
             }
-            Call::Release(handle) => ok(&json!({ "released": limits()?.release(&handle).await? })),
-            Call::Billing(call) => ok(&Box::pin(self.billing(headers, *call)).await?),
-        };
-        if cell.get().is_some_and(|limits| limits.as_ref().is_ok_and(Limits::was_replayed)) {
-            response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
+            Call::Release(handle) => {
+                let limits = limits().await?;
+                Ok(stored(&json!({ "released": limits.release(&handle).await? }), &limits))
+            }
+            Call::Billing(call) => Ok(ok(&Box::pin(self.billing(headers, *call)).await?)),
         }
-        Ok(response)
     }
 
     /// Resets a key through a client, whose session makes it happen once despite a failover. The caller's own client
@@ -144,37 +148,37 @@ impl Executor {
         call.execute(&admin).await
     }
 
-    fn limits(&self, headers: &Headers<'_>) -> Result<Limits, Problem> {
+    /// Returns the unary calls of the caller's client. Callers beyond the cache's size share connections instead.
+    fn limits(&self, headers: &Headers<'_>, caller: Option<&Caller>) -> Result<Limits, Problem> {
+        let limits = match caller {
+            Some(caller) => caller.client.limits(),
+            None => self.cluster.limits(headers.token)?,
+        };
         // Generated keys would let a flood of denied requests fill the caller's memory for idempotency keys.
-        let limits = self.cluster.limits(headers.token)?.without_generated_keys();
-        Ok(headers.identify(limits))
+        let limits = limits.without_generated_keys();
+        Ok(match headers.identity() {
+            Some(id) => limits.with_id(&id),
+            None => limits,
+        })
     }
 
-    async fn decide<'a>(
-        &self,
-        headers: &Headers<'_>,
-        check: &Check,
-        limits: impl FnOnce() -> Result<&'a Limits, Problem>,
-    ) -> Result<Response, Problem> {
-        let is_plain = check.kind == Kind::Peek || (check.kind == Kind::Check && !headers.is_repeatable());
+    async fn decide(&self, headers: &Headers<'_>, check: &Check) -> Result<Response, Problem> {
+        let caller = self.callers.admit(headers.token).await?;
         // The other kinds promise a handle, which only the cluster can issue.
         let may_fall_back = matches!(check.kind, Kind::Check | Kind::Peek);
-        let caller =
-            if may_fall_back { self.callers.admit(headers.token).await? } else { self.callers.get(headers.token) };
-        let batched = match &caller {
-            Some(caller) if is_plain => self.batched(caller, check).await,
+        let checked = match &caller {
+            Some(caller) if may_fall_back => self.check(caller, check, headers.identity()).await,
             _ => None,
         };
-        let result = match (batched, &caller) {
-            (Some(result), _) => result.map(|decision| (decision, None)),
-            (None, Some(caller)) if may_fall_back && !is_plain => {
-                Box::pin(self.keyed(caller, limits()?, check)).await.map(|decision| (decision, None))
-            }
-            (None, _) => Box::pin(unary(limits()?, check)).await,
+        let result = match checked {
+            Some(result) => result.map(|decision| (decision, None)),
+            None => Box::pin(unary(self.limits(headers, caller.as_deref())?, check)).await,
         };
         let responder = caller.as_ref().map_or(&self.responder, |caller| &caller.responder);
         match result {
-            Ok((decision, handle)) => Ok(decided(responder, check, &decision, handle.as_ref())),
+            Ok((decision, handle)) => {
+                Ok(mark_replay(decided(responder, check, &decision, handle.as_ref()), decision.replayed))
+            }
             Err(error) if error.kind() == ErrorKind::CostAboveMax => {
                 let response = responder.failed(&check.policies().collect::<Vec<_>>(), &error);
                 Ok(response::extend(response, &Problem::from(error).cause()))
@@ -183,21 +187,9 @@ impl Executor {
         }
     }
 
-    /// Decides a check that may be repeated. In an outage only the fallback of the caller's client is asked: a plain
-    /// check through that client could charge a second time.
-    async fn keyed(&self, caller: &Caller, limits: &Limits, check: &Check) -> Result<Decision, Error> {
-        let has_fallback = check.policies().all(|policy| (caller.rights)(Action::Check, policy))
-            && caller.client.has_fallback(&check.spec());
-        let limits = if has_fallback { limits.clone().deadline(self.deadline) } else { limits.clone() };
-        match limits.through(&caller.client).check(check.spec()).await {
-            Err(error) if has_fallback && error.kind().is_unavailable() => caller.client.fall_back(check.spec(), error),
-            result => result.map(|checked| checked.decision),
-        }
-    }
-
     /// Decides `check` through the caller's client. Returns `None`, with nothing charged, if the caller is refused: a
     /// unary call then tells a bad token from missing rights.
-    async fn batched(&self, caller: &Caller, check: &Check) -> Option<Result<Decision, Error>> {
+    async fn check(&self, caller: &Caller, check: &Check, id: Option<RequestId>) -> Option<Result<Decision, Error>> {
         let action = if check.kind == Kind::Peek { Action::Peek } else { Action::Check };
         // In an outage the client's fallback would answer, and it knows nothing about rights.
         if !check.policies().all(|policy| (caller.rights)(action, policy)) {
@@ -205,14 +197,14 @@ impl Executor {
         }
         let is_connecting = caller.client.topology().shards.is_empty();
         let deadline = if is_connecting { self.deadline.max(caps::CONNECT_TIMEOUT) } else { self.deadline };
-        match check.send(&caller.client, deadline).await? {
+        match check.send(&caller.client, id, deadline).await? {
             Err(error) if error.kind() == ErrorKind::Forbidden && !error.may_have_charged() => None,
             result => Some(result),
         }
     }
 }
 
-async fn unary(limits: &Limits, check: &Check) -> Result<(Decision, Option<Handle>), Error> {
+async fn unary(limits: Limits, check: &Check) -> Result<(Decision, Option<Handle>), Error> {
     let spec = check.spec();
     match check.kind {
         Kind::Check | Kind::Peek => limits.check(spec).await.map(|checked| (checked.decision, None)),
@@ -229,6 +221,18 @@ fn decided(responder: &Responder, check: &Check, decision: &Decision, handle: Op
     }
     let mut response = ok(&view);
     responder.add_headers(decision, &mut response);
+    response
+}
+
+/// Returns the response to the latest call of `limits`.
+fn stored(body: &impl Serialize, limits: &Limits) -> Response {
+    mark_replay(ok(body), limits.was_replayed())
+}
+
+fn mark_replay(mut response: Response, is_replay: bool) -> Response {
+    if is_replay {
+        response.headers_mut().insert(REPLAYED, HeaderValue::from_static("true"));
+    }
     response
 }
 

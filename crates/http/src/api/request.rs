@@ -7,7 +7,6 @@ use bytes::Bytes;
 use http::HeaderValue;
 use http::request::Parts;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
-use quorate_client::limits::Limits;
 
 use super::caps;
 use super::json::{Member, Members};
@@ -43,6 +42,15 @@ impl RequestId {
         self.is_retry && !self.is_attempt_only
     }
 
+    pub(super) fn identity(&self) -> quorate_client::RequestId {
+        let id =
+            quorate_client::RequestId::new(&self.id).keep_denial(self.is_retry).retry(self.covers_earlier_attempts());
+        match self.ttl {
+            Some(ttl) => id.ttl(ttl),
+            None => id,
+        }
+    }
+
     pub(super) fn decode(body: &mut Members) -> Result<Option<RequestId>, Problem> {
         let ttl = body.number("request_ttl_ms", caps::REQUEST_TTL_MS)?.map(Duration::from_millis);
         let retry = body.optional("retry").map(Member::bool).transpose()?;
@@ -74,21 +82,12 @@ impl Headers<'_> {
         Ok(Headers { token, idempotency_key, request_id: None })
     }
 
-    /// Returns whether a repeat of the call must get its first answer.
-    pub(super) fn is_repeatable(&self) -> bool {
-        self.idempotency_key.is_some() || self.request_id.is_some()
-    }
-
-    /// Returns `limits` with the call's request ID and idempotency key.
-    pub(super) fn identify(&self, mut limits: Limits) -> Limits {
-        if let Some(key) = &self.idempotency_key {
-            limits = limits.idempotency_key(key);
+    /// Returns the call's request ID or idempotency key.
+    pub(super) fn identity(&self) -> Option<quorate_client::RequestId> {
+        match &self.request_id {
+            Some(request) => Some(request.identity()),
+            None => self.idempotency_key.as_ref().map(quorate_client::RequestId::idempotency_key),
         }
-        let Some(request) = &self.request_id else { return limits };
-        if let Some(ttl) = request.ttl {
-            limits = limits.request_ttl(ttl);
-        }
-        limits.request_id(&request.id).keep_denials(request.is_retry).retry(request.covers_earlier_attempts())
     }
 }
 

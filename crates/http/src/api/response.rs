@@ -56,6 +56,8 @@ pub(super) struct DecisionView<'a> {
     delay_ms: Option<u64>,
     degraded: bool,
     decided_by: &'static str,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    ended: Option<&'static str>,
     limits: Vec<LimitView<'a>>,
     #[serde(flatten)]
     handle: Option<HandleView<'a>>,
@@ -67,6 +69,8 @@ struct LimitView<'a> {
     key: &'a str,
     allowed: bool,
     charged: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    stays_charged: Option<u64>,
     shadow: bool,
     #[serde(flatten)]
     state: Option<StateView>,
@@ -124,6 +128,7 @@ pub(super) struct RenewedView<'a> {
 
 impl<'a> DecisionView<'a> {
     pub(super) fn new(decision: &'a Decision, handle: Option<&'a Handle>) -> Self {
+        let mut charged = decision.ended.iter().flat_map(|ended| &ended.charged).copied();
         DecisionView {
             allowed: decision.allowed,
             state: StateView::new(decision.limit, decision.remaining, decision.used(), decision.reset_after),
@@ -131,19 +136,21 @@ impl<'a> DecisionView<'a> {
             delay_ms: decision.delay.map(millis),
             degraded: decision.degraded,
             decided_by: decision.decided_by.as_str(),
-            limits: decision.limits.iter().map(LimitView::new).collect(),
+            ended: decision.ended.as_ref().map(|ended| ended.cause.as_str()),
+            limits: decision.limits.iter().map(|one| LimitView::new(one, charged.next())).collect(),
             handle: handle.map(HandleView::new),
         }
     }
 }
 
 impl<'a> LimitView<'a> {
-    fn new(one: &'a LimitDecision) -> Self {
+    fn new(one: &'a LimitDecision, stays_charged: Option<u64>) -> Self {
         LimitView {
             policy: &one.policy,
             key: &one.key,
             allowed: one.allowed,
             charged: one.charged,
+            stays_charged,
             shadow: one.shadow,
             state: StateView::new(one.limit, one.remaining, one.used, one.reset_after),
             retry_after_ms: one.retry_after.filter(|_| !one.allowed).map(millis),

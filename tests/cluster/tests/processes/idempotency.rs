@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use quorate_client::admin::{AuditQuery, NewToken};
 use quorate_client::limits::{Action, Limits};
-use quorate_client::{CheckSpec, Client, Error, ErrorKind, Role, limit};
+use quorate_client::{CheckSpec, Client, Error, ErrorKind, RequestId, Role, limit};
 use quorate_tests::harness::Cluster;
 use quorate_tests::harness::health::agree;
 use quorate_tests::harness::operator::{FEW_SHARDS, apply};
@@ -50,6 +50,8 @@ async fn repeat_through_another_node_after_a_failover_charges_once() {
     let permit = first.permit(limit("jobs", "alice")).await.unwrap().permit.unwrap();
     assert!(one.decision.allowed && many.decision.allowed && many.decision.receipts().count() > 1);
     assert_eq!(first.settle(&reserved.text, &[2]).await.unwrap(), 1);
+    let client = Client::builder().endpoints([&endpoints[leader]]).deadline(TIMEOUT).connect().await.unwrap();
+    assert!(client.check("bucket", "carol").request_id("r").await.unwrap().allowed);
     cluster.kill(leader);
 
     let again = any.clone().idempotency_key("one").check_refundable(limit("bucket", "alice").cost(4)).await.unwrap();
@@ -72,7 +74,9 @@ async fn repeat_through_another_node_after_a_failover_charges_once() {
     assert!(any.renew(&permit.text).await.unwrap().held && any.release(&permit.text).await.unwrap());
     assert!(any.permit(limit("jobs", "alice")).await.unwrap().decision.allowed);
 
-    let unreachable = first.check(limit("bucket", "alice")).await.unwrap_err();
+    assert_eq!(first.settle(&reserved.text, &[2]).await.unwrap(), 1, "it has learned of the other nodes");
+    assert!(client.check("bucket", "carol").request_id(RequestId::new("r").retry(true)).await.unwrap().replayed);
+    let unreachable = limits_at(&endpoints[leader..=leader], None).check(limit("bucket", "alice")).await.unwrap_err();
     assert_eq!(unreachable.kind(), ErrorKind::Unavailable, "{unreachable}");
     assert_eq!(kind(any.with_token("secret").authenticate().await), ErrorKind::Unauthenticated, "it is plaintext");
 }

@@ -41,7 +41,7 @@ async fn outage_fails_open_only_for_known_callers_within_their_rights() {
     fake.go_down();
     sleep(Duration::from_secs(30)).await;
     assert_eq!(check_as(&api, "good", "open").await.status, 200);
-    assert_eq!(check_as(&api, "good-api", "open").await.body["detail"], UNARY);
+    assert_eq!(check_as(&api, "good-api", "open").await.outcome(), (503, "unavailable"));
     assert_eq!(check_as(&api, "good-but-new", "open").await.outcome(), (503, "unavailable"));
 }
 

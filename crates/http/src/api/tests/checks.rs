@@ -109,20 +109,22 @@ async fn outage_follows_the_policy_despite_an_idempotency_key() {
         post(&api, "/v1/check", &headers, json!({ "policy": policy, "key": "alice", "refundable": refundable })).await
     };
     for caller in ["Bearer good", "Bearer good-api"] {
-        assert_eq!(keyed(caller, "open", false).await.body["detail"], UNARY);
+        assert_eq!(keyed(caller, "api", false).await.status, 200);
     }
     // The callers' clients connect in the background.
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-    fake.silent_node.set(std::net::TcpListener::bind("127.0.0.1:0").unwrap()).unwrap();
+    fake.go_down();
 
     let open = keyed("Bearer good", "open", false).await;
     assert_eq!(open.body, json!({ "allowed": true, "degraded": true, "decided_by": "fail_open", "limits": [] }));
-    assert_eq!(fake.nodes.asked("open", "alice"), 0, "the check must not be sent again without its key");
     for (caller, policy, refundable) in
         [("Bearer good", "api", false), ("Bearer good", "open", true), ("Bearer good-api", "open", false)]
     {
         assert_eq!(keyed(caller, policy, refundable).await.outcome(), (503, "unavailable"), "{caller} {policy}");
     }
+    fake.nodes.set_unavailable(false);
+    tokio::time::sleep(std::time::Duration::from_secs(20)).await;
+    assert_eq!(fake.nodes.granted("open", "alice"), 0, "the check must not be sent again without its key");
 }
 
 #[tokio::test(start_paused = true)]
@@ -137,7 +139,6 @@ async fn unanswered_check_may_have_charged() {
 #[tokio::test(start_paused = true)]
 async fn error_of_a_retry_never_denies_an_earlier_attempt() {
     let (fake, api) = start();
-    fake.silent_node.set(std::net::TcpListener::bind("127.0.0.1:0").unwrap()).unwrap();
     fake.go_down();
     for (path, authorization) in
         [("/v1/check", "Bearer good"), ("/v1/check", "Basic x"), ("/v1/reserve", "Bearer good")]
@@ -148,5 +149,23 @@ async fn error_of_a_retry_never_denies_an_earlier_attempt() {
             let answer = post(&api, path, &headers, body).await;
             assert_eq!(answer.body["may_have_charged"], expected, "{path}: {answer:?}");
         }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn refund_by_request_id_ends_the_grant_and_the_cached_denial() {
+    let (_, api) = start();
+    let call = async |path, body| post(&api, path, &[("authorization", "Bearer good")], body).await;
+    let check = json!({ "policy": "api", "key": "alice", "cost": 3, "request_id": "r" });
+    assert_eq!(call("/v1/check", check.clone()).await.status, 200);
+    assert_eq!(check_as(&api, "good", "api").await.status, 429);
+    assert_eq!(call("/v1/refund", json!({ "check": check })).await.body, json!({ "changed": 1 }));
+    assert_eq!(check_as(&api, "good", "api").await.body["remaining"], 2);
+
+    let repeat = call("/v1/check", check.clone()).await;
+    assert_eq!(repeat.headers["idempotent-replayed"], "true");
+    assert_eq!((&repeat.body["ended"], &repeat.body["limits"][0]["stays_charged"]), (&json!("refunded"), &json!(0)));
+    for body in [json!({ "check": check, "handle": "h" }), json!({ "check": { "policy": "api", "key": "alice" } })] {
+        assert_eq!(call("/v1/refund", body).await.status, 400);
     }
 }

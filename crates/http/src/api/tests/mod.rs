@@ -7,7 +7,7 @@ mod refusals;
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, Mutex};
 
 use axum::body::Body;
 use futures::FutureExt as _;
@@ -49,7 +49,7 @@ queue = 5
 rate = "1/s"
 "#;
 
-/// The detail of every unary call, which fails because the fake cluster has none.
+/// The detail of every call of a caller without a client.
 const UNARY: &str = "a unary call";
 
 /// A fake cluster with authentication. A token that starts with `good` is valid, and `good-api` only for that policy.
@@ -57,16 +57,13 @@ struct Fake {
     nodes: FakeCluster,
     revoked: Mutex<HashSet<String>>,
     is_down: AtomicBool,
-    /// If set, unary calls go to this socket, which never answers.
-    silent_node: OnceLock<std::net::TcpListener>,
     verifications: AtomicUsize,
     clients: AtomicUsize,
 }
 
 impl Cluster for Fake {
     fn limits(&self, _: Option<&str>) -> Result<Limits, Problem> {
-        let Some(node) = self.silent_node.get() else { return Err(Problem::new(Code::Unsupported, UNARY)) };
-        Ok(Client::builder().endpoints([node.local_addr().unwrap().to_string()]).limits()?)
+        Err(Problem::new(Code::Unsupported, UNARY))
     }
 
     fn admin(&self, _: Option<&str>) -> Result<quorate_client::admin::Admin, Problem> {
@@ -108,7 +105,6 @@ fn start_with(options: &Options) -> (Arc<Fake>, Api) {
         nodes: FakeCluster::from_toml(POLICIES).unwrap(),
         revoked: Mutex::default(),
         is_down: AtomicBool::new(false),
-        silent_node: OnceLock::new(),
         verifications: AtomicUsize::new(0),
         clients: AtomicUsize::new(0),
     });

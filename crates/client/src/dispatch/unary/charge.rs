@@ -11,10 +11,10 @@ use prost::Message;
 use quorate_proto::v1::{self, batched_call::Method};
 use tokio::time::Instant;
 
-use super::{Limits, micros};
+use super::{Unary, micros, to_spec};
 use crate::transport::unary::Idempotency;
 use crate::transport::unary::random_key;
-use crate::{CheckSpec, Decision, Error, ErrorKind};
+use crate::{Decision, Error, ErrorKind};
 
 /// The way in which the repeats of a call are recognized.
 #[derive(Clone)]
@@ -36,14 +36,14 @@ impl Identity {
 
 /// The state of one call that charges.
 pub(super) struct Charge<'a> {
-    limits: &'a Limits,
+    unary: &'a Unary,
     identity: Identity,
     deadline: Instant,
     /// The kind of error of an attempt in a frame that may have been executed.
     lost: Option<ErrorKind>,
 }
 
-impl Limits {
+impl Unary {
     /// Starts a call that charges.
     pub(super) fn charge(&self) -> Result<Charge<'_>, Error> {
         let retry = self.is_retry || self.keeps_denials.unwrap_or(self.request_id.is_none());
@@ -53,7 +53,7 @@ impl Limits {
                 return Err(Error::invalid("the call has both a request ID and an idempotency key; send one of them"));
             }
             (Some(id), None) => request(id.to_string()),
-            (None, None) if self.generates_keys && self.has_request_ids.load(Ordering::Relaxed) => {
+            (None, None) if self.generates_keys && self.connections.has_request_ids.load(Ordering::Relaxed) => {
                 request(random_key()?)
             }
             (None, None) if self.generates_keys => Identity::Key(random_key()?),
@@ -65,18 +65,29 @@ impl Limits {
             // A resend after the record has expired would be charged again.
             timeout = self.request_ttl.map_or(timeout, |ttl| timeout.min(ttl / 2));
         }
-        Ok(Charge { limits: self, identity, deadline: Instant::now() + timeout, lost: None })
+        Ok(Charge { unary: self, identity, deadline: Instant::now() + timeout, lost: None })
     }
 }
 
 impl Charge<'_> {
-    /// Returns the decision on `spec`, if a frame of the caller's client gets one.
-    pub(super) async fn try_frame(&mut self, spec: &CheckSpec<'_>) -> Option<Decision> {
+    /// Returns the request ID with which the call was sent, if any.
+    pub(super) fn into_request(self) -> Option<v1::RequestId> {
+        self.identity.into_wire().0
+    }
+
+    /// Returns the decision on `call`, if a frame of the caller's client gets one.
+    pub(super) async fn try_frame(&mut self, call: &v1::LimitsCheckRequest) -> Option<Decision> {
         let Identity::Request(request) = &mut self.identity else { return None };
-        let timeout = self.deadline.saturating_duration_since(Instant::now());
-        match self.limits.client.as_ref()?.try_request(spec.clone(), request.clone(), timeout).await? {
+        // A frame carries neither a handle nor a replay.
+        if call.refundable || call.require_permit || self.unary.is_retry {
+            return None;
+        }
+        let dispatcher = self.unary.dispatcher.as_ref()?;
+        // The endpoints may be reachable where the leader is not, so they keep half of a long deadline.
+        let deadline = self.deadline.min(Instant::now() + dispatcher.deadline.max(self.unary.deadline / 2));
+        match dispatcher.try_request(to_spec(call), request.clone(), deadline).await? {
             Ok(decision) => {
-                self.limits.replayed.store(false, Ordering::Relaxed);
+                self.unary.replayed.store(false, Ordering::Relaxed);
                 return Some(decision);
             }
             Err(error) if error.may_have_charged() => (request.retry, self.lost) = (true, Some(error.kind())),
@@ -85,24 +96,30 @@ impl Charge<'_> {
         None
     }
 
-    /// Sends the call that `method` makes of an identity.
-    pub(super) async fn send<A: Message + Default>(self, method: impl Fn(Identity) -> Method) -> Result<A, Error> {
-        let is_retry = self.limits.is_retry;
+    /// Sends the call that `method` makes of an identity. Also returns whether the response is a replay.
+    pub(super) async fn send<A: Message + Default>(
+        &mut self,
+        method: impl Fn(Identity) -> Method,
+    ) -> Result<(A, bool), Error> {
+        let is_retry = self.unary.is_retry;
         let result = self.send_attempts(method).await;
         if is_retry { result.map_err(Error::after_earlier_attempt) } else { result }
     }
 
-    async fn send_attempts<A: Message + Default>(self, method: impl Fn(Identity) -> Method) -> Result<A, Error> {
-        let Charge { limits, mut identity, deadline, lost } = self;
-        let mut may_skip_denial = !limits.is_retry && limits.keeps_denials.is_none();
+    async fn send_attempts<A: Message + Default>(
+        &mut self,
+        method: impl Fn(Identity) -> Method,
+    ) -> Result<(A, bool), Error> {
+        let Charge { unary, ref mut identity, deadline, lost } = *self;
+        let mut may_skip_denial = !unary.is_retry && unary.keeps_denials.is_none();
         loop {
-            let is_generated = limits.request_id.is_none() && matches!(identity, Identity::Request(_));
+            let is_generated = unary.request_id.is_none() && matches!(identity, Identity::Request(_));
             let idempotency = match &identity {
                 Identity::Key(key) if key.is_empty() => Idempotency::NonIdempotent,
                 _ => Idempotency::Idempotent,
             };
             let timeout = deadline.saturating_duration_since(Instant::now());
-            match (limits.call_with(idempotency, timeout, Some(method(identity.clone()))).await, &lost) {
+            match (unary.call_with(idempotency, timeout, Some(method(identity.clone()))).await, &lost) {
                 (Err(error), Some(lost)) if error.kind().is_unavailable() => {
                     let advice = "it may have been executed; repeat it with the same request ID as a retry";
                     return Err(
@@ -116,8 +133,8 @@ impl Charge<'_> {
                         && !error.may_have_charged()
                         && matches!(error.kind(), ErrorKind::Unsupported | ErrorKind::Forbidden) =>
                 {
-                    limits.has_request_ids.store(false, Ordering::Relaxed);
-                    identity = Identity::Key(random_key()?);
+                    unary.connections.has_request_ids.store(false, Ordering::Relaxed);
+                    *identity = Identity::Key(random_key()?);
                 }
                 // The quota of stored denials may be full. This error is not stored either, so it is no safer than a
                 // denial without a record.
@@ -128,7 +145,7 @@ impl Charge<'_> {
                         && error.kind() == ErrorKind::IdempotencyFull =>
                 {
                     may_skip_denial = false;
-                    if let Identity::Request(request) = &mut identity {
+                    if let Identity::Request(request) = identity {
                         request.retry = false;
                     }
                 }

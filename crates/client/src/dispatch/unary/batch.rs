@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use quorate_proto::v1::batched_call::Method;
 use quorate_proto::v1::limits_batches_client::LimitsBatchesClient;
-use quorate_proto::{BATCHED_CALLS, trailers, v1};
+use quorate_proto::{BATCHED_CALLS, CLUSTER, trailers, v1};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
 use tonic::metadata::{AsciiMetadataValue, MetadataValue};
@@ -19,8 +19,13 @@ use crate::caps;
 use crate::task;
 use crate::transport::grpc::{self, connection_error};
 
-/// The index of an endpoint, and the value of the `authorization` header.
-pub(super) type Destination = (usize, Option<AsciiMetadataValue>);
+/// The address of a node, and the headers of the calls to it.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct Destination {
+    pub(super) address: String,
+    pub(super) cluster: Option<AsciiMetadataValue>,
+    pub(super) authorization: Option<AsciiMetadataValue>,
+}
 
 /// The result of a call, or `None` if it was not executed and must go by itself.
 type Outcome = Option<Result<v1::BatchedResult, Status>>;
@@ -54,8 +59,8 @@ impl Flush {
 
     async fn run(mut self, channel: Channel) {
         tokio::task::yield_now().await;
-        let Some(((_, authorization), calls)) = self.take() else { return };
-        let send = |batch| self.batcher.send(channel.clone(), authorization.clone(), batch);
+        let Some((to, calls)) = self.take() else { return };
+        let send = |batch| self.batcher.send(channel.clone(), &to, batch);
         futures::future::join_all(divide(calls).into_iter().map(send)).await;
     }
 }
@@ -95,7 +100,7 @@ impl Batcher {
         Some(result.and_then(or_status))
     }
 
-    async fn send(&self, channel: Channel, authorization: Option<AsciiMetadataValue>, batch: Vec<Queued>) {
+    async fn send(&self, channel: Channel, to: &Destination, batch: Vec<Queued>) {
         let (now, latest) = (Instant::now(), batch.iter().map(|call| call.deadline).max());
         let Some(latest) = latest.filter(|_| batch.len() > 1) else {
             return hand_back(batch.into_iter().map(|call| call.reply));
@@ -105,7 +110,7 @@ impl Batcher {
             (v1::BatchedCall { timeout_us, method: Some(method) }, Some(reply))
         };
         let (calls, mut replies): (Vec<_>, Vec<_>) = batch.into_iter().map(split).unzip();
-        let request = request(v1::LimitsBatch { calls }, authorization, latest);
+        let request = request(v1::LimitsBatch { calls }, to, latest);
         let exchange = async {
             let mut results = match LimitsBatchesClient::new(channel).run(request).await {
                 Ok(response) => response.into_inner(),
@@ -171,10 +176,13 @@ fn or_status(result: v1::BatchedResult) -> Result<v1::BatchedResult, Status> {
     Err(status)
 }
 
-pub(super) fn request<Q>(message: Q, authorization: Option<AsciiMetadataValue>, deadline: Instant) -> Request<Q> {
+pub(super) fn request<Q>(message: Q, to: &Destination, deadline: Instant) -> Request<Q> {
     let mut request = grpc::request(message);
-    if let Some(authorization) = authorization {
-        request.metadata_mut().insert("authorization", authorization);
+    if let Some(authorization) = &to.authorization {
+        request.metadata_mut().insert("authorization", authorization.clone());
+    }
+    if let Some(cluster) = &to.cluster {
+        request.metadata_mut().insert(CLUSTER, cluster.clone());
     }
     request.metadata_mut().insert(trailers::ATTEMPT_ONLY, MetadataValue::from_static("true"));
     request.set_timeout(deadline.saturating_duration_since(Instant::now()));

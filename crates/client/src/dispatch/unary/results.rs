@@ -1,4 +1,4 @@
-//! The results of the calls of [`Limits`](super::Limits), and their conversion from protobuf.
+//! Converts the responses of unary calls from protobuf.
 
 use std::time::{Duration, SystemTime};
 
@@ -6,60 +6,15 @@ use quorate_core::{Micros, PolicyId, PolicyVersion, Receipt};
 use quorate_proto::convert::receipt_from_wire;
 use quorate_proto::v1;
 
-use crate::calls::adjust::Adjusted;
-use crate::calls::reservation::Settled;
 use crate::error::{Error, ErrorKind};
 use crate::time::to_duration;
 use crate::types::decision::{Decision, LimitDecision};
 use crate::types::policies::ClusterTag;
-
-/// The right to correct one grant. Only the principal that got it can use it, from any process.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Handle {
-    /// Opaque text of at most 4,096 characters: letters, digits, `-` and `_`.
-    pub text: String,
-    /// The time, by the cluster's clock, from which the handle is refused.
-    pub expires_at: SystemTime,
-}
-
-/// The result of a check.
-#[derive(Debug)]
-#[must_use = "the check may have been denied: look at `decision.allowed`"]
-#[non_exhaustive]
-pub struct Checked {
-    /// The decision. Its charge can be refunded only through a handle.
-    pub decision: Decision,
-    /// The handle for a refund, if the check was refundable and is allowed. It expires after 10 minutes.
-    pub refund: Option<Handle>,
-    /// The handle of the permits, if the check has a concurrency limit and is allowed. It expires 24 hours after the
-    /// permits would without a renewal.
-    pub permit: Option<Handle>,
-}
-
-/// The result of a reservation.
-#[derive(Debug)]
-#[must_use = "a reservation that is neither settled nor refunded stays charged"]
-#[non_exhaustive]
-pub struct Reserved {
-    /// The decision.
-    pub decision: Decision,
-    /// The handle for one settlement or refund, if the reservation is allowed. It expires with the reservation.
-    pub handle: Option<Handle>,
-}
-
-/// The result of renewing permits.
-#[derive(Clone, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub struct Renewed {
-    /// Whether all permits of the handle were still held.
-    pub held: bool,
-    /// If they were, a handle for the same permits that expires later. The previous one stays valid.
-    pub handle: Option<Handle>,
-}
+use crate::types::request::{EndCause, Ended};
+use crate::types::results::{Adjusted, Handle, Settled};
 
 impl Handle {
-    pub(super) fn from_wire(handle: v1::Handle) -> Handle {
+    pub(crate) fn from_wire(handle: v1::Handle) -> Handle {
         Handle { text: handle.text, expires_at: SystemTime::UNIX_EPOCH + to_duration(Micros(handle.expires_us)) }
     }
 }
@@ -104,8 +59,19 @@ fn limit_decision(wire: v1::LimitAnswer) -> Result<LimitDecision, Error> {
     })
 }
 
-pub(super) fn adjusted(wire: &v1::LimitsAdjustResponse) -> Result<Adjusted, Error> {
+pub(super) fn ended(wire: v1::Ended) -> Ended {
+    let cause = match wire.cause() {
+        v1::ended::Cause::Refunded => EndCause::Refunded,
+        v1::ended::Cause::Expired => EndCause::Expired,
+        // Whatever a later release calls it, the amounts are final.
+        v1::ended::Cause::Settled | v1::ended::Cause::Unspecified => EndCause::Settled,
+    };
+    Ended { cause, charged: wire.charged }
+}
+
+pub(super) fn adjusted(wire: &v1::LimitsAdjustResponse, replayed: bool) -> Result<Adjusted, Error> {
     Ok(Adjusted {
+        replayed,
         limit: wire.limit,
         remaining: wire.remaining,
         used: wire.used.unwrap_or(wire.limit.saturating_sub(wire.remaining)),

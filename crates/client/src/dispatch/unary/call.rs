@@ -1,11 +1,11 @@
-//! Sends one call of the `Limits` service to whichever endpoint answers it.
+//! Sends one call of the `Limits` service to the leader of its shard, or to whichever node answers it.
 //!
-//! Any failure that is not final leads to the next endpoint, in rounds, until the deadline. A call that charges and has
+//! Any failure that is not final leads to the next node, in rounds, until the deadline. A call that charges and has
 //! no idempotency key is not safe to repeat, so it also ends with the first attempt that may have been executed.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use prost::Message;
@@ -19,20 +19,24 @@ use tonic::metadata::{AsciiMetadataValue, MetadataValue};
 use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
-use super::Limits;
-use super::batch::request;
+use super::Unary;
+use super::batch::{Destination, request};
 use super::results::malformed;
+use super::route::Route;
 use super::status::{classify, is_unsent};
 use crate::caps;
 use crate::error::{Error, ErrorKind, group_by_error};
 use crate::transport::grpc::{connection_error, status_message};
-use crate::transport::pool::Pool;
+use crate::transport::pool::Peer;
 use crate::transport::token::Token;
 use crate::transport::unary::{Attempts, Failover, Idempotency, Step, fail_over};
 
+/// The result of one attempt.
+pub(super) type Answer = Result<v1::BatchedResult, Status>;
+
 /// The credentials under which a call acts.
 #[derive(Clone)]
-pub(super) enum Caller {
+pub(crate) enum Caller {
     /// The builder's token or certificate.
     Builder,
     Token(Token),
@@ -40,17 +44,17 @@ pub(super) enum Caller {
 }
 
 /// The failed attempts of one call.
-struct Failures<'a> {
+struct Failures {
     failover: Failover,
     /// The latest error of each endpoint.
-    errors: BTreeMap<&'a String, String>,
+    errors: BTreeMap<String, String>,
     /// The kind of the latest error of a node that could serve the call.
     transient: Option<ErrorKind>,
     /// Whether a node lacks the service.
     is_unsupported: bool,
 }
 
-impl Failures<'_> {
+impl Failures {
     /// Records the status of an attempt, and returns its text. Fails if the status is final.
     fn record(&mut self, status: &Status) -> Result<String, Error> {
         let failure = classify(status);
@@ -71,7 +75,7 @@ impl Failures<'_> {
     fn error(&self) -> Error {
         let unserved = if self.is_unsupported { ErrorKind::Unsupported } else { ErrorKind::Unavailable };
         let kind = self.transient.unwrap_or(unserved);
-        let errors = group_by_error(self.errors.iter().map(|(address, error)| (*address, error)));
+        let errors = group_by_error(self.errors.iter());
         let errors = if errors.is_empty() { "the deadline has passed" } else { &errors };
         let may_have_run = self.failover.may_have_run;
         let advice = match (kind, may_have_run) {
@@ -91,56 +95,121 @@ impl Failures<'_> {
 }
 
 /// The attempts of one call, one at a time, on the connections of a pool.
-struct PooledAttempts<'a, S> {
-    pool: &'a Pool,
-    /// Sends the call to the endpoint with this index, on its connection and with a deadline.
-    attempt: S,
+struct PooledAttempts<'a> {
+    unary: &'a Unary,
+    route: Option<Route<'a>>,
+    /// The next attempt's message, or `None` for `Authenticate`.
+    method: Option<Method>,
+    authorization: Option<AsciiMetadataValue>,
     attempt_timeout: Duration,
-    /// The endpoints that are left in this round, or `None` before a round.
-    round: Option<Range<usize>>,
-    failures: Failures<'a>,
+    /// The nodes that are left in this round, or `None` before a round.
+    round: Option<std::vec::IntoIter<Arc<Peer>>>,
+    failures: Failures,
 }
 
-impl<A: Send, F, S> Attempts for PooledAttempts<'_, S>
-where
-    S: Fn(usize, Channel, Instant) -> F + Send,
-    F: Future<Output = Result<A, Status>> + Send,
-{
-    type Answer = A;
+impl PooledAttempts<'_> {
+    fn next_peer(&mut self) -> Option<Arc<Peer>> {
+        let pool = &self.unary.connections.pool;
+        let order = || self.route.as_ref().map_or_else(|| pool.round(None), |route| route.round(pool)).into_iter();
+        self.round.get_or_insert_with(order).next()
+    }
+
+    /// Connects to `peer` and sends the call. The inner error describes a failure that is not final.
+    async fn attempt(&mut self, peer: &Peer) -> Result<Result<v1::BatchedResult, String>, Error> {
+        let connections = &self.unary.connections;
+        if let (Some(fake), Some(method)) = (&connections.fake, &self.method) {
+            let answer = self.bounded(peer, self.attempt_deadline(), fake.call(method.clone())).await;
+            return self.conclude(answer);
+        }
+        let dial = connections.pool.connect(peer);
+        let dial_timeout = if peer.is_worth_waiting_for() { caps::LIMITS_DIAL_TIMEOUT } else { Duration::ZERO };
+        let channel =
+            match timeout_at(self.failures.failover.deadline.min(Instant::now() + dial_timeout), dial.clone()).await {
+                Ok(Ok(channel)) => channel,
+                Ok(Err(why)) => return Ok(Err(why.to_string())),
+                Err(_) => return Ok(Err("no response to the connection attempt".to_owned())),
+            };
+        let authorization = self.authorization.clone();
+        let to = Destination { address: peer.address.clone(), cluster: peer.cluster.clone(), authorization };
+        let deadline = self.attempt_deadline();
+        let answer = self.bounded(peer, deadline, self.send(&to, &channel, deadline)).await;
+        match &answer {
+            Ok(_) if self.route.is_none() => connections.discover_if_due(&to, channel),
+            Err(status) if connection_error(status).is_some() => peer.discard(&dial),
+            _ => {}
+        }
+        self.conclude(answer)
+    }
+
+    fn attempt_deadline(&self) -> Instant {
+        self.failures.failover.deadline.min(Instant::now() + self.attempt_timeout)
+    }
+
+    async fn send(&self, to: &Destination, channel: &Channel, deadline: Instant) -> Answer {
+        if let Some(method) = self.method.clone()
+            && let Some(answer) = self.unary.connections.batcher.call((to.clone(), channel), method, deadline).await
+        {
+            return answer;
+        }
+        // Only a call that goes by itself needs this large future.
+        Box::pin(send_alone(channel.clone(), request(self.method.clone(), to, deadline))).await
+    }
+
+    /// Waits for `answer` until `deadline`, or until the call should be repeated at another leader than `peer`.
+    async fn bounded(&self, peer: &Peer, deadline: Instant, answer: impl Future<Output = Answer>) -> Answer {
+        let is_superseded = async {
+            let Some(route) = &self.route else { return false };
+            route.is_superseded(peer).await && self.failures.failover.idempotency != Idempotency::NonIdempotent
+        };
+        let silent = || Err(Status::deadline_exceeded("no response in time"));
+        tokio::select! {
+            biased;
+            answer = timeout_at(deadline, answer) => answer.unwrap_or_else(|_| silent()),
+            true = is_superseded => silent(),
+        }
+    }
+
+    fn conclude(&mut self, answer: Answer) -> Result<Result<v1::BatchedResult, String>, Error> {
+        if let Some(request) = self.method.as_mut().and_then(request_id) {
+            request.retry = true;
+        }
+        match answer {
+            Ok(answer) => Ok(Ok(answer)),
+            Err(status) => self.failures.record(&status).map(Err),
+        }
+    }
+}
+
+impl Attempts for PooledAttempts<'_> {
+    type Answer = v1::BatchedResult;
 
     fn failover(&mut self) -> &mut Failover {
         &mut self.failures.failover
     }
 
-    async fn step(&mut self) -> Result<Step<A>, Error> {
-        let (pool, deadline) = (self.pool, self.failures.failover.deadline);
-        let (index, address) = match self.round.get_or_insert_with(|| pool.round()).next() {
-            Some(turn) if Instant::now() < deadline => pool.endpoint(turn),
+    async fn step(&mut self) -> Result<Step<v1::BatchedResult>, Error> {
+        let peer = match self.next_peer() {
+            Some(peer) if Instant::now() < self.failures.failover.deadline => peer,
             _ => {
                 self.round = None;
                 return Ok(Step::RoundEnded { any_node_responded: self.failures.transient.is_some() });
             }
         };
-        let dial = pool.connect(index);
-        let error = match timeout_at(deadline.min(Instant::now() + caps::LIMITS_DIAL_TIMEOUT), dial.clone()).await {
-            Err(_) => "no response to the connection attempt".to_owned(),
-            Ok(Err(why)) => why.to_string(),
-            Ok(Ok(channel)) => {
-                let deadline = deadline.min(Instant::now() + self.attempt_timeout);
-                let status = match timeout_at(deadline, (self.attempt)(index, channel, deadline)).await {
-                    Ok(Ok(answer)) => return Ok(Step::Answered(answer)),
-                    Ok(Err(status)) => status,
-                    Err(_) => Status::deadline_exceeded("no response in time"),
-                };
-                if connection_error(&status).is_some() {
-                    pool.discard(index, &dial);
-                }
-                self.failures.record(&status)?
+        match self.attempt(&peer).await? {
+            Ok(answer) => {
+                peer.record_answer();
+                Ok(Step::Answered(answer))
             }
-        };
-        self.failures.errors.insert(address, error);
-        pool.avoid(index);
-        Ok(Step::Failed)
+            Err(error) => {
+                self.failures.errors.insert(peer.address.clone(), error);
+                let connections = &self.unary.connections;
+                // The pool would dial a node that has failed.
+                if connections.fake.is_none() {
+                    connections.pool.avoid(&peer);
+                }
+                Ok(Step::Failed)
+            }
+        }
     }
 
     fn error(&self) -> Error {
@@ -148,25 +217,25 @@ where
     }
 }
 
-impl Limits {
+impl Unary {
     /// Sends a call that is safe to repeat.
-    pub(super) async fn call<A: Message + Default>(&self, method: Method) -> Result<A, Error> {
-        self.call_with(Idempotency::Idempotent, self.deadline, Some(method)).await
+    pub(crate) async fn call<A: Message + Default>(&self, method: Method) -> Result<A, Error> {
+        Ok(self.call_with(Idempotency::Idempotent, self.deadline, Some(method)).await?.0)
     }
 
-    /// Tries the endpoints until one succeeds, an error is final, `idempotency` forbids it, or `timeout` passes. Without a
-    /// `method`, the call is `Authenticate`.
-    pub(super) async fn call_with<A: Message + Default>(
+    /// Tries the nodes until one succeeds, an error is final, `idempotency` forbids it, or `timeout` passes. Without a
+    /// `method`, the call is `Authenticate`. Also returns whether the response is a replay.
+    pub(crate) async fn call_with<A: Message + Default>(
         &self,
         idempotency: Idempotency,
         timeout: Duration,
         method: Option<Method>,
-    ) -> Result<A, Error> {
+    ) -> Result<(A, bool), Error> {
         // A check that a frame decides does not need this large future.
         let result = Box::pin(self.exchange(idempotency, timeout, method)).await?;
         self.replayed.store(result.replayed, Ordering::Relaxed);
-        self.has_request_ids.fetch_or(result.request_ids, Ordering::Relaxed);
-        A::decode(result.response).map_err(|problem| malformed(&problem.to_string()))
+        self.connections.has_request_ids.fetch_or(result.request_ids, Ordering::Relaxed);
+        Ok((A::decode(result.response).map_err(|problem| malformed(&problem.to_string()))?, result.replayed))
     }
 
     async fn exchange(
@@ -178,39 +247,30 @@ impl Limits {
         // A call can fail without waiting, and a loop that repeats it must still let other tasks run.
         consume_budget().await;
         let failover = Failover::new(idempotency, timeout);
-        let deadline = failover.deadline;
         let late = |_| Error::new(ErrorKind::Deadline, "the token could not be read in time; nothing was changed");
-        let authorization = timeout_at(deadline, self.authorization()).await.map_err(late)??;
-        let was_sent = AtomicBool::new(false);
-        let attempt = |index, channel: Channel, deadline| {
-            let (mut method, authorization) = (method.clone(), authorization.clone());
-            if let Some(request) = method.as_mut().and_then(request_id) {
-                request.retry |= was_sent.swap(true, Ordering::Relaxed);
-            }
-            async move {
-                if let Some(method) = method.clone() {
-                    let to = ((index, authorization.clone()), &channel);
-                    if let Some(result) = self.batcher.call(to, method, deadline).await {
-                        return result;
-                    }
-                }
-                // Only a call that goes by itself needs this large future.
-                Box::pin(send_alone(channel, request(method, authorization, deadline))).await
-            }
-        };
+        let authorization = timeout_at(failover.deadline, self.authorization()).await.map_err(late)??;
         let attempt_timeout = match idempotency {
             Idempotency::NonIdempotent => self.deadline,
             // A node that hangs must leave time for the others.
             _ => (self.deadline / 2).max(caps::LIMITS_ATTEMPT_TIMEOUT_MIN),
         };
+        let route = self.dispatcher.as_deref().map(|dispatcher| Route::new(dispatcher, method.as_ref()));
         let failures = Failures { failover, errors: BTreeMap::new(), transient: None, is_unsupported: false };
-        let mut attempts = PooledAttempts { pool: &self.pool, attempt, attempt_timeout, round: None, failures };
-        fail_over(&mut attempts).await
+        fail_over(&mut PooledAttempts {
+            unary: self,
+            route,
+            method,
+            authorization,
+            attempt_timeout,
+            round: None,
+            failures,
+        })
+        .await
     }
 
     /// Returns the value of the `authorization` header, if the call needs one.
     async fn authorization(&self) -> Result<Option<AsciiMetadataValue>, Error> {
-        let credentials = &self.pool.credentials;
+        let credentials = &self.connections.pool.credentials;
         credentials.refresh_if_due().await;
         let token = match (&self.caller, &credentials.token) {
             (Caller::Anonymous, _) => return Ok(Some(MetadataValue::from_static(quorate_proto::ANONYMOUS))),
@@ -240,7 +300,7 @@ fn request_id(method: &mut Method) -> Option<&mut v1::RequestId> {
 }
 
 /// Sends a call outside any batch. Returns its response in the form that a batch would.
-async fn send_alone(channel: Channel, request: Request<Option<Method>>) -> Result<v1::BatchedResult, Status> {
+async fn send_alone(channel: Channel, request: Request<Option<Method>>) -> Answer {
     fn result(response: Response<impl Message>) -> v1::BatchedResult {
         v1::BatchedResult {
             replayed: response.metadata().contains_key(trailers::REPLAYED),
@@ -264,6 +324,7 @@ async fn send_alone(channel: Channel, request: Request<Option<Method>>) -> Resul
         Some(Method::ReserveWithId(call)) => requests.reserve(head.map(|()| call)).await.map(result),
         Some(Method::AdjustWithId(call)) => requests.adjust(head.map(|()| call)).await.map(result),
         Some(Method::Block(call)) => requests.block(head.map(|()| call)).await.map(result),
+        Some(Method::RefundCheck(call)) => requests.refund_check(head.map(|()| call)).await.map(result),
         None => limits.authenticate(head.map(|()| v1::AuthenticateRequest {})).await.map(result),
     }
 }

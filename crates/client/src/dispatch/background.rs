@@ -1,0 +1,146 @@
+//! Runs the refunds and settlements that have no caller any more, and bounds their number.
+
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::task::{Context, Poll, ready};
+
+use futures::FutureExt as _;
+use futures::future::BoxFuture;
+use tokio::runtime::Handle;
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::caps;
+use crate::telemetry::log_sampler::LogSampler;
+use crate::types::charge::ShardCharge;
+
+/// Counts background refunds for an owner that belongs to no runtime.
+#[derive(Default)]
+pub(super) struct BackgroundCount {
+    in_flight: Arc<watch::Sender<usize>>,
+    log: Arc<LogSampler>,
+}
+
+impl BackgroundCount {
+    pub(super) fn on_current_runtime(&self) -> BackgroundRefunds {
+        BackgroundRefunds {
+            runtime: Handle::current(),
+            in_flight: Arc::clone(&self.in_flight),
+            abandoned: Mutex::default(),
+            log: Arc::clone(&self.log),
+        }
+    }
+}
+
+/// Spawns and counts the background refunds.
+pub(crate) struct BackgroundRefunds {
+    pub(super) runtime: Handle,
+    in_flight: Arc<watch::Sender<usize>>,
+    /// Charges that were just abandoned and whose refund task has not started yet.
+    abandoned: Mutex<Vec<(RefundPermit, Vec<ShardCharge>)>>,
+    log: Arc<LogSampler>,
+}
+
+/// Counts as one background refund in flight until it is dropped.
+#[derive(Debug)]
+pub(super) struct RefundPermit(Arc<watch::Sender<usize>>);
+
+impl Drop for RefundPermit {
+    fn drop(&mut self) {
+        self.0.send_modify(|in_flight| *in_flight -= 1);
+    }
+}
+
+impl BackgroundRefunds {
+    /// Creates the state for refunds on the current tokio runtime.
+    pub(crate) fn new() -> BackgroundRefunds {
+        BackgroundCount::default().on_current_runtime()
+    }
+
+    /// Waits until no background refund is in flight.
+    pub(crate) async fn wait_until_idle(&self) {
+        let mut in_flight = self.in_flight.subscribe();
+        drop(in_flight.wait_for(|in_flight| *in_flight == 0).await);
+    }
+
+    /// Returns a permit for one more background refund, or `None` if the maximum is reached.
+    pub(super) fn try_permit(&self) -> Option<RefundPermit> {
+        let admitted = self.in_flight.send_if_modified(|in_flight| {
+            let has_space = *in_flight < caps::BACKGROUND_REFUNDS;
+            *in_flight += usize::from(has_space);
+            has_space
+        });
+        admitted.then(|| RefundPermit(Arc::clone(&self.in_flight)))
+    }
+
+    /// Counts one more background refund regardless of the maximum, for a task that exists already.
+    pub(super) fn force_permit(&self) -> RefundPermit {
+        self.in_flight.send_modify(|in_flight| *in_flight += 1);
+        RefundPermit(Arc::clone(&self.in_flight))
+    }
+
+    /// Like [`try_permit`](Self::try_permit), but logs a warning on failure, because the charge will not be refunded.
+    pub(super) fn permit_or_warn(&self) -> Option<RefundPermit> {
+        let permit = self.try_permit();
+        if permit.is_none()
+            && let Some(before) = self.log.sample(Instant::now())
+        {
+            let (stay, most) = (before + 1, caps::BACKGROUND_REFUNDS);
+            tracing::warn!(
+                stay,
+                most,
+                "too many background refunds are in flight; the charges of canceled calls are not refunded"
+            );
+        }
+        permit
+    }
+
+    /// Runs `work` in the background, unless the maximum is reached.
+    pub(crate) fn spawn(&self, work: BoxFuture<'static, ()>) {
+        if let Some(permit) = self.permit_or_warn() {
+            self.runtime.spawn(work.map(|()| drop(permit)));
+        }
+    }
+
+    /// Runs `correction`, and finishes it in the background if the returned future is dropped.
+    pub(crate) fn complete<T: 'static>(&self, correction: BoxFuture<'static, T>) -> impl Future<Output = T> {
+        Detachable::new(correction, |rest| self.spawn(rest.map(drop).boxed()))
+    }
+
+    pub(super) fn abandoned(&self) -> MutexGuard<'_, Vec<(RefundPermit, Vec<ShardCharge>)>> {
+        self.abandoned.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// A future that is handed to a function, instead of being canceled, if it is dropped before it resolves.
+pub(super) struct Detachable<T, F: FnOnce(BoxFuture<'static, T>)>(Option<(BoxFuture<'static, T>, F)>);
+
+impl<T, F: FnOnce(BoxFuture<'static, T>)> Detachable<T, F> {
+    pub(super) fn new(future: BoxFuture<'static, T>, detach: F) -> Self {
+        Detachable(Some((future, detach)))
+    }
+
+    /// Drops the future for good.
+    pub(super) fn cancel(mut self) {
+        self.0 = None;
+    }
+}
+
+impl<T, F: FnOnce(BoxFuture<'static, T>) + Unpin> Future for Detachable<T, F> {
+    type Output = T;
+
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<T> {
+        let (future, _) = self.0.as_mut().expect("a future is not polled after it has resolved");
+        let output = ready!(future.poll_unpin(cx));
+        self.0 = None;
+        Poll::Ready(output)
+    }
+}
+
+impl<T, F: FnOnce(BoxFuture<'static, T>)> Drop for Detachable<T, F> {
+    fn drop(&mut self) {
+        if let Some((future, detach)) = self.0.take() {
+            detach(future);
+        }
+    }
+}

@@ -1,0 +1,73 @@
+//! [`Connections`]: the state that the unary calls of one client share.
+
+use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, Mutex, PoisonError};
+
+use futures::future::BoxFuture;
+use quorate_proto::v1::topology_client::TopologyClient;
+use quorate_proto::v1::{self, batched_call::Method};
+use tokio::time::{Instant, timeout_at};
+use tonic::Status;
+use tonic::transport::Channel;
+
+use super::batch::{Batcher, Destination, request};
+use crate::dispatch::background::BackgroundCount;
+use crate::transport::grpc::MESSAGE_BYTES;
+use crate::transport::pool::Pool;
+use crate::{caps, task};
+
+/// Answers unary calls within the process.
+pub(crate) trait FakeNodes: Send + Sync {
+    fn call(&self, method: Method) -> BoxFuture<'_, Result<v1::BatchedResult, Status>>;
+}
+
+pub(crate) struct Connections {
+    pub(super) pool: Pool,
+    pub(super) batcher: Batcher,
+    /// If set, it gets every call, and no connection is opened.
+    pub(super) fake: Option<Arc<dyn FakeNodes>>,
+    /// Whether a response has shown that the cluster has request IDs.
+    pub(super) has_request_ids: AtomicBool,
+    /// The canceled corrections of calls without a client.
+    pub(super) background: BackgroundCount,
+    discovered_at: Mutex<Option<Instant>>,
+}
+
+impl Connections {
+    pub(crate) fn new(pool: Pool, fake: Option<Arc<dyn FakeNodes>>) -> Arc<Connections> {
+        Arc::new(Connections {
+            pool,
+            batcher: Batcher::default(),
+            fake,
+            has_request_ids: AtomicBool::new(false),
+            background: BackgroundCount::default(),
+            discovered_at: Mutex::default(),
+        })
+    }
+
+    /// Reads the cluster's nodes in the background, for calls that have no client to follow the topology. They then
+    /// outlast their endpoints.
+    pub(super) fn discover_if_due(self: &Arc<Self>, to: &Destination, channel: Channel) {
+        let now = Instant::now();
+        let mut discovered_at = self.discovered_at.lock().unwrap_or_else(PoisonError::into_inner);
+        if discovered_at.is_some_and(|at| now < at + caps::LIMITS_DISCOVERY_INTERVAL) {
+            return;
+        }
+        *discovered_at = Some(now);
+        let deadline = now + caps::LIMITS_TIMEOUT;
+        let request = request(v1::WatchTopologyRequest::default(), to, deadline);
+        let connections = Arc::clone(self);
+        task::spawn(timeout_at(deadline, async move {
+            let mut client = TopologyClient::new(channel).max_decoding_message_size(MESSAGE_BYTES);
+            if let Ok(mut updates) = client.watch(request).await
+                && let Ok(Some(update)) = updates.get_mut().message().await
+            {
+                connections.pool.discover(
+                    &update.cluster_id,
+                    update.epoch,
+                    update.nodes.iter().map(|node| &node.address),
+                );
+            }
+        }));
+    }
+}

@@ -1,0 +1,181 @@
+//! [`RequestId`], which makes a call safe to repeat, and [`Ended`], which tells a repeat what became of its grant.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use sha2::{Digest as _, Sha256};
+
+use crate::caps;
+
+/// Identifies one call, so that any process can repeat it and it is charged once.
+///
+/// An ID has 1 to 255 bytes. It belongs to the caller's principal, and to the key of the call's first limit or that key's
+/// `{tag}`. A repeat gets the first answer, with [`replayed`](crate::Decision::replayed) set; after a denial it may be
+/// decided anew. A different call with the same ID fails with [`KeyReused`](crate::ErrorKind::KeyReused). Request IDs need
+/// cluster version 5.
+///
+/// # Examples
+///
+/// ```
+/// # async fn f(client: quorate_client::Client) -> Result<(), quorate_client::Error> {
+/// use quorate_client::RequestId;
+/// let first = client.check("per-user", "alice").request_id("order-17").await?;
+/// let again = client.check("per-user", "alice").request_id(RequestId::new("order-17").retry(true)).await?;
+/// assert!(again.replayed && again.remaining == first.remaining);
+/// # Ok(()) }
+/// # quorate_client::testing::example(f);
+/// ```
+#[derive(Clone, Debug)]
+#[must_use]
+#[non_exhaustive]
+pub struct RequestId {
+    pub(crate) text: Arc<str>,
+    pub(crate) origin: Origin,
+    pub(crate) ttl: Option<Duration>,
+    pub(crate) is_retry: bool,
+    pub(crate) keeps_denial: bool,
+    pub(crate) charges_if_refunded: bool,
+    /// Whether a replayed denial leads to the [successor](Self::advance), because the call waits for a grant.
+    pub(crate) skips_denials: bool,
+}
+
+/// The kind of a [`RequestId`]'s text.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Caller,
+    IdempotencyKey,
+    /// There is no text: each call generates its own, which no other call can repeat.
+    Generated,
+}
+
+impl RequestId {
+    /// Creates an ID whose answer is kept for 10 minutes.
+    pub fn new(id: impl Into<String>) -> RequestId {
+        RequestId {
+            text: id.into().into(),
+            origin: Origin::Caller,
+            ttl: None,
+            is_retry: false,
+            keeps_denial: false,
+            charges_if_refunded: false,
+            skips_denials: false,
+        }
+    }
+
+    /// Creates an idempotency key, which belongs to the principal alone and works from cluster version 3 on. Prefer
+    /// [`new`](Self::new): a key costs another commit, is always kept for 10 minutes, and its check cannot be refunded.
+    pub fn idempotency_key(key: impl Into<String>) -> RequestId {
+        RequestId { origin: Origin::IdempotencyKey, ..RequestId::new(key) }
+    }
+
+    pub(crate) fn generated() -> RequestId {
+        RequestId { origin: Origin::Generated, ..RequestId::new("") }
+    }
+
+    /// Sets the time for which the answer is kept, from 10 seconds to 24 hours. A call's deadline is at most half of it.
+    pub fn ttl(self, ttl: Duration) -> Self {
+        RequestId { ttl: Some(ttl), ..self }
+    }
+
+    /// Sets whether an earlier call with this ID may have been sent. A denial is then stored, so that the earlier call is
+    /// not charged if it arrives late. An error has [`may_have_charged`](crate::Error::may_have_charged), unless the
+    /// cluster has found no grant under the ID.
+    pub fn retry(self, is_retry: bool) -> Self {
+        RequestId { is_retry, ..self }
+    }
+
+    /// Sets whether a denial is stored even without [`retry`](Self::retry). Use it behind a proxy that resends calls.
+    pub fn keep_denial(self, keeps_denial: bool) -> Self {
+        RequestId { keeps_denial, ..self }
+    }
+
+    /// Decides the call anew, again only once, if its stored grant has been refunded. By default a repeat gets that
+    /// grant, with [`ended`](crate::Decision::ended) set.
+    pub fn charge_if_refunded(self) -> Self {
+        RequestId { charges_if_refunded: true, ..self }
+    }
+
+    /// Returns the ID for a call that waits up to `wait`. Its first denial must be kept as long as its eventual grant.
+    pub(crate) fn waiting(self, wait: Duration) -> Self {
+        let ttl = self.ttl.unwrap_or(caps::REQUEST_TTL);
+        let extended = ttl.saturating_add(wait).min(caps::REQUEST_TTL_MAX);
+        RequestId { ttl: Some(extended.max(ttl)), skips_denials: true, ..self }
+    }
+
+    /// Moves on to the ID's successor, because its stored answer will never charge anything. All repeats, in every
+    /// language, must derive the same successors.
+    pub(crate) fn advance(&mut self) {
+        let hash: String = Sha256::digest(self.text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
+        self.text = format!("after:{hash}").into();
+    }
+}
+
+impl From<&str> for RequestId {
+    fn from(id: &str) -> Self {
+        RequestId::new(id)
+    }
+}
+
+impl From<String> for RequestId {
+    fn from(id: String) -> Self {
+        RequestId::new(id)
+    }
+}
+
+impl From<&String> for RequestId {
+    fn from(id: &String) -> Self {
+        RequestId::new(id)
+    }
+}
+
+impl From<u64> for RequestId {
+    fn from(id: u64) -> Self {
+        RequestId::new(id.to_string())
+    }
+}
+
+/// The end of a grant that a repeat has found. If the work runs again, [adjust](crate::Client::adjust) each limit by the
+/// difference between its use and what stays charged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Ended {
+    /// The event that ended the grant.
+    pub cause: EndCause,
+    /// The units that stay charged under each of the decision's [`limits`](crate::Decision::limits).
+    pub charged: Vec<u64>,
+}
+
+/// The event that has [ended](Ended) a grant.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[non_exhaustive]
+pub enum EndCause {
+    /// The check or reservation was refunded.
+    Refunded,
+    /// The reservation was settled.
+    Settled,
+    /// The reservation was not settled in time, so its estimate stays charged.
+    Expired,
+}
+
+impl EndCause {
+    /// Returns a stable `snake_case` name.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Refunded => "refunded",
+            Self::Settled => "settled",
+            Self::Expired => "expired",
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn successor_is_the_documented_hash() {
+        let mut id = RequestId::new("abc");
+        id.advance();
+        assert_eq!(&*id.text, "after:ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
+    }
+}
