@@ -1,48 +1,58 @@
 //! Reads Python's arguments, with errors that name the argument.
 
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyInt, PyString};
-use quorate_client::{Cost, Fallback, Floor, Limit, limit};
+use pyo3::types::{PyBool, PyInt, PyList, PyMapping, PyString, PyTuple};
+use quorate_client::{Amounts, Cost, Fallback, Floor, Limit, RequestId, limit};
 
 use crate::error::invalid;
 
 pub(crate) type Any<'py> = Bound<'py, PyAny>;
 
-/// The fields of `quorate.Limit`.
-pub(crate) type LimitFields<'py> =
-    (String, Any<'py>, Any<'py>, Option<Any<'py>>, Option<Any<'py>>, Option<Any<'py>>, bool);
+const REQUEST_ID_BYTES: RangeInclusive<usize> = 1..=255;
+const REQUEST_TTL: RangeInclusive<Duration> = Duration::from_secs(10)..=Duration::from_secs(24 * 3600);
 
-/// A [`Limit`] that owns its policy's name.
-#[derive(Clone, PartialEq)]
-pub(crate) struct OwnedLimit {
+/// A validated `quorate.Limit`, as the calls take it.
+#[pyclass(frozen, from_py_object, module = "quorate._native")]
+#[derive(Clone)]
+pub(crate) struct LimitSpec {
     pub(crate) policy: String,
     pub(crate) key: String,
     pub(crate) cost: u64,
     pub(crate) limit: Option<u64>,
     pub(crate) window: Option<Duration>,
     pub(crate) floor: Floor,
-    pub(crate) is_fixed: bool,
+    is_fixed: bool,
 }
 
-impl OwnedLimit {
-    pub(crate) fn read((policy, name, cost, limit, window, leave, is_fixed): LimitFields<'_>) -> PyResult<OwnedLimit> {
-        Ok(OwnedLimit {
+#[pymethods]
+impl LimitSpec {
+    #[new]
+    #[pyo3(signature = (policy, key, cost, limit=None, window=None, *, leave=None, fixed=false))]
+    fn new(
+        policy: String,
+        key: Any<'_>,
+        cost: Any<'_>,
+        limit: Option<Any<'_>>,
+        window: Option<Any<'_>>,
+        leave: Option<Any<'_>>,
+        fixed: bool,
+    ) -> PyResult<LimitSpec> {
+        Ok(LimitSpec {
             policy,
-            key: key(&name)?,
+            key: self::key(&key)?,
             cost: units("the cost", &cost)?,
             limit: limit.map(|limit| units("the limit", &limit)).transpose()?,
             window: optional_duration("the window", window)?,
             floor: leave.as_ref().map(floor).transpose()?.unwrap_or_default(),
-            is_fixed,
+            is_fixed: fixed,
         })
     }
+}
 
-    pub(crate) fn read_all(limits: Vec<LimitFields<'_>>) -> PyResult<Vec<OwnedLimit>> {
-        limits.into_iter().map(OwnedLimit::read).collect()
-    }
-
+impl LimitSpec {
     pub(crate) fn borrowed(&self) -> Limit<'_> {
         let one = limit(&self.policy, &self.key).cost(self.cost).leave(self.floor);
         let one = one.with(self.limit, Limit::limit).with(self.window, Limit::window);
@@ -84,6 +94,59 @@ fn floor(value: &Any<'_>) -> PyResult<Floor> {
 
 pub(crate) fn adjustment(units: &Any<'_>) -> PyResult<i64> {
     units.extract().map_err(|_| invalid(format!("cannot adjust by {units:?}; pass an int")))
+}
+
+/// Reads the actual cost of a reservation: one number, a mapping from the names of policies, or a list.
+pub(crate) fn amounts(actual: &Any<'_>) -> PyResult<Amounts> {
+    let read = |amount: &Any<'_>| units("the actual cost", amount);
+    if actual.is_instance_of::<PyList>() || actual.is_instance_of::<PyTuple>() {
+        let listed = actual.try_iter()?.map(|amount| read(&amount?)).collect::<PyResult<Vec<_>>>()?;
+        return Ok(Amounts::list(&listed));
+    }
+    let Ok(mapping) = actual.cast::<PyMapping>() else { return read(actual).map(Amounts::same) };
+    let mut named = Vec::new();
+    for policy in mapping.keys()? {
+        let Ok(name) = policy.extract::<String>() else {
+            return Err(invalid(format!("the name of a policy must be a str, not {policy:?}")));
+        };
+        named.push((name, read(&mapping.get_item(policy)?)?));
+    }
+    Ok(Amounts::named(named))
+}
+
+pub(crate) fn handle(value: &Any<'_>) -> PyResult<String> {
+    let advice = "only a reservation that was granted with a request_id or with_handle=True has one";
+    value.extract().map_err(|_| invalid(format!("a handle must be a str, not {value:?}; {advice}")))
+}
+
+/// The arguments `request_id`, `request_ttl` and `retry`.
+pub(crate) type RequestFields<'py> = (Option<Any<'py>>, Option<Any<'py>>, Any<'py>);
+
+#[derive(Default)]
+pub(crate) struct Request {
+    pub(crate) id: Option<RequestId>,
+    pub(crate) is_retry: bool,
+}
+
+impl Request {
+    pub(crate) fn read(fields: Option<RequestFields<'_>>) -> PyResult<Request> {
+        let Some((id, ttl, retry)) = fields else { return Ok(Request::default()) };
+        let is_retry = retry.is_truthy()?;
+        let id = match id {
+            Some(id) => id,
+            None if ttl.is_some() || is_retry => return Err(invalid("request_ttl and retry need a request_id")),
+            None => return Ok(Request::default()),
+        };
+        let Some(id) = id.extract::<String>().ok().filter(|id| REQUEST_ID_BYTES.contains(&id.len())) else {
+            let longest = REQUEST_ID_BYTES.end();
+            return Err(invalid(format!("request_id must be a str of 1 to {longest} bytes, not {id:?}")));
+        };
+        let ttl = optional_duration("request_ttl", ttl)?;
+        if let Some(ttl) = ttl.filter(|ttl| !REQUEST_TTL.contains(ttl)) {
+            return Err(invalid(format!("request_ttl must be from 10 seconds to 24 hours, not {ttl:?}")));
+        }
+        Ok(Request { id: Some(RequestId::new(id).with(ttl, RequestId::ttl).retry(is_retry)), is_retry })
+    }
 }
 
 /// Reads a number of seconds or a `timedelta`.

@@ -8,14 +8,13 @@ use std::task::{Context, Poll, Wake, Waker};
 use std::thread::Thread;
 use std::time::Duration;
 
+use futures::FutureExt as _;
 use futures::future::BoxFuture;
-use futures::{FutureExt as _, TryFutureExt as _};
 use pyo3::IntoPyObjectExt as _;
 use pyo3::prelude::*;
 use quorate_client::Error;
 
-use crate::arguments::duration;
-use crate::error::{CallError, invalid};
+use crate::error::{invalid, raise};
 use crate::process::{Process, ProcessBound, lock};
 
 /// How often a blocked thread runs Python's signal handlers.
@@ -34,18 +33,7 @@ impl Call {
         T: for<'py> IntoPyObject<'py> + Send + 'static,
         F: Future<Output = Result<T, Error>> + Send + 'static,
     {
-        Call::rejectable(process, future.map_err(CallError::Client))
-    }
-
-    /// Like [`new`](Self::new), for a future that also has errors of this module.
-    pub(crate) fn rejectable<T, F>(process: &'static Process, future: F) -> Call
-    where
-        T: for<'py> IntoPyObject<'py> + Send + 'static,
-        F: Future<Output = Result<T, CallError>> + Send + 'static,
-    {
-        let output = |result: Result<T, CallError>| -> Output {
-            Box::new(|py| result.map_err(CallError::raise)?.into_py_any(py))
-        };
+        let output = |result: Result<T, Error>| -> Output { Box::new(|py| result.map_err(raise)?.into_py_any(py)) };
         Call(ProcessBound::new(process, Some(future.map(output).boxed())))
     }
 
@@ -102,16 +90,6 @@ impl Call {
     fn cancel(&self) {
         self.0.clear();
     }
-}
-
-/// Returns a call that ends after `seconds`.
-#[pyfunction]
-pub(crate) fn sleep(seconds: &Bound<'_, PyAny>) -> PyResult<Call> {
-    let time = duration("the delay", seconds)?;
-    Ok(Call::new(Process::current(seconds.py())?, async move {
-        tokio::time::sleep(time).await;
-        Ok(None::<bool>)
-    }))
 }
 
 /// Wakes an event loop through a socket, once for any number of calls.

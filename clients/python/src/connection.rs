@@ -7,25 +7,23 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use pyo3::prelude::*;
+use pyo3::types::PyString;
 use quorate_client::admin::Admin;
 use quorate_client::{
-    Acquire, Adjust, Block, Check, Client, ClientBuilder, Error, ErrorKind, Fallback, OnUnavailable, Refund, Reserve,
+    Acquire, Adjust, Block, Charge, Check, Client, ClientBuilder, Error, Fallback, OnUnavailable, RequestId, Reserve,
     Reset, TakePermit, Tls, Token,
 };
-use tokio::time::Instant;
 
-use crate::arguments::{self, Any, LimitFields, Options, OwnedLimit, With as _, duration, optional_duration};
+use crate::arguments::{self, Any, LimitSpec, Options, Request, RequestFields, With as _, duration, optional_duration};
 use crate::call::Call;
 use crate::decision::{Adjusted, Decision, ResetOutcome};
-use crate::error::{invalid, raise, rejected};
+use crate::error::{closed, invalid, raise};
 use crate::fake::FakeCluster;
 use crate::grants::{Permit, Reservation};
 use crate::plans::Billing;
 use crate::process::{Process, ProcessBound, lock};
-use crate::requests::{Backend, Content, Request, RequestFields, Requests};
-
-/// How often a process's first calls look for the topology.
-const CONNECT_POLL_INTERVAL: Duration = Duration::from_millis(2);
+use crate::started::Started;
+use crate::{admission, corrections};
 
 /// The settings of `quorate.Client`, with the environment applied.
 #[derive(FromPyObject)]
@@ -70,36 +68,12 @@ impl Credentials {
     }
 }
 
-/// The client of one process.
-struct Started {
-    client: Client,
-    requests: Requests,
-    /// The time until which calls wait for the first topology, apart from their own timeouts.
-    connect_deadline: Instant,
-    has_waited: AtomicBool,
-}
-
-impl Started {
-    async fn connected(&self) -> Client {
-        while !self.has_waited.load(Ordering::Relaxed) {
-            let is_connecting = self.client.topology().shards.is_empty() && self.client.refusal().is_none();
-            if is_connecting && Instant::now() < self.connect_deadline {
-                tokio::time::sleep(CONNECT_POLL_INTERVAL).await;
-            } else {
-                self.has_waited.store(true, Ordering::Relaxed);
-            }
-        }
-        self.client.clone()
-    }
-}
-
 /// Starts nothing until its first call, so a server can create it before it forks its workers.
 #[pyclass(frozen, module = "quorate._native")]
 pub(crate) struct Connection {
     endpoints: Vec<String>,
     builder: ClientBuilder,
     credentials: Credentials,
-    timeout: Duration,
     connect_timeout: Duration,
     fake: Option<Py<FakeCluster>>,
     /// Only locked with the GIL.
@@ -115,65 +89,55 @@ impl Connection {
         Ok(builder.allow_plaintext_token(credentials.allows_plaintext_token))
     }
 
-    fn running(&self) -> Option<(&'static Process, Arc<Started>)> {
-        let started = lock(&self.started);
-        let bound = started.as_ref()?;
-        Some((bound.process, bound.try_lock()?.clone()?))
+    fn running(&self) -> Option<Arc<Started>> {
+        lock(&self.started).as_ref()?.try_lock()?.clone()
     }
 
     fn ensure_open(&self) -> PyResult<()> {
         match self.is_closed.load(Ordering::Relaxed) {
-            true => Err(rejected(ErrorKind::Closed, "the client was closed; create a new client")),
+            true => Err(closed()),
             false => Ok(()),
         }
     }
 
-    fn start(&self, py: Python<'_>) -> PyResult<(&'static Process, Arc<Started>)> {
+    fn start(&self, py: Python<'_>) -> PyResult<Arc<Started>> {
         if let Some(running) = self.running() {
             return Ok(running);
         }
         self.ensure_open()?;
         let (process, builder) = (Process::current(py)?, self.builder()?);
-        let fake = self.fake.as_ref().map(|fake| fake.get().requests()).transpose()?;
+        let fake = self.fake.as_ref().map(|fake| fake.get().cluster()).transpose()?;
         let _runtime = process.enter();
-        let backend = match &fake {
-            Some(fake) => Backend::Fake(Arc::clone(fake)),
-            None => Backend::Cluster(Box::new(builder.limits().map_err(raise)?)),
-        };
-        let requests = Requests { process, backend, timeout: self.timeout };
         let client = match fake {
-            Some(fake) => fake.cluster.connect_lazily_with(builder),
+            Some(fake) => fake.connect_lazily_with(builder),
             None => builder.connect_lazily(),
         };
-        let (client, now) = (client.map_err(raise)?, Instant::now());
-        let connect_deadline = now.checked_add(self.connect_timeout).unwrap_or(now);
-        let started = Arc::new(Started { client, requests, connect_deadline, has_waited: false.into() });
+        let started = Arc::new(Started::new(py, process, client.map_err(raise)?, self.connect_timeout));
         *lock(&self.started) = Some(ProcessBound::new(process, Some(Arc::clone(&started))));
-        Ok((process, started))
+        Ok(started)
+    }
+
+    /// Like [`start`](Self::start). A client that cannot send a retry knows nothing about its earlier attempt.
+    fn start_request(&self, py: Python<'_>, request: &Request) -> PyResult<Arc<Started>> {
+        self.start(py).or_else(|error| {
+            error.value(py).setattr("may_have_charged", request.is_retry)?;
+            Err(error)
+        })
     }
 
     /// Returns this process's client, if it has one.
     pub(crate) fn client(&self) -> Option<Client> {
-        self.running().map(|(_, started)| started.client.clone())
+        self.running().map(|started| started.client().clone())
     }
+}
 
-    fn call<T, F>(
-        &self,
-        py: Python<'_>,
-        run: impl FnOnce(Client, &'static Process) -> F + Send + 'static,
-    ) -> PyResult<Call>
-    where
-        T: for<'py> IntoPyObject<'py> + Send + 'static,
-        F: Future<Output = Result<T, Error>> + Send,
-    {
-        let (process, started) = self.start(py)?;
-        Ok(Call::new(process, async move { run(started.connected().await, process).await }))
-    }
-
-    fn call_once(&self, py: Python<'_>, request: Request) -> PyResult<Call> {
-        let (process, started) = self.start(py).map_err(|error| request.unsent(py, error))?;
-        Ok(Call::rejectable(process, async move { started.requests.run(&started.connected().await, &request).await }))
-    }
+/// Returns a call that waits for the process's first connection, and then runs.
+fn call<T, F>(started: Arc<Started>, run: impl FnOnce(Client, &'static Process) -> F + Send + 'static) -> Call
+where
+    T: for<'py> IntoPyObject<'py> + Send + 'static,
+    F: Future<Output = Result<T, Error>> + Send,
+{
+    Call::new(started.process(), async move { run(started.connected().await, started.process()).await })
 }
 
 #[pymethods]
@@ -208,8 +172,7 @@ impl Connection {
             allows_plaintext_token: settings.allow_plaintext_token,
         };
         let (endpoints, fake, (started, is_closed)) = (settings.endpoints, settings.fake, Default::default());
-        let connection =
-            Connection { endpoints, builder, credentials, timeout, connect_timeout, fake, started, is_closed };
+        let connection = Connection { endpoints, builder, credentials, connect_timeout, fake, started, is_closed };
         if connection.fake.is_none() {
             // This validates the endpoints and the credentials, and connects to nothing.
             connection.builder()?.limits().map_err(raise)?;
@@ -217,175 +180,173 @@ impl Connection {
         Ok(connection)
     }
 
+    #[pyo3(signature = (limits, max_delay=None, request=None, timeout=None, on_unavailable=None))]
     fn check(
         &self,
         py: Python<'_>,
-        limits: Vec<LimitFields<'_>>,
+        limits: Vec<LimitSpec>,
         max_delay: Option<Any<'_>>,
+        request: Option<RequestFields<'_>>,
         timeout: Option<Any<'_>>,
         on_unavailable: Option<&str>,
     ) -> PyResult<Call> {
-        let (limits, options) = (OwnedLimit::read_all(limits)?, Options::read(timeout, on_unavailable)?);
+        let options = Options::read(timeout, on_unavailable)?;
         let max_delay = optional_duration("max_delay", max_delay)?;
-        self.call(py, async move |client, process| {
-            let check = client.check_all(limits.iter().map(OwnedLimit::borrowed)).with(max_delay, Check::max_delay);
+        let request = Request::read(request)?;
+        Ok(call(self.start_request(py, &request)?, async move |client, process| {
+            let check = client.check_all(limits.iter().map(LimitSpec::borrowed)).with(max_delay, Check::max_delay);
             let check = check.with(options.timeout, Check::deadline).with(options.fallback, Check::on_unavailable);
-            Ok(Decision::new(process, check.await?))
-        })
+            Ok(Decision::new(process, check.with(request.id, Check::request_id).await?))
+        }))
     }
 
     fn peek(
         &self,
         py: Python<'_>,
-        limit: LimitFields<'_>,
+        one: LimitSpec,
         timeout: Option<Any<'_>>,
         on_unavailable: Option<&str>,
     ) -> PyResult<Call> {
-        let (one, options) = (OwnedLimit::read(limit)?, Options::read(timeout, on_unavailable)?);
-        self.call(py, async move |client, process| {
+        let options = Options::read(timeout, on_unavailable)?;
+        Ok(call(self.start(py)?, async move |client, process| {
             let peek = client.peek(&one.policy, one.key).cost(one.cost).leave(one.floor).with(one.limit, Check::limit);
             let peek = peek.with(one.window, Check::window).with(options.timeout, Check::deadline);
             Ok(Decision::new(process, peek.with(options.fallback, Check::on_unavailable).await?))
-        })
+        }))
     }
 
     fn acquire(
         &self,
         py: Python<'_>,
-        limits: Vec<LimitFields<'_>>,
+        limits: Vec<LimitSpec>,
         wait: Option<Any<'_>>,
+        waits_for_settlements: bool,
+        request: Option<RequestFields<'_>>,
         on_unavailable: Option<&str>,
     ) -> PyResult<Call> {
-        let (limits, options) = (OwnedLimit::read_all(limits)?, Options::read(None, on_unavailable)?);
+        let options = Options::read(None, on_unavailable)?;
         let wait = optional_duration("the wait", wait)?;
-        self.call(py, async move |client, process| {
-            let acquire = client.acquire_all(limits.iter().map(OwnedLimit::borrowed));
-            let acquire = acquire.with(wait, Acquire::deadline);
+        let request = Request::read(request)?;
+        Ok(call(self.start_request(py, &request)?, async move |client, process| {
+            let acquire = client.acquire_all(limits.iter().map(LimitSpec::borrowed));
+            let acquire = acquire.with(wait, Acquire::deadline).with(request.id, Acquire::request_id);
+            let acquire = if waits_for_settlements { acquire.wait_for_settlements() } else { acquire };
             Ok(Decision::new(process, acquire.with(options.fallback, Acquire::on_unavailable).await?))
-        })
+        }))
     }
 
+    #[expect(clippy::too_many_arguments, reason = "these are the arguments of the Python method")]
     fn reserve(
         &self,
         py: Python<'_>,
-        limits: Vec<LimitFields<'_>>,
+        limits: Vec<LimitSpec>,
         ttl: Option<Any<'_>>,
         wait: Option<Any<'_>>,
+        with_handle: bool,
+        request: Option<RequestFields<'_>>,
         timeout: Option<Any<'_>>,
         on_unavailable: Option<&str>,
     ) -> PyResult<Call> {
-        let (limits, options) = (OwnedLimit::read_all(limits)?, Options::read(timeout, on_unavailable)?);
+        let options = Options::read(timeout, on_unavailable)?;
         let (ttl, wait) = (optional_duration("the ttl", ttl)?, optional_duration("the wait", wait)?);
-        self.call(py, async move |client, process| {
-            let reserve = client.reserve_all(limits.iter().map(OwnedLimit::borrowed)).with(ttl, Reserve::ttl);
+        let request = Request::read(request)?;
+        let has_request_id = request.id.is_some();
+        let started = self.start_request(py, &request)?;
+        started.expect_corrections();
+        Ok(call(Arc::clone(&started), async move |client, _| {
+            let reserve = client.reserve_all(limits.iter().map(LimitSpec::borrowed)).with(ttl, Reserve::ttl);
             let reserve = reserve.with(wait, Reserve::wait).with(options.timeout, Reserve::deadline);
-            Ok(Reservation::new(process, reserve.with(options.fallback, Reserve::on_unavailable).await?))
-        })
+            let reserve = reserve.with(request.id, Reserve::request_id).with(options.fallback, Reserve::on_unavailable);
+            let reserve = if with_handle { reserve.with_handle() } else { reserve };
+            Ok(Reservation::new(started, reserve.await?, has_request_id))
+        }))
     }
 
     fn permit(
         &self,
         py: Python<'_>,
-        limits: Vec<LimitFields<'_>>,
+        limits: Vec<LimitSpec>,
         wait: Option<Any<'_>>,
         timeout: Option<Any<'_>>,
         on_unavailable: Option<&str>,
     ) -> PyResult<Call> {
-        let (limits, options) = (OwnedLimit::read_all(limits)?, Options::read(timeout, on_unavailable)?);
+        let options = Options::read(timeout, on_unavailable)?;
         let wait = optional_duration("the wait", wait)?;
-        self.call(py, async move |client, process| {
-            let take = client.permit_all(limits.iter().map(OwnedLimit::borrowed)).with(wait, TakePermit::wait);
+        Ok(call(self.start(py)?, async move |client, process| {
+            let take = client.permit_all(limits.iter().map(LimitSpec::borrowed)).with(wait, TakePermit::wait);
             let take = take.with(options.timeout, TakePermit::deadline);
             Ok(Permit::new(process, take.with(options.fallback, TakePermit::on_unavailable).await?))
-        })
+        }))
     }
 
-    fn refund(&self, decision: &Bound<'_, Decision>, timeout: Option<Any<'_>>) -> PyResult<Call> {
-        let (timeout, charge) = (optional_duration("the timeout", timeout)?, decision.get().take_charge()?);
-        self.call(decision.py(), async move |client, _| match charge {
-            Some(charge) => client.refund(charge).with(timeout, Refund::deadline).await,
-            None => Ok(0),
-        })
+    fn admit(&self, py: Python<'_>, limits: Vec<LimitSpec>, request_id: Option<String>) -> PyResult<Call> {
+        let id = request_id.map(RequestId::new);
+        Ok(call(self.start(py)?, async move |client, process| admission::admit(process, &client, &limits, id).await))
     }
 
+    fn settle(&self, py: Python<'_>, handle: Any<'_>, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let handle = arguments::handle(&handle)?;
+        let actual = arguments::amounts(&actual)?;
+        let timeout = optional_duration("the timeout", timeout)?;
+        let started = self.start(py)?;
+        Ok(corrections::settle(&started, started.client().settle(&handle, actual), timeout))
+    }
+
+    fn refund(&self, charged: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
+        let timeout = optional_duration("the timeout", timeout)?;
+        let started = self.start(charged.py())?;
+        let charge = match charged.is_instance_of::<PyString>() || charged.is_none() {
+            true => Some(Charge::from_handle(arguments::handle(&charged)?)),
+            false => charged.cast::<Decision>()?.get().take_charge()?,
+        };
+        Ok(corrections::refund(started, charge, timeout))
+    }
+
+    #[expect(clippy::too_many_arguments, reason = "these are the arguments of the Python method")]
+    #[pyo3(signature = (policy, key, units, window, request=None, timeout=None, fails_fast=false))]
     fn adjust(
         &self,
         policy: String,
         key: Any<'_>,
         units: Any<'_>,
         window: Option<Any<'_>>,
+        request: Option<RequestFields<'_>>,
         timeout: Option<Any<'_>>,
         fails_fast: bool,
     ) -> PyResult<Call> {
         let (py, key) = (key.py(), arguments::key(&key)?);
         let units = arguments::adjustment(&units)?;
         let (window, timeout) = (optional_duration("the window", window)?, optional_duration("the timeout", timeout)?);
-        self.call(py, async move |client, _| {
-            let adjust = client.adjust(&policy, key, units).with(window, Adjust::window);
+        let request = Request::read(request)?;
+        Ok(call(self.start_request(py, &request)?, async move |client, _| {
+            let adjust =
+                client.adjust(&policy, key, units).with(window, Adjust::window).with(request.id, Adjust::request_id);
             let adjust = if fails_fast { adjust.fail_fast() } else { adjust };
-            adjust.with(timeout, Adjust::deadline).await.map(|inner| Adjusted { inner, replayed: false })
-        })
-    }
-
-    fn check_once(
-        &self,
-        py: Python<'_>,
-        limits: Vec<LimitFields<'_>>,
-        max_delay: Option<Any<'_>>,
-        request: RequestFields<'_>,
-        on_unavailable: Option<&str>,
-    ) -> PyResult<Call> {
-        let max_delay = optional_duration("max_delay", max_delay)?;
-        let content = Content::Check { limits: OwnedLimit::read_all(limits)?, max_delay };
-        self.call_once(py, Request::read(request, on_unavailable, content)?)
-    }
-
-    fn reserve_once(
-        &self,
-        limits: Vec<LimitFields<'_>>,
-        ttl: Any<'_>,
-        request: RequestFields<'_>,
-        on_unavailable: Option<&str>,
-    ) -> PyResult<Call> {
-        let content = Content::Reserve { limits: OwnedLimit::read_all(limits)?, ttl: duration("the ttl", &ttl)? };
-        self.call_once(ttl.py(), Request::read(request, on_unavailable, content)?)
-    }
-
-    fn adjust_once(
-        &self,
-        policy: String,
-        key: Any<'_>,
-        units: Any<'_>,
-        window: Option<Any<'_>>,
-        request: RequestFields<'_>,
-    ) -> PyResult<Call> {
-        let units = arguments::adjustment(&units)?;
-        let window = optional_duration("the window", window)?;
-        let content = Content::Adjust { policy, key: arguments::key(&key)?, units, window };
-        self.call_once(key.py(), Request::read(request, None, content)?)
+            adjust.with(timeout, Adjust::deadline).await.map(|inner| Adjusted { inner })
+        }))
     }
 
     fn block(&self, policy: String, key: Any<'_>, length: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let (py, key, timeout) = (key.py(), arguments::key(&key)?, optional_duration("the timeout", timeout)?);
         let length = duration("the duration", &length)?;
-        self.call(py, async move |client, _| {
+        Ok(call(self.start(py)?, async move |client, _| {
             Ok(client.block(&policy, key, length).with(timeout, Block::deadline).await?.as_secs_f64())
-        })
+        }))
     }
 
     fn reset(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let (py, key, timeout) = (key.py(), arguments::key(&key)?, optional_duration("the timeout", timeout)?);
-        self.call(py, async move |client, _| {
+        Ok(call(self.start(py)?, async move |client, _| {
             client.reset(&policy, key).with(timeout, Reset::deadline).had_state().await
-        })
+        }))
     }
 
     fn reset_outcome(&self, policy: String, key: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
         let (py, key, timeout) = (key.py(), arguments::key(&key)?, optional_duration("the timeout", timeout)?);
-        self.call(py, async move |client, _| {
+        Ok(call(self.start(py)?, async move |client, _| {
             let outcome = client.reset(&policy, key).with(timeout, Reset::deadline).outcome().await?;
             Ok(ResetOutcome { had_state: outcome.had_state, cleared: outcome.cleared })
-        })
+        }))
     }
 
     fn billing(&self) -> PyResult<Billing> {
@@ -402,10 +363,10 @@ impl Connection {
     /// Returns the call that shuts this process's client down, if it has one.
     fn close(&self) -> Option<Call> {
         self.is_closed.store(true, Ordering::Relaxed);
-        let (process, started) = self.running()?;
+        let started = self.running()?;
         lock(&self.started).take();
-        Some(Call::new(process, async move {
-            started.client.clone().close().await;
+        Some(Call::new(started.process(), async move {
+            started.close().await;
             Ok(None::<bool>)
         }))
     }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use pyo3::prelude::*;
 use quorate_client::{Charge, Stamp};
 
-use crate::error::{Description, invalid};
+use crate::error::Description;
 use crate::process::{Process, ProcessBound};
 
 /// Returns `None` for the number that means "no limit applies".
@@ -28,13 +28,14 @@ pub(crate) fn repr(object: &Bound<'_, PyAny>, attributes: &[&str]) -> PyResult<S
 }
 
 /// Copies a decision without its cause.
-pub(crate) fn copy(original: &quorate_client::Decision) -> quorate_client::Decision {
+fn copy(original: &quorate_client::Decision) -> quorate_client::Decision {
     let mut inner = quorate_client::Decision::default();
     (inner.allowed, inner.limit, inner.remaining) = (original.allowed, original.limit, original.remaining);
     (inner.retry_after, inner.reset_after) = (original.retry_after, original.reset_after);
     (inner.delay, inner.shadow_denied, inner.degraded) = (original.delay, original.shadow_denied, original.degraded);
     (inner.decided_by, inner.remembered) = (original.decided_by, original.remembered);
     (inner.receipt, inner.limits) = (original.receipt, original.limits.clone());
+    (inner.replayed, inner.ended) = (original.replayed, original.ended.clone());
     inner
 }
 
@@ -44,37 +45,30 @@ pub(crate) struct Decision {
     pub(crate) inner: quorate_client::Decision,
     cause: Option<Description>,
     charge: ProcessBound<Charge>,
-    has_request_id: bool,
-    #[pyo3(get)]
-    replayed: bool,
 }
 
 impl Decision {
     pub(crate) fn new(process: &'static Process, mut inner: quorate_client::Decision) -> Decision {
-        let charge = ProcessBound::new(process, inner.take_charge());
-        Decision { cause: inner.cause().map(Description::of), inner, charge, has_request_id: false, replayed: false }
+        let charge = inner.take_charge();
+        Decision::with_charge(process, inner, charge)
+    }
+
+    pub(crate) fn with_charge(
+        process: &'static Process,
+        inner: quorate_client::Decision,
+        charge: Option<Charge>,
+    ) -> Decision {
+        Decision { cause: inner.cause().map(Description::of), inner, charge: ProcessBound::new(process, charge) }
     }
 
     /// Copies the decision of a reservation or permit, which keeps the charge.
     pub(crate) fn copy_of(process: &'static Process, original: &quorate_client::Decision) -> Decision {
         let cause = original.cause().map(Description::of);
         let charge = ProcessBound::new(process, None);
-        Decision { inner: copy(original), cause, charge, has_request_id: false, replayed: false }
-    }
-
-    /// Copies the decision of a call with a request ID.
-    pub(crate) fn of_request(
-        process: &'static Process,
-        original: &quorate_client::Decision,
-        replayed: bool,
-    ) -> Decision {
-        Decision { has_request_id: true, replayed, ..Decision::copy_of(process, original) }
+        Decision { inner: copy(original), cause, charge }
     }
 
     pub(crate) fn take_charge(&self) -> PyResult<Option<Charge>> {
-        if self.has_request_id && self.inner.allowed {
-            return Err(invalid("a decision with a request ID cannot be refunded; use a reservation and its refund()"));
-        }
         Ok(self.charge.lock()?.take())
     }
 }
@@ -127,6 +121,16 @@ impl Decision {
     }
 
     #[getter]
+    fn replayed(&self) -> bool {
+        self.inner.replayed
+    }
+
+    #[getter]
+    fn ended(&self) -> Option<&'static str> {
+        self.inner.ended.as_ref().map(|ended| ended.cause.as_str())
+    }
+
+    #[getter]
     fn decided_by(&self) -> &'static str {
         self.inner.decided_by.as_str()
     }
@@ -143,7 +147,9 @@ impl Decision {
 
     #[getter]
     fn limits(&self) -> Vec<LimitDecision> {
-        self.inner.limits.iter().cloned().map(LimitDecision).collect()
+        let stays_charged = |at: usize| self.inner.ended.as_ref()?.charged.get(at).copied();
+        let limits = self.inner.limits.iter().cloned().enumerate();
+        limits.map(|(at, inner)| LimitDecision { inner, stays_charged: stays_charged(at) }).collect()
     }
 
     fn __bool__(&self) -> bool {
@@ -157,62 +163,66 @@ impl Decision {
 
 /// The result for one limit of a check, as if it had been checked alone.
 #[pyclass(frozen, module = "quorate")]
-pub(crate) struct LimitDecision(quorate_client::LimitDecision);
+pub(crate) struct LimitDecision {
+    inner: quorate_client::LimitDecision,
+    #[pyo3(get)]
+    stays_charged: Option<u64>,
+}
 
 #[pymethods]
 impl LimitDecision {
     #[getter]
     fn policy(&self) -> &str {
-        &self.0.policy
+        &self.inner.policy
     }
 
     #[getter]
     fn key(&self) -> &str {
-        &self.0.key
+        &self.inner.key
     }
 
     #[getter]
     fn allowed(&self) -> bool {
-        self.0.allowed
+        self.inner.allowed
     }
 
     #[getter]
     fn charged(&self) -> bool {
-        self.0.charged
+        self.inner.charged
     }
 
     #[getter]
     fn shadow(&self) -> bool {
-        self.0.shadow
+        self.inner.shadow
     }
 
     #[getter]
     fn limit(&self) -> Option<u64> {
-        bounded(self.0.limit)
+        bounded(self.inner.limit)
     }
 
     #[getter]
     fn remaining(&self) -> Option<u64> {
-        bounded(self.0.remaining)
+        bounded(self.inner.remaining)
     }
 
     #[getter]
     fn used(&self) -> u64 {
-        self.0.used
+        self.inner.used
     }
 
     #[getter]
     fn retry_after(&self) -> Option<f64> {
-        seconds(self.0.retry_after)
+        seconds(self.inner.retry_after)
     }
 
     #[getter]
     fn reset_after(&self) -> f64 {
-        self.0.reset_after.as_secs_f64()
+        self.inner.reset_after.as_secs_f64()
     }
 
     fn __bool__(&self) -> bool {
-        self.0.allowed
+        self.inner.allowed
     }
 
     fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
@@ -224,12 +234,15 @@ impl LimitDecision {
 #[pyclass(frozen, module = "quorate")]
 pub(crate) struct Adjusted {
     pub(crate) inner: quorate_client::Adjusted,
-    #[pyo3(get)]
-    pub(crate) replayed: bool,
 }
 
 #[pymethods]
 impl Adjusted {
+    #[getter]
+    fn replayed(&self) -> bool {
+        self.inner.replayed
+    }
+
     #[getter]
     fn limit(&self) -> Option<u64> {
         bounded(self.inner.limit)

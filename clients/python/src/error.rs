@@ -31,28 +31,6 @@ impl Description {
     }
 }
 
-/// The error of a running call, which needs the GIL to become an exception.
-pub(crate) enum CallError {
-    Client(Error),
-    /// This module has refused the call, which changed nothing.
-    Rejected(ErrorKind, &'static str),
-}
-
-impl From<Error> for CallError {
-    fn from(error: Error) -> CallError {
-        CallError::Client(error)
-    }
-}
-
-impl CallError {
-    pub(crate) fn raise(self) -> PyErr {
-        match self {
-            CallError::Client(error) => raise(error),
-            CallError::Rejected(kind, message) => rejected(kind, message),
-        }
-    }
-}
-
 pub(crate) fn raise(error: Error) -> PyErr {
     Description::of(&error).raise(Some(Failure(error)))
 }
@@ -64,4 +42,8 @@ pub(crate) fn rejected(kind: ErrorKind, message: impl ToString) -> PyErr {
 
 pub(crate) fn invalid(message: impl ToString) -> PyErr {
     rejected(ErrorKind::Invalid, message)
+}
+
+pub(crate) fn closed() -> PyErr {
+    rejected(ErrorKind::Closed, "the client was closed; create a new client")
 }

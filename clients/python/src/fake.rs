@@ -1,24 +1,17 @@
 //! The Rust client's fake cluster, for `quorate.testing`.
 
-use std::sync::Arc;
-
 use pyo3::prelude::*;
 use quorate_client::{Error, testing};
 
 use crate::arguments::{self, Any, duration, optional_duration};
 use crate::error::raise;
 use crate::process::{Process, ProcessBound};
-use crate::requests::FakeRequests;
 
 #[pyclass(frozen, module = "quorate._native")]
-pub(crate) struct FakeCluster(ProcessBound<Arc<FakeRequests>>);
+pub(crate) struct FakeCluster(ProcessBound<testing::FakeCluster>);
 
 impl FakeCluster {
     pub(crate) fn cluster(&self) -> PyResult<testing::FakeCluster> {
-        Ok(self.requests()?.cluster.clone())
-    }
-
-    pub(crate) fn requests(&self) -> PyResult<Arc<FakeRequests>> {
         Ok(self.0.lock()?.clone().expect("the cluster is never taken out"))
     }
 
@@ -35,7 +28,7 @@ impl FakeCluster {
         let process = Process::current(py)?;
         let _runtime = process.enter();
         let cluster = testing::FakeCluster::from_toml(policies).map_err(raise)?;
-        Ok(FakeCluster(ProcessBound::new(process, Some(Arc::new(FakeRequests::new(cluster))))))
+        Ok(FakeCluster(ProcessBound::new(process, Some(cluster))))
     }
 
     fn apply(&self, policies: &str) -> PyResult<()> {
@@ -44,10 +37,10 @@ impl FakeCluster {
 
     fn advance(&self, time: Any<'_>) -> PyResult<()> {
         let time = duration("the time", &time)?;
-        let requests = self.requests()?;
-        let _runtime = self.0.process.enter();
-        requests.advance(time);
-        Ok(())
+        self.run(|cluster| {
+            cluster.advance(time);
+            Ok(())
+        })
     }
 
     fn set_unavailable(&self, unavailable: bool) -> PyResult<()> {

@@ -1,95 +1,102 @@
 //! Reservations and permits: grants that the caller finishes later, once.
 
-use std::collections::BTreeMap;
+use std::sync::{Arc, Mutex};
 
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
-use quorate_client::{Amounts, Release, Settle, Settled};
+use quorate_client::{Amounts, Charge, DecidedBy, Release, Settle, Settled};
 
-use crate::arguments::{Any, With as _, optional_duration, units};
+use crate::arguments::{Any, With as _, amounts, optional_duration};
 use crate::call::Call;
+use crate::corrections::{self, Settlement};
 use crate::decision::Decision;
-use crate::error::{invalid, raise};
-use crate::process::{Process, ProcessBound};
+use crate::error::{closed, invalid, raise};
+use crate::process::{Process, ProcessBound, lock};
+use crate::started::{OpenReservation, Started};
 
-fn finished() -> PyErr {
-    invalid("the reservation was already settled or refunded")
-}
-
-/// Reads the amounts of a settlement by the names of their policies.
-pub(crate) fn named_units(actual: &Bound<'_, PyDict>) -> PyResult<BTreeMap<String, u64>> {
-    let mut named = BTreeMap::new();
-    for (policy, amount) in actual.iter() {
-        let Ok(name) = policy.extract::<String>() else {
-            return Err(invalid(format!("the name of a policy must be a str, not {policy:?}")));
-        };
-        named.insert(name, units("the actual cost", &amount)?);
-    }
-    Ok(named)
-}
-
-/// Becomes a `quorate.Settled`. That class extends `int`, which a native class cannot.
-pub(crate) struct Settlement(pub(crate) Settled);
-
-impl<'py> IntoPyObject<'py> for Settlement {
-    type Target = PyAny;
-    type Output = Any<'py>;
-    type Error = PyErr;
-
-    fn into_pyobject(self, py: Python<'py>) -> PyResult<Any<'py>> {
-        let Settled { changed, limit, remaining, used, reset_after, .. } = self.0;
-        let class = py.import("quorate._types")?.getattr("Settled")?;
-        class.call1((changed, limit, remaining, used, reset_after.as_secs_f64()))
-    }
+/// The way in which a reservation is corrected.
+#[derive(Clone)]
+enum Target {
+    /// Once, by this process.
+    Own(Arc<OpenReservation>),
+    /// By any process. The cluster makes a repeat harmless.
+    Handle(String),
+    /// A denial with a request ID, whose corrections do nothing.
+    Denied,
 }
 
 #[pyclass(frozen, module = "quorate._native")]
-pub(crate) struct Reservation(ProcessBound<quorate_client::Reservation>);
+pub(crate) struct Reservation {
+    #[pyo3(get)]
+    handle: Option<String>,
+    state: ProcessBound<(Target, Arc<Started>)>,
+}
 
 impl Reservation {
-    pub(crate) fn new(process: &'static Process, inner: quorate_client::Reservation) -> (Decision, Reservation) {
-        (Decision::copy_of(process, inner.decision()), Reservation(ProcessBound::new(process, Some(inner))))
+    pub(crate) fn new(
+        started: Arc<Started>,
+        inner: quorate_client::Reservation,
+        has_request_id: bool,
+    ) -> (Decision, Reservation) {
+        let process = started.process();
+        let decision = Decision::copy_of(process, inner.decision());
+        let handle = inner.handle().map(|handle| handle.text.clone());
+        let target = match &handle {
+            Some(handle) => Target::Handle(handle.clone()),
+            None if has_request_id && !inner.allowed() => Target::Denied,
+            None => {
+                let open = Arc::new(Mutex::new(Some(inner)));
+                if decision.inner.allowed && decision.inner.decided_by == DecidedBy::Cluster {
+                    started.settle_on_close(&open);
+                }
+                Target::Own(open)
+            }
+        };
+        (decision, Reservation { handle, state: ProcessBound::new(process, Some((target, started))) })
     }
 
-    fn finish(
-        &self,
-        timeout: Option<Any<'_>>,
-        how: impl FnOnce(quorate_client::Reservation) -> Settle,
-    ) -> PyResult<Settle> {
-        let timeout = optional_duration("the timeout", timeout)?;
-        let reservation = self.0.lock()?.take();
-        Ok(how(reservation.ok_or_else(finished)?).with(timeout, Settle::deadline))
+    fn state(&self) -> PyResult<(Target, Arc<Started>)> {
+        Ok(self.state.lock()?.clone().expect("the state is never taken out"))
     }
+}
 
-    /// Starts the settlement. Amounts that do not fit leave the reservation usable.
-    fn settle_with(&self, actual: Amounts, timeout: Option<Any<'_>>) -> PyResult<Call> {
-        // Raising runs Python code, which must not happen under the lock.
-        let validated = self.0.lock()?.as_ref().map(|reservation| reservation.validate(&actual));
-        validated.transpose().map_err(raise)?;
-        let settle = self.finish(timeout, |reservation| reservation.settle_with(actual))?;
-        Ok(Call::new(self.0.process, async { settle.outcome().await.map(Settlement) }))
+/// Takes the reservation out for its correction. Amounts that do not fit leave it usable.
+fn take(open: &OpenReservation, started: &Started, actual: Option<&Amounts>) -> PyResult<quorate_client::Reservation> {
+    // Raising runs Python code, which must not happen under the lock.
+    let validated = lock(open).as_ref().zip(actual).map(|(reservation, actual)| reservation.validate(actual));
+    validated.transpose().map_err(raise)?;
+    let taken = lock(open).take();
+    match taken {
+        Some(reservation) => Ok(reservation),
+        None if started.is_closed() => Err(closed()),
+        None => Err(invalid("the reservation was already settled or refunded")),
     }
 }
 
 #[pymethods]
 impl Reservation {
     fn settle(&self, actual: Any<'_>, timeout: Option<Any<'_>>) -> PyResult<Call> {
-        let actual = units("the actual cost", &actual)?;
-        self.settle_with(Amounts::same(actual), timeout)
-    }
-
-    fn settle_each(&self, actual: Vec<Any<'_>>, timeout: Option<Any<'_>>) -> PyResult<Call> {
-        let actual = actual.iter().map(|one| units("the actual cost", one)).collect::<PyResult<Vec<_>>>()?;
-        self.settle_with(Amounts::list(&actual), timeout)
-    }
-
-    fn settle_named(&self, actual: &Bound<'_, PyDict>, timeout: Option<Any<'_>>) -> PyResult<Call> {
-        self.settle_with(Amounts::named(named_units(actual)?), timeout)
+        let actual = amounts(&actual)?;
+        let timeout = optional_duration("the timeout", timeout)?;
+        let (target, started) = self.state()?;
+        let settle = match target {
+            Target::Own(open) => take(&open, &started, Some(&actual))?.settle_with(actual),
+            Target::Handle(handle) => started.client().settle(&handle, actual),
+            Target::Denied => return Ok(Call::new(started.process(), async { Ok(Settlement(Settled::default())) })),
+        };
+        Ok(corrections::settle(&started, settle, timeout))
     }
 
     fn refund(&self, timeout: Option<Any<'_>>) -> PyResult<Call> {
-        let refund = self.finish(timeout, quorate_client::Reservation::refund)?;
-        Ok(Call::new(self.0.process, async { refund.await }))
+        let timeout = optional_duration("the timeout", timeout)?;
+        let (target, started) = self.state()?;
+        Ok(match target {
+            Target::Own(open) => {
+                let refund = take(&open, &started, None)?.refund().with(timeout, Settle::deadline);
+                Call::new(started.process(), async { refund.await })
+            }
+            Target::Handle(handle) => corrections::refund(started, Some(Charge::from_handle(handle)), timeout),
+            Target::Denied => corrections::refund(started, None, timeout),
+        })
     }
 }
 
@@ -98,7 +105,11 @@ pub(crate) struct Permit(ProcessBound<quorate_client::Permit>);
 
 impl Permit {
     pub(crate) fn new(process: &'static Process, inner: quorate_client::Permit) -> (Decision, Permit) {
-        (Decision::copy_of(process, inner.decision()), Permit(ProcessBound::new(process, Some(inner))))
+        (Decision::copy_of(process, inner.decision()), Permit::holding(process, Some(inner)))
+    }
+
+    pub(crate) fn holding(process: &'static Process, inner: Option<quorate_client::Permit>) -> Permit {
+        Permit(ProcessBound::new(process, inner))
     }
 }
 

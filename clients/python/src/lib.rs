@@ -9,24 +9,28 @@
 //!
 //! The background thread never runs Python code, so it needs no GIL and cannot delay the interpreter's exit.
 
+mod admission;
 mod arguments;
 mod call;
 mod connection;
+mod corrections;
 mod decision;
 mod error;
 mod fake;
 mod grants;
 mod plans;
 mod process;
-mod requests;
 mod responses;
+mod started;
 mod subscriptions;
 mod times;
 
 #[pyo3::pymodule]
 mod _native {
     #[pymodule_export]
-    use crate::call::{Call, Poller, sleep};
+    use crate::arguments::LimitSpec;
+    #[pymodule_export]
+    use crate::call::{Call, Poller};
     #[pymodule_export]
     use crate::connection::Connection;
     #[pymodule_export]
@@ -40,9 +44,9 @@ mod _native {
     #[pymodule_export]
     use crate::plans::{Billing, Plan, Usage};
     #[pymodule_export]
-    use crate::requests::SharedReservation;
-    #[pymodule_export]
     use crate::responses::{ClientIp, Responder};
+    #[pymodule_export]
+    use crate::started::close_all;
     #[pymodule_export]
     use crate::subscriptions::{Assignment, ScheduledChange, Subscription};
 }

@@ -10,7 +10,7 @@ use quorate_client::{Error, ErrorKind, PlanChange, Portion};
 use crate::arguments::{self, Any, With as _, optional_duration};
 use crate::call::Call;
 use crate::decision::repr;
-use crate::error::{invalid, rejected};
+use crate::error::{invalid, raise, rejected};
 use crate::process::Process;
 use crate::subscriptions::{Assignment, PlanChangeResult, PlanWarning, Subscription};
 use crate::times::{self, system_time};
@@ -130,7 +130,10 @@ impl Billing {
             Backend::Real(admin) => Call::new(process, Box::pin(real(admin.clone(), input))),
             Backend::Fake(cluster) => {
                 let cluster = cluster.clone();
-                Call::new(process, async move { fake(&cluster, input) })
+                Call::new(process, async move {
+                    cluster.ensure_available()?;
+                    fake(&cluster, input)
+                })
             }
         })
     }
@@ -151,7 +154,10 @@ impl Billing {
     {
         match &self.0 {
             Backend::Real(admin) => Ok(Call::new(Process::current(py)?, Box::pin(list(admin.clone())))),
-            Backend::Fake(_) => Err(rejected(ErrorKind::Unsupported, "a fake cluster has no listings; use usage()")),
+            Backend::Fake(cluster) => {
+                cluster.ensure_available().map_err(raise)?;
+                Err(rejected(ErrorKind::Unsupported, "a fake cluster has no listings of plans or their members"))
+            }
         }
     }
 }
@@ -262,9 +268,14 @@ impl Billing {
         }
         let mut query = UsageQuery::new(policy);
         (query.ended, query.over, query.plan) = (ended, ppm.map(|ppm| Portion::Ppm(ppm as u32)), plan);
-        self.listing(py, async move |admin| {
-            let page = admin.usage_list(&query, page.as_deref()).await?;
-            Ok((rows(page.items), page.next, page.closing))
-        })
+        self.call(
+            py,
+            query,
+            async move |admin, query| {
+                let page = admin.usage_list(&query, page.as_deref()).await?;
+                Ok((rows(page.items), page.next, page.closing))
+            },
+            |cluster, query| Ok((rows(cluster.list_usage(&query)?), None, 0)),
+        )
     }
 }

@@ -33,7 +33,11 @@ impl Process {
         Ok(current.insert(Box::leak(Box::new(process))))
     }
 
-    fn is_current(&self) -> bool {
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        self.runtime.spawn(task);
+    }
+
+    pub(crate) fn is_current(&self) -> bool {
         self.id == std::process::id()
     }
 

@@ -73,8 +73,9 @@ impl Responder {
         parts(&self.with_policies().denied(&decision.inner))
     }
 
-    fn failed(&self, policy: &str, failure: &Failure) -> Parts {
-        parts(&self.inner.failed(&[policy], &failure.0))
+    fn failed(&self, policies: Vec<String>, failure: &Failure) -> Parts {
+        let policies: Vec<_> = policies.iter().map(String::as_str).collect();
+        parts(&self.inner.failed(&policies, &failure.0))
     }
 
     fn missing_key(&self, policy: &str) -> Parts {

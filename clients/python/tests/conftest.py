@@ -35,6 +35,12 @@ queue = 5
 rate = "1/m"
 
 [[policy]]
+name = "tokens"
+algorithm = "token_bucket"
+capacity = 1000
+refill = "100000/s"
+
+[[policy]]
 name = "off"
 algorithm = "sliding_log"
 limit = 9999

@@ -6,7 +6,7 @@ import pickle
 
 import pytest
 
-from quorate import Client, InvalidError, Limit
+from quorate import Client, InvalidError, Limit, parse_retry_after
 from quorate.testing import FakeCluster
 
 CALL = [Limit("two", "k", fixed=True), Limit("monthly", "k", cost=3000, leave="30%")]
@@ -55,7 +55,7 @@ def test_waiter_notices_a_settlement_and_is_not_overtaken(fake: FakeCluster) -> 
         first = await client.reserve_all(CALL)
         large = asyncio.ensure_future(client.reserve_all(CALL, wait=20))
         while await client.acquire_all([one._replace(cost=0) for one in small], wait=0):
-            pass
+            assert not large.done(), "the waiter never held its line"
         later = asyncio.ensure_future(client.acquire_all(small, wait=20))
         await first.settle(100)
         return [(await large).decision.limits[1].used, (await later).limits[1].used]
@@ -63,9 +63,33 @@ def test_waiter_notices_a_settlement_and_is_not_overtaken(fake: FakeCluster) -> 
     assert asyncio.run(run()) == [3100, 3101]
 
 
-def test_request_id_cannot_wait(client: Client) -> None:
-    with pytest.raises(InvalidError, match="cannot wait"):
-        client.reserve("monthly", "k", wait=1, request_id="r")
+def test_acquire_waits_for_a_settlement_only_on_request(fake: FakeCluster) -> None:
+    client = fake.async_client(timeout=20)
+
+    async def run() -> None:
+        held = await client.reserve("monthly", "k", 5000)
+        waiting = asyncio.create_task(client.acquire("monthly", "k", wait=60, wait_for_settlements=True))
+        assert not await fake.async_client(timeout=20).acquire("monthly", "k", wait=60)
+        await held.settle(1)
+        assert (await waiting).used == 2
+
+    asyncio.run(run())
+
+
+@pytest.mark.parametrize(
+    ("values", "seconds"),
+    [
+        (["40", b" 40 ", "Fri, 15 Jan 2027 08:00:40 GMT", "Friday, 15-Jan-27 08:00:40 GMT"], 40),
+        (["Fri Jan 15 08:00:40 2027", "Fri, 15 Jan 2027 09:00:40 +0100"], 40),
+        (["39.5"], 39.5),
+        (["0", "Thu, 01 Jan 1970 00:00:00 GMT"], 0.001),
+        (["3601", "9" * 5000], 3600),
+        ([None, "", "soon", "-1", "nan", "inf", "1e3", "1_0", "²", "Fri, 45 Jan 2027 08:00:40 GMT"], 5),
+    ],
+)
+def test_retry_after_is_always_a_valid_block(client: Client, values: list[str | bytes | None], seconds: float) -> None:
+    assert {parse_retry_after(value, now=1_800_000_000) for value in values} == {seconds}
+    assert client.block("monthly", "k", seconds) == seconds
 
 
 def test_limit_stays_a_tuple_of_five_and_keeps_its_options() -> None:

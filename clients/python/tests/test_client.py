@@ -202,3 +202,23 @@ def test_adapter_policy_is_the_shipped_one() -> None:
 def test_file_for_cluster_version_4_has_only_the_first_adapter_policy() -> None:
     text = (Path(__file__).parents[3] / "deploy" / "adapter-policy-v4.toml").read_text()
     assert text[text.index("[[policy]]") :].strip() == ADAPTER_POLICY.split("\n\n")[0].strip()
+
+
+def test_fake_lists_usage_and_its_outage_covers_billing(fake: FakeCluster, client: Client) -> None:
+    assert client.check("monthly", "acme", 7) and client.check("monthly", "big", 4500)
+    assert [row.key for row in client.list_usage("monthly", over_percent=80)] == ["big"]
+    fake.advance(timedelta(days=32))
+    assert {row.key: row.used for row in client.list_usage("monthly", ended=True)} == {"acme": 7, "big": 4500}
+    fake.set_unavailable()
+    for call in [
+        lambda: client.usage("monthly", "acme"),
+        lambda: list(client.list_usage("monthly")),
+        lambda: client.assign_plan("acme", "pro"),
+        lambda: client.unassign_plan("acme"),
+        lambda: client.unschedule_plan("acme"),
+        lambda: client.set_override("two", "acme", limit=9),
+        lambda: client.remove_override("two", "acme"),
+        client.plans,
+    ]:
+        with pytest.raises(quorate.UnavailableError):
+            call()

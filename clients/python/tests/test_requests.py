@@ -1,11 +1,14 @@
 """Request IDs. The cases that need no clock or outage run on both the fake cluster and real nodes."""
 
 import asyncio
+import copy
 import itertools
+import pickle
 import socket
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
+from functools import partial
 from typing import Any, TypeAlias
 
 import pytest
@@ -36,8 +39,6 @@ def test_check_is_charged_once_for_its_id_and_tag(connect: Connect) -> None:
         with pytest.raises(quorate.InvalidError) as error:
             second.check("two", key, cost, request_id="r")
         assert (error.value.kind, error.value.may_have_charged) == ("key_reused", False)
-    with pytest.raises(quorate.InvalidError, match="cannot be refunded"):
-        first.refund(copies[0])
     assert first.peek("two", "{once}a", 0).used == 1
 
 
@@ -101,6 +102,8 @@ def test_expired_reservation_stays_charged(fake: FakeCluster, client: Client) ->
     with pytest.raises(quorate.InvalidError) as error:
         reservation.settle(1)
     assert (error.value.kind, fake.remaining("monthly", "acme")) == ("handle_expired", 4000)
+    repeat = client.reserve("monthly", "acme", 1000, request_id="r").decision
+    assert (repeat.ended, repeat.limits[0].stays_charged) == ("expired", 1000)
 
 
 def test_only_a_check_falls_back_and_that_is_not_stored(fake: FakeCluster) -> None:
@@ -125,7 +128,7 @@ def test_only_a_check_falls_back_and_that_is_not_stored(fake: FakeCluster) -> No
         ({"request_id": "é" * 128}, "1 to 255 bytes"),
         ({"request_id": 7}, "must be a str"),
         ({"request_id": "r", "request_ttl": 9}, "10 seconds to 24 hours"),
-        ({"request_id": "r", "on_unavailable": "local"}, "fail_closed"),
+        ({"request_id": "r", "on_unavailable": "open"}, "fail_closed"),
         ({"request_ttl": 60}, "need a request_id"),
         ({"retry": True}, "need a request_id"),
     ],
@@ -147,3 +150,54 @@ def test_error_of_a_retry_never_denies_an_earlier_attempt(fake: FakeCluster) -> 
                 with pytest.raises(quorate.Error) as error:
                     call("monthly", "acme", 1, request_id="r", retry=retry, timeout=0.02)
                 assert error.value.may_have_charged is retry, error.value
+
+
+def test_refunded_check_is_replayed_as_ended(connect: Connect) -> None:
+    client = connect()
+    first, second = [client.check("two", "ended", request_id="r") for _ in range(2)]
+    assert (second.ended, second.limits[0].stays_charged) == (None, None)
+    assert client.check("two", "ended")
+    assert [client.refund(first), client.refund(first)] == [1, 0]
+    client.refund(second)
+    assert client.peek("two", "ended", 0).used == 1
+    repeat = client.check("two", "ended", request_id="r")
+    for one in [repeat, pickle.loads(pickle.dumps(repeat)), copy.copy(repeat), copy.deepcopy(repeat)]:
+        assert (one.allowed, one.replayed, one.ended, one.limits[0].stays_charged) == (True, True, "refunded", 0)
+
+
+def test_any_client_corrects_by_handle(connect: Connect) -> None:
+    with connect() as first:
+        settled = first.reserve("counters", "handled", 400, request_id="job").handle
+        refunded = first.reserve("counters", "handled", 400, with_handle=True).handle
+        assert first.reserve("counters", "handled", 400, with_handle=True).handle is None
+    client = connect()
+    assert client.refund(refunded) == 1
+    assert [client.settle(settled, {"counters": 12}).used for _ in range(2)] == [12, 12]
+    repeat = client.reserve("counters", "handled", 400, request_id="job").decision
+    assert (repeat.ended, repeat.limits[0].stays_charged) == ("settled", 12)
+    for bad in [None, "", "nonsense"]:
+        with pytest.raises(quorate.InvalidError, match="handle"):
+            client.settle(bad, 1)
+
+
+def test_waiting_calls_are_charged_once(connect: Connect) -> None:
+    client = connect()
+    assert [client.acquire("two", "waited", request_id="r").replayed for _ in range(2)] == [False, True]
+    held = client.reserve("counters", "waited", 900)
+    reserve = partial(client.reserve, "counters", "waited", 900, wait=30, request_id="job")
+    with ThreadPoolExecutor() as pool:
+        waiting = pool.submit(reserve)
+        held.settle(1)
+        assert waiting.result()
+    assert (reserve().decision.replayed, client.peek("counters", "waited", 0).used) == (True, 901)
+
+
+@pytest.mark.parametrize("fallback", ["fail_open", "local"])
+def test_call_chooses_its_fallback(fake: FakeCluster, client: Client, fallback: quorate.Fallback) -> None:
+    assert client.peek("monthly", "acme")
+    fake.set_unavailable()
+    options: dict[str, Any] = {"request_id": "r", "timeout": 0.01, "on_unavailable": fallback}
+    assert client.check("monthly", "acme", **options).decided_by == fallback
+    with client.reserve("monthly", "acme", **options) as reservation:
+        assert (reservation.decision.decided_by, reservation.handle) == (fallback, None)
+        reservation.settle(1)

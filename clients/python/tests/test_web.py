@@ -1,6 +1,9 @@
 """The four web integrations give the same responses."""
 
+import asyncio
 import io
+import os
+import signal
 import uuid
 from collections.abc import Callable, Iterator
 from typing import Any, TypeAlias
@@ -17,7 +20,8 @@ from starlette.testclient import WebSocketDenialResponse
 import quorate.asgi
 import quorate.fastapi
 import quorate.wsgi
-from quorate import Client, InvalidError
+from processes import Cluster
+from quorate import Client, InvalidError, Limit
 from quorate.testing import FakeCluster
 from test_client import eventually
 
@@ -110,6 +114,7 @@ def test_denial_is_that_of_the_tower_layer(build: Build, client: Client) -> None
         ({"key": lambda _: uuid.uuid4()}, 200),
         ({"key": lambda _: "k" * 5000}, 200),
         ({"cost": lambda _: 3}, 429),
+        ({"also": [lambda _: Limit("monthly", None)]}, 400),
         ({"policy": "unknown"}, 500),
         ({"policy": lambda _: None, "cost": 3}, 200),
     ],
@@ -233,3 +238,92 @@ def test_bad_settings_fail_at_the_start(client: Client) -> None:
     for settings, message in [({"headers": "draft7"}, "draft7"), ({"trusted_proxies": ["10.0.0/8"]}, "10.0.0/8")]:
         with pytest.raises(InvalidError, match=message):
             wsgi({"client": client, "policy": "two", **settings})
+
+
+def test_several_limits_are_billed_together_or_not_at_all(build: Build, fake: FakeCluster, client: Client) -> None:
+    also = ["two", lambda _: Limit("counters", "k" * 5000), lambda _: None, Limit("counters", "all", 7)]
+    web = build({"client": client, "policy": "monthly", "also": also})
+    assert [web.get("/").status_code for _ in range(4)] == [200, 200, 429, 429]
+    assert (fake.remaining("monthly", "10.0.0.1"), fake.remaining("counters", "all")) == (4998, 986)
+
+
+@pytest.mark.parametrize("request_id", [None, "r"])
+def test_concurrency_limit_is_one_of_several(
+    build: Build, fake: FakeCluster, client: Client, request_id: str | None
+) -> None:
+    web = build({"client": client, "policy": "monthly", "also": ["jobs"], "request_id": lambda _: request_id})
+    with client.permit("jobs", "10.0.0.1"):
+        assert web.get("/").json()["policies"] == ["jobs"]
+    assert web.get("/").headers["x-ratelimit-limit"] == "1"
+    eventually(lambda: fake.remaining("jobs", "10.0.0.1") == 1)
+    assert fake.remaining("monthly", "10.0.0.1") == 4999
+
+
+def test_repeated_id_is_billed_once(build: Build, fake: FakeCluster, client: Client) -> None:
+    ids = iter([7, "7", "r" * 999, "r" * 999, None, "", ""])
+    web = build({"client": client, "policy": "monthly", "request_id": lambda _: next(ids)})
+    assert [web.get("/").status_code for _ in range(7)] == [200] * 7
+    assert fake.remaining("monthly", "10.0.0.1") == 4995
+
+
+def test_drf_view_sees_a_replay(client: Client) -> None:
+    from rest_framework.response import Response
+
+    limit = {"client": client, "policy": "two", "request_id": lambda _: "r"}
+    web = drf(limit, get=lambda _, request: Response(request.META["quorate.decision"].replayed))
+    assert [web.get("/").json(), web.get("/").json()] == [False, True]
+
+
+@pytest.mark.parametrize(("request_id", "billed"), [(None, 2), ("r", 1)])
+def test_refunded_request_is_billed_anew_and_a_replay_is_never_refunded(
+    build: Build, fake: FakeCluster, client: Client, request_id: str | None, billed: int
+) -> None:
+    costs = iter([3, 3, 1, 1, 3])
+    outer = {"client": client, "policy": "monthly", "request_id": lambda _: request_id, "refund_on": range(400, 500)}
+    web = build(outer, {"client": client, "policy": "two", "cost": lambda _: next(costs)})
+    assert [web.get("/").status_code for _ in range(5)] == [429, 429, 200, 200, 429]
+    assert fake.remaining("monthly", "10.0.0.1") == 5000 - billed
+
+
+def test_exception_is_refunded_as_a_500(build: Build, fake: FakeCluster, client: Client) -> None:
+    web = build(
+        {"client": client, "policy": "monthly", "refund_on": [500]}, {"client": client, "policy": lambda _: 1 / 0}
+    )
+    with pytest.raises(ZeroDivisionError):
+        web.get("/")
+    assert (fake.granted("monthly", "10.0.0.1"), fake.remaining("monthly", "10.0.0.1")) == (1, 5000)
+
+
+def test_request_that_is_canceled_in_its_delay_is_refunded(fake: FakeCluster, client: Client) -> None:
+    app: Any = quorate.asgi.RateLimitMiddleware(pytest.fail, client, "monthly", key=lambda _: "k", also=["paced"])
+
+    async def cancel() -> None:
+        request = asyncio.create_task(app({"type": "http"}, None, None))
+        await asyncio.to_thread(eventually, lambda: fake.remaining("monthly", "k") == 4999)
+        request.cancel()
+
+    assert client.check("paced", "k")
+    asyncio.run(cancel())
+    eventually(lambda: fake.remaining("monthly", "k") == 5000)
+
+
+@pytest.mark.parametrize(("name", "value"), [("also", [7]), ("request_id", "x-request-id"), ("refund_on", 422)])
+def test_bad_billing_settings_fail_at_the_start(client: Client, name: str, value: object) -> None:
+    with pytest.raises(InvalidError, match=name):
+        wsgi({"client": client, "policy": "two", name: value})
+
+
+def test_grant_that_arrives_after_the_503_is_refunded(cluster: Cluster) -> None:
+    client = Client(cluster.endpoints)
+    web = wsgi({"client": client, "policy": "counters", "key": lambda _: "late"})
+    assert client.check("counters", "late", timeout=20)
+    try:
+        for pid in cluster.pids.values():
+            os.kill(pid, signal.SIGSTOP)
+        status = web.get("/").status_code
+    finally:
+        for pid in cluster.pids.values():
+            os.kill(pid, signal.SIGCONT)
+    # This check is queued behind that of the request.
+    assert client.check("counters", "late", timeout=20)
+    eventually(lambda: client.peek("counters", "late", 0, timeout=20).used == 2 + (status == 200))

@@ -39,6 +39,7 @@ from ._native import (
     Subscription,
     Usage,
 )
+from ._retry_after import parse_retry_after
 from ._types import Fallback, Limit, Settled
 
 __all__ = [
@@ -75,6 +76,7 @@ __all__ = [
     "UnknownPolicyError",
     "UnsupportedError",
     "Usage",
+    "parse_retry_after",
 ]
 
 _pickle_as_copies(Adjusted, Decision, LimitDecision, ResetOutcome)

@@ -6,7 +6,7 @@ import weakref
 from collections.abc import Iterable, Mapping
 from typing import TypeAlias
 
-from ._native import Connection, FakeCluster
+from ._native import Connection, FakeCluster, close_all
 from ._run import wait
 from ._types import Fallback, Seconds
 
@@ -86,6 +86,9 @@ class BaseClient:
 
 @atexit.register
 def _close_all() -> None:
-    """Returns the unused parts of leases, and finishes the releases that run in the background."""
+    """Returns the unused parts of leases, settles open reservations, and finishes the calls in the background."""
     for client in list(_clients):
         client._close()
+    # These are the clients that only a reservation or a correction has kept alive.
+    if call := close_all():
+        wait(call)

@@ -5,10 +5,8 @@ from collections.abc import Iterable
 from . import _native
 from ._base import BaseClient
 from ._changes import PlanChangeResult, PlanWarning
-from ._errors import InvalidError
-from ._grants import NativeReservation
-from ._native import Adjusted, Call, Decision, Plan, ResetOutcome, Usage
-from ._types import Anchor, Fallback, Floor, Instant, Key, Limit, Seconds, fields_of
+from ._native import Adjusted, Call, Decision, LimitSpec, Plan, ResetOutcome, Usage
+from ._types import Amounts, Anchor, Fallback, Floor, Instant, Key, Limit, Seconds, Settled, spec_of
 
 
 def check(
@@ -42,12 +40,10 @@ def check(
         retry: Whether an earlier call with `request_id` may still arrive. A denial is then kept too, and
             `may_have_charged` covers that call.
         timeout: Replaces the client's timeout.
-        on_unavailable: Replaces the policy's outcome for an outage. With `request_id`, it can only be "fail_closed".
+        on_unavailable: Replaces the policy's outcome for an outage.
     """
-    fields = ((policy, key, cost, limit, window, leave, False),)
-    if request_id is None and request_ttl is None and not retry:
-        return self._connection.check(fields, max_delay, timeout, on_unavailable)
-    return self._connection.check_once(fields, max_delay, (request_id, request_ttl, retry, timeout), on_unavailable)
+    specs = (LimitSpec(policy, key, cost, limit, window, leave=leave),)
+    return self._connection.check(specs, max_delay, (request_id, request_ttl, retry), timeout, on_unavailable)
 
 
 def check_all(
@@ -62,10 +58,8 @@ def check_all(
     on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
     """Checks 1 to 16 limits together. Either all of them are charged, or none is."""
-    fields = [fields_of(one) for one in limits]
-    if request_id is None and request_ttl is None and not retry:
-        return self._connection.check(fields, max_delay, timeout, on_unavailable)
-    return self._connection.check_once(fields, max_delay, (request_id, request_ttl, retry, timeout), on_unavailable)
+    specs = [spec_of(one) for one in limits]
+    return self._connection.check(specs, max_delay, (request_id, request_ttl, retry), timeout, on_unavailable)
 
 
 def peek(
@@ -81,7 +75,7 @@ def peek(
     on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
     """Returns the decision that `check` would return, and charges nothing."""
-    return self._connection.peek((policy, key, cost, limit, window, leave, False), timeout, on_unavailable)
+    return self._connection.peek(LimitSpec(policy, key, cost, limit, window, leave=leave), timeout, on_unavailable)
 
 
 def acquire(
@@ -91,24 +85,43 @@ def acquire(
     cost: int = 1,
     *,
     wait: Seconds = 10,
+    wait_for_settlements: bool = False,
     limit: int | None = None,
     window: Seconds | None = None,
     leave: Floor | None = None,
+    request_id: str | None = None,
+    request_ttl: Seconds | None = None,
+    retry: bool = False,
     on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
     """Waits up to `wait` until the limit allows the request. Returns a denial as soon as that is known to be too short.
 
     Calls of this process that wait for the same limits and floors are served in order. If the call is interrupted or
     canceled, its charge is refunded.
+
+    With `wait_for_settlements`, it keeps waiting under a window that ends too late, since another caller's settlement
+    or refund may free units.
     """
-    return self._connection.acquire(((policy, key, cost, limit, window, leave, False),), wait, on_unavailable)
+    specs = (LimitSpec(policy, key, cost, limit, window, leave=leave),)
+    request = (request_id, request_ttl, retry)
+    return self._connection.acquire(specs, wait, bool(wait_for_settlements), request, on_unavailable)
 
 
 def acquire_all(
-    self: BaseClient, limits: Iterable[Limit], *, wait: Seconds = 10, on_unavailable: Fallback | None = None
+    self: BaseClient,
+    limits: Iterable[Limit],
+    *,
+    wait: Seconds = 10,
+    wait_for_settlements: bool = False,
+    request_id: str | None = None,
+    request_ttl: Seconds | None = None,
+    retry: bool = False,
+    on_unavailable: Fallback | None = None,
 ) -> Call[Decision]:
     """Like `acquire`, for several limits that are charged together or not at all."""
-    return self._connection.acquire([fields_of(one) for one in limits], wait, on_unavailable)
+    specs = [spec_of(one) for one in limits]
+    request = (request_id, request_ttl, retry)
+    return self._connection.acquire(specs, wait, bool(wait_for_settlements), request, on_unavailable)
 
 
 def reserve(
@@ -119,6 +132,7 @@ def reserve(
     *,
     ttl: Seconds = 60,
     wait: Seconds | None = None,
+    with_handle: bool = False,
     limit: int | None = None,
     window: Seconds | None = None,
     leave: Floor | None = None,
@@ -127,16 +141,18 @@ def reserve(
     retry: bool = False,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
-) -> Call[tuple[Decision, NativeReservation]]:
+) -> Call[tuple[Decision, _native.Reservation]]:
     """Charges an estimate that can be corrected once, within `ttl`. A `with` block raises `RateLimited` if denied.
 
-    With `wait`, it waits up to that long as `acquire` does, and `timeout` has no effect.
+    With `wait`, it waits up to that long as `acquire` does, and `timeout` has no effect. With `with_handle` or a
+    `request_id`, the reservation has a `handle`, by which any process can settle it.
     """
     return reserve_all(
         self,
         [Limit(policy, key, cost, limit, window, leave=leave)],
         ttl=ttl,
         wait=wait,
+        with_handle=with_handle,
         request_id=request_id,
         request_ttl=request_ttl,
         retry=retry,
@@ -151,21 +167,17 @@ def reserve_all(
     *,
     ttl: Seconds = 60,
     wait: Seconds | None = None,
+    with_handle: bool = False,
     request_id: str | None = None,
     request_ttl: Seconds | None = None,
     retry: bool = False,
     timeout: Seconds | None = None,
     on_unavailable: Fallback | None = None,
-) -> Call[tuple[Decision, NativeReservation]]:
+) -> Call[tuple[Decision, _native.Reservation]]:
     """Like `reserve`, for several limits that are charged together or not at all."""
-    fields = [fields_of(one) for one in limits]
-    if request_id is None and request_ttl is None and not retry:
-        return self._connection.reserve(fields, ttl, wait, timeout, on_unavailable)
-    if wait is not None:
-        raise InvalidError(
-            "a reservation with a request_id cannot wait, since a repeat may get its first denial", "invalid"
-        )
-    return self._connection.reserve_once(fields, ttl, (request_id, request_ttl, retry, timeout), on_unavailable)
+    specs = [spec_of(one) for one in limits]
+    request = (request_id, request_ttl, retry)
+    return self._connection.reserve(specs, ttl, wait, bool(with_handle), request, timeout, on_unavailable)
 
 
 def permit(
@@ -180,7 +192,7 @@ def permit(
     on_unavailable: Fallback | None = None,
 ) -> Call[tuple[Decision, _native.Permit]]:
     """Takes a place under a concurrency limit, within `wait` if given. A `with` block raises `RateLimited` if denied."""
-    return self._connection.permit(((policy, key, cost, None, None, leave, False),), wait, timeout, on_unavailable)
+    return self._connection.permit((LimitSpec(policy, key, cost, leave=leave),), wait, timeout, on_unavailable)
 
 
 def permit_all(
@@ -192,11 +204,19 @@ def permit_all(
     on_unavailable: Fallback | None = None,
 ) -> Call[tuple[Decision, _native.Permit]]:
     """Like `check_all`, but holds the concurrency limits among `limits` as one permit. The others stay charged."""
-    return self._connection.permit([fields_of(one) for one in limits], wait, timeout, on_unavailable)
+    return self._connection.permit([spec_of(one) for one in limits], wait, timeout, on_unavailable)
 
 
-def refund(self: BaseClient, decision: Decision, *, timeout: Seconds | None = None) -> Call[int]:
-    """Undoes the charge of a check, and returns the number of limits that changed. A second refund does nothing."""
+def settle(self: BaseClient, handle: str, actual: Amounts, *, timeout: Seconds | None = None) -> Call[Settled]:
+    """Like `Reservation.settle`, by the reservation's `handle`. Repeating it with the same amounts is safe."""
+    return self._connection.settle(handle, actual, timeout)
+
+
+def refund(self: BaseClient, decision: Decision | str, *, timeout: Seconds | None = None) -> Call[int]:
+    """Undoes the charge of a check, or that of a handle. Returns the number of limits that changed.
+
+    A second refund gives nothing more back. A refund that has started completes, even if its caller is canceled.
+    """
     return self._connection.refund(decision, timeout)
 
 
@@ -213,9 +233,7 @@ def adjust(
     timeout: Seconds | None = None,
 ) -> Call[Adjusted]:
     """Records usage without checking the limit. Negative `units` give usage back, which needs the right to."""
-    if request_id is None and request_ttl is None and not retry:
-        return self._connection.adjust(policy, key, units, window, timeout, False)
-    return self._connection.adjust_once(policy, key, units, window, (request_id, request_ttl, retry, timeout))
+    return self._connection.adjust(policy, key, units, window, (request_id, request_ttl, retry), timeout)
 
 
 def block(self: BaseClient, policy: str, key: Key, duration: Seconds, *, timeout: Seconds | None = None) -> Call[float]:
@@ -251,8 +269,8 @@ def assign_plan(
     Args:
         key: The customer's key.
         plan: The plan's name.
-        anchor: The start of one billing period, in each policy's time zone unless it has an offset. Without one, the
-            key loses the anchor that it had.
+        anchor: The subscription's original billing anchor, not the start of its current period. It is in each policy's
+            time zone unless it has an offset. Without one, the key loses the anchor that it had.
         at: Schedules the change for an instant, or for "period-end".
         end_period: Whether the key's running calendar windows end when the change takes effect.
         as_of: The time of the event in the billing system. A change older than the key's last one is ignored.

@@ -31,6 +31,7 @@ class Client(BaseClient):
     reserve_all = blocking_grant(_calls.reserve_all, Reservation)
     permit = blocking_grant(_calls.permit, Permit)
     permit_all = blocking_grant(_calls.permit_all, Permit)
+    settle = blocking(_calls.settle)
     refund = blocking(_calls.refund)
     adjust = blocking(_calls.adjust)
     block = blocking(_calls.block)
@@ -60,7 +61,7 @@ class Client(BaseClient):
         return Listing(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
 
     def close(self) -> None:
-        """Returns the unused parts of leases, and disconnects. This also happens when the program exits."""
+        """Returns unused leases, settles reservations without a handle, and disconnects, as the program's exit does."""
         self._close()
 
     def __enter__(self) -> "Self":
@@ -82,6 +83,7 @@ class AsyncClient(BaseClient):
     reserve_all = pending_grant(_calls.reserve_all, AsyncReservation)
     permit = pending_grant(_calls.permit, AsyncPermit)
     permit_all = pending_grant(_calls.permit_all, AsyncPermit)
+    settle = awaitable(_calls.settle)
     refund = awaitable(_calls.refund)
     adjust = awaitable(_calls.adjust)
     block = awaitable(_calls.block)
@@ -111,7 +113,7 @@ class AsyncClient(BaseClient):
         return AsyncListing(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
 
     async def close(self) -> None:
-        """Returns the unused parts of leases, and disconnects. This also happens when the program exits."""
+        """Returns unused leases, settles reservations without a handle, and disconnects, as the program's exit does."""
         if call := self._connection.close():
             await finish(call)
 

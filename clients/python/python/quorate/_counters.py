@@ -15,9 +15,8 @@ from ._base import BaseClient
 from ._errors import Error, ForbiddenError, UnavailableError, UnknownPolicyError
 from ._keys import bounded
 from ._log import Warnings
-from ._native import Call, Decision
+from ._native import Call, Decision, LimitSpec
 from ._run import Steps
-from ._types import Fields
 
 T = TypeVar("T")
 
@@ -51,10 +50,10 @@ class Counters:
 
     def _peek(self, key: str) -> Call[Decision]:
         # A fallback would have to invent a count.
-        return self.client._connection.peek((self._policy, key, 0, None, None, None, False), None, "fail_closed")
+        return self.client._connection.peek(LimitSpec(self._policy, key, 0), None, "fail_closed")
 
     def add(self, key: str, expiry: int, amount: int) -> Steps[int]:
-        adjusted = yield self.client._connection.adjust(self._policy, self._key(key), amount, expiry, None, True)
+        adjusted = yield self.client._connection.adjust(self._policy, self._key(key), amount, expiry, fails_fast=True)
         return int(adjusted.used)
 
     def count(self, key: str) -> Steps[int]:
@@ -73,14 +72,14 @@ class Counters:
             if self._uses_logs:
                 raise
 
-    def _log(self, key: str, cost: int, limit: int | None, expiry: int) -> Fields:
+    def _log(self, key: str, cost: int, limit: int | None, expiry: int) -> LimitSpec:
         self._uses_logs = True
-        return (self._log_policy, self._key(key), cost, limit, expiry, None, False)
+        return LimitSpec(self._log_policy, self._key(key), cost, limit, expiry)
 
     def append(self, key: str, limit: int, expiry: int, amount: int) -> Steps[bool]:
         if amount > limit:
             return False
-        check = self.client._connection.check((self._log(key, amount, limit, expiry),), None, None, "fail_closed")
+        check = self.client._connection.check((self._log(key, amount, limit, expiry),), on_unavailable="fail_closed")
         return bool((yield check))
 
     def entries(self, key: str, expiry: int) -> Steps[tuple[float, int]]:
@@ -118,8 +117,8 @@ class Counters:
             allowance = limit - math.floor(previous * left / expiry)
             if amount > allowance:
                 return False
-            current = (self._policy, self._period_key(key, period), amount, allowance, left + expiry, None, False)
-            decision: Decision = yield connection.check((current,), None, None, "fail_closed")
+            current = LimitSpec(self._policy, self._period_key(key, period), amount, allowance, left + expiry)
+            decision: Decision = yield connection.check((current,), on_unavailable="fail_closed")
             if decision.decided_at // expiry == period:
                 return decision.allowed
             # Others may already have read this period's count as final.

@@ -72,6 +72,7 @@ class RateLimited(Exception):
 _CLASSES: dict[str, type[Error]] = {
     "invalid": InvalidError,
     "key_reused": InvalidError,
+    "invalid_handle": InvalidError,
     "handle_spent": InvalidError,
     "handle_expired": InvalidError,
     "cost_above_max": CostAboveMaxError,

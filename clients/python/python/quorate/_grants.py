@@ -1,14 +1,14 @@
 """Reservations and permits."""
 
 import logging
-from collections.abc import Callable, Coroutine, Generator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeAlias, TypeVar
+from collections.abc import Callable, Coroutine, Generator
+from typing import TYPE_CHECKING, Any, Generic, ParamSpec, TypeVar
 
 from . import _native
 from ._errors import Error, RateLimited
 from ._native import Call, Decision
 from ._run import Steps, awaitable, blocking, describe, finish, finish_steps, wait, wait_for_steps
-from ._types import Seconds, Settled
+from ._types import Amounts, Seconds, Settled
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -16,7 +16,6 @@ if TYPE_CHECKING:
 P = ParamSpec("P")
 N = TypeVar("N")
 G = TypeVar("G", bound="_Grant[Any]")
-NativeReservation: TypeAlias = _native.Reservation | _native.SharedReservation
 
 
 class _Grant(Generic[N]):
@@ -60,22 +59,18 @@ class _AsyncWithBlock(_Grant[N]):
         await finish_steps(self._exit(exception))
 
 
-def settle(
-    self: _Grant[NativeReservation], actual: int | Mapping[str, int] | Sequence[int], *, timeout: Seconds | None = None
-) -> Call[Settled]:
+def settle(self: _Grant[_native.Reservation], actual: Amounts, *, timeout: Seconds | None = None) -> Call[Settled]:
     """Corrects the charge to `actual`. Returns the number of limits that changed, which has `used` and `remaining`.
 
     For several limits, name the policy of each that is not fixed, as in `{"tokens": 900, "cents": 7}`. A list follows
     the limits as they were passed to `reserve_all`. Amounts that do not fit leave the reservation usable.
+
+    A settlement that has started completes, even if its caller is canceled.
     """
-    if isinstance(actual, Mapping):
-        return self._native.settle_named(dict(actual), timeout)
-    if isinstance(actual, list | tuple):
-        return self._native.settle_each(actual, timeout)
-    return self._native.settle(actual, timeout)  # type: ignore[arg-type]  # The native module rejects other types.
+    return self._native.settle(actual, timeout)
 
 
-def refund(self: _Grant[NativeReservation], *, timeout: Seconds | None = None) -> Call[int]:
+def refund(self: _Grant[_native.Reservation], *, timeout: Seconds | None = None) -> Call[int]:
     """Returns the whole reserved cost, and the number of limits that changed."""
     return self._native.refund(timeout)
 
@@ -85,14 +80,28 @@ def release(self: _Grant[_native.Permit], *, timeout: Seconds | None = None) -> 
     return self._native.release(timeout)
 
 
-class Reservation(_WithBlock[NativeReservation]):
-    """Reserved units, or a denial. Unless it is settled or refunded, the whole cost stays charged."""
+class _Reservation(_Grant[_native.Reservation]):
+    @property
+    def handle(self) -> str | None:
+        """The text that `Client.settle` and `Client.refund` take, in any process.
+
+        It is None unless the cluster has granted a call with `with_handle` or a `request_id`.
+        """
+        return self._native.handle
+
+
+class Reservation(_Reservation, _WithBlock[_native.Reservation]):
+    """Reserved units, or a denial. Unless it is settled or refunded, the whole cost stays charged.
+
+    It can still be settled after its `with` block. One without a `handle` is settled at its estimate when its last
+    reference goes or its client closes, so that its bucket refills.
+    """
 
     settle = blocking(settle)
     refund = blocking(refund)
 
 
-class AsyncReservation(_AsyncWithBlock[NativeReservation]):
+class AsyncReservation(_Reservation, _AsyncWithBlock[_native.Reservation]):
     """A `Reservation` for asyncio."""
 
     settle = awaitable(settle)
@@ -156,7 +165,10 @@ class Pending(Coroutine[Any, Any, G]):
         return self._grant._enter()
 
     async def __aexit__(self, exception: object = None, *_: object) -> None:
-        await finish_steps(self._grant._exit(exception))
+        steps = self._grant._exit(exception)
+        # The caller may keep this object, which must not keep a reservation open.
+        del self._grant
+        await finish_steps(steps)
 
 
 def blocking_grant(start: Callable[P, Call[tuple[Decision, N]]], wrap: Callable[[Decision, N], G]) -> Callable[P, G]:

@@ -1,21 +1,24 @@
 """The part of the web integrations that no framework affects. It behaves like the Rust client's tower layer."""
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+from uuid import UUID
 
 from ._addresses import NO_ADDRESS, Addresses
 from ._base import BaseClient
-from ._errors import CostAboveMaxError, Error
-from ._keys import bounded
+from ._errors import CostAboveMaxError, Error, InvalidError
+from ._keys import REQUEST_ID_BYTES, bounded
 from ._log import Warnings
-from ._native import Decision, Permit, Responder, sleep
+from ._native import Decision, Permit, Responder
 from ._run import Steps
-from ._types import Key
+from ._types import Key, Limit, spec_of
 
 Request = TypeVar("Request")
 Headers: TypeAlias = list[tuple[str, str]]
 # The address of a request's peer, and its X-Forwarded-For headers.
 Origin: TypeAlias = tuple[str, list[str]]
+# A further limit of a request. A policy's name takes the key and the cost of the first limit.
+Also: TypeAlias = str | Limit | Callable[[Request], Limit | None]
 
 # The name under which the ASGI scope or the WSGI environment has the decision.
 DECISION = "quorate.decision"
@@ -74,6 +77,10 @@ def _listed(names: Iterable[str]) -> list[str]:
     return [names] if isinstance(names, str) else list(names)
 
 
+def _bounded(key: Key) -> Key:
+    return bounded(key) if isinstance(key, str) else key
+
+
 class Guard(Generic[Request]):
     def __init__(
         self,
@@ -84,8 +91,20 @@ class Guard(Generic[Request]):
         trusted_proxies: Sequence[str],
         headers: Sequence[str],
         origin: Callable[[Request], Origin],
+        *,
+        also: Sequence[Also[Request]],
+        request_id: Callable[[Request], Key | None] | None,
+        refund_on: Container[int],
         falls_back_to_address: bool = False,
     ) -> None:
+        self._also: list[Also[Request]] = [also] if isinstance(also, str | Limit) or callable(also) else list(also)
+        if not all(isinstance(one, str | Limit) or callable(one) for one in self._also):
+            raise InvalidError(f"also must list names of policies, Limits, or functions of the request, not {also!r}")
+        if request_id is not None and not callable(request_id):
+            raise InvalidError(f"request_id must be a function of the request, not {request_id!r}")
+        if isinstance(refund_on, str) or not isinstance(refund_on, Container):
+            raise InvalidError(f"refund_on must hold statuses, as in [422, 500], not {refund_on!r}")
+        self._request_id, self._refund_on = request_id, refund_on
         addresses = Addresses(_listed(trusted_proxies))
         self._client, self._policy, self._cost = client, policy, cost
         self._address: Callable[[Request], str | None] = lambda request: addresses.key(*origin(request))
@@ -93,8 +112,11 @@ class Guard(Generic[Request]):
         self._responder = Responder(client._connection, _listed(headers))
         self._warn = Warnings().warn
 
-    def admit(self, request: Request) -> Steps[Admitted | Rejected | None]:
-        """Checks the request's limit, and serves a leaky bucket's delay. Returns None if the request has no policy."""
+    def _missing_key(self, policy: str, advice: str) -> Rejected:
+        self._warn("a request has no key for the policy %s, so it gets 400: %s", policy, advice)
+        return Rejected(*self._responder.missing_key(policy))
+
+    def _limits(self, request: Request) -> list[Limit] | Rejected | None:
         policy = self._policy(request) if callable(self._policy) else self._policy
         if policy is None:
             return None
@@ -103,23 +125,55 @@ class Guard(Generic[Request]):
         if uses_address:
             key = self._address(request)
         if key is None or key == "":
-            advice = NO_ADDRESS if uses_address else "the function `key` returned none"
-            self._warn("a request has no key for the policy %s, so it gets 400: %s", policy, advice)
-            return Rejected(*self._responder.missing_key(policy))
+            return self._missing_key(policy, NO_ADDRESS if uses_address else "the function `key` returned none")
         cost = self._cost(request) if callable(self._cost) else self._cost
-        limit = (policy, bounded(key) if isinstance(key, str) else key, cost, None, None, None, False)
+        first = Limit(policy, _bounded(key), cost)
+        limits = [first]
+        for rule in self._also:
+            one = rule(request) if callable(rule) else rule
+            if isinstance(one, str):
+                limits.append(Limit(one, first.key, cost))
+            elif one is not None:
+                if one.key in (None, ""):
+                    return self._missing_key(one.policy, "its Limit in `also` has none")
+                limits.append(one._replace(key=_bounded(one.key)))
+        return limits
+
+    def _id(self, request: Request) -> str | None:
+        value = self._request_id(request) if self._request_id else None
+        if value is None or value == "":
+            return None
+        if isinstance(value, bool) or not isinstance(value, str | int | UUID):
+            raise InvalidError(f"the function `request_id` must return a str, an int, a UUID or None, not {value!r}")
+        return bounded(str(value).encode(errors="backslashreplace").decode(), REQUEST_ID_BYTES)
+
+    def admit(self, request: Request) -> Steps[Admitted | Rejected | None]:
+        """Checks the request's limits, and serves a leaky bucket's delay. Returns None if the request has no policy."""
+        limits = self._limits(request)
+        if not isinstance(limits, list):
+            return limits
+        policies = [one.policy for one in limits]
+        policy = " and ".join(policies)
         try:
-            decision, permit = yield self._client._connection.permit((limit,), None, None, None)
+            decision, permit = yield self._client._connection.admit([spec_of(one) for one in limits], self._id(request))
         except Error as error:
             if error._failure is None:
                 raise
             if not isinstance(error, CostAboveMaxError):
                 self._warn("cannot check the policy %s: %s", policy, error)
-            return Rejected(*self._responder.failed(policy, error._failure))
+            return Rejected(*self._responder.failed(policies, error._failure))
         if decision.degraded and decision.cause:
             self._warn("the policy %s is decided by its fallback: %s", policy, decision.cause)
         if not decision.allowed:
             return Rejected(*self._responder.denied(decision))
-        if decision.delay:
-            yield sleep(decision.delay)
         return Admitted(decision, permit, self._responder)
+
+    def conclude(self, admitted: Admitted, status: int) -> Steps[None]:
+        """Refunds the request if its status is not billed. Run it before responding, so that a retry is charged anew."""
+        # The charge of a replay belongs to the first request, which may have been served.
+        if status not in self._refund_on or admitted.decision.replayed:
+            return
+        try:
+            yield self._client._connection.refund(admitted.decision, None)
+        except Error as error:
+            self._warn("a request with status %d may stay charged: %s", status, error)

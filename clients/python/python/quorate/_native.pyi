@@ -4,10 +4,10 @@ from typing import Generic, Literal, TypeAlias, TypeVar, final
 
 from ._changes import PlanChangeResult, PlanWarning
 from ._errors import Error
-from ._types import Anchor, Fallback, Fields, Instant, Key, Seconds, Settled
+from ._types import Amounts, Anchor, Fallback, Floor, Instant, Key, Seconds, Settled
 
 _T_co = TypeVar("_T_co", covariant=True)
-_Request: TypeAlias = tuple[str | None, Seconds | None, bool, Seconds | None]
+_Request: TypeAlias = tuple[str | None, Seconds | None, bool]
 _ChangeOptions: TypeAlias = tuple[Instant | None, bool, Instant | None]
 _Response: TypeAlias = tuple[int, list[tuple[str, str]], bytes]
 
@@ -56,6 +56,10 @@ class Decision:
         """Whether this is the stored answer to an earlier call or attempt with the same request ID."""
 
     @property
+    def ended(self) -> Literal["refunded", "settled", "expired"] | None:
+        """For a replay whose grant no longer stands, how it ended. Each limit then has `stays_charged`."""
+
+    @property
     def decided_by(self) -> Literal["cluster", "lease", "local", "fail_open"]:
         """The source of the decision."""
 
@@ -85,6 +89,10 @@ class LimitDecision:
     def allowed(self) -> bool: ...
     @property
     def charged(self) -> bool: ...
+    @property
+    def stays_charged(self) -> int | None:
+        """If the decision has `ended`, the units that remain charged under this limit."""
+
     @property
     def shadow(self) -> bool: ...
     @property
@@ -209,23 +217,30 @@ class Call(Generic[_T_co]):
     def poll(self, poller: Poller, token: int) -> _T_co | Poller: ...
     def cancel(self) -> None: ...
 
-def sleep(seconds: Seconds) -> Call[None]: ...
+def close_all() -> Call[None] | None: ...
+
+@final
+class LimitSpec:
+    def __new__(
+        cls,
+        policy: str,
+        key: Key,
+        cost: int,
+        limit: int | None = None,
+        window: Seconds | None = None,
+        *,
+        leave: Floor | None = None,
+        fixed: bool = False,
+    ) -> LimitSpec: ...
 
 @final
 class Failure: ...
 
 @final
 class Reservation:
-    def settle(self, actual: int, timeout: Seconds | None) -> Call[Settled]: ...
-    def settle_each(self, actual: Sequence[int], timeout: Seconds | None) -> Call[Settled]: ...
-    def settle_named(self, actual: dict[str, int], timeout: Seconds | None) -> Call[Settled]: ...
-    def refund(self, timeout: Seconds | None) -> Call[int]: ...
-
-@final
-class SharedReservation:
-    def settle(self, actual: int, timeout: Seconds | None) -> Call[Settled]: ...
-    def settle_each(self, actual: Sequence[int], timeout: Seconds | None) -> Call[Settled]: ...
-    def settle_named(self, actual: dict[str, int], timeout: Seconds | None) -> Call[Settled]: ...
+    @property
+    def handle(self) -> str | None: ...
+    def settle(self, actual: Amounts, timeout: Seconds | None) -> Call[Settled]: ...
     def refund(self, timeout: Seconds | None) -> Call[int]: ...
 
 @final
@@ -257,38 +272,50 @@ class Connection:
     def __new__(cls, settings: Mapping[str, object]) -> Connection: ...
     def check(
         self,
-        limits: Sequence[Fields],
-        max_delay: Seconds | None,
-        timeout: Seconds | None,
-        on_unavailable: Fallback | None,
+        limits: Sequence[LimitSpec],
+        max_delay: Seconds | None = None,
+        request: _Request | None = None,
+        timeout: Seconds | None = None,
+        on_unavailable: Fallback | None = None,
     ) -> Call[Decision]: ...
-    def peek(self, limit: Fields, timeout: Seconds | None, on_unavailable: Fallback | None) -> Call[Decision]: ...
+    def peek(self, limit: LimitSpec, timeout: Seconds | None, on_unavailable: Fallback | None) -> Call[Decision]: ...
     def acquire(
-        self, limits: Sequence[Fields], wait: Seconds | None, on_unavailable: Fallback | None
+        self,
+        limits: Sequence[LimitSpec],
+        wait: Seconds | None,
+        waits_for_settlements: bool,
+        request: _Request,
+        on_unavailable: Fallback | None,
     ) -> Call[Decision]: ...
     def reserve(
         self,
-        limits: Sequence[Fields],
+        limits: Sequence[LimitSpec],
         ttl: Seconds | None,
         wait: Seconds | None,
+        with_handle: bool,
+        request: _Request,
         timeout: Seconds | None,
         on_unavailable: Fallback | None,
     ) -> Call[tuple[Decision, Reservation]]: ...
     def permit(
-        self, limits: Sequence[Fields], wait: Seconds | None, timeout: Seconds | None, on_unavailable: Fallback | None
+        self,
+        limits: Sequence[LimitSpec],
+        wait: Seconds | None,
+        timeout: Seconds | None,
+        on_unavailable: Fallback | None,
     ) -> Call[tuple[Decision, Permit]]: ...
-    def refund(self, decision: Decision, timeout: Seconds | None) -> Call[int]: ...
+    def admit(self, limits: Sequence[LimitSpec], request_id: str | None) -> Call[tuple[Decision, Permit]]: ...
+    def settle(self, handle: str, actual: Amounts, timeout: Seconds | None) -> Call[Settled]: ...
+    def refund(self, charged: Decision | str, timeout: Seconds | None) -> Call[int]: ...
     def adjust(
-        self, policy: str, key: Key, units: int, window: Seconds | None, timeout: Seconds | None, fails_fast: bool
-    ) -> Call[Adjusted]: ...
-    def check_once(
-        self, limits: Sequence[Fields], max_delay: Seconds | None, request: _Request, on_unavailable: Fallback | None
-    ) -> Call[Decision]: ...
-    def reserve_once(
-        self, limits: Sequence[Fields], ttl: Seconds, request: _Request, on_unavailable: Fallback | None
-    ) -> Call[tuple[Decision, SharedReservation]]: ...
-    def adjust_once(
-        self, policy: str, key: Key, units: int, window: Seconds | None, request: _Request
+        self,
+        policy: str,
+        key: Key,
+        units: int,
+        window: Seconds | None,
+        request: _Request | None = None,
+        timeout: Seconds | None = None,
+        fails_fast: bool = False,
     ) -> Call[Adjusted]: ...
     def block(self, policy: str, key: Key, length: Seconds, timeout: Seconds | None) -> Call[float]: ...
     def reset(self, policy: str, key: Key, timeout: Seconds | None) -> Call[bool | None]: ...
@@ -312,7 +339,7 @@ class Responder:
     def __new__(cls, connection: Connection, dialects: Sequence[str]) -> Responder: ...
     def headers(self, decision: Decision, status: int, present: list[tuple[str, str]]) -> list[tuple[str, str]]: ...
     def denied(self, decision: Decision) -> _Response: ...
-    def failed(self, policy: str, failure: Failure) -> _Response: ...
+    def failed(self, policies: Sequence[str], failure: Failure) -> _Response: ...
     def missing_key(self, policy: str) -> _Response: ...
 
 @final

@@ -1,8 +1,11 @@
 """The types of arguments, and of the results that are not native."""
 
+from collections.abc import Mapping, Sequence
 from datetime import date, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 from uuid import UUID
+
+from ._native import LimitSpec
 
 if TYPE_CHECKING:
     from typing_extensions import Self
@@ -15,8 +18,8 @@ Anchor: TypeAlias = date | str | float
 Fallback: TypeAlias = Literal["fail_open", "local", "fail_closed"]
 # Units, or a percentage of the key's limit such as "30%".
 Floor: TypeAlias = int | str
-# A limit as the native module takes it: the arguments of `Limit`, in order.
-Fields: TypeAlias = tuple[str, Key, int, int | None, Seconds | None, Floor | None, bool]
+# The actual cost of a reservation: one number, numbers by the names of policies, or one for each limit.
+Amounts: TypeAlias = int | Mapping[str, int] | Sequence[int]
 
 
 class _LimitTuple(NamedTuple):
@@ -76,10 +79,10 @@ class Limit(_LimitTuple):
         return super().__repr__()[:-1] + "".join(f", {name}={value!r}" for name, value in vars(self).items()) + ")"
 
 
-def fields_of(one: Limit) -> Fields:
+def spec_of(one: Limit) -> LimitSpec:
     """Reads a `Limit`, or any sequence of its positional arguments."""
     one = one if isinstance(one, Limit) else Limit(*one)
-    return (*one, one.leave, bool(one.fixed))
+    return LimitSpec(*one, leave=one.leave, fixed=bool(one.fixed))
 
 
 class Settled(int):

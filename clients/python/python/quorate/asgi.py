@@ -1,10 +1,10 @@
 """Middleware for ASGI applications, such as those of Starlette, FastAPI, Quart and Django."""
 
-from collections.abc import Awaitable, Callable, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Container, MutableMapping, Sequence
 from typing import Any, TypeAlias
 
 from ._clients import AsyncClient, Client
-from ._guard import DECISION, TRY_AGAIN_LATER, Guard, Headers, Rejected, asgi_origin, can_respond
+from ._guard import DECISION, TRY_AGAIN_LATER, Also, Guard, Headers, Rejected, asgi_origin, can_respond
 from ._run import finish_steps
 from ._types import Key
 
@@ -40,6 +40,11 @@ class RateLimitMiddleware:
         policy: The policy's name, or a function of the scope that returns it. None exempts a request.
         key: A function of the scope that returns the key. None gets 400. The default is the client's IP address.
         cost: The cost, or a function of the scope that returns it.
+        also: Further limits, which are charged with the first or not at all. Each is the name of a policy, with the
+            same key and cost, a `Limit`, or a function of the scope that returns a `Limit` or None.
+        request_id: A function of the scope that returns the request's ID, or None. A repeat is not charged, and
+            reaches the application with `decision.replayed`. The application must do its work once for each ID.
+        refund_on: The statuses of responses whose charge is refunded. An exception counts as 500.
         trusted_proxies: The networks whose X-Forwarded-For the default key believes, and "unix" for a Unix socket.
         headers: The kinds of rate limit headers: "x-ratelimit", "x-ratelimit-epoch", "draft6", or "draft8" to
             "draft10".
@@ -53,11 +58,25 @@ class RateLimitMiddleware:
         *,
         key: Callable[[Scope], Key | None] | None = None,
         cost: int | Callable[[Scope], int] = 1,
+        also: Sequence[Also[Scope]] = (),
+        request_id: Callable[[Scope], Key | None] | None = None,
+        refund_on: Container[int] = (),
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
         self._app = app
-        self._guard: Guard[Scope] = Guard(client, policy, key, cost, trusted_proxies, headers, asgi_origin)
+        self._guard: Guard[Scope] = Guard(
+            client,
+            policy,
+            key,
+            cost,
+            trusted_proxies,
+            headers,
+            asgi_origin,
+            also=also,
+            request_id=request_id,
+            refund_on=refund_on,
+        )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
         is_request = scope["type"] in ("http", "websocket")
@@ -67,7 +86,13 @@ class RateLimitMiddleware:
         if isinstance(verdict, Rejected):
             return await _reject(scope, send, verdict)
 
+        has_responded = False
+
         async def send_with_headers(message: Message) -> None:
+            nonlocal has_responded
+            has_responded = True
+            if message["type"].endswith("http.response.start"):
+                await finish_steps(self._guard.conclude(verdict, message["status"]))
             if message["type"] == "http.response.start":
                 own = [(name.decode("latin-1"), value.decode("latin-1")) for name, value in message.get("headers", ())]
                 message = {**message, "headers": _encoded(verdict.all_headers(message["status"], own))}
@@ -76,5 +101,9 @@ class RateLimitMiddleware:
         scope[DECISION] = verdict.decision
         try:
             await self._app(scope, receive, send_with_headers)
+        except Exception:
+            if not has_responded:
+                await finish_steps(self._guard.conclude(verdict, 500))
+            raise
         finally:
             verdict.permit.discard()

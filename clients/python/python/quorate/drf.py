@@ -3,7 +3,7 @@
 import contextlib
 import importlib
 import json
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Container, Sequence
 from typing import TYPE_CHECKING, Any
 
 from django.http import HttpResponse
@@ -12,7 +12,7 @@ from rest_framework.exceptions import APIException, Throttled
 from rest_framework.throttling import BaseThrottle
 
 from ._clients import Client
-from ._guard import Admitted, Guard, Origin, Rejected, combined, wsgi_origin
+from ._guard import DECISION, Admitted, Also, Guard, Origin, Rejected, combined, wsgi_origin
 from ._run import wait_for_steps
 from ._types import Key
 
@@ -47,7 +47,7 @@ def _response(rejected: Rejected) -> HttpResponse:
     return HttpResponse(rejected.body, status=rejected.status, headers=dict(rejected.headers))
 
 
-def _amend_response(view: "APIView", verdict: Admitted | Rejected) -> None:
+def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted | Rejected) -> None:
     """Adds the headers to the view's response, or replaces it. A throttle has no other way to reach it."""
     handle, finalize = view.handle_exception, view.finalize_response
 
@@ -55,7 +55,11 @@ def _amend_response(view: "APIView", verdict: Admitted | Rejected) -> None:
         if isinstance(verdict, Admitted):
             # If no handler takes the exception, there is no response to finalize.
             verdict.permit.discard()
-            return handle(error)
+            try:
+                return handle(error)
+            except Exception:
+                wait_for_steps(guard.conclude(verdict, 500))
+                raise
         if _formats_errors(view):
             with contextlib.suppress(Throttled, _Failure):
                 return handle(error)
@@ -65,6 +69,7 @@ def _amend_response(view: "APIView", verdict: Admitted | Rejected) -> None:
         response: HttpResponseBase = finalize(*arguments, **options)
         if isinstance(verdict, Admitted):
             verdict.permit.discard()
+            wait_for_steps(guard.conclude(verdict, response.status_code))
             headers = verdict.rate_limit_headers(response.status_code, response.items())
         else:
             headers = [(name, value) for name, value in verdict.headers if not response.has_header(name)]
@@ -83,6 +88,9 @@ def throttle(
     *,
     key: "Callable[[Request], Key | None] | None" = None,
     cost: "int | Callable[[Request], int]" = 1,
+    also: "Sequence[Also[Request]]" = (),
+    request_id: "Callable[[Request], Key | None] | None" = None,
+    refund_on: Container[int] = (),
     trusted_proxies: Sequence[str] = (),
     headers: Sequence[str] = ("x-ratelimit",),
     require_key: bool = False,
@@ -93,10 +101,20 @@ def throttle(
 
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of DRF's `Request`. If `key` returns
     None, as for an anonymous user, the client's address is the key; with `require_key`, the request gets 400.
-    A concurrency limit is held until the view returns.
+    The view finds the decision in `request.META["quorate.decision"]`. A concurrency limit is held until it returns.
     """
     guard: Guard[Request] = Guard(
-        client, policy, key, cost, trusted_proxies, headers, _origin, falls_back_to_address=not require_key
+        client,
+        policy,
+        key,
+        cost,
+        trusted_proxies,
+        headers,
+        _origin,
+        also=also,
+        request_id=request_id,
+        refund_on=refund_on,
+        falls_back_to_address=not require_key,
     )
 
     class QuorateThrottle(BaseThrottle):
@@ -108,7 +126,9 @@ def throttle(
                 return True
             verdict = wait_for_steps(guard.admit(request))
             if verdict is not None:
-                _amend_response(view, verdict)
+                _amend_response(view, guard, verdict)
+            if isinstance(verdict, Admitted):
+                request.META[DECISION] = verdict.decision
             if not isinstance(verdict, Rejected):
                 return True
             if verdict.status != 429:

@@ -1,14 +1,16 @@
 """A FastAPI dependency that limits single routes or routers."""
 
 import json
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Container, Sequence
 from typing import cast
 
 from fastapi import HTTPException, Request, Response, WebSocketException
+from fastapi.exceptions import RequestValidationError
 from fastapi.requests import HTTPConnection
+from starlette.exceptions import HTTPException as StarletteException
 
 from ._clients import AsyncClient, Client
-from ._guard import TRY_AGAIN_LATER, Guard, Rejected, asgi_origin, can_respond, combined
+from ._guard import TRY_AGAIN_LATER, Also, Guard, Rejected, asgi_origin, can_respond, combined
 from ._native import Decision
 from ._run import finish_steps
 from ._types import Key
@@ -29,13 +31,21 @@ async def _respond(_: HTTPConnection, rejection: _Rejection) -> Response:
     return rejection.response
 
 
+def _status(error: Exception) -> int:
+    """Returns the status with which FastAPI's own handlers answer `error`."""
+    if isinstance(error, RequestValidationError):
+        return 422
+    return error.status_code if isinstance(error, StarletteException) else 500
+
+
 class RateLimit:
     """Checks a limit before the route runs, and answers denials with 429. Its value is the decision.
 
         @app.get("/search", dependencies=[Depends(RateLimit(limiter, "per-address"))])
 
     The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the `Request`, or of the
-    `WebSocket` in a handshake. FastAPI adds no headers to a `Response` that the route builds itself.
+    `WebSocket` in a handshake. FastAPI adds no headers to a `Response` that the route builds itself. A dependency
+    does not see the response, so `refund_on` applies only to exceptions, such as that of a failed validation.
     """
 
     def __init__(
@@ -45,10 +55,24 @@ class RateLimit:
         *,
         key: Callable[[Request], Key | None] | None = None,
         cost: int | Callable[[Request], int] = 1,
+        also: Sequence[Also[Request]] = (),
+        request_id: Callable[[Request], Key | None] | None = None,
+        refund_on: Container[int] = (),
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
-        self._guard: Guard[Request] = Guard(client, policy, key, cost, trusted_proxies, headers, asgi_origin)
+        self._guard: Guard[Request] = Guard(
+            client,
+            policy,
+            key,
+            cost,
+            trusted_proxies,
+            headers,
+            asgi_origin,
+            also=also,
+            request_id=request_id,
+            refund_on=refund_on,
+        )
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
         verdict = await finish_steps(self._guard.admit(cast("Request", request)))
@@ -65,5 +89,10 @@ class RateLimit:
             response.headers.update(combined(verdict.rate_limit_headers(200, response.headers.items())))
             try:
                 yield verdict.decision
+            except Exception as error:
+                # A WebSocket that was served also ends with an exception.
+                if request.scope["type"] == "http":
+                    await finish_steps(self._guard.conclude(verdict, _status(error)))
+                raise
             finally:
                 verdict.permit.discard()

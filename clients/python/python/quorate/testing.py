@@ -65,7 +65,7 @@ class FakeCluster:
         self._cluster.apply(_text(policies))
 
     def set_unavailable(self, unavailable: bool = True) -> None:
-        """Takes all nodes down, or brings them back."""
+        """Takes all nodes down, or brings them back. The outage covers every call of a client."""
         self._cluster.set_unavailable(unavailable)
 
     def deny(self, policy: str, retry_after: Seconds | None = 1) -> None:

@@ -1,11 +1,11 @@
 """Middleware for WSGI applications, such as those of Flask and Django."""
 
-from collections.abc import Callable, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Container, Iterable, Iterator, Sequence, Sized
 from http import HTTPStatus
 from typing import Any, TypeAlias, cast
 
 from ._clients import Client
-from ._guard import DECISION, Guard, Headers, Rejected, wsgi_origin
+from ._guard import DECISION, Also, Guard, Headers, Rejected, wsgi_origin
 from ._native import Permit
 from ._run import wait_for_steps
 from ._types import Key
@@ -53,11 +53,25 @@ class RateLimitMiddleware:
         *,
         key: Callable[[Environ], Key | None] | None = None,
         cost: int | Callable[[Environ], int] = 1,
+        also: Sequence[Also[Environ]] = (),
+        request_id: Callable[[Environ], Key | None] | None = None,
+        refund_on: Container[int] = (),
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
     ) -> None:
         self._app = app
-        self._guard: Guard[Environ] = Guard(client, policy, key, cost, trusted_proxies, headers, wsgi_origin)
+        self._guard: Guard[Environ] = Guard(
+            client,
+            policy,
+            key,
+            cost,
+            trusted_proxies,
+            headers,
+            wsgi_origin,
+            also=also,
+            request_id=request_id,
+            refund_on=refund_on,
+        )
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
         verdict = wait_for_steps(self._guard.admit(environ))
@@ -69,13 +83,16 @@ class RateLimitMiddleware:
             return [] if environ.get("REQUEST_METHOD") == "HEAD" else [verdict.body]
 
         def start_with_headers(status: str, own: Headers, *exception: object) -> Any:
+            wait_for_steps(self._guard.conclude(verdict, int(status[:3])))
             return start_response(status, verdict.all_headers(int(status[:3]), own), *exception)
 
         environ[DECISION] = verdict.decision
         try:
             body = self._app(environ, start_with_headers)
-        except BaseException:
+        except BaseException as error:
             verdict.permit.discard()
+            if isinstance(error, Exception):
+                wait_for_steps(self._guard.conclude(verdict, 500))
             raise
         if not verdict.permit.is_held():
             return body
