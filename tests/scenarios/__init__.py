@@ -1,0 +1,1 @@
+"""One file of scenarios, run through every client."""

@@ -1,0 +1,168 @@
+//! Makes the calls of the scenarios through the Rust client. `drivers.py` describes the protocol.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::io::Write as _;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use quorate_client::identity::FromExtension;
+use quorate_client::layer::RateLimitLayer;
+use quorate_client::{Charge, Client, Decision, Error, RequestId, Reservation};
+use quorate_core::Amounts;
+use serde_json::{Value, json};
+use tower::{Layer as _, ServiceExt as _};
+
+enum Grant {
+    Check(Decision),
+    Reservation(Reservation),
+    Handle(String),
+}
+
+struct Driver {
+    client: Client,
+    default_client: Client,
+    /// The latest grant of each key.
+    grants: Mutex<HashMap<String, Grant>>,
+}
+
+/// Calls the builder's `method` if the option has a value.
+fn with<B, T>(builder: B, option: Option<T>, method: impl FnOnce(B, T) -> B) -> B {
+    match option {
+        Some(value) => method(builder, value),
+        None => builder,
+    }
+}
+
+fn describe(decision: &Decision) -> Value {
+    json!({
+        "allowed": decision.allowed,
+        "degraded": decision.degraded,
+        "used": decision.used(),
+        "can_retry": decision.retry_after.is_some(),
+        "replayed": decision.replayed,
+        "ended": decision.ended.as_ref().map(|ended| ended.cause.as_str()),
+        "stays_charged": decision.ended.as_ref().map(|ended| ended.charged[0]),
+    })
+}
+
+impl Driver {
+    async fn answer(&self, call: &Value) -> Value {
+        let made = Box::pin(self.make(call));
+        let result = match call["cancel_ms"].as_u64() {
+            None => Some(made.await),
+            Some(0) => None,
+            Some(ms) => tokio::time::timeout(Duration::from_millis(ms), made).await.ok(),
+        };
+        match result {
+            Some(Ok(answer)) => answer,
+            Some(Err(error)) => json!({
+                "error": if error.kind().is_unavailable() { "unavailable" } else { error.kind().as_str() },
+                "may_have_charged": error.may_have_charged(),
+                "detail": error.to_string(),
+            }),
+            None => json!({ "error": "canceled" }),
+        }
+    }
+
+    async fn make(&self, call: &Value) -> Result<Value, Error> {
+        let [method, policy, key] = ["do", "policy", "key"].map(|name| call[name].as_str().expect(name));
+        let time = |name: &str| call[name].as_u64().map(Duration::from_millis);
+        let timeout = time("timeout_ms").expect("every call has a timeout");
+        let units = call["units"].as_u64().expect("every call has units");
+        let id = call["id"].as_str().map(|id| RequestId::new(id).retry(call["retry"] == true));
+        let id = id.map(|id| with(id, time("request_ttl_ms"), RequestId::ttl));
+        let has_defaults = call["defaults"] == true;
+        let client = if has_defaults { &self.default_client } else { &self.client };
+        Ok(match method {
+            "check" => {
+                let check = client.check(policy, key);
+                let check = if has_defaults { check } else { check.deadline(timeout) };
+                let decision = with(check.cost(units), id, |it, id| it.request_id(id)).await?;
+                self.keep(key, describe(&decision), Grant::Check(decision))
+            }
+            "acquire" => {
+                let acquire = with(client.acquire(policy, key).cost(units), id, |it, id| it.request_id(id));
+                describe(&with(acquire, time("wait_ms"), |it, wait| it.deadline(wait)).await?)
+            }
+            "reserve" => {
+                let reserve = client.reserve(policy, key).cost(units).deadline(timeout);
+                let reserve = with(reserve, time("ttl_ms"), |it, ttl| it.ttl(ttl));
+                let reserve = with(reserve, time("wait_ms"), |it, wait| it.wait(wait));
+                let reservation = with(reserve, id, |it, id| it.request_id(id)).await?;
+                self.keep(key, describe(reservation.decision()), Grant::Reservation(reservation))
+            }
+            "adjust" => {
+                let adjust = client.adjust(policy, key, units as i64).deadline(timeout);
+                let adjusted = with(adjust, id, |it, id| it.request_id(id)).await?;
+                json!({ "used": adjusted.used, "replayed": adjusted.replayed })
+            }
+            "settle" => self.correct(key, Some(Amounts::named([(policy, units)])), timeout).await?,
+            "refund" => self.correct(key, None, timeout).await?,
+            "serve" => json!({ "status": serve(client, policy, key).await }),
+            _ => panic!("unknown call {call}"),
+        })
+    }
+
+    fn keep(&self, key: &str, answer: Value, grant: Grant) -> Value {
+        if answer["allowed"] == true {
+            self.grants.lock().expect("no holder panics").insert(key.to_owned(), grant);
+        }
+        answer
+    }
+
+    /// Takes the key's grant. Its handle, if it has one, stays for a repeat.
+    fn take(&self, key: &str) -> Grant {
+        let mut grants = self.grants.lock().expect("no holder panics");
+        let grant = grants.remove(key).expect("the key has a grant");
+        let handle = match &grant {
+            Grant::Check(_) => None,
+            Grant::Reservation(reservation) => reservation.handle().map(|handle| &handle.text),
+            Grant::Handle(text) => Some(text),
+        };
+        grants.extend(handle.map(|text| (key.to_owned(), Grant::Handle(text.clone()))));
+        grant
+    }
+
+    async fn correct(&self, key: &str, actual: Option<Amounts>, timeout: Duration) -> Result<Value, Error> {
+        let changed = match (self.take(key), actual) {
+            (Grant::Check(decision), _) => self.client.refund(decision).deadline(timeout).await,
+            (Grant::Reservation(held), Some(actual)) => held.settle_with(actual).deadline(timeout).await,
+            (Grant::Reservation(held), None) => held.refund().deadline(timeout).await,
+            (Grant::Handle(text), Some(actual)) => self.client.settle(&text, actual).deadline(timeout).await,
+            (Grant::Handle(text), None) => self.client.refund(Charge::from_handle(text)).deadline(timeout).await,
+        };
+        Ok(json!({ "changed": changed? }))
+    }
+}
+
+/// Sends one request through the layer, and returns its status.
+async fn serve(client: &Client, policy: &str, key: &str) -> u16 {
+    let customer = FromExtension::new(|key: &String| Some(key.clone()));
+    let layer = RateLimitLayer::new(client.clone(), policy).key(customer);
+    let handler =
+        |_: http::Request<String>| std::future::ready(Ok::<_, Infallible>(http::Response::new(String::new())));
+    let mut request = http::Request::new(String::new());
+    request.extensions_mut().insert(key.to_owned());
+    let Ok(response) = layer.layer(tower::service_fn(handler)).oneshot(request).await;
+    response.status().as_u16()
+}
+
+fn main() -> Result<(), Box<dyn std::error::Error>> {
+    let runtime = tokio::runtime::Runtime::new()?;
+    let endpoints = std::env::var("QUORATE_ENDPOINTS")?;
+    let builder = || Client::builder().endpoints(endpoints.split(',')).connect_timeout(Duration::from_secs(60));
+    let client = runtime.block_on(builder().deadline(Duration::from_millis(1500)).connect())?;
+    let default_client = runtime.block_on(builder().connect())?;
+    let driver = Arc::new(Driver { client, default_client, grants: Mutex::default() });
+    for line in std::io::stdin().lines() {
+        let call: Value = serde_json::from_str(&line?)?;
+        let driver = Arc::clone(&driver);
+        runtime.spawn(async move {
+            let mut answer = driver.answer(&call).await;
+            answer["tag"] = call["tag"].clone();
+            writeln!(std::io::stdout(), "{answer}")
+        });
+    }
+    Ok(())
+}

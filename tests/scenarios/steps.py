@@ -1,0 +1,104 @@
+"""Runs the steps of one scenario through one driver, and compares the answers."""
+
+import asyncio
+import tomllib
+
+from .cluster import HERE, TIMEOUT, Cluster, Json, attempts
+from .drivers import Driver
+
+PHASES = ("healthy", "paused", "resumed", "failover")
+ID_OPTIONS = {"id", "retry", "request_ttl_ms"}
+OPTIONS = {"units", "ttl_ms", "wait_ms", "wait_with_id", "refundable", "timeout_ms", "cancel_ms", "defaults"}
+# An answer may leave these out.
+ABSENT = {"error": "", "ended": "", "replayed": False, "degraded": False}
+TRAFFIC_INTERVAL = 0.1
+
+
+class Failure(Exception):
+    """An answer or a total is wrong."""
+
+
+class Inconclusive(Exception):
+    """A stall that the test has not caused makes several results correct."""
+
+
+def load() -> Json:
+    """Reads the scenarios. A misspelled name would skip a check, so it is an error."""
+    file = tomllib.loads((HERE / "scenarios.toml").read_text())
+    conditions = set()
+    for scenario in file["scenario"]:
+        assert set(scenario) <= {"name", "policy", "when", "cli", "traffic", "totals", *PHASES}, scenario
+        steps = [step for phase in PHASES for step in scenario.get(phase, [])]
+        for step in steps:
+            assert set(step) <= {"do", "when", "expect", "eventually", *ID_OPTIONS, *OPTIONS}, step
+        for item in [scenario, *steps, *scenario["totals"]]:
+            conditions |= {word.removeprefix("!") for word in item.get("when", "").split()}
+    assert conditions == {"id", *file["difference"]}, f"unknown or unused differences among {conditions}"
+    return file
+
+
+def applies(item: Json, conditions: set[str]) -> bool:
+    return all((word.removeprefix("!") in conditions) != word.startswith("!") for word in item.get("when", "").split())
+
+
+class Run:
+    def __init__(self, scenario: Json, key: str, driver: Driver, conditions: set[str]) -> None:
+        self.scenario = scenario
+        self.policy: str = scenario.get("policy", "quota")
+        self.key = key
+        self.driver = driver
+        self.conditions = conditions
+        self.served = 0
+        self.refused = 0
+
+    def __str__(self) -> str:
+        return f"{self.scenario['name']} ({self.key})"
+
+    async def play(self, phase: str) -> None:
+        for step in self.scenario.get(phase, []):
+            if applies(step, self.conditions):
+                await self.take(step)
+
+    async def take(self, step: Json) -> None:
+        expected = {"error": ""} | step["expect"]
+        async for _ in attempts(0.25):
+            answer = await self.call(step)
+            if all(answer.get(name) == value for name, value in expected.items()):
+                return
+            if step.get("eventually"):
+                continue
+            if answer["error"] == "unavailable" and "timeout_ms" not in step and "defaults" not in step:
+                raise Inconclusive(f"{self}: {step} got {answer}")
+            break
+        raise Failure(f"{self}: {step} got {answer}")
+
+    async def call(self, step: Json) -> Json:
+        call = {"do": step["do"], "policy": self.policy, "key": self.key, "units": 1, "timeout_ms": TIMEOUT * 1000}
+        if step["do"] == "reserve":
+            call["ttl_ms"] = 600_000
+        names = OPTIONS | ID_OPTIONS if "id" in self.conditions else OPTIONS
+        call |= {name: value for name, value in step.items() if name in names}
+        try:
+            answer = await asyncio.wait_for(self.driver(call), 2 * TIMEOUT)
+        except TimeoutError:
+            raise Failure(f"{self}: {step} got no answer") from None
+        if step["do"] == "serve":
+            if answer.get("status") not in (200, 503):
+                raise Failure(f"{self}: the middleware answered {answer}")
+            self.served += answer["status"] == 200
+            self.refused += answer["status"] == 503
+        return ABSENT | {name: value for name, value in answer.items() if value is not None}
+
+    async def send_traffic(self, stop: asyncio.Event) -> None:
+        while not stop.is_set():
+            await self.call(self.scenario["traffic"])
+            await asyncio.sleep(TRAFFIC_INTERVAL)
+
+    async def verify_total(self, cluster: Cluster) -> None:
+        """Waits for the expected total, since refunds may still run in the background."""
+        listed = next(total["is"] for total in self.scenario["totals"] if applies(total, self.conditions))
+        expected = [self.served] if listed == "served" else listed
+        async for _ in attempts(0.25):
+            if (total := await cluster.total(self.policy, self.key)) in expected:
+                return
+        raise Failure(f"{self}: the recorded total is {total}, not one of {expected}")
