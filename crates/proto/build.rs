@@ -3,6 +3,7 @@
 use std::path::PathBuf;
 
 use prost::Message as _;
+use prost_build::{Config, Service, ServiceGenerator};
 use prost_types::FileDescriptorSet;
 use prost_types::field_descriptor_proto::{Label, Type};
 
@@ -54,16 +55,31 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
     let out = PathBuf::from(std::env::var("OUT_DIR")?).join("descriptors.bin");
     std::fs::write(out, descriptors.encode_to_vec())?;
     std::fs::write(PathBuf::from(std::env::var("OUT_DIR")?).join("shapes.rs"), shapes(&descriptors))?;
-    HASHABLE
-        .iter()
-        .fold(tonic_prost_build::configure(), |builder, name| {
-            builder.message_attribute(format!(".quorate.v1.{name}"), "#[derive(Eq, Hash)]")
-        })
-        .btree_map(".quorate.v1.Plan.limits")
-        .bytes(".")
-        .codec_path("crate::codec::CountingCodec")
-        .compile_fds(descriptors)?;
-    Ok(())
+    let mut config = Config::new();
+    for name in HASHABLE {
+        config.message_attribute(format!(".quorate.v1.{name}"), "#[derive(Eq, Hash)]");
+    }
+    config.btree_map([".quorate.v1.Plan.limits"]).bytes(["."]).service_generator(Box::new(Services));
+    Ok(config.compile_fds(descriptors)?)
+}
+
+/// Generates tonic's clients and servers, so that programs written for earlier releases build without warnings.
+struct Services;
+
+impl ServiceGenerator for Services {
+    fn generate(&mut self, mut service: Service, code: &mut String) {
+        // `#[deprecated]` would fail a build that denies warnings. The comments and the descriptors keep the notice.
+        for method in &mut service.methods {
+            method.options.deprecated = None;
+        }
+        // `Requests` has gained methods. In a service with streams, defaults would remove the associated types.
+        let mut tonic = tonic_prost_build::configure()
+            .codec_path("crate::codec::CountingCodec")
+            .generate_default_stubs(service.name == "Requests")
+            .service_generator();
+        tonic.generate(service, code);
+        tonic.finalize(code);
+    }
 }
 
 /// Generates the `Shaped` impl of every message. A shape lists the numbers of all fields, and the fields that the codec

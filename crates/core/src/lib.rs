@@ -63,7 +63,7 @@ pub use ring::{HashRange, Ring, RingError};
 pub use shard::budgets::BudgetStatus;
 pub use shard::escrow::OpenEscrow;
 pub use shard::forfeit::shortfall::ForfeitStatus;
-pub use shard::idempotency::IdempotencyUsage;
+pub use shard::idempotency::{FollowUp, IdempotencyUsage};
 pub use shard::inspect::{KeyStatus, OverridePage};
 pub use shard::keys::shares::{Budget, MemoryShare, Owner};
 pub use shard::listing::{Cursor, Page, WindowUsage};

@@ -35,6 +35,8 @@ impl ShardVersion {
     pub const SCOPED_REMOVALS: ShardVersion = ShardVersion(6);
     /// The first version in which the cut of a bound evicts keys of unenforced policies.
     pub(crate) const EVICTING_CUTS: ShardVersion = ShardVersion(6);
+    /// The first version in which a follow-up lasts as long as its grant's answer, and records what stays charged.
+    pub(crate) const ENDED_GRANTS: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(6);
 

@@ -1,4 +1,7 @@
-//! A node of the Quorate rate limiter. The program `quorated` is a thin wrapper around this library.
+//! A node of the Quorate rate limiter. The program `quorated` is a thin wrapper around this crate.
+//!
+//! **The crate is not meant as a library.** Its items are public for `quorated`, the simulator and the tests. Applications
+//! use `quorate-client`, and test against its `FakeCluster`.
 //!
 //! | Modules | Purpose |
 //! |---|---|

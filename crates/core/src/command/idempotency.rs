@@ -108,7 +108,8 @@ pub struct RecordOptions {
     /// If set, the shard stores no record under the key's ID. A record that is already there still counts.
     pub transient: bool,
     /// If set, a claim, or a grant that charges something, reserves its follow-up for this long. Without memory for
-    /// that, the command is refused before it is executed.
+    /// that, the command is refused before it is executed. From shard version 6 on, the follow-up lasts at least as long as
+    /// the stored answer.
     pub reserve: Option<Micros>,
     /// The ID of the follow-up that this command fills. If the shard has none, the key's own ID applies.
     pub(crate) follow_up: Option<[u8; 16]>,
@@ -181,6 +182,12 @@ impl IdempotencyKey {
     /// Creates a key.
     pub fn new(id: [u8; 16], digest: [u8; 16], retention: Retention) -> Self {
         IdempotencyKey { id, digest, retention }
+    }
+
+    /// Creates the key of the [follow-up](RecordOptions) of the grant with this `receipt`, which is refused from `until` on.
+    /// If the grant has reserved none, the record needs memory in its owner's share.
+    pub fn of_follow_up(receipt: &Receipt, digest: [u8; 16], until: Stamp) -> Self {
+        IdempotencyKey::new(follow_up_id(receipt), digest, Retention::Handle(until))
     }
 }
 

@@ -17,12 +17,16 @@ use crate::units::{Cost, Micros, Stamp};
 
 impl Shard {
     /// Refunds `charges`. A [rollback](crate::RecordOptions::is_rollback) that leaves any in a total lists those.
+    ///
+    /// Calls `unchanged` with the index of each charge that still counts in full: for lack of memory, or because its
+    /// recorded total can no longer be lowered.
     pub(super) fn refund(
         &mut self,
         (receipt, at): (Position, Stamp),
         charges: &[Charge],
         position: Position,
         is_rollback: bool,
+        mut unchanged: impl FnMut(usize),
     ) -> Answer {
         if self.is_lost(receipt, at) {
             return Answer::Undone(0);
@@ -31,13 +35,17 @@ impl Shard {
         let mut undone = 0;
         let mut kept = Decision { allowed: true, version: self.policy_version(), ..Decision::default() };
         for (ordinal, charge @ &Charge { policy, key, cost, .. }) in (0..).zip(charges) {
-            let changed = self.keys.can_return_units(charge)
+            let has_memory = self.keys.can_return_units(charge);
+            let changed = has_memory
                 && self.correct(charge, Cost::ZERO, (receipt, at), position, |algorithm, state, is_void| {
                     !is_void && state.refund(algorithm, t, receipt, at, charge)
                 });
             undone += u16::from(changed);
-            let is_recorded = || self.policy_defs().get(policy).is_some_and(|policy| policy.record_usage);
-            if is_rollback && !changed && cost > Cost::ZERO && self.keys.owns(key) && is_recorded() {
+            let is_kept = !changed && self.records_usage(policy);
+            if is_kept || !has_memory {
+                unchanged(ordinal.into());
+            }
+            if is_rollback && is_kept && cost > Cost::ZERO && self.keys.owns(key) {
                 kept.limits.push(LimitAnswer {
                     policy,
                     ordinal,
@@ -51,14 +59,19 @@ impl Shard {
         if kept.limits.is_empty() { Answer::Undone(undone) } else { Answer::Decision(kept) }
     }
 
+    fn records_usage(&self, policy: PolicyId) -> bool {
+        self.policy_defs().get(policy).is_some_and(|policy| policy.record_usage)
+    }
+
+    /// Settles `charges`, and calls `unchanged` as [`refund`](Self::refund) does.
     pub(super) fn settle(
         &mut self,
-        receipt: Position,
-        at: Stamp,
+        (receipt, at): (Position, Stamp),
         ttl: Micros,
         charges: &[Charge],
         actual: &[Cost],
         position: Position,
+        mut unchanged: impl FnMut(usize),
     ) -> Answer {
         if charges.len() != actual.len() {
             return Answer::Refused(Refusal::Invalid(invalid::ACTUAL));
@@ -73,8 +86,9 @@ impl Shard {
         let overruns: ResolvedLimits = overruns.filter_map(|(charge, _)| self.keys.charged_limit(charge)).collect();
         let skipped = self.keys.overruns_without_capacity(&overruns);
         let mut undone = 0;
-        for (charge, &actual) in charges.iter().zip(actual).filter(|(charge, _)| !skipped.contains(&Key::of(charge))) {
-            if actual < charge.cost && !self.keys.can_return_units(charge) {
+        for (index, (charge, &actual)) in charges.iter().zip(actual).enumerate() {
+            if skipped.contains(&Key::of(charge)) || (actual < charge.cost && !self.keys.can_return_units(charge)) {
+                unchanged(index);
                 continue;
             }
             let reservation = Reservation { receipt, at, expires, cost: charge.cost };
@@ -85,6 +99,9 @@ impl Shard {
                     true => state.charge_overrun(algorithm, t, reservation, actual, position),
                 });
             undone += u16::from(changed);
+            if !changed && self.records_usage(charge.policy) {
+                unchanged(index);
+            }
         }
         // An overrun without capacity does not block the other limits. It is reported only if no other limit changed.
         // After a refusal, the sender would not forward the limits that a split has moved.

@@ -253,6 +253,13 @@ impl Gate {
     pub(crate) fn anonymous(&self) -> Access {
         Access::from(Admitted { context: Arc::clone(&self.context), principal: None, address: None, certificate: None })
     }
+
+    /// Returns the access of a call with a certificate that this gate has admitted.
+    #[cfg(test)]
+    pub(crate) fn certified(&self, identity: &quorate_tls::Identity) -> Access {
+        let principal = Some(Principal::of_certificate(identity));
+        Access::from(Admitted { context: Arc::clone(&self.context), principal, address: None, certificate: None })
+    }
 }
 
 fn certificate_key(extensions: &Extensions) -> Option<KeyFingerprint> {

@@ -70,6 +70,8 @@ impl Feature {
     pub(crate) const COMMAND_CREDENTIALS: Feature = Feature { version: 5, name: "credentials in a command" };
     /// Equal shares of the audit log for all principals.
     pub(super) const AUDIT_SHARES: Feature = Feature { version: 5, name: "shares of the audit log" };
+    /// Refunding a check by its request ID.
+    pub(crate) const REFUNDS_BY_ID: Feature = Feature { version: 6, name: "a refund by request ID" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 

@@ -22,7 +22,7 @@ use tokio::sync::mpsc;
 use super::admin::Cluster;
 use super::forward::{Relay, Remainders, SplitWatch};
 use super::node_command::{self, Commands};
-use super::request_id::Requester;
+use super::request_id::{Requester, refuse_repeats};
 use crate::auth::Access;
 use crate::caps;
 use crate::clock::{Clock, Monotonic};
@@ -314,6 +314,14 @@ impl Ingress {
         let reply = ReplySlot::new(head.tag, head.shard, to);
         if group.commands.is_empty() {
             reply.reply(Ok(Vec::new()));
+            return Ok(());
+        }
+        if head.first
+            && !frame.requests.is_empty()
+            && let Some(refusals) =
+                handle.sequencer.reader().read(|shard| refuse_repeats(shard, &group.commands)).flatten()
+        {
+            reply.reply(Ok(refusals));
             return Ok(());
         }
         let reply = reply.counting(keys.finish(frame, &self.hot_keys, arrived));

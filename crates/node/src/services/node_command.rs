@@ -11,6 +11,7 @@ use quorate_core::{
 };
 use quorate_proto::convert::{mark_from_wire, pack_answers, receipt_from_wire};
 use quorate_proto::trailers;
+use quorate_proto::v1::ended::Cause;
 use quorate_proto::v1::idempotency_record::Retention as WireRetention;
 use quorate_proto::v1::node_command::Command as WireCommand;
 use quorate_proto::v1::record_options::Class;
@@ -18,6 +19,7 @@ use quorate_proto::v1::{self, ErrorCode};
 
 use super::forward::errors::DIVIDED;
 use super::ingress::{error, upgrading};
+use super::limits::refund_digest;
 
 /// Commands, each with its position in its frame.
 pub(super) type Commands = Vec<(u32, ShardCommand)>;
@@ -284,13 +286,46 @@ pub(super) fn reply(
     }
     // A verdict is stored under another ID than its own, and needs no layout.
     let is_verdict = command.options.as_ref().is_some_and(|options| options.follows.is_some());
-    if let Some(claim) = command.record.as_ref().filter(|_| replayed && command.command.is_none() && !is_verdict) {
-        let expired = || error(ErrorCode::Unavailable, "the claim has just expired");
-        let id = record_from_wire(claim)?.id;
+    let is_claim = command.command.is_none() && !is_verdict;
+    let is_grant = matches!((&command.command, &result.answer), (Some(WireCommand::Frame(_)), Answer::Decision(decision))
+        if decision.limits.iter().any(|limit| limit.charged));
+    if let Some(record) = &command.record
+        && replayed
+        && (is_claim || is_grant)
+    {
+        // The shard may have applied later entries, and a grant's follow-up can expire together with its answer.
+        let expired = || error(ErrorCode::Unavailable, "the stored answer has just expired");
+        let id = record_from_wire(record)?.id;
         reply.layout = shard.record_layout(id, &result.receipt).ok_or_else(expired)?;
         reply.claim_until_us = shard.record_expiry(id).map(|until| until.0);
+        reply.grant_state = is_grant.then(|| grant_state(shard, &result.receipt));
+    }
+    if let Some(receipt) = &command.state_of {
+        ensure_owned(shard, home)?;
+        let receipt = receipt_from_wire(Some(receipt)).map_err(|_| malformed("receipt"))?;
+        reply.grant_state = Some(grant_state(shard, &receipt));
     }
     Ok(reply)
+}
+
+/// Returns what `shard` knows about the correction of the grant with this `receipt`.
+fn grant_state(shard: &Shard, receipt: &Receipt) -> v1::GrantState {
+    let now_us = shard.stamp().0;
+    let Some(follow_up) = shard.follow_up(receipt, refund_digest()) else {
+        return v1::GrantState { range: Some(range_to_wire(shard.arc())), now_us, ..Default::default() };
+    };
+    let cause = match follow_up.has_digest {
+        Some(true) => Cause::Refunded,
+        Some(false) => Cause::Settled,
+        None => Cause::Unspecified,
+    };
+    v1::GrantState {
+        range: Some(range_to_wire(follow_up.range)),
+        now_us,
+        until_us: Some(follow_up.until.0),
+        cause: cause.into(),
+        charged: follow_up.charged.map(|units| v1::Units { units }),
+    }
 }
 
 fn malformed(what: &str) -> v1::Error {

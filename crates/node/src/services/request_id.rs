@@ -7,7 +7,9 @@ use std::hash::Hasher as _;
 
 use prost::Message;
 use quorate_core::key::route;
-use quorate_core::{IdempotencyKey, PolicyDefs, RecordOptions, ShardCommand, TableSecret};
+use quorate_core::{
+    Answer, CommandResult, IdempotencyKey, PolicyDefs, Receipt, RecordOptions, Shard, ShardCommand, TableSecret,
+};
 use quorate_proto::convert::Malformed;
 use quorate_proto::v1::{self, ErrorCode};
 use siphasher::sip128::{Hasher128 as _, SipHasher13};
@@ -74,6 +76,18 @@ impl Requester<'_> {
         }
         Ok(())
     }
+}
+
+/// Returns the answers to a frame of nothing but repeats, on its first transmission. A resent frame may have stored the
+/// records itself, and gets its session's answers.
+///
+/// This needs neither a commit nor the leader lease: a refusal changes nothing, and sends the caller to `Requests`.
+pub(super) fn refuse_repeats(shard: &Shard, commands: &Commands) -> Option<Vec<CommandResult>> {
+    let receipt = Receipt { shard: shard.id(), ..Receipt::default() };
+    let refuse = |(place, command): &(u32, ShardCommand)| {
+        Some(CommandResult { place: *place, receipt, answer: Answer::Refused(shard.refusal_of_repeat(command)?) })
+    };
+    commands.iter().map(refuse).collect()
 }
 
 /// Returns the call of `Requests` that equals a check. No split can divide its keys, so its record needs no layout.

@@ -81,6 +81,19 @@ impl Proposer for InstantShard {
     fn expires_at(&self) -> Option<Stamp> {
         None
     }
+
+    fn version(&self) -> ShardVersion {
+        self.state.lock().unwrap().0.version()
+    }
+
+    fn allowed_version(&self) -> watch::Receiver<ShardVersion> {
+        watch::channel(self.version()).1
+    }
+
+    fn read<R>(&self, read: impl FnOnce(&Shard, Index) -> R) -> Option<R> {
+        let state = self.state.lock().unwrap();
+        Some(read(&state.0, Index(state.1)))
+    }
 }
 
 struct Harness {
@@ -97,6 +110,10 @@ fn led_by(node: NodeId) -> Leadership {
 
 /// Returns a node that leads shard 1, the lower half of the ring. Shard 2 has no replica on it.
 async fn harness() -> Harness {
+    harness_at(ShardVersion::FIRST).await
+}
+
+async fn harness_at(version: ShardVersion) -> Harness {
     let clock = Arc::new(ManualClock::at(Wall(5_000_000)));
     let cluster = ClusterClock::new(ME, Arc::clone(&clock) as _);
     cluster.set_voters(vec![ME]);
@@ -106,6 +123,7 @@ async fn harness() -> Harness {
     let (policies, follow) = watch::channel(set);
     let arc = Ring::even(2).arcs()[0].0;
     let state = Arc::new(Mutex::new((Shard::new(ShardId(1), arc), 0)));
+    state.lock().unwrap().0.apply_log_entry(Term(1), Index(0), &ShardEntry::Upgrade(version), false).unwrap();
     let (leadership, watched) = watch::channel(led_by(ME));
     let (paused, pausing) = watch::channel(false);
     let shard = InstantShard { id: ShardId(1), state: Arc::clone(&state), leadership: watched, paused: pausing };
@@ -168,6 +186,34 @@ async fn each_command_of_a_frame_is_answered() {
         }
     }
     assert_eq!(allowed, [(1, true), (1, true), (2, true), (2, false)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn frame_of_repeats_is_refused_without_a_commit_unless_it_is_resent() {
+    let harness = harness_at(ShardVersion::NEWEST).await;
+    let key = keys(true).next().unwrap();
+    let opened =
+        harness.state.lock().unwrap().0.apply_command(Term(1), Index(1), Stamp(0), &ShardCommand::OpenNextSession);
+    let Answer::SessionOpened(session) = opened.answer else { panic!("{opened:?}") };
+    let send = async |sequence, first, ids: &[&str]| {
+        let mut packer = FramePacker::default();
+        for (place, id) in (0..).zip(ids) {
+            packer.check(place, &[LimitRef { policy: PolicyId(1), key: key.as_bytes(), cost: Cost::ONE }], false, None);
+            packer.identify(place, v1::RequestId { id: (*id).into(), ..Default::default() });
+        }
+        let frame = Some(FrameId { session, sequence: Sequence(sequence), lowest_unanswered: Sequence(1) });
+        let answers = ask(&harness, vec![packer.pack(&FrameHead { frame, first, ..head(1) })]).await;
+        let mut results: Vec<_> = answers.iter().flat_map(|answer| unpack_answer(answer).unwrap()).collect();
+        results.sort_by_key(|result| result.place);
+        results.into_iter().map(|result| result.outcome).collect::<Vec<_>>()
+    };
+    let granted = send(1, true, &["a"]).await;
+    assert_eq!(send(1, false, &["a"]).await, granted);
+    let mixed = send(2, true, &["a", "b"]).await;
+    assert!(matches!(mixed[..], [Outcome::Error(_), Outcome::Answer(_)]), "{mixed:?}");
+    harness.paused.send_replace(true);
+    let refused = tokio::time::timeout(std::time::Duration::from_secs(1), send(3, true, &["b"])).await;
+    assert_eq!(refused.unwrap(), mixed[..1]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -24,6 +24,7 @@ const SUBSCRIPTIONS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fix
 const FLOORS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/floors.tar.gz");
 const REMOVALS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/removals.tar.gz");
 const LAG_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lag.tar.gz");
+const ENDED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/ended.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -545,4 +546,43 @@ fn lag_in_its_fixture_passes_to_a_child() {
 fn write_lag_fixture() {
     let lag = TimeLag::between(Stamp(5), Stamp(DAY_US));
     write(LAG_FIXTURE, &[ShardEntry::Upgrade(ShardVersion::TIME_LAG), ShardEntry::Lag(lag)]);
+}
+
+/// The receipt of the reservation in [`ENDED_FIXTURE`].
+const RESERVED: Receipt = Receipt { shard: ShardId(1), term: Term(1), index: Index(3), place: 0, stamp: Stamp(0) };
+
+#[test]
+fn settlement_in_its_fixture_keeps_its_amount_as_long_as_the_request() {
+    let follow_up = verified(ENDED_FIXTURE).1.follow_up(&RESERVED, [3; 16]).expect("the reservation has a follow-up");
+    assert_eq!((follow_up.until, follow_up.has_digest, follow_up.charged), (Stamp(DAY_US), Some(true), Some(vec![1])));
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/ended.tar.gz"]
+fn write_ended_fixture() {
+    let (version, policy, key) = (ShardVersion::for_cluster(6), PolicyId(1), subject::fingerprint(0, 0));
+    let def = PolicyDef::new("w", AlgorithmDef::FixedWindow { limit: 100, window: Micros(DAY_US) }).with_id(policy);
+    let (cost, ttl) = (Cost::new(40).expect("the cost is valid"), Micros(60_000_000));
+    let entry = |command: ShardCommand, key, reserve| {
+        let mut options = RecordOptions::new("token:shop");
+        options.reserve = reserve;
+        let command = command.once(key).expect("the command can have a record").with_record_options(options);
+        ShardEntry::batch(version, Stamp(0), [CommandList::of([command])])
+    };
+    let check = Check { limits: [Limit { policy, key, cost }].into(), ..Check::default() };
+    let reserve = ShardCommand::from_check(check, CheckKind::Reserve(ttl), &[]);
+    let settle = ShardCommand::Settle {
+        receipt: RESERVED.position(),
+        at: RESERVED.stamp,
+        ttl,
+        charges: [Charge { policy, key, cost, mark: None }].into(),
+        actual: [Cost::ONE].into_iter().collect(),
+    };
+    let log = [
+        ShardEntry::Upgrade(version),
+        ShardEntry::Policies { stamp: Stamp(0), change: replacement(&PolicyDefs::new(PolicyVersion(1), [def])) },
+        entry(reserve, IdempotencyKey::new([1; 16], [2; 16], Retention::key_for(Micros(DAY_US))), Some(ttl)),
+        entry(settle, IdempotencyKey::of_follow_up(&RESERVED, [3; 16], Stamp(ttl.0)), None),
+    ];
+    write(ENDED_FIXTURE, &log);
 }

@@ -4,6 +4,8 @@
 //! Only the denial of a request ID on one shard, without `retry`, may be followed by another answer. So no charge stands
 //! once a retry was denied, however late the first attempt arrives.
 //!
+//! A repeat reports a correction that was confirmed before it began, and no end that the logs contradict.
+//!
 //! A denial across shards is the same only in its verdict: it lists the shards that answered in time. A key counts as
 //! new after its lifetime, which only a jump of the clocks reaches within a run. A restored cluster gives the same
 //! answers with other handles. [`permits`](super::permits) checks the repeats of a permit that no longer counts.
@@ -11,6 +13,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use quorate_core::{Fingerprint, Index, Position, ShardCommand, ShardId, ShardVersion};
+use quorate_proto::v1::ended::Cause;
 use quorate_proto::{trailers, v1};
 use tonic::Code;
 
@@ -42,6 +45,7 @@ struct Correction {
 pub struct Once<'a> {
     calls: &'a IdempotentCalls,
     key_space: &'a KeySpace,
+    replays: &'a BTreeMap<ShardId, Replay>,
     /// The attempts to send each request and to use its handle.
     attempts: Vec<Vec<&'a Attempt>>,
     /// The place and time of each command that checks, reserves or adjusts a key.
@@ -78,11 +82,11 @@ fn is_success(reply: &&Reply) -> bool {
 
 impl<'a> Once<'a> {
     /// Indexes the calls and the logs.
-    pub fn new(calls: &'a IdempotentCalls, replays: &BTreeMap<ShardId, Replay>, key_space: &'a KeySpace) -> Self {
+    pub fn new(calls: &'a IdempotentCalls, replays: &'a BTreeMap<ShardId, Replay>, key_space: &'a KeySpace) -> Self {
         let mut attempts = vec![Vec::new(); calls.requests.len()];
         calls.attempts.iter().for_each(|attempt| attempts[attempt.request].push(attempt));
         let (executed, corrections, unstored) = Default::default();
-        let mut once = Once { calls, key_space, attempts, executed, corrections, unstored, end: 0 };
+        let mut once = Once { calls, key_space, replays, attempts, executed, corrections, unstored, end: 0 };
         for (shard, replay) in replays {
             once.end = once.end.max(replay.time_after(u64::MAX));
             once.unstored.extend(replay.unstored.iter().map(|position| (*shard, *position)));
@@ -303,6 +307,7 @@ impl<'a> Once<'a> {
         for (number, request) in self.requests() {
             let described = |problem: String| format!("{request:?}: {problem}");
             request.tags().try_for_each(|tag| self.check_tag(number, tag, model, coverage)).map_err(described)?;
+            self.sends(number).try_for_each(|attempt| self.check_ended(attempt)).map_err(described)?;
             let mut replies = self.replies(number).flatten();
             let is_reused =
                 |reply: &Reply| matches!(reply, Reply::Failed { reason, .. } if reason == trailers::KEY_REUSED);
@@ -319,6 +324,41 @@ impl<'a> Once<'a> {
             self.check_handle(grant, method).map_err(described)?;
             if let Some(Reply::Corrected(changed)) = attempt.reply {
                 self.check_spend(grant, method, *actual, changed, model).map_err(described)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Checks the end that `attempt` reports for its grant, by the request's tags.
+    fn check_ended(&self, attempt: &Attempt) -> CheckResult {
+        let Some(Reply::Decided(decision, Some(handle))) = &attempt.reply else { return Ok(()) };
+        let confirmed = self.attempts[attempt.request].iter().find_map(|other| match (&other.call, &other.reply) {
+            (Call::Spend(grant, actual), Some(Reply::Corrected(_)))
+                if !grant.is_permit && other.ended_at < attempt.started_at =>
+            {
+                Some(if actual.is_some() { Cause::Settled } else { Cause::Refunded })
+            }
+            _ => None,
+        });
+        let is_tracked = decision.limits.iter().map(|limit| place(limit.receipt)).all(|(shard, position)| {
+            self.replays.get(&shard).is_some_and(|replay| replay.version_at(position).get() >= 6)
+        });
+        let confirmed = confirmed.filter(|_| is_tracked);
+        for (at, limit) in decision.limits.iter().enumerate().filter(|(_, limit)| limit.policy == TAGS) {
+            let correction = self.corrections.get(&place(limit.receipt));
+            let actual =
+                correction.filter(|it| it.charged_at == limit.receipt.unwrap_or_default().stamp_us).map(|it| it.actual);
+            let is_right = match (attempt.ended.as_ref().map(|ended| (ended.cause(), ended.charged[at])), confirmed) {
+                (None, confirmed) => confirmed.is_none(),
+                (Some((cause, _)), Some(confirmed)) if cause != confirmed => false,
+                (Some((Cause::Expired, units)), _) => {
+                    actual.is_none() && units == limit.cost && handle.expires_us <= self.end
+                }
+                // A correction may not have reached this shard, or have found no memory.
+                (Some((_, units)), _) => Some(units) == actual || units == limit.cost,
+            };
+            if !is_right {
+                return Err(format!("{} was corrected to {actual:?} ({confirmed:?}), despite {attempt:?}", limit.key));
             }
         }
         Ok(())

@@ -152,7 +152,7 @@ impl Reservation {
                     idempotency_key: self.settlement_key,
                     named: Vec::new(),
                 };
-                let settled = service.settle(within(TIMEOUT, settle)).await;
+                let settled = Limits::settle(service, within(TIMEOUT, settle)).await;
                 Reserved::Granted { is_settlement_refused: settled.is_err_and(|status| is_full(&status)) }
             }
             Err(status) if is_full(&status) => Reserved::Refused { is_keyed },

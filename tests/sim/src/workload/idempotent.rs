@@ -106,6 +106,13 @@ pub enum Reply {
     },
 }
 
+/// The parts of a response that may differ between the repeats of a call.
+#[derive(Debug, Default)]
+pub struct ReplayMarks {
+    is_replayed: bool,
+    ended: Option<v1::Ended>,
+}
+
 /// One call through one node.
 #[derive(Clone, Debug)]
 pub struct Attempt {
@@ -117,6 +124,8 @@ pub struct Attempt {
     pub reply: Option<Reply>,
     /// Whether the response says that it is a stored one.
     pub is_replayed: bool,
+    /// The end of the grant, if the response reports one.
+    pub ended: Option<v1::Ended>,
     /// The cluster version that the node knew when the call started.
     pub cluster_version: u32,
     /// The simulated time at which the call started.
@@ -231,6 +240,7 @@ impl IdempotentCalls {
             call: call.clone(),
             reply,
             is_replayed,
+            ended: None,
             cluster_version,
             started_at,
             ended_at,
@@ -275,9 +285,10 @@ impl IdempotentCalls {
     }
 
     /// Records the response to attempt `number`, and whether it is a stored one.
-    pub fn end(&mut self, number: usize, (reply, is_replayed): (Reply, bool), now: i64) {
+    pub fn end(&mut self, number: usize, (reply, ReplayMarks { is_replayed, ended }): (Reply, ReplayMarks), now: i64) {
         let attempt = &mut self.attempts[number];
         (attempt.reply, attempt.is_replayed, attempt.ended_at) = (Some(reply), is_replayed, now);
+        attempt.ended = ended;
         if attempt.has_stored_answer()
             && let Some(due) = self.delayed.get_mut(&attempt.request)
         {
@@ -323,14 +334,21 @@ impl IdempotentCalls {
 
 impl Call {
     /// Makes the call through `service`. Returns the response, and whether it says that it is a stored one.
-    pub async fn make(self, service: &(impl Limits + Requests), timeout: Duration) -> (Reply, bool) {
+    pub async fn make(self, service: &(impl Limits + Requests), timeout: Duration) -> (Reply, ReplayMarks) {
         self.try_make(service, timeout).await.unwrap_or_else(|status| {
             let may_have_charged = status.metadata().contains_key(trailers::MAY_HAVE_CHARGED);
-            (Reply::Failed { code: status.code(), reason: reason(&status).to_owned(), may_have_charged }, false)
+            (
+                Reply::Failed { code: status.code(), reason: reason(&status).to_owned(), may_have_charged },
+                ReplayMarks::default(),
+            )
         })
     }
 
-    async fn try_make(self, service: &(impl Limits + Requests), timeout: Duration) -> Result<(Reply, bool), Status> {
+    async fn try_make(
+        self,
+        service: &(impl Limits + Requests),
+        timeout: Duration,
+    ) -> Result<(Reply, ReplayMarks), Status> {
         let idempotency_key = match &self {
             Call::Send(request, None) => request.key.clone(),
             _ => String::new(),
@@ -346,14 +364,20 @@ impl Call {
                     None => Limits::check(service, within(timeout, call)),
                     request => Requests::check(service, within(timeout, v1::CheckWithId { request, call: Some(call) })),
                 };
-                let (response, is_replayed) = open(response.await?);
+                let (response, marks) = open(response.await?);
                 let handle = response.refund_handle.or(response.permit_handle);
-                (Reply::Decided(response.decision.unwrap_or_default(), handle), is_replayed)
+                (
+                    Reply::Decided(response.decision.unwrap_or_default(), handle),
+                    ReplayMarks { ended: response.ended, ..marks },
+                )
             }
             Call::Send(Request { method: Method::Reserve(ttl), limits, .. }, id) => {
                 let call = v1::ReserveRequest { limits, idempotency_key, ttl_us: Some(ttl) };
-                let (response, is_replayed) = open(reserve(service, timeout, call, id).await?);
-                (Reply::Decided(response.decision.unwrap_or_default(), response.handle), is_replayed)
+                let (response, marks) = open(reserve(service, timeout, call, id).await?);
+                (
+                    Reply::Decided(response.decision.unwrap_or_default(), response.handle),
+                    ReplayMarks { ended: response.ended, ..marks },
+                )
             }
             Call::Send(Request { method: Method::Adjust, mut limits, .. }, id) => {
                 let v1::CallerLimit { policy, key, .. } = limits.remove(0);
@@ -364,24 +388,24 @@ impl Call {
                         Requests::adjust(service, within(timeout, v1::AdjustWithId { request, call: Some(call) }))
                     }
                 };
-                let (response, is_replayed) = open(response.await?);
-                (Reply::Adjusted(response), is_replayed)
+                let (response, marks) = open(response.await?);
+                (Reply::Adjusted(response), marks)
             }
             Call::Spend(grant, None) if grant.is_permit => {
                 let release = v1::HandleRequest { handle: grant.handle.text, ..Default::default() };
-                let (response, is_replayed) = open(service.release(within(timeout, release)).await?);
-                (Reply::Corrected(response.released.into()), is_replayed)
+                let (response, marks) = open(Requests::release(service, within(timeout, release)).await?);
+                (Reply::Corrected(response.released.into()), marks)
             }
             Call::Spend(grant, None) => {
                 let refund = v1::HandleRequest { handle: grant.handle.text, ..Default::default() };
-                let (response, is_replayed) = open(service.refund(within(timeout, refund)).await?);
-                (Reply::Corrected(response.changed), is_replayed)
+                let (response, marks) = open(Requests::refund(service, within(timeout, refund)).await?);
+                (Reply::Corrected(response.changed), marks)
             }
             Call::Spend(grant, Some(actual)) => {
                 let actual = vec![actual; grant.decision.limits.len()];
                 let settle = v1::SettleRequest { handle: grant.handle.text, actual, ..Default::default() };
-                let (response, is_replayed) = open(service.settle(within(timeout, settle)).await?);
-                (Reply::Corrected(response.changed), is_replayed)
+                let (response, marks) = open(Requests::settle(service, within(timeout, settle)).await?);
+                (Reply::Corrected(response.changed), marks)
             }
         })
     }
@@ -401,9 +425,9 @@ pub(super) async fn reserve(
 }
 
 /// Returns the message of `response`, and whether it is marked as a stored one.
-fn open<T>(response: tonic::Response<T>) -> (T, bool) {
+fn open<T>(response: tonic::Response<T>) -> (T, ReplayMarks) {
     let is_replayed = response.metadata().contains_key(trailers::REPLAYED);
-    (response.into_inner(), is_replayed)
+    (response.into_inner(), ReplayMarks { is_replayed, ended: None })
 }
 
 /// Returns the value of the reason trailer, or an empty string.

@@ -18,7 +18,7 @@ use super::{CLIENT_COUNT, World};
 use crate::common::coverage::Fault;
 use crate::common::layout::MachineId;
 use crate::workload::flood::Records;
-use crate::workload::idempotent::Reply;
+use crate::workload::idempotent::{ReplayMarks, Reply};
 use crate::workload::requests::Framed;
 
 /// The number of calls that start at each of the operator's polls.
@@ -44,7 +44,7 @@ impl World {
             let version = node.state().map_or(0, |state| state.cluster_version);
             let (number, call) = observer.observations().idempotent.start(random, mix, version, self.now);
             let timeout = Duration::from_millis(TIMEOUTS_MS[random.random_range(0..TIMEOUTS_MS.len())]);
-            let end = move |reply: (Reply, bool)| {
+            let end = move |reply: (Reply, ReplayMarks)| {
                 trace.line(format_args!("attempt {number} returns {reply:?}"));
                 observer.observations().idempotent.end(number, reply, trace.now());
             };
@@ -57,7 +57,7 @@ impl World {
                     let Some(client) = client.await else { return };
                     let reply = framed.make(&client, timeout).await;
                     coverage.add(Fault::RequestInFrame, matches!(reply, Reply::Decided(..)).into());
-                    end((reply, false));
+                    end((reply, ReplayMarks::default()));
                 });
             } else {
                 self.shared.trace.line(format_args!("attempt {number} starts on machine {machine_id}: {call:?}"));

@@ -21,11 +21,13 @@
 
 mod admission;
 mod blocks;
+mod follow_up;
 mod homes;
 mod pool;
 mod record;
 mod store;
 
+pub use self::follow_up::FollowUp;
 use self::homes::Homes;
 pub(super) use self::record::Pool;
 pub(crate) use self::record::Record;
@@ -57,6 +59,14 @@ impl Shard {
     #[doc(hidden)]
     pub fn record_expiry(&self, id: [u8; 16]) -> Option<Stamp> {
         Some(self.records.get(id, self.stamp())?.until)
+    }
+
+    /// Returns the refusal that `command` gets in a session's frame, if it repeats a request ID whose answer is stored.
+    pub fn refusal_of_repeat(&self, command: &ShardCommand) -> Option<Refusal> {
+        let ShardCommand::Idempotent(idempotent) = command else { return None };
+        let record = self.records.get(idempotent.key().id, self.stamp())?;
+        let is_repeat = idempotent.is_request() && record.matches(idempotent.key().digest) && self.owns_anchor(command);
+        (is_repeat && record.answer(self)?.1 != Answer::Done).then_some(Refusal::Invalid(reasons::REPEATED))
     }
 
     /// Copies the records of corrections to new IDs, for a shard that is restored into a cluster that derives other
@@ -107,6 +117,7 @@ impl Shard {
             known = known.filter(|known| !is_same || known.answer(self).is_none());
         }
         let is_compact = self.version() >= ShardVersion::REQUEST_IDS;
+        let reports_ends = self.version() >= ShardVersion::ENDED_GRANTS;
         let mut record = Record::empty(key.id, pool, until, options.map(|options| options.owner.clone()), is_compact);
         record.class = options.map(|options| options.class).unwrap_or_default();
         if is_compact {
@@ -124,7 +135,13 @@ impl Shard {
             }
             Some(_) if !is_same => return refuse(reused),
             Some((Some(stored), known)) => match (command, stored) {
-                (Some(_), (_, Answer::Done)) => known.pool == pool,
+                (Some(_), (_, Answer::Done)) => {
+                    if reports_ends && follow_up == Some(known.id) {
+                        record.id = known.id;
+                        record.until = until.max(known.until);
+                    }
+                    known.pool == pool
+                }
                 (Some(_), stored) => return stored,
                 (None, (first, _)) => {
                     self.reclassify([known.id, follow_up_id(&first)], record.class);
@@ -141,7 +158,15 @@ impl Shard {
             Some(refund @ ShardCommand::Refund { receipt: of, at, charges })
                 if options.is_some_and(|options| options.is_rollback) && self.owns_anchor(refund) =>
             {
-                self.refund((*of, *at), charges, receipt.position(), true)
+                self.refund((*of, *at), charges, receipt.position(), true, drop)
+            }
+            Some(command)
+                if reports_ends
+                    && options.is_some()
+                    && pool == Pool::Handles
+                    && record.class != RecordClass::Release =>
+            {
+                self.execute_follow_up(command, receipt, &mut record)
             }
             Some(command) => self.execute(command, receipt).1,
             None => Answer::Done,
@@ -155,7 +180,8 @@ impl Shard {
         if let Some(RecordOptions { owner, reserve: Some(lifetime), .. }) = options
             && has_follow_up(&answer)
         {
-            let until = now.saturating_add(*lifetime);
+            let correctable_until = now.saturating_add(*lifetime);
+            let until = if reports_ends && is_stored { until.max(correctable_until) } else { correctable_until };
             let mut reserved =
                 Record::empty(follow_up_id(receipt), Pool::Handles, until, Some(owner.clone()), is_compact);
             if is_compact {

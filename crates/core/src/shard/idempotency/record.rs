@@ -4,7 +4,8 @@
 //! record  = id:16  digest:16  flags:byte  [layout:uint]  until:int  part(answers)    one answer; see `codec::answer`
 //! owned   = record  owner:text                                                       an empty follow-up has no answer
 //! compact = id:16  until:int  part(body)  (owner:text)?                              version 5
-//! body    = flags:byte  [layout:uint]  [part(home:2*)]  [digest:(8 | 16)  answers]   also the form in memory
+//! body    = flags:byte  [layout:uint]  [part(home:2*)]  [charged]  [digest:(8 | 16)  answers]   also the form in memory
+//! charged = count:uint  units:uint*                                                  version 6
 //! ```
 
 use std::sync::Arc;
@@ -39,6 +40,7 @@ const LAYOUT: u8 = 2;
 const COMPACT: u8 = 4;
 const CLASS_SHIFT: u8 = 3;
 const HOMES: u8 = 32;
+const CHARGED: u8 = 64;
 
 /// The memory budget that a record counts against.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +79,9 @@ pub(crate) struct Record {
     pub(super) class: RecordClass,
     /// Only a compact record has any.
     pub(super) homes: Homes,
+    /// For a refund or settlement from [`ENDED_GRANTS`](crate::ShardVersion::ENDED_GRANTS) on: the units that stay of each
+    /// charge whose key the shard owned.
+    pub(crate) charged: Vec<u64>,
     /// The encoded receipt and answer. Invariant: it decodes, or is empty in a follow-up that is only reserved.
     run: SmallVec<[u8; 64]>,
 }
@@ -84,8 +89,8 @@ pub(crate) struct Record {
 impl Record {
     /// Creates a record without an answer.
     pub(super) fn empty(id: [u8; 16], pool: Pool, until: Stamp, owner: Option<Arc<str>>, is_compact: bool) -> Record {
-        let (digest, layout, class, run) = Default::default();
-        Record { id, digest, pool, until, owner, layout, is_compact, class, homes: Homes::default(), run }
+        let (digest, layout, class, homes, charged, run) = Default::default();
+        Record { id, digest, pool, until, owner, layout, is_compact, class, homes, charged, run }
     }
 
     /// Returns the record with the answer to the request that has this `digest`.
@@ -137,6 +142,7 @@ impl Record {
         let hash = hash.word((self.flags() & !LAYOUT).into()).word(self.until.0 as u64).bytes(&self.run);
         let hash = if self.layout > 0 { hash.word(self.layout.into()) } else { hash };
         let hash = if self.homes.are_known() { hash.bytes(self.homes.as_bytes()) } else { hash };
+        let hash = self.charged.iter().copied().fold(hash, Hash::word);
         self.owner.iter().fold(hash, |hash, owner| hash.bytes(owner.as_bytes())).end()
     }
 
@@ -146,6 +152,7 @@ impl Record {
             | flag(self.layout > 0, LAYOUT)
             | flag(self.is_compact, COMPACT)
             | flag(self.homes.are_known(), HOMES)
+            | flag(!self.charged.is_empty(), CHARGED)
             | (self.class as u8) << CLASS_SHIFT
     }
 
@@ -157,6 +164,10 @@ impl Record {
         if self.homes.are_known() {
             put_part(out, |out| out.extend_from_slice(self.homes.as_bytes()));
         }
+        if !self.charged.is_empty() {
+            put_uint(out, self.charged.len() as u64);
+            self.charged.iter().for_each(|units| put_uint(out, *units));
+        }
     }
 
     /// Returns an empty record with the output of [`put_flags`](Self::put_flags), which may set the `known` flags.
@@ -165,8 +176,10 @@ impl Record {
         let pool = if flags & HANDLE != 0 { Pool::Handles } else { Pool::Keys };
         let layout = if flags & LAYOUT != 0 { from.uint32("a layout")? } else { 0 };
         let homes = if flags & HOMES != 0 { Homes::from_bytes(from.part()?.rest())? } else { Homes::default() };
-        let class = record_class((flags & !HOMES) >> CLASS_SHIFT)?;
-        Ok(Record { layout, class, homes, ..Record::empty(id, pool, Stamp(0), None, flags & COMPACT != 0) })
+        let count = if flags & CHARGED != 0 { from.count(1)? } else { 0 };
+        let charged = (0..count).map(|_| from.uint()).collect::<Result<_, _>>()?;
+        let class = record_class((flags & !(HOMES | CHARGED)) >> CLASS_SHIFT)?;
+        Ok(Record { layout, class, homes, charged, ..Record::empty(id, pool, Stamp(0), None, flags & COMPACT != 0) })
     }
 
     /// Appends all but the ID, the expiry and the owner.

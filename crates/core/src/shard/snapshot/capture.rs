@@ -121,6 +121,7 @@ impl CapturedState {
             put_lag(&mut blocks.payload, shard.lag);
             blocks.flush(LAG)?;
             plans::write_timelines(&mut blocks, shard, SCOPED_TIMELINES)?;
+            idempotency::write_corrections(&mut blocks, shard)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

@@ -1,11 +1,14 @@
 //! The snapshot sections for the records of idempotency keys and handles: one for those without an owner, and in format
 //! 4 one for those with one. Format 5 adds one for the compact records, one for the bounds of a resized shard, and one
-//! for the sweep after a split. Each is left out if it would be empty.
+//! for the sweep after a split. Format 6 adds one for the corrections that list what stays charged. Each is left out
+//! if it would be empty.
 
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{COMPACT_RECORDS, IDEMPOTENCY, OWNED_RECORDS, RECORD_BOUNDS, RECORD_SWEEP, get_count};
+use super::sections::{
+    COMPACT_RECORDS, CORRECTIONS, IDEMPOTENCY, OWNED_RECORDS, RECORD_BOUNDS, RECORD_SWEEP, get_count,
+};
 use crate::codec::{DecodeError, Reader, put_optional};
 use crate::shard::Shard;
 use crate::shard::budgets::Resized;
@@ -28,7 +31,11 @@ pub(super) fn write_owned(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Re
 }
 
 pub(super) fn write_compact(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    write_section(blocks, COMPACT_RECORDS, shard.records.iter().filter(|record| record.is_compact))?;
+    write_section(
+        blocks,
+        COMPACT_RECORDS,
+        shard.records.iter().filter(|record| record.is_compact && record.charged.is_empty()),
+    )?;
     if crate::planted!(SnapshotOmitsResize) {
         return Ok(());
     }
@@ -49,6 +56,10 @@ pub(super) fn write_compact(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::
     blocks.flush(RECORD_SWEEP)
 }
 
+pub(super) fn write_corrections(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    write_section(blocks, CORRECTIONS, shard.records.iter().filter(|record| !record.charged.is_empty()))
+}
+
 fn write_section(blocks: &mut BlockWriter<'_>, section: u32, records: impl Iterator<Item = Record>) -> io::Result<()> {
     if crate::planted!(SnapshotOmitsRecords) {
         return Ok(());
@@ -67,6 +78,7 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
     let version = match section {
         IDEMPOTENCY => ShardVersion::ESCROW,
         OWNED_RECORDS => ShardVersion::SHARES,
+        CORRECTIONS => ShardVersion::ENDED_GRANTS,
         _ => ShardVersion::REQUEST_IDS,
     };
     let mut is_valid = shard.version() >= version;
@@ -83,9 +95,10 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
     }
     while from.left() > 0 {
         let record = match section {
-            COMPACT_RECORDS => Record::decode_compact(from)?,
+            COMPACT_RECORDS | CORRECTIONS => Record::decode_compact(from)?,
             _ => Record::decode(from, section == OWNED_RECORDS)?,
         };
+        is_valid &= record.charged.is_empty() != (section == CORRECTIONS);
         is_valid &= !shard.records.put(&record);
     }
     Ok(is_valid)

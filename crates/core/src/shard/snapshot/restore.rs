@@ -13,7 +13,9 @@ use super::sections::{
     LATER_VERSION, LINEAGE, OPTIONS, OWNED_RECORDS, PAST_FRACTIONS, PAST_OPTIONS, PLAN_HISTORIES, PLANNED_KEYS,
     POLICIES, RECORD_BOUNDS, RECORD_SWEEP, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
 };
-use super::sections::{FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG, MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6};
+use super::sections::{
+    CORRECTIONS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG, MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6,
+};
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::entry::get_lag;
 use crate::codec::fields::{get_key, get_position};
@@ -63,7 +65,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=SCOPED_TIMELINES).contains(&section) {
+        if (HEAD..=CORRECTIONS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -160,7 +162,7 @@ impl Restorer {
                     }
                 }
             }
-            IDEMPOTENCY | OWNED_RECORDS | COMPACT_RECORDS | RECORD_BOUNDS | RECORD_SWEEP => {
+            IDEMPOTENCY | OWNED_RECORDS | COMPACT_RECORDS | RECORD_BOUNDS | RECORD_SWEEP | CORRECTIONS => {
                 let payload = from.take(from.left())?;
                 if !idempotency::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid idempotency records");

@@ -57,6 +57,7 @@ pub(super) const TIMELINES: u32 = 35;
 pub(super) const VERSION_6: u32 = 36;
 pub(super) const LAG: u32 = 37;
 pub(super) const SCOPED_TIMELINES: u32 = 38;
+pub(super) const CORRECTIONS: u32 = 39;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {

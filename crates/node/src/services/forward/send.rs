@@ -1,6 +1,6 @@
 //! Sends one command to the leader of a shard, and decodes its answer.
 
-use quorate_core::{Answer, HashRange, IdempotencyKey, Micros, Receipt, Stamp};
+use quorate_core::{Answer, HashRange, IdempotencyKey, Micros, Receipt, Retention, Stamp};
 use quorate_proto::convert::{FrameHead, FramePacker, Outcome, unpack_answer};
 use quorate_proto::v1::node_command::Command;
 use quorate_proto::v1::record_options::Class;
@@ -47,6 +47,7 @@ pub(crate) struct Outgoing {
     safety: RetrySafety,
     options: v1::RecordOptions,
     permits: Vec<v1::HashedCharge>,
+    state_of: Option<v1::Receipt>,
     is_bare: bool,
 }
 
@@ -63,8 +64,10 @@ pub(crate) struct Executed<A = Answer> {
     pub(crate) has_other_permits: bool,
     /// The layout with which a claim was first made.
     pub(crate) layout: u32,
-    /// The time at which a replayed claim expires, if the leader reports it.
+    /// The time at which a replayed claim or grant expires, if the leader reports it.
     pub(crate) claim_until: Option<Stamp>,
+    /// The correction of a replayed grant, if the leader reports it.
+    pub(crate) grant_state: Option<Box<v1::GrantState>>,
     /// The tightest limit after a settlement.
     pub(crate) allowance: Option<v1::Allowance>,
     /// The range that the shard owned when it executed the command.
@@ -75,7 +78,14 @@ pub(crate) struct Executed<A = Answer> {
 
 impl Outgoing {
     pub(crate) fn new(command: Command, safety: RetrySafety) -> Outgoing {
-        Outgoing { command: Some(command), safety, options: Default::default(), permits: Vec::new(), is_bare: false }
+        Outgoing {
+            command: Some(command),
+            safety,
+            options: Default::default(),
+            permits: Vec::new(),
+            state_of: None,
+            is_bare: false,
+        }
     }
 
     /// Sends a frame as a client would, which works at every cluster version. It cannot have a record, and a refusal
@@ -87,12 +97,24 @@ impl Outgoing {
     /// Binds the record's ID to its digest, and executes nothing.
     pub(crate) fn claim(record: IdempotencyKey) -> Outgoing {
         let (options, permits) = Default::default();
-        Outgoing { command: None, safety: RetrySafety::Deduplicated(record), options, permits, is_bare: false }
+        Outgoing {
+            command: None,
+            safety: RetrySafety::Deduplicated(record),
+            options,
+            permits,
+            state_of: None,
+            is_bare: false,
+        }
     }
 
     /// Only finds out whether the record exists: if it does, the answer is replayed. Needs cluster version 4.
     pub(crate) fn look_up(record: IdempotencyKey) -> Outgoing {
         Outgoing { options: v1::RecordOptions { transient: true, ..Default::default() }, ..Outgoing::claim(record) }
+    }
+
+    /// Only asks for the state of the grant with this `receipt`. It goes through the log, so the shard's time is current.
+    pub(crate) fn state_of(receipt: Option<v1::Receipt>) -> Outgoing {
+        Outgoing { state_of: receipt, ..Outgoing::look_up(IdempotencyKey::new([0; 16], [0; 16], Retention::Key)) }
     }
 
     /// Makes a grant or a claim reserve the record of its correction, if that may come within a `lifetime`.
@@ -135,6 +157,7 @@ impl Executed {
             has_other_permits,
             layout,
             claim_until,
+            grant_state,
             allowance,
             range,
             owned_now,
@@ -148,6 +171,7 @@ impl Executed {
             has_other_permits,
             layout,
             claim_until,
+            grant_state,
             allowance,
             range,
             owned_now,
@@ -164,7 +188,7 @@ impl Call {
 
     /// Executes a command on the shard that owns `hash`. An error is marked if the command may have been executed.
     pub(crate) async fn send(&self, hash: u64, outgoing: Outgoing) -> Result<Executed, Status> {
-        let Outgoing { mut command, safety, options, permits, is_bare } = outgoing;
+        let Outgoing { mut command, safety, options, permits, state_of, is_bare } = outgoing;
         let layout = self.state.layout();
         let ends_by_cluster_clock = matches!(safety, RetrySafety::DeduplicatedByClock(_));
         let options =
@@ -182,7 +206,7 @@ impl Call {
         };
         let call = match command {
             Some(Command::Frame(frame)) if is_bare && record.is_none() => keys_call::Call::Frame(frame),
-            command => keys_call::Call::Command(v1::NodeCommand { record, command, options, permits }),
+            command => keys_call::Call::Command(v1::NodeCommand { record, command, options, permits, state_of }),
         };
         let Routed { reply, mut had_lost_attempt } = self.ask_leader(hash, self.request(call), repeat).await;
         if quorate_core::planted!(KeyedTimeoutHidesCharge) && matches!(safety, RetrySafety::Deduplicated(_)) {
@@ -207,6 +231,7 @@ impl Call {
                     has_other_permits,
                     layout,
                     claim_until,
+                    grant_state: reply.grant_state.map(Box::new),
                     allowance,
                     range,
                     owned_now,

@@ -73,6 +73,9 @@ impl<C: Cluster> Limits<C> {
                 result(requests_server::Requests::adjust(&self, head.with(request)).await)
             }
             Some(Method::Block(request)) => result(requests_server::Requests::block(&self, head.with(request)).await),
+            Some(Method::RefundCheck(request)) => {
+                result(requests_server::Requests::refund_check(&self, head.with(request)).await)
+            }
             None => result::<()>(Err(Status::unimplemented("this node does not know the call; upgrade it"))),
         }
     }

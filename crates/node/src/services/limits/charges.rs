@@ -12,7 +12,7 @@ use quorate_proto::v1::node_command::Command;
 use tonic::Status;
 
 use super::multi_shard::Outcome;
-use super::records::Protection;
+use super::records::{CallId, Protection};
 use super::response::{is_replayed, merge, us};
 use super::sharded::{
     ChargeKind, Decided, NO_POLICY, Part, RoutedLimit, ShardedCheck, decided, name_missing_policy, normalize,
@@ -26,26 +26,36 @@ use crate::services::forward::{Call, Executed, Outgoing, RetrySafety, check_unit
 use crate::services::request_id;
 
 impl Call {
+    /// Validates, normalizes and authorizes a check. Returns its parts, and the ID under which its answer is stored.
+    pub(super) async fn prepare_check(
+        &mut self,
+        request: &mut v1::LimitsCheckRequest,
+        id: Option<v1::RequestId>,
+    ) -> Result<(ShardedCheck, Option<CallId>), Status> {
+        let permission = if request.peek { Permission::Peek } else { Permission::Check };
+        request.limits = normalize(take(&mut request.limits))?;
+        let key = self
+            .identify(take(&mut request.idempotency_key), id, &request.limits[0].key, request_id::CHECK, &*request)
+            .await?;
+        let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
+        let key = key.filter(|_| !request.peek);
+        let mut check = self.shard_check(permission, &request.limits, ChargeKind::Check { max_delay }, key).await?;
+        check.correctable_for = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
+        if request.require_permit && !check.has_permits() && check.missing_policy.is_none() {
+            let problem = "no policy of the check is a concurrency limit, so it has no permits; nothing was charged";
+            return Err(Status::invalid_argument(problem));
+        }
+        Ok((check, key))
+    }
+
     pub(super) async fn check(
         mut self,
         mut request: v1::LimitsCheckRequest,
         id: Option<v1::RequestId>,
         random: Arc<dyn Random>,
     ) -> Answered<v1::LimitsCheckResponse> {
-        let permission = if request.peek { Permission::Peek } else { Permission::Check };
-        request.limits = normalize(take(&mut request.limits))?;
-        let key = self
-            .identify(take(&mut request.idempotency_key), id, &request.limits[0].key, request_id::CHECK, &request)
-            .await?;
-        let max_delay = request.max_delay_us.map(|us| Micros(us.min(LONGEST_US as u64) as i64));
-        let key = key.filter(|_| !request.peek);
-        let mut check = self.shard_check(permission, &request.limits, ChargeKind::Check { max_delay }, key).await?;
-        check.correctable_for = request.refundable.then_some(caps::REFUND_HANDLE_TTL);
-        let has_permits = check.parts.iter().flat_map(|part| &part.limits).any(|limit| limit.is_concurrency);
-        if request.require_permit && !has_permits && check.missing_policy.is_none() {
-            let problem = "no policy of the check is a concurrency limit, so it has no permits; nothing was charged";
-            return Err(Status::invalid_argument(problem));
-        }
+        let is_refundable = request.refundable || id.is_some();
+        let (check, key) = self.prepare_check(&mut request, id).await?;
         let (check, outcomes) =
             if request.peek { self.peek(check).await? } else { self.execute(check, key, &*random).await? };
         // A node whose policies are behind may not know which limits have permits: a policy that seems removed may be
@@ -61,13 +71,15 @@ impl Call {
             return Err(charged(Status::unavailable(problem), true));
         }
         let decision = merge(&check, &outcomes);
+        let ended = if key.is_some() && is_refundable { self.ended(&check, &outcomes, &decision).await? } else { None };
         let is_granted = decision.allowed && !request.peek;
         let response = v1::LimitsCheckResponse {
             refund_handle: (is_granted && request.refundable)
                 .then(|| self.issue(Kind::Check, caps::REFUND_HANDLE_TTL, &check, &outcomes, Vec::new())),
-            permit_handle: (is_granted && has_permits)
+            permit_handle: (is_granted && check.has_permits())
                 .then(|| self.issue(Kind::Permit, permit_lifetime(&check, &outcomes), &check, &outcomes, Vec::new())),
             decision: Some(decision),
+            ended,
         };
         Ok((response, is_replayed(&outcomes)))
     }
@@ -94,9 +106,10 @@ impl Call {
         let (check, outcomes) =
             self.execute(ShardedCheck { correctable_for: Some(ttl), ..check }, key, &*random).await?;
         let decision = merge(&check, &outcomes);
+        let ended = if key.is_some() { self.ended(&check, &outcomes, &decision).await? } else { None };
         let listed = amounts::to_listed(&listed, &decision);
         let handle = decision.allowed.then(|| self.issue(Kind::Reservation, ttl, &check, &outcomes, listed));
-        Ok((v1::ReserveResponse { decision: Some(decision), handle }, is_replayed(&outcomes)))
+        Ok((v1::ReserveResponse { decision: Some(decision), handle, ended }, is_replayed(&outcomes)))
     }
 
     pub(super) async fn adjust_once(

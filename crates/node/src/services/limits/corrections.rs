@@ -18,7 +18,7 @@ use tonic::Status;
 
 use super::amounts::{self, is_fixed};
 use super::handle::HandleError;
-use super::records::{CORRECTION, Scope, Step};
+use super::records::{CORRECTION, REFUND, Scope, Step};
 use super::{Answered, handle, require_service};
 use crate::auth::Permission;
 use crate::caps;
@@ -28,8 +28,6 @@ use crate::services::forward::{Call, Denials, Executed, Outgoing, RetrySafety};
 use crate::services::node_command::tightest;
 
 const RELEASE: &str = "release";
-/// The content of a refund. That of a settlement is its amounts.
-const REFUND: &[u8] = b"refund";
 
 impl Call {
     pub(super) async fn refund(mut self, mut request: v1::HandleRequest) -> Answered<v1::CorrectionResponse> {
@@ -209,7 +207,7 @@ fn settlement(contents: &v1::HandleContents, grant: &v1::Grant, actual: impl Fn(
 }
 
 /// Runs the corrections of all shards to their end, even if one fails.
-async fn all<T>(corrections: Vec<impl Future<Output = Result<T, Status>>>) -> Result<Vec<T>, Status> {
+pub(super) async fn all<T>(corrections: Vec<impl Future<Output = Result<T, Status>>>) -> Result<Vec<T>, Status> {
     let results = join_all(corrections).await;
     let may_have_changed = results.iter().any(|result| result.as_ref().err().is_none_or(may_have_charged));
     results.into_iter().collect::<Result<_, _>>().map_err(|status| charged(status, may_have_changed))
@@ -221,7 +219,7 @@ fn unfinished(status: Status) -> Status {
     charged(Status::with_metadata(status.code(), message, status.metadata().clone()), true)
 }
 
-fn corrected(results: &[Executed<u32>]) -> (v1::CorrectionResponse, bool) {
+pub(super) fn corrected(results: &[Executed<u32>]) -> (v1::CorrectionResponse, bool) {
     let allowance = tightest(results.iter().filter_map(|result| result.allowance));
     (v1::CorrectionResponse { changed: changed(results), allowance }, is_replayed(results))
 }

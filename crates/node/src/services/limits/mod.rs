@@ -13,10 +13,12 @@ mod blocks;
 mod charges;
 mod corrections;
 mod denials;
+mod ended;
 mod execute;
 mod handle;
 mod multi_shard;
 mod records;
+mod refund_check;
 mod requests;
 mod response;
 mod sharded;
@@ -26,14 +28,16 @@ mod tests;
 use std::marker::PhantomData;
 use std::sync::Arc;
 
+use prost::Message;
 use quorate_proto::trailers;
 use quorate_proto::v1::{self, limits_server};
-use tonic::metadata::MetadataValue;
+use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Request, Response, Status};
 
-pub(crate) use self::records::correction_id;
+pub(crate) use self::records::{correction_id, refund_digest};
 pub(crate) use self::sharded::describe;
 use super::admin::Cluster;
+use super::errors::check_cluster_id;
 use super::forward::{Call, Forwarder, errors, require_upgrade};
 use super::keys::Keys;
 use crate::auth::{Access, Permission};
@@ -52,6 +56,25 @@ impl<C: Cluster> Limits<C> {
     /// Creates the service, which reaches the shards through `keys`.
     pub fn new(keys: Keys<C>, random: Arc<dyn Random>) -> Limits<C> {
         Limits { forwarder: keys.forwarder, cluster: PhantomData, random }
+    }
+
+    /// Fails if the call is meant for another cluster. Its caller may have this address from an outdated topology, so the
+    /// status tells it to try another node.
+    fn check_cluster(&self, metadata: &MetadataMap) -> Result<(), Status> {
+        let Some(state) = self.forwarder.cluster.state() else { return Ok(()) };
+        check_cluster_id(&state.name, state.cluster(), metadata).map_err(|status| Status::unavailable(status.message()))
+    }
+
+    async fn handle<Q: Message, A: Send + 'static, F>(
+        &self,
+        request: Request<Q>,
+        handler: impl FnOnce(Call, Q) -> F,
+    ) -> Reply<A>
+    where
+        F: Future<Output = Result<A, Status>> + Send + 'static,
+    {
+        self.check_cluster(request.metadata())?;
+        self.forwarder.handle(request, handler).await
     }
 }
 
@@ -90,36 +113,37 @@ impl<C: Cluster> limits_server::Limits for Limits<C> {
     async fn check(&self, request: Request<v1::LimitsCheckRequest>) -> Reply<v1::LimitsCheckResponse> {
         refuse_later_options(&request.get_ref().limits)?;
         let random = Arc::clone(&self.random);
-        self.forwarder.handle(request, |call, request| call.check(request, None, random)).await.map(mark_replay)
+        self.handle(request, |call, request| call.check(request, None, random)).await.map(mark_replay)
     }
 
     async fn reserve(&self, request: Request<v1::ReserveRequest>) -> Reply<v1::ReserveResponse> {
         refuse_later_options(&request.get_ref().limits)?;
         let random = Arc::clone(&self.random);
-        self.forwarder.handle(request, |call, request| call.reserve(request, None, random)).await.map(mark_replay)
+        self.handle(request, |call, request| call.reserve(request, None, random)).await.map(mark_replay)
     }
 
     async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
-        self.forwarder.handle(request, Call::refund).await.map(mark_replay)
+        self.handle(request, Call::refund).await.map(mark_replay)
     }
 
     async fn settle(&self, request: Request<v1::SettleRequest>) -> Reply<v1::CorrectionResponse> {
-        self.forwarder.handle(request, Call::settle).await.map(mark_replay)
+        self.handle(request, Call::settle).await.map(mark_replay)
     }
 
     async fn adjust(&self, request: Request<v1::LimitsAdjustRequest>) -> Reply<v1::LimitsAdjustResponse> {
-        self.forwarder.handle(request, |call, request| call.adjust_once(request, None)).await.map(mark_replay)
+        self.handle(request, |call, request| call.adjust_once(request, None)).await.map(mark_replay)
     }
 
     async fn renew(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {
-        self.forwarder.handle(request, Call::renew).await.map(mark_replay)
+        self.handle(request, Call::renew).await.map(mark_replay)
     }
 
     async fn release(&self, request: Request<v1::HandleRequest>) -> Reply<v1::ReleaseResponse> {
-        self.forwarder.handle(request, Call::release).await.map(mark_replay)
+        self.handle(request, Call::release).await.map(mark_replay)
     }
 
     async fn authenticate(&self, request: Request<v1::AuthenticateRequest>) -> Reply<v1::AuthenticateResponse> {
+        self.check_cluster(request.metadata())?;
         let access = Access::of(request.extensions());
         Ok(Response::new(v1::AuthenticateResponse {
             principal: if access.is_authenticated() { access.name().to_owned() } else { String::new() },

@@ -33,6 +33,8 @@ use crate::services::request_id::Requester;
 
 /// The purpose of the record that a refund and a settlement of one grant share.
 pub(super) const CORRECTION: &str = "correction";
+/// The content of a refund. That of a settlement is its amounts.
+pub(super) const REFUND: &[u8] = b"refund";
 /// The idempotency key or the request ID of a call.
 #[derive(Clone, Copy)]
 pub(super) struct CallId {
@@ -171,7 +173,7 @@ impl Call {
         until: Stamp,
     ) -> IdempotencyKey {
         let id = grant_record_id(&self.state, purpose, &grant.receipt.unwrap_or_default());
-        IdempotencyKey::new(id, truncate(Sha256::digest(content).into()), Retention::Handle(until))
+        IdempotencyKey::new(id, digest(content), Retention::Handle(until))
     }
 
     /// Claims a key for its request. Fails if the key was used for another one. With `has_verdict`, the claim reserves
@@ -239,6 +241,15 @@ impl Call {
 /// grant has reserved no record. A restore changes it.
 pub(crate) fn correction_id(state: &ControlState, receipt: &quorate_core::Receipt) -> [u8; 16] {
     grant_record_id(state, CORRECTION, &receipt_to_wire(receipt))
+}
+
+/// Returns the digest that tells the record of a refund from that of a settlement.
+pub(crate) fn refund_digest() -> [u8; 16] {
+    digest(REFUND)
+}
+
+fn digest(content: &[u8]) -> [u8; 16] {
+    truncate(Sha256::digest(content).into())
 }
 
 fn grant_record_id(state: &ControlState, purpose: &str, receipt: &v1::Receipt) -> [u8; 16] {

@@ -1,11 +1,11 @@
-//! The `Requests` gRPC service: the calls that need cluster version 5.
+//! The `Requests` gRPC service: all operations on limits, with request IDs.
 //!
 //! It is a service of its own, because a node without request IDs would ignore a new field and charge every repeat.
 
 use std::sync::Arc;
 
 use quorate_proto::trailers;
-use quorate_proto::v1::{self, requests_server};
+use quorate_proto::v1::{self, limits_server, requests_server};
 use tonic::metadata::MetadataMap;
 use tonic::{Code, Request, Status};
 
@@ -56,7 +56,7 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
         let handler =
             |call: Call, wire: v1::CheckWithId| call.check(wire.call.unwrap_or_default(), wire.request, random);
         let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
-        self.forwarder.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
+        self.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
     }
 
     async fn reserve(&self, request: Request<v1::ReserveWithId>) -> Reply<v1::ReserveResponse> {
@@ -64,7 +64,7 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
         let handler =
             |call: Call, wire: v1::ReserveWithId| call.reserve(wire.call.unwrap_or_default(), wire.request, random);
         let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
-        self.forwarder.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
+        self.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
     }
 
     async fn adjust(&self, request: Request<v1::AdjustWithId>) -> Reply<v1::LimitsAdjustResponse> {
@@ -72,10 +72,31 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
             call.adjust_once(wire.call.unwrap_or_default(), Some(wire.request.unwrap_or_default()))
         };
         let attempts = Attempts::of(request.metadata(), request.get_ref().request.as_ref());
-        self.forwarder.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
+        self.handle(request, handler).await.map(mark_replay).map_err(|status| attempts.cover(status))
+    }
+
+    async fn refund_check(&self, request: Request<v1::CheckWithId>) -> Reply<v1::CorrectionResponse> {
+        let random = Arc::clone(&self.random);
+        self.handle(request, |call, wire| call.refund_check(wire, random)).await.map(mark_replay)
+    }
+
+    async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
+        limits_server::Limits::refund(self, request).await
+    }
+
+    async fn settle(&self, request: Request<v1::SettleRequest>) -> Reply<v1::CorrectionResponse> {
+        limits_server::Limits::settle(self, request).await
+    }
+
+    async fn renew(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {
+        limits_server::Limits::renew(self, request).await
+    }
+
+    async fn release(&self, request: Request<v1::HandleRequest>) -> Reply<v1::ReleaseResponse> {
+        limits_server::Limits::release(self, request).await
     }
 
     async fn block(&self, request: Request<v1::BlockRequest>) -> Reply<v1::BlockResponse> {
-        self.forwarder.handle(request, Call::block).await
+        self.handle(request, Call::block).await
     }
 }

@@ -66,6 +66,12 @@ pub(super) struct RoutedLimit {
 /// A shard's decision on its part.
 pub(super) type Decided = Executed<Decision>;
 
+impl ShardedCheck {
+    pub(super) fn has_permits(&self) -> bool {
+        self.parts.iter().flat_map(|part| &part.limits).any(|limit| limit.is_concurrency)
+    }
+}
+
 impl RoutedLimit {
     /// Returns the units to ask for.
     fn cost(&self) -> u64 {

@@ -86,8 +86,8 @@ fn roles_for_call(path: &str) -> &'static str {
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
-        | ("Requests", "Reserve" | "Adjust" | "Block")
-        | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
+        | ("Requests", "Block" | "RefundCheck")
+        | ("Limits" | "Requests", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
         | ("PolicyHistory", "List" | "Get")
         | ("Monitoring", "Activity" | "Diagnostics" | "Memory")
@@ -251,7 +251,12 @@ async fn assert_patterns_bind_every_operation(caller: &Caller) {
     let caller_limits = vec![v1::CallerLimit { policy: policy(), key: key(), ..Default::default() }];
     let permits = vec![v1::Permit { policy: policy(), key: key(), cost: 1, receipt: Some(v1::Receipt::default()) }];
     let permits = v1::PermitsRequest { permits }.encode_to_vec();
+    let with_id = v1::CheckWithId {
+        request: Some(v1::RequestId { id: "r".into(), ..Default::default() }),
+        call: Some(v1::LimitsCheckRequest { limits: caller_limits.clone(), ..Default::default() }),
+    };
     for (call, request) in [
+        ("Requests/RefundCheck", with_id.encode_to_vec()),
         ("Checks/Check", v1::CheckRequest { limits, ..Default::default() }.encode_to_vec()),
         ("Checks/Check", v1::CheckRequest { caller_limits, ..Default::default() }.encode_to_vec()),
         (

@@ -232,9 +232,10 @@ impl Caller {
                 let spend = move |to: Attempt| async move {
                     let service = to.node.limits();
                     let spent = if call.reserves {
-                        service.settle(to.request(v1::SettleRequest { handle, actual, ..Default::default() })).await
+                        Limits::settle(&service, to.request(v1::SettleRequest { handle, actual, ..Default::default() }))
+                            .await
                     } else {
-                        service.refund(to.request(v1::HandleRequest { handle, ..Default::default() })).await
+                        Limits::refund(&service, to.request(v1::HandleRequest { handle, ..Default::default() })).await
                     };
                     match spent {
                         Err(status) if is_expired(&status) => Ok(None),

@@ -160,6 +160,35 @@ impl MemoryCluster {
         *state = Arc::new(restored);
     }
 
+    /// Halves shard 1. [`keys`](Self::keys) then returns a key of each half.
+    pub(super) fn split(&self) {
+        let World { state, shards, index, .. } = &mut *self.world();
+        let (state, child) = (Arc::make_mut(state), ShardId(3));
+        state.apply(ControlCommand::SplitShard { shard: ShardId(1), child });
+        state.apply(ControlCommand::ShardSplit(child));
+        let upper = shards[0].split_off(child, state.shards[1].arc.start, Index(*index)).unwrap();
+        shards.push(upper);
+    }
+
+    /// Replaces each shard by what its snapshot holds.
+    pub(super) fn reload(&self) {
+        for shard in &mut self.world().shards {
+            let mut bytes = Vec::new();
+            shard.capture().write(&mut bytes).unwrap();
+            let before = std::mem::replace(shard, Shard::restore(&mut &bytes[..]).unwrap());
+            assert_eq!(shard.digest(), before.digest());
+        }
+    }
+
+    pub(super) fn set_unlimited(&self, policy: &str, key: &str) {
+        let mut value = quorate_core::Override::new(key);
+        value.unlimited = true;
+        let policy = self.world().state.policy_defs().named(policy).unwrap().id;
+        let key = self.world().fingerprint(policy, key.as_bytes());
+        let command = ShardCommand::SetOverride { policy, key, value: value.into(), top_up: false };
+        self.apply_to_all(&ShardEntry::batch(ShardVersion::NEWEST, self.now(), [CommandList::of([command])]));
+    }
+
     /// Returns the number of entries that both shards have applied.
     pub(super) fn entries(&self) -> u64 {
         self.world().index

@@ -9,7 +9,7 @@ use crate::services::forward::errors::may_have_charged;
 
 const HOUR_US: u64 = 3_600_000_000;
 
-fn no_memory() -> Bounds {
+pub(super) fn no_memory() -> Bounds {
     Bounds { session_bytes: 0, ..Bounds::default() }
 }
 

@@ -2,10 +2,12 @@
 
 mod adapters;
 mod cluster;
+mod ended;
 mod handles;
 mod keys;
 mod memory;
 mod multi_shard;
+mod refund_check;
 mod replays;
 mod requests;
 mod totals;

@@ -92,7 +92,7 @@ async fn permit_is_replayed_as_a_grant_only_while_it_counts() {
             }
             assert!(is_allowed(&cluster.check(&limits[1..], "").await.unwrap()), "another caller takes the permit");
 
-            let v1::LimitsCheckResponse { decision, refund_handle, permit_handle } =
+            let v1::LimitsCheckResponse { decision, refund_handle, permit_handle, .. } =
                 cluster.check(&limits, "k").await.unwrap();
             let decision = decision.unwrap();
             assert_eq!(

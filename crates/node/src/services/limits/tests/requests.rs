@@ -2,13 +2,16 @@
 
 use std::time::Duration;
 
+use futures::StreamExt as _;
 use quorate_core::{Bounds, ShardVersion};
 use quorate_proto::trailers;
+use quorate_proto::v1::limits_batches_server::LimitsBatches as _;
 use quorate_proto::v1::requests_server::Requests;
 use quorate_proto::v1::{self, CallerLimit};
-use tonic::{Request, Response, Status};
+use tonic::{Code, Request, Response, Status};
 
 use super::cluster::{Delivery, MemoryCluster, PROMPT};
+use super::handles::with;
 use super::{is_allowed, limit, reason};
 use crate::services::forward::errors::may_have_charged;
 
@@ -16,7 +19,7 @@ pub(super) fn id(id: &str) -> v1::RequestId {
     v1::RequestId { id: id.to_owned(), ..Default::default() }
 }
 
-fn lasting(seconds: u64) -> v1::RequestId {
+pub(super) fn lasting(seconds: u64) -> v1::RequestId {
     v1::RequestId { ttl_us: Some(seconds * 1_000_000), ..id("r") }
 }
 
@@ -147,4 +150,46 @@ async fn error_of_a_retry_never_denies_an_earlier_attempt() {
         cluster.set_network(|_, _| Delivery::Unreachable);
         assert!(may_have_charged(&cluster.request(limits, retry()).await.unwrap_err()));
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn call_for_another_cluster_is_unavailable_and_charges_nothing() {
+    fn meant_for<T>(cluster: &str, message: T) -> Request<T> {
+        let mut request = Request::new(message);
+        request.metadata_mut().insert(quorate_proto::CLUSTER, cluster.parse().unwrap());
+        request
+    }
+    let cluster = MemoryCluster::new();
+    let service = cluster.service();
+    let own = cluster.world().state.cluster().to_string();
+    let call = super::request(&[limit("api", "k", 1)], "");
+    let with_id = v1::CheckWithId { request: None, call: Some(call.clone()) };
+    let method = Some(v1::batched_call::Method::CheckWithId(with_id.clone()));
+    let batch = v1::LimitsBatch { calls: vec![v1::BatchedCall { timeout_us: 1_000_000, method }] };
+    for (id, code, used) in [("f".repeat(32), Code::Unavailable, 0), (own, Code::Ok, 3)] {
+        for error in [
+            service.check(meant_for(&id, with_id.clone())).await.err(),
+            v1::limits_server::Limits::check(&service, meant_for(&id, call.clone())).await.err(),
+            v1::limits_server::Limits::authenticate(&service, meant_for(&id, Default::default())).await.err(),
+        ] {
+            assert_eq!(error.map_or((Code::Ok, false), |it| (it.code(), may_have_charged(&it))), (code, false));
+        }
+        let result =
+            service.run(meant_for(&id, batch.clone())).await.unwrap().into_inner().next().await.unwrap().unwrap();
+        assert_eq!((result.code, result.may_have_charged, cluster.used("api", "k")), (code.into(), false, used));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn service_takes_every_kind_of_handle() {
+    let cluster = MemoryCluster::new();
+    let service = cluster.service();
+    let checked = cluster.check(&[limit("jobs", "k", 1), limit("api", "k", 2)], "").await.unwrap();
+    let permit = checked.permit_handle.unwrap().text;
+    assert!(service.renew(with(&permit, "")).await.unwrap().get_ref().held);
+    assert!(service.release(with(&permit, "")).await.unwrap().get_ref().released);
+    service.refund(with(&checked.refund_handle.unwrap().text, "")).await.unwrap();
+    let handle = cluster.reserve(&[limit("api", "k", 5)], None).await.unwrap();
+    service.settle(Request::new(v1::SettleRequest { handle, actual: vec![3], ..Default::default() })).await.unwrap();
+    assert_eq!([cluster.used("jobs", "k"), cluster.used("api", "k")], [0, 3]);
 }

@@ -1,0 +1,81 @@
+//! Refunds a check by its request ID.
+//!
+//! ```text
+//!  repeat the check ─┬─ stored answer ─► refund its grants ─► the number of limits that changed
+//!                    └─ new answer ────► refund its grants ─► handle_expired
+//! ```
+//!
+//! Either way the ID then has an answer, so a late attempt charges nothing. A refund fills the same follow-up as that of
+//! the handle.
+//!
+//! Invariant: a shard refuses the refund from the time at which it could have forgotten an earlier one.
+
+use std::sync::Arc;
+
+use quorate_core::{IdempotencyKey, Stamp};
+use quorate_proto::v1::node_command::Command;
+use quorate_proto::{trailers, v1};
+use tonic::Status;
+
+use super::Answered;
+use super::corrections::{all, corrected};
+use super::records::refund_digest;
+use super::response::is_replayed;
+use super::sharded::Decided;
+use crate::auth::Permission;
+use crate::caps;
+use crate::control::Feature;
+use crate::random::Random;
+use crate::services::forward::errors::{charged, may_have_charged, mismatch, refused};
+use crate::services::forward::{Call, Executed, Outgoing, RetrySafety};
+
+impl Call {
+    pub(super) async fn refund_check(
+        mut self,
+        wire: v1::CheckWithId,
+        random: Arc<dyn Random>,
+    ) -> Answered<v1::CorrectionResponse> {
+        self.access.require(Permission::Refund)?;
+        let (Some(id), Some(mut request @ v1::LimitsCheckRequest { peek: false, .. })) = (wire.request, wire.call)
+        else {
+            return Err(Status::invalid_argument("the refund needs a check that is no peek, and its request ID"));
+        };
+        self.require(Feature::REFUNDS_BY_ID).await?;
+        let (mut check, key) = self.prepare_check(&mut request, Some(v1::RequestId { retry: true, ..id })).await?;
+        // A grant that this call makes must not stay charged for lack of memory.
+        check.correctable_for = key.and_then(|key| key.record.retention.ttl()).max(Some(caps::REFUND_HANDLE_TTL));
+        let (check, outcomes) = self.execute(check, key, &*random).await?;
+        let was_stored = is_replayed(&outcomes);
+        let mut refunds = Vec::new();
+        for (_, decided, grant) in self.grants(&check, &outcomes) {
+            refunds.push(self.refund_part(decided, grant, request.refundable));
+        }
+        let results = all(refunds).await.map_err(|status| {
+            let may_have_changed = !was_stored || may_have_charged(&status);
+            charged(status, may_have_changed)
+        })?;
+        if !was_stored {
+            let problem = "no answer is stored under the request ID: it has expired, or its check was denied or has not \
+                           arrived; nothing was refunded, and an attempt that arrives later is not charged";
+            return Err(refused(trailers::HANDLE_EXPIRED, problem));
+        }
+        Ok(corrected(&results))
+    }
+
+    async fn refund_part(
+        &self,
+        decided: &Decided,
+        grant: v1::Grant,
+        has_handle: bool,
+    ) -> Result<Executed<u32>, Status> {
+        let state = self.grant_state(decided, &grant, grant.charges[0].ring_hash).await?;
+        let until = match state.and_then(|state| state.until_us) {
+            Some(until) => Stamp(until),
+            // Such a grant has reserved its follow-up for this long. Below version 6 that was all.
+            None if has_handle || !decided.replayed => decided.receipt.stamp.saturating_add(caps::REFUND_HANDLE_TTL),
+            None => decided.claim_until.ok_or_else(mismatch)?,
+        };
+        let record = IdempotencyKey::of_follow_up(&decided.receipt, refund_digest(), until);
+        self.correct(Outgoing::new(Command::Refund(grant), RetrySafety::Deduplicated(record))).await
+    }
+}
