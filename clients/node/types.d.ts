@@ -78,8 +78,11 @@ export interface PeekOptions extends CallOptions {
 export interface CheckOptions extends PeekOptions, KeyedOptions {
   /** Asks for a `handle` for `refund`. */
   refundable?: boolean;
-  /** If the call ends without a grant although the cluster may make one, refunds that in the background. */
-  refundIfLate?: boolean;
+  /**
+   * If the call ends without a grant although the cluster may make one, refunds that in the background. `"gateway"` leaves that
+   * to the gateway. `true` also covers the gateway's death, by giving the check a request ID if it has none.
+   */
+  refundIfLate?: boolean | "gateway";
   /** If the grant of `requestId` has been refunded, decides and charges the call anew. */
   chargeIfRefunded?: boolean;
 }
@@ -346,8 +349,8 @@ export interface MiddlewareOptions<Request> extends MiddlewareLimit<Request> {
   requestId?: (request: Request) => string | null | undefined | Promise<string | null | undefined>;
   /** How long a repeat of `requestId` is recognized. The default is 600,000. */
   requestTtlMs?: number;
-  /** Whether a refused request's late grant is refunded. The default is true. False allows leases and cached denials. */
-  refundIfLate?: boolean;
+  /** Whether a refused request's late grant is refunded. The default is `"gateway"`; see `CheckOptions`. */
+  refundIfLate?: boolean | "gateway";
 }
 
 export interface SeveralLimitsOptions<Request> extends Omit<MiddlewareOptions<Request>, "policy" | "limits"> {

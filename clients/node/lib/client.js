@@ -78,7 +78,7 @@ class Client {
     if (waitMs === undefined) {
       result = decision(await this.#once("reserve", { limits: limits.map(reservedBody), ttl_ms: ttlMs }, options));
     } else if (Identity.isIn(options) && !(flag(options, "waitWithId", false) && options.requestId !== undefined)) {
-      throw new TypeError("a reservation cannot wait with an idempotencyKey, and with a requestId only if it sets waitWithId");
+      throw new TypeError("a reservation with a requestId needs waitWithId: true in order to wait; it cannot wait with an idempotencyKey");
     } else {
       result = await this.#wait("reserve", limits, { ...options, onUnavailable: "throw" });
     }

@@ -76,19 +76,27 @@ class Decider {
    * @returns {Promise<Api.Decision>}
    */
   async check(body, options) {
-    const refundIfLate = flag(options, "refundIfLate", false);
+    const isLeftToGateway = options.refundIfLate === "gateway";
+    const refundIfLate = isLeftToGateway || flag(options, "refundIfLate", false);
     const chargeIfRefunded = flag(options, "chargeIfRefunded", false);
     if (chargeIfRefunded && options.requestId === undefined) throw new TypeError("chargeIfRefunded needs a requestId");
     const isPlain = !options.refundable && !Identity.isIn(options);
+    const isServedInOutage = (options.onUnavailable ?? this.#onUnavailable) === "allow";
+    const headers = refundIfLate && !isServedInOutage ? { "quorate-refund-if-late": "true" } : undefined;
     // An identity would keep a plain check from using leases, cached denials and early grants.
-    if (isPlain && !refundIfLate) return this.decide({ route: "check", body }, body.limits, options);
+    if (isPlain && (isLeftToGateway || !refundIfLate)) {
+      return this.decide({ route: "check", body, headers }, body.limits, options);
+    }
     let identity = this.identity(options, { isOptional: isPlain });
     for (let successors = 0; successors <= MAX_SUCCESSORS; successors++) {
-      const charge = { route: "check", body, identity };
+      // Only the gateway can tell its own resend from a replay. Without `chargeIfRefunded`, a retry could pass on a refunded grant.
+      const charge = { route: "check", body, identity, headers: chargeIfRefunded ? headers : undefined };
       const result = await (refundIfLate ? this.#chargeOrUndo(charge, options) : this.charge(charge, options));
       // The caller of a plain check would take the client's own retry for a repeat of its request.
       if (isPlain) delete result.replayed;
-      if (!chargeIfRefunded || result.ended !== "refunded") return result;
+      // A refund cannot lower a total that is final, and a new charge would bill that unit twice.
+      const isRefundedInFull = result.ended === "refunded" && !result.limits.some((one) => one.staysCharged);
+      if (!chargeIfRefunded || !isRefundedInFull) return result;
       identity = await identity.successor();
     }
     throw new QuorateError("idempotency_key_reused", `the request ID was refunded over ${MAX_SUCCESSORS} times; use a new one`);

@@ -90,7 +90,7 @@ function rulesOf({ client, policy, limits, key = clientAddress, cost = 1 }) {
 function expressMiddleware(settings) {
   const { client, requestId, requestTtlMs } = only(settings, RULE, ["client", "limits", "requestId", "requestTtlMs", "refundIfLate"]);
   const rules = rulesOf(settings);
-  const refundIfLate = flag(settings, "refundIfLate", true);
+  const refundIfLate = (settings.refundIfLate ?? "gateway") === "gateway" ? "gateway" : flag(settings, "refundIfLate", true);
   // One ID for all requests would serve all but the first for free.
   if (requestId !== undefined && typeof requestId !== "function") throw new TypeError("requestId must be a function of the request");
   if (requestTtlMs !== undefined && !requestId) throw new TypeError("requestTtlMs needs a requestId");

@@ -22,6 +22,7 @@ const MAX_IN_FLIGHT = 16;
  * @property {string} route
  * @property {Record<string, any>} body
  * @property {Identity} identity
+ * @property {Record<string, string>} [headers]
  * @property {Promise<Answer | QuorateError>[]} [late] Collects the answers that the call has stopped waiting for.
  */
 

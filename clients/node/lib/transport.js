@@ -33,6 +33,7 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
  * @typedef {object} Call
  * @property {string} route
  * @property {object} body
+ * @property {Record<string, string>} [headers]
  * @property {number} timeoutMs
  * @property {boolean} [isRepeatable] Whether a repeat is harmless even without an identity.
  * @property {boolean} [isReadOnly] Whether the call changes nothing, and so is repeatable.
@@ -226,7 +227,7 @@ class Transport {
     for (let attempt = 1; ; attempt++) {
       const { headers, members } = identity?.attempt(mayHaveCharged || outage !== undefined) ?? {};
       const body = JSON.stringify({ ...call.body, ...members });
-      const request = { method: "POST", headers: { ...common, ...headers }, body };
+      const request = { method: "POST", headers: { ...common, ...call.headers, ...headers }, body };
       const index = this.#current;
       const url = this.#urls[index] + call.route;
       const result = await (call.late ? this.#postAndLinger(call, url, request, stop) : post(call, url, request, stop));

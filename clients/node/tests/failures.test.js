@@ -51,7 +51,7 @@ function visit(options) {
   return new Promise((resolve, reject) => {
     const response = { locals: {}, getHeader() {}, setHeader() {}, end: () => resolve(response.statusCode) };
     const next = (error) => (error ? reject(error) : resolve(response.locals.quorate));
-    expressMiddleware({ policy: "p", key: () => "k", ...options })({}, response, next);
+    expressMiddleware({ policy: "p", key: () => "k", refundIfLate: true, ...options })({}, response, next);
   });
 }
 
@@ -218,6 +218,15 @@ test("the middleware sends a plain check if its random ID is refused or turned o
   await visit({ client: new Client(), refundIfLate: false });
   assert.equal((await visit({ client: new Client() })).replayed, undefined);
   assert.deepEqual(seen.check.map(Object.keys), [["limits"], ["limits", "request_id", "request_ttl_ms"]]);
+});
+
+test("by default the middleware sends a plain check, and leaves its refund to the gateway", async (context) => {
+  for (const [onUnavailable, expected] of [["throw", "true"], ["allow", undefined]]) {
+    const seen = gateway(context, { check: [GRANT] });
+    await visit({ client: new Client({ onUnavailable }), refundIfLate: undefined });
+    assert.deepEqual(Object.keys(seen.check[0]), ["limits"]);
+    assert.equal(fetch.mock.calls[0].arguments[1].headers["quorate-refund-if-late"], expected);
+  }
 });
 
 test("a check that has lost its ID is not repeated, and an impossible refund is logged", async (context) => {

@@ -186,14 +186,11 @@ impl<'a> Reserve<'a> {
         };
         let options = decision.limits.iter().map(options_of).collect();
         let listed = listed.iter().map(|limit| locate(limit, &decision)).collect();
-        Ok(Reservation {
-            dispatcher: Arc::clone(dispatcher),
-            decision,
-            options,
-            listed,
-            ttl: to_duration(ttl),
-            is_corrected: false,
-        })
+        let ttl = to_duration(ttl);
+        let reservation =
+            Reservation { dispatcher: Arc::clone(dispatcher), decision, options, listed, ttl, is_corrected: false };
+        reservation.open_limits().for_each(|limit| dispatcher.reserved.add(limit));
+        Ok(reservation)
     }
 }
 
@@ -251,6 +248,7 @@ pub struct Reservation {
 
 impl Drop for Reservation {
     fn drop(&mut self) {
+        self.open_limits().for_each(|limit| self.dispatcher.reserved.remove(limit));
         if self.allowed() && !self.is_corrected && self.decision.stored.is_none() {
             settle_at_estimate(self);
         }
@@ -339,6 +337,12 @@ impl Reservation {
     /// Returns the limits that are not fixed.
     pub(super) fn held(&self) -> impl Iterator<Item = (&LimitDecision, &LimitOptions)> {
         self.decision.limits.iter().zip(&self.options).filter(|(_, options)| !options.is_fixed)
+    }
+
+    /// Returns the limits under which a settlement can free units.
+    fn open_limits(&self) -> impl Iterator<Item = &LimitDecision> {
+        let is_open = self.allowed() && self.decision.ended.is_none();
+        self.held().map(|(limit, _)| limit).filter(move |limit| is_open && limit.charged)
     }
 
     /// Returns the cost at which to settle each limit that is [held](Self::held), given the caller's amounts.

@@ -7,7 +7,7 @@
 //! - `adjust` runs resets, adjustments, refunds and settlements, and `auto_refund` refunds the charges of canceled
 //!   calls, in the `background`.
 //! - `request` runs calls with a request ID, and `unary` sends those that no frame can carry.
-//! - `waiters` keeps the calls that wait for the same limits in order.
+//! - `waiters` keeps the calls that wait for the same limits in order, and `reserved` tells what they can hope for.
 //! - `permits` renews and releases the permits of concurrency limits, and `releases` lets a new one wait for that.
 //!
 //! This code runs in the caller's task, except for background refunds and the tasks of leases and permits. The engine
@@ -22,6 +22,7 @@ mod multi_shard;
 pub(crate) mod permits;
 mod releases;
 mod request;
+mod reserved;
 mod retry;
 mod route;
 mod route_wait;
@@ -40,6 +41,7 @@ use tokio::time::{Instant, timeout_at};
 use self::auto_refund::PendingCheck;
 use self::background::BackgroundRefunds;
 use self::releases::Releases;
+use self::reserved::ReservedUnits;
 use self::retry::RetryState;
 use self::route_wait::UnknownPolicies;
 use self::unary::{Connections, KnownHandles};
@@ -78,6 +80,7 @@ pub(crate) struct Dispatcher {
     /// The request IDs whose late grants are about to be refunded.
     late_requests: Releases,
     pub(crate) waiters: Arc<Waiters>,
+    pub(crate) reserved: ReservedUnits,
     denial_log: PolicyLogSamplers,
     pub(crate) late_settlement_log: PolicyLogSamplers,
     lost_permit_log: LogSampler,
@@ -121,6 +124,7 @@ impl Dispatcher {
             releases: Releases::default(),
             late_requests: Releases::default(),
             waiters: Arc::default(),
+            reserved: ReservedUnits::default(),
             denial_log: PolicyLogSamplers::default(),
             late_settlement_log: PolicyLogSamplers::default(),
             lost_permit_log: LogSampler::default(),

@@ -20,7 +20,7 @@ use crate::queue::outcome::Failure;
 use crate::queue::reply::ReplySlot;
 use crate::telemetry::observe;
 use crate::time::to_duration;
-use crate::types::request::{EndCause, Origin, RequestId};
+use crate::types::request::{Ended, Origin, RequestId};
 use crate::{CheckSpec, Decision, Error, ErrorKind, caps};
 
 /// A call that owns its data, so that it can outlive its caller.
@@ -30,19 +30,21 @@ struct Request {
     call: v1::LimitsCheckRequest,
     /// The time to live, for a reservation.
     reserve: Option<Micros>,
+    refunds_if_late: bool,
 }
 
 impl Request {
     /// Returns the answer to the ID, or to the first of its successors that the caller accepts, and the ID that has it.
     async fn run(mut self, deadline: Instant) -> Result<(Decision, RequestId), Error> {
         loop {
-            let unary =
+            let mut unary =
                 self.dispatcher.unary(Some(deadline.saturating_duration_since(Instant::now()))).with_id(&self.id);
+            unary.waits_for_frame = self.refunds_if_late;
             let decision = match self.reserve {
                 None => unary.check(self.call.clone()).await?.decision,
                 Some(ttl) => unary.reserve(self.call.limits.clone(), Some(to_duration(ttl))).await?.decision,
             };
-            let is_refunded = decision.ended.as_ref().is_some_and(|ended| ended.cause == EndCause::Refunded);
+            let is_refunded = decision.ended.as_ref().is_some_and(Ended::is_refunded_in_full);
             let is_stored_denial = decision.replayed && !decision.allowed;
             if !(is_refunded && self.id.charges_if_refunded || is_stored_denial && self.id.skips_denials) {
                 return Ok((decision, self.id));
@@ -82,9 +84,11 @@ impl Dispatcher {
             Ok(admitted) => admitted,
             Err(error) => return finish(spec, Err(error)),
         };
-        let request = Request { dispatcher: Arc::clone(self), id: id.clone(), call, reserve: options.reserve };
+        let refunds_if_late = spec.late.is_some() || id.origin == Origin::Generated;
+        let request =
+            Request { dispatcher: Arc::clone(self), id: id.clone(), call, reserve: options.reserve, refunds_if_late };
         let mut late = None;
-        let result = if spec.late.is_some() || id.origin == Origin::Generated {
+        let result = if refunds_if_late {
             let first = id.clone();
             let run = request.run(deadline + caps::BACKGROUND_REFUND_TIMEOUT).boxed();
             let run = late.insert(Detachable::new(run, move |rest| self.refund_late_grant(&first, rest)));
@@ -186,7 +190,7 @@ impl Dispatcher {
         if version < ShardVersion::REQUEST_IDS.get() || spec.peek || !has_one_route || self.takes_permit(&spec) {
             return None;
         }
-        if self.any_breaker_error(&spec).is_some() {
+        if !spec.always_waits && self.any_breaker_error(&spec).is_some() {
             return None;
         }
         spec.request = Some(Box::new(request));

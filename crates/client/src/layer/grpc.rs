@@ -28,7 +28,7 @@ pub(super) fn write(rejection: &Rejection<'_>) -> Response<Bytes> {
     let code = match rejection.status {
         StatusCode::TOO_MANY_REQUESTS => Code::ResourceExhausted,
         StatusCode::SERVICE_UNAVAILABLE => Code::Unavailable,
-        StatusCode::BAD_REQUEST => Code::InvalidArgument,
+        StatusCode::BAD_REQUEST | StatusCode::UNPROCESSABLE_ENTITY => Code::InvalidArgument,
         _ => Code::Internal,
     };
     let mut details = ErrorDetails::new();

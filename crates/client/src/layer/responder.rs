@@ -64,11 +64,13 @@ impl Responder {
         response
     }
 
-    /// Builds the response for a check of `policies` that failed: 429 for a cost above `max_cost`, 500 if the service
+    /// Builds the response for a check of `policies` that failed: 429 for a cost above `max_cost`, 422 for a reused
+    /// request ID, 500 if the service
     /// is misconfigured or its credentials are refused, and 503 otherwise. It does not reveal the error's message.
     pub fn failed(&self, policies: &[&str], error: &Error) -> Response<Bytes> {
         let rejection = match error.kind() {
             ErrorKind::CostAboveMax => responses::above_max(policies.to_vec()),
+            ErrorKind::KeyReused => responses::reused_id(),
             kind if responses::is_misconfiguration(kind) => responses::misconfiguration(),
             _ => responses::no_decision(policies.to_vec()),
         };

@@ -166,6 +166,20 @@ pub(super) fn missing_key(request: &Parts, policy: &str) -> Response<Bytes> {
     write(request, &no_key(policy), &[])
 }
 
+pub(super) fn id_reused(request: &Parts) -> Response<Bytes> {
+    write(request, &reused_id(), &[])
+}
+
+pub(super) fn reused_id() -> Rejection<'static> {
+    Rejection {
+        status: StatusCode::UNPROCESSABLE_ENTITY,
+        detail: "the ID of this request was already used for a different request".to_owned(),
+        policies: Vec::new(),
+        denial: None,
+        retry_after: None,
+    }
+}
+
 pub(super) fn no_key(policy: &str) -> Rejection<'_> {
     Rejection {
         status: StatusCode::BAD_REQUEST,

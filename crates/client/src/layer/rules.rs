@@ -277,6 +277,7 @@ impl Rules {
                     self.named(first).find(|(policy, rule)| self.is_above_max(policy, self.cost(rule, request)));
                 responses::cost_above_max(request, exceeded.map_or(first, |(policy, _)| policy), &self.dialects)
             }
+            ErrorKind::KeyReused => responses::id_reused(request),
             _ => responses::unavailable(request, self.named(first).map(|(policy, _)| policy).collect()),
         };
         if let Some(customize) = &self.on_no_decision {

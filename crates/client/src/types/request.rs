@@ -89,7 +89,7 @@ impl RequestId {
         RequestId { keeps_denial, ..self }
     }
 
-    /// Decides the call anew, again only once, if its stored grant has been refunded. By default a repeat gets that
+    /// Decides the call anew, again only once, if its stored grant has been refunded in full. By default a repeat gets that
     /// grant, with [`ended`](crate::Decision::ended) set.
     pub fn charge_if_refunded(self) -> Self {
         RequestId { charges_if_refunded: true, ..self }
@@ -105,8 +105,22 @@ impl RequestId {
     /// Moves on to the ID's successor, because its stored answer will never charge anything. All repeats, in every
     /// language, must derive the same successors.
     pub(crate) fn advance(&mut self) {
+        self.text = self.hashed("after");
+    }
+
+    /// Returns an ID that the cluster accepts whatever length a visitor has chosen, or `None` if it is empty.
+    #[cfg(feature = "tower")]
+    pub(crate) fn bounded(self) -> Option<Self> {
+        match self.text.len() {
+            0 => None,
+            1..=quorate_proto::IDEMPOTENCY_KEY_BYTES => Some(self),
+            _ => Some(RequestId { text: self.hashed("sha256"), ..self }),
+        }
+    }
+
+    fn hashed(&self, prefix: &str) -> Arc<str> {
         let hash: String = Sha256::digest(self.text.as_bytes()).iter().map(|byte| format!("{byte:02x}")).collect();
-        self.text = format!("after:{hash}").into();
+        format!("{prefix}:{hash}").into()
     }
 }
 
@@ -145,6 +159,13 @@ pub struct Ended {
     pub charged: Vec<u64>,
 }
 
+impl Ended {
+    /// Returns whether a new charge would bill nothing twice. A refund cannot lower a total that is final.
+    pub(crate) fn is_refunded_in_full(&self) -> bool {
+        self.cause == EndCause::Refunded && self.charged.iter().all(|units| *units == 0)
+    }
+}
+
 /// The event that has [ended](Ended) a grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
@@ -171,6 +192,13 @@ impl EndCause {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn grant_that_stays_billed_is_not_refunded_in_full() {
+        let is_full = |cause, charged: &[u64]| Ended { cause, charged: charged.to_vec() }.is_refunded_in_full();
+        assert!(is_full(EndCause::Refunded, &[0, 0]));
+        assert!(!is_full(EndCause::Refunded, &[0, 1]) && !is_full(EndCause::Settled, &[0]));
+    }
 
     #[test]
     fn successor_is_the_documented_hash() {

@@ -20,10 +20,10 @@ const POLICIES: &str = r#"policy = [
     { name = "paced", algorithm = "leaky_bucket", queue = 20, rate = "1/s" },
     { name = "slots", algorithm = "concurrency", limit = 1, ttl = "30s" },
 ]"#;
-pub const SECOND: Duration = Duration::from_secs(1);
+pub(crate) const SECOND: Duration = Duration::from_secs(1);
 
 /// Returns a cluster, and a client with the default settings that has a session on each shard.
-pub async fn start() -> (FakeCluster, Client) {
+pub(crate) async fn start() -> (FakeCluster, Client) {
     let cluster = FakeCluster::builder().toml(POLICIES).shards(2).follow_tokio_time().build().unwrap();
     let client = cluster.connect_with(Client::builder()).await.unwrap();
     for key in ["k", &apart(&cluster)] {
@@ -33,11 +33,11 @@ pub async fn start() -> (FakeCluster, Client) {
 }
 
 /// Returns a key on another shard than `k`.
-pub fn apart(cluster: &FakeCluster) -> String {
+pub(crate) fn apart(cluster: &FakeCluster) -> String {
     (0..100).map(|number| format!("key-{number}")).find(|key| !cluster.on_one_shard("k", key)).unwrap()
 }
 
-pub fn used(cluster: &FakeCluster, key: &str) -> u64 {
+pub(crate) fn used(cluster: &FakeCluster, key: &str) -> u64 {
     5_000 - cluster.remaining("quota", key).unwrap()
 }
 
@@ -124,15 +124,20 @@ async fn layer_bills_none_of_2000_requests_that_it_refuses() {
 #[tokio::test(start_paused = true)]
 async fn layer_charges_a_refused_request_id_anew_and_never_refunds_a_served_one() {
     let (cluster, client) = start().await;
-    let layer =
-        RateLimitLayer::new(client, "quota").key(Everyone).request_id(|_: &Parts| Some("order")).deadline(SECOND);
-    for expected in [200, 208] {
+    let layer = RateLimitLayer::new(client, "quota")
+        .key(Everyone)
+        .request_id(|_: &Parts| Some("order".repeat(99)))
+        .deadline(SECOND);
+    for (pause, expected) in [(7 * SECOND, 200), (Duration::ZERO, 208)] {
         cluster.hang();
         assert_eq!(status(&layer).await, 503);
+        sleep(pause).await;
         cluster.release();
+        sleep(pause).await;
         assert_eq!(status(&layer).await, expected);
         sleep(20 * SECOND).await;
         assert_eq!(used(&cluster, "everyone"), 1);
     }
+    assert_eq!(status(&layer.clone().cost(2)).await, 422);
     assert_eq!(status(&layer.also("slots", Everyone)).await, 500, "repeats would share a permit");
 }

@@ -20,8 +20,8 @@ async fn waiter_that_is_not_polled_holds_its_line_only_for_its_wait() {
 
 #[tokio::test(start_paused = true)]
 async fn waiters_for_a_settlement_hold_up_no_smaller_cost() {
-    let (_cluster, client) = start().await;
-    let open = client.reserve("quota", "k").cost(4_900).await.unwrap();
+    let (cluster, client) = start().await;
+    let open = cluster.connect().await.unwrap().reserve("quota", "k").cost(4_900).await.unwrap();
     let wait = async |cost, after| {
         sleep(after * SECOND).await;
         let start = Instant::now();
@@ -70,4 +70,17 @@ async fn wait_above_an_hour_is_not_cut() {
     let (_cluster, client) = start().await;
     assert!(client.check("quota", "k").cost(5_000).await.unwrap().allowed);
     timeout(5 * SECOND, client.acquire("quota", "k").deadline(std::time::Duration::MAX)).await.unwrap_err();
+}
+
+#[tokio::test(start_paused = true)]
+async fn waiter_holds_its_line_while_its_own_client_could_settle() {
+    let (_cluster, client) = start().await;
+    let open = client.reserve("quota", "k").cost(4_900).await.unwrap();
+    let mut large = client.reserve("quota", "k").cost(500).wait(60 * SECOND).into_future();
+    let small = async || client.acquire("quota", "k").deadline(SECOND).await.unwrap().allowed;
+    timeout(2 * SECOND, &mut large).await.unwrap_err();
+    assert!(!small().await);
+    drop(open);
+    timeout(2 * SECOND, &mut large).await.unwrap_err();
+    assert!(small().await);
 }

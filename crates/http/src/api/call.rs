@@ -10,7 +10,7 @@ use super::billing::{self, BillingCall};
 use super::caps;
 use super::json::{Member, Members};
 use super::problem::Problem;
-use super::request::RequestId;
+use super::request::{Headers, RequestId};
 
 /// A path that accepts `POST` with a JSON object.
 pub(super) struct Route {
@@ -151,18 +151,19 @@ impl Check {
         self.limits.iter().map(|one| one.policy.as_str())
     }
 
-    /// Decides a check or a peek through `client`. A check with an `id` has the client's default deadline for those.
+    /// Decides a check or a peek through `client`. A check with an ID has the client's default deadline for those.
     pub(super) async fn send(
         &self,
         client: &Client,
-        id: Option<quorate_client::RequestId>,
+        headers: &Headers<'_>,
         deadline: Duration,
     ) -> Option<Result<Decision, Error>> {
         if self.kind == Kind::Peek {
             return client.check_many([self.spec()]).deadline(deadline).await.pop();
         }
         let check = client.check_all(self.limits.iter().map(OwnedLimit::borrowed));
-        let check = match id {
+        let check = if headers.refunds_if_late { check.refund_if_late() } else { check };
+        let check = match headers.identity() {
             Some(id) => check.request_id(id),
             None => check.deadline(deadline),
         };

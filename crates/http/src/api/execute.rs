@@ -7,7 +7,7 @@ use axum::response::Response;
 use http::{HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
 use quorate_client::limits::{Action, Handle, Limits};
-use quorate_client::{Decision, Error, ErrorKind, RequestId, ResetOutcome};
+use quorate_client::{Decision, Error, ErrorKind, ResetOutcome};
 use serde::Serialize;
 use serde_json::json;
 use tokio::sync::Semaphore;
@@ -167,7 +167,7 @@ impl Executor {
         // The other kinds promise a handle, which only the cluster can issue.
         let may_fall_back = matches!(check.kind, Kind::Check | Kind::Peek);
         let checked = match &caller {
-            Some(caller) if may_fall_back => self.check(caller, check, headers.identity()).await,
+            Some(caller) if may_fall_back => self.check(caller, check, headers).await,
             _ => None,
         };
         let result = match checked {
@@ -189,7 +189,7 @@ impl Executor {
 
     /// Decides `check` through the caller's client. Returns `None`, with nothing charged, if the caller is refused: a
     /// unary call then tells a bad token from missing rights.
-    async fn check(&self, caller: &Caller, check: &Check, id: Option<RequestId>) -> Option<Result<Decision, Error>> {
+    async fn check(&self, caller: &Caller, check: &Check, headers: &Headers<'_>) -> Option<Result<Decision, Error>> {
         let action = if check.kind == Kind::Peek { Action::Peek } else { Action::Check };
         // In an outage the client's fallback would answer, and it knows nothing about rights.
         if !check.policies().all(|policy| (caller.rights)(action, policy)) {
@@ -197,7 +197,7 @@ impl Executor {
         }
         let is_connecting = caller.client.topology().shards.is_empty();
         let deadline = if is_connecting { self.deadline.max(caps::CONNECT_TIMEOUT) } else { self.deadline };
-        match check.send(&caller.client, id, deadline).await? {
+        match check.send(&caller.client, headers, deadline).await? {
             Err(error) if error.kind() == ErrorKind::Forbidden && !error.may_have_charged() => None,
             result => Some(result),
         }

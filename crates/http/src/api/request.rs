@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
 use bytes::Bytes;
-use http::HeaderValue;
 use http::request::Parts;
+use http::{HeaderName, HeaderValue};
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 
 use super::caps;
@@ -13,11 +13,15 @@ use super::json::{Member, Members};
 use super::problem::{Code, Problem};
 use crate::header::{FORM_REFUSAL, is_form_of_web_page, single};
 
+const REFUND_IF_LATE: HeaderName = HeaderName::from_static("quorate-refund-if-late");
+
 /// The headers that affect a call, and its request ID. It has no `Debug`, which would show the token.
 pub(super) struct Headers<'a> {
     pub(super) token: Option<&'a str>,
     pub(super) idempotency_key: Option<String>,
     pub(super) request_id: Option<RequestId>,
+    /// The header `Quorate-Refund-If-Late`. It is no member of the body, which older gateways would refuse.
+    pub(super) refunds_if_late: bool,
 }
 
 /// The members `request_id`, `request_ttl_ms` and `retry` of a body.
@@ -79,7 +83,8 @@ impl Headers<'_> {
         let value = |name| single(&request.headers, name).map_err(repeated);
         let token = value("authorization")?.map(bearer_token).transpose()?;
         let idempotency_key = value("idempotency-key")?.map(idempotency_key).transpose()?;
-        Ok(Headers { token, idempotency_key, request_id: None })
+        let refunds_if_late = request.headers.get(REFUND_IF_LATE).is_some_and(|value| value == "true");
+        Ok(Headers { token, idempotency_key, request_id: None, refunds_if_late })
     }
 
     /// Returns the call's request ID or idempotency key.

@@ -393,18 +393,18 @@ impl Call {
             }
             Call::Spend(grant, None) if grant.is_permit => {
                 let release = v1::HandleRequest { handle: grant.handle.text, ..Default::default() };
-                let (response, marks) = open(Requests::release(service, within(timeout, release)).await?);
+                let (response, marks) = open(service.release_handle(within(timeout, release)).await?);
                 (Reply::Corrected(response.released.into()), marks)
             }
             Call::Spend(grant, None) => {
                 let refund = v1::HandleRequest { handle: grant.handle.text, ..Default::default() };
-                let (response, marks) = open(Requests::refund(service, within(timeout, refund)).await?);
+                let (response, marks) = open(service.refund_handle(within(timeout, refund)).await?);
                 (Reply::Corrected(response.changed), marks)
             }
             Call::Spend(grant, Some(actual)) => {
                 let actual = vec![actual; grant.decision.limits.len()];
                 let settle = v1::SettleRequest { handle: grant.handle.text, actual, ..Default::default() };
-                let (response, marks) = open(Requests::settle(service, within(timeout, settle)).await?);
+                let (response, marks) = open(service.settle_handle(within(timeout, settle)).await?);
                 (Reply::Corrected(response.changed), marks)
             }
         })

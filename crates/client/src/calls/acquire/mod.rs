@@ -15,7 +15,7 @@ use crate::caps;
 use crate::dispatch::Dispatcher;
 use crate::dispatch::auto_refund::RefundGuard;
 use crate::dispatch::permits::Stopwatch;
-use crate::dispatch::waiters::Place;
+use crate::dispatch::waiters::{Place, Prospect};
 use crate::error::Error;
 use crate::local::fallback::Fallback;
 use crate::telemetry::observe;
@@ -106,12 +106,14 @@ impl<'a> Acquire<'a> {
         self.fallback = fallback;
         self.request = request;
         self.waits_for_settlements = true;
-        if self.spec.limits.iter().any(|limit| limit.options.is_fixed) {
+        let has_fixed = self.spec.limits.iter().any(|limit| limit.options.is_fixed);
+        if has_fixed && !self.has_callers_id() {
             // Only the policies tell whether there is a leaky bucket. Without them, the first attempt reports the error.
             let timeout = self.deadline.min(caps::CONNECT_TIMEOUT);
             drop(self.dispatcher.wait_for_topology(Instant::now() + timeout).await);
         }
-        if self.is_paced() {
+        // A repeat must send the same time, also from a client that does not know the policies.
+        if has_fixed && (self.has_callers_id() || self.is_paced()) {
             ttl = Micros(ttl.0.saturating_add(to_micros(self.deadline).0)).min(core_caps::RESERVATION);
         }
         *self.reserve.insert(ttl)
@@ -167,7 +169,7 @@ impl<'a> Acquire<'a> {
     }
 
     /// Keeps waiting under a limit that does not recover in time, because other callers may settle their reservations for
-    /// less. Meanwhile the call lets later ones pass.
+    /// less. Meanwhile the call lets later ones pass, unless this client's own reservations hold enough.
     pub fn wait_for_settlements(mut self) -> Self {
         self.waits_for_settlements = true;
         self
@@ -184,6 +186,7 @@ impl<'a> Acquire<'a> {
         let mut place = dispatcher.waiters.arrive(&self.spec, until);
         let mut polls = 0;
         let mut has_waited = false;
+        let mut previous = Prospect::Speculative;
         loop {
             if !(place.is_turn() || is_retry && self.may_be_repeat) {
                 has_waited = true;
@@ -204,7 +207,9 @@ impl<'a> Acquire<'a> {
             has_waited = true;
             let Some(prospect) = self.prospect(&mut decision, until) else { return Ok((decision, asked)) };
             let pause = self.pause(&decision, until, polls);
-            place.join(&self.spec, prospect);
+            // A denial may be older than the settlement that the call has counted on, so only the next one costs it its place.
+            place.join(&self.spec, prospect.min(previous));
+            previous = prospect;
             // The others ask as soon as they are first, whatever they were told.
             if place.is_turn() {
                 sleep(pause).await;

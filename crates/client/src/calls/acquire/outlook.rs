@@ -67,7 +67,9 @@ impl Acquire<'_> {
         }
         let is_held = |limit: &Limit<'_>| denied.is_for(limit) && !limit.options.is_fixed;
         let may_be_settled = self.spec.limits.iter().any(is_held) && !self.dispatcher.is_leaky_bucket(denied.id);
-        (self.waits_for_settlements && may_be_settled).then_some(Prospect::Speculative)
+        let prospect =
+            if self.dispatcher.reserved.could_cover(denied) { Prospect::Expected } else { Prospect::Speculative };
+        (self.waits_for_settlements && may_be_settled).then_some(prospect)
     }
 
     fn is_permit(&self, limit: &LimitDecision) -> bool {

@@ -14,7 +14,7 @@ use tokio::time::Instant;
 use super::{Unary, micros, to_spec};
 use crate::transport::unary::Idempotency;
 use crate::transport::unary::random_key;
-use crate::{Decision, Error, ErrorKind};
+use crate::{CheckSpec, Decision, Error, ErrorKind};
 
 /// The way in which the repeats of a call are recognized.
 #[derive(Clone)]
@@ -83,9 +83,13 @@ impl Charge<'_> {
             return None;
         }
         let dispatcher = self.unary.dispatcher.as_ref()?;
-        // The endpoints may be reachable where the leader is not, so they keep half of a long deadline.
-        let deadline = self.deadline.min(Instant::now() + dispatcher.deadline.max(self.unary.deadline / 2));
-        match dispatcher.try_request(to_spec(call), request.clone(), deadline).await? {
+        let spec = CheckSpec { always_waits: self.unary.waits_for_frame, ..to_spec(call) };
+        let mut deadline = self.deadline;
+        if !spec.always_waits {
+            // The endpoints may be reachable where the leader is not, so they keep half of a long deadline.
+            deadline = deadline.min(Instant::now() + dispatcher.deadline.max(self.unary.deadline / 2));
+        }
+        match dispatcher.try_request(spec, request.clone(), deadline).await? {
             Ok(decision) => {
                 self.unary.replayed.store(false, Ordering::Relaxed);
                 return Some(decision);

@@ -48,6 +48,9 @@ pub(crate) struct Unary {
     /// Whether the latest answer was replayed.
     pub(crate) replayed: Arc<AtomicBool>,
     pub(crate) generates_keys: bool,
+    /// Whether a frame gets the whole deadline, even in an outage. Only its session can tell a resend of this call from a
+    /// repeat of an earlier one.
+    pub(super) waits_for_frame: bool,
     pub(crate) deadline: Duration,
 }
 
@@ -72,6 +75,7 @@ impl Unary {
             keeps_denials: None,
             replayed: Arc::default(),
             generates_keys: true,
+            waits_for_frame: false,
             deadline: caps::LIMITS_TIMEOUT,
         }
     }

@@ -169,3 +169,17 @@ async fn refund_by_request_id_ends_the_grant_and_the_cached_denial() {
         assert_eq!(call("/v1/refund", body).await.status, 400);
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn late_grant_is_refunded_on_request() {
+    for (wanted, remaining) in [("true", 2), ("false", 1)] {
+        let (fake, api) = start();
+        assert_eq!(check_as(&api, "good", "api").await.status, 200);
+        fake.nodes.hang();
+        let headers = [("authorization", "Bearer good"), ("quorate-refund-if-late", wanted)];
+        assert_eq!(post(&api, "/v1/check", &headers, json!({ "policy": "api", "key": "alice" })).await.status, 503);
+        fake.nodes.release();
+        tokio::time::sleep(std::time::Duration::from_secs(5)).await;
+        assert_eq!(fake.nodes.remaining("api", "alice"), Some(remaining));
+    }
+}

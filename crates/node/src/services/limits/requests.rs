@@ -80,19 +80,19 @@ impl<C: Cluster> requests_server::Requests for Limits<C> {
         self.handle(request, |call, wire| call.refund_check(wire, random)).await.map(mark_replay)
     }
 
-    async fn refund(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
+    async fn refund_handle(&self, request: Request<v1::HandleRequest>) -> Reply<v1::CorrectionResponse> {
         limits_server::Limits::refund(self, request).await
     }
 
-    async fn settle(&self, request: Request<v1::SettleRequest>) -> Reply<v1::CorrectionResponse> {
+    async fn settle_handle(&self, request: Request<v1::SettleRequest>) -> Reply<v1::CorrectionResponse> {
         limits_server::Limits::settle(self, request).await
     }
 
-    async fn renew(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {
+    async fn renew_handle(&self, request: Request<v1::HandleRequest>) -> Reply<v1::RenewResponse> {
         limits_server::Limits::renew(self, request).await
     }
 
-    async fn release(&self, request: Request<v1::HandleRequest>) -> Reply<v1::ReleaseResponse> {
+    async fn release_handle(&self, request: Request<v1::HandleRequest>) -> Reply<v1::ReleaseResponse> {
         limits_server::Limits::release(self, request).await
     }
 

@@ -86,8 +86,9 @@ fn roles_for_call(path: &str) -> &'static str {
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
-        | ("Requests", "Block" | "RefundCheck")
-        | ("Limits" | "Requests", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
+        | ("Requests", "Reserve" | "Adjust" | "Block" | "RefundCheck")
+        | ("Requests", "RefundHandle" | "SettleHandle" | "RenewHandle" | "ReleaseHandle")
+        | ("Limits", "Reserve" | "Refund" | "Settle" | "Adjust" | "Renew" | "Release") => CHECKS,
         ("Admin", "ClusterStatus" | "PolicyList" | "PolicyGet" | "PolicyLog")
         | ("PolicyHistory", "List" | "Get")
         | ("Monitoring", "Activity" | "Diagnostics" | "Memory")
