@@ -161,7 +161,14 @@ impl Fitness {
         let nodes = peers.chain([(self.me, &self.own)]).collect();
         let was_unstable = matches!(self.symptom, Some(Symptom::Unstable(_)));
         let comparison = Comparison { me: self.me, nodes, count: self.peers.len() + 1, was_unstable };
-        let symptom = comparison.symptom(self.load(now), round.latest_sync);
+        let mut symptom = comparison.symptom(self.load(now), round.latest_sync);
+        // A step to a longer round trip looks like jitter until the earlier samples have left their window.
+        if matches!(symptom, Some(Symptom::Unstable(_)))
+            && !was_unstable
+            && let Some(distance) = self.plateau()
+        {
+            symptom = Some(Symptom::Distant(distance));
+        }
         let detours = Vec::from_iter(self.peers.keys().map(|peer| comparison.detour(*peer)));
         for (peer, detour) in self.peers.values_mut().zip(detours) {
             peer.detour = detour;
@@ -201,6 +208,12 @@ impl Fitness {
                 });
             }
         }
+    }
+
+    /// Returns the shortest round trip, if all peers that respond have lately been steadily far.
+    fn plateau(&self) -> Option<Duration> {
+        let responding = self.peers.values().filter(|peer| peer.observations.is_some());
+        responding.map(|peer| peer.round_trips.plateau()).min().flatten()
     }
 
     /// Returns the highest load during the samples.

@@ -154,6 +154,15 @@ async fn distant_node_gets_advice_unless_it_is_the_best_of_the_leader_zone() {
 }
 
 #[tokio::test]
+async fn step_to_a_longer_round_trip_is_never_a_warning() {
+    let mut model = Model::new(3);
+    for second in 1..=9 {
+        assert_eq!(model.run(1, first_is_far).nodes[0].warning(), None, "after {second} s");
+    }
+    assert_eq!(model.codes(), ["distant", "", ""]);
+}
+
+#[tokio::test]
 async fn unsupported_round_trip_gets_advice_with_settings() {
     let mut model = Model::new(3);
     assert_eq!(model.run(6, |_, _| Some(150)).nodes[0].advice_on_distance(ms(200)), None);

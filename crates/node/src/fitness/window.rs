@@ -39,6 +39,14 @@ impl Window {
         self.longest_first.get(caps::PROBE_SAMPLES / 4 - 1).copied().unwrap_or_default()
     }
 
+    /// Returns the shortest of the latest quarter of the samples, if they are all long and about equal.
+    pub(super) fn plateau(&self) -> Option<Duration> {
+        let latest = self.by_age.iter().rev().take(caps::PROBE_SAMPLES / 4).copied();
+        let shortest = latest.clone().min()?;
+        let is_steady = latest.max()? < (shortest * 3 / 2).min(caps::PROBE_TIMEOUT);
+        (is_steady && shortest > caps::OUTLIER_MARGIN).then_some(shortest)
+    }
+
     /// Returns the second longest sample.
     pub(super) fn worst(&self) -> Duration {
         self.longest_first.get(1).copied().unwrap_or_default()
