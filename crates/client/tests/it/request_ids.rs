@@ -85,3 +85,13 @@ async fn repeat_of_a_waiting_call_finds_the_grant_behind_its_stored_denial() {
     assert_eq!([first.allowed, first.replayed, repeat.allowed, repeat.replayed], [true, false, true, true]);
     assert_eq!(used(&cluster, &other), 900);
 }
+
+#[tokio::test(start_paused = true)]
+async fn waiting_reservation_outlasts_an_outage() {
+    let (cluster, client) = start().await;
+    cluster.set_unavailable(true);
+    let mut waiting = client.reserve("quota", "k").request_id("job").wait(600 * SECOND).into_future();
+    tokio::time::timeout(400 * SECOND, &mut waiting).await.unwrap_err();
+    cluster.set_unavailable(false);
+    assert_eq!((waiting.await.unwrap().allowed(), used(&cluster, "k")), (true, 1));
+}

@@ -12,6 +12,7 @@ use crate::telemetry::observe::{self, StartTime};
 use crate::types::check_spec::CheckSpec;
 use crate::types::decision::Decision;
 use crate::types::policies::Property;
+use crate::types::request::Origin;
 
 impl<'a> Acquire<'a> {
     /// Asks a lease or the cluster once, and charges the limits if they allow the request.
@@ -32,9 +33,21 @@ impl<'a> Acquire<'a> {
         let Some(id) = &mut self.request else { return self.attempt(until, false).await };
         // All attempts and repeats must have the same content.
         let spec = CheckSpec { max_delay: Some(self.deadline), ..self.spec.clone() };
-        let left = until.saturating_duration_since(Instant::now());
-        let timeout = (left > caps::LIMITS_TIMEOUT && !dispatcher.may_allow(&spec, options)).then_some(left);
-        let decision = Box::pin(dispatcher.decide_request(spec, id, timeout, options)).await?;
+        let decision = loop {
+            let left = until.saturating_duration_since(Instant::now());
+            let timeout = (left > caps::LIMITS_TIMEOUT && !dispatcher.may_allow(&spec, options)).then_some(left);
+            let error = match Box::pin(dispatcher.decide_request(spec.clone(), id, timeout, options)).await {
+                Ok(decision) => break decision,
+                Err(error) => error,
+            };
+            // A unary call gives up early if no node responds, but this call waits out an outage.
+            let may_repeat = id.origin != Origin::Generated || !error.may_have_charged();
+            if !(error.kind().is_unavailable() && may_repeat) || Instant::now() + caps::ACQUIRE_POLL_INTERVAL > until {
+                return Err(error);
+            }
+            id.is_retry |= error.may_have_charged();
+            sleep(caps::ACQUIRE_POLL_INTERVAL).await;
+        };
         // After a fallback's denial, the attempt may still be granted.
         self.may_be_repeat = decision.cause.is_some() && self.has_callers_id();
         Ok(decision)
