@@ -6,7 +6,7 @@
 /** @import { Call, Transport } from "./transport.js" */
 
 const { QuorateError } = require("./error.js");
-const { Identity } = require("./identity.js");
+const { Identity, REFUND_IF_LATE } = require("./identity.js");
 const { flag } = require("./options.js");
 const { Refunds, isInDoubt } = require("./refunds.js");
 const { decision } = require("./results.js");
@@ -82,12 +82,12 @@ class Decider {
     if (chargeIfRefunded && options.requestId === undefined) throw new TypeError("chargeIfRefunded needs a requestId");
     const isPlain = !options.refundable && !Identity.isIn(options);
     const isServedInOutage = (options.onUnavailable ?? this.#onUnavailable) === "allow";
-    const headers = refundIfLate && !isServedInOutage ? { "quorate-refund-if-late": "true" } : undefined;
+    const headers = refundIfLate && !isServedInOutage ? REFUND_IF_LATE : undefined;
     // An identity would keep a plain check from using leases, cached denials and early grants.
-    if (isPlain && (isLeftToGateway || !refundIfLate)) {
-      return this.decide({ route: "check", body, headers }, body.limits, options);
+    if (isPlain && (!refundIfLate || (isLeftToGateway && isServedInOutage))) {
+      return this.decide({ route: "check", body }, body.limits, options);
     }
-    let identity = this.identity(options, { isOptional: isPlain });
+    let identity = this.identity(options, { isOptional: isPlain, isDeferred: isPlain && isLeftToGateway });
     for (let successors = 0; successors <= MAX_SUCCESSORS; successors++) {
       // Only the gateway can tell its own resend from a replay. Without `chargeIfRefunded`, a retry could pass on a refunded grant.
       const charge = { route: "check", body, identity, headers: chargeIfRefunded ? headers : undefined };

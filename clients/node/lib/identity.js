@@ -13,6 +13,7 @@ const DEFAULT_TTL_MS = 600_000;
 const OPTIONAL_TTL_MS = 60_000;
 const SHORTEST_TTL_MS = 10_000;
 const LONGEST_TTL_MS = 86_400_000;
+const REFUND_IF_LATE = { "quorate-refund-if-late": "true" };
 /** The refusals of a gateway without request IDs, and of a cluster without them. */
 const UNSUPPORTED = ["malformed", "unsupported"];
 /** The errors that come only after the call's record was read, or from a cluster without such records. */
@@ -28,6 +29,7 @@ const CONCLUSIVE = ["idempotency_key_reused", "full", "cost_above_max", "unknown
 /**
  * @typedef {object} Purpose
  * @property {boolean} [isOptional] Whether the call goes on without an identity if the cluster takes no request ID.
+ * @property {boolean} [isDeferred] Whether the first attempt has no identity, and asks the gateway to refund a late grant.
  * @property {number} [waitMs] How long the call may wait. Its answers are kept that much longer.
  */
 
@@ -50,7 +52,7 @@ class Identity {
    * @param {Api.KeyedOptions} options
    * @param {Purpose} [purpose]
    */
-  constructor(shared, { requestId, requestTtlMs, retry = false, idempotencyKey }, { isOptional = false, waitMs } = {}) {
+  constructor(shared, { requestId, requestTtlMs, retry = false, idempotencyKey }, { isOptional = false, isDeferred = false, waitMs } = {}) {
     const key = idempotencyKey ?? undefined;
     if (typeof retry !== "boolean") throw new TypeError(`retry must be a boolean, not ${typeof retry}`);
     if (requestId === undefined) {
@@ -72,6 +74,7 @@ class Identity {
     this.isGenerated = requestId === undefined && key === undefined;
     this.#isKey = this.isGenerated ? performance.now() < shared.usesKeysUntil : key !== undefined;
     this.#isOptional = isOptional;
+    this.isDeferred = isDeferred;
     this.#ttlMs = isOptional ? OPTIONAL_TTL_MS : requestTtlMs;
     if (waitMs) this.#ttlMs = Math.min((requestTtlMs ?? DEFAULT_TTL_MS) + waitMs, LONGEST_TTL_MS);
     this.#keepsDenial = retry || shared.proxyRetries || (this.isGenerated && shared.keepDenials && !isOptional);
@@ -82,7 +85,7 @@ class Identity {
 
   /** Whether the attempts carry no identity, and so are not safe to repeat. A key would store every denial of a flood. */
   get isDropped() {
-    return this.#isOptional && this.#isKey;
+    return this.isDeferred || (this.#isOptional && this.#isKey);
   }
 
   /**
@@ -109,6 +112,7 @@ class Identity {
    * @returns {{ headers?: Record<string, string>, members?: object }}
    */
   attempt(isResent) {
+    if (this.isDeferred) return { headers: REFUND_IF_LATE };
     if (this.isDropped) return {};
     if (this.#isKey) return { headers: { "idempotency-key": this.text } };
     const retry = isResent || this.#keepsDenial || undefined;
@@ -132,7 +136,7 @@ class Identity {
    * @returns {boolean} Whether the identity has changed.
    */
   fallBack(error) {
-    if (this.#isKey || !this.isGenerated || error.mayHaveCharged) return false;
+    if (this.#isKey || this.isDeferred || !this.isGenerated || error.mayHaveCharged) return false;
     if (this.#isOptional && error.code === "full") {
       this.#isKey = true;
       return true;
@@ -193,4 +197,4 @@ class Identity {
   }
 }
 
-module.exports = { Identity };
+module.exports = { Identity, REFUND_IF_LATE };

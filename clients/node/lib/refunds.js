@@ -82,6 +82,7 @@ class Refunds {
    * @returns {Promise<void>}
    */
   async undo(charge, grant) {
+    if (charge.identity.isDeferred) return;
     if (this.#count >= MAX_PENDING) return this.#warn(`${MAX_PENDING} other refunds are pending`);
     const name = chargeName(charge);
     const refunded = this.#refund(charge, grant).catch((error) => {

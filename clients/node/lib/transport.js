@@ -248,6 +248,8 @@ class Transport {
       this.#current = (index + 1) % this.#urls.length;
       const isRepeatable = call.isReadOnly || call.isRepeatable || (identity && !identity.isDropped);
       if (mayHaveCharged && !isRepeatable) throw result;
+      // A repeat has less time than the gateway's deadline, so its grant can cross the timeout. Only an ID can refund that.
+      if (identity) identity.isDeferred = false;
       if (call.isProbe && attempt >= this.#urls.length) throw result;
       if (attempt >= this.#urls.length && !stop.aborted) {
         const backoff = Math.min(FIRST_BACKOFF_MS * 2 ** (attempt - this.#urls.length), LONGEST_BACKOFF_MS);

@@ -229,6 +229,13 @@ test("by default the middleware sends a plain check, and leaves its refund to th
   }
 });
 
+test("the middleware repeats only a check that was not charged, and gives the repeat an ID", async (context) => {
+  const seen = gateway(context, { check: [failure("unavailable", true), failure("unavailable"), GRANT] });
+  const options = { client: new Client({ timeoutMs: 20_000 }), refundIfLate: undefined };
+  assert.deepEqual([await visit(options), (await visit(options)).allowed], [503, true]);
+  assert.deepEqual([seen.check.map((body) => "request_id" in body), seen.refund.length], [[false, false, true], 0]);
+});
+
 test("a check that has lost its ID is not repeated, and an impossible refund is logged", async (context) => {
   const warn = context.mock.method(console, "warn", () => {});
   const seen = gateway(context, { check: [failure("malformed"), failure("unavailable", true)] });
