@@ -186,10 +186,13 @@ async fn service_takes_every_kind_of_handle() {
     let service = cluster.service();
     let checked = cluster.check(&[limit("jobs", "k", 1), limit("api", "k", 2)], "").await.unwrap();
     let permit = checked.permit_handle.unwrap().text;
-    assert!(service.renew(with(&permit, "")).await.unwrap().get_ref().held);
-    assert!(service.release(with(&permit, "")).await.unwrap().get_ref().released);
-    service.refund(with(&checked.refund_handle.unwrap().text, "")).await.unwrap();
+    assert!(service.renew_handle(with(&permit, "")).await.unwrap().get_ref().held);
+    assert!(service.release_handle(with(&permit, "")).await.unwrap().get_ref().released);
+    service.refund_handle(with(&checked.refund_handle.unwrap().text, "")).await.unwrap();
     let handle = cluster.reserve(&[limit("api", "k", 5)], None).await.unwrap();
-    service.settle(Request::new(v1::SettleRequest { handle, actual: vec![3], ..Default::default() })).await.unwrap();
+    service
+        .settle_handle(Request::new(v1::SettleRequest { handle, actual: vec![3], ..Default::default() }))
+        .await
+        .unwrap();
     assert_eq!([cluster.used("jobs", "k"), cluster.used("api", "k")], [0, 3]);
 }
