@@ -50,6 +50,8 @@ pub(crate) const DENIAL_CACHE_SLOTS: usize = 8 * 1024;
 pub(crate) const DENIAL_CACHE_KEY_BYTES: usize = 512;
 /// Maximum concurrent background refunds and settlements. Further charges stay as they are.
 pub(crate) const BACKGROUND_REFUNDS: usize = 8 * 1024;
+/// Additional space for canceled settlements and refunds, and for dropped reservations.
+pub(crate) const BACKGROUND_CORRECTIONS: usize = 32 * 1024;
 /// Number of its latest handles whose keys a client remembers. It keeps at most twice as many.
 pub(crate) const KNOWN_HANDLES: usize = 4 * 1024;
 /// Maximum total bytes of the keys that are remembered for one handle.

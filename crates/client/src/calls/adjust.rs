@@ -85,7 +85,7 @@ impl<'a> Adjust<'a> {
         let mut spec = CheckSpec::from(self.limit);
         spec.validate()?;
         if self.fails_fast
-            && let Some(error) = self.dispatcher.breaker_error(&mut spec)
+            && let Some(error) = self.dispatcher.breaker_error(&spec)
         {
             return Err(error);
         }

@@ -196,7 +196,7 @@ pub(super) fn settle_at_estimate(reservation: &Reservation) {
     let ttl = to_micros(reservation.ttl);
     for part in Charge::of(buckets).unwrap_or(Charge::NONE).parts {
         let owned = Arc::clone(dispatcher);
-        dispatcher.background_refunds.spawn(Box::pin(async move {
+        dispatcher.background_refunds.spawn_correction(Box::pin(async move {
             let actual: Vec<Cost> = part.items.iter().map(|item| item.cost).collect();
             let settlement = KeyCommand::Settle { part: &part, ttl, actual: &actual };
             if let Err(error) =

@@ -65,8 +65,12 @@ impl BackgroundRefunds {
 
     /// Returns a permit for one more background refund, or `None` if the maximum is reached.
     pub(super) fn try_permit(&self) -> Option<RefundPermit> {
+        self.permit_below(caps::BACKGROUND_REFUNDS)
+    }
+
+    fn permit_below(&self, most: usize) -> Option<RefundPermit> {
         let admitted = self.in_flight.send_if_modified(|in_flight| {
-            let has_space = *in_flight < caps::BACKGROUND_REFUNDS;
+            let has_space = *in_flight < most;
             *in_flight += usize::from(has_space);
             has_space
         });
@@ -81,13 +85,16 @@ impl BackgroundRefunds {
 
     /// Like [`try_permit`](Self::try_permit), but logs a warning on failure, because the charge will not be refunded.
     pub(super) fn permit_or_warn(&self) -> Option<RefundPermit> {
-        let permit = self.try_permit();
+        self.permit_below_or_warn(caps::BACKGROUND_REFUNDS)
+    }
+
+    fn permit_below_or_warn(&self, most: usize) -> Option<RefundPermit> {
+        let permit = self.permit_below(most);
         if permit.is_none()
             && let Some(before) = self.log.sample(Instant::now())
         {
-            let (stay, most) = (before + 1, caps::BACKGROUND_REFUNDS);
             tracing::warn!(
-                stay,
+                stay = before + 1,
                 most,
                 "too many background refunds are in flight; the charges of canceled calls are not refunded"
             );
@@ -97,14 +104,23 @@ impl BackgroundRefunds {
 
     /// Runs `work` in the background, unless the maximum is reached.
     pub(crate) fn spawn(&self, work: BoxFuture<'static, ()>) {
-        if let Some(permit) = self.permit_or_warn() {
+        self.spawn_below(caps::BACKGROUND_REFUNDS, work);
+    }
+
+    /// Runs a caller's own settlement or refund in the background. Late grants cannot use up the space for these.
+    pub(crate) fn spawn_correction(&self, correction: BoxFuture<'static, ()>) {
+        self.spawn_below(caps::BACKGROUND_REFUNDS + caps::BACKGROUND_CORRECTIONS, correction);
+    }
+
+    fn spawn_below(&self, most: usize, work: BoxFuture<'static, ()>) {
+        if let Some(permit) = self.permit_below_or_warn(most) {
             self.runtime.spawn(work.map(|()| drop(permit)));
         }
     }
 
     /// Runs `correction`, and finishes it in the background if the returned future is dropped.
     pub(crate) fn complete<T: 'static>(&self, correction: BoxFuture<'static, T>) -> impl Future<Output = T> {
-        Detachable::new(correction, |rest| self.spawn(rest.map(drop).boxed()))
+        Detachable::new(correction, |rest| self.spawn_correction(rest.map(drop).boxed()))
     }
 
     pub(super) fn abandoned(&self) -> MutexGuard<'_, Vec<(RefundPermit, Vec<ShardCharge>)>> {
@@ -142,5 +158,20 @@ impl<T, F: FnOnce(BoxFuture<'static, T>)> Drop for Detachable<T, F> {
         if let Some((future, detach)) = self.0.take() {
             detach(future);
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn late_grants_leave_space_for_a_bounded_number_of_corrections() {
+        let background = BackgroundRefunds::new();
+        let late_grants: Vec<_> = std::iter::from_fn(|| background.try_permit()).collect();
+        for _ in 0..40_000 {
+            drop(background.complete(futures::future::pending::<()>().boxed()));
+        }
+        assert_eq!((late_grants.len(), *background.in_flight.borrow()), (8_192, 8_192 + 32_768));
     }
 }

@@ -89,9 +89,9 @@ impl Dispatcher {
             Request { dispatcher: Arc::clone(self), id: id.clone(), call, reserve: options.reserve, refunds_if_late };
         let mut late = None;
         let result = if refunds_if_late {
-            let first = id.clone();
+            let shared = shared_name(&spec, id);
             let run = request.run(deadline + caps::BACKGROUND_REFUND_TIMEOUT).boxed();
-            let run = late.insert(Detachable::new(run, move |rest| self.refund_late_grant(&first, rest)));
+            let run = late.insert(Detachable::new(run, move |rest| self.refund_late_grant(shared, rest)));
             timeout_at(deadline, run).await.unwrap_or_else(|_| Err(no_response()))
         } else {
             request.run(deadline).await
@@ -129,12 +129,12 @@ impl Dispatcher {
         }
         if has_fallback
             && !self.has_long_deadline(deadline)
-            && let Some(error) = self.any_breaker_error(spec)
+            && let Some(error) = self.breaker_error(spec)
         {
             return Err(error);
         }
         // A repeat must not be served on a grant that this client is about to refund.
-        if let Some(mut refund) = self.late_requests.latest(id.text.as_bytes()) {
+        if let Some(mut refund) = shared_name(spec, id).and_then(|name| self.late_requests.latest(&name)) {
             drop(timeout_at(deadline, refund.changed()).await.map_err(|_| no_response())?);
         }
         Ok(())
@@ -143,11 +143,12 @@ impl Dispatcher {
     /// Waits in the background for the answer to a call whose caller has gone, and refunds a grant.
     fn refund_late_grant(
         self: &Arc<Self>,
-        id: &RequestId,
+        shared: Option<Box<[u8]>>,
         answer: impl Future<Output = Result<(Decision, RequestId), Error>> + Send + 'static,
     ) {
-        let is_shared = id.origin != Origin::Generated;
-        let pending = is_shared.then(|| self.late_requests.start(vec![id.text.as_bytes().into()]));
+        let is_shared = shared.is_some();
+        let earlier = shared.as_ref().and_then(|name| self.late_requests.latest(name));
+        let pending = shared.map(|name| self.late_requests.start(vec![name]));
         let dispatcher = Arc::clone(self);
         self.background_refunds.spawn(Box::pin(async move {
             // A replay may be the grant of another call, which has been served.
@@ -156,15 +157,12 @@ impl Dispatcher {
             {
                 dispatcher.refund_unused(stored).await;
             }
+            // Repeats wait only for the latest call, but an overlapping one may be the one that refunds.
+            if let Some(mut earlier) = earlier {
+                drop(earlier.changed().await);
+            }
             drop(pending);
         }));
-    }
-
-    /// Returns the error of an open circuit breaker of any shard of `spec`.
-    fn any_breaker_error(&self, spec: &CheckSpec<'_>) -> Option<Error> {
-        let routes = self.engine.routes.load();
-        let routes = routes.as_ref()?;
-        spec.limits.iter().find_map(|limit| routes.queue(routes.shard_of(limit.key.as_bytes()))?.gate.error())
     }
 
     /// Peeks at the limits in frames, since the circuit breakers do not see the failures of unary calls.
@@ -190,7 +188,7 @@ impl Dispatcher {
         if version < ShardVersion::REQUEST_IDS.get() || spec.peek || !has_one_route || self.takes_permit(&spec) {
             return None;
         }
-        if !spec.always_waits && self.any_breaker_error(&spec).is_some() {
+        if !spec.always_waits && self.breaker_error(&spec).is_some() {
             return None;
         }
         spec.request = Some(Box::new(request));
@@ -200,6 +198,12 @@ impl Dispatcher {
         // A refund by its receipt would leave the stored grant standing.
         Some(decision.map(|decision| Decision { charge_taken: true, ..decision }))
     }
+}
+
+/// Returns what the repeats of a validated call have in common, or `None` if the client has generated its ID.
+fn shared_name(spec: &CheckSpec<'_>, id: &RequestId) -> Option<Box<[u8]>> {
+    let route = route(spec.limits[0].key.as_bytes());
+    (id.origin != Origin::Generated).then(|| [&route.len().to_le_bytes(), route, id.text.as_bytes()].concat().into())
 }
 
 fn no_response() -> Error {

@@ -72,9 +72,11 @@ impl Dispatcher {
         }
     }
 
-    /// Returns the error of the circuit breaker of the check's shard, or `None` if the breaker is closed.
-    pub(crate) fn breaker_error(&self, spec: &mut CheckSpec<'_>) -> Option<Error> {
-        self.with_queue(spec, |_, _, queue| Ok(queue.gate.error())).ok().flatten()
+    /// Returns the error of an open circuit breaker of any shard of `spec`.
+    pub(crate) fn breaker_error(&self, spec: &CheckSpec<'_>) -> Option<Error> {
+        let routes = self.engine.routes.load();
+        let routes = routes.as_ref()?;
+        spec.limits.iter().find_map(|limit| routes.queue(routes.shard_of(limit.key.as_bytes()))?.gate.error())
     }
 
     /// Resolves the policies, finds the shard's queue, and calls `go` with the spec, the policy set's version and that

@@ -37,7 +37,7 @@ async fn refund_of_a_unary_decision_works_or_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn own_correction_ends_the_cached_denial_whoever_got_the_handle() {
+async fn own_correction_ends_the_cached_denial_for_any_handle() {
     let (cluster, client) = start().await;
     for (number, reserver) in [client.clone(), cluster.connect().await.unwrap()].into_iter().enumerate() {
         for way in ["settle", "refund", "adjust"] {
@@ -94,4 +94,22 @@ async fn waiting_reservation_outlasts_an_outage() {
     tokio::time::timeout(400 * SECOND, &mut waiting).await.unwrap_err();
     cluster.set_unavailable(false);
     assert_eq!((waiting.await.unwrap().allowed(), used(&cluster, "k")), (true, 1));
+}
+
+#[tokio::test(start_paused = true)]
+async fn late_refund_delays_the_repeats_of_its_own_key_only() {
+    let (cluster, client) = start().await;
+    cluster.set_slow(SECOND / 100);
+    let check = |key| client.check("quota", key).request_id("order-1").refund_if_late();
+    let other = apart(&cluster);
+    let timed = async |key| {
+        let start = Instant::now();
+        (check(key).await.unwrap().ended.is_some(), start.elapsed())
+    };
+    let (_, usual) = timed(other.as_str()).await;
+    let abandoned = || tokio::time::timeout(SECOND / 200, check("k"));
+    assert!(matches!(tokio::join!(abandoned(), abandoned()), (Err(_), Err(_))));
+    let (neighbor, repeat) = tokio::join!(timed(other.as_str()), timed("k"));
+    assert!(neighbor.1 <= 2 * usual && repeat.1 > neighbor.1, "{usual:?}, {neighbor:?}, {repeat:?}");
+    assert_eq!((neighbor.0, repeat.0, used(&cluster, "k")), (false, true, 0));
 }

@@ -85,7 +85,7 @@ impl<'a> Acquire<'a> {
         // If the fallback may allow the request after the client's deadline, the circuit breaker counts a timeout at
         // that point already.
         let overdue_at = if dispatcher.may_allow(&spec, self.options()) { now + dispatcher.deadline } else { deadline };
-        let breaker_error = dispatcher.breaker_error(&mut spec);
+        let breaker_error = dispatcher.breaker_error(&spec);
         let decided = tokio::select! {
             biased;
             granted = self.wait_for_fallback(until, peek, start, breaker_error) => return granted,
