@@ -5,6 +5,8 @@
 use smallvec::SmallVec;
 
 use crate::ids::{Index, PolicyId, PolicyVersion, Position, SessionId, ShardId, Term};
+#[doc(hidden)]
+pub use crate::mark::Mark;
 use crate::reasons::Reason;
 use crate::units::{Cost, Micros, Stamp};
 
@@ -40,68 +42,12 @@ pub struct LimitAnswer {
     /// The time for which the caller must delay a granted request. Set for leaky buckets only.
     pub delay: Option<Micros>,
     /// A token that a refund of this charge must present along with the receipt: the time at which a leaky bucket's
-    /// queue drains after the charge, in 1/R microseconds (R is the rate's units per period). Refunds under other
-    /// algorithms ignore it. From shard version 4 on, a window has a negative one if [`used`](Self::used) needs it.
+    /// queue drains after the charge, in 1/R microseconds (R is the rate's units per period). A negative one holds
+    /// [`used`](Self::used), [`credits`](Self::credits) and [`reason`](Self::reason), and tells a refund whether the charge
+    /// may have taken credits.
     pub mark: Option<i128>,
     /// The cost requested from this limit, summed over duplicates.
     pub cost: Cost,
-}
-
-impl LimitAnswer {
-    /// Returns the units that count after the decision, rounded up, even past the limit. It is meaningful only if the
-    /// algorithm [reports it](crate::AlgorithmDef::reports_used). Below shard version 4 it is `limit - remaining`.
-    ///
-    /// ```
-    /// use quorate_core::LimitAnswer;
-    /// assert_eq!(LimitAnswer { limit: 5, remaining: 1, ..Default::default() }.used(), 4);
-    /// assert_eq!(LimitAnswer { limit: 5, remaining: 0, ..Default::default() }.with_used(8).used(), 8);
-    /// ```
-    pub fn used(&self) -> u64 {
-        match self.mark.map(Mark::decode) {
-            Some(Mark::Used(used)) => used,
-            _ => self.limit.saturating_sub(self.remaining),
-        }
-    }
-
-    /// Returns the answer of a window with these units [used](Self::used). Set `limit` and `remaining` first.
-    ///
-    /// This type cannot gain a field, so a number that does not follow from those two is kept in `mark`, which sessions,
-    /// idempotency records and the wire protocol all carry.
-    #[must_use]
-    pub fn with_used(self, used: u64) -> LimitAnswer {
-        LimitAnswer { mark: self.mark_for(used), ..self }
-    }
-
-    pub(crate) fn mark_for(&self, used: u64) -> Option<i128> {
-        (used != self.limit.saturating_sub(self.remaining)).then(|| Mark::Used(used).encode())
-    }
-}
-
-/// The meaning of a [`LimitAnswer::mark`]. Not part of the stable API.
-#[doc(hidden)]
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mark {
-    /// The time at which a leaky bucket's queue drains, in 1/R microseconds. It is never negative.
-    Drains(i128),
-    /// The units that count in a window. They are stored as their bitwise complement.
-    Used(u64),
-}
-
-impl Mark {
-    /// ```
-    /// use quorate_core::Mark;
-    /// assert_eq!([0, -1, -9].map(Mark::decode), [Mark::Drains(0), Mark::Used(0), Mark::Used(8)]);
-    /// ```
-    pub fn decode(mark: i128) -> Mark {
-        u64::try_from(!mark).map_or(Mark::Drains(mark), Mark::Used)
-    }
-
-    fn encode(self) -> i128 {
-        match self {
-            Mark::Drains(time) => time,
-            Mark::Used(used) => !i128::from(used),
-        }
-    }
 }
 
 /// The result of a check.

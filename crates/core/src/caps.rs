@@ -56,6 +56,18 @@ pub(crate) const REMOVAL_TTL: Micros = Micros(7 * 24 * 3600 * 1_000_000);
 pub(crate) const AS_OF_LEAD: Micros = Micros(24 * 3600 * 1_000_000);
 /// The number of final windows whose totals a key keeps.
 pub const ENDED_WINDOWS: usize = 3;
+/// The number of final windows whose totals a key keeps under `keep_usage`.
+pub(crate) const KEPT_WINDOWS: usize = 400;
+/// The number of totals from which a page of a listing takes no further key.
+pub(crate) const TOTALS_PER_PAGE: usize = 5_000;
+/// The number of live lots with units from which a key gets no more.
+pub(crate) const LIVE_LOTS: usize = 64;
+/// The maximum number of IDs of lots that a key keeps.
+pub(crate) const LOT_IDS: usize = 4_096;
+/// The maximum length of a lot's ID.
+pub(crate) const LOT_ID_BYTES: usize = 256;
+/// The time for which a key keeps the ID of a lot that is spent or has ended: 40 days.
+pub(crate) const LOT_ID_TTL: Micros = Micros(40 * 24 * 3600 * 1_000_000);
 /// The time for which a key keeps the total of an ended window: 40 days.
 pub const ENDED_WINDOW_TTL: Micros = Micros(40 * 24 * 3600 * 1_000_000);
 /// The maximum number of fields parsed in one policy definition. A valid policy has far fewer.

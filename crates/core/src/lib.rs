@@ -25,6 +25,7 @@ mod invariant;
 pub mod key;
 mod lag;
 mod limit;
+mod mark;
 #[cfg(feature = "planted")]
 #[doc(hidden)]
 pub mod planted;
@@ -44,7 +45,7 @@ pub use codec::DecodeError;
 pub use codec::entry::EntryError;
 pub use command::{Assign, Bounds, Charge, Check, CommandList, FrameId, Limit, Named, ShardCommand};
 pub use command::{CheckCommand, CheckKind, IdempotencyKey, Idempotent, LimitOptions, RecordOptions, Retention};
-pub use command::{RecordClass, Resize};
+pub use command::{Credit, CreditChange, Credited, Expiry, RecordClass, Resize};
 #[allow(deprecated)]
 pub use compat::names::*;
 pub use digest::Digest;
@@ -54,6 +55,7 @@ pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, 
 pub use invariant::InvariantError;
 pub use key::{Fingerprint, RingSecret, TableSecret};
 pub use lag::TimeLag;
+pub use mark::DenialReason;
 pub use policy::amendment::PolicyChange;
 pub use policy::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, Override, Period};
 pub use policy::{Anchor, Assignment, InvalidAnchor, PlanLimit};
@@ -61,6 +63,7 @@ pub use policy::{ChangeTime, PlanChange, ScheduledChange, Subscription};
 pub use policy::{PolicyDef, PolicyDefs, PolicyProblems, Portion, SettingValue};
 pub use ring::{HashRange, Ring, RingError};
 pub use shard::budgets::BudgetStatus;
+pub use shard::credits::{CreditLot, KeyCredits};
 pub use shard::escrow::OpenEscrow;
 pub use shard::forfeit::shortfall::ForfeitStatus;
 pub use shard::idempotency::{FollowUp, IdempotencyUsage};

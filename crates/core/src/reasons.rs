@@ -82,6 +82,26 @@ pub(crate) const AS_OF_AHEAD: &str = "as_of is more than a day ahead of the clus
 pub(crate) const NO_PERIOD: &str = "period-end needs a billing period, but neither the key's plan nor the new one names a policy with a calendar; give an instant";
 /// An assignment's key is too long, or its secret is not that of the earlier ones.
 pub(crate) const ASSIGNMENT: &str = "the assignment's key is too long, or belongs to another cluster";
+/// A lot is added or voided under a policy without `credits`.
+pub(crate) const NO_CREDITS: &str = "the policy has no credits; set credits = true in it";
+/// A lot's ID or key is empty or too long.
+pub(crate) const LOT_ID: &str = "the ID of a lot must have 1 to 256 bytes, and its key at most 1024";
+/// A lot's units are out of range.
+pub(crate) const LOT_UNITS: &str = "a lot must have 1 to 10^12 units; to take credits away, void their lot";
+/// A lot's ID is repeated with other units.
+pub(crate) const LOT_REUSED: &str = "the key already has a lot with this ID and other units; use a new ID for each lot";
+/// A key has the most live lots with units.
+pub(crate) const TOO_MANY_LOTS: &str =
+    "the key has 64 lots with units left, which is the maximum; add this one when one is spent, or void some";
+/// A key has the most IDs of lots.
+pub(crate) const TOO_MANY_LOT_IDS: &str = "the key has 4096 IDs of lots, which is the maximum; an ID is kept until 40 days \
+                                           after its lot is spent, so add fewer and larger lots";
+/// An override changes the window under a policy with `credits`.
+#[doc(hidden)]
+pub const WINDOW_UNDER_CREDITS: &str =
+    "under a policy with credits, an override cannot set a window, or an anchor that ends; assign a plan instead";
+/// The command needs version 6.
+const NEEDS_CREDITS: &str = "the operation needs cluster version 6; run `quorate cluster upgrade`";
 
 /// Returns the reason why a shard at `version` refuses a command of a later one.
 #[doc(hidden)]
@@ -89,7 +109,8 @@ pub fn needs_upgrade(version: ShardVersion) -> &'static str {
     match version {
         ShardVersion::FIRST => NEEDS_UPGRADE,
         ShardVersion::ESCROW => NEEDS_SHARES,
-        _ => NEEDS_REQUEST_IDS,
+        ShardVersion::SHARES => NEEDS_REQUEST_IDS,
+        _ => NEEDS_CREDITS,
     }
 }
 

@@ -37,6 +37,10 @@ impl ShardVersion {
     pub(crate) const EVICTING_CUTS: ShardVersion = ShardVersion(6);
     /// The first version in which a follow-up lasts as long as its grant's answer, and records what stays charged.
     pub(crate) const ENDED_GRANTS: ShardVersion = ShardVersion(6);
+    /// The first version with credits, `keep_usage`, and the lifting of blocks.
+    pub const CREDITS: ShardVersion = ShardVersion(6);
+    /// The first version whose denials state a block, a floor or open reservations as their reason.
+    pub(crate) const DENIAL_REASONS: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(6);
 

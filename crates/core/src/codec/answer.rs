@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 27] = [
+    const ALL: [&str; 34] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -401,6 +401,13 @@ pub(crate) mod invalid {
         reasons::KEY_REUSED,
         reasons::KEYS_FULL,
         reasons::DENIALS_FULL,
+        reasons::NO_CREDITS,
+        reasons::LOT_ID,
+        reasons::LOT_UNITS,
+        reasons::LOT_REUSED,
+        reasons::TOO_MANY_LOTS,
+        reasons::TOO_MANY_LOT_IDS,
+        reasons::WINDOW_UNDER_CREDITS,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

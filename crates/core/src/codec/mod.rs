@@ -8,6 +8,7 @@
 
 pub(crate) mod answer;
 mod check;
+mod credits;
 pub(crate) mod entry;
 pub(crate) mod fields;
 mod group;

@@ -12,12 +12,15 @@
 //! adjust     = policy:uint  fingerprint  units:int  [(window:int)?]                  the window needs version 4
 //! resize     = generation:uint  bound:uint × 4                                                         version 5
 //! block      = policy:uint  fingerprint  duration:int                                                  version 5
+//! unblock    = policy:uint  fingerprint                                                                version 6
+//! credit     = policy:uint  fingerprint  change                                  see `credits`         version 6
 //! value?     = 0  |  1 value
 //! ```
 
 use std::sync::Arc;
 
 use super::check::{get_check_operation, get_duration, put_check_command};
+use super::credits::{get_credit_change, put_credit_change};
 use super::fields::{
     get_anchor, get_fingerprint, get_name, get_patterns, get_policy_id, get_position, get_principal, put_anchor,
     put_fingerprint, put_name, put_patterns, put_position, record_class,
@@ -45,6 +48,8 @@ const NAMED: u64 = 9;
 const RESIZE: u64 = 10;
 const CLEAR: u64 = 11;
 const BLOCK: u64 = 13;
+const UNBLOCK: u64 = 14;
+const CREDIT: u64 = 15;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
@@ -103,6 +108,8 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             ShardCommand::Resize(_) => RESIZE,
             ShardCommand::Clear { .. } => CLEAR,
             ShardCommand::Block { .. } => BLOCK,
+            ShardCommand::Unblock { .. } => UNBLOCK,
+            ShardCommand::Credit(_) => CREDIT,
             _ => unreachable!("`group` encodes the basic commands"),
         },
     );
@@ -120,7 +127,12 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             put_position(out, *receipt);
             put_charges(out, charges);
         }
+        ShardCommand::Credit(credit) => {
+            put_target(out, credit.policy, credit.key);
+            put_credit_change(out, &credit.change);
+        }
         ShardCommand::Clear { policy, key }
+        | ShardCommand::Unblock { policy, key }
         | ShardCommand::ResetAndCount { policy, key }
         | ShardCommand::RemoveOverride { policy, key } => put_target(out, *policy, *key),
         ShardCommand::SetOverride { policy, key, value, top_up } => {
@@ -163,6 +175,8 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
         REMOVE_OVERRIDE => ShardCommand::RemoveOverride { policy: get_policy_id(body)?, key: get_fingerprint(body)? },
         CLEAR => ShardCommand::clear(get_policy_id(body)?, get_fingerprint(body)?),
         BLOCK => ShardCommand::block(get_policy_id(body)?, get_fingerprint(body)?, Micros(body.int()?)),
+        UNBLOCK => ShardCommand::unblock(get_policy_id(body)?, get_fingerprint(body)?),
+        CREDIT => ShardCommand::credit(get_policy_id(body)?, get_fingerprint(body)?, get_credit_change(body)?),
         IDEMPOTENT => get_idempotent(body)?,
         ASSIGN => get_assign(body)?.into(),
         RESIZE => {

@@ -4,7 +4,8 @@
 //! change   = 0  set  list  |  1  amendment  list
 //! list     = count:uint  (policy:uint  part(options))*
 //! options  = flags:byte  [escrow:portion]  [lease:portion]  [calendar]  [block for:int]  [later]
-//! later    = flags:byte  [anchor]  [count:uint  (plan:text  override)*]  [final after:int]    version 4
+//! later    = flags:byte  [anchor]  [count:uint  (plan:text  override)*]  [final after:int]  [third]    version 4
+//! third    = flags:byte  [keep usage:int]                                                              version 6
 //! portion  = 0 units:uint  |  1 ppm:uint
 //! calendar = period:byte  starts on:byte  timezone:text  part(rules)
 //! ```
@@ -40,6 +41,12 @@ const FIRST_USE: u8 = 8;
 const CALLER_WINDOW: u8 = 16;
 /// This one needs version 5.
 const FINAL_AFTER: u8 = 32;
+/// These need version 6.
+const CREDITS: u8 = 64;
+const THIRD: u8 = 128;
+
+/// The flags that follow [`THIRD`].
+const KEEP_USAGE: u8 = 1;
 
 pub(super) fn put_change(out: &mut Vec<u8>, change: &PolicyChange) {
     out.push((change_kind(change) == AMEND).into());
@@ -111,6 +118,8 @@ fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
         (FIRST_USE, options.first_use),
         (CALLER_WINDOW, options.caller_window),
         (FINAL_AFTER, options.final_after.is_some()),
+        (CREDITS, options.credits),
+        (THIRD, options.keep_usage.is_some()),
     ]);
     let flags = [
         (ESCROW, escrow.is_some()),
@@ -149,6 +158,10 @@ fn put_options(out: &mut Vec<u8>, options: &PolicyOptions) {
     if let Some(span) = options.final_after {
         put_int(out, span.0);
     }
+    if let Some(span) = options.keep_usage {
+        out.push(KEEP_USAGE);
+        put_int(out, span.0);
+    }
 }
 
 fn sum_of<const N: usize>(flags: [(u8, bool); N]) -> u8 {
@@ -168,8 +181,8 @@ fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
         untracked: has(UNTRACKED),
         ..PolicyOptions::default()
     };
-    let known = RECORD_USAGE | ANCHOR | PLANS | FIRST_USE | CALLER_WINDOW | FINAL_AFTER;
-    let later = if has(LATER) { from.flags(known, "a policy's options")? } else { 0 };
+    let later = if has(LATER) { from.byte()? } else { 0 };
+    options.credits = later & CREDITS != 0;
     (options.first_use, options.caller_window) = (later & FIRST_USE != 0, later & CALLER_WINDOW != 0);
     options.record_usage = later & RECORD_USAGE != 0;
     if later & ANCHOR != 0 {
@@ -185,6 +198,9 @@ fn get_options(from: &mut Reader<'_>) -> Result<PolicyOptions, DecodeError> {
     }
     if later & FINAL_AFTER != 0 {
         options.final_after = Some(Micros(from.int()?));
+    }
+    if later & THIRD != 0 && from.flags(KEEP_USAGE, "a policy's options")? == KEEP_USAGE {
+        options.keep_usage = Some(Micros(from.int()?));
     }
     Ok(options)
 }

@@ -4,8 +4,9 @@
 //! annotated = usage  override?  void?  blocked until:int  refundable until:int  due:int
 //! recorded  = annotated  name:part  count:uint  (start:int  end:int  used:uint  limit?  plan?)*      version 4
 //! totaled   = recorded, with charges? after each window  (charges  not before:int  usage?)?          version 5
+//! credited  = totaled, with from credits:uint after each window, and wallet? at the very end         version 6
 //! charges   = first:position  last:position
-//! forfeited = fraction  state                                  one of the three kinds above          version 5
+//! forfeited = fraction  state                                  one of the four kinds above           version 5
 //! fraction  = ppm:uint  until:int
 //! void      = position  stamp:int  keep until:int
 //! ```
@@ -13,6 +14,7 @@
 use std::borrow::Cow;
 use std::sync::Arc;
 
+use super::credits::{get_wallet, put_wallet};
 use super::fields::{get_key, get_name, get_position, get_time, put_key, put_name, put_position};
 use super::overrides::{get_override, put_override};
 use super::usage::{get_usage, put_usage};
@@ -29,6 +31,7 @@ const ANNOTATED: u8 = 8;
 const RECORDED: u8 = 9;
 const FORFEITED: u8 = 11;
 const TOTALED: u8 = 12;
+const CREDITED: u8 = 14;
 
 pub(crate) fn put_entry(out: &mut Vec<u8>, key: Key, entry: &Entry<'_>) {
     put_key(out, key);
@@ -48,19 +51,21 @@ pub(crate) fn put_state(out: &mut Vec<u8>, state: &State) {
         out.push(FORFEITED);
         put_fraction(out, annotated.fraction);
     }
-    out.push(match &annotated.record {
+    let kind = match &annotated.record {
+        Some(record) if record.needs_version_6() => CREDITED,
         Some(record) if record.needs_version_5() => TOTALED,
         Some(_) => RECORDED,
         None => ANNOTATED,
-    });
+    };
+    out.push(kind);
     put_annotated(out, annotated);
     if let Some(record) = &annotated.record {
-        put_record(out, record);
+        put_record(out, record, kind);
     }
 }
 
 pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
-    if !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | FORFEITED])) {
+    if !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | FORFEITED])) {
         return get_usage(from);
     }
     let kind = from.byte()?;
@@ -69,7 +74,7 @@ pub(crate) fn get_state(from: &mut Reader<'_>) -> Result<State, DecodeError> {
     }
     let mut annotated = get_annotated(from)?;
     if kind != ANNOTATED {
-        annotated.record = Some(get_record(from, kind == TOTALED)?);
+        annotated.record = Some(get_record(from, kind)?);
     }
     Ok(State::WithMetadata(Box::new(annotated)))
 }
@@ -93,7 +98,7 @@ fn put_annotated(out: &mut Vec<u8>, annotated: &StateWithMetadata) {
 }
 
 fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError> {
-    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | FORFEITED])) {
+    if matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED | FORFEITED])) {
         return Err(DecodeError::OutOfBounds("the nesting of a key's state"));
     }
     let (usage, value) = (get_usage(from)?, from.optional(get_override)?);
@@ -114,18 +119,21 @@ fn get_annotated(from: &mut Reader<'_>) -> Result<StateWithMetadata, DecodeError
     })
 }
 
-fn put_record(out: &mut Vec<u8>, record: &UsageRecord) {
-    let is_totaled = record.needs_version_5();
+fn put_record(out: &mut Vec<u8>, record: &UsageRecord, kind: u8) {
+    let is_totaled = kind != RECORDED;
     put_name(out, &record.name);
     put_uint(out, record.ended.len() as u64);
-    for EndedWindow { start, end, used, limit, plan, closing } in &record.ended {
+    for window @ EndedWindow { start, end, used, from_credits, plan, closing, .. } in &record.ended {
         put_int(out, start.0);
         put_int(out, end.0);
         put_uint(out, *used);
-        put_optional(out, *limit, put_uint);
+        put_optional(out, window.limit(), put_uint);
         put_optional(out, plan.as_deref(), put_text);
         if is_totaled {
             put_optional(out, closing.as_deref(), put_span);
+        }
+        if kind == CREDITED {
+            put_uint(out, *from_credits);
         }
     }
     if is_totaled {
@@ -133,30 +141,40 @@ fn put_record(out: &mut Vec<u8>, record: &UsageRecord) {
             put_span(out, &running.charges);
             put_int(out, running.not_before.0);
             put_optional(out, running.aside.as_ref(), put_usage);
+            if kind == CREDITED {
+                put_optional(out, running.wallet.as_deref(), put_wallet);
+            }
         });
     }
 }
 
-fn put_span(out: &mut Vec<u8>, charges: &Charges) {
+pub(super) fn put_span(out: &mut Vec<u8>, charges: &Charges) {
     put_position(out, charges.first);
     put_position(out, charges.last);
 }
 
-fn get_span(from: &mut Reader<'_>) -> Result<Charges, DecodeError> {
+pub(super) fn get_span(from: &mut Reader<'_>) -> Result<Charges, DecodeError> {
     Ok(Charges { first: get_position(from)?, last: get_position(from)? })
 }
 
-fn get_running(from: &mut Reader<'_>) -> Result<Running, DecodeError> {
-    let running = Running { charges: get_span(from)?, not_before: get_time(from)?, aside: from.optional(get_usage)? };
+fn get_running(from: &mut Reader<'_>, kind: u8) -> Result<Running, DecodeError> {
+    let running = Running {
+        charges: get_span(from)?,
+        not_before: get_time(from)?,
+        aside: from.optional(get_usage)?,
+        wallet: if kind == CREDITED { from.optional(get_wallet)?.map(Box::new) } else { None },
+    };
     if running.aside.as_ref().is_some_and(State::is_boxed) {
         return Err(DecodeError::OutOfBounds("a total that is set aside"));
     }
     Ok(running)
 }
 
-fn get_record(from: &mut Reader<'_>, is_totaled: bool) -> Result<UsageRecord, DecodeError> {
+fn get_record(from: &mut Reader<'_>, kind: u8) -> Result<UsageRecord, DecodeError> {
     let (name, count) = (get_name(from)?, from.count(5)?);
-    if count > caps::ENDED_WINDOWS + if is_totaled { caps::CLOSING_WINDOWS } else { 0 } {
+    let is_totaled = kind != RECORDED;
+    let kept = if kind == CREDITED { caps::KEPT_WINDOWS } else { caps::ENDED_WINDOWS };
+    if count > kept + if is_totaled { caps::CLOSING_WINDOWS } else { 0 } {
         return Err(DecodeError::OutOfBounds("the number of a key's ended windows"));
     }
     let mut ended = Vec::with_capacity(count);
@@ -164,9 +182,11 @@ fn get_record(from: &mut Reader<'_>, is_totaled: bool) -> Result<UsageRecord, De
         let (start, end, used) = (Stamp(from.int()?), get_time(from)?, from.uint()?);
         let (limit, plan) = (from.optional(Reader::uint)?, from.optional(|from| from.text("a plan").map(Arc::from))?);
         let closing = if is_totaled { from.optional(get_span)?.map(Box::new) } else { None };
-        ended.push(EndedWindow { start, end, used, limit, plan, closing });
+        let from_credits = if kind == CREDITED { from.uint()? } else { 0 };
+        let limit = limit.unwrap_or(EndedWindow::UNLIMITED);
+        ended.push(EndedWindow { start, end, used, from_credits, limit, plan, closing });
     }
-    let running = if is_totaled { from.optional(get_running)?.map(Box::new) } else { None };
+    let running = if is_totaled { from.optional(|from| get_running(from, kind))?.map(Box::new) } else { None };
     Ok(UsageRecord { name, ended, running })
 }
 
@@ -181,7 +201,7 @@ pub(crate) fn get_fraction(from: &mut Reader<'_>) -> Result<ForfeitedFraction, D
 
 fn get_forfeited(from: &mut Reader<'_>) -> Result<State, DecodeError> {
     let fraction = get_fraction(from)?;
-    if fraction.ppm == 0 || !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED])) {
+    if fraction.ppm == 0 || !matches!(from.peek(), Some(&[ANNOTATED | RECORDED | TOTALED | CREDITED])) {
         return Err(DecodeError::OutOfBounds("a key's forfeited fraction"));
     }
     let mut state = get_state(from)?;

@@ -15,7 +15,7 @@ use crate::limit::{HeldBucket, Hold, Permits, SlidingLog, State};
 use crate::units::{Micros, Stamp};
 use crate::varint::{put_int, put_uint, put_wide_int};
 
-/// The kinds 8, 9, 11 and 12 are those of [states with metadata](super::state).
+/// The kinds 8, 9, 11, 12 and 14 are those of [states with metadata](super::state).
 const CALENDAR: u8 = 6;
 const PERMITS: u8 = 7;
 const FIRST_USE: u8 = 10;

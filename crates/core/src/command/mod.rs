@@ -1,6 +1,7 @@
 //! The commands that a shard's log carries, and their parts.
 
 mod check;
+mod credits;
 mod idempotency;
 mod plans;
 mod shard_command;
@@ -9,6 +10,7 @@ use smallvec::SmallVec;
 
 pub use self::check::{CheckCommand, CheckKind, LimitOptions};
 pub(crate) use self::check::{StoredOptions, any_check};
+pub use self::credits::{Credit, CreditChange, Credited, Expiry};
 pub(crate) use self::idempotency::follow_up_id;
 pub use self::idempotency::{IdempotencyKey, Idempotent, RecordClass, RecordOptions, Retention};
 pub use self::plans::{Assign, Named};

@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::Retention;
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
 use super::plans::{Assign, Named};
-use super::{Bounds, Charge, Check, LimitOptions, Resize, any_check};
+use super::{Bounds, Charge, Check, Credit, LimitOptions, Resize, any_check};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
 use crate::policy::Override;
@@ -184,12 +184,27 @@ pub enum ShardCommand {
         /// The length of the block: at most 366 days.
         duration: Micros,
     },
+    /// Lifts a key's block, and changes nothing else. Answers with the number lifted: 0 or 1.
+    #[non_exhaustive]
+    Unblock {
+        /// The policy under which the key is blocked.
+        policy: PolicyId,
+        /// The blocked key.
+        key: Fingerprint,
+    },
+    /// Adds or voids a lot of credits. [`Answer::credited`](crate::Answer::credited) reads its answer.
+    Credit(Box<Credit>),
 }
 
 impl ShardCommand {
     /// Returns a [`Block`](Self::Block).
     pub fn block(policy: PolicyId, key: Fingerprint, duration: Micros) -> ShardCommand {
         Self::Block { policy, key, duration }
+    }
+
+    /// Returns an [`Unblock`](Self::Unblock).
+    pub fn unblock(policy: PolicyId, key: Fingerprint) -> ShardCommand {
+        Self::Unblock { policy, key }
     }
 
     /// Returns a [`Clear`](Self::Clear).
@@ -204,14 +219,19 @@ impl ShardCommand {
     }
 
     /// Returns a command that executes this one at most once, or `None` unless this is a check, reservation, refund,
-    /// settlement, adjustment or renewal. With the retention of a request ID, it may also change a plan or an override.
+    /// settlement, adjustment or renewal. With the retention of a request ID, it may also change a plan, an override or credits,
+    /// or lift a block.
     pub fn once(self, key: IdempotencyKey) -> Option<ShardCommand> {
         let is_allowed = match self {
             any_check!() => self.expect_check().can_be_wrapped(),
             Self::Refund { .. } | Self::Settle { .. } | Self::Adjust { .. } | Self::Renew { .. } | Self::Named(_) => {
                 true
             }
-            Self::Assign(_) | Self::SetOverride { .. } | Self::RemoveOverride { .. } => {
+            Self::Assign(_)
+            | Self::SetOverride { .. }
+            | Self::RemoveOverride { .. }
+            | Self::Credit(_)
+            | Self::Unblock { .. } => {
                 matches!(key.retention, Retention::KeyFor(_))
             }
             _ => false,
@@ -269,6 +289,7 @@ impl ShardCommand {
             Self::Assign(assign) if assign.change.has_options() => ShardVersion::SUBSCRIPTIONS,
             Self::Clear { .. } => ShardVersion::SUBSCRIPTIONS,
             Self::Block { .. } => ShardVersion::FLOORS,
+            Self::Credit(_) | Self::Unblock { .. } => ShardVersion::CREDITS,
             Self::Assign(_) | Self::Named(_) => ShardVersion::SHARES,
             Self::Adjust { .. } | Self::Renew { .. } => ShardVersion::ESCROW,
             Self::ResetAndCount { .. } | Self::SetOverride { .. } | Self::RemoveOverride { .. } => ShardVersion::ESCROW,
@@ -315,9 +336,11 @@ impl ShardCommand {
             | Self::Clear { policy, key }
             | Self::Adjust { policy, key, .. }
             | Self::Block { policy, key, .. }
+            | Self::Unblock { policy, key }
             | Self::SetOverride { policy, key, .. }
             | Self::RemoveOverride { policy, key } => (Some((*policy, *key)), &[][..]),
             Self::Assign(assign) => (Some((Assign::POLICY, assign.fingerprint())), &[][..]),
+            Self::Credit(credit) => (Some((credit.policy, credit.key)), &[][..]),
             _ => (None, &[][..]),
         };
         let limits = self.check().map_or(&[][..], |check| &check.limits).iter().map(|limit| (limit.policy, limit.key));
@@ -330,7 +353,7 @@ impl ShardCommand {
             any_check!() => false,
             Self::Tick | Self::Renew { .. } | Self::Block { .. } | Self::Idempotent(_) | Self::Named(_) => false,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
-            Self::Assign(_) | Self::Resize(_) | Self::Clear { .. } => true,
+            Self::Assign(_) | Self::Resize(_) | Self::Clear { .. } | Self::Credit(_) | Self::Unblock { .. } => true,
             Self::Adjust { units, .. } => *units < 0,
             Self::Refund { .. } | Self::Settle { .. } | Self::Reset { .. } | Self::ResetAndCount { .. } => true,
             Self::SetOverride { .. } | Self::RemoveOverride { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => true,
@@ -364,6 +387,7 @@ impl ShardCommand {
         let more = match self.unwrapped() {
             Self::Settle { actual, .. } => 10 * actual.len(),
             command @ any_check!() => command.expect_check().max_options_bytes(),
+            Self::Credit(credit) => 32 + credit.change.key.len() + credit.change.id.len(),
             Self::Assign(assign) => 96 + assign.text_bytes(),
             Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
             _ => 0,

@@ -204,7 +204,12 @@ pub(super) fn split(command: ShardCommand) -> Result<Command, Operation> {
         S::Idempotent(command) => return Err(Operation::Idempotent(command)),
         S::Assign(command) => return Err(Operation::Assign(command)),
         S::Named(command) => return Err(Operation::Named(command)),
-        S::Resize(_) | S::Clear { .. } | S::CheckWithOptions { .. } | S::Block { .. } => {
+        S::Resize(_)
+        | S::Clear { .. }
+        | S::CheckWithOptions { .. }
+        | S::Block { .. }
+        | S::Unblock { .. }
+        | S::Credit(_) => {
             return Err(Operation::Windowed(Box::new(command)));
         }
     })

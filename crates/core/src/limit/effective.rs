@@ -6,14 +6,16 @@
 use std::borrow::Cow;
 
 use super::forfeited::{ForfeitedFraction, fraction_of};
-use super::state::State;
+use super::state::{State, token_bucket};
 use super::verdict::{LimitStatus, Verdict};
 use crate::answer::LimitAnswer;
 use crate::command::LimitOptions;
 use crate::floor::Floor;
 use crate::ids::Position;
+use crate::mark::{DenialReason, Mark};
 use crate::policy::{AlgorithmDef, Assignment, Mode, Override, PolicyDef};
 use crate::units::{Cost, Micros, Stamp};
+use crate::version::ShardVersion;
 
 /// The policy of one limit, with what the check adds to it.
 #[derive(Clone, Copy, Debug)]
@@ -24,15 +26,21 @@ pub(crate) struct EffectiveLimit<'a> {
     pub(crate) forfeited: Option<&'a ForfeitedFraction>,
     /// The key's assignment. Its plan need not name the policy.
     pub(crate) assignment: Option<&'a Assignment>,
-    /// Whether the shard's version has answers that state the units used past the limit.
-    pub(crate) states_used: bool,
+    /// The shard's version, which decides what an answer states.
+    pub(crate) version: ShardVersion,
 }
 
 impl<'a> EffectiveLimit<'a> {
     /// Creates the limit that applies to a key outside any check.
     #[inline]
     pub(crate) fn of(policy: &'a PolicyDef, assignment: Option<&'a Assignment>) -> Self {
-        EffectiveLimit { policy, options: LimitOptions::default(), forfeited: None, assignment, states_used: false }
+        EffectiveLimit {
+            policy,
+            options: LimitOptions::default(),
+            forfeited: None,
+            assignment,
+            version: ShardVersion::FIRST,
+        }
     }
 
     #[inline]
@@ -131,8 +139,40 @@ impl<'a> EffectiveLimit<'a> {
         if is_only_counted {
             (answer.limit, answer.remaining) = (u64::MAX, u64::MAX);
         }
-        if (status.remaining == 0 || is_only_counted) && self.states_used && self.policy.algorithm.reports_used() {
+        if (status.remaining == 0 || is_only_counted)
+            && self.version >= ShardVersion::SHARES
+            && self.policy.algorithm.reports_used()
+        {
             answer.mark = answer.mark_for(self.used_units(state, t));
+        }
+        if self.policy.credits || (!answer.allowed && (state.is_boxed() || !self.options.floor.is_none())) {
+            self.report_details(answer, state, t);
+        }
+    }
+
+    #[inline(never)]
+    fn report_details(&self, answer: &mut LimitAnswer, state: &State, t: Stamp) {
+        if self.policy.credits {
+            answer.mark = Some(Mark::Used(self.used_units(state, t)).encode());
+            if self.takes_credits(state) {
+                answer.set_credits(state.balance(t));
+            }
+        }
+        if answer.allowed || self.version < ShardVersion::DENIAL_REASONS {
+            return;
+        }
+        if state.blocked_until(t).is_some() {
+            answer.set_stated_reason(Some(DenialReason::Block));
+        } else if !self.options.floor.is_none() && answer.cost.get() <= answer.remaining {
+            answer.set_stated_reason(Some(DenialReason::Floor));
+        } else if state.holds(t) > 0
+            && let algorithm @ AlgorithmDef::TokenBucket { capacity, refill } = self.algorithm(state)
+        {
+            let released =
+                State::TokenBucket { full_at: state.usage().view(token_bucket(capacity, refill), t).full_at() };
+            if released.verdict(&algorithm, t, answer.cost, None).allowed {
+                answer.set_stated_reason(Some(DenialReason::Reserved));
+            }
         }
     }
 
@@ -154,6 +194,9 @@ impl<'a> EffectiveLimit<'a> {
         // No limit is above the largest exact cost.
         let Some(needed) = Cost::exact(needed) else { return Verdict::denied(None) };
         let mut usual = self.counted(state, &algorithm, t).verdict(&algorithm, t, needed, max_delay);
+        if !usual.allowed && self.counts_credits(state) {
+            usual = self.verdict_with_credits(state, needed.get(), t);
+        }
         if crate::planted!(WaitOmitsFloor) && usual.retry_after.is_some() {
             let alone = self.counted(state, &algorithm, t).verdict(&algorithm, t, cost, max_delay);
             usual.retry_after = alone.retry_after.or(usual.retry_after);
@@ -174,7 +217,10 @@ impl<'a> EffectiveLimit<'a> {
     #[inline(never)]
     fn general_status(&self, state: &State, t: Stamp) -> LimitStatus {
         let algorithm = self.algorithm(state);
-        let usual = self.counted(state, &algorithm, t).status(&algorithm, t);
+        let mut usual = self.counted(state, &algorithm, t).status(&algorithm, t);
+        if self.counts_credits(state) {
+            usual = self.status_with_credits(state, usual, t);
+        }
         let Some(until) = state.blocked_until(t) else { return usual };
         LimitStatus { remaining: 0, reset_after: usual.reset_after.max(Micros(until.0 - t.0)), ..usual }
     }
@@ -199,6 +245,7 @@ impl<'a> EffectiveLimit<'a> {
         if let Some(window) = window.filter(|_| cost > Cost::ZERO) {
             state.usage_mut().log().set_window(window);
         }
+        self.spend_credits(state, t, cost.get());
         self.count(state, t, cost.get() as i64, Some(position));
         mark
     }
@@ -225,6 +272,8 @@ impl<'a> EffectiveLimit<'a> {
         if let Some(window) = window.filter(|_| units > 0) {
             state.usage_mut().log().set_window(window);
         }
+        let paid_at = self.takes_credits(state).then_some(t);
+        self.correct_credits(state, t, units, paid_at);
         self.count(state, t, units, None);
         // A later refund may end a first-use window in which other charges remain.
         let may_end_early = units < 0 && algorithm.is_first_use() && t < before;

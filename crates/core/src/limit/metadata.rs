@@ -14,8 +14,7 @@ use super::state::State;
 use crate::caps;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
-use crate::policy::{AlgorithmDef, Override};
-use crate::units::Micros;
+use crate::policy::{AlgorithmDef, Override, PolicyDef};
 use crate::units::Stamp;
 
 /// A key's usage with its annotations.
@@ -185,6 +184,11 @@ impl State {
             || matches!(self.usage(), State::SlidingLog(log) if log.window().is_some())
     }
 
+    /// Returns whether the state needs shard version 6.
+    pub(crate) fn needs_version_6(&self) -> bool {
+        self.record().is_some_and(UsageRecord::needs_version_6)
+    }
+
     /// Voids the charges before `position`, where the key's first-use window has lost its last unit. The next window may
     /// start at the same time, so times cannot tell their charges apart. Only an adjustment leaves charges that can still
     /// be refunded then, and it annotates the key.
@@ -260,7 +264,7 @@ impl State {
 
     /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override or a
     /// recorded window that has ended must already be removed.
-    pub(crate) fn tidy(self, algorithm: &AlgorithmDef, final_after: Micros, t: Stamp) -> State {
+    pub(crate) fn tidy(self, algorithm: &AlgorithmDef, policy: &PolicyDef, t: Stamp) -> State {
         let State::WithMetadata(mut annotated) = self else { return self };
         let has_override = annotated.overridden.is_some();
         annotated.void.take_if(|void| !has_override && void.keep_until <= t);
@@ -276,10 +280,8 @@ impl State {
         }
         let recovered_at = annotated.usage.recovered_at(&annotated.algorithm(algorithm));
         if let Some(record) = &mut annotated.record {
-            record.ended.retain(|window| window.expires_at() > t);
-            let expiry = record.ended.first().map(|window| window.expires_at());
             let end = record.aside().map_or(recovered_at, |aside| aside.recovered_at(algorithm));
-            due = [due, expiry, (end > t).then_some(end), record.next_final(final_after)].into_iter().flatten().min();
+            due = [due, (end > t).then_some(end), record.tidy(policy, t)].into_iter().flatten().min();
         }
         if due.is_none() && !has_override {
             return annotated.usage;

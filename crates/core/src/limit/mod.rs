@@ -13,13 +13,15 @@
 //! Each algorithm has its own file. `state` holds a key's state, and these modules pass it to its algorithm: `dispatch`
 //! for checks, `undo` for refunds, settlements and renewals, `adjust` for adjustments and forfeits, `migrate` for policy
 //! changes, and `recovery` for the sweep. They take a key's usage, which `metadata` wraps with its override and block.
-//! `record` and `total` keep its totals there. `effective` combines those with a plan, a caller-supplied limit and
+//! `record` and `total` keep its totals there, and `wallet` and `credits` its prepaid units.
+//! `effective` combines those with a plan, a caller-supplied limit and
 //! the fraction in `forfeited`, and `composite` decides a check of several limits. `pace` is
 //! the arithmetic shared by both buckets, `log` stores sliding logs, and `exact` does all rounding.
 
 mod adjust;
 mod calendar_window;
 pub(crate) mod composite;
+mod credits;
 mod dispatch;
 mod effective;
 mod exact;
@@ -43,6 +45,7 @@ mod token_bucket;
 mod total;
 mod undo;
 mod verdict;
+pub(crate) mod wallet;
 
 pub(crate) use adjust::AdjustError;
 pub(crate) use dispatch::SingleOutcome;

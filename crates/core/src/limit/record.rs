@@ -4,16 +4,20 @@
 //!  running ── its window ends ─► closing ── final_after passes ─► final ── 40 days, or three later ones ─► dropped
 //! ```
 //!
+//! With `keep_usage`, that duration and 400 totals take the place of the last two numbers.
+//!
 //! From shard version 5 on, a total that is not final knows the log positions of its charges. A correction therefore finds
 //! its total by its receipt alone, wherever a change of the window has moved that total.
 
 use std::sync::Arc;
 
 use super::State;
+use super::wallet::Wallet;
 use crate::caps;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
-use crate::units::{Micros, Stamp};
+use crate::policy::PolicyDef;
+use crate::units::Stamp;
 
 /// The accounted size of a record without its name. It includes [`INCLUDED_WINDOWS`].
 const RECORD_BYTES: u64 = 192;
@@ -41,6 +45,8 @@ pub(crate) struct Running {
     pub(crate) not_before: Stamp,
     /// The total in the key's own window, while an override that has an end gives the usage another.
     pub(crate) aside: Option<State>,
+    /// `None` if it would be empty.
+    pub(crate) wallet: Option<Box<Wallet>>,
 }
 
 /// The log positions of the first and the last charge in a total. The default is empty.
@@ -56,8 +62,9 @@ pub(crate) struct EndedWindow {
     pub(crate) start: Stamp,
     pub(crate) end: Stamp,
     pub(crate) used: u64,
-    /// `None` if the key was unlimited.
-    pub(crate) limit: Option<u64>,
+    pub(crate) from_credits: u64,
+    /// [`UNLIMITED`](Self::UNLIMITED) if the key was unlimited.
+    pub(crate) limit: u64,
     pub(crate) plan: Option<Arc<str>>,
     /// `None` once the total is final.
     pub(crate) closing: Option<Box<Charges>>,
@@ -75,15 +82,21 @@ impl Charges {
         *self != Charges::default() && (self.first..=self.last).contains(&receipt)
     }
 
-    fn hash(&self, hash: Hash) -> Hash {
+    pub(super) fn hash(&self, hash: Hash) -> Hash {
         hash.word(self.first.index.0).word(self.first.place.into()).word(self.last.index.0).word(self.last.place.into())
     }
 }
 
 impl EndedWindow {
+    pub(crate) const UNLIMITED: u64 = u64::MAX;
+
+    pub(crate) fn limit(&self) -> Option<u64> {
+        (self.limit != Self::UNLIMITED).then_some(self.limit)
+    }
+
     /// Returns the time from which the total is no longer kept.
-    pub(crate) fn expires_at(&self) -> Stamp {
-        Stamp(self.end.0 + caps::ENDED_WINDOW_TTL.0)
+    pub(crate) fn expires_at(&self, policy: &PolicyDef) -> Stamp {
+        Stamp(self.end.0 + policy.keep_usage.unwrap_or(caps::ENDED_WINDOW_TTL).0)
     }
 }
 
@@ -93,12 +106,24 @@ impl UsageRecord {
     }
 
     pub(crate) fn bytes(&self) -> u64 {
-        RECORD_BYTES + self.name.len() as u64 + WINDOW_BYTES * self.ended.len().saturating_sub(INCLUDED_WINDOWS) as u64
+        let windows = WINDOW_BYTES * self.ended.len().saturating_sub(INCLUDED_WINDOWS) as u64;
+        RECORD_BYTES + self.name.len() as u64 + windows + self.wallet().map_or(0, Wallet::bytes)
     }
 
-    /// Returns the bytes that a charge must find space for, because ending its window cannot fail.
+    /// Returns the bytes that a charge must find space for, because ending its window cannot fail. Spending credits never
+    /// fails for memory.
     pub(crate) fn growth(&self) -> u64 {
-        if self.ended.len() > INCLUDED_WINDOWS { WINDOW_BYTES } else { 0 }
+        if self.ended.len() > INCLUDED_WINDOWS && self.wallet().is_none() { WINDOW_BYTES } else { 0 }
+    }
+
+    pub(crate) fn wallet(&self) -> Option<&Wallet> {
+        self.running.as_ref()?.wallet.as_deref()
+    }
+
+    pub(crate) fn needs_version_6(&self) -> bool {
+        self.wallet().is_some()
+            || self.ended.iter().any(|window| window.from_credits > 0)
+            || self.ended.get(caps::ENDED_WINDOWS).is_some_and(|window| window.closing.is_none())
     }
 
     pub(crate) fn needs_version_5(&self) -> bool {
@@ -107,12 +132,14 @@ impl UsageRecord {
 
     /// Returns the digest of everything but the total that is set aside.
     pub(crate) fn digest(&self) -> u64 {
-        let add = |hash: Hash, EndedWindow { start, end, used, limit, plan, closing }: &EndedWindow| {
-            let hash = hash.word(start.0 as u64).word(end.0 as u64).word(*used).word(limit.unwrap_or(u64::MAX));
+        let add = |hash: Hash, EndedWindow { start, end, used, from_credits, limit, plan, closing }: &EndedWindow| {
+            let hash = hash.word(start.0 as u64).word(end.0 as u64).word(*used).word(*limit);
+            let hash = if *from_credits > 0 { hash.word(*from_credits) } else { hash };
             let hash = hash.bytes(plan.as_deref().unwrap_or_default().as_bytes());
             closing.as_ref().map_or(hash, |charges| charges.hash(hash))
         };
         let hash = self.ended.iter().fold(Hash::of(Part::UsageRecord).bytes(&self.name), add);
+        let hash = self.wallet().map_or(hash, |wallet| wallet.hash(hash));
         self.running.as_ref().map_or(hash, |it| it.charges.hash(hash.word(it.not_before.0 as u64))).end() as u64
     }
 
@@ -127,6 +154,9 @@ impl UsageRecord {
             debug_assert!(running.not_before <= window.start && window.start <= window.end, "a key's windows overlap");
             running.not_before = window.end;
             charges = std::mem::take(&mut running.charges);
+            if let Some(wallet) = &mut running.wallet {
+                wallet.close(charges, window.end, false);
+            }
         }
         if crate::planted!(ClosingTotalForgetsCharges) {
             charges.first = charges.last;
@@ -137,26 +167,58 @@ impl UsageRecord {
         }
     }
 
-    /// Returns the time at which the next closing window becomes final.
-    pub(super) fn next_final(&self, final_after: Micros) -> Option<Stamp> {
-        self.ended.iter().find(|window| window.closing.is_some()).map(|window| window.end.saturating_add(final_after))
+    /// Drops what is no longer kept at `t`. Returns the time at which that, or [`finalize`](Self::finalize), next has an effect.
+    #[inline]
+    pub(super) fn tidy(&mut self, policy: &PolicyDef, t: Stamp) -> Option<Stamp> {
+        self.ended.retain(|window| window.expires_at(policy) > t);
+        self.tidy_wallet(policy, t);
+        let mut due = self.wallet().map(|wallet| wallet.due(policy.closing_time()));
+        if let Some(first) = self.ended.first() {
+            let closing = self.ended.iter().find(|window| window.closing.is_some());
+            let next_final = closing.map(|window| window.end.saturating_add(policy.closing_time()));
+            due = [due, next_final, Some(first.expires_at(policy))].into_iter().flatten().min();
+        }
+        due
     }
 
-    /// Makes the windows final that have ended `final_after` before `t`, and drops all but the latest final ones.
-    pub(super) fn finalize(&mut self, final_after: Micros, t: Stamp) {
+    #[inline]
+    fn tidy_wallet(&mut self, policy: &PolicyDef, t: Stamp) {
+        if let Some(running) = &mut self.running
+            && let Some(wallet) = &mut running.wallet
+        {
+            wallet.tidy(&self.ended, policy.closing_time(), t);
+            running.wallet.take_if(|wallet| wallet.is_empty());
+        }
+    }
+
+    /// Makes the windows final whose closing time is over at `t`, and drops all but the latest final ones.
+    pub(super) fn finalize(&mut self, policy: &PolicyDef, t: Stamp) {
+        let final_after = policy.closing_time();
         let is_final = |it: &&EndedWindow| it.closing.is_none() || it.end.saturating_add(final_after) <= t;
         let count = self.ended.iter().take_while(is_final).count();
         let count = count.max(self.ended.len().saturating_sub(caps::CLOSING_WINDOWS));
         self.ended[..count].iter_mut().for_each(|window| window.closing = None);
-        self.ended.drain(..count.saturating_sub(caps::ENDED_WINDOWS));
+        let kept = if policy.keep_usage.is_some() { caps::KEPT_WINDOWS } else { caps::ENDED_WINDOWS };
+        self.ended.drain(..count.saturating_sub(kept));
         self.ended.shrink_to_fit();
+        self.tidy_wallet(policy, t);
     }
 
-    /// Takes `units` from the closing total that has the charge with `receipt`. Returns whether there is one.
-    pub(super) fn lower_closing(&mut self, receipt: Position, units: u64) -> bool {
+    /// Takes `units` from the closing total that has the charge with `receipt`, or only its credits if it was reset. `paid_at`
+    /// is the charge's time, unless it took no credits. Returns whether it has found any to lower.
+    pub(super) fn lower_closing(&mut self, receipt: Position, units: u64, paid_at: Option<Stamp>, t: Stamp) -> bool {
+        let mut credits = 0;
+        let wallet = self.running.as_mut().and_then(|running| running.wallet.as_mut());
+        let account = wallet.and_then(|wallet| Some((wallet.closed_with(receipt)?, wallet)));
+        let has_account = account.is_some();
+        if let (Some((closed, wallet)), Some(at)) = (account, paid_at) {
+            credits = wallet.give_back(Some(closed), units, at, t);
+        }
         let has_charge = |it: &&mut EndedWindow| it.closing.as_ref().is_some_and(|charges| charges.contains(receipt));
-        let Some(window) = self.ended.iter_mut().find(has_charge) else { return false };
-        window.used = window.used.saturating_sub(units);
+        let Some(window) = self.ended.iter_mut().find(has_charge) else { return credits > 0 };
+        // The policy may have lost `credits` since, and the key its wallet.
+        window.from_credits = window.from_credits.saturating_sub(if has_account { credits } else { units });
+        window.used = window.used.saturating_sub(units).max(window.from_credits);
         self.ended.retain(|window| window.used > 0);
         true
     }

@@ -32,7 +32,7 @@ impl EffectiveLimit<'_> {
     }
 
     /// Returns whether an override that has an end changes the window of a recorded key.
-    fn sets_aside(&self, state: &State) -> bool {
+    pub(super) fn sets_aside(&self, state: &State) -> bool {
         if crate::planted!(ShortOverrideEndsTotal) {
             return false;
         }
@@ -55,7 +55,8 @@ impl EffectiveLimit<'_> {
             start: state.running().map_or(start, |running| start.max(running.not_before)),
             end,
             used: total.used_units(&algorithm, t),
-            limit: (!is_unlimited).then(|| algorithm.size()),
+            from_credits: state.spent_credits(),
+            limit: if is_unlimited { EndedWindow::UNLIMITED } else { algorithm.size() },
             plan: self.planned().map(|assignment| Arc::clone(&assignment.plan)),
             closing: None,
         })
@@ -75,7 +76,7 @@ impl EffectiveLimit<'_> {
             }
         });
         if let Some(record) = state.record_mut() {
-            record.running = Some(Box::new(Running { charges: Charges::default(), not_before, aside }));
+            record.running = Some(Box::new(Running { charges: Charges::default(), not_before, aside, wallet: None }));
         }
         if self.sets_aside(state) {
             state.void_charges_so_far(t);
@@ -103,15 +104,18 @@ impl EffectiveLimit<'_> {
 
     /// Changes the charge with `receipt` by `units`. `usual` does so under a policy that records nothing, and returns
     /// whether it has changed the usage. Returns whether the usage, or for a recorded key a total, has changed.
+    /// `paid_at` is the charge's time, unless it took no credits.
     pub(crate) fn correct(
         &self,
         state: &mut State,
         t: Stamp,
-        receipt: Position,
+        (receipt, paid_at): (Position, Option<Stamp>),
         units: i64,
         usual: impl FnOnce(&mut State) -> bool,
     ) -> bool {
-        if units < 0 && state.record_mut().is_some_and(|record| record.lower_closing(receipt, units.unsigned_abs())) {
+        if units < 0
+            && state.record_mut().is_some_and(|record| record.lower_closing(receipt, units.unsigned_abs(), paid_at, t))
+        {
             return true;
         }
         let Some(running) = state.running() else { return usual(state.usage_mut()) };
@@ -137,6 +141,7 @@ impl EffectiveLimit<'_> {
             }
         };
         if is_changed {
+            self.correct_credits(state, t, units, paid_at);
             self.count(state, t, units, None);
         }
         is_changed
@@ -170,7 +175,7 @@ impl EffectiveLimit<'_> {
         if let Some(window) = ended {
             record.close(EndedWindow { end, ..window });
         }
-        record.finalize(self.policy.final_after.unwrap_or_default(), t);
+        record.finalize(self.policy, t);
     }
 
     /// Returns what [`carry`](Self::carry) needs after a change of the key's numbers at `t`.

@@ -9,8 +9,10 @@ mod tests;
 
 use super::def::{ALGORITHMS, PLANS};
 use super::{AlgorithmDef, FieldProblem, OnFull, OnUnavailable, PolicyDef, Portion};
+use crate::caps;
 use crate::units::Micros;
 
+const MINUTE: Micros = Micros(60 * 1_000_000);
 const DAY: Micros = Micros(86_400 * 1_000_000);
 
 type Test = fn(&PolicyDef) -> bool;
@@ -35,6 +37,8 @@ const CALLER_WINDOW: Setting = Setting::new("caller_window", &["fixed_window", "
 const BLOCK_FOR: Setting = Setting::new("block_for", WINDOWS_AND_BUCKET, |it| it.block_for.is_some());
 const RECORD_USAGE: Setting = Setting::new("record_usage", FIXED, |it| it.record_usage);
 const FINAL_AFTER: Setting = Setting::new("final_after", &ALGORITHMS, |it| it.final_after.is_some());
+const CREDITS: Setting = Setting::new("credits", FIXED, |it| it.credits);
+const KEEP_USAGE: Setting = Setting::new("keep_usage", &ALGORITHMS, |it| it.keep_usage.is_some());
 const CALENDAR: Setting = Setting::new("calendar", FIXED, |it| it.algorithm.calendar().is_some());
 const FIRST_USE: Setting = Setting::new("align = \"first_use\"", FIXED, |it| it.algorithm.is_first_use());
 const HAS_PLANS: Setting = Setting::new(PLANS, &ALGORITHMS, |it| !it.plans.is_empty());
@@ -44,8 +48,8 @@ const LOCAL: Setting = Setting::new("on_unavailable = \"local\"", &ALGORITHMS, |
 });
 
 /// The settings that only some algorithms have.
-const RESTRICTED: [Setting; 8] =
-    [ESCROW, LEASE, CALLER_LIMIT, CALLER_WINDOW, BLOCK_FOR, RECORD_USAGE, CALENDAR, FIRST_USE];
+const RESTRICTED: [Setting; 9] =
+    [ESCROW, LEASE, CALLER_LIMIT, CALLER_WINDOW, BLOCK_FOR, RECORD_USAGE, CREDITS, CALENDAR, FIRST_USE];
 
 /// A constraint on a policy that has a setting.
 enum Rule {
@@ -89,6 +93,34 @@ const RULES: &[(Setting, Rule)] = &[
             "final_after must be at most 1d; an hour covers any reservation",
         ),
     ),
+    (CREDITS, Rule::Error(|it| !it.record_usage, "credits needs record_usage = true; set that, or remove credits")),
+    (CREDITS, Rule::Excludes(CALLER_LIMIT)),
+    (CREDITS, Rule::Excludes(FIRST_USE)),
+    (
+        CREDITS,
+        Rule::Error(
+            |it| it.closing_time() < caps::RESERVATION,
+            "with credits, final_after must be at least 1h, so that every reservation can return its credits",
+        ),
+    ),
+    (
+        CREDITS,
+        Rule::Error(
+            |it| has_window_under(it, MINUTE),
+            "with credits, the window of the policy and of each plan must be at least 1m",
+        ),
+    ),
+    (
+        KEEP_USAGE,
+        Rule::Error(|it| !it.record_usage, "keep_usage needs record_usage = true; set that, or remove keep_usage"),
+    ),
+    (
+        KEEP_USAGE,
+        Rule::Error(
+            |it| it.keep_usage.is_some_and(|span| span <= it.closing_time() || span.0 > 400 * DAY.0),
+            "keep_usage must be longer than final_after, and at most 400d",
+        ),
+    ),
     (ESCROW, Rule::Excludes(FIRST_USE)),
     (LEASE, Rule::Excludes(FIRST_USE)),
     // No algorithm can have both, so the parser reports this one.
@@ -113,7 +145,7 @@ const RULES: &[(Setting, Rule)] = &[
     (
         RECORD_USAGE,
         Rule::Warning(
-            |it| it.final_after.is_none(),
+            |it| it.closing_time() == Micros(0),
             "without final_after, a refund or settlement that comes after the end of its window leaves the full charge on \
              the invoice; set final_after = \"1h\", and export an hour after the end",
         ),
@@ -121,9 +153,9 @@ const RULES: &[(Setting, Rule)] = &[
     (
         RECORD_USAGE,
         Rule::Warning(
-            has_short_window,
+            |it| it.keep_usage.is_none() && has_window_under(it, DAY),
             "record_usage keeps only a key's last three ended windows, so with windows under a day a daily export can miss \
-         totals; export more often, or use a longer window",
+         totals; set keep_usage, export more often, or use a longer window",
         ),
     ),
     (
@@ -162,9 +194,9 @@ fn is_fixed(policy: &PolicyDef) -> bool {
     FIXED.contains(&policy.algorithm.name())
 }
 
-fn has_short_window(policy: &PolicyDef) -> bool {
+fn has_window_under(policy: &PolicyDef, span: Micros) -> bool {
     let of_plans = policy.plans.iter().filter_map(|plan| plan.numbers.window);
-    of_plans.chain(policy.algorithm.window()).any(|window| window < DAY)
+    of_plans.chain(policy.algorithm.window()).any(|window| window < span)
 }
 
 fn algorithms_with(field: &str) -> &'static [&'static str] {

@@ -3,7 +3,8 @@
 use super::SettingValue::{self, Count, Duration, Flag, Share, Text};
 use super::calendar::WEEKDAYS;
 use super::values::{Given, Rejection};
-use super::{AlgorithmDef, Calendar, Mode, OnFull, OnUnavailable, Period, PlanLimit, Portion};
+use super::{AlgorithmDef, Calendar, Mode, OnFull, OnUnavailable, Override, Period, PlanLimit, Portion};
+use crate::caps;
 use crate::ids::PolicyId;
 use crate::units::{Cost, Micros};
 
@@ -50,6 +51,10 @@ pub struct PolicyDef {
     pub record_usage: bool,
     /// The time after its end for which a recorded window can still be corrected: at most a day. It needs cluster version 5.
     pub final_after: Option<Micros>,
+    /// Whether keys may hold prepaid units, which they spend beyond their limit. It needs cluster version 6.
+    pub credits: bool,
+    /// The time after their end for which a key keeps its totals: at most 400 days. It needs cluster version 6.
+    pub keep_usage: Option<Micros>,
     /// The numbers of the plans that name this policy, in the order of the plans' names.
     pub plans: Vec<PlanLimit>,
 }
@@ -74,6 +79,8 @@ impl PolicyDef {
             track_keys: true,
             record_usage: false,
             final_after: None,
+            credits: false,
+            keep_usage: None,
             plans: Vec::new(),
         }
     }
@@ -82,6 +89,17 @@ impl PolicyDef {
     #[must_use]
     pub fn with_id(self, id: PolicyId) -> Self {
         PolicyDef { id, ..self }
+    }
+
+    /// Returns `final_after`, or its default: an hour with `credits`, and otherwise 0.
+    pub fn closing_time(&self) -> Micros {
+        self.final_after.unwrap_or(if self.credits { caps::RESERVATION } else { Micros(0) })
+    }
+
+    /// Returns whether the policy has `credits`, and `value` would give a key a window other than that of its total.
+    #[doc(hidden)]
+    pub fn excludes_override(&self, value: &Override) -> bool {
+        self.credits && (value.window.is_some() || (value.anchor.is_some() && value.until.is_some()))
     }
 
     /// Returns the escrow of a key without an override in units, or 0 if there is none.
@@ -227,6 +245,16 @@ pub(super) const FIELDS: &[Row] = &[
         name: "final_after",
         show: |policy| policy.final_after.map(Duration),
         role: Role::Option(|given, policy| given.duration().map(|it| policy.final_after = (it.0 != 0).then_some(it))),
+    },
+    Row {
+        name: "keep_usage",
+        show: |policy| policy.keep_usage.map(Duration),
+        role: Role::Option(|given, policy| given.duration().map(|it| policy.keep_usage = (it.0 != 0).then_some(it))),
+    },
+    Row {
+        name: "credits",
+        show: |policy| Some(Flag(policy.credits)),
+        role: Role::Option(|given, policy| given.boolean().map(|it| policy.credits = it)),
     },
     Row { name: PLANS, show: plans, role: Role::Option(|_, _| Ok(())) },
     Row {

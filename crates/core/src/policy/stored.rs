@@ -55,6 +55,8 @@ pub struct PolicyOptions {
     pub untracked: bool,
     pub record_usage: bool,
     pub final_after: Option<Micros>,
+    pub credits: bool,
+    pub keep_usage: Option<Micros>,
     /// Makes a fixed window start at a key's first use.
     pub first_use: bool,
     pub caller_window: bool,
@@ -72,6 +74,8 @@ impl PolicyOptions {
         untracked: false,
         record_usage: false,
         final_after: None,
+        credits: false,
+        keep_usage: None,
         first_use: false,
         caller_window: false,
         plans: Vec::new(),
@@ -88,7 +92,9 @@ impl PolicyOptions {
 
     /// Returns the lowest shard version that can store the options.
     pub(crate) fn min_version(&self) -> ShardVersion {
-        if self.final_after.is_some() || (self.caller_window && !self.first_use) {
+        if self.credits || self.keep_usage.is_some() {
+            ShardVersion::CREDITS
+        } else if self.final_after.is_some() || (self.caller_window && !self.first_use) {
             ShardVersion::SUBSCRIPTIONS
         } else if self.needs_version_4() {
             ShardVersion::SHARES
@@ -123,6 +129,8 @@ impl From<&PolicyDef> for PolicySpec {
             untracked: !policy.track_keys,
             record_usage: policy.record_usage,
             final_after: policy.final_after,
+            credits: policy.credits,
+            keep_usage: policy.keep_usage,
             first_use: algorithm.is_first_use(),
             caller_window: policy.caller_window,
             plans: policy.plans.clone(),
@@ -166,6 +174,8 @@ impl From<PolicySpec> for PolicyDef {
             track_keys: !options.untracked,
             record_usage: options.record_usage,
             final_after: options.final_after,
+            credits: options.credits,
+            keep_usage: options.keep_usage,
             plans: options.plans,
         }
     }
@@ -259,8 +269,18 @@ impl PolicyDef {
         PolicyDef {
             final_after: None,
             caller_window: self.caller_window && self.algorithm.is_first_use(),
-            ..self.clone()
+            ..self.at_version_5()
         }
+    }
+
+    /// Returns the policy as release 0.4.0 could store it, so that it can verify a snapshot.
+    pub(crate) fn at_version_5(&self) -> PolicyDef {
+        PolicyDef { credits: false, keep_usage: None, ..self.clone() }
+    }
+
+    /// Returns whether the policy uses anything that needs shard version 6.
+    pub(crate) fn needs_version_6(&self) -> bool {
+        self.credits || self.keep_usage.is_some()
     }
 
     /// Returns whether the policy uses anything that needs shard version 5.

@@ -295,6 +295,8 @@ impl Shard {
                 answer(self.adjust(*policy, *key, *units, *window, position))
             }
             ShardCommand::Block { policy, key, duration } => answer(self.block(*policy, *key, *duration)),
+            ShardCommand::Unblock { policy, key } => count(self.unblock(*policy, *key)),
+            ShardCommand::Credit(command) => answer(self.credit(command)),
             ShardCommand::Reset { policy, key } => {
                 self.reset(*policy, *key, position).map_or_else(Answer::Refused, |_| Answer::Done)
             }

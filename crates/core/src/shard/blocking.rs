@@ -42,6 +42,16 @@ impl Shard {
         Ok(decision)
     }
 
+    /// Lifts a key's block. Returns whether it had one.
+    pub(super) fn unblock(&mut self, policy: PolicyId, key: Fingerprint) -> Result<bool, Refusal> {
+        let resolved = self.keys.resolve_key(policy, key)?;
+        let is_blocked = self.keys.stored_state(&resolved, self.stamp()).blocked_until(self.stamp()).is_some();
+        if is_blocked {
+            self.block_until(&resolved, Stamp(0));
+        }
+        Ok(is_blocked)
+    }
+
     /// Blocks a key that has the memory for it.
     fn block_until(&mut self, resolved: &ResolvedLimit, until: Stamp) {
         let Loaded { mut state, origin } = self.keys.load(resolved);

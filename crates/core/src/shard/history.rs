@@ -205,7 +205,8 @@ impl PolicyHistory {
 
     /// Starts the next generation for the stored keys, and returns the one that ends.
     fn retire(&mut self, policy: &PolicyDef, t: Stamp, forfeited: Portion, version: ShardVersion) -> PastGeneration {
-        let PolicyDef { algorithm, block_for, record_usage, final_after, plans, .. } = policy.clone();
+        let PolicyDef { algorithm, block_for, record_usage, final_after, credits, keep_usage, plans, .. } =
+            policy.clone();
         let description = String::new();
         let policy = PolicyDef {
             algorithm,
@@ -220,7 +221,9 @@ impl PolicyHistory {
         let past = PastGeneration { policy, until: t, forfeited, fraction, keys: 0 };
         // If the policy has no keys, nothing needs migrating, so the generation advances without a past record.
         if self.has_keys() {
-            self.past.push_back(PastGeneration { keys: self.keys, ..past.clone() });
+            // Only stored keys have totals.
+            let policy = PolicyDef { credits, keep_usage, ..past.policy.clone() };
+            self.past.push_back(PastGeneration { policy, keys: self.keys, ..past });
         }
         self.generation += 1;
         self.keys = 0;
@@ -235,5 +238,7 @@ impl PolicyDef {
             && self.plans == other.plans
             && self.record_usage == other.record_usage
             && self.final_after == other.final_after
+            && self.credits == other.credits
+            && self.keep_usage == other.keep_usage
     }
 }

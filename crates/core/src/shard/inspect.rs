@@ -48,6 +48,8 @@ pub struct KeyStatus {
     pub used: Option<u64>,
     /// The effect of forfeits on the policy's keys in this shard, while it lasts.
     pub forfeit: Option<ForfeitStatus>,
+    /// The key's balance, if the policy has `credits`.
+    pub credits: Option<i64>,
 }
 
 /// One page of a shard's overrides.
@@ -75,7 +77,8 @@ impl Shard {
             has_state: !state.is_recovered(&effective.base(), t),
             limit: status.limit,
             remaining: status.remaining,
-            debt: state.usage().debt(&algorithm, t),
+            debt: state.usage().debt(&algorithm, t).saturating_sub(state.spent_credits()),
+            credits: effective.policy.credits.then(|| state.balance(t)),
             used: algorithm.reports_used().then(|| effective.used_units(&state, t)),
             assignment: effective.planned().cloned(),
             unlimited: effective.is_unlimited(&state),
@@ -97,13 +100,18 @@ impl Shard {
         state.usage().permit_counts(&self.keys.effective(&resolved).algorithm(&state), t, receipt)
     }
 
-    /// Returns the [status](Self::key_status) of one key under each policy for which it has state, an override or a plan.
+    /// Returns the [status](Self::key_status) of one key under each policy for which it has state, an override, a plan or a balance.
     /// `fingerprint` gives the key's fingerprint under a policy.
     pub fn explain(&self, stamp: Stamp, fingerprint: impl Fn(PolicyId) -> Fingerprint) -> Vec<KeyStatus> {
         let policies = self.policy_defs().iter();
         let statuses = policies.filter_map(|policy| self.key_status(stamp, policy.id, fingerprint(policy.id)));
         statuses
-            .filter(|status| status.has_state || status.overridden.is_some() || status.assignment.is_some())
+            .filter(|status| {
+                status.has_state
+                    || status.overridden.is_some()
+                    || status.assignment.is_some()
+                    || status.credits.is_some_and(|balance| balance != 0)
+            })
             .collect()
     }
 

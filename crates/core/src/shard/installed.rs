@@ -10,7 +10,7 @@
 //! Invariants:
 //! - A past generation is kept while any key of that or an older generation exists.
 //! - The generation advances only at a forfeit, or if the algorithm, its parameters, its calendar, its plans,
-//!   `record_usage` or `final_after` change. A new mode, description or other option affects no state.
+//!   or the options of its recorded usage change. A new mode, description or other option affects no state.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync;

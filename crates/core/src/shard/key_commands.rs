@@ -89,6 +89,9 @@ impl Shard {
         {
             return Err(Refusal::Invalid(reasons::OVERRIDE));
         }
+        if self.keys.installed.policy(resolved.policy_index).excludes_override(value) {
+            return Err(Refusal::Invalid(reasons::WINDOW_UNDER_CREDITS));
+        }
         if value.until.is_some_and(|until| until <= t) {
             self.remove_override(policy, key, position)?;
             return Ok(self.report(&resolved, &self.keys.stored_state(&resolved, t), Cost::ZERO));

@@ -75,14 +75,14 @@ pub struct WindowUsage {
     pub has_ended: bool,
     /// Whether the window's time is over, but corrections can still lower its total.
     pub is_closing: bool,
+    /// The part of `used` that has come from credits, or is owed.
+    pub from_credits: u64,
 }
 
 impl WindowUsage {
-    fn new(
-        key: &Arc<[u8]>,
-        EndedWindow { start, end, used, limit, plan, closing }: EndedWindow,
-        is_over: bool,
-    ) -> Self {
+    fn new(key: &Arc<[u8]>, window: EndedWindow, is_over: bool) -> Self {
+        let limit = window.limit();
+        let EndedWindow { start, end, used, from_credits, plan, closing, .. } = window;
         let is_closing = closing.is_some();
         WindowUsage {
             key: Arc::clone(key),
@@ -93,6 +93,7 @@ impl WindowUsage {
             limit,
             has_ended: is_over && !is_closing,
             is_closing,
+            from_credits,
         }
     }
 }
@@ -116,16 +117,31 @@ impl Shard {
     /// Lists the windows with usage of the keys that `policy` has recorded, at `stamp` (or at the shard's time, if later).
     /// All windows of a key are on one page, and a page has at most `max_keys` keys.
     pub fn recorded_usage(&self, stamp: Stamp, policy: PolicyId, from: Cursor, max_keys: usize) -> Page<WindowUsage> {
-        let (t, at, mut items, mut keys) = (self.time_at(stamp), self.keys.installed.find(policy), Vec::new(), 0);
+        let t = self.time_at(stamp);
+        self.list_records(t, policy, from, max_keys, |items, resolved, state, record| {
+            items.extend(self.windows(resolved, state, &record.name, t).filter(|window| window.used > 0));
+        })
+    }
+
+    /// Returns a page of the items that `add` makes of at most `max_keys` recorded keys of `policy`.
+    pub(super) fn list_records<T>(
+        &self,
+        t: Stamp,
+        policy: PolicyId,
+        from: Cursor,
+        max_keys: usize,
+        add: impl Fn(&mut Vec<T>, &ResolvedLimit, &State, &UsageRecord),
+    ) -> Page<T> {
+        let (at, mut items, mut keys) = (self.keys.installed.find(policy), Vec::new(), 0);
         for (examined, (key, entry)) in self.keys.table().logs_from(from.0).enumerate() {
-            if keys >= max_keys.max(1) || examined >= caps::KEYS_PER_PAGE {
+            if keys >= max_keys.max(1) || items.len() >= caps::TOTALS_PER_PAGE || examined >= caps::KEYS_PER_PAGE {
                 return Page { items, next: Some(Cursor(key)) };
             }
             let Some(at) = at.filter(|_| key.policy == policy && self.keys.owns(key.fingerprint)) else { continue };
             let resolved = self.keys.resolved_at(at, key, Cost::ZERO, t);
             let state = self.keys.migrated(&resolved, entry, t);
             if let Some(record) = state.record() {
-                items.extend(self.windows(&resolved, &state, &record.name, t).filter(|window| window.used > 0));
+                add(&mut items, &resolved, &state, record);
                 keys += 1;
             }
         }
@@ -139,7 +155,9 @@ impl Shard {
         key: &Arc<[u8]>,
         t: Stamp,
     ) -> impl Iterator<Item = WindowUsage> {
-        let ended = state.record().into_iter().flat_map(|record| &record.ended).filter(move |it| it.expires_at() > t);
+        let policy = self.keys.installed.policy(resolved.policy_index);
+        let ended =
+            state.record().into_iter().flat_map(|record| &record.ended).filter(move |it| it.expires_at(policy) > t);
         let running =
             self.keys.effective(resolved).window_at(state, t).map(|window| WindowUsage::new(key, window, false));
         ended.map(|window| WindowUsage::new(key, window.clone(), true)).chain(running)

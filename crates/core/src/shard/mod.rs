@@ -21,6 +21,7 @@ pub(crate) mod assignments;
 mod blocking;
 pub(crate) mod budgets;
 mod check;
+pub(crate) mod credits;
 pub(crate) mod escrow;
 pub(crate) mod forfeit;
 pub(crate) mod history;

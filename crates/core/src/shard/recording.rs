@@ -26,19 +26,25 @@ impl Shard {
             let entry = self.keys.table().get(resolved.key);
             let starts_tracking =
                 self.keys.tracks_totals() && entry.as_ref().is_none_or(|it| it.state.running().is_none());
+            // A debt has started the record.
+            let lacks_name = self.keys.installed.policy(at).credits
+                && entry.as_ref().and_then(|it| it.state.record()).is_some_and(|it| it.name.len() < name.len());
             let has_record = entry.map(|entry| entry.state.record().is_some());
             // Every charge has secured the space for its record.
             let is_charged = decision.limits.iter().any(|it| it.policy == policy && it.charged && it.cost.get() > 0);
             let fits = || self.keys.admits(Budget::LogBytes, at, self.keys.log_growth(&resolved, false));
             let is_needed = match has_record {
-                Some(true) => settles_until > Stamp(0) || starts_tracking,
+                Some(true) => settles_until > Stamp(0) || starts_tracking || lacks_name,
                 Some(false) => is_charged || fits(),
                 None => settles_until > Stamp(0) && self.keys.admits_key(at) && fits(),
             };
             if is_needed && self.keys.installed.policy(at).record_usage {
                 let Loaded { mut state, origin } = self.keys.load(&resolved);
                 let annotated = state.annotate();
-                annotated.record.get_or_insert_with(|| UsageRecord::new(Arc::clone(name)));
+                let record = annotated.record.get_or_insert_with(|| UsageRecord::new(Arc::clone(name)));
+                if lacks_name {
+                    record.name = Arc::clone(name);
+                }
                 annotated.refundable_until = annotated.refundable_until.max(settles_until);
                 if starts_tracking {
                     let limit = self.keys.effective(&resolved);

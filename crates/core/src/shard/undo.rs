@@ -11,6 +11,7 @@ use crate::command::Charge;
 use crate::ids::{PolicyId, Position};
 use crate::key::Fingerprint;
 use crate::limit::{Reservation, State};
+use crate::mark::may_have_taken_credits;
 use crate::policy::AlgorithmDef;
 use crate::table::Key;
 use crate::units::{Cost, Micros, Stamp};
@@ -138,6 +139,7 @@ impl Shard {
         let Loaded { mut state, origin } = self.keys.load(&resolved);
         let recovered_at = state.recovered_at(&self.keys.base(&resolved));
         let mut until = recovered_at;
+        self.keys.effective(&resolved).close_credits(&mut state, self.stamp());
         state.clear();
         if let State::WithMetadata(annotated) = &mut state {
             until = until.max(annotated.refundable_until);
@@ -185,7 +187,9 @@ impl Shard {
         let is_void = is_void && !usage.is_held(self.stamp(), receipt);
         let units = actual.get() as i64 - charge.cost.get() as i64;
         let usual = |usage: &mut State| correction(&algorithm, usage, is_void);
-        let changed = self.keys.effective(&resolved).correct(&mut state, self.stamp(), receipt, units, usual);
+        let paid_at = may_have_taken_credits(charge.mark).then_some(charged_at);
+        let changed =
+            self.keys.effective(&resolved).correct(&mut state, self.stamp(), (receipt, paid_at), units, usual);
         if changed && algorithm.is_first_use() && state.usage().is_recovered(&algorithm, self.stamp()) {
             state.void_ended_window(position);
         }

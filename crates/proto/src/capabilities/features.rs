@@ -11,7 +11,7 @@ use crate::v1::policy::Algorithm;
 /// - `stand-ins`: if the caller cannot read a policy, it keeps using the others and leaves that one to the leader.
 /// - Each of the others: the caller reads this option of a policy, and sends it back when it changes the policy.
 pub const CURRENT: &str = "stand-ins,escrow,lease,untracked,calendar,block_for,caller_limit,concurrency,record_usage,plans,anchor,quarter,\
-     caller_escrow,first_use,caller_window,final_after,log_window";
+     caller_escrow,first_use,caller_window,final_after,log_window,credits,keep_usage";
 
 /// An algorithm, field or enum value of a policy that release 0.1.0 does not have.
 #[derive(Debug)]
@@ -71,6 +71,18 @@ pub const FEATURES: &[Feature] = &[
         3,
         |policy| wire_options(policy).is_some_and(|options| options.untracked),
         |policy| remove_option(policy, |options| options.untracked = false),
+    ),
+    Feature::option(
+        "credits",
+        6,
+        |policy| wire_options(policy).is_some_and(|options| options.credits),
+        |policy| remove_option(policy, |options| options.credits = false),
+    ),
+    Feature::option(
+        "keep_usage",
+        6,
+        |policy| wire_options(policy).is_some_and(|options| options.keep_usage_us != 0),
+        |policy| remove_option(policy, |options| options.keep_usage_us = 0),
     ),
     Feature::option(
         "final_after",

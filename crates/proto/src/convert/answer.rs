@@ -173,7 +173,18 @@ impl Packer {
             out.reset_after_us.push(limit.reset_after.0.max(0) as u64);
             push(&mut out.retry_after_us, len, encode_duration(limit.retry_after), 0);
             push(&mut out.delays_us, len, encode_duration(limit.delay), 0);
-            push(&mut out.marks, len, mark_to_wire(limit.mark), bytes::Bytes::new());
+            let mut mark = limit.mark;
+            if !limit.allowed
+                && let Some(reason) = limit.stated_reason()
+            {
+                let mut plain = limit.clone();
+                plain.set_stated_reason(None);
+                mark = plain.mark;
+                push(&mut out.reasons, len, reason.name().to_owned(), String::new());
+            } else if !out.reasons.is_empty() {
+                out.reasons.push(String::new());
+            }
+            push(&mut out.marks, len, mark_to_wire(mark), bytes::Bytes::new());
         }
         self.decisions += 1;
     }
@@ -271,6 +282,7 @@ fn check_columns(answer: &v1::FrameAnswer) -> Result<(), Malformed> {
     check_optional_length("ordinals", answer.ordinals.len(), limits)?;
     check_optional_length("retry_after_us", answer.retry_after_us.len(), limits)?;
     check_optional_length("delays_us", answer.delays_us.len(), limits)?;
+    check_optional_length("reasons", answer.reasons.len(), limits)?;
     check_optional_length("marks", answer.marks.len(), limits)
 }
 
@@ -318,6 +330,11 @@ fn unpack_decision(answer: &v1::FrameAnswer, at: usize, limits: std::ops::Range<
             mark,
             cost: Cost::ZERO,
         });
+        if let Some(reason) = answer.reasons.get(at).and_then(|name| quorate_core::DenialReason::from_name(name))
+            && let Some(limit) = decision.limits.last_mut().filter(|limit| !limit.allowed)
+        {
+            limit.set_stated_reason(Some(reason));
+        }
     }
     if decision.allowed {
         decision.delay = decision.limits.iter().filter_map(|limit| limit.delay).max();

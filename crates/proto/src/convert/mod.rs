@@ -12,6 +12,7 @@ mod answer;
 mod calendar;
 mod common;
 mod control;
+mod credits;
 mod frame;
 mod kinds;
 mod limit_options;

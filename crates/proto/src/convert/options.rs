@@ -138,6 +138,8 @@ fn with_options(policy: v1::Policy, options: &PolicyOptions) -> v1::Policy {
         untracked: options.untracked,
         record_usage: options.record_usage,
         final_after_us: options.final_after.map_or(0, |span| span.0),
+        credits: options.credits,
+        keep_usage_us: options.keep_usage.map_or(0, |span| span.0),
         first_use: options.first_use,
         caller_window: options.caller_window,
     };
@@ -171,6 +173,8 @@ fn options_from_wire(policy: &v1::Policy) -> Result<PolicyOptions, Malformed> {
         options.untracked = wire.untracked;
         options.record_usage = wire.record_usage;
         options.final_after = (wire.final_after_us != 0).then_some(Micros(wire.final_after_us));
+        options.credits = wire.credits;
+        options.keep_usage = (wire.keep_usage_us != 0).then_some(Micros(wire.keep_usage_us));
         options.first_use = wire.first_use;
         options.caller_window = wire.caller_window;
     }

@@ -72,6 +72,9 @@ pub(in crate::shard) fn catch_up<'a>(
         if let State::WithMetadata(annotated) = &mut state {
             annotated.record.take_if(|_| !next.record_usage);
         }
+        if !next.credits {
+            state.drop_wallet();
+        }
     }
     current.advance(&mut state, t);
     state

@@ -143,9 +143,9 @@ impl Keys {
     #[inline]
     pub(in crate::shard) fn effective(&self, resolved: &ResolvedLimit) -> EffectiveLimit<'_> {
         let ResolvedLimit { policy_index: at, options, .. } = *resolved;
-        let (assignment, states_used) = (self.assignment(resolved), self.has_shares());
+        let assignment = self.assignment(resolved);
         let forfeited = self.installed.forfeited(at, self.stamp);
-        EffectiveLimit { policy: self.installed.policy(at), options, forfeited, assignment, states_used }
+        EffectiveLimit { policy: self.installed.policy(at), options, forfeited, assignment, version: self.version }
     }
 
     /// Returns the numbers of a limit's key without its override and the caller's.

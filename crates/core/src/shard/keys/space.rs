@@ -52,6 +52,10 @@ impl Keys {
             None if !fits(keys, Budget::Keys, 1) => Some(Budget::Keys),
             _ => (!fits(keys, Budget::LogBytes, ANNOTATION_BYTES)).then_some(Budget::LogBytes),
         };
+        self.secure(key, lacking)
+    }
+
+    fn secure(&mut self, key: Key, lacking: impl Fn(&Keys) -> Option<Budget>) -> bool {
         if lacking(self).is_none() {
             return true;
         }
@@ -59,6 +63,19 @@ impl Keys {
         let Some(budget) = lacking(self) else { return true };
         self.note_refusal(budget, Owner::Policy(key.policy));
         false
+    }
+
+    /// Returns whether [all that is free](Space::AllFree) has `bytes` more for a key and its record, after a short sweep if
+    /// necessary. A payment must be credited during a flood too.
+    pub(in crate::shard) fn secure_lot(&mut self, resolved: &ResolvedLimit, bytes: u64) -> bool {
+        let lacking = |keys: &Keys| {
+            if !keys.table.has(resolved.key) && !keys.operator_may_take(Budget::Keys, 1) {
+                return Some(Budget::Keys);
+            }
+            (!keys.operator_may_take(Budget::LogBytes, bytes + keys.log_growth(resolved, false)))
+                .then_some(Budget::LogBytes)
+        };
+        self.secure(resolved.key, lacking)
     }
 
     /// Returns whether a reset fits in the table. Its record normally takes the place of the key. But the key must be
@@ -69,7 +86,7 @@ impl Keys {
             it.overridden.is_some()
                 || it.void.is_some()
                 || it.fraction.ppm > 0
-                || it.record.as_ref().is_some_and(|it| !it.ended.is_empty())
+                || it.record.as_ref().is_some_and(|it| !it.ended.is_empty() || it.wallet().is_some())
                 || (it.record.is_some() && self.tracks_totals() && it.refundable_until > self.stamp)
         };
         let keeps_annotation = self.table.get(key).is_some_and(|entry| entry.state.annotations().is_some_and(stays));

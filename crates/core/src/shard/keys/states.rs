@@ -132,8 +132,7 @@ impl Keys {
     /// the state was loaded from.
     pub(in crate::shard) fn store(&mut self, resolved: &ResolvedLimit, mut state: State, origin: Option<Origin>) {
         if state.annotations().is_some() {
-            let final_after = self.installed.policy(resolved.policy_index).final_after.unwrap_or_default();
-            state = state.tidy(&self.base(resolved), final_after, self.stamp);
+            state = state.tidy(&self.base(resolved), self.installed.policy(resolved.policy_index), self.stamp);
         }
         let old_generation = origin.map(|origin| origin.generation);
         let drops_equal = origin.is_none() || !self.has_shares();

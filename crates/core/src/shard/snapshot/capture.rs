@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use super::block::{BLOCK_TARGET_BYTES, BlockWriter, MAGIC};
 use super::keys::KeyWriter;
 use super::sections::{
-    ANNOTATED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LAG, LATER_VERSION, PLANNED_KEYS, POLICIES, RESETS,
-    SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, put_frame, put_head, put_policies, put_session,
+    ANNOTATED_KEYS, CREDITED_KEYS, END, FINAL_KEYS, FINAL_VERSION, FRAMES, HEAD, LAG, LATER_VERSION, PLANNED_KEYS,
+    POLICIES, RESETS, SCOPED_TIMELINES, SESSIONS, VERSION, VERSION_6, put_frame, put_head, put_policies, put_session,
 };
 use super::{escrow, fractions, idempotency, lineage, past_options, plans};
 use crate::codec::entry::put_lag;
@@ -122,6 +122,8 @@ impl CapturedState {
             blocks.flush(LAG)?;
             plans::write_timelines(&mut blocks, shard, SCOPED_TIMELINES)?;
             idempotency::write_corrections(&mut blocks, shard)?;
+            plans::write_credit_options(&mut blocks, shard)?;
+            keys.write(&mut blocks, CREDITED_KEYS)?;
         }
         blocks.payload.extend_from_slice(&keys.omitted.subtract_from(self.digest, shard).0.to_le_bytes());
         blocks.flush(END)

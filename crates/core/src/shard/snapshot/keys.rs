@@ -1,4 +1,4 @@
-//! The four snapshot sections for keys. A key is in the first one whose readers all understand it.
+//! The snapshot sections for keys. A key is in the first one whose readers all understand it.
 //!
 //! | section | format | keys |
 //! |---|---|---|
@@ -6,12 +6,13 @@
 //! | [`ANNOTATED_KEYS`] | 3 | annotated states, calendar windows and permits |
 //! | [`PLANNED_KEYS`] | 4 | keys of policies with plans, usage records, anchors and first-use windows |
 //! | [`FINAL_KEYS`] | 5 | keys with a forfeited fraction of their own, or with totals that follow their charges |
+//! | [`CREDITED_KEYS`] | 6 | keys with credits, or with more than three final totals |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 
 use super::block::BlockWriter;
-use super::sections::{ANNOTATED_KEYS, FINAL_KEYS, KEYS, PLANNED_KEYS};
+use super::sections::{ANNOTATED_KEYS, CREDITED_KEYS, FINAL_KEYS, KEYS, PLANNED_KEYS};
 use crate::codec::state::{get_entry, put_entry};
 use crate::codec::{DecodeError, Reader};
 use crate::digest::{Digest, Sum};
@@ -73,7 +74,9 @@ impl<'a> KeyWriter<'a> {
     }
 
     fn section_of(&self, key: Key, entry: &Entry<'_>) -> u32 {
-        if entry.state.needs_version_5() {
+        if entry.state.needs_version_6() {
+            CREDITED_KEYS
+        } else if entry.state.needs_version_5() {
             FINAL_KEYS
         } else if entry.state.needs_version_4() || self.planned.binary_search(&key.policy).is_ok() {
             PLANNED_KEYS
@@ -131,7 +134,9 @@ pub(super) fn read_key(
     if shard.keys.table().has(key) || key.policy > shard.keys.installed.highest() {
         return Ok(false);
     }
-    if entry.state.needs_version_5() != (section == FINAL_KEYS) {
+    if entry.state.needs_version_6() != (section == CREDITED_KEYS)
+        || (section < CREDITED_KEYS && entry.state.needs_version_5() != (section == FINAL_KEYS))
+    {
         return Ok(false);
     }
     if section < PLANNED_KEYS

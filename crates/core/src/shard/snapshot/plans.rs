@@ -10,16 +10,18 @@
 //! member sweep       = round                                                                   version 5
 //! timelines          = (member  timeline)*                      replaces any earlier member    version 5
 //! scoped timelines                                              likewise                       version 6
+//! credit options, credit past options                           like the later ones            version 6
 //! ```
 //!
 //! The sections of format 3 have the policies [as release 0.2.0 could store them](PolicyDef::at_version_3). These
-//! sections replace them, and those of format 5 do so again.
+//! sections replace them, and those of formats 5 and 6 do so again.
 
 use std::io;
 
 use super::block::BlockWriter;
 use super::past_options::write_past_options;
 use super::sections::{ASSIGNMENT_HEAD, ASSIGNMENTS, LATER_OPTIONS, LATER_PAST_OPTIONS, PLAN_HISTORIES};
+use super::sections::{CREDIT_OPTIONS, CREDIT_PAST_OPTIONS};
 use super::sections::{FINAL_OPTIONS, FINAL_PAST_OPTIONS, MEMBER_SWEEP, TIMELINES, get_round, put_round};
 use crate::codec::fields::{get_key, put_key};
 use crate::codec::options::{get_all_options, put_all_options};
@@ -34,16 +36,34 @@ use crate::shard::plan_codec::{get_member, get_plan_history, put_member, put_pla
 use crate::shard::plan_codec::{get_timeline, put_timeline};
 use crate::table::Key;
 use crate::varint::put_uint;
+use crate::version::ShardVersion;
 
-pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    if shard.policy_defs().needs_version_4() {
-        let policies = shard.policy_defs().iter().map(PolicyDef::at_version_4);
+/// Writes the present and past options as `view` has them, if any policy `needs` these sections.
+fn write_options(
+    blocks: &mut BlockWriter<'_>,
+    shard: &Shard,
+    [present, past]: [u32; 2],
+    needs: fn(&PolicyDef) -> bool,
+    view: fn(&PolicyDef) -> PolicyDef,
+) -> io::Result<()> {
+    if shard.policy_defs().iter().any(needs) {
+        let policies = shard.policy_defs().iter().map(view);
         put_all_options(&mut blocks.payload, &PolicyDefs::new(shard.policy_version(), policies));
-        blocks.flush(LATER_OPTIONS)?;
+        blocks.flush(present)?;
     }
     let histories = shard.keys.installed.histories().iter();
-    let later = histories.clone().filter(|history| history.past.iter().any(|past| past.policy.needs_version_4()));
-    write_past_options(blocks, LATER_PAST_OPTIONS, later, PolicyDef::at_version_4)?;
+    write_past_options(blocks, past, histories.filter(|it| it.past.iter().any(|past| needs(&past.policy))), view)
+}
+
+/// Writes the options of format 6.
+pub(super) fn write_credit_options(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    write_options(blocks, shard, [CREDIT_OPTIONS, CREDIT_PAST_OPTIONS], PolicyDef::needs_version_6, PolicyDef::clone)
+}
+
+pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
+    let sections = [LATER_OPTIONS, LATER_PAST_OPTIONS];
+    write_options(blocks, shard, sections, PolicyDef::needs_version_4, PolicyDef::at_version_4)?;
+    let histories = shard.keys.installed.histories().iter();
     for history in histories.filter(|history| !history.plans.is_empty()) {
         put_uint(&mut blocks.payload, history.id.0.into());
         put_plan_history(&mut blocks.payload, &history.plans);
@@ -64,17 +84,8 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
 
 /// Writes the sections of format 5.
 pub(super) fn write_final(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    if shard.policy_defs().iter().any(PolicyDef::needs_version_5) {
-        put_all_options(&mut blocks.payload, shard.policy_defs());
-        blocks.flush(FINAL_OPTIONS)?;
-    }
-    let histories = shard
-        .keys
-        .installed
-        .histories()
-        .iter()
-        .filter(|history| history.past.iter().any(|past| past.policy.needs_version_5()));
-    write_past_options(blocks, FINAL_PAST_OPTIONS, histories, PolicyDef::clone)?;
+    let sections = [FINAL_OPTIONS, FINAL_PAST_OPTIONS];
+    write_options(blocks, shard, sections, PolicyDef::needs_version_5, PolicyDef::at_version_5)?;
     if shard.keys.sweep.members != Default::default() {
         put_round(&mut blocks.payload, &shard.keys.sweep.members);
         blocks.flush(MEMBER_SWEEP)?;
@@ -107,8 +118,10 @@ pub(super) fn read(shard: &mut Shard, section: u32, payload: &[u8]) -> Result<bo
                 shard.keys.sweep.members = get_round(from)?;
                 true
             }
-            LATER_OPTIONS | FINAL_OPTIONS => {
+            LATER_OPTIONS | FINAL_OPTIONS | CREDIT_OPTIONS => {
                 let policies = get_all_options(from, shard.policy_defs())?;
+                let is_too_new = |it: &PolicyDef| it.needs_version_6() && shard.version() < ShardVersion::CREDITS;
+                let policies = policies.filter(|policies| !policies.iter().any(is_too_new));
                 shard.keys.installed.restore_options(policies)
             }
             PLAN_HISTORIES => {

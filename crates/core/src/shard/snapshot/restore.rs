@@ -14,7 +14,8 @@ use super::sections::{
     POLICIES, RECORD_BOUNDS, RECORD_SWEEP, RESETS, SESSIONS, VERSION, get_frame, get_head, get_policies, get_session,
 };
 use super::sections::{
-    CORRECTIONS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG, MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6,
+    CORRECTIONS, CREDIT_OPTIONS, CREDIT_PAST_OPTIONS, CREDITED_KEYS, FINAL_OPTIONS, FINAL_PAST_OPTIONS, LAG,
+    MEMBER_SWEEP, SCOPED_TIMELINES, TIMELINES, VERSION_6,
 };
 use super::{escrow, idempotency, lineage, plans};
 use crate::codec::entry::get_lag;
@@ -65,7 +66,7 @@ pub(super) struct Restorer {
 impl Restorer {
     /// Loads one block of `section`. Returns the stored digest if this is the final block.
     pub(super) fn read(&mut self, section: u32, from: &mut Reader<'_>) -> Result<Option<Digest>, DecodeError> {
-        if (HEAD..=CORRECTIONS).contains(&section) {
+        if (HEAD..=CREDITED_KEYS).contains(&section) {
             if section < self.next_section {
                 self.inconsistency = Some("sections out of order");
                 return Ok(None);
@@ -88,6 +89,7 @@ impl Restorer {
                     | MEMBER_SWEEP
                     | VERSION_6
                     | LAG
+                    | CREDIT_OPTIONS
             );
             self.next_section = section + u32::from(is_single);
         }
@@ -144,8 +146,9 @@ impl Restorer {
                 }
             }
             PAST_OPTIONS | ANNOTATED_KEYS | LATER_PAST_OPTIONS | PLANNED_KEYS | PAST_FRACTIONS | FINAL_KEYS
-            | FINAL_PAST_OPTIONS => {
+            | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS | CREDITED_KEYS => {
                 let version = match section {
+                    VERSION_6.. => ShardVersion::CREDITS,
                     FINAL_VERSION.. => ShardVersion::KEY_FORFEITS,
                     LATER_VERSION.. => ShardVersion::SHARES,
                     _ => ShardVersion::ESCROW,
@@ -153,7 +156,9 @@ impl Restorer {
                 let from = &mut Reader::strict(from.take(from.left())?);
                 while from.left() > 0 {
                     let fits = match section {
-                        PAST_OPTIONS | LATER_PAST_OPTIONS | FINAL_PAST_OPTIONS => read_past_options(shard, from)?,
+                        PAST_OPTIONS | LATER_PAST_OPTIONS | FINAL_PAST_OPTIONS | CREDIT_PAST_OPTIONS => {
+                            read_past_options(shard, from)?
+                        }
                         PAST_FRACTIONS => read_past_fractions(shard, from)?,
                         _ => read_key(shard, from, section, &mut self.omitted)?,
                     };
@@ -175,7 +180,7 @@ impl Restorer {
                 }
             }
             LATER_OPTIONS | PLAN_HISTORIES | ASSIGNMENT_HEAD | ASSIGNMENTS | FINAL_OPTIONS | MEMBER_SWEEP
-            | TIMELINES | SCOPED_TIMELINES => {
+            | TIMELINES | SCOPED_TIMELINES | CREDIT_OPTIONS => {
                 let payload = from.take(from.left())?;
                 if !plans::read(shard, section, payload)? {
                     self.inconsistency = Some("invalid plans or assignments");

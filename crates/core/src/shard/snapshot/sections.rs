@@ -58,6 +58,9 @@ pub(super) const VERSION_6: u32 = 36;
 pub(super) const LAG: u32 = 37;
 pub(super) const SCOPED_TIMELINES: u32 = 38;
 pub(super) const CORRECTIONS: u32 = 39;
+pub(super) const CREDIT_OPTIONS: u32 = 40;
+pub(super) const CREDIT_PAST_OPTIONS: u32 = 41;
+pub(super) const CREDITED_KEYS: u32 = 42;
 pub(super) const END: u32 = u32::MAX;
 
 pub(super) fn put_head(out: &mut Vec<u8>, shard: &Shard) {

@@ -1,0 +1,119 @@
+//! Decides with a key's [wallet](super::wallet), and keeps it in step with the key's totals.
+//!
+//! A total counts all use, so the algorithm charges it as always. Credits only raise the limit that it is held to.
+//!
+//! Invariant: a total's credits are part of its usage.
+
+use std::sync::Arc;
+
+use super::verdict::{LimitStatus, Verdict};
+use super::wallet::Wallet;
+use super::{EffectiveLimit, State, UsageRecord};
+use crate::policy::Mode;
+use crate::units::{Micros, Stamp};
+
+impl State {
+    pub(crate) fn wallet(&self) -> Option<&Wallet> {
+        self.running()?.wallet.as_deref()
+    }
+
+    pub(crate) fn balance(&self, t: Stamp) -> i64 {
+        self.wallet().map_or(0, |wallet| wallet.balance(t))
+    }
+
+    fn available_credits(&self, t: Stamp) -> u64 {
+        self.wallet().map_or(0, |wallet| wallet.available(t))
+    }
+
+    /// Returns the part of the running total that has come from credits.
+    pub(crate) fn spent_credits(&self) -> u64 {
+        self.wallet().map_or(0, Wallet::spent)
+    }
+
+    pub(crate) fn drop_wallet(&mut self) {
+        if let Some(running) = self.running_mut() {
+            running.wallet = None;
+        }
+    }
+}
+
+impl EffectiveLimit<'_> {
+    /// Returns whether the key's balance affects its verdicts. An override of the window, which can only be older than the
+    /// policy's `credits`, suspends that while it sets the total aside.
+    #[inline]
+    pub(crate) fn counts_credits(&self, state: &State) -> bool {
+        self.policy.credits && !self.sets_aside(state)
+    }
+
+    /// Returns whether use beyond the key's allowance takes credits.
+    #[inline]
+    pub(super) fn takes_credits(&self, state: &State) -> bool {
+        self.counts_credits(state) && self.policy.mode == Mode::Enforce && !self.is_unlimited(state)
+    }
+
+    /// Returns the key's wallet. A key without a record gets one, whose name the command must fill in.
+    pub(crate) fn open_wallet<'s>(&self, state: &'s mut State, t: Stamp) -> &'s mut Wallet {
+        state.annotate().record.get_or_insert_with(|| UsageRecord::new(Arc::default()));
+        self.track(state, t);
+        state.running_mut().expect("a tracked record has a running total").wallet.get_or_insert_default()
+    }
+
+    #[inline(never)]
+    pub(super) fn status_with_credits(&self, state: &State, usual: LimitStatus, t: Stamp) -> LimitStatus {
+        let covered = usual.limit.saturating_add(state.spent_credits());
+        let free = covered.saturating_sub(self.used_units(state, t));
+        let available = state.available_credits(t);
+        LimitStatus { limit: covered.saturating_add(available), remaining: free.saturating_add(available), ..usual }
+    }
+
+    #[inline(never)]
+    pub(super) fn verdict_with_credits(&self, state: &State, needed: u64, t: Stamp) -> Verdict {
+        let algorithm = self.algorithm(state);
+        if needed <= self.status_with_credits(state, state.usage().status(&algorithm, t), t).remaining {
+            return Verdict::granted();
+        }
+        let end = algorithm.next_reset(t).filter(|end| needed <= algorithm.size() + state.available_credits(*end));
+        Verdict::denied(end.map(|end| Micros(end.0 - t.0)))
+    }
+
+    /// Takes credits for those of the `units` just added to the usage that exceed the allowance.
+    #[inline]
+    pub(super) fn spend_credits(&self, state: &mut State, t: Stamp, units: u64) {
+        if self.takes_credits(state) {
+            let covered = self.algorithm(state).size().saturating_add(state.spent_credits());
+            let excess = self.used_units(state, t).saturating_sub(covered).min(units);
+            if excess > 0 {
+                self.open_wallet(state, t).spend(excess, t);
+            }
+        }
+    }
+
+    /// Follows a change of the running total by `units`. If they are given back, `paid_at` is the time of their charge, or
+    /// `None` if that took no credits.
+    pub(super) fn correct_credits(&self, state: &mut State, t: Stamp, units: i64, paid_at: Option<Stamp>) {
+        if units >= 0 {
+            return self.spend_credits(state, t, units.unsigned_abs());
+        }
+        let Some(running) = state.running_mut() else { return };
+        let Some(wallet) = &mut running.wallet else { return };
+        if let Some(at) = paid_at {
+            wallet.give_back(None, units.unsigned_abs(), at, t);
+        } else if running.aside.is_none() {
+            // A negative adjustment may have returned this use already.
+            let lacking = state.spent_credits().saturating_sub(self.used_units(state, t));
+            let algorithm = self.algorithm(state);
+            state.usage_mut().adjust(&algorithm, t, lacking as i64);
+        }
+    }
+
+    /// Keeps the credits of a running total that is about to be reset, so that corrections can return them.
+    pub(crate) fn close_credits(&self, state: &mut State, t: Stamp) {
+        if state.wallet().is_some()
+            && let Some(window) = self.window_at(state, t)
+            && let Some(running) = state.running_mut()
+            && let Some(wallet) = &mut running.wallet
+        {
+            wallet.close(running.charges, window.end, true);
+        }
+    }
+}
