@@ -91,7 +91,7 @@ export interface CheckOptions extends PeekOptions, KeyedOptions {
 export type Actual = Readonly<Record<string, number>> | number | readonly number[];
 
 export interface WaitOptions {
-  /** Whether to keep waiting if only a settlement, a refund or a release could help in time. The default is true. */
+  /** Whether to keep waiting if only a settlement, a refund, a release or more credits could help in time. The default is true. */
   waitForSettlements?: boolean;
 }
 
@@ -123,9 +123,19 @@ export interface Allowance {
   resetAfterMs?: number;
 }
 
-export interface Verdict extends Allowance {
+/** "cost" can never be granted, and "reserved" means that open reservations hold a bucket's units. Later releases may add others. */
+export type DenialReason = "limit" | "floor" | "block" | "cost" | "credits" | "reserved";
+
+export interface WithCredits {
+  /** Under a policy with credits, the key's balance afterward. A debt is negative. Of several limits, it is the first balance. */
+  credits?: number;
+}
+
+export interface Verdict extends Allowance, WithCredits {
   allowed: boolean;
-  /** For a denial, the wait until the same check would be allowed. It is absent if waiting cannot help. */
+  /** The cause of a denial. It is absent if this client has denied by itself, or the gateway is older than 0.5.0. */
+  reason?: DenialReason;
+  /** For a denial, the wait until the same check would be allowed. It is absent if waiting alone cannot help. */
   retryAfterMs?: number;
   /** Under a leaky bucket, how long an allowed request must wait. */
   delayMs?: number;
@@ -216,6 +226,8 @@ export interface Usage {
   start: string;
   end: string;
   used: number;
+  /** Under a policy with credits, the part of `used` that came from lots, or is owed. */
+  fromCredits?: number;
   /** It is absent if the key is unlimited. */
   limit?: number;
   /** Whether the total is final. */
@@ -237,6 +249,47 @@ export interface UsageOptions extends CallOptions {
 export interface UsageListing extends AsyncIterable<Usage> {
   /** The number of windows that the pages so far have left out because they are closing. */
   readonly closing: number;
+}
+
+export interface LotOptions extends CallOptions {
+  /** Names the lot within its policy and key, in 1 to 256 bytes. Use the ID of its payment. */
+  id: string;
+}
+
+export interface AddCreditsOptions extends LotOptions {
+  /** An instant, or "period-end". By default the lot never expires. */
+  expires?: Instant;
+}
+
+export interface Credited {
+  /** False for a repeat, also the client's own; for an add whose ID was voided; and for a void of an expired lot. */
+  changed: boolean;
+  /** The units by which the attempt that was answered has raised or lowered the balance. */
+  units: number;
+  balance: number;
+}
+
+/** Units that were bought or given once. */
+export interface CreditLot {
+  id: string;
+  /** The units that were added, or 0 if the ID was voided first. */
+  units: number;
+  left: number;
+  /** The units that were lost to its expiry or void. */
+  lost: number;
+  expires?: string;
+  voidedAt?: string;
+}
+
+export interface KeyBalance {
+  key: string;
+  /** The units that the key's live lots have left, minus its debt. */
+  balance: number;
+}
+
+export interface KeyCredits extends KeyBalance {
+  /** The lots whose IDs are still kept, in spending order. */
+  lots: CreditLot[];
 }
 
 /** A call has no result. A denial is not an error. */
@@ -293,9 +346,11 @@ export class Client {
     key: Key,
     units: number,
     options?: { windowMs?: number } & KeyedOptions,
-  ): Promise<Allowance & Replayable>;
+  ): Promise<Allowance & WithCredits & Replayable>;
   /** Denies the key's calls for `durationMs`, for all clients. Returns the time until its block ends, which it never shortens. */
   block(policy: string, key: Key, durationMs: number, options?: CallOptions): Promise<number>;
+  /** Lifts a key's block, and keeps its usage. It needs the right to reset. `idempotencyKey` is as for a change of a plan. */
+  unblock(policy: string, key: Key, options?: { idempotencyKey?: string } & CallOptions): Promise<{ wasBlocked: boolean }>;
   /** Clears a key's usage and block, and returns whether it had any. It needs the right to reset. */
   reset(policy: string, key: Key, options?: CallOptions): Promise<boolean>;
   /** Like `reset`, and also returns the recorded total that was cleared, if there was one. */
@@ -312,6 +367,14 @@ export class Client {
   usage(policy: string, key: Key, options?: CallOptions): Promise<Usage[]>;
   /** Yields the windows of every key. The timeout applies to each page. */
   listUsage(policy: string, options?: UsageOptions): UsageListing;
+  /** Adds a lot of credits. A repeat of its ID changes nothing, and is refused if its units differ. */
+  addCredits(policy: string, key: Key, units: number, options: AddCreditsOptions): Promise<Credited>;
+  /** Ends a lot. If it has not been added yet, adding it will do nothing. */
+  voidCredits(policy: string, key: Key, options: LotOptions): Promise<Credited>;
+  /** Returns a key's balance and lots. */
+  credits(policy: string, key: Key, options?: CallOptions): Promise<KeyCredits>;
+  /** Yields the keys that have a debt or a lot, and with `below` only lower balances. The timeout applies to each page. */
+  listCredits(policy: string, options?: { below?: number } & CallOptions): AsyncIterable<KeyBalance>;
 }
 
 /**

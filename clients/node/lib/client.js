@@ -155,6 +155,14 @@ class Client {
     return (await this.#operate({ route: "block", body, isRepeatable: true }, only(options, CALL))).body.blocked_for_ms;
   }
 
+  /** @type {Api.Client["unblock"]} */
+  async unblock(policy, key, options = {}) {
+    const idempotencyKey = only(options, CALL, ["idempotencyKey"]).idempotencyKey ?? crypto.randomUUID();
+    const answer = await this.#once("unblock", { policy, key: keyText(key) }, { ...options, idempotencyKey });
+    this.#waiters.forgetDenials({ policy, key });
+    return camelCased(answer.body);
+  }
+
   /** @type {Api.Client["reset"]} */
   async reset(policy, key, options = {}) {
     return (await this.resetOutcome(policy, key, options)).hadState;
@@ -202,6 +210,47 @@ class Client {
     const { ended, overPercent, plan } = only(options, CALL, ["ended", "overPercent", "plan"]);
     const query = { policy, ended, over_percent: overPercent, plan };
     return listing((page) => this.#read("usage/list", { ...query, page }, options), usageRows);
+  }
+
+  /** @type {Api.Client["addCredits"]} */
+  async addCredits(policy, key, units, options) {
+    const { id, expires } = only(options, ["id", "expires"], CALL);
+    const result = await this.#changeCredits("credits/add", { policy, key: keyText(key), id, units, expires }, options);
+    this.#waiters.forgetDenials({ policy, key });
+    return result;
+  }
+
+  /** @type {Api.Client["voidCredits"]} */
+  async voidCredits(policy, key, options) {
+    const { id } = only(options, ["id"], CALL);
+    return this.#changeCredits("credits/void", { policy, key: keyText(key), id }, options);
+  }
+
+  /** @type {Api.Client["credits"]} */
+  async credits(policy, key, options = {}) {
+    const body = await this.#read("credits/get", { policy, key: keyText(key) }, only(options, CALL));
+    return { ...camelCased(body), lots: rows(body, "lots").map(camelCased) };
+  }
+
+  /** @type {Api.Client["listCredits"]} */
+  listCredits(policy, options = {}) {
+    const { below } = only(options, CALL, ["below"]);
+    return listing(
+      (page) => this.#read("credits/list", { policy, below, page }, options),
+      (body) => rows(body, "balances").map(camelCased),
+    );
+  }
+
+  /**
+   * @param {string} route
+   * @param {object} change Its lot's ID makes it safe to repeat.
+   * @param {Api.CallOptions} options
+   * @returns {Promise<Api.Credited>}
+   */
+  async #changeCredits(route, change, options) {
+    const { body } = await this.#operate({ route, body: change, isRepeatable: true }, options);
+    if (typeof body.balance === "number") return camelCased(body);
+    throw new QuorateError("protocol", "the answer has no balance; check the gateway's URL", { mayHaveCharged: true });
   }
 
   /**

@@ -18,6 +18,7 @@ const POLICIES = `policy = [
     { name = "paced", algorithm = "leaky_bucket", queue = 5, rate = "1/m" },
     { name = "slow", algorithm = "leaky_bucket", queue = 5, rate = "30/h" },
     { name = "billed", algorithm = "fixed_window", limit = 9, calendar = "month", record_usage = true, final_after = "1h" },
+    { name = "wallet", algorithm = "fixed_window", limit = 0, calendar = "month", record_usage = true, credits = true },
 ]
 plan = [{ name = "trial", limits.billed = {} }, { name = "pro", limits.billed = { limit = 1000 } }]`;
 
@@ -82,6 +83,9 @@ test("a floor, a fixed part and a block", async () => {
   assert.equal(await client.block("fifty", "f", 60_000), 60_000);
   assert.ok((await client.block("fifty", "f", 1)) > 30_000);
   assert.equal((await client.check("fifty", "f")).allowed, false);
+  assert.equal((await client.check("fifty", "f")).reason, "block");
+  assert.deepEqual([await client.unblock("fifty", "f"), await client.unblock("fifty", "f")], [{ wasBlocked: true }, { wasBlocked: false }]);
+  assert.equal((await client.check("fifty", "f")).used, 13);
   await assert.rejects(client.check("fifty", "f", { leave: 0.3 }), { code: "malformed", message: /leave/ });
   await assert.rejects(client.checkAll(limits), { name: "TypeError", message: /fixed/ });
 });
@@ -235,6 +239,37 @@ test("a subscription is converted, canceled and resumed", async () => {
   assert.deepEqual(await client.resetOutcome("billed", "acme"), { hadState: true, cleared: 30 });
   await assert.rejects(client.unassignPlan("acme", { at: Date.now() }), { code: "malformed", message: /milliseconds/ });
   await assert.rejects(client.unassignPlan("acme", { at: new Date("soon") }), { code: "malformed" });
+});
+
+test("credits are added once, spent, voided and owed", async () => {
+  const add = (units) => client.addCredits("wallet", "buyer", units, { id: "order", expires: "period-end" });
+  const { reason, credits, retryAfterMs, problem } = await client.check("wallet", "buyer");
+  assert.deepEqual([reason, credits, retryAfterMs], ["credits", 0, undefined]);
+  assert.match(problem.detail, /credits/);
+  assert.deepEqual([await add(10), await add(10)], [{ changed: true, units: 10, balance: 10 }, { changed: false, units: 0, balance: 10 }]);
+  assert.equal((await client.check("wallet", "buyer")).credits, 9);
+  await assert.rejects(add(11), { code: "not_applicable" });
+  assert.deepEqual(await client.voidCredits("wallet", "buyer", { id: "order" }), { changed: true, units: 9, balance: 0 });
+  assert.equal((await client.adjust("wallet", "buyer", 2)).credits, -2);
+  const [{ fromCredits, end }] = await client.usage("wallet", "buyer");
+  const { balance, lots: [{ voidedAt, ...lot }] } = await client.credits("wallet", "buyer");
+  assert.deepEqual([fromCredits, balance, lot], [3, -2, { id: "order", units: 10, left: 0, lost: 9, expires: end }]);
+  assert.ok(Date.parse(voidedAt) < Date.parse(end));
+  assert.deepEqual(await collect(client.listCredits("wallet", { below: 0 })), [{ key: "buyer", balance: -2 }]);
+  assert.deepEqual(await collect(client.listCredits("wallet", { below: -2 })), []);
+});
+
+test("a waiter for credits notices a new lot", async (context) => {
+  const limit = { policy: "wallet", key: "waiter", cost: 5 };
+  const waitMs = 600_000;
+  assert.equal((await client.acquireAll([limit], { waitMs, waitForSettlements: false })).reason, "credits");
+  assert.equal((await client.acquireAll([limit, { policy: "fifty", key: "waiter", cost: 51 }], { waitMs })).allowed, false);
+  const sent = context.mock.method(globalThis, "fetch");
+  const waiting = client.acquireAll([limit], { waitMs });
+  await until(() => sent.mock.callCount() > 0);
+  await sent.mock.calls[0].result;
+  await client.addCredits("wallet", "waiter", 8, { id: "order" });
+  assert.equal((await waiting).credits, 3);
 });
 
 test("a repeat with a request ID gets the first answer", async () => {

@@ -52,6 +52,8 @@ pub(crate) async fn run(settings: Settings) -> Result<(), Error> {
     (options.trust, options.allow_plaintext_token) = (trust, cluster.allow_plaintext_token);
     (options.deadline, options.dialects) = (cluster.deadline, dialects);
     let api = Api::new(options)?;
+    let own_client = client.clone();
+    api.on_stale_denials(move |policy, key| own_client.forget_denials(policy, key));
 
     let metrics = metrics_route(recorder, rls.clone());
     let http = health

@@ -109,6 +109,11 @@ class Line {
     this.#lastDenial = { poll, content, at: performance.now() };
   }
 
+  /** @returns {void} */
+  forgetDenial() {
+    this.#lastDenial = undefined;
+  }
+
   /**
    * Returns a recent denial of the costs of `waiter`, as long as somebody waits.
    * @param {Waiter} waiter

@@ -34,6 +34,17 @@ function deniedInLine(peeked) {
 }
 
 /**
+ * Returns whether nothing can lift a denial. Under credits, a settlement or a new lot can, even if time cannot.
+ * @param {Api.Decision} denial
+ * @returns {boolean}
+ */
+function isPermanent({ retryAfterMs, limits }) {
+  if (retryAfterMs !== undefined) return false;
+  const untimed = limits.filter((one) => !one.allowed && !one.shadow && one.retryAfterMs === undefined);
+  return untimed.length === 0 || untimed.some((one) => one.credits === undefined);
+}
+
+/**
  * @param {Wait} wait
  * @param {Line} line
  * @param {Waiter} waiter
@@ -61,6 +72,16 @@ class Waiters {
   #lines = new Map();
   #arrivals = 0;
   holds = new Holds();
+
+  /**
+   * Drops the denials that the waiters for a limit share.
+   * @param {Api.Limit} limit
+   * @returns {void}
+   */
+  forgetDenials(limit) {
+    const part = limitName(limit);
+    for (const [name, line] of this.#lines) if (name.includes(part)) line.forgetDenial();
+  }
 
   /**
    * Resolves to a grant, or to the denial that has ended the wait.
@@ -151,14 +172,14 @@ class Waiters {
       return POLL_INTERVAL_MS;
     }
     const { decision, askedAt } = poll;
-    if (decision.allowed || decision.retryAfterMs === undefined || wait.leftMs === 0) return decision;
+    if (decision.allowed || isPermanent(decision) || wait.leftMs === 0) return decision;
     // The cluster may come back and grant what a fallback has denied.
-    const tooLong = decision.degraded ? [] : shortfalls(wait.limits, decision).filter(({ ms }) => ms > wait.leftMs);
+    const tooLong = decision.degraded ? [] : shortfalls(wait.limits, decision).filter(({ ms }) => ms === Infinity || ms > wait.leftMs);
     if (tooLong.length > 0 && !wait.waitsForSettlements) return decision;
     // The reservations of calls that have passed a waiter must not bring it back in front of the next ones.
     const isAside = tooLong.some(({ name, units }) => line.isAside(waiter) || units <= 0 || units > this.holds.units(name, askedAt));
     line.join(waiter, isAside);
-    return isAside ? POLL_INTERVAL_MS : Math.min(decision.retryAfterMs, POLL_INTERVAL_MS);
+    return isAside ? POLL_INTERVAL_MS : Math.min(decision.retryAfterMs ?? Infinity, POLL_INTERVAL_MS);
   }
 }
 

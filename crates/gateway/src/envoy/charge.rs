@@ -4,7 +4,7 @@
 //!
 //! 1. Earlier reservations are settled, and negative hits are given back.
 //! 2. All hits are checked or reserved. Those that deny the request by themselves go together, 16 to a call.
-//! 3. A hit with its own cost that did not fit is counted past the limit.
+//! 3. A hit with its own cost that did not fit is counted past the limit. Under credits, its rule must have `past_use`.
 //! 4. If the request is denied or fails, its other charges are refunded. If it is admitted, shadow and quota hits that
 //!    did not fit are counted past the limit.
 //!
@@ -198,6 +198,10 @@ impl<'a> Steps<'a> {
 
 /// Adds the cost of `hit` to its counter if the cluster found that it does not fit.
 async fn count_past_limit(client: &Client, hit: &mut Hit) {
+    // The client may not have known of the policy's credits when the request arrived.
+    if hit.outcome.is_some_and(|outcome| outcome.has_credits) && !hit.is_past_use() {
+        return;
+    }
     let Some(outcome) = hit.outcome.as_mut().filter(|outcome| outcome.is_over && !outcome.is_fallback) else { return };
     match client.adjust(hit.limit.policy(), &*hit.key, hit.cost.cast_signed()).await {
         // The debt may have lengthened the wait.
@@ -268,6 +272,7 @@ fn record(hit: &mut Hit, result: Result<&Decision, &Error>, names_policy: bool) 
         is_shadow: decided.shadow,
         is_fallback: decision.decided_by == DecidedBy::Local,
         is_charged: decided.charged,
+        has_credits: decided.credits().is_some(),
         limit: decided.limit - extra,
         remaining: decided.remaining.saturating_sub(extra),
         reset_after: match hit.limit {

@@ -203,6 +203,7 @@ impl Rls {
     async fn charge(&self, request: &RateLimitRequest) -> Result<RequestLimits, CallError> {
         let Shared { settings, client, config, stats, .. } = &*self.0;
         let mut requested = RequestLimits::new(request, config.load().as_deref(), settings, stats)?;
+        requested.charge_credits_only_if_admitted(|policy| client.has_credits(policy));
         let admits_all = settings.shadow_mode;
         if charge::is_one_check(&requested, admits_all) {
             charge::at_once(client, &mut requested.hits).await?;

@@ -74,10 +74,12 @@ pub(super) struct Outcome {
     pub(super) is_fallback: bool,
     /// Whether the cost was charged, so that `remaining` is without it.
     pub(super) is_charged: bool,
+    /// Whether the decision has a balance of credits.
+    pub(super) has_credits: bool,
     pub(super) limit: u64,
     pub(super) remaining: u64,
     pub(super) reset_after: Duration,
-    /// The wait until a hit that is over would fit, or `None` if it never will.
+    /// The wait until a hit that is over would fit, or `None` if waiting alone cannot help.
     pub(super) retry_after: Option<Duration>,
 }
 
@@ -90,6 +92,10 @@ impl Hit {
     /// Returns whether the hit's status is `OVER_LIMIT`.
     pub(super) fn is_refused(&self) -> bool {
         self.outcome.is_some_and(|outcome| outcome.is_over) && !self.is_shadow()
+    }
+
+    pub(super) fn is_past_use(&self) -> bool {
+        self.rule.as_ref().is_some_and(|rule| rule.is_past_use)
     }
 
     pub(super) fn names_policy(&self) -> bool {
@@ -164,6 +170,16 @@ impl RequestLimits {
             let first = &mut self.hits[first];
             (first.floor, first.reserve, first.cost) =
                 (first.floor.max(floor), first.reserve.max(reserve), first.cost.max(cost));
+        }
+    }
+
+    /// Turns reports under policies with credits into charges, unless their rules have `past_use`. Otherwise a denied
+    /// request would be paid for.
+    pub(super) fn charge_credits_only_if_admitted(&mut self, has_credits: impl Fn(&str) -> bool) {
+        for hit in &mut self.hits {
+            if hit.action == Action::Report && !hit.is_past_use() && has_credits(hit.limit.policy()) {
+                hit.action = Action::Charge;
+            }
         }
     }
 

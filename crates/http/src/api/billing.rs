@@ -1,4 +1,4 @@
-//! The routes of a billing service: plans, overrides and usage. Each is safe to repeat.
+//! The routes of a billing service: plans, overrides, usage and unblocking. Each is safe to repeat.
 
 use std::num::NonZero;
 use std::time::Duration;
@@ -6,14 +6,16 @@ use std::time::Duration;
 use quorate_client::admin::{Admin, KeyUsage, NewOverride, Plan, PlanChangeResult, UsageQuery};
 use quorate_client::{Error, ErrorKind};
 use quorate_core::caps::{DESCRIPTION_BYTES, KEY_BYTES, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
-use quorate_core::{Assignment, Micros, Override, PlanChange, Portion, ScheduledChange, Subscription};
+use quorate_core::{
+    Assignment, CreditChange, Credited, Micros, Override, PlanChange, Portion, ScheduledChange, Subscription,
+};
 use serde_json::{Map, Value, json};
 
 use super::call::{Call, Route, policy_and_key};
-use super::caps;
 use super::json::{Member, Members};
 use super::problem::{Code, Problem};
 use super::times::{self, ReadAnchor};
+use super::{caps, credits};
 
 /// The longest `ttl_ms` of an override: 100 years.
 const OVERRIDE_MS: u64 = 100 * caps::DELAY_MS;
@@ -92,6 +94,11 @@ pub(super) const GET_USAGE: Route = Route {
     members: &["policy", "key"],
     decode: |body| policy_and_key(body).and_then(|(policy, key)| call(BillingCall::GetUsage { policy, key })),
 };
+pub(super) const UNBLOCK: Route = Route {
+    path: "/v1/unblock",
+    members: &["policy", "key"],
+    decode: |body| policy_and_key(body).and_then(|(policy, key)| call(BillingCall::Unblock { policy, key })),
+};
 
 #[derive(Debug)]
 pub(super) enum BillingCall {
@@ -102,14 +109,18 @@ pub(super) enum BillingCall {
     RemoveOverride { policy: String, key: String },
     ListUsage { query: UsageQuery, page: Option<String> },
     GetUsage { policy: String, key: String },
+    ChangeCredits { policy: String, change: CreditChange },
+    GetCredits { policy: String, key: String },
+    ListCredits { policy: String, below: Option<i64>, page: Option<String> },
+    Unblock { policy: String, key: String },
 }
 
 #[allow(clippy::unnecessary_wraps, reason = "it ends the decoding of a route")]
-fn call(call: BillingCall) -> Result<Call, Problem> {
+pub(super) fn call(call: BillingCall) -> Result<Call, Problem> {
     Ok(Call::Billing(Box::new(call)))
 }
 
-fn name(member: Member) -> Result<String, Problem> {
+pub(super) fn name(member: Member) -> Result<String, Problem> {
     member.word(POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION)
 }
 
@@ -124,7 +135,7 @@ fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(
     body.optional(name).map(|member| member.parsed(str::parse)).transpose()
 }
 
-fn page(body: &mut Members) -> Result<Option<String>, Problem> {
+pub(super) fn page(body: &mut Members) -> Result<Option<String>, Problem> {
     body.optional("page").map(|page| page.word(caps::PAGE_TOKEN_BYTES, "-")).transpose()
 }
 
@@ -168,6 +179,15 @@ fn is_node_unready(error: &(dyn std::error::Error + 'static)) -> bool {
 }
 
 impl BillingCall {
+    /// Returns the policy and key whose cached denials are stale once the call has succeeded.
+    pub(super) fn stale_denials(&self) -> Option<(String, String)> {
+        match self {
+            Self::ChangeCredits { policy, change: CreditChange { key, units: Some(_), .. } }
+            | Self::Unblock { policy, key } => Some((policy.clone(), key.clone())),
+            _ => None,
+        }
+    }
+
     /// Makes the call, and returns the response's body.
     pub(super) async fn execute(self, admin: &Admin) -> Result<Value, Problem> {
         let names_plan = matches!(self, BillingCall::ChangePlan { .. } | BillingCall::Members { .. });
@@ -221,6 +241,16 @@ impl BillingCall {
             Self::GetUsage { policy, key } => {
                 json!({ "usage": Value::from_iter(admin.usage_get(&policy, &key).await?.iter().map(usage)) })
             }
+            Self::ChangeCredits { policy, change } => {
+                let Credited { changed, units, balance, .. } = admin.credits_change(&policy, change).await?;
+                json!({ "changed": changed, "units": units, "balance": balance })
+            }
+            Self::GetCredits { policy, key } => credits::balance_and_lots(&admin.credits_get(&policy, &key).await?),
+            Self::ListCredits { policy, below, page } => {
+                let page = admin.credits_list(&policy, below, page.as_deref()).await?;
+                json!({ "balances": Value::from_iter(page.items.iter().map(credits::balance)), "next_page": page.next })
+            }
+            Self::Unblock { policy, key } => json!({ "was_blocked": admin.unblock(&policy, &key).await?.was_blocked }),
         })
     }
 }
@@ -271,10 +301,11 @@ fn plan(plan: &Plan) -> Value {
     json!({ "name": plan.name, "keys": plan.keys, "limits": limits, "scheduled_keys": scheduled_keys })
 }
 
-fn usage(KeyUsage { key, plan, start, end, used, limit, ended, closing, incomplete, .. }: &KeyUsage) -> Value {
+fn usage(row: &KeyUsage) -> Value {
+    let KeyUsage { key, plan, start, end, used, limit, ended, closing, incomplete, from_credits, .. } = row;
     let [start, end] = [*start, *end].map(times::format);
     json!({
         "key": key, "plan": plan, "start": start, "end": end, "used": used, "limit": limit, "ended": ended,
-        "incomplete": incomplete.then_some(true), "closing": closing.then_some(true),
+        "incomplete": incomplete.then_some(true), "closing": closing.then_some(true), "from_credits": from_credits,
     })
 }

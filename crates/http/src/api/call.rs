@@ -7,10 +7,10 @@ use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_
 use quorate_core::{Floor, LimitOptions, Micros};
 
 use super::billing::{self, BillingCall};
-use super::caps;
 use super::json::{Member, Members};
 use super::problem::Problem;
 use super::request::{Headers, RequestId};
+use super::{caps, credits};
 
 /// A path that accepts `POST` with a JSON object.
 pub(super) struct Route {
@@ -89,6 +89,11 @@ pub(super) const ROUTES: &[Route] = &[
     billing::REMOVE_OVERRIDE,
     billing::LIST_USAGE,
     billing::GET_USAGE,
+    billing::UNBLOCK,
+    credits::ADD,
+    credits::VOID,
+    credits::GET,
+    credits::LIST,
 ];
 
 /// The members that describe one limit, in the body itself or in an element of `limits`.

@@ -76,6 +76,13 @@ impl Callers {
         Ok(Some(caller))
     }
 
+    /// Drops the denials of a key that any caller's client has cached.
+    pub(super) fn forget_denials(&self, policy: &str, key: &str) {
+        for caller in self.cache.read().unwrap_or_else(PoisonError::into_inner).values() {
+            caller.client.forget_denials(policy, key);
+        }
+    }
+
     pub(super) async fn close(&self) {
         let callers = std::mem::take(&mut *write(&self.cache));
         futures::future::join_all(callers.into_values().map(|caller| caller.client.clone().close())).await;

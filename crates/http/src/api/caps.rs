@@ -10,6 +10,10 @@ pub(super) const TOKEN_BYTES: usize = 1024;
 pub(super) const IDEMPOTENCY_KEY_BYTES: usize = 255;
 /// Maximum length of a handle.
 pub(super) const HANDLE_BYTES: usize = 4096;
+/// Maximum length of a lot's ID, as in the shards.
+pub(super) const LOT_ID_BYTES: usize = 256;
+/// Maximum magnitude of `below`: the largest integer that JavaScript keeps exact.
+pub(super) const BALANCE: i64 = (1 << 53) - 1;
 /// Maximum `max_delay_ms`: 366 days, the longest period of a policy.
 pub(super) const DELAY_MS: u64 = quorate_core::caps::SPAN_MAX_US as u64 / 1_000;
 /// Maximum `ttl_ms` of a reservation.

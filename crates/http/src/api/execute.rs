@@ -1,6 +1,6 @@
 //! [`Executor`]: sends a decoded call to the cluster as its caller, and turns the result into a response.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::response::Response;
@@ -26,6 +26,9 @@ use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView,
 /// Marks an answer that the cluster had stored for an earlier request with the same request ID or `Idempotency-Key`.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
+/// Drops the cached denials of a policy and key.
+type ForgetDenials = Box<dyn Fn(&str, &str) + Send + Sync>;
+
 pub(super) struct Executor {
     cluster: Arc<dyn Cluster>,
     callers: Callers,
@@ -34,6 +37,8 @@ pub(super) struct Executor {
     deadline: Duration,
     /// One permit for each of [`caps::TEMPORARY_CLIENTS`].
     temporary_clients: Semaphore,
+    /// Reaches the caches of the process's other clients.
+    pub(super) on_stale_denials: OnceLock<ForgetDenials>,
 }
 
 impl Executor {
@@ -41,7 +46,14 @@ impl Executor {
         let responder = Responder::new(options.dialects.iter().copied());
         let callers = Callers::new(Arc::clone(&cluster), responder.clone());
         let temporary_clients = Semaphore::new(caps::TEMPORARY_CLIENTS);
-        Executor { cluster, callers, responder, deadline: options.deadline, temporary_clients }
+        Executor {
+            cluster,
+            callers,
+            responder,
+            deadline: options.deadline,
+            temporary_clients,
+            on_stale_denials: OnceLock::new(),
+        }
     }
 
     pub(super) async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
@@ -94,7 +106,7 @@ impl Executor {
                 let limits = limits().await?;
                 let after = limits.adjust_in_window(&policy, &key, units, window).await?;
                 let state = StateView::new(after.limit, after.remaining, after.used, after.reset_after);
-                Ok(stored(&AdjustedView { state }, &limits))
+                Ok(stored(&AdjustedView { state, credits: after.credits }, &limits))
             }
             Call::Reset { policy, key } => {
                 let ResetOutcome { had_state, cleared, .. } = Box::pin(self.reset(headers.token, &policy, key)).await?;
@@ -145,7 +157,15 @@ impl Executor {
             // The quotes keep spaces from the ends of a header's value, where HTTP/2 forbids them.
             admin = admin.change_id(format!("\"{key}\""));
         }
-        call.execute(&admin).await
+        let stale = call.stale_denials();
+        let body = call.execute(&admin).await?;
+        if let Some((policy, key)) = stale {
+            self.callers.forget_denials(&policy, &key);
+            if let Some(forget) = self.on_stale_denials.get() {
+                forget(&policy, &key);
+            }
+        }
+        Ok(body)
     }
 
     /// Returns the unary calls of the caller's client. Callers beyond the cache's size share connections instead.

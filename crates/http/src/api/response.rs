@@ -8,7 +8,7 @@ use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE};
 use http::{HeaderValue, StatusCode};
 use quorate_client::limits::Handle;
-use quorate_client::{Decision, LimitDecision, Settled};
+use quorate_client::{Decision, DenialReason, LimitDecision, Settled};
 use serde::Serialize;
 use serde_json::{Map, Value};
 
@@ -54,6 +54,10 @@ pub(super) struct DecisionView<'a> {
     retry_after_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     delay_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credits: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
     degraded: bool,
     decided_by: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -78,6 +82,10 @@ struct LimitView<'a> {
     retry_after_ms: Option<u64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     delay_ms: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credits: Option<i64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
 }
 
 /// The usage of a limit.
@@ -101,6 +109,8 @@ pub(super) struct HandleView<'a> {
 pub(super) struct AdjustedView {
     #[serde(flatten)]
     pub(super) state: Option<StateView>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) credits: Option<i64>,
 }
 
 #[derive(Serialize)]
@@ -134,6 +144,8 @@ impl<'a> DecisionView<'a> {
             state: StateView::new(decision.limit, decision.remaining, decision.used(), decision.reset_after),
             retry_after_ms: decision.retry_after.filter(|_| !decision.allowed).map(millis),
             delay_ms: decision.delay.map(millis),
+            credits: decision.credits(),
+            reason: decision.reason().map(DenialReason::name),
             degraded: decision.degraded,
             decided_by: decision.decided_by.as_str(),
             ended: decision.ended.as_ref().map(|ended| ended.cause.as_str()),
@@ -155,6 +167,8 @@ impl<'a> LimitView<'a> {
             state: StateView::new(one.limit, one.remaining, one.used, one.reset_after),
             retry_after_ms: one.retry_after.filter(|_| !one.allowed).map(millis),
             delay_ms: one.delay.map(millis),
+            credits: one.credits(),
+            reason: one.reason().map(DenialReason::name),
         }
     }
 }

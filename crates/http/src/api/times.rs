@@ -3,7 +3,7 @@
 use std::ops::Range;
 
 use jiff::Timestamp;
-use quorate_core::{Anchor, ChangeTime, InvalidAnchor, Stamp};
+use quorate_core::{Anchor, ChangeTime, Expiry, InvalidAnchor, Stamp};
 use serde_json::{Value, json};
 
 /// The years 1973 to 5138. A smaller number is a duration or a date's digits, and a larger one has another unit.
@@ -48,12 +48,20 @@ pub(super) fn instant(text: &str) -> Result<Stamp, BadTime> {
 }
 
 pub(super) fn change_time(text: &str) -> Result<ChangeTime, BadTime> {
+    instant_or(ChangeTime::PeriodEnd, text)
+}
+
+pub(super) fn expiry(text: &str) -> Result<Expiry, BadTime> {
+    instant_or(Expiry::PeriodEnd, text)
+}
+
+fn instant_or<T: From<Stamp>>(period_end: T, text: &str) -> Result<T, BadTime> {
     if text == "period-end" {
-        return Ok(ChangeTime::PeriodEnd);
+        return Ok(period_end);
     }
     match instant(text) {
         Err(BadTime::Instant) => Err(BadTime::ChangeTime),
-        result => result.map(ChangeTime::from),
+        result => result.map(T::from),
     }
 }
 

@@ -35,7 +35,18 @@ pub(super) const DESCRIPTOR: Section = Section(
 );
 pub(super) const RATE_LIMIT: Section = Section(
     "rate_limit",
-    &["unit", "requests_per_unit", "unlimited", "policy", "key_from", "leave", "reserve", "name", "replaces"],
+    &[
+        "unit",
+        "requests_per_unit",
+        "unlimited",
+        "policy",
+        "key_from",
+        "leave",
+        "reserve",
+        "past_use",
+        "name",
+        "replaces",
+    ],
 );
 pub(super) const RESERVE: Section = Section("reserve", &["cost", "ttl"]);
 pub(super) const REPLACED: Section = Section("an entry of replaces", &["name"]);
@@ -121,7 +132,7 @@ impl Reader {
         let (word, line) = (member.key.text().unwrap_or_default(), member.key.line);
         match [FILE, DESCRIPTOR, RATE_LIMIT].iter().find(|Section(_, words)| words.contains(&word)) {
             // Only envoyproxy/ratelimit's own words are tolerated.
-            Some(Section(home, _)) if matches!(word, "policy" | "key_from" | "leave" | "reserve") => {
+            Some(Section(home, _)) if matches!(word, "policy" | "key_from" | "leave" | "reserve" | "past_use") => {
                 self.error(line, format!("{word} belongs in {home}"));
             }
             Some(Section(home, _)) => {

@@ -255,3 +255,12 @@ fn key_from_needs_a_policy_and_a_value_of_its_own_descriptor() {
         assert!(found.starts_with(&format!("0.yaml:2: key_from {expected}")), "{found}");
     }
 }
+
+#[test]
+fn past_use_needs_a_policy_and_no_reservation() {
+    for fields in ["unit: day, requests_per_unit: 1", "policy: p, reserve: {cost: 1}"] {
+        let rule = format!("{{key: k, rate_limit: {{past_use: true, {fields}}}}}");
+        let found = mistakes(&[&format!("domain: d\ndescriptors: [{rule}]")]);
+        assert!(found.starts_with("0.yaml:2: past_use needs a policy, and takes no reserve"), "{found}");
+    }
+}

@@ -2,6 +2,7 @@
 
 mod answers;
 mod charging;
+mod credits;
 mod lifecycle;
 mod plans;
 

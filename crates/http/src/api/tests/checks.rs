@@ -1,6 +1,7 @@
 //! Checks and peeks through the batching client.
 
 use quorate_client::layer::{Dialect, too_many_requests};
+use quorate_core::CreditChange;
 
 use super::*;
 
@@ -38,6 +39,7 @@ async fn denial_has_the_headers_and_problem_details_of_the_layer() {
     }
     assert_eq!((&denied.body["allowed"], &denied.body["retry_after_ms"]), (&json!(false), &json!(3_600_000)));
 
+    assert_eq!(denied.body["reason"], "limit");
     let peeked = post(&api, "/v1/peek", &[], &body).await;
     assert_eq!((peeked.status, &peeked.body["allowed"]), (200, &json!(false)));
     let never = post(&api, "/v1/check", &[], json!({ "policy": "api", "key": "bob", "cost": 6 })).await;
@@ -181,5 +183,18 @@ async fn late_grant_is_refunded_on_request() {
         fake.nodes.release();
         tokio::time::sleep(std::time::Duration::from_secs(5)).await;
         assert_eq!(fake.nodes.remaining("api", "alice"), Some(remaining));
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn decision_has_the_balance_and_the_reason() {
+    let (fake, api) = start();
+    fake.nodes.change_credits("wallet", CreditChange::add("acme", "order", 10)).unwrap();
+    for (status, reason) in [(200, Value::Null), (429, json!("credits"))] {
+        let answer = post(&api, "/v1/check", &[], json!({ "policy": "wallet", "key": "acme", "cost": 7 })).await;
+        assert_eq!((answer.status, answer.headers.get("retry-after")), (status, None));
+        for part in [&answer.body, &answer.body["limits"][0]] {
+            assert_eq!((&part["credits"], &part["reason"]), (&json!(3), &reason));
+        }
     }
 }

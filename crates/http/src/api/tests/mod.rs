@@ -47,6 +47,14 @@ name = "paced"
 algorithm = "leaky_bucket"
 queue = 5
 rate = "1/s"
+
+[[policy]]
+name = "wallet"
+algorithm = "fixed_window"
+limit = 0
+window = "1h"
+record_usage = true
+credits = true
 "#;
 
 /// The detail of every call of a caller without a client.

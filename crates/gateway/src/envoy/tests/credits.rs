@@ -1,0 +1,32 @@
+//! Rules that name a policy with credits.
+
+use quorate_core::CreditChange;
+
+use super::*;
+
+const WALLET: &str = r#"
+policy = [{ name = "wallet", algorithm = "fixed_window", limit = 0, calendar = "month", record_usage = true, credits = true }]
+"#;
+
+const PAID: &str = "
+  - {key: price, rate_limit: {policy: wallet, key_from: price}}
+  - {key: used, rate_limit: {policy: wallet, key_from: used, past_use: true}}
+";
+
+#[tokio::test]
+async fn only_past_use_is_charged_despite_a_denial() {
+    let service = Service::new(PAID).await;
+    service.cluster.apply_toml(WALLET).unwrap();
+    service.cluster.change_credits("wallet", CreditChange::add("a", "order", 10)).unwrap();
+    for (descriptors, answer, balance) in [
+        ("price=a,+11", "OVER_LIMIT over", 10),
+        ("price=a,+4 one=1", "OK 6 0", 6),
+        ("price=a,+4 one=1", "OVER_LIMIT 6 over", 6),
+        ("used=a,+9", "OVER_LIMIT over", -3),
+        ("used=a,+0", "OVER_LIMIT over", -3),
+    ] {
+        assert_eq!(service.ask(descriptors).await, answer);
+        assert_eq!(service.cluster.credits("wallet", "a").unwrap().balance, balance, "{descriptors}");
+    }
+    assert!(service.response("price=a").await.response_headers_to_add.is_empty(), "no wait ends the denial");
+}
