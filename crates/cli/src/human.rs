@@ -92,6 +92,11 @@ pub fn count(number: u64) -> String {
     indicatif::HumanCount(number).to_string()
 }
 
+/// Like [`count`], for a number that may be negative.
+pub(crate) fn signed(number: i64) -> String {
+    format!("{}{}", if number < 0 { "-" } else { "" }, count(number.unsigned_abs()))
+}
+
 /// Formats a size in binary units, such as `512 B`, `1.5 KiB` or `64 MiB`.
 ///
 /// ```

@@ -31,13 +31,30 @@ pub(crate) trait Row: Serialize {
 pub(crate) struct Listing<R> {
     format: Format,
     count: u64,
+    /// The number of columns at the end that a table and CSV leave out.
+    omitted: usize,
     /// The rows of the next table. A longer listing is printed as several, each sorted by itself.
     waiting: Vec<R>,
 }
 
 impl<R: Row> Listing<R> {
     pub(crate) fn new(format: Format) -> Self {
-        Listing { format, count: 0, waiting: Vec::new() }
+        Listing { format, count: 0, omitted: 0, waiting: Vec::new() }
+    }
+
+    /// Sets whether a table and CSV have the last column. After the first row, the columns stay as they are.
+    pub(crate) fn show_last_column(&mut self, is_shown: bool) {
+        if self.is_empty() {
+            self.omitted = usize::from(!is_shown);
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.count == 0
+    }
+
+    fn shown<'a, T>(&self, columns: &'a [T]) -> &'a [T] {
+        &columns[..columns.len() - self.omitted]
     }
 
     pub(crate) fn add(&mut self, rows: impl Iterator<Item = R>) -> Result<(), Failure> {
@@ -48,7 +65,7 @@ impl<R: Row> Listing<R> {
             }
             match self.format {
                 Format::Table => self.waiting.push(row),
-                Format::Csv => text += &csv_line(row.fields().iter().map(String::as_str)),
+                Format::Csv => text += &csv_line(self.shown(&row.fields()).iter().map(String::as_str)),
                 Format::Json if self.count > 0 => text += &format!(",{}", json(&row)?),
                 Format::Json => text += &json(&row)?,
                 Format::Jsonl => text += &format!("{}\n", json(&row)?),
@@ -85,7 +102,7 @@ impl<R: Row> Listing<R> {
 
     fn header(&self) -> String {
         match self.format {
-            Format::Csv => csv_line(R::FIELDS.iter().copied()),
+            Format::Csv => csv_line(self.shown(R::FIELDS).iter().copied()),
             Format::Json => format!("{{\"{}\":[", R::NAME),
             Format::Table | Format::Jsonl => String::new(),
         }
@@ -96,7 +113,9 @@ impl<R: Row> Listing<R> {
             return String::new();
         }
         self.waiting.sort_by(R::order);
-        escape::lines(&table(R::COLUMNS, R::NUMBERS, self.waiting.drain(..).map(|row| row.cells()))).into_owned()
+        let header = self.shown(R::COLUMNS);
+        let rows = self.waiting.drain(..).map(|row| row.cells().into_iter().take(header.len()));
+        escape::lines(&table(header, R::NUMBERS, rows)).into_owned()
     }
 }
 
@@ -185,6 +204,17 @@ fn unescaped(mut text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::views::plans::UsageView;
+
+    #[test]
+    fn last_column_is_chosen_before_the_first_row() {
+        let mut listing = Listing::<UsageView>::new(Format::Csv);
+        assert_eq!(listing.header(), "key,plan,start,end,used,limit,from_credits\n");
+        listing.show_last_column(false);
+        listing.count = 1;
+        listing.show_last_column(true);
+        assert_eq!(listing.header(), "key,plan,start,end,used,limit\n");
+    }
 
     #[test]
     fn text_that_a_spreadsheet_would_change_is_guarded_reversibly() {

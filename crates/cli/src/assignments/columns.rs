@@ -9,7 +9,8 @@ use crate::input::names::{self, Sampled, listed, quoted};
 use crate::input::table::{RowKind, Rows, Table};
 use crate::listing::unguarded;
 
-const FLAGS: &str = "`plan import` chooses columns with --key, --plan and --anchor";
+const FLAGS: &str =
+    "choose columns with --key and --plan (in `backtest`: --assignments-key and --assignments-plan), and --anchor";
 /// The indexes in [`FIELDS`] of the anchor, and of the first field of a scheduled change.
 const ANCHOR: usize = 2;
 const SCHEDULED_AT: usize = 3;
@@ -44,12 +45,26 @@ const OTHER_ANCHOR_WORDS: &[&str] = &[
 fn select(fields: &[Sampled], layout: &Layout, out: &mut Collector<'_>) -> Result<(Values, usize), FileError> {
     let mut wanted = FIELDS.map(String::from);
     [wanted[0], wanted[1]] = layout.required().map(String::from);
+    let is_filtered = |name: &str| layout.conditions.iter().any(|it| names::is(name, &it.column));
+    for name in fields.iter().map(|field| field.name.as_str()) {
+        let is_used = is_filtered(name) || wanted.iter().any(|it| names::is(name, it));
+        if name.to_lowercase().contains("status") && !is_used {
+            out.warn(&format!(
+                "the column {} is ignored, so canceled subscriptions get their plans too; choose rows by their status, \
+                 as with --where {}",
+                quoted(name),
+                quoted(&format!("{name}=active,trialing"))
+            ));
+        }
+    }
     if let Some(anchor) = &layout.anchor {
         wanted[2].clone_from(anchor);
     } else if !layout.no_anchor && !fields.iter().any(|field| names::is(&field.name, "anchor")) {
         let is_unused =
             |field: &&Sampled| !field.name.is_empty() && !wanted.iter().any(|it| names::is(&field.name, it));
-        if let Some(anchor) = find_anchor(&Vec::from_iter(fields.iter().filter(is_unused)), out)? {
+        let mut unused = Vec::from_iter(fields.iter().filter(is_unused));
+        unused.retain(|field| !is_filtered(&field.name) || field.name.to_lowercase().contains("anchor"));
+        if let Some(anchor) = find_anchor(&unused, out)? {
             wanted[2] = anchor;
         }
     }
@@ -145,6 +160,8 @@ pub(super) fn read_table(
             places[index] = Some(table.column(name).map_err(|problem| out.bad_columns(format!("{problem}; {FLAGS}")))?);
         }
     }
+    let filtered: Result<Vec<usize>, _> = layout.conditions.iter().map(|it| table.column(&it.column)).collect();
+    let filtered = filtered.map_err(|problem| out.bad_columns(format!("--where: {problem}")))?;
     let is_row = |out: &Collector<'_>, line: &str| places[1].is_some_and(|plan| out.is_plan(table.cell_in(line, plan)));
     let rows = table.rows(lines, |line| {
         if is_row(out, &line.text) {
@@ -165,6 +182,9 @@ pub(super) fn read_table(
             RowKind::OpenQuote => Err(RowError::OpenQuote),
         };
         if let Ok(values) = &mut values {
+            if !out.filter.admits(filtered.iter().map(|place| rows.cell(*place))) {
+                continue;
+            }
             own_columns.clear(values, |index| places[index].is_some(), out);
             let has_spaces = places[0].is_some_and(|place| rows.exact_cell(place) != rows.cell(place));
             if has_spaces && !is_export && !layout.trim_keys {
@@ -226,15 +246,26 @@ pub(super) fn read_json(
     out: &mut Collector<'_>,
 ) -> Result<(), FileError> {
     let (wanted, required) = select(fields, layout, out)?;
-    let (mut picker, mut line) = (Picker::new(wanted), Line::default());
+    let filtered = layout.conditions.iter().map(|it| it.column.clone());
+    let (mut picker, mut line) = (Picker::new(wanted.into_iter().chain(filtered)), Line::default());
+    let mut picked = vec![String::new(); picker.wanted.len()];
     let mut own_columns = OwnColumns { layout, has_warned: false };
     let is_sampled = FIELDS.map(|name| fields.iter().any(|field| names::is(&field.name, name)));
     while lines.next_into(&mut line).map_err(|error| out.unreadable(error))? {
-        let mut values = members(&mut picker, &line);
+        let mut values = members(&mut picker, &line, &mut picked);
         if let Ok(values) = &mut values {
+            if !out.filter.admits(picked[FIELDS.len()..].iter().map(String::as_str)) {
+                continue;
+            }
             own_columns.clear(values, |index| is_sampled[index] || picker.wanted[index].was_seen, out);
         }
         out.add(&line, values);
+    }
+    for wanted in &picker.wanted[FIELDS.len()..] {
+        if !(wanted.was_seen || fields.is_empty() || fields.iter().any(|field| names::is(&field.name, &wanted.name))) {
+            let (name, all) = (quoted(&wanted.name), listed(fields.iter().map(|field| &*field.name)));
+            return Err(out.bad_columns(format!("--where: no line has a field {name}; the fields are {all}")));
+        }
     }
     match picker.wanted[..required].iter().find(|wanted| !wanted.was_seen) {
         Some(missing) if !fields.is_empty() && !fields.iter().any(|field| names::is(&field.name, &missing.name)) => {
@@ -246,14 +277,14 @@ pub(super) fn read_json(
     }
 }
 
-fn members(picker: &mut Picker, line: &Line) -> Result<Values, RowError> {
+/// Returns the values of [`FIELDS`], and leaves those of the picker's further fields in `picked`.
+fn members(picker: &mut Picker, line: &Line, picked: &mut [String]) -> Result<Values, RowError> {
     if line.too_long {
         return Err(RowError::TooLong);
     }
-    let mut values = Values::default();
-    picker.pick(line, &mut values)?;
+    picker.pick(line, picked)?;
     match picker.wanted[..2].iter().find(|wanted| wanted.fidelity != Fidelity::Exact) {
         Some(wanted) => Err(RowError::NoText(wanted.name.clone())),
-        None => Ok(values),
+        None => Ok(std::array::from_fn(|index| std::mem::take(&mut picked[index]))),
     }
 }

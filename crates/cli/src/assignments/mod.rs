@@ -2,8 +2,10 @@
 //!
 //! Unlike a log, such a file has no row that may be skipped: one invalid row makes it invalid.
 
+mod backtest;
 mod columns;
 mod error;
+mod filter;
 mod rows;
 #[cfg(test)]
 mod tests;
@@ -13,7 +15,9 @@ use std::path::Path;
 
 use quorate_core::{Assignment, PlanChange, PolicyDef, ScheduledChange};
 
+pub(crate) use self::backtest::BacktestLayout;
 pub(crate) use self::error::{FileError, Messages};
+use self::filter::Condition;
 use self::rows::Collector;
 use crate::input::date_order::DateOrder;
 use crate::input::epoch::TimeUnit;
@@ -45,9 +49,12 @@ pub struct Layout {
     /// Read no column as the anchor
     #[arg(long, conflicts_with = "anchor")]
     no_anchor: bool,
+    /// Read only the rows that have one of these values, such as status=active,trialing; if repeated, all must hold
+    #[arg(long = "where", value_name = "COLUMN=VALUES", value_parser = Condition::parse)]
+    conditions: Vec<Condition>,
     /// Read scheduled_at as a cancellation even if the file has no other column of a scheduled change
     #[arg(long)]
-    pub(crate) scheduled: bool,
+    scheduled: bool,
     /// Ignore the columns of scheduled changes
     #[arg(long, conflicts_with = "scheduled")]
     no_scheduled: bool,
@@ -56,7 +63,7 @@ pub struct Layout {
     trim_keys: bool,
     /// Order of day and month in dates such as 02/03/2026 [default: detected]
     #[arg(long, value_name = "ORDER", ignore_case = true)]
-    pub(crate) date_order: Option<DateOrder>,
+    date_order: Option<DateOrder>,
     /// Unit of times that are numbers [default: detected for Unix times]
     #[arg(long, value_name = "UNIT", ignore_case = true)]
     time_unit: Option<TimeUnit>,

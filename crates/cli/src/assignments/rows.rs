@@ -10,6 +10,7 @@ use quorate_core::text::word::parse_bool;
 use quorate_core::{Anchor, Assignment, PolicyDef, ScheduledChange};
 
 use super::error::{FileError, Messages, RowError};
+use super::filter::Filter;
 use super::times::{InvalidTime, Times};
 use super::{FIELDS, File, Layout, Row};
 use crate::caps::LISTED_ITEMS;
@@ -32,6 +33,7 @@ pub(super) struct Collector<'a> {
     times: Times,
     /// True if the name of the anchors' column says UTC, until that has caused a warning.
     pub(super) anchors_are_utc: bool,
+    pub(super) filter: Filter,
     has_guessed_key: bool,
     rows: Vec<Row>,
     /// The index of each key in `rows`.
@@ -51,6 +53,7 @@ impl<'a> Collector<'a> {
             policies,
             times: Times { dates: Dates::new(layout.date_order), unit: layout.time_unit },
             anchors_are_utc: false,
+            filter: Filter::new(layout.conditions.clone()),
             has_guessed_key: false,
             rows: Vec::new(),
             indexes: HashMap::new(),
@@ -124,6 +127,12 @@ impl<'a> Collector<'a> {
         }
         if self.problems.total > 0 {
             return Err(FileError::Rows { file: self.file, problems: self.problems });
+        }
+        if let Some(summary) = self.filter.summary() {
+            if self.rows.is_empty() {
+                return Err(self.bad_columns(format!("no row meets all conditions; {summary}")));
+            }
+            self.warn(&format!("{summary}; their keys keep any plan that they have"));
         }
         if self.rows.is_empty() {
             return Err(FileError::Empty { file: self.file });

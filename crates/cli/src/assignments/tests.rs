@@ -178,3 +178,27 @@ fn guessed_anchor_and_quoted_spaces_get_warnings_and_flags() {
     let file = read_with(text, &Layout { no_anchor: true, trim_keys: true, ..Layout::default() }).unwrap();
     assert_eq!((described(&file), file.warnings.len()), (vec!["K1/pro/".to_owned()], 0));
 }
+
+#[test]
+fn conditions_choose_rows_and_an_unused_status_is_warned_of() {
+    let table = "key,plan,Status\na,pro, ACTIVE\nb,free,Past due\nc,pro,canceled\n";
+    let json = r#"{"key":"a","plan":"pro","Status":" ACTIVE"}
+{"key":"b","plan":"free","Status":"Past due"}
+{"key":"c","plan":"pro","Status":"canceled"}"#;
+    for text in [table, json] {
+        let only = |conditions: &[&str]| {
+            let conditions = conditions.iter().map(|it| Condition::parse(it).unwrap()).collect();
+            read_with(text, &Layout { conditions, ..Layout::default() })
+        };
+        let file = only(&["status = active, past_due"]).unwrap();
+        assert_eq!(described(&file), ["a/pro/", "b/free/"]);
+        assert!(matches!(&file.warnings[..], [one] if one.contains("--where: 1 (status \"canceled\")")), "{file:?}");
+        assert_eq!(described(&only(&["status=active,past_due", "plan=pro"]).unwrap()), ["a/pro/"]);
+        assert!(only(&[]).unwrap().warnings[0].contains("the column \"Status\" is ignored"));
+        assert!(only(&["state=active"]).unwrap_err().starts_with("f: --where: "));
+        assert!(only(&["status=activ"]).unwrap_err().starts_with("f: no row meets all conditions"));
+    }
+    for bad in ["status", "=active", "status!=canceled"] {
+        assert!(Condition::parse(bad).is_err(), "{bad}");
+    }
+}

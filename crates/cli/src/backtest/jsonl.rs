@@ -22,6 +22,8 @@ struct LimitLine<'a> {
     delay_us: Option<i64>,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     shadow_denied: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credits: Option<i64>,
 }
 
 #[derive(Serialize)]
@@ -52,6 +54,7 @@ fn answer_line<'a>(policy: &'a str, key: &'a str, answer: &LimitAnswer) -> Limit
         retry_after_us: answer.retry_after.map(|span| span.0),
         delay_us: answer.delay.map(|span| span.0),
         shadow_denied: false,
+        credits: answer.credits(),
     }
 }
 
@@ -119,6 +122,11 @@ pub(super) fn renewed(renewed: bool) -> serde_json::Result<String> {
     serde_json::to_string(&serde_json::json!({ "renewed": renewed }))
 }
 
+/// Formats the result of a `credit` or `void` event.
+pub(super) fn credited(balance: i64) -> serde_json::Result<String> {
+    serde_json::to_string(&serde_json::json!({ "credits": balance }))
+}
+
 /// Formats the result of an `adjust` event.
 pub(super) fn adjusted(answer: &LimitAnswer) -> serde_json::Result<String> {
     #[derive(Serialize)]
@@ -127,9 +135,17 @@ pub(super) fn adjusted(answer: &LimitAnswer) -> serde_json::Result<String> {
         remaining: u64,
         used: u64,
         reset_after_us: i64,
+        #[serde(skip_serializing_if = "Option::is_none")]
+        credits: Option<i64>,
     }
     let (limit, remaining) = (answer.limit, answer.remaining);
-    serde_json::to_string(&Adjusted { limit, remaining, used: answer.used(), reset_after_us: answer.reset_after.0 })
+    serde_json::to_string(&Adjusted {
+        limit,
+        remaining,
+        used: answer.used(),
+        reset_after_us: answer.reset_after.0,
+        credits: answer.credits(),
+    })
 }
 
 /// Formats the result of a log's request under one policy. `decision` is `None` for a cost above `max_cost`.

@@ -106,7 +106,7 @@ pub(crate) struct Job {
     pub(crate) policies: PathBuf,
     pub(crate) input: Input,
     /// The file that gives keys their plans before the first request.
-    pub(crate) assignments: Option<PathBuf>,
+    pub(crate) assignments: Option<(PathBuf, Layout)>,
     pub(crate) output: Format,
     /// The path of the HTML report to write.
     pub(crate) report: Option<PathBuf>,
@@ -202,13 +202,8 @@ impl Job {
 
     /// Applies the file of assignments, if there is one, and returns the warnings about it.
     fn assign(&self, replay: &mut Replay, plans: &[String]) -> Result<Vec<String>, RunError> {
-        let Some(path) = &self.assignments else { return Ok(Vec::new()) };
-        let mut layout = Layout::default();
-        layout.scheduled = true;
-        if let Input::Logs { selection, .. } = &self.input {
-            layout.date_order = selection.date_order;
-        }
-        let file = assignments::read(path, &layout, plans, replay.policies())?;
+        let Some((path, layout)) = &self.assignments else { return Ok(Vec::new()) };
+        let file = assignments::read(path, layout, plans, replay.policies())?;
         for row in &file.rows {
             for change in std::iter::once(row.immediate()).chain(row.later()) {
                 replay.import(Stamp(0), change).map_err(|error| RunError::Log {

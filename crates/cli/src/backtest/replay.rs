@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::{
-    Anchor, Answer, Assign, Assignment, Bounds, Charge, Check, CheckKind, Cost, Decision, EntryError, Fingerprint,
-    Floor, HashRange, Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PlanChange, PolicyChange, PolicyDef,
-    PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard, ShardCommand,
-    ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
+    Anchor, Answer, Assign, Assignment, Bounds, Charge, Check, CheckKind, Cost, CreditChange, Decision, EntryError,
+    Fingerprint, Floor, HashRange, Index, Limit, LimitAnswer, LimitOptions, Micros, Mode, PlanChange, PolicyChange,
+    PolicyDef, PolicyDefs, PolicyId, PolicyProblems, PolicyVersion, Position, Receipt, Refusal, RingSecret, Shard,
+    ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term, caps,
 };
 
 use super::error::RunError;
@@ -273,12 +273,21 @@ impl Replay {
         units: i64,
         window: Option<Micros>,
     ) -> Result<LimitAnswer, ReplayError> {
-        let policy = self.get(policy)?.id;
-        match self.apply(at, &ShardCommand::Adjust { policy, key: fingerprint(policy, key), units, window })? {
+        let PolicyDef { id: policy, credits, .. } = *self.get(policy)?;
+        let command = ShardCommand::Adjust { policy, key: fingerprint(policy, key), units, window };
+        match self.apply(at, &command.named(|_, _| credits.then_some(key.as_bytes())))? {
             Answer::Decision(decision) => decision.limits.into_iter().next(),
             _ => None,
         }
         .ok_or(ReplayError::NoDecision)
+    }
+
+    /// Adds or voids a lot. Returns the key's balance afterwards.
+    pub(super) fn credit(&mut self, at: Stamp, policy: &str, change: CreditChange) -> Result<i64, ReplayError> {
+        let policy = self.get(policy)?.id;
+        let key = fingerprint(policy, &change.key);
+        let answer = self.apply(at, &ShardCommand::credit(policy, key, change))?;
+        Ok(answer.credited().ok_or(ReplayError::NoDecision)?.balance)
     }
 
     /// Renews the permits of a check. Returns false if none of them still counts.
@@ -320,7 +329,8 @@ impl Replay {
         options.iter_mut().zip(caller_limits).for_each(|(options, limit)| options.limit = limit);
         options.iter_mut().zip(windows).for_each(|(options, window)| options.window = window);
         options.iter_mut().zip(floors).for_each(|(options, floor)| options.floor = floor);
-        let (receipt, answer) = self.submit(at, &ShardCommand::from_check(check, CheckKind::Check, &options));
+        let command = self.with_names(ShardCommand::from_check(check, CheckKind::Check, &options), &named);
+        let (receipt, answer) = self.submit(at, &command);
         let limits = merge_duplicates(named);
         let Some(decision) = decision(answer)? else { return Ok(CheckResult::Refused(self.refused(limits))) };
         let charged = decision.limits.iter().filter(|answer| answer.charged);
@@ -334,6 +344,16 @@ impl Replay {
         let granted =
             (!charges.is_empty()).then_some(Granted { receipt: receipt.position(), at: receipt.stamp, charges });
         Ok(CheckResult::Decided(Box::new(CheckOutcome { decision, limits, granted })))
+    }
+
+    /// Adds the text of the keys under policies with credits. It starts their totals, through which refunds return credits.
+    fn with_names(&self, check: ShardCommand, limits: &[NamedLimit]) -> ShardCommand {
+        check.named(|policy, key| {
+            if !self.policies()[policy.0 as usize - 1].credits {
+                return None;
+            }
+            limits.iter().find(|limit| fingerprint(policy, &limit.key) == key).map(|limit| limit.key.as_bytes())
+        })
     }
 
     /// Finds the limits that caused a refusal, which the shard's answer does not name.

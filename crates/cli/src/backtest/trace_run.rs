@@ -193,6 +193,7 @@ impl Run {
                 units,
                 windows.first().copied().flatten(),
             )?)?),
+            EventKind::Credit { policy, change } => Ok(jsonl::credited(self.replay.credit(at, &policy, *change)?)?),
             EventKind::Override(spec) => {
                 self.replay.set_override(at, &spec)?;
                 Ok(jsonl::applied(None)?)

@@ -29,7 +29,7 @@ pub struct AdjustArgs {
     request: RequestArgs,
 }
 
-fn parse_units(text: &str) -> Result<i64, ArgumentError> {
+pub(super) fn parse_units(text: &str) -> Result<i64, ArgumentError> {
     let (sign, digits) = match text.strip_prefix(['-', '−']) {
         Some(digits) => (-1, digits),
         None => (1, text.strip_prefix('+').unwrap_or(text)),

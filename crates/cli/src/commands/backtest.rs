@@ -7,6 +7,7 @@ use clap::{ArgGroup, Args};
 use quorate_client::identity::ClientIp;
 use regex::Regex;
 
+use crate::assignments::BacktestLayout;
 use crate::backtest::log::Selection;
 use crate::backtest::{BacktestError, Input, Job, RunError};
 use crate::exit::{Code, Failure, Outcome};
@@ -53,6 +54,8 @@ A trace has one JSON event per line:
   {"at_us": 0, "adjust": {"policy": …, "key": …, "units": -5}}      record usage, or give it back
   {"at_us": 0, "override": {"policy": …, "key": …, "limit": 50}}    set an override (optional: "until_us")
   {"at_us": 0, "assign": {"key": …, "plan": …}}                     assign a plan (optional: "anchor", "from_us")
+  {"at_us": 0, "credit": {"policy": …, "key": …, "id": …, …}}       add a lot of "units" (optional: "expires_us")
+  {"at_us": 0, "void": {"policy": …, "key": …, "id": …}}            void a lot of credits
   {"at_us": 0, "apply": {"name": …, "algorithm": …, …}}             add or replace a policy
   {"at_us": 0, "forfeit": true}                                     charge every key its escrow, as after a crash
 
@@ -112,6 +115,8 @@ pub struct BacktestArgs {
     /// Unit of times that are numbers [default: detected for Unix times]
     #[arg(long, value_name = "UNIT", ignore_case = true, help_heading = LOG_HEADING)]
     time_unit: Option<TimeUnit>,
+    #[command(flatten)]
+    layout: Box<BacktestLayout>,
 }
 
 /// Replays the logs or the trace, and prints the results.
@@ -136,8 +141,10 @@ pub fn run(global: &Global, args: BacktestArgs) -> Outcome {
         policy,
         date_order,
         time_unit,
+        layout,
         ..
     } = args;
+    let assignments = assignments.map(|path| (path, layout.into_layout(date_order)));
     let selection = Box::new(Selection {
         key,
         time,

@@ -15,8 +15,10 @@ use crate::{connect, duration};
 /// Arguments of `block`.
 #[derive(Debug, Args)]
 #[non_exhaustive]
-#[command(after_help = "A longer block that is in force stays. `quorate reset` lifts a block. For more than an hour, \
-                        this needs the operator role.")]
+#[command(
+    after_help = "A longer block that is in force stays. `quorate unblock` lifts a block. For more than an hour, \
+                        this needs the operator role."
+)]
 pub struct BlockArgs {
     /// Name of the policy
     policy: String,

@@ -4,8 +4,9 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use super::{
-    adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, correct, debug, explain, keys,
-    man, node, overrides, permit, plan, policy, request, reserve, reset, shard, snapshot, token, top, usage,
+    adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, correct, credits, debug,
+    explain, keys, man, node, overrides, permit, plan, policy, request, reserve, reset, shard, snapshot, token, top,
+    unblock, usage,
 };
 use crate::exit;
 use crate::global::Global;
@@ -138,4 +139,10 @@ pub enum Command {
     /// Undo a reservation or a refundable check
     #[command(display_order = 3)]
     Refund(correct::RefundArgs),
+    /// Add and void prepaid units, and list balances
+    #[command(subcommand, display_order = 8)]
+    Credits(credits::CreditsCommand),
+    /// Lift a key's block, and keep its usage
+    #[command(display_order = 5)]
+    Unblock(unblock::UnblockArgs),
 }

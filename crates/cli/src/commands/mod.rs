@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod completions;
 pub mod context;
 pub mod correct;
+pub mod credits;
 pub mod debug;
 pub mod explain;
 pub mod keys;
@@ -32,6 +33,7 @@ pub mod snapshot;
 pub mod split;
 pub mod token;
 pub mod top;
+pub mod unblock;
 pub mod usage;
 pub mod version;
 
@@ -48,7 +50,12 @@ use crate::output::{self, Format};
 /// Returns the command's failure, with its message and exit code.
 pub fn run(cli: Cli) -> Outcome {
     let Cli { mut global, command } = cli;
-    let is_listing = matches!(command, Command::Usage(_) | Command::Plan(plan::PlanCommand::Members { .. }));
+    let is_listing = matches!(
+        command,
+        Command::Usage(_)
+            | Command::Credits(credits::CreditsCommand::Get { .. } | credits::CreditsCommand::Ls { .. })
+            | Command::Plan(plan::PlanCommand::Members { .. })
+    );
     match global.output {
         Format::Jsonl if matches!(command, Command::Backtest(_)) => {}
         Format::Jsonl | Format::Csv if !is_listing => return Err(output::unsupported(global.output)),
@@ -107,5 +114,7 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Reserve(args) => block_on(reserve::run(global, args)),
         Command::Settle(args) => block_on(correct::settle(global, args)),
         Command::Refund(args) => block_on(correct::refund(global, args)),
+        Command::Credits(command) => block_on(credits::run(global, command)),
+        Command::Unblock(args) => block_on(unblock::run(global, args)),
     }
 }

@@ -238,6 +238,9 @@ async fn resolve(global: &Global, relative: Relative, new: &mut NewOverride) -> 
         planned.algorithm = report.def.algorithm_for(assignment);
     }
     relative.multiply(&planned, &mut new.value)?;
+    if let Some(previous) = &report.key_override {
+        relative.refuse_cut(previous, &new.value)?;
+    }
     if relative.until_reset {
         new.value.until = Some(next_reset(&planned, &new.value, explanation.stamp, report.reset_after)?);
     }

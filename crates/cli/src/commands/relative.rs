@@ -142,11 +142,25 @@ impl Relative {
         Ok(())
     }
 
+    /// Fails if an addition would give the key less than the override that it replaces.
+    pub(super) fn refuse_cut(&self, previous: &Override, new: &Override) -> Result<(), Failure> {
+        let Some(after) = size(new) else { return Ok(()) };
+        let is_cut = previous.unlimited || size(previous) > Some(after);
+        if !(self.adds() && is_cut) {
+            return Ok(());
+        }
+        Err(Failure::failed(format!(
+            "an addition refers to the plan's or policy's number, so it would lower the key's override from {} to {}; \
+             nothing was changed: give the whole number, or top up a policy with credits by `quorate credits add`",
+            size(previous).map_or("unlimited".into(), count),
+            count(after)
+        )))
+    }
+
     /// Returns a warning if a multiple above 1 gives the key less than the override that it replaces, or if an addition
     /// does not add to that override.
     pub(super) fn cut_warning(&self, previous: &Override, current: &Override) -> Option<String> {
-        let units = |value: &Override| value.limit.or(value.capacity).or(value.queue);
-        let (factor, before, after) = (self.limit.or(self.capacity).or(self.queue)?, units(previous)?, units(current)?);
+        let (factor, before, after) = (self.limit.or(self.capacity).or(self.queue)?, size(previous)?, size(current)?);
         let (name, is_cut) = match factor {
             Formula::Times(hundredths) => ("multiple", hundredths > ONE && after < before),
             Formula::Plus(more) => ("addition", after < before.saturating_add(more)),
@@ -159,6 +173,10 @@ impl Relative {
             )
         })
     }
+}
+
+fn size(value: &Override) -> Option<u64> {
+    value.limit.or(value.capacity).or(value.queue)
 }
 
 /// Returns the end of the fixed window that contains `now`. Under another algorithm, returns the time at which the key
@@ -219,6 +237,19 @@ mod tests {
         assert_eq!(value.limit, Some(1_005));
         assert!(more.cut_warning(&value, &value).unwrap().ends_with("has 1,005 instead of 2,005"));
         assert!(parse_rate("+5/s").is_err());
+    }
+
+    #[test]
+    fn addition_never_lowers_an_override() {
+        let more = Relative { limit: Some(Formula::Plus(1_000)), ..Relative::default() };
+        let new = multiplied(more, &window()).unwrap();
+        let mut previous = new.clone();
+        assert_eq!(more.refuse_cut(&previous, &new), Ok(()));
+        previous.limit = Some(1_006);
+        assert!(more.refuse_cut(&previous, &new).unwrap_err().message.contains("from 1,006 to 1,005"));
+        assert_eq!(Relative::default().refuse_cut(&previous, &new), Ok(()));
+        (previous.limit, previous.unlimited) = (None, true);
+        assert!(more.refuse_cut(&previous, &new).unwrap_err().message.contains("from unlimited to 1,005"));
     }
 
     #[test]

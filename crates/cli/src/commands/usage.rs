@@ -1,7 +1,7 @@
 //! `quorate usage`: lists the usage that policies with `record_usage` have recorded.
 
 use clap::Subcommand;
-use quorate_client::admin::UsageQuery;
+use quorate_client::admin::{KeyUsage, UsageQuery};
 use quorate_core::Portion;
 use quorate_core::text::number::parse_cost;
 
@@ -26,7 +26,7 @@ pub enum UsageCommand {
         /// List only usage of at least this, such as 80% of the key's limit, or 5000 units
         #[arg(long, value_name = "AMOUNT", value_parser = parse_threshold)]
         over: Option<Portion>,
-        /// List each key's last three ended windows, which are kept for 40 days
+        /// List each key's ended windows: the last three for 40 days, or all within the policy's keep_usage
         #[arg(long)]
         ended: bool,
         /// List only the usage under this plan
@@ -58,14 +58,19 @@ const CLOSING: &str = "their totals are final once the policy's final_after has 
 const INCOMPLETE: &str = "quorate: warning: the cluster was restored from a backup, so some totals may be incomplete \
     (`?` in the table, `incomplete` in JSON) and keys may be missing; see `quorate audit --action cluster.restore`";
 
+fn has_credits(windows: &[KeyUsage]) -> bool {
+    windows.iter().any(|window| window.from_credits.is_some())
+}
+
 pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
-    let (admin, mut listing) = (connect::admin(global)?, Listing::new(global.output));
+    let (admin, mut listing) = (connect::admin(global)?, Listing::<UsageView>::new(global.output));
     let (query, mut next) = match command {
         UsageCommand::Get { policy, key } => {
             connect::validate_key(&policy, &key)?;
             let windows = admin.usage_get(&policy, &key).await?;
             let is_incomplete = windows.iter().any(|window| window.incomplete);
             let closing = windows.iter().filter(|window| window.closing).count() as u64;
+            listing.show_last_column(has_credits(&windows));
             listing.add(windows.into_iter().map(UsageView::from))?;
             listing.finish()?;
             if is_incomplete {
@@ -91,11 +96,17 @@ pub(super) async fn run(global: &Global, command: UsageCommand) -> Outcome {
         let page = admin.usage_list(&query, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
         closing += page.closing;
         is_incomplete |= page.items.iter().any(|window| window.incomplete);
+        listing.show_last_column(has_credits(&page.items));
         listing.add(page.items.into_iter().map(UsageView::from))?;
         next = page.next;
         if next.is_none() {
             break;
         }
+    }
+    if listing.is_empty() && global.output == Format::Csv {
+        // The header must not depend on the rows. The billing role cannot read policies, but any key has a running window.
+        let windows = admin.usage_get(&query.policy, "-").await.unwrap_or_default();
+        listing.show_last_column(has_credits(&windows));
     }
     let is_empty = listing.finish_with(&[("closing", closing)])? == 0;
     if closing > 0 {

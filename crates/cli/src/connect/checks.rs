@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use quorate_client::{CheckSpec, Decision, Fallback, LimitDecision, Receipt, RequestId, ResetOutcome, limit};
+use quorate_client::{
+    CheckSpec, Decision, DenialReason, Fallback, LimitDecision, Receipt, RequestId, ResetOutcome, limit,
+};
 use quorate_core::{LimitOptions, Micros};
 
 use super::clients::client;
@@ -83,6 +85,8 @@ pub(super) fn check_view(decision: &Decision, peek: bool) -> CheckView {
         peek,
         replayed: decision.replayed,
         ended: decision.ended.as_ref().map(|ended| ended.cause.as_str()),
+        reason: decision.reason().map(DenialReason::name),
+        credits: decision.credits(),
         retry_after_us: decision.retry_after.map(micros),
         delay_us: decision.delay.map(micros),
         limits: decision.limits.iter().enumerate().map(|(at, limit)| limit_view(limit, stays_charged(at))).collect(),
@@ -117,5 +121,7 @@ fn limit_view(limit: &LimitDecision, stays_charged: Option<u64>) -> LimitView {
         retry_after_us: limit.retry_after.map(micros),
         delay_us: limit.delay.map(micros),
         stays_charged,
+        reason: limit.reason().map(DenialReason::name),
+        credits: limit.credits(),
     }
 }

@@ -62,6 +62,7 @@ pub(crate) async fn adjust(
         takes_caller_limit: has_caller_limit && is_limited,
         used: (is_limited && !has_caller_limit).then_some(after.used),
         replayed: after.replayed,
+        credits: after.credits,
     })
 }
 

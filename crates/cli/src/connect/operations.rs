@@ -30,14 +30,17 @@ pub(crate) struct PolicyUpdate {
     pub(crate) policies: Vec<PolicyDef>,
     pub(crate) prune: bool,
     pub(crate) dry_run: bool,
+    pub(crate) discard_credits: bool,
     pub(crate) expected_version: Option<PolicyVersion>,
     pub(crate) message: Option<String>,
 }
 
 /// Applies policies, or performs a dry run.
 pub(crate) async fn policy_apply(global: &Global, update: PolicyUpdate) -> Result<ChangesView, Failure> {
-    let (admin, PolicyUpdate { mut policies, prune, dry_run, expected_version, message }) = (admin(global)?, update);
+    let admin = admin(global)?;
+    let PolicyUpdate { mut policies, prune, dry_run, discard_credits, expected_version, message } = update;
     let apply = admin.policies().apply(&policies).prune(prune).dry_run(dry_run).expect_version(expected_version);
+    let apply = apply.discard_credits(discard_credits);
     let applied = message.into_iter().fold(apply, ApplyPolicies::message).await?;
     // The change is made, so a failure only leaves its description less exact.
     let _ = keep_shared_plans(global, &mut policies, &applied.previous).await;
@@ -69,9 +72,10 @@ pub(crate) async fn policy_remove(
     names: &[String],
     expected: PolicyVersion,
     message: Option<&str>,
+    discard_credits: bool,
 ) -> Result<ChangesView, Failure> {
     let admin = admin(global)?;
-    let remove = admin.policies().remove(names).expect_version(expected);
+    let remove = admin.policies().remove(names).expect_version(expected).discard_credits(discard_credits);
     Ok(changes(message.into_iter().fold(remove, RemovePolicies::message).await?, &[], false))
 }
 

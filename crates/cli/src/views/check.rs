@@ -1,9 +1,10 @@
 //! The output of `quorate check` and `quorate peek`.
 
-use quorate_core::Receipt;
+use quorate_core::text::escape;
+use quorate_core::{DenialReason, Receipt};
 use serde::Serialize;
 
-use crate::human::{count, duration, time};
+use crate::human::{count, duration, signed, time};
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
@@ -44,6 +45,12 @@ pub struct CheckView {
     /// The log position on each shard if the check spanned several shards; otherwise empty.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub receipts: Vec<ReceiptView>,
+    /// For a denial: the [name](DenialReason::name) of its reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<&'static str>,
+    /// The balance of the first limit that has one.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub credits: Option<i64>,
 }
 
 /// The result of one limit of a check.
@@ -79,6 +86,12 @@ pub struct LimitView {
     /// For a grant that has ended: the units that stay charged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub stays_charged: Option<u64>,
+    /// For a denial: the [name](DenialReason::name) of its reason.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reason: Option<&'static str>,
+    /// Under a policy with credits: the key's balance, which is negative if it has a debt.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub credits: Option<i64>,
 }
 
 /// The position of a decision in a shard's Raft log.
@@ -104,16 +117,29 @@ impl CheckView {
             (false, false) => "denied",
             (false, true) => "would be denied",
         };
+        let reason = self.reason.and_then(DenialReason::from_name);
         let wait = match (self.allowed, self.retry_after_us, self.delay_us) {
+            (false, Some(us), _) if reason == Some(DenialReason::Credits) => {
+                format!("; add credits, or retry after {}", duration(us))
+            }
+            (false, None, _) if reason == Some(DenialReason::Credits) => "; add credits".into(),
+            (false, None, _) if reason == Some(DenialReason::Block) && self.credits.is_some() => String::new(),
             (false, Some(us), _) => format!("; retry after {}", duration(us)),
             (false, None, _) => "; a retry would not help".into(),
             (true, _, Some(us)) if us > 0 => format!("; proceed after {}", duration(us)),
             _ => String::new(),
         };
+        // The table shows the other reasons.
+        let cause = match reason {
+            Some(DenialReason::Block) => " (the key is blocked)",
+            Some(DenialReason::Floor) => " (the cost would leave less than the floor)",
+            Some(DenialReason::Reserved) => " (open reservations hold the units)",
+            _ => "",
+        };
         let shadow = if self.shadow_denied { " (shadow mode; would be denied if enforced)" } else { "" };
         let degraded = if self.degraded { " (degraded)" } else { "" };
         let replayed = if self.replayed { " (replayed)" } else { "" };
-        format!("{verdict}{wait}{shadow}{degraded}{replayed}\n")
+        format!("{verdict}{wait}{cause}{shadow}{degraded}{replayed}\n")
     }
 
     fn ending(&self) -> String {
@@ -135,7 +161,8 @@ impl View for CheckView {
         };
         let only = if self.receipts.is_empty() { self.receipt.as_slice() } else { &[] };
         let receipts: String = only.iter().chain(&self.receipts).map(ReceiptView::line).collect();
-        format!("{}{}{limits}{receipts}", self.headline(), self.ending())
+        let balances: String = self.limits.iter().filter_map(LimitView::balance).collect();
+        format!("{}{}{limits}{balances}{receipts}", self.headline(), self.ending())
     }
 }
 
@@ -151,6 +178,11 @@ impl ReceiptView {
 }
 
 impl LimitView {
+    fn balance(&self) -> Option<String> {
+        let balance = signed(self.credits?);
+        Some(format!("{} {}: credit balance {balance}\n", escape::line(&self.policy), escape::line(&self.key)))
+    }
+
     fn row(&self) -> [String; 9] {
         let verdict = match (self.allowed, self.shadow) {
             (true, false) => "allowed",
@@ -233,6 +265,18 @@ per-user  alice  allowed     3  1,000        997            -         1.8s      
 login     alice  denied      3  1,000          0        600ms         1.8s      -
 "
         );
+    }
+
+    #[test]
+    fn denial_for_credits_shows_the_balance_and_the_remedy() {
+        let limits = vec![LimitView { credits: Some(-1_200), ..limit("wallet", false) }];
+        let mut view = CheckView { reason: Some("credits"), limits, ..CheckView::default() };
+        assert_eq!(view.headline(), "denied; add credits\n");
+        assert_eq!(view.table().lines().nth(3), Some("wallet alice: credit balance -1,200"));
+        view.retry_after_us = Some(600_000);
+        assert_eq!(view.headline(), "denied; add credits, or retry after 600ms\n");
+        view.reason = Some("block");
+        assert_eq!(view.headline(), "denied; retry after 600ms (the key is blocked)\n");
     }
 
     #[test]

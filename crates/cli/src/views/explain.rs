@@ -2,14 +2,14 @@
 
 use quorate_client::admin::{Explanation, ForfeitReport, KeyReport, RecentDenial};
 use quorate_core::text::escape;
-use quorate_core::{AlgorithmDef, Mode, Override, PolicyDef};
+use quorate_core::{AlgorithmDef, DenialReason, Mode, Override, PolicyDef};
 use serde::Serialize;
 
 use super::keys::{forfeited_ppm, spelling_hint, takes_caller_limit, units_used};
 use super::overrides::{NumbersView, OverrideView};
 use super::plans::{AssignmentView, ScheduledView};
 use super::policy::PolicyView;
-use crate::human::{count, duration, micros, to_the_second};
+use crate::human::{count, duration, micros, signed, to_the_second};
 use crate::output::View;
 
 /// One key under each policy.
@@ -41,6 +41,11 @@ struct ReportView {
     has_state: bool,
     /// Whether the limit would allow a check of cost 1 that brings no limit of its own.
     allowed: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    reason: Option<&'static str>,
+    /// The key's balance, under a policy with credits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credits: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
     blocked_until_us: Option<i64>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -149,7 +154,11 @@ impl ExplainView {
     pub(crate) fn is_unknown(&self) -> bool {
         self.scheduled.is_none()
             && self.policies.iter().all(|report| {
-                !report.has_state && report.plan.is_none() && report.key_override.is_none() && report.denials == 0
+                !report.has_state
+                    && report.plan.is_none()
+                    && report.key_override.is_none()
+                    && report.denials == 0
+                    && report.credits.unwrap_or(0) == 0
             })
     }
 }
@@ -173,6 +182,7 @@ impl From<&KeyReport> for ReportView {
         let (policy, is_limited) = (&report.def, !report.unlimited);
         let mut without_plans = policy.clone();
         without_plans.plans.clear();
+        let allowed = report.unlimited || report.remaining > 0;
         let remarks = [
             (policy.mode == Mode::Shadow, "the policy is in shadow mode, so it denies no request"),
             (policy.mode == Mode::Disabled, "the policy is disabled"),
@@ -186,7 +196,9 @@ impl From<&KeyReport> for ReportView {
             numbers: numbers(report),
             key_override: report.key_override.as_ref().map(|value| OverrideView::new(&policy.name, value)),
             has_state: report.has_state,
-            allowed: report.unlimited || report.remaining > 0,
+            allowed,
+            reason: (!allowed).then(|| denial_reason(report).name()),
+            credits: report.credits,
             blocked_until_us: report.blocked_until.map(|until| until.0),
             limit: is_limited.then_some(report.limit),
             remaining: is_limited.then_some(report.remaining),
@@ -202,6 +214,19 @@ impl From<&KeyReport> for ReportView {
             forfeited_ppm: forfeited_ppm(report),
             is_concurrency: policy.algorithm.is_concurrency(),
         }
+    }
+}
+
+/// Returns why a key with nothing left is denied. A report does not tell whether reservations hold its units.
+fn denial_reason(report: &KeyReport) -> DenialReason {
+    if report.blocked_until.is_some() {
+        DenialReason::Block
+    } else if report.credits.is_some() && report.def.mode == Mode::Enforce {
+        DenialReason::Credits
+    } else if report.retry_after.is_none() {
+        DenialReason::Cost
+    } else {
+        DenialReason::Limit
     }
 }
 
@@ -223,6 +248,7 @@ impl ReportView {
             (true, _, None) => return "not limited".to_owned(),
             (true, ..) => return format!("would be allowed{}", self.cost_caveat()),
             (false, Some(_), _) => "the key is blocked",
+            (false, None, _) if self.credits.is_some() => "it needs more credits",
             (false, None, Some(0)) => "the limit is 0",
             (false, None, _) if self.forfeit.is_some() && !self.has_state => "forfeits took its allowance",
             (false, None, _) if self.is_concurrency => "all permits are in use",
@@ -255,7 +281,7 @@ impl ReportView {
         let numbers = Vec::from_iter(self.numbers.iter().map(|it| format!("{} {} ({})", it.name, it.value, it.from)));
         lines.extend((!numbers.is_empty()).then(|| ("applies", numbers.join(", "))));
         if let Some(until) = self.blocked_until_us.map(to_the_second) {
-            lines.push(("blocked", format!("until {until}; `quorate reset` lifts the block and clears the usage")));
+            lines.push(("blocked", format!("until {until}; `quorate unblock` lifts the block")));
         }
         if self.takes_caller_limit {
             let last =
@@ -269,6 +295,7 @@ impl ReportView {
         } else {
             lines.extend(self.used.filter(|used| *used > 0).map(|used| ("used", count(used))));
         }
+        lines.extend(self.credits.map(|balance| ("credits", signed(balance))));
         if self.reset_after_us > 0 {
             let at = to_the_second(now_us.saturating_add_unsigned(self.reset_after_us));
             lines.push(("resets", format!("in {}, at {at}", duration(self.reset_after_us))));
@@ -297,7 +324,7 @@ impl ReportView {
         }
         if self.denials > 0 {
             lines.push(("denials", format!("at least {} recently; the latest:", count(self.denials))));
-            lines.extend(self.recent_denials.iter().map(|denial| ("", denial.line())));
+            lines.extend(self.recent_denials.iter().map(|denial| ("", denial.line(self.credits.is_some()))));
         }
         lines.extend(self.remarks.iter().map(|remark| ("note", (*remark).to_owned())));
         let lines: String =
@@ -331,10 +358,9 @@ impl From<&RecentDenial> for DenialView {
 }
 
 impl DenialView {
-    fn line(&self) -> String {
-        let wait = self
-            .retry_after_us
-            .map_or("a retry would not help".to_owned(), |us| format!("retry after {}", duration(us)));
+    fn line(&self, has_credits: bool) -> String {
+        let without_wait = if has_credits { "it needed more credits" } else { "a retry would not help" };
+        let wait = self.retry_after_us.map_or(without_wait.to_owned(), |us| format!("retry after {}", duration(us)));
         format!(
             "{}  cost {} with {} of {} left; {wait}{}",
             to_the_second(self.stamp_us),

@@ -4,7 +4,7 @@ use quorate_client::admin::{KeyReport, TopKeys};
 use quorate_core::text::escape;
 use serde::Serialize;
 
-use crate::human::{count, duration, micros, to_the_second};
+use crate::human::{count, duration, micros, signed, to_the_second};
 use crate::output::{View, columns};
 
 /// The caveat under every table: what the nodes cannot count.
@@ -121,6 +121,9 @@ pub(crate) struct AdjustView {
     /// Whether this is the stored answer to an earlier call with the request ID.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) replayed: bool,
+    /// The key's balance, under a policy with credits.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(crate) credits: Option<i64>,
 }
 
 impl View for AdjustView {
@@ -140,8 +143,9 @@ impl View for AdjustView {
             }
             None => "no limit applies".to_owned(),
         };
+        let balance = self.credits.map_or(String::new(), |units| format!("; credit balance {}", signed(units)));
         let replayed = if self.replayed { " (replayed)" } else { "" };
-        format!("{policy} {key}: {action} {}; {state}{replayed}\n", count(self.units.unsigned_abs()))
+        format!("{policy} {key}: {action} {}; {state}{balance}{replayed}\n", count(self.units.unsigned_abs()))
     }
 }
 
@@ -187,10 +191,7 @@ pub(crate) fn unused_warning(similar: &[String]) -> Option<String> {
 /// Returns the warning for a key that stays blocked after an operator has given it more.
 pub(crate) fn block_warning(report: &KeyReport) -> Option<String> {
     let until = to_the_second(report.blocked_until.filter(|_| !report.unlimited)?.0);
-    Some(format!(
-        "quorate: warning: the key is still blocked until {until}; `quorate reset` lifts the block, but also clears \
-         the key's usage"
-    ))
+    Some(format!("quorate: warning: the key is still blocked until {until}; `quorate unblock` lifts the block"))
 }
 
 /// Returns the warning for a key whose usage exceeds its limit.

@@ -8,6 +8,7 @@ pub(crate) mod cert;
 pub mod check;
 pub mod cluster;
 pub(crate) mod context;
+pub(crate) mod credits;
 pub(crate) mod explain;
 #[cfg(test)]
 pub(crate) mod fixtures;

@@ -64,7 +64,7 @@ fn plan_and_anchor(assignment: Option<&Assignment>) -> (Option<String>, Option<S
 }
 
 /// Formats an instant in RFC 3339.
-fn time(at: Stamp) -> String {
+pub(super) fn time(at: Stamp) -> String {
     jiff::Timestamp::from_microsecond(at.0).unwrap_or(jiff::Timestamp::MAX).to_string()
 }
 
@@ -293,11 +293,14 @@ pub(crate) struct UsageView {
     incomplete: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     closing: bool,
+    /// The part of `used` that credits have paid for, or that is owed. Only a policy with credits has this column.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    from_credits: Option<u64>,
 }
 
 impl From<KeyUsage> for UsageView {
-    fn from(KeyUsage { key, plan, start, end, used, limit, incomplete, closing, .. }: KeyUsage) -> Self {
-        UsageView { key, plan, start: time(start), end: time(end), used, limit, incomplete, closing }
+    fn from(KeyUsage { key, plan, start, end, used, limit, incomplete, closing, from_credits, .. }: KeyUsage) -> Self {
+        UsageView { key, plan, start: time(start), end: time(end), used, limit, incomplete, closing, from_credits }
     }
 }
 
@@ -310,14 +313,23 @@ impl UsageView {
 
 impl Row for UsageView {
     const NAME: &str = "usage";
-    const FIELDS: &[&str] = &["key", "plan", "start", "end", "used", "limit"];
-    const COLUMNS: &[&str] = &["KEY", "PLAN", "START", "END", "USED", "LIMIT", "SHARE"];
-    const NUMBERS: &[&str] = &["USED", "LIMIT", "SHARE"];
+    const FIELDS: &[&str] = &["key", "plan", "start", "end", "used", "limit", "from_credits"];
+    const COLUMNS: &[&str] = &["KEY", "PLAN", "START", "END", "USED", "LIMIT", "SHARE", "FROM CREDITS"];
+    const NUMBERS: &[&str] = &["USED", "LIMIT", "SHARE", "FROM CREDITS"];
 
     fn fields(&self) -> Vec<String> {
         let (plan, limit) = (self.plan.as_deref().unwrap_or_default(), self.limit.map(|limit| limit.to_string()));
         let (start, end) = (self.start.clone(), self.end.clone());
-        vec![guarded(&self.key), guarded(plan), start, end, self.used.to_string(), limit.unwrap_or_default()]
+        let from_credits = self.from_credits.map(|units| units.to_string()).unwrap_or_default();
+        vec![
+            guarded(&self.key),
+            guarded(plan),
+            start,
+            end,
+            self.used.to_string(),
+            limit.unwrap_or_default(),
+            from_credits,
+        ]
     }
 
     fn cells(&self) -> Vec<String> {
@@ -325,7 +337,16 @@ impl Row for UsageView {
         let end = end + if self.closing { " (closing)" } else { "" };
         let share = or_dash(self.share().map(|ppm| format!("{}%", ppm / 10_000)));
         let used = count(self.used) + if self.incomplete { "?" } else { "" };
-        vec![self.key.clone(), or_dash(self.plan.clone()), start, end, used, limit, share]
+        vec![
+            self.key.clone(),
+            or_dash(self.plan.clone()),
+            start,
+            end,
+            used,
+            limit,
+            share,
+            or_dash(self.from_credits.map(count)),
+        ]
     }
 
     fn order(&self, other: &Self) -> Ordering {

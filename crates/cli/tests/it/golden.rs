@@ -94,6 +94,7 @@ fn help_texts_match() {
             &["reserve", "--help"],
             &["settle", "--help"],
             &["refund", "--help"],
+            &["credits", "add", "--help"],
         ],
     );
 }

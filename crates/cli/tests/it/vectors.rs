@@ -64,5 +64,5 @@ fn every_trace_produces_the_expected_results() {
         assert!(done.is_ok(), "{name}: {}", done.unwrap_err());
         assert_eq!(got.len(), expect.lines().count(), "{name}: every event must produce a result");
     }
-    assert!(lines >= 9696, "only {lines} lines were found");
+    assert!(lines >= 10775, "only {lines} lines were found");
 }

@@ -7,6 +7,7 @@
 //! Exports from databases and data frames write integers as whole floats or as strings, absent fields as `null`,
 //! booleans as strings or as 0 and 1, and numeric IDs as numbers. All of these are accepted.
 
+mod credits;
 mod error;
 mod json;
 mod plans;
@@ -15,9 +16,10 @@ mod values;
 use quorate_core::policy::fields::{self as policy_fields, Field, FieldValue};
 use quorate_core::policy::file::{OverrideSpec, PlanSpec};
 use quorate_core::text::number::parse_cost;
-use quorate_core::{Assignment, Cost, Floor, Micros, Stamp, UnitsError, caps};
+use quorate_core::{Assignment, Cost, CreditChange, Floor, Micros, Stamp, UnitsError, caps};
 use serde_json::Value;
 
+use self::credits::{read_credit, read_void};
 use self::error::EventError;
 pub(super) use self::plans::AssignOptions;
 use self::plans::{read_assignment, read_plan};
@@ -107,6 +109,14 @@ pub enum EventKind {
     /// A check in which a limit has a floor, with the floor of each of its limits. It may contain `WithWindows`.
     #[non_exhaustive]
     WithFloors(Box<EventKind>, Vec<Floor>),
+    /// Adds or voids a lot of credits.
+    #[non_exhaustive]
+    Credit {
+        /// The policy's name.
+        policy: String,
+        /// The key and its lot.
+        change: Box<CreditChange>,
+    },
 }
 
 /// A limit identified by policy name and key text.
@@ -165,6 +175,10 @@ impl Event {
             EventKind::Plan(Box::new(read_plan(object(&fields, "plan")?)?))
         } else if fields.contains_key("adjust") {
             read_adjustment(object(&fields, "adjust")?)?
+        } else if fields.contains_key("credit") {
+            read_credit(object(&fields, "credit")?)?
+        } else if fields.contains_key("void") {
+            read_void(object(&fields, "void")?)?
         } else if let Some(policy) = fields.get("apply") {
             reject_unknown_fields(&fields, &["at_us", "apply"])?;
             read_apply(policy)?
@@ -372,7 +386,7 @@ fn read_limit(fields: &Fields) -> Result<NamedLimit, EventError> {
     let (policy, key) = read_target(fields, |field| {
         EventError::Missing { event: "check", field }.advise(
             "; an event needs either policy and key, or one of limits, refund, renew, adjust, \
-             override, assign, plan, apply and forfeit",
+             override, assign, plan, credit, void, apply and forfeit",
         )
     })?;
     let cost = integer_field(fields, "cost", caps::EXACT_UNITS).map_err(|error| {

@@ -7,17 +7,8 @@ use serde_json::Value;
 
 use super::error::EventError;
 use super::field_value;
-use super::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, type_name};
+use super::values::{Fields, boolean, integer_field, reject_unknown_fields, shown, text, type_name};
 use crate::assignments::times::WrittenAnchor;
-
-fn text(fields: &Fields, name: &str) -> Result<Option<String>, EventError> {
-    match fields.get(name) {
-        Some(Value::String(text)) => Ok(Some(text.clone())),
-        Some(Value::Number(number)) if !number.is_f64() => Ok(Some(number.to_string())),
-        Some(other) => Err(EventError::value(name, shown(other), "expected a string")),
-        None => Ok(None),
-    }
-}
 
 /// The parts of an `assign` event for which the released `EventKind` has no place.
 #[derive(Debug, Default)]

@@ -24,6 +24,16 @@ pub(super) fn integer_field(fields: &Fields, name: &str, max: u64) -> Result<Opt
     }
 }
 
+/// Returns the field `name`, which is a string or an integer, or `None` if it is absent.
+pub(super) fn text(fields: &Fields, name: &str) -> Result<Option<String>, EventError> {
+    match fields.get(name) {
+        Some(Value::String(text)) => Ok(Some(text.clone())),
+        Some(Value::Number(number)) if !number.is_f64() => Ok(Some(number.to_string())),
+        Some(other) => Err(EventError::value(name, shown(other), "expected a string")),
+        None => Ok(None),
+    }
+}
+
 /// Returns the value of an integer or of a whole float.
 fn whole_number(value: &Value) -> Option<u64> {
     // The cast saturates, which leaves a huge float above every field's maximum.

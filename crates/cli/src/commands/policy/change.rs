@@ -85,10 +85,12 @@ pub(super) async fn rollback(global: &Global, args: RollbackArgs) -> Outcome {
 }
 
 pub(super) async fn remove(global: &Global, args: RmArgs) -> Outcome {
-    let ChangeArgs { expect_version, message, consent } = &args.change;
+    let ChangeArgs { expect_version, message, discard_credits, consent } = &args.change;
     let preview = async |source: &Global| preview_remove(source, &args).await;
     let confirm = async |lost: &str| confirm_loss(global, *consent, lost).await;
-    let write = async |version| connect::policy_remove(global, &args.names, version, message.as_deref()).await;
+    let write = async |version| {
+        connect::policy_remove(global, &args.names, version, message.as_deref(), *discard_credits).await
+    };
     let retry_on = if expect_version.is_some() { RetryOn::Never } else { RetryOn::Conflict };
     let changes = update(global, retry_on, preview, confirm, write).await?;
     show_changes(global, changes, OverridePlan::default(), &PolicyUpdate::default())
@@ -97,6 +99,7 @@ pub(super) async fn remove(global: &Global, args: RmArgs) -> Outcome {
 async fn apply_policies(global: &Global, apply: &PolicyUpdate, args: ChangeArgs) -> Result<ChangesView, Failure> {
     let mut apply = apply.clone();
     (apply.expected_version, apply.message) = (args.expect_version.map(PolicyVersion), args.message);
+    apply.discard_credits = args.discard_credits;
     if apply.dry_run {
         return plan_changes(global, &apply).await;
     }

@@ -64,6 +64,9 @@ struct ChangeArgs {
     /// Reason for the change, shown by `policy log`
     #[arg(short, long, value_name = "TEXT")]
     message: Option<String>,
+    /// Remove a policy or its credits even if keys have balances, which are then lost
+    #[arg(long)]
+    discard_credits: bool,
     #[command(flatten)]
     consent: Consent,
 }

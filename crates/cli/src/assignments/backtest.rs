@@ -1,0 +1,49 @@
+//! The flags with which `backtest` reads its assignments. There, `--key` and `--plan` name the fields of the log.
+
+use super::Layout;
+use super::filter::Condition;
+use crate::input::date_order::DateOrder;
+
+const HEADING: &str = "Options for --assignments";
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct BacktestLayout {
+    /// Column that holds the key [default: key]
+    #[arg(long, value_name = "COLUMN", requires = "assignments", help_heading = HEADING)]
+    assignments_key: Option<String>,
+    /// Column that holds the plan [default: plan]
+    #[arg(long, value_name = "COLUMN", requires = "assignments", help_heading = HEADING)]
+    assignments_plan: Option<String>,
+    /// Column that holds the original billing anchor [default: the one with "anchor" in its name]
+    #[arg(long, value_name = "COLUMN", requires = "assignments", help_heading = HEADING)]
+    anchor: Option<String>,
+    /// Read no column as the anchor
+    #[arg(long, conflicts_with = "anchor", requires = "assignments", help_heading = HEADING)]
+    no_anchor: bool,
+    /// Read only the rows that have one of these values, such as status=active,trialing; if repeated, all must hold
+    #[arg(long = "where", value_name = "COLUMN=VALUES", value_parser = Condition::parse, requires = "assignments", help_heading = HEADING)]
+    conditions: Vec<Condition>,
+    /// Ignore the columns of scheduled changes
+    #[arg(long, requires = "assignments", help_heading = HEADING)]
+    no_scheduled: bool,
+    /// Remove the spaces around a table's keys even inside quotes
+    #[arg(long, requires = "assignments", help_heading = HEADING)]
+    trim_keys: bool,
+}
+
+impl BacktestLayout {
+    pub(crate) fn into_layout(self, date_order: Option<DateOrder>) -> Layout {
+        Layout {
+            key: self.assignments_key,
+            plan: self.assignments_plan,
+            anchor: self.anchor,
+            no_anchor: self.no_anchor,
+            conditions: self.conditions,
+            scheduled: !self.no_scheduled,
+            no_scheduled: self.no_scheduled,
+            trim_keys: self.trim_keys,
+            date_order,
+            time_unit: None,
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! `quorate credits`: adds and voids lots of prepaid units, and lists balances.
+
+use clap::Subcommand;
+use quorate_client::admin::{CreditChange, Expiry};
+use quorate_core::text::number::parse_cost;
+
+use super::adjust::parse_units;
+use crate::argument_error::ArgumentError;
+use crate::assignments::times::parse_instant;
+use crate::connect;
+use crate::exit::{Code, Failure, Outcome};
+use crate::global::Global;
+use crate::input::names;
+use crate::listing::Listing;
+use crate::output::{Format, note, show};
+use crate::views::credits::{BalanceView, CreditedView, LotView, WalletView};
+
+/// The subcommands of `credits`.
+#[derive(Debug, Subcommand)]
+#[non_exhaustive]
+pub enum CreditsCommand {
+    /// Give a key a lot: units that it spends beyond its limit, and that do not renew
+    #[non_exhaustive]
+    Add {
+        /// Name of a policy with credits
+        policy: String,
+        /// Key that gets the lot
+        key: String,
+        /// Units in the lot, such as 5000 or 5k
+        #[arg(value_parser = parse_cost, allow_negative_numbers = true)]
+        units: u64,
+        /// ID of the lot, such as that of its payment; a repeat changes nothing
+        #[arg(long)]
+        id: String,
+        /// End the lot at period-end, or at a time such as 2026-04-15T10:22:00Z or Unix seconds [default: never]
+        #[arg(long, value_name = "WHEN", value_parser = parse_expiry)]
+        expires: Option<Expiry>,
+    },
+    /// End a lot, and take away the units that it has left
+    #[non_exhaustive]
+    Void {
+        /// Name of a policy with credits
+        policy: String,
+        /// Key that has the lot
+        key: String,
+        /// ID of the lot; if it has not been added yet, adding it will do nothing
+        #[arg(long)]
+        id: String,
+    },
+    /// Show a key's balance, and its lots in spending order
+    #[non_exhaustive]
+    Get {
+        /// Name of a policy with credits
+        policy: String,
+        /// Key whose credits to show
+        key: String,
+    },
+    /// List the balances of the keys that have lots or a debt
+    #[command(alias = "list")]
+    #[non_exhaustive]
+    Ls {
+        /// Name of a policy with credits
+        policy: String,
+        /// List only balances below this; 0 lists the debts
+        #[arg(long, value_name = "UNITS", value_parser = parse_units, allow_hyphen_values = true)]
+        below: Option<i64>,
+    },
+}
+
+fn parse_expiry(text: &str) -> Result<Expiry, ArgumentError> {
+    match parse_instant(text) {
+        Ok(instant) => Ok(instant.into()),
+        Err(_) if names::is(text, "period-end") => Ok(Expiry::PeriodEnd),
+        Err(_) if names::is(text, "never") => Ok(Expiry::Never),
+        Err(error) => Err(ArgumentError::Rule(format!("it is not period-end, nor a time: {error}").into())),
+    }
+}
+
+pub(super) async fn run(global: &Global, command: CreditsCommand) -> Outcome {
+    match command {
+        CreditsCommand::Add { policy, key, units, id, expires } => {
+            let lot = CreditChange::add(key, id, units).expires(expires.unwrap_or_default());
+            send(global, policy, lot).await
+        }
+        CreditsCommand::Void { policy, key, id } => send(global, policy, CreditChange::void(key, id)).await,
+        CreditsCommand::Get { policy, key } => get(global, policy, &key).await,
+        CreditsCommand::Ls { policy, below } => list(global, &policy, below).await,
+    }
+}
+
+async fn send(global: &Global, policy: String, change: CreditChange) -> Outcome {
+    connect::validate_key(&policy, &change.key)?;
+    if let Some(problem) = change.problem() {
+        return Err(Failure::usage(problem));
+    }
+    let credited = connect::admin(global)?.credits_change(&policy, change.clone()).await.map_err(|error| {
+        let mut failure = Failure::from(error);
+        if failure.may_be_done {
+            failure.message += "\nit is safe to repeat the command with the same --id";
+        }
+        failure
+    })?;
+    let view = CreditedView::new(policy, change, credited);
+    show(global.output, &view)?;
+    if let Some(warning) = view.warning() {
+        note(&format!("quorate: warning: {warning}"));
+    }
+    Ok(Code::Ok)
+}
+
+async fn get(global: &Global, policy: String, key: &str) -> Outcome {
+    connect::validate_key(&policy, key)?;
+    let credits = connect::admin(global)?.credits_get(&policy, key).await?;
+    if matches!(global.output, Format::Csv | Format::Jsonl) {
+        let mut listing = Listing::new(global.output);
+        listing.add(credits.lots.into_iter().map(LotView::from))?;
+        listing.finish()?;
+    } else {
+        show(global.output, &WalletView::new(policy, credits))?;
+    }
+    Ok(Code::Ok)
+}
+
+async fn list(global: &Global, policy: &str, below: Option<i64>) -> Outcome {
+    let admin = connect::admin(global)?;
+    let mut listing = Listing::<BalanceView>::new(global.output);
+    let mut next: Option<String> = None;
+    loop {
+        let page =
+            admin.credits_list(policy, below, next.as_deref()).await.map_err(|error| listing.interrupted(error))?;
+        listing.add(page.items.into_iter().map(BalanceView::from))?;
+        next = page.next;
+        if next.is_none() {
+            break;
+        }
+    }
+    if listing.finish()? == 0 && global.output == Format::Table {
+        note(if below.is_some() {
+            "no key has such a balance"
+        } else {
+            "no key has credits; use `quorate credits add`"
+        });
+    }
+    Ok(Code::Ok)
+}

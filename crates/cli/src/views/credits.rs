@@ -1,0 +1,185 @@
+//! The output of `quorate credits`.
+
+use std::cmp::Ordering;
+
+use quorate_client::admin::{CreditChange, CreditLot, Credited, KeyCredits};
+use quorate_core::text::escape;
+use serde::Serialize;
+
+use super::or_dash;
+use super::plans::time;
+use crate::human::{count, signed};
+use crate::listing::{Row, guarded};
+use crate::output::{View, table};
+
+/// The result of an add or a void.
+#[derive(Debug, Serialize)]
+pub(crate) struct CreditedView {
+    policy: String,
+    key: String,
+    id: String,
+    changed: bool,
+    /// The units by which the balance has changed.
+    units: u64,
+    balance: i64,
+    #[serde(skip)]
+    is_add: bool,
+}
+
+impl CreditedView {
+    pub(crate) fn new(policy: String, change: CreditChange, credited: Credited) -> Self {
+        let Credited { changed, units, balance, .. } = credited;
+        CreditedView { policy, is_add: change.units.is_some(), key: change.key, id: change.id, changed, units, balance }
+    }
+
+    /// Returns the warning for a change that was recorded, but has not moved the balance.
+    pub(crate) fn warning(&self) -> Option<&'static str> {
+        (self.changed && self.units == 0).then_some(match self.is_add {
+            true => {
+                "the lot had already expired, so its units are lost; add them with a later --expires and a new --id"
+            }
+            false => "the lot was spent, or the key had none with this ID; `quorate credits get` lists its lots",
+        })
+    }
+}
+
+impl View for CreditedView {
+    fn table(&self) -> String {
+        let (id, units) = (&self.id, count(self.units));
+        let outcome = match (self.is_add, self.changed) {
+            (true, true) => format!("added {units} as lot {id}"),
+            (true, false) => format!("lot {id} was already added or voided, so nothing changed"),
+            (false, true) => format!("voided lot {id}, which had {units} left"),
+            (false, false) => format!("lot {id} had already ended, so nothing changed"),
+        };
+        let line = format!("{} {}: {outcome}; balance {}", self.policy, self.key, signed(self.balance));
+        format!("{}\n", escape::line(&line))
+    }
+}
+
+/// A key's balance, and its lots in spending order.
+#[derive(Debug, Serialize)]
+pub(crate) struct WalletView {
+    policy: String,
+    key: String,
+    balance: i64,
+    lots: Vec<LotView>,
+}
+
+impl WalletView {
+    pub(crate) fn new(policy: String, KeyCredits { key, balance, lots, .. }: KeyCredits) -> Self {
+        WalletView { policy, key, balance, lots: lots.into_iter().map(LotView::from).collect() }
+    }
+}
+
+impl View for WalletView {
+    fn table(&self) -> String {
+        let (policy, key) = (escape::line(&self.policy), escape::line(&self.key));
+        let mut text = format!("{policy} {key}: balance {}\n", signed(self.balance));
+        if !self.lots.is_empty() {
+            text += &table(LotView::COLUMNS, LotView::NUMBERS, self.lots.iter().map(LotView::cells));
+        }
+        text
+    }
+}
+
+/// One lot. Times are in RFC 3339.
+#[derive(Debug, Serialize)]
+pub(crate) struct LotView {
+    id: String,
+    units: u64,
+    left: u64,
+    lost: u64,
+    expires: Option<String>,
+    voided_at: Option<String>,
+}
+
+impl From<CreditLot> for LotView {
+    fn from(CreditLot { id, units, left, lost, expires, voided_at, .. }: CreditLot) -> Self {
+        LotView { id, units, left, lost, expires: expires.map(time), voided_at: voided_at.map(time) }
+    }
+}
+
+impl Row for LotView {
+    const NAME: &str = "lots";
+    const FIELDS: &[&str] = &["id", "units", "left", "lost", "expires", "voided_at"];
+    const COLUMNS: &[&str] = &["ID", "UNITS", "LEFT", "LOST", "EXPIRES", "VOIDED"];
+    const NUMBERS: &[&str] = &["UNITS", "LEFT", "LOST"];
+
+    fn fields(&self) -> Vec<String> {
+        let [units, left, lost] = [self.units, self.left, self.lost].map(|number| number.to_string());
+        let [expires, voided_at] = [self.expires.clone(), self.voided_at.clone()].map(Option::unwrap_or_default);
+        vec![guarded(&self.id), units, left, lost, expires, voided_at]
+    }
+
+    fn cells(&self) -> Vec<String> {
+        let [units, left, lost] = [self.units, self.left, self.lost].map(count);
+        vec![self.id.clone(), units, left, lost, or_dash(self.expires.clone()), or_dash(self.voided_at.clone())]
+    }
+
+    /// Keeps the spending order.
+    fn order(&self, _: &Self) -> Ordering {
+        Ordering::Equal
+    }
+}
+
+/// One key of `credits ls`.
+#[derive(Debug, Serialize)]
+pub(crate) struct BalanceView {
+    key: String,
+    balance: i64,
+}
+
+impl From<KeyCredits> for BalanceView {
+    fn from(KeyCredits { key, balance, .. }: KeyCredits) -> Self {
+        BalanceView { key, balance }
+    }
+}
+
+impl Row for BalanceView {
+    const NAME: &str = "balances";
+    const FIELDS: &[&str] = &["key", "balance"];
+    const COLUMNS: &[&str] = &["KEY", "BALANCE"];
+    const NUMBERS: &[&str] = &["BALANCE"];
+
+    fn fields(&self) -> Vec<String> {
+        vec![guarded(&self.key), self.balance.to_string()]
+    }
+
+    fn cells(&self) -> Vec<String> {
+        vec![self.key.clone(), signed(self.balance)]
+    }
+
+    fn order(&self, other: &Self) -> Ordering {
+        self.key.cmp(&other.key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn added(changed: bool, units: u64) -> CreditedView {
+        let (policy, key, id) = ("api".into(), "acme".into(), "a\nb".into());
+        CreditedView { policy, key, id, changed, units, balance: -1_500, is_add: true }
+    }
+
+    #[test]
+    fn add_tells_a_repeat_from_an_expired_lot() {
+        let (new, repeat, expired) = (added(true, 5_000), added(false, 0), added(true, 0));
+        assert_eq!(new.table(), "api acme: added 5,000 as lot a\\nb; balance -1,500\n");
+        assert_eq!(
+            repeat.table(),
+            "api acme: lot a\\nb was already added or voided, so nothing changed; balance -1,500\n"
+        );
+        assert_eq!((new.warning(), repeat.warning()), (None, None));
+        assert!(expired.warning().unwrap().starts_with("the lot had already expired"));
+    }
+
+    #[test]
+    fn csv_guards_text_and_keeps_a_debt_a_number() {
+        assert_eq!(BalanceView { key: "=1".into(), balance: -1_500 }.fields(), ["'=1", "-1500"]);
+        let lot = LotView { id: "007".into(), units: 9, left: 4, lost: 0, expires: None, voided_at: None };
+        assert_eq!(lot.fields(), ["'007", "9", "4", "0", "", ""]);
+    }
+}
