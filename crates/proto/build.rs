@@ -23,7 +23,7 @@ const FILES: [&str; 12] = [
 ];
 
 /// The requests in which an unknown field is an error, because ignoring it would store less than the caller asked for.
-const STRICT: [&str; 7] = [
+const STRICT: [&str; 8] = [
     "PolicyApplyRequest",
     "PolicyCommitRequest",
     "TokenCreateRequest",
@@ -31,6 +31,7 @@ const STRICT: [&str; 7] = [
     "CertificateRevokeRequest",
     "PlanAssignRequest",
     "PlanChangeRequest",
+    "CreditsChangeRequest",
 ];
 
 /// The messages that were released with `Eq` and `Hash`, and now contain repeated messages, for which prost derives neither.
@@ -72,10 +73,10 @@ impl ServiceGenerator for Services {
         for method in &mut service.methods {
             method.options.deprecated = None;
         }
-        // `Requests` has gained methods. In a service with streams, defaults would remove the associated types.
+        // These have gained methods. In a service with streams, defaults would remove the associated types.
         let mut tonic = tonic_prost_build::configure()
             .codec_path("crate::codec::CountingCodec")
-            .generate_default_stubs(service.name == "Requests")
+            .generate_default_stubs(matches!(&*service.name, "Requests" | "Keys" | "Plans"))
             .service_generator();
         tonic.generate(service, code);
         tonic.finalize(code);

@@ -197,7 +197,8 @@ mod tests {
         assert_eq!(budget_left(&frame, v1::Frame::SHAPE, parts - 1), None);
         assert!(parts <= caps::MESSAGE_PARTS, "the largest valid frame must be within the limit");
 
-        let names = v1::PolicyRemoveRequest { names: vec![String::new(); 7], expected_version: 1 };
+        let names =
+            v1::PolicyRemoveRequest { names: vec![String::new(); 7], expected_version: 1, discard_credits: false };
         assert_eq!(budget_left(&names, v1::PolicyRemoveRequest::SHAPE, 8), Some(1));
         let status = v1::NodeStatus { false_positives: [("a".to_owned(), 1)].into(), ..v1::NodeStatus::default() };
         assert_eq!(budget_left(&status, v1::NodeStatus::SHAPE, 8), Some(7));
@@ -205,8 +206,11 @@ mod tests {
 
     #[test]
     fn shortest_message_over_the_limit_is_rejected() {
-        let mut smallest =
-            v1::PolicyRemoveRequest { names: vec![String::new(); caps::MESSAGE_PARTS], expected_version: 0 };
+        let mut smallest = v1::PolicyRemoveRequest {
+            names: vec![String::new(); caps::MESSAGE_PARTS],
+            expected_version: 0,
+            discard_credits: false,
+        };
         assert!(v1::PolicyRemoveRequest::SHAPE.fits(&smallest.encode_to_vec()));
         smallest.names.push(String::new());
         assert!(!v1::PolicyRemoveRequest::SHAPE.fits(&smallest.encode_to_vec()));

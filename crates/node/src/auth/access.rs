@@ -163,11 +163,11 @@ impl Access {
     }
 
     /// Records an action on `key` under `policy`, without waiting. A client's key is left out, unless the client
-    /// resets it: the log must show whose lockout was lifted.
+    /// resets or unblocks it: the log must show whose lockout was lifted.
     pub(crate) fn audit(&self, action: Action, policy: &str, key: &[u8], detail: &str) {
         let Some(call) = &self.0 else { return };
         let mut entry = self.entry(action, policy.to_owned(), detail.to_owned(), (call.context.now)());
-        if action == Action::KeyReset || self.may(Permission::Override) {
+        if matches!(action, Action::KeyReset | Action::KeyUnblock) || self.may(Permission::Override) {
             entry.key = String::from_utf8_lossy(key).into_owned();
         }
         self.queue_entry(entry);

@@ -23,7 +23,7 @@ pub(crate) enum Permission {
     /// A block of at most an hour.
     Block,
     LongBlock,
-    /// A client's token can have this permission too.
+    /// Resetting or unblocking a key. A client's token can have this permission too.
     Reset,
     /// Setting or removing an override.
     Override,
@@ -79,6 +79,7 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Keys/Renew"), CLIENTS),
     (Call("/quorate.v1.Keys/Release"), CLIENTS),
     (Call("/quorate.v1.Keys/Reset"), CLIENTS),
+    (Call("/quorate.v1.Keys/Unblock"), CLIENTS),
     (Call("/quorate.v1.Keys/OverrideSet"), KEY_MANAGERS),
     (Call("/quorate.v1.Keys/OverrideRemove"), KEY_MANAGERS),
     (Call("/quorate.v1.Keys/OverrideList"), USAGE_READERS),
@@ -92,6 +93,9 @@ const RULES: &[(Subject, &[Role])] = &[
     (Call("/quorate.v1.Plans/Members"), USAGE_READERS),
     (Call("/quorate.v1.Plans/UsageList"), USAGE_READERS),
     (Call("/quorate.v1.Plans/UsageGet"), USAGE_READERS),
+    (Call("/quorate.v1.Plans/CreditsChange"), KEY_MANAGERS),
+    (Call("/quorate.v1.Plans/CreditsGet"), USAGE_READERS),
+    (Call("/quorate.v1.Plans/CreditsList"), USAGE_READERS),
     (Call("/quorate.v1.Monitoring/Activity"), VIEWERS),
     (Call("/quorate.v1.Monitoring/Diagnostics"), VIEWERS),
     (Call("/quorate.v1.Monitoring/Memory"), VIEWERS),

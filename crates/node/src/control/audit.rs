@@ -30,8 +30,9 @@ const BASIC_KINDS: usize = 4;
 
 /// Returns the index of the entry's kind.
 pub(crate) fn kind(entry: &AuditEntry) -> usize {
-    // Assignments share the limit of overrides, which the same principals can set.
-    let action = if entry.action.starts_with("plan.") { "override." } else { &entry.action };
+    // Assignments and credits share the limit of overrides, which the same principals can set.
+    let is_billing = entry.action.starts_with("plan.") || entry.action.starts_with("credits.");
+    let action = if is_billing { "override." } else { &entry.action };
     PREFIXES.iter().take_while(|prefix| !action.starts_with(**prefix)).count()
 }
 

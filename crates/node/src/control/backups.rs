@@ -69,14 +69,14 @@ impl ControlState {
     fn final_after_at(&self, policy: &str, at_us: i64) -> Option<Micros> {
         let version = self.history.iter().rfind(|record| record.at.0 <= at_us)?.version;
         if version == self.policy_defs().version() {
-            return Some(self.policy_defs().named(policy)?.final_after.unwrap_or_default());
+            return Some(self.policy_defs().named(policy)?.closing_time());
         }
         let mut rewind = self.revisions.rewind(self.policy_defs());
         while rewind.version() > version {
             rewind.undo()?;
         }
         let earlier = rewind.into_set().policies.into_iter().find(|earlier| earlier.name == policy)?;
-        Some(def_from_wire(&earlier).ok()?.final_after.unwrap_or_default())
+        Some(def_from_wire(&earlier).ok()?.closing_time())
     }
 
     /// Returns the gaps in microseconds since the Unix epoch, oldest first.

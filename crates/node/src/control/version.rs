@@ -72,6 +72,10 @@ impl Feature {
     pub(super) const AUDIT_SHARES: Feature = Feature { version: 5, name: "shares of the audit log" };
     /// Refunding a check by its request ID.
     pub(crate) const REFUNDS_BY_ID: Feature = Feature { version: 6, name: "a refund by request ID" };
+    /// Adding, voiding and reading credits.
+    pub(crate) const CREDITS: Feature = Feature { version: 6, name: "using credits" };
+    /// Lifting a block without a reset.
+    pub(crate) const UNBLOCK: Feature = Feature { version: 6, name: "unblocking a key" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 

@@ -83,7 +83,8 @@ impl ShardMetrics {
                     self.lease_slices[usize::from(!is_granted)].fetch_add(1, Ordering::Relaxed);
                     true
                 }
-                _ => true,
+                // A change of credits is answered in the form of a decision.
+                _ => !matches!(command, ShardCommand::Credit(_)),
             }
         });
         self.count_verdicts(decided.map(|(_, answer)| answer), in_force);

@@ -185,6 +185,8 @@ fn decision_to_wire(decision: &quorate_client::Decision, snapshot: &TopologySnap
         remaining: one.remaining,
         reset_after_us: us(one.reset_after),
         used: Some(one.used),
+        credits: one.credits(),
+        reason: one.reason().map_or_else(String::new, |reason| reason.name().to_owned()),
         retry_after_us: one.retry_after.map(us),
         delay_us: one.delay.map(us),
         permit: permit(one, snapshot),

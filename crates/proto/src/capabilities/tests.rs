@@ -227,7 +227,10 @@ fn values_of<E: TryFrom<i32>>() -> Vec<i32> {
 #[test]
 fn every_field_and_value_of_a_policy_is_released_or_a_feature() {
     assert_eq!(v1::Policy::SHAPE.numbers, [1, 2, 3, 4, 5, 6, 7, 14, 8, 9, 10, 11, 12, 13, 16, 17]);
-    assert_eq!(v1::AlgorithmWithOptions::SHAPE.numbers, [3, 4, 5, 6, 7, 1, 2, 8, 9, 10, 11, 12, 13, 14, 15, 16]);
+    assert_eq!(
+        v1::AlgorithmWithOptions::SHAPE.numbers,
+        [3, 4, 5, 6, 7, 1, 2, 8, 9, 10, 11, 12, 13, 14, 15, 16, 17, 18]
+    );
     assert_eq!(v1::Calendar::SHAPE.numbers, [1, 2, 3]);
     assert_eq!(v1::TimeZone::SHAPE.numbers, [1, 2]);
     assert_eq!(values_of::<v1::calendar::Period>(), [0, 1, 2, 3, 4, 5]);

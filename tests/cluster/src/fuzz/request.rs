@@ -50,7 +50,8 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let refund = v1::Refund { receipt: Some(v1::Receipt::default()), charges: vec![v1::Charge::default(); 3] };
     let operation = v1::Operation { place: 300, operation: Some(v1::operation::Operation::Refund(refund)) };
     let frame = v1::Frame { keys: vec![b'k'; 9].into(), operations: vec![operation; 2], ..v1::Frame::default() };
-    let names = v1::PolicyRemoveRequest { names: vec![String::new(), "a".into()], expected_version: 1 };
+    let names =
+        v1::PolicyRemoveRequest { names: vec![String::new(), "a".into()], expected_version: 1, discard_credits: false };
     let set = v1::PolicySet { version: 1, policies: vec![v1::Policy { id: 1, ..v1::Policy::default() }; 2] };
     let update = v1::TopologyUpdate { epoch: 1, policies: Some(set), ..v1::TopologyUpdate::default() };
     vec![

@@ -45,12 +45,12 @@ impl Nodes {
         Nodes { channels: endpoints.iter().map(connect).collect(), calls: Cell::new(0) }
     }
 
-    fn next(&self) -> Channel {
+    pub(crate) fn next_channel(&self) -> Channel {
         self.channels[self.calls.replace(self.calls.get() + 1) % self.channels.len()].clone()
     }
 
     pub(crate) fn keys(&self) -> KeysClient<Channel> {
-        KeysClient::new(self.next())
+        KeysClient::new(self.next_channel())
     }
 
     async fn check_with(
@@ -67,8 +67,9 @@ impl Nodes {
             limit,
             ..Default::default()
         }];
-        let answer =
-            ChecksClient::new(self.next()).check(v1::CheckRequest { caller_limits, ..Default::default() }).await?;
+        let answer = ChecksClient::new(self.next_channel())
+            .check(v1::CheckRequest { caller_limits, ..Default::default() })
+            .await?;
         Ok(answer.into_inner().limits.remove(0))
     }
 

@@ -15,6 +15,7 @@ mod coordinators;
 mod crash_loop;
 mod crashes;
 mod credentials;
+mod credits;
 mod denials;
 mod dialing;
 mod envoy;

@@ -17,7 +17,7 @@ const EVERY_FIELD: &str = r#"policy = [
     { name = "log", algorithm = "sliding_log", limit = 3, window = "1s", on_unavailable = "local", share = 0.25 },
     { name = "month", algorithm = "fixed_window", limit = 7, calendar = "month", timezone = "Asia/Tokyo", starts_on = 15 },
     { name = "permits", algorithm = "concurrency", limit = 2, ttl = "30s", track_keys = false },
-    { name = "quarter", algorithm = "fixed_window", limit = 6, calendar = "quarter", anchor = "2024-01-31T09:30:00", record_usage = true, final_after = "1h" },
+    { name = "quarter", algorithm = "fixed_window", limit = 6, calendar = "quarter", anchor = "2024-01-31T09:30:00", record_usage = true, final_after = "1h", credits = true, keep_usage = "400d" },
     { name = "window", algorithm = "fixed_window", limit = 5, window = "1h", on_full = "evict", description = "Hourly" },
 ]
 plan = [{ name = "pro", limits.quarter = { limit = 60 } }]"#;

@@ -25,6 +25,7 @@ const FLOORS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/f
 const REMOVALS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/removals.tar.gz");
 const LAG_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/lag.tar.gz");
 const ENDED_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/ended.tar.gz");
+const CREDITS_FIXTURE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../fixtures/credits.tar.gz");
 const ESCROW_ENTRIES: u64 = 200;
 const DAY_US: i64 = 86_400_000_000;
 
@@ -585,4 +586,59 @@ fn write_ended_fixture() {
         entry(settle, IdempotencyKey::of_follow_up(&RESERVED, [3; 16], Stamp(ttl.0)), None),
     ];
     write(ENDED_FIXTURE, &log);
+}
+
+#[test]
+fn snapshot_in_the_credits_fixture_has_its_lots_its_debt_and_its_kept_totals() {
+    let (_, restored) = verified(CREDITS_FIXTURE);
+    let (stamp, policy) = (restored.stamp(), PolicyId(1));
+    let credits = |key| restored.key_credits(stamp, policy, subject::fingerprint(0, key), "").expect("a balance");
+    assert_eq!([0, 1].map(|key| credits(key).balance), [75, -7]);
+    let lots = credits(0).lots;
+    let lots = Vec::from_iter(lots.iter().map(|lot| (lot.id.as_str(), lot.left, lot.lost)));
+    assert_eq!(lots, [("gift", 0, 3), ("order", 75, 0), ("disputed", 0, 50)]);
+    let totals = restored.key_usage(stamp, policy, subject::fingerprint(0, 0), b"").expect("the policy records usage");
+    assert_eq!(Vec::from_iter(totals.iter().map(|total| (total.used, total.from_credits))), [(15, 5); 6]);
+    assert_eq!(restored.key_status(stamp, policy, subject::fingerprint(0, 1)).expect("a status").blocked_until, None);
+}
+
+#[test]
+#[ignore = "writes tests/fixtures/credits.tar.gz"]
+fn write_credits_fixture() {
+    let (version, policy) = (ShardVersion::CREDITS, PolicyId(1));
+    let install = |number: u64, day: i64, kept_days: i64| {
+        let mut def = PolicyDef::new("w", AlgorithmDef::FixedWindow { limit: 10, window: Micros(DAY_US) });
+        (def.record_usage, def.credits, def.keep_usage) = (true, true, Some(Micros(kept_days * DAY_US)));
+        let change = replacement(&PolicyDefs::new(PolicyVersion(number), [def.with_id(policy)]));
+        ShardEntry::Policies { stamp: Stamp(day * DAY_US), change }
+    };
+    let batch =
+        |day: i64, command: ShardCommand| ShardEntry::batch(version, Stamp(day * DAY_US), [CommandList::of([command])]);
+    let [buyer, debtor] = [0, 1].map(|key| subject::fingerprint(0, key));
+    let credit = |change| ShardCommand::credit(policy, buyer, change);
+    let add = |id: &str, units| CreditChange::add(subject::key_text(0), id, units);
+    let once = |number: u8, command: ShardCommand| {
+        let record = IdempotencyKey::new([number; 16], [0; 16], Retention::key_for(Micros(DAY_US)));
+        command.once(record).expect("a change can have a record").with_record_options(RecordOptions::new("(changes)"))
+    };
+    let limits = [Limit { policy, key: buyer, cost: Cost::new(15).expect("the cost is valid") }].into();
+    let check = ShardCommand::Check(Check { limits, ..Check::default() });
+    let mut log = vec![
+        ShardEntry::Upgrade(version),
+        install(1, 0, 90),
+        batch(0, credit(add("gift", 8).expires(Expiry::PeriodEnd))),
+        batch(0, credit(add("order", 100).expires(Stamp(30 * DAY_US)))),
+        batch(0, credit(add("disputed", 50))),
+    ];
+    log.extend((0..6).map(|day| batch(day, check.clone())));
+    log.extend([
+        batch(5, once(1, credit(CreditChange::void(subject::key_text(0), "disputed")))),
+        batch(5, ShardCommand::credit(policy, debtor, CreditChange::void(subject::key_text(1), "unknown"))),
+        batch(5, ShardCommand::Adjust { policy, key: debtor, units: 17, window: None }),
+        batch(5, ShardCommand::clear(policy, debtor)),
+        batch(5, ShardCommand::block(policy, debtor, Micros(DAY_US))),
+        batch(5, once(2, ShardCommand::unblock(policy, debtor))),
+        install(2, 5, 400),
+    ]);
+    write(CREDITS_FIXTURE, &log);
 }

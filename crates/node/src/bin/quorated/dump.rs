@@ -276,7 +276,13 @@ fn kind(command: &ShardCommand) -> &'static str {
         C::OpenNextSession | C::OpenSession => "open_session",
         C::CloseSession(_) => "close_session",
         C::Bounds(_) => "bounds",
-        _ => "other",
+        // Nodes always give these an idempotency record.
+        _ => match command.unwrapped() {
+            C::Credit(credit) if credit.change.units.is_some() => "add_credits",
+            C::Credit(_) => "void_credits",
+            C::Unblock { .. } => "unblock",
+            _ => "other",
+        },
     }
 }
 

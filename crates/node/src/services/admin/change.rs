@@ -46,6 +46,7 @@ pub(super) async fn apply(
     timeout: Duration,
 ) -> Result<v1::PolicyApplyResponse, Status> {
     let (cluster, dry_run) = (&*admin.cluster, request.dry_run);
+    let discards_credits = request.discard_credits;
     let requested = apply_from_wire(request, cluster.now())?.by(caller, state.cluster_version);
     let deadline = Instant::now() + timeout;
     let mut done = loop {
@@ -53,6 +54,9 @@ pub(super) async fn apply(
         let time_left = || deadline.saturating_duration_since(Instant::now());
         state.ensure_defs_allowed(put.defs()).map_err(|error| Status::failed_precondition(error.to_string()))?;
         admin.ensure_plans_in_use_stay(&put, time_left()).await?;
+        if !discards_credits {
+            admin.ensure_balances_stay(&put, time_left()).await?;
+        }
         if dry_run {
             break preview(&state, &put)?;
         }

@@ -10,6 +10,7 @@ pub(crate) mod catch_up;
 mod certificates;
 pub(crate) mod change;
 mod cluster;
+mod credits;
 mod history;
 pub(crate) mod members;
 mod plans;
@@ -36,6 +37,7 @@ use quorate_proto::v1::policy_history_server::PolicyHistoryServer;
 use quorate_proto::v1::security_server::SecurityServer;
 use quorate_proto::v1::shards_server::ShardsServer;
 use quorate_proto::v1::{self, admin_server};
+use tokio::time::Instant;
 use tonic::service::Routes;
 use tonic::{Code, Request, Response, Status};
 
@@ -63,8 +65,8 @@ pub struct Admin<C> {
     status_queries: StatusQueries,
     /// The slots for backups in progress, limited per client address.
     backup_slots: PerAddressBudget,
-    /// Counts the keys of plans. Without it, no plan can be removed. It is wrapped so that the service stays
-    /// `UnwindSafe`, as released. Counting changes nothing.
+    /// Reads the keys of plans, and balances. Without it, no plan and no `credits` can be removed. It is wrapped so that
+    /// the service stays `UnwindSafe`, as released. Reading changes nothing.
     keys: Option<AssertUnwindSafe<Keys<C>>>,
 }
 
@@ -176,9 +178,15 @@ impl<C: Cluster> Admin<C> {
         self.confirmed_state(&request).await?;
         let timeout = handler_timeout(request.metadata(), caps::ADMIN_TIMEOUT);
         let entry = self.entry(&request, Action::PolicyRemove, String::new(), message);
+        let deadline = Instant::now() + timeout;
+        let time_left = || deadline.saturating_duration_since(Instant::now());
+        let discards_credits = request.get_ref().discard_credits;
         let put = change::remove_from_wire(request.into_inner(), self.cluster.now())?;
         self.ensure_plans_in_use_stay(&put, timeout).await?;
-        change::put_policies(&*self.cluster, put, entry, timeout).await.map(|done| self.respond(done))
+        if !discards_credits {
+            self.ensure_balances_stay(&put, time_left()).await?;
+        }
+        change::put_policies(&*self.cluster, put, entry, time_left()).await.map(|done| self.respond(done))
     }
 
     /// Collects the status of the whole cluster, sharing the work with concurrent callers.

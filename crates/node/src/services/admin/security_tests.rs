@@ -72,7 +72,13 @@ async fn history_has_each_change_with_its_message_and_definitions() {
     for _ in 0..2 {
         commit(admin, Change::Apply(apply(vec![window("a", 2), window("b", 1)])), "sale").await.unwrap();
     }
-    let remove = |name: &str| Change::Remove(v1::PolicyRemoveRequest { names: vec![name.into()], expected_version: 0 });
+    let remove = |name: &str| {
+        Change::Remove(v1::PolicyRemoveRequest {
+            names: vec![name.into()],
+            expected_version: 0,
+            discard_credits: false,
+        })
+    };
     assert_eq!(commit(admin, remove("c"), "typo").await.unwrap_err().code(), Code::NotFound);
     let too_long = "x".repeat(caps::POLICY_MESSAGE_BYTES + 1);
     assert_eq!(commit(admin, remove("b"), &too_long).await.unwrap_err().code(), Code::InvalidArgument);

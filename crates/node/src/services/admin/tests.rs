@@ -246,7 +246,7 @@ async fn apply(cluster: &Arc<FakeCluster>, request: v1::PolicyApplyRequest) -> R
 
 async fn remove(cluster: &Arc<FakeCluster>, names: &[&str]) -> Result<v1::PolicyApplyResponse, Status> {
     let names = names.iter().map(|&name| name.to_owned()).collect();
-    let request = v1::PolicyRemoveRequest { names, expected_version: 0 };
+    let request = v1::PolicyRemoveRequest { names, expected_version: 0, discard_credits: false };
     Admin::new(Arc::clone(cluster)).policy_remove(Request::new(request)).await.map(Response::into_inner)
 }
 

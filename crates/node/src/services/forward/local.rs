@@ -109,6 +109,18 @@ impl Forwarder {
             Call::PlanSizes(_) => reply = self.plan_sizes(&*led()?, budget).await?,
             Call::Usage(request) => reply = self.list_usage(&*led()?, &request, &cursor, budget).await?,
             Call::KeyUsage(request) => reply.usage = self.key_usage(&state, &*led()?, &request, budget).await?,
+            Call::Credit(request) => {
+                reply.credited = self.change_credits(&state, &*led()?, &request, &attempt, budget).await?;
+            }
+            Call::KeyCredits(request) => reply = self.key_credits(&state, &*led()?, &request, budget).await?,
+            Call::Balances(request) => reply = self.balances(&*led()?, &request, &cursor, budget).await?,
+            Call::Unblock(request) => {
+                let handle = led()?;
+                let policy = existing_policy(&handle.sequencer.reader().policies(), &request.policy)?;
+                let command = ShardCommand::unblock(policy, fingerprint(&state, policy, &request.key));
+                let answer = self.change_one(&handle, command, &attempt, budget).await?;
+                reply.unblocked = Some(v1::UnblockResponse { was_blocked: matches!(answer, Answer::Undone(1)) });
+            }
             Call::HotKeys(request) => {
                 let policy = state.policy_defs().named(&request.policy);
                 if policy.is_none() && !request.policy.is_empty() {
@@ -199,9 +211,7 @@ impl Forwarder {
         let policies = reader.policies();
         let (mut outcomes, mut commands) = (Vec::new(), Vec::new());
         for (place, wire) in (0..).zip(request.overrides) {
-            let policy = policy_id(&policies, &wire.policy).ok_or_else(|| {
-                error(ErrorCode::UnknownPolicy, format!("policy {:?} has just been removed", wire.policy))
-            })?;
+            let policy = existing_policy(&policies, &wire.policy)?;
             let key = fingerprint(state, policy, &wire.key);
             let command = if wire.numbers.is_some() {
                 let value =
@@ -228,9 +238,9 @@ impl Forwarder {
             let change = v1::OverrideChange { current, previous, given_back: 0 };
             outcomes.push(v1::OverrideOutcome { change: Some(change), error: None });
         }
-        for Changed { place, answer } in self.change_once(&handle, commands, attempt, budget).await? {
+        for Changed { place, answer, is_new } in self.change_once(&handle, commands, attempt, budget).await? {
             let Some(outcome) = outcomes.get_mut(place) else { continue };
-            match (answer, &mut outcome.change) {
+            match (is_new.then_some(answer), &mut outcome.change) {
                 (Some(Answer::Refused(refusal)), _) => outcome.error = Some(refusal_to_wire(&refusal)),
                 (Some(Answer::Decision(decision)), Some(change)) => {
                     change.given_back = decision.limits.first().map_or(0, |limit| limit.cost.get());
@@ -250,6 +260,11 @@ pub(super) fn read<R>(handle: &ShardHandle, read: impl FnOnce(&Shard) -> R) -> R
 
 fn policy_id(policies: &quorate_core::PolicyDefs, name: &str) -> Option<PolicyId> {
     policies.named(name).map(|policy| policy.id)
+}
+
+fn existing_policy(policies: &quorate_core::PolicyDefs, name: &str) -> Result<PolicyId, v1::Error> {
+    policy_id(policies, name)
+        .ok_or_else(|| error(ErrorCode::UnknownPolicy, format!("policy {name:?} has just been removed")))
 }
 
 pub(super) fn fingerprint(state: &ControlState, policy: PolicyId, key: &str) -> Fingerprint {
@@ -286,7 +301,11 @@ fn explain(
     let mut statuses: Vec<KeyStatus> = if request.policy.is_empty() {
         let all = shard.policy_defs().iter().filter_map(|policy| status(policy.id));
         let notable = all.filter(|status| {
-            status.has_state || status.overridden.is_some() || status.assignment.is_some() || status.forfeit.is_some()
+            status.has_state
+                || status.overridden.is_some()
+                || status.assignment.is_some()
+                || status.forfeit.is_some()
+                || status.credits.is_some_and(|balance| balance != 0)
         });
         notable.chain(also.iter().copied().map(PolicyId).filter_map(status)).collect()
     } else {
@@ -310,6 +329,7 @@ fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Op
         unlimited: policy.mode == Mode::Disabled || status.unlimited,
         assignment: status.assignment.as_ref().map(assignment_to_wire),
         used: status.used,
+        credits: status.credits,
         ..v1::KeyReport::default()
     };
     if !report.unlimited {

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use quorate_core::reasons::Reason;
-use quorate_core::{Answer, Assign, Cursor, Micros, Page, PolicyId, Shard, ShardCommand, ShardVersion, WindowUsage};
+use quorate_core::{Answer, Assign, Cursor, Micros, Page, PolicyDef, Shard, ShardCommand, ShardVersion, WindowUsage};
 use quorate_proto::convert::{assignment_to_wire, refusal_to_wire};
 use quorate_proto::convert::{plan_change_from_wire, preview_to_wire, subscription_to_wire};
 use quorate_proto::v1::portion::Amount;
@@ -61,9 +61,10 @@ impl Forwarder {
             }
             results.push((command, foreseen.map(|(result, _)| result)));
         }
-        for Changed { place, answer } in self.change_once(handle, commands, attempt, budget).await? {
+        for Changed { place, answer, is_new } in self.change_once(handle, commands, attempt, budget).await? {
             let Some((command, outcome)) = results.get_mut(place) else { continue };
             let Ok(result) = outcome else { continue };
+            let answer = is_new.then_some(answer);
             result.ignored = matches!(&answer, Some(Answer::Refused(it)) if it.reason() == Some(Reason::StaleChange));
             // Another attempt, another change or the end of a period may have come between the preview and the commit.
             // If a split has taken the key since the commit, the shard has nothing newer than the preview.
@@ -131,12 +132,13 @@ impl Forwarder {
     ) -> Result<v1::KeysReply, v1::Error> {
         let from = Cursor::from_bytes(cursor);
         self.confirm_leadership(handle, from.is_none(), budget).await?;
-        let (page, reply) = read(handle, |shard| {
+        let ((page, reply), has_credits) = read(handle, |shard| {
             let (policy, max) = (recording_policy(shard, &request.policy)?, step_size(request.page_size));
-            Ok(with_position(shard, shard.recorded_usage(shard.stamp(), policy, from.unwrap_or_default(), max)))
+            let page = shard.recorded_usage(shard.stamp(), policy.id, from.unwrap_or_default(), max);
+            Ok((with_position(shard, page), policy.credits))
         })??;
         let wanted = page.iter().filter(|window| is_wanted(request, window));
-        Ok(v1::KeysReply { usage: wanted.map(usage_to_wire).collect(), ..reply })
+        Ok(v1::KeysReply { usage: wanted.map(|window| usage_to_wire(window, has_credits)).collect(), ..reply })
     }
 
     pub(super) async fn key_usage(
@@ -149,16 +151,16 @@ impl Forwarder {
         self.confirm_leadership(handle, true, budget).await?;
         read(handle, |shard| {
             let policy = recording_policy(shard, &request.policy)?;
-            let key = fingerprint(state, policy, &request.key);
+            let key = fingerprint(state, policy.id, &request.key);
             ensure_owned(shard, Some(key.ring))?;
-            let windows = shard.key_usage(shard.stamp(), policy, key, request.key.as_bytes());
-            Ok(windows.iter().flatten().map(usage_to_wire).collect())
+            let windows = shard.key_usage(shard.stamp(), policy.id, key, request.key.as_bytes());
+            Ok(windows.iter().flatten().map(|window| usage_to_wire(window, policy.credits)).collect())
         })?
     }
 
     /// Makes sure that the applied state has every command that was answered before this call. With `advances_time`, or
     /// without the leader lease, that takes a commit, which also brings the shard's time up to the present.
-    async fn confirm_leadership(
+    pub(super) async fn confirm_leadership(
         &self,
         handle: &ShardHandle,
         advances_time: bool,
@@ -183,18 +185,18 @@ fn outcome(result: Result<v1::PlanChangeResult, v1::Error>) -> v1::AssignmentOut
     }
 }
 
-fn step_size(page_size: u32) -> usize {
+pub(super) fn step_size(page_size: u32) -> usize {
     caps::LISTING_STEP_KEYS.min(page_size as usize)
 }
 
 /// Returns the items of `page`, and a reply that says where the listing continues.
-fn with_position<T>(shard: &Shard, page: Page<T>) -> (Vec<T>, v1::KeysReply) {
+pub(super) fn with_position<T>(shard: &Shard, page: Page<T>) -> (Vec<T>, v1::KeysReply) {
     let next_cursor = page.next.map_or_else(Bytes::new, |next| Bytes::copy_from_slice(&next.to_bytes()));
     (page.items, v1::KeysReply { next_cursor, current_range: Some(range_to_wire(shard.arc())), ..Default::default() })
 }
 
-fn recording_policy(shard: &Shard, name: &str) -> Result<PolicyId, v1::Error> {
-    let policy = shard.policy_defs().named(name).filter(|policy| policy.record_usage).map(|policy| policy.id);
+fn recording_policy<'s>(shard: &'s Shard, name: &str) -> Result<&'s PolicyDef, v1::Error> {
+    let policy = shard.policy_defs().named(name).filter(|policy| policy.record_usage);
     policy.ok_or_else(|| error(ErrorCode::Invalid, format!("policy {name:?} has just stopped recording usage")))
 }
 
@@ -211,7 +213,7 @@ fn is_wanted(request: &v1::UsageListRequest, window: &WindowUsage) -> bool {
     is_over && has_plan && (window.is_closing || window.has_ended == request.ended)
 }
 
-fn usage_to_wire(window: &WindowUsage) -> v1::WindowUsage {
+fn usage_to_wire(window: &WindowUsage, has_credits: bool) -> v1::WindowUsage {
     v1::WindowUsage {
         key: String::from_utf8_lossy(&window.key).into_owned(),
         plan: window.plan.as_deref().unwrap_or_default().to_owned(),
@@ -222,5 +224,6 @@ fn usage_to_wire(window: &WindowUsage) -> v1::WindowUsage {
         ended: window.has_ended,
         incomplete: false,
         closing: window.is_closing,
+        from_credits: (has_credits || window.from_credits > 0).then_some(window.from_credits),
     }
 }

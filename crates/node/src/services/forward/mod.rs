@@ -12,6 +12,7 @@
 
 pub(super) mod errors;
 mod local;
+mod local_credits;
 mod local_plans;
 mod relay;
 mod remainder;

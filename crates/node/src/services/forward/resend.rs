@@ -1,4 +1,4 @@
-//! Keeps a delayed attempt of a change of plans or overrides from undoing a later change.
+//! Keeps a delayed attempt of a change of plans, overrides, credits or blocks from undoing a later change.
 //!
 //! All attempts of a call have one ID, from which each key's idempotency record is derived. The first attempt of a call with
 //! many keys only looks its records up, so that an import takes no memory for them.
@@ -10,13 +10,16 @@ use bytes::Bytes;
 use prost::Message;
 use quorate_core::reasons::Reason;
 use quorate_core::{Answer, IdempotencyKey, Micros, RecordOptions, Retention, ShardCommand, ShardVersion};
+use quorate_proto::convert::refusal_to_wire;
 use quorate_proto::{trailers, v1};
 use sha2::{Digest as _, Sha256};
 use tokio::sync::mpsc;
 use tonic::{Request, Response, Status};
 
 use super::{Call, Forwarder};
+use crate::sequencer::Failure;
 use crate::services::ShardHandle;
+use crate::services::ingress::upgrading;
 use crate::services::node_command::Commands;
 
 /// The time for which a change is remembered, which is several times as long as TCP retransmits.
@@ -24,7 +27,7 @@ const CHANGE_TTL: Micros = Micros(3600 * 1_000_000);
 /// The owner of the records. It is no principal, so that a caller's flood of checks does not take their memory.
 const OWNER: &str = "(changes)";
 
-/// One attempt of a call that changes plans or overrides.
+/// One attempt of a call that changes plans, overrides or credits, or lifts a block.
 #[derive(Clone, Default)]
 pub(crate) struct Attempt {
     /// Empty if the call comes from a node of an earlier release.
@@ -35,8 +38,9 @@ pub(crate) struct Attempt {
 /// The answer to one command of an attempt.
 pub(super) struct Changed {
     pub(super) place: usize,
-    /// `None` if another attempt has executed the command.
-    pub(super) answer: Option<Answer>,
+    pub(super) answer: Answer,
+    /// False if another attempt has executed the command, and this is its stored answer.
+    pub(super) is_new: bool,
 }
 
 impl Attempt {
@@ -77,6 +81,26 @@ impl Forwarder {
         .await
     }
 
+    /// Executes `command` unless another attempt has, and returns the first answer. A refusal becomes an error.
+    pub(super) async fn change_one(
+        &self,
+        handle: &ShardHandle,
+        command: ShardCommand,
+        attempt: &Attempt,
+        budget: Micros,
+    ) -> Result<Answer, v1::Error> {
+        let shard = handle.sequencer.shard();
+        if handle.sequencer.reader().version() < command.min_version() {
+            return Err(upgrading(shard));
+        }
+        let mut changes = self.change_once(handle, vec![(0, command)], attempt, budget).await?;
+        match changes.pop().map(|changed| changed.answer) {
+            Some(Answer::Refused(refusal)) => Err(refusal_to_wire(&refusal)),
+            Some(answer) => Ok(answer),
+            None => Err(self.ingress.failure_to_wire(shard, Failure::Unknown)),
+        }
+    }
+
     /// Executes those of `commands` that no other attempt has executed.
     pub(super) async fn change_once(
         &self,
@@ -108,7 +132,8 @@ impl Forwarder {
                     }
                     answer => changes.push(Changed {
                         place: result.place as usize,
-                        answer: (result.receipt.position() >= first).then_some(answer),
+                        answer,
+                        is_new: result.receipt.position() >= first,
                     }),
                 }
             }

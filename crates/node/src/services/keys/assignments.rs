@@ -165,6 +165,6 @@ fn audited<'a>(change: &'a PlanChange, one: &'a Written<v1::PlanChangeResult>) -
     })
 }
 
-fn time(stamp: Stamp) -> String {
+pub(super) fn time(stamp: Stamp) -> String {
     quorate_tls::format_time(stamp.0 / 1_000_000)
 }

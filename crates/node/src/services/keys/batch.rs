@@ -87,6 +87,21 @@ impl Call {
         }
     }
 
+    /// Like [`write`](Self::write), for a `call` that changes only `key`. `take` finds the result in the reply.
+    pub(super) async fn write_one<T>(
+        &self,
+        key: &str,
+        call: v1::keys_call::Call,
+        attempt: Attempt,
+        take: fn(v1::KeysReply) -> Option<T>,
+    ) -> Result<Written<T>, Status> {
+        self.confirm_caller().await?;
+        let request = v1::KeysCall { change_id: attempt.id, is_resend: attempt.is_resend, ..self.request(call) };
+        let routed = Box::pin(self.ask_leader(self.hash_of(key), request, Repeat::Allowed)).await;
+        let change = routed.reply.and_then(|reply| take(reply).ok_or_else(mismatch));
+        Ok(Written { change, had_lost_attempt: routed.had_lost_attempt })
+    }
+
     /// Sends each shard its part of the changes at `indexes`. Returns the indexes of those that a split has moved.
     async fn send_parts<B: Batch>(
         &self,

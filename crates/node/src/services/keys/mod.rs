@@ -4,11 +4,13 @@
 
 mod assignments;
 mod batch;
+mod credits;
 mod inspect;
 mod operations;
 mod overrides;
 mod paging;
 mod plans;
+mod unblock;
 
 use std::marker::PhantomData;
 use std::sync::Arc;
@@ -95,6 +97,10 @@ impl<C: Cluster> keys_server::Keys for Keys<C> {
 
     async fn reset(&self, request: Request<v1::ResetRequest>) -> Result<Response<v1::ResetResponse>, Status> {
         self.forwarder.handle(request, Call::reset).await
+    }
+
+    async fn unblock(&self, request: Request<v1::NamedKey>) -> Result<Response<v1::UnblockResponse>, Status> {
+        self.forwarder.handle_change(request, Call::unblock).await
     }
 
     async fn renew(&self, request: Request<v1::PermitsRequest>) -> Result<Response<v1::PermitsResponse>, Status> {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use futures::future::try_join_all;
-use quorate_core::{Micros, Stamp};
+use quorate_core::{Micros, Stamp, reasons};
 use quorate_proto::convert::override_from_wire;
 use quorate_proto::v1::{self, keys_call};
 use tonic::Status;
@@ -168,6 +168,9 @@ fn validate(state: &ControlState, wire: &v1::KeyOverride) -> Result<(), Status> 
     let value = override_from_wire(wire).map_err(|problem| invalid(wire, &problem.to_string()))?;
     if value.anchor.is_some() {
         require_feature(state, Feature::ANCHORS)?;
+    }
+    if policy.excludes_override(&value) {
+        return Err(invalid(wire, reasons::WINDOW_UNDER_CREDITS));
     }
     policy.validate_override(&value).map_err(|problems| invalid(wire, &problems.to_string()))
 }

@@ -1,4 +1,4 @@
-//! The `Plans` gRPC service: assignments and recorded usage, which live in the shards that own their keys.
+//! The `Plans` gRPC service: assignments, credits and recorded usage, which live in the shards that own their keys.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -43,6 +43,18 @@ impl<C: Cluster> plans_server::Plans for Keys<C> {
 
     async fn usage_get(&self, request: Request<v1::NamedKey>) -> Reply<v1::UsageResponse> {
         self.forwarder.handle(request, Call::get_usage).await
+    }
+
+    async fn credits_change(&self, request: Request<v1::CreditsChangeRequest>) -> Reply<v1::CreditsChangeResponse> {
+        self.forwarder.handle_change(request, Call::change_credits).await
+    }
+
+    async fn credits_get(&self, request: Request<v1::NamedKey>) -> Reply<v1::KeyCredits> {
+        self.forwarder.handle(request, Call::get_credits).await
+    }
+
+    async fn credits_list(&self, request: Request<v1::CreditsListRequest>) -> Reply<v1::CreditsListResponse> {
+        self.forwarder.handle(request, Call::list_credits).await
     }
 }
 

@@ -168,6 +168,7 @@ impl Call {
             remaining: after.map_or(u64::MAX, |after| after.remaining),
             reset_after_us: after.map_or(0, |after| us(after.reset_after)),
             used: Some(after.map_or(0, |after| after.used())),
+            credits: after.and_then(|after| after.credits()),
             receipt: Some(receipt_to_wire(&receipt)),
         };
         Ok((response, replayed))

@@ -1,6 +1,6 @@
 //! Merges the decisions of a check's parts into one.
 
-use quorate_core::{LimitAnswer, Micros};
+use quorate_core::{DenialReason, LimitAnswer, Micros};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1;
 
@@ -25,11 +25,13 @@ pub(super) fn merge(check: &ShardedCheck, outcomes: &[Outcome]) -> v1::CheckResp
             if limit.is_kept {
                 wire.charged = true;
             } else if matches!(outcome, Outcome::Refunded(..)) && std::mem::take(&mut wire.charged) {
+                wire.credits = credits_after_rollback(&wire);
                 wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
                 wire.used = wire.used.map(|used| used.saturating_sub(wire.cost));
             }
             if is_granted && decided.lost_permits.contains(&answer.ordinal.into()) {
                 (wire.allowed, wire.charged, wire.remaining) = (false, false, 0);
+                wire.reason = DenialReason::Limit.name().to_owned();
             }
             wire.delay_us = wire.delay_us.filter(|_| allowed);
             limits.push((limit.order, wire));
@@ -54,6 +56,14 @@ pub(super) fn is_replayed(outcomes: &[Outcome]) -> bool {
     outcomes.iter().filter_map(Outcome::decided).all(|part| part.replayed)
 }
 
+/// Returns the balance after the rollback of `charge`, if that is known. The answer to a charge that has left no allowance
+/// does not tell how much of it came from credits.
+fn credits_after_rollback(charge: &v1::LimitAnswer) -> Option<i64> {
+    let balance = charge.credits?;
+    let has_allowance = charge.remaining > balance.max(0).unsigned_abs();
+    (has_allowance || charge.cost == 0).then_some(balance)
+}
+
 fn limit_to_wire(limit: &RoutedLimit, answer: &LimitAnswer, decided: &Decided) -> v1::LimitAnswer {
     v1::LimitAnswer {
         policy: limit.request.policy.clone(),
@@ -65,6 +75,8 @@ fn limit_to_wire(limit: &RoutedLimit, answer: &LimitAnswer, decided: &Decided) -
         remaining: answer.remaining,
         reset_after_us: us(answer.reset_after),
         used: Some(answer.used()),
+        credits: answer.credits(),
+        reason: answer.reason().map_or_else(String::new, |reason| reason.name().to_owned()),
         retry_after_us: answer.retry_after.map(us),
         delay_us: answer.delay.map(us),
         permit: None,

@@ -82,8 +82,11 @@ fn roles_for_call(path: &str) -> &'static str {
     match call.split_once('/').expect("a path has a service and a method") {
         ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
         ("Limits", "Authenticate" | "Check") | ("Requests", "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
-        ("Plans", "Assign" | "Unassign" | "Change") | ("Keys", "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
-        ("Plans", "List" | "Members" | "UsageList" | "UsageGet") | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
+        ("Plans", "Assign" | "Unassign" | "Change" | "CreditsChange") | ("Keys", "OverrideSet" | "OverrideRemove") => {
+            MANAGES_KEYS
+        }
+        ("Plans", "List" | "Members" | "UsageList" | "UsageGet" | "CreditsGet" | "CreditsList")
+        | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")
         | ("Keys", "Adjust" | "Renew" | "Release")
         | ("Requests", "Reserve" | "Adjust" | "Block" | "RefundCheck")
@@ -93,7 +96,9 @@ fn roles_for_call(path: &str) -> &'static str {
         | ("PolicyHistory", "List" | "Get")
         | ("Monitoring", "Activity" | "Diagnostics" | "Memory")
         | ("Keys", "Top") => READS,
-        ("Admin", "PolicyApply" | "PolicyRemove") | ("PolicyHistory", "Commit") | ("Keys", "Reset") => OPERATES,
+        ("Admin", "PolicyApply" | "PolicyRemove") | ("PolicyHistory", "Commit") | ("Keys", "Reset" | "Unblock") => {
+            OPERATES
+        }
         ("Admin", "SnapshotSave") | ("Backups", "Confirm") => BACKS_UP,
         ("Admin", "ClusterInit" | "NodeRemove" | "NodeDrain" | "ShardMove" | "LeaderTransfer")
         | ("Shards", "Split")
@@ -275,6 +280,18 @@ async fn assert_patterns_bind_every_operation(caller: &Caller) {
     }
 }
 
+/// `caller` has the role billing, and may use `shop-*`.
+async fn assert_patterns_bind_credits(caller: &Caller) {
+    let connection = caller.http2().await;
+    // Each of these requests starts with its policy.
+    let request = v1::NamedKey { policy: "billing".into(), key: String::new() }.encode_to_vec();
+    for call in ["CreditsChange", "CreditsGet", "CreditsList"] {
+        let refused = caller.call(&connection, &format!("/quorate.v1.Plans/{call}"), Some(&request)).await;
+        let (code, text) = refused.err().unwrap_or_default();
+        assert!(code == PERMISSION_DENIED && text.contains("outside the policy patterns"), "{call}: {code} {text}");
+    }
+}
+
 /// `owner` and `rotated` have tokens of one name.
 async fn assert_sessions_belong_to_their_principal(owner: &Caller, rotated: &Caller, other: &Caller) {
     let open = async |caller: &Caller| caller.frames(true).await.expect("a client may open a stream");
@@ -311,6 +328,10 @@ async fn every_call_and_operation_is_allowed_to_exactly_its_roles() {
         let caller = with_token(NewToken::new(role.as_str(), role)).await;
         assert_role_has_exactly_its_rights(&caller, role.as_str()).await;
     }
+
+    let mut payments = NewToken::new("payments", Role::Billing);
+    payments.policies = vec!["shop-*".into()];
+    assert_patterns_bind_credits(&with_token(payments).await).await;
 
     let mut shop = NewToken::new("shop", Role::Client);
     (shop.policies, shop.may_give_back, shop.rotate) = (vec!["shop-*".into()], true, true);

@@ -189,6 +189,13 @@ impl MemoryCluster {
         self.apply_to_all(&ShardEntry::batch(ShardVersion::NEWEST, self.now(), [CommandList::of([command])]));
     }
 
+    pub(super) fn add_credits(&self, policy: &str, key: &str, units: u64) {
+        let change = quorate_core::CreditChange::add(key, "lot", units);
+        let policy = self.world().state.policy_defs().named(policy).unwrap().id;
+        let command = ShardCommand::credit(policy, self.world().fingerprint(policy, key.as_bytes()), change);
+        self.apply_to_all(&ShardEntry::batch(ShardVersion::NEWEST, self.now(), [CommandList::of([command])]));
+    }
+
     /// Returns the number of entries that both shards have applied.
     pub(super) fn entries(&self) -> u64 {
         self.world().index

@@ -2,6 +2,7 @@
 
 mod adapters;
 mod cluster;
+mod credits;
 mod ended;
 mod handles;
 mod keys;
