@@ -25,7 +25,7 @@ pub(super) fn merge(check: &ShardedCheck, outcomes: &[Outcome]) -> v1::CheckResp
             if limit.is_kept {
                 wire.charged = true;
             } else if matches!(outcome, Outcome::Refunded(..)) && std::mem::take(&mut wire.charged) {
-                wire.credits = credits_after_rollback(&wire);
+                // `credits` stays as it was before the refund: the answer does not tell how much of the cost they paid.
                 wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
                 wire.used = wire.used.map(|used| used.saturating_sub(wire.cost));
             }
@@ -54,14 +54,6 @@ pub(super) fn merge(check: &ShardedCheck, outcomes: &[Outcome]) -> v1::CheckResp
 /// Returns whether the decision on every part was stored by an earlier call.
 pub(super) fn is_replayed(outcomes: &[Outcome]) -> bool {
     outcomes.iter().filter_map(Outcome::decided).all(|part| part.replayed)
-}
-
-/// Returns the balance after the rollback of `charge`, if that is known. The answer to a charge that has left no allowance
-/// does not tell how much of it came from credits.
-fn credits_after_rollback(charge: &v1::LimitAnswer) -> Option<i64> {
-    let balance = charge.credits?;
-    let has_allowance = charge.remaining > balance.max(0).unsigned_abs();
-    (has_allowance || charge.cost == 0).then_some(balance)
 }
 
 fn limit_to_wire(limit: &RoutedLimit, answer: &LimitAnswer, decided: &Decided) -> v1::LimitAnswer {
