@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use pyo3::prelude::*;
 use pyo3::types::PyString;
-use quorate_client::admin::Admin;
+use quorate_client::admin::{Admin, CreditChange};
 use quorate_client::{
     Acquire, Adjust, Block, Charge, Check, Client, ClientBuilder, Error, Fallback, OnUnavailable, RequestId, Reserve,
     Reset, TakePermit, Tls, Token,
@@ -16,6 +16,7 @@ use quorate_client::{
 
 use crate::arguments::{self, Any, LimitSpec, Options, Request, RequestFields, With as _, duration, optional_duration};
 use crate::call::Call;
+use crate::credits::{Target, lot_id};
 use crate::decision::{Adjusted, Decision, ResetOutcome};
 use crate::error::{closed, invalid, raise};
 use crate::fake::FakeCluster;
@@ -23,7 +24,7 @@ use crate::grants::{Permit, Reservation};
 use crate::plans::Billing;
 use crate::process::{Process, ProcessBound, lock};
 use crate::started::Started;
-use crate::{admission, corrections};
+use crate::{admission, corrections, times};
 
 /// The settings of `quorate.Client`, with the environment applied.
 #[derive(FromPyObject)]
@@ -347,6 +348,29 @@ impl Connection {
             let outcome = client.reset(&policy, key).with(timeout, Reset::deadline).outcome().await?;
             Ok(ResetOutcome { had_state: outcome.had_state, cleared: outcome.cleared })
         }))
+    }
+
+    fn add_credits(
+        &self,
+        policy: String,
+        key: Any<'_>,
+        units: Any<'_>,
+        id: Any<'_>,
+        expires: Option<Any<'_>>,
+    ) -> PyResult<Call> {
+        let target = Target::new(self.client(), policy, &key)?;
+        let change = CreditChange::add(&target.key, lot_id(&id)?, arguments::units("the units", &units)?);
+        self.billing()?.change_credits(key.py(), target, change.expires(times::expiry(expires)?))
+    }
+
+    fn void_credits(&self, policy: String, key: Any<'_>, id: Any<'_>) -> PyResult<Call> {
+        let target = Target::new(None, policy, &key)?;
+        let change = CreditChange::void(&target.key, lot_id(&id)?);
+        self.billing()?.change_credits(key.py(), target, change)
+    }
+
+    fn unblock(&self, policy: String, key: Any<'_>) -> PyResult<Call> {
+        self.billing()?.unblock(key.py(), Target::new(self.client(), policy, &key)?)
     }
 
     fn billing(&self) -> PyResult<Billing> {

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use pyo3::prelude::*;
-use quorate_client::{Charge, Stamp};
+use quorate_client::{Charge, DenialReason, Stamp};
 
 use crate::error::Description;
 use crate::process::{Process, ProcessBound};
@@ -106,6 +106,16 @@ impl Decision {
     }
 
     #[getter]
+    fn credits(&self) -> Option<i64> {
+        self.inner.credits()
+    }
+
+    #[getter]
+    fn reason(&self) -> Option<&'static str> {
+        self.inner.reason().map(DenialReason::name)
+    }
+
+    #[getter]
     fn delay(&self) -> f64 {
         seconds(self.inner.delay).unwrap_or_default()
     }
@@ -192,6 +202,16 @@ impl LimitDecision {
     }
 
     #[getter]
+    fn credits(&self) -> Option<i64> {
+        self.inner.credits()
+    }
+
+    #[getter]
+    fn reason(&self) -> Option<&'static str> {
+        self.inner.reason().map(DenialReason::name)
+    }
+
+    #[getter]
     fn shadow(&self) -> bool {
         self.inner.shadow
     }
@@ -238,6 +258,11 @@ pub(crate) struct Adjusted {
 
 #[pymethods]
 impl Adjusted {
+    #[getter]
+    fn credits(&self) -> Option<i64> {
+        self.inner.credits
+    }
+
     #[getter]
     fn replayed(&self) -> bool {
         self.inner.replayed

@@ -14,6 +14,7 @@ mod arguments;
 mod call;
 mod connection;
 mod corrections;
+mod credits;
 mod decision;
 mod error;
 mod fake;
@@ -33,6 +34,8 @@ mod _native {
     use crate::call::{Call, Poller};
     #[pymodule_export]
     use crate::connection::Connection;
+    #[pymodule_export]
+    use crate::credits::{CreditLot, Credited, KeyCredits, Unblocked};
     #[pymodule_export]
     use crate::decision::{Adjusted, Decision, LimitDecision, ResetOutcome};
     #[pymodule_export]

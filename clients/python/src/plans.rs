@@ -1,14 +1,15 @@
-//! Plans, overrides and usage, on a real or a fake cluster.
+//! Plans, overrides, credits and usage, on a real or a fake cluster.
 
 use std::time::SystemTime;
 
 use pyo3::prelude::*;
-use quorate_client::admin::{Admin, KeyUsage, NewOverride, UsageQuery};
+use quorate_client::admin::{Admin, CreditChange, KeyUsage, NewOverride, UsageQuery};
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Error, ErrorKind, PlanChange, Portion};
 
 use crate::arguments::{self, Any, With as _, optional_duration};
 use crate::call::Call;
+use crate::credits::{Credited, KeyCredits, Target, Unblocked, balances};
 use crate::decision::repr;
 use crate::error::{invalid, raise, rejected};
 use crate::process::Process;
@@ -39,6 +40,7 @@ pub(crate) struct Usage {
     start: SystemTime,
     end: SystemTime,
     used: u64,
+    from_credits: Option<u64>,
     limit: Option<u64>,
     ended: bool,
     incomplete: bool,
@@ -48,17 +50,22 @@ pub(crate) struct Usage {
 #[pymethods]
 impl Usage {
     fn __repr__(this: &Bound<'_, Self>) -> PyResult<String> {
-        repr(this, &["key", "plan", "start", "end", "used", "limit", "ended", "incomplete", "closing"])
+        let mut names = vec!["key", "plan", "start", "end", "used", "limit", "ended", "incomplete", "closing"];
+        if this.get().from_credits.is_some() {
+            names.push("from_credits");
+        }
+        repr(this, &names)
     }
 }
 
 fn rows(rows: Vec<KeyUsage>) -> Vec<Usage> {
-    let row = |KeyUsage { key, plan, start, end, used, limit, ended, incomplete, closing, .. }| Usage {
+    let row = |KeyUsage { key, plan, start, end, used, from_credits, limit, ended, incomplete, closing, .. }| Usage {
         key,
         plan,
         start: system_time(start),
         end: system_time(end),
         used,
+        from_credits,
         limit,
         ended,
         incomplete,
@@ -147,6 +154,24 @@ impl Billing {
         )
     }
 
+    pub(crate) fn change_credits(&self, py: Python<'_>, target: Target, change: CreditChange) -> PyResult<Call> {
+        self.call(
+            py,
+            (target, change),
+            async |admin, (target, change)| admin.credits_change(&target.policy, change).await.map(Credited::from),
+            |cluster, (target, change)| cluster.change_credits(&target.policy, change).map(Credited::from),
+        )
+    }
+
+    pub(crate) fn unblock(&self, py: Python<'_>, target: Target) -> PyResult<Call> {
+        self.call(
+            py,
+            target,
+            async |admin, target| admin.unblock(&target.policy, &target.key).await.map(Unblocked::from),
+            |cluster, target| cluster.unblock(&target.policy, &target.key).map(Unblocked::from),
+        )
+    }
+
     fn listing<T, F>(&self, py: Python<'_>, list: impl FnOnce(Admin) -> F) -> PyResult<Call>
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
@@ -225,6 +250,36 @@ impl Billing {
             (policy, arguments::key(&key)?),
             async |admin, (policy, key)| admin.usage_get(&policy, &key).await.map(rows),
             |cluster, (policy, key)| cluster.recorded_usage(&policy, &key).map(rows),
+        )
+    }
+
+    fn credits(&self, policy: String, key: Any<'_>) -> PyResult<Call> {
+        self.call(
+            key.py(),
+            (policy, arguments::key(&key)?),
+            async |admin, (policy, key)| admin.credits_get(&policy, &key).await.map(KeyCredits::from),
+            |cluster, (policy, key)| cluster.credits(&policy, &key).map(KeyCredits::from),
+        )
+    }
+
+    fn list_credits(
+        &self,
+        py: Python<'_>,
+        policy: String,
+        below: Option<Any<'_>>,
+        page: Option<String>,
+    ) -> PyResult<Call> {
+        let read = |value: Any<'_>| {
+            value.extract::<i64>().map_err(|_| invalid(format!("below must be an int of 64 bits, not {value:?}")))
+        };
+        self.call(
+            py,
+            (policy, below.map(read).transpose()?),
+            async move |admin, (policy, below)| {
+                let page = admin.credits_list(&policy, below, page.as_deref()).await?;
+                Ok((balances(page.items), page.next, page.closing))
+            },
+            |cluster, (policy, below)| Ok((balances(cluster.list_credits(&policy, below)?), None, 0)),
         )
     }
 

@@ -5,6 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use pyo3::prelude::*;
 use pyo3::types::PyDate;
+use quorate_client::admin::Expiry;
 use quorate_client::{Anchor, ChangeTime, Stamp};
 
 use crate::arguments::Any;
@@ -54,6 +55,15 @@ pub(crate) fn change_time(value: Option<Any<'_>>) -> PyResult<ChangeTime> {
     match &*text(&value)? {
         "period-end" => Ok(ChangeTime::PeriodEnd),
         text => instant("at", text)?.ok_or_else(wrong).map(ChangeTime::from),
+    }
+}
+
+pub(crate) fn expiry(value: Option<Any<'_>>) -> PyResult<Expiry> {
+    let Some(value) = value else { return Ok(Expiry::Never) };
+    let wrong = || invalid(format!("expires must be \"period-end\", {INSTANT_FORMS}, not {value:?}"));
+    match &*text(&value)? {
+        "period-end" => Ok(Expiry::PeriodEnd),
+        text => instant("expires", text)?.ok_or_else(wrong).map(Expiry::from),
     }
 }
 

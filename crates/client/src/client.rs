@@ -129,6 +129,19 @@ impl Client {
         self.dispatcher.may_allow(spec, FallbackOptions::default())
     }
 
+    /// Returns whether `policy` has `credits` in this client's policy set. Not part of the stable API.
+    #[doc(hidden)]
+    pub fn has_credits(&self, policy: &str) -> bool {
+        self.dispatcher.with_policy(policy, |policy| policy.credits) == Some(true)
+    }
+
+    /// Forgets the cached denials and the lockout of a key that has got credits or been unblocked. Not part of the
+    /// stable API.
+    #[doc(hidden)]
+    pub fn forget_denials(&self, policy: &str, key: &str) {
+        self.dispatcher.forget_denials(policy, key);
+    }
+
     /// Applies `on_unavailable` to a check that was sent another way and failed with `error`. Sends nothing. Not part of
     /// the stable API.
     ///
@@ -187,7 +200,7 @@ impl Client {
     }
 
     /// Denies every cost above 0 for `key` under `policy`, for all clients and from now on for `duration`. Use it when an
-    /// upstream answers 429. It never shortens a block; [`reset`](Self::reset) lifts one.
+    /// upstream answers 429. It never shortens a block; [`Admin::unblock`](crate::admin::Admin::unblock) lifts one.
     ///
     /// It needs cluster version 5, and for more than an hour the operator role.
     ///

@@ -198,7 +198,7 @@ pub use quorate_core::{
     SettingValue, ShardId, Stamp, Term, UnitsError,
 };
 pub use quorate_core::{
-    Amounts, Anchor, Assignment, ChangeTime, Floor, PlanChange, PlanLimit, ScheduledChange, Subscription,
+    Amounts, Anchor, Assignment, ChangeTime, DenialReason, Floor, PlanChange, PlanLimit, ScheduledChange, Subscription,
 };
 pub use quorate_tls::{Error as TlsError, Role, Tls};
 pub use transport::token::Token;

@@ -31,12 +31,16 @@ from ._listings import AsyncListing, Listing
 from ._native import (
     Adjusted,
     Assignment,
+    Credited,
+    CreditLot,
     Decision,
+    KeyCredits,
     LimitDecision,
     Plan,
     ResetOutcome,
     ScheduledChange,
     Subscription,
+    Unblocked,
     Usage,
 )
 from ._retry_after import parse_retry_after
@@ -52,12 +56,15 @@ __all__ = [
     "Client",
     "ClosedError",
     "CostAboveMaxError",
+    "CreditLot",
+    "Credited",
     "Decision",
     "Error",
     "Fallback",
     "ForbiddenError",
     "FullError",
     "InvalidError",
+    "KeyCredits",
     "Limit",
     "LimitDecision",
     "Listing",
@@ -73,6 +80,7 @@ __all__ = [
     "Settled",
     "Subscription",
     "UnavailableError",
+    "Unblocked",
     "UnknownPolicyError",
     "UnsupportedError",
     "Usage",
@@ -81,3 +89,4 @@ __all__ = [
 
 _pickle_as_copies(Adjusted, Decision, LimitDecision, ResetOutcome)
 _pickle_as_copies(Assignment, Plan, ScheduledChange, Subscription, Usage)
+_pickle_as_copies(Credited, CreditLot, KeyCredits, Unblocked)

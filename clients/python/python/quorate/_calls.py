@@ -5,7 +5,7 @@ from collections.abc import Iterable
 from . import _native
 from ._base import BaseClient
 from ._changes import PlanChangeResult, PlanWarning
-from ._native import Adjusted, Call, Decision, LimitSpec, Plan, ResetOutcome, Usage
+from ._native import Adjusted, Call, Credited, Decision, KeyCredits, LimitSpec, Plan, ResetOutcome, Unblocked, Usage
 from ._types import Amounts, Anchor, Fallback, Floor, Instant, Key, Limit, Seconds, Settled, spec_of
 
 
@@ -244,6 +244,11 @@ def block(self: BaseClient, policy: str, key: Key, duration: Seconds, *, timeout
     return self._connection.block(policy, key, duration, timeout)
 
 
+def unblock(self: BaseClient, policy: str, key: Key) -> Call[Unblocked]:
+    """Lifts a key's block, and keeps its usage. It needs the right to reset."""
+    return self._connection.unblock(policy, key)
+
+
 def reset(self: BaseClient, policy: str, key: Key, *, timeout: Seconds | None = None) -> Call[bool | None]:
     """Clears a key's usage and lifts its block, and returns whether it had any. It needs the right to reset."""
     return self._connection.reset(policy, key, timeout)
@@ -305,6 +310,31 @@ def plans(self: BaseClient) -> Call[list[Plan]]:
 def usage(self: BaseClient, policy: str, key: Key) -> Call[list[Usage]]:
     """Returns a key's ended and closing windows, oldest first, then its running one. The policy must record usage."""
     return self._connection.billing().usage(policy, key)
+
+
+def add_credits(
+    self: BaseClient, policy: str, key: Key, units: int, *, id: Key, expires: Instant | None = None
+) -> Call[Credited]:
+    """Adds a lot of credits, which the key spends beyond its limit. This client can spend them at once.
+
+    Args:
+        policy: The name of a policy with `credits = true`.
+        key: The customer's key.
+        units: The size of the lot, from 1 to 10^12.
+        id: The lot's ID, such as that of its payment. A repeat changes nothing, and is invalid with other units.
+        expires: An instant, or "period-end". By default the lot does not expire.
+    """
+    return self._connection.add_credits(policy, key, units, id, expires)
+
+
+def void_credits(self: BaseClient, policy: str, key: Key, *, id: Key) -> Call[Credited]:
+    """Ends a lot, so that what it has left is lost. If it has not been added yet, adding it will do nothing."""
+    return self._connection.void_credits(policy, key, id)
+
+
+def credits(self: BaseClient, policy: str, key: Key) -> Call[KeyCredits]:
+    """Returns a key's balance and lots."""
+    return self._connection.billing().credits(policy, key)
 
 
 def set_override(

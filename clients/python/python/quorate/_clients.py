@@ -8,7 +8,7 @@ from . import _calls
 from ._base import BaseClient
 from ._grants import AsyncPermit, AsyncReservation, Permit, Reservation, blocking_grant, pending_grant
 from ._listings import AsyncListing, Listing
-from ._native import Assignment, Subscription, Usage
+from ._native import Assignment, KeyCredits, Subscription, Usage
 from ._run import awaitable, blocking, finish
 
 if TYPE_CHECKING:
@@ -35,6 +35,7 @@ class Client(BaseClient):
     refund = blocking(_calls.refund)
     adjust = blocking(_calls.adjust)
     block = blocking(_calls.block)
+    unblock = blocking(_calls.unblock)
     reset = blocking(_calls.reset)
     reset_outcome = blocking(_calls.reset_outcome)
     assign_plan = blocking(_calls.assign_plan)
@@ -43,6 +44,9 @@ class Client(BaseClient):
     unschedule_plan = blocking(_calls.unschedule_plan)
     plans = blocking(_calls.plans)
     usage = blocking(_calls.usage)
+    add_credits = blocking(_calls.add_credits)
+    void_credits = blocking(_calls.void_credits)
+    credits = blocking(_calls.credits)
     set_override = blocking(_calls.set_override)
     remove_override = blocking(_calls.remove_override)
 
@@ -59,6 +63,10 @@ class Client(BaseClient):
     ) -> Listing[Usage]:
         """Yields the running or the `ended` windows of every key, a page at a time."""
         return Listing(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
+
+    def list_credits(self, policy: str, *, below: int | None = None) -> Iterator[KeyCredits]:
+        """Yields the balances of the keys that have a lot or a debt, or only those `below` a number."""
+        return Listing(partial(self._connection.billing().list_credits, policy, below))
 
     def close(self) -> None:
         """Returns unused leases, settles reservations without a handle, and disconnects, as the program's exit does."""
@@ -87,6 +95,7 @@ class AsyncClient(BaseClient):
     refund = awaitable(_calls.refund)
     adjust = awaitable(_calls.adjust)
     block = awaitable(_calls.block)
+    unblock = awaitable(_calls.unblock)
     reset = awaitable(_calls.reset)
     reset_outcome = awaitable(_calls.reset_outcome)
     assign_plan = awaitable(_calls.assign_plan)
@@ -95,6 +104,9 @@ class AsyncClient(BaseClient):
     unschedule_plan = awaitable(_calls.unschedule_plan)
     plans = awaitable(_calls.plans)
     usage = awaitable(_calls.usage)
+    add_credits = awaitable(_calls.add_credits)
+    void_credits = awaitable(_calls.void_credits)
+    credits = awaitable(_calls.credits)
     set_override = awaitable(_calls.set_override)
     remove_override = awaitable(_calls.remove_override)
 
@@ -111,6 +123,10 @@ class AsyncClient(BaseClient):
     ) -> AsyncListing[Usage]:
         """Yields the running or the `ended` windows of every key, a page at a time."""
         return AsyncListing(partial(self._connection.billing().list_usage, policy, ended, over_percent, plan))
+
+    def list_credits(self, policy: str, *, below: int | None = None) -> AsyncIterator[KeyCredits]:
+        """Yields the balances of the keys that have a lot or a debt, or only those `below` a number."""
+        return AsyncListing(partial(self._connection.billing().list_credits, policy, below))
 
     async def close(self) -> None:
         """Returns unused leases, settles reservations without a handle, and disconnects, as the program's exit does."""

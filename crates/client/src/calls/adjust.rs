@@ -102,6 +102,7 @@ impl<'a> Adjust<'a> {
             limit: after.map_or(u64::MAX, |after| after.limit),
             remaining: after.map_or(u64::MAX, |after| after.remaining),
             used: after.map_or(0, |after| after.used()),
+            credits: after.and_then(|after| after.credits()),
             reset_after: after.map_or(Duration::ZERO, |after| to_duration(after.reset_after)),
             receipt: result.receipt,
             replayed: false,

@@ -68,6 +68,12 @@ impl Dispatcher {
         self.fallbacks.lockouts().insert(limit.policy, &limit.key, Instant::now() + span);
     }
 
+    /// Forgets the cached denials of `key`, and its lockout under `policy`.
+    pub(crate) fn forget_denials(&self, policy: &str, key: &str) {
+        self.invalidate_denials(key.as_bytes());
+        self.fallbacks.lockouts().remove(policy, key);
+    }
+
     pub(super) fn end_leases(&self, spec: &CheckSpec<'_>) {
         if let Some(leases) = &self.leases {
             spec.limits.iter().for_each(|limit| leases.end(limit.policy, &limit.key));

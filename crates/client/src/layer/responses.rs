@@ -9,6 +9,7 @@ use bytes::Bytes;
 use http::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, RETRY_AFTER};
 use http::{Response, StatusCode};
 use problem_details::ProblemDetails;
+use quorate_core::DenialReason;
 use serde::Serialize;
 
 use super::dialect::{Dialect, add_headers, retry_seconds, wait};
@@ -120,20 +121,43 @@ pub(super) fn denial(decision: &Decision) -> Rejection<'_> {
     let deniers = decision.limits.iter().filter(|one| !one.allowed && !one.shadow);
     // Only the replay of a permit that no longer counts is denied for good although its cost fits.
     let fits = deniers.clone().all(|one| one.cost <= one.limit) && decision.decided_by == DecidedBy::Cluster;
-    let policies: Vec<&str> = deniers.map(|one| &*one.policy).collect();
-    let named = policies.join(" and ");
+    let reason = decision.reason();
+    let binding = deniers.clone().filter(|one| one.reason() == reason);
+    let is_used_up = binding.clone().all(|one| one.remaining == 0);
+    let named = binding.map(|one| &*one.policy).collect::<Vec<_>>().join(" and ");
     let retry_after = wait(decision, decision.retry_after);
-    let detail = match retry_after {
-        Some(wait) => format!("the limit {named} is used up; try again in {} s", retry_seconds(wait)),
-        None if fits => {
-            format!(
-                "the permit of {named} that this request got has expired or was released; use a new idempotency key"
-            )
+    let mut advice = "waiting does not help";
+    let (cause, violation) = match reason {
+        Some(DenialReason::Credits) => {
+            advice = "add credits";
+            (format!("the limit {named} has too few credits for this request"), "this limit has too few credits")
         }
-        None => format!("this request costs more than the limit {named} can ever grant; waiting does not help"),
+        Some(DenialReason::Block) => {
+            (format!("the caller is blocked under the limit {named}"), "the caller is blocked")
+        }
+        Some(DenialReason::Floor) => (
+            format!("this request would leave less than its floor under the limit {named}"),
+            "the request would leave less than its floor",
+        ),
+        Some(DenialReason::Reserved) => {
+            (format!("open reservations hold the units of the limit {named}"), "open reservations hold the units")
+        }
+        _ if retry_after.is_some() && is_used_up => (format!("the limit {named} is used up"), USED_UP),
+        _ if retry_after.is_some() => {
+            (format!("the limit {named} has too little left for this request"), "this limit has too little left")
+        }
+        _ if fits => {
+            advice = "use a new idempotency key";
+            (format!("the permit of {named} that this request got has expired or was released"), USED_UP)
+        }
+        _ => (format!("this request costs more than the limit {named} can ever grant"), COST_TOO_HIGH),
     };
-    let denial = Some(if retry_after.is_some() || fits { USED_UP } else { COST_TOO_HIGH });
-    Rejection { status: StatusCode::TOO_MANY_REQUESTS, detail, policies, denial, retry_after }
+    let detail = match retry_after {
+        Some(wait) => format!("{cause}; try again in {} s", retry_seconds(wait)),
+        None => format!("{cause}; {advice}"),
+    };
+    let policies = deniers.map(|one| &*one.policy).collect();
+    Rejection { status: StatusCode::TOO_MANY_REQUESTS, detail, policies, denial: Some(violation), retry_after }
 }
 
 pub(super) fn no_decision(policies: Vec<&str>) -> Rejection<'_> {

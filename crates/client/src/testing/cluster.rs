@@ -11,7 +11,7 @@ use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
 use super::outcome::FrameOutcome;
 use crate::admin::PlanChangeResult;
-use crate::admin::{KeyUsage, NewOverride, UsageQuery};
+use crate::admin::{CreditChange, Credited, KeyCredits, KeyUsage, NewOverride, Unblocked, UsageQuery};
 use crate::builder::ClientBuilder;
 use crate::caps;
 use crate::client::Client;
@@ -266,6 +266,39 @@ impl FakeCluster {
     /// Fails if the policy or the plan does not exist, or the policy does not record usage.
     pub fn list_usage(&self, query: &UsageQuery) -> Result<Vec<KeyUsage>, Error> {
         self.nodes.list_usage(query)
+    }
+
+    /// Adds or voids a lot, like [`Admin::credits_change`](crate::admin::Admin::credits_change). Clients may serve cached
+    /// denials for up to another second of cluster time; skip it with [`advance`](Self::advance).
+    ///
+    /// # Errors
+    /// Fails if the policy does not exist or has no `credits`, or if the change is invalid.
+    pub fn change_credits(&self, policy: &str, change: CreditChange) -> Result<Credited, Error> {
+        self.nodes.change_credits(policy, change)
+    }
+
+    /// Returns a key's balance and lots, like [`Admin::credits_get`](crate::admin::Admin::credits_get).
+    ///
+    /// # Errors
+    /// Fails if the policy does not exist or has no `credits`.
+    pub fn credits(&self, policy: &str, key: &str) -> Result<KeyCredits, Error> {
+        self.nodes.credits(policy, key)
+    }
+
+    /// Returns the items of all pages of [`Admin::credits_list`](crate::admin::Admin::credits_list), ordered by key.
+    ///
+    /// # Errors
+    /// Same as [`credits`](Self::credits).
+    pub fn list_credits(&self, policy: &str, below: Option<i64>) -> Result<Vec<KeyCredits>, Error> {
+        self.nodes.list_credits(policy, below)
+    }
+
+    /// Lifts a key's block, like [`Admin::unblock`](crate::admin::Admin::unblock).
+    ///
+    /// # Errors
+    /// [`ErrorKind::UnknownPolicy`](crate::ErrorKind::UnknownPolicy) if the policy does not exist.
+    pub fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
+        self.nodes.unblock(policy, key)
     }
 
     /// Fails during an injected outage. The methods that set up and inspect this cluster ignore outages, so call this

@@ -4,7 +4,7 @@ use std::cmp::Reverse;
 use std::sync::Arc;
 use std::time::Duration;
 
-use quorate_core::{Cost, PolicyId, PolicyVersion, Receipt, ShardId};
+use quorate_core::{Cost, DenialReason, LimitAnswer, PolicyId, PolicyVersion, Receipt, ShardId};
 
 use super::charge::StoredCharge;
 use super::check_spec::{CheckSpec, Limit};
@@ -88,7 +88,7 @@ impl std::fmt::Display for DecidedBy {
 /// if !decision.allowed {
 ///     match decision.retry_after {
 ///         Some(wait) => println!("retry in {wait:?}"),
-///         None => println!("do not retry: this costs more than the limit can ever grant"),
+///         None => println!("waiting does not help: {:?}", decision.reason()),
 ///     }
 /// }
 /// # Ok(()) }
@@ -110,7 +110,8 @@ pub struct Decision {
     /// applies.
     pub remaining: u64,
     /// For a denial, the shortest wait after which the same check would be allowed if nothing else is charged, or
-    /// `None` if it never would be. With several limits, the longest wait of those that denied.
+    /// `None` if waiting alone does not help: see [`reason`](Self::reason). With several limits, the longest wait of those
+    /// that denied.
     ///
     /// For a [local](DecidedBy::Local) decision it is at most 5 s, because the cluster may be back by then, and `None`
     /// if this client's share is zero.
@@ -210,6 +211,7 @@ pub struct LimitDecision {
     pub(crate) cluster: ClusterTag,
     pub(crate) id: PolicyId,
     pub(crate) mark: Option<i128>,
+    pub(crate) reason: Option<DenialReason>,
 }
 
 impl Decision {
@@ -227,6 +229,24 @@ impl Decision {
     /// none. See [`LimitDecision::used`].
     pub fn used(&self) -> u64 {
         self.tightest_limit().map_or(0, |one| one.used)
+    }
+
+    /// Returns the [balance](LimitDecision::credits) of the first limit that has one.
+    pub fn credits(&self) -> Option<i64> {
+        self.limits.iter().find_map(LimitDecision::credits)
+    }
+
+    /// Returns why the check was denied, or `None` if it was allowed. Of several limits that deny, it describes the one
+    /// with the longest wait. A cost that can never be granted comes before all others.
+    pub fn reason(&self) -> Option<DenialReason> {
+        if self.allowed {
+            return None;
+        }
+        let denying = self.limits.iter().filter(|one| !one.allowed && !one.shadow);
+        let binding = denying.min_by_key(|one| {
+            (one.reason != Some(DenialReason::Cost), one.retry_after.is_some(), Reverse(one.retry_after))
+        });
+        binding?.reason()
     }
 
     /// Returns one receipt for each shard that took part in the decision, in the order of the limits. Most checks have
@@ -314,9 +334,34 @@ impl Decision {
     }
 }
 
+/// Returns whether a charge has left no allowance. Its answer then does not tell how many credits a refund returns.
+pub(crate) fn may_have_spent_credits(cost: u64, remaining: u64, balance: i64) -> bool {
+    cost > 0 && remaining <= balance.max(0).unsigned_abs()
+}
+
 impl LimitDecision {
+    /// Returns the key's balance of credits after the decision, which is negative under a debt. It is `None` unless the
+    /// policy has `credits` and is enforced for the key, and in a fallback's decision.
+    ///
+    /// If another shard denied the check, it is also `None` if the refund of this limit may have returned credits.
+    pub fn credits(&self) -> Option<i64> {
+        LimitAnswer { mark: self.mark, ..LimitAnswer::default() }.credits()
+    }
+
+    /// Returns why this limit denies, or `None` if it allows. Below cluster version 6, that is the limit or the cost.
+    pub fn reason(&self) -> Option<DenialReason> {
+        match self.reason {
+            _ if self.allowed => None,
+            // The cluster may grant a cost that exceeds this client's share.
+            Some(DenialReason::Cost) if self.receipt.shard == LOCAL_SHARD => Some(DenialReason::Limit),
+            // A waiting call can be denied although the cluster would allow it.
+            None => Some(DenialReason::Limit),
+            reason => reason,
+        }
+    }
+
     /// Returns `None` if the response refers to a limit that is not in `spec`; the caller skips it.
-    fn new(receipt: Receipt, core: &quorate_core::LimitAnswer, spec: &mut CheckSpec<'_>) -> Option<Self> {
+    fn new(receipt: Receipt, core: &LimitAnswer, spec: &mut CheckSpec<'_>) -> Option<Self> {
         let limit = spec.limits.get_mut(usize::from(core.ordinal))?;
         let ResolvedPolicy { cluster, id, name: policy, .. } = limit.resolved.take()?;
         Some(LimitDecision {
@@ -337,6 +382,7 @@ impl LimitDecision {
             cluster,
             id,
             mark: core.mark,
+            reason: core.reason(),
         })
     }
 
@@ -348,6 +394,9 @@ impl LimitDecision {
     /// Records that this limit's charge, if any, was undone.
     pub(crate) fn mark_refunded(&mut self) {
         if std::mem::take(&mut self.charged) {
+            if self.credits().is_some_and(|balance| may_have_spent_credits(self.cost, self.remaining, balance)) {
+                self.mark = None;
+            }
             self.remaining = self.remaining.saturating_add(self.cost).min(self.limit);
             self.used = self.used.saturating_sub(self.cost);
         }

@@ -61,6 +61,8 @@ pub struct Adjusted {
     pub remaining: u64,
     /// The units that count. See [`LimitDecision::used`](crate::LimitDecision::used).
     pub used: u64,
+    /// The key's balance. See [`LimitDecision::credits`](crate::LimitDecision::credits).
+    pub credits: Option<i64>,
     /// The time until the key has fully recovered if nothing else is charged.
     pub reset_after: Duration,
     /// The adjustment's position in the shard's log, and its timestamp.
@@ -72,7 +74,7 @@ pub struct Adjusted {
 /// A replay equals the first answer.
 impl PartialEq for Adjusted {
     fn eq(&self, other: &Self) -> bool {
-        let answer = |one: &Adjusted| (one.limit, one.remaining, one.used, one.reset_after, one.receipt);
+        let answer = |one: &Adjusted| (one.limit, one.remaining, one.used, one.credits, one.reset_after, one.receipt);
         answer(self) == answer(other)
     }
 }

@@ -227,7 +227,7 @@ async fn drafts_9_and_10_type_the_problem_document_of_a_denial() {
             "type": "https://iana.org/assignments/http-problem-types#quota-exceeded",
             "title": "Quota Exceeded",
             "status": 429,
-            "detail": "the limit per-user is used up; try again in 40 s",
+            "detail": "the limit per-user has too little left for this request; try again in 40 s",
             "policies": ["per-user"],
             "violated-policies": ["per-user"],
             "retry_after_seconds": 40,

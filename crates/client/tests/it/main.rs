@@ -10,6 +10,7 @@ mod calls;
 mod compat;
 mod corrections;
 mod credentials;
+mod credits;
 mod denial_cache;
 mod dialing;
 mod failover;

@@ -54,6 +54,8 @@ pub struct KeyReport {
     pub assignment: Option<Assignment>,
     /// For a window or a log: the units that count, even past the limit. Nodes of releases before 0.3.0 do not report it.
     pub used: Option<u64>,
+    /// Under a policy with `credits`: the key's balance, which is negative under a debt.
+    pub credits: Option<i64>,
     /// If the key is blocked, the time at which the block ends.
     pub blocked_until: Option<Stamp>,
     /// Whether the policy is disabled or the key is unlimited. The next four fields are then zero.
@@ -168,6 +170,7 @@ fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
         key_override,
         assignment,
         used: wire.used,
+        credits: wire.credits,
         blocked_until: wire.blocked_until_us.map(Stamp),
         unlimited: wire.unlimited,
         limit: wire.limit,

@@ -1,14 +1,18 @@
-//! Operator calls about single keys: overrides, plans, usage, the most active keys, and the state of one key.
+//! Operator calls about single keys: overrides, plans, credits, blocks, usage, the most active keys, and the state of one key.
 //!
 //! Any node answers these for the whole cluster, through the `Keys` and `Plans` gRPC services.
 
 mod changes;
+mod credits;
 mod explain;
 mod overrides;
 mod plans;
 mod time;
 mod top;
+mod unblock;
 mod usage;
+
+pub use quorate_core::{CreditChange, CreditLot, Credited, Expiry, KeyCredits};
 
 pub use self::changes::{PlanChangeResult, PlanWarning};
 pub use self::explain::{Explanation, ForfeitReport, KeyReport, RecentDenial};
@@ -16,6 +20,7 @@ pub use self::overrides::{KeyOverride, NewOverride, OverrideChange};
 pub use self::plans::{Page, Plan};
 pub use self::time::TimeAdvance;
 pub use self::top::{TopKey, TopKeys, TopQuery};
+pub use self::unblock::Unblocked;
 pub use self::usage::{KeyUsage, UsageQuery};
 use crate::error::{Error, ErrorKind};
 

@@ -45,6 +45,8 @@ pub struct KeyUsage {
     pub end: Stamp,
     /// The units that count, even past the limit.
     pub used: u64,
+    /// The part of `used` that has come from credits, or is owed. It is `None` if it is 0 and the policy has no `credits`.
+    pub from_credits: Option<u64>,
     /// The key's limit, or `None` if it is unlimited. For an ended window, that at its end.
     pub limit: Option<u64>,
     /// Whether the window has ended and its total is final.
@@ -56,20 +58,32 @@ pub struct KeyUsage {
 }
 
 impl KeyUsage {
-    fn from_wire(
-        v1::WindowUsage { key, plan, start_us, end_us, used, limit, ended, closing, incomplete }: v1::WindowUsage,
-    ) -> KeyUsage {
+    fn from_wire(wire: v1::WindowUsage) -> KeyUsage {
+        let v1::WindowUsage { key, plan, start_us, end_us, used, from_credits, limit, ended, closing, incomplete } =
+            wire;
         let plan = Some(plan).filter(|plan| !plan.is_empty());
-        KeyUsage { key, plan, start: Stamp(start_us), end: Stamp(end_us), used, limit, ended, closing, incomplete }
+        KeyUsage {
+            key,
+            plan,
+            start: Stamp(start_us),
+            end: Stamp(end_us),
+            used,
+            from_credits,
+            limit,
+            ended,
+            closing,
+            incomplete,
+        }
     }
 
     #[cfg(any(test, feature = "testing"))]
-    pub(crate) fn from_core(window: quorate_core::WindowUsage) -> KeyUsage {
+    pub(crate) fn from_core(window: quorate_core::WindowUsage, has_credits: bool) -> KeyUsage {
+        let from_credits = (has_credits || window.from_credits > 0).then_some(window.from_credits);
         let quorate_core::WindowUsage {
             key, plan, start, end, used, limit, has_ended: ended, is_closing: closing, ..
         } = window;
         let (key, plan) = (String::from_utf8_lossy(&key).into_owned(), plan.map(|plan| plan.to_string()));
-        KeyUsage { key, plan, start, end, used, limit, ended, closing, incomplete: false }
+        KeyUsage { key, plan, start, end, used, from_credits, limit, ended, closing, incomplete: false }
     }
 }
 

@@ -122,7 +122,7 @@ impl<'a> Policies<'a> {
         let names = names.into_iter().map(|name| name.as_ref().to_owned()).collect();
         RemovePolicies {
             policies: self,
-            request: v1::PolicyRemoveRequest { names, expected_version: 0 },
+            request: v1::PolicyRemoveRequest { names, ..Default::default() },
             message: None,
         }
     }
@@ -132,6 +132,12 @@ impl ApplyPolicies<'_> {
     /// Sets whether every policy that is not in the request is removed.
     pub fn prune(mut self, prune: bool) -> Self {
         self.request.prune = prune;
+        self
+    }
+
+    /// Sets whether a policy may be removed or lose `credits` although keys have balances of credits, which are then lost.
+    pub fn discard_credits(mut self, discard: bool) -> Self {
+        self.request.discard_credits = discard;
         self
     }
 
@@ -203,6 +209,12 @@ impl RemovePolicies<'_> {
     /// Makes the removal apply only if `version` is the current version of the policy set. Version 0 sets no condition.
     pub fn expect_version(mut self, version: impl Into<Option<PolicyVersion>>) -> Self {
         self.request.expected_version = version.into().unwrap_or_default().0;
+        self
+    }
+
+    /// Sets whether a policy may be removed although keys have balances of credits, which are then lost.
+    pub fn discard_credits(mut self, discard: bool) -> Self {
+        self.request.discard_credits = discard;
         self
     }
 

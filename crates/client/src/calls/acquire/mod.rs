@@ -42,7 +42,7 @@ use crate::types::request::{Origin, RequestId};
 /// - If the decision is allowed, the request may proceed immediately.
 /// - If it is denied, the limit cannot allow the request within the [deadline](Self::deadline). The denial is returned
 ///   as soon as that is known, without waiting for the deadline. [`retry_after`](Decision::retry_after) is then the
-///   deadline that would have been long enough without other callers, or `None` if the cost can never be granted.
+///   deadline that would have been long enough without other callers, or `None` if waiting alone does not help.
 ///   While reservations hold units of a token bucket that denies, the call waits for their settlement instead.
 ///
 /// If the cluster is unavailable, the call waits for it until the deadline.

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use quorate_core::DenialReason;
 use tokio::time::Instant;
 
 use super::Acquire;
@@ -20,14 +21,20 @@ impl Acquire<'_> {
             // share.
             denial.retry_after = denial.retry_after.or(Some(caps::LOCAL_RETRY_AFTER_MAX));
         }
-        let retry_after = denial.retry_after?;
+        let retry_after = match denial.retry_after {
+            Some(wait) => wait,
+            // Time does not restore credits, but a settlement can.
+            None if denial.reason() == Some(DenialReason::Credits) => Duration::MAX,
+            None => return None,
+        };
         let left = until.saturating_duration_since(Instant::now());
         let recovery = |limit: &LimitDecision| self.recovery(limit, retry_after);
         let worst = denying(denial)
             .filter(|limit| recovery(limit) > left)
             .try_fold(Prospect::Expected, |worst, limit| Some(worst.max(self.early_release(limit)?)));
         if left.is_zero() || worst.is_none() {
-            denial.retry_after = Some(denying(denial).map(recovery).fold(retry_after, Duration::max));
+            let needed = denying(denial).map(recovery).fold(retry_after, Duration::max);
+            denial.retry_after = denial.retry_after.and(Some(needed));
             return None;
         }
         worst
@@ -35,7 +42,7 @@ impl Acquire<'_> {
 
     /// Returns the time until the next attempt, after `polls` denials.
     pub(super) fn pause(&self, denial: &Decision, until: Instant, polls: u32) -> Duration {
-        let retry_after = denial.retry_after.unwrap_or_default();
+        let retry_after = denial.retry_after.unwrap_or(Duration::MAX);
         let interval = |limit: &LimitDecision| {
             if self.dispatcher.is_leaky_bucket(limit.id) {
                 retry_after

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, SystemTime};
 
-use quorate_core::{Micros, PolicyId, PolicyVersion, Receipt};
+use quorate_core::{DenialReason, LimitAnswer, Micros, PolicyId, PolicyVersion, Receipt};
 use quorate_proto::convert::receipt_from_wire;
 use quorate_proto::v1;
 
@@ -38,6 +38,13 @@ pub(super) fn decision(wire: Option<v1::CheckResponse>) -> Result<Decision, Erro
 }
 
 fn limit_decision(wire: v1::LimitAnswer) -> Result<LimitDecision, Error> {
+    let mut core = LimitAnswer::default();
+    if let Some(balance) = wire.credits {
+        core.set_credits(balance);
+    }
+    // Older nodes state no reason.
+    let is_final = wire.reason.is_empty() && !wire.allowed && wire.retry_after_us.is_none();
+    let reason = if is_final { Some(DenialReason::Cost) } else { DenialReason::from_name(&wire.reason) };
     Ok(LimitDecision {
         receipt: receipt(wire.receipt.as_ref())?,
         policy: wire.policy.into(),
@@ -55,7 +62,8 @@ fn limit_decision(wire: v1::LimitAnswer) -> Result<LimitDecision, Error> {
         delay: wire.delay_us.map(Duration::from_micros),
         cluster: ClusterTag::default(),
         id: PolicyId::default(),
-        mark: None,
+        mark: core.mark,
+        reason,
     })
 }
 
@@ -72,6 +80,7 @@ pub(super) fn ended(wire: v1::Ended) -> Ended {
 pub(super) fn adjusted(wire: &v1::LimitsAdjustResponse, replayed: bool) -> Result<Adjusted, Error> {
     Ok(Adjusted {
         replayed,
+        credits: wire.credits,
         limit: wire.limit,
         remaining: wire.remaining,
         used: wire.used.unwrap_or(wire.limit.saturating_sub(wire.remaining)),

@@ -61,6 +61,7 @@ pub(super) fn scale_policy(policy: &PolicyDef, share: LocalShare) -> ScaledPolic
         let mut scaled = policy.clone();
         (scaled.algorithm, scaled.description, scaled.escrow, scaled.lease) = (algorithm, String::new(), None, None);
         (scaled.record_usage, scaled.final_after, scaled.plans) = (false, None, Vec::new());
+        (scaled.credits, scaled.keep_usage) = (false, None);
         scaled
     };
     let is_valid = |small: &PolicyDef| small.validate_up_to(caps::EXACT_UNITS).is_ok();

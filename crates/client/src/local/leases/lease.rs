@@ -173,6 +173,7 @@ impl Lease {
             cluster: self.terms.policy.cluster,
             id: self.terms.policy.id,
             mark: None,
+            reason: None,
         })
     }
 

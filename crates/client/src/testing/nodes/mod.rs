@@ -7,8 +7,10 @@
 //! answers, and no tag is reused on a stream.
 //!
 //! This file has the methods with which tests control and inspect the nodes. `state` holds their shared state, `wire`
-//! connects clients to them, `serve` handles each frame, `limits` each unary call, and `overrides` sets overrides.
+//! connects clients to them, `serve` handles each frame, `limits` each unary call, and `overrides` and `credits`
+//! the calls of operators.
 
+mod credits;
 mod limits;
 mod overrides;
 mod serve;

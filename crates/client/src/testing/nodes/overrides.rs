@@ -1,15 +1,15 @@
-//! Changes overrides and plans, and reads usage, as the `Keys` and `Plans` services of a real node do.
+//! Changes overrides, blocks and plans, and reads usage, as the `Keys` and `Plans` services of a real node do.
 
 use std::sync::Arc;
 
 use quorate_core::PlanChange;
-use quorate_core::{Answer, Assign, Cursor, Fingerprint, PolicyId, Portion, ShardCommand};
+use quorate_core::{Answer, Assign, Cursor, Fingerprint, PolicyDef, PolicyId, Portion, ShardCommand};
 use quorate_proto::convert::preview_to_wire;
 
 use super::Nodes;
 use super::state::{ClusterState, NODES, RING, TABLE};
 use crate::admin::PlanChangeResult;
-use crate::admin::{KeyUsage, NewOverride, UsageQuery};
+use crate::admin::{KeyUsage, NewOverride, Unblocked, UsageQuery};
 use crate::error::{Error, ErrorKind};
 use crate::time::to_micros;
 
@@ -42,6 +42,13 @@ impl Nodes {
         Ok(state.operate(key, ShardCommand::RemoveOverride { policy, key })? == Some(Answer::Undone(1)))
     }
 
+    pub(crate) fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
+        let mut state = self.lock();
+        let (policy, key) = state.fingerprint(policy, key).ok_or_else(|| Error::unknown_policy(policy))?;
+        let answer = state.operate(key, ShardCommand::unblock(policy, key))?;
+        Ok(Unblocked { was_blocked: answer == Some(Answer::Undone(1)) })
+    }
+
     /// Changes a key's plan, and tops up a token bucket whose capacity grows with an assignment.
     pub(crate) fn change_plan(&self, change: PlanChange) -> Result<PlanChangeResult, Error> {
         let top_up = change.assignment().is_some();
@@ -60,17 +67,17 @@ impl Nodes {
     /// Returns a key's ended windows, and then its running one.
     pub(crate) fn usage(&self, name: &str, text: &str) -> Result<Vec<KeyUsage>, Error> {
         let state = self.lock();
-        let policy = state.recording_policy(name)?;
+        let &PolicyDef { id: policy, credits, .. } = state.recording_policy(name)?;
         let key = Fingerprint::new(&RING, &TABLE, policy, text.as_bytes());
         let shard = state.fake_shard(&key).map(|fake_shard| &fake_shard.shard);
         let windows = shard.and_then(|shard| shard.key_usage(state.clock.stamp(), policy, key, text.as_bytes()));
-        Ok(windows.into_iter().flatten().map(KeyUsage::from_core).collect())
+        Ok(windows.into_iter().flatten().map(|window| KeyUsage::from_core(window, credits)).collect())
     }
 
     /// Returns the windows that `query` selects, ordered by key and start.
     pub(crate) fn list_usage(&self, query: &UsageQuery) -> Result<Vec<KeyUsage>, Error> {
         let state = self.lock();
-        let policy = state.recording_policy(&query.policy)?;
+        let &PolicyDef { id: policy, credits, .. } = state.recording_policy(&query.policy)?;
         // Ended windows can name a plan that has been removed since.
         if let Some(plan) = &query.plan
             && !query.ended
@@ -83,7 +90,8 @@ impl Nodes {
             let mut next = Some(Cursor::default());
             while let Some(from) = next {
                 let page = fake_shard.shard.recorded_usage(state.clock.stamp(), policy, from, usize::MAX);
-                windows.extend(page.items.into_iter().map(KeyUsage::from_core).filter(|it| is_selected(query, it)));
+                let rows = page.items.into_iter().map(|window| KeyUsage::from_core(window, credits));
+                windows.extend(rows.filter(|it| is_selected(query, it)));
                 next = page.next;
             }
         }
@@ -117,16 +125,16 @@ fn is_selected(query: &UsageQuery, window: &KeyUsage) -> bool {
 }
 
 impl ClusterState {
-    fn recording_policy(&self, name: &str) -> Result<PolicyId, Error> {
+    fn recording_policy(&self, name: &str) -> Result<&PolicyDef, Error> {
         let policy = self.policy(name).ok_or_else(|| Error::unknown_policy(name))?;
         if !policy.record_usage {
             return Err(Error::invalid(format!("policy {name:?} does not record usage; set record_usage = true")));
         }
-        Ok(policy.id)
+        Ok(policy)
     }
 
     /// Applies `command` on the shard that owns `key`.
-    fn operate(&mut self, key: Fingerprint, command: ShardCommand) -> Result<Option<Answer>, Error> {
+    pub(super) fn operate(&mut self, key: Fingerprint, command: ShardCommand) -> Result<Option<Answer>, Error> {
         let (stamp, commands) = (self.clock.stamp(), vec![(0, command)]);
         let fake_shard = self.shards.get_mut(&self.ring.shard_of(key.ring).0);
         match fake_shard

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use quorate_core::{
-    Answer, Check, CheckKind, Cost, Decision, Fingerprint, Limit, LimitAnswer, Micros, PolicyId, Receipt, ShardCommand,
-    ShardId, caps,
+    Answer, Check, CheckKind, Cost, Decision, DenialReason, Fingerprint, Limit, LimitAnswer, Micros, PolicyId, Receipt,
+    ShardCommand, ShardId, caps,
 };
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::v1;
@@ -16,6 +16,7 @@ use super::corrections::Correction;
 use super::records::{Identity, Stored};
 use super::{Reply, from_us, invalid, mismatch, respond, to_us};
 use crate::testing::nodes::state::{ClusterState, RING, TABLE};
+use crate::types::decision::may_have_spent_credits;
 use crate::{CheckSpec, Error, limit};
 
 const DEFAULT_RESERVATION_TTL_US: u64 = 60_000_000;
@@ -138,6 +139,7 @@ impl ClusterState {
                 remaining: after.map_or(u64::MAX, |after| after.remaining),
                 reset_after_us: after.map_or(0, |after| to_us(after.reset_after)),
                 used: Some(after.map_or(0, LimitAnswer::used)),
+                credits: after.and_then(LimitAnswer::credits),
                 receipt: Some(receipt_to_wire(&receipt)),
             };
             Ok(respond(&response, false))
@@ -243,10 +245,13 @@ impl ClusterState {
         for limit in &decided {
             let mut wire = limit.to_wire();
             if !is_granted && std::mem::take(&mut wire.charged) {
+                wire.credits =
+                    wire.credits.filter(|balance| !may_have_spent_credits(wire.cost, wire.remaining, *balance));
                 wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
                 wire.used = wire.used.map(|used| used.saturating_sub(wire.cost));
             } else if self.has_lost_permit(limit) {
                 (wire.allowed, wire.charged, wire.remaining) = (false, false, 0);
+                wire.reason = DenialReason::Limit.name().to_owned();
             }
             if !allowed {
                 wire.delay_us = None;
@@ -289,6 +294,8 @@ impl Decided<'_> {
             remaining: answer.remaining,
             reset_after_us: to_us(answer.reset_after),
             used: Some(answer.used()),
+            credits: answer.credits(),
+            reason: answer.reason().map_or("", DenialReason::name).to_owned(),
             retry_after_us: answer.retry_after.map(to_us),
             delay_us: answer.delay.map(to_us),
             permit: None,

@@ -1,0 +1,62 @@
+//! Adds, voids and reads the prepaid units of keys under policies with `credits`.
+
+use quorate_core::{CreditChange, Credited, KeyCredits};
+use quorate_proto::v1;
+use quorate_proto::v1::plans_client::PlansClient;
+
+use super::{Page, on_old_nodes};
+use crate::admin::Admin;
+use crate::admin::call::Idempotency;
+use crate::error::Error;
+
+impl Admin {
+    /// Adds or voids a lot of credits. It is safe to repeat. Clients may serve a
+    /// [cached denial](crate::ClientBuilder::remember_denials) for another second.
+    ///
+    /// ```no_run
+    /// # async fn f(admin: quorate_client::admin::Admin) -> Result<(), quorate_client::Error> {
+    /// use quorate_client::admin::CreditChange;
+    /// let added = admin.credits_change("monthly", CreditChange::add("acme", "payment-7", 5_000)).await?;
+    /// println!("the balance is {}", added.balance);
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the policy does not exist.
+    /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if it has no `credits`, if the ID was added with other units, or
+    ///   if the key has too many lots.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 6.
+    pub async fn credits_change(&self, policy: &str, change: CreditChange) -> Result<Credited, Error> {
+        let request = v1::CreditsChangeRequest::new(policy, change);
+        let answer = self.call(Idempotency::Idempotent, request, PlansClient::credits_change).await;
+        answer.map(Credited::from).map_err(on_old_nodes)
+    }
+
+    /// Returns one key's balance and lots.
+    ///
+    /// # Errors
+    /// Fails like [`credits_change`](Self::credits_change) if the policy or the cluster has no credits.
+    pub async fn credits_get(&self, policy: &str, key: &str) -> Result<KeyCredits, Error> {
+        let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
+        let answer = self.call(Idempotency::ReadOnly, request, PlansClient::credits_get).await;
+        answer.map(KeyCredits::from).map_err(on_old_nodes)
+    }
+
+    /// Returns one page of the balances of the keys that have a debt or a lot, without the lots. With `below`, it lists only
+    /// lower balances. `page` is the previous page's [`next`](Page::next).
+    ///
+    /// # Errors
+    /// Same as [`credits_get`](Self::credits_get).
+    pub async fn credits_list(
+        &self,
+        policy: &str,
+        below: Option<i64>,
+        page: Option<&str>,
+    ) -> Result<Page<KeyCredits>, Error> {
+        let page_token = page.unwrap_or_default().to_owned();
+        let request = v1::CreditsListRequest { policy: policy.to_owned(), below, page_size: 0, page_token };
+        let answer =
+            self.call(Idempotency::ReadOnly, request, PlansClient::credits_list).await.map_err(on_old_nodes)?;
+        Ok(Page::new(answer.balances.into_iter().map(KeyCredits::from).collect(), answer.next_page_token))
+    }
+}

@@ -1,0 +1,30 @@
+//! Lifts the block of a key.
+
+use quorate_proto::v1;
+use quorate_proto::v1::keys_client::KeysClient;
+
+use super::on_old_nodes;
+use crate::admin::Admin;
+use crate::admin::call::Idempotency;
+use crate::error::Error;
+
+/// The result of [`Admin::unblock`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct Unblocked {
+    /// Whether the key had a block.
+    pub was_blocked: bool,
+}
+
+impl Admin {
+    /// Lifts a key's block. Unlike a [reset](crate::Client::reset), it keeps the key's usage. It needs the right to reset.
+    ///
+    /// # Errors
+    /// - [`ErrorKind::NotFound`](crate::ErrorKind::NotFound) if the policy does not exist.
+    /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 6.
+    pub async fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
+        let request = v1::NamedKey { policy: policy.to_owned(), key: key.to_owned() };
+        let answer = self.call(Idempotency::Idempotent, request, KeysClient::unblock).await.map_err(on_old_nodes)?;
+        Ok(Unblocked { was_blocked: answer.was_blocked })
+    }
+}
