@@ -88,6 +88,11 @@ impl TokenBucket {
         }
     }
 
+    /// Returns whether `cost` would be granted if all open reservations were canceled.
+    pub fn grants_without_holds(&self, cost: u64) -> bool {
+        self.level() + rational(self.capacity) - self.max_level() >= rational(cost)
+    }
+
     pub fn holds(&self, charge: &Charge) -> bool {
         self.held.iter().any(|held| held.1 == charge.id)
     }

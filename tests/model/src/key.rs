@@ -4,7 +4,9 @@
 //! when it is made. The implementation does both lazily.
 
 use num_bigint::BigInt;
-use quorate_core::{Assignment, Floor, Mode, Override, PolicyDef, Portion, ScheduledChange, ShardVersion};
+use quorate_core::{
+    Assignment, DenialReason, Floor, Mode, Override, PolicyDef, Portion, ScheduledChange, ShardVersion,
+};
 
 use crate::charge::Charge;
 use crate::escrow::Escrow;
@@ -228,6 +230,22 @@ impl Key {
         if cost == 0 { 0 } else { cost + units.max(u64::try_from(part).expect("a part of a limit fits")) }
     }
 
+    /// Returns the reason why a check is denied, or `None` if it would be granted.
+    pub fn reason(&self, cost: u64, floor: Floor, max_delay: Option<Time>) -> Option<DenialReason> {
+        let needed = self.with_floor(cost, floor);
+        if self.grants(needed, max_delay) {
+            return None;
+        }
+        let plain = if self.can_ever_grant(needed) { DenialReason::Limit } else { DenialReason::Cost };
+        Some(match &self.usage {
+            _ if self.version < ShardVersion::CREDITS => plain,
+            _ if self.blocked_until.is_some() => DenialReason::Block,
+            _ if self.grants(cost, max_delay) => DenialReason::Floor,
+            Limiter::TokenBucket(bucket) if bucket.grants_without_holds(cost) => DenialReason::Reserved,
+            _ => plain,
+        })
+    }
+
     /// Returns whether `cost` would be granted after a long enough wait.
     pub fn can_ever_grant(&self, cost: u64) -> bool {
         self.limit() >= cost.into()
@@ -281,6 +299,11 @@ impl Key {
         }
         self.blocked_until = self.blocked_until.max((duration > 0).then_some(self.now + duration));
         self.blocked_until.map(|until| until - self.now)
+    }
+
+    /// Lifts the block. Returns whether there was one.
+    pub fn unblock(&mut self) -> bool {
+        self.blocked_until.take().is_some()
     }
 
     /// Charges a forfeit of at most the key's units of `escrow`, unless the key is unlimited.

@@ -18,7 +18,7 @@
 //!
 //! A [`Key`] adds what outlasts a rule: policy changes, an override, a block, and which charges are void. An
 //! [`Escrow`] gives the size of its forfeits. A [`Subscriber`] schedules changes of its plan, and a [`Meter`] records
-//! its totals.
+//! its totals and keeps its credits in a [`Wallet`].
 //!
 //! [`history`] runs random events through a shard and the model and compares them, with choices from [`random`] and the
 //! shard wrapped by [`subject`]. [`log_generator`] generates random shard logs for tests that need no model.
@@ -39,6 +39,7 @@ pub mod random;
 mod rule;
 pub mod subject;
 mod subscriber;
+mod wallet;
 mod windows;
 
 pub use billing_log::billing_log;
@@ -51,3 +52,4 @@ pub use meter::{Meter, Total};
 pub use numbers::Time;
 pub use rule::Rule;
 pub use subscriber::Subscriber;
+pub use wallet::Wallet;

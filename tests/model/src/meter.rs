@@ -1,16 +1,21 @@
 //! The model of one key under a policy with `record_usage`, from shard version 5 on.
 //!
 //! Each total lists its charges, and a window ends at its very microsecond. The model does not cover the correction of a
-//! charge after a negative adjustment.
+//! charge whose total has been 0 since. Under `credits`, it covers neither blocks nor the loss of that option.
 
-use quorate_core::{Mode, Override, PolicyDef, ScheduledChange};
+use std::collections::BTreeMap;
+
+use quorate_core::{CreditChange, Credited, DenialReason, Expiry, Floor, Mode, Override, PolicyDef, ScheduledChange};
 
 use crate::charge::Charge;
 use crate::key::Key;
 use crate::numbers::Time;
 use crate::rule::Rule;
+use crate::wallet::Wallet;
 
 const FINAL_TOTALS: usize = 3;
+const KEPT_TOTALS: usize = 400;
+const HOUR: Time = 3_600_000_000;
 const CLOSING_TOTALS: usize = 64;
 const TOTAL_TTL: Time = 40 * 86_400_000_000;
 
@@ -21,6 +26,8 @@ pub struct Total {
     pub end: Time,
     /// The units.
     pub used: u128,
+    /// The part of `used` that was taken from lots, or is owed.
+    pub from_credits: u64,
     /// The key's limit at the end, unless it was unlimited.
     pub limit: Option<u64>,
     /// The key's plan at the end.
@@ -44,14 +51,33 @@ pub struct Meter {
     interim_charges: Vec<u64>,
     /// The ended totals with the IDs of their charges, oldest first.
     ended: Vec<(Total, Vec<u64>)>,
+    /// The totals that were reset and would not be final yet: the ends of their windows, and the IDs of their charges.
+    cleared: Vec<(Time, Vec<u64>)>,
+    wallet: Wallet,
+    /// The number of the running total.
+    number: u64,
+    /// The number of the total of each charge that could take credits, by the charge's ID.
+    paid: BTreeMap<u64, u64>,
 }
 
 impl Meter {
     /// Creates the model of a key that was never used.
     pub fn new(policy: &PolicyDef) -> Meter {
         let billed = Key::new(Rule::from(&policy.algorithm));
-        let (charges, interim_charges, ended) = Default::default();
-        Meter { now: 0, policy: policy.clone(), billed, interim: None, charges, interim_charges, ended }
+        let (charges, interim_charges, ended, cleared, wallet, paid) = Default::default();
+        Meter {
+            now: 0,
+            policy: policy.clone(),
+            billed,
+            interim: None,
+            charges,
+            interim_charges,
+            ended,
+            cleared,
+            wallet,
+            number: 0,
+            paid,
+        }
     }
 
     /// Returns the key that decides checks.
@@ -74,7 +100,108 @@ impl Meter {
         let (end, used) = self.billed.window_total().expect("only fixed windows are recorded");
         let is_limited = self.billed.mode(Mode::Enforce) == Mode::Enforce;
         let limit = is_limited.then(|| self.billed.limit().try_into().expect("a limit fits"));
-        Total { end, used, limit, plan: self.billed.assignment().map(|it| it.plan.to_string()), is_final: false }
+        Total {
+            end,
+            used,
+            from_credits: self.wallet.spent(self.number),
+            limit,
+            plan: self.billed.assignment().map(|it| it.plan.to_string()),
+            is_final: false,
+        }
+    }
+
+    /// Returns whether the running total has `charge`.
+    pub fn is_running(&self, charge: &Charge) -> bool {
+        self.charges.contains(&charge.id)
+    }
+
+    /// Returns the key's credits.
+    pub fn wallet(&self) -> &Wallet {
+        &self.wallet
+    }
+
+    /// Returns the credits that no listing shows: those of totals that were dropped or reset, and those lost in dropped lots.
+    pub fn unlisted_credits(&self) -> u64 {
+        self.wallet.spent_or_dropped() - self.totals().iter().map(|total| total.from_credits).sum::<u64>()
+    }
+
+    /// Returns whether use beyond the allowance takes credits.
+    pub fn takes_credits(&self) -> bool {
+        self.policy.credits && self.key().mode(self.policy.mode) == Mode::Enforce
+    }
+
+    fn spendable(&self, t: Time) -> u64 {
+        self.wallet.balance(t).try_into().unwrap_or(0)
+    }
+
+    fn free_allowance(&self) -> u64 {
+        let used = self.key().used().expect("only fixed windows are recorded");
+        (self.key().limit() - (used - u128::from(self.wallet.spent(self.number)))).try_into().unwrap_or(0)
+    }
+
+    /// Returns the `limit` of a decision, unless the key is unlimited.
+    pub fn limit(&self) -> Option<u64> {
+        Some(self.running().limit? + self.running().from_credits + self.spendable(self.now))
+    }
+
+    /// Returns the `remaining` of a decision for a key that is limited.
+    pub fn remaining(&self) -> u64 {
+        self.free_allowance() + self.spendable(self.now)
+    }
+
+    /// Returns the reason and the `retry_after` with which this limit denies a check, if it does.
+    pub fn denial(&self, cost: u64, floor: Floor) -> Option<(DenialReason, Option<Time>)> {
+        let Total { end, limit, .. } = self.running();
+        let needed = self.key().with_floor(cost, floor);
+        let wait = (needed <= limit? + self.spendable(end)).then_some(end - self.now);
+        let reason = match wait {
+            _ if self.takes_credits() => DenialReason::Credits,
+            _ if cost <= self.remaining() => DenialReason::Floor,
+            Some(_) => DenialReason::Limit,
+            None => DenialReason::Cost,
+        };
+        (needed > self.remaining()).then_some((reason, wait))
+    }
+
+    /// Adds or voids a lot. Returns `None` if that is invalid.
+    pub fn credit(&mut self, change: &CreditChange) -> Option<Credited> {
+        let expires = match change.expiry {
+            Expiry::At { instant, .. } => Some(Time::from(instant.0)),
+            Expiry::PeriodEnd => Some(self.running().end),
+            _ => None,
+        };
+        let mut credited = Credited::default();
+        let before = self.wallet.balance(self.now);
+        credited.changed = match change.units {
+            Some(units) => self.wallet.add(&change.id, units, expires)?,
+            None => self.wallet.void(&change.id),
+        };
+        credited.balance = self.wallet.balance(self.now);
+        credited.units = credited.balance.abs_diff(before);
+        Some(credited)
+    }
+
+    /// Takes the credits for `units` that are about to be used.
+    fn take_credits(&mut self, units: u64) {
+        if self.takes_credits() {
+            self.wallet.take(self.number, units.saturating_sub(self.free_allowance()));
+        }
+    }
+
+    /// Undoes at most `units` of the credits of the total that has `charge`. Returns how many.
+    fn return_credits(&mut self, charge: &Charge, units: u64) -> u64 {
+        let Some(&total) = self.paid.get(&charge.id) else { return 0 };
+        let before = self.wallet.spent(total);
+        self.wallet.give_back(total, units, charge.at);
+        before - self.wallet.spent(total)
+    }
+
+    /// Raises the running total to its credits, if the return of use that took none has left it lower.
+    fn cover_credits(&mut self) {
+        let Total { used, from_credits, .. } = self.running();
+        if used < u128::from(from_credits) {
+            self.billed.adjust(from_credits as i64 - used as i64);
+        }
     }
 
     /// Advances the key's time to `t`.
@@ -93,13 +220,17 @@ impl Meter {
         }
         self.now = t;
         self.keys().for_each(|key| key.pass(t));
-        let final_after = Time::from(self.policy.final_after.unwrap_or_default().0);
+        self.wallet.pass(t);
+        let default = if self.policy.credits { HOUR } else { 0 };
+        let final_after = self.policy.final_after.map_or(default, |span| span.0.into());
+        let (kept, ttl) = self.policy.keep_usage.map_or((FINAL_TOTALS, TOTAL_TTL), |span| (KEPT_TOTALS, span.0.into()));
+        self.cleared.retain(|(end, _)| t < end + final_after);
         for (age, (total, _)) in self.ended.iter_mut().rev().enumerate() {
             total.is_final |= total.end + final_after <= t || age >= CLOSING_TOTALS;
         }
         let finals = self.ended.iter().filter(|(total, _)| total.is_final).count();
-        self.ended.drain(..finals.saturating_sub(FINAL_TOTALS));
-        self.ended.retain(|(total, _)| total.used > 0 && t < total.end + TOTAL_TTL);
+        self.ended.drain(..finals.saturating_sub(kept));
+        self.ended.retain(|(total, _)| total.used > 0 && t < total.end + ttl);
     }
 
     fn keys(&mut self) -> impl Iterator<Item = &mut Key> {
@@ -111,13 +242,18 @@ impl Meter {
         if self.running().used > 0 {
             self.ended.push((Total { end, ..self.running() }, charges));
         }
+        self.number += 1;
     }
 
     /// Decides a check, which is a reservation if it `expires`. Returns its charge if it is granted.
     pub fn check(&mut self, id: u64, cost: u64, expires: Option<Time>) -> Option<Charge> {
-        if self.key().mode(self.policy.mode) == Mode::Enforce && !self.key().grants(cost, None) {
+        if self.key().mode(self.policy.mode) == Mode::Enforce && cost > self.remaining() {
             return None;
         }
+        if self.takes_credits() {
+            self.paid.insert(id, self.number);
+        }
+        self.take_credits(cost);
         self.charges.push(id);
         self.interim_charges.push(id);
         self.keys().map(|key| key.charge(id, cost, expires)).last()
@@ -125,7 +261,13 @@ impl Meter {
 
     /// Records `units` of usage, or gives them back if they are negative.
     pub fn adjust(&mut self, units: i64) {
+        if units >= 0 {
+            self.take_credits(units.unsigned_abs());
+        } else if self.takes_credits() {
+            self.wallet.give_back(self.number, units.unsigned_abs(), self.now);
+        }
         self.keys().for_each(|key| assert!(key.adjust(units)));
+        self.cover_credits();
     }
 
     /// Corrects `charge` to `actual`, which is 0 for a refund. Returns whether a total has changed.
@@ -135,27 +277,37 @@ impl Meter {
             self.adjust(units);
             return units > 0;
         }
-        if self.charges.contains(&charge.id) {
+        if self.is_running(charge) {
             if let Some(interim) = &mut self.interim
                 && self.interim_charges.contains(&charge.id)
             {
                 interim.refund(&Charge { cost: units.unsigned_abs(), ..charge.clone() });
             }
-            return self.billed.adjust(units);
+            self.return_credits(charge, units.unsigned_abs());
+            self.billed.adjust(units);
+            self.cover_credits();
+            return true;
         }
-        let closing = self.ended.iter_mut().find(|(total, charges)| !total.is_final && charges.contains(&charge.id));
-        let Some((total, _)) = closing else { return false };
-        total.used -= u128::from(units.unsigned_abs());
+        if self.cleared.iter().any(|(_, charges)| charges.contains(&charge.id)) {
+            return self.return_credits(charge, units.unsigned_abs()) > 0;
+        }
+        let closing = self.ended.iter().position(|(total, charges)| !total.is_final && charges.contains(&charge.id));
+        let Some(closing) = closing else { return false };
+        let returned = self.return_credits(charge, units.unsigned_abs());
+        let (total, _) = &mut self.ended[closing];
+        total.from_credits -= returned;
+        total.used = total.used.saturating_sub(units.unsigned_abs().into()).max(total.from_credits.into());
         self.idle(self.now);
         true
     }
 
     /// Clears the running total, and returns it.
     pub fn reset(&mut self) -> u128 {
-        let cleared = self.running().used;
-        self.charges.clear();
+        let Total { end, used, .. } = self.running();
+        self.cleared.push((end, std::mem::take(&mut self.charges)));
+        self.number += 1;
         self.keys().for_each(Key::reset);
-        cleared
+        used
     }
 
     /// Replaces or removes the override.

@@ -4,6 +4,9 @@
 
 mod compat;
 mod corruption;
+mod credit_histories;
+mod credits;
+mod denials;
 mod deny_from_state;
 mod escrow;
 mod event_order;
@@ -13,6 +16,7 @@ mod fixture;
 mod follow_ups;
 mod forfeit_bounds;
 mod idempotency;
+mod kept_usage;
 mod key_forfeits;
 mod model;
 mod operations;

@@ -87,6 +87,13 @@ fn parse(text: &str) -> PolicyDef {
     file::parse_file(text, "test").unwrap().defs.remove(0).with_id(POLICY)
 }
 
+/// Returns a listed row as the model has it.
+pub(crate) fn total(row: &WindowUsage) -> Total {
+    let plan = row.plan.as_deref().map(str::to_owned);
+    let WindowUsage { from_credits, limit, has_ended: is_final, .. } = *row;
+    Total { end: row.end.0.into(), used: row.used.into(), from_credits, limit, plan, is_final }
+}
+
 impl Billing {
     fn new(seed: u64) -> Billing {
         let mut random = Random::new(seed);
@@ -261,10 +268,6 @@ impl Billing {
         let with_usage = Vec::from_iter(rows.iter().filter(|row| row.used > 0).cloned());
         assert_eq!(shard.recorded_usage(t, POLICY, Cursor::default(), 9).items, with_usage);
 
-        let total = |row: &WindowUsage| {
-            let plan = row.plan.as_deref().map(str::to_owned);
-            Total { end: row.end.0.into(), used: row.used.into(), limit: row.limit, plan, is_final: row.has_ended }
-        };
         assert_eq!(Vec::from_iter(rows.iter().map(total)), self.meter.totals());
         assert_eq!(shard.key_status(t, POLICY, key).unwrap().used.map(u128::from), self.meter.key().used());
         assert_eq!(shard.subscription(t, &plan_command(PlanChange::unassign(key_text(0)))), self.subscriber.0);

@@ -68,6 +68,14 @@ impl History {
         if is_peek && !has_options {
             assert_eq!(peeked, decision, "a logged peek must match Shard::evaluate");
         }
+        // A block that this check starts is not the reason of its denial.
+        for answer in &decision.limits {
+            let ordinal = usize::from(answer.ordinal);
+            let (policy, key, cost, callers) = limits[ordinal];
+            let model = self.keys[policy][key].with_limit(callers);
+            let reason = model.reason(cost.get(), extras[ordinal].floor, max_delay.map(|span| span.0.into()));
+            assert_eq!(answer.reason(), reason, "the reason differs from the model");
+        }
         let starts_block = !is_peek && self.start_blocks(&limits, tally);
         for (a, b) in peeked.limits.iter().zip(&decision.limits).filter(|_| !has_options) {
             let (a, b) = (untouched(a), untouched(b));

@@ -17,6 +17,13 @@ impl History {
         self
     }
 
+    /// Adds the lifting of blocks to the history's events.
+    pub fn with_unblocks(mut self) -> Self {
+        self.upgrade(ShardVersion::CREDITS);
+        self.has_unblocks = true;
+        self
+    }
+
     /// Draws the options of a limit. A leaky bucket has no floor, and can be reserved only as a fixed part.
     pub(super) fn extras(&mut self, &(policy, key, _, callers): &LimitSpec, reserve: bool) -> Extras {
         if !self.has_floors {
@@ -32,6 +39,17 @@ impl History {
             _ => Floor::NONE,
         };
         Extras { floor, is_fixed: reserve && (is_leaky || self.random.one_in(3)) }
+    }
+
+    pub(super) fn unblock(&mut self, tally: &mut Tally) {
+        let policy = self.random.up_to(self.policies.len() as u64 - 1) as usize;
+        for key in 0..KEYS {
+            let was_blocked = self.keys[policy][key].unblock();
+            tally.unblocks += u64::from(was_blocked);
+            let unblock = ShardCommand::unblock(self.policies[policy].id, fingerprint(policy, key));
+            assert_eq!(self.operate(unblock), Answer::Undone(was_blocked.into()));
+            self.compare_key(policy, key);
+        }
     }
 
     pub(super) fn block(&mut self, tally: &mut Tally) {

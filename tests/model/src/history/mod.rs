@@ -96,6 +96,8 @@ pub struct Tally {
     pub fixed_parts: u64,
     /// Requested blocks that were shorter than the one in force.
     pub shorter_blocks: u64,
+    /// Blocks that were lifted.
+    pub unblocks: u64,
 }
 
 /// A charge that can still be refunded or settled.
@@ -127,6 +129,8 @@ pub struct History {
     has_subscriptions: bool,
     /// Whether checks get floors and fixed parts, logs get callers' windows, and the events include blocks.
     has_floors: bool,
+    /// Whether the events include the lifting of blocks.
+    has_unblocks: bool,
     subscribers: [Subscriber; KEYS],
     /// Whether the next change of each key tops up its buckets.
     tops_up: [bool; KEYS],
@@ -197,6 +201,7 @@ impl History {
             has_plans: false,
             has_subscriptions: false,
             has_floors: false,
+            has_unblocks: false,
             subscribers: std::array::from_fn(|key| Subscriber::new(&key_text(key))),
             tops_up: [false; KEYS],
             version: ShardVersion::FIRST,
@@ -222,6 +227,7 @@ impl History {
             36..=47 if self.has_plans => self.plan_event(tally),
             48 if self.has_subscriptions => self.split(),
             49..=51 if self.has_floors => self.block(tally),
+            52..=57 if self.has_unblocks => self.unblock(tally),
             0..=69 => self.check(tally, false),
             70..=79 => self.undo(tally),
             80..=89 => self.check(tally, true),

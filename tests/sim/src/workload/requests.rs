@@ -94,6 +94,8 @@ fn to_wire(decision: &Decision) -> v1::CheckResponse {
         reset_after_us: us(limit.reset_after),
         delay_us: limit.delay.map(us),
         permit: None,
+        credits: limit.credits(),
+        reason: limit.reason().map_or("", |reason| reason.name()).to_owned(),
         receipt: Some(receipt_to_wire(&limit.receipt)),
     };
     v1::CheckResponse {

@@ -1,0 +1,343 @@
+//! Random histories of one key under two policies with credits, compared with the reference model after every event.
+//!
+//! `QUORATE_LONG=1` runs a hundred times as many.
+
+use std::collections::BTreeMap;
+
+use quorate_core::policy::file;
+use quorate_core::*;
+use quorate_law::random::Random;
+use quorate_law::subject::{Subject, fingerprint, key_text, plan_command};
+use quorate_law::{Meter, Subscriber};
+
+use crate::fixture::{DAY, MINUTE, decision};
+use crate::totals::total;
+
+const TTL: Micros = Micros(60 * MINUTE);
+
+/// A charge of one limit that can still be corrected.
+struct Open {
+    policy: usize,
+    receipt: Position,
+    charge: Charge,
+    model: quorate_law::Charge,
+}
+
+struct Customer {
+    random: Random,
+    now: i64,
+    policies: Vec<PolicyDef>,
+    subject: Subject,
+    meters: [Meter; 2],
+    subscriber: Subscriber,
+    /// The units of the adds that the shard has reported as changes.
+    added: [u64; 2],
+    /// The number in the newest ID of a lot.
+    newest_lot: u64,
+    open: Vec<Open>,
+    /// The rare cases that the history has reached.
+    cases: Vec<&'static str>,
+    trace: Vec<String>,
+}
+
+fn draw_policy(random: &mut Random) -> String {
+    let limit = random.pick(&[0, 0, 4, 10]);
+    let window = random.pick(&["calendar = 'day'", "calendar = 'day'", "window = '20m'"]);
+    let option = random.pick(&["", "final_after = '1d',", "keep_usage = '2d',", "keep_usage = '400d',"]);
+    format!("algorithm = 'fixed_window', limit = {limit}, {window}, {option} record_usage = true, credits = true")
+}
+
+impl Customer {
+    fn new(seed: u64) -> Customer {
+        let mut random = Random::new(seed);
+        let [p, q] = [draw_policy(&mut random), draw_policy(&mut random)];
+        let text = format!(
+            "policy = [{{ name = 'p', {p} }}, {{ name = 'q', {q} }}]
+            plan = [{{ name = 'pro', limits.p.limit = 15 }}, {{ name = 'max', limits.p.unlimited = true }}]"
+        );
+        let defs = file::parse_file(&text, "test").unwrap().defs;
+        let policies: Vec<PolicyDef> = defs.into_iter().zip(1..).map(|(def, id)| def.with_id(PolicyId(id))).collect();
+        let mut subject = Subject::new(&[], 1);
+        subject.upgrade(ShardVersion::CREDITS);
+        subject.install(&policies, Stamp(0));
+        let meters = [&policies[0], &policies[1]].map(Meter::new);
+        let subscriber = Subscriber::new(&key_text(0));
+        let (added, open, cases) = Default::default();
+        Customer {
+            random,
+            now: 100 * DAY,
+            policies,
+            subject,
+            meters,
+            subscriber,
+            added,
+            newest_lot: 3,
+            open,
+            cases,
+            trace: vec![text],
+        }
+    }
+
+    fn run(&mut self, command: ShardCommand) -> (Position, Answer) {
+        self.trace.push(format!("{} {command:?}", self.now));
+        self.subject.operate(Stamp(self.now), command)
+    }
+
+    fn run_named(&mut self, command: ShardCommand) -> (Position, Decision) {
+        let text = key_text(0);
+        let (position, answer) = self.run(command.named(|_, _| Some(text.as_bytes())));
+        (position, decision(answer))
+    }
+
+    fn credits(&self, i: usize) -> KeyCredits {
+        self.subject.shard().key_credits(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), &key_text(0)).unwrap()
+    }
+
+    fn step(&mut self) {
+        let i = usize::from(self.random.one_in(4));
+        let (policy, key) = (self.policies[i].id, fingerprint(i, 0));
+        self.advance(i);
+        self.compare(i);
+        match self.random.up_to(49) {
+            0..=13 => self.check(i),
+            14..=16 => self.check_and_refund(i),
+            17..=25 => self.correct_any(),
+            26..=38 => self.credit(i),
+            39..=42 => {
+                let units = self.random.up_to(22) as i64 - 8;
+                let (_, decision) = self.run_named(ShardCommand::Adjust { policy, key, units, window: None });
+                self.meters[i].adjust(units);
+                self.compare_answer(i, &decision.limits[0]);
+            }
+            43 => {
+                let cleared = self.run(ShardCommand::clear(policy, key)).1.cleared().unwrap_or(0);
+                assert_eq!(u128::from(cleared), self.meters[i].reset());
+            }
+            44 => self.change_plan(),
+            45 => self.set_override(i),
+            46 => {
+                let modes = [Mode::Enforce, Mode::Enforce, Mode::Enforce, Mode::Shadow, Mode::Shadow, Mode::Disabled];
+                self.policies[i].mode = self.random.pick(&modes);
+                self.trace.push(format!("{} {policy:?} {:?}", self.now, self.policies[i].mode));
+                self.meters[i].change_policy(&self.policies[i]);
+                self.subject.install(&self.policies, Stamp(self.now));
+            }
+            47 => self.subject.split(Stamp(self.now), self.random.one_in(2)),
+            48 => self.subject.restart(),
+            _ => (0..16).for_each(|_| drop(self.subject.operate(Stamp(self.now), ShardCommand::Tick))),
+        }
+        (0..2).for_each(|i| self.compare(i));
+        assert_eq!(self.subject.shard().verify(), Ok(()));
+        // The model does not cover the correction of a charge whose total has been 0 since.
+        self.open.retain(|open| {
+            let meter = &self.meters[open.policy];
+            open.model.cost == 0 || !meter.is_running(&open.model) || meter.running().used > 0
+        });
+    }
+
+    /// Lets time pass, often not at all, or to the very microsecond of a boundary.
+    fn advance(&mut self, i: usize) {
+        let final_after = i128::from(self.policies[i].closing_time().0);
+        let ends = self.meters[i].totals().into_iter().flat_map(|total| [total.end, total.end + final_after]);
+        let ends = ends.chain(self.meters[i].wallet().boundaries()).map(|end| end as i64);
+        let ends: Vec<i64> = ends.filter(|end| *end > self.now).collect();
+        let next = ends.iter().copied().min().unwrap_or(0);
+        let later = match self.random.up_to(99) {
+            0 => self.now + 40 * DAY,
+            1 | 2 if !ends.is_empty() => self.random.pick(&ends) - self.random.up_to(1) as i64,
+            3..=12 => next - self.random.pick(&[0, 1, MINUTE]),
+            13..=49 => self.now,
+            _ => self.now + self.random.spread(10 * MINUTE as u64) as i64,
+        };
+        self.pass(later.max(self.now));
+    }
+
+    fn pass(&mut self, t: i64) {
+        self.now = t;
+        let due = self.subscriber.take_due(Stamp(t));
+        for meter in &mut self.meters {
+            if let Some(due) = &due {
+                meter.change_plan(due);
+            }
+            meter.pass(t.into());
+        }
+    }
+
+    fn credit(&mut self, i: usize) {
+        let is_new = self.random.one_in(2);
+        self.newest_lot += u64::from(is_new);
+        let number = if is_new { self.newest_lot } else { self.newest_lot - self.random.up_to(3) };
+        let id = (number % 12).to_string();
+        let units = if self.random.one_in(8) { self.random.up_to(2) } else { 3 + number % 12 };
+        let add = CreditChange::add(key_text(0), id.as_str(), units);
+        let change = match self.random.up_to(if is_new { 4 } else { 8 }) {
+            0 => add.expires(Expiry::PeriodEnd),
+            1 | 2 => add.expires(Stamp(self.now + self.random.pick(&[-1, 0, 1, MINUTE, TTL.0, DAY, 50 * DAY]))),
+            3 | 4 => add,
+            _ => CreditChange::void(key_text(0), id),
+        };
+        let (_, answer) = self.run(ShardCommand::credit(self.policies[i].id, fingerprint(i, 0), change.clone()));
+        assert_eq!(answer.credited(), self.meters[i].credit(&change));
+        match answer.credited() {
+            None => self.cases.push("invalid add"),
+            Some(Credited { changed: false, .. }) => self.cases.push("repeat"),
+            Some(_) => self.added[i] += change.units.unwrap_or(0),
+        }
+    }
+
+    /// Checks or reserves under the policy `first`, and sometimes under the other one too.
+    fn check(&mut self, first: usize) {
+        let asked = if self.random.one_in(4) { vec![first, 1 - first] } else { vec![first] };
+        let (mut check, mut options, mut denials) = (Check::default(), Vec::new(), Vec::new());
+        let mut is_allowed = true;
+        for &i in &asked {
+            let remaining = self.meters[i].remaining();
+            let cost = self.random.pick(&[0, 1, 2, 3, 5, 8, remaining / 2, remaining, remaining + 1]);
+            let floor = match self.random.up_to(7) {
+                0 => Floor::from_parts(2, 0),
+                1 => Floor::percent(30),
+                _ => Floor::NONE,
+            };
+            let denial = self.meters[i].denial(cost, floor);
+            is_allowed &= denial.is_none() || self.policies[i].mode != Mode::Enforce;
+            denials.push(denial);
+            options.push(LimitOptions { floor, ..LimitOptions::default() });
+            check.limits.push(Limit {
+                policy: self.policies[i].id,
+                key: fingerprint(i, 0),
+                cost: Cost::new(cost).unwrap(),
+            });
+        }
+        let expires = self.random.one_in(2).then_some(i128::from(self.now + TTL.0));
+        let kind = if expires.is_some() { CheckKind::Reserve(TTL) } else { CheckKind::Check };
+        let (receipt, decision) = self.run_named(ShardCommand::from_check(check.clone(), kind, &options));
+        assert_eq!(decision.allowed, is_allowed);
+        assert_eq!(decision.limits.len(), asked.iter().filter(|i| self.policies[**i].mode != Mode::Disabled).count());
+        for answer in &decision.limits {
+            let ordinal = usize::from(answer.ordinal);
+            let (i, denial) = (asked[ordinal], denials[ordinal]);
+            let Limit { policy, key, cost } = check.limits[ordinal];
+            assert_eq!(answer.allowed, denial.is_none());
+            assert_eq!(answer.retry_after.map(|wait| i128::from(wait.0)), denial.and_then(|(_, wait)| wait));
+            assert_eq!(answer.charged, is_allowed && (cost > Cost::ZERO || expires.is_some()));
+            if answer.charged {
+                let model = self.meters[i].check(receipt.index.0, cost.get(), expires).unwrap();
+                self.open.push(Open {
+                    policy: i,
+                    receipt,
+                    charge: Charge { policy, key, cost, mark: answer.mark },
+                    model,
+                });
+            } else {
+                assert_eq!(answer.reason(), denial.map(|(reason, _)| reason));
+            }
+            self.compare_answer(i, answer);
+        }
+    }
+
+    fn check_and_refund(&mut self, i: usize) {
+        let before = [0, 1].map(|i| self.credits(i).balance);
+        let earlier = self.open.len();
+        self.check(i);
+        for open in self.open.split_off(earlier) {
+            let i = open.policy;
+            self.cases.extend((self.credits(i).balance < before[i]).then_some("refund at once"));
+            self.correct(open, 0);
+            assert!(self.credits(i).balance >= before[i], "a check that was refunded at once has lowered the balance");
+        }
+    }
+
+    fn correct_any(&mut self) {
+        let Some(place) = self.open.len().checked_sub(1 + self.random.spread(7) as usize) else { return };
+        let open = self.open.remove(place);
+        let actual = open.model.expires.map_or(0, |_| self.random.up_to(open.model.cost + 4));
+        self.correct(open, actual);
+    }
+
+    fn correct(&mut self, Open { policy: i, receipt, charge, model }: Open, actual: u64) {
+        let before = self.credits(i);
+        let (at, charges) = (Stamp(model.at as i64), [charge].into());
+        let (_, answer) = self.run(match model.expires {
+            Some(_) => {
+                ShardCommand::Settle { receipt, at, ttl: TTL, charges, actual: [Cost::new(actual).unwrap()].into() }
+            }
+            None => ShardCommand::Refund { receipt, at, charges },
+        });
+        let is_open = model.expires.is_none_or(|end| end > i128::from(self.now));
+        let is_changed = is_open && self.meters[i].correct(&model, actual);
+        assert_eq!(answer, Answer::Undone(is_changed.into()));
+        let after = self.credits(i);
+        let is_late = !self.meters[i].is_running(&model);
+        self.cases.extend((is_late && after.balance > before.balance).then_some("late return"));
+        self.cases.extend((lost(&after) > lost(&before)).then_some("lost return"));
+        self.cases.extend((after.balance < before.balance.min(0)).then_some("owed overrun"));
+    }
+
+    fn change_plan(&mut self) {
+        // A period that ends must have a length.
+        self.pass(self.now + 1);
+        let anchor = Anchor::new(self.random.pick(&[0, 3_601]), true);
+        let change = match self.random.pick(&[None, Some("pro"), Some("pro"), Some("max")]) {
+            Some(plan) => PlanChange::assign(Assignment::new(key_text(0), plan).with_anchor(anchor)),
+            None => PlanChange::unassign(key_text(0)),
+        };
+        let change = change.with_end_period(self.random.one_in(2));
+        let change = if self.random.one_in(3) { change.with_at(Stamp(self.now + MINUTE)) } else { change };
+        assert!(self.subscriber.request(&change, Stamp(self.now), |_| None));
+        self.pass(self.now);
+        assert!(matches!(self.run(plan_command(change).into()).1, Answer::Undone(_)));
+    }
+
+    fn set_override(&mut self, i: usize) {
+        let mut value = Override::new(key_text(0));
+        value.limit = self.random.pick(&[None, Some(1), Some(20)]);
+        value.unlimited = value.limit.is_none();
+        value.until = Some(Stamp(self.now + 1 + self.random.spread(TTL.0 as u64) as i64));
+        self.meters[i].set_override(Some(value.clone()));
+        let (policy, key) = (self.policies[i].id, fingerprint(i, 0));
+        decision(self.run(ShardCommand::SetOverride { policy, key, value: value.into(), top_up: false }).1);
+    }
+
+    fn compare_answer(&self, i: usize, answer: &LimitAnswer) {
+        let meter = &self.meters[i];
+        let running = meter.running();
+        assert_eq!(
+            [answer.limit, answer.remaining],
+            meter.limit().map_or([u64::MAX; 2], |limit| [limit, meter.remaining()])
+        );
+        assert_eq!(answer.credits(), meter.takes_credits().then(|| meter.wallet().balance(self.now.into())));
+        assert_eq!(u128::from(answer.used()), running.used);
+        assert_eq!(answer.reset_after.0, if running.used > 0 { running.end as i64 - self.now } else { 0 });
+    }
+
+    fn compare(&self, i: usize) {
+        let (meter, credits) = (&self.meters[i], self.credits(i));
+        let rows =
+            self.subject.shard().key_usage(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), b"").unwrap();
+        assert_eq!(Vec::from_iter(rows.iter().map(total)), meter.totals());
+        assert_eq!(credits.lots, meter.wallet().lots());
+        assert_eq!(credits.balance, meter.wallet().balance(self.now.into()));
+        let spent: u64 = rows.iter().map(|row| row.from_credits).sum();
+        let gone = spent + lost(&credits) + meter.unlisted_credits();
+        assert_eq!(self.added[i] as i64, credits.balance + gone as i64, "the credits do not add up");
+    }
+}
+
+fn lost(credits: &KeyCredits) -> u64 {
+    credits.lots.iter().map(|lot| lot.lost).sum()
+}
+
+#[test]
+fn credits_add_up_and_equal_those_of_the_model() {
+    let mut counts = BTreeMap::<&str, u64>::new();
+    for seed in 0..if std::env::var_os("QUORATE_LONG").is_some() { 8_000 } else { 80 } {
+        let mut customer = Customer::new(seed);
+        let run = std::panic::AssertUnwindSafe(|| (0..150).for_each(|_| customer.step()));
+        let is_correct = std::panic::catch_unwind(run).is_ok();
+        assert!(is_correct, "{}\nseed {seed} fails at {}", customer.trace.join("\n"), customer.now);
+        for case in customer.cases {
+            *counts.entry(case).or_default() += 1;
+        }
+    }
+    assert!(counts.len() == 6 && counts.values().all(|count| *count >= 10), "{counts:?}");
+}

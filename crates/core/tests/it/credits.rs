@@ -1,0 +1,158 @@
+//! Single cases of credits. `credit_histories` has random ones.
+
+use quorate_core::*;
+use quorate_law::subject::{fingerprint, key_text};
+
+use crate::fixture::{DAY, Fixture, MINUTE, POLICY, WINDOW, decision};
+use crate::plans::{charge, check, named, usage};
+
+const PREPAID: &str = "algorithm = 'fixed_window', limit = 10, window = '1d', record_usage = true, credits = true";
+
+fn add(id: &str, units: u64) -> ShardCommand {
+    ShardCommand::credit(POLICY, fingerprint(0, 0), CreditChange::add(key_text(0), id, units))
+}
+
+fn void(id: &str) -> ShardCommand {
+    ShardCommand::credit(POLICY, fingerprint(0, 0), CreditChange::void(key_text(0), id))
+}
+
+fn credited(answer: Answer) -> (bool, u64, i64) {
+    let credited = answer.credited().unwrap();
+    (credited.changed, credited.units, credited.balance)
+}
+
+fn balance(fixture: &Fixture) -> Option<i64> {
+    fixture.shard.key_status(Stamp(fixture.now), POLICY, fingerprint(0, 0))?.credits
+}
+
+/// Makes a check that must be granted, and returns its refund.
+fn spend(fixture: &mut Fixture, cost: u64) -> ShardCommand {
+    let CommandResult { receipt, answer, .. } = named(fixture, 0, ShardCommand::Check(check(0, cost)));
+    let limit = decision(answer).limits.remove(0);
+    assert!(limit.charged);
+    let charges = [Charge { policy: POLICY, key: fingerprint(0, 0), cost: limit.cost, mark: limit.mark }].into();
+    ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges }
+}
+
+#[track_caller]
+fn assert_invalid(answer: Answer, part: &str) {
+    assert!(matches!(answer, Answer::Refused(Refusal::Invalid(text)) if text.contains(part)), "{answer:?}");
+}
+
+#[test]
+fn key_has_at_most_64_lots_with_units() {
+    let mut fixture = Fixture::new(PREPAID);
+    fixture.apply(fixture.batch(CommandList::of((0..64).map(|id| add(&id.to_string(), 1)))));
+    assert_invalid(fixture.operate(add("more", 5)), "64 lots");
+    assert_eq!(credited(fixture.operate(add("63", 1))), (false, 0, 64));
+    assert_eq!(credited(fixture.operate(void("unknown"))), (true, 0, 64));
+    spend(&mut fixture, 11);
+    assert_eq!(credited(fixture.operate(add("more", 5))), (true, 5, 68));
+}
+
+#[test]
+fn key_has_at_most_4096_ids() {
+    let mut fixture = Fixture::new(PREPAID);
+    for id in 0..4_095 {
+        fixture.index += 1;
+        fixture.shard.apply_command(Term(1), Index(fixture.index), Stamp(0), &void(&id.to_string()));
+    }
+    fixture.now = 40 * DAY - 1;
+    assert_eq!(credited(fixture.operate(add("last", 7))), (true, 7, 7));
+    assert_invalid(fixture.operate(add("more", 5)), "4096 IDs");
+    assert_eq!(credited(fixture.operate(void("last"))), (true, 7, 0));
+    fixture.now += 1;
+    assert_eq!(credited(fixture.operate(add("more", 5))), (true, 5, 5));
+}
+
+#[test]
+fn full_shard_spends_credits_and_voids_a_known_id() {
+    let mut fixture = Fixture::new(&PREPAID.replace("1d", "1m"));
+    fixture.operate(add("a", 100));
+    fixture.operate(ShardCommand::Bounds(Bounds { keys: 1, log_bytes: 1, ..Bounds::default() }));
+    for command in [add("b", 1), void("b")] {
+        assert_eq!(fixture.operate(command), Answer::Refused(Refusal::TableFull));
+    }
+    for _ in 0..8 {
+        spend(&mut fixture, 15);
+        fixture.now += MINUTE;
+    }
+    assert_eq!(credited(fixture.operate(add("a", 100))), (false, 0, 60));
+    assert_eq!(credited(fixture.operate(void("a"))), (true, 60, 0));
+}
+
+#[test]
+fn split_moves_lots_and_what_can_return_to_them() {
+    let mut fixture = Fixture::new(PREPAID);
+    fixture.operate(add("a", 100));
+    let refund = spend(&mut fixture, 40);
+    fixture.index += 1;
+    let split = ShardEntry::Split { stamp: Stamp(0), child: ShardId(2), at: 1 };
+    fixture.shard.apply_log_entry(Term(1), Index(fixture.index), &split, true).unwrap();
+    let child = fixture.shard.take_child().unwrap();
+    let listed = |shard: &Shard| -> Vec<(String, i64)> {
+        shard
+            .balances(Stamp(0), POLICY, Cursor::default(), 9)
+            .items
+            .into_iter()
+            .map(|it| (it.key, it.balance))
+            .collect()
+    };
+    assert_eq!((listed(&fixture.shard), listed(&child)), (Vec::new(), vec![(key_text(0), 70)]));
+    fixture.shard = child;
+    assert_eq!(fixture.operate(refund), Answer::Undone(1));
+    assert_eq!(credited(fixture.operate(add("a", 100))), (false, 0, 100));
+}
+
+#[test]
+fn reset_total_returns_credits_until_it_would_be_final() {
+    let mut fixture = Fixture::new(PREPAID);
+    fixture.operate(add("a", 100));
+    let [timely, late] = [15, 20].map(|cost| spend(&mut fixture, cost));
+    fixture.operate(ShardCommand::clear(POLICY, fingerprint(0, 0)));
+    fixture.now = DAY + 60 * MINUTE - 1;
+    assert_eq!((fixture.operate(timely), balance(&fixture)), (Answer::Undone(1), Some(90)));
+    fixture.now += 1;
+    assert_eq!((fixture.operate(late), balance(&fixture)), (Answer::Undone(0), Some(90)));
+}
+
+#[test]
+fn policy_that_loses_credits_drops_lots_and_keeps_ended_totals() {
+    let mut fixture = Fixture::new(PREPAID);
+    fixture.operate(add("a", 100));
+    spend(&mut fixture, 40);
+    fixture.now = 2 * DAY;
+    fixture.install(&PREPAID.replace(", credits = true", ""));
+    assert_eq!(balance(&fixture), None);
+    assert!(!decision(charge(&mut fixture, 0, 11)).allowed);
+    assert_invalid(fixture.operate(add("b", 1)), "set credits = true");
+    fixture.install(PREPAID);
+    assert_eq!(balance(&fixture), Some(0));
+    assert_eq!(Vec::from_iter(usage(&fixture, 0).iter().map(|row| (row.used, row.from_credits))), [(40, 30), (0, 0)]);
+}
+
+#[test]
+fn credits_and_unblock_need_version_6() {
+    let mut fixture = Fixture::at(ShardVersion::SUBSCRIPTIONS, &[WINDOW]);
+    for command in [add("a", 1), void("a"), ShardCommand::unblock(POLICY, fingerprint(0, 0))] {
+        assert_invalid(fixture.shard.apply_command(Term(1), Index(3), Stamp(0), &command).answer, "cluster version 6");
+    }
+    fixture.apply(ShardEntry::Upgrade(ShardVersion::CREDITS));
+    fixture.install(PREPAID);
+    assert_eq!(credited(fixture.operate(add("a", 1))), (true, 1, 1));
+}
+
+#[test]
+fn wallet_with_one_lot_has_a_fixed_size_and_is_freed() {
+    let mut fixture = Fixture::new(PREPAID);
+    spend(&mut fixture, 10);
+    let record = fixture.shard.usage().log_bytes;
+    assert_eq!(record, 453);
+    fixture.operate(add("payment1", 5));
+    assert_eq!(fixture.shard.usage().log_bytes - record, 160);
+    spend(&mut fixture, 5);
+    assert_eq!(fixture.shard.usage().log_bytes - record, 184);
+    fixture.now = 41 * DAY;
+    fixture.sweep();
+    assert_eq!((fixture.shard.keys(), fixture.shard.usage().log_bytes), (0, 0));
+}

@@ -1,0 +1,31 @@
+//! The totals that `keep_usage` keeps.
+
+use quorate_core::*;
+use quorate_law::subject::key_text;
+
+use crate::fixture::{DAY, Fixture, MINUTE, POLICY};
+use crate::plans::{check, usage};
+
+#[test]
+fn key_keeps_400_totals_for_400_days() {
+    let mut fixture = Fixture::new(
+        "algorithm = 'fixed_window', limit = 999, window = '1m', record_usage = true, keep_usage = '400d'",
+    );
+    assert_eq!(fixture.shard.policy_defs().get(POLICY).unwrap().keep_usage, Some(Micros(400 * DAY)));
+    let text = key_text(0);
+    for cost in 1..=402 {
+        let command = ShardCommand::Check(check(0, cost)).named(|_, _| Some(text.as_bytes()));
+        fixture.index += 1;
+        fixture.shard.apply_command(Term(1), Index(fixture.index), Stamp(fixture.now), &command);
+        fixture.now += MINUTE;
+    }
+    let last_drop = fixture.now + 400 * DAY;
+    for (t, first) in [(DAY, 3), (400 * DAY, 3), (last_drop - 1, 402), (last_drop, 403)] {
+        fixture.now = t;
+        // This also passes the shard through its snapshot.
+        fixture.sweep();
+        let kept: Vec<u64> = usage(&fixture, 0).iter().filter(|row| row.has_ended).map(|row| row.used).collect();
+        assert_eq!(kept, (first..=402).collect::<Vec<u64>>());
+    }
+    assert_eq!((fixture.shard.keys(), fixture.shard.usage().log_bytes), (0, 0));
+}
