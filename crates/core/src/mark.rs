@@ -123,7 +123,10 @@ impl LimitAnswer {
     pub fn set_stated_reason(&mut self, reason: Option<DenialReason>) {
         let code = STATED.iter().position(|stated| *stated == reason).unwrap_or(0);
         let bits = self.bits() & !REASON_MASK | (code as i128) << REASON_SHIFT;
-        self.mark = u64::try_from(bits).map_or(Some(!bits), |used| self.mark_for(used));
+        self.mark = match u64::try_from(bits) {
+            Ok(used) if !self.charged => self.mark_for(used),
+            _ => Some(!bits),
+        };
     }
 
     fn bits(&self) -> i128 {

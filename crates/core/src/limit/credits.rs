@@ -29,12 +29,6 @@ impl State {
     pub(crate) fn spent_credits(&self) -> u64 {
         self.wallet().map_or(0, Wallet::spent)
     }
-
-    pub(crate) fn drop_wallet(&mut self) {
-        if let Some(running) = self.running_mut() {
-            running.wallet = None;
-        }
-    }
 }
 
 impl EffectiveLimit<'_> {

@@ -161,9 +161,12 @@ impl<'a> EffectiveLimit<'a> {
         if answer.allowed || self.version < ShardVersion::DENIAL_REASONS {
             return;
         }
+        // A recorded limit in shadow mode is charged although it denies.
+        let cost_fits =
+            if answer.charged { answer.used() <= answer.limit } else { answer.cost.get() <= answer.remaining };
         if state.blocked_until(t).is_some() {
             answer.set_stated_reason(Some(DenialReason::Block));
-        } else if !self.options.floor.is_none() && answer.cost.get() <= answer.remaining {
+        } else if !self.options.floor.is_none() && cost_fits {
             answer.set_stated_reason(Some(DenialReason::Floor));
         } else if state.holds(t) > 0
             && let algorithm @ AlgorithmDef::TokenBucket { capacity, refill } = self.algorithm(state)

@@ -167,6 +167,19 @@ impl UsageRecord {
         }
     }
 
+    /// Follows a change of `keep_usage` or `credits` at `t`. Units that credits have paid for stay marked as such, so that they are not
+    /// billed again. Those that were only owed become ordinary use.
+    pub(crate) fn change_policy(&mut self, old: &PolicyDef, new: &PolicyDef, t: Stamp) {
+        if old.keep_usage != new.keep_usage {
+            self.ended.retain(|window| window.expires_at(old) > t);
+        }
+        if !new.credits
+            && let Some(wallet) = self.running.as_mut().and_then(|running| running.wallet.as_mut())
+        {
+            wallet.discard(&mut self.ended, t);
+        }
+    }
+
     /// Drops what is no longer kept at `t`. Returns the time at which that, or [`finalize`](Self::finalize), next has an effect.
     #[inline]
     pub(super) fn tidy(&mut self, policy: &PolicyDef, t: Stamp) -> Option<Stamp> {
@@ -210,14 +223,12 @@ impl UsageRecord {
         let mut credits = 0;
         let wallet = self.running.as_mut().and_then(|running| running.wallet.as_mut());
         let account = wallet.and_then(|wallet| Some((wallet.closed_with(receipt)?, wallet)));
-        let has_account = account.is_some();
         if let (Some((closed, wallet)), Some(at)) = (account, paid_at) {
             credits = wallet.give_back(Some(closed), units, at, t);
         }
         let has_charge = |it: &&mut EndedWindow| it.closing.as_ref().is_some_and(|charges| charges.contains(receipt));
         let Some(window) = self.ended.iter_mut().find(has_charge) else { return credits > 0 };
-        // The policy may have lost `credits` since, and the key its wallet.
-        window.from_credits = window.from_credits.saturating_sub(if has_account { credits } else { units });
+        window.from_credits = window.from_credits.saturating_sub(credits);
         window.used = window.used.saturating_sub(units).max(window.from_credits);
         self.ended.retain(|window| window.used > 0);
         true

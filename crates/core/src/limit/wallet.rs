@@ -122,6 +122,12 @@ impl Lot {
     }
 }
 
+impl ClosedTotal {
+    fn belongs_to(&self, window: &EndedWindow) -> bool {
+        !self.was_reset && window.end == self.end && window.closing.as_deref() == Some(&self.charges)
+    }
+}
+
 /// Subtracts as much as both have from each, and returns that.
 fn offset(one: &mut u64, other: &mut u64) -> u64 {
     let units = (*one).min(*other);
@@ -219,6 +225,20 @@ impl Wallet {
         true
     }
 
+    /// Voids all lots, and cancels all debts.
+    pub(super) fn discard(&mut self, ended: &mut [EndedWindow], t: Stamp) {
+        for lot in self.lots.iter_mut().filter(|lot| lot.is_live(t)) {
+            (lot.voided_at, lot.idle_from) = (t, t);
+        }
+        for closed in &mut self.closed {
+            let mut owed = std::mem::take(&mut closed.account.owed);
+            if let Some(window) = ended.iter_mut().find(|window| closed.belongs_to(window)) {
+                offset(&mut window.from_credits, &mut owed);
+            }
+        }
+        (self.running.owed, self.final_debt) = (0, 0);
+    }
+
     /// Takes `units` for the running total, which owes what the lots lack.
     pub(super) fn spend(&mut self, units: u64, t: Stamp) {
         self.running.owed = self.running.owed.saturating_add(units);
@@ -281,11 +301,9 @@ impl Wallet {
     pub(super) fn tidy(&mut self, ended: &[EndedWindow], final_after: Micros, t: Stamp) {
         let mut count = self.closed.len();
         self.closed.retain(|closed| {
-            let is_its_window =
-                |it: &EndedWindow| it.end == closed.end && it.closing.as_deref() == Some(&closed.charges);
             let stays = match closed.was_reset {
                 true => t < closed.end.saturating_add(final_after) && count <= caps::CLOSING_WINDOWS,
-                false => ended.iter().any(is_its_window),
+                false => ended.iter().any(|window| closed.belongs_to(window)),
             };
             if !stays {
                 count -= 1;

@@ -78,11 +78,6 @@ impl PolicyDefs {
         self.records_usage
     }
 
-    /// Returns whether any policy needs shard version 4.
-    pub(crate) fn needs_version_4(&self) -> bool {
-        self.has_options() && self.iter().any(PolicyDef::needs_version_4)
-    }
-
     /// Returns whether a shard can install the set: it is within the policy cap, its IDs ascend, and every policy is
     /// within the bounds of exact arithmetic and suits its options.
     pub(crate) fn is_installable(&self) -> bool {

@@ -113,6 +113,12 @@ impl PolicyDef {
             _ if old.record_usage && !self.record_usage => {
                 format!("policy {name:?} stops recording usage: the totals of its ended windows are discarded")
             }
+            _ if old.credits && !self.credits => {
+                format!("policy {name:?} loses its credits: all lots are voided, and all debts are canceled")
+            }
+            _ if self.keep_usage < old.keep_usage => {
+                format!("policy {name:?} shortens or removes keep_usage: older totals are discarded")
+            }
             (AlgorithmDef::SlidingLog { window: long, .. }, AlgorithmDef::SlidingLog { window, .. })
                 if window < long =>
             {

@@ -8,6 +8,7 @@ use crate::answer::{Decision, LimitAnswer, Refusal};
 use crate::ids::PolicyId;
 use crate::key::Fingerprint;
 use crate::limit::composite::longest_wait;
+use crate::mark::DenialReason;
 use crate::policy::Mode;
 use crate::units::{Cost, Micros, Stamp};
 use crate::{caps, reasons};
@@ -88,6 +89,10 @@ impl Shard {
             }
             self.block_until(resolved, Stamp(self.stamp().0 + span.0));
             answer.remaining = 0;
+            // More credits would no longer help.
+            if answer.credits().is_some() {
+                answer.set_stated_reason(Some(DenialReason::Block));
+            }
             answer.retry_after = answer.retry_after.map(|wait| wait.max(span));
             answer.reset_after = answer.reset_after.max(span);
             has_blocked = true;

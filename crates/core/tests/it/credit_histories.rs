@@ -228,9 +228,8 @@ impl Customer {
                     charge: Charge { policy, key, cost, mark: answer.mark },
                     model,
                 });
-            } else {
-                assert_eq!(answer.reason(), denial.map(|(reason, _)| reason));
             }
+            assert_eq!(answer.reason(), denial.map(|(reason, _)| reason));
             self.compare_answer(i, answer);
         }
     }

@@ -132,6 +132,16 @@ fn policy_that_loses_credits_drops_lots_and_keeps_ended_totals() {
 }
 
 #[test]
+fn running_total_keeps_what_credits_have_paid_when_the_policy_loses_them() {
+    let mut fixture = Fixture::new(PREPAID);
+    fixture.operate(add("a", 30));
+    fixture.operate(ShardCommand::Adjust { policy: POLICY, key: fingerprint(0, 0), units: 45, window: None });
+    assert_eq!(balance(&fixture), Some(-5));
+    fixture.install(&PREPAID.replace(", credits = true", ""));
+    assert_eq!(Vec::from_iter(usage(&fixture, 0).iter().map(|row| (row.used, row.from_credits))), [(45, 30)]);
+}
+
+#[test]
 fn credits_and_unblock_need_version_6() {
     let mut fixture = Fixture::at(ShardVersion::SUBSCRIPTIONS, &[WINDOW]);
     for command in [add("a", 1), void("a"), ShardCommand::unblock(POLICY, fingerprint(0, 0))] {

@@ -146,7 +146,7 @@ fn overrides_and_adjusts(operator: &Operator) {
 fn lifts_a_block(operator: &Operator) {
     operator.run(0, "check login kim");
     operator.says(8, "check login kim", &["retry after 2h"]);
-    operator.says(0, "explain kim", &["because the key is blocked", "`quorate reset` lifts the block"]);
+    operator.says(0, "explain kim", &["because the key is blocked", "`quorate unblock` lifts the block"]);
     operator.says(0, "override set login kim --limit 10", &["the key is still blocked until"]);
     operator.says(0, "adjust login kim -1", &["the key is still blocked until"]);
     assert_eq!(operator.json("reset login kim")["had_state"], true);

@@ -71,9 +71,9 @@ pub(in crate::shard) fn catch_up<'a>(
         }
         if let State::WithMetadata(annotated) = &mut state {
             annotated.record.take_if(|_| !next.record_usage);
-        }
-        if !next.credits {
-            state.drop_wallet();
+            if let Some(record) = &mut annotated.record {
+                record.change_policy(&past.policy, next, past.until);
+            }
         }
     }
     current.advance(&mut state, t);

@@ -25,7 +25,8 @@ pub(super) fn merge(check: &ShardedCheck, outcomes: &[Outcome]) -> v1::CheckResp
             if limit.is_kept {
                 wire.charged = true;
             } else if matches!(outcome, Outcome::Refunded(..)) && std::mem::take(&mut wire.charged) {
-                // `credits` stays as it was before the refund: the answer does not tell how much of the cost they paid.
+                // If the charge has left no allowance, its answer does not tell how many credits the refund has returned.
+                wire.credits = wire.credits.filter(|it| wire.cost == 0 || wire.remaining > (*it).max(0).unsigned_abs());
                 wire.remaining = wire.remaining.saturating_add(wire.cost).min(wire.limit);
                 wire.used = wire.used.map(|used| used.saturating_sub(wire.cost));
             }
