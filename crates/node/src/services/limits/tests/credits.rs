@@ -29,9 +29,9 @@ fn details(response: &v1::LimitsCheckResponse) -> Vec<(u64, Option<i64>, &str)> 
 }
 
 #[tokio::test(start_paused = true)]
-async fn rollback_returns_credits_and_reports_the_balance_before_that() {
+async fn rollback_returns_credits_and_reports_no_outdated_balance() {
     let (cluster, [rich, poor]) = start();
-    for (id, cost, credits) in [("spends credits", 30, Some(80)), ("spends none", 5, Some(100))] {
+    for (id, cost, credits) in [("spends credits", 30, None), ("spends none", 5, Some(100))] {
         let limits = [limit("paid", &rich, cost), limit("paid", &poor, 11)];
         let denied = cluster.check(&limits, id).await.unwrap();
         assert_eq!(details(&denied), [(110, credits, ""), (10, Some(0), "credits")]);
