@@ -162,7 +162,7 @@ async fn await_response<T>(
 
 /// Returns whether the network may duplicate `call`. A stream never does. A command that skips the record of its denial
 /// depends on that, and so does the first attempt of a change: a node marks either when it resends it. So does a relayed
-/// frame, which its client marks.
+/// frame, which its client marks. A frame without a session, such as a reset, is sent at most once.
 fn may_be_copied(call: &Call) -> bool {
     if call.kind == Kind::Relay {
         let relayed = v1::RelayedCall::decode(&call.body[..]).expect("a node has encoded it");
@@ -174,7 +174,7 @@ fn may_be_copied(call: &Call) -> bool {
     let keys = v1::KeysCall::decode(&call.body[..]).expect("a node has encoded it");
     match keys.call {
         Some(v1::keys_call::Call::Command(command)) => !command.options.is_some_and(|options| options.skips_denial),
-        Some(v1::keys_call::Call::Relayed(_)) => false,
+        Some(v1::keys_call::Call::Relayed(_) | v1::keys_call::Call::Frame(_)) => false,
         _ => keys.change_id.is_empty() || keys.is_resend,
     }
 }
