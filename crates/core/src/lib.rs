@@ -25,7 +25,6 @@ mod invariant;
 pub mod key;
 mod lag;
 mod limit;
-mod mark;
 #[cfg(feature = "planted")]
 #[doc(hidden)]
 pub mod planted;
@@ -40,6 +39,7 @@ mod varint;
 mod version;
 
 pub use amounts::{Amounts, AmountsError, ListedLimit};
+pub use answer::mark::DenialReason;
 pub use answer::{Answer, Applied, CommandResult, Decision, LimitAnswer, Mark, Receipt, Refusal};
 pub use codec::DecodeError;
 pub use codec::entry::EntryError;
@@ -55,7 +55,6 @@ pub use ids::{Epoch, GroupId, Index, NodeId, PolicyId, PolicyVersion, Position, 
 pub use invariant::InvariantError;
 pub use key::{Fingerprint, RingSecret, TableSecret};
 pub use lag::TimeLag;
-pub use mark::DenialReason;
 pub use policy::amendment::PolicyChange;
 pub use policy::{AlgorithmDef, Calendar, FieldProblem, Mode, OnFull, OnUnavailable, Override, Period};
 pub use policy::{Anchor, Assignment, InvalidAnchor, PlanLimit};

@@ -359,7 +359,7 @@ impl From<&RecentDenial> for DenialView {
 
 impl DenialView {
     fn line(&self, has_credits: bool) -> String {
-        let without_wait = if has_credits { "it needed more credits" } else { "a retry would not help" };
+        let without_wait = if has_credits { "waiting alone would not help" } else { "a retry would not help" };
         let wait = self.retry_after_us.map_or(without_wait.to_owned(), |us| format!("retry after {}", duration(us)));
         format!(
             "{}  cost {} with {} of {} left; {wait}{}",

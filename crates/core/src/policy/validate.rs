@@ -188,7 +188,8 @@ impl Validator {
                 SettingValue::Portion(Portion::Ppm(ppm)) if !PORTION_PPM.contains(&ppm) => {
                     self.add(field, format!("{field} is {value}; a percentage must be 1% to 100%"));
                 }
-                SettingValue::Duration(span) => self.span(field, span),
+                // The table of combinations has the longer range of `keep_usage`.
+                SettingValue::Duration(span) if field != "keep_usage" => self.span(field, span),
                 _ => {}
             }
         }

@@ -2,11 +2,13 @@
 //!
 //! A denial is a normal result and is reported as a [`Decision`]. A [`Refusal`] means that nothing was decided.
 
+pub(crate) mod mark;
+
 use smallvec::SmallVec;
 
-use crate::ids::{Index, PolicyId, PolicyVersion, Position, SessionId, ShardId, Term};
 #[doc(hidden)]
-pub use crate::mark::Mark;
+pub use self::mark::Mark;
+use crate::ids::{Index, PolicyId, PolicyVersion, Position, SessionId, ShardId, Term};
 use crate::reasons::Reason;
 use crate::units::{Cost, Micros, Stamp};
 

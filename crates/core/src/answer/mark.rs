@@ -7,7 +7,7 @@
 //! Callers up to release 0.4.0 read `used` only if the other bits are 0, so the wire protocol sends a reason separately. Under
 //! a policy with credits, every answer has a mark, and only those that may have taken credits have a balance.
 
-use crate::answer::LimitAnswer;
+use super::LimitAnswer;
 
 const REASON_SHIFT: u32 = 64;
 const REASON_MASK: i128 = 7 << REASON_SHIFT;
