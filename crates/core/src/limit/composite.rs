@@ -69,10 +69,18 @@ pub(crate) fn decide(
         if crate::planted!(ShadowChargedAlone) && answer.shadow {
             answer.charged = answer.allowed && is_chargeable;
         }
+        let mut reason = None;
         if answer.charged {
+            // A recorded limit in shadow mode is charged although it denies, which would hide the reason.
+            if !answer.allowed {
+                reason = limit.effective.stated_reason(limit.state, limit.cost, t);
+            }
             answer.mark = limit.effective.charge(limit.state, t, limit.cost, position, expires);
         }
         limit.effective.report(answer, limit.state, t);
+        if reason.is_some() {
+            answer.set_stated_reason(reason);
+        }
     }
     decision
 }

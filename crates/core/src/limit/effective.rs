@@ -158,25 +158,32 @@ impl<'a> EffectiveLimit<'a> {
                 answer.set_credits(state.balance(t));
             }
         }
-        if answer.allowed || self.version < ShardVersion::DENIAL_REASONS {
-            return;
+        if !(answer.allowed || answer.charged)
+            && let Some(reason) = self.stated_reason(state, answer.cost, t)
+        {
+            answer.set_stated_reason(Some(reason));
         }
-        // A recorded limit in shadow mode is charged although it denies.
-        let cost_fits =
-            if answer.charged { answer.used() <= answer.limit } else { answer.cost.get() <= answer.remaining };
+    }
+
+    /// Returns the reason why `state` denies `cost`, unless that follows from the answer's numbers.
+    pub(super) fn stated_reason(&self, state: &State, cost: Cost, t: Stamp) -> Option<DenialReason> {
+        if self.version < ShardVersion::DENIAL_REASONS {
+            return None;
+        }
         if state.blocked_until(t).is_some() {
-            answer.set_stated_reason(Some(DenialReason::Block));
-        } else if !self.options.floor.is_none() && cost_fits {
-            answer.set_stated_reason(Some(DenialReason::Floor));
-        } else if state.holds(t) > 0
+            return Some(DenialReason::Block);
+        }
+        if !self.options.floor.is_none() && cost.get() <= self.status(state, t).remaining {
+            return Some(DenialReason::Floor);
+        }
+        if state.holds(t) > 0
             && let algorithm @ AlgorithmDef::TokenBucket { capacity, refill } = self.algorithm(state)
         {
-            let released =
-                State::TokenBucket { full_at: state.usage().view(token_bucket(capacity, refill), t).full_at() };
-            if released.verdict(&algorithm, t, answer.cost, None).allowed {
-                answer.set_stated_reason(Some(DenialReason::Reserved));
-            }
+            let full_at = state.usage().view(token_bucket(capacity, refill), t).full_at();
+            let without_holds = State::TokenBucket { full_at }.verdict(&algorithm, t, cost, None);
+            return without_holds.allowed.then_some(DenialReason::Reserved);
         }
+        None
     }
 
     #[inline]
