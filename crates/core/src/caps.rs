@@ -52,6 +52,10 @@ pub(crate) const CLOSING_WINDOWS: usize = 64;
 pub(crate) const REMOVAL_SCOPES: usize = 8;
 /// The time for which a key without a plan remembers the `as_of` of its last change: 7 days.
 pub(crate) const REMOVAL_TTL: Micros = Micros(7 * 24 * 3600 * 1_000_000);
+/// The time for which a reading of a key's revision is valid: one hour.
+pub(crate) const REVISION_TTL: Micros = Micros(3600 * 1_000_000);
+/// The number of the latest policy IDs among which an erasure looks for keys of deleted policies.
+pub(crate) const ERASED_POLICY_IDS: usize = 4 * POLICIES;
 /// The most by which the `as_of` of a change may be ahead of the shard's time: one day.
 pub(crate) const AS_OF_LEAD: Micros = Micros(24 * 3600 * 1_000_000);
 /// The number of final windows whose totals a key keeps.
@@ -65,7 +69,7 @@ pub(crate) const LIVE_LOTS: usize = 64;
 /// The maximum number of IDs of lots that a key keeps.
 pub(crate) const LOT_IDS: usize = 4_096;
 /// The maximum length of a lot's ID.
-pub(crate) const LOT_ID_BYTES: usize = 256;
+pub const LOT_ID_BYTES: usize = 256;
 /// The time for which a key keeps the ID of a lot that is spent or has ended: 40 days.
 pub(crate) const LOT_ID_TTL: Micros = Micros(40 * 24 * 3600 * 1_000_000);
 /// The time for which a key keeps the total of an ended window: 40 days.

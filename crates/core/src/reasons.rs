@@ -76,6 +76,12 @@ pub const TOO_MANY_ASSIGNMENTS: &str =
     "1000 keys with the same {tag} are already assigned to plans, which is the maximum; use keys without that tag";
 /// A change of a plan is older than the key's last one.
 pub(crate) const STALE_CHANGE: &str = "the change is ignored, because the key has had a change with a later as_of";
+/// A sync has a revision that is out of date.
+pub const STALE_REVISION: &str = "the key's plan was changed after its revision was read, or that was over an hour ago; get a \
+                                  new revision, read the subscription again, and repeat the sync";
+/// An erasure without `force` finds recorded totals or a balance.
+pub const ERASE_NEEDS_FORCE: &str =
+    "the key has recorded totals or a balance, and nothing was erased; invoice them first, and then erase with force";
 /// The `as_of` of a change is too far in the future.
 pub(crate) const AS_OF_AHEAD: &str = "as_of is more than a day ahead of the cluster's time; give the time of the event, not that at which it takes effect";
 /// A change is for the end of a period that the key does not have.
@@ -137,7 +143,7 @@ impl Reason {
             HANDLE_SPENT => Reason::HandleSpent,
             HANDLE_EXPIRED => Reason::HandleExpired,
             KEYS_FULL | HANDLES_FULL | DENIALS_FULL => Reason::RecordsFull,
-            STALE_CHANGE => Reason::StaleChange,
+            STALE_CHANGE | STALE_REVISION => Reason::StaleChange,
             _ => return None,
         })
     }

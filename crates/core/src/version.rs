@@ -39,6 +39,8 @@ impl ShardVersion {
     pub(crate) const ENDED_GRANTS: ShardVersion = ShardVersion(6);
     /// The first version with credits, `keep_usage`, and the lifting of blocks.
     pub const CREDITS: ShardVersion = ShardVersion(6);
+    /// The first version that syncs subscriptions and erases keys.
+    pub const SYNC: ShardVersion = ShardVersion(6);
     /// The first version whose denials state a block, a floor or open reservations as their reason.
     pub(crate) const DENIAL_REASONS: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.

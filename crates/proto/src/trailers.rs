@@ -1,4 +1,4 @@
-//! The trailers that refine the status of a failed call of the `Limits` service.
+//! The trailers that refine the status of a failed call.
 
 /// The key of the trailer that marks a failed call that may have changed something.
 pub const MAY_HAVE_CHARGED: &str = "quorate-may-have-charged";
@@ -21,6 +21,10 @@ pub const TABLE_FULL: &str = "table_full";
 pub const COST_ABOVE_MAX: &str = "cost_above_max";
 /// The cluster version is too low for the call.
 pub const UNSUPPORTED: &str = "unsupported";
+/// The revision of a sync is out of date.
+pub const STALE_REVISION: &str = "stale_revision";
+/// The key that is to be erased has recorded totals or a balance.
+pub const NEEDS_FORCE: &str = "needs_force";
 
 /// The response header, with the value `true`, of an answer that was stored for an earlier call.
 pub const REPLAYED: &str = "quorate-replayed";

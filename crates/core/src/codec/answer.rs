@@ -373,7 +373,7 @@ pub(crate) mod invalid {
     pub(crate) const POLICIES: &str = "a policy set must list valid policies in ascending order of ID";
     const OTHER: &str = "the command is not valid";
 
-    const ALL: [&str; 34] = [
+    const ALL: [&str; 36] = [
         OTHER,
         NO_LIMITS,
         TOO_MANY_LIMITS,
@@ -408,6 +408,8 @@ pub(crate) mod invalid {
         reasons::TOO_MANY_LOTS,
         reasons::TOO_MANY_LOT_IDS,
         reasons::WINDOW_UNDER_CREDITS,
+        reasons::STALE_REVISION,
+        reasons::ERASE_NEEDS_FORCE,
     ];
 
     pub(super) fn number(why: &str) -> u64 {

@@ -7,6 +7,7 @@
 //! Invariant: decoding malicious input never panics, and allocates at most a small multiple of the input size.
 
 pub(crate) mod answer;
+mod assign;
 mod check;
 mod credits;
 pub(crate) mod entry;

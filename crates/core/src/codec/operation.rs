@@ -5,33 +5,33 @@
 //! idempotent = id:16  digest:16  (0 | 1 until:int | 2 until:int | 3 ttl:int)  (0 | item)  [options]
 //! item       = 1 basic command  |  2 other
 //! options    = owner:text  flags:byte  (reserve:int)?  (follow-up:16)?  [(home:fixed)?  layout:uint]   version 4
-//! assign     = key:text  ring:fixed  secret:16  top up:byte  (plan:text  anchor?)?  [timing]           version 4
-//! timing     = (0 | 1 at:int | 2 period end | 3 never)  end period:byte  (as of:int)?  [patterns]      version 5
-//! patterns   = count:uint  text*                                                  only in a removal    version 6
 //! named      = item  (name:part)?*                                                one name per key     version 4
 //! adjust     = policy:uint  fingerprint  units:int  [(window:int)?]                  the window needs version 4
 //! resize     = generation:uint  bound:uint × 4                                                         version 5
 //! block      = policy:uint  fingerprint  duration:int                                                  version 5
 //! unblock    = policy:uint  fingerprint                                                                version 6
 //! credit     = policy:uint  fingerprint  change                                  see `credits`         version 6
+//! erase      = force:byte  assign                                                see `assign`          version 6
 //! value?     = 0  |  1 value
 //! ```
 
 use std::sync::Arc;
 
+use super::assign::{get_assign, get_keyed, get_sync, put_assign};
 use super::check::{get_check_operation, get_duration, put_check_command};
 use super::credits::{get_credit_change, put_credit_change};
 use super::fields::{
-    get_anchor, get_fingerprint, get_name, get_patterns, get_policy_id, get_position, get_principal, put_anchor,
-    put_fingerprint, put_name, put_patterns, put_position, record_class,
+    get_fingerprint, get_name, get_policy_id, get_position, get_principal, put_fingerprint, put_name, put_position,
+    record_class,
 };
 use super::group::{get_charges, get_command, put_charges, put_command};
 use super::overrides::{get_override, put_override};
 use super::{DecodeError, Reader, put_fixed, put_optional, put_part, put_text};
-use crate::command::{Assign, IdempotencyKey, Idempotent, Named, RecordOptions, Resize, Retention, ShardCommand};
+use crate::command::{
+    Assign, AssignKind, Erase, IdempotencyKey, Idempotent, Named, RecordOptions, Resize, Retention, ShardCommand,
+};
 use crate::ids::PolicyId;
-use crate::key::{Fingerprint, TableSecret};
-use crate::policy::{Assignment, ChangeTime, PlanChange};
+use crate::key::Fingerprint;
 use crate::units::{Micros, Stamp};
 use crate::varint::{put_int, put_uint};
 use crate::version::ShardVersion;
@@ -50,6 +50,9 @@ const CLEAR: u64 = 11;
 const BLOCK: u64 = 13;
 const UNBLOCK: u64 = 14;
 const CREDIT: u64 = 15;
+const SYNC: u64 = 16;
+const REVISION: u64 = 17;
+const ERASE: u64 = 18;
 
 /// The flags of a record's options.
 const TRANSIENT: u8 = 1;
@@ -103,7 +106,12 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
             ShardCommand::SetOverride { .. } => SET_OVERRIDE,
             ShardCommand::RemoveOverride { .. } => REMOVE_OVERRIDE,
             ShardCommand::Idempotent(_) => IDEMPOTENT,
-            ShardCommand::Assign(_) => ASSIGN,
+            ShardCommand::Assign(assign) => match assign.kind {
+                AssignKind::Event => ASSIGN,
+                AssignKind::Sync(_) => SYNC,
+                AssignKind::Revision => REVISION,
+            },
+            ShardCommand::Erase(_) => ERASE,
             ShardCommand::Named(_) => NAMED,
             ShardCommand::Resize(_) => RESIZE,
             ShardCommand::Clear { .. } => CLEAR,
@@ -142,6 +150,10 @@ fn put_one(out: &mut Vec<u8>, command: &ShardCommand) {
         }
         ShardCommand::Idempotent(command) => put_idempotent(out, command),
         ShardCommand::Assign(assign) => put_assign(out, assign),
+        ShardCommand::Erase(erase) => {
+            out.push(erase.force.into());
+            put_assign(out, &erase.removal);
+        }
         ShardCommand::Resize(Resize { generation, bounds }) => {
             put_uint(out, *generation);
             bounds.iter().for_each(|bound| put_uint(out, *bound));
@@ -179,6 +191,9 @@ fn get_one(kind: u64, body: &mut Reader<'_>) -> Result<ShardCommand, DecodeError
         CREDIT => ShardCommand::credit(get_policy_id(body)?, get_fingerprint(body)?, get_credit_change(body)?),
         IDEMPOTENT => get_idempotent(body)?,
         ASSIGN => get_assign(body)?.into(),
+        SYNC => get_sync(body)?.into(),
+        REVISION => Assign { kind: AssignKind::Revision, ..get_keyed(body)? }.into(),
+        ERASE => Erase { force: body.flags(1, "an erasure's flags")? == 1, removal: get_keyed(body)? }.into(),
         RESIZE => {
             Resize { generation: body.uint()?, bounds: [body.uint()?, body.uint()?, body.uint()?, body.uint()?] }.into()
         }
@@ -212,55 +227,6 @@ fn get_item(tag: u8, body: &mut Reader<'_>, refused: &[u64]) -> Result<Option<Sh
         2 if !refused.contains(&kind) => body.record(|body| get_one(kind, body)).map(Some),
         _ => Ok(None),
     }
-}
-
-fn put_assign(out: &mut Vec<u8>, Assign { change, ring, secret, top_up, patterns }: &Assign) {
-    put_text(out, change.key());
-    put_fixed(out, *ring);
-    out.extend_from_slice(&secret.0);
-    out.push((*top_up).into());
-    put_optional(out, change.assignment(), |out, assignment| {
-        put_text(out, &assignment.plan);
-        put_optional(out, assignment.anchor, put_anchor);
-    });
-    if change.has_options() || !patterns.is_empty() {
-        match change.at {
-            ChangeTime::Now => out.push(0),
-            ChangeTime::At { instant } => {
-                out.push(1);
-                put_int(out, instant.0);
-            }
-            ChangeTime::PeriodEnd => out.push(2),
-            ChangeTime::Never => out.push(3),
-        }
-        out.push(change.end_period.into());
-        put_optional(out, change.as_of.map(|as_of| as_of.0), put_int);
-    }
-    if !patterns.is_empty() {
-        put_patterns(out, patterns);
-    }
-}
-
-fn get_assign(body: &mut Reader<'_>) -> Result<Assign, DecodeError> {
-    let (key, ring, secret) = (body.text("an assigned key")?, body.fixed()?, TableSecret(body.array()?));
-    let top_up = body.flags(1, "an assignment's flags")? == 1;
-    let mut change = match body.optional(|body| Ok((body.text("a plan")?, body.optional(get_anchor)?)))? {
-        Some((plan, anchor)) => PlanChange::assign(Assignment::new(key, plan).with_anchor(anchor)),
-        None => PlanChange::unassign(key),
-    };
-    if body.left() > 0 {
-        change.at = match body.byte()? {
-            0 => ChangeTime::Now,
-            1 => Stamp(body.int()?).into(),
-            2 => ChangeTime::PeriodEnd,
-            3 => ChangeTime::Never,
-            _ => return Err(DecodeError::OutOfBounds("the time of an assignment")),
-        };
-        change.end_period = body.flags(1, "an assignment's options")? == 1;
-        change.as_of = body.optional(Reader::int)?.map(Stamp);
-    }
-    let patterns = if body.left() > 0 && change.assignment().is_none() { get_patterns(body)? } else { Box::default() };
-    Ok(Assign { change, ring, secret, top_up, patterns })
 }
 
 fn put_idempotent(out: &mut Vec<u8>, command: &Idempotent) {

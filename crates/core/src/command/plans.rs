@@ -1,13 +1,14 @@
-//! The commands that carry the text of keys: assignments, and charges under policies that record usage.
+//! The commands that carry the text of keys: assignments, erasures, and charges under policies that record usage.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::ShardCommand;
+use crate::answer::Answer;
 use crate::ids::PolicyId;
 use crate::key::{Fingerprint, RingSecret, TableSecret};
-use crate::policy::Assignment;
-use crate::policy::PlanChange;
+use crate::policy::{Assignment, PlanChange, PlanSync, Revision};
+use crate::units::Stamp;
 
 /// The change of one key's assignment.
 ///
@@ -26,8 +27,30 @@ pub struct Assign {
     pub(crate) secret: TableSecret,
 
     pub(crate) top_up: bool,
-    /// The patterns that limit a removal, sorted. Empty for an assignment, and for a principal without patterns.
+    /// The patterns that limit a removal or a sync, sorted. Empty for an assignment, and for a principal without patterns.
     pub(crate) patterns: Box<[Box<str>]>,
+    pub(crate) kind: AssignKind,
+}
+
+/// The way in which an [`Assign`] changes its key.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum AssignKind {
+    /// Its change is one event.
+    Event,
+    /// It replaces the whole subscription. Its change has the present plan.
+    Sync(PlanSync),
+    /// It only reads the revision. Its change has only the key.
+    Revision,
+}
+
+impl PlanSync {
+    /// Returns the change that gives `key` the present plan.
+    pub(crate) fn present(&self, key: &str) -> PlanChange {
+        match &self.plan {
+            Some(plan) => PlanChange::assign(Assignment::new(key, &**plan).with_anchor(self.anchor)),
+            None => PlanChange::unassign(key),
+        }
+    }
 }
 
 impl Assign {
@@ -42,7 +65,29 @@ impl Assign {
             secret: *table,
             top_up: false,
             patterns: Box::default(),
+            kind: AssignKind::Event,
         }
+    }
+
+    /// Creates the command that replaces the subscription of `key`. It is refused if its revision is out of date.
+    pub fn sync(ring: &RingSecret, table: &TableSecret, key: &str, sync: PlanSync) -> Assign {
+        let present = Assign::new(ring, table, sync.present(key));
+        Assign { kind: AssignKind::Sync(sync), ..present }
+    }
+
+    /// Creates the command that reads the revision of `key`. [`Answer::revision`] returns it.
+    pub fn read_revision(ring: &RingSecret, table: &TableSecret, key: &str) -> Assign {
+        Assign { kind: AssignKind::Revision, ..Assign::remove(ring, table, key) }
+    }
+
+    /// Returns the new state, if the command is a sync.
+    pub fn as_sync(&self) -> Option<&PlanSync> {
+        if let AssignKind::Sync(sync) = &self.kind { Some(sync) } else { None }
+    }
+
+    /// Returns whether the command only reads the revision.
+    pub fn reads_revision(&self) -> bool {
+        self.kind == AssignKind::Revision
     }
 
     /// Creates the change that sets or replaces an assignment.
@@ -66,11 +111,11 @@ impl Assign {
         Assign { top_up, ..self }
     }
 
-    /// Limits a removal or an unscheduling to the plans whose policies all match one of `patterns`, if there are any.
+    /// Limits a removal, an unscheduling or a sync to the plans whose policies all match one of `patterns`, if there are any.
     /// That needs shard version 6. An assignment stays as it is.
     #[must_use]
     pub fn with_patterns(self, patterns: &[String]) -> Assign {
-        if self.change.assignment().is_some() {
+        if self.change.assignment().is_some() && self.kind == AssignKind::Event {
             return self;
         }
         let sorted = BTreeSet::from_iter(patterns.iter().map(String::as_str));
@@ -80,7 +125,9 @@ impl Assign {
     /// Returns an upper bound of the bytes that the command's texts take in an entry.
     pub(super) fn text_bytes(&self) -> usize {
         let patterns: usize = self.patterns.iter().map(|pattern| pattern.len() + 4).sum();
-        self.key().len() + self.change.target.plan.len() + patterns
+        let next = self.as_sync().and_then(|sync| sync.next.as_ref());
+        let next = next.map_or(0, |next| 32 + next.plan.as_ref().map_or(0, String::len));
+        self.key().len() + self.change.target.plan.len() + patterns + next
     }
 
     /// Returns the key's text.
@@ -111,6 +158,53 @@ impl Assign {
 impl From<Assign> for ShardCommand {
     fn from(assign: Assign) -> Self {
         ShardCommand::Assign(Box::new(assign))
+    }
+}
+
+impl Answer {
+    /// Returns the result of [`Assign::read_revision`] with this answer, unless it was refused.
+    pub fn revision(&self) -> Option<Revision> {
+        let Answer::Decision(decision) = self else { return None };
+        let limit = decision.limits.first()?;
+        Some(Revision { number: limit.limit, read_at: Stamp(limit.reset_after.0) })
+    }
+}
+
+/// Removes all that a shard holds under a key's text. [`Shard::erasure`](crate::Shard::erasure) lists that.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Erase {
+    /// Has the key and the patterns.
+    pub(crate) removal: Assign,
+    pub(crate) force: bool,
+}
+
+impl Erase {
+    /// Creates the command for `key`.
+    pub fn new(ring: &RingSecret, table: &TableSecret, key: &str) -> Erase {
+        Erase { removal: Assign::remove(ring, table, key), force: false }
+    }
+
+    /// Sets whether recorded totals and a balance may be discarded. Otherwise a key that has any is refused.
+    #[must_use]
+    pub fn with_force(self, force: bool) -> Erase {
+        Erase { force, ..self }
+    }
+
+    /// Limits the command to the policies that match one of `patterns`, if there are any, and to plans of only those.
+    #[must_use]
+    pub fn with_patterns(self, patterns: &[String]) -> Erase {
+        Erase { removal: self.removal.with_patterns(patterns), ..self }
+    }
+
+    /// Returns the key's fingerprint under `policy`.
+    pub fn fingerprint_under(&self, policy: PolicyId) -> Fingerprint {
+        self.removal.fingerprint_under(policy)
+    }
+}
+
+impl From<Erase> for ShardCommand {
+    fn from(erase: Erase) -> Self {
+        ShardCommand::Erase(Box::new(erase))
     }
 }
 

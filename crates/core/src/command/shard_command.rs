@@ -6,7 +6,7 @@ use smallvec::SmallVec;
 
 use super::Retention;
 use super::idempotency::{IdempotencyKey, Idempotent, RecordOptions};
-use super::plans::{Assign, Named};
+use super::plans::{Assign, AssignKind, Erase, Named};
 use super::{Bounds, Charge, Check, Credit, LimitOptions, Resize, any_check};
 use crate::ids::{PolicyId, Position, SessionId};
 use crate::key::Fingerprint;
@@ -194,6 +194,8 @@ pub enum ShardCommand {
     },
     /// Adds or voids a lot of credits. [`Answer::credited`](crate::Answer::credited) reads its answer.
     Credit(Box<Credit>),
+    /// Removes all that the shard holds under a key's text. Answers with 1 if there was anything, and otherwise with 0.
+    Erase(Box<Erase>),
 }
 
 impl ShardCommand {
@@ -220,7 +222,7 @@ impl ShardCommand {
 
     /// Returns a command that executes this one at most once, or `None` unless this is a check, reservation, refund,
     /// settlement, adjustment or renewal. With the retention of a request ID, it may also change a plan, an override or credits,
-    /// or lift a block.
+    /// lift a block, or erase a key.
     pub fn once(self, key: IdempotencyKey) -> Option<ShardCommand> {
         let is_allowed = match self {
             any_check!() => self.expect_check().can_be_wrapped(),
@@ -231,6 +233,7 @@ impl ShardCommand {
             | Self::SetOverride { .. }
             | Self::RemoveOverride { .. }
             | Self::Credit(_)
+            | Self::Erase(_)
             | Self::Unblock { .. } => {
                 matches!(key.retention, Retention::KeyFor(_))
             }
@@ -285,6 +288,8 @@ impl ShardCommand {
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => ShardVersion::FIRST,
             Self::Adjust { window: Some(_), .. } => ShardVersion::SHARES,
             Self::SetOverride { value, .. } if value.anchor.is_some() => ShardVersion::SHARES,
+            Self::Assign(assign) if assign.kind != AssignKind::Event => ShardVersion::SYNC,
+            Self::Erase(_) => ShardVersion::SYNC,
             Self::Assign(assign) if !assign.patterns.is_empty() => ShardVersion::SCOPED_REMOVALS,
             Self::Assign(assign) if assign.change.has_options() => ShardVersion::SUBSCRIPTIONS,
             Self::Clear { .. } => ShardVersion::SUBSCRIPTIONS,
@@ -340,6 +345,7 @@ impl ShardCommand {
             | Self::SetOverride { policy, key, .. }
             | Self::RemoveOverride { policy, key } => (Some((*policy, *key)), &[][..]),
             Self::Assign(assign) => (Some((Assign::POLICY, assign.fingerprint())), &[][..]),
+            Self::Erase(erase) => (Some((Assign::POLICY, erase.removal.fingerprint())), &[][..]),
             Self::Credit(credit) => (Some((credit.policy, credit.key)), &[][..]),
             _ => (None, &[][..]),
         };
@@ -354,6 +360,7 @@ impl ShardCommand {
             Self::Tick | Self::Renew { .. } | Self::Block { .. } | Self::Idempotent(_) | Self::Named(_) => false,
             Self::OpenNextSession | Self::OpenSession | Self::CloseSession(_) => false,
             Self::Assign(_) | Self::Resize(_) | Self::Clear { .. } | Self::Credit(_) | Self::Unblock { .. } => true,
+            Self::Erase(_) => true,
             Self::Adjust { units, .. } => *units < 0,
             Self::Refund { .. } | Self::Settle { .. } | Self::Reset { .. } | Self::ResetAndCount { .. } => true,
             Self::SetOverride { .. } | Self::RemoveOverride { .. } | Self::ChangePolicies(_) | Self::Bounds(_) => true,
@@ -389,6 +396,7 @@ impl ShardCommand {
             command @ any_check!() => command.expect_check().max_options_bytes(),
             Self::Credit(credit) => 32 + credit.change.key.len() + credit.change.id.len(),
             Self::Assign(assign) => 96 + assign.text_bytes(),
+            Self::Erase(erase) => 96 + erase.removal.text_bytes(),
             Self::SetOverride { value, .. } => 128 + value.key.len() + value.reason.len(),
             _ => 0,
         };

@@ -209,6 +209,7 @@ pub(super) fn split(command: ShardCommand) -> Result<Command, Operation> {
         | S::CheckWithOptions { .. }
         | S::Block { .. }
         | S::Unblock { .. }
+        | S::Erase(_)
         | S::Credit(_) => {
             return Err(Operation::Windowed(Box::new(command)));
         }

@@ -45,10 +45,15 @@ impl EffectiveLimit<'_> {
         self.counts_credits(state) && self.policy.mode == Mode::Enforce && !self.is_unlimited(state)
     }
 
-    /// Returns the key's wallet. A key without a record gets one, whose name the command must fill in.
-    pub(crate) fn open_wallet<'s>(&self, state: &'s mut State, t: Stamp) -> &'s mut Wallet {
+    /// Gives the key a record if it has none. The command must fill in its name.
+    pub(crate) fn open_record(&self, state: &mut State, t: Stamp) {
         state.annotate().record.get_or_insert_with(|| UsageRecord::new(Arc::default()));
         self.track(state, t);
+    }
+
+    /// Returns the key's wallet, which is part of its [record](Self::open_record).
+    pub(crate) fn open_wallet<'s>(&self, state: &'s mut State, t: Stamp) -> &'s mut Wallet {
+        self.open_record(state, t);
         state.running_mut().expect("a tracked record has a running total").wallet.get_or_insert_default()
     }
 

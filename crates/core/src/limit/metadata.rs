@@ -199,6 +199,14 @@ impl State {
         }
     }
 
+    /// Returns the time until which a correction of a charge from before `t` could change the key, also if it loses its
+    /// override and has the numbers `base`.
+    pub(crate) fn correctable_until(&self, base: &AlgorithmDef, t: Stamp) -> Stamp {
+        let span = base.refundable_for(base.size().max(self.algorithm(base).size())).max(caps::RESERVATION);
+        let noted = self.annotations().map(|it| it.refundable_until.max(it.void.unwrap_or_default().keep_until));
+        t.saturating_add(span).max(self.recovered_at(base)).max(noted.unwrap_or_default()).min(Stamp(caps::LONGEST_US))
+    }
+
     /// Returns the end of the key's override, if it has one that ends.
     #[inline]
     pub(crate) fn override_end(&self) -> Option<Stamp> {

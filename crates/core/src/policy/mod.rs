@@ -22,6 +22,7 @@ mod setting;
 pub(crate) mod stored;
 mod subscription;
 mod suggest;
+mod sync;
 mod validate;
 mod values;
 mod write;
@@ -41,3 +42,4 @@ pub use setting::SettingValue;
 #[doc(hidden)]
 pub use stored::{Algorithm, Policy, PolicyCatalog, PolicyOptions, PolicySet, PolicySpec};
 pub use subscription::{ChangeTime, PlanChange, ScheduledChange, Subscription};
+pub use sync::{InvalidRevision, NextPlan, PlanSync, Revision};

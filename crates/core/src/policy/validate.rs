@@ -104,6 +104,16 @@ impl PolicyDef {
     /// ```
     pub fn change_warning(&self, old: &PolicyDef) -> Option<String> {
         let (name, from, to) = (&self.name, old.algorithm.name(), self.algorithm.name());
+        let kept = |policy: &PolicyDef| policy.keep_usage.unwrap_or(caps::ENDED_WINDOW_TTL);
+        let mut losses = Vec::new();
+        if old.credits && !self.credits {
+            losses.push("loses its credits: all lots are voided, and all debts are canceled");
+        }
+        if self.keep_usage < old.keep_usage {
+            losses.push("shortens or removes keep_usage: older totals are discarded");
+        } else if old.record_usage && kept(self) < kept(old) {
+            losses.push("sets keep_usage below the 40d that apply without it: older totals are discarded");
+        }
         Some(match (&old.algorithm, &self.algorithm) {
             (old, new) if from != to => format!(
                 "policy {name:?} changes from {from} to {to}: all of its keys are reset, and earlier charges are \
@@ -113,12 +123,7 @@ impl PolicyDef {
             _ if old.record_usage && !self.record_usage => {
                 format!("policy {name:?} stops recording usage: the totals of its ended windows are discarded")
             }
-            _ if old.credits && !self.credits => {
-                format!("policy {name:?} loses its credits: all lots are voided, and all debts are canceled")
-            }
-            _ if self.keep_usage < old.keep_usage => {
-                format!("policy {name:?} shortens or removes keep_usage: older totals are discarded")
-            }
+            _ if !losses.is_empty() => format!("policy {name:?} {}", losses.join("; it also ")),
             (AlgorithmDef::SlidingLog { window: long, .. }, AlgorithmDef::SlidingLog { window, .. })
                 if window < long =>
             {

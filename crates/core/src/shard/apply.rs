@@ -306,7 +306,9 @@ impl Shard {
                 answer(self.set_override(*policy, *key, value, *top_up, position))
             }
             ShardCommand::RemoveOverride { policy, key } => count(self.remove_override(*policy, *key, position)),
+            ShardCommand::Assign(read) if read.reads_revision() => answer(self.read_revision(read, position)),
             ShardCommand::Assign(change) => count(self.assign(change, position)),
+            ShardCommand::Erase(command) => count(self.erase(command, position)),
             ShardCommand::Named(named) => self.execute_named(named, receipt),
             ShardCommand::ChangePolicies(change) => self.install(change.plain_result(self.policy_defs()), receipt),
             ShardCommand::OpenSession | ShardCommand::OpenNextSession => {

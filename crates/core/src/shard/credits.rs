@@ -60,6 +60,10 @@ impl Shard {
             return Err(Refusal::Invalid(problem));
         }
         let state = self.keys.stored_state(&resolved, t);
+        let before = state.balance(t);
+        if self.keys.resets().has_erased_lot(resolved.key, &change.id, t) {
+            return Ok(self.credited(*policy, false, before, before));
+        }
         let known = state.wallet().and_then(|wallet| wallet.lot(&change.id)).map(|lot| lot.units);
         let problem = match (known, change.units) {
             (Some(added @ 1..), Some(units)) if added != units => Some(reasons::LOT_REUSED),
@@ -75,7 +79,8 @@ impl Shard {
 
         let Loaded { mut state, origin } = self.keys.load(&resolved);
         let limit = self.keys.effective(&resolved);
-        let before = limit.open_wallet(&mut state, t).balance(t);
+        // The end of the period is that of the recorded total, which may be set aside.
+        limit.open_record(&mut state, t);
         let expires = match change.expiry {
             Expiry::Never => NEVER,
             Expiry::PeriodEnd => limit.window_at(&state, t).map_or(t, |window| window.end),
@@ -95,11 +100,14 @@ impl Shard {
             record.name = change.key.as_bytes().into();
         }
         self.keys.store(&resolved, state, origin);
+        Ok(self.credited(*policy, changed, before, balance))
+    }
 
-        let answer = LimitAnswer { policy: *policy, allowed: true, charged: changed, ..LimitAnswer::default() };
+    fn credited(&self, policy: PolicyId, changed: bool, before: i64, balance: i64) -> Decision {
+        let answer = LimitAnswer { policy, allowed: true, charged: changed, ..LimitAnswer::default() };
         let mut answer = answer.with_used(balance.abs_diff(before));
         answer.set_credits(balance);
-        Ok(Decision::single(answer, self.policy_version()))
+        Decision::single(answer, self.policy_version())
     }
 
     /// Returns a key's balance and lots at `stamp` (or at the shard's time, if later). `text` is the key's. Returns `None` if

@@ -148,7 +148,7 @@ impl Shard {
         Page { items, next: None }
     }
 
-    fn windows(
+    pub(super) fn windows(
         &self,
         resolved: &ResolvedLimit,
         state: &State,

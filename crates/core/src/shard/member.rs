@@ -8,7 +8,9 @@ use crate::answer::Refusal;
 use crate::digest::{Hash, Part};
 use crate::ids::Position;
 use crate::key::Fingerprint;
-use crate::policy::{Assignment, ChangeTime, PlanChange, ScheduledChange, Subscription};
+use crate::policy::{
+    AlgorithmDef, Assignment, ChangeTime, Override, PlanChange, PolicyDef, ScheduledChange, Subscription,
+};
 use crate::units::Stamp;
 use crate::{caps, reasons};
 
@@ -19,7 +21,7 @@ const SCHEDULED_BYTES: u64 = 16;
 
 pub(super) const STALE: Refusal = Refusal::Invalid(reasons::STALE_CHANGE);
 
-/// A key that has an assignment or a scheduled change, or that remembers the time of a removal.
+/// A key that has an assignment or a scheduled change, or that remembers the time of a removal or a revision.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Member {
     /// May be the [stand-in](Assignment::none).
@@ -43,6 +45,14 @@ pub(crate) struct Timeline {
     pub(crate) forget_at: Stamp,
     /// The removals by principals with patterns, which the times above leave out. They need shard version 6.
     pub(super) scoped: Box<[ScopedRemovals]>,
+    /// The key's [revision](super::plan_sync), or 0 if nobody has read it. It needs shard version 6.
+    pub(super) revision: u64,
+}
+
+impl Timeline {
+    pub(super) fn needs_version_6(&self) -> bool {
+        !self.scoped.is_empty() || self.revision != 0 || self.scheduled.as_ref().is_some_and(|next| next.is_synced)
+    }
 }
 
 /// A change with the instant at which it takes effect.
@@ -55,12 +65,54 @@ pub(crate) struct Transition {
     pub(crate) top_up: bool,
     /// Whether `at` is the end of the period at `scheduled_as_of`, which an older event may still move.
     pub(crate) follows_period: bool,
+    /// Whether it comes from a sync. Each policy then decides if its window ends, and `end_period` is only for display.
+    pub(crate) is_synced: bool,
 }
 
 impl Transition {
     pub(super) fn new(change: &PlanChange, at: Stamp, top_up: bool) -> Transition {
         let follows_period = change.at == ChangeTime::PeriodEnd && change.as_of.is_some();
-        Transition { at, target: change.target.clone(), end_period: change.end_period, top_up, follows_period }
+        Transition {
+            at,
+            target: change.target.clone(),
+            end_period: change.end_period,
+            top_up,
+            follows_period,
+            is_synced: false,
+        }
+    }
+
+    pub(super) fn synced(target: Assignment, at: Stamp, top_up: bool) -> Transition {
+        Transition { at, target, end_period: false, top_up, follows_period: false, is_synced: true }
+    }
+
+    /// Returns whether it ends the running window under `policy` of a key that has the assignment `before` and is `overridden`.
+    pub(crate) fn ends_period(
+        &self,
+        policy: &PolicyDef,
+        before: Option<&Assignment>,
+        overridden: Option<&Override>,
+    ) -> bool {
+        let after = self.target.real();
+        let mut plans = before.into_iter().chain(after).filter_map(|it| policy.plan(&it.plan));
+        if before == after || policy.algorithm.calendar().is_none() || plans.clone().next().is_none() {
+            return false;
+        }
+        if !self.is_synced {
+            return self.end_period;
+        }
+        let Some(after) = after else { return true };
+        // An override that has an end does not move the billing period.
+        let window = |algorithm: AlgorithmDef| match overridden.filter(|value| value.until.is_none()) {
+            Some(value) => algorithm.overridden(value).window_at(self.at),
+            None => algorithm.window_at(self.at),
+        };
+        let old = before.map_or_else(|| policy.algorithm.clone(), |before| policy.algorithm_for(before));
+        window(old) != window(policy.algorithm_for(after))
+            && plans.any(|numbers| {
+                let from = |anchor| window(policy.algorithm.overridden(numbers).anchored(anchor));
+                from(before.and_then(|before| before.anchor)) != from(after.anchor)
+            })
     }
 
     pub(super) fn bytes(&self) -> u64 {
@@ -68,8 +120,9 @@ impl Transition {
     }
 
     pub(super) fn add_to(&self, hash: Hash) -> Hash {
-        let &Transition { at, ref target, end_period, top_up, follows_period } = self;
-        let words = [at.0 as u64, end_period.into(), top_up.into(), follows_period.into()];
+        let &Transition { at, ref target, end_period, top_up, follows_period, is_synced } = self;
+        let words =
+            [at.0 as u64, end_period.into(), top_up.into(), u64::from(follows_period) | u64::from(is_synced) << 1];
         words.into_iter().chain(anchor_words(target)).fold(hash.bytes(target.plan.as_bytes()), Hash::word)
     }
 }
@@ -130,7 +183,9 @@ impl Member {
         if self.current().is_none() && timeline.scheduled.is_none() {
             let last =
                 timeline.scoped.iter().filter_map(|it| it.scheduled.as_ref()).map(|next| next.at).fold(t, Ord::max);
-            timeline.forget_at = last.saturating_add(caps::REMOVAL_TTL);
+            let has_only_revision = timeline == Timeline { revision: timeline.revision, ..Timeline::default() };
+            timeline.forget_at =
+                last.saturating_add(if has_only_revision { caps::REVISION_TTL } else { caps::REMOVAL_TTL });
         }
         self.timeline = (!is_empty).then(|| Box::new(timeline));
     }
@@ -223,9 +278,14 @@ impl Member {
         let hash =
             Hash::of(Part::Assignment).bytes(self.assignment.key.as_bytes()).bytes(self.assignment.plan.as_bytes());
         let mut hash = words.into_iter().chain(anchor_words(&self.assignment)).fold(hash, Hash::word);
-        if let Some(Timeline { as_of, scheduled_as_of, forget_at, scoped, scheduled: _ }) = self.timeline.as_deref() {
+        if let Some(Timeline { as_of, scheduled_as_of, forget_at, scoped, revision, scheduled: _ }) =
+            self.timeline.as_deref()
+        {
             hash = hash.word(as_of.0 as u64).word(scheduled_as_of.0 as u64).word(forget_at.0 as u64);
             hash = scoped.iter().fold(hash, |hash, removals| removals.add_to(hash));
+            if *revision != 0 {
+                hash = hash.word(*revision);
+            }
         }
         if let Some(next) = self.scheduled() {
             hash = next.add_to(hash);

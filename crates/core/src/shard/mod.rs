@@ -9,7 +9,8 @@
 //! - `keys` owns the table and the accounts of its memory. `installed` has the policies, and `assignments` the plans.
 //! - `check` evaluates and charges checks, with their `options`, and `blocking` locks keys out.
 //! - `undo` handles refunds, settlements and resets, unless the charge is `void`.
-//! - `key_commands` adjusts and overrides keys, `plans` assigns them, and `recording` starts their usage records.
+//! - `key_commands` adjusts and overrides keys, `plans` and `plan_sync` assign them, `recording` starts their usage
+//!   records, `credits` adds their lots, and `erase` removes them.
 //! - `session` and `idempotency` answer repeats, and `budgets` has the bounds of the memory.
 //! - `inspect`, `listing` and `preview` describe the state, `snapshot` saves and restores it, `split` divides it, and `verify`
 //!   recounts its totals.
@@ -22,6 +23,7 @@ mod blocking;
 pub(crate) mod budgets;
 mod check;
 pub(crate) mod credits;
+pub(crate) mod erase;
 pub(crate) mod escrow;
 pub(crate) mod forfeit;
 pub(crate) mod history;
@@ -35,6 +37,7 @@ pub(crate) mod lookahead;
 mod member;
 mod options;
 mod plan_codec;
+mod plan_sync;
 mod plans;
 pub(crate) mod preview;
 mod recording;

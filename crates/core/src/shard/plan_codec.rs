@@ -5,6 +5,7 @@
 //! event        = until:int  units:uint  ppm:uint  part(policy)  options?
 //! member       = ring:fixed  key:text  plan:text  anchor?  position
 //! timeline     = as of:int  scheduled as of:int  forget at:int  flags:byte  [transition]  [scoped]           version 5
+//!                [revision:fixed]                                                                            version 6
 //! transition   = at:int  plan:text  anchor?  flags:byte
 //! scoped       = count:uint  (patterns  as of:int  scheduled as of:int  transition?  active:byte)*           version 6
 //! ```
@@ -29,6 +30,8 @@ use crate::version::ShardVersion;
 /// The flags of a timeline.
 const HAS_SCHEDULED: u8 = 1;
 const HAS_SCOPED: u8 = 2;
+const HAS_REVISION: u8 = 4;
+const IS_SYNCED: u8 = 8;
 
 pub(super) fn put_plan_history(out: &mut Vec<u8>, history: &PlanHistory) {
     put_uint(out, history.void_before.len() as u64);
@@ -87,11 +90,17 @@ pub(super) fn get_member(from: &mut Reader<'_>) -> Result<(u64, Member), DecodeE
 }
 
 pub(super) fn put_timeline(out: &mut Vec<u8>, timeline: &Timeline) {
-    let Timeline { as_of, scheduled_as_of, forget_at, scheduled, scoped } = timeline;
+    let Timeline { as_of, scheduled_as_of, forget_at, scheduled, scoped, revision } = timeline;
     for time in [as_of, scheduled_as_of, forget_at] {
         put_int(out, time.0);
     }
-    out.push(if scheduled.is_some() { HAS_SCHEDULED } else { 0 } | if scoped.is_empty() { 0 } else { HAS_SCOPED });
+    let flag = |is_set: bool, flag: u8| if is_set { flag } else { 0 };
+    out.push(
+        flag(scheduled.is_some(), HAS_SCHEDULED)
+            | flag(!scoped.is_empty(), HAS_SCOPED)
+            | flag(*revision != 0, HAS_REVISION)
+            | flag(scheduled.as_ref().is_some_and(|next| next.is_synced), IS_SYNCED),
+    );
     if let Some(next) = scheduled {
         put_transition(out, next);
     }
@@ -99,19 +108,24 @@ pub(super) fn put_timeline(out: &mut Vec<u8>, timeline: &Timeline) {
         put_uint(out, scoped.len() as u64);
         scoped.iter().for_each(|removals| put_removals(out, removals));
     }
+    if *revision != 0 {
+        put_fixed(out, *revision);
+    }
 }
 
 pub(super) fn get_timeline(from: &mut Reader<'_>, key: &str, version: ShardVersion) -> Result<Timeline, DecodeError> {
     let [as_of, scheduled_as_of, forget_at] = [get_time(from)?, get_time(from)?, get_time(from)?];
-    let known = if version >= ShardVersion::SCOPED_REMOVALS { HAS_SCHEDULED | HAS_SCOPED } else { HAS_SCHEDULED };
-    let flags = from.flags(known, "a timeline's flags")?;
+    let later = if version >= ShardVersion::SYNC { HAS_SCOPED | HAS_REVISION | IS_SYNCED } else { 0 };
+    let flags = from.flags(HAS_SCHEDULED | later, "a timeline's flags")?;
     let scheduled = (flags & HAS_SCHEDULED != 0).then(|| get_transition(from, key)).transpose()?;
+    let scheduled = scheduled.map(|next| Transition { is_synced: flags & IS_SYNCED != 0, ..next });
     let count = if flags & HAS_SCOPED == 0 { 0 } else { from.count(6)? };
     if count > caps::REMOVAL_SCOPES {
         return Err(DecodeError::OutOfBounds("the number of a key's remembered removals"));
     }
     let scoped = (0..count).map(|_| get_removals(from, key)).collect::<Result<_, _>>()?;
-    Ok(Timeline { as_of, scheduled_as_of, scheduled, forget_at, scoped })
+    let revision = if flags & HAS_REVISION == 0 { 0 } else { from.fixed()? };
+    Ok(Timeline { as_of, scheduled_as_of, scheduled, forget_at, scoped, revision })
 }
 
 fn put_transition(out: &mut Vec<u8>, next: &Transition) {
@@ -125,7 +139,8 @@ fn get_transition(from: &mut Reader<'_>, key: &str) -> Result<Transition, Decode
     let at = get_time(from)?;
     let target = Assignment::new(key, from.text("a plan")?).with_anchor(from.optional(get_anchor)?);
     let flags = from.flags(7, "a scheduled change's flags")?;
-    Ok(Transition { at, target, end_period: flags & 1 != 0, top_up: flags & 2 != 0, follows_period: flags & 4 != 0 })
+    let [end_period, top_up, follows_period] = [1, 2, 4].map(|flag| flags & flag != 0);
+    Ok(Transition { at, target, end_period, top_up, follows_period, is_synced: false })
 }
 
 fn put_removals(out: &mut Vec<u8>, removals: &ScopedRemovals) {

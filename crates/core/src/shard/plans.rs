@@ -4,13 +4,23 @@
 use super::Shard;
 use super::member::{Member, Transition};
 use crate::answer::Refusal;
-use crate::command::Assign;
+use crate::command::{Assign, AssignKind};
 use crate::ids::Position;
 use crate::key::Fingerprint;
 use crate::policy::{Assignment, PolicyDef};
 use crate::table::Key;
 use crate::units::Stamp;
 use crate::{caps, reasons};
+
+impl Transition {
+    /// Returns the transition by which `command` makes a key the member `after` at `t`.
+    pub(super) fn to(after: &Member, command: &Assign, t: Stamp) -> Transition {
+        match command.kind {
+            AssignKind::Sync(_) => Transition::synced(after.assignment.clone(), t, command.top_up),
+            _ => Transition::new(&command.change, t, command.top_up),
+        }
+    }
+}
 
 impl Shard {
     /// Returns the assignment that `change` would replace. A key that a split has moved has none.
@@ -31,7 +41,8 @@ impl Shard {
             return Ok(false);
         }
         self.keys.assignments.secret = Some(command.secret);
-        self.keys.reassign(id, after, &Transition::new(&command.change, t, command.top_up));
+        let transition = Transition::to(&after, command, t);
+        self.keys.reassign(id, after, &transition);
         self.keys.advance_member(id);
         Ok(self.member_at(command, t).subscription() != before.subscription())
     }
@@ -43,17 +54,25 @@ impl Shard {
 
     /// Returns what `command` makes of the member `before` at `t`, or the reason why it is refused.
     pub(super) fn member_after(&self, command: &Assign, before: &Member, t: Stamp) -> Result<Member, Refusal> {
-        if command.key().len() > caps::KEY_BYTES || self.keys.assignments.secret.is_some_and(|it| it != command.secret)
-        {
-            return Err(Refusal::Invalid(reasons::ASSIGNMENT));
+        self.check_named_key(command)?;
+        let mut outdated = before.clone();
+        if let Some(timeline) = &mut outdated.timeline {
+            timeline.revision = 0;
         }
-        let new = command.change.assignment().filter(|new| before.current() != Some(*new));
-        if new.is_some_and(|new| self.policy_defs().plan(&new.plan).next().is_none()) {
-            return Err(Refusal::Invalid(reasons::UNKNOWN_PLAN));
-        }
-        let after = before.clone().changed_in_scope(command, self.policy_defs(), t, |current, next, at| {
-            [current, next].into_iter().find_map(|named| self.period_end(command, current, &named.plan, at))
-        })?;
+        let after = match &command.kind {
+            AssignKind::Revision => self.with_revision(before.clone(), command, t),
+            AssignKind::Sync(sync) => {
+                before.check_revision(sync.revision, t)?;
+                self.synced(outdated, command, sync, t)?
+            }
+            AssignKind::Event => {
+                if let Some(new) = command.change.assignment().filter(|new| before.current() != Some(*new)) {
+                    self.check_plan(&new.plan)?;
+                }
+                let period_end = |current: &_, next: &_, at| self.period_end(command, current, next, at);
+                outdated.changed_in_scope(command, self.policy_defs(), t, period_end)?
+            }
+        };
         // A change of plan must work on a full shard, so that a customer can be upgraded.
         if before.is_absent() && !after.is_absent() {
             self.admit_member(command.fingerprint())?;
@@ -61,8 +80,32 @@ impl Shard {
         Ok(after)
     }
 
+    pub(super) fn check_named_key(&self, command: &Assign) -> Result<(), Refusal> {
+        let is_foreign = self.keys.assignments.secret.is_some_and(|secret| secret != command.secret);
+        if is_foreign || command.key().len() > caps::KEY_BYTES {
+            Err(Refusal::Invalid(reasons::ASSIGNMENT))
+        } else {
+            Ok(())
+        }
+    }
+
+    pub(super) fn check_plan(&self, plan: &str) -> Result<(), Refusal> {
+        self.policy_defs().plan(plan).next().map(drop).ok_or(Refusal::Invalid(reasons::UNKNOWN_PLAN))
+    }
+
+    /// Returns the end of the period at `t` of a key that has the assignment `current`, and is to get `next`.
+    pub(super) fn period_end(
+        &self,
+        command: &Assign,
+        current: &Assignment,
+        next: &Assignment,
+        t: Stamp,
+    ) -> Option<Stamp> {
+        [current, next].into_iter().find_map(|named| self.latest_end(command, current, &named.plan, t))
+    }
+
     /// Returns the latest end of the windows that a key with `assignment` has at `t`, under the calendar policies of `plan`.
-    fn period_end(&self, command: &Assign, assignment: &Assignment, plan: &str, t: Stamp) -> Option<Stamp> {
+    fn latest_end(&self, command: &Assign, assignment: &Assignment, plan: &str, t: Stamp) -> Option<Stamp> {
         let end = |policy: &PolicyDef| {
             let key = Key { fingerprint: command.fingerprint_under(policy.id), policy: policy.id };
             let mut algorithm = policy.algorithm_for(assignment);

@@ -1,11 +1,12 @@
 //! Foresees the effects of a change of a key's plan, for dry runs and warnings.
 
 use super::Shard;
+use super::member::Transition;
 use crate::answer::Refusal;
-use crate::command::Assign;
+use crate::command::{Assign, AssignKind};
 use crate::ids::PolicyId;
 use crate::limit::EffectiveLimit;
-use crate::policy::{Assignment, Subscription};
+use crate::policy::{Assignment, ChangeTime, Subscription};
 use crate::units::Stamp;
 
 /// The effects that an [`Assign`] would have. Not part of the stable API.
@@ -24,7 +25,44 @@ pub struct AssignPreview {
     pub tag_keys: Option<usize>,
 }
 
+/// A sign that events have left a key on another plan than its billing system has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum OrderWarning {
+    /// The key has had a different change with the same `as_of`.
+    EqualAsOf,
+    /// The change that is to be unscheduled may have taken effect.
+    NothingScheduled,
+}
+
 impl Shard {
+    /// Returns the warning, if any, about the order of `command` at `stamp` (or at the shard's time, if later).
+    pub fn order_warning(&self, stamp: Stamp, command: &Assign) -> Option<OrderWarning> {
+        if command.kind != AssignKind::Event {
+            return None;
+        }
+        let (change, t) = (&command.change, self.time_at(stamp));
+        let before = self.member_at(command, t);
+        let mut timeline = before.timeline.clone().unwrap_or_default();
+        let mut times = vec![(timeline.as_of, timeline.scheduled_as_of)];
+        for entry in &mut timeline.scoped {
+            entry.advance(t);
+            times.push((entry.as_of, entry.scheduled_as_of));
+        }
+        if change.at == ChangeTime::Never && before.scheduled().is_none() {
+            // Only a scheduled change with an `as_of` leaves a trace when it takes effect.
+            let has_trace = times.iter().any(|(as_of, scheduled)| as_of.0 == scheduled.0 + 1);
+            return (has_trace || change.as_of.is_none() || before.current().is_none())
+                .then_some(OrderWarning::NothingScheduled);
+        }
+        let as_of = change.as_of?;
+        let is_tie = match self.member_after(command, &before, t) {
+            Ok(after) => after.assignment != before.assignment && times.iter().any(|(last, _)| *last == as_of),
+            Err(_) => before.scheduled().is_some() && times.iter().any(|(_, last)| *last == as_of),
+        };
+        is_tie.then_some(OrderWarning::EqualAsOf)
+    }
+
     /// Returns the subscription of the key of `command` at `stamp` (or at the shard's time, if later).
     pub fn subscription(&self, stamp: Stamp, command: &Assign) -> Subscription {
         self.member_at(command, self.time_at(stamp)).subscription()
@@ -45,7 +83,8 @@ impl Shard {
             moved: Vec::new(),
             tag_keys,
         };
-        let target = &command.change.target;
+        let transition = Transition::to(&after, command, t);
+        let target = &transition.target;
         let takes_effect = after.scheduled().filter(|next| next.target == *target).map_or(t, |next| next.at);
         for policy in self.policy_defs().iter().filter(|policy| !policy.plans.is_empty()) {
             let resolved = self.keys.resolve_key_at(policy.id, command.fingerprint_under(policy.id), t)?;
@@ -56,7 +95,8 @@ impl Shard {
             {
                 preview.overridden.push(policy.id);
             }
-            let ends_period = command.change.end_period && policy.algorithm.calendar().is_some();
+            let ends_period =
+                transition.ends_period(policy, before.current(), self.keys.override_at(resolved.key, t).as_deref());
             if policy.record_usage && !ends_period && after.assignment != before.assignment {
                 let state = self.keys.stored_state(&resolved, t);
                 let window = |it: Option<&Assignment>| EffectiveLimit::of(policy, it).window_at(&state, t);

@@ -32,7 +32,7 @@ pub(super) struct ScopedRemovals {
 }
 
 impl ScopedRemovals {
-    fn advance(&mut self, t: Stamp) {
+    pub(super) fn advance(&mut self, t: Stamp) {
         if self.scheduled.take_if(|next| next.at <= t).is_some() {
             self.as_of = as_of_after_schedule(self.as_of, self.scheduled_as_of);
             self.is_active = false;
@@ -58,7 +58,7 @@ impl ScopedRemovals {
 }
 
 /// Returns whether each policy of `plan` matches one of `patterns`.
-fn covers(patterns: &[Box<str>], plan: &str, policies: &PolicyDefs) -> bool {
+pub(super) fn covers(patterns: &[Box<str>], plan: &str, policies: &PolicyDefs) -> bool {
     let patterns = Vec::from_iter(patterns.iter().map(|pattern| WildMatch::new(pattern)));
     policies.plan(plan).all(|(policy, _)| patterns.iter().any(|pattern| pattern.matches(&policy.name)))
 }
@@ -102,6 +102,22 @@ fn trimmed(mut entries: Vec<ScopedRemovals>) -> Box<[ScopedRemovals]> {
         entries.remove(0);
     }
     entries.into()
+}
+
+impl Timeline {
+    /// Drops the scheduled change, and the scheduled removals that would apply to any of `plans`.
+    pub(super) fn unschedule(&mut self, plans: &[&str], policies: &PolicyDefs, t: Stamp) {
+        self.scheduled = None;
+        let mut entries = std::mem::take(&mut self.scoped).into_vec();
+        for entry in &mut entries {
+            entry.advance(t);
+            if entry.is_active || plans.iter().any(|plan| covers(&entry.patterns, plan, policies)) {
+                entry.scheduled = None;
+                entry.is_active = false;
+            }
+        }
+        self.scoped = trimmed(entries);
+    }
 }
 
 impl Member {

@@ -84,6 +84,7 @@ impl Shard {
         let expires = at.saturating_add(Micros(ttl.0.clamp(0, crate::caps::RESERVATION.0)));
         // Only overruns need capacity. Returning unused units to a stored key must succeed even if the table is full.
         let overruns = charges.iter().zip(actual).filter(|(charge, actual)| t < expires && **actual > charge.cost);
+        let overruns = overruns.filter(|(charge, _)| !self.keys.resets().has_erased_charge(Key::of(charge), receipt));
         let overruns: ResolvedLimits = overruns.filter_map(|(charge, _)| self.keys.charged_limit(charge)).collect();
         let skipped = self.keys.overruns_without_capacity(&overruns);
         let mut undone = 0;
@@ -176,6 +177,9 @@ impl Shard {
         correction: impl FnOnce(&AlgorithmDef, &mut State, bool) -> bool,
     ) -> bool {
         let Some(resolved) = self.keys.charged_limit(charge) else { return false };
+        if self.keys.resets().has_erased_charge(resolved.key, receipt) {
+            return false;
+        }
         let Loaded { mut state, origin } = self.keys.load(&resolved);
         let is_void = self.is_void(&resolved, &state, receipt, charged_at);
         let algorithm = self.keys.effective(&resolved).algorithm(&state);

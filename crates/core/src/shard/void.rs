@@ -1,9 +1,10 @@
-//! The three ways in which a charge stops being refundable.
+//! The four ways in which a charge stops being refundable.
 //!
 //! | after the charge | recorded in | a refund | a settlement |
 //! |---|---|---|---|
 //! | its key was reset | a [reset record](super::keys::resets) | does nothing | charges only the overrun |
 //! | its key's algorithm, window or rate changed | the key's state, or else its assignment, plan or policy | does nothing | charges only the overrun |
+//! | its key was [erased](super::erase) | a tombstone | does nothing | does nothing |
 //! | it was an early grant that a forfeit replaced | the [escrow's](super::escrow) lost spans | does nothing | does nothing |
 //!
 //! Units that a reservation still holds have not been charged yet, so they are never void. Nor is a charge

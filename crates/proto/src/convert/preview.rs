@@ -1,7 +1,7 @@
 //! Describes what a change of a plan does, for nodes and for the fake cluster. Not part of the stable API.
 
 use quorate_core::reasons::Reason;
-use quorate_core::{Assign, AssignPreview, ChangeTime, PolicyDefs, PolicyId, Refusal, Shard, Stamp};
+use quorate_core::{Assign, AssignPreview, ChangeTime, OrderWarning, PolicyDefs, PolicyId, Refusal, Shard, Stamp};
 
 use super::subscription_to_wire;
 use crate::v1;
@@ -10,22 +10,34 @@ use crate::v1;
 #[doc(hidden)]
 pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v1::PlanChangeResult, bool), Refusal> {
     let previous = Some(subscription_to_wire(&shard.subscription(now, command)));
+    let mut warnings = Vec::from_iter(shard.order_warning(now, command).map(order_warning));
     match shard.preview(now, command) {
         Ok(preview) => {
             let current = Some(subscription_to_wire(&preview.after));
-            let warnings = warnings(shard.policy_defs(), command, &preview);
+            warnings.splice(..0, effect_warnings(shard.policy_defs(), command, &preview));
             let tag_keys = preview.tag_keys.map(|keys| keys as u32);
             Ok((v1::PlanChangeResult { previous, current, ignored: false, warnings, tag_keys }, !preview.is_redundant))
         }
         Err(refusal) if refusal.reason() == Some(Reason::StaleChange) => Ok((
-            v1::PlanChangeResult { current: previous.clone(), previous, ignored: true, ..Default::default() },
+            v1::PlanChangeResult { current: previous.clone(), previous, ignored: true, warnings, ..Default::default() },
             false,
         )),
         Err(refusal) => Err(refusal),
     }
 }
 
-fn warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPreview) -> Vec<v1::PlanWarning> {
+fn order_warning(warning: OrderWarning) -> v1::PlanWarning {
+    let (code, problem) = match warning {
+        OrderWarning::EqualAsOf => {
+            ("equal_as_of", "the key has had a different change with the same as_of, so their order is unknown")
+        }
+        _ => ("nothing_scheduled", "the key has no scheduled change, and one that has taken effect is not undone"),
+    };
+    let message = format!("{problem}; sync the subscription to be sure of its plan");
+    v1::PlanWarning { code: code.to_owned(), policy: String::new(), message }
+}
+
+fn effect_warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPreview) -> Vec<v1::PlanWarning> {
     let name = |id: PolicyId| policies.get(id).map_or("", |policy| &policy.name);
     let mut warnings = Vec::new();
     let mut warn = |code: &str, policy: &str, message| {
@@ -39,12 +51,15 @@ fn warnings(policies: &PolicyDefs, command: &Assign, preview: &AssignPreview) ->
     for &(policy, units) in &preview.moved {
         let policy = name(policy);
         let (cause, advice) = match command.change().at {
-            ChangeTime::PeriodEnd => ("the period had already ended, so the change took effect now, and ", "also with"),
-            _ => ("", "at period-end, or with"),
+            _ if command.as_sync().is_some() => ("", "at the end of the period"),
+            ChangeTime::PeriodEnd => {
+                ("the period had already ended, so the change took effect now, and ", "also with end-period")
+            }
+            _ => ("", "at period-end, or with end-period"),
         };
         let message = format!(
             "{cause}the {units} units recorded under policy {policy} move to the key's new period and plan; to invoice \
-             such units under the old ones, make the change {advice} end-period"
+             such units under the old ones, make the change {advice}"
         );
         warn("usage_moved", policy, message);
     }

@@ -125,9 +125,7 @@ impl Keys {
         let t = transition.at;
         let [old, new] = [before, transition.target.real()].map(|it| self.installed.limit_for_change(at, it));
         let (from, to) = (old.algorithm(&state), new.algorithm(&state));
-        let is_named = old.planned().or(new.planned()).is_some();
-        let ends_period =
-            transition.end_period && before != new.assignment && is_named && old.policy.algorithm.calendar().is_some();
+        let ends_period = transition.ends_period(old.policy, before, state.overridden().map(|value| &**value));
 
         // Only a record can tell that a window has started later than its calendar says.
         if ends_period

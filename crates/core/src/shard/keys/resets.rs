@@ -3,6 +3,8 @@
 //! A reset voids the key's earlier charges: refunding one must do nothing, even if the key has been charged again
 //! since. A reset is recorded until the discarded state would have fully recovered. After that, a refund of an earlier
 //! charge has no effect anyway.
+//!
+//! The tombstones of an erased key are such records too, under keys that no command can name.
 
 use crate::digest::{Hash, Part, Sum};
 use crate::ids::Position;
@@ -16,6 +18,13 @@ pub(crate) struct Reset {
     pub(crate) at: Position,
     /// The time until which a refund of an earlier charge could still change the key's state.
     pub(crate) until: Stamp,
+}
+
+/// Returns the key of the record that an erasure leaves of the lot with this ID, or, for an empty ID, of the charges of `key`.
+/// It has the same ring hash, so that it follows `key` through a split.
+pub(in crate::shard) fn tombstone(mut key: Key, lot: &str) -> Key {
+    key.fingerprint.table = Hash::of(Part::Tombstone).word(key.fingerprint.table).bytes(lot.as_bytes()).end() as u64;
+    key
 }
 
 /// A reset together with its key, as stored in the map.
@@ -58,6 +67,17 @@ impl Resets {
     /// Returns the log position of the key's latest reset, while it is recorded.
     pub(crate) fn position(&self, key: Key) -> Option<Position> {
         if self.len() == 0 { None } else { self.all.get(key).map(|record| record.reset.at) }
+    }
+
+    /// Returns whether `key` was erased after the charge with `receipt`.
+    #[inline]
+    pub(crate) fn has_erased_charge(&self, key: Key, receipt: Position) -> bool {
+        self.len() > 0 && self.position(tombstone(key, "")).is_some_and(|erased| receipt < erased)
+    }
+
+    /// Returns whether `key` had a lot with this ID when it was erased, and that is still remembered at `t`.
+    pub(crate) fn has_erased_lot(&self, key: Key, id: &str, t: Stamp) -> bool {
+        self.all.get(tombstone(key, id)).is_some_and(|record| t < record.reset.until)
     }
 
     /// Records a reset. It replaces an earlier record for the key, and is kept until the later of their two expiry

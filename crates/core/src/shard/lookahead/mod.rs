@@ -255,6 +255,7 @@ impl Lookahead {
             ShardCommand::ChangePolicies(_)
             | ShardCommand::Bounds(_)
             | ShardCommand::Resize(_)
+            | ShardCommand::Erase(_)
             | ShardCommand::Assign(_) => {
                 self.all_unknown_through = at.sequence;
             }

@@ -145,7 +145,8 @@ pub(super) fn read_key(
         return Ok(false);
     }
     if let Some(at) = shard.keys.installed.find(key.policy) {
-        let assignment = shard.keys.assignment(&shard.keys.resolved(at, key, Cost::ZERO));
+        // A change that is due has not reached the stored state yet.
+        let assignment = shard.keys.member(&shard.keys.resolved(at, key, Cost::ZERO)).and_then(|it| it.current());
         // A foreign key is never evaluated, and its assignment may be gone.
         let is_possible = |policy| {
             !shard.keys.owns(key.fingerprint)

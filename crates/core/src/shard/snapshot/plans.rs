@@ -93,11 +93,11 @@ pub(super) fn write_final(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Re
     write_timelines(blocks, shard, TIMELINES)
 }
 
-/// Writes the timelines that belong in `section`. Those with scoped removals have their own, which release 0.4.0 skips.
+/// Writes the timelines that belong in `section`. Those that need version 6 have their own, which release 0.4.0 skips.
 pub(super) fn write_timelines(blocks: &mut BlockWriter<'_>, shard: &Shard, section: u32) -> io::Result<()> {
     for (id, member) in shard.keys.assignments.from(Key::default()) {
         if let Some(timeline) = &member.timeline
-            && timeline.scoped.is_empty() == (section == TIMELINES)
+            && timeline.needs_version_6() != (section == TIMELINES)
         {
             put_member(&mut blocks.payload, id.ring, member);
             put_timeline(&mut blocks.payload, timeline);
