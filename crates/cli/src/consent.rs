@@ -44,13 +44,15 @@ impl Consent {
 
     /// Asks whether to take an optional step. `--yes` skips the question, and the step.
     pub(crate) fn offer(self, question: &str) -> bool {
-        if self.yes {
-            return false;
-        }
-        note(&format!("quorate: {question} [y/N]"));
-        let mut line = String::new();
-        io::stdin().read_line(&mut line).is_ok() && matches!(&*line.trim().to_lowercase(), "y" | "yes")
+        !self.yes && agrees(question)
     }
+}
+
+/// Asks `question`, and returns whether the answer is yes.
+pub(crate) fn agrees(question: &str) -> bool {
+    note(&format!("quorate: {question} [y/N]"));
+    let mut line = String::new();
+    io::stdin().read_line(&mut line).is_ok() && matches!(&*line.trim().to_lowercase(), "y" | "yes")
 }
 
 fn read_confirmation(cluster: &str, input: &mut impl BufRead) -> Result<(), Failure> {

@@ -6,8 +6,10 @@ use jiff::tz::{Offset, TimeZone};
 use jiff::{SignedDuration, Timestamp};
 use quorate_core::{Anchor, Assignment, Calendar, Period, PolicyDef, Stamp};
 
+use crate::argument_error::ArgumentError;
 use crate::input::date_order::{Dates, OtherOrder};
 use crate::input::epoch::{Number, TimeUnit};
+use crate::input::names;
 use crate::input::time::{self, TimeError};
 
 /// The last day that every month has.
@@ -79,6 +81,20 @@ impl Times {
 /// Parses an instant on the command line.
 pub(crate) fn parse_instant(text: &str) -> Result<Stamp, InvalidTime> {
     Times::default().instant(text, 0)
+}
+
+/// Parses an instant, `period-end`, or the word for the flag's default, such as `now`.
+pub(crate) fn parse_when<T: From<Stamp> + Default>(
+    text: &str,
+    period_end: T,
+    default: &str,
+) -> Result<T, ArgumentError> {
+    match parse_instant(text) {
+        Ok(instant) => Ok(T::from(instant)),
+        Err(_) if names::is(text, "period-end") => Ok(period_end),
+        Err(_) if names::is(text, default) => Ok(T::default()),
+        Err(error) => Err(ArgumentError::Rule(format!("it is not period-end, nor a time: {error}").into())),
+    }
 }
 
 /// Parses an anchor on the command line.

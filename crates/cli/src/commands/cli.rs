@@ -4,7 +4,7 @@ use clap::parser::ValueSource;
 use clap::{CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 
 use super::{
-    adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, correct, credits, debug,
+    adjust, audit, backtest, bench, block, cert, check, cluster, completions, context, correct, credits, debug, erase,
     explain, keys, man, node, overrides, permit, plan, policy, request, reserve, reset, shard, snapshot, token, top,
     unblock, usage,
 };
@@ -145,4 +145,7 @@ pub enum Command {
     /// Lift a key's block, and keep its usage
     #[command(display_order = 5)]
     Unblock(unblock::UnblockArgs),
+    /// Remove all that the cluster holds under a key
+    #[command(display_order = 5)]
+    Erase(erase::EraseArgs),
 }

@@ -2,15 +2,14 @@
 
 use clap::Subcommand;
 use quorate_client::admin::{CreditChange, Expiry};
-use quorate_core::text::number::parse_cost;
+use quorate_core::text::number::parse_whole;
 
 use super::adjust::parse_units;
 use crate::argument_error::ArgumentError;
-use crate::assignments::times::parse_instant;
+use crate::assignments::times::parse_when;
 use crate::connect;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
-use crate::input::names;
 use crate::listing::Listing;
 use crate::output::{Format, note, show};
 use crate::views::credits::{BalanceView, CreditedView, LotView, WalletView};
@@ -27,7 +26,7 @@ pub enum CreditsCommand {
         /// Key that gets the lot
         key: String,
         /// Units in the lot, such as 5000 or 5k
-        #[arg(value_parser = parse_cost, allow_negative_numbers = true)]
+        #[arg(value_parser = parse_whole, allow_negative_numbers = true)]
         units: u64,
         /// ID of the lot, such as that of its payment; a repeat changes nothing
         #[arg(long)]
@@ -68,12 +67,7 @@ pub enum CreditsCommand {
 }
 
 fn parse_expiry(text: &str) -> Result<Expiry, ArgumentError> {
-    match parse_instant(text) {
-        Ok(instant) => Ok(instant.into()),
-        Err(_) if names::is(text, "period-end") => Ok(Expiry::PeriodEnd),
-        Err(_) if names::is(text, "never") => Ok(Expiry::Never),
-        Err(error) => Err(ArgumentError::Rule(format!("it is not period-end, nor a time: {error}").into())),
-    }
+    parse_when(text, Expiry::PeriodEnd, "never")
 }
 
 pub(super) async fn run(global: &Global, command: CreditsCommand) -> Outcome {

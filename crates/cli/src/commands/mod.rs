@@ -14,6 +14,7 @@ pub mod context;
 pub mod correct;
 pub mod credits;
 pub mod debug;
+pub mod erase;
 pub mod explain;
 pub mod keys;
 pub mod man;
@@ -116,5 +117,6 @@ fn dispatch(global: &Global, command: Command) -> Outcome {
         Command::Refund(args) => block_on(correct::refund(global, args)),
         Command::Credits(command) => block_on(credits::run(global, command)),
         Command::Unblock(args) => block_on(unblock::run(global, args)),
+        Command::Erase(args) => block_on(erase::run(global, args)),
     }
 }

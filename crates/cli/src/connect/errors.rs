@@ -8,7 +8,7 @@ impl From<ErrorKind> for Code {
     fn from(kind: ErrorKind) -> Self {
         match kind {
             ErrorKind::UnknownPolicy | ErrorKind::NotFound => Code::NotFound,
-            ErrorKind::Conflict => Code::Conflict,
+            ErrorKind::Conflict | ErrorKind::StaleRevision | ErrorKind::NeedsForce => Code::Conflict,
             ErrorKind::Forbidden => Code::NotPermitted,
             ErrorKind::Unavailable | ErrorKind::Deadline => Code::Unreachable,
             ErrorKind::NoLeader => Code::NoLeader,

@@ -33,6 +33,14 @@ pub(crate) fn validate_key(policy: &str, key: &str) -> Result<(), Failure> {
     validated(limit(policy, key).into()).map(drop)
 }
 
+/// Like [`validate_key`], for a command that names no policy.
+pub(crate) fn validate_key_length(key: &str) -> Result<(), Failure> {
+    if !(1..=KEY_BYTES).contains(&key.len()) {
+        return Err(Failure::usage(format!("the key has {} bytes; it must have 1 to {KEY_BYTES}", key.len())));
+    }
+    Ok(())
+}
+
 /// Adds `units` to the usage of `key` under `policy`.
 pub(crate) async fn adjust(
     global: &Global,

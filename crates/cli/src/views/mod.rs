@@ -9,6 +9,7 @@ pub mod check;
 pub mod cluster;
 pub(crate) mod context;
 pub(crate) mod credits;
+pub(crate) mod erase;
 pub(crate) mod explain;
 #[cfg(test)]
 pub(crate) mod fixtures;
@@ -24,6 +25,9 @@ pub mod shard;
 pub mod snapshot;
 pub(crate) mod token;
 pub(crate) mod upgrade;
+
+/// The last line of a dry run's output.
+const DRY_RUN: &str = "nothing was changed: this was a dry run\n";
 
 /// Returns `text`, or `-` for an empty table cell.
 pub(crate) fn or_dash(text: Option<String>) -> String {

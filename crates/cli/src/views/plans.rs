@@ -8,8 +8,8 @@ use quorate_core::text::escape;
 use quorate_core::{Assignment, ScheduledChange, Stamp, Subscription};
 use serde::Serialize;
 
-use super::or_dash;
 use super::overrides::NumbersView;
+use super::{DRY_RUN, or_dash};
 use crate::assignments;
 use crate::human::count;
 use crate::listing::{Row, guarded};
@@ -138,7 +138,7 @@ impl Row for MemberView {
     }
 }
 
-/// The output of `plan assign`, `plan unassign` and `plan unschedule`.
+/// The output of `plan sync`, `plan assign`, `plan unassign` and `plan unschedule`.
 #[derive(Clone, Debug, Serialize)]
 pub(crate) struct AssignedView {
     key: String,
@@ -155,6 +155,8 @@ pub(crate) struct AssignedView {
     /// Whether the change had `--end-period`, and has taken effect.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) ended_period: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub(crate) dry_run: bool,
 }
 
 #[derive(Clone, Debug, Serialize)]
@@ -179,6 +181,7 @@ impl From<PlanChangeResult> for AssignedView {
             warnings: warnings.collect(),
             keeps_schedule,
             ended_period: false,
+            dry_run: false,
         }
     }
 }
@@ -212,7 +215,23 @@ impl View for AssignedView {
             let label = if self.keeps_schedule { "kept the scheduled change" } else { "scheduled" };
             text += &format!("{label}: {}\n", next.summary());
         }
+        if self.dry_run {
+            text += DRY_RUN;
+        }
         text
+    }
+}
+
+/// The output of `plan revision`. Its text is only the revision, for a shell's variable.
+#[derive(Debug, Serialize)]
+pub(crate) struct RevisionView {
+    pub(crate) key: String,
+    pub(crate) revision: String,
+}
+
+impl View for RevisionView {
+    fn table(&self) -> String {
+        format!("{}\n", self.revision)
     }
 }
 

@@ -95,6 +95,8 @@ fn help_texts_match() {
             &["settle", "--help"],
             &["refund", "--help"],
             &["credits", "add", "--help"],
+            &["plan", "sync", "--help"],
+            &["erase", "--help"],
         ],
     );
 }
@@ -130,6 +132,7 @@ fn usage_errors_match() {
             &["policy", "ls", "--tls-ca", "one.toml"],
             &["policy", "ls", "--token", "a", "--token-file", "b"],
             &["policy", "ls", "--context", "nowhere"],
+            &["credits", "add", "monthly", "acme", "-5", "--id", "a"],
         ],
     );
 }
@@ -179,6 +182,9 @@ fn locally_detectable_errors_exit_with_the_usage_code() {
         &["settle", "handle", "p=1", "2"],
         &["refund", ""],
         &["reset", "p", ""],
+        &["erase", ""],
+        &["plan", "sync", &long, "pro"],
+        &["plan", "revision", ""],
         &["bench", "--policy", "p", "--cost", too_costly],
         &["bench", "--policy", "p", "--key-prefix", &long],
         &["bench", "--policy", "p", "--cpu-of", "4294967295"],

@@ -2,14 +2,13 @@
 
 use clap::{ArgMatches, Args, FromArgMatches};
 use quorate_client::admin::{Admin, PlanChangeResult};
-use quorate_core::caps::KEY_BYTES;
 use quorate_core::{ChangeTime, PlanChange, Stamp};
 
 use super::zones;
 use crate::argument_error::ArgumentError;
-use crate::assignments::times::{WrittenAnchor, parse_instant};
+use crate::assignments::times::{WrittenAnchor, parse_instant, parse_when};
+use crate::connect;
 use crate::exit::{Code, Failure};
-use crate::input::names;
 use crate::output::{Format, note, show};
 use crate::views::plans::AssignedView;
 
@@ -34,13 +33,8 @@ impl ChangeOptions {
     }
 }
 
-fn parse_at(text: &str) -> Result<ChangeTime, ArgumentError> {
-    match parse_instant(text) {
-        Ok(instant) => Ok(instant.into()),
-        Err(_) if names::is(text, "period-end") => Ok(ChangeTime::PeriodEnd),
-        Err(_) if names::is(text, "now") => Ok(ChangeTime::Now),
-        Err(error) => Err(ArgumentError::Rule(format!("it is not period-end, nor a time: {error}").into())),
-    }
+pub(super) fn parse_at(text: &str) -> Result<ChangeTime, ArgumentError> {
+    parse_when(text, ChangeTime::PeriodEnd, "now")
 }
 
 /// The value of `--anchor` with its zone, which the released field cannot hold. It adds no flag.
@@ -76,9 +70,7 @@ pub(super) async fn run(
     anchor: Option<WrittenAnchor>,
 ) -> Result<(), Failure> {
     let key = change.key();
-    if !(1..=KEY_BYTES).contains(&key.len()) {
-        return Err(Failure::usage(format!("the key has {} bytes; it must have 1 to {KEY_BYTES}", key.len())));
-    }
+    connect::validate_key_length(key)?;
     let result = admin.plan_change(change.clone()).await?;
     // With `as_of`, a removal counts even for a key without a plan, because its sign-up may still arrive.
     let needs_plan = change.assignment().is_none() && change.at != ChangeTime::Never && change.as_of.is_none();
@@ -95,13 +87,17 @@ pub(super) async fn run(
         view.warn("anchor_lost", warning);
     }
     if let Some((new, written)) = change.assignment().zip(anchor)
-        && written.anchor.is_instant()
         && !result.ignored
-        && let Some(warning) = written.zone_warning(&new.plan, &Box::pin(zones::policies(admin, Some(&new.plan))).await)
+        && let Some(warning) = zones::warning(admin, &new.plan, &written).await
     {
         view.warn("anchor_zone", warning);
     }
-    show(format, &view)?;
+    report(format, &view)
+}
+
+/// Shows the result of a change, and its warnings. An ignored change can have warnings too.
+pub(super) fn report(format: Format, view: &AssignedView) -> Result<(), Failure> {
+    show(format, view)?;
     for warning in &view.warnings {
         note(&format!("quorate: warning: {}", warning.message));
     }

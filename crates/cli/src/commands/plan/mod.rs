@@ -3,6 +3,7 @@
 mod change;
 mod effects;
 mod import;
+mod sync;
 mod zones;
 
 use std::path::PathBuf;
@@ -12,6 +13,7 @@ use quorate_client::admin::Admin;
 use quorate_core::{Anchor, Assignment, PlanChange, Stamp, Subscription};
 
 pub use self::change::{AnchorZone, ChangeOptions};
+pub use self::sync::SyncArgs;
 pub use crate::assignments::Layout;
 use crate::assignments::times::{parse_anchor, parse_instant};
 use crate::connect;
@@ -95,6 +97,18 @@ pub enum PlanCommand {
         #[arg(long, value_name = "TIME", value_parser = parse_instant)]
         as_of: Option<Stamp>,
     },
+    /// Set a key's whole subscription: its plan, its anchor and its scheduled change
+    Sync(SyncArgs),
+    /// Print a key's revision, for `plan sync --revision`
+    #[command(
+        after_help = "Get it before you read the subscription from the billing system. It is valid for an hour, \
+                            or until the key's next sync, assignment or removal."
+    )]
+    #[non_exhaustive]
+    Revision {
+        /// Key whose revision to print
+        key: String,
+    },
 }
 
 pub(super) async fn run(global: &Global, command: PlanCommand) -> Outcome {
@@ -110,6 +124,8 @@ pub(super) async fn run(global: &Global, command: PlanCommand) -> Outcome {
         PlanCommand::Unschedule { key, as_of } => {
             change::run(&admin, global.output, PlanChange::unschedule(key).with_as_of(as_of), None).await?;
         }
+        PlanCommand::Sync(args) => Box::pin(sync::run(&admin, global.output, args)).await?,
+        PlanCommand::Revision { key } => sync::revision(&admin, global.output, key).await?,
         PlanCommand::Ls => {
             let plans = admin.plan_list().await?;
             if plans.is_empty() && global.output == Format::Table {

@@ -5,6 +5,16 @@ use std::collections::BTreeSet;
 use quorate_client::admin::Admin;
 use quorate_core::PolicyDef;
 
+use crate::assignments::times::WrittenAnchor;
+
+/// Returns a warning if periods under `plan` would renew at other instants than in the anchor's own zone.
+pub(super) async fn warning(admin: &Admin, plan: &str, written: &WrittenAnchor) -> Option<String> {
+    if !written.anchor.is_instant() {
+        return None;
+    }
+    written.zone_warning(plan, &Box::pin(policies(admin, Some(plan))).await)
+}
+
 /// Returns at least the policies of `plan`, or of all plans, as far as the cluster tells.
 pub(super) async fn policies(admin: &Admin, plan: Option<&str>) -> Vec<PolicyDef> {
     if let Ok(all) = admin.policies().list().await {
