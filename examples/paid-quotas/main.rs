@@ -5,11 +5,15 @@
 
 #![allow(clippy::print_stdout, clippy::print_stderr, reason = "examples print their output")]
 
+mod provider;
+
+use std::collections::HashMap;
 use std::error::Error;
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::extract::{Extension, Request, State};
-use axum::http::StatusCode;
+use axum::http::{HeaderMap, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
@@ -17,15 +21,21 @@ use axum::{Json, Router};
 use quorate_client::admin::{Admin, UsageQuery};
 use quorate_client::identity::FromExtension;
 use quorate_client::layer::{Decided, RateLimitLayer};
-use quorate_client::{Anchor, Assignment, ChangeTime, Client, ErrorKind, PlanChange, Stamp};
+use quorate_client::{Anchor, Assignment, Client, ErrorKind, NextPlan, PlanSync, Stamp};
 use quorate_examples::Shutdown;
 use serde::Deserialize;
 use serde_json::{Value, json};
 use tokio::net::TcpListener;
+use tokio::sync::Mutex;
 
+use self::provider::Provider;
+
+const BURST: &str = "saas-burst";
 const MONTHLY: &str = "saas-monthly";
 /// The percentage of the monthly quota from which responses carry a warning.
 const WARNING_PERCENT: u64 = 80;
+/// The length of an unpaid customer's block: the longest that the cluster allows.
+const SUSPENSION: Duration = Duration::from_secs(366 * 86_400);
 /// The API key of the billing service.
 const BILLING_KEY: &str = "key-billing";
 
@@ -39,7 +49,30 @@ struct Customer {
 const CUSTOMERS: [Customer; 2] =
     [Customer { name: "acme", api_key: "key-acme" }, Customer { name: "globex", api_key: "key-globex" }];
 
-type Failure = (StatusCode, String);
+/// The reports that were made, by customer and request ID. In production, this is a table that all workers share.
+type Reports = Arc<Mutex<HashMap<(&'static str, String), Value>>>;
+
+#[derive(Clone)]
+struct Billing {
+    admin: Admin,
+    client: Client,
+    provider: Provider,
+}
+
+struct Failure(StatusCode, String);
+
+impl From<quorate_client::Error> for Failure {
+    fn from(error: quorate_client::Error) -> Self {
+        let status = if error.kind() == ErrorKind::NotFound { StatusCode::NOT_FOUND } else { StatusCode::BAD_GATEWAY };
+        Failure(status, error.to_string())
+    }
+}
+
+impl IntoResponse for Failure {
+    fn into_response(self) -> Response {
+        (self.0, self.1 + "\n").into_response()
+    }
+}
 
 fn has_key(request: &Request, key: &str) -> bool {
     request.headers().get("x-api-key").is_some_and(|value| value == key)
@@ -60,8 +93,31 @@ async fn authenticate_billing(request: Request, next: Next) -> Response {
     next.run(request).await
 }
 
-/// The route that customers pay for.
-async fn report(Extension(customer): Extension<Customer>, decided: Decided) -> Json<Value> {
+fn request_id(headers: &HeaderMap) -> Option<String> {
+    Some(headers.get("idempotency-key")?.to_str().ok()?.to_owned())
+}
+
+/// The route that customers pay for. A repeat is not billed, so it gets the stored report instead of a new one.
+async fn report(
+    State(reports): State<Reports>,
+    Extension(customer): Extension<Customer>,
+    decided: Decided,
+    headers: HeaderMap,
+) -> Json<Value> {
+    let Some(id) = request_id(&headers) else { return Json(make_report(customer, &decided)) };
+    let name = (customer.name, id);
+    let mut reports = reports.lock().await;
+    if decided.replayed
+        && let Some(stored) = reports.get(&name)
+    {
+        return Json(stored.clone());
+    }
+    let body = make_report(customer, &decided);
+    reports.insert(name, body.clone());
+    Json(body)
+}
+
+fn make_report(customer: Customer, decided: &Decided) -> Value {
     let mut body = json!({ "report": customer.name });
     if let Some(quota) = decided.limits.iter().find(|limit| &*limit.policy == MONTHLY) {
         body["used"] = quota.used.into();
@@ -71,56 +127,47 @@ async fn report(Extension(customer): Extension<Customer>, decided: Decided) -> J
                 format!("you have used {} of your {} requests this month", quota.used, quota.limit).into();
         }
     }
-    Json(body)
+    body
 }
 
-/// An event of the payment provider. Its times are in Unix seconds.
+/// An event of the payment provider. Only its customer matters, because the rest may be out of date.
 #[derive(Deserialize)]
 struct Event {
-    kind: Kind,
     customer: String,
-    created: u32,
-    /// The subscription's original billing anchor. An assignment replaces the anchor too, so every event has it.
-    anchor: u32,
 }
 
-#[derive(Deserialize)]
-#[serde(rename_all = "snake_case")]
-enum Kind {
-    Trial,
-    Converted,
-    Upgraded,
-    Downgraded,
-    Canceled,
-    Resumed,
-}
-
-/// Applies an event. Events may come twice and out of order, and can be replayed after a restore.
-async fn on_event(State(admin): State<Admin>, Json(event): Json<Event>) -> Result<Json<Value>, Failure> {
-    let key = event.customer.as_str();
-    let assign =
-        |plan: &str| PlanChange::assign(Assignment::new(key, plan).with_anchor(Anchor::new(event.anchor.into(), true)));
-    let change = match event.kind {
-        Kind::Trial => assign("saas-free"),
-        Kind::Converted => assign("saas-pro").with_end_period(true),
-        Kind::Upgraded => assign("saas-pro"),
-        Kind::Downgraded => assign("saas-free").with_at(ChangeTime::PeriodEnd),
-        Kind::Canceled => PlanChange::unassign(key).with_at(ChangeTime::PeriodEnd),
-        Kind::Resumed => PlanChange::unschedule(key),
+/// Reads a customer's subscription, suspends or releases the customer, and returns the state to sync.
+async fn reconcile(billing: &Billing, customer: &str) -> Result<PlanSync, Failure> {
+    let Some(subscription) = billing.provider.subscription(customer).await else {
+        return Err(Failure(StatusCode::NOT_FOUND, "the provider has no such customer".to_owned()));
     };
-    let change = change.with_as_of(Stamp(i64::from(event.created) * 1_000_000));
-    let result = admin.plan_change(change).await.map_err(|it| failure(&it))?;
+    // Removing the plan would renew the allowance. This is part of the loop, so a handler that was overtaken corrects it.
+    if subscription.unpaid {
+        billing.client.block(BURST, customer, SUSPENSION).await?;
+    } else {
+        billing.admin.unblock(BURST, customer).await?;
+    }
+    // Unlike `ChangeTime::PeriodEnd`, the provider's instant stays the same if the event is handled in a later period.
+    let next = subscription.next.map(|next| NextPlan::new(next.plan.as_deref(), Stamp(i64::from(next.at) * 1_000_000)));
+    let anchor = Anchor::new(subscription.anchor.into(), true);
+    Ok(PlanSync::new(subscription.plan.as_deref()).with_anchor(anchor).with_next(next))
+}
+
+/// Syncs an event's customer. Events may come late, twice or at the same time. After an error, the provider sends it again.
+async fn on_event(State(billing): State<Billing>, Json(event): Json<Event>) -> Result<Json<Value>, Failure> {
+    let customer = event.customer.as_str();
+    let result = Box::pin(billing.admin.plan_sync_with(customer, || reconcile(&billing, customer))).await?;
     let name = |assignment: Option<Assignment>| assignment.map_or("none".to_owned(), |it| it.plan.to_string());
     let next = result.current.scheduled.map(|change| name(change.assignment));
-    Ok(Json(json!({ "ignored": result.ignored, "next": next, "plan": name(result.current.assignment) })))
+    Ok(Json(json!({ "next": next, "plan": name(result.current.assignment) })))
 }
 
 /// Returns the final totals of billing periods. A total is listed for 40 days, so invoice each `(customer, end)` once.
-async fn totals(State(admin): State<Admin>) -> Result<Json<Vec<Value>>, Failure> {
+async fn totals(State(billing): State<Billing>) -> Result<Json<Vec<Value>>, Failure> {
     let (mut query, mut next, mut rows) = (UsageQuery::new(MONTHLY), None, Vec::new());
     query.ended = true;
     loop {
-        let page = admin.usage_list(&query, next.as_deref()).await.map_err(|it| failure(&it))?;
+        let page = billing.admin.usage_list(&query, next.as_deref()).await?;
         for row in page.items {
             // After a restore, check an incomplete total against your own records before you invoice it.
             rows.push(json!({
@@ -134,20 +181,24 @@ async fn totals(State(admin): State<Admin>) -> Result<Json<Vec<Value>>, Failure>
     }
 }
 
-fn failure(error: &quorate_client::Error) -> Failure {
-    let status = if error.kind() == ErrorKind::NotFound { StatusCode::NOT_FOUND } else { StatusCode::BAD_GATEWAY };
-    (status, format!("{error}\n"))
-}
-
 fn app(client: &Client, admin: Admin) -> Router {
     let customer = FromExtension::new(|customer: &Customer| Some(customer.name.into()));
-    let limits = RateLimitLayer::new(client.clone(), "saas-burst").key(customer.clone()).also(MONTHLY, customer);
-    let api = Router::new().route("/report", get(report)).layer(limits).layer(from_fn(authenticate_customer));
+    let limits = RateLimitLayer::new(client.clone(), BURST)
+        .key(customer.clone())
+        .also(MONTHLY, customer)
+        .request_id(|request| request_id(&request.headers));
+    let api = Router::new()
+        .route("/report", get(report))
+        .layer(limits)
+        .layer(from_fn(authenticate_customer))
+        .with_state(Reports::default());
+    let provider = Provider::default();
     let billing = Router::new()
+        .route("/provider/subscriptions", post(provider::store).with_state(provider.clone()))
         .route("/billing/events", post(on_event))
         .route("/billing/totals", get(totals))
         .layer(from_fn(authenticate_billing))
-        .with_state(admin);
+        .with_state(Billing { admin, client: client.clone(), provider });
     api.merge(billing)
 }
 
@@ -158,7 +209,7 @@ async fn main() -> Result<(), Box<dyn Error>> {
     let deadline = std::env::var("DEADLINE_MS").map_or(Ok(250), |text| text.parse())?;
     let builder = Client::builder().endpoints([&endpoints]).deadline(Duration::from_millis(deadline));
     let client = builder.connect().await?;
-    // In production, give this one a token with the role `billing`.
+    // In production, billing is a service of its own. Syncing needs the role `billing`, and suspending needs `operator`.
     let admin = Admin::new([endpoints])?;
     let listen = std::env::var("LISTEN").unwrap_or_else(|_| "127.0.0.1:8082".into());
     let listener = TcpListener::bind(listen).await?;

@@ -1,5 +1,5 @@
-//! Follows the README, the tutorial and the pages on paid quotas, taking the files, the commands and their output from
-//! the page. Needs `sh`, `curl` and `python3`.
+//! Follows the README, the tutorial and the pages on paid quotas and credits, taking the files, the commands and their
+//! output from the page. Needs `sh`, `curl` and `python3`.
 //!
 //! | block | what the test does |
 //! |---|---|
@@ -199,11 +199,46 @@ async fn tutorial_commands_print_what_the_page_shows() {
     }
 }
 
+/// The behavior that the recipe for paid quotas describes without showing it.
+const BEYOND_THE_RECIPE: &str = r#"```console
+$ sed 's/^limit = 1000$/limit = 0/' plans.toml | quorate policy apply -f -
+…
+$ quorate plan sync globex free --dry-run
+globex: plan free (before: no plan)
+nothing was changed: this was a dry run
+$ quorate check monthly globex >/dev/null; echo $?
+8
+$ quorate plan revision globex >revision; quorate plan sync globex free --revision $(cat revision)
+globex: plan free (before: no plan)
+$ quorate plan sync globex --none --revision $(cat revision) 2>/dev/null; echo $?
+7
+$ quorate check monthly globex --cost 5
+allowed…
+$ quorate erase globex </dev/null; echo $?
+globex has:
+plan free
+…so nothing was erased; use --yes to discard them
+7
+$ quorate erase globex --yes --dry-run -o json
+{"key":"globex","dry_run":true,"plan":"free",…{"policy":"monthly","state":true,"overridden":false,"totals":1,"used":5,"lots":0,"balance":0}],…
+$ quorate plan assign globex pro --at 2099-01-01 --as-of 2026-03-20T10:00:00Z
+globex: plan free (unchanged)
+scheduled: plan pro, from 2099-01-01T00:00:00Z
+$ quorate plan unschedule globex --as-of 2026-03-20T10:00:00Z
+globex: plan free (the change was ignored…
+quorate: warning: the key has had a different change with the same as_of…
+$ quorate erase nobody
+nobody has nothing to erase
+```"#;
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn pages_on_paid_quotas_print_what_they_show() {
-    for page in ["docs/recipes/paid-quotas.md", "examples/paid-quotas/README.md"] {
-        let page = read(page)
-            .replace("examples/paid-quotas/", concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/paid-quotas/"));
-        Reader::new().follow(&page).await.unwrap_or_else(|difference| panic!("{difference}"));
+    let recipe = read("docs/recipes/paid-quotas.md");
+    let example = read("examples/paid-quotas/README.md")
+        .replace("examples/paid-quotas/", concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/paid-quotas/"));
+    // This page shares the example's cluster, whose policies have other names.
+    let credits = read("docs/recipes/prepaid-credits.md").replace("target/release/quorated dev\n", "");
+    for pages in [recipe + BEYOND_THE_RECIPE, example + credits.as_str()] {
+        Reader::new().follow(&pages).await.unwrap_or_else(|difference| panic!("{difference}"));
     }
 }
