@@ -173,11 +173,14 @@ export interface Decision extends Verdict, Replayable {
 /** A `Date`, RFC 3339 with an offset, or Unix seconds. Milliseconds are refused. Results have RFC 3339 in UTC. */
 export type Instant = Date | string | number;
 
-export interface UnscheduleOptions extends CallOptions {
-  /** The time of the event in the billing system. A change that is older than the key's last one is ignored. */
-  asOf?: Instant;
+export interface NamedChangeOptions extends CallOptions {
   /** Names the change, so that a copy within an hour does nothing. The default is random, and covers the call's retries. */
   idempotencyKey?: string;
+}
+
+export interface UnscheduleOptions extends NamedChangeOptions {
+  /** The time of the event in the billing system. A change that is older than the key's last one is ignored. */
+  asOf?: Instant;
 }
 
 export interface ChangeOptions extends UnscheduleOptions {
@@ -190,6 +193,34 @@ export interface ChangeOptions extends UnscheduleOptions {
 export interface AssignOptions extends ChangeOptions {
   /** The subscription's original billing anchor. A string without an offset is in each policy's time zone. */
   anchor?: Instant;
+}
+
+/** The whole state of a subscription. */
+export interface PlanState {
+  /** The plan in force, or null for none. */
+  plan: string | null;
+  /** The subscription's original billing anchor. Without it, the key keeps its anchor. */
+  anchor?: Instant | null;
+  /** Without it, no change is scheduled. */
+  next?: NextPlan | null;
+}
+
+export interface NextPlan {
+  /** The plan from then on, or null for none. */
+  plan: string | null;
+  /** If it has passed, this is the present state. Prefer an instant to "period-end", which moves if the sync is repeated later. */
+  at: Instant;
+  anchor?: Instant | null;
+}
+
+/** Reads a subscription from the billing system, anew on each call. */
+export type ReadPlanState = () => PlanState | Promise<PlanState>;
+
+export interface SyncOptions extends NamedChangeOptions {
+  /** The result of `planRevision`. If it is out of date, the call fails with "stale_revision". Without it, a state always applies. */
+  revision?: string;
+  /** Returns the result, and changes nothing. */
+  dryRun?: boolean;
 }
 
 /** A change that has yet to take effect. Without a `plan`, it ends the assignment. */
@@ -216,7 +247,13 @@ export interface PlanChangeResult {
   /** Whether `asOf` is older than that of the key's last change. */
   ignored: boolean;
   /** The effects that the caller may not expect. */
-  warnings: { code: string; policy?: string; message: string }[];
+  warnings: Warning[];
+}
+
+export interface Warning {
+  code: string;
+  policy?: string;
+  message: string;
 }
 
 /** The usage of one key in one window. */
@@ -292,6 +329,110 @@ export interface KeyCredits extends KeyBalance {
   lots: CreditLot[];
 }
 
+/** Only the numbers of the policy's algorithm apply. Those that are left out follow the key's plan or the policy. */
+export interface OverrideNumbers {
+  limit?: number;
+  windowMs?: number;
+  capacity?: number;
+  /** Units per period, such as "100/s". */
+  refill?: string;
+  queue?: number;
+  rate?: string;
+  /** It excludes all numbers but the anchor. */
+  unlimited?: boolean;
+}
+
+export interface OverrideOptions extends OverrideNumbers, NamedChangeOptions {
+  anchor?: Instant;
+  /** The time after which the override ends. By default it stays. */
+  ttlMs?: number;
+  reason?: string;
+}
+
+export interface KeyOverride extends OverrideNumbers {
+  policy: string;
+  key: string;
+  anchor?: string;
+  expiresAtMs?: number;
+  reason?: string;
+}
+
+export interface RecentDenial {
+  at: string;
+  cost: number;
+  limit: number;
+  remaining: number;
+  retryAfterMs?: number;
+  /** Whether the policy was in shadow mode, and so did not deny the check. */
+  shadow: boolean;
+}
+
+/** A key under one policy. It has `used` only under a window or a log, and while it is not blocked. */
+export interface KeyReport extends Allowance, WithCredits {
+  policy: string;
+  mode: "enforce" | "shadow" | "disabled";
+  /** The key's plan, if that names the policy. */
+  plan?: string;
+  anchor?: string;
+  override?: KeyOverride;
+  /** Whether the key has usage or a block. */
+  hasState: boolean;
+  /** The units by which the usage exceeds the limit. */
+  debt: number;
+  /** The units that an unused key is short of, because a leader crashed with an open escrow. */
+  forfeited?: number;
+  blockedUntil?: string;
+  /** The wait of a check of cost 1, if it would be denied and waiting can help. */
+  retryAfterMs?: number;
+  /** The number of denials that the nodes remember. */
+  denials: number;
+  /** Newest first. */
+  recentDenials: RecentDenial[];
+}
+
+export interface Explanation {
+  at: string;
+  policies: KeyReport[];
+  scheduled?: ScheduledChange;
+  /** The nodes that did not answer. Their denials are missing. */
+  unreachable: string[];
+}
+
+export interface EraseOptions extends NamedChangeOptions {
+  /** Discards recorded totals and a balance too. Without it, a key that has any fails with "needs_force". */
+  force?: boolean;
+  /** Reports what `force` would remove, and changes nothing. */
+  dryRun?: boolean;
+}
+
+export interface ErasedPolicy {
+  policy: string;
+  /** Whether the key had usage that still counted, or a block. */
+  state: boolean;
+  overridden: boolean;
+  /** The number of recorded totals. `used` is their sum. */
+  totals: number;
+  used: number;
+  lots: number;
+  balance: number;
+}
+
+/** The data that the attempt that was answered has removed. */
+export interface Erasure {
+  plan?: string;
+  /** Whether the key had a scheduled change. */
+  scheduled: boolean;
+  policies: ErasedPolicy[];
+  /** The number of audit entries that lose the key's text. */
+  auditEntries: number;
+  /** The nodes that did not answer. Their hot keys may have the key's text for an hour. */
+  unreachable: string[];
+  /** Whether the token has policy patterns, so that other policies and plans may still have the key. */
+  scoped: boolean;
+  /** Whether the key had recorded totals or a balance. */
+  needsForce: boolean;
+}
+
 /** A call has no result. A denial is not an error. */
 export class QuorateError extends Error {
   constructor(code: string, message: string, details?: { mayHaveCharged?: boolean; cause?: unknown });
@@ -349,12 +490,30 @@ export class Client {
   ): Promise<Allowance & WithCredits & Replayable>;
   /** Denies the key's calls for `durationMs`, for all clients. Returns the time until its block ends, which it never shortens. */
   block(policy: string, key: Key, durationMs: number, options?: CallOptions): Promise<number>;
-  /** Lifts a key's block, and keeps its usage. It needs the right to reset. `idempotencyKey` is as for a change of a plan. */
-  unblock(policy: string, key: Key, options?: { idempotencyKey?: string } & CallOptions): Promise<{ wasBlocked: boolean }>;
+  /** Lifts a key's block, and keeps its usage. It needs the right to reset. */
+  unblock(policy: string, key: Key, options?: NamedChangeOptions): Promise<{ wasBlocked: boolean }>;
   /** Clears a key's usage and block, and returns whether it had any. It needs the right to reset. */
   reset(policy: string, key: Key, options?: CallOptions): Promise<boolean>;
   /** Like `reset`, and also returns the recorded total that was cleared, if there was one. */
   resetOutcome(policy: string, key: Key, options?: CallOptions): Promise<{ hadState: boolean; cleared?: number }>;
+  /** Reports a key under `policy`, or under each policy that knows it. It charges nothing. */
+  explain(key: Key, options?: { policy?: string } & CallOptions): Promise<Explanation>;
+  /** Removes all that the cluster holds under a key, within the token's policy patterns. */
+  erase(key: Key, options?: EraseOptions): Promise<Erasure>;
+  /** Gives a key other numbers, and replaces its whole earlier override. */
+  setOverride(policy: string, key: Key, options: OverrideOptions): Promise<{ replaced: boolean; expiresAtMs?: number; warnings: Warning[] }>;
+  /** Removes a key's override. The key keeps its usage. */
+  removeOverride(policy: string, key: Key, options?: NamedChangeOptions): Promise<{ removed: boolean }>;
+  /** Yields the overrides of one policy or of all. */
+  overrides(policy?: string, options?: CallOptions): AsyncIterable<KeyOverride>;
+  /** Returns an opaque text that is valid for an hour, or until the key's next sync, assignment or removal. */
+  planRevision(key: Key, options?: CallOptions): Promise<string>;
+  /**
+   * Replaces a key's assignment and scheduled change together. Given a function, it gets the revision, calls the function and
+   * syncs, and starts again while the revision is stale, up to 20 times. It then takes no `revision` or `idempotencyKey`, and the
+   * timeout applies to each request.
+   */
+  syncPlan(key: Key, state: PlanState | ReadPlanState, options?: SyncOptions): Promise<PlanChangeResult>;
   /** Replaces a key's plan and anchor. The key keeps its usage, unless its period ends. */
   assignPlan(key: Key, plan: string, options?: AssignOptions): Promise<PlanChangeResult>;
   /** Ends a key's assignment. */

@@ -87,4 +87,21 @@ function blockDuration(durationMs) {
   return Math.ceil(Number(durationMs));
 }
 
-module.exports = { amountsBody, blockDuration, keyText, limitBody, reservedBody, single, unlessFalse };
+/**
+ * @param {Api.LotOptions | undefined} options
+ * @returns {string}
+ */
+function lotId(options) {
+  if (typeof options?.id === "string") return options.id;
+  throw new TypeError('the last argument needs the ID of the lot as a string, as in { id: "payment-81" }');
+}
+
+/**
+ * @param {Api.OverrideOptions} options
+ * @returns {object}
+ */
+function overrideBody({ limit, windowMs, anchor, capacity, refill, queue, rate, unlimited, ttlMs, reason }) {
+  return { limit, window_ms: windowMs, anchor, capacity, refill, queue, rate, unlimited, ttl_ms: ttlMs, reason };
+}
+
+module.exports = { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single, unlessFalse };

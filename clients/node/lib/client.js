@@ -3,14 +3,15 @@
 /** @import * as Api from "../types.d.ts" */
 /** @import { Answer, Call } from "./transport.js" */
 
-const { amountsBody, blockDuration, keyText, limitBody, reservedBody, single, unlessFalse } = require("./bodies.js");
+const { amountsBody, blockDuration, keyText, limitBody, lotId, overrideBody, reservedBody, single, unlessFalse } = require("./bodies.js");
 const { Decider } = require("./decider.js");
 const { QuorateError } = require("./error.js");
 const { Identity } = require("./identity.js");
 const { listing, rows } = require("./listing.js");
-const { ACQUIRE, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, flag, only } = require("./options.js");
+const { ACQUIRE, CALL, CHANGE, CHECK, CLIENT, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only } = require("./options.js");
 const { refundBody } = require("./refunds.js");
-const { camelCased, decision, replayMark, usageRows, withScheduled } = require("./results.js");
+const { camelCased, decision, explanation, replayMark, usageRows, withScheduled } = require("./results.js");
+const { stateBody, syncLatest } = require("./sync.js");
 const { within } = require("./time.js");
 const { Transport } = require("./transport.js");
 const { Slots } = require("./waiting/slots.js");
@@ -157,10 +158,40 @@ class Client {
 
   /** @type {Api.Client["unblock"]} */
   async unblock(policy, key, options = {}) {
-    const idempotencyKey = only(options, CALL, ["idempotencyKey"]).idempotencyKey ?? crypto.randomUUID();
-    const answer = await this.#once("unblock", { policy, key: keyText(key) }, { ...options, idempotencyKey });
-    this.#waiters.forgetDenials({ policy, key });
-    return camelCased(answer.body);
+    return camelCased(await this.#changeKey("unblock", { policy, key: keyText(key) }, only(options, NAMED)));
+  }
+
+  /** @type {Api.Client["explain"]} */
+  async explain(key, options = {}) {
+    const { policy } = only(options, ["policy"], CALL);
+    return explanation(await this.#read("explain", { key: keyText(key), policy }, options));
+  }
+
+  /** @type {Api.Client["erase"]} */
+  async erase(key, options = {}) {
+    const { force, dryRun } = only(options, ["force", "dryRun"], NAMED);
+    const body = await this.#changeKey("erase", { key: keyText(key), force, dry_run: dryRun }, options);
+    return { ...camelCased(body), policies: rows(body, "policies").map(camelCased) };
+  }
+
+  /** @type {Api.Client["setOverride"]} */
+  async setOverride(policy, key, options) {
+    const change = { policy, key: keyText(key), ...overrideBody(only(options, OVERRIDE, NAMED)) };
+    return { warnings: [], ...camelCased(await this.#changeKey("overrides/set", change, options)) };
+  }
+
+  /** @type {Api.Client["removeOverride"]} */
+  async removeOverride(policy, key, options = {}) {
+    return camelCased(await this.#changeKey("overrides/remove", { policy, key: keyText(key) }, only(options, NAMED)));
+  }
+
+  /** @type {Api.Client["overrides"]} */
+  overrides(policy, options = {}) {
+    only(options, CALL);
+    return listing(
+      (page) => this.#read("overrides/list", { policy, page }, options),
+      (body) => rows(body, "overrides").map(camelCased),
+    );
   }
 
   /** @type {Api.Client["reset"]} */
@@ -173,6 +204,29 @@ class Client {
     only(options, CALL);
     const answer = await this.#operate({ route: "reset", body: { policy, key: keyText(key) } }, options);
     return { hadState: false, ...camelCased(answer.body) };
+  }
+
+  /** @type {Api.Client["planRevision"]} */
+  async planRevision(key, options = {}) {
+    const { revision } = await this.#read("plans/revision", { key: keyText(key) }, only(options, CALL));
+    // A sync without a revision would always apply.
+    if (typeof revision === "string") return revision;
+    throw new QuorateError("protocol", "the answer has no revision; check the gateway's URL");
+  }
+
+  /** @type {Api.Client["syncPlan"]} */
+  async syncPlan(key, state, options = {}) {
+    if (typeof state !== "function") {
+      const { revision, dryRun } = only(options, ["revision", "dryRun"], NAMED);
+      return this.#changePlan("plans/sync", { key: keyText(key), ...stateBody(state), revision, dry_run: dryRun }, options);
+    }
+    const { dryRun, ...call } = only(options, ["dryRun"], CALL);
+    return syncLatest(
+      () => this.planRevision(key, call),
+      state,
+      (latest, revision) => this.syncPlan(key, latest, { ...call, dryRun, revision }),
+      call.signal,
+    );
   }
 
   /** @type {Api.Client["assignPlan"]} */
@@ -214,15 +268,17 @@ class Client {
 
   /** @type {Api.Client["addCredits"]} */
   async addCredits(policy, key, units, options) {
-    const { id, expires } = only(options, ["id", "expires"], CALL);
+    const id = lotId(options);
+    const { expires } = only(options, ["id", "expires"], CALL);
     const result = await this.#changeCredits("credits/add", { policy, key: keyText(key), id, units, expires }, options);
-    this.#waiters.forgetDenials({ policy, key });
+    this.#waiters.forgetDenials(key);
     return result;
   }
 
   /** @type {Api.Client["voidCredits"]} */
   async voidCredits(policy, key, options) {
-    const { id } = only(options, ["id"], CALL);
+    const id = lotId(options);
+    only(options, ["id"], CALL);
     return this.#changeCredits("credits/void", { policy, key: keyText(key), id }, options);
   }
 
@@ -255,15 +311,28 @@ class Client {
 
   /**
    * @param {string} route
-   * @param {object} target
+   * @param {{ key: string } & Record<string, unknown>} target
    * @param {Api.ChangeOptions} options
    * @returns {Promise<Api.PlanChangeResult>}
    */
   async #changePlan(route, target, options) {
     const body = { ...target, at: options.at, end_period: unlessFalse(options.endPeriod), as_of: options.asOf };
+    return { ignored: false, warnings: [], ...withScheduled(await this.#changeKey(route, body, options)) };
+  }
+
+  /**
+   * Sends a change whose attempts share an idempotency key, so that a delayed one cannot undo a later change.
+   * @param {string} route
+   * @param {{ key: string } & Record<string, unknown>} change
+   * @param {Api.NamedChangeOptions} options
+   * @returns {Promise<Record<string, any>>}
+   */
+  async #changeKey(route, change, options) {
+    if (change.dry_run === true) return this.#read(route, change, options);
     const idempotencyKey = options.idempotencyKey ?? crypto.randomUUID();
-    const answer = await this.#once(route, body, { ...options, idempotencyKey });
-    return { ignored: false, warnings: [], ...withScheduled(answer.body) };
+    const { body } = await this.#once(route, change, { ...options, idempotencyKey });
+    this.#waiters.forgetDenials(change.key);
+    return body;
   }
 
   /**

@@ -12,7 +12,9 @@ const CHECK = [...PEEK, ...IDENTITY, "refundable", "refundIfLate", "chargeIfRefu
 const WAIT = ["waitMs", "waitForSettlements"];
 const ACQUIRE = [...CALL, ...REQUEST_ID, ...WAIT, "onUnavailable", "refundable"];
 const RESERVE = [...KEYED, ...WAIT, "ttlMs", "waitWithId"];
-const UNSCHEDULE = [...CALL, "asOf", "idempotencyKey"];
+const NAMED = [...CALL, "idempotencyKey"];
+const OVERRIDE = ["limit", "windowMs", "anchor", "capacity", "refill", "queue", "rate", "unlimited", "ttlMs", "reason"];
+const UNSCHEDULE = [...NAMED, "asOf"];
 const CHANGE = [...UNSCHEDULE, "at", "endPeriod"];
 
 /**
@@ -46,4 +48,4 @@ function flag(options, name, otherwise) {
   return value;
 }
 
-module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, PEEK, RESERVE, UNSCHEDULE, flag, only };
+module.exports = { ACQUIRE, AMOUNTS, CALL, CHANGE, CHECK, CLIENT, KEYED, NAMED, OVERRIDE, PEEK, RESERVE, UNSCHEDULE, flag, only };

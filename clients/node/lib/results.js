@@ -60,4 +60,17 @@ function usageRows(body) {
   return rows(body, "usage").map((row) => ({ closing: false, incomplete: false, ...camelCased(row) }));
 }
 
-module.exports = { camelCased, decision, replayMark, usageRows, withScheduled };
+/**
+ * @param {Record<string, any>} body
+ * @returns {Api.Explanation}
+ */
+function explanation(body) {
+  const policies = rows(body, "policies").map((report) => ({
+    ...camelCased(report),
+    ...(report.override && { override: camelCased(report.override) }),
+    recentDenials: rows(report, "recent_denials").map(camelCased),
+  }));
+  return { ...withScheduled(body), policies };
+}
+
+module.exports = { camelCased, decision, explanation, replayMark, usageRows, withScheduled };

@@ -44,4 +44,15 @@ async function within(work, ms, signal) {
   }
 }
 
-module.exports = { sleep, within };
+/**
+ * Returns a random pause between half of a bound and that bound, which doubles with each earlier pause.
+ * @param {number} earlierPauses
+ * @param {number} firstMs
+ * @param {number} longestMs
+ * @returns {number}
+ */
+function backoffMs(earlierPauses, firstMs, longestMs) {
+  return Math.min(firstMs * 2 ** earlierPauses, longestMs) * (0.5 + Math.random() / 2);
+}
+
+module.exports = { backoffMs, sleep, within };

@@ -10,7 +10,7 @@ const { Breaker, timedOut } = require("./breaker.js");
 const { QuorateError } = require("./error.js");
 const { Semaphore } = require("./semaphore.js");
 const { Stalls } = require("./stalls.js");
-const { sleep, within } = require("./time.js");
+const { backoffMs, sleep, within } = require("./time.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
 const CHECK_TIMEOUT_MS = 1500;
@@ -252,8 +252,7 @@ class Transport {
       if (identity) identity.isDeferred = false;
       if (call.isProbe && attempt >= this.#urls.length) throw result;
       if (attempt >= this.#urls.length && !stop.aborted) {
-        const backoff = Math.min(FIRST_BACKOFF_MS * 2 ** (attempt - this.#urls.length), LONGEST_BACKOFF_MS);
-        await sleep(backoff * (0.5 + Math.random() / 2), stop);
+        await sleep(backoffMs(attempt - this.#urls.length, FIRST_BACKOFF_MS, LONGEST_BACKOFF_MS), stop);
         if (!stop.aborted && performance.now() > lastRepeatAt) await sleep(Infinity, stop);
       }
       if (stop.aborted) throw outage;

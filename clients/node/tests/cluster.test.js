@@ -259,6 +259,47 @@ test("credits are added once, spent, voided and owed", async () => {
   assert.deepEqual(await collect(client.listCredits("wallet", { below: -2 })), []);
 });
 
+test("an overtaken sync reads again, and ends a cached denial", async (context) => {
+  const key = "subscriber";
+  context.after(() => client.erase(key, { force: true }));
+  const allowed = async () => (await client.check("billed", key, { cost: 9 })).allowed;
+  const revision = await client.planRevision(key);
+  assert.deepEqual([await allowed(), await allowed()], [true, false]);
+  const next = { plan: null, at: "2099-01-01T00:00:00Z" };
+  let reads = 0;
+  const { previous, scheduled } = await client.syncPlan(key, async () => {
+    if (++reads === 1) await client.syncPlan(key, { plan: "trial" }, { revision });
+    return { plan: "pro", next };
+  });
+  assert.deepEqual([reads, previous, scheduled, await allowed()], [2, { key, plan: "trial" }, { at: next.at, endPeriod: true }, true]);
+  await assert.rejects(client.syncPlan(key, { plan: null }, { revision }), { code: "stale_revision" });
+  await assert.rejects(client.syncPlan(key, { plan: "gold" }), { code: "unknown_plan" });
+  assert.equal((await client.syncPlan(key, { plan: null }, { dryRun: true })).scheduled, undefined);
+  const explained = await client.explain(key);
+  assert.deepEqual([explained.scheduled, explained.policies.map((one) => [one.plan, one.used])], [scheduled, [["pro", 18]]]);
+});
+
+test("a key is overridden, explained and erased", async () => {
+  const [policy, key] = ["billed", "leaver"];
+  const allowed = async () => (await client.check(policy, key, { cost: 5 })).allowed;
+  const { replaced, expiresAtMs } = await client.setOverride(policy, key, { limit: 5, ttlMs: 600_000, reason: "ticket" });
+  const override = { policy, key, limit: 5, expiresAtMs, reason: "ticket" };
+  assert.deepEqual([replaced, await collect(client.overrides(policy))], [false, [override]]);
+  assert.equal(await allowed(), true);
+  const [report] = (await client.explain(key, { policy })).policies;
+  assert.deepEqual([report.override, report.limit, report.remaining, report.used, report.recentDenials], [override, 5, 0, 5, []]);
+  await assert.rejects(client.explain(key, { policy: "missing" }), { code: "unknown_policy" });
+  assert.deepEqual(await client.removeOverride(policy, key), { removed: true });
+
+  await assert.rejects(client.erase(key), { code: "needs_force", mayHaveCharged: false });
+  const held = [{ policy, state: true, overridden: false, totals: 1, used: 5, lots: 0, balance: 0 }];
+  const preview = await client.erase(key, { force: true, dryRun: true });
+  assert.deepEqual([preview.policies, preview.needsForce, await allowed()], [held, true, false]);
+  assert.deepEqual([(await client.erase(key, { force: true })).policies, await allowed()], [held, true]);
+  await client.erase(key, { force: true });
+  assert.deepEqual((await client.explain(key)).policies, []);
+});
+
 test("a waiter for credits notices a new lot", async (context) => {
   const limit = { policy: "wallet", key: "waiter", cost: 5 };
   const waitMs = 600_000;

@@ -5,7 +5,7 @@ const assert = require("node:assert/strict");
 const { json } = require("node:stream/consumers");
 const { test } = require("node:test");
 const { setTimeout } = require("node:timers/promises");
-const { Client, QuorateStore, expressMiddleware } = require("..");
+const { Client, QuorateError, QuorateStore, expressMiddleware } = require("..");
 const { addressKey } = require("../lib/keys.js");
 const { collect, serve } = require("./cluster.js");
 
@@ -315,4 +315,47 @@ test("the store's decrement stores no answer", async (context) => {
   const { url, seen } = await scripted(context, GRANT);
   await new QuorateStore(url).decrement("k");
   assert.deepEqual([seen.map(kind), seen[0].body], [[""], { policy: "counters", key: "rl:k", units: -1 }]);
+});
+
+const STALE = [409, { code: "stale_revision", detail: "stale", may_have_charged: false }];
+const REVISION = [200, { revision: "r" }];
+
+test("a sync reads after each new revision", async (context) => {
+  const { url, seen } = await scripted(context, REVISION, STALE, [200, { revision: "s" }], [200, {}]);
+  const result = await new Client(url).syncPlan(7, async () => ({ plan: `after-${seen.length}`, anchor: null, next: null }));
+  assert.deepEqual(result, { ignored: false, warnings: [] });
+  assert.deepEqual(seen.map(({ body }) => body), [
+    { key: "7" },
+    { key: "7", plan: "after-1", revision: "r" },
+    { key: "7" },
+    { key: "7", plan: "after-3", revision: "s" },
+  ]);
+});
+
+test("a sync gives up after 20 stale revisions, and admits a lost answer", async (context) => {
+  // This makes every pause 0.
+  context.mock.method(Math, "random", () => -1);
+  const { url, seen } = await scripted(context, REVISION, UNKNOWN, ...Array(20).fill([STALE, REVISION]).flat());
+  await assert.rejects(new Client(url).syncPlan("k", () => ({ plan: null })), { code: "stale_revision", mayHaveCharged: true });
+  assert.equal(seen.length, 41);
+});
+
+test("a faulty read syncs nothing", async (context) => {
+  const states = [undefined, null, "pro", {}, { plan: NaN }, { plan: "p", next: { at: "period-end" } }, { plan: "p", nxt: {} }];
+  const { url, seen } = await scripted(context, ...states.map(() => REVISION), REVISION, [200, {}]);
+  const client = new Client(url);
+  for (const state of states) await assert.rejects(client.syncPlan("k", () => state), TypeError);
+  const own = new QuorateError("stale_revision", "of another key");
+  await assert.rejects(client.syncPlan("k", () => Promise.reject(own)), (error) => error === own);
+  await assert.rejects(client.syncPlan("k", assert.fail), { code: "protocol" });
+  await assert.rejects(client.syncPlan("k", assert.fail, { revision: "r" }), TypeError);
+  assert.deepEqual(seen.map(({ body }) => body), Array(9).fill({ key: "k" }));
+});
+
+test("a change of credits without an ID says what to pass", async (context) => {
+  const client = new Client((await scripted(context)).url);
+  for (const options of [undefined, {}, "payment-81"]) {
+    await assert.rejects(client.addCredits("p", "k", 5, options), { name: "TypeError", message: /{ id: "payment-81" }/ });
+    await assert.rejects(client.voidCredits("p", "k", options), { name: "TypeError", message: /{ id: "payment-81" }/ });
+  }
 });

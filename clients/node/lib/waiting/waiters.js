@@ -74,12 +74,12 @@ class Waiters {
   holds = new Holds();
 
   /**
-   * Drops the denials that the waiters for a limit share.
-   * @param {Api.Limit} limit
+   * Drops the denials that the waiters for a key share.
+   * @param {Api.Key} key
    * @returns {void}
    */
-  forgetDenials(limit) {
-    const part = limitName(limit);
+  forgetDenials(key) {
+    const part = JSON.stringify(String(key));
     for (const [name, line] of this.#lines) if (name.includes(part)) line.forgetDenial();
   }
 

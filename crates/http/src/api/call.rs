@@ -6,11 +6,11 @@ use quorate_client::{Amounts, CheckSpec, Client, Decision, Error, Limit, limit};
 use quorate_core::caps::{KEY_BYTES, LIMITS_PER_CHECK, POLICY_NAME_BYTES, POLICY_NAME_PUNCTUATION, UNITS};
 use quorate_core::{Floor, LimitOptions, Micros};
 
-use super::billing::{self, BillingCall};
+use super::billing::{BillingCall, routes as billing};
+use super::caps;
 use super::json::{Member, Members};
 use super::problem::Problem;
 use super::request::{Headers, RequestId};
-use super::{caps, credits};
 
 /// A path that accepts `POST` with a JSON object.
 pub(super) struct Route {
@@ -83,17 +83,22 @@ pub(super) const ROUTES: &[Route] = &[
     billing::ASSIGN,
     billing::UNASSIGN,
     billing::UNSCHEDULE,
+    billing::REVISION,
+    billing::SYNC,
     billing::LIST_PLANS,
     billing::LIST_MEMBERS,
     billing::SET_OVERRIDE,
     billing::REMOVE_OVERRIDE,
+    billing::LIST_OVERRIDES,
     billing::LIST_USAGE,
     billing::GET_USAGE,
     billing::UNBLOCK,
-    credits::ADD,
-    credits::VOID,
-    credits::GET,
-    credits::LIST,
+    billing::EXPLAIN,
+    billing::ERASE,
+    billing::ADD_CREDITS,
+    billing::VOID_CREDITS,
+    billing::GET_CREDITS,
+    billing::LIST_CREDITS,
 ];
 
 /// The members that describe one limit, in the body itself or in an element of `limits`.

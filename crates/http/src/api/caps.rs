@@ -10,8 +10,6 @@ pub(super) const TOKEN_BYTES: usize = 1024;
 pub(super) const IDEMPOTENCY_KEY_BYTES: usize = 255;
 /// Maximum length of a handle.
 pub(super) const HANDLE_BYTES: usize = 4096;
-/// Maximum length of a lot's ID, as in the shards.
-pub(super) const LOT_ID_BYTES: usize = 256;
 /// Maximum magnitude of `below`: the largest integer that JavaScript keeps exact.
 pub(super) const BALANCE: i64 = (1 << 53) - 1;
 /// Maximum `max_delay_ms`: 366 days, the longest period of a policy.
@@ -28,7 +26,7 @@ pub(super) const CLIENTS: usize = 128;
 pub(super) const TEMPORARY_CLIENTS: usize = 16;
 /// Time for which a call about plans, overrides or usage waits for one of [`TEMPORARY_CLIENTS`].
 pub(super) const BILLING_QUEUE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum length of a time, an anchor or a rate.
+/// Maximum length of a time, an anchor, a rate or a revision.
 pub(super) const PARSED_BYTES: usize = 64;
 /// Maximum length of a page token.
 pub(super) const PAGE_TOKEN_BYTES: usize = 32 << 10;

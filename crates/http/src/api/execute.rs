@@ -157,15 +157,13 @@ impl Executor {
             // The quotes keep spaces from the ends of a header's value, where HTTP/2 forbids them.
             admin = admin.change_id(format!("\"{key}\""));
         }
-        let stale = call.stale_denials();
-        let body = call.execute(&admin).await?;
-        if let Some((policy, key)) = stale {
-            self.callers.forget_denials(&policy, &key);
+        let forget = |policy: &str, key: &str| {
+            self.callers.forget_denials(policy, key);
             if let Some(forget) = self.on_stale_denials.get() {
-                forget(&policy, &key);
+                forget(policy, key);
             }
-        }
-        Ok(body)
+        };
+        call.execute(&admin, &forget).await
     }
 
     /// Returns the unary calls of the caller's client. Callers beyond the cache's size share connections instead.

@@ -1,6 +1,7 @@
 //! Reads request bodies strictly, with errors that name the member at fault.
 //!
-//! Unknown and repeated members are refused, and so is `null`: each could silently change what is charged.
+//! Unknown and repeated members are refused, and so is `null`: each could silently change what is charged. A member that
+//! may be `null` is required instead.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -56,6 +57,12 @@ impl Members {
 
     pub(super) fn required(&mut self, name: &'static str) -> Result<Member, Problem> {
         self.optional(name).ok_or_else(|| Problem::malformed(format!("the member `{}{name}` is missing", self.prefix)))
+    }
+
+    /// Takes a required member, and returns `None` if it is `null`.
+    pub(super) fn nullable(&mut self, name: &'static str) -> Result<Option<Member>, Problem> {
+        let member = self.required(name).map_err(|why| Problem::malformed(format!("{why}; send null for none")))?;
+        Ok((!matches!(member.value, Json::Null)).then_some(member))
     }
 
     /// Takes an optional member that is a whole number in `range`.

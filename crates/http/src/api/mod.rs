@@ -3,7 +3,7 @@
 //! ```text
 //! request ──► headers, body ──► Call ──┬─ check, peek or reset ─► the token's `Client`: batching, leases, fallback
 //!                                      ├─ key, handle or adjust ─► `Limits`: one call, on shared connections
-//!                                      └─ billing, unblock ─► `Admin`: one call, on a connection of its own
+//!                                      └─ billing, support ─► `Admin`: one call, on a connection of its own
 //! ```
 //!
 //! A check with a request ID first tries a frame of the token's `Client`. If it, or one with an idempotency key, gets no
@@ -16,7 +16,6 @@ mod call;
 mod callers;
 mod caps;
 mod cluster;
-mod credits;
 mod execute;
 mod json;
 mod options;
@@ -69,8 +68,8 @@ impl Api {
         router.with_state(self.clone())
     }
 
-    /// Calls `forget` with the policy and key after credits are added or a block is lifted, so that other clients can drop
-    /// their cached denials. Only the first call has an effect.
+    /// Calls `forget` with the policy and key after a change that may end a denial, so that other clients can drop their
+    /// cached denials. The policy is empty if the key's blocks stay. Only the first call has an effect.
     pub fn on_stale_denials(&self, forget: impl Fn(&str, &str) + Send + Sync + 'static) {
         let _ = self.0.on_stale_denials.set(Box::new(forget));
     }

@@ -26,6 +26,8 @@ pub(super) enum Code {
     IdempotencyKeyReused,
     HandleExpired,
     HandleSpent,
+    StaleRevision,
+    NeedsForce,
     BodyTooLarge,
     UnsupportedMediaType,
     CostAboveMax,
@@ -44,9 +46,12 @@ impl Code {
             Code::Forbidden | Code::InvalidHandle => StatusCode::FORBIDDEN,
             Code::NotFound | Code::UnknownPolicy | Code::UnknownPlan => StatusCode::NOT_FOUND,
             Code::MethodNotAllowed => StatusCode::METHOD_NOT_ALLOWED,
-            Code::NotApplicable | Code::IdempotencyKeyReused | Code::HandleExpired | Code::HandleSpent => {
-                StatusCode::CONFLICT
-            }
+            Code::NotApplicable
+            | Code::IdempotencyKeyReused
+            | Code::HandleExpired
+            | Code::HandleSpent
+            | Code::StaleRevision
+            | Code::NeedsForce => StatusCode::CONFLICT,
             Code::BodyTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
             Code::UnsupportedMediaType => StatusCode::UNSUPPORTED_MEDIA_TYPE,
             Code::CostAboveMax => StatusCode::TOO_MANY_REQUESTS,
@@ -66,6 +71,8 @@ impl Code {
             ErrorKind::KeyReused => Code::IdempotencyKeyReused,
             ErrorKind::HandleExpired => Code::HandleExpired,
             ErrorKind::HandleSpent => Code::HandleSpent,
+            ErrorKind::StaleRevision => Code::StaleRevision,
+            ErrorKind::NeedsForce => Code::NeedsForce,
             ErrorKind::CostAboveMax => Code::CostAboveMax,
             ErrorKind::Unsupported => Code::Unsupported,
             ErrorKind::Overloaded | ErrorKind::Ceiling => Code::Overloaded,

@@ -52,7 +52,7 @@ async fn document_states_the_bounds_that_are_enforced() {
         ("/RequestId/maxLength", caps::IDEMPOTENCY_KEY_BYTES as u64),
         ("/RequestTtl/minimum", *caps::REQUEST_TTL_MS.start()),
         ("/RequestTtl/maximum", *caps::REQUEST_TTL_MS.end()),
-        ("/LotId/maxLength", caps::LOT_ID_BYTES as u64),
+        ("/LotId/maxLength", core::LOT_ID_BYTES as u64),
         ("/AddCreditsRequest/properties/units/maximum", core::UNITS),
         ("/BalancesRequest/properties/below/maximum", caps::BALANCE.unsigned_abs()),
         ("/MaxDelay/maximum", caps::DELAY_MS),
