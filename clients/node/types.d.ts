@@ -367,7 +367,7 @@ export interface RecentDenial {
   shadow: boolean;
 }
 
-/** A key under one policy. It has `used` only under a window or a log, and while it is not blocked. */
+/** A key under one policy. It has `used` only under a window or a log. */
 export interface KeyReport extends Allowance, WithCredits {
   policy: string;
   mode: "enforce" | "shadow" | "disabled";

@@ -120,8 +120,6 @@ pub(super) fn explanation(explanation: &Explanation) -> Value {
 fn report(report: &KeyReport) -> Value {
     let is_limited = !report.unlimited;
     let assignment = report.assignment.as_ref();
-    // A blocked key's answer does not show its usage.
-    let used = if report.blocked_until.is_some() { None } else { report.used };
     json!({
         "policy": report.def.name,
         "mode": report.def.mode.name(),
@@ -131,7 +129,7 @@ fn report(report: &KeyReport) -> Value {
         "has_state": report.has_state,
         "limit": is_limited.then_some(report.limit),
         "remaining": is_limited.then_some(report.remaining),
-        "used": used,
+        "used": report.used,
         "debt": report.debt,
         "credits": report.credits,
         "forfeited": report.forfeit.map(|forfeit| forfeit.units),
