@@ -14,10 +14,10 @@ use super::audit::Action;
 use super::context::Context;
 use super::principal::Principal;
 use super::rules::Permission;
-use super::scope::Scope;
 use super::sessions::SessionCipher;
 use crate::caps;
 use crate::control::ControlState;
+use crate::control::scope::Scope;
 
 /// The caller of one call. The default is an anonymous caller, who may do everything. Cloning is cheap.
 #[derive(Clone, Debug, Default)]

@@ -25,15 +25,14 @@ mod gate;
 mod insecure;
 mod principal;
 mod rules;
-mod scope;
 pub(crate) mod secret;
 mod sessions;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use crate::control::scope::Scope;
 pub(crate) use access::Access;
 pub(crate) use audit::{Action, block_detail, give_back_detail, log_entry, reset_detail};
 pub(crate) use gate::{AuthMode, Gate};
 pub(crate) use rules::Permission;
-pub(crate) use scope::Scope;
 pub(crate) use sessions::SessionCipher;

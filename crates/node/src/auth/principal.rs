@@ -5,7 +5,7 @@ use quorate_tls::{Identity, Role};
 use tonic::Status;
 
 use super::rules::{Permission, Permissions, allows_patterns, roles_for, roles_for_call};
-use super::scope::Scope;
+use crate::control::scope::Scope;
 
 /// The holder of a client certificate or of a token.
 #[derive(Clone, Debug)]

@@ -2,6 +2,8 @@
 
 use std::time::Duration;
 
+use quorate_core::Micros;
+
 use super::control::CONTROL_PART_BYTES;
 
 /// Maximum number of tokens in a cluster.
@@ -51,6 +53,12 @@ pub const AUDIT_COMMIT_BURST: u32 = 20;
 pub const AUDIT_COMMIT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time for which a node retries that entry in the background.
 pub const AUDIT_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// Maximum number of erasures that the control state remembers, for audit entries that arrive late.
+pub(crate) const ERASURES: usize = 1_000;
+/// Age at which such a record is dropped.
+pub(crate) const ERASURE_TTL: Micros = Micros(40 * 86_400_000_000);
+/// Time after an erasure in which new audit entries lose the key too. A call that was in flight writes its entry when it ends.
+pub(crate) const ERASURE_GRACE: Micros = Micros(40_000_000);
 
 /// Maximum length of the message of a policy change.
 pub const POLICY_MESSAGE_BYTES: usize = 1_024;
@@ -64,5 +72,7 @@ pub const POLICY_EDITS_BYTES: usize = 3 << 20;
 pub const POLICY_EDITS: usize = 4_096;
 
 const _: () = assert!(POLICY_REVISION_CHUNK_BYTES <= CONTROL_PART_BYTES && 8 * AUDIT_FIELD_BYTES <= CONTROL_PART_BYTES);
+const _: () = assert!(super::admin::ADMIN_TIMEOUT.as_micros() < ERASURE_GRACE.0 as u128);
+const _: () = assert!(super::services::FRAME_TIMEOUT.0 < ERASURE_GRACE.0);
 const _: () = assert!(AUDIT_FIELD_BYTES >= quorate_core::caps::KEY_BYTES);
 const _: () = assert!(2 * TOKEN_CHECK_INTERVAL.as_millis() + TOKEN_END_GRACE.as_millis() < 5_000);

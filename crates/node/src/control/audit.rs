@@ -27,6 +27,10 @@ const PREFIXES: [&str; KINDS] = ["key.give_back", "key.", "override.", "policy."
 pub(crate) const KINDS: usize = 6;
 /// The number of kinds before [`Feature::AUDIT_KINDS`], where the last of them also takes the entries of later kinds.
 const BASIC_KINDS: usize = 4;
+/// The start of a lot's quoted ID in a detail. It comes last, and an erasure cuts it off.
+pub(super) const LOT_LABEL: &str = "lot \"";
+/// The same for an override's reason.
+pub(super) const REASON_LABEL: &str = "reason: ";
 
 /// Returns the index of the entry's kind.
 pub(crate) fn kind(entry: &AuditEntry) -> usize {
@@ -96,6 +100,15 @@ impl AuditLog {
         });
         log.sort_by_key(|entry| entry.sequence);
         debug_assert_eq!(self.last_sequence(), last, "the newest entry must stay, because it numbers the next");
+    }
+
+    /// Applies `edit` to the entries with these `sequences`, which are sorted.
+    pub(super) fn edit(&mut self, sequences: &[u64], edit: fn(&mut AuditEntry)) {
+        for entry in Arc::make_mut(&mut self.0) {
+            if sequences.binary_search(&entry.sequence).is_ok() {
+                edit(Arc::make_mut(entry));
+            }
+        }
     }
 
     fn contains(&self, entry: &AuditEntry) -> bool {

@@ -38,6 +38,7 @@ const TOKEN: &str = "token/";
 const AUDIT: &str = "audit/";
 const SPLIT: &str = "split/";
 const REVOKED: &str = "revoked/";
+const ERASED: &str = "erased/";
 
 /// An error from decoding the parts of one kind.
 #[derive(Debug, thiserror::Error)]
@@ -76,6 +77,7 @@ impl ControlState {
             revoked_certificates: self.revocations.iter().len() as u32,
             initial_version: self.initial_version,
             lost_nodes: self.lost.iter().map(|node| node.0).collect(),
+            erased_keys: self.erasures.len() as u32,
         };
         parts.insert(HEAD.to_owned(), head.encode_to_vec().into());
         for node in self.nodes.values() {
@@ -104,6 +106,9 @@ impl ControlState {
         }
         for record in self.revocations.iter() {
             put(&mut parts, REVOKED, record.id, record);
+        }
+        for erasure in self.erasures.iter() {
+            put(&mut parts, ERASED, erasure.id, erasure);
         }
         parts
     }
@@ -142,6 +147,7 @@ impl ControlState {
         let audit = list(parts, AUDIT, |entry: &v1::AuditEntry| entry.sequence).map_err(describe)?;
         let splits = list(parts, SPLIT, |split: &v1::Split| split.child.into()).map_err(describe)?;
         let revoked = list(parts, REVOKED, |record: &v1::RevokedCertificate| record.id).map_err(describe)?;
+        let erasures = list(parts, ERASED, |erasure: &v1::ErasedKey| erasure.id).map_err(describe)?;
         let counts = [
             (nodes.len(), head.nodes),
             (shards.len(), head.shards),
@@ -152,6 +158,7 @@ impl ControlState {
             (audit.len(), head.audit_entries),
             (splits.len(), head.splits),
             (revoked.len(), head.revoked_certificates),
+            (erasures.len(), head.erased_keys),
         ];
         if counts.iter().any(|(found, expected)| *found != *expected as usize) {
             return Err("the number of parts does not match the counts in the head part".to_owned());
@@ -194,6 +201,7 @@ impl ControlState {
             tokens: Tokens::restore(tokens, head.last_token)?,
             revocations: Revocations::restore(revoked)?,
             audit: AuditLog::restore(audit),
+            erasures: sync::Arc::new(erasures.into()),
             splits,
             lost: head.lost_nodes.into_iter().map(NodeId).collect(),
             initial_version: head.initial_version,

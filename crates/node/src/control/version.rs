@@ -76,6 +76,10 @@ impl Feature {
     pub(crate) const CREDITS: Feature = Feature { version: 6, name: "using credits" };
     /// Lifting a block without a reset.
     pub(crate) const UNBLOCK: Feature = Feature { version: 6, name: "unblocking a key" };
+    /// Syncing a subscription, and reading its revision.
+    pub(crate) const SYNC: Feature = Feature { version: 6, name: "syncing a plan" };
+    /// Erasing a key.
+    pub(crate) const ERASURE: Feature = Feature { version: 6, name: "erasing a key" };
     /// The authors, messages and earlier definitions in the history of policy changes.
     pub const REVISIONS: Feature = Feature { version: 3, name: "keeping messages and earlier versions of policies" };
 

@@ -1,5 +1,6 @@
 //! The summaries of past slices: one per 10 s for the last two minutes, and one per minute for the rest of the hour.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use quorate_core::PolicyId;
@@ -21,7 +22,7 @@ struct Past {
 }
 
 impl History {
-    /// Adds the newest slice. A policy change ends a slice early, so it may continue the previous one.
+    /// Adds the newest slice. A policy change or an erasure ends a slice early, so it may continue the previous one.
     pub(super) fn push(&mut self, start: Monotonic, end: Monotonic, summary: Summary) {
         let continues = |last: &mut Past| same_period(last.start, start, caps::HOT_KEY_SLICE.0);
         let past = match self.0.pop_if(continues) {
@@ -48,6 +49,14 @@ impl History {
     /// Returns the start and the summary of each slice that has checks from `time` or later, oldest first.
     pub(super) fn since(&self, time: Monotonic) -> Vec<(Monotonic, Arc<Summary>)> {
         self.0.iter().filter(|past| past.end >= time).map(|past| (past.start, Arc::clone(&past.summary))).collect()
+    }
+
+    pub(super) fn remove(&mut self, keys: &BTreeSet<(PolicyId, u64)>) {
+        for past in &mut self.0 {
+            if keys.iter().any(|key| past.summary.keys.contains_key(key)) {
+                Arc::make_mut(&mut past.summary).keys.retain(|key, _| !keys.contains(key));
+            }
+        }
     }
 
     /// Drops everything about the policies that `keep` rejects.

@@ -24,6 +24,7 @@ mod summary;
 #[cfg(test)]
 mod tests;
 
+use std::collections::BTreeSet;
 use std::fmt;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
@@ -117,6 +118,17 @@ impl HotKeys {
         let mut summary = Summary::merge(slices.iter().map(|(_, summary)| &**summary), policy);
         summary.window = slices.first().map_or(window, |(start, _)| now.since(*start).max(window));
         summary
+    }
+
+    /// Drops the text, counts and denials of `keys`, which are policies with table hashes. The policies' totals stay.
+    pub(crate) fn forget(&self, keys: &BTreeSet<(PolicyId, u64)>) {
+        let mut state = locked(&self.state);
+        // A sketch cannot drop a key.
+        if state.current.as_ref().is_some_and(|slice| keys.iter().any(|(_, hash)| slice.holds(*hash))) {
+            state.close_slice();
+        }
+        state.history.remove(keys);
+        keys.iter().for_each(|(_, hash)| state.recent.remove(*hash));
     }
 
     /// Returns the remembered denials of a key under each policy. `hash` returns its table hash under a policy.

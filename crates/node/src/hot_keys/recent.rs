@@ -82,6 +82,12 @@ impl RecentDenials {
         Some(v1::KeyDenials { policy: key.policy.0, recent: recent.collect(), count: key.count })
     }
 
+    pub(super) fn remove(&mut self, hash: u64) {
+        if let Some(set) = self.0.get_mut(hash as usize % SETS) {
+            set.retain(|key| key.hash != hash);
+        }
+    }
+
     /// Drops the keys of the policies that `keep` rejects.
     pub(super) fn retain(&mut self, keep: impl Fn(PolicyId) -> bool) {
         self.0.iter_mut().for_each(|set| set.retain(|key| keep(key.policy)));

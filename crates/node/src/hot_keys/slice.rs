@@ -121,6 +121,10 @@ impl Slice {
         self.start
     }
 
+    pub(super) fn holds(&self, hash: u64) -> bool {
+        self.held.contains_key(&hash)
+    }
+
     /// Counts one limit of a check, unless its policy is not tracked. Returns whether it was counted.
     #[inline]
     pub(super) fn add(&mut self, sighting: &Sighting<'_>, now: Monotonic, is_tracked: impl FnOnce() -> bool) -> bool {

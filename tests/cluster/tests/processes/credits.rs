@@ -29,7 +29,7 @@ async fn change(admin: &Admin, change: CreditChange) -> (bool, u64, i64) {
 }
 
 /// Waits until the audit log has `action` on `key`, and returns the entry's detail.
-async fn audited(admin: &Admin, action: &str, key: &str) -> String {
+pub(crate) async fn audited(admin: &Admin, action: &str, key: &str) -> String {
     until("the change is audited", || async {
         let entries = admin.audit(AuditQuery::default()).await.ok()?;
         entries.into_iter().find(|entry| entry.action == action && entry.key == key).map(|entry| entry.detail)
@@ -38,7 +38,7 @@ async fn audited(admin: &Admin, action: &str, key: &str) -> String {
 }
 
 /// Returns the node that leads the wallet's shard.
-async fn leader(cluster: &Cluster, admin: &Admin, limits: &Limits) -> usize {
+pub(crate) async fn leader(cluster: &Cluster, admin: &Admin, limits: &Limits) -> usize {
     let shard = limits.check(limit("wallet", "acme").cost(0)).await.expect("a decision").decision.receipt.shard;
     until("the shard has a leader", || async {
         let status = admin.status().await.ok()?;

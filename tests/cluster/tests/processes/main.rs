@@ -16,6 +16,7 @@ mod crash_loop;
 mod crashes;
 mod credentials;
 mod credits;
+mod customers;
 mod denials;
 mod dialing;
 mod envoy;

@@ -276,11 +276,14 @@ fn kind(command: &ShardCommand) -> &'static str {
         C::OpenNextSession | C::OpenSession => "open_session",
         C::CloseSession(_) => "close_session",
         C::Bounds(_) => "bounds",
-        // Nodes always give these an idempotency record.
+        // These may have an idempotency record.
         _ => match command.unwrapped() {
             C::Credit(credit) if credit.change.units.is_some() => "add_credits",
             C::Credit(_) => "void_credits",
             C::Unblock { .. } => "unblock",
+            C::Assign(assign) if assign.reads_revision() => "read_revision",
+            C::Assign(assign) if assign.as_sync().is_some() => "sync_plan",
+            C::Erase(_) => "erase",
             _ => "other",
         },
     }

@@ -94,6 +94,9 @@ pub enum ControlCommand {
     /// Removes the mark of a lost node.
     #[non_exhaustive]
     NodeReturned(NodeId),
+    /// Removes a key's text from the audit log. The ID is ignored. Repeating the command changes nothing.
+    #[non_exhaustive]
+    EraseKey(v1::ErasedKey),
 }
 
 /// The initial state of a new cluster.
@@ -189,6 +192,7 @@ impl ControlCommand {
             ControlCommand::AppendAudit(_) => Some(Feature::AUDIT),
             ControlCommand::SplitShard { .. } | ControlCommand::ShardSplit(_) => Some(Feature::SPLITS),
             ControlCommand::NodeLost(_) | ControlCommand::NodeReturned(_) => Some(Feature::REPAIR),
+            ControlCommand::EraseKey(_) => Some(Feature::ERASURE),
             ControlCommand::Audited { command, entry } => {
                 let has_credentials = entry.token_id != 0 || !entry.certificate.is_empty();
                 let of_entry = if has_credentials { Feature::COMMAND_CREDENTIALS } else { Feature::AUDIT };
@@ -248,6 +252,7 @@ impl ControlCommand {
             ControlCommand::RevokeCertificate(record) => Command::RevokeCertificate(record.clone()),
             ControlCommand::NodeLost(node) => Command::NodeLost(node.0),
             ControlCommand::NodeReturned(node) => Command::NodeReturned(node.0),
+            ControlCommand::EraseKey(erasure) => Command::EraseKey(erasure.clone()),
         }
     }
 
@@ -290,6 +295,7 @@ impl ControlCommand {
             Some(Command::RevokeCertificate(record)) => Ok(ControlCommand::RevokeCertificate(record)),
             Some(Command::NodeLost(node)) => Ok(ControlCommand::NodeLost(NodeId(node))),
             Some(Command::NodeReturned(node)) => Ok(ControlCommand::NodeReturned(NodeId(node))),
+            Some(Command::EraseKey(erasure)) => Ok(ControlCommand::EraseKey(erasure)),
         }?;
         let command = match (wire.audit, command) {
             (None, command) => command,

@@ -18,6 +18,7 @@ use quorate_tls::KeyFingerprint;
 
 use super::audit::{AuditLog, truncate};
 use super::command::{ControlCommand, FIRST_EPOCH, Genesis, PutPolicies};
+use super::erasures::Erasures;
 use super::policies::{Change, PolicyRecord, audit_entry, next_policies};
 use super::revisions::Revisions;
 use super::revocations::Revocations;
@@ -62,6 +63,7 @@ pub struct ControlState {
     pub(crate) tokens: Tokens,
     pub(crate) revocations: Revocations,
     pub(crate) audit: AuditLog,
+    pub(super) erasures: Erasures,
     pub(crate) splits: Splits,
     /// The nodes that have been down for so long that their replicas are rebuilt elsewhere. All are in `nodes`.
     pub(crate) lost: BTreeSet<NodeId>,
@@ -232,7 +234,11 @@ impl ControlState {
             }
             ControlCommand::RevokeCertificate(record) => self.revoke_certificate(record, None),
             ControlCommand::AppendAudit(entries) => {
-                self.audit.append(entries, self.cluster_version);
+                self.append_audit(entries);
+                ControlAnswer::Done
+            }
+            ControlCommand::EraseKey(erasure) => {
+                self.erase_key(erasure);
                 ControlAnswer::Done
             }
             ControlCommand::Audited { entry, .. } if self.has_revoked_author_of(&entry) => {

@@ -10,7 +10,7 @@ use tonic::{Code, Status};
 pub(crate) const DIVIDED: &str = "divided";
 
 /// The status code of each reason.
-const CODES: [(&str, Code); 9] = [
+const CODES: [(&str, Code); 11] = [
     (DIVIDED, Code::Unavailable),
     (trailers::KEY_REUSED, Code::InvalidArgument),
     (trailers::INVALID_HANDLE, Code::InvalidArgument),
@@ -20,6 +20,8 @@ const CODES: [(&str, Code); 9] = [
     (trailers::IDEMPOTENCY_FULL, Code::ResourceExhausted),
     (trailers::TABLE_FULL, Code::ResourceExhausted),
     (trailers::UNSUPPORTED, Code::Aborted),
+    (trailers::STALE_REVISION, Code::Aborted),
+    (trailers::NEEDS_FORCE, Code::Aborted),
 ];
 
 /// Returns the error with `reason`, which is one of the constants in [`trailers`].

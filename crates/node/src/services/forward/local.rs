@@ -20,8 +20,10 @@ use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
 use super::Forwarder;
+use super::local_erase::ensure_swept;
 use super::resend::{Attempt, Changed};
 use super::time::time_of;
+use crate::auth::Scope;
 use crate::caps;
 use crate::control::ControlState;
 use crate::sequencer::{Failure, Reply};
@@ -105,9 +107,17 @@ impl Forwarder {
             Call::Change(request) => {
                 reply.assigned = self.change_plans(&state, &*led()?, request, &patterns, &attempt, budget).await?;
             }
+            Call::Revision(request) => {
+                reply.revision =
+                    Box::pin(self.read_revision(&state, &*led()?, &request.key, &patterns, budget)).await?;
+            }
+            Call::SyncPlan(request) => {
+                reply.assigned =
+                    Box::pin(self.sync_plan(&state, &*led()?, &request, &patterns, &attempt, budget)).await?;
+            }
             Call::Members(request) => reply = self.members(&*led()?, &request, &cursor, budget).await?,
             Call::PlanSizes(_) => reply = self.plan_sizes(&*led()?, budget).await?,
-            Call::Usage(request) => reply = self.list_usage(&*led()?, &request, &cursor, budget).await?,
+            Call::Usage(request) => reply = self.list_usage(&state, &*led()?, &request, &cursor, budget).await?,
             Call::KeyUsage(request) => reply.usage = self.key_usage(&state, &*led()?, &request, budget).await?,
             Call::Credit(request) => {
                 reply.credited = self.change_credits(&state, &*led()?, &request, &attempt, budget).await?;
@@ -120,6 +130,16 @@ impl Forwarder {
                 let command = ShardCommand::unblock(policy, fingerprint(&state, policy, &request.key));
                 let answer = self.change_one(&handle, command, &attempt, budget).await?;
                 reply.unblocked = Some(v1::UnblockResponse { was_blocked: matches!(answer, Answer::Undone(1)) });
+            }
+            Call::Erase(request) => {
+                reply = Box::pin(self.erase(&state, &*led()?, &request, &patterns, &attempt, budget)).await?;
+            }
+            Call::Swept(hash) => ensure_swept(&*led()?, hash)?,
+            Call::Forget(key) => {
+                let (scope, secret) = (Scope::new(&patterns), state.table_secret());
+                let policies = state.policy_defs().iter().filter(|policy| scope.covers(&policy.name));
+                hot_keys()
+                    .forget(&policies.map(|policy| (policy.id, secret.hash(policy.id, key.as_bytes()))).collect());
             }
             Call::HotKeys(request) => {
                 let policy = state.policy_defs().named(&request.policy);

@@ -5,7 +5,10 @@
 
 use bytes::Bytes;
 use quorate_core::reasons::Reason;
-use quorate_core::{Answer, Assign, Cursor, Micros, Page, PolicyDef, Shard, ShardCommand, ShardVersion, WindowUsage};
+use quorate_core::{
+    Answer, Assign, Cursor, Fingerprint, Micros, Page, PolicyDef, PolicyId, Shard, ShardCommand, ShardVersion,
+    WindowUsage,
+};
 use quorate_proto::convert::{assignment_to_wire, refusal_to_wire};
 use quorate_proto::convert::{plan_change_from_wire, preview_to_wire, subscription_to_wire};
 use quorate_proto::v1::portion::Amount;
@@ -32,31 +35,83 @@ impl Forwarder {
         attempt: &Attempt,
         budget: Micros,
     ) -> Result<Vec<v1::AssignmentOutcome>, v1::Error> {
+        let mut commands = Vec::new();
+        for wire in &request.changes {
+            let change = plan_change_from_wire(wire).map_err(|it| error(ErrorCode::Invalid, it.to_string()))?;
+            let command = Assign::new(&state.ring_secret(), &state.table_secret(), change);
+            commands.push(command.with_top_up(request.top_up && wire.plan.is_some()));
+        }
+        let results = self.assign_all(handle, commands, request.dry_run, patterns, attempt, budget).await?;
+        Ok(results.into_iter().map(outcome).collect())
+    }
+
+    /// Like [`change_plans`](Self::change_plans), for one sync. Its refusal fails the call.
+    pub(super) async fn sync_plan(
+        &self,
+        state: &ControlState,
+        handle: &ShardHandle,
+        request: &v1::PlanSyncRequest,
+        patterns: &[String],
+        attempt: &Attempt,
+        budget: Micros,
+    ) -> Result<Vec<v1::AssignmentOutcome>, v1::Error> {
+        if handle.sequencer.reader().version() < ShardVersion::SYNC {
+            return Err(upgrading(handle.sequencer.shard()));
+        }
+        let sync = request.sync().map_err(|it| error(ErrorCode::Invalid, it.to_string()))?;
+        let command =
+            Assign::sync(&state.ring_secret(), &state.table_secret(), &request.key, sync).with_top_up(request.top_up);
+        let results = self.assign_all(handle, vec![command], request.dry_run, patterns, attempt, budget).await?;
+        results.into_iter().map(|result| result.map(|result| outcome(Ok(result)))).collect()
+    }
+
+    pub(super) async fn read_revision(
+        &self,
+        state: &ControlState,
+        handle: &ShardHandle,
+        key: &str,
+        patterns: &[String],
+        budget: Micros,
+    ) -> Result<Option<v1::PlanRevisionResponse>, v1::Error> {
+        let command = Assign::read_revision(&state.ring_secret(), &state.table_secret(), key);
+        if !patterns.is_empty() {
+            self.confirm_leadership(handle, true, budget).await?;
+            read(handle, |shard| {
+                ensure_may_change(shard, &command, Scope::new(patterns).plan_filter(shard.policy_defs()))
+            })??;
+        }
+        // A repeat makes no revision stale, so it needs no record.
+        let answer = self.change_one(handle, command.into(), &Attempt::default(), budget).await?;
+        Ok(answer.revision().map(|revision| v1::PlanRevisionResponse { revision: revision.to_string() }))
+    }
+
+    /// Foresees each of `changes`, and executes those that store something.
+    async fn assign_all(
+        &self,
+        handle: &ShardHandle,
+        changes: Vec<Assign>,
+        is_dry_run: bool,
+        patterns: &[String],
+        attempt: &Attempt,
+        budget: Micros,
+    ) -> Result<Vec<Result<v1::PlanChangeResult, v1::Error>>, v1::Error> {
         let (shard, reader) = (handle.sequencer.shard(), handle.sequencer.reader());
         if reader.is_upgrading() {
             return Err(upgrading(shard));
         }
         // A change that is skipped or only foreseen is judged at the shard's time, which must be recent.
         self.confirm_leadership(handle, true, budget).await?;
-        let (ring, table, policies) = (state.ring_secret(), state.table_secret(), reader.policies());
+        let policies = reader.policies();
         let may_leave = Scope::new(patterns).plan_filter(&policies);
         let logged_patterns = if reader.version() >= ShardVersion::SCOPED_REMOVALS { patterns } else { &[] };
         let (mut results, mut commands) = (Vec::new(), Vec::new());
-        for (place, wire) in (0..).zip(&request.changes) {
-            let change = plan_change_from_wire(wire).map_err(|it| error(ErrorCode::Invalid, it.to_string()))?;
-            let command = Assign::new(&ring, &table, change)
-                .with_top_up(request.top_up && wire.plan.is_some())
-                .with_patterns(logged_patterns);
+        for (place, command) in (0..).zip(changes) {
+            let command = command.with_patterns(logged_patterns);
             let foreseen = read(handle, |shard| {
-                ensure_owned(shard, Some(ring.hash(wire.key.as_bytes())))?;
-                if !shard.subscription(shard.stamp(), &command).plans().all(&may_leave) {
-                    let problem =
-                        format!("permission denied: key {:?} has a plan outside your policy patterns", wire.key);
-                    return Err(error(ErrorCode::Forbidden, problem));
-                }
+                ensure_may_change(shard, &command, &may_leave)?;
                 preview_to_wire(shard, shard.stamp(), &command).map_err(|refusal| refusal_to_wire(&refusal))
             })?;
-            if !request.dry_run && foreseen.as_ref().is_ok_and(|(_, stores)| *stores || attempt.is_resend) {
+            if !is_dry_run && foreseen.as_ref().is_ok_and(|(_, stores)| *stores || attempt.is_resend) {
                 commands.push((place, command.clone().into()));
             }
             results.push((command, foreseen.map(|(result, _)| result)));
@@ -64,11 +119,13 @@ impl Forwarder {
         for Changed { place, answer, is_new } in self.change_once(handle, commands, attempt, budget).await? {
             let Some((command, outcome)) = results.get_mut(place) else { continue };
             let Ok(result) = outcome else { continue };
-            let answer = is_new.then_some(answer);
+            // The handler of a sync must start again even if it was an earlier attempt that was refused.
+            let is_refused_sync = command.as_sync().is_some() && matches!(answer, Answer::Refused(_));
+            let answer = (is_new || is_refused_sync).then_some(answer);
             result.ignored = matches!(&answer, Some(Answer::Refused(it)) if it.reason() == Some(Reason::StaleChange));
             // Another attempt, another change or the end of a period may have come between the preview and the commit.
             // If a split has taken the key since the commit, the shard has nothing newer than the preview.
-            let hash = ring.hash(request.changes[place].key.as_bytes());
+            let hash = ring_hash(command);
             let foreseen = if result.ignored { &result.previous } else { &result.current };
             let committed = || {
                 read(handle, |shard| match shard.arc().contains(hash) {
@@ -87,7 +144,7 @@ impl Forwarder {
                 Some(_) => {}
             }
         }
-        Ok(results.into_iter().map(|(_, result)| outcome(result)).collect())
+        Ok(results.into_iter().map(|(_, result)| result).collect())
     }
 
     pub(super) async fn members(
@@ -125,6 +182,7 @@ impl Forwarder {
 
     pub(super) async fn list_usage(
         &self,
+        state: &ControlState,
         handle: &ShardHandle,
         request: &v1::UsageListRequest,
         cursor: &[u8],
@@ -134,11 +192,11 @@ impl Forwarder {
         self.confirm_leadership(handle, from.is_none(), budget).await?;
         let ((page, reply), has_credits) = read(handle, |shard| {
             let (policy, max) = (recording_policy(shard, &request.policy)?, step_size(request.page_size));
-            let page = shard.recorded_usage(shard.stamp(), policy.id, from.unwrap_or_default(), max);
+            let mut page = shard.recorded_usage(shard.stamp(), policy.id, from.unwrap_or_default(), max);
+            page.items.retain(|window| is_wanted(request, window, || credits_of(state, shard, policy, window)));
             Ok((with_position(shard, page), policy.credits))
         })??;
-        let wanted = page.iter().filter(|window| is_wanted(request, window));
-        Ok(v1::KeysReply { usage: wanted.map(|window| usage_to_wire(window, has_credits)).collect(), ..reply })
+        Ok(v1::KeysReply { usage: page.iter().map(|window| usage_to_wire(window, has_credits)).collect(), ..reply })
     }
 
     pub(super) async fn key_usage(
@@ -175,6 +233,20 @@ impl Forwarder {
     }
 }
 
+fn ring_hash(command: &Assign) -> u64 {
+    command.fingerprint_under(PolicyId(0)).ring
+}
+
+/// Fails unless the shard owns the key of `command`, and `may_leave` accepts its present and its scheduled plan.
+fn ensure_may_change(shard: &Shard, command: &Assign, may_leave: impl Fn(&str) -> bool) -> Result<(), v1::Error> {
+    ensure_owned(shard, Some(ring_hash(command)))?;
+    if !shard.subscription(shard.stamp(), command).plans().all(may_leave) {
+        let problem = format!("permission denied: key {:?} has a plan outside your policy patterns", command.key());
+        return Err(error(ErrorCode::Forbidden, problem));
+    }
+    Ok(())
+}
+
 fn outcome(result: Result<v1::PlanChangeResult, v1::Error>) -> v1::AssignmentOutcome {
     match result {
         Ok(result) => {
@@ -200,12 +272,23 @@ fn recording_policy<'s>(shard: &'s Shard, name: &str) -> Result<&'s PolicyDef, v
     policy.ok_or_else(|| error(ErrorCode::Invalid, format!("policy {name:?} has just stopped recording usage")))
 }
 
-fn is_wanted(request: &v1::UsageListRequest, window: &WindowUsage) -> bool {
+/// Returns the units that credits add to the limit of a running window, as they do in a decision.
+fn credits_of(state: &ControlState, shard: &Shard, policy: &PolicyDef, window: &WindowUsage) -> u64 {
+    if !policy.credits || window.has_ended || window.is_closing {
+        return 0;
+    }
+    let key = Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy.id, &window.key);
+    let balance = shard.key_status(shard.stamp(), policy.id, key).and_then(|status| status.credits).unwrap_or(0);
+    window.from_credits.saturating_add(balance.max(0).unsigned_abs())
+}
+
+fn is_wanted(request: &v1::UsageListRequest, window: &WindowUsage, credits: impl FnOnce() -> u64) -> bool {
     let is_over = match request.over.and_then(|over| over.amount) {
         None => true,
         Some(Amount::Units(units)) => window.used >= units,
         Some(Amount::Ppm(ppm)) => {
-            window.limit.is_some_and(|limit| u128::from(window.used) * 1_000_000 >= u128::from(limit) * u128::from(ppm))
+            let limit = window.limit.map(|limit| limit.saturating_add(credits()));
+            limit.is_some_and(|limit| u128::from(window.used) * 1_000_000 >= u128::from(limit) * u128::from(ppm))
         }
     };
     let has_plan = request.plan.is_empty() || window.plan.as_deref() == Some(&*request.plan);

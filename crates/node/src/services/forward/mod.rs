@@ -13,6 +13,7 @@
 pub(super) mod errors;
 mod local;
 mod local_credits;
+mod local_erase;
 mod local_plans;
 mod relay;
 mod remainder;
@@ -29,7 +30,7 @@ use futures::FutureExt as _;
 use prost::Message;
 use quorate_client::task;
 use quorate_core::{Cost, PolicyDef, ShardId, ShardVersion, Stamp};
-use quorate_proto::trailers;
+use quorate_proto::{trailers, v1};
 use tokio::time::Instant;
 use tonic::metadata::{MetadataMap, MetadataValue};
 use tonic::{Extensions, Request, Response, Status};
@@ -39,13 +40,13 @@ pub(super) use self::remainder::{Remainders, SplitWatch};
 pub(super) use self::resend::Attempt;
 pub(super) use self::route::Repeat;
 pub(super) use self::send::{Denials, Executed, Outgoing, RetrySafety, UNCONFIRMED};
-use super::admin::{Cluster, catch_up};
+use super::admin::{Cluster, audit, catch_up};
 use super::errors::{JOINING, NO_CLUSTER, check_cluster_id};
 use super::ingress::Ingress;
 use super::timeout::handler_timeout;
 use crate::auth::Access;
 use crate::caps;
-use crate::control::{ControlState, Feature, ShardInfo};
+use crate::control::{ControlCommand, ControlState, Feature, ShardInfo};
 use crate::server::memory_budget;
 use crate::server::per_address::Allotment;
 
@@ -175,6 +176,11 @@ impl Call {
             return Ok(());
         }
         Box::pin(catch_up::before_change(&*self.forwarder.cluster, &self.access, self.time_left() / 2)).await
+    }
+
+    /// Commits a control command that is safe to repeat, together with its audit `entry`.
+    pub(super) async fn commit(&self, command: ControlCommand, entry: &v1::AuditEntry) -> Result<(), Status> {
+        Box::pin(audit::commit_audited(&*self.forwarder.cluster, command, entry, true, self.deadline)).await.map(drop)
     }
 
     /// Returns whether the cluster has request IDs, and with them a quota for denials.

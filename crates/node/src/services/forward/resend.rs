@@ -27,7 +27,7 @@ const CHANGE_TTL: Micros = Micros(3600 * 1_000_000);
 /// The owner of the records. It is no principal, so that a caller's flood of checks does not take their memory.
 const OWNER: &str = "(changes)";
 
-/// One attempt of a call that changes plans, overrides or credits, or lifts a block.
+/// One attempt of a call that changes plans, overrides or credits, lifts a block, or erases a key.
 #[derive(Clone, Default)]
 pub(crate) struct Attempt {
     /// Empty if the call comes from a node of an earlier release.
@@ -89,16 +89,26 @@ impl Forwarder {
         attempt: &Attempt,
         budget: Micros,
     ) -> Result<Answer, v1::Error> {
+        match self.submit_one(handle, command, attempt, budget).await?.answer {
+            Answer::Refused(refusal) => Err(refusal_to_wire(&refusal)),
+            answer => Ok(answer),
+        }
+    }
+
+    /// Like [`change_once`](Self::change_once), for one command, which the shard's version must allow.
+    pub(super) async fn submit_one(
+        &self,
+        handle: &ShardHandle,
+        command: ShardCommand,
+        attempt: &Attempt,
+        budget: Micros,
+    ) -> Result<Changed, v1::Error> {
         let shard = handle.sequencer.shard();
         if handle.sequencer.reader().version() < command.min_version() {
             return Err(upgrading(shard));
         }
         let mut changes = self.change_once(handle, vec![(0, command)], attempt, budget).await?;
-        match changes.pop().map(|changed| changed.answer) {
-            Some(Answer::Refused(refusal)) => Err(refusal_to_wire(&refusal)),
-            Some(answer) => Ok(answer),
-            None => Err(self.ingress.failure_to_wire(shard, Failure::Unknown)),
-        }
+        changes.pop().ok_or_else(|| self.ingress.failure_to_wire(shard, Failure::Unknown))
     }
 
     /// Executes those of `commands` that no other attempt has executed.

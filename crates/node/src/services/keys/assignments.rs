@@ -87,10 +87,9 @@ impl Call {
             self.validated(|state| require_feature(state, Feature::SUBSCRIPTIONS)).await?;
         }
         let mut written = self.write(&request, &attempt).await?;
-        let scope = self.access.scope();
         for (wire, one) in request.changes.iter().zip(&mut written) {
             let Ok(result) = &mut one.change else { continue };
-            result.warnings.retain(|warning| warning.policy.is_empty() || scope.covers(&warning.policy));
+            self.hide_foreign_warnings(result);
             // A leader of an earlier release reports only the previous assignment.
             let subscription = |assignment| v1::Subscription { key: wire.key.clone(), assignment, scheduled: None };
             result.previous.get_or_insert_with(|| subscription(None));
@@ -103,6 +102,12 @@ impl Call {
             }
         }
         Ok(v1::PlanChangeResponse { results: all_or_error::<v1::PlanChangeRequest>(written, request.dry_run)? })
+    }
+
+    /// Drops the warnings about policies outside the caller's patterns.
+    pub(super) fn hide_foreign_warnings(&self, result: &mut v1::PlanChangeResult) {
+        let scope = self.access.scope();
+        result.warnings.retain(|warning| warning.policy.is_empty() || scope.covers(&warning.policy));
     }
 }
 

@@ -96,7 +96,12 @@ impl Call {
         take: fn(v1::KeysReply) -> Option<T>,
     ) -> Result<Written<T>, Status> {
         self.confirm_caller().await?;
-        let request = v1::KeysCall { change_id: attempt.id, is_resend: attempt.is_resend, ..self.request(call) };
+        let request = v1::KeysCall {
+            patterns: self.access.scope().patterns(),
+            change_id: attempt.id,
+            is_resend: attempt.is_resend,
+            ..self.request(call)
+        };
         let routed = Box::pin(self.ask_leader(self.hash_of(key), request, Repeat::Allowed)).await;
         let change = routed.reply.and_then(|reply| take(reply).ok_or_else(mismatch));
         Ok(Written { change, had_lost_attempt: routed.had_lost_attempt })

@@ -1,15 +1,17 @@
-//! The `Keys` gRPC service: adjustments, resets, permits, overrides, hot keys and explanations.
+//! The `Keys` gRPC service: adjustments, resets, erasures, permits, overrides, hot keys and explanations.
 //!
 //! Its calls reach the shards through `forward`.
 
 mod assignments;
 mod batch;
 mod credits;
+mod erase;
 mod inspect;
 mod operations;
 mod overrides;
 mod paging;
 mod plans;
+mod sync;
 mod unblock;
 
 use std::marker::PhantomData;
@@ -101,6 +103,10 @@ impl<C: Cluster> keys_server::Keys for Keys<C> {
 
     async fn unblock(&self, request: Request<v1::NamedKey>) -> Result<Response<v1::UnblockResponse>, Status> {
         self.forwarder.handle_change(request, Call::unblock).await
+    }
+
+    async fn erase(&self, request: Request<v1::EraseRequest>) -> Result<Response<v1::EraseResponse>, Status> {
+        self.forwarder.handle_change(request, Call::erase).await
     }
 
     async fn renew(&self, request: Request<v1::PermitsRequest>) -> Result<Response<v1::PermitsResponse>, Status> {

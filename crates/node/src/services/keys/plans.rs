@@ -29,6 +29,14 @@ impl<C: Cluster> plans_server::Plans for Keys<C> {
         self.forwarder.handle_change(request, Call::change_plans).await
     }
 
+    async fn revision(&self, request: Request<v1::PlanRevisionRequest>) -> Reply<v1::PlanRevisionResponse> {
+        self.forwarder.handle(request, Call::plan_revision).await
+    }
+
+    async fn sync(&self, request: Request<v1::PlanSyncRequest>) -> Reply<v1::PlanChangeResult> {
+        self.forwarder.handle_change(request, Call::sync_plan).await
+    }
+
     async fn list(&self, request: Request<v1::PlanListRequest>) -> Reply<v1::PlanListResponse> {
         self.forwarder.handle(request, |call, _| call.list_plans()).await
     }

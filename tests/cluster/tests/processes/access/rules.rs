@@ -82,9 +82,8 @@ fn roles_for_call(path: &str) -> &'static str {
     match call.split_once('/').expect("a path has a service and a method") {
         ("Checks", "Frames" | "Check") | ("Topology", "Watch") => ANY,
         ("Limits", "Authenticate" | "Check") | ("Requests", "Check") | ("LimitsBatches", "Run") => ANY_AND_BILLING,
-        ("Plans", "Assign" | "Unassign" | "Change" | "CreditsChange") | ("Keys", "OverrideSet" | "OverrideRemove") => {
-            MANAGES_KEYS
-        }
+        ("Plans", "Assign" | "Unassign" | "Change" | "Revision" | "Sync" | "CreditsChange")
+        | ("Keys", "Erase" | "OverrideSet" | "OverrideRemove") => MANAGES_KEYS,
         ("Plans", "List" | "Members" | "UsageList" | "UsageGet" | "CreditsGet" | "CreditsList")
         | ("Keys", "OverrideList" | "Explain") => READS_USAGE,
         ("Checks", "ReportFalsePositive")

@@ -181,4 +181,33 @@ async fn team_neither_joins_another_teams_plan_nor_prunes_a_shared_one() {
     succeeds(&cluster, Some(&billing), "override set shop acme --limit 10x");
     assert_eq!(succeeds(&cluster, None, "check shop acme -o json").json()["limits"][0]["limit"], 800_000);
     assert_ne!(quorate(&cluster, Some(&billing), "override set search acme --limit 10x").code, 0);
+
+    assert_eq!(run("apply", plan("shop-pro", "limits.shop.limit = 7")).code, 0);
+    assert_team_syncs_and_erases_only_its_own(&cluster, &billing);
+}
+
+/// The key `acme` has a plan that spans two teams, and an override under the policy of `token`.
+fn assert_team_syncs_and_erases_only_its_own(cluster: &Cluster, token: &str) {
+    for refused in [
+        "plan revision acme",
+        "plan sync acme shop-pro",
+        "plan sync acme --none",
+        "plan sync globex suite",
+        "plan sync globex shop-pro --next suite --at 2099-01-01T00:00:00Z",
+    ] {
+        assert_eq!(quorate(cluster, Some(token), refused).code, 4, "{refused}");
+    }
+    succeeds(cluster, Some(token), "plan sync globex shop-pro");
+    succeeds(cluster, None, "check search acme");
+    succeeds(cluster, Some(token), "erase acme --yes");
+    let listings = [
+        "override ls",
+        "keys top --policy shop",
+        "keys top --policy search",
+        "audit --action override.",
+        "audit --action plan.",
+    ];
+    let has_key = listings.map(|listing| succeeds(cluster, None, listing).stdout.contains("acme"));
+    assert_eq!(has_key, [false, false, true, false, true]);
+    assert_eq!(succeeds(cluster, None, "check search acme -o json").json()["limits"][0]["remaining"], 58);
 }

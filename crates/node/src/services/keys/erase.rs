@@ -1,0 +1,130 @@
+//! Erases a key from every place that has its text.
+//!
+//! ```text
+//!  wait until splits have left no copy ─► the key's shard ─► the audit log ─► every node's hot keys
+//! ```
+//!
+//! Each step can be repeated. Backups need none, because each takes snapshots that cover all that was committed before it.
+//!
+//! Invariant: no audit entry or error of this call has the key's text.
+
+use futures::future::join_all;
+use quorate_core::reasons;
+use quorate_proto::trailers;
+use quorate_proto::v1::{self, keys_call};
+use tonic::Status;
+
+use super::check_key;
+use crate::auth::Action;
+use crate::control::{ControlCommand, Feature, ShardInfo};
+use crate::services::forward::errors::{mismatch, refused};
+use crate::services::forward::{Attempt, Call, Repeat, UNCONFIRMED, require_feature};
+
+impl Call {
+    pub(super) async fn erase(
+        mut self,
+        request: v1::EraseRequest,
+        attempt: Attempt,
+    ) -> Result<v1::EraseResponse, Status> {
+        check_key(&request.key)?;
+        self.validated(|state| require_feature(state, Feature::ERASURE)).await?;
+        Box::pin(self.catch_up()).await?;
+        let hash = self.hash_of(&request.key);
+        if !request.dry_run {
+            // This comes first, so that a caller who has to retry still learns what the key had.
+            Box::pin(self.await_sweeps(hash))
+                .await
+                .map_err(|status| failed("cannot erase the key yet; retry shortly", &status))?;
+        }
+        let mut erased = Box::pin(self.erase_in_shard(&request, attempt)).await?;
+        let record = v1::ErasedKey {
+            id: 0,
+            hash: self.state.erasure_hash(&request.key),
+            at_us: self.now().0,
+            principal: self.access.name().to_owned(),
+            patterns: self.access.scope().patterns(),
+        };
+        erased.audit_entries = self.state.entries_to_erase(&record).len() as u64;
+        erased.scoped = self.access.has_patterns();
+        if !request.dry_run {
+            let copies = Box::pin(self.erase_copies(request.key, record, describe(&erased))).await;
+            erased.unreachable =
+                copies.map_err(|status| failed("the key is only partly erased; erase it again", &status))?;
+        }
+        Ok(erased)
+    }
+
+    async fn erase_in_shard(&self, request: &v1::EraseRequest, attempt: Attempt) -> Result<v1::EraseResponse, Status> {
+        let written = self.write_one(&request.key, keys_call::Call::Erase(request.clone()), attempt, Some).await?;
+        let result = written.change.and_then(|reply| match reply.reason.as_str() {
+            trailers::NEEDS_FORCE => Err(refused(trailers::NEEDS_FORCE, reasons::ERASE_NEEDS_FORCE)),
+            _ => reply.erased.ok_or_else(mismatch),
+        });
+        if result.is_err() && written.had_lost_attempt && !request.dry_run {
+            self.access.audit(Action::KeyErase, &self.access.scope().patterns().join(" "), b"", UNCONFIRMED);
+        }
+        result
+    }
+
+    /// Erases `key` outside its shard, and audits the erasure with `detail`. Returns the nodes that did not answer.
+    async fn erase_copies(
+        &mut self,
+        key: String,
+        record: v1::ErasedKey,
+        detail: String,
+    ) -> Result<Vec<String>, Status> {
+        let (hash, patterns) = (self.hash_of(&key), record.patterns.clone());
+        let entry = self.access.entry(Action::KeyErase, patterns.join(" "), detail, self.now());
+        if let Err(status) = self.commit(ControlCommand::EraseKey(record), &entry).await {
+            self.access.queue_entry(entry);
+            return Err(status);
+        }
+        let forget = v1::KeysCall { patterns, ..self.request(keys_call::Call::Forget(key)) };
+        let (_, unreachable) = self.ask_each(self.state.nodes.keys().copied().collect(), forget).await;
+
+        // A split may have copied the key just before it was erased.
+        let swept = self.state.splits.clone();
+        self.catch_up().await?;
+        if self.state.splits != swept {
+            Box::pin(self.await_sweeps(hash)).await?;
+        }
+        Ok(unreachable)
+    }
+
+    /// Waits until only its owner has keys with the ring hash `hash`. Both sides of a split start with all keys, and no
+    /// command can reach the foreign ones.
+    async fn await_sweeps(&mut self, hash: u64) -> Result<(), Status> {
+        while self.relatives(hash).iter().any(|shard| self.state.splits.is_splitting(shard.id)) {
+            self.await_layout(self.state.layout() + 1).await?;
+        }
+        let mut questions = Vec::new();
+        for shard in self.relatives(hash) {
+            if !shard.arc.contains(hash) {
+                let request = self.request(keys_call::Call::Swept(hash));
+                questions.push(self.ask_leader(shard.arc.start, request, Repeat::Allowed));
+            }
+        }
+        join_all(questions).await.into_iter().try_for_each(|routed| routed.reply.map(drop))
+    }
+
+    /// Returns the shards that descend from the first owner of `hash`, including the present one.
+    fn relatives(&self, hash: u64) -> Vec<&ShardInfo> {
+        self.state.shards.iter().filter(|shard| self.state.original_range(shard).contains(hash)).collect()
+    }
+}
+
+fn failed(outcome: &str, cause: &Status) -> Status {
+    // The rest of the message is advice about that step alone.
+    let cause = cause.message().split(';').next().unwrap_or_default();
+    Status::unavailable(format!("{cause}: {outcome}"))
+}
+
+/// Describes what was removed, for the audit log.
+fn describe(erased: &v1::EraseResponse) -> String {
+    let policies = erased.policies.iter().map(|it| match (it.used, it.balance) {
+        (0, 0) => it.policy.clone(),
+        (used, balance) => format!("{} (used {used}, balance {balance})", it.policy),
+    });
+    let plan = erased.plan.iter().map(|plan| format!("plan {plan}"));
+    plan.chain(policies).collect::<Vec<_>>().join(", ")
+}

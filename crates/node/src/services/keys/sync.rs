@@ -1,0 +1,88 @@
+//! Reads a key's revision, replaces its whole subscription, and audits that.
+
+use std::iter::once;
+
+use quorate_core::{ChangeTime, PlanSync, reasons};
+use quorate_proto::trailers;
+use quorate_proto::v1::{self, keys_call};
+use tonic::Status;
+
+use super::assignments::time;
+use super::batch::Audited;
+use super::check_key;
+use crate::auth::Action;
+use crate::control::Feature;
+use crate::services::forward::errors::refused;
+use crate::services::forward::{Attempt, Call, require_feature};
+
+impl Call {
+    pub(super) async fn plan_revision(
+        mut self,
+        request: v1::PlanRevisionRequest,
+    ) -> Result<v1::PlanRevisionResponse, Status> {
+        check_key(&request.key)?;
+        self.validated(|state| require_feature(state, Feature::SYNC)).await?;
+        let call = keys_call::Call::Revision(request.clone());
+        self.write_one(&request.key, call, Attempt::default(), |reply| reply.revision).await?.change
+    }
+
+    pub(super) async fn sync_plan(
+        mut self,
+        request: v1::PlanSyncRequest,
+        attempt: Attempt,
+    ) -> Result<v1::PlanChangeResult, Status> {
+        check_key(&request.key)?;
+        let sync = request.sync().map_err(|problem| Status::invalid_argument(problem.to_string()))?;
+        self.validated(|state| require_feature(state, Feature::SYNC)).await?;
+        self.permit_plans(sync.plan.as_deref().into_iter().chain(next_plan(&sync)).collect()).await?;
+        let is_resend = attempt.is_resend;
+        let call = keys_call::Call::SyncPlan(request.clone());
+        let written = self.write_one(&request.key, call, attempt, |mut reply| reply.assigned.pop()?.result).await?;
+
+        // An earlier attempt may have made the change, and the revision stale, through a node that stopped before its entry.
+        let result = written.change.as_ref().ok();
+        let may_have_changed =
+            written.had_lost_attempt || result.is_some_and(|it| is_resend || it.previous != it.current);
+        if may_have_changed && !request.dry_run {
+            self.audit_changes(Action::PlanSync, once(audited(&request.key, &sync, result)));
+        }
+        let mut result = written.change?;
+        if result.ignored {
+            return Err(refused(trailers::STALE_REVISION, reasons::STALE_REVISION));
+        }
+        self.hide_foreign_warnings(&mut result);
+        Ok(result)
+    }
+}
+
+fn next_plan(sync: &PlanSync) -> Option<&str> {
+    sync.next.as_ref()?.plan.as_deref()
+}
+
+fn audited<'a>(key: &'a str, sync: &'a PlanSync, result: Option<&'a v1::PlanChangeResult>) -> Audited<'a> {
+    let before = result.and_then(|result| result.previous.as_ref());
+    let old = before.and_then(|it| it.assignment.as_ref()).map(|it| &*it.plan);
+    let was_scheduled = before.and_then(|it| it.scheduled.as_ref());
+    let new = sync.plan.as_deref();
+
+    let mut details = Vec::from_iter(new.is_none().then(|| "no plan".to_owned()));
+    details.extend(old.filter(|old| new != Some(*old)).map(|old| format!("from {old}")));
+    details.extend(sync.anchor.map(|anchor| format!("anchor {anchor}")));
+    if let Some(next) = &sync.next {
+        let at = match next.at {
+            ChangeTime::At { instant, .. } => time(instant),
+            _ => "the period's end".to_owned(),
+        };
+        details.push(format!("then {} at {at}", next.plan.as_deref().unwrap_or("no plan")));
+        details.extend(next.anchor.map(|anchor| format!("with anchor {anchor}")));
+    } else if was_scheduled.is_some() {
+        details.push("drops the scheduled change".to_owned());
+    }
+    let target = new.or(old).or(next_plan(sync)).or_else(|| Some(&*was_scheduled?.assignment.as_ref()?.plan));
+    Audited {
+        target: target.unwrap_or_default(),
+        key,
+        detail: details.join(", "),
+        is_confirmed: result.is_some_and(|result| !result.ignored),
+    }
+}

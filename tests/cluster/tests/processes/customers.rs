@@ -1,0 +1,107 @@
+//! Syncing subscriptions and erasing keys on real processes.
+
+use std::cell::Cell;
+
+use futures::TryFutureExt as _;
+use futures::future::join_all;
+use quorate_client::admin::{Admin, AuditQuery, CreditChange};
+use quorate_client::{Client, Error, ErrorKind, PlanSync};
+use quorate_tests::harness::Cluster;
+use quorate_tests::harness::health::{agree, healthy};
+use quorate_tests::harness::operator::apply;
+use quorate_tests::wait::until_ok;
+
+use crate::backup::quorate;
+use crate::credits::{audited, leader};
+use crate::keys::Nodes;
+
+const POLICIES: &str = r#"
+policy = [{ name = "wallet", algorithm = "fixed_window", limit = 0, window = "366d", record_usage = true, credits = true }]
+plan = [{ name = "basic", limits.wallet.limit = 10 }, { name = "pro", limits.wallet.limit = 20 }]
+"#;
+const KEY: &str = "ann@example.org";
+const LOT: &str = "order of ann@example.org";
+
+fn output(cluster: &Cluster, command: &str) -> String {
+    let output = quorate(cluster, &Vec::from_iter(command.split(' ')));
+    assert_eq!(output.code, 0, "{command}: {output:?}");
+    output.stdout
+}
+
+/// Returns, for each listing and for a new backup, whether it has `text`.
+fn traces(cluster: &Cluster, text: &str) -> Vec<bool> {
+    let listings = ["usage ls wallet", "credits ls wallet", "override ls", "keys top --window 1h", "audit"];
+    let mut traces = Vec::from(listings.map(|listing| output(cluster, &format!("{listing} -o json")).contains(text)));
+    let directory = tempfile::tempdir().expect("a temporary directory");
+    let backup = directory.path().join("backup");
+    output(cluster, &format!("snapshot save {}", backup.display()));
+    traces.push(String::from_utf8_lossy(&std::fs::read(backup).expect("the backup exists")).contains(text));
+    traces
+}
+
+async fn create_customer(cluster: &Cluster, admin: &Admin) {
+    admin.plan_sync(KEY, PlanSync::new(Some("basic"))).await.expect("the key is synced");
+    admin.credits_change("wallet", CreditChange::add(KEY, LOT, 90)).await.expect("the lot is added");
+    output(cluster, &format!("override set wallet {KEY} --limit 10 --reason for-{KEY}"));
+    assert_eq!(Nodes::new(&cluster.endpoints()).check("wallet", KEY, 60).await.credits, Some(40));
+    for action in ["plan.sync", "credits.add", "override.set"] {
+        audited(admin, action, KEY).await;
+    }
+    assert!(output(cluster, "usage ls wallet --over 60%").contains(KEY));
+    assert!(!output(cluster, "usage ls wallet --over 61%").contains(KEY));
+    assert_eq!(admin.erase(KEY).await.expect_err("the key has a balance").kind(), ErrorKind::NeedsForce);
+    assert_eq!(admin.erase_preview(KEY).await.expect("a dry run").audit_entries, 3);
+    assert_eq!(traces(cluster, KEY), [true; 6]);
+}
+
+/// The subscription changes, and the leader dies, while the first handlers hold the old state.
+async fn assert_handlers_converge(cluster: &mut Cluster, admin: &Admin) {
+    let limits = Client::builder().endpoints(cluster.endpoints()).limits().expect("the endpoints are valid");
+    let leader = Box::pin(leader(cluster, admin, &limits)).await;
+    let revision = admin.plan_revision("acme").await.expect("a revision");
+    let reads = Cell::new(0);
+    let intact = Cell::new(Some(&mut *cluster));
+    let read = || {
+        reads.set(reads.get() + 1);
+        if reads.get() == 3 {
+            intact.take().expect("the leader is killed once").kill(leader);
+        }
+        std::future::ready(Ok::<_, Error>(PlanSync::new(Some(if reads.get() < 4 { "basic" } else { "pro" }))))
+    };
+    let handler = || Box::pin(admin.plan_sync_with("acme", read)).map_err(|it| it.to_string());
+    join_all((0..4).map(|_| until_ok("the handler succeeds", handler))).await;
+    cluster.restart(leader);
+    healthy(admin).await;
+
+    let late = admin.plan_sync("acme", PlanSync::new(None).with_revision(revision)).await;
+    assert_eq!(late.expect_err("the revision is old").kind(), ErrorKind::StaleRevision);
+    let members = admin.plan_members(Some("pro"), None).await.expect("the members are listed").items;
+    assert_eq!(Vec::from_iter(members.iter().map(|member| &*member.key)), ["acme"]);
+}
+
+async fn assert_erasure_leaves_no_text(cluster: &Cluster, admin: &Admin) {
+    let status = admin.status().await.expect("the status");
+    let (shard, child) = (status.shards[0].id, status.next_shard());
+    until_ok("the shard is split", || admin.shard_split(shard, child).map_err(|it| it.to_string())).await;
+    let erased = until_ok("the key is erased", || admin.erase_forced(KEY).map_err(|it| it.to_string())).await;
+    assert_eq!((erased.plan.as_deref(), erased.audit_entries, erased.scoped), (Some("basic"), 3, false));
+    assert_eq!(audited(admin, "key.erase", "").await, "plan basic, wallet (used 60, balance 40)");
+
+    let repeat = admin.credits_change("wallet", CreditChange::add(KEY, LOT, 90)).await.expect("an answer");
+    assert_eq!((repeat.changed, repeat.balance), (false, 0));
+    assert_eq!(traces(cluster, KEY), [false; 6]);
+    let entries = admin.audit(AuditQuery::default()).await.expect("the audit log is read");
+    let adds = entries.iter().filter(|entry| entry.action == "credits.add").map(|entry| &*entry.detail);
+    assert_eq!(Vec::from_iter(adds), ["units 90, balance 90; key erased"]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn syncs_converge_across_a_failover_and_an_erasure_after_a_split_leaves_no_text() {
+    let mut cluster = Cluster::start(3);
+    let admin = cluster.init(Some(1)).await;
+    apply(&admin, POLICIES).await;
+    Box::pin(assert_handlers_converge(&mut cluster, &admin)).await;
+    Box::pin(create_customer(&cluster, &admin)).await;
+    Box::pin(assert_erasure_leaves_no_text(&cluster, &admin)).await;
+    agree(&admin).await;
+}
