@@ -417,6 +417,14 @@ faults! {
     /// A follower does not pass on the frames of a client that cannot reach the leader.
     /// Breaks "One sick node or one broken link does not stop service".
     FrameNotRelayed,
+    /// A void of an unknown ID is acknowledged but not stored, so a later add counts.
+    EarlyVoidForgotten,
+    /// Units that return to an expired or voided lot do not count as lost.
+    ReturnToEndedLotVanishes,
+    /// The end of a window cancels what its total owes.
+    PeriodEndForgivesDebt,
+    /// An expired lot pays for use and debts, ahead of the live ones.
+    ExpiredLotPays,
 }
 
 impl Planted {

@@ -138,7 +138,8 @@ fn offset(one: &mut u64, other: &mut u64) -> u64 {
 
 /// Pays `owed` from `lots`, as far as they have units. A final total has no `account`.
 fn pay(lots: &mut [Lot], owed: &mut u64, account: Option<u64>, t: Stamp) {
-    for lot in lots.iter_mut().filter(|lot| lot.available(t) > 0) {
+    let live_at = if crate::planted!(ExpiredLotPays) { Stamp(0) } else { t };
+    for lot in lots.iter_mut().filter(|lot| lot.available(live_at) > 0) {
         let units = offset(&mut lot.left, owed);
         if units == 0 {
             return;
@@ -220,6 +221,7 @@ impl Wallet {
         match self.lots.iter_mut().find(|lot| *lot.id == *id) {
             Some(lot) if lot.is_live(t) => (lot.voided_at, lot.idle_from) = (t, t),
             Some(_) => return false,
+            None if crate::planted!(EarlyVoidForgotten) => {}
             None => self.insert(Lot { voided_at: t, idle_from: t, ..Lot::new(id, 0, NEVER, t) }),
         }
         true
@@ -278,7 +280,11 @@ impl Wallet {
                 continue;
             };
             let lot = &mut self.lots[at];
-            lot.left += offset(&mut lot.draws[draw].units, &mut rest);
+            let returned = offset(&mut lot.draws[draw].units, &mut rest);
+            lot.left += returned;
+            if crate::planted!(ReturnToEndedLotVanishes) && !lot.is_live(t) {
+                lot.left -= returned;
+            }
             lot.draws.retain(|draw| draw.units > 0);
             if lot.available(t) > 0 {
                 lot.idle_from = lot.expires;
@@ -291,6 +297,9 @@ impl Wallet {
     /// Ends the running total, which has `charges` in a window that lasts until `end`.
     pub(super) fn close(&mut self, charges: Charges, end: Stamp, was_reset: bool) {
         if self.spent() > 0 {
+            if crate::planted!(PeriodEndForgivesDebt) {
+                self.running.owed = 0;
+            }
             self.closed.reserve_exact(1);
             self.closed.push(ClosedTotal { account: self.running, charges, end, was_reset });
             self.running = Account { number: self.running.number.wrapping_add(1), owed: 0 };

@@ -7,7 +7,7 @@
 //! - A shard never grows past its bounds, however many keys the clients use. While it has free capacity, it neither
 //!   rejects nor evicts a key. The foreign keys of a split take capacity until the sweep drops them.
 //! - A resize cuts no bound below its use. Only operators use the reserve beyond the bounds, and denials keep to their
-//!   quota.
+//!   quota. Only the keys with credits that a shard already has may grow without free capacity.
 //! - No batch is longer than the shard's queue, because a batch consists of the commands that were waiting at one
 //!   moment. Early grants and the leader's ticks do not count, because they do not wait in it.
 

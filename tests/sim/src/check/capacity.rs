@@ -22,6 +22,8 @@ const HELD_PER_FREE_AFTER_CUT: u64 = 32;
 const RESERVE: [u64; 4] = [256, 128 << 10, 0, 0];
 /// A lower bound on the bytes of a stored denial.
 const DENIAL_BYTES: u64 = 80;
+/// The most that one entry adds to a stored key with credits, by spending them and ending windows. Neither may fail.
+const WALLET_GROWTH_BYTES: u64 = 512;
 
 /// Returns whether `command` is an operator's, which may use all that is free and the reserve.
 fn takes_free_space(command: &ShardCommand) -> bool {
@@ -32,6 +34,7 @@ fn takes_free_space(command: &ShardCommand) -> bool {
             | ShardCommand::Clear { .. }
             | ShardCommand::SetOverride { .. }
             | ShardCommand::Assign(_)
+            | ShardCommand::Credit(_)
     )
 }
 
@@ -50,14 +53,25 @@ fn denial_quota(bound: u64) -> u64 {
 pub struct BoundsCheck {
     /// For each budget, the amount that the shard may keep whatever its bound, and the last bound and use.
     last: [(u64, u64, u64); 4],
+    /// The last use of the budgets, if a policy has credits.
+    with_wallets: Option<Room>,
 }
 
 impl BoundsCheck {
+    /// Returns the bytes that keys with credits have rightly gained since the last call.
+    fn wallet_growth(&mut self, shard: &Shard) -> u64 {
+        let room = shard.policy_defs().iter().any(|policy| policy.credits).then(|| Room::of(shard));
+        let before = std::mem::replace(&mut self.with_wallets, room);
+        let (Some(before), Some(after)) = (&before, &self.with_wallets) else { return 0 };
+        before.with_credits.iter().map(|owner| before.wallet_growth(after, owner)).sum()
+    }
+
     /// Checks the shard after its next entry, which had these `commands`.
     pub fn poll(&mut self, shard: &Shard, commands: &[&ShardCommand]) -> CheckResult {
         let (usage, bounds, is_resized) = (shard.usage(), shard.bounds(), shard.bounds_generation() > 0);
         let has_reserve = is_resized && commands.iter().copied().any(takes_free_space);
         let mut is_within = usage.sessions <= bounds.sessions && usage.session_bytes <= bounds.session_bytes;
+        let wallet_growth = self.wallet_growth(shard);
         for (budget, (kept, last_bound, last_held)) in Budget::ALL.into_iter().zip(&mut self.last) {
             let BudgetStatus { held, bound, .. } = shard.budget(budget);
             // A cut that evicts as much as it takes leaves the budget no fuller.
@@ -68,7 +82,8 @@ impl BoundsCheck {
                 is_within &= may_be_full || held + held / HELD_PER_FREE_AFTER_CUT <= bound;
             }
             let reserve = if has_reserve { RESERVE[budget as usize] } else { 0 };
-            let most = (bound + reserve).max(*kept);
+            let growth = if budget == Budget::LogBytes { wallet_growth } else { 0 };
+            let most = (bound + reserve).max(*kept + growth);
             is_within &= held <= most + slack(budget);
             (*kept, *last_bound, *last_held) = (held.min(most), bound, held);
         }
@@ -114,6 +129,7 @@ pub fn is_nearly_full(shard: &Shard) -> bool {
 }
 
 /// The use of a shard's budgets at one moment.
+#[derive(Debug)]
 pub struct Room {
     has_shares: bool,
     has_reserve: bool,
@@ -122,6 +138,8 @@ pub struct Room {
     held: BTreeMap<(Budget, Owner), u64>,
     /// The policies whose plain checks take no log bytes.
     without_log: BTreeSet<PolicyId>,
+    /// The policies that have credits.
+    with_credits: Vec<Owner>,
     evicted: u64,
 }
 
@@ -142,6 +160,7 @@ impl Room {
             totals: totals.into(),
             held: shard.memory_shares().into_iter().map(|share| ((share.budget, share.owner), share.held)).collect(),
             without_log: without_log.map(|policy| policy.id).collect(),
+            with_credits: shard.policy_defs().iter().filter(|it| it.credits).map(|it| Owner::Policy(it.id)).collect(),
             evicted: shard.usage().evicted,
         }
     }
@@ -159,6 +178,15 @@ impl Room {
 
     fn held_by(&self, budget: Budget, owner: Owner) -> u64 {
         self.held.get(&(budget, owner)).copied().unwrap_or(0)
+    }
+
+    /// Returns the log bytes that `owner` has gained in `after`, as far as its keys with credits may take them unasked.
+    fn wallet_growth(&self, after: &Room, owner: &Owner) -> u64 {
+        if !self.with_credits.contains(owner) {
+            return 0;
+        }
+        let bytes = |room: &Room| room.held_by(Budget::LogBytes, owner.clone());
+        bytes(after).saturating_sub(bytes(self)).min(WALLET_GROWTH_BYTES * self.held_by(Budget::Keys, owner.clone()))
     }
 
     /// Returns whether `policy` certainly has the memory for a plain charge, if the shard gets `charges` in all.
@@ -243,7 +271,8 @@ pub fn check_entry(
         // If several policies grew, each may have seen the space that the others took after it.
         let is_alone = matches!(owner, Owner::Policy(policy) if policies.iter().eq([policy]));
         let free = (bound + slack(*budget)).saturating_sub(if is_alone { used } else { *held });
-        if *held > before.held_by(*budget, owner.clone()) && *held > HELD_PER_FREE * free {
+        let growth = if *budget == Budget::LogBytes { before.wallet_growth(after, owner) } else { 0 };
+        if *held > before.held_by(*budget, owner.clone()) + growth && *held > HELD_PER_FREE * free {
             return Err(format!(
                 "{owner:?} grew to {held} of the budget {budget:?}, of which {used} of {bound} is in use"
             ));

@@ -83,6 +83,7 @@ pub fn run(
     coverage.add(Fault::FailedOpen, ops.iter().filter(is_by(DecidedBy::FailOpen)).count() as u64);
     coverage.add(Fault::LocalShareUsed, ops.iter().filter(is_by(DecidedBy::Local)).count() as u64);
     coverage.add(Fault::TableFull, wholes.values().map(Whole::refused).sum());
+    coverage.add(Fault::CreditsOnFullShard, wholes.values().map(|whole| whole.spent_while_full).sum());
     coverage.add(Fault::KeyEvicted, wholes.values().map(|whole| whole.evicted).sum());
     let is_overloaded = |op: &&Op| matches!(op.outcome, Outcome::Failed { kind: ErrorKind::Overloaded, .. });
     coverage.add(Fault::QueueFull, ops.iter().filter(is_overloaded).count() as u64);
@@ -102,6 +103,8 @@ pub fn run(
     }
     report("alone", alone::check(history));
     report("totals add up", super::totals::check(&seen.accounts, coverage));
+    report("credits add up", super::credits::check(&seen.accounts, coverage));
+    report("bounded", floods::check_wallets_are_served(&logs, &wholes, &key_space));
     let once = Once::new(&seen.idempotent, &replays, &key_space);
     report("never twice", once.check_answers(coverage));
     report("never twice", once.check_expiring_ids(coverage));
@@ -109,6 +112,7 @@ pub fn run(
         Ok(results) => {
             report("never twice", never_twice::check(ops, &replays, &results.charged, &key_space));
             report("corrected", corrected::counts(ops, &results.changed_limits));
+            report("never over", results.check_wallets(&seen.accounts, &key_space));
             // These need the calls behind every logged command, also behind those that a backup holds.
             if seen.origin.is_none() {
                 report("leases", leases::check(history, &traffic, &replays, &results.charged, &key_space, coverage));

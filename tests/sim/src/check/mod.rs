@@ -14,6 +14,7 @@ pub mod capacity;
 pub mod cluster_view;
 pub mod corrected;
 pub mod corruption;
+pub mod credits;
 pub mod digests;
 pub mod durable;
 pub mod escrow;

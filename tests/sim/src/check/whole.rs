@@ -56,6 +56,8 @@ pub struct Whole {
     pub evicted: u64,
     /// The number of resizes that took effect.
     pub resizes: u64,
+    /// The number of charges to keys with credits while the shard was nearly full.
+    pub spent_while_full: u64,
 }
 
 impl Whole {
@@ -74,7 +76,17 @@ pub fn all(logs: &Logs, key_space: &KeySpace) -> BTreeMap<ShardId, Whole> {
 
 fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Whole {
     let (digests, refusals, denials, shrunk, losses) = Default::default();
-    let mut whole = Whole { digests, within: Ok(()), refusals, denials, shrunk, losses, evicted: 0, resizes: 0 };
+    let mut whole = Whole {
+        digests,
+        within: Ok(()),
+        refusals,
+        denials,
+        shrunk,
+        losses,
+        evicted: 0,
+        resizes: 0,
+        spent_while_full: 0,
+    };
     let (mut keys, mut bounds, mut quota) = (BTreeSet::new(), BoundsCheck::default(), DenialQuota::default());
     let mut cut = None;
     let last = log.iter().rfind(|(_, entry)| entry.proposal.is_some()).map(|(index, _)| index);
@@ -96,6 +108,11 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
             let refusals = refusals_of(&applied, *index);
             let mut found = bounds.poll(&shard, &commands);
             for result in applied.groups.iter().flatten().filter(|result| result.receipt.index.0 == *index) {
+                if let Answer::Decision(decision) = &result.answer
+                    && decision.limits.iter().any(|it| it.charged && it.cost.get() > 0 && it.credits().is_some())
+                {
+                    whole.spent_while_full += u64::from(capacity::is_nearly_full(&shard));
+                }
                 if matches!(&result.answer, Answer::Decision(decision) if !decision.allowed)
                     && let ShardCommand::Idempotent(command) = commands[result.receipt.place as usize]
                     && whole.denials.insert(result.receipt.position())

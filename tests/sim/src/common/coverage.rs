@@ -149,6 +149,26 @@ pub enum Fault {
     ShardSplit,
     MovedKeyRefused,
     CorrectionDivided,
+    // All from here on need credits.
+    CreditsAdded,
+    CreditsAddedAgain,
+    CreditsVoided,
+    CreditsVoidedBeforeAdd,
+    CreditsExpired,
+    CreditsOwed,
+    CreditsSettledAcrossPeriods,
+    CreditsSpentAcrossShards,
+    CreditsKeptAcrossPlans,
+    CreditsSplitOff,
+    CreditsOnFullShard,
+    CreditsSumExact,
+}
+
+impl Fault {
+    /// Returns whether only the theme `credits` produces the event.
+    pub fn needs_credits(self) -> bool {
+        self >= Fault::CreditsAdded
+    }
 }
 
 impl fmt::Display for Fault {

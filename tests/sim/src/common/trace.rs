@@ -13,7 +13,7 @@ use tokio::runtime::{self, Handle, Runtime};
 use super::layout::MachineId;
 
 /// The names under which the invariant checkers report violations.
-pub const CHECKER_NAMES: [&str; 24] = [
+pub const CHECKER_NAMES: [&str; 25] = [
     "alone",
     "durable",
     "never over",
@@ -37,6 +37,7 @@ pub const CHECKER_NAMES: [&str; 24] = [
     "escrow",
     "leases",
     "totals add up",
+    "credits add up",
     "stays up",
 ];
 

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use crate::common::coverage::Coverage;
+use crate::common::coverage::{Coverage, Fault};
 use crate::schedule::options::Options;
 use crate::world::RunResult;
 
@@ -42,9 +42,14 @@ impl Summary {
                 self.decisions / self.seeds
             ));
         }
-        let never = self.coverage.all().into_iter().filter(|(_, times)| *times == 0);
-        shortfalls.extend(never.map(|(fault, _)| format!("this fault never occurred in any seed: {fault}")));
+        shortfalls.extend(self.missing(|fault| !fault.needs_credits()));
         shortfalls
+    }
+
+    /// Returns a line for each kind of fault that `is_required` and never occurred.
+    pub fn missing(&self, is_required: fn(Fault) -> bool) -> Vec<String> {
+        let never = self.coverage.all().into_iter().filter(|(fault, times)| *times == 0 && is_required(*fault));
+        never.map(|(fault, _)| format!("this fault never occurred in any seed: {fault}")).collect()
     }
 }
 

@@ -86,6 +86,8 @@ pub struct Plan {
     weights: [u32; FaultKind::ALL.len()],
     /// Whether clients are replaced by new ones during the run.
     replace_clients: bool,
+    /// Whether a run with credits has so little memory that one wallet fills a shard.
+    fills_with_wallets: bool,
 }
 
 impl Plan {
@@ -114,6 +116,8 @@ impl Plan {
             nodes = 4;
         } else if matches!(theme, Theme::Sick | Theme::Distant) {
             nodes = if nodes <= 3 { 3 } else { 5 };
+        } else if theme == Theme::Credits {
+            nodes = if nodes <= 5 { 3 } else { 4 };
         } else if theme != Theme::Any {
             nodes = nodes.clamp(3, if matches!(theme, Theme::Usurpers | Theme::Absence) { 3 } else { 5 });
         }
@@ -140,6 +144,8 @@ impl Plan {
             Theme::SplitRaces => 2_000_000,
             Theme::FullSplits => 8_000_000,
             Theme::Sick | Theme::Distant => random.random_range(10_000_000..15_000_000),
+            // The day and the minute end 14 s into the run.
+            Theme::Credits => 12_000_000,
             _ => drawn,
         };
         let attack_new_leaders = random.random_range(0..4) == 0
@@ -156,6 +162,7 @@ impl Plan {
             && !matches!(
                 theme,
                 Theme::Billing
+                    | Theme::Credits
                     | Theme::Crowds
                     | Theme::Floods
                     | Theme::CrashLoop
@@ -173,9 +180,11 @@ impl Plan {
             replicas: if replicas as usize <= nodes { replicas } else { 0 },
             theme,
             rejoins: theme == Theme::Forming && !options.seed.is_multiple_of(7),
-            splits: matches!(theme, Theme::Billing | Theme::Splits | Theme::SplitRaces | Theme::FullSplits)
-                || (options.seed.is_multiple_of(3)
-                    && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::Absence)),
+            splits: matches!(
+                theme,
+                Theme::Billing | Theme::Credits | Theme::Splits | Theme::SplitRaces | Theme::FullSplits
+            ) || (options.seed.is_multiple_of(3)
+                && !matches!(theme, Theme::Crowds | Theme::Floods | Theme::CrashLoop | Theme::Absence)),
             spread_leaders: options.seed % 11 < 5,
             repair_after: (options.seed % 5 < 3).then(|| Duration::from_secs(1 + 2 * (options.seed % 5))),
             workload: match theme.workload() {
@@ -199,6 +208,7 @@ impl Plan {
             strike_interval,
             weights,
             replace_clients: random.random_range(0..2) == 0 || theme == Theme::Leases,
+            fills_with_wallets: theme == Theme::Credits && options.seed.is_multiple_of(3),
         };
         if plan.is_timed() { plan.on_healthy_cluster(random) } else { plan }
     }
@@ -252,6 +262,7 @@ impl Plan {
             Workload::ManyKeys if self.splits_full_shards() => SPLIT_TABLE_KEYS,
             Workload::ManyKeys => SMALL_TABLE_KEYS,
             Workload::Flood => flood::TABLE_KEYS,
+            _ if self.fills_with_wallets => SPLIT_TABLE_KEYS,
             _ => return None,
         };
         Some(u64::from(SHARDS) * keys * MEMORY_BYTES_PER_KEY)
@@ -261,7 +272,7 @@ impl Plan {
     pub fn idempotent_calls(&self) -> Option<CallMix> {
         let max_requests = if self.mix.floods { flood::MAX_OTHER_REQUESTS } else { usize::MAX };
         let mix = CallMix { permits: self.mix.operations, max_requests };
-        (self.mix.operations || self.state_bytes().is_some()).then_some(mix)
+        (self.mix.operations || (self.state_bytes().is_some() && !self.mix.credits)).then_some(mix)
     }
 
     /// Draws the interval until the next strike, in microseconds.

@@ -108,6 +108,8 @@ pub enum Theme {
     Sick,
     /// A round trip between any two nodes takes 150 ms, and no check may fail. No seed draws this theme
     Distant,
+    /// Customers buy, spend and lose credits, while plans change and shards split or are full. No seed draws this theme
+    Credits,
 }
 
 impl Theme {
@@ -183,7 +185,7 @@ impl Theme {
                 (FaultKind::Placement, 2),
                 (FaultKind::Backup, 1),
             ],
-            Theme::Billing => &[
+            Theme::Billing | Theme::Credits => &[
                 (FaultKind::Kill, 2),
                 (FaultKind::PowerLoss, 1),
                 (FaultKind::Pause, 1),
@@ -239,6 +241,7 @@ impl Theme {
                 ShardVersion::ESCROW
             }
             Theme::Billing => ShardVersion::SUBSCRIPTIONS,
+            Theme::Credits => ShardVersion::CREDITS,
             _ => ShardVersion::FIRST,
         }
     }
@@ -247,7 +250,7 @@ impl Theme {
     pub(super) fn draw_options(self, random: &mut SmallRng) -> OptionMix {
         let (escrow, leases) = match self {
             Theme::Escrow | Theme::HandOvers | Theme::CrashLoop => (true, false),
-            Theme::Billing => (false, false),
+            Theme::Billing | Theme::Credits => (false, false),
             Theme::Sick | Theme::Distant => (random.random_range(0..4) == 0, false),
             Theme::Leases => (random.random(), true),
             _ => [(false, false), (true, false), (true, false), (true, true), (false, true)][random.random_range(0..5)],
@@ -267,13 +270,14 @@ impl Theme {
             floods,
             quotas,
             billing: self == Theme::Billing,
+            credits: self == Theme::Credits,
         }
     }
 
     pub(super) fn workload(self) -> Workload {
         match self {
             Theme::Usurpers => Workload::Denials,
-            Theme::LateFrames | Theme::Billing => Workload::Sparse,
+            Theme::LateFrames | Theme::Billing | Theme::Credits => Workload::Sparse,
             Theme::Crowds | Theme::FullSplits => Workload::ManyKeys,
             Theme::Floods => Workload::Flood,
             Theme::CrashLoop => Workload::Steady,

@@ -44,4 +44,6 @@ pub struct OptionMix {
     pub quotas: bool,
     /// Whether the run has the policies and customers of [`billing`](super::billing).
     pub billing: bool,
+    /// Whether it has the prepaid ones, whose policies have credits.
+    pub credits: bool,
 }

@@ -223,6 +223,7 @@ pub fn defs(changes: usize, mix: OptionMix, with_options: bool) -> Vec<PolicyDef
         .chain(planned)
         .chain(mix.operations.then(|| super::supplied::policies(changes / 2, mix)).into_iter().flatten())
         .chain(mix.billing.then(|| super::billing::policies::policies(changes)).into_iter().flatten())
+        .chain(mix.credits.then(|| super::billing::policies::prepaid(changes)).into_iter().flatten())
         .chain(constant)
         .collect()
 }
@@ -256,6 +257,7 @@ mod tests {
             floods: true,
             quotas: true,
             billing: true,
+            credits: true,
         };
         for changes in 0..PERIOD {
             assert!(defs(changes, mix, true).iter().all(|policy| policy.validate().is_ok()));

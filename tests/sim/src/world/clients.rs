@@ -20,8 +20,8 @@ use crate::workload::policies::TAGS;
 
 /// The default and maximum number of workload clients.
 pub const CLIENT_COUNT: usize = 5;
-/// The default in a run that judges latency, which needs little load.
-const TIMED_CLIENT_COUNT: usize = 2;
+/// The default in a run that judges latency or credits, which needs little load.
+const LIGHT_CLIENT_COUNT: usize = 2;
 /// The bulk load sends `FILL_ROUNDS` rounds of `FILL_CHECKS` checks with 16 keys each, cycling through `FILL_ROUTES`
 /// distinct checks. That gives each shard a few thousand keys, and then a log several times the size of their snapshot.
 const FILL_CHECKS: usize = 50;
@@ -54,7 +54,8 @@ impl World {
 
     /// Returns the number of workload clients.
     pub(super) fn client_count(&self) -> usize {
-        self.options.clients.unwrap_or(if self.plan.is_timed() { TIMED_CLIENT_COUNT } else { CLIENT_COUNT })
+        let is_light = self.plan.is_timed() || self.plan.mix.credits;
+        self.options.clients.unwrap_or(if is_light { LIGHT_CLIENT_COUNT } else { CLIENT_COUNT })
     }
 
     /// Starts the workload clients.
@@ -65,11 +66,12 @@ impl World {
             let _inside = self.clients.enter();
             self.client_tasks.push(tokio::spawn(async move { app.run(seed, lifetimes).await }));
         }
-        if self.plan.mix.billing {
+        let is_prepaid = self.plan.mix.credits;
+        if self.plan.mix.billing || is_prepaid {
             let (app, seed, shared) = (self.client(CLIENT_COUNT + 5), self.random.random(), self.shared.clone());
             self.client_tasks.push(self.clients.spawn(async move {
                 let Some(client) = app.connect(seed).await else { return };
-                let accounts = app.bill(client, seed, &shared.trace).await;
+                let accounts = app.bill(client, seed, is_prepaid, &shared.trace).await;
                 shared.observer.observations().accounts = accounts;
             }));
         }

@@ -24,12 +24,14 @@ fn seed(seed: u64, theme: &str) -> (String, String) {
 }
 
 /// Runs a small cluster under `theme`, without the cost of a trace. An even seed starts at the newest cluster version.
-fn run_briefly(theme: &str) {
+/// Returns the report.
+fn run_briefly(theme: &str, seed: &str) -> String {
     let mut sim = Command::new(env!("CARGO_BIN_EXE_sim"));
-    sim.args(["--theme", theme, "--from=2", "--seeds=1", "--shrink=0", "--nodes=3", "--clients=1", "--lasts=3000"]);
+    sim.args(["--theme", theme, "--from", seed, "--seeds=1", "--shrink=0", "--nodes=3", "--clients=1", "--lasts=3000"]);
     let output = sim.output().unwrap();
     let report = String::from_utf8(output.stdout).unwrap();
     assert!(output.status.success() && report.contains("; 0 failed\n"), "{theme}: {report}");
+    report
 }
 
 fn last(trace: &str) -> &str {
@@ -81,12 +83,22 @@ fn split_of_a_full_shard_passes_the_checkers() {
 }
 
 #[test]
+fn credits_add_up_on_full_shards() {
+    let report = run_briefly("credits", "6");
+    for event in ["credits added", "credits on full shard", "credits sum exact"] {
+        let times = report.lines().find_map(|line| line.strip_suffix(&format!(" × {event}")));
+        assert_ne!(times.unwrap().trim(), "0", "{event}: {report}");
+    }
+}
+
+#[test]
 fn every_other_theme_passes_the_checkers() {
-    let tested_above = [Theme::Any, Theme::LateFrames, Theme::Restores, Theme::SplitRaces, Theme::FullSplits];
+    let tested_above =
+        [Theme::Any, Theme::LateFrames, Theme::Restores, Theme::SplitRaces, Theme::FullSplits, Theme::Credits];
     let themes = Theme::value_variants().iter().filter(|theme| !tested_above.contains(theme));
     let themes = Mutex::new(themes.map(|theme| theme.to_possible_value().unwrap()));
     let next = || themes.lock().unwrap().next();
-    let work = || std::iter::from_fn(next).for_each(|theme| run_briefly(theme.get_name()));
+    let work = || std::iter::from_fn(next).for_each(|theme| drop(run_briefly(theme.get_name(), "2")));
     std::thread::scope(|scope| {
         scope.spawn(work);
         work();

@@ -42,9 +42,9 @@ pub(crate) fn print_result(options: &Options, result: &RunResult) {
     }
 }
 
-/// Prints the summary of a batch and returns whether it passed. If `requires_coverage` is set, the batch also fails if
-/// a kind of fault never occurred or the seeds made too few decisions.
-pub(crate) fn print_summary(summary: &Summary, requires_coverage: bool) -> bool {
+/// Prints the summary of a batch and returns whether it passed. It also fails if it has `shortfalls` in its coverage,
+/// which are `None` if that was not checked.
+pub(crate) fn print_summary(summary: &Summary, shortfalls: Option<Vec<String>>) -> bool {
     let Summary { seeds, decisions, simulated, cpu, failed, .. } = summary;
     let hours = simulated.as_secs_f64() / 3_600.0;
     println!("{seeds} seeds, {decisions} decisions checked, {hours:.2} simulated hours; {} failed", failed.len());
@@ -53,12 +53,12 @@ pub(crate) fn print_summary(summary: &Summary, requires_coverage: bool) -> bool 
     for (fault, times) in summary.coverage.all() {
         println!("{times:>9} × {fault}");
     }
-    if !requires_coverage {
+    if shortfalls.is_none() {
         println!(
             "fault coverage was not checked: that needs {COVERAGE_SEEDS} seeds, no interruption, and no option that narrows the runs"
         );
     }
-    let shortfalls = if requires_coverage { summary.shortfalls() } else { Vec::new() };
+    let shortfalls = shortfalls.unwrap_or_default();
     shortfalls.iter().for_each(|shortfall| println!("FAILED {shortfall}"));
     failed.is_empty() && shortfalls.is_empty()
 }

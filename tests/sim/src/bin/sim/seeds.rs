@@ -3,8 +3,10 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use anstream::eprintln;
+use quorate_sim::common::coverage::Fault;
 use quorate_sim::runner::batch::{Summary, run_batch};
 use quorate_sim::schedule::options::Options;
+use quorate_sim::schedule::theme::Theme;
 use quorate_sim::world::RunResult;
 use tokio::time::Instant;
 
@@ -41,5 +43,12 @@ pub(crate) fn run_seeds(args: &Args, started: Instant) -> bool {
         !is_interrupted() && (has_time || so_far.seeds < COVERAGE_SEEDS)
     };
     let summary = run_batch(&first, args.batch(count), run_in_child, on_result, should_continue);
-    print_summary(&summary, first.is_fully_random() && summary.seeds >= COVERAGE_SEEDS && !is_interrupted())
+    let is_narrowed = !Options { theme: None, ..first.clone() }.is_fully_random();
+    let shortfalls = match first.theme {
+        _ if is_narrowed || summary.seeds < COVERAGE_SEEDS || is_interrupted() => None,
+        None => Some(summary.shortfalls()),
+        Some(Theme::Credits) => Some(summary.missing(Fault::needs_credits)),
+        Some(_) => None,
+    };
+    print_summary(&summary, shortfalls)
 }

@@ -71,6 +71,7 @@ impl Model {
             let seen = key.reference.with_limit(callers);
             let needed = seen.with_floor(cost.get(), floor);
             let (mode, granted) = (seen.mode(policy.mode), seen.grants(needed, max_delay));
+            let granted = key.prepaid.as_ref().map_or(granted, |it| it.meter.denial(cost.get(), floor).is_none());
             let delay = seen.delay(cost.get()).and_then(|delay| i64::try_from(delay).ok());
             if let Some(block_for) = policy.block_for.filter(|_| mode == Mode::Enforce && !check.peek) {
                 let is_blocked = key.update(|key| key.block_if_denied(cost.get(), callers, block_for.0.into()));
@@ -79,7 +80,8 @@ impl Model {
                 }
                 self.coverage.add(Fault::KeyBlocked, is_blocked.into());
             }
-            self.coverage.add(Fault::DeniedByFloor, (!granted && seen.grants(cost.get(), max_delay)).into());
+            self.coverage
+                .add(Fault::DeniedByFloor, (!granted && !policy.credits && seen.grants(cost.get(), max_delay)).into());
             expectations.push(Expected {
                 policy,
                 key: limit.key,
@@ -127,6 +129,9 @@ impl Model {
                     let charge = key.update(|key| key.charge(self.events, expected.cost.get(), expires));
                     if let Some(total) = &mut key.total {
                         total.charges.push(charge.id);
+                    }
+                    if let Some(prepaid) = &mut key.prepaid {
+                        prepaid.charge(at, charge.id, charge.cost, expires);
                     }
                     self.open.insert((at, place.0, place.1), charge);
                 }

@@ -3,6 +3,7 @@
 use quorate_core::ShardVersion;
 use quorate_law::{Escrow, Key, Time};
 
+use super::prepaid::Prepaid;
 use super::total::Total;
 
 /// The state of one key under one policy.
@@ -17,13 +18,15 @@ pub(super) struct KeyState {
     largest: Option<(Time, u64)>,
     /// The recorded total, once the shard follows its charges.
     pub(super) total: Option<Total>,
+    /// The state that decides in place of `reference`, if the policy has credits.
+    pub(super) prepaid: Option<Box<Prepaid>>,
 }
 
 impl KeyState {
     pub(super) fn new(mut reference: Key, version: Option<ShardVersion>) -> KeyState {
         reference.upgrade(version.unwrap_or(ShardVersion::FIRST));
 
-        KeyState { reference, granted: None, largest: None, total: None }
+        KeyState { reference, granted: None, largest: None, total: None, prepaid: None }
     }
 
     /// Applies `update` to both states, and returns its result for the shard's state.

@@ -22,6 +22,7 @@ mod decision;
 mod key;
 mod memory;
 mod model;
+mod prepaid;
 mod total;
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -30,10 +31,12 @@ use quorate_core::{Fingerprint, Index, Position, Receipt, ShardId};
 use quorate_law::{Key, Time};
 
 use self::model::Model;
+pub use self::prepaid::Prepaid;
 use super::replay::Replay;
 use super::whole::{Full, Whole};
 use super::{CheckResult, KeySpace, true_waits};
-use crate::common::coverage::Coverage;
+use crate::common::coverage::{Coverage, Fault};
+use crate::workload::billing::{Account, Step, Told};
 use crate::workload::history::{LimitResult, Op, Verdict};
 
 /// A position after every entry.
@@ -52,6 +55,8 @@ pub struct ModelResults {
     pub renewed: HashMap<(ShardId, Position), Vec<usize>>,
     /// The end and the total of each window of the keys whose usage is recorded.
     pub totals: HashMap<Fingerprint, Vec<(Time, u128)>>,
+    /// The final state of the keys whose policies have credits.
+    pub wallets: HashMap<Fingerprint, Prepaid>,
     /// The rare events that the model met.
     pub coverage: Coverage,
     /// The first incorrect wait time. It is stored instead of returned, so that it does not hide other violations.
@@ -95,6 +100,9 @@ pub fn check(
     let mut inherited: BTreeMap<ShardId, Model> = BTreeMap::new();
     for (shard, replay) in replays {
         let (mut model, whole) = (inherited.remove(shard).unwrap_or_default(), wholes.get(shard));
+        let wallets = model.keys.iter().filter(|(_, state)| state.prepaid.is_some());
+        let moved = wallets.filter(|((_, key), _)| key_space.shard_of(*key) == Some(*shard)).count();
+        results.coverage.add(Fault::CreditsSplitOff, moved as u64);
         let mut children = children_of(*shard, replays).into_iter().peekable();
         let of_shard = answers.range((*shard, Position::default())..(*shard, END)).map(|(_, answer)| answer);
         // A logged receipt with no command at its position is reported by `never_forgotten`.
@@ -138,6 +146,9 @@ pub fn check(
         due.extend(unlogged);
         results.record_unlogged(due, &model, (END, i64::MAX), replay, key_space)?;
         for ((_, key), state) in model.keys.iter().filter(|((_, key), _)| key_space.shard_of(*key) == Some(*shard)) {
+            if let Some(prepaid) = state.prepaid.as_deref() {
+                results.wallets.insert(*key, prepaid.clone());
+            }
             let mut ended = state.total.as_ref().map_or(&state.reference, |total| &total.own).clone();
             if let Some((end, _)) = ended.window_total() {
                 ended.pass(end + 60_000_000);
@@ -164,6 +175,20 @@ fn children_of(parent: ShardId, replays: &BTreeMap<ShardId, Replay>) -> BTreeMap
 }
 
 impl ModelResults {
+    /// Compares the last step of each account that has credits with the model, unless a call may have taken effect later.
+    pub fn check_wallets(&self, accounts: &[Account], key_space: &KeySpace) -> CheckResult {
+        let known = accounts.iter().filter(|account| !account.answers().any(|told| matches!(told, Told::Unknown(_))));
+        for Account { policy, key, steps } in known {
+            let Some(Step { rows, credits: Some(credits), .. }) = steps.last() else { continue };
+            let found = match key_space.fingerprint(policy, key).and_then(|(_, key)| self.wallets.get(&key)) {
+                Some(prepaid) => prepaid.compare(rows, credits),
+                None => Err("no log has its acknowledged lots".to_owned()),
+            };
+            found.map_err(|problem| format!("{key} under {policy}: {problem}"))?;
+        }
+        Ok(())
+    }
+
     /// Compares unlogged decisions with the model as it is before the next command, which has the given position and
     /// time. Returns those that the leader may have made after that command.
     fn record_unlogged<'a>(
@@ -305,7 +330,17 @@ mod tests {
         let loss = evicted.map(|_| (place(2), Loss { evicted: vec![(policy, key)], skipped: Vec::new() }));
         let (digests, refusals, denials) = Default::default();
         let (shrunk, losses) = (Default::default(), loss.into_iter().collect());
-        let whole = Whole { digests, within: Ok(()), refusals, denials, shrunk, losses, evicted: 1, resizes: 0 };
+        let whole = Whole {
+            digests,
+            within: Ok(()),
+            refusals,
+            denials,
+            shrunk,
+            losses,
+            evicted: 1,
+            resizes: 0,
+            spent_while_full: 0,
+        };
 
         let receipt = Receipt { shard: SHARD, index: Index(1), place: 2, ..Receipt::default() };
         let result = LimitResult {

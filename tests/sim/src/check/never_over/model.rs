@@ -10,6 +10,7 @@ use quorate_law::{Key, Rule, Time};
 
 use super::decision::Request;
 use super::key::KeyState;
+use super::prepaid::Prepaid;
 use super::total::Total;
 use super::{CallPart, Comparison};
 use crate::check::periods::Period;
@@ -138,6 +139,9 @@ impl Model {
                     ..0 => key.give_back(|key| _ = key.adjust(*units)),
                     _ => _ = key.update(|key| key.adjust(*units)),
                 }
+                if let Some(prepaid) = &mut key.prepaid {
+                    prepaid.meter.adjust(*units);
+                }
                 let after = key.reference.clone();
                 self.adjusted.insert(at, after);
                 coverage.count(Fault::Adjusted);
@@ -177,7 +181,16 @@ impl Model {
                     let Some(key) = self.key(policy.id, change.fingerprint_under(policy.id), now) else { continue };
                     key.update(|key| key.assign(assignment.clone(), policy, change.tops_up()));
                 }
+                for policy in set.iter().filter(|policy| !policy.plans.is_empty()) {
+                    if let Some(prepaid) = self.prepaid(policy.id, change.fingerprint_under(policy.id)) {
+                        prepaid.change_plan(change.change(), now);
+                    }
+                }
                 coverage.count(Fault::KeyAssigned);
+            }
+            ShardCommand::Credit(credit) => {
+                let Some(prepaid) = self.prepaid(credit.policy, credit.key) else { return false };
+                return prepaid.meter.credit(&credit.change).is_some();
             }
             _ => {}
         }
@@ -368,14 +381,32 @@ impl Model {
         if is_metered && self.set.records_usage() && self.version >= Some(ShardVersion::SUBSCRIPTIONS) {
             key.total.get_or_insert_with(|| Total::of(&mut key.reference));
         }
+        if let Some(policy) = self.set.get(policy).filter(|policy| policy.credits) {
+            key.prepaid.get_or_insert_with(|| Box::new(Prepaid::new(policy))).pass(now);
+        }
         if is_used_quota && key.reference.is_new() {
             self.coverage.count(Fault::CalendarWindowEnded);
         }
         Some(key)
     }
 
+    /// Returns the state of a key at the time of the last command, if its policy has credits.
+    fn prepaid(&mut self, policy: PolicyId, key: Fingerprint) -> Option<&mut Prepaid> {
+        if !self.policy(policy)?.credits {
+            return None;
+        }
+        self.key(policy, key, self.now)?.prepaid.as_deref_mut()
+    }
+
     /// Settles `charge` at `actual` or else refunds it, and counts whether the key changed.
     fn correct(&mut self, receipt: Position, charge: &Charge, actual: Option<u64>) {
+        let (now, coverage) = (self.now, self.coverage.clone());
+        // A key with credits is never skipped for lack of memory.
+        if let Some(prepaid) = self.prepaid(charge.policy, charge.key) {
+            let changed = prepaid.correct(receipt, actual, now, &coverage);
+            *self.changed_limits.entry(receipt).or_default() += usize::from(changed);
+            return;
+        }
         let Some(open) = self.open.get(&(receipt, charge.policy, charge.key)).cloned() else { return };
         if self.skipped.contains(&(charge.policy, charge.key)) {
             return;
@@ -403,6 +434,10 @@ impl Model {
             for key in self.states_of(policy.id) {
                 key.update(|key| key.pass(now));
                 key.update(|key| key.change_policy(policy));
+                if let Some(prepaid) = &mut key.prepaid {
+                    prepaid.pass(now);
+                    prepaid.meter.change_policy(policy);
+                }
             }
         }
         self.keys.retain(|(id, _), _| set.get(*id).is_some());

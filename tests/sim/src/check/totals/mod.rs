@@ -189,7 +189,7 @@ impl Audit {
                 rows::check_listing(ended, listing, &self.rows, step, rows)?;
                 0
             }
-            Told::Subscribed(..) | Told::Overridden(_) => 0,
+            Told::Subscribed(..) | Told::Overridden(_) | Told::Credited(..) | Told::Balances(_) => 0,
         };
         Ok((units, units))
     }

@@ -4,7 +4,7 @@ use quorate_proto::v1::{UsageResponse, WindowUsage};
 
 use crate::check::CheckResult;
 use crate::workload::billing::Step;
-use crate::workload::billing::policies::BILLED;
+use crate::workload::billing::policies::{BILLED, PREPAID};
 
 /// The number of final windows that a key keeps.
 const FINAL_ROWS: usize = 3;
@@ -35,7 +35,8 @@ pub(super) fn check_times<'a>(policy: &str, rows: &'a [WindowUsage]) -> Result<&
     if running.end_us % 1_000_000 != 0 {
         return Err("the running total has the window of an override that has an end".to_owned());
     }
-    let (_, final_after_ms) = BILLED.iter().find(|(name, _)| *name == policy).expect("the policy is billed");
+    let (_, final_after_ms) =
+        BILLED.into_iter().chain(PREPAID).find(|(name, _)| *name == policy).expect("the policy is billed");
     for row in over {
         let is_in_time = |final_at| if row.ended { final_at < running.end_us } else { final_at > running.start_us };
         if row.ended == row.closing || !final_after_ms.iter().any(|ms| is_in_time(row.end_us + ms * 1_000)) {

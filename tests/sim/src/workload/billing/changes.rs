@@ -1,4 +1,4 @@
-//! The operator's part of a customer's life: resets, overrides, changes of the plan, and listings.
+//! The operator's part of a customer's life: resets, overrides, changes of the plan, credits, and listings.
 //!
 //! The first attempt of some changes is delayed: it arrives steps after a resent one was acknowledged.
 
@@ -12,7 +12,7 @@ use tonic::Status;
 
 use super::customer::Answers;
 use super::door::{ATTEMPT_TIMEOUT, Attempt, CLIENT_TIMEOUT, Door};
-use super::policies::{MIN_LASTING_LIMIT, PLANS};
+use super::policies::{MIN_LASTING_LIMIT, PLANS, TOPPED_UP};
 use super::{Account, Told};
 use crate::common::coverage::Fault;
 use crate::environment::clock::EPOCH;
@@ -55,6 +55,9 @@ impl Operator {
     /// Makes the change of one step, if any.
     pub(super) async fn act(&mut self, accounts: &[Account; 2]) -> Answers {
         let account = &accounts[usize::from(self.door.one_in(5))];
+        if account.is_prepaid() {
+            return Box::pin(self.act_on_prepaid(account)).await;
+        }
         // A call with several keys on one shard keeps other records than a call with one.
         let mut keys = vec![account.key.clone()];
         keys.extend(self.door.one_in(3).then(|| format!("{}/other", account.key)));
@@ -68,7 +71,7 @@ impl Operator {
                 Told::Overridden(None)
             }
             6..12 => {
-                let told = self.change_plan(keys).await;
+                let told = self.change_plan(keys, true).await;
                 return accounts.iter().map(|account| (account.policy, told.clone())).collect();
             }
             12 => {
@@ -84,6 +87,16 @@ impl Operator {
             _ => return Answers::new(),
         };
         vec![(account.policy, told)]
+    }
+
+    async fn act_on_prepaid(&mut self, account: &Account) -> Answers {
+        self.door.pause(100).await;
+        match self.door.random.random_range(0..10) {
+            0..5 => vec![(account.policy, self.door.change_credits(account).await)],
+            // The reference model does not order changes by `as_of`.
+            5..8 => vec![(TOPPED_UP, self.change_plan(vec![account.key.clone()], false).await)],
+            _ => Answers::new(),
+        }
     }
 
     async fn make(&mut self, change: Change) -> Option<v1::Subscription> {
@@ -129,10 +142,16 @@ impl Operator {
         Told::Overridden(if lifetime_us.is_none() { value.limit } else { None })
     }
 
-    async fn change_plan(&mut self, keys: Vec<String>) -> Told {
+    async fn change_plan(&mut self, keys: Vec<String>, may_have_as_of: bool) -> Told {
         let now_us = EPOCH + self.door.app.now();
         let random = &mut self.door.random;
-        let draw = |key| plan_change_to_wire(&with_options(draw_change(random, key, &PLANS, now_us), random, now_us));
+        let draw = |key| {
+            let mut change = with_options(draw_change(random, key, &PLANS, now_us), random, now_us);
+            if !may_have_as_of {
+                change.as_of = None;
+            }
+            plan_change_to_wire(&change)
+        };
         let changes: Vec<_> = keys.into_iter().map(draw).collect();
         let own = changes[0].clone();
         let current = self.make(Change::Plan(v1::PlanChangeRequest { changes, ..Default::default() })).await;

@@ -15,7 +15,7 @@ use tonic::{Code, Status};
 
 use super::customer::Answers;
 use super::door::{Attempt, CLIENT_TIMEOUT, Door};
-use super::policies::DISABLED;
+use super::policies::{DISABLED, WALLET};
 use super::{Account, Told};
 use crate::common::coverage::Fault;
 use crate::workload::history::LimitRequest;
@@ -145,7 +145,7 @@ impl Caller {
         }
         let call = self.draw(accounts);
         let (answers, handle) = match self.door.random.random_range(0..9) {
-            0 => return vec![(first.policy, self.adjust(call.id, first.name()).await)],
+            0 => return vec![(first.policy, self.adjust(call.id, first).await)],
             1..4 => self.ask_client(&call).await.unwrap_or_else(|error| (call.failed(error.may_have_charged()), None)),
             _ => self.ask_nodes(&call).await,
         };
@@ -170,7 +170,8 @@ impl Caller {
         if second.may_grow() && door.one_in(3) {
             limits.push(own(second.policy, door.random.random_range(1..9)));
         }
-        if door.one_in(4) {
+        // A full shard may refuse this new key.
+        if !first.is_prepaid() && door.one_in(4) {
             limits.push(own(TAGS, 1));
         }
         if door.one_in(4) {
@@ -191,6 +192,10 @@ impl Caller {
             Verdict::Decided(decision, handle) => (decision, handle),
             Verdict::Aborted { may_have_charged } => return (call.failed(may_have_charged), None),
         };
+        if decision.allowed && call.limits.iter().any(|one| one.policy == WALLET) {
+            let shards = || decision.limits.iter().filter_map(|it| Some(it.receipt?.shard));
+            self.door.app.coverage.add(Fault::CreditsSpentAcrossShards, (shards().min() != shards().max()).into());
+        }
         let has_one_key = call.limits.iter().all(|one| one.key == call.limits[0].key);
         let told = |policy: &str, cost| {
             let limit = decision.limits.iter().find(|it| it.policy == policy && it.charged)?;
@@ -252,8 +257,10 @@ impl Caller {
         }
     }
 
-    async fn adjust(&mut self, id: String, v1::NamedKey { policy, key }: v1::NamedKey) -> Told {
-        let units = self.door.random.random_range(1..7) * if self.door.one_in(3) { -1 } else { 1 };
+    async fn adjust(&mut self, id: String, account: &Account) -> Told {
+        let v1::NamedKey { policy, key } = account.name();
+        let units =
+            self.door.random.random_range(1..7) * if !account.is_prepaid() && self.door.one_in(3) { -1 } else { 1 };
         let call = Some(v1::LimitsAdjustRequest { policy, key, units, ..Default::default() });
         let adjust = move |to: Attempt| async move {
             Requests::adjust(&to.node.limits(), to.request(v1::AdjustWithId { request: to.request_id(id), call })).await

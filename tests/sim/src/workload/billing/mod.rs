@@ -5,15 +5,19 @@
 //! Invariants, which let the [checker](crate::check::totals) demand an exact sum after every step:
 //! - A call that can be repeated is repeated until its outcome is known. Any other unknown outcome ends the steps.
 //! - A step adds at most one row, and only if that cannot push out a row that has not been read as final.
+//! - A *prepaid* customer, whose policies have credits, first adds a lot under each, so no later use may fail for memory.
+//!   It gets no reset, after which no listing would show a total's credits, and no negative adjustment.
 
 mod changes;
 mod charges;
 mod customer;
 mod door;
+mod lots;
 pub mod policies;
 
 use std::ops::RangeInclusive;
 
+use quorate_core::CreditChange;
 use quorate_proto::v1;
 
 /// The ledger of one key under one policy.
@@ -27,6 +31,17 @@ pub struct Account {
     pub steps: Vec<Step>,
 }
 
+impl Account {
+    /// Returns the answers of all steps.
+    pub fn answers(&self) -> impl Iterator<Item = &Told> {
+        self.steps.iter().flat_map(|step| &step.told)
+    }
+
+    fn is_prepaid(&self) -> bool {
+        policies::PREPAID.iter().any(|(name, _)| *name == self.policy)
+    }
+}
+
 /// Concurrent calls, and the read that followed their answers.
 #[derive(Debug, Default)]
 pub struct Step {
@@ -34,6 +49,8 @@ pub struct Step {
     pub told: Vec<Told>,
     /// The key's final and closing windows, and then its running one.
     pub rows: Vec<v1::WindowUsage>,
+    /// The key's balance and lots, if its policy has credits.
+    pub credits: Option<v1::KeyCredits>,
 }
 
 /// The meaning of an answer for one account.
@@ -68,4 +85,8 @@ pub enum Told {
     Overridden(Option<u64>),
     /// A listing of the policy's final windows, or else of its running ones, had these rows of the key.
     Listed(bool, v1::UsageResponse),
+    /// This add or void was acknowledged.
+    Credited(CreditChange, v1::CreditsChangeResponse),
+    /// A listing of the policy's balances had these for the key.
+    Balances(Vec<i64>),
 }

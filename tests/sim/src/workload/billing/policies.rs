@@ -10,6 +10,12 @@ pub const BILLED: [(&str, [i64; 4]); 3] = [
     ("billed-closing", [2_000, 3_500, 1_500, 2_000]),
     ("billed-daily", [2_000, 2_000, 0, 3_000]),
 ];
+/// A calendar with a small allowance, plans and credits.
+pub(super) const TOPPED_UP: &str = "prepaid-daily";
+/// A policy with credits, but no allowance and no plans. One of its windows ends 14 s into a run.
+pub const WALLET: &str = "prepaid-wallet";
+/// The policies with credits, in the form of [`BILLED`].
+pub const PREPAID: [(&str, [i64; 4]); 2] = [(TOPPED_UP, [3_600_000; 4]), (WALLET, [3_600_000; 4])];
 /// A policy that decisions leave out, although callers list it.
 pub(super) const DISABLED: &str = "unbilled";
 /// The plans. The second has its own short window, and the third is unlimited.
@@ -19,16 +25,41 @@ pub const MIN_LASTING_LIMIT: u64 = 1_000;
 
 /// Returns the customers' policies after `changes` changes.
 pub(in crate::workload) fn policies(changes: usize) -> impl Iterator<Item = PolicyDef> {
+    billed(changes).into_iter().chain([disabled()])
+}
+
+/// Returns the prepaid customers' policies after `changes` changes.
+pub(in crate::workload) fn prepaid(changes: usize) -> [PolicyDef; 3] {
+    let mut topped_up = PolicyDef::new(TOPPED_UP, daily([4, 0, 9][changes % 3]));
+    for (plan, limit) in PLANS.into_iter().zip([Some(2), Some([12, 7][changes % 2]), None]) {
+        let mut numbers = Override::default();
+        numbers.limit = limit;
+        numbers.unlimited = limit.is_none();
+        topped_up.set_plan(PlanLimit::new(plan, numbers));
+    }
+    let mut wallet = PolicyDef::new(WALLET, AlgorithmDef::FixedWindow { limit: 0, window: secs(60) });
+    for policy in [&mut topped_up, &mut wallet] {
+        policy.record_usage = true;
+        policy.credits = true;
+    }
+    [topped_up, wallet, disabled()]
+}
+
+fn daily(limit: u64) -> AlgorithmDef {
+    AlgorithmDef::calendar_window(limit, Calendar::new(Period::Day, "UTC").expect("the time zone exists"))
+}
+
+fn disabled() -> PolicyDef {
     let mut disabled = PolicyDef::new(DISABLED, AlgorithmDef::FixedWindow { limit: 1, window: secs(1) });
     disabled.mode = Mode::Disabled;
-    billed(changes).into_iter().chain([disabled])
+    disabled
 }
 
 fn billed(changes: usize) -> [PolicyDef; 3] {
     BILLED.map(|(name, final_after_ms)| {
         let is_calendar = name == BILLED[2].0;
         let algorithm = if is_calendar {
-            AlgorithmDef::calendar_window(40, Calendar::new(Period::Day, "UTC").expect("the time zone exists"))
+            daily(40)
         } else {
             AlgorithmDef::FixedWindow { limit: 15, window: secs([1, 1, 2][changes % 3]) }
         };
