@@ -70,9 +70,14 @@ pub fn billing_log() -> (Vec<ShardEntry>, Shard) {
         batch(2, vec![check(0), check(1)]),
         install(2, 2, "2h"),
     ];
+    let shard = replayed(&log);
+    (log, shard)
+}
+
+pub(crate) fn replayed(log: &[ShardEntry]) -> Shard {
     let mut shard = Shard::new(ShardId(1), HashRange::WHOLE);
-    for (index, entry) in (1..).map(Index).zip(&log) {
+    for (index, entry) in (1..).map(Index).zip(log) {
         shard.apply_log_entry(Term(1), index, entry, false).expect("the entry is valid");
     }
-    (log, shard)
+    shard
 }

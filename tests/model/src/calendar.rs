@@ -82,6 +82,21 @@ impl Calendar {
             )
     }
 
+    /// Returns the start and the end of the window that contains `t`.
+    pub(crate) fn bounds(&self, t: Time) -> (Time, Time) {
+        let end = self.end_after(t);
+        let (mut outside, mut inside) = (t - 400 * 86_400_000_000, t);
+        while inside - outside > 1 {
+            let middle = outside + (inside - outside) / 2;
+            if self.end_after(middle) == end {
+                inside = middle;
+            } else {
+                outside = middle;
+            }
+        }
+        (inside, end)
+    }
+
     fn starts(&self, date: Date) -> bool {
         let usual = |day: u8| civil::date(2024, 1, day as i8);
         let first = self.anchor.map(DateTime::date).unwrap_or(match self.period {

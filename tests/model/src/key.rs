@@ -42,6 +42,8 @@ pub struct Key {
     blocked_until: Option<Time>,
     /// The number of resets, and of changes of the effective algorithm, window or rate.
     epoch: u64,
+    /// The epoch that began with the last erasure.
+    first_epoch: u64,
     /// The end and the total of each ended window that had usage, if they are kept.
     totals: Option<Vec<(Time, u128)>>,
     /// The parts per million of each check's limit that forfeits have taken in the policy's window, and its end.
@@ -65,6 +67,7 @@ impl Key {
             usage: Limiter::new(policy),
             blocked_until,
             epoch: 0,
+            first_epoch: 0,
             totals,
             forfeited: None,
             key_forfeited: None,
@@ -334,7 +337,18 @@ impl Key {
     /// Makes the key start again as `unused`, the state of its policy's unused keys. Unlike a reset, an eviction voids
     /// no charge.
     pub fn evict(&mut self, unused: &Key) {
-        *self = Key { epoch: self.epoch, version: self.version, ..unused.clone() };
+        *self = Key { epoch: self.epoch, first_epoch: self.first_epoch, version: self.version, ..unused.clone() };
+    }
+
+    /// Makes the key start again as `unused`. Corrections of its earlier charges then do nothing.
+    pub fn erase(&mut self, unused: &Key) {
+        self.evict(unused);
+        self.epoch += 1;
+        self.first_epoch = self.epoch;
+    }
+
+    pub(crate) fn is_erased(&self, charge: &Charge) -> bool {
+        charge.epoch < self.first_epoch
     }
 
     /// Returns whether the key has the same usage as `other`.
@@ -357,6 +371,9 @@ impl Key {
 
     /// Settles a reservation with its `actual` cost.
     pub fn settle(&mut self, charge: &Charge, actual: u64) {
+        if self.is_erased(charge) {
+            return;
+        }
         let (now, is_void) = (self.now, self.is_void(charge));
         self.update(|usage| usage.settle(now, charge, actual, is_void));
     }
@@ -412,6 +429,32 @@ impl Key {
         change.end_period && is_named && matches!(self.policy, Rule::Calendar { .. })
     }
 
+    /// Returns `change`, which comes from a sync, with the `end_period` that it has under `policy`.
+    pub fn synced(&self, change: &ScheduledChange, policy: &PolicyDef) -> ScheduledChange {
+        let (old, new) = (self.assignment.as_ref(), change.assignment.as_ref());
+        let t = Time::from(change.at.0);
+        let bounds =
+            |assignment: Option<&Assignment>| match self.billing_rule(Key::planned(assignment, policy).as_ref()) {
+                Rule::Calendar { calendar, .. } => Some(calendar.bounds(t)),
+                Rule::FixedWindow { window, .. } => Some((t - t % window, t - t % window + window)),
+                _ => None,
+            };
+        // Plans can have windows and anchors of their own, which end nothing.
+        let anchor_matters = |plan: &Assignment| {
+            let [from, to] = [old, new].map(|it| plan.clone().with_anchor(it.and_then(|it| it.anchor)));
+            from != to && bounds(Some(&from)) != bounds(Some(&to))
+        };
+        let mut change = change.clone();
+        change.end_period =
+            new.is_none() || (old.into_iter().chain(new).any(anchor_matters) && bounds(old) != bounds(new));
+        change
+    }
+
+    fn billing_rule(&self, planned: Option<&Override>) -> Rule {
+        let lasting = self.overridden.iter().filter(|value| value.until.is_none());
+        planned.into_iter().chain(lasting).fold(self.policy, Rule::overridden)
+    }
+
     /// Advances to the instant of `change`, which gives the key another assignment, and applies it.
     pub fn change_plan(&mut self, change: &ScheduledChange, policy: &PolicyDef, top_up: bool) {
         self.pass(change.at.0.into());
@@ -425,8 +468,7 @@ impl Key {
 
     /// Returns the end of the billing period, if the policy has a calendar. An override that has an end does not move it.
     pub fn period_end(&self) -> Option<Time> {
-        let lasting = self.overridden.iter().filter(|value| value.until.is_none());
-        let rule = self.planned.iter().chain(lasting).fold(self.policy, Rule::overridden);
+        let rule = self.billing_rule(self.planned.as_ref());
         let (end, _) = Limiter::new(rule).idle_until(self.now).window_total()?;
         matches!(self.policy, Rule::Calendar { .. }).then_some(end)
     }

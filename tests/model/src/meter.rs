@@ -272,6 +272,9 @@ impl Meter {
 
     /// Corrects `charge` to `actual`, which is 0 for a refund. Returns whether a total has changed.
     pub fn correct(&mut self, charge: &Charge, actual: u64) -> bool {
+        if self.key().is_erased(charge) {
+            return false;
+        }
         let units = actual as i64 - charge.cost as i64;
         if units >= 0 {
             self.adjust(units);
@@ -308,6 +311,15 @@ impl Meter {
         self.number += 1;
         self.keys().for_each(Key::reset);
         used
+    }
+
+    /// Removes the key's plan, override, totals and credits. [`unlisted_credits`](Self::unlisted_credits) starts again at 0.
+    pub fn erase(&mut self) {
+        let mut unused = Meter::new(&self.policy);
+        unused.pass(self.now);
+        let mut billed = self.key().clone();
+        billed.erase(&unused.billed);
+        *self = Meter { billed, wallet: self.wallet.erased(), ..unused };
     }
 
     /// Replaces or removes the override.

@@ -3,10 +3,10 @@
 #![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
 
 use quorate_core::{
-    Answer, Assign, Assignment, Charge, Check, CheckKind, CommandList, Cost, Decision, Fingerprint, Floor, HashRange,
-    Index, KeyStatus, Limit, LimitOptions, Micros, PlanChange, PolicyChange, PolicyDef, PolicyDefs, PolicyId,
-    PolicyVersion, Position, RingSecret, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret,
-    Term,
+    Answer, Assign, Assignment, Charge, Check, CheckKind, CommandList, Cost, Decision, Erase, Fingerprint, Floor,
+    HashRange, Index, KeyStatus, Limit, LimitOptions, Micros, PlanChange, PlanSync, PolicyChange, PolicyDef,
+    PolicyDefs, PolicyId, PolicyVersion, Position, RingSecret, Shard, ShardCommand, ShardEntry, ShardId, ShardVersion,
+    Stamp, TableSecret, Term,
 };
 
 const RING: RingSecret = RingSecret([1; 16]);
@@ -80,6 +80,21 @@ pub fn assign(key: usize, assignment: Option<Assignment>, top_up: bool) -> Shard
 /// Returns the command for `change`.
 pub fn plan_command(change: PlanChange) -> Assign {
     Assign::new(&RING, &TABLE, change)
+}
+
+/// Returns the command that syncs the key with this index.
+pub fn sync_command(key: usize, sync: PlanSync) -> Assign {
+    Assign::sync(&RING, &TABLE, &key_text(key), sync)
+}
+
+/// Returns the command that reads the revision of the key with this index.
+pub fn revision_command(key: usize) -> Assign {
+    Assign::read_revision(&RING, &TABLE, &key_text(key))
+}
+
+/// Returns the command that erases the key with this index.
+pub fn erase_command(key: usize) -> Erase {
+    Erase::new(&RING, &TABLE, &key_text(key))
 }
 
 impl Subject {

@@ -1,6 +1,6 @@
-//! The model of a key's assignment and its scheduled change, for changes without `as_of`.
+//! The model of a key's assignment and its scheduled change, for syncs and for changes without `as_of`.
 
-use quorate_core::{Assignment, ChangeTime, PlanChange, ScheduledChange, Stamp, Subscription};
+use quorate_core::{Anchor, Assignment, ChangeTime, PlanChange, PlanSync, ScheduledChange, Stamp, Subscription};
 
 use crate::numbers::Time;
 
@@ -38,6 +38,25 @@ impl Subscriber {
             self.0.scheduled.insert(ScheduledChange::new(at, new.cloned())).end_period = change.end_period;
         }
         true
+    }
+
+    /// Returns the two [requests](Self::request) that `sync` amounts to at `now`: the present state, and the next change or an
+    /// unscheduling. [`Key::synced`](crate::Key::synced) decides which windows they end.
+    pub fn changes_of(&self, sync: &PlanSync, now: Stamp) -> [PlanChange; 2] {
+        let key = &*self.0.key;
+        let change = |plan: Option<&str>, anchor: Option<Anchor>| match plan {
+            Some(plan) => PlanChange::assign(Assignment::new(key, plan).with_anchor(anchor)),
+            None => PlanChange::unassign(key),
+        };
+        let anchor = sync.anchor.or(self.0.assignment.as_ref().and_then(|it| it.anchor));
+        let present = change(sync.plan.as_deref(), anchor);
+        let Some(next) = &sync.next else { return [present, PlanChange::unschedule(key)] };
+        if next.at == ChangeTime::Now || matches!(next.at, ChangeTime::At { instant, .. } if instant <= now) {
+            return [change(next.plan.as_deref(), next.anchor.or(anchor)), PlanChange::unschedule(key)];
+        }
+        // A key loses its anchor with its plan.
+        let kept = if sync.plan.is_some() { anchor } else { sync.anchor };
+        [present, change(next.plan.as_deref(), next.anchor.or(kept)).with_at(next.at)]
     }
 
     /// Puts the scheduled change in force if it is due by `t`. Returns it, unless it changes nothing.

@@ -51,6 +51,8 @@ pub struct Wallet {
     lots: Vec<Lot>,
     /// By the number of the total, so the oldest is first.
     accounts: BTreeMap<u64, Account>,
+    /// The time until which the ID of each erased lot is remembered.
+    erased: BTreeMap<String, Time>,
 }
 
 impl Wallet {
@@ -107,10 +109,24 @@ impl Wallet {
         self.lots.iter().position(|lot| lot.id == id && lot.is_kept(self.now))
     }
 
+    /// Returns the wallet after an erasure.
+    pub(crate) fn erased(&self) -> Wallet {
+        let mut erased = self.erased.clone();
+        erased.extend(self.lots().into_iter().map(|lot| (lot.id, self.now + ID_TTL)));
+        Wallet { now: self.now, erased, ..Wallet::default() }
+    }
+
+    fn is_erased(&self, id: &str) -> bool {
+        self.erased.get(id).is_some_and(|until| self.now < *until)
+    }
+
     /// Adds a lot. Returns whether that changed anything, or `None` if it is invalid.
     pub(crate) fn add(&mut self, id: &str, units: u64, expires: Option<Time>) -> Option<bool> {
         if units == 0 {
             return None;
+        }
+        if self.is_erased(id) {
+            return Some(false);
         }
         if let Some(known) = self.find(id) {
             return [0, units].contains(&self.lots[known].units).then_some(false);
@@ -129,6 +145,7 @@ impl Wallet {
                 self.lots[known].voided_at = Some(now);
                 self.lots[known].active_at = now;
             }
+            None if self.is_erased(id) => return false,
             None => {
                 self.lots.push(Lot {
                     id: id.into(),

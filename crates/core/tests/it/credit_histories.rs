@@ -7,10 +7,10 @@ use std::collections::BTreeMap;
 use quorate_core::policy::file;
 use quorate_core::*;
 use quorate_law::random::Random;
-use quorate_law::subject::{Subject, fingerprint, key_text, plan_command};
+use quorate_law::subject::{Subject, erase_command, fingerprint, key_text, plan_command, sync_command};
 use quorate_law::{Meter, Subscriber};
 
-use crate::fixture::{DAY, MINUTE, decision};
+use crate::fixture::{DAY, MINUTE, decision, invalid};
 use crate::totals::total;
 
 const TTL: Micros = Micros(60 * MINUTE);
@@ -32,6 +32,12 @@ struct Customer {
     subscriber: Subscriber,
     /// The units of the adds that the shard has reported as changes.
     added: [u64; 2],
+    /// The balances that erasures have reported, and the units that were spent or lost before them.
+    erased: [i64; 2],
+    /// The lowest ID of a lot. An erasure raises it, or nearly every later add would be a repeat.
+    first_id: u64,
+    /// Whether the next change of the plan comes from a sync.
+    is_synced: bool,
     /// The number in the newest ID of a lot.
     newest_lot: u64,
     open: Vec<Open>,
@@ -71,6 +77,9 @@ impl Customer {
             meters,
             subscriber,
             added,
+            erased: [0; 2],
+            first_id: 0,
+            is_synced: false,
             newest_lot: 3,
             open,
             cases,
@@ -98,7 +107,7 @@ impl Customer {
         let (policy, key) = (self.policies[i].id, fingerprint(i, 0));
         self.advance(i);
         self.compare(i);
-        match self.random.up_to(49) {
+        match self.random.up_to(51) {
             0..=13 => self.check(i),
             14..=16 => self.check_and_refund(i),
             17..=25 => self.correct_any(),
@@ -124,6 +133,8 @@ impl Customer {
             }
             47 => self.subject.split(Stamp(self.now), self.random.one_in(2)),
             48 => self.subject.restart(),
+            49 => self.sync(),
+            50 if self.random.one_in(3) => self.erase(),
             _ => (0..16).for_each(|_| drop(self.subject.operate(Stamp(self.now), ShardCommand::Tick))),
         }
         (0..2).for_each(|i| self.compare(i));
@@ -155,9 +166,10 @@ impl Customer {
     fn pass(&mut self, t: i64) {
         self.now = t;
         let due = self.subscriber.take_due(Stamp(t));
-        for meter in &mut self.meters {
+        for (meter, policy) in self.meters.iter_mut().zip(&self.policies) {
             if let Some(due) = &due {
-                meter.change_plan(due);
+                let due = if self.is_synced { meter.key().synced(due, policy) } else { due.clone() };
+                meter.change_plan(&due);
             }
             meter.pass(t.into());
         }
@@ -167,7 +179,7 @@ impl Customer {
         let is_new = self.random.one_in(2);
         self.newest_lot += u64::from(is_new);
         let number = if is_new { self.newest_lot } else { self.newest_lot - self.random.up_to(3) };
-        let id = (number % 12).to_string();
+        let id = (self.first_id + number % 12).to_string();
         let units = if self.random.one_in(8) { self.random.up_to(2) } else { 3 + number % 12 };
         let add = CreditChange::add(key_text(0), id.as_str(), units);
         let change = match self.random.up_to(if is_new { 4 } else { 8 }) {
@@ -282,9 +294,52 @@ impl Customer {
         };
         let change = change.with_end_period(self.random.one_in(2));
         let change = if self.random.one_in(3) { change.with_at(Stamp(self.now + MINUTE)) } else { change };
+        self.is_synced &= change.assignment() == self.subscriber.0.assignment.as_ref();
         assert!(self.subscriber.request(&change, Stamp(self.now), |_| None));
         self.pass(self.now);
         assert!(matches!(self.run(plan_command(change).into()).1, Answer::Undone(_)));
+    }
+
+    fn sync(&mut self) {
+        // A period that ends must have a length.
+        self.pass(self.now + 1);
+        let plans = [None, Some("pro"), Some("pro"), Some("max")];
+        let anchors = [None, Anchor::new(0, true), Anchor::new(3_601, true)];
+        let at = Stamp(self.now + self.random.pick(&[0, MINUTE, DAY]));
+        let next = NextPlan::new(self.random.pick(&plans), at).with_anchor(self.random.pick(&anchors));
+        let sync = PlanSync::new(self.random.pick(&plans)).with_anchor(self.random.pick(&anchors));
+        let sync = sync.with_next(self.random.one_in(2).then_some(next));
+        self.is_synced = true;
+        for change in self.subscriber.changes_of(&sync, Stamp(self.now)) {
+            assert!(self.subscriber.request(&change, Stamp(self.now), |_| None));
+            self.pass(self.now);
+        }
+        assert!(matches!(self.run(sync_command(0, sync).into()).1, Answer::Undone(_)));
+    }
+
+    fn erase(&mut self) {
+        let erased = self.subject.shard().erasure(Stamp(self.now), &erase_command(0)).unwrap();
+        let mut needs_force = false;
+        for i in 0..2 {
+            let held =
+                erased.policies.iter().find(|it| it.policy == self.policies[i].name).cloned().unwrap_or_default();
+            let totals =
+                Vec::from_iter(self.meters[i].totals().iter().map(|it| it.used as u64).filter(|used| *used > 0));
+            assert_eq!([held.totals, held.used], [totals.len() as u64, totals.iter().sum::<u64>()]);
+            assert_eq!(held.lots, self.meters[i].wallet().lots().len() as u64);
+            needs_force |= !totals.is_empty() || held.balance != 0;
+            let gone = self.spent_or_lost(i);
+            self.erased[i] += held.balance + gone;
+            self.cases.extend((held.balance != 0).then_some("erased balance"));
+            self.meters[i].erase();
+        }
+        self.subscriber = Subscriber::new(&key_text(0));
+        self.first_id += 9;
+        if needs_force {
+            assert_eq!(self.run(erase_command(0).into()).1, invalid(reasons::ERASE_NEEDS_FORCE));
+        }
+        let (_, answer) = self.run(erase_command(0).with_force(needs_force).into());
+        assert_eq!(answer, Answer::Undone((erased != Erased::default()).into()));
     }
 
     fn set_override(&mut self, i: usize) {
@@ -309,16 +364,23 @@ impl Customer {
         assert_eq!(answer.reset_after.0, if running.used > 0 { running.end as i64 - self.now } else { 0 });
     }
 
+    fn rows(&self, i: usize) -> Vec<WindowUsage> {
+        self.subject.shard().key_usage(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), b"").unwrap()
+    }
+
+    /// Returns the units that totals have taken, and that lots have lost, since the last erasure.
+    fn spent_or_lost(&self, i: usize) -> i64 {
+        let spent: u64 = self.rows(i).iter().map(|row| row.from_credits).sum();
+        (spent + lost(&self.credits(i)) + self.meters[i].unlisted_credits()) as i64
+    }
+
     fn compare(&self, i: usize) {
         let (meter, credits) = (&self.meters[i], self.credits(i));
-        let rows =
-            self.subject.shard().key_usage(Stamp(self.now), self.policies[i].id, fingerprint(i, 0), b"").unwrap();
-        assert_eq!(Vec::from_iter(rows.iter().map(total)), meter.totals());
+        assert_eq!(Vec::from_iter(self.rows(i).iter().map(total)), meter.totals());
         assert_eq!(credits.lots, meter.wallet().lots());
         assert_eq!(credits.balance, meter.wallet().balance(self.now.into()));
-        let spent: u64 = rows.iter().map(|row| row.from_credits).sum();
-        let gone = spent + lost(&credits) + meter.unlisted_credits();
-        assert_eq!(self.added[i] as i64, credits.balance + gone as i64, "the credits do not add up");
+        let gone = self.spent_or_lost(i) + self.erased[i];
+        assert_eq!(self.added[i] as i64, credits.balance + gone, "the credits do not add up");
     }
 }
 
@@ -329,7 +391,7 @@ fn lost(credits: &KeyCredits) -> u64 {
 #[test]
 fn credits_add_up_and_equal_those_of_the_model() {
     let mut counts = BTreeMap::<&str, u64>::new();
-    for seed in 0..if std::env::var_os("QUORATE_LONG").is_some() { 8_000 } else { 80 } {
+    for seed in 0..if std::env::var_os("QUORATE_LONG").is_some() { 10_000 } else { 100 } {
         let mut customer = Customer::new(seed);
         let run = std::panic::AssertUnwindSafe(|| (0..150).for_each(|_| customer.step()));
         let is_correct = std::panic::catch_unwind(run).is_ok();
@@ -338,5 +400,5 @@ fn credits_add_up_and_equal_those_of_the_model() {
             *counts.entry(case).or_default() += 1;
         }
     }
-    assert!(counts.len() == 6 && counts.values().all(|count| *count >= 10), "{counts:?}");
+    assert!(counts.len() == 7 && counts.values().all(|count| *count >= 10), "{counts:?}");
 }

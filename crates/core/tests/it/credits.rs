@@ -1,22 +1,22 @@
 //! Single cases of credits. `credit_histories` has random ones.
 
 use quorate_core::*;
-use quorate_law::subject::{fingerprint, key_text};
+use quorate_law::subject::{erase_command, fingerprint, key_text, revision_command, sync_command};
 
 use crate::fixture::{DAY, Fixture, MINUTE, POLICY, WINDOW, decision};
-use crate::plans::{charge, check, named, usage};
+use crate::plans::{charge, check, named, usage, with_policies};
 
 const PREPAID: &str = "algorithm = 'fixed_window', limit = 10, window = '1d', record_usage = true, credits = true";
 
-fn add(id: &str, units: u64) -> ShardCommand {
+pub(crate) fn add(id: &str, units: u64) -> ShardCommand {
     ShardCommand::credit(POLICY, fingerprint(0, 0), CreditChange::add(key_text(0), id, units))
 }
 
-fn void(id: &str) -> ShardCommand {
+pub(crate) fn void(id: &str) -> ShardCommand {
     ShardCommand::credit(POLICY, fingerprint(0, 0), CreditChange::void(key_text(0), id))
 }
 
-fn credited(answer: Answer) -> (bool, u64, i64) {
+pub(crate) fn credited(answer: Answer) -> (bool, u64, i64) {
     let credited = answer.credited().unwrap();
     (credited.changed, credited.units, credited.balance)
 }
@@ -26,7 +26,7 @@ fn balance(fixture: &Fixture) -> Option<i64> {
 }
 
 /// Makes a check that must be granted, and returns its refund.
-fn spend(fixture: &mut Fixture, cost: u64) -> ShardCommand {
+pub(crate) fn spend(fixture: &mut Fixture, cost: u64) -> ShardCommand {
     let CommandResult { receipt, answer, .. } = named(fixture, 0, ShardCommand::Check(check(0, cost)));
     let limit = decision(answer).limits.remove(0);
     assert!(limit.charged);
@@ -86,10 +86,7 @@ fn split_moves_lots_and_what_can_return_to_them() {
     let mut fixture = Fixture::new(PREPAID);
     fixture.operate(add("a", 100));
     let refund = spend(&mut fixture, 40);
-    fixture.index += 1;
-    let split = ShardEntry::Split { stamp: Stamp(0), child: ShardId(2), at: 1 };
-    fixture.shard.apply_log_entry(Term(1), Index(fixture.index), &split, true).unwrap();
-    let child = fixture.shard.take_child().unwrap();
+    let parent = fixture.continue_in_child();
     let listed = |shard: &Shard| -> Vec<(String, i64)> {
         shard
             .balances(Stamp(0), POLICY, Cursor::default(), 9)
@@ -98,8 +95,7 @@ fn split_moves_lots_and_what_can_return_to_them() {
             .map(|it| (it.key, it.balance))
             .collect()
     };
-    assert_eq!((listed(&fixture.shard), listed(&child)), (Vec::new(), vec![(key_text(0), 70)]));
-    fixture.shard = child;
+    assert_eq!((listed(&parent), listed(&fixture.shard)), (Vec::new(), vec![(key_text(0), 70)]));
     assert_eq!(fixture.operate(refund), Answer::Undone(1));
     assert_eq!(credited(fixture.operate(add("a", 100))), (false, 0, 100));
 }
@@ -142,9 +138,16 @@ fn running_total_keeps_what_credits_have_paid_when_the_policy_loses_them() {
 }
 
 #[test]
-fn credits_and_unblock_need_version_6() {
+fn credits_unblock_sync_and_erase_need_version_6() {
     let mut fixture = Fixture::at(ShardVersion::SUBSCRIPTIONS, &[WINDOW]);
-    for command in [add("a", 1), void("a"), ShardCommand::unblock(POLICY, fingerprint(0, 0))] {
+    for command in [
+        add("a", 1),
+        void("a"),
+        ShardCommand::unblock(POLICY, fingerprint(0, 0)),
+        revision_command(0).into(),
+        sync_command(0, PlanSync::new(None)).into(),
+        erase_command(0).into(),
+    ] {
         assert_invalid(fixture.shard.apply_command(Term(1), Index(3), Stamp(0), &command).answer, "cluster version 6");
     }
     fixture.apply(ShardEntry::Upgrade(ShardVersion::CREDITS));
@@ -165,4 +168,29 @@ fn wallet_with_one_lot_has_a_fixed_size_and_is_freed() {
     fixture.now = 41 * DAY;
     fixture.sweep();
     assert_eq!((fixture.shard.keys(), fixture.shard.usage().log_bytes), (0, 0));
+}
+
+#[test]
+fn snapshot_restores_while_a_due_change_to_a_longer_window_is_not_stored() {
+    let mut fixture = with_policies(&format!(
+        "policy = [{{ name = 'p', {PREPAID} }}]\nplan = [{{ name = 'pro', limits.p.window = '7d' }}]"
+    ));
+    fixture.now = 100 * DAY;
+    let sync = PlanSync::new(None).with_next(NextPlan::new(Some("pro"), Stamp(fixture.now + 1)));
+    for key in 0..3 {
+        fixture.operate(ShardCommand::credit(POLICY, fingerprint(0, key), CreditChange::add(key_text(key), "a", 100)));
+        charge(&mut fixture, key, 40);
+        fixture.operate(sync_command(key, sync.clone()).into());
+    }
+    // One microsecond lets the sweep store only one of the changes before the fixture restores its shard.
+    fixture.now += 1;
+    fixture.operate(ShardCommand::Tick);
+    assert_eq!(fixture.shard.plan_sizes().map(|(_, keys)| keys).sum::<u64>(), 1);
+    for key in 0..3 {
+        let rows = usage(&fixture, key);
+        assert_eq!(
+            Vec::from_iter(rows.iter().map(|row| (row.end.0, row.used, row.from_credits))),
+            [(105 * DAY, 40, 30)]
+        );
+    }
 }

@@ -148,6 +148,19 @@ impl Fixture {
         self.apply(ShardEntry::Forfeit { stamp: Stamp(self.now) });
     }
 
+    /// Splits the shard, and continues with the child, which gets all keys. Returns the parent.
+    pub(crate) fn continue_in_child(&mut self) -> Shard {
+        self.index += 1;
+        let split = ShardEntry::Split {
+            stamp: Stamp(self.now),
+            child: ShardId(self.index as u32),
+            at: self.shard.arc().start + 1,
+        };
+        self.shard.apply_log_entry(Term(1), Index(self.index), &split, true).unwrap();
+        let child = self.shard.take_child().unwrap();
+        std::mem::replace(&mut self.shard, child)
+    }
+
     /// Applies enough ticks for the sweep to visit every key.
     pub(crate) fn sweep(&mut self) {
         for _ in 0..3 {

@@ -29,3 +29,20 @@ fn key_keeps_400_totals_for_400_days() {
     }
     assert_eq!((fixture.shard.keys(), fixture.shard.usage().log_bytes), (0, 0));
 }
+
+#[test]
+fn first_keep_usage_under_40_days_warns_of_discarded_totals() {
+    let policy = |days: Option<i64>| {
+        let mut policy = PolicyDef::new("p", AlgorithmDef::FixedWindow { limit: 1, window: Micros(DAY) });
+        policy.record_usage = true;
+        policy.keep_usage = days.map(|days| Micros(days * DAY));
+        policy
+    };
+    let warning = "policy \"p\" sets keep_usage below the 40d that apply without it: older totals are discarded";
+    let mut old = policy(None);
+    assert_eq!(policy(Some(39)).change_warning(&old).as_deref(), Some(warning));
+    assert_eq!(policy(Some(40)).change_warning(&old), None);
+    assert_eq!(policy(Some(39)).change_warning(&policy(Some(7))), None);
+    old.record_usage = false;
+    assert_eq!(policy(Some(39)).change_warning(&old), None);
+}

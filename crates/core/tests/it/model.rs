@@ -204,6 +204,21 @@ fn scheduled_changes_of_several_limits() {
 }
 
 #[test]
+fn syncs_and_erasures_of_several_limits() {
+    let tally = run_histories("syncs_and_erasures_of_several_limits", |seed| {
+        let kinds = [Kind::FixedWindow, Random::new(!seed).pick(&KINDS)];
+        let history = History::new(Random::new(seed), &kinds, true)
+            .with_operations()
+            .with_plans()
+            .with_subscriptions()
+            .with_syncs();
+        if seed % 3 == 0 { history.with_escrow() } else { history }
+    });
+    let counts = [tally.syncs, tally.stale_syncs, tally.erasures, tally.periods_ended];
+    assert!(std::env::var_os("QUORATE_SEED").is_some() || counts.iter().all(|count| *count > 30), "{tally:?}");
+}
+
+#[test]
 fn floors_fixed_parts_and_blocks() {
     let tally = run_histories("floors_fixed_parts_and_blocks", |seed| {
         let random = &mut Random::new(!seed);

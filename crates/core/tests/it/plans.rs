@@ -17,11 +17,12 @@ const RECORDED: &str =
 ";
 
 pub(crate) fn install(fixture: &mut Fixture, text: &str) -> PolicyDef {
-    let policy = file::parse_file(text, "test").unwrap().defs.remove(0).with_id(POLICY);
-    let set = PolicyDefs::new(PolicyVersion(fixture.shard.policy_defs().version().0 + 1), [policy.clone()]);
+    let defs =
+        (POLICY.0..).zip(file::parse_file(text, "test").unwrap().defs).map(|(id, def)| def.with_id(PolicyId(id)));
+    let set = PolicyDefs::new(PolicyVersion(fixture.shard.policy_defs().version().0 + 1), defs);
     let entry = ShardEntry::Policies { stamp: Stamp(fixture.now), change: replacement(&set) };
     assert_eq!(fixture.apply(entry)[0].answer, Answer::Done);
-    policy
+    set.get(POLICY).unwrap().clone()
 }
 
 pub(crate) fn with_policies(text: &str) -> Fixture {

@@ -6,7 +6,7 @@ use quorate_law::subject::{fingerprint, key_text, plan_command};
 use crate::fixture::{DAY, Fixture, MINUTE, POLICY, SECOND, WINDOW, decision, invalid};
 use crate::plans::{charge, check, install, join, named, usage, with_policies};
 
-const HOUR: i64 = 60 * MINUTE;
+pub(crate) const HOUR: i64 = 60 * MINUTE;
 const BILLED: &str = "plan = [{ name = 'free', limits.p = {} }, { name = 'pro', limits.p.limit = 1000 }]
     [[policy]]
     name = 'p'
@@ -24,13 +24,13 @@ fn change(fixture: &mut Fixture, change: PlanChange) {
     assert_eq!(fixture.operate(plan_command(change).into()), Answer::Undone(1));
 }
 
-fn reserve(fixture: &mut Fixture, cost: u64) -> (Receipt, Charge) {
+pub(crate) fn reserve(fixture: &mut Fixture, cost: u64) -> (Receipt, Charge) {
     let result = named(fixture, 0, ShardCommand::Reserve { check: check(0, cost), ttl: Micros(HOUR) });
     assert!(decision(result.answer).allowed);
     (result.receipt, Charge { policy: POLICY, key: fingerprint(0, 0), cost: Cost::new(cost).unwrap(), mark: None })
 }
 
-fn settle(fixture: &mut Fixture, (receipt, charge): (Receipt, Charge), actual: u64) -> Answer {
+pub(crate) fn settle(fixture: &mut Fixture, (receipt, charge): (Receipt, Charge), actual: u64) -> Answer {
     let (charges, actual) = ([charge].into(), [Cost::new(actual).unwrap()].into());
     fixture.operate(ShardCommand::Settle {
         receipt: receipt.position(),
@@ -42,7 +42,7 @@ fn settle(fixture: &mut Fixture, (receipt, charge): (Receipt, Charge), actual: u
 }
 
 /// Returns the hours, the plan, the total and the stage of each listed window.
-fn rows(fixture: &Fixture) -> Vec<String> {
+pub(crate) fn rows(fixture: &Fixture) -> Vec<String> {
     let text = |it: WindowUsage| {
         let stage = if it.has_ended {
             " final"

@@ -136,6 +136,9 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     upgraded.apply_log_entry(Term(1), Index(4), &upgrade, false).expect("an upgrade is always valid");
     let first = [("new", written(&new)), ("young", lived(1, 3)), ("old", lived(2, 40)), ("older", lived(3, 80))];
     let third = [("version-3", upgraded), ("escrow", escrow_log(7, 30).1), ("limits", super::limits::shard())];
-    let fifth = [("subscriptions", written(&quorate_law::billing_log().1))];
-    first.into_iter().chain(third.map(|(name, shard)| (name, written(&shard)))).chain(fifth).collect()
+    let later = [
+        ("subscriptions", written(&quorate_law::billing_log().1)),
+        ("credits", written(&quorate_law::credits_log().1)),
+    ];
+    first.into_iter().chain(third.map(|(name, shard)| (name, written(&shard)))).chain(later).collect()
 }

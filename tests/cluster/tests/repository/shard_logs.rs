@@ -603,42 +603,30 @@ fn snapshot_in_the_credits_fixture_has_its_lots_its_debt_and_its_kept_totals() {
 }
 
 #[test]
+fn snapshot_in_the_credits_fixture_has_a_synced_change_a_revision_and_tombstones() {
+    let (log, mut restored) = verified(CREDITS_FIXTURE);
+    let (stamp, policy) = (restored.stamp(), PolicyId(1));
+    let next = restored.subscription(stamp, &subject::revision_command(2)).scheduled.expect("a next change");
+    assert_eq!((next.at, next.assignment), (Stamp(9 * DAY_US), None));
+    assert_eq!(restored.erasure(stamp, &subject::erase_command(4)), Ok(Erased::default()));
+
+    let (read, before) = log.split_last().expect("the log has entries");
+    let index = log.len() as u64;
+    let read = replayed(before).apply_log_entry(Term(1), Index(index), read, true).expect("the entry is valid");
+    let revision = read.groups[0][0].answer.revision().expect("the last entry reads a revision");
+    let sync = subject::sync_command(3, PlanSync::new(Some("pro")).with_revision(revision));
+    assert_eq!(restored.apply_command(Term(1), Index(index + 1), stamp, &sync.into()).answer, Answer::Undone(1));
+
+    let add =
+        ShardCommand::credit(policy, subject::fingerprint(0, 4), CreditChange::add(subject::key_text(4), "erased", 9));
+    assert_eq!(
+        restored.apply_command(Term(1), Index(index + 2), stamp, &add).answer.credited(),
+        Some(Credited::default())
+    );
+}
+
+#[test]
 #[ignore = "writes tests/fixtures/credits.tar.gz"]
 fn write_credits_fixture() {
-    let (version, policy) = (ShardVersion::CREDITS, PolicyId(1));
-    let install = |number: u64, day: i64, kept_days: i64| {
-        let mut def = PolicyDef::new("w", AlgorithmDef::FixedWindow { limit: 10, window: Micros(DAY_US) });
-        (def.record_usage, def.credits, def.keep_usage) = (true, true, Some(Micros(kept_days * DAY_US)));
-        let change = replacement(&PolicyDefs::new(PolicyVersion(number), [def.with_id(policy)]));
-        ShardEntry::Policies { stamp: Stamp(day * DAY_US), change }
-    };
-    let batch =
-        |day: i64, command: ShardCommand| ShardEntry::batch(version, Stamp(day * DAY_US), [CommandList::of([command])]);
-    let [buyer, debtor] = [0, 1].map(|key| subject::fingerprint(0, key));
-    let credit = |change| ShardCommand::credit(policy, buyer, change);
-    let add = |id: &str, units| CreditChange::add(subject::key_text(0), id, units);
-    let once = |number: u8, command: ShardCommand| {
-        let record = IdempotencyKey::new([number; 16], [0; 16], Retention::key_for(Micros(DAY_US)));
-        command.once(record).expect("a change can have a record").with_record_options(RecordOptions::new("(changes)"))
-    };
-    let limits = [Limit { policy, key: buyer, cost: Cost::new(15).expect("the cost is valid") }].into();
-    let check = ShardCommand::Check(Check { limits, ..Check::default() });
-    let mut log = vec![
-        ShardEntry::Upgrade(version),
-        install(1, 0, 90),
-        batch(0, credit(add("gift", 8).expires(Expiry::PeriodEnd))),
-        batch(0, credit(add("order", 100).expires(Stamp(30 * DAY_US)))),
-        batch(0, credit(add("disputed", 50))),
-    ];
-    log.extend((0..6).map(|day| batch(day, check.clone())));
-    log.extend([
-        batch(5, once(1, credit(CreditChange::void(subject::key_text(0), "disputed")))),
-        batch(5, ShardCommand::credit(policy, debtor, CreditChange::void(subject::key_text(1), "unknown"))),
-        batch(5, ShardCommand::Adjust { policy, key: debtor, units: 17, window: None }),
-        batch(5, ShardCommand::clear(policy, debtor)),
-        batch(5, ShardCommand::block(policy, debtor, Micros(DAY_US))),
-        batch(5, once(2, ShardCommand::unblock(policy, debtor))),
-        install(2, 5, 400),
-    ]);
-    write(CREDITS_FIXTURE, &log);
+    write(CREDITS_FIXTURE, &quorate_law::credits_log().0);
 }

@@ -8,14 +8,18 @@
 #![allow(clippy::unwrap_used, reason = "test support code fails by panicking")]
 
 mod checks;
+mod erasures;
 mod escrow;
 mod floors;
 mod operations;
 mod options;
 mod plans;
 mod subscriptions;
+mod syncs;
 
-use quorate_core::{AlgorithmDef, Cost, Micros, Mode, PolicyDef, PolicyId, Position, ShardVersion, Stamp, caps};
+use quorate_core::{
+    AlgorithmDef, Cost, Micros, Mode, PolicyDef, PolicyId, Position, Revision, ShardVersion, Stamp, caps,
+};
 
 use crate::charge::Charge;
 use crate::key::Key;
@@ -98,6 +102,12 @@ pub struct Tally {
     pub shorter_blocks: u64,
     /// Blocks that were lifted.
     pub unblocks: u64,
+    /// Syncs that were applied.
+    pub syncs: u64,
+    /// Syncs that were refused for their revision.
+    pub stale_syncs: u64,
+    /// Erasures that removed something.
+    pub erasures: u64,
 }
 
 /// A charge that can still be refunded or settled.
@@ -110,6 +120,15 @@ struct OpenCharge {
     /// Whether the key's limit may have been lowered since.
     is_limit_lowered: bool,
     model: Charge,
+}
+
+/// A reading of a key's revision.
+#[derive(Clone, Copy)]
+struct Reading {
+    revision: Revision,
+    /// The model's number for that revision.
+    number: u64,
+    at: i64,
 }
 
 /// A random sequence of events, applied to both a shard and the reference model.
@@ -131,6 +150,13 @@ pub struct History {
     has_floors: bool,
     /// Whether the events include the lifting of blocks.
     has_unblocks: bool,
+    /// Whether the events include syncs and erasures.
+    has_syncs: bool,
+    /// Whether the next change of each key comes from a sync.
+    is_synced: [bool; KEYS],
+    /// The number of each key's syncs, assignments, removals and erasures.
+    revisions: [u64; KEYS],
+    readings: [Option<Reading>; KEYS],
     subscribers: [Subscriber; KEYS],
     /// Whether the next change of each key tops up its buckets.
     tops_up: [bool; KEYS],
@@ -202,6 +228,10 @@ impl History {
             has_subscriptions: false,
             has_floors: false,
             has_unblocks: false,
+            has_syncs: false,
+            is_synced: [false; KEYS],
+            revisions: [0; KEYS],
+            readings: [None; KEYS],
             subscribers: std::array::from_fn(|key| Subscriber::new(&key_text(key))),
             tops_up: [false; KEYS],
             version: ShardVersion::FIRST,
@@ -228,6 +258,8 @@ impl History {
             48 if self.has_subscriptions => self.split(),
             49..=51 if self.has_floors => self.block(tally),
             52..=57 if self.has_unblocks => self.unblock(tally),
+            58..=67 if self.has_syncs => self.sync_event(tally),
+            68 | 69 if self.has_syncs => self.erase(tally),
             0..=69 => self.check(tally, false),
             70..=79 => self.undo(tally),
             80..=89 => self.check(tally, true),

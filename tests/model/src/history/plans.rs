@@ -8,7 +8,7 @@ use super::{History, KEYS, Tally};
 use crate::random::Random;
 use crate::subject::key_text;
 
-const PLANS: [&str; 2] = ["free", "pro"];
+pub(super) const PLANS: [&str; 2] = ["free", "pro"];
 
 /// Draws an anchor, often at the end of a month and at the hours at which clocks change.
 pub(super) fn random_anchor(random: &mut Random) -> Anchor {

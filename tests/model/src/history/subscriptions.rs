@@ -2,11 +2,12 @@
 //!
 //! The model applies a scheduled change at its instant. The shard computes its effect for reads, and stores it later.
 
-use quorate_core::{Answer, ChangeTime, PlanChange, Refusal, ShardVersion, Stamp, reasons};
+use quorate_core::{Answer, Assign, ChangeTime, PlanChange, Refusal, ShardVersion, Stamp, reasons};
 
 use super::operations::assert_refused;
 use super::{History, Tally, pace};
 use crate::subject::plan_command;
+use crate::subscriber::Subscriber;
 
 impl History {
     /// Adds scheduled changes, ends of periods and splits. Call it after [`with_plans`](Self::with_plans).
@@ -37,7 +38,7 @@ impl History {
 
     /// Sends `change` to the shard and to the model, and compares the key.
     pub(super) fn change_plan(&mut self, key: usize, change: PlanChange, top_up: bool, tally: &mut Tally) {
-        let (t, before) = (self.t(), self.subscribers[key].clone());
+        let before = self.subscribers[key].clone();
         let command = plan_command(change.clone()).with_top_up(top_up);
         let is_unknown = |plan: &str| self.policies.iter().all(|policy| policy.plan(plan).is_none());
         let is_other = change.assignment() != before.0.assignment.as_ref();
@@ -46,11 +47,7 @@ impl History {
         }
         (0..self.policies.len())
             .for_each(|policy| self.remove_override_unless_valid_with(policy, key, change.assignment()));
-        let period_end = |plan: &str| {
-            let named = self.policies.iter().zip(&self.keys).filter(|(policy, _)| policy.plan(plan).is_some());
-            named.filter_map(|(_, keys)| keys[key].period_end()).max()
-        };
-        if !self.subscribers[key].request(&change, t, period_end) {
+        if !self.request(key, &change) {
             let answer = self.operate(command.into());
             return assert!(
                 matches!(answer, Answer::Refused(Refusal::Invalid(text)) if text.contains("period")),
@@ -60,10 +57,27 @@ impl History {
         tally.assignments += 1;
         if is_other {
             self.tops_up[key] = top_up;
+            self.is_synced[key] = false;
         }
         self.apply_due_change(key, tally);
-        assert_eq!(self.operate(command.clone().into()), Answer::Undone((self.subscribers[key] != before).into()));
-        assert_eq!(self.subject.shard().subscription(t, &command), self.subscribers[key].0);
+        self.compare_change(key, &command, &before);
+    }
+
+    /// Gives `change` to the model. Returns `false` if it needs a period and has none.
+    pub(super) fn request(&mut self, key: usize, change: &PlanChange) -> bool {
+        let period_end = |plan: &str| {
+            let named = self.policies.iter().zip(&self.keys).filter(|(policy, _)| policy.plan(plan).is_some());
+            named.filter_map(|(_, keys)| keys[key].period_end()).max()
+        };
+        self.subscribers[key].request(change, Stamp(self.now), period_end)
+    }
+
+    /// Sends the shard a `command` that the model has accepted in the state `before`, and compares the key.
+    pub(super) fn compare_change(&mut self, key: usize, command: &Assign, before: &Subscriber) {
+        let t = self.t();
+        self.revisions[key] += 1;
+        assert_eq!(self.operate(command.clone().into()), Answer::Undone((self.subscribers[key] != *before).into()));
+        assert_eq!(self.subject.shard().subscription(t, command), self.subscribers[key].0);
         (0..self.policies.len()).for_each(|policy| self.compare_key(policy, key));
         if let Some(next) = &self.subscribers[key].0.scheduled {
             self.waits.insert(0, next.at.0 - t.0);
@@ -76,6 +90,7 @@ impl History {
         for policy in 0..self.policies.len() {
             self.note_other_limit(policy, key);
             let model = &mut self.keys[policy][key];
+            let due = if self.is_synced[key] { model.synced(&due, &self.policies[policy]) } else { due.clone() };
             tally.periods_ended += u64::from(model.has_state() && model.ends_period(&due, &self.policies[policy]));
             model.change_plan(&due, &self.policies[policy], self.tops_up[key]);
         }
