@@ -25,6 +25,12 @@ impl Jitter {
         Duration::from_micros(self.0.random_range(0..=most.as_micros() as u64))
     }
 
+    /// Like [`backoff`](Self::backoff), for a sync whose revision was out of date.
+    pub(crate) fn sync_backoff(&mut self, failures: u32) -> Duration {
+        let most = (caps::SYNC_BACKOFF_MIN * (1 << failures.min(16))).min(caps::SYNC_BACKOFF_MAX);
+        Duration::from_micros(self.0.random_range(caps::SYNC_BACKOFF_MIN.as_micros() as u64..=most.as_micros() as u64))
+    }
+
     /// Returns a random integer below `n`, which must not be 0.
     pub(crate) fn below(&mut self, n: usize) -> usize {
         self.0.random_range(0..n)

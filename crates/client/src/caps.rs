@@ -204,6 +204,12 @@ pub(crate) const LIMITS_BATCH_BYTES: usize = 60 << 10;
 pub(crate) const LIMITS_BATCH_RETRY_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum overrides in one admin call. More are split into several calls.
 pub(crate) const OVERRIDES_PER_CALL: usize = 1_000;
+/// Maximum attempts to sync a subscription whose revision keeps going out of date.
+pub(crate) const SYNC_ATTEMPTS: u32 = 20;
+/// Minimum wait between those attempts. The upper bound starts at twice this, and doubles with each further attempt.
+pub(crate) const SYNC_BACKOFF_MIN: Duration = Duration::from_millis(10);
+/// Maximum wait between those attempts.
+pub(crate) const SYNC_BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// Maximum bytes of an admin message.
 pub(crate) const ADMIN_BYTES: usize = 64 << 20;
 /// How long `close` waits for background refunds, and then again for frames in flight.

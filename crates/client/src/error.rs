@@ -73,6 +73,10 @@ pub enum ErrorKind {
     IdempotencyFull,
     /// The nodes or the cluster version are too old for the call. Upgrade the cluster.
     Unsupported,
+    /// The revision of a sync is out of date. Get a new one, read the subscription again, and repeat the sync.
+    StaleRevision,
+    /// The key that is to be erased has recorded totals or a balance. Invoice them, and then erase it with force.
+    NeedsForce,
 }
 
 impl ErrorKind {
@@ -124,6 +128,8 @@ impl ErrorKind {
             Self::HandleSpent => "handle_spent",
             Self::IdempotencyFull => "idempotency_full",
             Self::Unsupported => "unsupported",
+            Self::StaleRevision => "stale_revision",
+            Self::NeedsForce => "needs_force",
         }
     }
 }

@@ -200,6 +200,7 @@ pub use quorate_core::{
 pub use quorate_core::{
     Amounts, Anchor, Assignment, ChangeTime, DenialReason, Floor, PlanChange, PlanLimit, ScheduledChange, Subscription,
 };
+pub use quorate_core::{InvalidRevision, NextPlan, PlanSync, Revision};
 pub use quorate_tls::{Error as TlsError, Role, Tls};
 pub use transport::token::Token;
 #[doc(hidden)]

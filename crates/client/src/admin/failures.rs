@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_proto::AGREED;
+use quorate_proto::{AGREED, trailers};
 use tonic::{Code, Status};
 
 use crate::error::{Error, ErrorKind, group_by_error};
@@ -135,7 +135,10 @@ impl Failures {
 
 /// Converts an error status from the node at `address` into an [`Error`].
 pub(super) fn refused(status: Status, address: &str) -> Error {
+    let reason = status.metadata().get(trailers::REASON).and_then(|reason| reason.to_str().ok());
     let kind = match status.code() {
+        Code::Aborted if reason == Some(trailers::STALE_REVISION) => ErrorKind::StaleRevision,
+        Code::Aborted if reason == Some(trailers::NEEDS_FORCE) => ErrorKind::NeedsForce,
         Code::InvalidArgument | Code::OutOfRange => ErrorKind::Invalid,
         Code::NotFound => ErrorKind::NotFound,
         Code::AlreadyExists | Code::Aborted | Code::FailedPrecondition => ErrorKind::Conflict,
@@ -248,6 +251,19 @@ mod tests {
         assert_eq!(refused(status.clone(), "a:1").kind(), ErrorKind::Deadline);
         status.metadata_mut().insert(AGREED, "true".parse().unwrap());
         assert_eq!(refused(status, "a:1").kind(), ErrorKind::Unfinished);
+    }
+
+    #[test]
+    fn reason_refines_a_conflict() {
+        for (reason, kind) in [
+            ("stale_revision", ErrorKind::StaleRevision),
+            ("needs_force", ErrorKind::NeedsForce),
+            ("other", ErrorKind::Conflict),
+        ] {
+            let mut status = Status::aborted("refused");
+            status.metadata_mut().insert(trailers::REASON, reason.parse().unwrap());
+            assert_eq!(refused(status, "a:1").kind(), kind);
+        }
     }
 
     #[test]

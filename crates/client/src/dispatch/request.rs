@@ -77,10 +77,10 @@ impl Dispatcher {
         let default_timeout = if has_fallback { self.deadline } else { self.deadline.max(caps::LIMITS_TIMEOUT) };
         let deadline = Instant::now() + timeout.map_or(default_timeout, response_timeout);
         let admitted = async {
-            self.admit_request(&mut spec, id, deadline, has_fallback).await?;
-            Ok((self.enter(deadline).await?, to_wire(spec.clone())?))
+            let shared = self.admit_request(&mut spec, id, deadline, has_fallback).await?;
+            Ok((self.enter(deadline).await?, to_wire(spec.clone())?, shared))
         };
-        let (_guard, call) = match admitted.await {
+        let (_guard, call, shared) = match admitted.await {
             Ok(admitted) => admitted,
             Err(error) => return finish(spec, Err(error)),
         };
@@ -89,7 +89,6 @@ impl Dispatcher {
             Request { dispatcher: Arc::clone(self), id: id.clone(), call, reserve: options.reserve, refunds_if_late };
         let mut late = None;
         let result = if refunds_if_late {
-            let shared = shared_name(&spec, id);
             let run = request.run(deadline + caps::BACKGROUND_REFUND_TIMEOUT).boxed();
             let run = late.insert(Detachable::new(run, move |rest| self.refund_late_grant(shared, rest)));
             timeout_at(deadline, run).await.unwrap_or_else(|_| Err(no_response()))
@@ -111,13 +110,14 @@ impl Dispatcher {
     }
 
     /// Validates the call, and waits until it may be sent. A call without a fallback waits out an open circuit breaker.
+    /// Returns its [`shared_name`].
     async fn admit_request(
         &self,
         spec: &mut CheckSpec<'_>,
         id: &RequestId,
         deadline: Instant,
         has_fallback: bool,
-    ) -> Result<(), Error> {
+    ) -> Result<Option<Box<[u8]>>, Error> {
         spec.validate()?;
         if self.engine.close.is_closed() {
             return Err(Error::closed());
@@ -133,11 +133,12 @@ impl Dispatcher {
         {
             return Err(error);
         }
+        let shared = shared_name(spec, id);
         // A repeat must not be served on a grant that this client is about to refund.
-        if let Some(mut refund) = shared_name(spec, id).and_then(|name| self.late_requests.latest(&name)) {
+        if let Some(mut refund) = shared.as_ref().and_then(|name| self.late_requests.latest(name)) {
             drop(timeout_at(deadline, refund.changed()).await.map_err(|_| no_response())?);
         }
-        Ok(())
+        Ok(shared)
     }
 
     /// Waits in the background for the answer to a call whose caller has gone, and refunds a grant.

@@ -1,17 +1,18 @@
 //! `FakeCluster` and its builder: the public interface to the fake nodes.
 
+use std::future::ready;
 use std::sync::Arc;
 use std::time::Duration;
 
 use quorate_core::PlanChange;
 use quorate_core::policy::file as policy_file;
-use quorate_core::{Assignment, PolicyDef};
+use quorate_core::{Assignment, PlanSync, PolicyDef, Revision};
 
 use super::fake_shard::Forced;
 use super::nodes::{Nodes, Setup};
 use super::outcome::FrameOutcome;
-use crate::admin::PlanChangeResult;
 use crate::admin::{CreditChange, Credited, KeyCredits, KeyUsage, NewOverride, Unblocked, UsageQuery};
+use crate::admin::{Erasure, Explanation, KeyOverride, PlanChangeResult, read_and_sync};
 use crate::builder::ClientBuilder;
 use crate::caps;
 use crate::client::Client;
@@ -25,6 +26,7 @@ use crate::time::to_micros;
 #[derive(Clone)]
 pub struct FakeCluster {
     nodes: Nodes,
+    discards_credits: bool,
 }
 
 impl std::fmt::Debug for FakeCluster {
@@ -92,7 +94,7 @@ impl FakeClusterBuilder {
         }
         validate(&policies)?;
         let setup = Setup { shards: self.shards, follows_tokio: self.follows_tokio, audited: false };
-        let cluster = FakeCluster { nodes: Nodes::new(setup) };
+        let cluster = FakeCluster { nodes: Nodes::new(setup), discards_credits: false };
         cluster.nodes.apply_defs(policies);
         Ok(cluster)
     }
@@ -182,8 +184,8 @@ impl FakeCluster {
     /// immediately. Clients learn of it a moment later, and a check of a new policy waits for that.
     ///
     /// # Errors
-    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a policy is invalid. The message locates the problem, and
-    /// nothing is changed.
+    /// [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if a policy is invalid, or would
+    /// [lose its balances](Self::discard_credits). The message locates the problem, and nothing is changed.
     pub fn apply_toml(&self, text: &str) -> Result<(), Error> {
         self.apply_defs(parse(text).map_err(Error::invalid)?)
     }
@@ -195,11 +197,21 @@ impl FakeCluster {
     pub fn apply_defs(&self, policies: impl IntoIterator<Item = PolicyDef>) -> Result<(), Error> {
         let new: Vec<_> = policies.into_iter().collect();
         validate(&new)?;
+        if !self.discards_credits {
+            self.nodes.ensure_balances_stay(&new)?;
+        }
         let mut all = self.nodes.policy_defs().as_slice().to_vec();
         all.retain(|old| new.iter().all(|new| new.name != old.name));
         all.extend(new);
         self.nodes.apply_defs(all);
         Ok(())
+    }
+
+    /// Returns a handle to the same cluster. If `discard` is true, a policy that is applied through it may lose `credits`
+    /// while keys have balances.
+    #[must_use]
+    pub fn discard_credits(&self, discard: bool) -> FakeCluster {
+        FakeCluster { nodes: self.nodes.clone(), discards_credits: discard }
     }
 
     /// Sets a key's override, like [`Admin::override_set`](crate::admin::Admin::override_set). As with a real cluster,
@@ -231,6 +243,14 @@ impl FakeCluster {
         self.nodes.remove_override(policy, key)
     }
 
+    /// Returns the overrides in force, like [`Admin::override_list`](crate::admin::Admin::override_list).
+    ///
+    /// # Errors
+    /// Fails if `policy` does not exist.
+    pub fn list_overrides(&self, policy: Option<&str>) -> Result<Vec<KeyOverride>, Error> {
+        self.nodes.list_overrides(policy)
+    }
+
     /// Assigns a key to a plan, like [`Admin::plan_assign`](crate::admin::Admin::plan_assign).
     ///
     /// # Errors
@@ -250,6 +270,67 @@ impl FakeCluster {
     /// Ends a key's assignment, and returns whether it had one.
     pub fn unassign(&self, key: &str) -> bool {
         self.change_plan(PlanChange::unassign(key)).is_ok_and(|result| result.previous.assignment.is_some())
+    }
+
+    /// Returns a key's revision, like [`Admin::plan_revision`](crate::admin::Admin::plan_revision).
+    ///
+    /// # Errors
+    /// Fails if the key is empty or too long.
+    pub fn plan_revision(&self, key: &str) -> Result<Revision, Error> {
+        self.nodes.plan_revision(key)
+    }
+
+    /// Replaces a key's subscription, like [`Admin::plan_sync`](crate::admin::Admin::plan_sync).
+    ///
+    /// # Errors
+    /// Fails if a plan does not exist, or the revision is out of date.
+    pub fn sync_plan(&self, key: &str, sync: PlanSync) -> Result<PlanChangeResult, Error> {
+        self.nodes.sync_plan(key, sync)
+    }
+
+    /// Reads and syncs a key's subscription, like [`Admin::plan_sync_with`](crate::admin::Admin::plan_sync_with).
+    ///
+    /// # Errors
+    /// Returns an error of `read`, or of the last [`sync_plan`](Self::sync_plan).
+    pub async fn sync_plan_with<E: From<Error>, F: Future<Output = Result<PlanSync, E>>>(
+        &self,
+        key: &str,
+        read: impl FnMut() -> F,
+    ) -> Result<PlanChangeResult, E> {
+        read_and_sync(|| ready(self.plan_revision(key)), read, |sync| ready(self.sync_plan(key, sync))).await
+    }
+
+    /// Erases a key, like [`Admin::erase`](crate::admin::Admin::erase).
+    /// Counters such as [`granted`](Self::granted) stay.
+    ///
+    /// # Errors
+    /// [`ErrorKind::NeedsForce`](crate::ErrorKind::NeedsForce) if the key has recorded totals or a balance.
+    pub fn erase(&self, key: &str) -> Result<Erasure, Error> {
+        self.nodes.erase(key, false)
+    }
+
+    /// Erases a key with its totals and balance, like [`Admin::erase_forced`](crate::admin::Admin::erase_forced).
+    ///
+    /// # Errors
+    /// Fails if the key is empty or too long.
+    pub fn erase_forced(&self, key: &str) -> Result<Erasure, Error> {
+        self.nodes.erase(key, true)
+    }
+
+    /// Returns what an erasure would remove, like [`Admin::erase_preview`](crate::admin::Admin::erase_preview).
+    ///
+    /// # Errors
+    /// Fails if the key is empty or too long.
+    pub fn erase_preview(&self, key: &str) -> Result<Erasure, Error> {
+        self.nodes.erase_preview(key)
+    }
+
+    /// Reports a key's state without its recent denials, like [`Admin::explain`](crate::admin::Admin::explain).
+    ///
+    /// # Errors
+    /// Fails if `policy` does not exist.
+    pub fn explain(&self, key: &str, policy: Option<&str>) -> Result<Explanation, Error> {
+        self.nodes.explain(key, policy)
     }
 
     /// Returns a key's recorded usage, like [`Admin::usage_get`](crate::admin::Admin::usage_get).

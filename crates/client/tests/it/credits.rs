@@ -6,7 +6,7 @@ use std::time::Duration;
 use quorate_client::admin::CreditChange;
 use quorate_client::layer::too_many_requests;
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Client, Decision, DenialReason, Fallback, Floor, limit};
+use quorate_client::{Client, Decision, DenialReason, ErrorKind, Fallback, Floor, limit};
 use tokio::time::sleep;
 
 const POLICIES: &str = r#"
@@ -98,4 +98,20 @@ async fn denial_names_its_cause_and_unblock_keeps_the_usage() {
     assert!(cluster.unblock("plain", "acme").unwrap().was_blocked);
     assert!(!cluster.unblock("plain", "acme").unwrap().was_blocked);
     assert_eq!(client.check("plain", "acme").await.unwrap().remaining, 3);
+}
+
+#[tokio::test(start_paused = true)]
+async fn balance_is_discarded_only_on_request() {
+    let without_credits = POLICIES.replace("credits = true, ", "");
+    let (cluster, _client) = start().await;
+    assert_eq!(cluster.apply_toml(&without_credits).unwrap_err().kind(), ErrorKind::Invalid);
+    assert_eq!(cluster.erase("acme").unwrap_err().kind(), ErrorKind::NeedsForce);
+    let preview = cluster.erase_preview("acme").unwrap();
+    assert_eq!((preview.needs_force(), preview.policies[0].balance), (true, 100));
+    assert_eq!(cluster.erase_forced("acme").unwrap(), preview);
+    assert_eq!(cluster.credits("paid", "acme").unwrap().balance, 0);
+
+    cluster.change_credits("paid", CreditChange::add("shop", "first", 5)).unwrap();
+    cluster.discard_credits(true).apply_toml(&without_credits).unwrap();
+    assert_eq!(cluster.remaining("paid", "shop"), Some(10));
 }

@@ -1,10 +1,10 @@
-//! Tests scheduled changes and recorded totals on the fake cluster.
+//! Tests scheduled changes, syncs and recorded totals on the fake cluster.
 
-use std::future::IntoFuture as _;
+use std::future::{IntoFuture as _, ready};
 use std::time::Duration;
 
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Assignment, ChangeTime, PlanChange, limit};
+use quorate_client::{Assignment, ChangeTime, Error, ErrorKind, PlanChange, PlanSync, limit};
 use tokio::time::sleep;
 
 const POLICIES: &str = r#"
@@ -52,4 +52,24 @@ async fn denial_reports_exactly_the_limit_that_a_final_total_keeps() {
     assert_eq!(Vec::from_iter(denied.unwrap().limits.iter().map(|limit| limit.charged)), [false, true, false]);
     assert_eq!(totals(&cluster, "closing"), [(0, Some(100))]);
     assert_eq!(totals(&cluster, "final"), [(5, Some(100)), (0, Some(1000))]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn overtaken_sync_reads_again_up_to_twenty_times() {
+    for (overtaken, expected_reads, expected) in
+        [(0, 1, None), (19, 20, None), (20, 20, Some(ErrorKind::StaleRevision))]
+    {
+        let cluster = FakeCluster::from_toml(POLICIES).unwrap();
+        let mut reads = 0;
+        let read = || {
+            reads += 1;
+            if reads <= overtaken {
+                cluster.sync_plan("acme", PlanSync::new(None)).unwrap();
+            }
+            ready(Ok::<_, Error>(PlanSync::new(Some("pro"))))
+        };
+        let failure = cluster.sync_plan_with("acme", read).await.err().map(|error| error.kind());
+        assert_eq!((reads, failure), (expected_reads, expected));
+        assert_eq!(cluster.remaining("final", "acme"), Some(if expected.is_none() { 1000 } else { 100 }));
+    }
 }

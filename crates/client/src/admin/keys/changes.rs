@@ -12,7 +12,7 @@ use crate::admin::policies::malformed;
 use crate::caps;
 use crate::error::Error;
 
-/// The effect of a [`PlanChange`].
+/// The effect of a [`PlanChange`] or a [`PlanSync`](crate::PlanSync).
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PlanChangeResult {
@@ -33,7 +33,7 @@ pub struct PlanChangeResult {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct PlanWarning {
-    /// `overridden`, `usage_moved` or `anchor_unused`. Later releases may add others.
+    /// `overridden`, `usage_moved`, `anchor_unused`, `equal_as_of` or `nothing_scheduled`. Later releases may add others.
     pub code: String,
     /// The name of the policy, if the warning concerns one.
     pub policy: Option<String>,

@@ -1,6 +1,6 @@
 //! Changes and reads credits, as the `Plans` service of a real node does.
 
-use quorate_core::{CreditChange, Credited, Cursor, Fingerprint, KeyCredits, PolicyId, ShardCommand};
+use quorate_core::{CreditChange, Credited, Cursor, Fingerprint, KeyCredits, PolicyDef, PolicyId, ShardCommand};
 
 use super::Nodes;
 use super::state::{ClusterState, RING, TABLE};
@@ -40,6 +40,21 @@ impl Nodes {
         }
         balances.sort_by(|one, other| one.key.cmp(&other.key));
         Ok(balances)
+    }
+
+    /// Fails if applying `new` would discard a balance.
+    pub(crate) fn ensure_balances_stay(&self, new: &[PolicyDef]) -> Result<(), Error> {
+        let current = self.policy_defs();
+        for PolicyDef { name, credits, .. } in new {
+            let loses_credits = !credits && current.named(name).is_some_and(|old| old.credits);
+            if loses_credits && self.list_credits(name, None)?.iter().any(|key| key.balance != 0) {
+                return Err(Error::invalid(format!(
+                    "keys still have balances under policy {name:?}; nothing was changed: keep credits = true, or \
+                     discard the balances with `discard_credits`"
+                )));
+            }
+        }
+        Ok(())
     }
 }
 

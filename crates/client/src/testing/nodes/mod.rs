@@ -7,14 +7,17 @@
 //! answers, and no tag is reused on a stream.
 //!
 //! This file has the methods with which tests control and inspect the nodes. `state` holds their shared state, `wire`
-//! connects clients to them, `serve` handles each frame, `limits` each unary call, and `overrides` and `credits`
+//! connects clients to them, `serve` handles each frame, `limits` each unary call, and the other modules
 //! the calls of operators.
 
 mod credits;
+mod erase;
+mod explain;
 mod limits;
 mod overrides;
 mod serve;
 mod state;
+mod sync;
 mod wire;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -3,13 +3,14 @@
 use std::sync::Arc;
 
 use quorate_core::PlanChange;
-use quorate_core::{Answer, Assign, Cursor, Fingerprint, PolicyDef, PolicyId, Portion, ShardCommand};
+use quorate_core::caps::KEY_BYTES;
+use quorate_core::{Answer, Assign, Cursor, Fingerprint, PolicyDef, PolicyId, Portion, Refusal, ShardCommand, reasons};
 use quorate_proto::convert::preview_to_wire;
 
 use super::Nodes;
 use super::state::{ClusterState, NODES, RING, TABLE};
 use crate::admin::PlanChangeResult;
-use crate::admin::{KeyUsage, NewOverride, Unblocked, UsageQuery};
+use crate::admin::{KeyOverride, KeyUsage, NewOverride, Unblocked, UsageQuery};
 use crate::error::{Error, ErrorKind};
 use crate::time::to_micros;
 
@@ -42,6 +43,28 @@ impl Nodes {
         Ok(state.operate(key, ShardCommand::RemoveOverride { policy, key })? == Some(Answer::Undone(1)))
     }
 
+    /// Returns the overrides in force, of all policies or of one, sorted by policy and key.
+    pub(crate) fn list_overrides(&self, name: Option<&str>) -> Result<Vec<KeyOverride>, Error> {
+        let state = self.lock();
+        let policy = state.optional_policy(name)?;
+        let mut all: Vec<KeyOverride> = Vec::new();
+        for fake_shard in state.shards.values() {
+            let mut next = Some(Cursor::default());
+            while let Some(from) = next {
+                let page = fake_shard.shard.overrides(state.clock.stamp(), policy, from, usize::MAX);
+                all.extend(page.overrides.into_iter().filter_map(|(id, value)| {
+                    Some(KeyOverride {
+                        policy: state.policies.get(id)?.name.clone(),
+                        value: Arc::unwrap_or_clone(value),
+                    })
+                }));
+                next = page.next;
+            }
+        }
+        all.sort_by(|one, other| (&one.policy, &one.value.key).cmp(&(&other.policy, &other.value.key)));
+        Ok(all)
+    }
+
     pub(crate) fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
         let mut state = self.lock();
         let (policy, key) = state.fingerprint(policy, key).ok_or_else(|| Error::unknown_policy(policy))?;
@@ -56,8 +79,7 @@ impl Nodes {
         let key = command.fingerprint_under(PolicyId(0));
         let mut state = self.lock();
         let shard = &state.fake_shard(&key).expect("every key has a shard").shard;
-        let (result, stores) =
-            preview_to_wire(shard, state.clock.stamp(), &command).map_err(|it| Error::invalid(it.to_string()))?;
+        let (result, stores) = preview_to_wire(shard, state.clock.stamp(), &command).map_err(refused)?;
         if stores {
             state.operate(key, command.into())?;
         }
@@ -115,6 +137,22 @@ impl Nodes {
     }
 }
 
+pub(super) fn refused(refusal: Refusal) -> Error {
+    let kind = match refusal {
+        Refusal::Invalid(reasons::STALE_REVISION) => ErrorKind::StaleRevision,
+        Refusal::Invalid(reasons::ERASE_NEEDS_FORCE) => ErrorKind::NeedsForce,
+        _ => ErrorKind::Invalid,
+    };
+    Error::new(kind, refusal.to_string())
+}
+
+pub(super) fn validate_key(key: &str) -> Result<(), Error> {
+    if (1..=KEY_BYTES).contains(&key.len()) {
+        return Ok(());
+    }
+    Err(Error::invalid(format!("a key must have 1 to {KEY_BYTES} bytes, not {}", key.len())))
+}
+
 fn is_selected(query: &UsageQuery, window: &KeyUsage) -> bool {
     let is_over = match query.over {
         None => true,
@@ -125,6 +163,14 @@ fn is_selected(query: &UsageQuery, window: &KeyUsage) -> bool {
 }
 
 impl ClusterState {
+    /// Returns the ID of the policy that a call is limited to. As on the wire, an empty name is none.
+    pub(super) fn optional_policy(&self, name: Option<&str>) -> Result<Option<PolicyId>, Error> {
+        match name {
+            None | Some("") => Ok(None),
+            Some(name) => Ok(Some(self.policy(name).ok_or_else(|| Error::unknown_policy(name))?.id)),
+        }
+    }
+
     fn recording_policy(&self, name: &str) -> Result<&PolicyDef, Error> {
         let policy = self.policy(name).ok_or_else(|| Error::unknown_policy(name))?;
         if !policy.record_usage {
@@ -141,7 +187,7 @@ impl ClusterState {
             .and_then(|fake_shard| fake_shard.apply(stamp, None, commands).pop())
             .map(|result| result.answer)
         {
-            Some(Answer::Refused(refusal)) => Err(Error::invalid(refusal.to_string())),
+            Some(Answer::Refused(refusal)) => Err(refused(refusal)),
             answer => Ok(answer),
         }
     }
