@@ -16,14 +16,16 @@ use quorate_client::{
 
 use crate::arguments::{self, Any, LimitSpec, Options, Request, RequestFields, With as _, duration, optional_duration};
 use crate::call::Call;
-use crate::credits::{Target, lot_id};
+use crate::credits::lot_id;
 use crate::decision::{Adjusted, Decision, ResetOutcome};
 use crate::error::{closed, invalid, raise};
 use crate::fake::FakeCluster;
 use crate::grants::{Permit, Reservation};
-use crate::plans::Billing;
+use crate::plan_state::PlanState;
+use crate::plans::{Billing, OverrideFields};
 use crate::process::{Process, ProcessBound, lock};
 use crate::started::Started;
+use crate::target::Target;
 use crate::{admission, corrections, times};
 
 /// The settings of `quorate.Client`, with the environment applied.
@@ -371,6 +373,22 @@ impl Connection {
 
     fn unblock(&self, policy: String, key: Any<'_>) -> PyResult<Call> {
         self.billing()?.unblock(key.py(), Target::new(self.client(), policy, &key)?)
+    }
+
+    fn set_override(&self, policy: &str, key: Any<'_>, fields: OverrideFields<'_>) -> PyResult<Call> {
+        self.billing()?.set_override(key.py(), policy, Target::of_key(self.client(), &key)?, fields)
+    }
+
+    fn remove_override(&self, policy: String, key: Any<'_>) -> PyResult<Call> {
+        self.billing()?.remove_override(key.py(), policy, Target::of_key(self.client(), &key)?)
+    }
+
+    fn sync_plan(&self, key: Any<'_>, state: PlanState<'_>, revision: Option<String>) -> PyResult<Call> {
+        self.billing()?.sync(key.py(), Target::of_key(self.client(), &key)?, state, revision)
+    }
+
+    fn erase(&self, key: Any<'_>, force: bool) -> PyResult<Call> {
+        self.billing()?.erase(key.py(), Target::of_key(self.client(), &key)?, force)
     }
 
     fn billing(&self) -> PyResult<Billing> {

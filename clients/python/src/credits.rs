@@ -3,33 +3,12 @@
 use std::time::SystemTime;
 
 use pyo3::prelude::*;
-use quorate_client::{Client, admin};
+use quorate_client::admin;
 
 use crate::arguments::{self, Any};
 use crate::decision::repr;
 use crate::error::invalid;
 use crate::times::system_time;
-
-/// The key that a call changes. When the call ends, even by an error or a cancel, `client` forgets the key's denials.
-pub(crate) struct Target {
-    client: Option<Client>,
-    pub(crate) policy: String,
-    pub(crate) key: String,
-}
-
-impl Target {
-    pub(crate) fn new(client: Option<Client>, policy: String, key: &Any<'_>) -> PyResult<Target> {
-        Ok(Target { client, policy, key: arguments::key(key)? })
-    }
-}
-
-impl Drop for Target {
-    fn drop(&mut self) {
-        if let Some(client) = &self.client {
-            client.forget_denials(&self.policy, &self.key);
-        }
-    }
-}
 
 pub(crate) fn lot_id(value: &Any<'_>) -> PyResult<String> {
     arguments::key(value)

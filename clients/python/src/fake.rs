@@ -31,8 +31,8 @@ impl FakeCluster {
         Ok(FakeCluster(ProcessBound::new(process, Some(cluster))))
     }
 
-    fn apply(&self, policies: &str) -> PyResult<()> {
-        self.run(|cluster| cluster.apply_toml(policies))
+    fn apply(&self, policies: &str, discard_credits: bool) -> PyResult<()> {
+        self.run(|cluster| cluster.discard_credits(discard_credits).apply_toml(policies))
     }
 
     fn advance(&self, time: Any<'_>) -> PyResult<()> {

@@ -16,14 +16,19 @@ mod connection;
 mod corrections;
 mod credits;
 mod decision;
+mod erasure;
 mod error;
+mod explanation;
 mod fake;
 mod grants;
+mod overrides;
+mod plan_state;
 mod plans;
 mod process;
 mod responses;
 mod started;
 mod subscriptions;
+mod target;
 mod times;
 
 #[pyo3::pymodule]
@@ -39,11 +44,17 @@ mod _native {
     #[pymodule_export]
     use crate::decision::{Adjusted, Decision, LimitDecision, ResetOutcome};
     #[pymodule_export]
+    use crate::erasure::{ErasedPolicy, Erasure};
+    #[pymodule_export]
     use crate::error::Failure;
+    #[pymodule_export]
+    use crate::explanation::{Explanation, KeyReport, RecentDenial};
     #[pymodule_export]
     use crate::fake::FakeCluster;
     #[pymodule_export]
     use crate::grants::{Permit, Reservation};
+    #[pymodule_export]
+    use crate::overrides::Override;
     #[pymodule_export]
     use crate::plans::{Billing, Plan, Usage};
     #[pymodule_export]

@@ -1,19 +1,24 @@
-//! Plans, overrides, credits and usage, on a real or a fake cluster.
+//! Plans, overrides, credits, usage and erasure, on a real or a fake cluster.
 
 use std::time::SystemTime;
 
 use pyo3::prelude::*;
 use quorate_client::admin::{Admin, CreditChange, KeyUsage, NewOverride, UsageQuery};
 use quorate_client::testing::FakeCluster;
-use quorate_client::{Error, ErrorKind, PlanChange, Portion};
+use quorate_client::{Error, ErrorKind, PlanChange, Portion, Revision};
 
 use crate::arguments::{self, Any, With as _, optional_duration};
 use crate::call::Call;
-use crate::credits::{Credited, KeyCredits, Target, Unblocked, balances};
+use crate::credits::{Credited, KeyCredits, Unblocked, balances};
 use crate::decision::repr;
+use crate::erasure::Erasure;
 use crate::error::{invalid, raise, rejected};
+use crate::explanation::Explanation;
+use crate::overrides::listed;
+use crate::plan_state::PlanState;
 use crate::process::Process;
 use crate::subscriptions::{Assignment, PlanChangeResult, PlanWarning, Subscription};
+use crate::target::Target;
 use crate::times::{self, system_time};
 
 /// A plan, with the policies that it names and the number of its keys.
@@ -101,6 +106,14 @@ fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(name: &str, text: Option
     text.map(|text| text.parse().map_err(|why| invalid(format!("{name} {text:?} is invalid: {why}")))).transpose()
 }
 
+/// Ends the local lockouts of an erased key, whose blocks are gone.
+fn finish_erasure(target: &Target, erasure: quorate_client::admin::Erasure) -> Erasure {
+    for erased in &erasure.policies {
+        target.forget_denials(&erased.policy);
+    }
+    erasure.into()
+}
+
 enum Backend {
     Real(Admin),
     Fake(FakeCluster),
@@ -172,6 +185,82 @@ impl Billing {
         )
     }
 
+    pub(crate) fn set_override(
+        &self,
+        py: Python<'_>,
+        policy: &str,
+        target: Target,
+        fields: OverrideFields<'_>,
+    ) -> PyResult<Call> {
+        let units = |name, value: Option<Any<'_>>| value.map(|value| arguments::units(name, &value)).transpose();
+        let (anchor, zone) = times::anchor(fields.anchor)?;
+        let new = NewOverride::new(policy, &target.key)
+            .reason(fields.reason)
+            .with(units("the limit", fields.limit)?, NewOverride::limit)
+            .with(optional_duration("the window", fields.window)?, NewOverride::window)
+            .with(anchor, NewOverride::anchor)
+            .with(units("the capacity", fields.capacity)?, NewOverride::capacity)
+            .with(parsed("the refill", fields.refill)?, NewOverride::refill)
+            .with(units("the queue", fields.queue)?, NewOverride::queue)
+            .with(parsed("the rate", fields.rate)?, NewOverride::rate)
+            .with(optional_duration("the ttl", fields.ttl)?, NewOverride::lasting);
+        self.call(
+            py,
+            (
+                target,
+                if fields.unlimited { new.unlimited() } else { new },
+                zone.as_deref().map(PlanWarning::zone_dropped),
+            ),
+            async |admin, (_target, new, warning)| admin.override_set(new).await.map(|_| warning),
+            |cluster, (_target, new, warning)| cluster.set_override(new).map(|()| warning),
+        )
+    }
+
+    pub(crate) fn remove_override(&self, py: Python<'_>, policy: String, target: Target) -> PyResult<Call> {
+        self.call(
+            py,
+            (policy, target),
+            async |admin, (policy, target)| admin.override_remove(&policy, &target.key).await,
+            |cluster, (policy, target)| cluster.remove_override(&policy, &target.key),
+        )
+    }
+
+    pub(crate) fn sync(
+        &self,
+        py: Python<'_>,
+        target: Target,
+        state: PlanState<'_>,
+        revision: Option<String>,
+    ) -> PyResult<Call> {
+        let (sync, warning) = state.read()?;
+        self.call(
+            py,
+            (target, sync.with_revision(parsed::<Revision>("the revision", revision)?), warning),
+            async |admin, (target, sync, warning)| {
+                Ok(PlanChangeResult::new(admin.plan_sync(&target.key, sync).await?, warning))
+            },
+            |cluster, (target, sync, warning)| {
+                Ok(PlanChangeResult::new(cluster.sync_plan(&target.key, sync)?, warning))
+            },
+        )
+    }
+
+    pub(crate) fn erase(&self, py: Python<'_>, target: Target, force: bool) -> PyResult<Call> {
+        self.call(
+            py,
+            (target, force),
+            async |admin, (target, force)| {
+                let erasure =
+                    if force { admin.erase_forced(&target.key).await } else { admin.erase(&target.key).await };
+                Ok(finish_erasure(&target, erasure?))
+            },
+            |cluster, (target, force)| {
+                let erasure = if force { cluster.erase_forced(&target.key) } else { cluster.erase(&target.key) };
+                Ok(finish_erasure(&target, erasure?))
+            },
+        )
+    }
+
     fn listing<T, F>(&self, py: Python<'_>, list: impl FnOnce(Admin) -> F) -> PyResult<Call>
     where
         T: for<'py> IntoPyObject<'py> + Send + 'static,
@@ -214,33 +303,39 @@ impl Billing {
         self.send_change(key.py(), change, None)
     }
 
-    fn set_override(&self, policy: &str, key: Any<'_>, fields: OverrideFields<'_>) -> PyResult<Call> {
-        let units = |name, value: Option<Any<'_>>| value.map(|value| arguments::units(name, &value)).transpose();
-        let (anchor, zone) = times::anchor(fields.anchor)?;
-        let new = NewOverride::new(policy, arguments::key(&key)?)
-            .reason(fields.reason)
-            .with(units("the limit", fields.limit)?, NewOverride::limit)
-            .with(optional_duration("the window", fields.window)?, NewOverride::window)
-            .with(anchor, NewOverride::anchor)
-            .with(units("the capacity", fields.capacity)?, NewOverride::capacity)
-            .with(parsed("the refill", fields.refill)?, NewOverride::refill)
-            .with(units("the queue", fields.queue)?, NewOverride::queue)
-            .with(parsed("the rate", fields.rate)?, NewOverride::rate)
-            .with(optional_duration("the ttl", fields.ttl)?, NewOverride::lasting);
+    fn revision(&self, key: Any<'_>) -> PyResult<Call> {
         self.call(
             key.py(),
-            (if fields.unlimited { new.unlimited() } else { new }, zone.as_deref().map(PlanWarning::zone_dropped)),
-            async |admin, (new, warning)| admin.override_set(new).await.map(|_| warning),
-            |cluster, (new, warning)| cluster.set_override(new).map(|()| warning),
+            arguments::key(&key)?,
+            async |admin, key| Ok(admin.plan_revision(&key).await?.to_string()),
+            |cluster, key| Ok(cluster.plan_revision(&key)?.to_string()),
         )
     }
 
-    fn remove_override(&self, policy: String, key: Any<'_>) -> PyResult<Call> {
+    fn erase_preview(&self, key: Any<'_>) -> PyResult<Call> {
         self.call(
             key.py(),
-            (policy, arguments::key(&key)?),
-            async |admin, (policy, key)| admin.override_remove(&policy, &key).await,
-            |cluster, (policy, key)| cluster.remove_override(&policy, &key),
+            arguments::key(&key)?,
+            async |admin, key| admin.erase_preview(&key).await.map(Erasure::from),
+            |cluster, key| cluster.erase_preview(&key).map(Erasure::from),
+        )
+    }
+
+    fn explain(&self, key: Any<'_>, policy: Option<String>) -> PyResult<Call> {
+        self.call(
+            key.py(),
+            (arguments::key(&key)?, policy),
+            async |admin, (key, policy)| admin.explain(&key, policy.as_deref()).await.map(Explanation::from),
+            |cluster, (key, policy)| cluster.explain(&key, policy.as_deref()).map(Explanation::from),
+        )
+    }
+
+    fn overrides(&self, py: Python<'_>, policy: Option<String>) -> PyResult<Call> {
+        self.call(
+            py,
+            policy,
+            async |admin, policy| admin.override_list(policy.as_deref()).await.map(listed),
+            |cluster, policy| cluster.list_overrides(policy.as_deref()).map(listed),
         )
     }
 

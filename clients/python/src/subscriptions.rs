@@ -95,7 +95,7 @@ impl<'py> IntoPyObject<'py> for PlanChangeResult {
     }
 }
 
-fn plan_and_anchor(assignment: Option<quorate_client::Assignment>) -> (Option<String>, Option<String>) {
+pub(crate) fn plan_and_anchor(assignment: Option<quorate_client::Assignment>) -> (Option<String>, Option<String>) {
     let Some(assignment) = assignment else { return (None, None) };
     (Some(assignment.plan.to_string()), assignment.anchor.map(|anchor| anchor.to_string()))
 }

@@ -49,22 +49,21 @@ pub(crate) fn as_of(value: Option<Any<'_>>) -> PyResult<Option<Stamp>> {
     instant("as_of", &text(&value)?)?.ok_or_else(wrong).map(Some)
 }
 
-pub(crate) fn change_time(value: Option<Any<'_>>) -> PyResult<ChangeTime> {
-    let Some(value) = value else { return Ok(ChangeTime::Now) };
-    let wrong = || invalid(format!("at must be \"period-end\", {INSTANT_FORMS}, not {value:?}"));
-    match &*text(&value)? {
-        "period-end" => Ok(ChangeTime::PeriodEnd),
-        text => instant("at", text)?.ok_or_else(wrong).map(ChangeTime::from),
+/// Reads an instant, or returns `period_end` for `"period-end"`.
+fn instant_or<T: From<Stamp>>(period_end: T, name: &str, value: &Any<'_>) -> PyResult<T> {
+    let wrong = || invalid(format!("{name} must be \"period-end\", {INSTANT_FORMS}, not {value:?}"));
+    match &*text(value)? {
+        "period-end" => Ok(period_end),
+        text => instant(name, text)?.ok_or_else(wrong).map(T::from),
     }
 }
 
+pub(crate) fn change_time(value: Option<Any<'_>>) -> PyResult<ChangeTime> {
+    value.map_or(Ok(ChangeTime::Now), |value| instant_or(ChangeTime::PeriodEnd, "at", &value))
+}
+
 pub(crate) fn expiry(value: Option<Any<'_>>) -> PyResult<Expiry> {
-    let Some(value) = value else { return Ok(Expiry::Never) };
-    let wrong = || invalid(format!("expires must be \"period-end\", {INSTANT_FORMS}, not {value:?}"));
-    match &*text(&value)? {
-        "period-end" => Ok(Expiry::PeriodEnd),
-        text => instant("expires", text)?.ok_or_else(wrong).map(Expiry::from),
-    }
+    value.map_or(Ok(Expiry::Never), |value| instant_or(Expiry::PeriodEnd, "expires", &value))
 }
 
 /// Returns the anchor, and the name of the time zone that it cannot keep, if `value` has one.

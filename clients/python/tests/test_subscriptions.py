@@ -12,7 +12,7 @@ from zoneinfo import ZoneInfo
 import pytest
 
 from processes import Cluster, dev_cluster
-from quorate import AsyncClient, Client, InvalidError
+from quorate import AsyncClient, Client, InvalidError, NeedsForceError, PlanState, StaleRevisionError
 from quorate.testing import FakeCluster
 
 PLANS = """
@@ -126,3 +126,14 @@ def test_listings_show_scheduled_changes_and_count_closing_windows(cluster: Clus
         return len([row async for row in listing]), listing.closing
 
     assert asyncio.run(count()) == (0, 1)
+
+    # A sync and an erasure take their keys out of the listings.
+    revision = client.plan_revision("later")
+    assert client.sync_plan("later", lambda: PlanState(None)).scheduled is None
+    with pytest.raises(StaleRevisionError):
+        client.sync_plan("later", PlanState("paid"), revision=revision)
+    with pytest.raises(NeedsForceError):
+        client.erase("shop")
+    assert [(one.policy, one.plan) for one in client.explain("shop").policies] == [("billed", "paid")]
+    assert client.erase("shop", force=True).plan == "paid"
+    assert list(client.plan_subscriptions("trial")) == []

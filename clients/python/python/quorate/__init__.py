@@ -20,8 +20,10 @@ from ._errors import (
     ForbiddenError,
     FullError,
     InvalidError,
+    NeedsForceError,
     NotFoundError,
     RateLimited,
+    StaleRevisionError,
     UnavailableError,
     UnknownPolicyError,
     UnsupportedError,
@@ -34,9 +36,15 @@ from ._native import (
     Credited,
     CreditLot,
     Decision,
+    ErasedPolicy,
+    Erasure,
+    Explanation,
     KeyCredits,
+    KeyReport,
     LimitDecision,
+    Override,
     Plan,
+    RecentDenial,
     ResetOutcome,
     ScheduledChange,
     Subscription,
@@ -44,7 +52,7 @@ from ._native import (
     Usage,
 )
 from ._retry_after import parse_retry_after
-from ._types import Fallback, Limit, Settled
+from ._types import Fallback, Limit, NextPlan, PlanState, Settled
 
 __all__ = [
     "Adjusted",
@@ -59,25 +67,35 @@ __all__ = [
     "CreditLot",
     "Credited",
     "Decision",
+    "ErasedPolicy",
+    "Erasure",
     "Error",
+    "Explanation",
     "Fallback",
     "ForbiddenError",
     "FullError",
     "InvalidError",
     "KeyCredits",
+    "KeyReport",
     "Limit",
     "LimitDecision",
     "Listing",
+    "NeedsForceError",
+    "NextPlan",
     "NotFoundError",
+    "Override",
     "Permit",
     "Plan",
     "PlanChangeResult",
+    "PlanState",
     "PlanWarning",
     "RateLimited",
+    "RecentDenial",
     "Reservation",
     "ResetOutcome",
     "ScheduledChange",
     "Settled",
+    "StaleRevisionError",
     "Subscription",
     "UnavailableError",
     "Unblocked",
@@ -90,3 +108,4 @@ __all__ = [
 _pickle_as_copies(Adjusted, Decision, LimitDecision, ResetOutcome)
 _pickle_as_copies(Assignment, Plan, ScheduledChange, Subscription, Usage)
 _pickle_as_copies(Credited, CreditLot, KeyCredits, Unblocked)
+_pickle_as_copies(ErasedPolicy, Erasure, Explanation, KeyReport, Override, RecentDenial)

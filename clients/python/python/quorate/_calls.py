@@ -5,7 +5,21 @@ from collections.abc import Iterable
 from . import _native
 from ._base import BaseClient
 from ._changes import PlanChangeResult, PlanWarning
-from ._native import Adjusted, Call, Credited, Decision, KeyCredits, LimitSpec, Plan, ResetOutcome, Unblocked, Usage
+from ._native import (
+    Adjusted,
+    Call,
+    Credited,
+    Decision,
+    Erasure,
+    Explanation,
+    KeyCredits,
+    LimitSpec,
+    Override,
+    Plan,
+    ResetOutcome,
+    Unblocked,
+    Usage,
+)
 from ._types import Amounts, Anchor, Fallback, Floor, Instant, Key, Limit, Seconds, Settled, spec_of
 
 
@@ -302,6 +316,11 @@ def unschedule_plan(self: BaseClient, key: Key, *, as_of: Instant | None = None)
     return self._connection.billing().unschedule(key, as_of)
 
 
+def plan_revision(self: BaseClient, key: Key) -> Call[str]:
+    """Returns a key's revision for `sync_plan`. It is valid for an hour, or until the next sync or change."""
+    return self._connection.billing().revision(key)
+
+
 def plans(self: BaseClient) -> Call[list[Plan]]:
     """Returns the plans, in the order of their names."""
     return self._connection.billing().plans()
@@ -369,9 +388,32 @@ def set_override(
         "ttl": ttl,
         "reason": reason,
     }
-    return self._connection.billing().set_override(policy, key, fields)
+    return self._connection.set_override(policy, key, fields)
 
 
 def remove_override(self: BaseClient, policy: str, key: Key) -> Call[bool]:
     """Removes a key's override, and returns whether it had one."""
-    return self._connection.billing().remove_override(policy, key)
+    return self._connection.remove_override(policy, key)
+
+
+def overrides(self: BaseClient, policy: str | None = None) -> Call[list[Override]]:
+    """Returns the overrides in force, of all policies or of one, sorted by policy and key."""
+    return self._connection.billing().overrides(policy)
+
+
+def explain(self: BaseClient, key: Key, policy: str | None = None) -> Call[Explanation]:
+    """Reports a key under `policy`, or under each policy for which it has any state. It charges nothing."""
+    return self._connection.billing().explain(key, policy)
+
+
+def erase(self: BaseClient, key: Key, *, force: bool = False, dry_run: bool = False) -> Call[Erasure]:
+    """Removes all that the cluster holds under a key's text, and reports it. It is safe to repeat.
+
+    Args:
+        key: The customer's key.
+        force: Whether to discard recorded totals and a balance. Otherwise a key with any raises `NeedsForceError`.
+        dry_run: Whether to only report what `force` would remove.
+    """
+    if dry_run:
+        return self._connection.billing().erase_preview(key)
+    return self._connection.erase(key, force)

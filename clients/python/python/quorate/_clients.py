@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
-from . import _calls
+from . import _calls, _sync
 from ._base import BaseClient
 from ._grants import AsyncPermit, AsyncReservation, Permit, Reservation, blocking_grant, pending_grant
 from ._listings import AsyncListing, Listing
@@ -42,6 +42,8 @@ class Client(BaseClient):
     unassign_plan = blocking(_calls.unassign_plan)
     unassign_plan_outcome = blocking(_calls.unassign_plan_outcome)
     unschedule_plan = blocking(_calls.unschedule_plan)
+    plan_revision = blocking(_calls.plan_revision)
+    sync_plan = _sync.sync_plan
     plans = blocking(_calls.plans)
     usage = blocking(_calls.usage)
     add_credits = blocking(_calls.add_credits)
@@ -49,6 +51,9 @@ class Client(BaseClient):
     credits = blocking(_calls.credits)
     set_override = blocking(_calls.set_override)
     remove_override = blocking(_calls.remove_override)
+    overrides = blocking(_calls.overrides)
+    explain = blocking(_calls.explain)
+    erase = blocking(_calls.erase)
 
     def plan_members(self, plan: str | None = None) -> Iterator[Assignment]:
         """Yields the assignments of one plan or of all, a page at a time."""
@@ -102,6 +107,8 @@ class AsyncClient(BaseClient):
     unassign_plan = awaitable(_calls.unassign_plan)
     unassign_plan_outcome = awaitable(_calls.unassign_plan_outcome)
     unschedule_plan = awaitable(_calls.unschedule_plan)
+    plan_revision = awaitable(_calls.plan_revision)
+    sync_plan = _sync.async_sync_plan
     plans = awaitable(_calls.plans)
     usage = awaitable(_calls.usage)
     add_credits = awaitable(_calls.add_credits)
@@ -109,6 +116,9 @@ class AsyncClient(BaseClient):
     credits = awaitable(_calls.credits)
     set_override = awaitable(_calls.set_override)
     remove_override = awaitable(_calls.remove_override)
+    overrides = awaitable(_calls.overrides)
+    explain = awaitable(_calls.explain)
+    erase = awaitable(_calls.erase)
 
     def plan_members(self, plan: str | None = None) -> AsyncIterator[Assignment]:
         """Yields the assignments of one plan or of all, a page at a time."""

@@ -51,6 +51,14 @@ class UnsupportedError(Error):
     """The cluster's version is too old for the call, or a fake cluster lacks it."""
 
 
+class StaleRevisionError(Error):
+    """The revision of a sync is out of date. Get a new one, read the subscription again, and repeat the sync."""
+
+
+class NeedsForceError(Error):
+    """The key has recorded totals or a balance, so it was not erased."""
+
+
 class ClosedError(Error):
     """The client was closed."""
 
@@ -86,6 +94,8 @@ _CLASSES: dict[str, type[Error]] = {
     "table_full": FullError,
     "idempotency_full": FullError,
     "unsupported": UnsupportedError,
+    "stale_revision": StaleRevisionError,
+    "needs_force": NeedsForceError,
     "closed": ClosedError,
 }
 

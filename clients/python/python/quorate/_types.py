@@ -1,6 +1,7 @@
 """The types of arguments, and of the results that are not native."""
 
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from datetime import date, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 from uuid import UUID
@@ -83,6 +84,27 @@ def spec_of(one: Limit) -> LimitSpec:
     """Reads a `Limit`, or any sequence of its positional arguments."""
     one = one if isinstance(one, Limit) else Limit(*one)
     return LimitSpec(*one, leave=one.leave, fixed=bool(one.fixed))
+
+
+@dataclass(frozen=True)
+class NextPlan:
+    """The next change of a subscription: to `plan`, or to none. If `at` has passed, this is the present state.
+
+    Give the billing system's instant, because "period-end" moves if the sync is repeated in a later period.
+    """
+
+    plan: str | None
+    at: Instant
+    anchor: Anchor | None = None
+
+
+@dataclass(frozen=True)
+class PlanState:
+    """A key's whole subscription. With the `plan` None, the key has no plan. Without an `anchor`, it keeps its own."""
+
+    plan: str | None
+    anchor: Anchor | None = None
+    next: NextPlan | None = None
 
 
 class Settled(int):

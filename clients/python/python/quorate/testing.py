@@ -60,9 +60,9 @@ class FakeCluster:
         """Moves the cluster's clock forward."""
         self._cluster.advance(time)
 
-    def apply(self, policies: str | os.PathLike[str]) -> None:
-        """Adds policies, or replaces those with the same names."""
-        self._cluster.apply(_text(policies))
+    def apply(self, policies: str | os.PathLike[str], *, discard_credits: bool = False) -> None:
+        """Adds policies, or replaces those with the same names. Dropping balances needs `discard_credits`."""
+        self._cluster.apply(_text(policies), discard_credits)
 
     def set_unavailable(self, unavailable: bool = True) -> None:
         """Takes all nodes down, or brings them back. The outage covers every call of a client."""
