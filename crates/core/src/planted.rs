@@ -425,6 +425,14 @@ faults! {
     PeriodEndForgivesDebt,
     /// An expired lot pays for use and debts, ahead of the live ones.
     ExpiredLotPays,
+    /// After a limit is lowered, the next charge also takes credits for use that the old allowance covered.
+    DowngradeBillsPastUse,
+    /// A refund is ordered by its own time, not its charge's, so a voided lot's units go to a debt or a live lot.
+    RefundEscapesVoid,
+    /// Use beyond a reservation raises the total, but takes no credits and leaves no debt.
+    OverrunTakesNoCredits,
+    /// A repeated add with a later expiry extends its live lot, yet reports no change.
+    RepeatedAddExtendsLot,
 }
 
 impl Planted {

@@ -141,7 +141,8 @@ impl EffectiveLimit<'_> {
             }
         };
         if is_changed {
-            self.correct_credits(state, t, units, paid_at);
+            let credits = if crate::planted!(OverrunTakesNoCredits) { units.min(0) } else { units };
+            self.correct_credits(state, t, credits, paid_at);
             self.count(state, t, units, None);
         }
         is_changed

@@ -87,6 +87,14 @@ impl Shard {
             Expiry::At { instant } => Stamp(instant.0.clamp(0, caps::LONGEST_US)),
         };
         let wallet = limit.open_wallet(&mut state, t);
+        if crate::planted!(RepeatedAddExtendsLot)
+            && change.units.is_some()
+            && let Some(lot) = wallet.lots.iter_mut().find(|lot| *lot.id == *change.id && lot.is_live(t))
+            && lot.expires < expires
+        {
+            (lot.expires, lot.idle_from) = (expires, expires);
+            wallet.lots.sort_by_key(|lot| lot.expires);
+        }
         let changed = match change.units {
             Some(_) if known.is_some() => false,
             Some(units) => {
