@@ -99,6 +99,10 @@ bench-instructions *args:
 bench-memory *args:
     cargo bench --package quorate-bench --bench memory -- {{args}}
 
+# Measures the memory of a million wallets, and the delay when all their lots expire.
+bench-wallets *args:
+    cargo bench --package quorate-bench --bench wallets -- {{args}}
+
 # Compares three nodes with Redis, throttlecrab-server and bare gRPC; see `just bench-peers --help`.
 bench-peers *args: (bench-cluster "peers" args)
 

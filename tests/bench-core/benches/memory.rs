@@ -7,6 +7,7 @@
 use std::time::Duration;
 
 use quorate_bench::load::Load;
+use quorate_bench::resident_bytes;
 
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
@@ -20,9 +21,9 @@ const RELEASE_DELAY: Duration = Duration::from_secs(3);
 
 fn main() {
     let keys = std::env::args().skip(1).find_map(|argument| argument.parse().ok()).unwrap_or(10_000_000);
-    let before = resident();
+    let before = resident_bytes();
     let mut load = Load::with_policies(&["token_bucket", "fixed_window", "sliding_counter"], keys);
-    let full = resident().saturating_sub(before);
+    let full = resident_bytes().saturating_sub(before);
     println!("{keys} keys: {:.1} bytes per key, {:.1} MB", full as f64 / keys as f64, full as f64 / 1e6);
     load.advance(EXPIRED_US);
     let mut ticks = 0;
@@ -34,12 +35,5 @@ fn main() {
     #[expect(clippy::disallowed_methods, reason = "the allocator releases memory after a real-time delay")]
     std::thread::sleep(RELEASE_DELAY);
     load.advance(TICK_US);
-    println!("{:.1} MB remain resident", resident().saturating_sub(before) as f64 / 1e6);
-}
-
-/// Returns the resident memory of this process in bytes.
-fn resident() -> u64 {
-    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = text.lines().find_map(|line| line.strip_prefix("VmRSS:")).unwrap_or_default();
-    line.trim().trim_end_matches(" kB").parse::<u64>().unwrap_or(0) << 10
+    println!("{:.1} MB remain resident", resident_bytes().saturating_sub(before) as f64 / 1e6);
 }

@@ -7,8 +7,8 @@
 use std::collections::HashMap;
 
 use quorate_core::{
-    AlgorithmDef, Bounds, Check, CommandList, Cost, Fingerprint, FrameId, HashRange, Index, Limit, Micros,
-    PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Rate, RingSecret, Sequence, SessionId, Shard,
+    AlgorithmDef, Bounds, Check, CommandList, Cost, CreditChange, Fingerprint, FrameId, HashRange, Index, Limit,
+    Micros, PolicyChange, PolicyDef, PolicyDefs, PolicyId, PolicyVersion, Rate, RingSecret, Sequence, SessionId, Shard,
     ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, TableSecret, Term,
 };
 
@@ -19,6 +19,9 @@ pub const BATCH: usize = 128;
 
 /// Logical time between consecutive batches, in microseconds.
 const BATCH_INTERVAL_US: i64 = 100;
+
+/// The only policy of [`Load::with_credits`].
+const CREDITED: PolicyId = PolicyId(6);
 
 /// Returns one policy per algorithm, named after it. None denies a check in these benchmarks, and their keys outlive
 /// the measurement. The exception is the sliding log, whose entries expire after a second to keep its memory small.
@@ -97,6 +100,51 @@ impl Load {
         }
         assert_eq!(load.shard.keys(), keys, "the shard must hold every key, or the benchmark's stated size is wrong");
         load
+    }
+
+    /// Creates an empty shard whose only policy has credits, and a limit of 1 a day.
+    ///
+    /// # Panics
+    /// Panics if the shard refuses the policy.
+    pub fn with_credits() -> Load {
+        let mut load = Load::with_policies(&[], 0);
+        let mut policy = PolicyDef::new("paid", AlgorithmDef::FixedWindow { limit: 1, window: Micros(86_400_000_000) });
+        policy.record_usage = true;
+        policy.credits = true;
+        let set = PolicyDefs::new(PolicyVersion(2), [policy.with_id(CREDITED)]);
+        let entry =
+            ShardEntry::Policies { stamp: load.after(0), change: PolicyChange::new(load.shard.policy_defs(), &set) };
+        load.index += 1;
+        load.shard.apply_log_entry(Term(1), Index(load.index), &entry, false).expect("the shard is upgraded");
+        load
+    }
+
+    /// Gives each key a lot of 1,000 units, with an ID of 16 bytes.
+    pub fn add_lots(&mut self, texts: &[String], expiry: Stamp) {
+        let add = |text: &String| {
+            let change = CreditChange::add(text, "payment-12345678", 1_000).expires(expiry);
+            ShardCommand::credit(CREDITED, self.credited_key(text), change)
+        };
+        self.apply((0..).zip(texts.iter().map(add)).collect());
+    }
+
+    /// Like [`check`](Self::check), under the policy with credits.
+    pub fn check_recorded(&mut self, texts: &[String]) -> usize {
+        let check = |text: &String| {
+            let limits =
+                [Limit { policy: CREDITED, key: self.credited_key(text), cost: Cost::ONE }].into_iter().collect();
+            ShardCommand::Check(Check { limits, ..Check::default() }).named(|_, _| Some(text.as_bytes()))
+        };
+        self.apply((0..).zip(texts.iter().map(check)).collect())
+    }
+
+    fn credited_key(&self, text: &str) -> Fingerprint {
+        Fingerprint { ring: self.ring.hash(text.as_bytes()), table: self.table.hash(CREDITED, text.as_bytes()) }
+    }
+
+    /// Returns the logical time `micros` microseconds from now.
+    pub fn after(&self, micros: i64) -> Stamp {
+        Stamp(self.stamp + micros)
     }
 
     /// Opens a session and sends all later batches as its frames. The shard stores a frame's responses until two frames

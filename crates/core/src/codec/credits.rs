@@ -65,7 +65,8 @@ pub(super) fn get_wallet(from: &mut Reader<'_>) -> Result<Wallet, DecodeError> {
         closed: get_list(from, caps::CLOSING_WINDOWS, |from| {
             let (account, charges, end) = (get_account(from)?, get_span(from)?, get_time(from)?);
             Ok(ClosedTotal { account, charges, end, was_reset: from.flags(1, "a total's flags")? == 1 })
-        })?,
+        })?
+        .into(),
     })
 }
 

@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use super::forfeited::ForfeitedFraction;
-use super::record::UsageRecord;
+use super::record::{UsageRecord, earlier};
 use super::state::State;
 use crate::caps;
 use crate::digest::{Hash, Part};
@@ -272,6 +272,7 @@ impl State {
 
     /// Drops the annotations that have run out by `t`, and returns the bare usage if none is left. An override or a
     /// recorded window that has ended must already be removed.
+    #[inline]
     pub(crate) fn tidy(self, algorithm: &AlgorithmDef, policy: &PolicyDef, t: Stamp) -> State {
         let State::WithMetadata(mut annotated) = self else { return self };
         let has_override = annotated.overridden.is_some();
@@ -283,13 +284,18 @@ impl State {
             if *until <= t {
                 *until = Stamp(0);
             } else {
-                due = Some(due.map_or(*until, |due| due.min(*until)));
+                due = earlier(due, *until);
             }
         }
         let recovered_at = annotated.usage.recovered_at(&annotated.algorithm(algorithm));
         if let Some(record) = &mut annotated.record {
             let end = record.aside().map_or(recovered_at, |aside| aside.recovered_at(algorithm));
-            due = [due, (end > t).then_some(end), record.tidy(policy, t)].into_iter().flatten().min();
+            if end > t {
+                due = earlier(due, end);
+            }
+            if let Some(at) = record.tidy(policy, t) {
+                due = earlier(due, at);
+            }
         }
         if due.is_none() && !has_override {
             return annotated.usage;

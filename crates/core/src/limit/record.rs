@@ -70,6 +70,12 @@ pub(crate) struct EndedWindow {
     pub(crate) closing: Option<Box<Charges>>,
 }
 
+/// Returns the earlier of `due` and `at`.
+#[inline]
+pub(super) fn earlier(due: Option<Stamp>, at: Stamp) -> Option<Stamp> {
+    Some(due.map_or(at, |due| due.min(at)))
+}
+
 impl Charges {
     pub(super) fn add(&mut self, position: Position) {
         if *self == Charges::default() {
@@ -184,17 +190,20 @@ impl UsageRecord {
     #[inline]
     pub(super) fn tidy(&mut self, policy: &PolicyDef, t: Stamp) -> Option<Stamp> {
         self.ended.retain(|window| window.expires_at(policy) > t);
-        self.tidy_wallet(policy, t);
-        let mut due = self.wallet().map(|wallet| wallet.due(policy.closing_time()));
+        let mut due = None;
+        if self.wallet().is_some() {
+            self.tidy_wallet(policy, t);
+            due = self.wallet().map(|wallet| wallet.due(policy.closing_time()));
+        }
         if let Some(first) = self.ended.first() {
-            let closing = self.ended.iter().find(|window| window.closing.is_some());
-            let next_final = closing.map(|window| window.end.saturating_add(policy.closing_time()));
-            due = [due, next_final, Some(first.expires_at(policy))].into_iter().flatten().min();
+            due = earlier(due, first.expires_at(policy));
+        }
+        if let Some(closing) = self.ended.iter().find(|window| window.closing.is_some()) {
+            due = earlier(due, closing.end.saturating_add(policy.closing_time()));
         }
         due
     }
 
-    #[inline]
     fn tidy_wallet(&mut self, policy: &PolicyDef, t: Stamp) {
         if let Some(running) = &mut self.running
             && let Some(wallet) = &mut running.wallet

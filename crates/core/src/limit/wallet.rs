@@ -19,9 +19,9 @@ use crate::{caps, reasons};
 pub(crate) const NEVER: Stamp = Stamp(i64::MAX);
 
 /// The accounted sizes, without the text of IDs.
-const WALLET_BYTES: u64 = 72;
+const WALLET_BYTES: u64 = 64;
 const LOT_BYTES: u64 = 80;
-const DRAW_BYTES: u64 = 24;
+const DRAW_BYTES: u64 = 32;
 const CLOSED_BYTES: u64 = 64;
 
 const _: () = assert!(size_of::<Wallet>() as u64 <= WALLET_BYTES && size_of::<Lot>() as u64 <= LOT_BYTES);
@@ -31,8 +31,8 @@ const _: () = assert!(size_of::<Draw>() as u64 <= DRAW_BYTES && size_of::<Closed
 pub(crate) struct Wallet {
     pub(crate) lots: Vec<Lot>,
     pub(crate) running: Account,
-    /// Oldest first.
-    pub(crate) closed: Vec<ClosedTotal>,
+    /// Oldest first. A `Vec` would put the wallet into the allocator's next size class.
+    pub(crate) closed: Box<[ClosedTotal]>,
     /// The debts of all final totals.
     pub(crate) final_debt: u64,
 }
@@ -300,16 +300,17 @@ impl Wallet {
             if crate::planted!(PeriodEndForgivesDebt) {
                 self.running.owed = 0;
             }
-            self.closed.reserve_exact(1);
-            self.closed.push(ClosedTotal { account: self.running, charges, end, was_reset });
+            let total = ClosedTotal { account: self.running, charges, end, was_reset };
+            self.closed = self.closed.iter().copied().chain([total]).collect();
             self.running = Account { number: self.running.number.wrapping_add(1), owed: 0 };
         }
     }
 
     /// Drops the totals that are final at `t`, and the IDs that have been kept long enough.
     pub(super) fn tidy(&mut self, ended: &[EndedWindow], final_after: Micros, t: Stamp) {
-        let mut count = self.closed.len();
-        self.closed.retain(|closed| {
+        let mut totals = std::mem::take(&mut self.closed).into_vec();
+        let mut count = totals.len();
+        totals.retain(|closed| {
             let stays = match closed.was_reset {
                 true => t < closed.end.saturating_add(final_after) && count <= caps::CLOSING_WINDOWS,
                 false => ended.iter().any(|window| closed.belongs_to(window)),
@@ -324,7 +325,7 @@ impl Wallet {
             }
             stays
         });
-        self.closed.shrink_to_fit();
+        self.closed = totals.into();
         self.lots.retain(|lot| t < lot.forget_at());
         self.lots.shrink_to_fit();
     }

@@ -90,8 +90,9 @@ impl Shard {
         let id = removal.fingerprint();
         self.keys.position = position;
         self.keys.advance_member(id);
-        if self.keys.assignments.get(id).is_some_and(|member| self.may_erase(command, member)) {
-            self.keys.reassign(id, Member::absent(removal.key()), &Transition::new(&removal.change, t, false));
+        if let Some(member) = self.keys.assignments.get(id).filter(|member| self.may_erase(command, member)) {
+            let rest = member.erased(&removal.patterns, t);
+            self.keys.reassign(id, rest, &Transition::new(&removal.change, t, false));
         }
         for resolved in self.stored_limits(command, t) {
             self.replace_by_tombstones(&resolved, position);
@@ -106,16 +107,10 @@ impl Shard {
         Ok(erased != Erased::default())
     }
 
-    /// Returns whether the command's patterns cover the member's plans or, if it has none, all its remembered removals.
+    /// Returns whether the command's patterns cover the member's plans.
     fn may_erase(&self, command: &Erase, member: &Member) -> bool {
-        let (patterns, subscription) = (&command.removal.patterns, member.subscription());
-        if patterns.is_empty() {
-            return true;
-        }
-        if subscription.plans().next().is_some() {
-            return subscription.plans().all(|plan| covers(patterns, plan, self.policy_defs()));
-        }
-        member.timeline.iter().flat_map(|timeline| &timeline.scoped).all(|removals| removals.patterns == *patterns)
+        let patterns = &command.removal.patterns;
+        patterns.is_empty() || member.subscription().plans().all(|plan| covers(patterns, plan, self.policy_defs()))
     }
 
     /// Returns the key's limits that the command's patterns cover, and that have a state or a reset record.
@@ -151,7 +146,8 @@ impl Shard {
         (held != ErasedPolicy::default()).then(|| ErasedPolicy { policy: policy.name.clone(), ..held })
     }
 
-    /// Drops a limit's state. That never fails for memory, because a tombstone is smaller than what it replaces.
+    /// Drops a limit's state. That never fails for memory: the tombstones of lots may take the count of keys past its
+    /// bound, but they are smaller than those lots.
     fn replace_by_tombstones(&mut self, resolved: &ResolvedLimit, at: Position) {
         let (key, t) = (resolved.key, self.stamp());
         let Loaded { state, origin } = self.keys.load(resolved);

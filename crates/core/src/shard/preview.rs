@@ -57,7 +57,11 @@ impl Shard {
         }
         let as_of = change.as_of?;
         let is_tie = match self.member_after(command, &before, t) {
-            Ok(after) => after.assignment != before.assignment && times.iter().any(|(last, _)| *last == as_of),
+            Ok(after) if after.assignment != before.assignment => times.iter().any(|(last, _)| *last == as_of),
+            // One event may both assign a plan and schedule its end.
+            Ok(after) => {
+                after.scheduled() != before.scheduled() && times.iter().any(|it| it.1 == as_of && it.0 != as_of)
+            }
             Err(_) => before.scheduled().is_some() && times.iter().any(|(_, last)| *last == as_of),
         };
         is_tie.then_some(OrderWarning::EqualAsOf)

@@ -121,6 +121,18 @@ impl Timeline {
 }
 
 impl Member {
+    /// Returns what an erasure with `patterns` leaves at `t`: the removals of other teams, unless it has no patterns.
+    pub(super) fn erased(&self, patterns: &[Box<str>], t: Stamp) -> Member {
+        let mut rest = Member::absent(&self.assignment.key);
+        if let Some(timeline) = &self.timeline
+            && !patterns.is_empty()
+        {
+            let foreign = timeline.scoped.iter().filter(|entry| *entry.patterns != *patterns && !entry.is_active);
+            rest.set_timeline(Timeline { scoped: foreign.cloned().collect(), ..Timeline::default() }, t);
+        }
+        rest
+    }
+
     /// Like [`changed`](Self::changed), but each removal counts only for the plans that its patterns cover.
     pub(super) fn changed_in_scope(
         mut self,

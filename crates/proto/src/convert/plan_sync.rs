@@ -4,7 +4,7 @@ use quorate_core::{ChangeTime, NextPlan, PlanSync, Revision};
 
 use super::Malformed;
 use super::calendar::{anchor_from_wire, anchor_to_wire};
-use super::subscriptions::stamp;
+use super::common::stamp;
 use crate::v1;
 use crate::v1::next_plan::At;
 

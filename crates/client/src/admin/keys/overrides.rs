@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use quorate_core::{Anchor, Override, Rate};
 use quorate_proto::v1::keys_client::KeysClient;
 use quorate_proto::{convert, v1};
 
 use super::on_old_nodes;
+use super::plans::Page;
 use crate::admin::Admin;
 use crate::admin::call::Idempotency;
 use crate::admin::policies::malformed;
@@ -212,28 +215,35 @@ impl Admin {
     /// # Errors
     /// [`ErrorKind::NotFound`] if `policy` does not exist.
     pub async fn override_list(&self, policy: Option<&str>) -> Result<Vec<KeyOverride>, Error> {
-        let mut request =
-            v1::OverrideListRequest { policy: policy.unwrap_or_default().to_owned(), ..Default::default() };
-        let mut all = Vec::new();
-        loop {
-            let page = self
-                .call(Idempotency::ReadOnly, request.clone(), KeysClient::override_list)
-                .await
-                .map_err(on_old_nodes)?;
-            for wire in page.overrides {
-                all.push(KeyOverride { value: from_wire(&wire)?, policy: wire.policy });
-            }
-            if page.next_page_token.is_empty() {
-                all.sort_unstable_by(|one, other| {
-                    (&one.policy, &one.value.key).cmp(&(&other.policy, &other.value.key))
-                });
-                return Ok(all);
-            }
-            if page.next_page_token == request.page_token {
+        let mut page = self.override_page(policy, None).await?;
+        let mut all = std::mem::take(&mut page.items);
+        while let Some(token) = page.next {
+            page = self.override_page(policy, Some(&token)).await?;
+            if page.next == Some(token) {
                 return Err(incomplete());
             }
-            request.page_token = page.next_page_token;
+            all.append(&mut page.items);
         }
+        all.sort_unstable_by(|one, other| (&one.policy, &one.value.key).cmp(&(&other.policy, &other.value.key)));
+        Ok(all)
+    }
+
+    /// Returns one page of the overrides in force. `page` is the previous page's [`next`](Page::next).
+    ///
+    /// # Errors
+    /// [`ErrorKind::NotFound`] if `policy` does not exist, and [`ErrorKind::Invalid`] for a damaged token.
+    pub async fn override_page(&self, policy: Option<&str>, page: Option<&str>) -> Result<Page<KeyOverride>, Error> {
+        let token = URL_SAFE_NO_PAD
+            .decode(page.unwrap_or_default())
+            .map_err(|_| Error::new(ErrorKind::Invalid, "the page token is damaged; start the listing again"))?;
+        let policy = policy.unwrap_or_default().to_owned();
+        let request = v1::OverrideListRequest { policy, page_token: token.into(), page_size: 0 };
+        let page = self.call(Idempotency::ReadOnly, request, KeysClient::override_list).await.map_err(on_old_nodes)?;
+        let mut items = Vec::new();
+        for wire in page.overrides {
+            items.push(KeyOverride { value: from_wire(&wire)?, policy: wire.policy });
+        }
+        Ok(Page::new(items, URL_SAFE_NO_PAD.encode(page.next_page_token)))
     }
 }
 

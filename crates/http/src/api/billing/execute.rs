@@ -25,7 +25,7 @@ pub(in crate::api) enum BillingCall {
     Members { plan: Option<String>, upcoming: bool, page: Option<String> },
     SetOverride { new: NewOverride, warning: Option<Value> },
     RemoveOverride { policy: String, key: String },
-    ListOverrides { policy: Option<String> },
+    ListOverrides { policy: Option<String>, page: Option<String> },
     ListUsage { query: UsageQuery, page: Option<String> },
     GetUsage { policy: String, key: String },
     ChangeCredits { policy: String, change: CreditChange },
@@ -97,10 +97,10 @@ impl BillingCall {
                 forget(NO_POLICY, &key);
                 json!({ "removed": removed })
             }
-            Self::ListOverrides { policy } => {
-                let all = admin.override_list(policy.as_deref()).await?;
-                let rows = all.into_iter().map(|one| views::key_override(&one.policy, &one.value));
-                Value::from_iter([("overrides", Value::from_iter(rows))])
+            Self::ListOverrides { policy, page } => {
+                let page = admin.override_page(policy.as_deref(), page.as_deref()).await?;
+                let rows = page.items.iter().map(|one| views::key_override(&one.policy, &one.value));
+                json!({ "overrides": Value::from_iter(rows), "next_page": page.next })
             }
             Self::ListUsage { query, page } => {
                 let page = admin.usage_list(&query, page.as_deref()).await?;

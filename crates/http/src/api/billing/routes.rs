@@ -89,8 +89,10 @@ pub(in crate::api) const REMOVE_OVERRIDE: Route = Route {
 };
 pub(in crate::api) const LIST_OVERRIDES: Route = Route {
     path: "/v1/overrides/list",
-    members: &["policy"],
-    decode: |body| call(BillingCall::ListOverrides { policy: body.optional("policy").map(name).transpose()? }),
+    members: &["policy", "page"],
+    decode: |body| {
+        call(BillingCall::ListOverrides { policy: body.optional("policy").map(name).transpose()?, page: page(body)? })
+    },
 };
 pub(in crate::api) const LIST_USAGE: Route = Route {
     path: "/v1/usage/list",
@@ -187,7 +189,7 @@ fn parsed<T: std::str::FromStr<Err: std::fmt::Display>>(
 }
 
 fn page(body: &mut Members) -> Result<Option<String>, Problem> {
-    body.optional("page").map(|page| page.word(caps::PAGE_TOKEN_BYTES, "-")).transpose()
+    body.optional("page").map(|page| page.word(caps::PAGE_TOKEN_BYTES, "-_")).transpose()
 }
 
 fn anchor(body: &mut Members) -> Result<ReadAnchor, Problem> {
