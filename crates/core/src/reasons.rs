@@ -77,7 +77,7 @@ pub const TOO_MANY_ASSIGNMENTS: &str =
 /// A change of a plan is older than the key's last one.
 pub(crate) const STALE_CHANGE: &str = "the change is ignored, because the key has had a change with a later as_of";
 /// A sync has a revision that is out of date.
-pub const STALE_REVISION: &str = "the key's plan was changed after its revision was read, or that was over an hour ago; get a \
+pub const STALE_REVISION: &str = "the revision is not the key's present one, or was read over an hour ago; get a \
                                   new revision, read the subscription again, and repeat the sync";
 /// An erasure without `force` finds recorded totals or a balance.
 pub const ERASE_NEEDS_FORCE: &str =

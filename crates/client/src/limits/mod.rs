@@ -273,7 +273,7 @@ impl Limits {
     /// Verifies the credentials, and returns the caller's rights. One node answers alone, so this works while the
     /// cluster has no leader.
     pub async fn authenticate(&self) -> Result<Principal, Error> {
-        let response = self.unary.call_with(Idempotency::Idempotent, self.unary.deadline, None).await;
+        let response = self.unary.call_with(Idempotency::ReadOnly, self.unary.deadline, None).await;
         response.map(|(principal, _)| Principal::from_wire(principal)).map_err(|error| error.charged(false))
     }
 }

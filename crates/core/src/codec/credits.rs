@@ -94,7 +94,8 @@ fn get_lot(from: &mut Reader<'_>) -> Result<Lot, DecodeError> {
         idle_from: from.optional(get_time)?.unwrap_or(NEVER),
         draws: get_list(from, caps::CLOSING_WINDOWS + 1, |from| {
             Ok(Draw { account: from.uint()?, units: from.uint()?, last_at: get_time(from)? })
-        })?,
+        })?
+        .into(),
     })
 }
 

@@ -80,8 +80,10 @@ impl EffectiveLimit<'_> {
     pub(super) fn spend_credits(&self, state: &mut State, t: Stamp, units: u64) {
         if self.takes_credits(state) {
             let covered = self.algorithm(state).size().saturating_add(state.spent_credits());
-            let units = if crate::planted!(DowngradeBillsPastUse) && units > 0 { u64::MAX } else { units };
-            let excess = self.used_units(state, t).saturating_sub(covered).min(units);
+            let mut excess = self.used_units(state, t).saturating_sub(covered).min(units);
+            if crate::planted!(DowngradeBillsPastUse) && units > 0 {
+                excess = self.used_units(state, t).saturating_sub(covered);
+            }
             if excess > 0 {
                 self.open_wallet(state, t).spend(excess, t);
             }
@@ -96,8 +98,10 @@ impl EffectiveLimit<'_> {
         }
         let Some(running) = state.running_mut() else { return };
         let Some(wallet) = &mut running.wallet else { return };
-        if let Some(at) = paid_at {
-            let at = if crate::planted!(RefundEscapesVoid) { t } else { at };
+        if let Some(mut at) = paid_at {
+            if crate::planted!(RefundEscapesVoid) {
+                at = t;
+            }
             wallet.give_back(None, units.unsigned_abs(), at, t);
         } else if running.aside.is_none() {
             // A negative adjustment may have returned this use already.

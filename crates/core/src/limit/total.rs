@@ -140,9 +140,12 @@ impl EffectiveLimit<'_> {
                 true
             }
         };
+        if crate::planted!(OverrunTakesNoCredits) && is_changed && units > 0 {
+            self.count(state, t, units, None);
+            return true;
+        }
         if is_changed {
-            let credits = if crate::planted!(OverrunTakesNoCredits) { units.min(0) } else { units };
-            self.correct_credits(state, t, credits, paid_at);
+            self.correct_credits(state, t, units, paid_at);
             self.count(state, t, units, None);
         }
         is_changed

@@ -31,7 +31,7 @@ const _: () = assert!(size_of::<Draw>() as u64 <= DRAW_BYTES && size_of::<Closed
 pub(crate) struct Wallet {
     pub(crate) lots: Vec<Lot>,
     pub(crate) running: Account,
-    /// Oldest first. A `Vec` would put the wallet into the allocator's next size class.
+    /// Oldest first.
     pub(crate) closed: Box<[ClosedTotal]>,
     /// The debts of all final totals.
     pub(crate) final_debt: u64,
@@ -47,7 +47,7 @@ pub(crate) struct Lot {
     pub(crate) voided_at: Stamp,
     /// The time from which [`caps::LOT_ID_TTL`] counts.
     pub(crate) idle_from: Stamp,
-    pub(crate) draws: Vec<Draw>,
+    pub(crate) draws: Box<[Draw]>,
 }
 
 /// The units that one total has taken from a lot.
@@ -91,7 +91,7 @@ enum Destination {
 impl Lot {
     fn new(id: &str, units: u64, expires: Stamp, t: Stamp) -> Lot {
         let idle_from = expires.max(t);
-        Lot { id: id.into(), units, left: units, expires, voided_at: NEVER, idle_from, draws: Vec::new() }
+        Lot { id: id.into(), units, left: units, expires, voided_at: NEVER, idle_from, draws: Box::default() }
     }
 
     pub(crate) fn is_live(&self, t: Stamp) -> bool {
@@ -128,6 +128,17 @@ impl ClosedTotal {
     }
 }
 
+/// Appends to a list that is not a `Vec`, because its capacity would put its owner into the allocator's next size class.
+fn push<T: Copy>(list: &mut Box<[T]>, item: T) {
+    *list = list.iter().copied().chain([item]).collect();
+}
+
+fn retain<T>(list: &mut Box<[T]>, stays: impl FnMut(&T) -> bool) {
+    let mut items = std::mem::take(list).into_vec();
+    items.retain(stays);
+    *list = items.into();
+}
+
 /// Subtracts as much as both have from each, and returns that.
 fn offset(one: &mut u64, other: &mut u64) -> u64 {
     let units = (*one).min(*other);
@@ -138,7 +149,10 @@ fn offset(one: &mut u64, other: &mut u64) -> u64 {
 
 /// Pays `owed` from `lots`, as far as they have units. A final total has no `account`.
 fn pay(lots: &mut [Lot], owed: &mut u64, account: Option<u64>, t: Stamp) {
-    let live_at = if crate::planted!(ExpiredLotPays) { Stamp(0) } else { t };
+    let mut live_at = t;
+    if crate::planted!(ExpiredLotPays) {
+        live_at = Stamp(0);
+    }
     for lot in lots.iter_mut().filter(|lot| lot.available(live_at) > 0) {
         let units = offset(&mut lot.left, owed);
         if units == 0 {
@@ -152,8 +166,7 @@ fn pay(lots: &mut [Lot], owed: &mut u64, account: Option<u64>, t: Stamp) {
             lot.draws[at].units += units;
             lot.draws[at].last_at = t;
         } else {
-            lot.draws.reserve_exact(1);
-            lot.draws.push(Draw { account, units, last_at: t });
+            push(&mut lot.draws, Draw { account, units, last_at: t });
         }
     }
 }
@@ -218,10 +231,12 @@ impl Wallet {
 
     /// Ends the lot with `id`, or prevents it. Returns whether that is a change.
     pub(crate) fn void(&mut self, id: &str, t: Stamp) -> bool {
+        if crate::planted!(EarlyVoidForgotten) && self.lot(id).is_none() {
+            return true;
+        }
         match self.lots.iter_mut().find(|lot| *lot.id == *id) {
             Some(lot) if lot.is_live(t) => (lot.voided_at, lot.idle_from) = (t, t),
             Some(_) => return false,
-            None if crate::planted!(EarlyVoidForgotten) => {}
             None => self.insert(Lot { voided_at: t, idle_from: t, ..Lot::new(id, 0, NEVER, t) }),
         }
         true
@@ -285,7 +300,7 @@ impl Wallet {
             if crate::planted!(ReturnToEndedLotVanishes) && !lot.is_live(t) {
                 lot.left -= returned;
             }
-            lot.draws.retain(|draw| draw.units > 0);
+            retain(&mut lot.draws, |draw| draw.units > 0);
             if lot.available(t) > 0 {
                 lot.idle_from = lot.expires;
             }
@@ -300,17 +315,15 @@ impl Wallet {
             if crate::planted!(PeriodEndForgivesDebt) {
                 self.running.owed = 0;
             }
-            let total = ClosedTotal { account: self.running, charges, end, was_reset };
-            self.closed = self.closed.iter().copied().chain([total]).collect();
+            push(&mut self.closed, ClosedTotal { account: self.running, charges, end, was_reset });
             self.running = Account { number: self.running.number.wrapping_add(1), owed: 0 };
         }
     }
 
     /// Drops the totals that are final at `t`, and the IDs that have been kept long enough.
     pub(super) fn tidy(&mut self, ended: &[EndedWindow], final_after: Micros, t: Stamp) {
-        let mut totals = std::mem::take(&mut self.closed).into_vec();
-        let mut count = totals.len();
-        totals.retain(|closed| {
+        let mut count = self.closed.len();
+        retain(&mut self.closed, |closed| {
             let stays = match closed.was_reset {
                 true => t < closed.end.saturating_add(final_after) && count <= caps::CLOSING_WINDOWS,
                 false => ended.iter().any(|window| closed.belongs_to(window)),
@@ -319,13 +332,11 @@ impl Wallet {
                 count -= 1;
                 self.final_debt = self.final_debt.saturating_add(closed.account.owed);
                 for lot in &mut self.lots {
-                    lot.draws.retain(|draw| draw.account != closed.account.number);
-                    lot.draws.shrink_to_fit();
+                    retain(&mut lot.draws, |draw| draw.account != closed.account.number);
                 }
             }
             stays
         });
-        self.closed = totals.into();
         self.lots.retain(|lot| t < lot.forget_at());
         self.lots.shrink_to_fit();
     }

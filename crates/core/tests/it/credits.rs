@@ -162,7 +162,7 @@ fn wallet_with_one_lot_has_a_fixed_size_and_is_freed() {
     let record = fixture.shard.usage().log_bytes;
     assert_eq!(record, 453);
     fixture.operate(add("payment1", 5));
-    assert_eq!(fixture.shard.usage().log_bytes - record, 160);
+    assert_eq!(fixture.shard.usage().log_bytes - record, 152);
     spend(&mut fixture, 5);
     assert_eq!(fixture.shard.usage().log_bytes - record, 184);
     fixture.now = 41 * DAY;
