@@ -19,6 +19,8 @@ export interface ClientOptions {
   keepDenials?: boolean;
   /** The most calls in flight. Others queue, and do not time out while those get answers. The default is 128. */
   maxConnections?: number;
+  /** Whether the calls of one turn of the event loop share a request, if the gateway offers that. The default is true. */
+  batch?: boolean;
 }
 
 export interface CallOptions {
@@ -596,6 +598,8 @@ export interface StoreOptions extends Omit<ClientOptions, "onUnavailable"> {
   policy?: string;
   /** Precedes every key. Give each limiter its own. The default is "rl:". */
   prefix?: string;
+  /** Whether to count in windows that are aligned to the clock, which is faster. The default is false. */
+  aligned?: boolean;
 }
 
 export interface Hits {
@@ -607,7 +611,7 @@ export interface Hits {
 export class QuorateStore {
   constructor(options?: StoreOptions | string);
   readonly prefix: string;
-  init(options: { windowMs: number }): void;
+  init(options: { windowMs: number; limit?: unknown }): void;
   get(key: string): Promise<Hits | undefined>;
   increment(key: string): Promise<Hits>;
   /** Needs a token that may give units back. A failure is logged, and the request stays counted. */

@@ -108,7 +108,7 @@ class Decider {
    * @returns {Promise<Api.Decision>}
    */
   async charge(charge, options) {
-    const limits = charge.body.limits.map((/** @type {object} */ one) => ({ ...one, fixed: undefined }));
+    const limits = charge.body.limits.map((/** @type {object} */ one) => ("fixed" in one ? { ...one, fixed: undefined } : one));
     const result = await this.decide(charge, limits, options, this.refunds.pending(charge));
     this.charges.set(result, charge);
     return result;
@@ -125,9 +125,8 @@ class Decider {
     const usualMs = this.#transport.timeoutMs;
     const { timeoutMs = usualMs, onUnavailable = this.#onUnavailable, signal } = options;
     const choice = outageChoice(onUnavailable);
-    const send = () => this.#transport.send({ ...call, timeoutMs, signal });
-    const peek = { route: "peek", body: { limits }, isReadOnly: true, isProbe: true, timeoutMs: usualMs };
-    const probe = () => this.#transport.send(peek);
+    const send = () => this.#transport.send(Object.assign({}, call, { timeoutMs, signal }));
+    const probe = () => this.#transport.send({ route: "peek", body: { limits }, isReadOnly: true, isProbe: true, timeoutMs: usualMs });
     try {
       const isRefunding = refund && !(await within(refund.then(() => true), timeoutMs, signal));
       signal?.throwIfAborted();

@@ -2,6 +2,8 @@
 "use strict";
 
 const LONGEST_BYTES = 1024;
+/** An IPv4 address as a socket reports it, which needs no parser. */
+const DOTTED = /^(?:::ffff:)?((?:(?:25[0-5]|2[0-4]\d|1\d\d|[1-9]?\d)(?:\.(?!$)|$)){4})$/;
 
 /**
  * Returns the SHA-256 of `text` in lowercase hexadecimal.
@@ -20,7 +22,9 @@ async function sha256(text) {
  * @returns {Promise<string>}
  */
 async function bounded(key, longestBytes = LONGEST_BYTES) {
-  return new TextEncoder().encode(key).length <= longestBytes ? key.toWellFormed() : `sha256:${await sha256(key)}`;
+  // A UTF-16 code unit takes at most three bytes.
+  const fits = key.length * 3 <= longestBytes || new TextEncoder().encode(key).length <= longestBytes;
+  return fits ? key.toWellFormed() : `sha256:${await sha256(key)}`;
 }
 
 /**
@@ -29,6 +33,8 @@ async function bounded(key, longestBytes = LONGEST_BYTES) {
  * @returns {string | undefined}
  */
 function addressKey(address) {
+  const dotted = address?.match(DOTTED);
+  if (dotted) return dotted[1];
   const literal = `http://[${address?.split("%")[0]}]`;
   if (!URL.canParse(literal)) return address?.replace(/^([\d.]+):\d+$/, "$1");
   const [head, tail = []] = new URL(literal).hostname.slice(1, -1).split("::").map((half) => half.match(/\w+/g) ?? []);

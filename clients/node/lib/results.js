@@ -7,23 +7,45 @@ const { QuorateError } = require("./error.js");
 const { rows } = require("./listing.js");
 
 /** The members of a denial that name no key. */
-const PROBLEM_MEMBERS = ["type", "title", "status", "detail", "policies", "retry_after_seconds", "violated-policies"];
+const PROBLEM_MEMBERS = new Set(["type", "title", "status", "detail", "policies", "retry_after_seconds", "violated-policies"]);
+const PASSED_HEADERS = /^(retry-after$|(x-)?ratelimit)/;
+const MAX_CACHED_NAMES = 512;
+
+/** @type {Map<string, string>} */
+const camelNames = new Map();
+
+/**
+ * @param {string} name
+ * @returns {string}
+ */
+function camelName(name) {
+  let camel = camelNames.get(name);
+  if (camel === undefined) {
+    camel = name.replace(/_(.)/g, (_, c) => c.toUpperCase());
+    if (camelNames.size < MAX_CACHED_NAMES) camelNames.set(name, camel);
+  }
+  return camel;
+}
 
 /**
  * @param {Record<string, any>} body
  * @returns {any}
  */
 function camelCased(body) {
-  const entries = Object.entries(body).filter(([name]) => !PROBLEM_MEMBERS.includes(name));
-  return Object.fromEntries(entries.map(([name, value]) => [name.replace(/_(.)/g, (_, c) => c.toUpperCase()), value]));
+  /** @type {Record<string, unknown>} */
+  const result = {};
+  for (const name of Object.keys(body)) {
+    if (!PROBLEM_MEMBERS.has(name)) result[camelName(name)] = body[name];
+  }
+  return result;
 }
 
 /**
- * @param {Headers} headers
+ * @param {Record<string, string>} headers
  * @returns {Api.Replayable}
  */
 function replayMark(headers) {
-  return headers.get("idempotent-replayed") === "true" ? { replayed: true } : {};
+  return headers["idempotent-replayed"] === "true" ? { replayed: true } : {};
 }
 
 /**
@@ -34,14 +56,16 @@ function decision({ body, headers }) {
   if (typeof body.allowed !== "boolean" || !Array.isArray(body.limits)) {
     throw new QuorateError("protocol", "the answer is no decision; check the gateway's URL", { mayHaveCharged: true });
   }
-  const problem = Object.entries(body).filter(([name]) => PROBLEM_MEMBERS.includes(name));
-  return {
-    ...camelCased(body),
-    ...replayMark(headers),
-    limits: body.limits.map(camelCased),
-    headers: Object.fromEntries([...headers].filter(([name]) => /^(retry-after$|(x-)?ratelimit)/.test(name))),
-    ...(problem.length > 0 && { problem: Object.fromEntries(problem) }),
-  };
+  const result = Object.assign(camelCased(body), replayMark(headers));
+  result.limits = body.limits.map(camelCased);
+  result.headers = {};
+  for (const name of Object.keys(headers)) {
+    if (PASSED_HEADERS.test(name)) result.headers[name] = headers[name];
+  }
+  for (const name of Object.keys(body)) {
+    if (PROBLEM_MEMBERS.has(name)) (result.problem ??= {})[name] = body[name];
+  }
+  return result;
 }
 
 /**

@@ -47,9 +47,13 @@ class Semaphore {
   /** @returns {void} */
   release() {
     const queue = this.#urgent.size > 0 ? this.#urgent : this.#others;
+    if (queue.size === 0) {
+      this.#free++;
+      return;
+    }
     const [wake] = queue;
-    if (queue.delete(wake)) wake();
-    else this.#free++;
+    queue.delete(wake);
+    wake();
   }
 }
 

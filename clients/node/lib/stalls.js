@@ -21,18 +21,17 @@ class Stalls {
    * @returns {number}
    */
   now() {
-    return performance.now() - this.totalMs;
+    return Math.min(performance.now(), this.#nextTickAt) - this.#pastMs;
   }
 
-  /**
-   * Counts `call` toward a burst until it ends.
-   * @template T
-   * @param {Promise<T>} call
-   * @returns {Promise<T>}
-   */
-  track(call) {
+  /** Counts a call toward a burst, until it leaves. */
+  enter() {
     if (++this.#calls >= BURST_CALLS && this.#nextTickAt === Infinity) this.#tick();
-    return call.finally(() => this.#calls--);
+  }
+
+  /** @returns {void} */
+  leave() {
+    this.#calls--;
   }
 
   /**

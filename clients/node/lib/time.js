@@ -1,12 +1,14 @@
 // Waits that can end early.
 "use strict";
 
+const { Stop } = require("./stop.js");
+
 /** `setTimeout` fires at once if its delay is longer. */
 const LONGEST_TIMER_MS = 2 ** 31 - 1;
 
 /**
  * @param {number} ms
- * @param {AbortSignal} [signal] Ends the wait early.
+ * @param {AbortSignal | Stop} [signal] Ends the wait early.
  * @returns {Promise<void>}
  */
 function sleep(ms, signal) {
@@ -28,16 +30,16 @@ function sleep(ms, signal) {
  * @template T
  * @param {Promise<T>} work
  * @param {number} ms
- * @param {AbortSignal} [signal]
+ * @param {AbortSignal | Stop} [signal]
  * @returns {Promise<T | undefined>} Undefined if the wait has ended first.
  */
 async function within(work, ms, signal) {
-  const done = new AbortController();
+  const done = new Stop();
   const end = () => done.abort();
   if (signal?.aborted) end();
   signal?.addEventListener("abort", end);
   try {
-    return await Promise.race([work, sleep(ms, done.signal).then(() => undefined)]);
+    return await Promise.race([work, sleep(ms, done).then(() => undefined)]);
   } finally {
     signal?.removeEventListener("abort", end);
     end();

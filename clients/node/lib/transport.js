@@ -4,12 +4,20 @@
 // cannot pass for an outage.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
+/** @import { Attempt, Outcome } from "./http/answers.js" */
 /** @import { Identity } from "./identity.js" */
 
 const { Breaker, timedOut } = require("./breaker.js");
+const { Deadlines } = require("./deadlines.js");
 const { QuorateError } = require("./error.js");
+const { noAnswer } = require("./http/answers.js");
+const { postWithFetch } = require("./http/fetch.js");
+const { Gateway } = require("./http/gateway.js");
+const { canBypassFetch } = require("./http/runtime.js");
+const { flag } = require("./options.js");
 const { Semaphore } = require("./semaphore.js");
 const { Stalls } = require("./stalls.js");
+const { Stop } = require("./stop.js");
 const { backoffMs, sleep, within } = require("./time.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
@@ -24,10 +32,6 @@ const LONGEST_BACKOFF_MS = 500;
 /** A repeat needs this much time, or a quarter of the timeout. One that is cut off leaves its outcome unknown. */
 const SHORTEST_REPEAT_MS = 100;
 const LONGEST_TIMEOUT_MS = 3_600_000;
-/** The errors that occur before any byte of a request is sent. */
-const NOT_SENT = new Set(["ECONNREFUSED", "ENOTFOUND", "EAI_AGAIN", "UND_ERR_CONNECT_TIMEOUT"]);
-/** Failed verifications of the gateway's certificate. They are no outage, so they must not fail open. */
-const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
 
 /**
  * @typedef {object} Call
@@ -44,7 +48,7 @@ const UNTRUSTED = /CERT|UNABLE_TO_VERIFY|^ERR_(SSL|TLS)_/;
  * @property {AbortSignal} [signal]
  */
 
-/** @typedef {{ body: Record<string, any>, headers: Headers }} Answer */
+/** @typedef {import("./http/answers.js").Answer} Answer */
 
 /**
  * @param {string} text
@@ -58,87 +62,27 @@ function baseUrl(text) {
   return `${url.origin}${url.pathname.replace(/\/+$/, "")}/v1/`;
 }
 
-/**
- * @param {string} url
- * @param {any} error An error of `fetch`.
- * @returns {QuorateError}
- */
-function networkError(url, error) {
-  const code = String(error.cause?.code);
-  const message = `cannot call ${url}: ${error.cause?.message || error.cause?.code || error.message}`;
-  if (UNTRUSTED.test(code)) return new QuorateError("forbidden", message, { cause: error });
-  if (code === "HPE_INVALID_CONSTANT") {
-    const advice = "use the port of the HTTP API, such as 8080, and not a node's";
-    return new QuorateError("protocol", `${message}; ${advice}`, { mayHaveCharged: true, cause: error });
-  }
-  return new QuorateError("unavailable", message, { mayHaveCharged: !NOT_SENT.has(code), cause: error });
-}
-
-/**
- * @param {string} url
- * @param {Response} response
- * @param {string} text
- * @returns {Answer | QuorateError}
- */
-function read(url, { status, headers }, text) {
-  let body;
-  try {
-    body = JSON.parse(text);
-  } catch {
-    body = undefined;
-  }
-  if (typeof body?.code === "string" && typeof body.may_have_charged === "boolean") {
-    return new QuorateError(body.code, body.detail, { mayHaveCharged: body.may_have_charged });
-  }
-  if ((status === 200 && body instanceof Object) || (status === 429 && body?.allowed === false)) return { body, headers };
-  // A load balancer sends these if it reaches no gateway.
-  const code = [502, 503, 504].includes(status) ? "unavailable" : "protocol";
-  return new QuorateError(code, `${url} answered ${status}, but not as a gateway does`, { mayHaveCharged: true });
-}
-
-/**
- * @param {Call} call
- * @param {string} url
- * @returns {QuorateError}
- */
-function noAnswer({ timeoutMs }, url) {
-  const message = `${url} gave no answer in ${timeoutMs} ms; it or its cluster may be down`;
-  return new QuorateError("deadline", message, { mayHaveCharged: true });
-}
-
-/**
- * Makes one attempt. It never rejects.
- * @param {Call} call
- * @param {string} url
- * @param {RequestInit} request
- * @param {AbortSignal} stop
- * @returns {Promise<Answer | QuorateError>}
- */
-async function post(call, url, request, stop) {
-  try {
-    const response = await fetch(url, { ...request, redirect: "manual", signal: stop });
-    call.identity?.recordDelivery();
-    return read(url, response, await response.text());
-  } catch (error) {
-    return stop.aborted ? noAnswer(call, url) : networkError(url, error);
-  }
-}
-
 class Transport {
   #urls;
+  /** @type {Gateway[]} */
+  #gateways = [];
+  #mayBatch;
   #token;
+  /** @type {{ token?: string, headers: Record<string, string> } | undefined} */
+  #latestHeaders;
   /** The index of the gateway in use. */
   #current = 0;
   #connections;
   /** The requests that outlive their calls have their own bound, so that a hung gateway cannot keep calls from the next one. */
   #lateConnections;
   #stalls = new Stalls();
+  #deadlines = new Deadlines(this.#stalls);
   /** The time of the last answer, on the clock of `#stalls`. */
   #answeredAt = -Infinity;
   breaker = new Breaker();
 
   /** @param {Api.ClientOptions} options */
-  constructor({ url = "http://127.0.0.1:8080", token, timeoutMs, maxConnections = DEFAULT_MAX_CONNECTIONS }) {
+  constructor({ url = "http://127.0.0.1:8080", token, timeoutMs, batch, maxConnections = DEFAULT_MAX_CONNECTIONS }) {
     if (!(maxConnections >= 1 && Math.floor(maxConnections) === maxConnections)) {
       throw new RangeError(`maxConnections must be a whole number above 0, not ${maxConnections}`);
     }
@@ -147,6 +91,7 @@ class Transport {
     this.timeoutMs = timeoutMs ?? CHECK_TIMEOUT_MS;
     this.#urls = (typeof url === "string" ? url.split(",") : url).map((one) => baseUrl(one.trim()));
     this.#token = token;
+    this.#mayBatch = flag({ batch }, "batch", true);
     if (this.#urls.length === 0) throw new TypeError("the list of gateways is empty");
   }
 
@@ -154,38 +99,38 @@ class Transport {
    * @param {Call} call
    * @returns {Promise<Answer>}
    */
-  send(call) {
-    return this.#stalls.track(this.#sendInTime(call));
-  }
-
-  /**
-   * @param {Call} call
-   * @returns {Promise<Answer>}
-   */
-  async #sendInTime(call) {
+  async send(call) {
     const { timeoutMs, signal } = call;
     if (!(timeoutMs > 0 && timeoutMs <= LONGEST_TIMEOUT_MS)) {
       throw new RangeError(`timeoutMs must be above 0 and at most ${LONGEST_TIMEOUT_MS}, not ${timeoutMs}`);
     }
     signal?.throwIfAborted();
-    const stop = new AbortController();
-    const abort = () => stop.abort();
     const boundedMs = Math.min(timeoutMs, call.identity?.longestTimeoutMs ?? timeoutMs);
-    const leftMs = this.#connections.tryAcquire() ? boundedMs : await this.#queue(call, boundedMs);
-    const cancelTimer = this.#stalls.setTimer(abort, leftMs);
+    this.#stalls.enter();
+    let leftMs = boundedMs;
+    try {
+      if (!this.#connections.tryAcquire()) leftMs = await this.#queue(call, boundedMs);
+    } catch (error) {
+      this.#stalls.leave();
+      throw error;
+    }
+    // Only closing its connection cancels a call, so one with a signal shares neither its deadline nor a batch.
+    const stop = this.#deadlines.acquire(boundedMs, leftMs, this.#mayBatch && !signal && canBypassFetch());
+    const abort = () => stop.abort();
     signal?.addEventListener("abort", abort);
     try {
       signal?.throwIfAborted();
-      return await this.#retry({ ...call, timeoutMs: leftMs }, stop.signal);
+      return await this.#retry(call, leftMs, stop);
     } catch (error) {
       signal?.throwIfAborted();
-      if (stop.signal.aborted && error instanceof QuorateError) timedOut.add(error);
+      if (stop.aborted && error instanceof QuorateError) timedOut.add(error);
       if (error instanceof QuorateError) call.identity?.coverEarlierAttempts(error);
       throw error;
     } finally {
-      cancelTimer();
+      this.#deadlines.release(stop);
       signal?.removeEventListener("abort", abort);
       this.#connections.release();
+      this.#stalls.leave();
     }
   }
 
@@ -214,23 +159,24 @@ class Transport {
 
   /**
    * @param {Call} call
-   * @param {AbortSignal} stop
+   * @param {number} timeoutMs The time that the call has left.
+   * @param {Stop} stop
    * @returns {Promise<Answer>}
    */
-  async #retry(call, stop) {
+  async #retry(call, timeoutMs, stop) {
     const { identity } = call;
-    const lastRepeatAt = performance.now() + call.timeoutMs - Math.min(SHORTEST_REPEAT_MS, call.timeoutMs / 4);
-    const common = await this.#headers();
+    const lastRepeatAt = performance.now() + timeoutMs - Math.min(SHORTEST_REPEAT_MS, timeoutMs / 4);
+    const common = this.#headers(await (typeof this.#token === "function" ? this.#token() : this.#token));
     let mayHaveCharged = identity?.mayHaveCharged ?? false;
     /** @type {QuorateError | undefined} */
     let outage;
     for (let attempt = 1; ; attempt++) {
-      const { headers, members } = identity?.attempt(mayHaveCharged || outage !== undefined) ?? {};
-      const body = JSON.stringify({ ...call.body, ...members });
-      const request = { method: "POST", headers: { ...common, ...call.headers, ...headers }, body };
+      const own = identity?.attempt(mayHaveCharged || outage !== undefined);
+      const body = JSON.stringify(own?.members ? Object.assign({}, call.body, own.members) : call.body);
+      const headers = call.headers || own?.headers ? Object.assign({}, common, call.headers, own?.headers) : common;
       const index = this.#current;
-      const url = this.#urls[index] + call.route;
-      const result = await (call.late ? this.#postAndLinger(call, url, request, stop) : post(call, url, request, stop));
+      const request = { call, url: this.#urls[index] + call.route, headers, body, timeoutMs, stop };
+      const result = await (call.late ? this.#postAndLinger(index, request, call.late) : this.#post(index, request));
       if (!(result instanceof QuorateError && result.isUnavailable)) this.#answeredAt = this.#stalls.now();
       if (!(result instanceof QuorateError)) {
         identity?.recordAnswer(result.body.degraded === true);
@@ -260,21 +206,33 @@ class Transport {
   }
 
   /**
-   * Makes one attempt. If `stop` aborts first, the request stays open for a while, and `call.late` gets its answer.
-   * @param {Call} call
-   * @param {string} url
-   * @param {RequestInit} request
-   * @param {AbortSignal} stop
-   * @returns {Promise<Answer | QuorateError>}
+   * Makes one attempt. It never rejects.
+   * @param {number} index The gateway.
+   * @param {Attempt} attempt
+   * @returns {Promise<Outcome>}
    */
-  async #postAndLinger(call, url, request, stop) {
-    if (stop.aborted) return noAnswer(call, url);
-    const close = new AbortController();
-    const answer = post(call, url, request, close.signal);
+  #post(index, attempt) {
+    if (!canBypassFetch()) return postWithFetch(attempt);
+    this.#gateways[index] ??= new Gateway(this.#urls[index], this.#mayBatch);
+    return this.#gateways[index].post(attempt);
+  }
+
+  /**
+   * Makes one attempt, outside any batch. If it is stopped, the request stays open for a while, and `late` gets its answer.
+   * @param {number} index
+   * @param {Attempt} attempt
+   * @param {Promise<Outcome>[]} late
+   * @returns {Promise<Outcome>}
+   */
+  async #postAndLinger(index, attempt, late) {
+    const { stop } = attempt;
+    if (stop.aborted) return noAnswer(attempt);
+    const close = new Stop();
+    const answer = this.#post(index, { ...attempt, stop: close });
     const result = await within(answer, Infinity, stop);
     if (result) return result;
     if (this.#lateConnections.tryAcquire()) {
-      call.late?.push(answer);
+      late.push(answer);
       void within(answer, LATE_ANSWER_TIMEOUT_MS).then(() => {
         close.abort();
         this.#lateConnections.release();
@@ -282,18 +240,21 @@ class Transport {
     } else {
       close.abort();
     }
-    return noAnswer(call, url);
+    return noAnswer(attempt);
   }
 
-  /** @returns {Promise<Record<string, string>>} */
-  async #headers() {
-    const token = (typeof this.#token === "function" ? await this.#token() : this.#token)?.trim();
+  /**
+   * @param {string | undefined} text The token.
+   * @returns {Record<string, string>}
+   */
+  #headers(text) {
+    const token = text?.trim();
+    if (this.#latestHeaders && this.#latestHeaders.token === token) return this.#latestHeaders.headers;
     // `fetch` would quote a bad value in its error, which would also pass for an outage.
     if (token !== undefined && !/^[!-~]+$/.test(token)) throw new TypeError("the token is empty or malformed");
-    return {
-      "content-type": "application/json",
-      ...(token && { authorization: `Bearer ${token}` }),
-    };
+    const headers = { "content-type": "application/json", ...(token && { authorization: `Bearer ${token}` }) };
+    this.#latestHeaders = { token, headers };
+    return headers;
   }
 }
 

@@ -3,6 +3,7 @@
 
 const assert = require("node:assert/strict");
 const { spawn } = require("node:child_process");
+const { subscribe, unsubscribe } = require("node:diagnostics_channel");
 const { once } = require("node:events");
 const path = require("node:path");
 const { after, before, test } = require("node:test");
@@ -43,6 +44,22 @@ test("checks, peeks, refunds and resets", async () => {
   assert.equal((await client.peek("fifty", "a")).allowed, false);
   assert.deepEqual([await client.reset("fifty", "a"), await client.reset("fifty", "a")], [true, false]);
   await assert.rejects(client.check("tow", "a"), { code: "unknown_policy", mayHaveCharged: false });
+});
+
+test("concurrent calls share batches, and get the answers of single calls", async (context) => {
+  await client.peek("fifty", "batched");
+  const paths = [];
+  const record = ({ request }) => paths.push(request.path);
+  subscribe("http.client.response.finish", record);
+  context.after(() => unsubscribe("http.client.response.finish", record));
+  const burst = () => Promise.all(Array.from({ length: 60 }, (_, id) => client.check("fifty", "batched", { requestId: `${id}` })));
+  const first = await burst();
+  const [repeats] = await Promise.all([burst(), assert.rejects(client.check("tow", "a", { requestId: "r" }), { code: "unknown_policy" })]);
+  assert.ok(paths.includes("/v1/batch") && paths.length < 20, `${paths}`);
+  assert.equal(first.filter((one) => one.allowed).length, 50);
+  assert.deepEqual(repeats.map((one) => one.allowed && one.replayed), first.map((one) => one.allowed));
+  const names = (one) => [one, one.headers, one.problem].map((part) => Object.keys(part).sort());
+  assert.deepEqual(names(first.find((one) => !one.allowed)), names(await client.check("fifty", "batched", { requestId: "lone" })));
 });
 
 test("reservations and permits", async () => {

@@ -1,0 +1,220 @@
+// Collects the attempts of one turn of the event loop for one gateway, and sends them in batches if it has offered that.
+//
+// Invariant: the attempts of a batch have the same `stop`. So the connection closes exactly when their callers give up, and
+// the gateway drops or refunds the unfinished ones, as it does for a single request.
+"use strict";
+/** @import { Attempt, Outcome } from "./answers.js" */
+/** @import { Receiver } from "./request.js" */
+
+const { QuorateError } = require("../error.js");
+const { PROXY_OUTAGES, networkError, noAnswer, parse, read } = require("./answers.js");
+const { Endpoint } = require("./request.js");
+const { afterPoll, builtin } = require("./runtime.js");
+
+const ROUTES = new Set("check peek refund reserve settle adjust block reset permits/take permits/renew permits/release".split(" "));
+const MAX_BATCH_BYTES = 65_536;
+const BATCH_OVERHEAD_BYTES = '{"calls":[]}'.length;
+const CALL_OVERHEAD_BYTES = '{"":},'.length;
+/** How long calls go singly after a refused batch. */
+const PAUSE_MS = 60_000;
+/** A proxy may send these after it has forwarded the request, so they do not show that nothing ran. */
+const PROXY_TIMEOUTS = [408, 499];
+/** Some firewalls refuse a request without a user agent. */
+const PLAIN_HEADERS = { "user-agent": "node", accept: "*/*" };
+const ASKING_HEADERS = { ...PLAIN_HEADERS, "quorate-batch": "?1" };
+const BATCH_HEADERS = { ...ASKING_HEADERS, accept: "application/x-ndjson" };
+
+const byteLength = builtin("node:buffer")?.Buffer.byteLength;
+
+/** @typedef {{ attempt: Attempt, resolve: (outcome: Outcome) => void }} Pending */
+/** @typedef {{ calls: Pending[], bytes: number }} Batch */
+
+/**
+ * @param {Attempt} attempt
+ * @returns {boolean}
+ */
+function isBatchable({ call, headers, body }) {
+  // An unpaired surrogate in one caller's key could make the gateway refuse the whole batch.
+  return ROUTES.has(call.route) && headers["idempotency-key"] === undefined && !body.includes("\\ud");
+}
+
+/**
+ * @param {Attempt} one
+ * @param {Attempt} other
+ * @returns {boolean}
+ */
+function haveSameHeaders({ headers: one }, { headers: other }) {
+  return (
+    one.authorization === other.authorization &&
+    one["quorate-attempt-only"] === other["quorate-attempt-only"] &&
+    one["quorate-refund-if-late"] === other["quorate-refund-if-late"]
+  );
+}
+
+/**
+ * @param {Pending} pending
+ * @param {unknown} cause
+ * @param {boolean} isSent
+ */
+function fail({ attempt, resolve }, cause, isSent) {
+  const { url, stop } = attempt;
+  // The cause has the same depth as with `fetch`.
+  resolve(stop.aborted ? noAnswer(attempt) : networkError(url, new Error("request failed", { cause }), isSent));
+}
+
+class Gateway {
+  #endpoint;
+  #mayBatch;
+  /** The most calls in a batch, as the gateway has last said. */
+  #maxCalls = 1;
+  #pausedUntil = -Infinity;
+  /** @type {Pending[]} */
+  #pending = [];
+
+  /**
+   * @param {string} base
+   * @param {boolean} mayBatch
+   */
+  constructor(base, mayBatch) {
+    this.#endpoint = new Endpoint(base);
+    this.#mayBatch = mayBatch;
+  }
+
+  /**
+   * Makes one attempt. It never rejects.
+   * @param {Attempt} attempt
+   * @returns {Promise<Outcome>}
+   */
+  post(attempt) {
+    return new Promise((resolve) => {
+      // A server gets each request in a callback of its own, so a microtask would find only one call.
+      if (this.#pending.push({ attempt, resolve }) === 1) afterPoll(() => this.#flush());
+    });
+  }
+
+  #flush() {
+    /** @type {Map<unknown, Batch[]>} */
+    const byStop = new Map();
+    /** @type {Pending[][]} */
+    const requests = [];
+    for (const pending of this.#pending.splice(0)) {
+      const { attempt } = pending;
+      if (this.#maxCalls === 1 || !isBatchable(attempt)) {
+        requests.push([pending]);
+        continue;
+      }
+      let batches = byStop.get(attempt.stop);
+      if (!batches) byStop.set(attempt.stop, (batches = []));
+      const bytes = byteLength(attempt.body) + attempt.call.route.length + CALL_OVERHEAD_BYTES;
+      let batch = batches.findLast((one) => haveSameHeaders(one.calls[0].attempt, attempt));
+      if (!batch || batch.calls.length >= this.#maxCalls || batch.bytes + bytes > MAX_BATCH_BYTES) {
+        batch = { calls: [], bytes: BATCH_OVERHEAD_BYTES };
+        batches.push(batch);
+        requests.push(batch.calls);
+      }
+      batch.calls.push(pending);
+      batch.bytes += bytes;
+    }
+    for (const calls of requests) {
+      if (calls.length === 1) this.#sendOne(calls[0]);
+      else this.#sendBatch(calls);
+    }
+  }
+
+  /** @param {Pending} pending */
+  #sendOne(pending) {
+    const { call, url, headers, body, stop } = pending.attempt;
+    let head = { status: 0, headers: {} };
+    let text = "";
+    this.#endpoint.post(call.route, Object.assign({}, headers, this.#mayBatch ? ASKING_HEADERS : PLAIN_HEADERS), body, stop, {
+      start: (status, received) => {
+        head = { status, headers: received };
+        this.#recordOffer(received);
+        call.identity?.recordDelivery();
+      },
+      read: (more) => {
+        text += more;
+        return true;
+      },
+      end: () => pending.resolve(read(url, head.status, head.headers, parse(text))),
+      fail: (cause, isSent) => fail(pending, cause, isSent),
+    });
+  }
+
+  /** @param {Pending[]} calls */
+  #sendBatch(calls) {
+    const { headers, stop } = calls[0].attempt;
+    const body = `{"calls":[${calls.map(({ attempt }) => `{"${attempt.call.route}":${attempt.body}}`).join()}]}`;
+    this.#endpoint.post("batch", Object.assign({}, headers, BATCH_HEADERS), body, stop, this.#batchReceiver(calls));
+  }
+
+  /**
+   * @param {Pending[]} calls
+   * @returns {Receiver}
+   */
+  #batchReceiver(calls) {
+    const unanswered = new Set(calls);
+    let status = 0;
+    let text = "";
+    const readLine = (/** @type {string} */ line) => {
+      const answer = parse(line);
+      const pending = calls[answer?.index];
+      if (unanswered.delete(pending)) pending.resolve(read(pending.attempt.url, answer.status, answer.headers ?? {}, answer.body));
+    };
+    return {
+      start: (received, headers) => {
+        status = received;
+        this.#recordOffer(headers);
+        for (const { attempt } of calls) attempt.call.identity?.recordDelivery();
+        if (status !== 200 && !PROXY_OUTAGES.includes(status)) this.#pause();
+      },
+      read: (more) => {
+        text += more;
+        if (status !== 200 || !more.includes("\n")) return true;
+        const lines = text.split("\n");
+        text = lines.pop() ?? "";
+        lines.forEach(readLine);
+        return unanswered.size > 0;
+      },
+      end: () => {
+        if (status === 200 && text !== "") readLine(text);
+        if (status === 200 && unanswered.size === calls.length) this.#pause();
+        for (const pending of unanswered) {
+          const { url } = pending.attempt;
+          if (isRefusal(status)) this.#sendOne(pending);
+          else if (status !== 200) pending.resolve(read(url, status, {}, parse(text)));
+          else if (unanswered.size < calls.length) fail(pending, new Error("the batch ended without this call's answer"), true);
+          else pending.resolve(new QuorateError("protocol", `the batch for ${url} got no answer of a gateway`, { mayHaveCharged: true }));
+        }
+      },
+      fail: (cause, isSent) => {
+        for (const pending of unanswered) {
+          if (isRefusal(status)) this.#sendOne(pending);
+          else fail(pending, cause, isSent);
+        }
+      },
+    };
+  }
+
+  /** @param {Record<string, string>} headers */
+  #recordOffer(headers) {
+    const calls = Number(headers["quorate-batch"]);
+    if (this.#mayBatch && Number.isInteger(calls) && calls > 0 && performance.now() >= this.#pausedUntil) this.#maxCalls = calls;
+  }
+
+  #pause() {
+    this.#maxCalls = 1;
+    this.#pausedUntil = performance.now() + PAUSE_MS;
+  }
+}
+
+/**
+ * Returns whether the status of a batch shows that none of its calls ran.
+ * @param {number} status
+ * @returns {boolean}
+ */
+function isRefusal(status) {
+  return status >= 400 && status < 500 && !PROXY_TIMEOUTS.includes(status);
+}
+
+module.exports = { Gateway };

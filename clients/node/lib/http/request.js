@@ -1,0 +1,130 @@
+// Sends one request over `node:http` or `node:https`, on a pool of connections that all clients share.
+//
+// Invariant: a request moves to another connection only if none of its bytes was written. A reset of a reused connection
+// does not show whether the gateway has read the request.
+"use strict";
+/** @import { Stop } from "../stop.js" */
+
+const { afterPoll, builtin } = require("./runtime.js");
+
+/** Shorter than the idle timeouts of common proxies, so that the client closes first. */
+const IDLE_TIMEOUT_MS = 4000;
+const CONNECT_TIMEOUT_MS = 10_000;
+/** How long a response may stay open after its last useful byte. */
+const DRAIN_TIMEOUT_MS = 250;
+const MAX_IDLE_CONNECTIONS = 256;
+const MAX_RESPONSE_CHARACTERS = 64 * 2 ** 20;
+
+/**
+ * @typedef {object} Receiver It gets exactly one call of `end` or `fail`.
+ * @property {(status: number, headers: Record<string, string>) => void} start
+ * @property {(text: string) => boolean} read Returns whether it needs more.
+ * @property {() => void} end
+ * @property {(cause: unknown, isSent: boolean) => void} fail
+ */
+
+/**
+ * The pool of each protocol. Its idle connections do not keep the process alive.
+ * @type {Record<string, unknown>}
+ */
+const agents = {};
+/** @type {WeakMap<object, number>} */
+const idleSince = new WeakMap();
+
+class Endpoint {
+  #url;
+  #module;
+  #agent;
+
+  /** @param {string} base The URL to which routes are appended. */
+  constructor(base) {
+    this.#url = builtin("node:url").urlToHttpOptions(new URL(base));
+    const { protocol } = this.#url;
+    this.#module = builtin(protocol === "https:" ? "node:https" : "node:http");
+    agents[protocol] ??= new this.#module.Agent({ keepAlive: true, timeout: IDLE_TIMEOUT_MS, maxFreeSockets: MAX_IDLE_CONNECTIONS });
+    this.#agent = agents[protocol];
+  }
+
+  /**
+   * @param {string} route
+   * @param {Record<string, string>} headers
+   * @param {string} body
+   * @param {Stop} stop Closes the connection.
+   * @param {Receiver} receiver
+   * @returns {void}
+   */
+  post(route, headers, body, stop, receiver) {
+    if (stop.aborted) return receiver.fail(undefined, false);
+    const { protocol, hostname, port, path } = this.#url;
+    /** @type {any} */
+    let request;
+    try {
+      request = this.#module.request({ method: "POST", hostname, port, path: path + route, headers, agent: this.#agent });
+    } catch (error) {
+      return receiver.fail(error, false);
+    }
+    let isSent = false;
+    let isFinished = false;
+    /** @type {ReturnType<typeof setTimeout> | undefined} */
+    let timer;
+    const finish = () => {
+      isFinished = true;
+      clearTimeout(timer);
+      stop.removeEventListener("abort", fail);
+    };
+    /** @type {(cause?: unknown) => void} */
+    const fail = (cause) => {
+      if (isFinished) return;
+      finish();
+      request.destroy();
+      if (request.reusedSocket && !isSent) this.post(route, headers, body, stop, receiver);
+      else receiver.fail(cause, isSent);
+    };
+    const write = () => {
+      if (isFinished) return;
+      if (!request.socket.writable || request.socket.readableEnded) return fail(new Error("the connection is closed"));
+      clearTimeout(timer);
+      isSent = true;
+      request.end(body);
+    };
+    stop.addEventListener("abort", fail);
+    request.on("error", fail);
+    request.on("socket", (/** @type {any} */ socket) => {
+      if (isFinished) return;
+      if (!request.reusedSocket) {
+        timer = setTimeout(fail, CONNECT_TIMEOUT_MS, new Error(`no connection in ${CONNECT_TIMEOUT_MS} ms`));
+        socket.setNoDelay(true).once(protocol === "https:" ? "secureConnect" : "connect", write);
+        return;
+      }
+      // The pool's own timer is late if the process was suspended.
+      const idleMs = performance.now() - (idleSince.get(socket) ?? -Infinity);
+      if (idleMs > IDLE_TIMEOUT_MS) return fail();
+      // The gateway may have closed the connection while the event loop was busy.
+      afterPoll(write);
+    });
+    request.on("response", (/** @type {any} */ response) => {
+      // Some proxies send a 408 when they close an idle connection.
+      if (!isSent) return fail(new Error("the response came before the request"));
+      const { socket } = response;
+      let characters = 0;
+      let needsMore = true;
+      receiver.start(response.statusCode, response.headers);
+      response.setEncoding("utf8").on("error", fail);
+      response.on("data", (/** @type {string} */ text) => {
+        if (isFinished || !needsMore) return;
+        characters += text.length;
+        if (characters > MAX_RESPONSE_CHARACTERS) return fail(new Error("the response is too large"));
+        needsMore = receiver.read(text);
+        if (!needsMore && !response.complete) timer = setTimeout(fail, DRAIN_TIMEOUT_MS);
+      });
+      response.on("end", () => {
+        if (isFinished) return;
+        finish();
+        idleSince.set(socket, performance.now());
+        receiver.end();
+      });
+    });
+  }
+}
+
+module.exports = { Endpoint };

@@ -1,0 +1,80 @@
+// Decides whether requests may bypass `fetch`. They may only on Node, and only if the program has not changed what `fetch` does.
+"use strict";
+
+/** @type {any} */
+const globals = globalThis;
+const isNode = Boolean(globals.process?.versions?.undici) && !globals.Deno && !globals.Bun;
+/** The places of undici's global dispatcher, before and since its version 8. */
+const DISPATCHER_1 = Symbol.for("undici.globalDispatcher.1");
+const DISPATCHER_2 = Symbol.for("undici.globalDispatcher.2");
+
+/**
+ * Returns a module of Node, if there is one. A bundler for another runtime would fail on a `require`.
+ * @param {string} name
+ * @returns {any}
+ */
+function builtin(name) {
+  return isNode ? globals.process.getBuiltinModule?.(name) : undefined;
+}
+
+const http = builtin("node:http");
+/**
+ * Runs a task after the pending I/O callbacks, even if a test has faked the global timers.
+ * @type {(task: () => void) => void}
+ */
+const afterPoll = builtin("node:timers")?.setImmediate;
+
+/**
+ * Returns `test` with a cache of its latest result.
+ * @param {(value: any) => boolean} test
+ * @returns {(value: any) => boolean}
+ */
+function cached(test) {
+  /** @type {unknown} */
+  let latest;
+  let result = test(undefined);
+  return (value) => {
+    if (value !== latest) result = test(value);
+    latest = value;
+    return result;
+  };
+}
+
+/**
+ * @param {unknown} value
+ * @returns {string}
+ */
+function source(value) {
+  return typeof value === "function" ? Function.prototype.toString.call(value) : "";
+}
+
+/**
+ * Returns whether `dispatcher` is absent, or an `Agent` without settings, as the first use of `fetch` installs it. An agent
+ * whose internals are unknown counts as configured.
+ * @param {any} dispatcher
+ * @returns {boolean}
+ */
+function isDefault(dispatcher) {
+  if (!dispatcher) return true;
+  if (dispatcher.constructor?.name !== "Agent" || dispatcher.dispatch !== Object.getPrototypeOf(dispatcher).dispatch) return false;
+  const fields = new Map(Object.getOwnPropertySymbols(dispatcher).map((symbol) => [symbol.description, dispatcher[symbol]]));
+  if (fields.get("factory")?.name !== "defaultFactory" || !fields.get("options")) return false;
+  return Object.values(fields.get("options")).every((value) => value === undefined || value === Infinity);
+}
+
+// The source also shows a replacement that was made before this module was loaded.
+const isOwnFetch = cached((value) => source(value).includes("internal/deps/undici"));
+// A patch could send requests to a proxy or a mock that `fetch` bypasses. Tracers, which only watch, set `__wrapped`.
+const isOwnRequest = cached((value) => source(value).includes("new ClientRequest(url, options, cb)") || value?.__wrapped === true);
+const isDefault1 = cached((value) => isDefault(value) || (value.constructor?.name === "Dispatcher1Wrapper" && DISPATCHER_2 in globals));
+const isDefault2 = cached(isDefault);
+
+/**
+ * Returns whether `node:http` reaches a gateway in the same way as `fetch`. Node's proxy from the environment is a dispatcher too.
+ * @returns {boolean}
+ */
+function canBypassFetch() {
+  return isOwnRequest(http?.request) && isOwnFetch(globals.fetch) && isDefault1(globals[DISPATCHER_1]) && isDefault2(globals[DISPATCHER_2]);
+}
+
+module.exports = { afterPoll, builtin, canBypassFetch };
