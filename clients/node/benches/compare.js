@@ -1,30 +1,55 @@
-// Compares one caller of the store for express-rate-limit with one of a Lua script in Redis, over a bare socket.
+// Compares the client and the store for express-rate-limit with a Lua script in Redis. Each figure is the median of five
+// alternating runs, after one to warm up.
 //
-// Needs redis-server. QUORATE_BINARIES names the directory of an optimized quorated and quorate.
+// Needs redis-server, and the packages express and redis (Debian's node-express and node-redis, with
+// NODE_PATH=/usr/share/nodejs). Without express-rate-limit, both sides use a stand-in that sets the same headers.
+// QUORATE_BINARIES names the directory of an optimized quorated and quorate. QUORATE_BASELINE may name the directory of
+// another version of this package, whose CPU per check is then compared too.
 "use strict";
 
-const { spawn } = require("node:child_process");
+const { fork, spawn } = require("node:child_process");
 const { once } = require("node:events");
+const fs = require("node:fs");
 const net = require("node:net");
-const { QuorateStore } = require("..");
+const path = require("node:path");
+const express = require("express");
+const { createClient } = require("redis");
+const { Client, QuorateStore } = require("..");
 const { startCluster } = require("../tests/cluster.js");
 
 const RUN_MS = 1000;
 const RUNS = 5;
 const KEYS = 100_000;
+const CALLERS = 50;
+const LIMIT = 1000;
+const WINDOW_MS = 3_600_000;
 const REDIS_PORT = 24239;
-const SCRIPT = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 3600) end return n";
+const COUNT = "local n = redis.call('INCR', KEYS[1]) if n == 1 then redis.call('EXPIRE', KEYS[1], 3600) end";
+const POLICIES = path.join(__dirname, "../../../deploy/adapter-policy-aligned.toml");
+
+/** @typedef {(key: string) => Promise<unknown>} Call */
 
 let calls = 0;
 
 /**
- * @param {(key: string) => Promise<unknown>} call
- * @returns {Promise<number>} The calls per second.
+ * @param {Call} call
+ * @returns {Promise<number>} The calls per second of one caller.
  */
 async function rate(call) {
   const [first, end] = [calls, performance.now() + RUN_MS];
   while (performance.now() < end) await call(`user-${calls++ % KEYS}`);
   return ((calls - first) * 1000) / RUN_MS;
+}
+
+/**
+ * @param {Call} call
+ * @returns {Promise<number>} This process's microseconds of CPU per call.
+ */
+async function cpu(call) {
+  const [first, before] = [calls, process.cpuUsage()];
+  await Promise.all(Array.from({ length: CALLERS }, () => rate(call)));
+  const { user, system } = process.cpuUsage(before);
+  return (user + system) / (calls - first);
 }
 
 /**
@@ -35,26 +60,118 @@ function median(numbers) {
   return numbers.toSorted((a, b) => a - b)[numbers.length >> 1];
 }
 
+/**
+ * @template T
+ * @param {string} name
+ * @param {(side: T) => Promise<number>} measure
+ * @param {T} ours
+ * @param {T} theirs
+ * @returns {Promise<void>}
+ */
+async function compare(name, measure, ours, theirs) {
+  const runs = [];
+  while (runs.length <= RUNS) runs.push([await measure(ours), await measure(theirs)]);
+  runs.shift();
+  const [own, other] = [0, 1].map((side) => median(runs.map((run) => run[side])).toFixed(0));
+  process.stdout.write(`| ${name} | ${own} | ${other} | ${median(runs.map(([a, b]) => a / b)).toFixed(2)} |\n`);
+}
+
+/**
+ * @param {QuorateStore} store
+ * @returns {express.RequestHandler}
+ */
+function limiter(store) {
+  const options = { store, windowMs: WINDOW_MS, limit: LIMIT, keyGenerator: (request) => request.get("x-user") };
+  try {
+    return require("express-rate-limit").rateLimit({ ...options, validate: false });
+  } catch (error) {
+    if (error.code !== "MODULE_NOT_FOUND") throw error;
+  }
+  store.init?.(options);
+  return (request, response, next) => {
+    store.increment(options.keyGenerator(request)).then(({ totalHits, resetTime }) => {
+      response.setHeader("X-RateLimit-Limit", LIMIT);
+      response.setHeader("X-RateLimit-Remaining", Math.max(0, LIMIT - totalHits));
+      response.setHeader("X-RateLimit-Reset", Math.ceil(resetTime / 1000));
+      return totalHits > LIMIT ? response.sendStatus(429) : next();
+    }, next);
+  };
+}
+
+/**
+ * @param {import("node:child_process").ChildProcess} load
+ * @param {QuorateStore} store
+ * @returns {Promise<number>} The requests per second of an Express application.
+ */
+async function requestRate(load, store) {
+  const server = express().get("/", limiter(store), (_, response) => response.send("hello")).listen(0, "127.0.0.1");
+  try {
+    await once(server, "listening");
+    load.send({ port: server.address().port, connections: CALLERS, keys: KEYS, runMs: RUN_MS });
+    return await new Promise((resolve, reject) => {
+      load.once("message", resolve).once("exit", () => reject(new Error("the load generator has exited")));
+    });
+  } finally {
+    load.removeAllListeners("exit");
+    server.close();
+  }
+}
+
+/**
+ * @param {ReturnType<typeof createClient>} redis
+ * @returns {Promise<object>} A store that makes one call for each hit.
+ */
+async function redisStore(redis) {
+  const hash = await redis.scriptLoad(`${COUNT} return {n, redis.call('PTTL', KEYS[1])}`);
+  return {
+    async increment(key) {
+      const [totalHits, leftMs] = await redis.sendCommand(["EVALSHA", hash, "1", key]);
+      return { totalHits, resetTime: new Date(Date.now() + leftMs) };
+    },
+    decrement: (key) => redis.decr(key),
+    resetKey: (key) => redis.del(key),
+  };
+}
+
 /** @returns {Promise<void>} */
 async function main() {
-  const redis = spawn("redis-server", ["--bind", "127.0.0.1", "--port", `${REDIS_PORT}`, "--save", ""], { stdio: "ignore" });
-  const cluster = await startCluster('policy = [{ name = "unused", algorithm = "concurrency", limit = 1, ttl = "1m" }]');
+  const server = spawn("redis-server", ["--bind", "127.0.0.1", "--port", `${REDIS_PORT}`, "--save", ""], { stdio: "ignore" });
+  const cluster = await startCluster(fs.readFileSync(POLICIES, "utf8"));
   const socket = net.connect(REDIS_PORT, "127.0.0.1").setNoDelay();
+  const redis = createClient({ url: `redis://127.0.0.1:${REDIS_PORT}` });
+  const load = fork(path.join(__dirname, "load.js"));
   try {
-    const store = new QuorateStore({ url: cluster.url, timeoutMs: 5000 });
-    store.init({ windowMs: 3_600_000 });
-    /** @type {(key: string) => Promise<unknown>} */
+    await redis.connect();
+    const options = { url: cluster.url, timeoutMs: 5000 };
+    const store = new QuorateStore(options);
+    store.init({ windowMs: WINDOW_MS });
+    /** @type {Call} */
     const script = (key) => {
-      socket.write(`EVAL "${SCRIPT}" 1 ${key}\r\n`);
+      socket.write(`EVAL "${COUNT} return n" 1 ${key}\r\n`);
       return once(socket, "data");
     };
-    const runs = [];
-    while (runs.length < RUNS) runs.push([await rate((key) => store.increment(key)), await rate(script)]);
-    const [own, other] = [0, 1].map((side) => median(runs.map((run) => run[side])));
-    process.stdout.write(`| ${own} | ${other} | ${median(runs.map(([a, b]) => a / b)).toFixed(2)} |\n`);
+    process.stdout.write("| | Quorate | other | ratio |\n|---|---|---|---|\n");
+    await compare("hits/s, one caller, against a bare socket to Redis", rate, (key) => store.increment(key), script);
+
+    const theirs = await redisStore(redis);
+    for (const aligned of [false, true]) {
+      const name = `Express requests/s, ${aligned ? "aligned" : "defaults"}, ${CALLERS} connections, against node-redis`;
+      await compare(name, (side) => requestRate(load, side), new QuorateStore({ ...options, aligned }), theirs);
+    }
+
+    /** @type {(client: Client) => Call} */
+    const check = (client) => (key) => client.check("counters-1h", key, { limit: LIMIT, onUnavailable: "throw" });
+    const name = `Node's µs of CPU per check, ${CALLERS} callers`;
+    await compare(`${name}, against node-redis`, cpu, check(new Client(options)), theirs.increment);
+    if (process.env.QUORATE_BASELINE) {
+      const baseline = require(path.resolve(process.env.QUORATE_BASELINE));
+      await compare(`${name}, against the baseline`, cpu, check(new Client(options)), check(new baseline.Client(options)));
+    }
   } finally {
+    load.kill();
     socket.destroy();
-    redis.kill();
+    if (redis.isOpen) await redis.disconnect();
+    server.kill();
     await cluster.stop();
   }
 }

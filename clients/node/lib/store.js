@@ -1,25 +1,62 @@
-// A store for express-rate-limit. That library compares the count with its limit, so the cluster only counts.
+// A store for express-rate-limit. That library compares the count with its limit, so by default the cluster only counts.
+// With `aligned` the cluster gets the real limit, so that it can grant from escrow, and deny without a log entry.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
 const { Client, GIVE_BACK } = require("./client.js");
 const { QuorateError } = require("./error.js");
 const { bounded } = require("./keys.js");
-const { CLIENT, only } = require("./options.js");
+const { CLIENT, flag, only } = require("./options.js");
 
 /** The largest limit that a caller may supply. Checks are batched, and adjustments are not. */
 const NO_LIMIT = 1e12;
+/** The suffixes of the policies in deploy/adapter-policy-aligned.toml, by the window's milliseconds. */
+const ALIGNED_WINDOWS = new Map([
+  [1000, "1s"],
+  [10_000, "10s"],
+  [60_000, "1m"],
+  [300_000, "5m"],
+  [600_000, "10m"],
+  [900_000, "15m"],
+  [3_600_000, "1h"],
+  [86_400_000, "1d"],
+]);
+
+/**
+ * @typedef {object} LimiterOptions The options that the library passes to `init`.
+ * @property {number} windowMs
+ * @property {unknown} [limit]
+ * @property {unknown} [max] The name of `limit` before version 7.
+ * @property {boolean} [skipFailedRequests]
+ * @property {boolean} [skipSuccessfulRequests]
+ */
+
+/**
+ * Returns the limit, if the cluster can enforce it in an aligned window.
+ * @param {LimiterOptions} options
+ * @returns {number | undefined}
+ */
+function alignedLimit({ windowMs, max, limit = max, skipFailedRequests, skipSuccessfulRequests }) {
+  // The library may then decrement after a denial. If that was not counted, each denial would admit another request.
+  if (skipFailedRequests || skipSuccessfulRequests) return undefined;
+  // A function needs the request, which a store never sees.
+  if (typeof limit !== "number" || !ALIGNED_WINDOWS.has(windowMs)) return undefined;
+  return limit >= 0 && limit <= NO_LIMIT ? Math.floor(limit) : undefined;
+}
 
 /**
  * @param {Api.Decision} decision
+ * @param {number} [limit] The limit of an aligned window.
  * @returns {Api.Hits}
  */
-function hits({ allowed, decidedBy, used, resetAfterMs = 0 }) {
+function hits({ allowed, decidedBy, used, resetAfterMs = 0 }, limit) {
   if (decidedBy === "local" || decidedBy === "fail_open") {
     throw new QuorateError("unavailable", "the cluster gave no count", { mayHaveCharged: true });
   }
-  // Only an operator's override denies. A key that no limit applies to has no count, and the library needs at least 1.
-  return { totalHits: allowed ? (used ?? 1) : NO_LIMIT, resetTime: new Date(Date.now() + resetAfterMs) };
+  // Without a limit, only an operator's override denies.
+  const denied = limit === undefined ? NO_LIMIT : limit + 1;
+  // A key that no limit applies to has no count, and the library needs at least 1.
+  return { totalHits: allowed ? (used ?? 1) : denied, resetTime: new Date(Date.now() + resetAfterMs) };
 }
 
 /** @implements {Api.QuorateStore} */
@@ -28,42 +65,56 @@ class QuorateStore {
   #policy;
   /** @type {number | undefined} */
   #windowMs;
+  #wantsAligned;
+  /** @type {number | undefined} Set only if the store counts in aligned windows. */
+  #limit;
 
   /** @param {Api.StoreOptions | string} [options] */
   constructor(options = {}) {
     const settings = typeof options === "string" ? { url: options } : options;
-    const { client, policy, prefix, ...others } = only(settings, CLIENT, ["client", "policy", "prefix"]);
+    const { client, policy, prefix, aligned, ...others } = only(settings, CLIENT, ["client", "policy", "prefix", "aligned"]);
+    this.#wantsAligned = flag({ aligned }, "aligned", false);
     this.#client = client ?? new Client(others);
     this.#policy = policy ?? "counters";
     this.prefix = prefix ?? "rl:";
   }
 
-  /** @type {Api.QuorateStore["init"]} */
-  init({ windowMs }) {
-    this.#windowMs = Math.ceil(windowMs);
+  /**
+   * @param {LimiterOptions} options
+   * @returns {void}
+   */
+  init(options) {
+    this.#windowMs = Math.ceil(options.windowMs);
+    this.#limit = this.#wantsAligned ? alignedLimit(options) : undefined;
   }
 
   /** @type {Api.QuorateStore["get"]} */
   async get(key) {
-    const decision = await this.#client.peek(this.#policy, await this.#key(key), { cost: 0, onUnavailable: "throw" });
-    const found = hits(decision);
+    const limit = this.#limit;
+    const decision = await this.#call(key, (policy, name) =>
+      this.#client.peek(policy, name, { cost: 0, limit, onUnavailable: "throw" }),
+    );
+    const found = hits(decision, limit);
     return decision.used ? found : undefined;
   }
 
   /** @type {Api.QuorateStore["increment"]} */
   async increment(key) {
-    const windowMs = this.#windowMs;
-    if (windowMs === undefined) throw new TypeError("the store has no window; pass it to rateLimit(), or call init()");
-    const name = await this.#key(key);
-    return hits(await this.#client.check(this.#policy, name, { limit: NO_LIMIT, windowMs, onUnavailable: "throw" }));
+    const limit = this.#limit;
+    const windowMs = limit === undefined ? this.#window() : undefined;
+    const decision = await this.#call(key, (policy, name) =>
+      this.#client.check(policy, name, { limit: limit ?? NO_LIMIT, windowMs, onUnavailable: "throw" }),
+    );
+    return hits(decision, limit);
   }
 
   /** @type {Api.QuorateStore["decrement"]} */
   async decrement(key) {
     try {
-      const name = await this.#key(key);
-      if (this.#client instanceof Client) await this.#client[GIVE_BACK](this.#policy, name);
-      else await this.#client.adjust(this.#policy, name, -1);
+      await this.#call(key, async (policy, name) => {
+        if (this.#client instanceof Client) await this.#client[GIVE_BACK](policy, name);
+        else await this.#client.adjust(policy, name, -1);
+      });
     } catch (error) {
       // The library calls this after the response and ignores the promise, so a rejection would end the process.
       console.warn(`quorate: a request stays counted, because it could not be given back: ${error}`);
@@ -72,15 +123,33 @@ class QuorateStore {
 
   /** @type {Api.QuorateStore["resetKey"]} */
   async resetKey(key) {
-    await this.#client.reset(this.#policy, await this.#key(key));
+    await this.#call(key, (policy, name) => this.#client.reset(policy, name));
+  }
+
+  /** @returns {number} */
+  #window() {
+    if (this.#windowMs === undefined) throw new TypeError("the store has no window; pass it to rateLimit(), or call init()");
+    return this.#windowMs;
   }
 
   /**
+   * Calls `send` with the policy and the name of the key's counter.
+   * @template T
    * @param {string} key
-   * @returns {Promise<string>}
+   * @param {(policy: string, name: string) => Promise<T>} send
+   * @returns {Promise<T>}
    */
-  #key(key) {
-    return bounded(this.prefix + key);
+  async #call(key, send) {
+    const suffix = this.#wantsAligned ? ALIGNED_WINDOWS.get(this.#window()) : undefined;
+    const name = await bounded(this.prefix + key);
+    if (this.#limit === undefined) return send(this.#policy, name);
+    try {
+      return await send(`${this.#policy}-${suffix}`, name);
+    } catch (cause) {
+      if (!(cause instanceof QuorateError && cause.code === "unknown_policy")) throw cause;
+      const advice = "the option `aligned` needs the policies of deploy/adapter-policy-aligned.toml";
+      throw new QuorateError(cause.code, `${advice}: ${cause.message}`, { cause });
+    }
   }
 }
 

@@ -1,7 +1,8 @@
 """Compares the client with redis-py and a Lua script, and the storage for `limits` with that library's Redis storage.
 
-Needs redis-server, the packages redis, hiredis and limits, and an optimized build of this package. QUORATE_BINARIES
-names the directory of an optimized quorated and quorate. Each figure is the median of five alternating runs.
+Needs redis-server, the packages redis, hiredis and flask-limiter, and an optimized build of this package.
+QUORATE_BINARIES names the directory of an optimized quorated and quorate.
+Each figure is the median of five alternating runs.
 """
 
 import asyncio
@@ -15,12 +16,16 @@ from collections.abc import Awaitable, Callable
 from pathlib import Path
 from typing import Any
 
+import flask
+import flask_limiter
 import limits
 import redis
 import redis.asyncio
+from werkzeug.test import create_environ
 
 import quorate
 import quorate.limits
+from quorate.testing import ALIGNED_POLICY
 
 sys.path.append(str(Path(__file__).parents[1] / "tests"))
 from processes import dev_cluster, running
@@ -70,6 +75,23 @@ def hit(uri: str, strategy: str) -> Callable[[str], bool]:
     return lambda key: limiter.hit(item, key)
 
 
+def flask_request(uri: str) -> Callable[[str], bool]:
+    """Returns a whole request with headers, as a WSGI server would make it."""
+    app = flask.Flask(__name__)
+    limiter = flask_limiter.Limiter(
+        lambda: flask.request.environ["HTTP_X_USER"], app=app, storage_uri=uri, headers_enabled=True
+    )
+    app.get("/")(limiter.limit("1000/hour")(lambda: "hello"))
+    environment = create_environ()
+
+    def request(key: str) -> bool:
+        started: list[Any] = []
+        body = b"".join(app({**environment, "HTTP_X_USER": key}, lambda *response: started.extend(response)))
+        return body == b"hello" and ("X-RateLimit-Limit", "1000") in started[1]
+
+    return request
+
+
 def main() -> None:
     server = ["redis-server", "--bind", "127.0.0.1", "--port", REDIS_PORT, "--save", "", "--appendonly", "no"]
     with dev_cluster(24130, POLICIES) as cluster, running(server, os.environ, stdout=subprocess.DEVNULL):
@@ -90,9 +112,12 @@ def main() -> None:
                 lambda key, p=policy: async_client.check(p, key),
                 lambda key: async_script([key]),
             )
+        ours, theirs = f"quorate://{cluster.endpoints}", f"redis://127.0.0.1:{REDIS_PORT}"
         for strategy in limits.strategies.STRATEGIES:
-            uris = [f"quorate://{cluster.endpoints}", f"redis://127.0.0.1:{REDIS_PORT}"]
-            compare(f"limits, {strategy}", rate, *(hit(uri, strategy) for uri in uris))
+            compare(f"limits, {strategy}", rate, hit(ours, strategy), hit(theirs, strategy))
+        cluster.quorate("policy", "apply", "-f", "-", text=ALIGNED_POLICY)
+        for name, uri in [("defaults", ours), ("aligned", f"{ours}?aligned=true")]:
+            compare(f"Flask-Limiter request, {name}", rate, flask_request(uri), flask_request(theirs))
 
 
 if __name__ == "__main__":

@@ -153,6 +153,7 @@ def test_outage_gives_no_count_even_if_the_policy_fails_open(fake: FakeCluster) 
         ("quorate://a:1?tiemout=1", "no option 'tiemout'"),
         ("quorate://a:1?timeout=soon", "soon"),
         ("quorate://a:1?allow_plaintext_token=maybe", "maybe"),
+        ("quorate://a:1?aligned=often", "often"),
         ("quorate://:secret@a:1", "no user or password"),
         ("quorate://a:port", "a:port"),
     ],

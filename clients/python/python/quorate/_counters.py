@@ -9,13 +9,13 @@ periods are longer than a counter can last, the log takes their place.
 
 import math
 import time
-from typing import TypeVar
+from typing import NamedTuple, TypeVar
 
 from ._base import BaseClient
 from ._errors import Error, ForbiddenError, UnavailableError, UnknownPolicyError
 from ._keys import bounded
 from ._log import Warnings
-from ._native import Call, Decision, LimitSpec
+from ._native import Adjusted, Call, Decision, LimitSpec
 from ._run import Steps
 
 T = TypeVar("T")
@@ -23,6 +23,17 @@ T = TypeVar("T")
 # An attempt is repeated if the period ends during it, or if this machine's clock had suggested another period.
 _ATTEMPTS = 5
 _LONGEST_WINDOW_SECONDS = 366 * 86_400
+
+
+class Count(NamedTuple):
+    """The units in a fixed window, and its end on this machine's clock."""
+
+    used: int
+    reset_at: float
+
+    @staticmethod
+    def of(answer: Adjusted | Decision) -> "Count":
+        return Count(answer.used, time.time() + answer.reset_after)
 
 
 class Counters:
@@ -52,16 +63,13 @@ class Counters:
         # A fallback would have to invent a count.
         return self.client._connection.peek(LimitSpec(self._policy, key, 0), None, "fail_closed")
 
-    def add(self, key: str, expiry: int, amount: int) -> Steps[int]:
+    def add(self, key: str, expiry: int, amount: int, is_deduction: bool = False) -> Steps[tuple[int, Count]]:
+        """Returns the total that `limits` compares with its limit, and the count. Here, every hit counts."""
         adjusted = yield self.client._connection.adjust(self._policy, self._key(key), amount, expiry, fails_fast=True)
-        return int(adjusted.used)
+        return adjusted.used, Count.of(adjusted)
 
-    def count(self, key: str) -> Steps[int]:
-        return int((yield self._peek(self._key(key))).used)
-
-    def expiry(self, key: str) -> Steps[float]:
-        decision: Decision = yield self._peek(self._key(key))
-        return time.time() + decision.reset_after
+    def count(self, key: str) -> Steps[Count]:
+        return Count.of((yield self._peek(self._key(key))))
 
     def clear(self, key: str) -> Steps[None]:
         yield self.client._connection.reset(self._policy, self._key(key), None)

@@ -3,6 +3,7 @@
     Limiter(get_remote_address, app=app, storage_uri="quorate://a:7600,b:7600")
 
 They support all three strategies. The cluster needs the policy `counters`, and `counters-moving` for "moving-window".
+The option `aligned` also needs one for each window, such as `counters-1m`.
 """
 
 from collections.abc import Callable, Iterable
@@ -14,9 +15,11 @@ from limits.errors import ConfigurationError
 from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Storage
 from limits.storage.base import TimestampedSlidingWindow
 
+from ._aligned import AlignedCounters
 from ._clients import Client
-from ._counters import Counters
+from ._counters import Count, Counters
 from ._errors import Error
+from ._own_hits import Caller, OwnHits, find_caller
 from ._run import finish_steps, wait_for_steps
 
 __all__ = ["AsyncQuorateStorage", "QuorateStorage"]
@@ -36,6 +39,7 @@ def _boolean(text: str) -> bool:
 _OPTIONS: dict[str, Callable[[str], object]] = {
     "policy": str,
     "key_prefix": str,
+    "aligned": _boolean,
     "timeout": float,
     "connect_timeout": float,
     "tls_ca": str,
@@ -80,12 +84,13 @@ def _counters(uri: str | None, options: dict[str, Any]) -> Counters:
         read = {name: _OPTIONS[name](text) for name, text in given.items()}
         options = {"timeout": _TIMEOUT_SECONDS, **read, **options}
         policy, prefix = options.pop("policy", "counters"), options.pop("key_prefix", "")
+        kind = AlignedCounters if _boolean(str(options.pop("aligned", False))) else Counters
         endpoints = _endpoints(hosts, "https://" if scheme.endswith("quorates") else "") or None
         # A cached denial would hide a `clear` by another process.
         client = options.pop("client", None) or Client(endpoints, remember_denials=0, **options)
     except ValueError as error:
         raise ConfigurationError(f"the Quorate storage cannot be configured: {error}") from error
-    return Counters(client, policy, prefix)
+    return kind(client, policy, prefix)
 
 
 def _no_reset() -> NoReturn:
@@ -99,6 +104,9 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
 
     The URI's query or `options` may set `policy`, `key_prefix`, `timeout`, `connect_timeout`, `tls_ca`, `tls_cert`,
     `tls_key`, `token_file` and `allow_plaintext_token`. `options` may also have a `token`, or a whole `client`.
+
+    With the option `aligned`, the usual fixed windows follow the clock, grants come from escrow, and denied hits are
+    not counted.
     """
 
     STORAGE_SCHEME = _SCHEMES
@@ -108,19 +116,31 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         self._counters = _counters(uri, options)
         # Flask-Limiter's command line shows this backend.
         self.storage = self._counters.client
+        self._own_hits = OwnHits()
 
     @property
     def base_exceptions(self) -> type[Exception]:
         return Error
 
+    def _count(self, caller: Caller, key: str) -> Count:
+        count = self._own_hits.find(caller, key)
+        if count is None:
+            count = wait_for_steps(self._counters.count(key))
+            self._own_hits.store(caller, key, count)
+        return count
+
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return wait_for_steps(self._counters.logged(self._counters.add(key, expiry, _whole(amount))))
+        caller = find_caller()
+        hit = self._counters.add(key, expiry, _whole(amount), caller.is_deduction)
+        total, count = wait_for_steps(self._counters.logged(hit))
+        self._own_hits.store(caller, key, count)
+        return total
 
     def get(self, key: str) -> int:
-        return wait_for_steps(self._counters.count(key))
+        return self._count(find_caller(), key).used
 
     def get_expiry(self, key: str) -> float:
-        return wait_for_steps(self._counters.expiry(key))
+        return self._count(find_caller(), key).reset_at
 
     def check(self) -> bool:
         return wait_for_steps(self._counters.is_healthy())
@@ -165,13 +185,14 @@ class AsyncQuorateStorage(
         return Error
 
     async def incr(self, key: str, expiry: int, amount: int = 1) -> int:
-        return await finish_steps(self._counters.logged(self._counters.add(key, expiry, _whole(amount))))
+        total, _ = await finish_steps(self._counters.logged(self._counters.add(key, expiry, _whole(amount))))
+        return total
 
     async def get(self, key: str) -> int:
-        return await finish_steps(self._counters.count(key))
+        return (await finish_steps(self._counters.count(key))).used
 
     async def get_expiry(self, key: str) -> float:
-        return await finish_steps(self._counters.expiry(key))
+        return (await finish_steps(self._counters.count(key))).reset_at
 
     async def check(self) -> bool:
         return await finish_steps(self._counters.is_healthy())

@@ -5,10 +5,11 @@ from pathlib import Path
 from typing import Any
 
 from . import _native
+from ._aligned import WINDOWS
 from ._clients import AsyncClient, Client
 from ._types import Key, Seconds
 
-__all__ = ["ADAPTER_POLICY", "FakeCluster"]
+__all__ = ["ADAPTER_POLICY", "ALIGNED_POLICY", "FakeCluster"]
 
 # The policies that `quorate.limits` needs.
 ADAPTER_POLICY = """
@@ -30,6 +31,21 @@ window = "366d"
 caller_limit = true
 caller_window = true
 """
+
+# The further policies that its option `aligned` needs.
+ALIGNED_POLICY = "".join(
+    f"""
+[[policy]]
+name = "counters-{window}"
+algorithm = "fixed_window"
+limit = 4_294_967_295
+window = "{window}"
+caller_limit = true
+"""
+    + ("" if window == "1d" else 'escrow = "2%"\n')
+    + 'description = "Aligned counters of the adapters for Python and Node"\n'
+    for window in WINDOWS.values()
+)
 
 
 def _text(policies: str | os.PathLike[str]) -> str:

@@ -1,0 +1,212 @@
+"""The calls and log entries that the storage for `limits` makes, by default and with `aligned`."""
+
+import asyncio
+import threading
+import time
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import Any
+
+import fastapi
+import flask
+import flask_limiter
+import pytest
+import slowapi
+from fastapi.testclient import TestClient
+from limits import aio, parse, strategies
+from limits.storage import storage_from_string
+from slowapi.errors import RateLimitExceeded
+from slowapi.middleware import SlowAPIASGIMiddleware, SlowAPIMiddleware
+
+import quorate.limits
+from processes import Cluster
+from quorate import Client, _own_hits
+from quorate.testing import ALIGNED_POLICY, FakeCluster
+
+TEN = parse("10/minute")
+both_modes = pytest.mark.parametrize("aligned", [False, True])
+
+
+class Recorder:
+    """A client that records the names of its calls."""
+
+    def __init__(self, client: Client) -> None:
+        self._client, self._connection = client, self
+        self.calls: list[str] = []
+
+    def __getattr__(self, name: str) -> Any:
+        self.calls.append(name)
+        return getattr(self._client._connection, name)
+
+
+@pytest.fixture
+def recorder(fake: FakeCluster, client: Client) -> Recorder:
+    fake.apply(ALIGNED_POLICY)
+    return Recorder(client)
+
+
+def settings(recorder: Recorder, aligned: bool) -> dict[str, Any]:
+    options = {"client": recorder, "aligned": aligned}
+    return {"storage_uri": "quorate://", "storage_options": options, "headers_enabled": True}
+
+
+def outcome(response: Any) -> tuple[int, int]:
+    return response.status_code, int(response.headers["X-RateLimit-Remaining"])
+
+
+def flask_app(
+    recorder: Recorder, aligned: bool, limit: Any, view: Callable[[Any], object] = id, **options: Any
+) -> Callable[[], tuple[int, int]]:
+    app = flask.Flask(__name__)
+    limiter = flask_limiter.Limiter(lambda: "k", app=app, **settings(recorder, aligned))
+
+    @app.get("/")
+    @limiter.limit(limit, **options)
+    def index() -> str:
+        view(limiter)
+        return ""
+
+    return lambda: outcome(app.test_client().get("/"))
+
+
+def aligned_limiter(client: Any) -> Any:
+    return strategies.FixedWindowRateLimiter(storage_from_string("quorate://?aligned=true", client=client))
+
+
+@both_modes
+def test_flask_request_makes_one_call_for_each_limit(recorder: Recorder, aligned: bool) -> None:
+    limit = "2/minute"
+    get = flask_app(recorder, aligned, lambda: limit)
+    assert [get() for _ in range(3)] == [(200, 1), (200, 0), (429, 0)]
+    limit = "5/minute;9/hour"
+    assert get() == (200, 4)
+    assert recorder.calls == ["check" if aligned else "adjust"] * 5
+
+
+@pytest.mark.parametrize("way", ["sync", "async", SlowAPIMiddleware, SlowAPIASGIMiddleware])
+def test_slowapi_request_makes_one_call(recorder: Recorder, way: Any) -> None:
+    app: Any = fastapi.FastAPI()
+    limiter = app.state.limiter = slowapi.Limiter(lambda: "k", ["2/minute"], **settings(recorder, False))
+    app.add_exception_handler(RateLimitExceeded, slowapi._rate_limit_exceeded_handler)
+
+    def view(request: fastapi.Request) -> fastapi.Response:
+        return fastapi.Response()
+
+    async def async_view(request: fastapi.Request) -> fastapi.Response:
+        return fastapi.Response()
+
+    if isinstance(way, str):
+        app.get("/")(limiter.limit("2/minute")(view if way == "sync" else async_view))
+    else:
+        app.add_middleware(way)
+        app.add_route("/", view)
+    assert [outcome(TestClient(app).get("/")) for _ in range(3)] == [(200, 1), (200, 0), (429, 0)]
+    assert recorder.calls == ["adjust"] * 3
+
+
+@both_modes
+def test_overlapping_requests_show_their_own_hits_and_direct_reads_are_fresh(recorder: Recorder, aligned: bool) -> None:
+    barrier, direct = threading.Barrier(4, timeout=20), []
+
+    def view(limiter: Any) -> None:
+        barrier.wait()
+        direct.append(limiter.limiter.get_window_stats(TEN, *limiter.current_limit.request_args).remaining)
+
+    get = flask_app(recorder, aligned, "10/minute", view)
+    with ThreadPoolExecutor(4) as pool:
+        assert sorted(pool.map(lambda _: get()[1], range(4))) == [6, 7, 8, 9]
+    assert direct == [6] * 4
+
+
+def test_evicted_hit_is_read_again(recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(_own_hits, "MAX_HITS", 1)
+    assert flask_app(recorder, False, "2/minute;9/hour")() == (200, 1)
+    assert recorder.calls == ["adjust", "adjust", "peek"]
+
+
+def test_ended_window_is_read_again(fake: FakeCluster, recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
+    def view(_: Any) -> None:
+        later = time.time() + 61
+        monkeypatch.setattr(time, "time", lambda: later)
+        fake.advance(61)
+
+    assert flask_app(recorder, False, "2/minute", view)() == (200, 2)
+    assert recorder.calls == ["adjust", "peek"]
+
+
+@both_modes
+def test_deduction_counts_even_if_it_does_not_fit(recorder: Recorder, aligned: bool) -> None:
+    deducts = iter([False, True, True, False])
+    options = {"cost": lambda: flask.g.get("cost", 1), "deduct_when": lambda _: next(deducts)}
+    get = flask_app(recorder, aligned, "10/minute", lambda _: flask.g.setdefault("cost", 7), **options)
+    assert [get(), get()] == [(200, 10), (200, 3)]
+    assert recorder.calls == ["peek", "peek", "check" if aligned else "adjust"]
+    assert [get(), get()] == [(200, 0), (429, 0)]
+
+
+def test_aligned_window_follows_the_clock_and_counts_only_grants(fake: FakeCluster, recorder: Recorder) -> None:
+    limiter, key = aligned_limiter(recorder), "k/1/1/day" * 200
+    fake.advance(45)
+    hits = [limiter.hit(TEN, key, cost=cost) for cost in (11, 7, 4, 3.0, 0, 1, -2)]
+    assert hits == [False, True, False, True, True, False, True]
+    reset_time, remaining = limiter.get_window_stats(TEN, key)
+    assert (round(reset_time - time.time()), remaining) == (15, 2)
+    fake.advance(15)
+    assert limiter.hit(TEN, key, cost=10)
+    limiter.clear(TEN, key)
+    assert limiter.get_window_stats(TEN, key).remaining == 10
+    assert not limiter.hit(parse("0/minute"), key)
+    assert limiter.hit(parse(f"{10**12}/minute"), key)
+    with pytest.raises(quorate.InvalidError, match="60 s, not 5 s"):
+        limiter.storage.incr(TEN.key_for("k"), 5)
+
+
+def test_async_aligned_storage_admits_exactly_the_limit(fake: FakeCluster, recorder: Any) -> None:
+    storage = storage_from_string("async+quorate://?aligned=true", client=recorder)
+    limiter = aio.strategies.FixedWindowRateLimiter(storage)
+
+    async def burst() -> int:
+        return sum(await asyncio.gather(*(limiter.hit(TEN, "k") for _ in range(40))))
+
+    assert (asyncio.run(burst()), fake.granted("counters-1m", TEN.key_for("k"))) == (10, 10)
+
+
+def test_only_the_usual_windows_need_aligned_policies(client: Client) -> None:
+    limiter = aligned_limiter(client)
+    assert [limiter.hit(parse("1 per 7 minutes"), "k") for _ in range(2)] == [True, False]
+    assert limiter.storage.incr("k", 60) == 1
+    for call in (limiter.hit, limiter.test, limiter.clear):
+        with pytest.raises(quorate.UnknownPolicyError, match=r"adapter-policy-aligned\.toml.*counters-1m"):
+            call(TEN, "k")
+
+
+def test_aligned_hit_fails_in_an_outage(fake: FakeCluster) -> None:
+    fake.set_unavailable()
+    client = fake.client(timeout=0.01, connect_timeout=0, on_unavailable={"counters-1m": "fail_open"})
+    with pytest.raises(quorate.UnavailableError):
+        aligned_limiter(client).hit(TEN, "k")
+
+
+def test_aligned_policy_is_the_shipped_one() -> None:
+    text = (Path(__file__).parents[3] / "deploy" / "adapter-policy-aligned.toml").read_text()
+    assert text[text.index("\n[[policy]]") :] == ALIGNED_POLICY
+
+
+def test_repeated_aligned_denials_make_no_log_entries(cluster: Cluster) -> None:
+    cluster.quorate("policy", "apply", "-f", "-", text=ALIGNED_POLICY)
+    item = parse("1000/hour")
+
+    def entries(limiter: Any, key: str) -> int:
+        assert limiter.hit(item, key, cost=1000)
+        # Denials can go through the log until the escrow has opened.
+        limiter.hit(item, key)
+        before = sum(cluster.last_indexes().values())
+        for _ in range(20):
+            limiter.hit(item, key)
+        return sum(cluster.last_indexes().values()) - before
+
+    with Client(cluster.endpoints, timeout=20, remember_denials=0) as client:
+        assert entries(strategies.FixedWindowRateLimiter(storage_from_string("quorate://", client=client)), "k") >= 20
+        # An attempt can meet the end of the hour, or an entry that the leader makes by itself.
+        assert 0 in (entries(aligned_limiter(client), f"k{attempt}") for attempt in range(30))
