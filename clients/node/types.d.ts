@@ -611,7 +611,7 @@ export interface Hits {
 export class QuorateStore {
   constructor(options?: StoreOptions | string);
   readonly prefix: string;
-  init(options: { windowMs: number; limit?: unknown }): void;
+  init(options: { windowMs: number; limit?: unknown; skipFailedRequests?: boolean; skipSuccessfulRequests?: boolean }): void;
   get(key: string): Promise<Hits | undefined>;
   increment(key: string): Promise<Hits>;
   /** Needs a token that may give units back. A failure is logged, and the request stays counted. */

@@ -101,6 +101,9 @@ pub(super) const ROUTES: &[Route] = &[
     billing::LIST_CREDITS,
 ];
 
+/// The routes that a batch may call: all up to the permits. The others open connections, and can have large answers.
+pub(super) const BATCHED_ROUTES: &[Route] = ROUTES.split_at(11).0;
+
 /// The members that describe one limit, in the body itself or in an element of `limits`.
 pub(super) const LIMIT_MEMBERS: &[&str] = limit_members![];
 /// The same for a reservation.
@@ -151,7 +154,15 @@ struct OwnedLimit {
 
 impl Route {
     pub(super) fn decode(&self, body: &[u8]) -> Result<(Call, Option<RequestId>), Problem> {
-        let mut members = Members::parse(body, self.members)?;
+        self.decode_members(Members::parse(body, self.members)?)
+    }
+
+    /// Returns the route's name in a batch.
+    pub(super) fn name(&self) -> &'static str {
+        &self.path["/v1/".len()..]
+    }
+
+    pub(super) fn decode_members(&self, mut members: Members) -> Result<(Call, Option<RequestId>), Problem> {
         Ok(((self.decode)(&mut members)?, RequestId::decode(&mut members)?))
     }
 }

@@ -4,6 +4,10 @@ use std::time::Duration;
 
 /// Maximum size of a request body.
 pub(super) const BODY_BYTES: usize = 64 << 10;
+/// Maximum number of calls in one batch.
+pub(super) const BATCH_CALLS: usize = 64;
+/// Maximum number of calls that all batches have in progress.
+pub(super) const BATCHED_CALLS: usize = 16_384;
 /// Maximum length of a bearer token.
 pub(super) const TOKEN_BYTES: usize = 1024;
 /// Maximum length of an idempotency key, without its quotes and escapes.

@@ -4,6 +4,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use axum::response::Response;
+use http::request::Parts;
 use http::{HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
 use quorate_client::limits::{Action, Handle, Limits};
@@ -20,8 +21,9 @@ use super::caps;
 use super::cluster::Cluster;
 use super::options::Options;
 use super::problem::{Code, Problem};
-use super::request::Headers;
+use super::request::{Headers, RequestId};
 use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, SettledView, StateView};
+use crate::metrics::Responses;
 
 /// Marks an answer that the cluster had stored for an earlier request with the same request ID or `Idempotency-Key`.
 const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
@@ -37,6 +39,10 @@ pub(super) struct Executor {
     deadline: Duration,
     /// One permit for each of [`caps::TEMPORARY_CLIENTS`].
     temporary_clients: Semaphore,
+    /// One permit for each of [`caps::BATCHED_CALLS`].
+    pub(super) batched_calls: Arc<Semaphore>,
+    /// Counts each call of a batch as a request of its own route.
+    pub(super) batched_responses: Responses,
     /// Reaches the caches of the process's other clients.
     pub(super) on_stale_denials: OnceLock<ForgetDenials>,
 }
@@ -52,11 +58,47 @@ impl Executor {
             responder,
             deadline: options.deadline,
             temporary_clients,
+            batched_calls: Arc::new(Semaphore::new(caps::BATCHED_CALLS)),
+            batched_responses: Responses::default(),
             on_stale_denials: OnceLock::new(),
         }
     }
 
-    pub(super) async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
+    /// Executes a call with the headers of `request`, unless it is malformed or there is a `refusal`.
+    pub(super) async fn serve(
+        &self,
+        request: &Parts,
+        decoded: Result<(Call, Option<RequestId>), Problem>,
+        refusal: Option<&Problem>,
+    ) -> Result<Response, Problem> {
+        let headers = Headers::read(request);
+        let (call, request_id) = match decoded {
+            Ok((call, request_id)) => (call, request_id.map(|id| id.with_headers(request))),
+            Err(problem) => return Err(headers.err().unwrap_or(problem)),
+        };
+        let is_retry = request_id.as_ref().is_some_and(RequestId::covers_earlier_attempts);
+        let cover = |problem: Problem| if is_retry { problem.after_earlier_attempt() } else { problem };
+        let headers = headers.map_err(cover)?;
+        if request_id.is_some() && headers.idempotency_key.is_some() {
+            return Err(Problem::malformed(
+                "the call has both a `request_id` and an Idempotency-Key; send one of them",
+            ));
+        }
+        if let Some(problem) = refusal {
+            return Err(cover(problem.clone()));
+        }
+        self.execute(Headers { request_id, ..headers }, call).await.map_err(cover)
+    }
+
+    /// Verifies `token`, if there is one and it has no client yet.
+    pub(super) async fn admit(&self, token: Option<&str>) -> Result<(), Problem> {
+        if token.is_some() {
+            self.callers.admit(token).await?;
+        }
+        Ok(())
+    }
+
+    async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
         let result = match call {
             // Most calls are these. Every request moves its future several times, so the others have theirs in a box.
             Call::Decide(check) => self.decide(&headers, &check).await,

@@ -160,6 +160,13 @@ impl Member {
         }
     }
 
+    /// Returns the name and the value of an object's only member. Errors then speak of that value as of a whole body.
+    pub(super) fn into_only_member(self) -> Option<(String, Member)> {
+        let Json::Object(members) = self.value else { return None };
+        let [(name, value)] = <[_; 1]>::try_from(members).ok()?;
+        Some((name, Member { path: Cow::Borrowed(""), value }))
+    }
+
     /// Returns the members of an object that has none but the `known` ones, and none twice.
     pub(super) fn object(self, known: &[&str]) -> Result<Members, Problem> {
         let Json::Object(members) = self.value else { return Err(must_be(&self.path, "a JSON object")) };

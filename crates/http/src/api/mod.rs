@@ -11,6 +11,7 @@
 //!
 //! Invariant: a caller acts under its own token, or anonymously. This module never sees the gateway's credentials.
 
+mod batch;
 mod billing;
 mod call;
 mod callers;
@@ -30,7 +31,7 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{Request, State};
-use axum::response::Response;
+use axum::response::{IntoResponse as _, Response};
 use axum::routing::{any, get, post};
 use http::header::CONTENT_TYPE;
 
@@ -39,7 +40,7 @@ use self::cluster::Remote;
 use self::execute::Executor;
 pub use self::options::{Options, SetupError};
 use self::problem::{Code, Problem};
-use self::request::{Headers, RequestId, read_body};
+use self::request::read_body;
 
 const OPENAPI: &str = include_str!("openapi.json");
 
@@ -62,6 +63,8 @@ impl Api {
                 move |State(api): State<Api>, request: Request| async move { api.serve(route, request).await };
             router = router.route(route.path, post(handler).fallback(async || wrong_method("POST")));
         }
+        let batch = |State(api): State<Api>, request: Request| batch::serve(api.0, request);
+        router = router.route(batch::PATH, post(batch).fallback(async || wrong_method("POST")));
         for unknown in ["/v1", "/v1/", "/v1/{*unknown}"] {
             router = router.route(unknown, any(async || unknown_route()));
         }
@@ -83,20 +86,11 @@ impl Api {
         let (parts, body) = request.into_parts();
         // Reading the body first keeps the connection usable after a refusal.
         let body = read_body(body).await?;
-        let headers = Headers::read(&parts);
-        let (call, request_id) = match route.decode(&body) {
-            Ok((call, request_id)) => (call, request_id.map(|id| id.with_headers(&parts))),
-            Err(problem) => return Err(headers.err().unwrap_or(problem)),
-        };
-        let is_retry = request_id.as_ref().is_some_and(RequestId::covers_earlier_attempts);
-        let cover = |problem: Problem| if is_retry { problem.after_earlier_attempt() } else { problem };
-        let headers = headers.map_err(cover)?;
-        if request_id.is_some() && headers.idempotency_key.is_some() {
-            return Err(Problem::malformed(
-                "the call has both a `request_id` and an Idempotency-Key; send one of them",
-            ));
+        let mut response = self.0.serve(&parts, route.decode(&body), None).await.into_response();
+        if parts.headers.contains_key(batch::DISCOVERY) {
+            response.headers_mut().insert(batch::DISCOVERY, caps::BATCH_CALLS.into());
         }
-        self.0.execute(Headers { request_id, ..headers }, call).await.map_err(cover)
+        Ok(response)
     }
 }
 
@@ -111,6 +105,6 @@ fn wrong_method(allowed: &str) -> Problem {
 }
 
 fn unknown_route() -> Problem {
-    let paths: Vec<&str> = ROUTES.iter().map(|route| route.path).collect();
+    let paths: Vec<&str> = ROUTES.iter().map(|route| route.path).chain([batch::PATH]).collect();
     Problem::new(Code::NotFound, format!("unknown route; the routes are {}", paths.join(", ")))
 }

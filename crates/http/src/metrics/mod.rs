@@ -21,7 +21,7 @@ const RELOAD_FAILING: &str = "quorate_gateway_reload_failing";
 const CERTIFICATE_EXPIRY: &str = "quorate_gateway_certificate_expiry_timestamp_seconds";
 
 /// The HTTP paths that are their own label value.
-const ROUTES: [&str; 13] = [
+const ROUTES: [&str; 14] = [
     "/auth",
     "/auth/nginx",
     "/json",
@@ -35,6 +35,7 @@ const ROUTES: [&str; 13] = [
     "/v1/permits/take",
     "/v1/permits/renew",
     "/v1/permits/release",
+    "/v1/batch",
 ];
 
 /// Installs the process's recorder, which also receives the metrics of the client crate.
@@ -57,6 +58,7 @@ pub fn install() -> Recorder {
 pub struct Route(usize);
 
 impl Route {
+    pub(crate) const BATCH: Route = Route(ROUTES.len() - 1);
     pub const RLS: Route = Route(ROUTES.len());
     pub const OTHER: Route = Route(ROUTES.len() + 1);
 

@@ -101,6 +101,11 @@ async fn respond(
     if let Some(peer) = peer {
         request.extensions_mut().insert(Peer(peer));
     }
+    if route == metrics::Route::BATCH {
+        // Its calls go on after the response has started, and keep the request's head until they end.
+        let streaming = Arc::new(in_flight.0.begin(request.version()));
+        request.extensions_mut().insert(streaming);
+    }
     let mut response = match server.requests.try_acquire() {
         // A router is always ready.
         Ok(_permit) => server.router.clone().call(request).await?,

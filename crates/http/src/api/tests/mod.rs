@@ -1,5 +1,6 @@
 //! Tests of the HTTP API on the fake cluster. It has no `Limits` service, so keys and handles are tested on processes.
 
+mod batches;
 mod callers;
 mod checks;
 mod openapi;

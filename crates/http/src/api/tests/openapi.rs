@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::caps as core;
 
-use super::super::call::{LIMIT_MEMBERS, RESERVED_MEMBERS, ROUTES};
+use super::super::call::{BATCHED_ROUTES, LIMIT_MEMBERS, RESERVED_MEMBERS, ROUTES, Route};
 use super::super::caps;
 use super::*;
 
@@ -23,7 +23,9 @@ fn names(object: &Value) -> BTreeSet<&str> {
 #[tokio::test]
 async fn document_has_exactly_the_routes_and_their_members() {
     let document = document().await;
-    assert_eq!(names(&document["paths"]), ROUTES.iter().map(|route| route.path).collect());
+    assert_eq!(names(&document["paths"]), ROUTES.iter().map(|route| route.path).chain(["/v1/batch"]).collect());
+    let batched = &document["components"]["schemas"]["BatchCall"]["properties"];
+    assert_eq!(names(batched), BATCHED_ROUTES.iter().map(Route::name).collect());
     for route in ROUTES {
         assert_eq!(names(&document["paths"][route.path]), ["post"].into());
         let body = &document["paths"][route.path]["post"]["requestBody"]["content"]["application/json"];
@@ -48,6 +50,7 @@ async fn document_states_the_bounds_that_are_enforced() {
         ("/CallerLimit/maximum", core::UNITS),
         ("/CallerWindow/maximum", caps::WINDOW_MS),
         ("/Limits/maxItems", core::LIMITS_PER_CHECK as u64),
+        ("/BatchRequest/properties/calls/maxItems", caps::BATCH_CALLS as u64),
         ("/Handle/maxLength", caps::HANDLE_BYTES as u64),
         ("/RequestId/maxLength", caps::IDEMPOTENCY_KEY_BYTES as u64),
         ("/RequestTtl/minimum", *caps::REQUEST_TTL_MS.start()),
