@@ -36,13 +36,16 @@ struct Request {
 impl Request {
     /// Returns the answer to the ID, or to the first of its successors that the caller accepts, and the ID that has it.
     async fn run(mut self, deadline: Instant) -> Result<(Decision, RequestId), Error> {
+        let may_advance = self.id.charges_if_refunded || self.id.skips_denials;
         loop {
             let mut unary =
                 self.dispatcher.unary(Some(deadline.saturating_duration_since(Instant::now()))).with_id(&self.id);
             unary.waits_for_frame = self.refunds_if_late;
+            let call = if may_advance { self.call.clone() } else { std::mem::take(&mut self.call) };
             let decision = match self.reserve {
-                None => unary.check(self.call.clone()).await?.decision,
-                Some(ttl) => unary.reserve(self.call.limits.clone(), Some(to_duration(ttl))).await?.decision,
+                None => unary.check(call).await?.decision,
+                // Boxed, so that checks keep a small future.
+                Some(ttl) => Box::pin(unary.reserve(call.limits, Some(to_duration(ttl)))).await?.decision,
             };
             let is_refunded = decision.ended.as_ref().is_some_and(Ended::is_refunded_in_full);
             let is_stored_denial = decision.replayed && !decision.allowed;

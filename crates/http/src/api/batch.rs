@@ -6,7 +6,6 @@
 //! Invariant: if the batch is refused as a whole, none of its calls has started.
 
 use std::convert::Infallible;
-use std::io::Write as _;
 use std::sync::Arc;
 
 use axum::body::Body;
@@ -15,33 +14,30 @@ use axum::response::{IntoResponse as _, Response};
 use futures::StreamExt as _;
 use futures::stream::{self, FuturesOrdered, FuturesUnordered};
 use http::header::{ACCEPT, CACHE_CONTROL, CONTENT_TYPE};
-use http::request::Parts;
 use http::{HeaderMap, HeaderName};
-use http_body_util::BodyExt as _;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-use super::call::{BATCHED_ROUTES, Route};
+use super::call::Route;
 use super::caps;
-use super::execute::Executor;
+use super::execute::{Executor, RequestContext};
 use super::json::{Member, Members};
 use super::problem::{Code, Problem};
 use super::request::{Headers, read_body};
+use super::response::Response as CallResponse;
 use crate::metrics;
 
 pub(super) const PATH: &str = "/v1/batch";
 /// The response to a single call with this header has it too, with the most calls of a batch.
 pub(super) const DISCOVERY: HeaderName = HeaderName::from_static("quorate-batch");
 const LINES: &str = "application/x-ndjson";
-/// The size that a result usually has besides its body.
-const ENVELOPE_BYTES: usize = 320;
+/// The size that the result of a check of one limit fits in.
+const USUAL_RESULT_BYTES: usize = 640;
 
 /// The parts of a request that all its calls share.
-struct Batch {
-    executor: Arc<Executor>,
-    request: Parts,
-    /// Set if the token could not be verified. Each call would otherwise ask the cluster again.
-    refusal: Option<Problem>,
+struct Batch<'a> {
+    executor: &'a Executor,
+    context: RequestContext<'a>,
     started: Instant,
 }
 
@@ -53,15 +49,15 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
     if headers.idempotency_key.is_some() {
         return Err(Problem::malformed("a batch takes no Idempotency-Key; give each call a `request_id`"));
     }
-    let calls = Vec::from_iter(Members::parse(&body, &["calls"])?.required("calls")?.array(caps::BATCH_CALLS)?);
+    let calls = Members::parse(&body, &["calls"])?.required("calls")?.bodies(caps::BATCH_CALLS)?;
     let permits = Arc::clone(&executor.batched_calls).try_acquire_many_owned(calls.len() as u32);
-    let refusal = match permits {
-        Ok(_) => executor.admit(headers.token).await.err(),
-        Err(_) => Some(Problem::new(Code::Overloaded, "too many batched calls are in progress; retry shortly")),
+    let admission = match permits {
+        Ok(_) => executor.admit(headers.token).await,
+        Err(_) => Err(Problem::new(Code::Overloaded, "too many batched calls are in progress; retry shortly")),
     };
     let wants_lines = request.headers.get_all(ACCEPT).iter().any(|it| it.to_str().is_ok_and(|it| it.contains(LINES)));
-    let batch = Batch { executor, request, refusal, started };
     if !wants_lines {
+        let batch = Batch { executor: &executor, context: RequestContext::new(&request, admission), started };
         return Ok(respond("application/json", batch.document(calls).await.into()));
     }
 
@@ -69,6 +65,7 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
     let (sender, mut receiver) = mpsc::channel(calls.len());
     tokio::spawn(async move {
         let _permits = permits;
+        let batch = Batch { executor: &executor, context: RequestContext::new(&request, admission), started };
         tokio::select! {
             () = sender.closed() => {}
             () = batch.send_lines(calls, &sender) => {}
@@ -84,61 +81,73 @@ fn respond(media_type: &'static str, body: Body) -> Response {
     ([(CONTENT_TYPE, media_type), (CACHE_CONTROL, "no-store")], body).into_response()
 }
 
-impl Batch {
+impl Batch<'_> {
     async fn document(&self, calls: Vec<Member>) -> Vec<u8> {
-        let results = FuturesOrdered::from_iter((0..).zip(calls).map(|(index, call)| self.result(index, call)));
-        let results: Vec<Vec<u8>> = results.collect().await;
-        [b"{\"results\":[\n".as_slice(), &results.join(&b','), b"]}\n"].concat()
+        let mut out = Vec::with_capacity(calls.len() * USUAL_RESULT_BYTES);
+        let mut results = FuturesOrdered::from_iter((0..).zip(calls).map(|(index, call)| self.result(index, call)));
+        out.extend_from_slice(b"{\"results\":[\n");
+        while let Some((index, response)) = results.next().await {
+            if index > 0 {
+                out.push(b',');
+            }
+            write_result(&mut out, index, &response);
+        }
+        out.extend_from_slice(b"]}\n");
+        out
     }
 
     /// Sends the results that complete together as one chunk. The channel has space for all.
     async fn send_lines(&self, calls: Vec<Member>, sender: &mpsc::Sender<Vec<u8>>) {
+        let count = calls.len();
         let results = FuturesUnordered::from_iter((0..).zip(calls).map(|(index, call)| self.result(index, call)));
-        let mut chunks = results.ready_chunks(caps::BATCH_CALLS);
-        while let Some(lines) = chunks.next().await {
-            let _ = sender.try_send(lines.concat());
+        let mut chunks = results.ready_chunks(count);
+        while let Some(ready) = chunks.next().await {
+            let mut out = Vec::with_capacity(ready.len() * USUAL_RESULT_BYTES);
+            for (index, response) in ready {
+                write_result(&mut out, index, &response);
+            }
+            let _ = sender.try_send(out);
         }
     }
 
-    /// Executes one call, and returns its result as a line of JSON.
-    async fn result(&self, index: usize, call: Member) -> Vec<u8> {
-        let response = match route_of(call) {
-            Ok((route, body)) => {
-                let decoded = body.object(route.members).and_then(|members| route.decode_members(members));
-                let response = self.executor.serve(&self.request, decoded, self.refusal.as_ref()).await.into_response();
-                self.executor.batched_responses.record(
-                    metrics::Route::of(route.path),
-                    &response,
-                    self.started.elapsed(),
-                );
-                response
-            }
-            Err(problem) => problem.into_response(),
+    /// Executes one call, and returns `index` with its response.
+    async fn result(&self, index: usize, call: Member) -> (usize, CallResponse) {
+        let (route, body) = match route_of(call) {
+            Ok(named) => named,
+            Err(problem) => return (index, problem.encode()),
         };
-        let (head, body) = response.into_parts();
-        let body = body.collect().await.unwrap_or_default().to_bytes();
-        let body = body.trim_ascii_end();
-        debug_assert!(body.starts_with(b"{") && !body.contains(&b'\n'), "every route answers with one line of JSON");
-        let mut line = Vec::with_capacity(ENVELOPE_BYTES + body.len());
-        let _ = write!(line, "{{\"index\":{index},\"status\":{},\"headers\":{{", head.status.as_u16());
-        write_headers(&mut line, &head.headers);
-        for part in [b"},\"body\":".as_slice(), body, b"}\n"] {
-            line.extend_from_slice(part);
-        }
-        line
+        let decoded = body.object(route.members).and_then(|members| route.decode_members(members));
+        let response = self.executor.serve(&self.context, decoded).await.unwrap_or_else(Problem::encode);
+        self.executor.batched_responses.record(metrics::Route::of(route.path), &response, self.started.elapsed());
+        (index, response)
     }
 }
 
 /// Returns the route that an element of `calls` names, and its body.
 fn route_of(call: Member) -> Result<(&'static Route, Member), Problem> {
     let named = call.into_only_member().and_then(|(name, body)| {
-        let route = BATCHED_ROUTES.iter().find(|route| route.name() == name)?;
+        let route = Route::batched().find(|route| route.name() == name)?;
         Some((route, body))
     });
     named.ok_or_else(|| {
-        let names = Vec::from_iter(BATCHED_ROUTES.iter().map(Route::name)).join(", ");
+        let names = Vec::from_iter(Route::batched().map(Route::name)).join(", ");
         Problem::malformed(format!("a call must be an object with exactly one of the members {names}"))
     })
+}
+
+/// Writes the result of a call as a line of JSON.
+fn write_result(out: &mut Vec<u8>, index: usize, response: &CallResponse) {
+    let body = response.body().trim_ascii_end();
+    debug_assert!(body.starts_with(b"{") && !body.contains(&b'\n'), "every route answers with one line of JSON");
+    out.extend_from_slice(b"{\"index\":");
+    let _ = serde_json::to_writer(&mut *out, &index);
+    out.extend_from_slice(b",\"status\":");
+    out.extend_from_slice(response.status().as_str().as_bytes());
+    out.extend_from_slice(b",\"headers\":{");
+    write_headers(out, response.headers());
+    out.extend_from_slice(b"},\"body\":");
+    out.extend_from_slice(body);
+    out.extend_from_slice(b"}\n");
 }
 
 /// Writes `headers` as the members of an object. The values of a repeated header are joined, as in HTTP.

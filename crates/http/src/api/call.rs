@@ -15,6 +15,8 @@ use super::request::{Headers, RequestId};
 /// A path that accepts `POST` with a JSON object.
 pub(super) struct Route {
     pub(super) path: &'static str,
+    /// Whether a batch may call it. A route that opens a connection, or can have a large answer, is not batched.
+    pub(super) is_batched: bool,
     /// The members that the object may have.
     pub(super) members: &'static [&'static str],
     pub(super) decode: fn(&mut Members) -> Result<Call, Problem>,
@@ -33,6 +35,7 @@ const CHECK_MEMBERS: &[&str] =
 pub(super) const ROUTES: &[Route] = &[
     Route {
         path: "/v1/check",
+        is_batched: true,
         members: CHECK_MEMBERS,
         decode: |body| {
             let is_refundable = body.optional("refundable").map(Member::bool).transpose()?.unwrap_or_default();
@@ -41,26 +44,30 @@ pub(super) const ROUTES: &[Route] = &[
     },
     Route {
         path: "/v1/peek",
+        is_batched: true,
         members: limit_members!["limits", "max_delay_ms"],
         decode: |body| decide(body, Kind::Peek),
     },
-    Route { path: "/v1/refund", members: &["handle", "check"], decode: refund },
+    Route { path: "/v1/refund", is_batched: true, members: &["handle", "check"], decode: refund },
     Route {
         path: "/v1/reserve",
+        is_batched: true,
         members: limit_members!["fixed", "limits", "ttl_ms", "request_id", "request_ttl_ms", "retry"],
         decode: |body| {
             let ttl = body.number("ttl_ms", 1..=caps::RESERVATION_MS)?.map(Duration::from_millis);
             decide(body, Kind::Reserve { ttl })
         },
     },
-    Route { path: "/v1/settle", members: &["handle", "actual"], decode: settle },
+    Route { path: "/v1/settle", is_batched: true, members: &["handle", "actual"], decode: settle },
     Route {
         path: "/v1/adjust",
+        is_batched: true,
         members: &["policy", "key", "units", "window_ms", "request_id", "request_ttl_ms", "retry"],
         decode: adjust,
     },
     Route {
         path: "/v1/block",
+        is_batched: true,
         members: &["policy", "key", "duration_ms"],
         decode: |body| {
             let (policy, key) = policy_and_key(body)?;
@@ -70,16 +77,28 @@ pub(super) const ROUTES: &[Route] = &[
     },
     Route {
         path: "/v1/reset",
+        is_batched: true,
         members: &["policy", "key"],
         decode: |body| policy_and_key(body).map(|(policy, key)| Call::Reset { policy, key }),
     },
     Route {
         path: "/v1/permits/take",
+        is_batched: true,
         members: limit_members!["limits", "max_delay_ms", "request_id", "request_ttl_ms", "retry"],
         decode: |body| decide(body, Kind::Permit),
     },
-    Route { path: "/v1/permits/renew", members: &["handle"], decode: |body| handle(body).map(Call::Renew) },
-    Route { path: "/v1/permits/release", members: &["handle"], decode: |body| handle(body).map(Call::Release) },
+    Route {
+        path: "/v1/permits/renew",
+        is_batched: true,
+        members: &["handle"],
+        decode: |body| handle(body).map(Call::Renew),
+    },
+    Route {
+        path: "/v1/permits/release",
+        is_batched: true,
+        members: &["handle"],
+        decode: |body| handle(body).map(Call::Release),
+    },
     billing::ASSIGN,
     billing::UNASSIGN,
     billing::UNSCHEDULE,
@@ -100,9 +119,6 @@ pub(super) const ROUTES: &[Route] = &[
     billing::GET_CREDITS,
     billing::LIST_CREDITS,
 ];
-
-/// The routes that a batch may call: all up to the permits. The others open connections, and can have large answers.
-pub(super) const BATCHED_ROUTES: &[Route] = ROUTES.split_at(11).0;
 
 /// The members that describe one limit, in the body itself or in an element of `limits`.
 pub(super) const LIMIT_MEMBERS: &[&str] = limit_members![];
@@ -153,6 +169,11 @@ struct OwnedLimit {
 }
 
 impl Route {
+    /// Returns the routes that a batch may call.
+    pub(super) fn batched() -> impl Iterator<Item = &'static Route> {
+        ROUTES.iter().filter(|route| route.is_batched)
+    }
+
     pub(super) fn decode(&self, body: &[u8]) -> Result<(Call, Option<RequestId>), Problem> {
         self.decode_members(Members::parse(body, self.members)?)
     }

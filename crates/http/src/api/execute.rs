@@ -3,7 +3,6 @@
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use axum::response::Response;
 use http::request::Parts;
 use http::{HeaderName, HeaderValue, StatusCode};
 use quorate_client::layer::Responder;
@@ -21,8 +20,10 @@ use super::caps;
 use super::cluster::Cluster;
 use super::options::Options;
 use super::problem::{Code, Problem};
-use super::request::{Headers, RequestId};
-use super::response::{self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, SettledView, StateView};
+use super::request::{Headers, RequestId, is_attempt_only};
+use super::response::{
+    self, AdjustedView, DecisionView, HandleView, RenewedView, ResetView, Response, SettledView, StateView,
+};
 use crate::metrics::Responses;
 
 /// Marks an answer that the cluster had stored for an earlier request with the same request ID or `Idempotency-Key`.
@@ -30,6 +31,23 @@ const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 
 /// Drops the cached denials of a policy and key.
 type ForgetDenials = Box<dyn Fn(&str, &str) + Send + Sync>;
+
+/// The caller of a request, `None` if each call must look it up, or the refusal of all calls.
+pub(super) type Admission = Result<Option<Arc<Caller>>, Problem>;
+
+/// The values that all calls of one request share, so that a batch computes them once.
+pub(super) struct RequestContext<'a> {
+    headers: Result<Headers<'a>, Problem>,
+    /// Applies to an error in `headers` too.
+    is_attempt_only: bool,
+    admission: Admission,
+}
+
+impl<'a> RequestContext<'a> {
+    pub(super) fn new(request: &'a Parts, admission: Admission) -> Self {
+        RequestContext { headers: Headers::read(request), is_attempt_only: is_attempt_only(request), admission }
+    }
+}
 
 pub(super) struct Executor {
     cluster: Arc<dyn Cluster>,
@@ -64,45 +82,38 @@ impl Executor {
         }
     }
 
-    /// Executes a call with the headers of `request`, unless it is malformed or there is a `refusal`.
+    /// Executes a call, unless it is malformed or its request is refused.
     pub(super) async fn serve(
         &self,
-        request: &Parts,
+        context: &RequestContext<'_>,
         decoded: Result<(Call, Option<RequestId>), Problem>,
-        refusal: Option<&Problem>,
     ) -> Result<Response, Problem> {
-        let headers = Headers::read(request);
         let (call, request_id) = match decoded {
-            Ok((call, request_id)) => (call, request_id.map(|id| id.with_headers(request))),
-            Err(problem) => return Err(headers.err().unwrap_or(problem)),
+            Ok((call, request_id)) => (call, request_id.map(|id| id.attempt_only(context.is_attempt_only))),
+            Err(problem) => return Err(context.headers.as_ref().err().cloned().unwrap_or(problem)),
         };
         let is_retry = request_id.as_ref().is_some_and(RequestId::covers_earlier_attempts);
         let cover = |problem: Problem| if is_retry { problem.after_earlier_attempt() } else { problem };
-        let headers = headers.map_err(cover)?;
-        if request_id.is_some() && headers.idempotency_key.is_some() {
+        let headers = Headers { request_id, ..context.headers.clone().map_err(cover)? };
+        if headers.request_id.is_some() && headers.idempotency_key.is_some() {
             return Err(Problem::malformed(
                 "the call has both a `request_id` and an Idempotency-Key; send one of them",
             ));
         }
-        if let Some(problem) = refusal {
-            return Err(cover(problem.clone()));
-        }
-        self.execute(Headers { request_id, ..headers }, call).await.map_err(cover)
+        let caller = context.admission.as_ref().map_err(|problem| cover(problem.clone()))?;
+        self.execute(&headers, caller.as_deref(), call).await.map_err(cover)
     }
 
-    /// Verifies `token`, if there is one and it has no client yet.
-    pub(super) async fn admit(&self, token: Option<&str>) -> Result<(), Problem> {
-        if token.is_some() {
-            self.callers.admit(token).await?;
-        }
-        Ok(())
+    /// Returns the caller of `token`. Verifies the token first, if there is one and it has no client yet.
+    pub(super) async fn admit(&self, token: Option<&str>) -> Admission {
+        if token.is_some() { self.callers.admit(token).await } else { Ok(self.callers.get(None)) }
     }
 
-    async fn execute(&self, headers: Headers<'_>, call: Call) -> Result<Response, Problem> {
+    async fn execute(&self, headers: &Headers<'_>, caller: Option<&Caller>, call: Call) -> Result<Response, Problem> {
         let result = match call {
             // Most calls are these. Every request moves its future several times, so the others have theirs in a box.
-            Call::Decide(check) => self.decide(&headers, &check).await,
-            other => Box::pin(self.dispatch(&headers, other)).await,
+            Call::Decide(check) => self.decide(headers, caller, &check).await,
+            other => Box::pin(self.dispatch(headers, other)).await,
         };
         result.map_err(|problem| match problem.code {
             // The node's own advice is meant for users of the CLI.
@@ -122,7 +133,7 @@ impl Executor {
     async fn dispatch(&self, headers: &Headers<'_>, call: Call) -> Result<Response, Problem> {
         let limits = || async { self.limits(headers, self.callers.admit(headers.token).await?.as_deref()) };
         match call {
-            Call::Decide(check) => self.decide(headers, &check).await,
+            Call::Decide(check) => self.decide(headers, None, &check).await,
             Call::Refund(handle) => {
                 let limits = limits().await?;
                 Ok(stored(&json!({ "changed": limits.refund(&handle).await? }), &limits))
@@ -222,19 +233,21 @@ impl Executor {
         })
     }
 
-    async fn decide(&self, headers: &Headers<'_>, check: &Check) -> Result<Response, Problem> {
-        let caller = self.callers.admit(headers.token).await?;
+    /// Decides `check` as the `known` caller, or else as that of the token.
+    async fn decide(&self, headers: &Headers<'_>, known: Option<&Caller>, check: &Check) -> Result<Response, Problem> {
+        let admitted = if known.is_some() { None } else { self.callers.admit(headers.token).await? };
+        let caller = known.or(admitted.as_deref());
         // The other kinds promise a handle, which only the cluster can issue.
         let may_fall_back = matches!(check.kind, Kind::Check | Kind::Peek);
-        let checked = match &caller {
+        let checked = match caller {
             Some(caller) if may_fall_back => self.check(caller, check, headers).await,
             _ => None,
         };
         let result = match checked {
             Some(result) => result.map(|decision| (decision, None)),
-            None => Box::pin(unary(self.limits(headers, caller.as_deref())?, check)).await,
+            None => Box::pin(unary(self.limits(headers, caller)?, check)).await,
         };
-        let responder = caller.as_ref().map_or(&self.responder, |caller| &caller.responder);
+        let responder = caller.map_or(&self.responder, |caller| &caller.responder);
         match result {
             Ok((decision, handle)) => {
                 Ok(mark_replay(decided(responder, check, &decision, handle.as_ref()), decision.replayed))

@@ -137,13 +137,14 @@ impl Member {
     /// Returns the elements of an array that has 1 to `max` of them.
     pub(super) fn array(self, max: usize) -> Result<impl Iterator<Item = Member>, Problem> {
         let Member { path, value } = self;
-        match value {
-            Json::Array(values) if (1..=max).contains(&values.len()) => Ok(values
-                .into_iter()
-                .enumerate()
-                .map(move |(at, value)| Member { path: format!("{path}[{at}]").into(), value })),
-            _ => Err(must_be(&path, format_args!("an array of 1 to {max} elements"))),
-        }
+        let values = elements(&path, value, max)?.into_iter().enumerate();
+        Ok(values.map(move |(at, value)| Member { path: format!("{path}[{at}]").into(), value }))
+    }
+
+    /// Like [`array`](Self::array), but errors speak of each element as of a whole body.
+    pub(super) fn bodies(self, max: usize) -> Result<Vec<Member>, Problem> {
+        let values = elements(&self.path, self.value, max)?;
+        Ok(values.into_iter().map(|value| Member { path: Cow::Borrowed(""), value }).collect())
     }
 
     /// Returns the members of an object that has 1 to `max` of them, with any names.
@@ -185,6 +186,13 @@ impl Member {
             }
         }
         Ok(Members { prefix, members })
+    }
+}
+
+fn elements(path: &str, value: Json, max: usize) -> Result<Vec<Json>, Problem> {
+    match value {
+        Json::Array(values) if (1..=max).contains(&values.len()) => Ok(values),
+        _ => Err(must_be(path, format_args!("an array of 1 to {max} elements"))),
     }
 }
 

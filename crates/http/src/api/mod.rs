@@ -30,14 +30,15 @@ mod times;
 use std::sync::Arc;
 
 use axum::Router;
+use axum::body::Body;
 use axum::extract::{Request, State};
-use axum::response::{IntoResponse as _, Response};
+use axum::response::Response;
 use axum::routing::{any, get, post};
 use http::header::CONTENT_TYPE;
 
 use self::call::{ROUTES, Route};
 use self::cluster::Remote;
-use self::execute::Executor;
+use self::execute::{Executor, RequestContext};
 pub use self::options::{Options, SetupError};
 use self::problem::{Code, Problem};
 use self::request::read_body;
@@ -86,11 +87,12 @@ impl Api {
         let (parts, body) = request.into_parts();
         // Reading the body first keeps the connection usable after a refusal.
         let body = read_body(body).await?;
-        let mut response = self.0.serve(&parts, route.decode(&body), None).await.into_response();
+        let context = RequestContext::new(&parts, Ok(None));
+        let mut response = self.0.serve(&context, route.decode(&body)).await.unwrap_or_else(Problem::encode);
         if parts.headers.contains_key(batch::DISCOVERY) {
             response.headers_mut().insert(batch::DISCOVERY, caps::BATCH_CALLS.into());
         }
-        Ok(response)
+        Ok(response.map(Body::from))
     }
 }
 

@@ -1,5 +1,6 @@
 //! [`Problem`]: an error as problem details (RFC 9457), with a stable code and whether anything may have been charged.
 
+use axum::body::Body;
 use axum::response::{IntoResponse, Response};
 use http::header::{RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderValue, StatusCode};
@@ -130,6 +131,20 @@ impl Problem {
         Problem { code: self.code, detail, may_have_charged: true }
     }
 
+    pub(super) fn encode(self) -> response::Response {
+        let (status, cause) = (self.code.status(), self.cause());
+        let retry_after = cause.retry_after_seconds;
+        let body = ProblemDetails::from_status_code(status).with_detail(self.detail).with_extensions(cause);
+        let mut response = response::json(status, &body);
+        if let Some(seconds) = retry_after {
+            response.headers_mut().insert(RETRY_AFTER, seconds.into());
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"quorate\""));
+        }
+        response
+    }
+
     pub(super) fn cause(&self) -> Cause {
         let is_temporary = self.code.status() == StatusCode::SERVICE_UNAVAILABLE;
         let retry_after_seconds = is_temporary.then_some(caps::RETRY_AFTER_SECONDS);
@@ -151,16 +166,6 @@ impl From<Error> for Problem {
 
 impl IntoResponse for Problem {
     fn into_response(self) -> Response {
-        let (status, cause) = (self.code.status(), self.cause());
-        let retry_after = cause.retry_after_seconds;
-        let body = ProblemDetails::from_status_code(status).with_detail(self.detail).with_extensions(cause);
-        let mut response = response::json(status, &body);
-        if let Some(seconds) = retry_after {
-            response.headers_mut().insert(RETRY_AFTER, seconds.into());
-        }
-        if status == StatusCode::UNAUTHORIZED {
-            response.headers_mut().insert(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"quorate\""));
-        }
-        response
+        self.encode().map(Body::from)
     }
 }

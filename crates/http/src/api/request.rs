@@ -13,9 +13,11 @@ use super::json::{Member, Members};
 use super::problem::{Code, Problem};
 use crate::header::{FORM_REFUSAL, is_form_of_web_page, single};
 
+const ATTEMPT_ONLY: HeaderName = HeaderName::from_static("quorate-attempt-only");
 const REFUND_IF_LATE: HeaderName = HeaderName::from_static("quorate-refund-if-late");
 
 /// The headers that affect a call, and its request ID. It has no `Debug`, which would show the token.
+#[derive(Clone)]
 pub(super) struct Headers<'a> {
     pub(super) token: Option<&'a str>,
     pub(super) idempotency_key: Option<String>,
@@ -25,7 +27,7 @@ pub(super) struct Headers<'a> {
 }
 
 /// The members `request_id`, `request_ttl_ms` and `retry` of a body.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub(super) struct RequestId {
     id: String,
     ttl: Option<Duration>,
@@ -35,9 +37,7 @@ pub(super) struct RequestId {
 }
 
 impl RequestId {
-    /// Reads the header `Quorate-Attempt-Only`. It is no member of the body, which older gateways would refuse.
-    pub(super) fn with_headers(self, request: &Parts) -> RequestId {
-        let is_attempt_only = request.headers.get("quorate-attempt-only").is_some_and(|value| value == "true");
+    pub(super) fn attempt_only(self, is_attempt_only: bool) -> RequestId {
         RequestId { is_attempt_only, ..self }
     }
 
@@ -94,6 +94,11 @@ impl Headers<'_> {
             None => self.idempotency_key.as_ref().map(quorate_client::RequestId::idempotency_key),
         }
     }
+}
+
+/// Reads the header `Quorate-Attempt-Only`. It is no member of the body, which older gateways would refuse.
+pub(super) fn is_attempt_only(request: &Parts) -> bool {
+    request.headers.get(ATTEMPT_ONLY).is_some_and(|value| value == "true")
 }
 
 /// Reads the body. One whose declared length is too large is refused unread.

@@ -98,14 +98,16 @@ impl Unary {
                 false => Method::Check(call),
             }
         };
+        // The unary calls are boxed, so that a check in a frame keeps a small future.
         if call.peek {
-            let response = self.call(method(Identity::Key(self.key()?))).await.map_err(|error| error.charged(false))?;
+            let peek = Box::pin(self.call::<v1::LimitsCheckResponse>(method(Identity::Key(self.key()?))));
+            let response = peek.await.map_err(|error| error.charged(false))?;
             return self.checked(&call, (response, false));
         }
         let mut charge = self.charge()?;
         let checked = match charge.try_frame(&call).await {
             Some(decision) => Checked { decision, refund: None, permit: None },
-            None => self.checked(&call, charge.send(method).await?)?,
+            None => self.checked(&call, Box::pin(charge.send::<v1::LimitsCheckResponse>(method)).await?)?,
         };
         let stored = match (&checked.refund, charge.into_request()) {
             (Some(handle), _) => StoredCharge::Handle(handle.clone()),

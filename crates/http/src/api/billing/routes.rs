@@ -21,6 +21,7 @@ const OVERRIDE_MS: u64 = 100 * caps::DELAY_MS;
 
 pub(in crate::api) const ASSIGN: Route = Route {
     path: "/v1/plans/assign",
+    is_batched: false,
     members: &["key", "plan", "anchor", "at", "end_period", "as_of"],
     decode: |body| {
         let assignment = Assignment::new(body.required("key")?.text(KEY_BYTES)?, name(body.required("plan")?)?);
@@ -30,6 +31,7 @@ pub(in crate::api) const ASSIGN: Route = Route {
 };
 pub(in crate::api) const UNASSIGN: Route = Route {
     path: "/v1/plans/unassign",
+    is_batched: false,
     members: &["key", "at", "end_period", "as_of"],
     decode: |body| {
         let key = body.required("key")?.text(KEY_BYTES)?;
@@ -38,6 +40,7 @@ pub(in crate::api) const UNASSIGN: Route = Route {
 };
 pub(in crate::api) const UNSCHEDULE: Route = Route {
     path: "/v1/plans/unschedule",
+    is_batched: false,
     members: &["key", "as_of"],
     decode: |body| {
         let key = body.required("key")?.text(KEY_BYTES)?;
@@ -46,18 +49,21 @@ pub(in crate::api) const UNSCHEDULE: Route = Route {
 };
 pub(in crate::api) const REVISION: Route = Route {
     path: "/v1/plans/revision",
+    is_batched: false,
     members: &["key"],
     decode: |body| call(BillingCall::Revision { key: body.required("key")?.text(KEY_BYTES)? }),
 };
 pub(in crate::api) const SYNC: Route = Route {
     path: "/v1/plans/sync",
+    is_batched: false,
     members: &["key", "plan", "anchor", "next", "revision", "dry_run"],
     decode: sync_plan,
 };
 pub(in crate::api) const LIST_PLANS: Route =
-    Route { path: "/v1/plans/list", members: &[], decode: |_| call(BillingCall::Plans) };
+    Route { path: "/v1/plans/list", is_batched: false, members: &[], decode: |_| call(BillingCall::Plans) };
 pub(in crate::api) const LIST_MEMBERS: Route = Route {
     path: "/v1/plans/members",
+    is_batched: false,
     members: &["plan", "upcoming", "page"],
     decode: |body| {
         let plan = body.optional("plan").map(name).transpose()?;
@@ -66,6 +72,7 @@ pub(in crate::api) const LIST_MEMBERS: Route = Route {
 };
 pub(in crate::api) const SET_OVERRIDE: Route = Route {
     path: "/v1/overrides/set",
+    is_batched: false,
     members: &[
         "policy",
         "key",
@@ -84,11 +91,13 @@ pub(in crate::api) const SET_OVERRIDE: Route = Route {
 };
 pub(in crate::api) const REMOVE_OVERRIDE: Route = Route {
     path: "/v1/overrides/remove",
+    is_batched: false,
     members: &["policy", "key"],
     decode: |body| policy_and_key(body).and_then(|(policy, key)| call(BillingCall::RemoveOverride { policy, key })),
 };
 pub(in crate::api) const LIST_OVERRIDES: Route = Route {
     path: "/v1/overrides/list",
+    is_batched: false,
     members: &["policy", "page"],
     decode: |body| {
         call(BillingCall::ListOverrides { policy: body.optional("policy").map(name).transpose()?, page: page(body)? })
@@ -96,6 +105,7 @@ pub(in crate::api) const LIST_OVERRIDES: Route = Route {
 };
 pub(in crate::api) const LIST_USAGE: Route = Route {
     path: "/v1/usage/list",
+    is_batched: false,
     members: &["policy", "ended", "over_percent", "plan", "page"],
     decode: |body| {
         let mut query = UsageQuery::new(name(body.required("policy")?)?);
@@ -107,16 +117,19 @@ pub(in crate::api) const LIST_USAGE: Route = Route {
 };
 pub(in crate::api) const GET_USAGE: Route = Route {
     path: "/v1/usage/get",
+    is_batched: false,
     members: &["policy", "key"],
     decode: |body| policy_and_key(body).and_then(|(policy, key)| call(BillingCall::GetUsage { policy, key })),
 };
 pub(in crate::api) const UNBLOCK: Route = Route {
     path: "/v1/unblock",
+    is_batched: false,
     members: &["policy", "key"],
     decode: |body| policy_and_key(body).and_then(|(policy, key)| call(BillingCall::Unblock { policy, key })),
 };
 pub(in crate::api) const EXPLAIN: Route = Route {
     path: "/v1/explain",
+    is_batched: false,
     members: &["key", "policy"],
     decode: |body| {
         let key = body.required("key")?.text(KEY_BYTES)?;
@@ -125,6 +138,7 @@ pub(in crate::api) const EXPLAIN: Route = Route {
 };
 pub(in crate::api) const ERASE: Route = Route {
     path: "/v1/erase",
+    is_batched: false,
     members: &["key", "force", "dry_run"],
     decode: |body| {
         let key = body.required("key")?.text(KEY_BYTES)?;
@@ -133,6 +147,7 @@ pub(in crate::api) const ERASE: Route = Route {
 };
 pub(in crate::api) const ADD_CREDITS: Route = Route {
     path: "/v1/credits/add",
+    is_batched: false,
     members: &["policy", "key", "id", "units", "expires"],
     decode: |body| {
         let (policy, key) = policy_and_key(body)?;
@@ -146,6 +161,7 @@ pub(in crate::api) const ADD_CREDITS: Route = Route {
 };
 pub(in crate::api) const VOID_CREDITS: Route = Route {
     path: "/v1/credits/void",
+    is_batched: false,
     members: &["policy", "key", "id"],
     decode: |body| {
         let (policy, key) = policy_and_key(body)?;
@@ -155,11 +171,13 @@ pub(in crate::api) const VOID_CREDITS: Route = Route {
 };
 pub(in crate::api) const GET_CREDITS: Route = Route {
     path: "/v1/credits/get",
+    is_batched: false,
     members: &["policy", "key"],
     decode: |body| policy_and_key(body).and_then(|(policy, key)| call(BillingCall::GetCredits { policy, key })),
 };
 pub(in crate::api) const LIST_CREDITS: Route = Route {
     path: "/v1/credits/list",
+    is_batched: false,
     members: &["policy", "below", "page"],
     decode: |body| {
         let policy = name(body.required("policy")?)?;

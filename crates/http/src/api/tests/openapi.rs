@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use quorate_core::caps as core;
 
-use super::super::call::{BATCHED_ROUTES, LIMIT_MEMBERS, RESERVED_MEMBERS, ROUTES, Route};
+use super::super::call::{LIMIT_MEMBERS, RESERVED_MEMBERS, ROUTES, Route};
 use super::super::caps;
 use super::*;
 
@@ -25,7 +25,7 @@ async fn document_has_exactly_the_routes_and_their_members() {
     let document = document().await;
     assert_eq!(names(&document["paths"]), ROUTES.iter().map(|route| route.path).chain(["/v1/batch"]).collect());
     let batched = &document["components"]["schemas"]["BatchCall"]["properties"];
-    assert_eq!(names(batched), BATCHED_ROUTES.iter().map(Route::name).collect());
+    assert_eq!(names(batched), Route::batched().map(Route::name).collect());
     for route in ROUTES {
         assert_eq!(names(&document["paths"][route.path]), ["post"].into());
         let body = &document["paths"][route.path]["post"]["requestBody"]["content"]["application/json"];
