@@ -16,6 +16,8 @@ use crate::views::plans::{AssignedView, RevisionView};
 /// Arguments of `plan sync`.
 #[derive(Debug, Args)]
 #[non_exhaustive]
+// The error for a missing plan ends with the usage, and clap's own would not name `--none`.
+#[command(override_usage = "quorate plan sync [OPTIONS] <KEY> <PLAN|--none>")]
 #[command(group(ArgGroup::new("change").args(["next", "next_none"]).requires("at")))]
 #[command(
     after_help = "Without --next or --next-none, the key loses its scheduled change. The running period ends if \
@@ -113,6 +115,13 @@ mod tests {
             parse("acme --none --next pro --at 1800000000 --next-anchor 1773570120"),
             Ok(PlanSync::new(None).with_next(next))
         );
+    }
+
+    #[test]
+    fn missing_plan_suggests_none() {
+        let command = SyncArgs::augment_args(clap::Command::new("sync"));
+        let error = command.try_get_matches_from(["sync", "acme"]).unwrap_err().to_string();
+        assert!(error.contains("Usage: quorate plan sync [OPTIONS] <KEY> <PLAN|--none>"), "{error}");
     }
 
     #[test]
