@@ -9,8 +9,7 @@ use super::Shard;
 use super::keys::resets::{Reset, tombstone};
 use super::keys::resolved::{MOVED, ResolvedLimit};
 use super::keys::states::Loaded;
-use super::member::{Member, Transition};
-use super::scoped_removals::covers;
+use super::member::Transition;
 use crate::answer::Refusal;
 use crate::command::Erase;
 use crate::ids::{PolicyId, Position};
@@ -73,7 +72,7 @@ impl Shard {
         let mut erased = Erased { policies: policies.collect(), ..Erased::default() };
         erased.policies.sort_by(|one, other| one.policy.cmp(&other.policy));
         let member = self.member_at(&command.removal, t);
-        if self.may_erase(command, &member) {
+        if member.is_in_scope(&command.removal.patterns, self.policy_defs()) {
             erased.plan = member.current().map(|assignment| assignment.plan.to_string());
             erased.scheduled = member.subscription().scheduled.is_some();
         }
@@ -90,7 +89,9 @@ impl Shard {
         let id = removal.fingerprint();
         self.keys.position = position;
         self.keys.advance_member(id);
-        if let Some(member) = self.keys.assignments.get(id).filter(|member| self.may_erase(command, member)) {
+        if let Some(member) = self.keys.assignments.get(id)
+            && member.is_in_scope(&removal.patterns, self.policy_defs())
+        {
             let rest = member.erased(&removal.patterns, t);
             self.keys.reassign(id, rest, &Transition::new(&removal.change, t, false));
         }
@@ -105,12 +106,6 @@ impl Shard {
         }
         debug_assert_eq!(self.erasure(t, command), Ok(Erased::default()), "an erasure has left something");
         Ok(erased != Erased::default())
-    }
-
-    /// Returns whether the command's patterns cover the member's plans.
-    fn may_erase(&self, command: &Erase, member: &Member) -> bool {
-        let patterns = &command.removal.patterns;
-        patterns.is_empty() || member.subscription().plans().all(|plan| covers(patterns, plan, self.policy_defs()))
     }
 
     /// Returns the key's limits that the command's patterns cover, and that have a state or a reset record.

@@ -9,7 +9,6 @@
 
 use super::Shard;
 use super::member::{Member, Transition};
-use super::scoped_removals::covers;
 use crate::answer::{Decision, LimitAnswer, Refusal};
 use crate::command::Assign;
 use crate::digest::{Hash, Part};
@@ -65,9 +64,7 @@ impl Shard {
     ) -> Result<Member, Refusal> {
         let policies = self.policy_defs();
         // The key may have got another plan since the leader checked this.
-        if !command.patterns.is_empty()
-            && !member.subscription().plans().all(|plan| covers(&command.patterns, plan, policies))
-        {
+        if !member.is_in_scope(&command.patterns, policies) {
             return Err(STALE);
         }
         let anchor = sync.anchor.or(member.assignment.anchor);

@@ -1,7 +1,7 @@
 //! Foresees the effects of a change of a key's plan, for dry runs and warnings.
 
 use super::Shard;
-use super::member::Transition;
+use super::member::{Member, Transition};
 use crate::answer::Refusal;
 use crate::command::{Assign, AssignKind};
 use crate::ids::PolicyId;
@@ -36,37 +36,6 @@ pub enum OrderWarning {
 }
 
 impl Shard {
-    /// Returns the warning, if any, about the order of `command` at `stamp` (or at the shard's time, if later).
-    pub fn order_warning(&self, stamp: Stamp, command: &Assign) -> Option<OrderWarning> {
-        if command.kind != AssignKind::Event {
-            return None;
-        }
-        let (change, t) = (&command.change, self.time_at(stamp));
-        let before = self.member_at(command, t);
-        let mut timeline = before.timeline.clone().unwrap_or_default();
-        let mut times = vec![(timeline.as_of, timeline.scheduled_as_of)];
-        for entry in &mut timeline.scoped {
-            entry.advance(t);
-            times.push((entry.as_of, entry.scheduled_as_of));
-        }
-        if change.at == ChangeTime::Never && before.scheduled().is_none() {
-            // Only a scheduled change with an `as_of` leaves a trace when it takes effect.
-            let has_trace = times.iter().any(|(as_of, scheduled)| as_of.0 == scheduled.0 + 1);
-            return (has_trace || change.as_of.is_none() || before.current().is_none())
-                .then_some(OrderWarning::NothingScheduled);
-        }
-        let as_of = change.as_of?;
-        let is_tie = match self.member_after(command, &before, t) {
-            Ok(after) if after.assignment != before.assignment => times.iter().any(|(last, _)| *last == as_of),
-            // One event may both assign a plan and schedule its end.
-            Ok(after) => {
-                after.scheduled() != before.scheduled() && times.iter().any(|it| it.1 == as_of && it.0 != as_of)
-            }
-            Err(_) => before.scheduled().is_some() && times.iter().any(|(_, last)| *last == as_of),
-        };
-        is_tie.then_some(OrderWarning::EqualAsOf)
-    }
-
     /// Returns the subscription of the key of `command` at `stamp` (or at the shard's time, if later).
     pub fn subscription(&self, stamp: Stamp, command: &Assign) -> Subscription {
         self.member_at(command, self.time_at(stamp)).subscription()
@@ -75,9 +44,30 @@ impl Shard {
     /// Returns what `command` would do at `stamp` (or at the shard's time, if later), or why it would be refused.
     #[doc(hidden)]
     pub fn preview(&self, stamp: Stamp, command: &Assign) -> Result<AssignPreview, Refusal> {
+        self.preview_with_warning(stamp, command).0
+    }
+
+    /// Like [`preview`](Self::preview), with the warning, if any, about the command's order. A refused command can have one too.
+    #[doc(hidden)]
+    pub fn preview_with_warning(
+        &self,
+        stamp: Stamp,
+        command: &Assign,
+    ) -> (Result<AssignPreview, Refusal>, Option<OrderWarning>) {
         let t = self.time_at(stamp);
         let before = self.member_at(command, t);
-        let after = self.member_after(command, &before, t)?.at(t);
+        let after = self.member_after(command, &before, t);
+        let warning = order_warning(command, &before, after.as_ref().ok(), t);
+        (after.and_then(|after| self.preview_change(command, &before, &after.at(t), t)), warning)
+    }
+
+    fn preview_change(
+        &self,
+        command: &Assign,
+        before: &Member,
+        after: &Member,
+        t: Stamp,
+    ) -> Result<AssignPreview, Refusal> {
         let joins = before.is_absent() && !after.is_absent();
         let tag_keys = joins.then(|| self.keys.assignments.with_ring(command.ring).count());
         let mut preview = AssignPreview {
@@ -87,7 +77,7 @@ impl Shard {
             moved: Vec::new(),
             tag_keys,
         };
-        let transition = Transition::to(&after, command, t);
+        let transition = Transition::to(after, command, t);
         let target = &transition.target;
         let takes_effect = after.scheduled().filter(|next| next.target == *target).map_or(t, |next| next.at);
         for policy in self.policy_defs().iter().filter(|policy| !policy.plans.is_empty()) {
@@ -114,4 +104,32 @@ impl Shard {
         }
         Ok(preview)
     }
+}
+
+/// Returns the warning, if any, about the order of `command` at `t`. `after` is `None` if the command is refused.
+fn order_warning(command: &Assign, before: &Member, after: Option<&Member>, t: Stamp) -> Option<OrderWarning> {
+    if command.kind != AssignKind::Event {
+        return None;
+    }
+    let change = &command.change;
+    let mut timeline = before.timeline.clone().unwrap_or_default();
+    let mut times = vec![(timeline.as_of, timeline.scheduled_as_of)];
+    for entry in &mut timeline.scoped {
+        entry.advance(t);
+        times.push((entry.as_of, entry.scheduled_as_of));
+    }
+    if change.at == ChangeTime::Never && before.scheduled().is_none() {
+        // Only a scheduled change with an `as_of` leaves a trace when it takes effect.
+        let has_trace = times.iter().any(|(as_of, scheduled)| as_of.0 == scheduled.0 + 1);
+        return (has_trace || change.as_of.is_none() || before.current().is_none())
+            .then_some(OrderWarning::NothingScheduled);
+    }
+    let as_of = change.as_of?;
+    let is_tie = match after {
+        Some(after) if after.assignment != before.assignment => times.iter().any(|(last, _)| *last == as_of),
+        // One event may both assign a plan and schedule its end.
+        Some(after) => after.scheduled() != before.scheduled() && times.iter().any(|it| it.1 == as_of && it.0 != as_of),
+        None => before.scheduled().is_some() && times.iter().any(|(_, last)| *last == as_of),
+    };
+    is_tie.then_some(OrderWarning::EqualAsOf)
 }

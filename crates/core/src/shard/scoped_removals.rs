@@ -58,7 +58,7 @@ impl ScopedRemovals {
 }
 
 /// Returns whether each policy of `plan` matches one of `patterns`.
-pub(super) fn covers(patterns: &[Box<str>], plan: &str, policies: &PolicyDefs) -> bool {
+fn covers(patterns: &[Box<str>], plan: &str, policies: &PolicyDefs) -> bool {
     let patterns = Vec::from_iter(patterns.iter().map(|pattern| WildMatch::new(pattern)));
     policies.plan(plan).all(|(policy, _)| patterns.iter().any(|pattern| pattern.matches(&policy.name)))
 }
@@ -121,6 +121,11 @@ impl Timeline {
 }
 
 impl Member {
+    /// Returns whether `patterns` cover the present and the scheduled plan. An empty list covers every plan.
+    pub(super) fn is_in_scope(&self, patterns: &[Box<str>], policies: &PolicyDefs) -> bool {
+        patterns.is_empty() || self.subscription().plans().all(|plan| covers(patterns, plan, policies))
+    }
+
     /// Returns what an erasure with `patterns` leaves at `t`: the removals of other teams, unless it has no patterns.
     pub(super) fn erased(&self, patterns: &[Box<str>], t: Stamp) -> Member {
         let mut rest = Member::absent(&self.assignment.key);
@@ -146,11 +151,11 @@ impl Member {
         if !is_scoped && self.timeline.as_ref().is_none_or(|timeline| timeline.scoped.is_empty()) {
             return Ok(self.changed(change, *top_up, t, period_end)?.0);
         }
-        let before = self.subscription();
         // The key may have got another plan since the leader checked this.
-        if is_scoped && !before.plans().all(|plan| covers(patterns, plan, policies)) {
+        if !self.is_in_scope(patterns, policies) {
             return Err(STALE);
         }
+        let before = self.subscription();
         let old_plan = before.plans().next();
         let plan = change.assignment().map(|new| &*new.plan).or(old_plan);
 

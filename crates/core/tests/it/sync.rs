@@ -222,7 +222,7 @@ fn events_warn_of_an_equal_as_of_and_of_unscheduling_too_late() {
             for (now, event, as_of, warning) in events {
                 fixture.now = now;
                 let command = plan_command(event.with_as_of(Stamp(as_of))).with_patterns(&patterns);
-                assert_eq!(fixture.shard.order_warning(Stamp(now), &command), warning, "{command:?}");
+                assert_eq!(fixture.shard.preview_with_warning(Stamp(now), &command).1, warning, "{command:?}");
                 fixture.operate(command.into());
                 disturb(fixture);
             }

@@ -10,8 +10,9 @@ use crate::v1;
 #[doc(hidden)]
 pub fn preview_to_wire(shard: &Shard, now: Stamp, command: &Assign) -> Result<(v1::PlanChangeResult, bool), Refusal> {
     let previous = Some(subscription_to_wire(&shard.subscription(now, command)));
-    let mut warnings = Vec::from_iter(shard.order_warning(now, command).map(order_warning));
-    match shard.preview(now, command) {
+    let (preview, warning) = shard.preview_with_warning(now, command);
+    let mut warnings = Vec::from_iter(warning.map(order_warning));
+    match preview {
         Ok(preview) => {
             let current = Some(subscription_to_wire(&preview.after));
             warnings.splice(..0, effect_warnings(shard.policy_defs(), command, &preview));
