@@ -386,6 +386,8 @@ export interface KeyReport extends Allowance, WithCredits {
   blockedUntil?: string;
   /** The wait of a check of cost 1, if it would be denied and waiting can help. */
   retryAfterMs?: number;
+  /** The reason why a check of cost 1 would be denied, if it would. */
+  reason?: DenialReason;
   /** The number of denials that the nodes remember. */
   denials: number;
   /** Newest first. */

@@ -197,7 +197,7 @@ impl From<&KeyReport> for ReportView {
             key_override: report.key_override.as_ref().map(|value| OverrideView::new(&policy.name, value)),
             has_state: report.has_state,
             allowed,
-            reason: (!allowed).then(|| denial_reason(report).name()),
+            reason: (!allowed).then(|| report.reason.unwrap_or_else(|| inferred_reason(report)).name()),
             credits: report.credits,
             blocked_until_us: report.blocked_until.map(|until| until.0),
             limit: is_limited.then_some(report.limit),
@@ -217,8 +217,8 @@ impl From<&KeyReport> for ReportView {
     }
 }
 
-/// Returns why a key with nothing left is denied. A report does not tell whether reservations hold its units.
-fn denial_reason(report: &KeyReport) -> DenialReason {
+/// Returns why a key with nothing left is denied, for a node that reports no reason.
+fn inferred_reason(report: &KeyReport) -> DenialReason {
     if report.blocked_until.is_some() {
         DenialReason::Block
     } else if report.credits.is_some() && report.def.mode == Mode::Enforce {

@@ -3,10 +3,11 @@
 use std::future::IntoFuture as _;
 use std::time::Duration;
 
-use quorate_client::admin::CreditChange;
+use quorate_client::admin::{CreditChange, UsageQuery};
 use quorate_client::layer::too_many_requests;
 use quorate_client::testing::FakeCluster;
 use quorate_client::{Client, Decision, DenialReason, ErrorKind, Fallback, Floor, limit};
+use quorate_core::Portion;
 use tokio::time::sleep;
 
 const POLICIES: &str = r#"
@@ -39,6 +40,31 @@ async fn credits_cover_a_cost_above_the_limit_and_a_refund_returns_them() {
     assert_eq!(client.adjust("paid", "acme", 115).await.unwrap().credits, Some(-5));
     assert_eq!(client.adjust("paid", "acme", 1).request_id("r").await.unwrap().credits, Some(-6));
     assert_eq!([-6, -5].map(|below| cluster.list_credits("paid", Some(below)).unwrap().len()), [0, 1]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn share_of_the_limit_in_a_usage_listing_includes_credits() {
+    let (cluster, client) = start().await;
+    assert!(client.check("paid", "acme").cost(55).await.unwrap().allowed);
+    let listed = |over| {
+        let mut query = UsageQuery::new("paid");
+        query.over = Some(over);
+        cluster.list_usage(&query).unwrap().len()
+    };
+    // The key has used 55 of its limit of 10 and its 100 credits.
+    assert_eq!([500_000, 500_001].map(Portion::Ppm).map(listed), [1, 0]);
+    assert_eq!([55, 56].map(Portion::Units).map(listed), [1, 0]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn explanation_has_the_reason_that_a_check_would_get() {
+    let policies = r#"policy = [{ name = "tokens", algorithm = "token_bucket", capacity = 10, refill = "10/s" }]"#;
+    let cluster = FakeCluster::from_toml(policies).unwrap();
+    let client = cluster.connect().await.unwrap();
+    let reason = |key| cluster.explain(key, Some("tokens")).unwrap().policies[0].reason;
+    let _open = client.reserve("tokens", "held").cost(10).await.unwrap();
+    assert!(client.check("tokens", "spent").cost(10).await.unwrap().allowed);
+    assert_eq!(["new", "spent", "held"].map(reason), [None, Some(DenialReason::Limit), Some(DenialReason::Reserved)]);
 }
 
 #[tokio::test(start_paused = true)]

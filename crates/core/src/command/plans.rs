@@ -150,6 +150,11 @@ impl Assign {
         Fingerprint { table: self.secret.hash(policy, self.key().as_bytes()), ring: self.ring }
     }
 
+    /// Returns the key's position on the ring, which is the same under every policy.
+    pub fn ring_hash(&self) -> u64 {
+        self.ring
+    }
+
     pub(crate) fn fingerprint(&self) -> Fingerprint {
         self.fingerprint_under(Assign::POLICY)
     }
@@ -199,6 +204,11 @@ impl Erase {
     /// Returns the key's fingerprint under `policy`.
     pub fn fingerprint_under(&self, policy: PolicyId) -> Fingerprint {
         self.removal.fingerprint_under(policy)
+    }
+
+    /// Returns the key's position on the ring, which is the same under every policy.
+    pub fn ring_hash(&self) -> u64 {
+        self.removal.ring
     }
 }
 

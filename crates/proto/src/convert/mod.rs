@@ -15,6 +15,7 @@ mod control;
 mod credits;
 mod erase;
 mod frame;
+mod key_report;
 mod kinds;
 mod limit_options;
 #[cfg(test)]
@@ -29,12 +30,14 @@ mod subscriptions;
 #[cfg(test)]
 mod tests;
 mod unpack;
+mod usage;
 
 pub use answer::{Outcome, PlaceOutcome, decisions, pack_answers, unpack_answer};
 pub use calendar::resolve_time_zone;
 pub use common::{mark_from_wire, mark_to_wire, receipt_from_wire, receipt_to_wire, refusal_to_wire};
 pub use control::stored_cluster_version;
 pub use frame::{ChargeRef, FrameHead, FramePacker, LimitRef, checks};
+pub use key_report::key_report_to_wire;
 pub use kinds::{CommandKind, FrameCommand, frame_commands, operation_kind};
 #[allow(deprecated)]
 pub use options::{catalog_from_wire, catalog_to_wire, spec_from_wire, spec_to_wire};
@@ -47,6 +50,7 @@ pub use preview::preview_to_wire;
 pub use subscriptions::{plan_change_from_wire, plan_change_to_wire};
 pub use subscriptions::{scheduled_from_wire, subscription_from_wire, subscription_to_wire};
 pub use unpack::{UnpackError, unpack_commands, unpack_head};
+pub use usage::selects_usage;
 
 #[allow(deprecated)]
 #[doc(hidden)]

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use quorate_core::ScheduledChange;
-use quorate_core::{AlgorithmDef, Assignment, Override, PolicyDef, ShardId, Stamp};
+use quorate_core::{AlgorithmDef, Assignment, DenialReason, Override, PolicyDef, ShardId, Stamp};
 use quorate_proto::convert;
 use quorate_proto::v1;
 use quorate_proto::v1::keys_client::KeysClient;
@@ -70,6 +70,8 @@ pub struct KeyReport {
     pub reset_after: Duration,
     /// If a check of cost 1 would be denied, the wait after which it would be allowed, unless it never would.
     pub retry_after: Option<Duration>,
+    /// If a check of cost 1 would be denied, the reason. Nodes of releases before 0.5.0 do not report it.
+    pub reason: Option<DenialReason>,
     /// The key's latest denials, newest first. Nodes keep them in memory, for a limited number of keys.
     pub recent_denials: Vec<RecentDenial>,
     /// The number of denials that the nodes remember, including those that `recent_denials` omits.
@@ -132,7 +134,7 @@ impl Admin {
         let request = v1::ExplainRequest { key: key.to_owned(), policy: policy.unwrap_or_default().to_owned() };
         let answer = self.call(Idempotency::ReadOnly, request, KeysClient::explain).await.map_err(on_old_nodes)?;
         Ok(Explanation {
-            policies: answer.policies.into_iter().map(report).collect::<Result<_, _>>()?,
+            policies: answer.policies.into_iter().map(KeyReport::from_wire).collect::<Result<_, _>>()?,
             shard: ShardId(answer.shard),
             stamp: Stamp(answer.stamp_us),
             unreachable: answer.unreachable,
@@ -146,46 +148,50 @@ impl Admin {
     }
 }
 
-fn report(wire: v1::KeyReport) -> Result<KeyReport, Error> {
-    let def = policy_from_wire(wire.policy.unwrap_or_default())?;
-    let key_override = wire.key_override.as_ref().map(overrides::from_wire).transpose()?;
-    let denial = |denial: &v1::Denial| RecentDenial {
-        stamp: Stamp(denial.stamp_us),
-        cost: denial.cost,
-        limit: denial.limit,
-        remaining: denial.remaining,
-        retry_after: denial.retry_after_us.map(Duration::from_micros),
-        shadow: denial.shadow,
-    };
-    let assignment = wire.assignment.as_ref().map(plans::from_wire).transpose()?;
-    let planned = assignment.as_ref().map_or_else(|| def.algorithm.clone(), |assignment| def.algorithm_for(assignment));
-    let effective = key_override.iter().fold(planned, |planned, value| planned.overridden(value));
-    #[allow(deprecated)]
-    Ok(KeyReport {
-        policy: (&def).into(),
-        algorithm: (&effective).into(),
-        def,
-        effective,
-        has_state: wire.has_state,
-        key_override,
-        assignment,
-        used: wire.used,
-        credits: wire.credits,
-        blocked_until: wire.blocked_until_us.map(Stamp),
-        unlimited: wire.unlimited,
-        limit: wire.limit,
-        remaining: wire.remaining,
-        debt: wire.debt,
-        reset_after: Duration::from_micros(wire.reset_after_us),
-        retry_after: wire.retry_after_us.map(Duration::from_micros),
-        recent_denials: wire.recent_denials.iter().map(denial).collect(),
-        denials: wire.denials,
-        forfeit: wire.forfeit.map(|forfeit| ForfeitReport {
-            units: forfeit.units,
-            recovers_after: Duration::from_micros(forfeit.recovers_after_us),
-            suspends_escrow: forfeit.suspends_escrow,
-            fraction_ppm: forfeit.fraction_ppm,
-            key_fraction_ppm: forfeit.key_fraction_ppm,
-        }),
-    })
+impl KeyReport {
+    pub(crate) fn from_wire(wire: v1::KeyReport) -> Result<KeyReport, Error> {
+        let def = policy_from_wire(wire.policy.unwrap_or_default())?;
+        let key_override = wire.key_override.as_ref().map(overrides::from_wire).transpose()?;
+        let denial = |denial: &v1::Denial| RecentDenial {
+            stamp: Stamp(denial.stamp_us),
+            cost: denial.cost,
+            limit: denial.limit,
+            remaining: denial.remaining,
+            retry_after: denial.retry_after_us.map(Duration::from_micros),
+            shadow: denial.shadow,
+        };
+        let assignment = wire.assignment.as_ref().map(plans::from_wire).transpose()?;
+        let planned =
+            assignment.as_ref().map_or_else(|| def.algorithm.clone(), |assignment| def.algorithm_for(assignment));
+        let effective = key_override.iter().fold(planned, |planned, value| planned.overridden(value));
+        #[allow(deprecated)]
+        Ok(KeyReport {
+            policy: (&def).into(),
+            algorithm: (&effective).into(),
+            def,
+            effective,
+            has_state: wire.has_state,
+            key_override,
+            assignment,
+            used: wire.used,
+            credits: wire.credits,
+            blocked_until: wire.blocked_until_us.map(Stamp),
+            unlimited: wire.unlimited,
+            limit: wire.limit,
+            remaining: wire.remaining,
+            debt: wire.debt,
+            reset_after: Duration::from_micros(wire.reset_after_us),
+            retry_after: wire.retry_after_us.map(Duration::from_micros),
+            reason: DenialReason::from_name(&wire.reason),
+            recent_denials: wire.recent_denials.iter().map(denial).collect(),
+            denials: wire.denials,
+            forfeit: wire.forfeit.map(|forfeit| ForfeitReport {
+                units: forfeit.units,
+                recovers_after: Duration::from_micros(forfeit.recovers_after_us),
+                suspends_escrow: forfeit.suspends_escrow,
+                fraction_ppm: forfeit.fraction_ppm,
+                key_fraction_ppm: forfeit.key_fraction_ppm,
+            }),
+        })
+    }
 }

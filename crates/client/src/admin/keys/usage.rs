@@ -29,6 +29,22 @@ impl UsageQuery {
     pub fn new(policy: impl Into<String>) -> Self {
         UsageQuery { policy: policy.into(), ended: false, over: None, plan: None }
     }
+
+    pub(crate) fn to_wire(&self, page: Option<&str>) -> v1::UsageListRequest {
+        let amount = match self.over {
+            Some(Portion::Units(units)) => Some(Amount::Units(units)),
+            Some(Portion::Ppm(ppm)) => Some(Amount::Ppm(ppm)),
+            _ => None,
+        };
+        v1::UsageListRequest {
+            policy: self.policy.clone(),
+            ended: self.ended,
+            over: Some(v1::Portion { amount }),
+            plan: self.plan.clone().unwrap_or_default(),
+            page_size: 0,
+            page_token: page.unwrap_or_default().to_owned(),
+        }
+    }
 }
 
 /// The usage of one key in one window.
@@ -111,19 +127,7 @@ impl Admin {
     /// - [`ErrorKind::Invalid`](crate::ErrorKind::Invalid) if it does not record usage.
     /// - [`ErrorKind::Conflict`](crate::ErrorKind::Conflict) below cluster version 4.
     pub async fn usage_list(&self, query: &UsageQuery, page: Option<&str>) -> Result<Page<KeyUsage>, Error> {
-        let amount = match query.over {
-            Some(Portion::Units(units)) => Some(Amount::Units(units)),
-            Some(Portion::Ppm(ppm)) => Some(Amount::Ppm(ppm)),
-            _ => None,
-        };
-        let request = v1::UsageListRequest {
-            policy: query.policy.clone(),
-            ended: query.ended,
-            over: Some(v1::Portion { amount }),
-            plan: query.plan.clone().unwrap_or_default(),
-            page_size: 0,
-            page_token: page.unwrap_or_default().to_owned(),
-        };
+        let request = query.to_wire(page);
         let answer = self.call(Idempotency::ReadOnly, request, PlansClient::usage_list).await.map_err(on_old_nodes)?;
         let items = answer.usage.into_iter().map(KeyUsage::from_wire).collect();
         Ok(Page { closing: answer.closing, ..Page::new(items, answer.next_page_token) })

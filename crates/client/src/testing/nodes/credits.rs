@@ -13,7 +13,7 @@ impl Nodes {
         let mut state = self.lock();
         let policy = state.credited_policy(name)?;
         let key = Fingerprint::new(&RING, &TABLE, policy, change.key.as_bytes());
-        let answer = state.operate(key, ShardCommand::credit(policy, key, change))?;
+        let answer = state.operate(key.ring, ShardCommand::credit(policy, key, change))?;
         Ok(answer.and_then(|answer| answer.credited()).expect("a change that is not refused has a result"))
     }
 
@@ -21,7 +21,7 @@ impl Nodes {
         let state = self.lock();
         let policy = state.credited_policy(name)?;
         let key = Fingerprint::new(&RING, &TABLE, policy, text.as_bytes());
-        let shard = &state.fake_shard(&key).expect("every key has a shard").shard;
+        let shard = &state.fake_shard(key.ring).expect("every key has a shard").shard;
         shard.key_credits(state.clock.stamp(), policy, key, text).ok_or_else(|| Error::unknown_policy(name))
     }
 

@@ -1,6 +1,6 @@
 //! Erases keys, as the `Keys` service of a real node does. The fake nodes have no audit log and no hot keys.
 
-use quorate_core::{Erase, PolicyId};
+use quorate_core::Erase;
 
 use super::Nodes;
 use super::overrides::{refused, validate_key};
@@ -13,7 +13,7 @@ impl Nodes {
         let mut state = self.lock();
         let erasure = state.erasure(key)?;
         let command = Erase::new(&RING, &TABLE, key).with_force(force);
-        state.operate(command.fingerprint_under(PolicyId(0)), command.into())?;
+        state.operate(command.ring_hash(), command.into())?;
         Ok(erasure)
     }
 
@@ -26,7 +26,7 @@ impl ClusterState {
     fn erasure(&self, key: &str) -> Result<Erasure, Error> {
         validate_key(key)?;
         let command = Erase::new(&RING, &TABLE, key);
-        let shard = &self.fake_shard(&command.fingerprint_under(PolicyId(0))).expect("every key has a shard").shard;
+        let shard = &self.fake_shard(command.ring_hash()).expect("every key has a shard").shard;
         Ok(Erasure::from_wire(shard.erasure(self.clock.stamp(), &command).map_err(refused)?.into()))
     }
 }

@@ -306,7 +306,7 @@ impl Nodes {
         let (policy, key) = state.fingerprint(policy, key)?;
         let limits = [Limit { policy, key, cost: Cost::ONE }].into_iter().collect();
         let check = Check { limits, peek: true, max_delay: None };
-        match state.fake_shard(&key)?.shard.evaluate(state.clock.stamp(), &check) {
+        match state.fake_shard(key.ring)?.shard.evaluate(state.clock.stamp(), &check) {
             Answer::Decision(decision) => Some(decision),
             _ => None,
         }
@@ -315,7 +315,7 @@ impl Nodes {
     pub(super) fn counters(&self, policy: &str, key: &str) -> KeyCounters {
         let state = self.lock();
         let counters =
-            || Some(state.fingerprint(policy, key)?.1).and_then(|key| Some(state.fake_shard(&key)?.counters(&key)));
+            || Some(state.fingerprint(policy, key)?.1).and_then(|key| Some(state.fake_shard(key.ring)?.counters(&key)));
         counters().unwrap_or_default()
     }
 }

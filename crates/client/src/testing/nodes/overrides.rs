@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use quorate_core::PlanChange;
 use quorate_core::caps::KEY_BYTES;
-use quorate_core::{Answer, Assign, Cursor, Fingerprint, PolicyDef, PolicyId, Portion, Refusal, ShardCommand, reasons};
-use quorate_proto::convert::preview_to_wire;
+use quorate_core::{Answer, Assign, Cursor, Fingerprint, PolicyDef, PolicyId, Refusal, ShardCommand, reasons};
+use quorate_proto::convert::{preview_to_wire, selects_usage};
 
 use super::Nodes;
 use super::state::{ClusterState, NODES, RING, TABLE};
@@ -30,7 +30,9 @@ impl Nodes {
             .ok_or_else(unknown)?
             .validate_override(&value)
             .map_err(|problems| Error::invalid(format!("invalid override of policy {name:?}: {problems}")))?;
-        state.operate(key, ShardCommand::SetOverride { policy, key, value: Arc::new(value), top_up: true }).map(drop)
+        state
+            .operate(key.ring, ShardCommand::SetOverride { policy, key, value: Arc::new(value), top_up: true })
+            .map(drop)
     }
 
     /// Removes a key's override, and returns whether it had one.
@@ -40,7 +42,7 @@ impl Nodes {
     pub fn remove_override(&self, policy: &str, key: &str) -> Result<bool, Error> {
         let mut state = self.lock();
         let (policy, key) = state.fingerprint(policy, key).ok_or_else(|| Error::unknown_policy(policy))?;
-        Ok(state.operate(key, ShardCommand::RemoveOverride { policy, key })? == Some(Answer::Undone(1)))
+        Ok(state.operate(key.ring, ShardCommand::RemoveOverride { policy, key })? == Some(Answer::Undone(1)))
     }
 
     /// Returns the overrides in force, of all policies or of one, sorted by policy and key.
@@ -68,7 +70,7 @@ impl Nodes {
     pub(crate) fn unblock(&self, policy: &str, key: &str) -> Result<Unblocked, Error> {
         let mut state = self.lock();
         let (policy, key) = state.fingerprint(policy, key).ok_or_else(|| Error::unknown_policy(policy))?;
-        let answer = state.operate(key, ShardCommand::unblock(policy, key))?;
+        let answer = state.operate(key.ring, ShardCommand::unblock(policy, key))?;
         Ok(Unblocked { was_blocked: answer == Some(Answer::Undone(1)) })
     }
 
@@ -76,12 +78,11 @@ impl Nodes {
     pub(crate) fn change_plan(&self, change: PlanChange) -> Result<PlanChangeResult, Error> {
         let top_up = change.assignment().is_some();
         let command = Assign::new(&RING, &TABLE, change).with_top_up(top_up);
-        let key = command.fingerprint_under(PolicyId(0));
         let mut state = self.lock();
-        let shard = &state.fake_shard(&key).expect("every key has a shard").shard;
+        let shard = &state.fake_shard(command.ring_hash()).expect("every key has a shard").shard;
         let (result, stores) = preview_to_wire(shard, state.clock.stamp(), &command).map_err(refused)?;
         if stores {
-            state.operate(key, command.into())?;
+            state.operate(command.ring_hash(), command.into())?;
         }
         PlanChangeResult::from_wire(result)
     }
@@ -91,7 +92,7 @@ impl Nodes {
         let state = self.lock();
         let &PolicyDef { id: policy, credits, .. } = state.recording_policy(name)?;
         let key = Fingerprint::new(&RING, &TABLE, policy, text.as_bytes());
-        let shard = state.fake_shard(&key).map(|fake_shard| &fake_shard.shard);
+        let shard = state.fake_shard(key.ring).map(|fake_shard| &fake_shard.shard);
         let windows = shard.and_then(|shard| shard.key_usage(state.clock.stamp(), policy, key, text.as_bytes()));
         Ok(windows.into_iter().flatten().map(|window| KeyUsage::from_core(window, credits)).collect())
     }
@@ -99,7 +100,7 @@ impl Nodes {
     /// Returns the windows that `query` selects, ordered by key and start.
     pub(crate) fn list_usage(&self, query: &UsageQuery) -> Result<Vec<KeyUsage>, Error> {
         let state = self.lock();
-        let &PolicyDef { id: policy, credits, .. } = state.recording_policy(&query.policy)?;
+        let policy = state.recording_policy(&query.policy)?;
         // Ended windows can name a plan that has been removed since.
         if let Some(plan) = &query.plan
             && !query.ended
@@ -107,13 +108,17 @@ impl Nodes {
         {
             return Err(Error::new(ErrorKind::NotFound, format!("no plan is named {plan:?}")));
         }
+        let request = query.to_wire(None);
+        let now = state.clock.stamp();
+        let key = |text: &[u8]| Fingerprint::new(&RING, &TABLE, policy.id, text);
         let mut windows = Vec::new();
         for fake_shard in state.shards.values() {
             let mut next = Some(Cursor::default());
             while let Some(from) = next {
-                let page = fake_shard.shard.recorded_usage(state.clock.stamp(), policy, from, usize::MAX);
-                let rows = page.items.into_iter().map(|window| KeyUsage::from_core(window, credits));
-                windows.extend(rows.filter(|it| is_selected(query, it)));
+                let mut page = fake_shard.shard.recorded_usage(now, policy.id, from, usize::MAX);
+                page.items
+                    .retain(|it| !it.is_closing && selects_usage(&request, &fake_shard.shard, now, policy, it, key));
+                windows.extend(page.items.into_iter().map(|window| KeyUsage::from_core(window, policy.credits)));
                 next = page.next;
             }
         }
@@ -153,15 +158,6 @@ pub(super) fn validate_key(key: &str) -> Result<(), Error> {
     Err(Error::invalid(format!("a key must have 1 to {KEY_BYTES} bytes, not {}", key.len())))
 }
 
-fn is_selected(query: &UsageQuery, window: &KeyUsage) -> bool {
-    let is_over = match query.over {
-        None => true,
-        Some(Portion::Units(units)) => window.used >= units,
-        Some(share) => window.limit.is_some_and(|limit| window.used >= share.of(limit)),
-    };
-    is_over && !window.closing && window.ended == query.ended && (query.plan.is_none() || query.plan == window.plan)
-}
-
 impl ClusterState {
     /// Returns the ID of the policy that a call is limited to. As on the wire, an empty name is none.
     pub(super) fn optional_policy(&self, name: Option<&str>) -> Result<Option<PolicyId>, Error> {
@@ -179,10 +175,10 @@ impl ClusterState {
         Ok(policy)
     }
 
-    /// Applies `command` on the shard that owns `key`.
-    pub(super) fn operate(&mut self, key: Fingerprint, command: ShardCommand) -> Result<Option<Answer>, Error> {
+    /// Applies `command` on the shard that owns `ring_hash`.
+    pub(super) fn operate(&mut self, ring_hash: u64, command: ShardCommand) -> Result<Option<Answer>, Error> {
         let (stamp, commands) = (self.clock.stamp(), vec![(0, command)]);
-        let fake_shard = self.shards.get_mut(&self.ring.shard_of(key.ring).0);
+        let fake_shard = self.shards.get_mut(&self.ring.shard_of(ring_hash).0);
         match fake_shard
             .and_then(|fake_shard| fake_shard.apply(stamp, None, commands).pop())
             .map(|result| result.answer)

@@ -121,8 +121,8 @@ impl ClusterState {
         Some((id, Fingerprint::new(&RING, &TABLE, id, key.as_bytes())))
     }
 
-    pub(super) fn fake_shard(&self, key: &Fingerprint) -> Option<&FakeShard> {
-        self.shards.get(&self.ring.shard_of(key.ring).0)
+    pub(super) fn fake_shard(&self, ring_hash: u64) -> Option<&FakeShard> {
+        self.shards.get(&self.ring.shard_of(ring_hash).0)
     }
 
     /// Installs `policies` on every shard as the next version of the policy set. The escrow is never opened.

@@ -5,7 +5,7 @@ use std::num::NonZero;
 use quorate_client::admin::{
     ErasedPolicy, Erasure, Explanation, KeyReport, KeyUsage, Plan, PlanChangeResult, RecentDenial,
 };
-use quorate_core::{Assignment, CreditLot, KeyCredits, Override, ScheduledChange, Subscription};
+use quorate_core::{Assignment, CreditLot, DenialReason, KeyCredits, Override, ScheduledChange, Subscription};
 use serde_json::{Map, Value, json};
 
 use crate::api::response::millis;
@@ -136,6 +136,7 @@ fn report(report: &KeyReport) -> Value {
         "blocked_until": report.blocked_until.map(times::format),
         "reset_after_ms": millis(report.reset_after),
         "retry_after_ms": report.retry_after.map(millis),
+        "reason": report.reason.map(DenialReason::name),
         "denials": report.denials,
         "recent_denials": Value::from_iter(report.recent_denials.iter().map(denial)),
     })

@@ -8,13 +8,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use quorate_core::Assign;
 use quorate_core::{
-    Answer, Check, CommandResult, Cost, Cursor, Fingerprint, KeyStatus, Limit, Micros, Mode, PolicyId, Resize, Shard,
-    ShardCommand, ShardId, Stamp, reasons,
+    Answer, CommandResult, Cursor, Fingerprint, KeyStatus, Micros, PolicyId, Resize, Shard, ShardCommand, ShardId,
+    Stamp, reasons,
 };
 use quorate_proto::convert::subscription_to_wire;
-use quorate_proto::convert::{
-    assignment_to_wire, def_to_wire, override_from_wire, override_to_wire, pack_answers, refusal_to_wire,
-};
+use quorate_proto::convert::{key_report_to_wire, override_from_wire, override_to_wire, pack_answers, refusal_to_wire};
 use quorate_proto::v1::keys_call::Call;
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
@@ -333,43 +331,11 @@ fn explain(
     };
     statuses.sort_by_key(|status| status.policy);
     statuses.dedup_by_key(|status| status.policy);
-    let policies = statuses.iter().filter_map(|status| report(shard, now, key(status.policy), status)).collect();
+    let policies =
+        statuses.iter().filter_map(|status| key_report_to_wire(shard, now, key(status.policy), status)).collect();
     let lookup = Assign::remove(&state.ring_secret(), &state.table_secret(), &*request.key);
     let scheduled = subscription_to_wire(&shard.subscription(now, &lookup)).scheduled;
     v1::ExplainResponse { policies, scheduled, shard: shard.id().0, stamp_us: now.0, unreachable: Vec::new() }
-}
-
-fn report(shard: &Shard, now: Stamp, key: Fingerprint, status: &KeyStatus) -> Option<v1::KeyReport> {
-    let policy = shard.policy_defs().get(status.policy)?;
-    let mut report = v1::KeyReport {
-        policy: Some(def_to_wire(policy)),
-        has_state: status.has_state,
-        key_override: status.overridden.as_ref().map(|value| override_to_wire(&policy.name, value)),
-        blocked_until_us: status.blocked_until.map(|until| until.0),
-        unlimited: policy.mode == Mode::Disabled || status.unlimited,
-        assignment: status.assignment.as_ref().map(assignment_to_wire),
-        used: status.used,
-        credits: status.credits,
-        ..v1::KeyReport::default()
-    };
-    if !report.unlimited {
-        let us = |span: Micros| span.0.max(0) as u64;
-        (report.limit, report.remaining, report.reset_after_us) =
-            (status.limit, status.remaining, us(status.reset_after));
-        report.debt = status.debt;
-        report.forfeit = status.forfeit.map(|forfeit| v1::ForfeitReport {
-            units: forfeit.units,
-            recovers_after_us: us(forfeit.recovers_after),
-            suspends_escrow: forfeit.suspends_escrow,
-            fraction_ppm: forfeit.fraction_ppm,
-            key_fraction_ppm: Some(forfeit.key_fraction_ppm),
-        });
-        let limits = [Limit { policy: policy.id, key, cost: Cost::ONE }].into_iter().collect();
-        if let Answer::Decision(decision) = shard.evaluate(now, &Check { limits, peek: true, max_delay: None }) {
-            report.retry_after_us = decision.limits.first().and_then(|limit| limit.retry_after).map(us);
-        }
-    }
-    Some(report)
 }
 
 /// Converts the request of an earlier release, in which an assignment without a plan is a removal.

@@ -6,12 +6,10 @@
 use bytes::Bytes;
 use quorate_core::reasons::Reason;
 use quorate_core::{
-    Answer, Assign, Cursor, Fingerprint, Micros, Page, PolicyDef, PolicyId, Shard, ShardCommand, ShardVersion,
-    WindowUsage,
+    Answer, Assign, Cursor, Fingerprint, Micros, Page, PolicyDef, Shard, ShardCommand, ShardVersion, WindowUsage,
 };
-use quorate_proto::convert::{assignment_to_wire, refusal_to_wire};
+use quorate_proto::convert::{assignment_to_wire, refusal_to_wire, selects_usage};
 use quorate_proto::convert::{plan_change_from_wire, preview_to_wire, subscription_to_wire};
-use quorate_proto::v1::portion::Amount;
 use quorate_proto::v1::{self, ErrorCode};
 use tokio::sync::mpsc;
 
@@ -125,7 +123,7 @@ impl Forwarder {
             result.ignored = matches!(&answer, Some(Answer::Refused(it)) if it.reason() == Some(Reason::StaleChange));
             // Another attempt, another change or the end of a period may have come between the preview and the commit.
             // If a split has taken the key since the commit, the shard has nothing newer than the preview.
-            let hash = ring_hash(command);
+            let hash = command.ring_hash();
             let foreseen = if result.ignored { &result.previous } else { &result.current };
             let committed = || {
                 read(handle, |shard| match shard.arc().contains(hash) {
@@ -193,7 +191,8 @@ impl Forwarder {
         let ((page, reply), has_credits) = read(handle, |shard| {
             let (policy, max) = (recording_policy(shard, &request.policy)?, step_size(request.page_size));
             let mut page = shard.recorded_usage(shard.stamp(), policy.id, from.unwrap_or_default(), max);
-            page.items.retain(|window| is_wanted(request, window, || credits_of(state, shard, policy, window)));
+            let key = |text: &[u8]| Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy.id, text);
+            page.items.retain(|window| selects_usage(request, shard, shard.stamp(), policy, window, key));
             Ok((with_position(shard, page), policy.credits))
         })??;
         Ok(v1::KeysReply { usage: page.iter().map(|window| usage_to_wire(window, has_credits)).collect(), ..reply })
@@ -233,13 +232,9 @@ impl Forwarder {
     }
 }
 
-fn ring_hash(command: &Assign) -> u64 {
-    command.fingerprint_under(PolicyId(0)).ring
-}
-
 /// Fails unless the shard owns the key of `command`, and `may_leave` accepts its present and its scheduled plan.
 fn ensure_may_change(shard: &Shard, command: &Assign, may_leave: impl Fn(&str) -> bool) -> Result<(), v1::Error> {
-    ensure_owned(shard, Some(ring_hash(command)))?;
+    ensure_owned(shard, Some(command.ring_hash()))?;
     if !shard.subscription(shard.stamp(), command).plans().all(may_leave) {
         let problem = format!("permission denied: key {:?} has a plan outside your policy patterns", command.key());
         return Err(error(ErrorCode::Forbidden, problem));
@@ -270,30 +265,6 @@ pub(super) fn with_position<T>(shard: &Shard, page: Page<T>) -> (Vec<T>, v1::Key
 fn recording_policy<'s>(shard: &'s Shard, name: &str) -> Result<&'s PolicyDef, v1::Error> {
     let policy = shard.policy_defs().named(name).filter(|policy| policy.record_usage);
     policy.ok_or_else(|| error(ErrorCode::Invalid, format!("policy {name:?} has just stopped recording usage")))
-}
-
-/// Returns the units that credits add to the limit of a running window, as they do in a decision.
-fn credits_of(state: &ControlState, shard: &Shard, policy: &PolicyDef, window: &WindowUsage) -> u64 {
-    if !policy.credits || window.has_ended || window.is_closing {
-        return 0;
-    }
-    let key = Fingerprint::new(&state.ring_secret(), &state.table_secret(), policy.id, &window.key);
-    let balance = shard.key_status(shard.stamp(), policy.id, key).and_then(|status| status.credits).unwrap_or(0);
-    window.from_credits.saturating_add(balance.max(0).unsigned_abs())
-}
-
-fn is_wanted(request: &v1::UsageListRequest, window: &WindowUsage, credits: impl FnOnce() -> u64) -> bool {
-    let is_over = match request.over.and_then(|over| over.amount) {
-        None => true,
-        Some(Amount::Units(units)) => window.used >= units,
-        Some(Amount::Ppm(ppm)) => {
-            let limit = window.limit.map(|limit| limit.saturating_add(credits()));
-            limit.is_some_and(|limit| u128::from(window.used) * 1_000_000 >= u128::from(limit) * u128::from(ppm))
-        }
-    };
-    let has_plan = request.plan.is_empty() || window.plan.as_deref() == Some(&*request.plan);
-    // The caller counts the closing ones.
-    is_over && has_plan && (window.is_closing || window.has_ended == request.ended)
 }
 
 fn usage_to_wire(window: &WindowUsage, has_credits: bool) -> v1::WindowUsage {

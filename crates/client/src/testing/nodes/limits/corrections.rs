@@ -211,7 +211,7 @@ impl ClusterState {
             let options = [LimitOptions { limit: request.limit, ..LimitOptions::default() }];
             let peek =
                 ShardCommand::from_check(Check { limits, peek: true, max_delay: None }, CheckKind::Check, &options);
-            let answer = self.fake_shard(&key)?.shard.peek(self.clock.stamp(), peek.as_check()?);
+            let answer = self.fake_shard(key.ring)?.shard.peek(self.clock.stamp(), peek.as_check()?);
             let Answer::Decision(decision) = answer else { return None };
             decision.limits.first().map(|now| v1::Allowance {
                 shadow: now.shadow,
