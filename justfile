@@ -112,7 +112,7 @@ bench-durable *args: (bench-cluster "durable" args)
 # Sends billed checks for 15 minutes, through kills and a split, and verifies the exported totals.
 bench-soak *args: (bench-cluster "soak" args)
 
-# Compares the peak rates of leaders placed by load and of spread leaders. Needs root, for cgroups.
+# Compares the peak rates of leaders placed by load, kept together and kept spread. Needs root, for cgroups.
 bench-placement *args: (bench-cluster "placement" args)
 
 # Measures the CPU cost of TLS and of key tracking; see `just bench-overhead --help`.

@@ -17,7 +17,7 @@ const SMALL_CAPACITY: u64 = 100;
 const ZIPF_CAPACITY: u64 = 100_000_000;
 /// Checks per `check_many` call, and per timed series of local decisions.
 const BATCH_CHECKS: usize = 128;
-/// Commands per write in the pipelined Redis-protocol cases.
+/// Commands per write in the pipelined Redis-protocol cases, and calls per HTTP batch.
 const PIPELINE_DEPTH: usize = 16;
 /// Number of callers in the cases in which each has its own connection or client.
 const CONNECTIONS: usize = 50;
@@ -187,6 +187,7 @@ pub(crate) const RLS_UNIT_HALF: Case =
 pub(crate) const HTTP_ESCROW: Case = escrowed("quorate HTTP check, escrow", RLS_EXACT);
 pub(crate) const HTTP_EXACT: Case = case("quorate HTTP check, no escrow", CONNECTIONS, 1);
 pub(crate) const HTTP_REQUEST_ID: Case = case("quorate HTTP check, request_id", CONNECTIONS, 1);
+pub(crate) const HTTP_BATCH: Case = case("quorate HTTP batch of 16, request_id", CONNECTIONS, PIPELINE_DEPTH);
 pub(crate) const HTTP_KEYED: Case = case("quorate HTTP check, Idempotency-Key", CONNECTIONS, 1);
 pub(crate) const HTTP_RESERVE: Case = case("quorate HTTP reserve and settle, pairs", CONNECTIONS, 1);
 pub(crate) const HTTP_LIVEZ: Case = case("quorate HTTP /livez", CONNECTIONS, 1);
@@ -194,6 +195,7 @@ pub(crate) const OTHER_RLS: Case = escrowed("other RLS, rule with a unit", RLS_U
 pub(crate) const OTHER_RLS_1: Case = escrowed("other RLS, rule with a unit, one caller", RLS_UNIT_1);
 pub(crate) const REDIS: Case = case("redis lua", CONNECTIONS, 1);
 pub(crate) const REDIS_BENCHMARK: Case = case("redis-benchmark, lua", CONNECTIONS, 1);
+pub(crate) const REDIS_BENCHMARK_PIPELINED: Case = case("redis-benchmark -P 16, lua", CONNECTIONS, PIPELINE_DEPTH);
 pub(crate) const REDIS_DEDUPLICATED: Case = case("redis lua, deduplicated, fsync, WAIT 1", CONNECTIONS, 1);
 pub(crate) const REDIS_PIPELINED: Case = case("redis lua, pipelined by 16", CONNECTIONS, PIPELINE_DEPTH);
 pub(crate) const REDIS_FSYNC: Case = case("redis lua, fsync", CONNECTIONS, 1);

@@ -2,6 +2,7 @@
 //!
 //! Each round measures Redis, and then a new cluster with default settings. A ratio is computed within each round, and
 //! the report shows its median. Concurrent calls share log entries, so those of a lone caller are counted as well.
+//! Each check of a batch or a pipeline counts as one call.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -24,9 +25,9 @@ use crate::report::median;
 use crate::servers::Servers;
 use crate::{gateway, machine};
 
-const REDIS_CASES: [Case; 2] = [REDIS_DEDUPLICATED, REDIS_BENCHMARK];
-const QUORATE_CASES: [Case; 7] =
-    [HTTP_EXACT, HTTP_REQUEST_ID, CHECK_50_CLIENTS, ESCROW_LARGE, ESCROW_SMALL, ESCROW_MIXED, HTTP_KEYED];
+const REDIS_CASES: [Case; 3] = [REDIS_DEDUPLICATED, REDIS_BENCHMARK, REDIS_BENCHMARK_PIPELINED];
+const QUORATE_CASES: [Case; 8] =
+    [HTTP_EXACT, HTTP_REQUEST_ID, CHECK_50_CLIENTS, ESCROW_LARGE, ESCROW_SMALL, ESCROW_MIXED, HTTP_KEYED, HTTP_BATCH];
 /// The number of distinct keys, which is enough for a limit of 100 to grant every check.
 const KEYS: u64 = 100_000;
 const WARM_UP: Duration = Duration::from_millis(700);
@@ -118,9 +119,9 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
 
 async fn run_redis(case: Case, keys: &KeySequence, duration: Duration) -> Result<Run, String> {
     let mut servers = Servers::under(&std::env::temp_dir())?;
-    let measured = if case == REDIS_BENCHMARK {
+    let measured = if matches!(case, REDIS_BENCHMARK | REDIS_BENCHMARK_PIPELINED) {
         let port = redis::start(&mut servers, Durability::Memory).await?;
-        let benchmark = |calls| redis::benchmark(port, servers.pids()[0], case.callers, KEYS, calls);
+        let benchmark = |calls| redis::benchmark(port, servers.pids()[0], case, KEYS, calls);
         let rate = benchmark(WARM_UP_CALLS).await?.per_second;
         benchmark((rate * duration.as_secs_f64()) as u64).await?
     } else {
@@ -156,7 +157,7 @@ impl Cluster {
 
     async fn run(&self, case: Case, duration: Duration) -> Result<Run, String> {
         let clients = match case {
-            HTTP_EXACT | HTTP_REQUEST_ID | HTTP_KEYED => Vec::new(),
+            HTTP_EXACT | HTTP_REQUEST_ID | HTTP_KEYED | HTTP_BATCH => Vec::new(),
             _ => quorate::clients(&self.builder, &self.addresses, case).await?,
         };
         self.load(case, &clients, case.callers, WARM_UP).await?;
@@ -182,7 +183,7 @@ impl Cluster {
         };
         let after = self.admin.status().await.map_err(client_error)?;
         // Each caller's last call ends after the measurement.
-        let calls = measured.decisions + count as u64;
+        let calls = measured.decisions + (count * case.batch) as u64;
         let escrowed = mix.escrowed.get();
         Ok(Run {
             measured,

@@ -1,9 +1,11 @@
 //! Calls the gateway's HTTP API, with one connection per caller.
 
+use std::fmt::Write as _;
+
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-use crate::cases::{Case, HTTP_KEYED, HTTP_LIVEZ, HTTP_REQUEST_ID, HTTP_RESERVE};
+use crate::cases::{Case, HTTP_BATCH, HTTP_KEYED, HTTP_LIVEZ, HTTP_REQUEST_ID, HTTP_RESERVE};
 use crate::keys::unique_id;
 use crate::measure::Caller;
 
@@ -70,10 +72,31 @@ impl HttpCaller {
             (status, body) => Err(format!("status {status}: {body}")),
         }
     }
+
+    /// Checks `keys` in one request, each with a request ID. A result with any status but 200 is an error.
+    async fn check_batch(&mut self, keys: &[String]) -> Result<usize, String> {
+        let policy = &self.policy;
+        let mut body = r#"{"calls":["#.to_owned();
+        for key in keys {
+            let id = unique_id();
+            let _ = write!(body, r#"{{"check":{{"request_id":"{id}","policy":"{policy}","key":"{key}"}}}},"#);
+        }
+        body.pop();
+        body.push_str("]}");
+        let results = self.call("POST /v1/batch", "", &body).await?;
+        let granted = results.lines().filter(|result| result.contains(r#""status":200,"#)).count();
+        if granted != keys.len() {
+            return Err(format!("only {granted} of {} checks were granted: {results}", keys.len()));
+        }
+        Ok(granted)
+    }
 }
 
 impl Caller for HttpCaller {
     async fn ask(&mut self, keys: &[String]) -> Result<usize, String> {
+        if self.case == HTTP_BATCH {
+            return self.check_batch(keys).await;
+        }
         for key in keys {
             let limit = format!(r#"{{"policy":"{}","key":"{key}"}}"#, self.policy);
             match self.case {

@@ -76,7 +76,7 @@ enum Benchmark {
     Durable(durable::Args),
     /// Send billed checks with request IDs through kills and a split, and verify the exported totals
     Soak(soak::Args),
-    /// Compare the peak rate of leaders placed by load with that of spread leaders, on nodes with a CPU quota
+    /// Compare the peak rate of leaders placed by load with those of leaders that stay together or spread
     Placement(scale::placement::Args),
     /// Measure the CPU cost of TLS and of key tracking
     Overhead(overhead::Args),

@@ -41,15 +41,31 @@ impl<'a> Nodes<'a> {
 
     /// Starts the nodes and initializes a cluster without policies. Returns an admin client and the nodes' addresses.
     pub(crate) async fn start(&self, servers: &mut Servers) -> Result<(Admin, Vec<String>), String> {
-        self.start_with(servers, None).await
+        self.start_with(servers, None, &[]).await
     }
 
-    /// Like [`start`](Self::start), with an admin client that uses `tls`.
-    async fn start_with(&self, servers: &mut Servers, tls: Option<Tls>) -> Result<(Admin, Vec<String>), String> {
+    /// Like [`start`](Self::start), with one of `zones` for each node.
+    pub(crate) async fn start_in_zones(
+        &self,
+        servers: &mut Servers,
+        zones: &[&str],
+    ) -> Result<(Admin, Vec<String>), String> {
+        self.start_with(servers, None, zones).await
+    }
+
+    /// Like [`start_in_zones`](Self::start_in_zones), with an admin client that uses `tls`.
+    async fn start_with(
+        &self,
+        servers: &mut Servers,
+        tls: Option<Tls>,
+        zones: &[&str],
+    ) -> Result<(Admin, Vec<String>), String> {
         let ports = free_ports(self.count)?;
         let addresses: Vec<String> = ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
-        for port in ports {
-            servers.start(self.command(servers, port), port).await?;
+        for (at, port) in ports.into_iter().enumerate() {
+            let mut command = self.command(servers, port);
+            command.args(zones.get(at).map(|zone| format!("--zone={zone}")));
+            servers.start(command, port).await?;
         }
         let admin = Admin::new(addresses.clone()).map_err(client_error)?.deadline(START_TIMEOUT);
         let admin = tls.into_iter().fold(admin, Admin::tls);
@@ -101,7 +117,7 @@ pub(crate) async fn start(
     let arguments = certificates.as_ref().map_or(&[][..], |certificates| &certificates.node_arguments);
     let tls = certificates.as_ref().map(|certificates| certificates.admin.clone());
     let nodes = Nodes { shards, arguments, ..Nodes::with_defaults(quorated) };
-    let (admin, addresses) = nodes.start_with(servers, tls).await?;
+    let (admin, addresses) = nodes.start_with(servers, tls, &[]).await?;
     // Use a long deadline, because the other contenders' clients have no timeout at all.
     let mut builder = Client::builder().deadline(START_TIMEOUT);
     if let Some(certificates) = certificates {
@@ -169,7 +185,12 @@ async fn initialize(admin: &Admin, new: NewCluster) -> Result<(), String> {
 
 /// Waits until one node leads all shards. A timeout is only reported, because older releases keep their leaders spread.
 pub(crate) async fn wait_until_gathered(admin: &Admin) {
-    let until = Instant::now() + GATHER_TIMEOUT;
+    wait_until_gathered_within(admin, GATHER_TIMEOUT).await;
+}
+
+/// Like [`wait_until_gathered`], with another timeout.
+pub(crate) async fn wait_until_gathered_within(admin: &Admin, timeout: Duration) {
+    let until = Instant::now() + timeout;
     while Instant::now() < until {
         if let Ok(status) = admin.status().await
             && let Some(leader) = status.shards.first().and_then(|shard| shard.leader)
@@ -179,7 +200,7 @@ pub(crate) async fn wait_until_gathered(admin: &Admin) {
         }
         tokio::time::sleep(Duration::from_millis(250)).await;
     }
-    eprintln!("the leaders did not gather on one node within {GATHER_TIMEOUT:?}; measuring them where they are");
+    eprintln!("the leaders did not gather on one node within {timeout:?}; measuring them where they are");
 }
 
 /// Returns the ID of each shard's leader, such as `1,1,3`.

@@ -76,6 +76,8 @@ pub(crate) const DURABLE_RATIOS: &[Ratio] = &[
     ratio("HTTP request_id / plain check without escrow", RATE, HTTP_REQUEST_ID, HTTP_EXACT).at_least(0.75),
     ratio("HTTP request_id / redis-benchmark", RATE, HTTP_REQUEST_ID, REDIS_BENCHMARK).at_least(0.33),
     ratio("HTTP request_id / redis deduplicated", RATE, HTTP_REQUEST_ID, REDIS_DEDUPLICATED).at_least(1.2),
+    ratio("HTTP batch of 16, request_id / redis-benchmark", RATE, HTTP_BATCH, REDIS_BENCHMARK).at_least(1.5),
+    ratio("HTTP batch of 16, request_id / redis-benchmark -P 16", RATE, HTTP_BATCH, REDIS_BENCHMARK_PIPELINED),
     ratio("HTTP Idempotency-Key / plain check without escrow", RATE, HTTP_KEYED, HTTP_EXACT),
     ratio("HTTP Idempotency-Key / redis-benchmark", RATE, HTTP_KEYED, REDIS_BENCHMARK),
     ratio("HTTP Idempotency-Key / redis deduplicated", RATE, HTTP_KEYED, REDIS_DEDUPLICATED),

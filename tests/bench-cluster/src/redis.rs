@@ -110,9 +110,9 @@ async fn wait_for_replicas(master: u16) -> Result<(), String> {
 }
 
 /// Makes `calls` calls of the script with `redis-benchmark`, and blocks meanwhile. `pid` is the server's process.
-pub(crate) async fn benchmark(port: u16, pid: u32, callers: usize, keys: u64, calls: u64) -> Result<Measured, String> {
+pub(crate) async fn benchmark(port: u16, pid: u32, case: Case, keys: u64, calls: u64) -> Result<Measured, String> {
     let sha = Connection::to(port).await?.text(&["SCRIPT", "LOAD", SCRIPT]).await?;
-    let flags = format!("-h 127.0.0.1 -p {port} -c {callers} -r {keys} -n {calls} --csv");
+    let flags = format!("-h 127.0.0.1 -p {port} -c {} -P {} -r {keys} -n {calls} --csv", case.callers, case.batch);
     let mut command = Command::new("redis-benchmark");
     command.args(flags.split(' ')).args(["EVALSHA", &sha, "1", "user:__rand_int__"]).args(script_arguments());
     let describe = |error: std::io::Error| format!("redis-benchmark (Debian: redis-tools): {error}");
