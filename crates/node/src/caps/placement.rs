@@ -30,11 +30,28 @@ pub(crate) const RESIZE_TIMEOUT: Duration = Duration::from_secs(1);
 pub(crate) const LOAD_INTERVAL: Duration = Duration::from_secs(2);
 /// A node's load is 100% if one of its serving threads has work for this percentage of the time.
 pub(crate) const NEVER_IDLE_PERCENT: u32 = 95;
-/// The leaders spread once a node's load has been at least this for [`SPREAD_DELAY`].
+/// A node is saturated if its load is at least this.
 pub(crate) const SATURATED_PERCENT: u32 = 85;
+/// If a node does not count its decisions, the leaders spread without a trial once theirs has been saturated this long.
 pub(crate) const SPREAD_DELAY: Duration = Duration::from_secs(2);
-/// They gather again once the loads of all nodes together have been below this for [`GATHER_DELAY`]. One node then has
-/// less to do than that sum, so no steady load can move them back and forth.
+/// Minimum time over which the rate of a placement is measured. The last load that a node reports lies within it.
+pub(crate) const RATE_INTERVAL: Duration = Duration::from_secs(5);
+/// The leaders spread if either half of a trial yields no rate for this long.
+pub(crate) const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
+/// Spread leaders win a trial with more than this percentage of the rate of one node.
+pub(crate) const SPREAD_GAIN_PERCENT: u64 = 110;
+/// They also win with more than this percentage, if they end the saturation.
+pub(crate) const SPREAD_PARITY_PERCENT: u64 = 95;
+/// The delay after a trial is at least this many times its length.
+pub(crate) const TRIAL_DELAY_FACTOR: u32 = 20;
+/// That delay doubles whenever a trial repeats the last verdict, up to this many times.
+pub(crate) const TRIAL_DELAY_DOUBLINGS: u32 = 4;
+/// A round of the rebalancer may transfer one leadership for every so many shards.
+pub(crate) const SHARDS_PER_TRANSFER: usize = 16;
+/// It starts no further transfer after this long, because its status is then out of date.
+pub(crate) const TRANSFERS_TIMEOUT: Duration = Duration::from_millis(500);
+/// The leaders gather without a trial once the loads of all nodes together have been below this for [`GATHER_DELAY`].
+/// One node then has less to do than that sum.
 pub(crate) const GATHER_PERCENT: u32 = 70;
 pub(crate) const GATHER_DELAY: Duration = Duration::from_secs(600);
 /// A new leader of the control group leaves spread leaders in place if that sum is at least this.
@@ -64,5 +81,6 @@ pub const REMOVAL_GRACE: Duration = Duration::from_secs(1);
 pub const PEER_SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 const _: () = assert!(PEER_SILENCE_TIMEOUT.as_millis() > 3 * REBALANCE_INTERVAL.as_millis());
+const _: () = assert!(RATE_INTERVAL.as_millis() > 2 * LOAD_INTERVAL.as_millis());
 // Otherwise a node that crashes whenever it has received leaderships would never reach the longest backoff.
 const _: () = assert!(CRASH_DECAY_INTERVAL.as_millis() >= 2 * LEADER_BACKOFF_MAX.as_millis());

@@ -97,6 +97,13 @@ impl DecisionTimer {
     }
 }
 
+impl TotalLatency {
+    /// Returns the number of decisions.
+    pub(crate) fn count(&self) -> u64 {
+        self.buckets.0.iter().sum()
+    }
+}
+
 impl EncodeMetric for TotalLatency {
     /// Merges the buckets in pairs, so that their bounds are 1, 2 and 5 times a power of ten.
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
@@ -104,7 +111,7 @@ impl EncodeMetric for TotalLatency {
         let merged = |at: usize| (BOUNDS_US[at] as f64 / 1e6, counts[at.saturating_sub(1)..=at].iter().sum());
         let above = (f64::INFINITY, counts[BOUNDS_US.len()]);
         let buckets: Vec<(f64, u64)> = (0..BOUNDS_US.len()).step_by(2).map(merged).chain([above]).collect();
-        encoder.encode_histogram::<NoLabelSet>(self.sum_us as f64 / 1e6, counts.iter().sum(), &buckets, None)
+        encoder.encode_histogram::<NoLabelSet>(self.sum_us as f64 / 1e6, self.count(), &buckets, None)
     }
 
     fn metric_type(&self) -> MetricType {

@@ -107,6 +107,7 @@ impl Cluster for Node {
             clients,
             client_groups,
             load_percent: self.load_percent.load(Ordering::Relaxed),
+            decisions: Some(self.ingress.latency().total().count()),
             old_clients: Some(self.subscribers.old_clients()),
             uptime_us: self.env.clock.monotonic().since(self.started).0 as u64,
             crash_id: self.member().filter(|member| member.has_crashed()).map(|_| self.process),

@@ -56,10 +56,11 @@ pub(super) async fn run(node: Weak<Node>) {
             clients.since = None;
             continue;
         };
-        let status = cluster_status(&*node).await;
+        let mut status = cluster_status(&*node).await;
         let leader = status.control.as_ref().and_then(|control| node_from_wire(control.leader));
         if leader.is_some_and(|leader| Some(leader) != node.me()) {
             // Another node has been elected, and this node has not heard of it.
+            load = LoadHistory::default();
             clients.since = None;
             continue;
         }
@@ -84,20 +85,35 @@ pub(super) async fn run(node: Weak<Node>) {
             pause = caps::REBALANCE_ACTIVE_INTERVAL;
         }
         let state = node.state().filter(|_| has_changed).unwrap_or(state);
-        let leaders = match node.spread_leaders.unwrap_or(state.initial_version == 0) {
-            true => Leaders::Spread,
-            false => load.observe(&status.nodes, Instant::now()),
+        let leaders = if node.spread_leaders.unwrap_or(state.initial_version == 0) || !state.can_gather_leaders() {
+            load = LoadHistory::default();
+            Leaders::Spread
+        } else {
+            load.observe(&status.nodes, Instant::now())
         };
-        for step in placement::next_with_backoff(&state, &status, &backoff, leaders, node.leader_zone.as_deref()) {
-            tracing::debug!(?step, "executing a rebalancing step");
-            let result = execute(&node, &step).await;
-            // A failed leadership transfer stalls its shard, so do not retry it quickly. A transfer is always the last
-            // step, so no later step overwrites this delay.
-            let transfer_failed = result.is_err() && matches!(step, Step::HandOver { .. });
-            pause = if transfer_failed { caps::REBALANCE_INTERVAL } else { caps::REBALANCE_ACTIVE_INTERVAL };
-            if let Err(problem) = result {
-                tracing::info!(?step, problem = problem.to_string(), "a rebalancing step failed and will be retried");
+        // The status of many shards is expensive, so one serves for several transfers in a row.
+        let until = Instant::now() + caps::TRANSFERS_TIMEOUT;
+        for _ in 0..state.shards.len().div_ceil(caps::SHARDS_PER_TRANSFER) {
+            let steps = placement::next_with_backoff(&state, &status, &backoff, leaders, node.leader_zone.as_deref());
+            let mut transfer_failed = false;
+            for step in &steps {
+                tracing::debug!(?step, "executing a rebalancing step");
+                let result = execute(&node, step).await;
+                // A failed leadership transfer stalls its shard, so do not retry it quickly. A transfer is always the
+                // last step, so no later step overwrites this delay.
+                transfer_failed = result.is_err() && matches!(step, Step::HandOver { .. });
+                pause = if transfer_failed { caps::REBALANCE_INTERVAL } else { caps::REBALANCE_ACTIVE_INTERVAL };
+                if let Err(problem) = result {
+                    let problem = problem.to_string();
+                    tracing::info!(?step, problem, "a rebalancing step failed and will be retried");
+                }
             }
+            if transfer_failed || Instant::now() >= until {
+                break;
+            }
+            let [Step::HandOver { shard, to, .. }] = steps[..] else { break };
+            let Some(moved) = status.shards.iter_mut().find(|moved| moved.id == shard.0) else { break };
+            moved.leader = to.0;
         }
     }
 }

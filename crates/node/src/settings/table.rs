@@ -131,8 +131,8 @@ pub const SETTINGS: &[Setting] = &[
         kind: Kind::Bool,
         default: "",
         meaning: "Keep the shards' leaders spread over the nodes. If false, and every node holds every shard, one node leads \
-            them all until it is saturated. Defaults to false, unless the cluster was created below cluster version 5. \
-            Give every node the same value.",
+            them all until it is saturated and spreading proves better. Defaults to false, unless the cluster was created \
+            below cluster version 5. Give every node the same value.",
         set: |config, value| config.spread_leaders = Some(value.bool()),
     },
     Setting {

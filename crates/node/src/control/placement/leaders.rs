@@ -19,12 +19,7 @@ type Transfer<'a> = (&'a ShardInfo, NodeId, NodeId);
 impl Planner<'_> {
     /// Returns the next transfer toward the placement `leaders`.
     pub(super) fn leadership(&self, leaders: Leaders) -> Option<Step> {
-        let is_everywhere = |shard: &ShardInfo| self.state.nodes.keys().all(|node| shard.replicas.contains(node));
-        if leaders == Leaders::Together && self.state.shards.iter().all(is_everywhere) {
-            self.gather()
-        } else {
-            self.spread()
-        }
+        if leaders == Leaders::Together && self.state.can_gather_leaders() { self.gather() } else { self.spread() }
     }
 
     /// Returns a transfer to the eligible node that leads the most, or else one away from a node that should lead nothing.

@@ -27,6 +27,7 @@ pub(crate) mod growth;
 mod leaders;
 pub(crate) mod load;
 pub(crate) mod pool;
+mod rate;
 pub(crate) mod repair;
 
 use std::collections::BTreeMap;
@@ -101,6 +102,11 @@ impl ControlState {
     /// Returns the number of replicas that each shard should have.
     pub(crate) fn wanted_replicas(&self) -> usize {
         (self.replicas as usize).min(self.members().count())
+    }
+
+    /// Returns whether every node holds every shard, so that any of them could lead all.
+    pub(crate) fn can_gather_leaders(&self) -> bool {
+        self.shards.iter().all(|shard| self.nodes.keys().all(|node| shard.replicas.contains(node)))
     }
 }
 

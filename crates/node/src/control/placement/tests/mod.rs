@@ -3,6 +3,7 @@
 mod fitness;
 mod pools;
 mod repairs;
+mod trials;
 
 use std::collections::BTreeSet;
 
