@@ -128,6 +128,8 @@ pub const KEYS: u64 = 20_000_000;
 /// The default memory budget per shard for sliding logs, reservations, permits, overrides, blocks, assignments and
 /// recorded usage, in bytes.
 pub const LOG_BYTES: u64 = 256 << 20;
+/// The size to which each of a shard's budgets of bytes can grow, from shard version 6 on. [`KEYS`] take about as much.
+pub(crate) const BUDGET_BYTES: u64 = 1536 << 20;
 
 /// The maximum number of uncommitted changes of keys and sessions that a leader follows per shard. Beyond it, checks
 /// wait for their commit.

@@ -43,6 +43,8 @@ impl ShardVersion {
     pub const SYNC: ShardVersion = ShardVersion(6);
     /// The first version whose denials state a block, a floor or open reservations as their reason.
     pub(crate) const DENIAL_REASONS: ShardVersion = ShardVersion(6);
+    /// The first version whose budgets of bytes grow beyond 256 MiB. An older node would cut them, or ask for a split.
+    pub(crate) const LARGE_BUDGETS: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(6);
 

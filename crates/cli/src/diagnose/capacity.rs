@@ -2,7 +2,7 @@
 //! together, or their nodes run a release that reports no shares.
 
 use quorate_client::admin::MemoryBudget;
-use quorate_core::{Budget, ShardId};
+use quorate_core::{Budget, ShardId, ShardVersion};
 
 use super::wording::{evictions, group_names};
 use crate::human::{bytes, count};
@@ -25,7 +25,8 @@ pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Pr
         let highest = full.iter().map(|shard| percent(shard)).max()?;
         let up_to = if full.len() == 1 { "" } else { "up to " };
         let evicted = evictions(full.iter().copied());
-        let remedy = remedy(budget, full.iter().any(|shard| is_at_cap(shard, budget)));
+        let cap = cap(status, budget);
+        let remedy = remedy(budget, cap, full.iter().any(|shard| is_at_cap(shard, budget, cap)));
         Some(Problem::new(
             "shard_nearly_full",
             format!("{}: {up_to}{highest} % of {resource} used{evicted}", group_names(&full)),
@@ -38,24 +39,25 @@ pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Pr
 }
 
 /// Returns the most of `budget` that one shard can hold, however much memory its nodes have.
-pub(super) fn cap(budget: MemoryBudget) -> u64 {
+pub(super) fn cap(status: &StatusView, budget: MemoryBudget) -> u64 {
+    let version = ShardVersion::for_cluster(status.cluster_version);
     match budget {
-        MemoryBudget::Keys => Budget::Keys.cap(),
-        MemoryBudget::Bytes => Budget::LogBytes.cap(),
-        MemoryBudget::IdempotencyKeys => Budget::IdempotencyKeys.cap(),
-        MemoryBudget::Handles => Budget::Handles.cap(),
+        MemoryBudget::Keys => Budget::Keys.cap_at(version),
+        MemoryBudget::Bytes => Budget::LogBytes.cap_at(version),
+        MemoryBudget::IdempotencyKeys => Budget::IdempotencyKeys.cap_at(version),
+        MemoryBudget::Handles => Budget::Handles.cap_at(version),
         _ => u64::MAX,
     }
 }
 
 /// Returns whether `shard` reports that `budget` has reached its [`cap`].
-pub(super) fn is_at_cap(shard: &ShardView, budget: MemoryBudget) -> bool {
+pub(super) fn is_at_cap(shard: &ShardView, budget: MemoryBudget, cap: u64) -> bool {
     let mut reports = shard.replicas.iter().flat_map(|replica| &replica.budgets);
-    reports.any(|status| status.budget == budget && status.bound >= cap(budget))
+    reports.any(|status| status.budget == budget && status.bound >= cap)
 }
 
 /// Returns the ways to get more of `budget`, or to need less.
-pub(super) fn remedy(budget: MemoryBudget, is_at_cap: bool) -> String {
+pub(super) fn remedy(budget: MemoryBudget, cap: u64, is_at_cap: bool) -> String {
     let raise = "raise `memory.state_bytes` on all nodes";
     let need_less = match budget {
         MemoryBudget::Keys => "use shorter windows or faster refills so that keys expire sooner",
@@ -69,7 +71,7 @@ pub(super) fn remedy(budget: MemoryBudget, is_at_cap: bool) -> String {
         MemoryBudget::Handles => "ask for fewer handles, or for ones that expire sooner",
         _ => return raise.to_owned(),
     };
-    let most = if budget == MemoryBudget::Keys { format!("{} keys", count(cap(budget))) } else { bytes(cap(budget)) };
+    let most = if budget == MemoryBudget::Keys { format!("{} keys", count(cap)) } else { bytes(cap) };
     if is_at_cap {
         format!(
             "add shards (`quorate cluster reshard`), or {need_less}; a shard holds at most {most} on any machine, and \

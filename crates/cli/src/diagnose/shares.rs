@@ -108,10 +108,11 @@ fn describe(status: &StatusView, entry: &MemoryPressure) -> Problem {
         ),
     };
     let mut affected = status.shards.iter().filter(|shard| shards.contains(&shard.id));
+    let cap = cap(status, entry.budget);
     // Below cluster version 5, only the owner's share shows that the cap is reached.
-    let is_capped =
-        entry.most >= Budget::one_owner(cap(entry.budget)) || affected.any(|shard| is_at_cap(shard, entry.budget));
-    let what_to_do = format!("if this is {suspect}, stop the caller; otherwise {}", remedy(entry.budget, is_capped));
+    let is_capped = entry.most >= Budget::one_owner(cap) || affected.any(|shard| is_at_cap(shard, entry.budget, cap));
+    let what_to_do =
+        format!("if this is {suspect}, stop the caller; otherwise {}", remedy(entry.budget, cap, is_capped));
     let share = ShareView { policy, principal, budget: entry.budget.as_str(), shards };
     Problem { share: Some(share), ..Problem::new(code, problem, what_to_do) }
 }

@@ -106,9 +106,9 @@ impl Loads {
 }
 
 impl Bottleneck {
-    fn of(shards: &[ShardStatus]) -> Bottleneck {
+    fn of(shards: &[ShardStatus], version: ShardVersion) -> Bottleneck {
         let mut budgets = shards.iter().flat_map(|shard| reports(shard, MemoryBudget::IdempotencyKeys));
-        match budgets.all(|status| status.ceiling >= Budget::IdempotencyKeys.cap()) {
+        match budgets.all(|status| status.ceiling >= Budget::IdempotencyKeys.cap_at(version)) {
             true => Bottleneck::Shards,
             false => Bottleneck::Memory,
         }
@@ -155,7 +155,7 @@ impl From<&ClusterStatus> for CapacityView {
         } else if let Some(shard) = shards.iter().find(|shard| reports(shard, MemoryBudget::Keys).next().is_none()) {
             format!("no replica of shard {} reports its memory; retry once the shard is serving", shard.id.0)
         } else {
-            let limited_by = Bottleneck::of(shards);
+            let limited_by = Bottleneck::of(shards, ShardVersion::for_cluster(status.cluster_version));
             return CapacityView::Known { sustains: Loads::of(shards), held: Held::of(shards), limited_by };
         };
         CapacityView::Unknown { unknown }
@@ -221,7 +221,22 @@ mod tests {
     }
 
     #[test]
-    fn one_gibibyte_sustains_the_documented_loads() {
+    fn version_6_sustains_the_documented_loads_up_to_its_cap() {
+        let cases = [((800 << 20) / 3, 13_508, Bottleneck::Memory), (1536 << 20, 77_807, Bottleneck::Shards)];
+        for (ceiling, rate, bottleneck) in cases {
+            let mut status = cluster();
+            for replica in status.shards.iter_mut().flat_map(|shard| &mut shard.replicas) {
+                replica.budgets[2].ceiling = ceiling;
+            }
+            let CapacityView::Known { sustains, limited_by, .. } = view(status, 6).capacity else {
+                panic!("all nodes report")
+            };
+            assert_eq!((sustains.request_ids_per_second, limited_by), (rate, bottleneck));
+        }
+    }
+
+    #[test]
+    fn one_gibibyte_reaches_the_cap_of_version_5() {
         let view = view(cluster(), 5);
         let capacity = json!({
             "sustains": {

@@ -175,6 +175,16 @@ impl Disk {
         result.await
     }
 
+    /// Drops `state` as a job. The serving thread would stall on a large state, and the allocator would keep the freed
+    /// memory for that thread, where the next job that loads a snapshot cannot use it.
+    pub(crate) async fn discard(&self, state: impl Send + 'static) -> io::Result<()> {
+        let dropped = self.run(move |_| {
+            drop(state);
+            Ok(())
+        });
+        dropped.await
+    }
+
     /// Like [`run`](Self::run), but at low CPU priority. Use it for long jobs that are not urgent, such as writing a
     /// snapshot.
     pub async fn run_in_background<T: Send + 'static>(

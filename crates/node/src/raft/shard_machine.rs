@@ -28,6 +28,7 @@ use super::children::{Children, Releases, Seed};
 use super::snapshots::{SnapshotFiles, SnapshotHandle, current_snapshot};
 use super::types::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::caps;
+use crate::disk::Disk;
 use crate::metrics::ShardMetrics;
 use crate::mutex::locked;
 
@@ -65,6 +66,15 @@ impl SharedShard {
     /// Locks the current state. Hold the guard only briefly, and never across an await.
     pub fn lock(&self) -> MutexGuard<'_, Replicated> {
         locked(&self.0)
+    }
+
+    /// Outlives all other clones, so that none of them frees the state on the serving thread. Call it once per state.
+    pub(crate) async fn discard_when_unused(self, disk: Disk) {
+        while Arc::strong_count(&self.0) > 1 {
+            tokio::time::sleep(caps::STOPPED_STATE_POLL_INTERVAL).await;
+        }
+        // A job that fails drops the state too.
+        let _ = disk.discard(self).await;
     }
 }
 
@@ -250,12 +260,14 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
         Strm: Stream<Item = Result<EntryResponder<TypeConfig>, io::Error>> + Unpin + OptionalSend,
     {
         let mut run = 0;
+        let mut run_bytes = 0;
         while let Some(entry) = entries.next().await {
             let (entry, responder) = entry?;
             let answer = match entry.payload {
                 EntryPayload::Blank => self.skip_entry(entry.log_id),
                 EntryPayload::Normal(proposal) => {
                     let id = entry.log_id;
+                    run_bytes += proposal.0.len();
                     Applied::Shard(self.apply_entry(id, &proposal.0, responder.is_some()).map_err(|error| {
                         let problem = format!("the committed batch {id} cannot be applied: {error}");
                         io::Error::new(io::ErrorKind::InvalidData, problem)
@@ -271,7 +283,8 @@ impl RaftStateMachine<TypeConfig> for ShardMachine {
                 responder.send(answer);
             }
             run += 1;
-            if run % caps::APPLY_YIELD_ENTRIES == 0 {
+            if run % caps::APPLY_YIELD_ENTRIES == 0 || run_bytes >= caps::APPLY_YIELD_BYTES {
+                run_bytes = 0;
                 tokio::task::yield_now().await;
             }
         }
@@ -353,6 +366,18 @@ mod tests {
 
     async fn open(supported: ShardVersion, files: SnapshotFiles) -> io::Result<ShardMachine> {
         ShardMachine::open_supporting(supported, ShardId(1), HashRange::WHOLE, files, Arc::default()).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn stopped_state_is_freed_after_its_last_user_and_not_by_it() {
+        let user = SharedShard::new(Shard::new(ShardId(1), HashRange::WHOLE), None);
+        let state = Arc::downgrade(&user.0);
+        let mut discard = std::pin::pin!(user.clone().discard_when_unused(MemoryDisk::new(1).mount().unwrap()));
+        assert!(tokio::time::timeout(std::time::Duration::from_secs(60), &mut discard).await.is_err());
+        drop(user);
+        assert_eq!(state.strong_count(), 1);
+        discard.await;
+        assert_eq!(state.strong_count(), 0);
     }
 
     #[tokio::test(start_paused = true)]

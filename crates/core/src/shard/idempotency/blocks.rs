@@ -1,14 +1,16 @@
 //! An ordered map of short byte strings, packed into blocks that clones share.
 //!
 //! ```text
-//! block = (key:24  part(value))*        in order of key; the map has a lower bound for each block
+//! block = (key:24  part(value))*        in order of key
+//! chunk = (lower bound ─► block)*       map = (lower bound ─► chunk)*
 //! ```
 //!
 //! A change copies its block only if that is shared. Records come and go at the ends of their order, so a snapshot that is
-//! being written keeps sharing nearly all blocks.
+//! being written keeps sharing nearly all blocks. A clone visits only the chunks, because it is made on the serving thread
+//! and a full budget has half a million blocks.
 
 use std::collections::BTreeMap;
-use std::ops::Range;
+use std::ops::{Bound, Range};
 use std::sync::Arc;
 
 use crate::codec::Reader;
@@ -18,6 +20,8 @@ use crate::varint::put_uint;
 const BLOCK_BYTES: usize = 4096;
 /// The step in which a block's capacity follows its length.
 const GROWTH_BYTES: usize = 256;
+/// The number of blocks above which a chunk is halved. Unit tests reach several chunks with few blocks.
+const CHUNK_BLOCKS: usize = if cfg!(test) { 3 } else { 512 };
 
 pub(super) type BlockKey = [u8; 24];
 
@@ -29,9 +33,13 @@ fn rank(key: &BlockKey) -> Rank {
     std::array::from_fn(|at| u64::from_be_bytes(key.as_chunks().0[at]))
 }
 
-/// Invariant: no block is empty, and its keys are from its own bound to below the next block's.
+type Chunk = BTreeMap<Rank, Arc<Vec<u8>>>;
+
+/// Invariants:
+/// - No block is empty, and its keys are from its own bound to below the next block's.
+/// - No chunk is empty, and its bound is that of its first block.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Blocks(BTreeMap<Rank, Arc<Vec<u8>>>);
+pub(super) struct Blocks(BTreeMap<Rank, Arc<Chunk>>);
 
 /// One entry of a block.
 pub(super) struct Entry<'a> {
@@ -59,17 +67,26 @@ fn span_of(block: &[u8], key: &BlockKey) -> Range<usize> {
     }
 }
 
+/// Iterates over the parts that can have keys from `key` on. It searches a second time only if the first part is passed.
+fn parts_from<T>(parts: &BTreeMap<Rank, Arc<T>>, key: Rank) -> impl Iterator<Item = &T> {
+    let later = std::iter::once_with(move || parts.range((Bound::Excluded(key), Bound::Unbounded))).flatten();
+    parts.range(..=key).next_back().into_iter().chain(later).map(|(_, part)| &**part)
+}
+
 impl Blocks {
+    fn blocks(&self) -> impl DoubleEndedIterator<Item = &Arc<Vec<u8>>> {
+        self.0.values().flat_map(|chunk| chunk.values())
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = Entry<'_>> {
-        self.0.values().flat_map(|block| entries(block))
+        self.blocks().flat_map(|block| entries(block))
     }
 
     /// Iterates over the entries whose keys are at least `key`.
     pub(super) fn from(&self, key: BlockKey) -> impl Iterator<Item = Entry<'_>> {
         let key = rank(&key);
-        let bound = self.0.range(..=key).next_back().map_or(key, |(bound, _)| *bound);
-        let blocks = self.0.range(bound..);
-        blocks.flat_map(|(_, block)| entries(block)).skip_while(move |entry| rank(&entry.key) < key)
+        let blocks = parts_from(&self.0, key).flat_map(move |chunk| parts_from(chunk, key));
+        blocks.flat_map(|block| entries(block)).skip_while(move |entry| rank(&entry.key) < key)
     }
 
     /// Returns the first entry whose key is at least `key`.
@@ -78,42 +95,62 @@ impl Blocks {
     }
 
     pub(super) fn first_key(&self) -> Option<BlockKey> {
-        self.0.first_key_value()?.1.first_chunk().copied()
+        self.blocks().next()?.first_chunk().copied()
     }
 
     pub(super) fn last_key(&self) -> Option<BlockKey> {
-        Some(entries(self.0.last_key_value()?.1).last()?.key)
+        Some(entries(self.blocks().next_back()?).last()?.key)
     }
 
     /// Sets the value of `key`, or removes it.
     pub(super) fn set(&mut self, key: &BlockKey, value: Option<&[u8]>) {
-        let Some((&bound, block)) = self.0.range_mut(..=rank(key)).next_back() else {
+        let Some((&bound, chunk)) = self.0.range_mut(..=rank(key)).next_back() else {
             // The first block takes the keys below all bounds.
-            let first = self.0.pop_first().map(|(_, block)| block).unwrap_or_default();
+            let mut first = self.0.pop_first().map(|(_, chunk)| chunk).unwrap_or_default();
+            let chunk = Arc::make_mut(&mut first);
+            let block = chunk.pop_first().map(|(_, block)| block).unwrap_or_default();
+            chunk.insert(Rank::default(), block);
             self.0.insert(Rank::default(), first);
             return self.set(key, value);
         };
-        let block = Arc::make_mut(block);
-        let span = span_of(block, key);
-        block.drain(span.clone());
-        if let Some(value) = value {
-            let end = block.len();
-            // The value's length takes at most three bytes.
-            block.reserve_exact((end + key.len() + 3 + value.len()).next_multiple_of(GROWTH_BYTES) - end);
-            block.extend_from_slice(key);
-            put_uint(block, value.len() as u64);
-            block.extend_from_slice(value);
-            block[span.start..].rotate_left(end - span.start);
+        let chunk = Arc::make_mut(chunk);
+        set_in_chunk(chunk, key, value);
+        let first = chunk.keys().next().copied();
+        if chunk.len() > CHUNK_BLOCKS {
+            let middle = *chunk.keys().nth(chunk.len() / 2).expect("the chunk is not empty");
+            let upper = chunk.split_off(&middle);
+            self.0.insert(middle, Arc::new(upper));
+        } else if first != Some(bound) {
+            // The chunk has lost its first block, and stays only if it has another.
+            let chunk = self.0.remove(&bound);
+            self.0.extend(first.zip(chunk));
         }
-        let upper = halve_if_large(block);
-        if block.is_empty() {
-            self.0.remove(&bound);
-        } else if block.capacity() - block.len() > GROWTH_BYTES {
-            // The allocator would answer `shrink_to_fit` with the same memory.
-            *block = block.clone();
-        }
-        self.0.extend(upper);
     }
+}
+
+/// Sets or removes a key that is not below the bound of `chunk`.
+fn set_in_chunk(chunk: &mut Chunk, key: &BlockKey, value: Option<&[u8]>) {
+    let (&bound, block) = chunk.range_mut(..=rank(key)).next_back().expect("a chunk has a block at its bound");
+    let block = Arc::make_mut(block);
+    let span = span_of(block, key);
+    block.drain(span.clone());
+    if let Some(value) = value {
+        let end = block.len();
+        // The value's length takes at most three bytes.
+        block.reserve_exact((end + key.len() + 3 + value.len()).next_multiple_of(GROWTH_BYTES) - end);
+        block.extend_from_slice(key);
+        put_uint(block, value.len() as u64);
+        block.extend_from_slice(value);
+        block[span.start..].rotate_left(end - span.start);
+    }
+    let upper = halve_if_large(block);
+    if block.is_empty() {
+        chunk.remove(&bound);
+    } else if block.capacity() - block.len() > GROWTH_BYTES {
+        // The allocator would answer `shrink_to_fit` with the same memory.
+        *block = block.clone();
+    }
+    chunk.extend(upper);
 }
 
 /// Removes the upper half of a block that has grown too large, and returns it with its bound.
@@ -130,6 +167,24 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn change_copies_one_chunk_and_removals_leave_none() {
+        let mut blocks = Blocks::default();
+        for byte in 0..20 {
+            blocks.set(&[byte; 24], Some(&[0; 3000]));
+        }
+        let clone = blocks.clone();
+        assert_eq!((blocks.0.len(), blocks.blocks().count()), (10, 20));
+        blocks.set(&[7; 24], Some(&[1]));
+        assert_eq!(blocks.0.values().filter(|chunk| Arc::strong_count(chunk) == 1).count(), 1);
+        for (removed, byte) in (1..).zip((0..20).map(|step| step * 7 % 20)) {
+            blocks.set(&[byte; 24], None);
+            assert_eq!(blocks.from([0; 24]).count(), 20 - removed);
+            assert!(blocks.0.iter().all(|(bound, chunk)| chunk.keys().next() == Some(bound)));
+        }
+        assert_eq!((blocks.0.len(), clone.iter().count()), (0, 20));
+    }
 
     proptest! {
         #[test]
@@ -150,8 +205,8 @@ mod tests {
                 prop_assert_eq!(blocks.first_key(), model.keys().next().copied());
                 prop_assert_eq!(blocks.last_key(), model.keys().next_back().copied());
             }
-            prop_assert!(blocks.0.values().all(|block| block.len() <= BLOCK_BYTES));
-            prop_assert!(blocks.0.values().all(|block| block.capacity() <= block.len() + GROWTH_BYTES));
+            prop_assert!(blocks.blocks().all(|block| block.len() <= BLOCK_BYTES));
+            prop_assert!(blocks.blocks().all(|block| block.capacity() <= block.len() + GROWTH_BYTES));
             prop_assert!(blocks.iter().map(|entry| (entry.key, entry.value.to_vec())).eq(model));
         }
     }

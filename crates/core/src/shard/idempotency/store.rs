@@ -49,11 +49,31 @@ pub struct IdempotencyUsage {
     pub handle_bytes: u64,
 }
 
+/// The numbers of the records that have snapshot sections of their own, so that an empty section takes no scan.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+struct SectionCounts {
+    not_compact: usize,
+    corrections: usize,
+}
+
+impl SectionCounts {
+    fn add(&mut self, record: &Record) {
+        self.not_compact += usize::from(!record.is_compact);
+        self.corrections += usize::from(!record.charged.is_empty());
+    }
+
+    fn remove(&mut self, record: &Record) {
+        self.not_compact -= usize::from(!record.is_compact);
+        self.corrections -= usize::from(!record.charged.is_empty());
+    }
+}
+
 /// The idempotency records of a shard.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Records {
     pools: [RecordPool; 2],
     sum: Sum,
+    counts: SectionCounts,
     /// The position in each pool of the sweep that drops the other side's records after a split.
     pub(crate) cursors: [Option<Cursor>; 2],
     /// An estimate of each pool's bytes that the other side of a split shares. Not replicated state.
@@ -68,6 +88,7 @@ impl Records {
         Records {
             pools: self.pools.each_ref().map(RecordPool::fork),
             sum: self.sum,
+            counts: self.counts,
             cursors: self.cursors,
             ..Records::default()
         }
@@ -137,11 +158,15 @@ impl Records {
         sum
     }
 
-    /// Returns whether the records in memory match their digest.
+    /// Returns whether the records in memory match their digest and their counts.
     pub(crate) fn is_intact(&self) -> bool {
         let mut sum = Sum::default();
-        self.iter().for_each(|record| sum.add(record.hash()));
-        sum == self.sum
+        let mut counts = SectionCounts::default();
+        for record in self.iter() {
+            sum.add(record.hash());
+            counts.add(&record);
+        }
+        sum == self.sum && counts == self.counts
     }
 
     /// Checks each pool's index and totals against the records.
@@ -164,10 +189,16 @@ impl Records {
         self.pools.iter().flat_map(RecordPool::iter)
     }
 
-    /// Iterates over the records that `select` accepts, in the order of the snapshot formats 3 and 4.
+    /// Like [`iter`](Self::iter), for the corrections that list what stays charged.
+    pub(crate) fn corrections(&self) -> impl Iterator<Item = Record> {
+        self.iter().filter(|record| !record.charged.is_empty()).take(self.counts.corrections)
+    }
+
+    /// Iterates over the non-compact records that `select` accepts, in the order of the snapshot formats 3 and 4.
     pub(crate) fn by_id(&self, select: impl Fn(&Record) -> bool) -> impl Iterator<Item = Record> {
+        let records = self.iter().filter(|record| !record.is_compact).take(self.counts.not_compact);
         let mut selected: Vec<_> =
-            self.iter().filter(select).map(|record| (record.id, record.until, record.pool)).collect();
+            records.filter(select).map(|record| (record.id, record.until, record.pool)).collect();
         selected.sort_unstable_by_key(|(id, ..)| u128::from_le_bytes(*id).rotate_left(64));
         selected.into_iter().filter_map(|(id, until, pool)| self.pools[pool as usize].get_expiring(until, id))
     }
@@ -186,12 +217,14 @@ impl Records {
         let replaced = self.find(record.id).inspect(|old| self.remove(old));
         self.pools[record.pool as usize].insert(record);
         self.sum.add(record.hash());
+        self.counts.add(record);
         replaced.is_some()
     }
 
     fn remove(&mut self, record: &Record) {
         self.pools[record.pool as usize].remove(record);
         self.sum.remove(record.hash());
+        self.counts.remove(record);
     }
 
     /// Iterates over the owners that have records in `pool`.

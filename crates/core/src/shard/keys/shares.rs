@@ -56,8 +56,15 @@ impl Budget {
     /// Returns the most that one shard may hold, however much memory its nodes have.
     #[doc(hidden)]
     pub fn cap(self) -> u64 {
+        self.cap_at(ShardVersion::NEWEST)
+    }
+
+    /// Like [`cap`](Self::cap), for a shard at `version`.
+    #[doc(hidden)]
+    pub fn cap_at(self, version: ShardVersion) -> u64 {
         match self {
             Budget::Keys => caps::KEYS,
+            _ if version >= ShardVersion::LARGE_BUDGETS => caps::BUDGET_BYTES,
             Budget::LogBytes => caps::LOG_BYTES,
             Budget::IdempotencyKeys | Budget::Handles => caps::SESSION_BYTES,
         }

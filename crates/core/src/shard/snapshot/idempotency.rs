@@ -23,11 +23,11 @@ pub(super) fn write(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<(
                        rebuild this replica from the others";
         return Err(io::Error::new(io::ErrorKind::InvalidData, message));
     }
-    write_section(blocks, IDEMPOTENCY, shard.records.by_id(|record| !record.is_compact && record.owner.is_none()))
+    write_section(blocks, IDEMPOTENCY, shard.records.by_id(|record| record.owner.is_none()))
 }
 
 pub(super) fn write_owned(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    write_section(blocks, OWNED_RECORDS, shard.records.by_id(|record| !record.is_compact && record.owner.is_some()))
+    write_section(blocks, OWNED_RECORDS, shard.records.by_id(|record| record.owner.is_some()))
 }
 
 pub(super) fn write_compact(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
@@ -57,7 +57,7 @@ pub(super) fn write_compact(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::
 }
 
 pub(super) fn write_corrections(blocks: &mut BlockWriter<'_>, shard: &Shard) -> io::Result<()> {
-    write_section(blocks, CORRECTIONS, shard.records.iter().filter(|record| !record.charged.is_empty()))
+    write_section(blocks, CORRECTIONS, shard.records.corrections())
 }
 
 fn write_section(blocks: &mut BlockWriter<'_>, section: u32, records: impl Iterator<Item = Record>) -> io::Result<()> {

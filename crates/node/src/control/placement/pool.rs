@@ -18,7 +18,7 @@
 
 use std::collections::BTreeMap;
 
-use quorate_core::{Bounds, Budget, NodeId, Resize, ShardId};
+use quorate_core::{Bounds, Budget, NodeId, Resize, ShardId, ShardVersion};
 use quorate_proto::v1;
 
 use super::{CrashBackoff, Planner};
@@ -108,10 +108,11 @@ impl Demand {
         Demand { exempt, held, need, bound, base, minimum, weight, excess, ..Demand::default() }
     }
 
-    /// Compares the base with the entitlement, in a shard with `keys` keys that can evict `evictable` of `budget`.
-    fn with_eviction(self, budget: Budget, evictable: u64, keys: u64) -> Demand {
+    /// Compares the base with the entitlement, in a shard with `keys` keys that can evict `evictable` of `budget`, and
+    /// hold `cap` of it.
+    fn with_eviction(self, budget: Budget, evictable: u64, keys: u64, cap: u64) -> Demand {
         let evictable = evictable * unit(budget);
-        let cap = (budget.cap() * unit(budget)).saturating_sub(self.exempt);
+        let cap = (cap * unit(budget)).saturating_sub(self.exempt);
         let entitlement = self.need.saturating_sub(Budget::bound_for(evictable)) + self.minimum;
         let step = scale(evictable, PLANNED_SAMPLE_KEYS, keys.max(PLANNED_SAMPLE_KEYS));
         let shortfall = entitlement.min(cap).saturating_sub(self.base);
@@ -183,6 +184,11 @@ fn unit(budget: Budget) -> u64 {
     if budget == Budget::Keys { KEY_BYTES } else { 1 }
 }
 
+/// Returns the most of `budget` that one shard of this cluster may hold.
+fn cap(state: &ControlState, budget: Budget) -> u64 {
+    budget.cap_at(ShardVersion::for_cluster(state.cluster_version))
+}
+
 fn pool_bytes(state_bytes: u64) -> u64 {
     state_bytes - state_bytes / SESSION_PARTS
 }
@@ -212,13 +218,13 @@ pub(crate) fn add_ceilings(state: &ControlState, node: NodeId, state_bytes: u64,
         let share = scale(state_bytes, weight, whole.max(weight));
         let most = pool_bytes(share) - 3 * (share / MINIMUM_PARTS);
         for (budget, status) in Budget::ALL.into_iter().zip(&mut replica.budgets) {
-            status.ceiling = ((most + record_floor(budget, share)) / unit(budget)).min(budget.cap());
+            status.ceiling = ((most + record_floor(budget, share)) / unit(budget)).min(cap(state, budget));
         }
     }
 }
 
 /// Returns the demands of a shard whose even share of the memory is `share`.
-fn demands_of(report: &v1::ReplicaStatus, share: u64, eviction: Eviction) -> [Demand; 4] {
+fn demands_of(state: &ControlState, report: &v1::ReplicaStatus, share: u64, eviction: Eviction) -> [Demand; 4] {
     Budget::ALL.map(|budget| {
         let status = &report.budgets[budget as usize];
         let demand = Demand::new(budget, status, share);
@@ -226,7 +232,7 @@ fn demands_of(report: &v1::ReplicaStatus, share: u64, eviction: Eviction) -> [De
         if eviction == Eviction::Skipped || report.bounds_generation == 0 {
             return demand;
         }
-        demand.with_eviction(budget, status.evictable, report.keys)
+        demand.with_eviction(budget, status.evictable, report.keys, cap(state, budget))
     })
 }
 
@@ -251,7 +257,7 @@ pub(crate) fn next(
         let shares = shard.holders().filter_map(|node| sizes.get(&node));
         let share = shares.map(|(bytes, whole)| scale(*bytes, shard.weight(), *whole)).min().unwrap_or_default();
         let report = planner.budgets_of(shard);
-        let demands = report.map(|report| demands_of(report, share, eviction));
+        let demands = report.map(|report| demands_of(state, report, share, eviction));
         // Only a leader can change bounds, and the child of a pending split reports none.
         let can_change = planner.leader(shard.id).is_some() && !state.splits.is_splitting(shard.id);
         for node in shard.holders() {
@@ -280,7 +286,7 @@ pub(crate) fn next(
         let bounds = Budget::ALL.map(|budget| {
             let demand = &demands[budget as usize];
             let offer = own_pools().map(|pool| pool.offer(demand)).min().unwrap_or(demand.bound);
-            let bytes = (demand.exempt + offer).min(budget.cap() * unit(budget));
+            let bytes = (demand.exempt + offer).min(cap(state, budget) * unit(budget));
             let target = bytes.saturating_sub(demand.exempt);
             // Only a bound at the cap leads to a split.
             let reaches_cap = target < offer && demand.bound < target && 2 * demand.need > target;
@@ -319,9 +325,9 @@ impl Planner<'_> {
         let whole = weight_on(self.state, node);
         let reported = reports.iter().map(|(weight, _)| weight).sum();
         let fits = |bytes| {
-            let demands = reports
-                .iter()
-                .flat_map(|(weight, report)| demands_of(report, scale(bytes, *weight, whole), Eviction::Skipped));
+            let demands = reports.iter().flat_map(|(weight, report)| {
+                demands_of(self.state, report, scale(bytes, *weight, whole), Eviction::Skipped)
+            });
             demands.map(|demand| demand.bound + demand.excess).sum::<u64>() <= scale(pool_bytes(bytes), reported, whole)
         };
         // The part of the bounds that is outside the pool depends on the memory, so this takes a binary search.

@@ -18,7 +18,7 @@ pub(super) struct Shared {
     /// Ensures that only one file is written at a time.
     pub(super) writing: tokio::sync::Mutex<()>,
     /// True once the files are closed, after which no file is created or renamed. Disk jobs hold this lock while they
-    /// create, rename or remove the temporary file.
+    /// create, rename or remove the temporary file, and while they look for the newest snapshot's name.
     pub(super) closed: Mutex<bool>,
     /// The file that was most recently verified in full. Cleared when a read fails.
     pub(super) verified: Mutex<Option<VerifiedFile>>,
@@ -93,14 +93,9 @@ impl SnapshotHandle {
         read.inspect_err(|_| self.forget_verification())
     }
 
-    /// Drops the `state` that this snapshot has replaced, as a disk job. The serving thread would stall on a large state,
-    /// and the allocator would keep the freed memory for that thread, where the next [read](Self::read) cannot use it.
+    /// Drops the `state` that this snapshot has replaced, off the serving thread.
     pub(in crate::raft) async fn drop_replaced(&self, state: impl Send + 'static) -> io::Result<()> {
-        let dropped = self.disk.run(move |_| {
-            drop(state);
-            Ok(())
-        });
-        dropped.await
+        self.disk.discard(state).await
     }
 
     /// Forgets the cached verification after a failed read, so that the file is verified in full before its next use.

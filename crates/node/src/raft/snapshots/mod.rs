@@ -125,7 +125,11 @@ impl SnapshotFiles {
                     }
                     tokio::time::sleep(caps::DISK_CHECK_INTERVAL).await;
                 }
-                done => return done,
+                done => {
+                    // `write` holds the last copy of all that has changed meanwhile. A job that fails drops it too.
+                    let _ = self.disk.discard(write).await;
+                    return done;
+                }
             }
         }
     }
@@ -330,8 +334,12 @@ impl SnapshotFiles {
     }
 
     fn find_latest(&self, files: &dyn Files) -> io::Result<Option<SnapshotHandle>> {
+        // Under this lock, a new file and its verification appear together.
+        let held = locked(&self.shared.closed);
         let verified = locked(&self.shared.verified).clone();
-        for name in self.names(files)?.into_iter().rev() {
+        let names = self.names(files)?;
+        drop(held);
+        for name in names.into_iter().rev() {
             match self.open(files, &name, verified.as_ref()) {
                 Ok(handle) => {
                     locked(&self.shared.relied_on).get_or_insert(name);
@@ -352,7 +360,11 @@ impl SnapshotFiles {
         let file_len = file.len()?;
         let info = match verified.filter(|verified| verified.name == name && verified.file_len == file_len) {
             Some(verified) => verified.clone(),
-            None => self.verify(&*file, name, file_len)?,
+            None => {
+                let verified = self.verify(&*file, name, file_len)?;
+                *locked(&self.shared.verified) = Some(verified.clone());
+                verified
+            }
         };
         Ok(SnapshotHandle { disk: self.disk.clone(), file: Some(file), info, shared: Arc::clone(&self.shared) })
     }
@@ -366,9 +378,7 @@ impl SnapshotFiles {
             )));
         }
         let len = io::copy(&mut BlockReader::new(file, header_len), &mut io::sink())?;
-        let verified = VerifiedFile { name: name.to_owned(), file_len, meta: header.meta, header_len, len };
-        *locked(&self.shared.verified) = Some(verified.clone());
-        Ok(verified)
+        Ok(VerifiedFile { name: name.to_owned(), file_len, meta: header.meta, header_len, len })
     }
 
     /// Renames the temporary file to its final name. Then removes the oldest snapshots, and any invalid files whose
@@ -377,11 +387,15 @@ impl SnapshotFiles {
         let this = self.clone();
         let publish = move |files: &dyn Files| {
             let name = this.name(&meta);
+            // Verify before the rename, or a lookup in between would read the whole file while its group waits.
+            let verified = files.open(&this.temp_path()).and_then(|file| this.verify(&*file, &name, file.len()?));
             let held = this.lock_names()?;
+            let verified = verified?;
             files.rename(&this.temp_path(), &format!("{DIR}/{name}"))?;
             files.sync_dir(DIR)?;
+            *locked(&this.shared.verified) = Some(verified.clone());
             drop(held);
-            let handle = this.open(files, &name, None)?;
+            let handle = this.open(files, &name, Some(&verified))?;
             *locked(&this.shared.relied_on) = Some(name.clone());
             let is_invalid_newer =
                 |other: &String| *other > name && this.open(files, other, None).is_err_and(|e| is_corruption(&e));

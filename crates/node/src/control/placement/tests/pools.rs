@@ -116,8 +116,12 @@ fn any_budget_grows_past_half_of_the_pool_and_leaves_the_others_their_minimum() 
 }
 
 #[test]
-fn gibibyte_lets_the_records_of_three_shards_reach_their_cap() {
-    assert_eq!(Pooled::new(1024 * MIB).flood(Budget::IdempotencyKeys, 3), 3 * (256 * MIB * 8 / 9));
+fn records_of_three_shards_reach_the_cap_of_the_cluster_version() {
+    for (version, state_mib, cap_mib) in [(5, 1024, 256), (6, 6144, 1536)] {
+        let mut pooled = Pooled::new(state_mib * MIB);
+        pooled.cluster.state.cluster_version = version;
+        assert_eq!(pooled.flood(Budget::IdempotencyKeys, 3), 3 * (cap_mib * MIB * 8 / 9));
+    }
 }
 
 #[test]

@@ -126,10 +126,11 @@ async fn later_round_of_a_check_is_committed_although_the_memory_fills() {
 }
 
 /// Returns the calls per second that 1 GiB of `memory.state_bytes` sustains for one principal, if each call's records
-/// last `seconds`. Fills a cluster with 1/1024 of the bounds that the three default shards can reach.
+/// last `seconds`. Fills a cluster with 1/1024 of the bounds that the three default shards can reach at version 5.
 async fn sustained_rate(seconds: u64, call: impl AsyncFn(&MemoryCluster, String) -> Result<(), Status>) -> u64 {
     let cluster = MemoryCluster::new();
-    cluster.set_bounds(Bounds { session_bytes: 3 * Budget::Handles.cap() / 2 / 1024, ..Bounds::default() });
+    let cap = Budget::Handles.cap_at(quorate_core::ShardVersion::REQUEST_IDS);
+    cluster.set_bounds(Bounds { session_bytes: 3 * cap / 2 / 1024, ..Bounds::default() });
     cluster.age(1 << 32);
     let mut calls = 0_u64;
     loop {
