@@ -7,6 +7,11 @@
 //!
 //! Both sides of a split share their memory at first, and copy it as they change. So the measurement continues after
 //! the call, until the work that the split causes is done.
+//!
+//! With `--request-ids`, [`full_shard`] runs instead.
+
+mod full_shard;
+mod records;
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -46,6 +51,15 @@ pub(crate) struct Args {
     /// Number of keys in the shard that is split
     #[arg(long, default_value_t = 5_000_000, value_parser = clap::value_parser!(u64).range(1..=MAX_KEYS))]
     keys: u64,
+    /// Fill the shard with request IDs instead, then measure a snapshot, a move and a split
+    #[arg(long, conflicts_with_all = ["keys", "settle"])]
+    request_ids: bool,
+    /// MiB of request IDs [default: all that one principal may hold]
+    #[arg(long, requires = "request_ids", value_parser = clap::value_parser!(u64).range(1..=1 << 20))]
+    mib: Option<u64>,
+    /// With --request-ids, the maximum seconds of each phase. A fill that takes longer ends early
+    #[arg(long, default_value_t = 240, value_parser = clap::value_parser!(u64).range(1..=3600))]
+    phase_timeout: u64,
     /// Checks per second across all callers
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
@@ -104,6 +118,9 @@ impl Memory {
 
 pub(crate) fn run(args: &Args) -> Result<(), String> {
     let quorated = crate::quorated(args.quorated.as_deref())?;
+    if args.request_ids {
+        return crate::on_one_thread(Box::pin(full_shard::run(args, &quorated)));
+    }
     crate::on_one_thread(async {
         let mut servers = Servers::under(&args.disk.clone().unwrap_or_else(std::env::temp_dir))?;
         // Twice the need, so that no policy reaches its share.
