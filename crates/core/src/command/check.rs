@@ -142,8 +142,9 @@ impl ShardCommand {
     }
 
     /// Returns the command as a check or peek that a leader can answer before its commit, if it is one.
+    #[doc(hidden)]
     #[inline]
-    pub(crate) fn early_check(&self) -> Option<CheckCommand<'_>> {
+    pub fn early_check(&self) -> Option<CheckCommand<'_>> {
         self.as_check().filter(CheckCommand::can_be_early)
     }
 
@@ -157,6 +158,12 @@ impl ShardCommand {
 }
 
 impl<'a> CheckCommand<'a> {
+    /// Returns a check or peek without options.
+    #[inline]
+    pub(crate) fn plain(check: &'a Check) -> Self {
+        CheckCommand { check, kind: CheckKind::Check, options: StoredOptions::None }
+    }
+
     #[inline]
     pub fn check(&self) -> &'a Check {
         self.check
@@ -168,7 +175,7 @@ impl<'a> CheckCommand<'a> {
     }
 
     #[inline]
-    pub(crate) fn has_options(&self) -> bool {
+    pub fn has_options(&self) -> bool {
         !matches!(self.options, StoredOptions::None)
     }
 
@@ -208,7 +215,7 @@ impl<'a> CheckCommand<'a> {
     }
 
     #[inline]
-    fn can_be_early(&self) -> bool {
+    pub(crate) fn can_be_early(&self) -> bool {
         let has_windows = match self.options {
             StoredOptions::None => false,
             StoredOptions::Columns { windows, .. } => !windows.is_empty(),

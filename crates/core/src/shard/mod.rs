@@ -65,7 +65,7 @@ use crate::caps;
 use crate::codec::fields::put_bounds;
 use crate::codec::options::put_all_options;
 use crate::codec::policy::put_defs;
-use crate::command::{Bounds, Check, FrameId};
+use crate::command::{Bounds, Check, CheckCommand, FrameId};
 use crate::digest::{Digest, Hash, Part, Sum};
 use crate::ids::{PolicyVersion, ShardId};
 use crate::lag::TimeLag;
@@ -316,11 +316,32 @@ impl Shard {
         check: &Check,
         pending: u64,
     ) -> Option<Decision> {
+        self.deny_command_from_state(stamp, frame, CheckCommand::plain(check), pending)
+    }
+
+    /// Like [`deny_from_state`](Self::deny_from_state), with the command's limits and floors. A key stores neither, so
+    /// a check in flight with other ones can only add usage. Returns `None` for a reservation, a lease and a check with
+    /// a caller's window.
+    #[doc(hidden)]
+    pub fn deny_command_from_state(
+        &self,
+        stamp: Stamp,
+        frame: Option<FrameId>,
+        command: CheckCommand<'_>,
+        pending: u64,
+    ) -> Option<Decision> {
+        if !command.can_be_early() || command.min_version() > self.version() {
+            return None;
+        }
+        let check = command.check();
         let stamp = self.time_at(stamp);
         if self.keys.may_evict(pending) || frame.is_some_and(|frame| !self.sessions.can_skip_log(frame, stamp)) {
             return None;
         }
-        let resolved = self.resolve(check, stamp).ok()?;
+        let mut resolved = self.resolve(check, stamp).ok()?;
+        if command.has_options() {
+            self.add_options(&mut resolved, command).ok()?;
+        }
         let decision = self.keys.peek(&resolved, stamp, check.max_delay);
         let starts_block = |answer| self.block_started_by(&resolved, answer, stamp).is_some();
         if crate::planted!(BlockNotLogged) && !decision.allowed {

@@ -3,6 +3,8 @@
 use quorate_core::*;
 use quorate_law::log_generator::{LogGenerator, install, snapshot};
 
+use crate::fixture::{self, COUNTER, DAILY, Fixture, LOG, MINUTE, SECOND, WINDOW, decision};
+
 fn returns_allowance(command: &ShardCommand) -> bool {
     !matches!(
         command,
@@ -132,4 +134,73 @@ fn session_halfway_to_its_idle_timeout_must_use_the_log() {
     let half = 5_000_000 + caps::SESSION_IDLE.0 / 2;
     assert!(shard.deny_from_state(Stamp(half - 1), Some(frame), &check, 0).is_some());
     assert!(shard.deny_from_state(Stamp(half), Some(frame), &check, 0).is_none());
+}
+
+fn limited(limit: u64) -> LimitOptions {
+    LimitOptions { limit: Some(limit), ..LimitOptions::default() }
+}
+
+fn hit(cost: u64, options: LimitOptions) -> ShardCommand {
+    ShardCommand::from_check(fixture::check(1, cost), CheckKind::Check, &[options])
+}
+
+fn early_denial(fixture: &Fixture, command: &ShardCommand) -> Option<Decision> {
+    fixture.shard.deny_command_from_state(Stamp(fixture.now), None, command.as_check().unwrap(), 0)
+}
+
+#[test]
+fn denial_with_options_equals_the_logged_one_and_outlasts_other_callers_charges() {
+    let floored = LimitOptions { floor: Floor::percent(50), ..limited(24) };
+    for fields in [WINDOW, LOG, COUNTER, DAILY] {
+        let mut fixture = Fixture::new(&format!("{fields}, caller_limit = true"));
+        assert!(decision(fixture.operate(hit(12, limited(12)))).allowed);
+        fixture.now = SECOND;
+        // The policy's own limit of 10 would deny these grants.
+        for higher in [13, 14, 1_000] {
+            for options in [limited(12), limited(3), limited(0), floored] {
+                let command = hit(1, options);
+                let early = early_denial(&fixture, &command).unwrap();
+                assert!(!early.allowed);
+                assert_eq!(early, decision(fixture.operate(command)), "{fields}: {options:?}");
+            }
+            assert_eq!(early_denial(&fixture, &hit(1, limited(higher))), None);
+            assert!(decision(fixture.operate(hit(1, limited(higher)))).allowed);
+        }
+    }
+}
+
+#[test]
+fn denial_from_state_counts_the_forfeited_part_of_the_callers_limit() {
+    let mut fixture = Fixture::new(&format!("{WINDOW}, caller_limit = true, escrow = '2%'"));
+    fixture.forfeit();
+    assert_eq!(early_denial(&fixture, &hit(980, limited(1_000))), None);
+    let command = hit(981, limited(1_000));
+    let early = early_denial(&fixture, &command).unwrap();
+    assert_eq!((early.limits[0].limit, early.limits[0].remaining), (1_000, 980));
+    assert_eq!(early, decision(fixture.operate(command)));
+}
+
+#[test]
+fn denial_under_a_callers_limit_needs_the_log_to_start_a_block() {
+    let mut fixture = Fixture::new(&format!("{WINDOW}, caller_limit = true, block_for = '5m'"));
+    fixture.take(1, 2);
+    let command = hit(1, limited(2));
+    assert_eq!(early_denial(&fixture, &command), None);
+    assert_eq!(decision(fixture.operate(command.clone())).retry_after, Some(Micros(5 * MINUTE)));
+    let early = early_denial(&fixture, &command).unwrap();
+    assert_eq!(early, decision(fixture.operate(command)));
+}
+
+#[test]
+fn reservations_callers_windows_and_refused_options_are_not_denied_from_state() {
+    let fixture = Fixture::new(&format!("{LOG}, caller_limit = true, caller_window = true"));
+    assert!(early_denial(&fixture, &hit(11, limited(2))).is_some());
+    let reserve = ShardCommand::from_check(fixture::check(1, 11), CheckKind::Reserve(Micros(SECOND)), &[limited(2)]);
+    let windowed = hit(11, LimitOptions { window: Some(Micros(SECOND)), ..limited(2) });
+    for command in [reserve, windowed, hit(11, limited(u64::MAX))] {
+        assert_eq!(early_denial(&fixture, &command), None, "{command:?}");
+    }
+    assert_eq!(early_denial(&Fixture::new(WINDOW), &hit(11, limited(2))), None, "the policy takes no limit");
+    let floored = hit(11, LimitOptions { floor: Floor::percent(50), ..LimitOptions::default() });
+    assert_eq!(early_denial(&Fixture::at(ShardVersion::SHARES, &[WINDOW]), &floored), None, "the shard has no floors");
 }

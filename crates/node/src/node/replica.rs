@@ -20,6 +20,7 @@ use tokio::time::Instant;
 
 use crate::clock::lag;
 use crate::control::ControlState;
+use crate::disk::Disk;
 use crate::log::RoundMember;
 use crate::metrics::ShardMetrics;
 use crate::raft::{self, Children, Group, GroupStatus, Handover, Leadership, ProposeError, ShardMachine, SharedShard};
@@ -72,6 +73,11 @@ impl Replica {
     ) -> Replica {
         let shard = state.lock().id();
         Replica { shard, state, group, children, feeds, metrics }
+    }
+
+    /// Frees the state of a replica that has stopped, once its tasks have let go of it.
+    pub(super) fn free_state(&self, disk: Disk) {
+        task::spawn(self.state.clone().discard_when_unused(disk));
     }
 
     /// Returns the children that still depend on this replica's log.
@@ -162,6 +168,7 @@ impl Replica {
 impl Proposer for Replica {
     type Ticket = Ticket;
     const CONFIRMS_READS: bool = true;
+    const DENIES_WITH_OPTIONS: bool = true;
 
     fn id(&self) -> ShardId {
         self.shard
@@ -228,7 +235,7 @@ impl Proposer for Replica {
         let receipt =
             Receipt { shard: self.shard, term, index, place: Receipt::UNLOGGED, stamp: stamp.max(state.stamp()) };
         let try_deny = |candidate: &DenialCandidate<'_>| {
-            let decision = state.deny_from_state(stamp, candidate.frame, candidate.check, coming)?;
+            let decision = candidate.denial(&state, stamp, coming)?;
             Some(CommandResult { place: candidate.place, receipt, answer: Answer::Decision(decision) })
         };
         let answers: Vec<_> = candidates.iter().map(try_deny).collect();
@@ -336,9 +343,8 @@ pub(super) fn watch_directives(
 fn needs_split(shard: &Shard) -> bool {
     Budget::ALL.into_iter().any(|budget| {
         let BudgetStatus { held, bound, .. } = shard.budget(budget);
-        bound >= budget.cap()
-            && held >= budget.cap() / 100 * caps::SPLIT_USAGE_PERCENT
-            && shard.would_gain_from_split(budget)
+        let cap = budget.cap_at(shard.version());
+        bound >= cap && held >= cap / 100 * caps::SPLIT_USAGE_PERCENT && shard.would_gain_from_split(budget)
     })
 }
 

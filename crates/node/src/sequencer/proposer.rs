@@ -25,6 +25,9 @@ pub trait Proposer: Send + Sync + 'static {
 
     /// Whether the replica implements [`confirm_read`](Self::confirm_read). Otherwise peeks go through the log.
     const CONFIRMS_READS: bool = false;
+    /// Whether [`deny`](Self::deny) uses [`DenialCandidate::denial`]. Otherwise it gets no check with a caller's limit
+    /// or a floor.
+    const DENIES_WITH_OPTIONS: bool = false;
 
     /// Returns the shard's ID.
     fn id(&self) -> ShardId;

@@ -7,7 +7,9 @@
 //! A check is a candidate only if one of its keys was denied recently, so checks that will be granted cost almost
 //! nothing here.
 
-use quorate_core::{Answer, Check, CommandList, CommandResult, Fingerprint, FrameId, ShardCommand, Stamp};
+use quorate_core::{
+    Answer, Check, CheckCommand, CommandList, CommandResult, Decision, Fingerprint, FrameId, Shard, ShardVersion, Stamp,
+};
 
 use super::uses_escrow;
 use crate::sequencer::context::Context;
@@ -37,10 +39,11 @@ impl DeniedKeys {
     /// Records the keys of the denied checks in an applied frame.
     pub(in crate::sequencer) fn record_denials(&mut self, group: &CommandList, answers: &[CommandResult]) {
         for ((_, command), answer) in group.commands.iter().zip(answers) {
-            if let (ShardCommand::Check(check), Answer::Decision(decision)) = (command, &answer.answer)
+            if let Answer::Decision(decision) = &answer.answer
                 && !decision.allowed
+                && let Some(command) = command.early_check()
             {
-                check.limits.iter().for_each(|limit| self.0[Self::slot(limit.key)] = limit.key.table);
+                command.check().limits.iter().for_each(|limit| self.0[Self::slot(limit.key)] = limit.key.table);
             }
         }
     }
@@ -60,7 +63,7 @@ impl DeniedKeys {
         if uncommitted.clone().any(|contents| contents.may_restore_allowance) {
             return;
         }
-        let mut candidates = self.candidates(batch);
+        let mut candidates = self.candidates(batch, S::DENIES_WITH_OPTIONS);
         if uncommitted.clone().any(|contents| contents.has_early_grants) {
             // The applied state lacks grants that callers have seen, so its `remaining` and `retry_after` may be stale.
             candidates.retain(|candidate| !uses_escrow(&context.policies, candidate.check));
@@ -81,19 +84,22 @@ impl DeniedKeys {
     }
 
     /// Returns the checks in `batch` that may qualify for an early denial.
-    fn candidates<'b>(&self, batch: &'b [QueuedFrame]) -> Vec<DenialCandidate<'b>> {
+    fn candidates<'b>(&self, batch: &'b [QueuedFrame], with_options: bool) -> Vec<DenialCandidate<'b>> {
         let mut candidates = Vec::new();
-        for (at, submission) in batch.iter().enumerate().filter(|(_, submission)| is_eligible(submission)) {
+        for (at, submission) in batch.iter().enumerate() {
+            let may_deny = is_eligible(submission);
             for (nth, (place, command)) in submission.group.commands.iter().enumerate() {
-                if let ShardCommand::Check(check) = command
-                    && self.contains_key_of(check)
-                {
-                    candidates.push(DenialCandidate {
-                        at: (at, nth),
-                        frame: submission.group.frame,
-                        place: *place,
-                        check,
-                    });
+                let Some(command) = command.early_check() else {
+                    if command.may_restore_allowance() {
+                        // The log might grant the checks that follow it.
+                        return candidates;
+                    }
+                    continue;
+                };
+                let check = command.check();
+                if may_deny && self.contains_key_of(check) && (with_options || !command.has_options()) {
+                    let frame = submission.group.frame;
+                    candidates.push(DenialCandidate { at: (at, nth), frame, place: *place, check, command });
                 }
             }
         }
@@ -109,10 +115,10 @@ fn denial_stamp<S: Proposer>(context: &mut Context<S>) -> Stamp {
     context.stamp().1
 }
 
-/// Returns whether the checks of a submission may be denied early: only on its first transmission, and only if no
-/// adjustment or override of its own could change them.
+/// Returns whether the checks of a submission may be denied early: only on its first transmission, and only if each
+/// of its commands is basic or a check that can be answered early. The shard compares each check with its own version.
 fn is_eligible(submission: &QueuedFrame) -> bool {
-    if !submission.group.is_basic() {
+    if !submission.group.can_be_early(ShardVersion::NEWEST) {
         return false;
     }
     if quorate_core::planted!(RetryDeniedWithoutLog) {
@@ -130,8 +136,16 @@ pub struct DenialCandidate<'b> {
     pub frame: Option<FrameId>,
     /// The check's position in its frame.
     pub place: u32,
-    /// The check.
+    /// The check, without its caller's limits and floors.
     pub check: &'b Check,
+    command: CheckCommand<'b>,
+}
+
+impl DenialCandidate<'_> {
+    /// Like [`Shard::deny_from_state`] for this check, with its caller's limits and floors.
+    pub fn denial(&self, state: &Shard, stamp: Stamp, limits_in_flight: u64) -> Option<Decision> {
+        state.deny_command_from_state(stamp, self.frame, self.command, limits_in_flight)
+    }
 }
 
 /// Removes the denied checks from `batch`, and stores their answers in their submissions' reply slots. Submissions with

@@ -156,3 +156,88 @@ async fn no_early_denial_with_a_reset_in_flight_on_a_retry_or_without_a_lease() 
     assert!(harness.fake.commit());
     assert_eq!(harness.verdicts().await, [(false, true)]);
 }
+
+const KEY: Fingerprint = Fingerprint { ring: 7, table: 7 };
+
+/// Returns a check of [`KEY`] with a caller's limit, as the aligned adapters send it.
+fn hit(cost: u64, limit: u64) -> ShardCommand {
+    let one = Limit { policy: PolicyId(1), key: KEY, cost: Cost::new(cost).unwrap() };
+    let check = Check { limits: [one].into_iter().collect(), ..Check::default() };
+    ShardCommand::CheckWithLimits { check, limits: vec![Some(limit)], windows: Vec::new(), ttl: None }
+}
+
+impl Harness {
+    fn send_commands(&self, commands: impl IntoIterator<Item = ShardCommand>) {
+        self.sequencer.enqueue(QueuedFrame { group: CommandList::of(commands), ..check_frame(1, &[], &self.to) });
+    }
+
+    /// Commits entries until none is in flight, and returns their number.
+    async fn commit_entries(&self) -> usize {
+        let mut entries = 0;
+        loop {
+            self.settle().await;
+            if !self.fake.commit() {
+                return entries;
+            }
+            entries += 1;
+        }
+    }
+}
+
+/// Returns a harness in which [`KEY`] has used up its caller's limit of 10, and the logged denial of one more unit.
+async fn exhausted_callers_limit(escrow: Option<Portion>) -> (Harness, Answer) {
+    let mut harness = harness(LARGE_QUEUE);
+    harness.fake.inner().allowed_version.send_replace(ShardVersion::NEWEST);
+    harness.fake.lead(1, ME);
+    harness.commit_entries().await;
+    let algorithm = AlgorithmDef::FixedWindow { limit: 1_000, window: Micros(60_000_000) };
+    let mut policy = PolicyDef::new("p", algorithm).with_id(PolicyId(1));
+    policy.caller_limit = true;
+    policy.escrow = escrow;
+    harness.publish_policies(&PolicyDefs::new(PolicyVersion(1), [policy])).await;
+    harness.commit_entries().await;
+    harness.send_commands([hit(10, 10), hit(1, 10)]);
+    assert_eq!(harness.commit_entries().await, 1);
+    let denial = harness.reply().await.outcome.unwrap().remove(1).answer;
+    assert!(matches!(&denial, Answer::Decision(decision) if !decision.allowed), "{denial:?}");
+    (harness, denial)
+}
+
+#[tokio::test(start_paused = true)]
+async fn denial_under_a_callers_limit_makes_no_entry_and_equals_the_logged_one() {
+    for escrow in [None, Some(Portion::Ppm(20_000))] {
+        let (mut harness, logged) = exhausted_callers_limit(escrow).await;
+        for _ in 0..20 {
+            harness.send_commands([hit(1, 10)]);
+            assert_eq!(harness.commit_entries().await, 0);
+            assert_eq!(harness.reply().await.outcome.unwrap()[0].answer, logged);
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn each_check_is_denied_early_by_its_own_limit() {
+    let (mut harness, _) = exhausted_callers_limit(None).await;
+    harness.send_commands([hit(1, 11), hit(1, 10), hit(1, 11)]);
+    harness.settle().await;
+    harness.send_commands([hit(1, 10)]);
+    assert_eq!(harness.verdicts().await, [(false, false)]);
+    assert_eq!(harness.commit_entries().await, 1);
+    assert_eq!(harness.verdicts().await, [(true, true), (false, false), (false, true)]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn check_with_a_callers_limit_does_not_overtake_returned_units() {
+    let (mut harness, _) = exhausted_callers_limit(None).await;
+    harness.send_commands([ShardCommand::Adjust { policy: PolicyId(1), key: KEY, units: -1, window: None }]);
+    harness.settle().await;
+    harness.send_commands([hit(1, 10)]);
+    assert_eq!(harness.commit_entries().await, 2);
+    assert!(harness.reply().await.outcome.is_ok());
+    assert_eq!(harness.verdicts().await, [(true, true)]);
+
+    harness.send_commands([ShardCommand::Reset { policy: PolicyId(1), key: KEY }, hit(1, 10)]);
+    assert_eq!(harness.commit_entries().await, 1);
+    let answer = harness.reply().await.outcome.unwrap().remove(1).answer;
+    assert!(matches!(&answer, Answer::Decision(decision) if decision.allowed), "{answer:?}");
+}

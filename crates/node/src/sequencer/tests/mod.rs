@@ -68,6 +68,7 @@ impl Future for Ticket {
 
 impl Proposer for FakeShard {
     type Ticket = Ticket;
+    const DENIES_WITH_OPTIONS: bool = true;
 
     fn id(&self) -> ShardId {
         ShardId(1)
@@ -121,7 +122,7 @@ impl Proposer for FakeShard {
         inner.on_deny = on_deny;
         let receipt = Receipt { shard: ShardId(1), term, index: Index(inner.index), place: Receipt::UNLOGGED, stamp };
         let evaluate = |candidate: &DenialCandidate<'_>| {
-            let decision = inner.state.deny_from_state(stamp, candidate.frame, candidate.check, limits_in_flight)?;
+            let decision = candidate.denial(&inner.state, stamp, limits_in_flight)?;
             Some(CommandResult { place: candidate.place, receipt, answer: Answer::Decision(decision) })
         };
         candidates.iter().map(|candidate| evaluate(candidate).filter(|_| inner.lease)).collect()

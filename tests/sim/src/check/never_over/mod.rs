@@ -382,6 +382,53 @@ mod tests {
         check_result_with_reset(WINDOW.0, evicted, cost, remaining)
     }
 
+    /// Runs the checker on a log that charges one unit, and an unlogged denial of another under the caller's `limit`.
+    fn check_unlogged_denial(limit: u64, reported_limit: u64) -> Result<ModelResults, String> {
+        let mut key_space = key_space(OnFull::Refuse);
+        let mut policy = key_space.policies.as_slice()[0].clone();
+        policy.caller_limit = true;
+        let mut replays = replay(&key_space, 0, ShardCommand::Tick);
+        key_space.policies = PolicyDefs::new(PolicyVersion(1), [policy]);
+        replays.get_mut(&SHARD).unwrap().policies.insert(place(0), key_space.policies.clone());
+
+        let receipt = Receipt { shard: SHARD, index: Index(1), place: Receipt::UNLOGGED, ..Receipt::default() };
+        let result = LimitResult {
+            policy: "window".into(),
+            key: "alice".to_owned(),
+            allowed: false,
+            charged: false,
+            shadow: false,
+            leased: false,
+            limit: reported_limit,
+            remaining: 0,
+            retry_after: Some(WINDOW.0),
+            reset_after: WINDOW.0,
+            delay: None,
+            receipt,
+        };
+        let verdict = Verdict {
+            allowed: false,
+            retry_after: Some(WINDOW.0),
+            receipt,
+            remembered: false,
+            policies: PolicyVersion(1),
+            is_partial: false,
+            limits: vec![result],
+        };
+        let key = "alice".to_owned();
+        let one = LimitRequest { policy: "window", key, cost: 1, limit: Some(limit), extras: Default::default() };
+        let outcome = Outcome::Decided(verdict);
+        let op = Op { client: 0, started_at: 0, ended_at: Some(1), call: Call::Check(vec![one]), tag: None, outcome };
+        check(&[op], &replays, &BTreeMap::new(), &key_space)
+    }
+
+    #[test]
+    fn unlogged_denial_is_judged_by_the_callers_limit() {
+        assert_eq!(check_unlogged_denial(1, 1).unwrap().wrong_wait, None);
+        assert!(check_unlogged_denial(2, 2).unwrap_err().contains("wrong overall verdict"));
+        assert!(check_unlogged_denial(1, 5).unwrap_err().contains("wrong limit of window"));
+    }
+
     #[test]
     fn wrong_wait_does_not_stop_other_comparisons() {
         let results = check_result_with_reset(WINDOW.0 - 1, None, 1, 3).unwrap();
