@@ -97,6 +97,7 @@ fn copies_in_packages_match_their_originals() {
     let others = [
         ("deploy/starter-policies.toml", "crates/node/src/bin/quorated/dev/starter-policies.toml"),
         ("deploy/adapter-policy.toml", "crates/node/src/bin/quorated/dev/adapter-policy.toml"),
+        ("deploy/adapter-policy-aligned.toml", "crates/node/src/bin/quorated/dev/adapter-policy-aligned.toml"),
         ("LICENSE", "clients/python/LICENSE"),
         ("LICENSE", "clients/node/LICENSE"),
     ];

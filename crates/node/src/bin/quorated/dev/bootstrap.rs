@@ -21,6 +21,8 @@ use crate::report::print_notice;
 const STARTER: &str = include_str!("starter-policies.toml");
 /// The policies for the adapters of other languages: a copy of `deploy/adapter-policy.toml`.
 const ADAPTERS: &str = include_str!("adapter-policy.toml");
+/// The policies for the adapters' option `aligned`: a copy of `deploy/adapter-policy-aligned.toml`.
+const ALIGNED_ADAPTERS: &str = include_str!("adapter-policy-aligned.toml");
 /// Total time for which a call is retried, and the delay before leaderless shards are reported. Restarted nodes may
 /// need this long to replay their logs.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -106,6 +108,7 @@ fn starter_policies(cluster_version: u32) -> Vec<PolicyDef> {
     let mut policies = parse(STARTER);
     if ShardVersion::for_cluster(cluster_version) >= ShardVersion::SHARES {
         policies.extend(parse(ADAPTERS));
+        policies.extend(parse(ALIGNED_ADAPTERS));
     }
     if ShardVersion::for_cluster(cluster_version) < ShardVersion::FLOORS {
         policies
@@ -159,6 +162,9 @@ mod tests {
     fn adapters_get_the_policies_that_the_cluster_version_allows() {
         let count = |version| starter_policies(version).iter().filter(|policy| policy.caller_window).count();
         assert_eq!([count(3), count(4), count(5)], [0, 1, 2]);
+        let is_aligned = |policy: &PolicyDef| policy.caller_limit && !policy.caller_window;
+        let aligned = |version| starter_policies(version).into_iter().filter(is_aligned).count();
+        assert_eq!([aligned(3), aligned(4), aligned(5)], [0, 8, 8]);
     }
 
     #[test]
