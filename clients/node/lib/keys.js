@@ -16,15 +16,25 @@ async function sha256(text) {
 }
 
 /**
+ * Returns `key`, or `undefined` if the cluster would refuse its length.
+ * @param {string} key
+ * @param {number} [longestBytes]
+ * @returns {string | undefined}
+ */
+function ifShort(key, longestBytes = LONGEST_BYTES) {
+  // A UTF-16 code unit takes at most three bytes.
+  const fits = key.length * 3 <= longestBytes || new TextEncoder().encode(key).length <= longestBytes;
+  return fits ? key.toWellFormed() : undefined;
+}
+
+/**
  * Returns `key`, or its hash if the cluster would refuse its length.
  * @param {string} key
  * @param {number} [longestBytes]
  * @returns {Promise<string>}
  */
-async function bounded(key, longestBytes = LONGEST_BYTES) {
-  // A UTF-16 code unit takes at most three bytes.
-  const fits = key.length * 3 <= longestBytes || new TextEncoder().encode(key).length <= longestBytes;
-  return fits ? key.toWellFormed() : `sha256:${await sha256(key)}`;
+async function bounded(key, longestBytes) {
+  return ifShort(key, longestBytes) ?? `sha256:${await sha256(key)}`;
 }
 
 /**
@@ -45,4 +55,4 @@ function addressKey(address) {
   return `${new URL(`http://[${groups.slice(0, 4).join(":")}::]`).hostname.slice(1, -1)}/64`;
 }
 
-module.exports = { addressKey, bounded, sha256 };
+module.exports = { addressKey, bounded, ifShort, sha256 };

@@ -5,7 +5,7 @@
 
 const { Client, GIVE_BACK } = require("./client.js");
 const { QuorateError } = require("./error.js");
-const { bounded } = require("./keys.js");
+const { bounded, ifShort } = require("./keys.js");
 const { CLIENT, flag, only } = require("./options.js");
 
 /** The largest limit that a caller may supply. Checks are batched, and adjustments are not. */
@@ -141,7 +141,7 @@ class QuorateStore {
    */
   async #call(key, send) {
     const suffix = this.#wantsAligned ? ALIGNED_WINDOWS.get(this.#window()) : undefined;
-    const name = await bounded(this.prefix + key);
+    const name = ifShort(this.prefix + key) ?? (await bounded(this.prefix + key));
     if (this.#limit === undefined) return send(this.#policy, name);
     try {
       return await send(`${this.#policy}-${suffix}`, name);

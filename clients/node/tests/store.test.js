@@ -101,12 +101,12 @@ test("an aligned store refuses a bad option, a missing window and a fallback's a
   await assert.rejects(storeFor({ client }, {}).increment("k"), { code: "unavailable" });
 });
 
-test("an aligned store counts only grants, and logs no denial while the escrow is open", async (t) => {
+test("an aligned store counts only grants, and logs no repeated denial", async (t) => {
   const { url, quorate } = await startNode(t);
   const options = { url, timeoutMs: 20_000 };
   const store = storeFor(options, {});
-  await assert.rejects(store.increment("k"), { code: "unknown_policy", message: /adapter-policy-aligned.toml.*counters-1h/ });
-  quorate("policy", "apply", "-f", POLICIES);
+  const missing = storeFor({ ...options, policy: "web" }, {});
+  await assert.rejects(missing.increment("k"), { code: "unknown_policy", message: /adapter-policy-aligned.toml.*web-1h/ });
   await until(() => store.increment("ready").catch(() => false));
   await sleep(Math.max(0, 10_000 - ((Date.now() + 10_000) % HOUR_MS)));
 
@@ -123,20 +123,19 @@ test("an aligned store counts only grants, and logs no denial while the escrow i
 
   /** @type {() => number} */
   const logged = () => quorate("cluster", "status").shards.reduce((sum, shard) => sum + shard.replicas[0].last_index, 0);
-  /** @type {(aligned: boolean) => Promise<number>} */
-  const entries = async (aligned) => {
+  /** @type {(aligned: boolean, firstLimit: number) => Promise<number>} */
+  const entries = async (aligned, firstLimit) => {
     const key = crypto.randomUUID();
     /** @type {(limit: number) => Promise<unknown>} */
     const hit = (limit) => storeFor({ ...options, aligned }, { limit }).increment(key);
-    // The limit is large enough to open the escrow.
-    for (let count = 0; count < 7; count++) await hit(1000);
+    for (let count = 0; count < 7; count++) await hit(firstLimit);
     await hit(6);
     const before = logged();
     // The limits differ, so the gateway's cache cannot answer.
     for (const limit of [1, 2, 3, 4, 5]) await hit(limit);
     return logged() - before;
   };
-  assert.ok((await entries(false)) >= 5);
-  // An attempt can meet an entry that the leader makes by itself.
-  await until(async () => (await entries(true)) === 0);
+  assert.ok((await entries(false, 1000)) >= 5);
+  // An attempt can meet an entry that the leader makes by itself. Only the second limit opens the escrow.
+  for (const limit of [10, 1000]) await until(async () => (await entries(true, limit)) === 0);
 });

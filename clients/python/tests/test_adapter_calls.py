@@ -119,6 +119,19 @@ def test_overlapping_requests_show_their_own_hits_and_direct_reads_are_fresh(rec
     assert direct == [6] * 4
 
 
+@both_modes
+@pytest.mark.parametrize(("query", "remaining", "peeks"), [("", 9, 0), ("?fresh_headers=true", 6, 2)])
+def test_only_fresh_headers_show_hits_during_the_view(
+    recorder: Recorder, aligned: bool, query: str, remaining: int, peeks: int
+) -> None:
+    app = flask.Flask(__name__)
+    options: dict[str, Any] = {**settings(recorder, aligned), "storage_uri": f"quorate://{query}"}
+    limiter: Any = flask_limiter.Limiter(lambda: "k", app=app, default_limits=["10/minute"], **options)
+    app.get("/")(lambda: str(limiter.limiter.hit(TEN, *limiter.current_limit.request_args, cost=3)))
+    assert outcome(app.test_client().get("/")) == (200, remaining)
+    assert recorder.calls == ["check" if aligned else "adjust"] * 2 + ["peek"] * peeks
+
+
 def test_evicted_hit_is_read_again(recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_own_hits, "MAX_HITS", 1)
     assert flask_app(recorder, False, "2/minute;9/hour")() == (200, 1)
@@ -194,12 +207,10 @@ def test_aligned_policy_is_the_shipped_one() -> None:
 
 
 def test_repeated_aligned_denials_make_no_log_entries(cluster: Cluster) -> None:
-    cluster.quorate("policy", "apply", "-f", "-", text=ALIGNED_POLICY)
-    item = parse("1000/hour")
-
-    def entries(limiter: Any, key: str) -> int:
-        assert limiter.hit(item, key, cost=1000)
-        # Denials can go through the log until the escrow has opened.
+    def entries(limiter: Any, key: str, limit: str = "1000/hour") -> int:
+        item = parse(limit)
+        assert limiter.hit(item, key, cost=item.amount)
+        # A key's first denial can go through the log.
         limiter.hit(item, key)
         before = sum(cluster.last_indexes().values())
         for _ in range(20):
@@ -209,4 +220,5 @@ def test_repeated_aligned_denials_make_no_log_entries(cluster: Cluster) -> None:
     with Client(cluster.endpoints, timeout=20, remember_denials=0) as client:
         assert entries(strategies.FixedWindowRateLimiter(storage_from_string("quorate://", client=client)), "k") >= 20
         # An attempt can meet the end of the hour, or an entry that the leader makes by itself.
-        assert 0 in (entries(aligned_limiter(client), f"k{attempt}") for attempt in range(30))
+        for limit in ("10/hour", "1000/day", "1000/hour"):
+            assert 0 in (entries(aligned_limiter(client), f"k{attempt}", limit) for attempt in range(30)), limit

@@ -4,6 +4,7 @@ A hit is a check with the real limit, so the leader can grant it from escrow, an
 passes the limit only as part of the key. The key alone selects the policy, so that hits, reads and resets agree.
 """
 
+import functools
 from typing import NamedTuple, TypeVar
 
 from ._counters import Count, Counters
@@ -25,6 +26,15 @@ class _Window(NamedTuple):
     seconds: int
 
 
+@functools.lru_cache(maxsize=256)
+def _parse_window(policy: str, limit: str, multiple: str, unit: str) -> _Window | None:
+    if limit.isdecimal() and multiple.isdecimal():
+        seconds = int(multiple) * _UNIT_SECONDS.get(unit, 0)
+        if seconds in WINDOWS and int(limit) <= _MAX_LIMIT:
+            return _Window(f"{policy}-{WINDOWS[seconds]}", int(limit), seconds)
+    return None
+
+
 def _explained(call: Call[T]) -> Steps[T]:
     try:
         result: T = yield call
@@ -37,12 +47,8 @@ def _explained(call: Call[T]) -> Steps[T]:
 class AlignedCounters(Counters):
     def _window(self, key: str) -> _Window | None:
         """Parses a key such as "LIMITER/alice/100/5/minute". Returns None if it has no aligned policy."""
-        match key.rsplit("/", 3):
-            case [_, limit, multiple, unit] if limit.isdecimal() and multiple.isdecimal():
-                seconds = int(multiple) * _UNIT_SECONDS.get(unit, 0)
-                if seconds in WINDOWS and int(limit) <= _MAX_LIMIT:
-                    return _Window(f"{self._policy}-{WINDOWS[seconds]}", int(limit), seconds)
-        return None
+        parts = key.rsplit("/", 3)
+        return _parse_window(self._policy, parts[1], parts[2], parts[3]) if len(parts) == 4 else None
 
     def add(self, key: str, expiry: int, amount: int, is_deduction: bool = False) -> Steps[tuple[int, Count]]:
         window = self._window(key)

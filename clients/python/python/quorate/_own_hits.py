@@ -10,10 +10,10 @@ library whose internals have changed, reads from the cluster.
 """
 
 import contextlib
+import functools
 import sys
 import time
 from collections import OrderedDict
-from types import FrameType
 from typing import NamedTuple
 
 from ._counters import Count
@@ -31,16 +31,17 @@ class Caller(NamedTuple):
     is_deduction: bool = False
 
 
-def _package(frame: FrameType) -> str:
-    return str(frame.f_globals.get("__name__")).partition(".")[0]
+@functools.lru_cache(maxsize=256)
+def _package(module: str | None) -> str:
+    return str(module).partition(".")[0]
 
 
 def find_caller() -> Caller:
     """Describes the code that has called a storage's method through `limits`. Only that method may call this."""
     frame = sys._getframe(1).f_back
-    while frame is not None and _package(frame) == "limits":
+    while frame is not None and (package := _package(frame.f_globals.get("__name__"))) == "limits":
         frame = frame.f_back
-    if frame is None or _package(frame) not in ("flask_limiter", "slowapi"):
+    if frame is None or package not in ("flask_limiter", "slowapi"):
         return Caller()
     match frame.f_code.co_name:
         case "__evaluate_limits":
@@ -59,12 +60,13 @@ def find_caller() -> Caller:
 class OwnHits:
     """The latest counts of requests. Each step is atomic, so there is no lock that a fork could leave held."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_enabled: bool) -> None:
+        self._is_enabled = is_enabled
         # An entry holds its list, so that no other object can get the same `id`.
         self._hits: OrderedDict[int, tuple[object, str, Count]] = OrderedDict()
 
     def store(self, caller: Caller, key: str, count: Count) -> None:
-        if not isinstance(caller.identifiers, list):
+        if not (self._is_enabled and isinstance(caller.identifiers, list)):
             return
         self._hits[id(caller.identifiers)] = (caller.identifiers, key, count)
         if len(self._hits) > MAX_HITS:
