@@ -1,5 +1,5 @@
 // Compares the client and the store for express-rate-limit with a Lua script in Redis. Each figure is the median of five
-// alternating runs, after one to warm up.
+// alternating runs, after one to warm up. Arguments select among `ROWS`, and QUORATE_BENCH_SECONDS sets the length of a run.
 //
 // Needs redis-server, and the packages express and redis (Debian's node-express and node-redis, with
 // NODE_PATH=/usr/share/nodejs). Without express-rate-limit, both sides use a stand-in that sets the same headers.
@@ -12,12 +12,15 @@ const { once } = require("node:events");
 const fs = require("node:fs");
 const net = require("node:net");
 const path = require("node:path");
+const { setTimeout: sleep } = require("node:timers/promises");
 const express = require("express");
 const { createClient } = require("redis");
 const { Client, QuorateStore } = require("..");
 const { startCluster } = require("../tests/cluster.js");
 
-const RUN_MS = 1000;
+const ROWS = ["denials", "hits", "express-defaults", "express", "cpu"];
+const DENIED_HITS = 500;
+const RUN_MS = 1000 * Number(process.env.QUORATE_BENCH_SECONDS ?? 1);
 const RUNS = 5;
 const KEYS = 100_000;
 const CALLERS = 50;
@@ -73,7 +76,7 @@ async function compare(name, measure, ours, theirs) {
   while (runs.length <= RUNS) runs.push([await measure(ours), await measure(theirs)]);
   runs.shift();
   const [own, other] = [0, 1].map((side) => median(runs.map((run) => run[side])).toFixed(0));
-  process.stdout.write(`| ${name} | ${own} | ${other} | ${median(runs.map(([a, b]) => a / b)).toFixed(2)} |\n`);
+  process.stdout.write(`| ${name} | ${own} | ${other} | ${median(runs.map(([a, b]) => a / b)).toFixed(3)} |\n`);
 }
 
 /**
@@ -133,8 +136,48 @@ async function redisStore(redis) {
   };
 }
 
+/**
+ * Counts the entries of all shards, including those that leaders make by themselves, after a key's first denial.
+ * @param {Awaited<ReturnType<typeof startCluster>>} cluster
+ * @returns {Promise<void>}
+ */
+async function countDenialEntries({ url, logEntries }) {
+  const client = new Client({ url, timeoutMs: 5000 });
+  process.stdout.write(`| limit per hour | log entries for ${DENIED_HITS} denied hits | per hit |\n|---|---|---|\n`);
+  for (const [aligned, limit] of [[false, 10], [true, 10], [true, 1000]]) {
+    const store = new QuorateStore({ client, aligned });
+    store.init({ windowMs: WINDOW_MS, limit });
+    /** @type {() => Promise<boolean>} */
+    const isGranted = async () => (await store.increment(`flood-${limit}`)).totalHits <= limit;
+    while (await isGranted());
+    // An open escrow makes entries until it is idle.
+    for (let last; last !== (last = logEntries()); ) await sleep(1000);
+    await isGranted();
+    let before = logEntries();
+    /** @type {(name: string, send: (nth: number) => Promise<boolean>) => Promise<void>} */
+    const report = async (name, send) => {
+      for (let nth = 0; nth < DENIED_HITS; nth++) {
+        if (await send(nth)) throw new Error("the window has ended; run it again");
+      }
+      const entries = logEntries() - before;
+      before += entries;
+      process.stdout.write(`| ${limit}, ${name} | ${entries} | ${(entries / DENIED_HITS).toFixed(3)} |\n`);
+    };
+    await report(aligned ? "aligned" : "defaults", isGranted);
+    if (!aligned) continue;
+    // The gateway's cache answers only identical checks, so each of these reaches the leader.
+    await report("aligned, past the gateway's cache", async (nth) => {
+      return (await client.check("counters-1h", `rl:flood-${limit}`, { limit, maxDelayMs: nth + 1 })).allowed;
+    });
+  }
+  process.stdout.write("\n");
+}
+
 /** @returns {Promise<void>} */
 async function main() {
+  const rows = process.argv.length > 2 ? process.argv.slice(2) : ROWS;
+  const unknown = rows.find((row) => !ROWS.includes(row));
+  if (unknown !== undefined) throw new Error(`there is no row "${unknown}"; the rows are ${ROWS.join(", ")}`);
   const server = spawn("redis-server", ["--bind", "127.0.0.1", "--port", `${REDIS_PORT}`, "--save", ""], { stdio: "ignore" });
   const cluster = await startCluster(fs.readFileSync(POLICIES, "utf8"));
   const socket = net.connect(REDIS_PORT, "127.0.0.1").setNoDelay();
@@ -142,6 +185,7 @@ async function main() {
   const load = fork(path.join(__dirname, "load.js"));
   try {
     await redis.connect();
+    if (rows.includes("denials")) await countDenialEntries(cluster);
     const options = { url: cluster.url, timeoutMs: 5000 };
     const store = new QuorateStore(options);
     store.init({ windowMs: WINDOW_MS });
@@ -151,14 +195,16 @@ async function main() {
       return once(socket, "data");
     };
     process.stdout.write("| | Quorate | other | ratio |\n|---|---|---|---|\n");
-    await compare("hits/s, one caller, against a bare socket to Redis", rate, (key) => store.increment(key), script);
+    if (rows.includes("hits")) await compare("hits/s, one caller, against a bare socket to Redis", rate, (key) => store.increment(key), script);
 
     const theirs = await redisStore(redis);
     for (const aligned of [false, true]) {
+      if (!rows.includes(aligned ? "express" : "express-defaults")) continue;
       const name = `Express requests/s, ${aligned ? "aligned" : "defaults"}, ${CALLERS} connections, against node-redis`;
       await compare(name, (side) => requestRate(load, side), new QuorateStore({ ...options, aligned }), theirs);
     }
 
+    if (!rows.includes("cpu")) return;
     /** @type {(client: Client) => Call} */
     const check = (client) => (key) => client.check("counters-1h", key, { limit: LIMIT, onUnavailable: "throw" });
     const name = `Node's µs of CPU per check, ${CALLERS} callers`;

@@ -15,7 +15,7 @@ const PORT = 24200;
 /**
  * Starts `quorated dev` with additional policies.
  * @param {string} policies
- * @returns {Promise<{ url: string, killLeaderOf: (key: string) => void, stop: () => Promise<void> }>}
+ * @returns {Promise<{ url: string, logEntries: () => number, killLeaderOf: (key: string) => void, stop: () => Promise<void> }>}
  */
 async function startCluster(policies) {
   const directory = fs.mkdtempSync(path.join(os.tmpdir(), "quorate-"));
@@ -39,6 +39,10 @@ async function startCluster(policies) {
   quorate("policy", "apply", "-f", path.join(directory, "policies.toml"));
   return {
     url: `http://127.0.0.1:${PORT + 3}`,
+    logEntries() {
+      const { shards } = quorate("cluster", "status");
+      return shards.reduce((sum, shard) => sum + Math.max(...shard.replicas.map((replica) => replica.last_index)), 0);
+    },
     killLeaderOf(key) {
       const { shard } = quorate("check", "counters", key, "--cost", "0").receipt;
       const status = quorate("cluster", "status");
