@@ -7,7 +7,8 @@
 //! measure ─► move the leaders ─► measure ─► keep the better placement ─► wait, longer if the verdict is the same
 //! ```
 //!
-//! Trials start from both placements, so a verdict that a change of the load has falsified lasts only until the next.
+//! Trials are repeated, because the load changes. But one that gathers the leaders could overload a cluster that keeps up,
+//! so it starts only if the last rate of one node would now win.
 //! Without rates to compare, a saturated cluster spreads its leaders.
 
 use std::time::Duration;
@@ -62,6 +63,8 @@ pub(crate) struct LoadHistory {
     meter: RateMeter,
     trial: Option<Trial>,
     verdict: Option<Verdict>,
+    /// The rate of one leading node in the last trial.
+    together: Option<Rate>,
 }
 
 impl LoadHistory {
@@ -100,7 +103,9 @@ impl LoadHistory {
         };
         if !(has_counters && is_due && is_busy) {
             self.meter = RateMeter::default();
-        } else if let Some(baseline) = self.meter.observe(nodes, now) {
+        } else if let Some(baseline) = self.meter.observe(nodes, now)
+            && (current == Leaders::Together || self.may_gather(&baseline))
+        {
             self.trial = Some(Trial { started: now, baseline });
             return current.other();
         }
@@ -116,6 +121,14 @@ impl LoadHistory {
         }
         tracing::info!(leaders = ?current.other(), "the load calls for another placement of the leaders");
         self.decide(current.other(), Duration::ZERO, now)
+    }
+
+    /// Returns whether one node might do as well as `spread`. If its rate is unknown, only a saturated cluster tries.
+    fn may_gather(&self, spread: &Rate) -> bool {
+        match &self.together {
+            Some(together) => better(together, spread) == Leaders::Together,
+            None => spread.is_saturated,
+        }
     }
 
     /// Returns the placement during `trial`, and puts the trial back unless it has ended.
@@ -144,6 +157,7 @@ impl LoadHistory {
             leaders = ?winner,
             "compared the placements of the leaders"
         );
+        self.together = Some(together);
         self.decide(winner, length, now)
     }
 

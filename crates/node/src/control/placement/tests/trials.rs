@@ -71,7 +71,13 @@ fn leaders_stay_spread_only_if_that_helps() {
 fn repeated_verdict_doubles_the_delay_up_to_a_maximum() {
     let lost = changes(9000, |_| [SATURATED, HALVED], |_, _| {});
     assert_eq!(lost, [6, 15, 201, 210, 576, 585, 1311, 1320, 2766, 2775, 5661, 5670, 8556, 8565]);
-    assert_eq!(changes(2000, |_| [SATURATED, DOUBLED], |_, _| {}), [6, 621, 630, 1836, 1845]);
+}
+
+#[test]
+fn no_trial_gathers_a_load_that_one_node_could_not_serve() {
+    for spread in [DOUBLED, (2000, 60), (1000, 60)] {
+        assert_eq!(changes(9000, |_| [SATURATED, spread], |_, _| {}), [6], "{spread:?}");
+    }
 }
 
 #[test]
@@ -123,5 +129,6 @@ fn new_control_leader_keeps_busy_leaders_spread_until_a_trial() {
             nodes[1].load_percent = 60;
         }
     };
-    assert_eq!(changes(700, |_| [SATURATED, HALVED], found_spread), [0, 606]);
+    assert_eq!(changes(700, |_| [SATURATED, (500, 100)], found_spread), [0, 606]);
+    assert_eq!(changes(700, |_| [SATURATED, (2000, 60)], found_spread), [0], "a cluster that keeps up tries nothing");
 }
