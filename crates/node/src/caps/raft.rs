@@ -19,6 +19,10 @@ pub const FAILOVER_TURNS_PER_HEARTBEAT: u32 = 2;
 pub const PURGE_BATCH_ENTRIES: u64 = 512;
 /// Number of entries that a replica applies before it yields to other tasks.
 pub const APPLY_YIELD_ENTRIES: usize = 64;
+/// A shard's replica also yields after entries of this total size, which is about a thousand commands.
+pub(crate) const APPLY_YIELD_BYTES: usize = 64 << 10;
+/// Interval at which a node checks whether the state of a stopped replica can be freed.
+pub(crate) const STOPPED_STATE_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// After transferring its leaderships, a stopping node waits this long and checks whether it has received new ones in
 /// the meantime.
 pub const TRANSFER_RECHECK_DELAY: Duration = Duration::from_millis(100);
@@ -39,3 +43,7 @@ pub const SNAPSHOT_FETCH_TIMEOUT: Duration = Duration::from_secs(60);
 pub const SNAPSHOT_FETCH_RETRY_DELAY: Duration = Duration::from_millis(200);
 /// If a new group's first replica has not initialized the group within this time, the other replicas do.
 pub const GROUP_INIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// A node that leads more shards than this sends fewer heartbeats for the idle ones.
+pub(crate) const FULL_HEARTBEAT_SHARDS: usize = 16;
+/// A group is idle once its log has not grown, and its followers have answered promptly, for this long.
+pub(crate) const IDLE_GROUP_DELAY: Duration = Duration::from_secs(3);

@@ -148,6 +148,7 @@ impl Node {
         task::spawn(watchdog::monitor_membership(self.me.clone(), Arc::clone(&self.peer_called)));
         task::spawn(watchdog::detect_duplicate_node(self.me.clone()));
         task::spawn(Member::monitor_fitness(Arc::downgrade(&member), self.leader_zone.clone()));
+        task::spawn(Member::pace_heartbeats(Arc::downgrade(&member)));
         let dns_cache = self.forming.settings.dns_cache;
         member.set_dns_stale(!dns_cache.is_zero());
         let _ = self.member.set(member);

@@ -53,6 +53,7 @@ struct Ack {
     follower: NodeId,
     /// The time at which the append was sent.
     sent: Monotonic,
+    round_trip: Micros,
     /// The follower's vote timeout, if it reported one.
     vote_timeout: Option<Micros>,
 }
@@ -96,7 +97,7 @@ impl LeaderLease {
         } else if term < acks.term {
             return;
         }
-        let ack = Ack { follower, sent, vote_timeout };
+        let ack = Ack { follower, sent, round_trip: self.now().since(sent), vote_timeout };
         match acks.latest.iter_mut().find(|ack| ack.follower == follower) {
             Some(newest) if newest.sent > sent => {}
             Some(newest) => *newest = ack,
@@ -117,6 +118,14 @@ impl LeaderLease {
         let acks = locked(&self.0.acks);
         acks.of(term, follower)
             .is_some_and(|newest| self.now().since(newest.sent) < lease_duration(self.0.vote_timeout))
+    }
+
+    /// Returns true if `follower` is responsive, its last answer took at most an eighth of the vote timeout, and its own
+    /// vote timeout is no shorter.
+    pub(super) fn is_prompt(&self, term: Term, follower: NodeId) -> bool {
+        let timeout = self.0.vote_timeout;
+        let is_fast = |ack: &Ack| ack.round_trip.0 <= timeout.0 / 8 && ack.vote_timeout >= Some(timeout);
+        self.is_responsive(term, follower) && locked(&self.0.acks).of(term, follower).is_some_and(is_fast)
     }
 
     /// Returns true if this node, the leader of `term`, holds the lease: a majority of each voter set has acknowledged
@@ -230,6 +239,15 @@ mod tests {
         assert!(!lease.is_responsive(Term(4), NodeId(2)), "an acknowledgment counts only in its own term");
         clock.advance(Micros(750_000));
         assert!(!lease.is_responsive(T, NodeId(2)));
+    }
+
+    #[test]
+    fn follower_with_a_shorter_or_unknown_vote_timeout_is_not_prompt() {
+        let (lease, _) = lease();
+        for (vote_timeout, expected) in [(None, false), (Some(999_999), false), (Some(1_000_000), true)] {
+            lease.accepted(T, NodeId(2), lease.now(), vote_timeout.map(Micros));
+            assert_eq!(lease.is_prompt(T, NodeId(2)), expected, "{vote_timeout:?}");
+        }
     }
 
     #[test]

@@ -25,6 +25,7 @@ pub(crate) use children::{Children, Seed};
 pub use compat::*;
 pub use control_machine::ControlMachine;
 pub use dispatch::Dispatch;
+pub(crate) use group::IdleHeartbeats;
 pub use group::{Group, GroupStatus, Leadership, ProposeError};
 pub use handover::Handover;
 pub(crate) use handover::HandoverDelay;

@@ -1,7 +1,7 @@
-//! Leadership transfers and Raft membership changes for the groups on this node.
+//! Leadership transfers, heartbeats and Raft membership changes for the groups on this node.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use futures::future::join_all;
 use quorate_core::{GroupId, NodeId, ShardId};
@@ -11,6 +11,7 @@ use super::Member;
 use super::error::MemberError;
 use crate::caps;
 use crate::control::Standing;
+use crate::raft::IdleHeartbeats;
 
 impl Member {
     /// Prepares for shutdown: reports that the node is stopping, so that it receives no more leaderships, and transfers
@@ -39,6 +40,21 @@ impl Member {
         let replicas = self.replicas();
         let shards = join_all(replicas.values().map(|replica| replica.group().transfer_leadership()));
         futures::join!(shards, self.control.transfer_leadership());
+    }
+
+    /// Sends fewer heartbeats for idle shards while this node leads many, until it stops.
+    pub(in crate::node) async fn pace_heartbeats(member: Weak<Member>) -> Option<()> {
+        let mut replicas = member.upgrade()?.replicas.subscribe();
+        replicas.wait_for(|replicas| replicas.len() > caps::FULL_HEARTBEAT_SHARDS).await.ok()?;
+        let mut heartbeats = IdleHeartbeats::new(&member.upgrade()?.raft)?;
+        loop {
+            heartbeats.next_turn().await;
+            let replicas = member.upgrade().filter(|member| member.control.is_running())?.replicas();
+            let leads = replicas.values().filter(|replica| replica.group().leads()).count();
+            for replica in replicas.values() {
+                heartbeats.visit(replica.group(), leads > caps::FULL_HEARTBEAT_SHARDS).await;
+            }
+        }
     }
 
     /// Allows this node to lead only the groups for which `leads` returns true, and gives up the others.

@@ -11,6 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::async_runtime::WatchReceiver as _;
 use openraft::errors::Fatal;
 use openraft::storage::RaftStateMachine;
 use openraft_rt::{AsyncRuntime as _, Instant as _};
@@ -55,25 +56,30 @@ where
         }
     }
 
-    /// Watches for a failed leader until the group stops.
-    pub(super) async fn run_failover(&self, transport: &dyn Transport) {
-        tokio::select! {
-            biased;
-            _ = self.stopped() => {}
-            _ = self.watch_leader(transport) => {}
-        }
-    }
-
-    async fn watch_leader(&self, transport: &dyn Transport) -> Result<(), Fatal<TypeConfig>> {
-        let period = Duration::from_millis(self.raft.config().election_timeout_max) / 3;
+    /// Watches for a failed leader.
+    pub(super) async fn watch_leader(&self, transport: &dyn Transport) -> Result<(), Fatal<TypeConfig>> {
+        let config = self.raft.config();
+        let [heartbeat, max] = [config.heartbeat_interval, config.election_timeout_max].map(Duration::from_millis);
+        let period = max / 3;
+        // This leaves time for the timer to be a tick late, and for the first probe.
+        let silence = max.saturating_sub(2 * heartbeat).max(period);
+        let metrics = self.raft.server_metrics();
+        // Unlike `last_contact`, this does not wake the group's task.
+        let trusted_until = || {
+            let until = *metrics.borrow_watched().last_leader_contact? + silence;
+            (until > Instant::now()).then_some(until)
+        };
         loop {
             // This timer shares the process's tick, so an idle node does not wake for it.
-            Runtime::sleep_until(Instant::now() + period).await;
-            if self.log.log().is_hung() && self.leadership.borrow().is_self {
-                self.leave_hung_disk().await;
-            }
-            // After a shorter silence, the next check still comes before the end of the vote timeout.
-            if let Some(contact) = self.last_contact().await?.filter(|contact| contact.at.elapsed() > period) {
+            Runtime::sleep_until(trusted_until().unwrap_or_else(|| Instant::now() + period)).await;
+            if self.leads() {
+                if self.log.log().is_hung() {
+                    self.leave_hung_disk().await;
+                }
+            } else if trusted_until().is_none()
+                && let Some(contact) = self.last_contact().await?
+                && contact.at.elapsed() >= period
+            {
                 self.campaign_if_unreachable(contact, transport).await?;
             }
         }

@@ -1,10 +1,11 @@
 //! One Raft group on this node: starting it, proposing to it, and stopping it.
 //!
-//! The submodules add leadership transfer, failover, membership changes, log compaction and status reports to
-//! [`Group`].
+//! The submodules add leadership transfer, failover, heartbeats while idle, membership changes, log compaction and status
+//! reports to [`Group`].
 
 mod compaction;
 mod failover;
+mod idle;
 mod leadership;
 mod membership;
 mod status;
@@ -25,6 +26,7 @@ use quorate_core::{GroupId, Index, Micros, NodeId, Term};
 use tokio::sync::{oneshot, watch};
 use tokio::time::{Instant, sleep_until};
 
+pub(crate) use idle::IdleHeartbeats;
 pub use leadership::Leadership;
 pub use status::GroupStatus;
 
@@ -162,7 +164,6 @@ where
         }
         let recoveries = peers.recoveries();
         let raft = Raft::new(me, config, peers, storage, machine).await.map_err(|error| start_error(&error))?;
-        task::spawn(recoveries.resume_replication(raft.clone()));
         let (sender, leadership) = watch::channel(Leadership::default());
         let overheard = watch::Sender::default();
         let handover = Handover::default();
@@ -184,7 +185,14 @@ where
             divergence,
         };
         let watched = group.clone();
-        task::spawn(async move { watched.run_failover(&*transport).await });
+        task::spawn(async move {
+            tokio::select! {
+                biased;
+                _ = watched.stopped() => {}
+                _ = watched.watch_leader(&*transport) => {}
+                () = recoveries.resume_replication(&watched.raft) => {}
+            }
+        });
         Ok(group)
     }
 
@@ -289,6 +297,11 @@ where
         self.leadership.clone()
     }
 
+    /// Returns whether this node leads the group.
+    pub(crate) fn leads(&self) -> bool {
+        self.leadership.borrow().is_self
+    }
+
     /// Submits a proposal and returns a future for its response. Proposals are committed in the order of the calls.
     ///
     /// # Errors
@@ -319,8 +332,9 @@ where
 
     /// Waits until the group has stopped. Returns the error that stopped it, or `None` after an orderly shutdown.
     pub async fn stopped(&self) -> Option<String> {
-        let mut metrics = self.raft.server_metrics();
-        while metrics.changed().await.is_ok() {}
+        // This channel closes after Raft's metrics, which would wake the caller for each message from the leader.
+        let mut leadership = self.leadership();
+        while leadership.changed().await.is_ok() {}
         match self.raft.metrics().borrow_watched().running_state.clone() {
             Err(Fatal::Stopped) => None,
             Err(error) => Some(error.to_string()),

@@ -9,7 +9,6 @@ use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};
 
 use openraft::Raft;
-use openraft::async_runtime::WatchReceiver as _;
 use openraft::storage::RaftStateMachine;
 use quorate_core::NodeId;
 use tokio::sync::Notify;
@@ -47,15 +46,10 @@ impl Recoveries {
         }
     }
 
-    /// Ends the replication backoff of each follower that recovers, until the group stops.
-    pub(in crate::raft) async fn resume_replication<M: RaftStateMachine<TypeConfig>>(self, raft: Raft<TypeConfig, M>) {
-        let mut server = raft.server_metrics();
+    /// Ends the replication backoff of each follower that recovers.
+    pub(in crate::raft) async fn resume_replication<M: RaftStateMachine<TypeConfig>>(self, raft: &Raft<TypeConfig, M>) {
         loop {
-            tokio::select! {
-                biased;
-                changed = server.changed() => if changed.is_err() { return },
-                () = self.0.has_recovered.notified() => {}
-            }
+            self.0.has_recovered.notified().await;
             let recovered = std::mem::take(&mut locked(&self.0.followers).recovered);
             // An empty set would reset the backoff of all followers.
             if !recovered.is_empty() && raft.trigger().reset_backoff(recovered).await.is_err() {

@@ -8,7 +8,7 @@ use crate::raft::messages::Appended;
 use crate::raft::runtime::seed_thread;
 use crate::raft::types::log_id;
 
-const FAST: Duration = Duration::from_millis(1);
+pub(super) const FAST: Duration = Duration::from_millis(1);
 const SLOW: [Duration; 2] = [Duration::from_millis(400), Duration::from_secs(1)];
 const HUNG: Duration = Duration::from_secs(86_400);
 
@@ -17,14 +17,14 @@ fn set_latency(disk: &MemoryDisk, latency: Duration) {
 }
 
 /// The running replicas of one group.
-struct Replicas {
-    net: FakeNetwork,
-    nodes: BTreeMap<NodeId, (Group<ShardMachine>, MemoryDisk)>,
+pub(super) struct Replicas {
+    pub(super) net: FakeNetwork,
+    pub(super) nodes: BTreeMap<NodeId, (Group<ShardMachine>, MemoryDisk)>,
 }
 
 impl Replicas {
     /// Starts and initializes a group with one replica for each disk latency.
-    async fn start(seed: u64, latencies: &[Duration]) -> Replicas {
+    pub(super) async fn start(seed: u64, latencies: &[Duration]) -> Replicas {
         seed_thread(Some(seed));
         let (net, mut nodes) = (FakeNetwork::default(), BTreeMap::new());
         for (node, latency) in (1..).zip(latencies) {
@@ -38,7 +38,7 @@ impl Replicas {
     }
 
     /// Waits until a replica other than `former` leads and accepts a proposal.
-    async fn leader_other_than(&self, former: Option<NodeId>) -> Group<ShardMachine> {
+    pub(super) async fn leader_other_than(&self, former: Option<NodeId>) -> Group<ShardMachine> {
         let found = async {
             loop {
                 for (group, _) in self.nodes.values().filter(|(group, _)| Some(group.me) != former) {
@@ -72,7 +72,7 @@ impl Replicas {
     }
 
     /// Stops a replica. Calls to it are refused if `is_refused` is set, and lost otherwise.
-    async fn kill(&mut self, node: NodeId, is_refused: bool) {
+    pub(super) async fn kill(&mut self, node: NodeId, is_refused: bool) {
         self.net.nodes.lock().unwrap().remove(&node);
         self.net.refusing.lock().unwrap().extend(is_refused.then_some(node));
         self.nodes.remove(&node).unwrap().0.shutdown().await;

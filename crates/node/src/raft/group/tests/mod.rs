@@ -1,6 +1,7 @@
 //! Tests of Raft groups on in-memory disks, whose nodes call each other directly instead of over a network.
 
 mod elections;
+mod idle;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -46,6 +47,10 @@ struct FakeNetwork {
     round_trip: Arc<Mutex<Duration>>,
     /// The number of snapshots sent.
     snapshots: Arc<AtomicU64>,
+    /// The number of appends and heartbeats delivered.
+    appends: Arc<AtomicU64>,
+    /// The clock of all leader leases.
+    clock: ManualClock,
 }
 
 impl FakeNetwork {
@@ -86,6 +91,7 @@ impl Transport for FakeTransport {
             let lost = CallError::Lost { node: to, problem: "the request was dropped".to_owned() };
             return tokio::time::sleep(timeout).map(|()| Err(lost)).boxed();
         };
+        self.net.appends.fetch_add(u64::from(call.kind == Kind::Append), Ordering::Relaxed);
         let (handled, round_trip) = (tokio::spawn(handler.handle(call)), *self.net.round_trip.lock().unwrap());
         let answer = tokio::time::timeout(timeout, async move {
             let answer = handled.await;
@@ -150,7 +156,7 @@ where
     let node = log.log().identity().node;
     let transport = Arc::new(FakeTransport { from: node, net: net.clone() });
     let config = config::config("some", &Settings::in_dir("/").raft).unwrap();
-    let clock = Arc::new(ManualClock::default());
+    let clock = Arc::new(net.clock.clone());
     let group = Group::start(log, files, machine, transport, clock, config, Instant::now()).await.unwrap();
     let dispatch = Dispatch::new(Box::new(|_, _| ready(Ok(Bytes::new())).boxed()));
     dispatch.add(&group);
