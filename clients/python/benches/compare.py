@@ -75,7 +75,8 @@ def compare(name: str, measure: Callable[[Any], float], ours: object, theirs: ob
 def hit(uri: str, strategy: str) -> Callable[[str], bool]:
     limiter = limits.strategies.STRATEGIES[strategy](limits.storage.storage_from_string(uri))
     item = limits.parse("100000/hour")
-    return lambda key: limiter.hit(item, key)
+    # Redis stores each strategy as another type, so they must not share keys.
+    return lambda key: limiter.hit(item, strategy, key)
 
 
 def flask_request(uri: str, limit: str = "1000/hour", **options: Any) -> Callable[[str], bool]:
