@@ -75,7 +75,7 @@ jobs:
       - name: Merge and verify the checksums
         run: |
           mkdir release
-          mv built/*/quorate-* release/
+          mv built/*/quorate* release/
           sort --key 2 built/*/SHA256SUMS >release/SHA256SUMS
           cd release
           sha256sum --check --strict SHA256SUMS
