@@ -38,3 +38,18 @@ jobs:
           sudo apt-get install -qq --no-install-recommends nginx rubocop ruby ruby-rack-attack ruby-minitest
           go install github.com/rhysd/actionlint/cmd/actionlint@v1.7.12
       - run: .ci/run
+
+  macos:
+    runs-on: macos-15
+    timeout-minutes: 120
+    # The release files are for Linux, so this job does not hold up a release.
+    if: github.ref_type != 'tag'
+    steps:
+      - uses: actions/checkout@v6
+        with:
+          persist-credentials: false
+      - uses: ./.github/actions/setup
+      - name: Run the tests that do not need Linux
+        run: |
+          ulimit -n 10240
+          cargo test --workspace --locked --no-fail-fast

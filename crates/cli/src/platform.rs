@@ -72,6 +72,7 @@ mod tests {
     }
 
     #[test]
+    #[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
     fn ignored_signals_are_detected() {
         // The Rust runtime ignores SIGPIPE at startup.
         assert!(may_ignore(SignalKind::pipe()));

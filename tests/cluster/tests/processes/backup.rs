@@ -211,12 +211,13 @@ async fn salvage_recovers_the_charges_of_one_surviving_node() {
     let files = || std::fs::read_dir(directory.path()).expect("the directory can be listed").count();
     assert_eq!(files(), 0, "a failed save must leave no file");
 
-    // A save that is interrupted by SIGHUP leaves no file either.
+    // A save that is interrupted by SIGHUP leaves no file either. Only on Linux does the CLI handle that signal.
+    let signal = if cfg!(target_os = "linux") { Signal::HUP } else { Signal::TERM };
     let mut saving = command("quorate");
     saving.args(["--endpoints", &cluster.endpoints().join(","), "snapshot", "save"]).arg(&file);
     let mut saving = saving.stderr(Stdio::null()).spawn().expect("quorate can be started");
     until("the temporary file is created", || async { (files() > 0).then_some(()) }).await;
-    rustix::process::kill_process(Pid::from_child(&saving), Signal::HUP).expect("a running process takes signals");
+    rustix::process::kill_process(Pid::from_child(&saving), signal).expect("a running process takes signals");
     assert_eq!(saving.wait().expect("the CLI exits").code(), Some(1));
     assert_eq!(files(), 0, "an interrupted save must leave no file");
 

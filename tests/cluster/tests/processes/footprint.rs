@@ -19,6 +19,7 @@ fn status_field(cluster: &Cluster, name: &str) -> u64 {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn idle_node_with_twelve_shards_uses_little_memory_also_after_a_restart() {
     let mut cluster = Cluster::start(1);
     init_cluster(cluster.endpoints(), Some(12)).await;

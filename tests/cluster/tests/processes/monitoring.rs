@@ -109,6 +109,7 @@ async fn viewer_gets_rates_and_a_bundle_without_secrets_also_after_a_node_is_los
 }
 
 #[tokio::test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs `script` from util-linux")]
 async fn top_restores_the_terminal_after_a_key_and_after_a_signal() {
     let cluster = Cluster::start(1);
     apply(&cluster.init(Some(1)).await, &yearly("watched-policy", 1)).await;

@@ -141,6 +141,7 @@ async fn wiped_member_refuses_to_start_a_second_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /dev/full")]
 async fn node_runs_and_stops_although_stderr_is_unwritable() {
     let cluster = Cluster::planned(1);
     let endpoint = cluster.endpoints().remove(0);

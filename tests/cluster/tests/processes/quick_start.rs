@@ -70,7 +70,9 @@ async fn dev_starts_a_cluster_and_keeps_its_data_across_restarts() {
 
     dev.signal(Signal::INT);
     assert_eq!(dev.wait(), Some(0), "Ctrl-C stops it cleanly; it printed: {}", dev.printed());
-    assert!(processes_in(directory.path()).is_empty(), "no node may outlive dev");
+    if cfg!(target_os = "linux") {
+        assert!(processes_in(directory.path()).is_empty(), "no node may outlive dev");
+    }
 
     let dev = Dev::start(directory.path(), port);
     dev.answers().await;
@@ -79,6 +81,7 @@ async fn dev_starts_a_cluster_and_keeps_its_data_across_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn dev_restarts_killed_nodes_and_nodes_exit_with_it() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     chown(directory.path(), Some(service_user()), None).expect("the owner can be set");
@@ -112,6 +115,7 @@ async fn dev_restarts_killed_nodes_and_nodes_exit_with_it() {
 }
 
 #[test]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs user namespaces")]
 fn dev_runs_as_root_of_a_user_namespace_in_a_world_writable_directory() {
     let shared = tempfile::tempdir().expect("a temporary directory");
     fs::set_permissions(shared.path(), Permissions::from_mode(0o1777)).expect("the permissions can be set");
@@ -129,6 +133,7 @@ fn dev_runs_as_root_of_a_user_namespace_in_a_world_writable_directory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc")]
 async fn dev_survives_a_node_killed_during_initialization() {
     let directory = tempfile::tempdir().expect("a temporary directory");
     let dev = Dev::start(directory.path(), three_ports());

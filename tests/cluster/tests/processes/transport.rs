@@ -120,6 +120,7 @@ async fn assert_backpressure(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn client_that_reads_no_responses_gets_backpressure() {
     // The frame names an unknown shard, so answering it takes no queue capacity from the canary.
     let frame = v1::Frame { tag: 1, shard: 9, keys: vec![0; 64 << 10].into(), ..v1::Frame::default() };
@@ -127,6 +128,7 @@ async fn client_that_reads_no_responses_gets_backpressure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn peer_that_reads_no_responses_gets_backpressure() {
     let (cluster, canary) = with_canary().await;
     // The cluster ID that peer calls need is public: `Identify` returns it to any caller.
@@ -141,6 +143,7 @@ async fn peer_that_reads_no_responses_gets_backpressure() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn one_message_uses_bounded_memory() {
     let (cluster, canary) = with_canary().await;
     let before = cluster.peak_memory(0);
@@ -218,6 +221,7 @@ async fn assert_open_calls_are_bounded(methods: &[&str], bytes: Bytes) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn incomplete_messages_use_bounded_memory() {
     // A message of the maximum size, minus its last byte.
     let mut partial = message(false, &vec![0; 4 << 20]);
@@ -226,6 +230,7 @@ async fn incomplete_messages_use_bounded_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn request_buffers_count_against_the_budget_until_the_stream_ends() {
     // A frame of almost the maximum size for an unknown shard, which the node answers at once.
     let frame = v1::Frame { tag: 1, shard: 9, keys: vec![0; (4 << 20) - 64].into(), ..v1::Frame::default() };
@@ -233,6 +238,7 @@ async fn request_buffers_count_against_the_budget_until_the_stream_ends() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn unread_responses_use_bounded_memory() {
     let (cluster, canary) = with_canary_and_many_policies().await;
     let before = cluster.peak_memory(0);
@@ -254,6 +260,7 @@ async fn unread_responses_use_bounded_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn response_buffers_count_against_the_budget_until_the_stream_ends() {
     let (cluster, canary) = with_canary_and_many_policies().await;
     let before = cluster.peak_memory(0);
@@ -302,6 +309,7 @@ async fn full_key_table_rejects_new_keys_and_keeps_existing_ones() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn one_address_cannot_take_all_connection_slots() {
     const SLOTS: usize = 128;
     let mut cluster = Cluster::start_with(3, &["--connections", "128"]);
@@ -355,6 +363,7 @@ async fn fill_slots(endpoint: &str, clients: &mut Vec<RawH2Client>) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs many loopback addresses")]
 async fn clients_cannot_take_the_slots_of_nodes_and_operators() {
     let mut cluster = Cluster::start_with(3, &["--connections", "64"]);
     let admin = canary::init_for_canary(&cluster, 3).await;
@@ -379,6 +388,7 @@ async fn clients_cannot_take_the_slots_of_nodes_and_operators() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn http2_frame_floods_are_throttled_or_disconnected() {
     let (cluster, canary) = with_canary().await;
     let before = cluster.peak_memory(0);
@@ -418,6 +428,7 @@ async fn http2_frame_floods_are_throttled_or_disconnected() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn framed_connections_use_bounded_memory() {
     let (cluster, canary) = with_canary().await;
     let before = cluster.peak_memory(0);
@@ -453,6 +464,7 @@ async fn framed_connections_use_bounded_memory() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[cfg_attr(not(target_os = "linux"), ignore = "needs /proc and 127.0.0.2")]
 async fn silently_dropped_connections_are_detected() {
     let cluster = Cluster::proxied(3).await.started();
     let admin = canary::init_for_canary(&cluster, 1).await;

@@ -19,8 +19,11 @@ const CPU_LIMIT_SECONDS: i64 = 300;
 /// does not reach it.
 pub(crate) fn run_in_child(options: &Options) -> RunResult {
     let failed = |problem: String| RunResult::failed(options.seed, problem);
-    // `/proc/self/exe` is the running binary, even if a rebuild has replaced the file since.
-    let mut command = std::process::Command::new("/proc/self/exe");
+    // On Linux this is the running binary, even if a rebuild has replaced the file since.
+    let mut command = match quorate_node::platform::own_executable() {
+        Ok(program) => std::process::Command::new(program),
+        Err(error) => return failed(format!("cannot find this program: {error}")),
+    };
     let parent = std::process::id().to_string();
     command.args(["--outcome", &parent]).args(options.hashed.then_some("--hashed")).args(options.arguments());
     match command.stderr(std::process::Stdio::inherit()).process_group(0).output() {
