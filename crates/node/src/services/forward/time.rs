@@ -5,6 +5,7 @@
 
 use quorate_core::{Micros, ShardCommand, Stamp, TimeLag};
 use quorate_proto::v1::idempotency_record::Retention;
+use quorate_proto::v1::record_options::Class;
 use quorate_proto::v1::{self, ErrorCode, keys_call};
 use tokio::sync::mpsc;
 use tonic::{Code, Status};
@@ -92,17 +93,41 @@ impl Forwarder {
 
     /// Converts the end of the record of `command` to the shard's time, if its sender has taken it from the cluster clock.
     pub(super) fn convert_end(&self, handle: &ShardHandle, command: &mut v1::NodeCommand) -> Result<(), v1::Error> {
-        if command.options.as_ref().is_some_and(|options| options.ends_by_cluster_clock)
+        if let Some(options) = &command.options
+            && options.ends_by_cluster_clock
             && let Some(record) = &mut command.record
             && let Some(Retention::KeyUntilUs(until) | Retention::HandleUntilUs(until)) = &mut record.retention
         {
-            *until = until.saturating_add(time_of(handle)?.stamp.0 - self.cluster.now().0);
+            *until = end_in_shard_time(options.class(), Stamp(*until), self.cluster.now(), time_of(handle)?.stamp).0;
         }
         Ok(())
+    }
+}
+
+/// Converts the `end` of a record from the cluster clock to the time of a shard.
+fn end_in_shard_time(class: Class, end: Stamp, cluster_time: Stamp, shard_time: Stamp) -> Stamp {
+    match class {
+        // If the sender's clock were behind, a repeat would miss its stored answer. A release needs no fixed end,
+        // because it is harmless after its record has expired.
+        Class::Release => shard_time.saturating_add(caps::RELEASE_RECORD_TTL),
+        _ => Stamp(end.0.saturating_add(shard_time.0 - cluster_time.0)),
     }
 }
 
 /// Returns the time of a shard that this node leads.
 pub(super) fn time_of(handle: &ShardHandle) -> Result<TimeLag, v1::Error> {
     handle.sequencer.time().ok_or_else(|| error(ErrorCode::Unavailable, "this node has just stopped leading the shard"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn record_of_a_release_lasts_ten_minutes_whatever_its_senders_clock_says() {
+        let minute = |minutes: i64| Stamp(minutes * 60_000_000);
+        let convert = |class, end| end_in_shard_time(class, minute(end), minute(100), minute(80));
+        assert_eq!([50, 110, 170].map(|end| convert(Class::Release, end)), [minute(90); 3]);
+        assert_eq!([50, 110, 170].map(|end| convert(Class::Grant, end)), [30, 90, 150].map(minute));
+    }
 }
