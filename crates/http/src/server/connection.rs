@@ -8,6 +8,7 @@
 
 use std::convert::Infallible;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -124,7 +125,11 @@ async fn respond(
 }
 
 /// Tracks when a connection last had a request in flight.
-struct Activity(Mutex<State>);
+struct Activity {
+    state: Mutex<State>,
+    /// Every response reads this, so it is outside the lock.
+    is_draining: AtomicBool,
+}
 
 #[derive(Clone, Copy)]
 struct State {
@@ -132,7 +137,6 @@ struct State {
     is_used: bool,
     /// False once the connection has had a request of a later version.
     is_http1: bool,
-    is_draining: bool,
     /// The end of the latest request, or else the start of the connection.
     since: Instant,
 }
@@ -142,17 +146,12 @@ struct InFlight(Arc<Activity>);
 
 impl Activity {
     fn new() -> Activity {
-        Activity(Mutex::new(State {
-            in_flight: 0,
-            is_used: false,
-            is_http1: true,
-            is_draining: false,
-            since: Instant::now(),
-        }))
+        let state = State { in_flight: 0, is_used: false, is_http1: true, since: Instant::now() };
+        Activity { state: Mutex::new(state), is_draining: AtomicBool::new(false) }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn begin(self: &Arc<Self>, version: Version) -> InFlight {
@@ -164,15 +163,14 @@ impl Activity {
 
     /// Makes the next response of an HTTP/1 connection its last, and waits a moment for that.
     async fn drain(&self) {
-        self.state().is_draining = true;
+        self.is_draining.store(true, Ordering::Relaxed);
         if self.is_last_response() {
             sleep(caps::LAST_REQUEST_WAIT).await;
         }
     }
 
     fn is_last_response(&self) -> bool {
-        let state = self.state();
-        state.is_draining && state.is_http1
+        self.is_draining.load(Ordering::Relaxed) && self.state().is_http1
     }
 
     /// Resolves once the connection has had no request for `first` since it started, or for `later` since the last.

@@ -111,6 +111,11 @@ impl Server {
         let server = Arc::new(self);
         let mut connections = JoinSet::new();
         let mut by_age = VecDeque::<AbortHandle>::new();
+        let stop_signal = stopped.clone();
+        let admit = |stream, peer| {
+            metrics::connections_changed(server.name, 1);
+            connection::serve(Arc::clone(&server), stream, peer, stop_signal.clone())
+        };
         loop {
             tokio::select! {
                 biased;
@@ -121,9 +126,7 @@ impl Server {
                         server.refused("limit", &format_args!("all {} connections are in use", server.max_connections));
                     }
                     Ok((stream, peer)) => {
-                        metrics::connections_changed(server.name, 1);
-                        let serve = connection::serve(Arc::clone(&server), stream, peer, stopped.clone());
-                        let task = connections.spawn(serve);
+                        let task = connections.spawn(admit(stream, peer));
                         if server.evicts_oldest {
                             by_age.retain(|task| !task.is_finished());
                             by_age.push_back(task);
@@ -144,8 +147,7 @@ impl Server {
         while connections.len() < server.max_connections
             && let Some(Ok((stream, peer))) = tokio::task::unconstrained(listener.accept()).now_or_never()
         {
-            metrics::connections_changed(server.name, 1);
-            connections.spawn(connection::serve(Arc::clone(&server), stream, peer, stopped.clone()));
+            connections.spawn(admit(stream, peer));
         }
         drop(listener);
         while connections.join_next().await.is_some() {

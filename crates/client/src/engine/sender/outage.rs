@@ -19,7 +19,7 @@ impl ShardSender {
         let (now, threshold) = (ctx.now, ctx.slow_call_threshold);
         let is_outage = self.has_outage(ctx);
         if self.breaker.record_timeouts(count, threshold, now) || (is_outage && self.breaker.open(now)) {
-            self.queue.gate.set_open(breaker_open(self.shard, self.last_failure.as_ref()));
+            self.fail_fast(self.last_failure.as_ref());
             self.has_new_outage = is_outage;
         }
     }
@@ -35,6 +35,11 @@ impl ShardSender {
         {
             self.record_timeouts(0, ctx);
         }
+    }
+
+    /// Tells callers that the breaker has opened, and why.
+    fn fail_fast(&self, cause: Option<&LastFailure>) {
+        self.queue.gate.set_open(breaker_open(self.shard, cause));
     }
 
     fn has_outage(&self, ctx: &SendContext<'_>) -> bool {
@@ -59,7 +64,7 @@ impl ShardSender {
     /// Opens the breaker if the shard has only nodes that `outage` has shown to be silent.
     pub(crate) fn share_outage(&mut self, outage: &Outage, ctx: &SendContext<'_>) {
         if self.replicas.iter().all(|node| outage.replicas.contains(node)) && self.breaker.open(ctx.now) {
-            self.queue.gate.set_open(breaker_open(self.shard, outage.cause.as_ref()));
+            self.fail_fast(outage.cause.as_ref());
         }
     }
 }
