@@ -123,7 +123,7 @@ def deployment() -> Svg:
     for node, x in enumerate([20, 265, 510], 1):
         svg.rect(x, 246, 170, 144, PALE_GRAY, radius=6)
         svg.text(x + 85, 269, f"Node {node} (quorated)", anchor="middle", bold=True)
-        for shard, y in enumerate(shard_tops):
+        for shard, y in enumerate(shard_tops, start=1):
             svg.rect(x + 15, y, 140, 28, BLUE if node == 2 else PALE_BLUE, f"shard {shard}")
     for y in shard_tops:
         svg.arrow(f"M280 {y + 14}H177", dashed=True)

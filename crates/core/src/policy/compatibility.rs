@@ -129,8 +129,8 @@ const RULES: &[(Setting, Rule)] = &[
         CALLER_WINDOW,
         Rule::Error(
             |it| is_fixed(it) && !it.algorithm.is_first_use(),
-            "caller_window needs align = \"first_use\"; set that on a window without calendar, escrow or lease, or \
-             remove caller_window",
+            "caller_window needs align = \"first_use\" on a fixed_window; set that on a window without calendar, \
+             escrow or lease, or remove caller_window",
         ),
     ),
     (CALLER_WINDOW, Rule::Excludes(ESCROW)),

@@ -19,7 +19,7 @@ use crate::units::Stamp;
 pub struct PlanSync {
     /// The plan in force, if there is one.
     pub plan: Option<String>,
-    /// The start of one billing period. Without it, the key keeps its anchor.
+    /// The subscription's original billing anchor. Without it, the key keeps its anchor.
     pub anchor: Option<Anchor>,
     /// The next change, if there is one.
     pub next: Option<NextPlan>,
