@@ -26,14 +26,14 @@
 
 use std::sync::Arc;
 
-use futures::future::{join, join_all};
+use futures::future::{join, join_all, try_join_all};
 use quorate_client::task;
 use quorate_core::{IdempotencyKey, Micros};
 use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::{trailers, v1};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
-use tonic::Status;
+use tonic::{Code, Status};
 
 use super::execute::Decisions;
 use super::records::{Scope, Step};
@@ -90,11 +90,10 @@ impl Call {
     pub(super) async fn run_rounds(
         &mut self,
         mut check: ShardedCheck,
-        scope: Scope,
+        mut scope: Scope,
         first: u8,
     ) -> Result<Decisions, Status> {
         // A part can be rolled back while its scope lasts, and its handle may be issued that late.
-
         check.correctable_for = Some(Micros(scope.ttl.0 + check.correctable_for.map_or(0, |ttl| ttl.0)));
         for number in first..caps::CHECK_ROUNDS {
             let (claim, layout) = self.begin_round(&scope, number).await.map_err(|it| charged(it, check.has_kept()))?;
@@ -127,6 +126,12 @@ impl Call {
             check.keep(&outcomes);
             let is_divided = failure.as_ref().is_some_and(|status| has_reason(status, DIVIDED));
             match (failure.filter(|_| !is_divided), outcomes.iter().any(Outcome::may_be_charged)) {
+                // The clock of a node that has just started may be far behind. A shard refuses an expired record as invalid.
+                (Some(failure), false) if scope.ends_by_clock && failure.code() == Code::InvalidArgument => {
+                    let times = try_join_all(check.parts.iter().map(|part| self.shard_time(part.hash))).await;
+                    let times = times.map_err(|status| charged(status, check.has_kept()))?;
+                    scope.restart_at(times.into_iter().max().expect("a part has failed"));
+                }
                 (Some(failure), is_charged) => return Err(charged(failure, is_charged || check.has_kept())),
                 (None, true) => {
                     let problem = "an interrupted attempt of this check could not be refunded in time; repeat the call";
@@ -172,9 +177,10 @@ impl Round {
 
     fn retry_safety(&self, step: Step, part: &Part) -> RetrySafety {
         let record = self.scope.record(step, self.number, part.shard);
-        match self.scope.claim {
-            Some(_) => RetrySafety::Deduplicated(record),
-            None => RetrySafety::DeduplicatedByClock(record),
+        if self.scope.ends_by_clock {
+            RetrySafety::DeduplicatedByClock(record)
+        } else {
+            RetrySafety::Deduplicated(record)
         }
     }
 

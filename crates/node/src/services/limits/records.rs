@@ -52,7 +52,8 @@ pub(super) struct Scope {
     until: Stamp,
     /// The time for which the records last.
     pub(super) ttl: Micros,
-
+    /// Whether the records' end is a reading of this node's clock, and not a time of a shard.
+    pub(super) ends_by_clock: bool,
     /// The home hash of the caller's key. It is `None` if the node made the scope up, so that no repeat can share it.
     pub(super) home: Option<u64>,
     /// The receipt of the key's claim.
@@ -92,10 +93,18 @@ impl Scope {
             seed,
             until: now.saturating_add(caps::STEP_RECORD_GRACE),
             ttl: caps::STEP_RECORD_GRACE,
+            ends_by_clock: true,
             home: None,
             claim: None,
             layout,
         }
+    }
+
+    /// Makes the records of a private scope's later rounds last from `shard_time` on.
+    pub(super) fn restart_at(&mut self, shard_time: Stamp) {
+        debug_assert!(self.home.is_none(), "the repeats of a call must agree on the end of its records");
+        self.until = shard_time.saturating_add(self.ttl);
+        self.ends_by_clock = false;
     }
 
     pub(super) fn record(&self, step: Step, round: u8, shard: ShardId) -> IdempotencyKey {
@@ -196,6 +205,7 @@ impl Call {
             seed: self.mac("scope", &record.id, &receipt_to_wire(&receipt).encode_to_vec()),
             until: receipt.stamp.saturating_add(ttl),
             ttl,
+            ends_by_clock: false,
             home: Some(home),
             claim: Some(receipt_to_wire(&receipt)),
         })

@@ -56,6 +56,8 @@ pub(super) struct World {
     shards: Vec<Shard>,
     index: u64,
     now: Stamp,
+    /// The amount by which the clock of the node that takes the calls is ahead.
+    pub(super) clock_error_us: i64,
     network: Network,
 }
 
@@ -83,7 +85,14 @@ impl MemoryCluster {
             let install = ShardEntry::Policies { stamp: now, change: change.clone() };
             shard.apply_log_entry(Term(1), Index(2), &install, false).unwrap();
         }
-        let world = World { state: Arc::new(state), shards, index: 2, now, network: Box::new(|_, _| PROMPT) };
+        let world = World {
+            state: Arc::new(state),
+            shards,
+            index: 2,
+            now,
+            clock_error_us: 0,
+            network: Box::new(|_, _| PROMPT),
+        };
         MemoryCluster(Arc::new(Mutex::new(world)))
     }
 
@@ -277,7 +286,8 @@ impl Cluster for MemoryCluster {
     }
 
     fn now(&self) -> Stamp {
-        self.world().now
+        let world = self.world();
+        Stamp(world.now.0 + world.clock_error_us)
     }
 
     fn call(&self, node: NodeId, _: Kind, body: Bytes, _: Duration) -> BoxFuture<'static, Result<Bytes, CallError>> {

@@ -137,3 +137,15 @@ async fn concurrent_repeats_on_a_bad_network_agree() {
         assert_converges(cluster, second_cost, &answers).await;
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn node_with_a_wrong_clock_charges_once_and_refunds_a_denial() {
+    for error_seconds in [-3_600, -60, -59, 3_600] {
+        let cluster = MemoryCluster::new();
+        cluster.world().clock_error_us = error_seconds * 1_000_000;
+        for (second_cost, allowed) in [(5, true), (101, false)] {
+            let answer = cluster.check(&two_limits(&cluster, second_cost), "").await.unwrap();
+            assert_eq!((is_allowed(&answer), used(&cluster)), (allowed, [10, 5]), "off by {error_seconds} s");
+        }
+    }
+}
