@@ -40,7 +40,12 @@ pub(super) fn nearly_full_shards(status: &StatusView) -> impl Iterator<Item = Pr
 
 /// Returns the most of `budget` that one shard can hold, however much memory its nodes have.
 pub(super) fn cap(status: &StatusView, budget: MemoryBudget) -> u64 {
-    let version = ShardVersion::for_cluster(status.cluster_version);
+    let mut reports = status.shards.iter().flat_map(|shard| &shard.replicas).flat_map(|replica| &replica.budgets);
+    if let Some(report) = reports.find(|report| report.budget == budget) {
+        return report.cap;
+    }
+    // Releases that report no budgets have the caps of the first version.
+    let version = ShardVersion::FIRST;
     match budget {
         MemoryBudget::Keys => Budget::Keys.cap_at(version),
         MemoryBudget::Bytes => Budget::LogBytes.cap_at(version),

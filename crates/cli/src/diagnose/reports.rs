@@ -25,7 +25,6 @@ impl From<ClusterStatus> for StatusView {
             name: status.name,
             epoch: status.epoch.0,
             policy_version: status.policy_version.0,
-            cluster_version: status.cluster_version,
             nodes: status.nodes.iter().map(NodeView::from).collect(),
             control: status.control.as_ref().map(ShardView::from),
             shards: status.shards.iter().map(ShardView::from).collect(),

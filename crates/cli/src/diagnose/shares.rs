@@ -190,6 +190,16 @@ mod tests {
     }
 
     #[test]
+    fn cap_follows_the_cluster_version() {
+        for (version, expected) in [(5, 256 << 20), (6, 1_536 << 20)] {
+            let mut status = cluster(Vec::new());
+            status.nodes[0].cluster_version = version;
+            status.shards[0].replicas[0].budgets = vec![v1::BudgetStatus::default(); 4];
+            assert_eq!(super::cap(&view(status), super::MemoryBudget::Bytes), expected);
+        }
+    }
+
+    #[test]
     fn refusal_of_bytes_names_recorded_usage() {
         let entry = v1::MemoryPressure { budget: Budget::Bytes.into(), ..keys("billed", State::Refused, &[1], 9) };
         let found = HealthView::from(&view(cluster(vec![vec![entry]]))).problems.remove(0);

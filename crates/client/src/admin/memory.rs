@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use quorate_core::{PolicyId, ShardId};
+use quorate_core::{PolicyId, ShardId, ShardVersion};
 use quorate_proto::v1;
 use quorate_proto::v1::memory_pressure::{Budget, Owner, State};
 use quorate_proto::v1::monitoring_client::MonitoringClient;
@@ -67,19 +67,23 @@ pub struct BudgetStatus {
     pub bound: u64,
     /// The size that the replica's node could give the budget if it were the only one in use, evenly over the ring.
     pub ceiling: u64,
+    /// The most that one shard can hold at the cluster's version, however much memory its nodes have.
+    pub cap: u64,
 }
 
 impl BudgetStatus {
     /// Converts a replica's budgets, which are identified by their position.
-    pub(super) fn from_proto(budgets: &[v1::BudgetStatus]) -> Vec<BudgetStatus> {
+    pub(super) fn from_proto(budgets: &[v1::BudgetStatus], version: ShardVersion) -> Vec<BudgetStatus> {
         let order = [MemoryBudget::Keys, MemoryBudget::Bytes, MemoryBudget::IdempotencyKeys, MemoryBudget::Handles];
-        let named = order.into_iter().zip(budgets);
+        let caps = quorate_core::Budget::ALL.map(|budget| budget.cap_at(version));
+        let named = order.into_iter().zip(caps).zip(budgets);
         named
-            .map(|(budget, &v1::BudgetStatus { held, bound, ceiling, .. })| BudgetStatus {
+            .map(|((budget, cap), &v1::BudgetStatus { held, bound, ceiling, .. })| BudgetStatus {
                 budget,
                 held,
                 bound,
                 ceiling,
+                cap,
             })
             .collect()
     }

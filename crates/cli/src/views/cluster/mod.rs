@@ -71,9 +71,6 @@ pub struct StatusView {
     pub epoch: u64,
     /// The version of the policy set.
     pub policy_version: u64,
-    /// The cluster version, on which the most that a shard can hold depends.
-    #[serde(skip)]
-    pub cluster_version: u32,
     /// The nodes, sorted by ID.
     pub nodes: Vec<NodeView>,
     /// The control group, shown as shard 0.

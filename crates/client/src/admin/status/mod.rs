@@ -5,7 +5,7 @@ mod security;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use quorate_core::{Epoch, Index, NodeId, PolicyVersion, ShardId, Stamp, Term};
+use quorate_core::{Epoch, Index, NodeId, PolicyVersion, ShardId, ShardVersion, Stamp, Term};
 use quorate_proto::v1;
 use quorate_proto::v1::admin_client::AdminClient;
 use tokio::time::Instant;
@@ -310,15 +310,17 @@ impl ClusterStatus {
     /// Converts a node's response. Not part of the public API: it exists for this repository's own tools.
     #[doc(hidden)]
     pub fn from_proto(status: v1::ClusterStatusResponse) -> Self {
+        let cluster_version = cluster_version(&status);
+        let version = ShardVersion::for_cluster(cluster_version);
         ClusterStatus {
-            cluster_version: cluster_version(&status),
+            cluster_version,
             cluster_id: status.cluster_id.to_vec(),
             name: status.name,
             epoch: Epoch(status.epoch),
             policy_version: PolicyVersion(status.policy_version),
-            nodes: status.nodes.into_iter().map(NodeStatus::from_proto).collect(),
-            shards: status.shards.into_iter().map(ShardStatus::from_proto).collect(),
-            control: status.control.map(ShardStatus::from_proto),
+            nodes: status.nodes.into_iter().map(|node| NodeStatus::from_proto(node, version)).collect(),
+            shards: status.shards.into_iter().map(|shard| ShardStatus::from_proto(shard, version)).collect(),
+            control: status.control.map(|shard| ShardStatus::from_proto(shard, version)),
         }
     }
 }
@@ -344,7 +346,7 @@ impl MembershipState {
 }
 
 impl NodeStatus {
-    fn from_proto(status: v1::NodeStatus) -> Self {
+    fn from_proto(status: v1::NodeStatus, version: ShardVersion) -> Self {
         NodeStatus {
             standing: MembershipState::from_proto(status.standing()),
             id: NodeId(status.id),
@@ -357,7 +359,7 @@ impl NodeStatus {
             leads: status.leads,
             clock_offset_us: status.clock_offset_us,
             log_bytes: status.log_bytes,
-            replicas: status.replicas.into_iter().map(ReplicaStatus::from_proto).collect(),
+            replicas: status.replicas.into_iter().map(|replica| ReplicaStatus::from_proto(replica, version)).collect(),
             commands_version: status.commands_version,
             warnings: status.warnings,
             advice: status.advice,
@@ -374,14 +376,14 @@ impl NodeStatus {
 }
 
 impl ShardStatus {
-    fn from_proto(status: v1::ShardStatus) -> Self {
+    fn from_proto(status: v1::ShardStatus, version: ShardVersion) -> Self {
         ShardStatus {
             id: ShardId(status.id),
             first: status.first,
             last: status.last,
             leader: node(status.leader),
             term: Term(status.term),
-            replicas: status.replicas.into_iter().map(ReplicaStatus::from_proto).collect(),
+            replicas: status.replicas.into_iter().map(|replica| ReplicaStatus::from_proto(replica, version)).collect(),
             moving_to: status.moving_to.into_iter().map(NodeId).collect(),
             splitting_into: (status.splitting_into > 0).then_some(ShardId(status.splitting_into)),
             parent: (status.parent > 0).then_some(ShardId(status.parent)),
@@ -390,7 +392,7 @@ impl ShardStatus {
 }
 
 impl ReplicaStatus {
-    fn from_proto(status: v1::ReplicaStatus) -> Self {
+    fn from_proto(status: v1::ReplicaStatus, version: ShardVersion) -> Self {
         ReplicaStatus {
             shard: ShardId(status.shard),
             node: NodeId(status.node),
@@ -412,7 +414,7 @@ impl ReplicaStatus {
             keys_percent: status.keys_percent,
             sliding_logs_percent: status.sliding_logs_percent,
             idempotency_percent: status.idempotency_percent,
-            budgets: BudgetStatus::from_proto(&status.budgets),
+            budgets: BudgetStatus::from_proto(&status.budgets, version),
             evicted: status.evicted,
         }
     }
