@@ -118,7 +118,7 @@ impl Replica {
 
     /// Returns the memory that each policy and principal holds at the cluster time `now`.
     pub(super) fn shares(&self, now: Stamp) -> ReplicaShares {
-        let is_leader = self.group.leadership().borrow().is_self;
+        let is_leader = self.group.leads();
         let shard_time = Stamp(now.0 - self.lag(now).0);
         ReplicaShares::read(&self.state.lock(), is_leader, shard_time)
     }

@@ -110,7 +110,8 @@ pub(crate) struct ShardSender {
     breaker: Breaker,
     /// The time since which commands have waited, and the shard has answered none.
     waiting_since: Option<Instant>,
-    has_new_outage: bool,
+    /// The outage that has opened the breaker, until the other shards are told of it.
+    new_outage: Option<outage::Outage>,
     /// Whether the queue may be non-empty, and a lower bound on the first timeout in it.
     queued: bool,
     queue_deadline: Option<Instant>,
@@ -141,7 +142,7 @@ impl ShardSender {
             progress: Progress::default(),
             breaker: Breaker::default(),
             waiting_since: None,
-            has_new_outage: false,
+            new_outage: None,
             queued: false,
             queue_deadline: None,
         }

@@ -8,6 +8,7 @@ use super::{SendContext, ShardSender};
 use crate::queue::breaker::Breaker;
 
 /// The outage of one shard, which may be that of its nodes.
+#[derive(Debug)]
 pub(crate) struct Outage {
     replicas: Vec<NodeId>,
     cause: Option<LastFailure>,
@@ -20,7 +21,8 @@ impl ShardSender {
         let is_outage = self.has_outage(ctx);
         if self.breaker.record_timeouts(count, threshold, now) || (is_outage && self.breaker.open(now)) {
             self.fail_fast(self.last_failure.as_ref());
-            self.has_new_outage = is_outage;
+            self.new_outage =
+                is_outage.then(|| Outage { replicas: self.replicas.clone(), cause: self.last_failure.clone() });
         }
     }
 
@@ -57,8 +59,7 @@ impl ShardSender {
 
     /// Returns the outage that has opened the breaker since the last call, if one has.
     pub(crate) fn take_outage(&mut self) -> Option<Outage> {
-        std::mem::take(&mut self.has_new_outage)
-            .then(|| Outage { replicas: self.replicas.clone(), cause: self.last_failure.clone() })
+        self.new_outage.take()
     }
 
     /// Opens the breaker if the shard has only nodes that `outage` has shown to be silent.

@@ -77,7 +77,7 @@ impl Member {
         self.continue_term(&log, term).await?;
         let replica = self.start_replica(state, child, machine, files.clone(), last_active).await?;
         tracing::info!(node = self.identity().node.0, group = child.id.0, parent = split.parent.0, "started a child");
-        if parent.is_some_and(|parent| parent.group().leadership().borrow().is_self) {
+        if parent.is_some_and(|parent| parent.group().leads()) {
             task::spawn(replica.group().clone().campaign_after(term));
         }
         let member = Arc::clone(self);

@@ -70,7 +70,7 @@ impl Member {
     fn time_behind(&self) -> Option<NodeProblem> {
         let now = self.clock().now();
         let replicas = self.replicas();
-        let led = replicas.values().filter(|replica| replica.group().leadership().borrow().is_self);
+        let led = replicas.values().filter(|replica| replica.group().leads());
         lag::advice(led.map(|replica| replica.lag(now)).max()?)
     }
 

@@ -236,15 +236,7 @@ impl Member {
         // All shards, and all replicas of a shard, fill their logs at about the same rate. An offset per group and node
         // staggers their snapshots, so that a majority is never busy with one at the same time.
         let stagger = min_log_bytes / 16 * ((u64::from(group.id().0) + 3 * self.identity().node.0) % 8);
-        let group = group.clone();
         let threshold = move || min_log_bytes.max(state_bytes()) + stagger;
-        task::spawn(async move {
-            // Compaction notices a stop only when it has work, and `threshold` keeps the whole state in memory.
-            tokio::select! {
-                biased;
-                () = group.clone().run_compaction(caps::SNAPSHOT_CHECK_INTERVAL, threshold) => {}
-                _ = group.stopped() => {}
-            }
-        });
+        task::spawn(group.clone().run_compaction(caps::SNAPSHOT_CHECK_INTERVAL, threshold));
     }
 }

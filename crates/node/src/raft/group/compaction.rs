@@ -31,8 +31,9 @@ where
         };
         let ((mut last, ..), mut previous, mut purge_requested) = (marks(), None, 0);
         let (mut counted_upto, mut growth) = (last, 0);
-        loop {
-            tokio::time::sleep(period).await;
+        // `threshold` may keep the whole state in memory, so an idle group's stop must end the loop too.
+        let mut stopped = std::pin::pin!(self.stopped());
+        while tokio::time::timeout(period, &mut stopped).await.is_err() {
             let (now, purged, applied) = marks();
             if now > last {
                 (previous, last) = (last, now);

@@ -75,7 +75,7 @@ where
         voters: &BTreeSet<NodeId>,
         learners: &BTreeSet<NodeId>,
     ) -> Result<bool, String> {
-        if !self.leadership.borrow().is_self {
+        if !self.leads() {
             return Err("this node does not lead the group".to_owned());
         }
         let (configs, known, committed) = {
