@@ -8,6 +8,7 @@ use http::{HeaderValue, StatusCode};
 use quorate_client::limits::Handle;
 use quorate_client::{Decision, DenialReason, LimitDecision, Settled};
 use serde::Serialize;
+use serde_json::{Map, Value};
 
 /// The response to one call. Its body is one line of JSON, which a batch copies into its own.
 pub(super) type Response = http::Response<Vec<u8>>;
@@ -18,27 +19,29 @@ const USUAL_BYTES: usize = 512;
 /// Returns `body` as JSON, or as problem details if `status` is not a success.
 pub(super) fn json(status: StatusCode, body: &impl Serialize) -> Response {
     let media_type = if status.is_success() { "application/json" } else { "application/problem+json" };
-    let mut response = Response::new(encode(&[], body));
+    let mut response = Response::new(encode(body));
     *response.status_mut() = status;
     response.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static(media_type));
     response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
-/// Adds `members` to the problem details that the tower layer has written. Neither object may be empty.
+/// Adds `members` to the problem details that the tower layer has written.
+///
+/// The layer's members come first, sorted by name. Callers that match the body as text depend on that order.
 pub(super) fn extend(response: http::Response<Bytes>, members: &impl Serialize) -> Response {
-    response.map(|problem| {
-        let Some(unclosed) = problem.trim_ascii_end().strip_suffix(b"}") else { return encode(&[], members) };
-        let mut bytes = encode(unclosed, members);
-        debug_assert!(bytes[unclosed.len()..].starts_with(b"{\""), "the members are an object, and not empty");
-        bytes[unclosed.len()] = b',';
-        bytes
-    })
+    #[derive(Serialize)]
+    struct Extended<'a, T> {
+        #[serde(flatten)]
+        problem: Map<String, Value>,
+        #[serde(flatten)]
+        members: &'a T,
+    }
+    response.map(|problem| encode(&Extended { problem: serde_json::from_slice(&problem).unwrap_or_default(), members }))
 }
 
-fn encode(prefix: &[u8], body: &impl Serialize) -> Vec<u8> {
-    let mut bytes = Vec::with_capacity(prefix.len() + USUAL_BYTES);
-    bytes.extend_from_slice(prefix);
+fn encode(body: &impl Serialize) -> Vec<u8> {
+    let mut bytes = Vec::with_capacity(USUAL_BYTES);
     // Serializing strings and numbers cannot fail.
     let _ = serde_json::to_writer(&mut bytes, body);
     bytes.push(b'\n');

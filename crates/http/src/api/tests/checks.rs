@@ -47,6 +47,25 @@ async fn denial_has_the_headers_and_problem_details_of_the_layer() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn members_of_a_429_keep_their_released_order() {
+    let (_, api) = start();
+    let check = |cost: u64| json!({ "policy": "api", "key": "alice", "cost": cost }).to_string();
+    assert_eq!(post(&api, "/v1/check", &[], check(3)).await.status, 200);
+    let above_max = "detail policies status title code may_have_charged";
+    let denied = "detail policies retry_after_seconds status title \
+                  allowed limit remaining used reset_after_ms retry_after_ms reason degraded decided_by limits";
+    for (cost, expected) in [(6, above_max), (1, denied)] {
+        let request = Request::post("/v1/check").body(Body::from(check(cost))).unwrap();
+        let body = api.router().oneshot(request).await.unwrap().into_body().collect().await.unwrap().to_bytes();
+        let text = std::str::from_utf8(&body).unwrap();
+        let members: Value = serde_json::from_str(text).unwrap();
+        let mut names: Vec<&str> = members.as_object().unwrap().keys().map(String::as_str).collect();
+        names.sort_by_key(|name| text.find(&format!("\"{name}\":")));
+        assert_eq!(names.join(" "), expected);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn reset_clears_the_usage_and_the_cached_denial() {
     let (_, api) = start();
     let (key, all) = (json!({ "policy": "api", "key": "kim" }), json!({ "policy": "api", "key": "kim", "cost": 3 }));
