@@ -23,7 +23,7 @@ use super::caps;
 use super::execute::{Executor, RequestContext};
 use super::json::{Member, Members};
 use super::problem::{Code, Problem};
-use super::request::{Headers, read_body};
+use super::request::read_body;
 use super::response::Response as CallResponse;
 use crate::metrics;
 
@@ -35,9 +35,9 @@ const LINES: &str = "application/x-ndjson";
 const USUAL_RESULT_BYTES: usize = 640;
 
 /// The parts of a request that all its calls share.
-struct Batch<'a> {
-    executor: &'a Executor,
-    context: RequestContext<'a>,
+struct Batch {
+    executor: Arc<Executor>,
+    context: RequestContext,
     started: Instant,
 }
 
@@ -45,19 +45,23 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
     let started = Instant::now();
     let (request, body) = request.into_parts();
     let body = read_body(body).await?;
-    let headers = Headers::read(&request)?;
+    let mut context = RequestContext::new(&request);
+    let headers = context.headers()?;
     if headers.idempotency_key.is_some() {
         return Err(Problem::malformed("a batch takes no Idempotency-Key; give each call a `request_id`"));
     }
     let calls = Members::parse(&body, &["calls"])?.required("calls")?.bodies(caps::BATCH_CALLS)?;
     let permits = Arc::clone(&executor.batched_calls).try_acquire_many_owned(calls.len() as u32);
-    let admission = match permits {
-        Ok(_) => executor.admit(headers.token).await,
-        Err(_) => Err(Problem::new(Code::Overloaded, "too many batched calls are in progress; retry shortly")),
+    let refusal = match permits {
+        // A bad token also fails the calls that need no client, so it costs the cluster one request.
+        Ok(_) if headers.token.is_some() => executor.caller(&context).await.err(),
+        Ok(_) => None,
+        Err(_) => Some(Problem::new(Code::Overloaded, "too many batched calls are in progress; retry shortly")),
     };
+    context.refusal = refusal;
+    let batch = Batch { executor, context, started };
     let wants_lines = request.headers.get_all(ACCEPT).iter().any(|it| it.to_str().is_ok_and(|it| it.contains(LINES)));
     if !wants_lines {
-        let batch = Batch { executor: &executor, context: RequestContext::new(&request, admission), started };
         return Ok(respond("application/json", batch.document(calls).await.into()));
     }
 
@@ -65,7 +69,6 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
     let (sender, mut receiver) = mpsc::channel(calls.len());
     tokio::spawn(async move {
         let _permits = permits;
-        let batch = Batch { executor: &executor, context: RequestContext::new(&request, admission), started };
         tokio::select! {
             () = sender.closed() => {}
             () = batch.send_lines(calls, &sender) => {}
@@ -81,7 +84,7 @@ fn respond(media_type: &'static str, body: Body) -> Response {
     ([(CONTENT_TYPE, media_type), (CACHE_CONTROL, "no-store")], body).into_response()
 }
 
-impl Batch<'_> {
+impl Batch {
     async fn document(&self, calls: Vec<Member>) -> Vec<u8> {
         let mut out = Vec::with_capacity(calls.len() * USUAL_RESULT_BYTES);
         let mut results = FuturesOrdered::from_iter((0..).zip(calls).map(|(index, call)| self.result(index, call)));

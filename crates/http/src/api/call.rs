@@ -197,7 +197,7 @@ impl Check {
     pub(super) async fn send(
         &self,
         client: &Client,
-        headers: &Headers<'_>,
+        headers: &Headers,
         deadline: Duration,
     ) -> Option<Result<Decision, Error>> {
         if self.kind == Kind::Peek {

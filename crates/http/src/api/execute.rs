@@ -10,7 +10,7 @@ use quorate_client::limits::{Action, Handle, Limits};
 use quorate_client::{Decision, Error, ErrorKind, ResetOutcome};
 use serde::Serialize;
 use serde_json::json;
-use tokio::sync::Semaphore;
+use tokio::sync::{OnceCell, Semaphore};
 use tokio::time::timeout;
 
 use super::billing::BillingCall;
@@ -32,20 +32,29 @@ const REPLAYED: HeaderName = HeaderName::from_static("idempotent-replayed");
 /// Drops the cached denials of a policy and key.
 type ForgetDenials = Box<dyn Fn(&str, &str) + Send + Sync>;
 
-/// The caller of a request, `None` if each call must look it up, or the refusal of all calls.
-pub(super) type Admission = Result<Option<Arc<Caller>>, Problem>;
-
 /// The values that all calls of one request share, so that a batch computes them once.
-pub(super) struct RequestContext<'a> {
-    headers: Result<Headers<'a>, Problem>,
+pub(super) struct RequestContext {
+    headers: Result<Headers, Problem>,
     /// Applies to an error in `headers` too.
     is_attempt_only: bool,
-    admission: Admission,
+    /// The result of [`Executor::caller`].
+    caller: OnceCell<Result<Option<Arc<Caller>>, Problem>>,
+    /// If set, the answer to every well-formed call.
+    pub(super) refusal: Option<Problem>,
 }
 
-impl<'a> RequestContext<'a> {
-    pub(super) fn new(request: &'a Parts, admission: Admission) -> Self {
-        RequestContext { headers: Headers::read(request), is_attempt_only: is_attempt_only(request), admission }
+impl RequestContext {
+    pub(super) fn new(request: &Parts) -> Self {
+        RequestContext {
+            headers: Headers::read(request),
+            is_attempt_only: is_attempt_only(request),
+            caller: OnceCell::new(),
+            refusal: None,
+        }
+    }
+
+    pub(super) fn headers(&self) -> Result<&Headers, Problem> {
+        self.headers.as_ref().map_err(Problem::clone)
     }
 }
 
@@ -85,12 +94,12 @@ impl Executor {
     /// Executes a call, unless it is malformed or its request is refused.
     pub(super) async fn serve(
         &self,
-        context: &RequestContext<'_>,
+        context: &RequestContext,
         decoded: Result<(Call, Option<RequestId>), Problem>,
     ) -> Result<Response, Problem> {
         let (call, request_id) = match decoded {
             Ok((call, request_id)) => (call, request_id.map(|id| id.attempt_only(context.is_attempt_only))),
-            Err(problem) => return Err(context.headers.as_ref().err().cloned().unwrap_or(problem)),
+            Err(problem) => return Err(context.headers().err().unwrap_or(problem)),
         };
         let is_retry = request_id.as_ref().is_some_and(RequestId::covers_earlier_attempts);
         let cover = |problem: Problem| if is_retry { problem.after_earlier_attempt() } else { problem };
@@ -100,20 +109,26 @@ impl Executor {
                 "the call has both a `request_id` and an Idempotency-Key; send one of them",
             ));
         }
-        let caller = context.admission.as_ref().map_err(|problem| cover(problem.clone()))?;
-        self.execute(&headers, caller.as_deref(), call).await.map_err(cover)
+        if let Some(problem) = &context.refusal {
+            return Err(cover(problem.clone()));
+        }
+        self.execute(context, &headers, call).await.map_err(cover)
     }
 
-    /// Returns the caller of `token`. Verifies the token first, if there is one and it has no client yet.
-    pub(super) async fn admit(&self, token: Option<&str>) -> Admission {
-        if token.is_some() { self.callers.admit(token).await } else { Ok(self.callers.get(None)) }
+    /// Returns the caller of a request, or `None` if the cache of clients is full. Only the first call looks it up.
+    pub(super) async fn caller<'a>(&self, context: &'a RequestContext) -> Result<Option<&'a Caller>, Problem> {
+        let token = context.headers()?.token.as_deref();
+        match context.caller.get_or_init(|| self.callers.admit(token)).await {
+            Ok(caller) => Ok(caller.as_deref()),
+            Err(problem) => Err(problem.clone()),
+        }
     }
 
-    async fn execute(&self, headers: &Headers<'_>, caller: Option<&Caller>, call: Call) -> Result<Response, Problem> {
+    async fn execute(&self, context: &RequestContext, headers: &Headers, call: Call) -> Result<Response, Problem> {
         let result = match call {
             // Most calls are these. Every request moves its future several times, so the others have theirs in a box.
-            Call::Decide(check) => self.decide(headers, caller, &check).await,
-            other => Box::pin(self.dispatch(headers, other)).await,
+            Call::Decide(check) => self.decide(context, headers, &check).await,
+            other => Box::pin(self.dispatch(context, headers, other)).await,
         };
         result.map_err(|problem| match problem.code {
             // The node's own advice is meant for users of the CLI.
@@ -130,10 +145,10 @@ impl Executor {
         self.callers.close().await;
     }
 
-    async fn dispatch(&self, headers: &Headers<'_>, call: Call) -> Result<Response, Problem> {
-        let limits = || async { self.limits(headers, self.callers.admit(headers.token).await?.as_deref()) };
+    async fn dispatch(&self, context: &RequestContext, headers: &Headers, call: Call) -> Result<Response, Problem> {
+        let limits = || async { self.limits(headers, self.caller(context).await?) };
         match call {
-            Call::Decide(check) => self.decide(headers, None, &check).await,
+            Call::Decide(check) => self.decide(context, headers, &check).await,
             Call::Refund(handle) => {
                 let limits = limits().await?;
                 Ok(stored(&json!({ "changed": limits.refund(&handle).await? }), &limits))
@@ -149,7 +164,7 @@ impl Executor {
             }
             Call::Block { policy, key, duration } => {
                 // The caller's own client also ends its lease, and forgets denials whose waits are now too short.
-                let rest = match self.callers.get(headers.token) {
+                let rest = match self.callers.get(headers.token.as_deref()) {
                     Some(caller) => caller.client.block(&policy, key, duration).await?,
                     None => self.limits(headers, None)?.block(&policy, &key, duration).await?,
                 };
@@ -162,7 +177,7 @@ impl Executor {
                 Ok(stored(&AdjustedView { state, credits: after.credits }, &limits))
             }
             Call::Reset { policy, key } => {
-                let ResetOutcome { had_state, cleared, .. } = Box::pin(self.reset(headers.token, &policy, key)).await?;
+                let ResetOutcome { had_state, cleared, .. } = Box::pin(self.reset(context, &policy, key)).await?;
                 Ok(ok(&ResetView { had_state, cleared }))
             }
             Call::Renew(handle) => {
@@ -183,10 +198,11 @@ impl Executor {
 
     /// Resets a key through a client, whose session makes it happen once despite a failover. The caller's own client
     /// also forgets the key's cached denials and leases.
-    async fn reset(&self, token: Option<&str>, policy: &str, key: String) -> Result<ResetOutcome, Problem> {
-        if let Some(caller) = self.callers.admit(token).await? {
+    async fn reset(&self, context: &RequestContext, policy: &str, key: String) -> Result<ResetOutcome, Problem> {
+        if let Some(caller) = self.caller(context).await? {
             return Ok(caller.client.reset(policy, key).outcome().await?);
         }
+        let token = context.headers()?.token.as_deref();
         // A bad token must cost no connection.
         drop(self.cluster.verify(token).await?);
         let Ok(_permit) = self.temporary_clients.try_acquire() else {
@@ -198,8 +214,8 @@ impl Executor {
         Ok(outcome?)
     }
 
-    async fn billing(&self, headers: &Headers<'_>, call: BillingCall) -> Result<serde_json::Value, Problem> {
-        let token = headers.token;
+    async fn billing(&self, headers: &Headers, call: BillingCall) -> Result<serde_json::Value, Problem> {
+        let token = headers.token.as_deref();
         // A bad token must cost no connection.
         drop(self.cluster.verify(token).await?);
         let Ok(Ok(_permit)) = timeout(caps::BILLING_QUEUE_TIMEOUT, self.temporary_clients.acquire()).await else {
@@ -220,10 +236,10 @@ impl Executor {
     }
 
     /// Returns the unary calls of the caller's client. Callers beyond the cache's size share connections instead.
-    fn limits(&self, headers: &Headers<'_>, caller: Option<&Caller>) -> Result<Limits, Problem> {
+    fn limits(&self, headers: &Headers, caller: Option<&Caller>) -> Result<Limits, Problem> {
         let limits = match caller {
             Some(caller) => caller.client.limits(),
-            None => self.cluster.limits(headers.token)?,
+            None => self.cluster.limits(headers.token.as_deref())?,
         };
         // Generated keys would let a flood of denied requests fill the caller's memory for idempotency keys.
         let limits = limits.without_generated_keys();
@@ -233,10 +249,8 @@ impl Executor {
         })
     }
 
-    /// Decides `check` as the `known` caller, or else as that of the token.
-    async fn decide(&self, headers: &Headers<'_>, known: Option<&Caller>, check: &Check) -> Result<Response, Problem> {
-        let admitted = if known.is_some() { None } else { self.callers.admit(headers.token).await? };
-        let caller = known.or(admitted.as_deref());
+    async fn decide(&self, context: &RequestContext, headers: &Headers, check: &Check) -> Result<Response, Problem> {
+        let caller = self.caller(context).await?;
         // The other kinds promise a handle, which only the cluster can issue.
         let may_fall_back = matches!(check.kind, Kind::Check | Kind::Peek);
         let checked = match caller {
@@ -262,7 +276,7 @@ impl Executor {
 
     /// Decides `check` through the caller's client. Returns `None`, with nothing charged, if the caller is refused: a
     /// unary call then tells a bad token from missing rights.
-    async fn check(&self, caller: &Caller, check: &Check, headers: &Headers<'_>) -> Option<Result<Decision, Error>> {
+    async fn check(&self, caller: &Caller, check: &Check, headers: &Headers) -> Option<Result<Decision, Error>> {
         let action = if check.kind == Kind::Peek { Action::Peek } else { Action::Check };
         // In an outage the client's fallback would answer, and it knows nothing about rights.
         if !check.policies().all(|policy| (caller.rights)(action, policy)) {

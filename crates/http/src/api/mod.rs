@@ -87,7 +87,7 @@ impl Api {
         let (parts, body) = request.into_parts();
         // Reading the body first keeps the connection usable after a refusal.
         let body = read_body(body).await?;
-        let context = RequestContext::new(&parts, Ok(None));
+        let context = RequestContext::new(&parts);
         let mut response = self.0.serve(&context, route.decode(&body)).await.unwrap_or_else(Problem::encode);
         if parts.headers.contains_key(batch::DISCOVERY) {
             response.headers_mut().insert(batch::DISCOVERY, caps::BATCH_CALLS.into());

@@ -1,5 +1,6 @@
 //! Reads a request's headers and its body, within their limits.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, HttpBody as _};
@@ -18,8 +19,8 @@ const REFUND_IF_LATE: HeaderName = HeaderName::from_static("quorate-refund-if-la
 
 /// The headers that affect a call, and its request ID. It has no `Debug`, which would show the token.
 #[derive(Clone)]
-pub(super) struct Headers<'a> {
-    pub(super) token: Option<&'a str>,
+pub(super) struct Headers {
+    pub(super) token: Option<Arc<str>>,
     pub(super) idempotency_key: Option<String>,
     pub(super) request_id: Option<RequestId>,
     /// The header `Quorate-Refund-If-Late`. It is no member of the body, which older gateways would refuse.
@@ -71,8 +72,8 @@ impl RequestId {
     }
 }
 
-impl Headers<'_> {
-    pub(super) fn read(request: &Parts) -> Result<Headers<'_>, Problem> {
+impl Headers {
+    pub(super) fn read(request: &Parts) -> Result<Headers, Problem> {
         if request.uri.query().is_some_and(|query| !query.is_empty()) {
             return Err(Problem::malformed("the API has no query parameters; send the values in the JSON body"));
         }
@@ -81,7 +82,7 @@ impl Headers<'_> {
         }
         let repeated = |name| Problem::malformed(format!("the header {name} appears twice"));
         let value = |name| single(&request.headers, name).map_err(repeated);
-        let token = value("authorization")?.map(bearer_token).transpose()?;
+        let token = value("authorization")?.map(bearer_token).transpose()?.map(Arc::from);
         let idempotency_key = value("idempotency-key")?.map(idempotency_key).transpose()?;
         let refunds_if_late = request.headers.get(REFUND_IF_LATE).is_some_and(|value| value == "true");
         Ok(Headers { token, idempotency_key, request_id: None, refunds_if_late })

@@ -60,6 +60,16 @@ async fn token_is_verified_once_and_its_rights_apply_to_each_call() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn anonymous_caller_is_verified_once_and_only_for_a_well_formed_call() {
+    let (fake, api) = start();
+    fake.go_down();
+    assert_eq!(statuses(&results(&api, &[], &[check("api", -1)]).await), [400]);
+    assert_eq!(fake.verifications.load(SeqCst), 0);
+    assert_eq!(statuses(&results(&api, &[], &[check("api", 1), check("open", 1)]).await), [503, 503]);
+    assert_eq!(fake.verifications.load(SeqCst), 1);
+}
+
+#[tokio::test(start_paused = true)]
 async fn overload_does_not_deny_an_earlier_attempt() {
     let (_, api) = start();
     let _all = api.0.batched_calls.try_acquire_many(caps::BATCHED_CALLS as u32 - 1).unwrap();
