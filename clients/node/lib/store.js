@@ -8,6 +8,8 @@ const { QuorateError } = require("./error.js");
 const { bounded, ifShort } = require("./keys.js");
 const { CLIENT, flag, only } = require("./options.js");
 
+/** The policy in deploy/adapter-policy.toml. */
+const DEFAULT_POLICY = "counters";
 /** The largest limit that a caller may supply. Checks are batched, and adjustments are not. */
 const NO_LIMIT = 1e12;
 /** The suffixes of the policies in deploy/adapter-policy-aligned.toml, by the window's milliseconds. */
@@ -75,7 +77,7 @@ class QuorateStore {
     const { client, policy, prefix, aligned, ...others } = only(settings, CLIENT, ["client", "policy", "prefix", "aligned"]);
     this.#wantsAligned = flag({ aligned }, "aligned", false);
     this.#client = client ?? new Client(others);
-    this.#policy = policy ?? "counters";
+    this.#policy = policy ?? DEFAULT_POLICY;
     this.prefix = prefix ?? "rl:";
   }
 
@@ -142,13 +144,16 @@ class QuorateStore {
   async #call(key, send) {
     const suffix = this.#wantsAligned ? ALIGNED_WINDOWS.get(this.#window()) : undefined;
     const name = ifShort(this.prefix + key) ?? (await bounded(this.prefix + key));
-    if (this.#limit === undefined) return send(this.#policy, name);
+    const isAligned = this.#limit !== undefined;
     try {
-      return await send(`${this.#policy}-${suffix}`, name);
+      return await send(isAligned ? `${this.#policy}-${suffix}` : this.#policy, name);
     } catch (cause) {
       if (!(cause instanceof QuorateError && cause.code === "unknown_policy")) throw cause;
-      const advice = "the option `aligned` needs the policies of deploy/adapter-policy-aligned.toml";
-      throw new QuorateError(cause.code, `${advice}: ${cause.message}`, { cause });
+      if (!isAligned && this.#policy !== DEFAULT_POLICY) throw cause;
+      const advice = isAligned
+        ? "the option `aligned` needs the policies of deploy/adapter-policy-aligned.toml"
+        : "apply deploy/adapter-policy.toml, which has the store's default policy";
+      throw new QuorateError(cause.code, `${advice}: ${cause.message}`, { mayHaveCharged: cause.mayHaveCharged, cause });
     }
   }
 }

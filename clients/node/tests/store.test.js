@@ -10,7 +10,7 @@ const os = require("node:os");
 const path = require("node:path");
 const { test } = require("node:test");
 const { setTimeout: sleep } = require("node:timers/promises");
-const { QuorateStore } = require("..");
+const { QuorateError, QuorateStore } = require("..");
 const { until } = require("./cluster.js");
 
 const BINARIES = process.env.QUORATE_BINARIES ?? path.join(__dirname, "../../../target/debug");
@@ -99,6 +99,14 @@ test("an aligned store refuses a bad option, a missing window and a fallback's a
   assert.throws(() => new QuorateStore({ client, aligned: "yes" }), /aligned must be a boolean/);
   await assert.rejects(new QuorateStore({ client, aligned: true }).resetKey("k"), /no window/);
   await assert.rejects(storeFor({ client }, {}).increment("k"), { code: "unavailable" });
+});
+
+test("a missing default policy names the file to apply", async () => {
+  const cause = new QuorateError("unknown_policy", "no such policy");
+  const options = { client: { check: () => Promise.reject(cause) }, aligned: false };
+  const advised = { name: "QuorateError", code: "unknown_policy", message: /adapter-policy\.toml.*no such policy/, cause };
+  await assert.rejects(storeFor(options, {}).increment("k"), advised);
+  await assert.rejects(storeFor({ ...options, policy: "web" }, {}).increment("k"), { message: "no such policy" });
 });
 
 test("an aligned store counts only grants, and logs no repeated denial", async (t) => {

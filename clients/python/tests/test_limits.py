@@ -66,6 +66,24 @@ def test_sliding_year_counts_its_hits_for_a_year(fake: FakeCluster, storage: Any
     assert limiter.get_window_stats(item, "k").remaining == 2
 
 
+@pytest.mark.parametrize("strategy", strategies.STRATEGIES)
+def test_missing_default_policy_names_the_file_to_apply(strategy: str) -> None:
+    fake = FakeCluster(ADAPTER_POLICY.replace("counters", "others"))
+    storage: Any = storage_from_string("quorate://", client=fake.client())
+    limiter = strategies.STRATEGIES[strategy](storage)
+    for call in (limiter.hit, limiter.test, limiter.clear):
+        with pytest.raises(quorate.UnknownPolicyError, match=r"adapter-policy\.toml.*counters") as raised:
+            call(TEN, "k")
+        assert raised.value.kind == "unknown_policy"
+
+
+def test_missing_own_policy_names_no_file(fake: FakeCluster) -> None:
+    storage: Any = storage_from_string("quorate://", client=fake.client(), policy="missing")
+    with pytest.raises(quorate.UnknownPolicyError) as raised:
+        storage.incr("k", 60)
+    assert "adapter-policy" not in str(raised.value)
+
+
 def test_only_moving_windows_need_their_policy() -> None:
     counters_only = ADAPTER_POLICY[: ADAPTER_POLICY.rindex("[[policy]]")]
     storage: Any = storage_from_string("quorate://", client=FakeCluster(counters_only).client())

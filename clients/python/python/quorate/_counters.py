@@ -20,6 +20,8 @@ from ._run import Steps
 
 T = TypeVar("T")
 
+# The policy in deploy/adapter-policy.toml.
+DEFAULT_POLICY = "counters"
 # An attempt is repeated if the period ends during it, or if this machine's clock had suggested another period.
 _ATTEMPTS = 5
 _LONGEST_WINDOW_SECONDS = 366 * 86_400
@@ -52,6 +54,17 @@ class Counters:
             self._warnings.warn("cannot count a hit: %s", error)
             raise
 
+    def _send(self, call: Call[T]) -> Steps[T]:
+        """Makes `call`. If a default policy is missing, the error names the file that has it."""
+        try:
+            result: T = yield call
+        except UnknownPolicyError as error:
+            if self._policy != DEFAULT_POLICY:
+                raise
+            advice = "apply deploy/adapter-policy.toml, which has the storage's default policies"
+            raise UnknownPolicyError(f"{advice}: {error}", error.kind, error.may_have_charged) from error
+        return result
+
     def _key(self, key: str) -> str:
         return bounded(self._prefix + key)
 
@@ -59,22 +72,23 @@ class Counters:
         # The braces put all periods on one shard, and thus on one clock.
         return f"{{{self._key(key)}}}/{period}"
 
-    def _peek(self, key: str) -> Call[Decision]:
+    def _peek(self, key: str) -> Steps[Decision]:
         # A fallback would have to invent a count.
-        return self.client._connection.peek(LimitSpec(self._policy, key, 0), None, "fail_closed")
+        return self._send(self.client._connection.peek(LimitSpec(self._policy, key, 0), None, "fail_closed"))
 
     def add(self, key: str, expiry: int, amount: int, is_deduction: bool = False) -> Steps[tuple[int, Count]]:
         """Returns the total that `limits` compares with its limit, and the count. Here, every hit counts."""
-        adjusted = yield self.client._connection.adjust(self._policy, self._key(key), amount, expiry, fails_fast=True)
+        adjust = self.client._connection.adjust(self._policy, self._key(key), amount, expiry, fails_fast=True)
+        adjusted = yield from self._send(adjust)
         return adjusted.used, Count.of(adjusted)
 
     def count(self, key: str) -> Steps[Count]:
-        return Count.of((yield self._peek(self._key(key))))
+        return Count.of((yield from self._peek(self._key(key))))
 
     def clear(self, key: str) -> Steps[None]:
-        yield self.client._connection.reset(self._policy, self._key(key), None)
+        yield from self._send(self.client._connection.reset(self._policy, self._key(key), None))
         try:
-            yield self.client._connection.reset(self._log_policy, self._key(key), None)
+            yield from self._send(self.client._connection.reset(self._log_policy, self._key(key), None))
         except (UnknownPolicyError, ForbiddenError):
             # Only an application with moving windows needs that policy.
             if self._uses_logs:
@@ -88,20 +102,20 @@ class Counters:
         if amount > limit:
             return False
         check = self.client._connection.check((self._log(key, amount, limit, expiry),), on_unavailable="fail_closed")
-        return bool((yield check))
+        return bool((yield from self._send(check)))
 
     def entries(self, key: str, expiry: int) -> Steps[tuple[float, int]]:
         """Returns the time of the oldest entry of a moving window, and the units in it."""
         peek = self.client._connection.peek
-        decision: Decision = yield peek(self._log(key, 0, None, expiry), None, "fail_closed")
+        decision: Decision = yield from self._send(peek(self._log(key, 0, None, expiry), None, "fail_closed"))
         if decision.used:
             # Under a limit of what is used, one more unit must wait for the oldest.
-            decision = yield peek(self._log(key, 1, decision.used, expiry), None, "fail_closed")
+            decision = yield from self._send(peek(self._log(key, 1, decision.used, expiry), None, "fail_closed"))
         return time.time() + (decision.retry_after or expiry) - expiry, decision.used
 
     def is_healthy(self) -> Steps[bool]:
         try:
-            yield self._peek("health")
+            yield from self._peek("health")
         except Error:
             return False
         return True
@@ -110,7 +124,7 @@ class Counters:
         """Returns the current period, the previous one's count, and the seconds that are left of the current one."""
         for _ in range(_ATTEMPTS):
             period = int((time.time() + self._offset) // expiry)
-            decision: Decision = yield self._peek(self._period_key(key, period - 1))
+            decision: Decision = yield from self._peek(self._period_key(key, period - 1))
             self._offset = decision.decided_at - time.time()
             if decision.decided_at // expiry == period:
                 return period, decision.used, (period + 1) * expiry - decision.decided_at
@@ -126,7 +140,7 @@ class Counters:
             if amount > allowance:
                 return False
             current = LimitSpec(self._policy, self._period_key(key, period), amount, allowance, left + expiry)
-            decision: Decision = yield connection.check((current,), on_unavailable="fail_closed")
+            decision: Decision = yield from self._send(connection.check((current,), on_unavailable="fail_closed"))
             if decision.decided_at // expiry == period:
                 return decision.allowed
             # Others may already have read this period's count as final.
@@ -139,7 +153,7 @@ class Counters:
             return 0, 0.0, used, oldest + 2 * expiry - time.time()
         for _ in range(_ATTEMPTS):
             period, previous, _left = yield from self._previous(key, expiry)
-            current: Decision = yield self._peek(self._period_key(key, period))
+            current: Decision = yield from self._peek(self._period_key(key, period))
             left = (period + 1) * expiry - current.decided_at
             if left > 0:
                 return previous, left if previous else 0.0, current.used, left + expiry
@@ -150,7 +164,7 @@ class Counters:
             return (yield from self.clear(key))
         period, _, _ = yield from self._previous(key, expiry)
         for one in (period - 1, period):
-            yield self.client._connection.reset(self._policy, self._period_key(key, one), None)
+            yield from self._send(self.client._connection.reset(self._policy, self._period_key(key, one), None))
 
 
 def _needs_log(expiry: int) -> bool:

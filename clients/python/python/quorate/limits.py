@@ -17,7 +17,7 @@ from limits.storage.base import TimestampedSlidingWindow
 
 from ._aligned import AlignedCounters
 from ._clients import Client
-from ._counters import Count, Counters
+from ._counters import DEFAULT_POLICY, Count, Counters
 from ._errors import Error
 from ._own_hits import Caller, OwnHits, find_caller
 from ._run import finish_steps, wait_for_steps
@@ -85,7 +85,7 @@ def _configure(uri: str | None, options: dict[str, Any]) -> tuple[Counters, bool
     try:
         read = {name: _OPTIONS[name](text) for name, text in given.items()}
         options = {"timeout": _TIMEOUT_SECONDS, **read, **options}
-        policy, prefix = options.pop("policy", "counters"), options.pop("key_prefix", "")
+        policy, prefix = options.pop("policy", DEFAULT_POLICY), options.pop("key_prefix", "")
         kind = AlignedCounters if _boolean(str(options.pop("aligned", False))) else Counters
         fresh_headers = _boolean(str(options.pop("fresh_headers", False)))
         endpoints = _endpoints(hosts, "https://" if scheme.endswith("quorates") else "") or None
