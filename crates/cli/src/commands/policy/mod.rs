@@ -25,7 +25,7 @@ use crate::views::policy::CheckedView;
 /// The subcommands of `policy`.
 #[derive(Debug, Subcommand)]
 pub enum PolicyCommand {
-    /// Apply the policies and overrides in a file; returns once every shard enforces them
+    /// Apply the policies, plans and overrides in a file; returns once every shard enforces them
     Apply(ApplyArgs),
     /// List the active policies, with the keys and bytes that each holds
     Ls,
