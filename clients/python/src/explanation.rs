@@ -3,7 +3,7 @@
 use std::time::SystemTime;
 
 use pyo3::prelude::*;
-use quorate_client::admin;
+use quorate_client::{DenialReason, admin};
 
 use crate::decision::repr;
 use crate::overrides::Override;
@@ -54,6 +54,8 @@ pub(crate) struct KeyReport {
     blocked_until: Option<SystemTime>,
     reset_after: f64,
     retry_after: Option<f64>,
+    /// The reason why a check of cost 1 would be denied, if it would.
+    reason: Option<&'static str>,
     denials: u64,
     recent_denials: Vec<RecentDenial>,
 }
@@ -77,6 +79,7 @@ impl KeyReport {
                 "blocked_until",
                 "reset_after",
                 "retry_after",
+                "reason",
                 "denials",
                 "recent_denials",
             ],
@@ -101,6 +104,7 @@ impl From<admin::KeyReport> for KeyReport {
             blocked_until: report.blocked_until.map(system_time),
             reset_after: report.reset_after.as_secs_f64(),
             retry_after: report.retry_after.map(|wait| wait.as_secs_f64()),
+            reason: report.reason.map(DenialReason::name),
             denials: report.denials,
             recent_denials: report.recent_denials.into_iter().map(Into::into).collect(),
         }

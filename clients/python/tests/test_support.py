@@ -19,6 +19,7 @@ def test_own_override_applies_at_once_and_is_explained(fake: FakeCluster) -> Non
     assert (listed.policy, listed.key, listed.until) == ("two", "acme", datetime(2027, 1, 15, 10, tzinfo=timezone.utc))
     (report,) = pickle.loads(pickle.dumps(client.explain("acme"))).policies
     assert (report.policy, report.limit, report.used, report.retry_after) == ("two", 3, 3, 3600)
+    assert (report.reason, client.explain("unused", "two").policies[0].reason) == ("limit", None)
     assert repr(report.key_override) == repr(listed)
     assert (client.overrides("monthly"), client.explain("acme", "off").policies[0].limit) == ([], None)
     with pytest.raises(NotFoundError):
