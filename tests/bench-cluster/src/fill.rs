@@ -2,11 +2,13 @@
 
 use std::cell::Cell;
 use std::ops::{ControlFlow, Range};
+use std::time::Duration;
 
+use quorate_client::admin::Admin;
 use quorate_client::{Client, limit};
 use quorate_core::{AlgorithmDef, Micros, PolicyDef, Rate};
 
-use crate::quorate::client_error;
+use crate::quorate::{client_error, connect, wait_until_ready};
 
 /// Keys per call, and the number of such calls in flight.
 pub(crate) const BATCH_KEYS: u64 = 512;
@@ -40,8 +42,17 @@ pub(crate) fn text(number: u64) -> String {
     format!("user:{number:08}")
 }
 
+/// Applies the [`policies`], and returns a client with this `deadline` once the cluster decides its checks.
+pub(crate) async fn prepare(admin: &Admin, addresses: &[String], deadline: Duration) -> Result<Client, String> {
+    admin.policies().apply(policies()).await.map_err(client_error)?;
+    let client = connect(Client::builder().deadline(deadline), addresses).await?;
+    wait_until_ready(&client, POLICY_NAMES[0]).await?;
+    Ok(client)
+}
+
 /// Charges one unit to each of the first `keys` keys.
 pub(crate) async fn fill(client: &Client, keys: u64) -> Result<(), String> {
+    eprintln!("filling {keys} keys");
     let send = async |numbers: Range<u64>| -> Result<ControlFlow<()>, String> {
         for decided in client.check_many(numbers.map(|number| limit(policy_of(number), text(number)))).await {
             let _ = decided.map_err(client_error)?;

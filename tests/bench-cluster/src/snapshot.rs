@@ -13,7 +13,7 @@ use quorate_client::admin::Admin;
 use tokio::time::sleep;
 
 use crate::paced::{self, Paced, micros};
-use crate::quorate::{Nodes, client_error, connect, data_directory, wait_until_ready};
+use crate::quorate::{Nodes, client_error, data_directory};
 use crate::report::median;
 use crate::servers::{Servers, resident};
 use crate::{fill, machine};
@@ -59,10 +59,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let mut servers = Servers::under(&std::env::temp_dir())?;
         let nodes = Nodes { count: args.nodes as usize, shards: Some(1), ..Nodes::with_defaults(&quorated) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
-        admin.policies().apply(fill::policies()).await.map_err(client_error)?;
-        let client = connect(Client::builder().deadline(paced::DEADLINE), &addresses).await?;
-        wait_until_ready(&client, fill::POLICY_NAMES[0]).await?;
-        eprintln!("filling {} keys", args.keys);
+        let client = fill::prepare(&admin, &addresses, paced::DEADLINE).await?;
         fill::fill(&client, args.keys).await?;
         let leader = leader(&admin).await?;
         let part = data_directory(&servers, &addresses[leader]).join("snapshots/g1.part");

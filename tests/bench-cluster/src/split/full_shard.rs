@@ -19,7 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::{Args, PARENT, POLL_INTERVAL, WARM_UP, has_file, records};
 use crate::paced::{self, Outcome, Paced};
-use crate::quorate::{Nodes, START_TIMEOUT, client_error, connect, data_directory, wait_until_ready};
+use crate::quorate::{Nodes, START_TIMEOUT, client_error, data_directory};
 use crate::servers::{Servers, peak_resident, reset_peak_resident, resident};
 use crate::{fill, machine};
 
@@ -38,9 +38,7 @@ pub(super) async fn run(args: &Args, quorated: &Path) -> Result<(), String> {
     let arguments = ["--auto-split=false".to_owned(), format!("--memory-state-bytes={STATE_BYTES}")];
     let nodes = Nodes { arguments: &arguments, shards: Some(1), ..Nodes::with_defaults(quorated) };
     let (admin, mut addresses) = nodes.start(&mut servers).await?;
-    admin.policies().apply(fill::policies()).await.map_err(client_error)?;
-    let client = connect(Client::builder().deadline(paced::DEADLINE), &addresses).await?;
-    wait_until_ready(&client, fill::POLICY_NAMES[0]).await?;
+    let client = fill::prepare(&admin, &addresses, paced::DEADLINE).await?;
     let spare = nodes.join(&mut servers, &addresses).await?;
     addresses.push(spare.clone());
     let cluster = Cluster {

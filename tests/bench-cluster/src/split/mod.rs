@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep};
 use crate::fill::{self, policy_of, text};
 use crate::machine;
 use crate::paced::{self, Check, Outcome, Paced, Summary, micros};
-use crate::quorate::{Nodes, client_error, connect, data_directory, wait_until_ready};
+use crate::quorate::{Nodes, client_error, data_directory};
 use crate::servers::{Servers, peak_resident, reset_peak_resident, resident};
 
 /// The ID of the only shard of a new cluster.
@@ -128,10 +128,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let arguments = ["--auto-split=false".to_owned(), format!("--memory-state-bytes={state_bytes}")];
         let nodes = Nodes { arguments: &arguments, shards: Some(1), ..Nodes::with_defaults(&quorated) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
-        admin.policies().apply(fill::policies()).await.map_err(client_error)?;
-        let client = connect(Client::builder().deadline(paced::DEADLINE), &addresses).await?;
-        wait_until_ready(&client, fill::POLICY_NAMES[0]).await?;
-        eprintln!("filling {} keys", args.keys);
+        let client = fill::prepare(&admin, &addresses, paced::DEADLINE).await?;
         fill::fill(&client, args.keys).await?;
         let snapshots: Vec<PathBuf> =
             addresses.iter().map(|address| data_directory(&servers, address).join("snapshots")).collect();
