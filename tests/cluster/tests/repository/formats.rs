@@ -142,6 +142,15 @@ fn backups_are_encoded_as_in_the_fixture_of_their_version() {
     }
 }
 
+#[test]
+fn control_state_keeps_its_erasures_from_version_6_on() {
+    for (version, directory) in versions() {
+        let (control, _) = states(&fs::read(directory.path().join("cluster.backup")).expect("a backup is there"));
+        let has_erasure = String::from_utf8_lossy(&control.encode()).contains("erased/");
+        assert_eq!(has_erasure, version >= 6, "the fixture of version {version}");
+    }
+}
+
 /// Replays each shard's whole log on the node that still has it. Entries must encode to the stored bytes, and the state
 /// at the node's snapshot to that snapshot, digest included.
 #[tokio::test]
