@@ -2,8 +2,8 @@
 
 use prost::Message as _;
 use quorate_core::{
-    Answer, CommandResult, Cost, Decision, Index, LimitAnswer, Micros, PolicyId, PolicyVersion, Receipt, Refusal,
-    SessionId, ShardId, Stamp, Term, caps,
+    Answer, CommandResult, Cost, Decision, DenialReason, Index, LimitAnswer, Micros, PolicyId, PolicyVersion, Receipt,
+    Refusal, SessionId, ShardId, Stamp, Term, caps,
 };
 use quorate_proto::convert::{Outcome, PlaceOutcome, pack_answers, unpack_answer};
 use quorate_proto::v1;
@@ -61,7 +61,12 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         });
         pack_answers(9, ShardId(2), &placed.collect::<Vec<_>>())[0].encode_to_vec()
     };
+    let mut credited = granted(1, 5).with_used(107);
+    credited.set_credits(-7);
+    let mut blocked = denied.clone();
+    blocked.set_stated_reason(Some(DenialReason::Block));
     vec![
+        ("marks", packed(vec![decided(&[credited], true), decided(&[blocked], false)])),
         ("usual", packed((0..5).map(|left| decided(&[granted(1, left)], true)).collect())),
         ("denied", packed(vec![decided(&[denied], false), decided(&[granted(1, 5), paced], true)])),
         (

@@ -11,6 +11,11 @@ pub(super) const TARGET: Target = Target { name: "apply", run, seeds, load: None
 const EVENTS: usize = 250;
 
 fn run(bytes: &[u8]) {
+    replay(bytes, begin);
+}
+
+/// Runs the history that `bytes` choose.
+pub(super) fn replay(bytes: &[u8], begin: fn(Random) -> History) {
     let mut history = begin(Random::Bytes { bytes: bytes.to_vec(), at: 0 });
     let mut tally = Tally::default();
     for _ in 0..EVENTS {
@@ -21,12 +26,17 @@ fn run(bytes: &[u8]) {
     }
 }
 
-fn begin(mut random: Random) -> History {
+pub(super) fn begin(mut random: Random) -> History {
     let kinds: Vec<_> = (0..=random.up_to(2)).map(|_| random.pick(&KINDS)).collect();
     History::new(random, &kinds, true)
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
+    record(begin)
+}
+
+/// Returns the choices of some random histories.
+pub(super) fn record(begin: fn(Random) -> History) -> Vec<(&'static str, Vec<u8>)> {
     let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
     let history = |(name, seed)| {
         let mut history = begin(Random::new(seed));

@@ -3,11 +3,16 @@
 //!
 //! The first chunk of the input is a state snapshot; the other chunks are log entries.
 
-use quorate_core::{AlgorithmDef, HashRange, Micros, NodeId, PolicyDef, PolicyVersion, Portion, Ring, ShardId, Stamp};
+use prost::Message as _;
+use quorate_core::{
+    AlgorithmDef, HashRange, Micros, NodeId, PolicyDef, PolicyId, PolicyVersion, Portion, Ring, Shard, ShardId, Stamp,
+    TableSecret,
+};
 use quorate_node::control::{
     COMMANDS_VERSION, ControlAnswer, ControlCommand, ControlState, Genesis, NodeInfo, PutPolicies, ShardInfo,
 };
 use quorate_proto::v1;
+use quorate_proto::v1::control_command::Command;
 
 use super::{Target, chunks, joined};
 
@@ -54,6 +59,47 @@ fn genesis() -> Genesis {
     }
 }
 
+/// Returns the command for `wire`. Some commands have no public constructor.
+fn decoded(wire: Command) -> ControlCommand {
+    let bytes = v1::ControlCommand { command: Some(wire), ..Default::default() }.encode_to_vec();
+    ControlCommand::decode(&bytes, COMMANDS_VERSION).expect("the command is valid")
+}
+
+fn put_policies_of(shard: &Shard) -> ControlCommand {
+    let unnumbered: Vec<_> = shard.policy_defs().iter().map(|policy| policy.clone().with_id(PolicyId(0))).collect();
+    ControlCommand::PutPolicies(PutPolicies::new(&unnumbered))
+}
+
+fn version_5() -> Vec<ControlCommand> {
+    let info = v1::TokenInfo { name: "nightly".into(), role: v1::TokenRole::Backup.into(), ..Default::default() };
+    let token = v1::StoredToken { info: Some(info), hash: vec![7_u8; 32].into() };
+    let entry = v1::AuditEntry { action: "policy.apply".into(), token_id: 1, ..Default::default() };
+    vec![
+        ControlCommand::RaiseVersion(5),
+        decoded(Command::CreateToken(v1::CreateToken { token: Some(token), rotate: false })),
+        ControlCommand::Audited { command: Box::new(put_policies_of(&quorate_law::billing_log().1)), entry },
+        ControlCommand::SplitShard { shard: ShardId(1), child: ShardId(3) },
+        ControlCommand::ShardSplit(ShardId(3)),
+        ControlCommand::AddNode { address: "node-4:7600".into(), zone: "z4".into() },
+        ControlCommand::NodeArrived(NodeId(4)),
+        decoded(Command::NodeLost(1)),
+        decoded(Command::NodeReturned(1)),
+        decoded(Command::NodeLost(2)),
+    ]
+}
+
+fn version_6() -> Vec<ControlCommand> {
+    let entry = v1::AuditEntry { action: "key.reset".into(), key: "acme".into(), ..Default::default() };
+    let hash = TableSecret(genesis().table_secret).hash(PolicyId(0), b"acme");
+    let erased = v1::ErasedKey { id: 0, hash, at_us: 9, principal: "cert:admin".into(), patterns: vec!["*".into()] };
+    vec![
+        ControlCommand::RaiseVersion(6),
+        put_policies_of(&quorate_law::credits_log().1),
+        ControlCommand::AppendAudit(vec![entry]),
+        decoded(Command::EraseKey(erased)),
+    ]
+}
+
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let policy =
         |name: &str, limit| PolicyDef::new(name, AlgorithmDef::FixedWindow { limit, window: Micros(1_000_000) });
@@ -94,7 +140,7 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     (with_options.escrow, with_options.lease) = (Some(Portion::Ppm(20_000)), Some(Portion::Units(20)));
     let options = [ControlCommand::RaiseVersion(3), ControlCommand::PutPolicies(PutPolicies::new([&with_options]))];
     let unnumbered: Vec<_> =
-        super::limits::policies().iter().map(|policy| policy.clone().with_id(quorate_core::PolicyId(0))).collect();
+        super::limits::policies().iter().map(|policy| policy.clone().with_id(PolicyId(0))).collect();
     let limits = PutPolicies::new(&unnumbered);
     let [principal, action, detail] = ["cert:admin", "policy.apply", "why"].map(str::to_owned);
     let entry = v1::AuditEntry { principal, action, detail, ..v1::AuditEntry::default() };
@@ -105,5 +151,12 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ControlCommand::RevokeTokens(v1::TokenRevokeRequest { name: "ci".into(), ..Default::default() }),
     ];
     let later = [("moves", &moves[..]), ("options", &options), ("limits", &limits)];
-    [("born", begins)].into_iter().chain(later.map(|(name, commands)| (name, history(&state, commands)))).collect()
+    let mut seeds = vec![("born", begins)];
+    seeds.extend(later.map(|(name, commands)| (name, history(&state, commands))));
+    for (name, commands) in [("version-5", version_5()), ("version-6", version_6())] {
+        seeds.push((name, history(&state, &commands)));
+        commands.into_iter().for_each(|command| drop(state.apply(command)));
+    }
+    seeds.push(("state-6", history(&state, &[])));
+    seeds
 }

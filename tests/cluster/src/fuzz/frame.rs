@@ -5,8 +5,8 @@ use std::cell::RefCell;
 
 use prost::Message as _;
 use quorate_core::{
-    Charge, CommandList, Cost, Fingerprint, FrameId, Index, Limit, Micros, PolicyId, Position, Receipt, Sequence,
-    SessionId, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, caps,
+    Charge, CommandList, Cost, Fingerprint, Floor, FrameId, Index, Limit, LimitOptions, Micros, PolicyId, Position,
+    Receipt, Sequence, SessionId, ShardCommand, ShardEntry, ShardId, ShardVersion, Stamp, caps,
 };
 use quorate_proto::convert::{
     ChargeRef, FrameHead, FramePacker, LimitRef, frame_commands, unpack_commands, unpack_head,
@@ -35,7 +35,7 @@ impl Texts {
         unpack_commands(frame, |_, key| Ok::<_, ()>(self.fingerprint(key))).ok()
     }
 
-    fn pack(&self, head: &FrameHead, commands: &[(u32, ShardCommand)]) -> v1::Frame {
+    fn pack(&self, head: &FrameHead, commands: &[(u32, ShardCommand)], requests: &[v1::FrameRequest]) -> v1::Frame {
         let texts = self.0.borrow();
         let text = |key: Fingerprint| texts[key.table as usize].as_slice();
         let limit = |limit: &Limit| LimitRef { policy: limit.policy, key: text(limit.key), cost: limit.cost };
@@ -90,7 +90,21 @@ impl Texts {
                 }
                 ShardCommand::ResetAndCount { policy, key } => packer.reset_and_report(*place, *policy, text(*key)),
                 ShardCommand::Clear { policy, key, .. } => packer.reset_and_report_total(*place, *policy, text(*key)),
+                ShardCommand::CheckWithOptions { check, options, ttl, .. } => {
+                    let limits: Vec<_> = check.limits.iter().map(limit).collect();
+                    match ttl {
+                        Some(ttl) => packer.reserve(*place, &limits, *ttl),
+                        None => packer.check(*place, &limits, check.peek, check.max_delay),
+                    }
+                    packer.supply(options.iter().copied());
+                }
+                ShardCommand::Block { policy, key, duration, .. } => {
+                    packer.block(*place, *policy, text(*key), *duration)
+                }
                 _ => panic!("a client frame must never decode to {command:?}"),
+            }
+            if let Some(found) = requests.iter().find(|request| request.place == *place) {
+                packer.identify(*place, found.request.clone().unwrap_or_default());
             }
         }
         packer.pack(head)
@@ -115,7 +129,14 @@ fn run(bytes: &[u8]) {
     let is_complete = named == hashed && described.iter().map(|(place, _)| place).eq(&places);
     assert!(is_complete, "authorization must see every command and every policy");
 
-    let again = texts.pack(&head, &unpacked);
+    for request in frame.requests.iter().filter_map(|found| found.request.as_ref()) {
+        if let Ok(retention) = request.retention() {
+            assert!(retention.ttl().is_some_and(|ttl| caps::REQUEST_TTL.contains(&ttl)), "{request:?}");
+        }
+    }
+
+    let again = texts.pack(&head, &unpacked, &frame.requests);
+    assert_eq!(again.requests.len(), frame.requests.len(), "each request ID belongs to a check of its own");
     assert_eq!(unpack_head(&again).as_ref(), Ok(&head));
     assert_eq!(texts.unpack(&again).as_ref(), Some(&unpacked));
 
@@ -159,6 +180,17 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     operations.reset_and_report(6, PolicyId(1), b"alice");
     let mut clear = FramePacker::default();
     clear.reset_and_report_total(0, PolicyId(1), b"alice");
+    let mut floors = FramePacker::default();
+    let floor = LimitOptions { floor: Floor::from_parts(8, 300_000), ..LimitOptions::default() };
+    floors.check(0, &alice, false, None);
+    floors.supply([LimitOptions { window: Some(Micros(1_000_000)), ..floor }].into_iter());
+    floors.reserve(1, &alice, Micros(1_000_000));
+    floors.supply([LimitOptions { is_fixed: true, ..floor }].into_iter());
+    floors.block(2, PolicyId(1), b"alice", Micros(1_000_000));
+    let mut requests = FramePacker::default();
+    requests.check(0, &alice, false, None);
+    requests.check(1, &alice, false, None);
+    requests.identify(1, v1::RequestId { id: "order-7".into(), ttl_us: Some(60_000_000), retry: true });
     let mut session = FramePacker::default();
     session.open_session(0);
     session.close_session(1, SessionId(3));
@@ -169,6 +201,8 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("others", others.pack(&head).encode_to_vec()),
         ("operations", operations.pack(&head).encode_to_vec()),
         ("clear", clear.pack(&head).encode_to_vec()),
+        ("floors", floors.pack(&head).encode_to_vec()),
+        ("requests", requests.pack(&head).encode_to_vec()),
         ("session", session.pack(&without).encode_to_vec()),
     ]
 }

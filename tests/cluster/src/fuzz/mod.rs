@@ -11,7 +11,9 @@
 mod access_log;
 mod answer;
 mod apply;
+mod apply_options;
 mod backup;
+mod batch;
 mod control;
 mod entry;
 mod frame;
@@ -22,11 +24,13 @@ mod log;
 mod member;
 mod message;
 mod model;
+mod records;
 mod request;
 mod rules;
 mod snapshot;
 mod snapshot_file;
 mod spelling;
+mod table;
 mod text;
 mod topology;
 
@@ -60,7 +64,9 @@ pub const TARGETS: &[Target] = &[
     access_log::TARGET,
     answer::TARGET,
     apply::TARGET,
+    apply_options::TARGET,
     backup::TARGET,
+    batch::TARGET,
     control::TARGET,
     entry::TARGET,
     frame::TARGET,
@@ -74,6 +80,7 @@ pub const TARGETS: &[Target] = &[
     snapshot::TARGET,
     snapshot_file::TARGET,
     spelling::TARGET,
+    table::TARGET,
     text::TARGET,
     topology::TARGET,
 ];

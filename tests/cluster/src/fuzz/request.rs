@@ -1,11 +1,15 @@
 //! Fuzzes the pre-decode count of a protobuf message's parts, which bounds memory. The count must never be lower than
-//! the number of parts that prost allocates, even if decoding fails.
+//! the number of parts that prost allocates, even if decoding fails. The changes of plans and credits that nodes forward
+//! must also round-trip through the types of the core.
 //!
 //! The first byte selects the message type; the rest is the message.
 
 use prost::Message;
+use quorate_core::{Anchor, Assignment, ChangeTime, CreditChange, NextPlan, PlanChange, PlanSync, Revision, Stamp};
 use quorate_proto::codec::Shaped;
+use quorate_proto::convert::{plan_change_from_wire, plan_change_to_wire};
 use quorate_proto::v1;
+use quorate_proto::v1::keys_call::Call;
 
 use super::Target;
 
@@ -21,7 +25,7 @@ const MESSAGES: &[fn(&[u8])] = &[
     holds::<v1::PeerRequests>,
     holds::<v1::TopologyUpdate>,
     holds::<v1::OverrideSetRequest>,
-    holds::<v1::KeysCall>,
+    keys_call,
 ];
 
 fn run(bytes: &[u8]) {
@@ -41,6 +45,27 @@ fn holds<M: Message + Default + Shaped>(bytes: &[u8]) {
     assert!(made <= parts + usize::from(read.is_err()), "{made} parts were made, and {parts} counted: {read:?}");
 }
 
+fn keys_call(bytes: &[u8]) {
+    holds::<v1::KeysCall>(bytes);
+    let Ok(message) = v1::KeysCall::decode(bytes) else { return };
+    match message.call {
+        Some(Call::Credit(request)) => {
+            let Ok(change) = request.change() else { return };
+            assert_eq!(v1::CreditsChangeRequest::new(&request.policy, change.clone()).change(), Ok(change));
+        }
+        Some(Call::SyncPlan(request)) => {
+            let Ok(sync) = request.sync() else { return };
+            assert_eq!(v1::PlanSyncRequest::new(&request.key, sync.clone()).sync(), Ok(sync));
+        }
+        Some(Call::Change(request)) => {
+            for change in request.changes.iter().flat_map(plan_change_from_wire) {
+                assert_eq!(plan_change_from_wire(&plan_change_to_wire(&change)), Ok(change));
+            }
+        }
+        _ => {}
+    }
+}
+
 fn parts_in<M: Shaped>(bytes: &[u8]) -> Option<usize> {
     M::SHAPE.count(bytes, usize::MAX).map(|budget| usize::MAX - budget)
 }
@@ -54,7 +79,22 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         v1::PolicyRemoveRequest { names: vec![String::new(), "a".into()], expected_version: 1, discard_credits: false };
     let set = v1::PolicySet { version: 1, policies: vec![v1::Policy { id: 1, ..v1::Policy::default() }; 2] };
     let update = v1::TopologyUpdate { epoch: 1, policies: Some(set), ..v1::TopologyUpdate::default() };
+    let forwarded = |call: Call| {
+        let message = v1::KeysCall { shard: 1, call: Some(call), patterns: vec!["a*".into()], ..Default::default() };
+        of_kind(9, message.encode_to_vec())
+    };
+    let anchor = Anchor::new(7_200, true);
+    let lot = CreditChange::add("acme", "order-7", 100).expires(Stamp(1 << 50));
+    let revision: Revision = "01".repeat(16).parse().expect("a revision has 32 digits");
+    let next = NextPlan::new(Some("free"), Stamp(1 << 50)).with_anchor(anchor);
+    let sync = PlanSync::new(Some("pro")).with_anchor(anchor).with_next(next).with_revision(revision);
+    let change = PlanChange::assign(Assignment::new("acme", "pro").with_anchor(anchor));
+    let changes = vec![plan_change_to_wire(&change.with_at(ChangeTime::PeriodEnd).with_as_of(Stamp(1 << 50)))];
     vec![
+        ("credit", forwarded(Call::Credit(v1::CreditsChangeRequest::new("api", lot)))),
+        ("sync", forwarded(Call::SyncPlan(v1::PlanSyncRequest::new("acme", sync)))),
+        ("change", forwarded(Call::Change(v1::PlanChangeRequest { changes, ..Default::default() }))),
+        ("erase", forwarded(Call::Erase(v1::EraseRequest { key: "acme".into(), ..Default::default() }))),
         ("frame", of_kind(0, frame.encode_to_vec())),
         ("names", of_kind(5, names.encode_to_vec())),
         ("policies", of_kind(7, update.encode_to_vec())),

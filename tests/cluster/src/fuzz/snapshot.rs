@@ -140,5 +140,6 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
         ("subscriptions", written(&quorate_law::billing_log().1)),
         ("credits", written(&quorate_law::credits_log().1)),
     ];
-    first.into_iter().chain(third.map(|(name, shard)| (name, written(&shard)))).chain(later).collect()
+    let records = super::records::logs().map(|(name, log)| (name, written(&log.shard)));
+    first.into_iter().chain(third.map(|(name, shard)| (name, written(&shard)))).chain(later).chain(records).collect()
 }
