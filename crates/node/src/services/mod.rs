@@ -13,6 +13,9 @@ mod frame_authorizer;
 pub mod frames;
 #[cfg(test)]
 mod framing_tests;
+#[cfg(feature = "fuzzing")]
+#[doc(hidden)]
+pub mod fuzzing;
 mod health;
 pub mod ingress;
 pub mod keys;

@@ -1,15 +1,21 @@
 //! Fuzzes the pre-decode count of a protobuf message's parts, which bounds memory. The count must never be lower than
 //! the number of parts that prost allocates, even if decoding fails. The changes of plans and credits that nodes forward
-//! must also round-trip through the types of the core.
+//! must also round-trip through the types of the core, and their commands through the log.
 //!
 //! The first byte selects the message type; the rest is the message.
 
 use prost::Message;
-use quorate_core::{Anchor, Assignment, ChangeTime, CreditChange, NextPlan, PlanChange, PlanSync, Revision, Stamp};
+use quorate_core::{
+    Anchor, Assignment, ChangeTime, CommandList, Cost, CreditChange, NextPlan, PlanChange, PlanSync, PolicyId,
+    Revision, ShardEntry, ShardVersion, Stamp,
+};
+use quorate_node::services::fuzzing::forwarded_commands;
 use quorate_proto::codec::Shaped;
-use quorate_proto::convert::{plan_change_from_wire, plan_change_to_wire};
+use quorate_proto::convert::{FrameHead, FramePacker, LimitRef, plan_change_from_wire, plan_change_to_wire};
 use quorate_proto::v1;
+use quorate_proto::v1::idempotency_record::Retention;
 use quorate_proto::v1::keys_call::Call;
+use quorate_proto::v1::node_command::Command;
 
 use super::Target;
 
@@ -62,12 +68,36 @@ fn keys_call(bytes: &[u8]) {
                 assert_eq!(plan_change_from_wire(&plan_change_to_wire(&change)), Ok(change));
             }
         }
+        Some(Call::Command(command)) => {
+            for version in [ShardVersion::REQUEST_IDS, ShardVersion::NEWEST] {
+                let Some(commands) = forwarded_commands(&command, message.ring_hash, version) else { continue };
+                let entry = ShardEntry::batch(version, Stamp(1), [CommandList::new(None, commands)]);
+                let mut bytes = Vec::new();
+                entry.encode(&mut bytes);
+                assert_eq!(
+                    ShardEntry::decode(&bytes).as_ref(),
+                    Ok(&entry),
+                    "every replica must read what the leader logs"
+                );
+            }
+        }
         _ => {}
     }
 }
 
 fn parts_in<M: Shaped>(bytes: &[u8]) -> Option<usize> {
     M::SHAPE.count(bytes, usize::MAX).map(|budget| usize::MAX - budget)
+}
+
+/// Returns a valid call that executes `command` under a record.
+fn recorded(command: Option<Command>, retention: Retention) -> Call {
+    let record =
+        v1::IdempotencyRecord { id: vec![1; 16].into(), digest: vec![2; 16].into(), retention: Some(retention) };
+    let options =
+        v1::RecordOptions { owner: "team".into(), layout: 1, reserve_us: Some(1_000_000), ..Default::default() };
+    let command = v1::NodeCommand { record: Some(record), command, options: Some(options), ..Default::default() };
+    assert!(forwarded_commands(&command, None, ShardVersion::NEWEST).is_some(), "{command:?}");
+    Call::Command(command)
 }
 
 fn seeds() -> Vec<(&'static str, Vec<u8>)> {
@@ -90,7 +120,17 @@ fn seeds() -> Vec<(&'static str, Vec<u8>)> {
     let sync = PlanSync::new(Some("pro")).with_anchor(anchor).with_next(next).with_revision(revision);
     let change = PlanChange::assign(Assignment::new("acme", "pro").with_anchor(anchor));
     let changes = vec![plan_change_to_wire(&change.with_at(ChangeTime::PeriodEnd).with_as_of(Stamp(1 << 50)))];
+    let charges = vec![v1::HashedCharge { policy: 1, cost: 3, ..Default::default() }];
+    let grant = v1::Grant { receipt: Some(v1::Receipt::default()), charges };
+    let settlement = v1::Settlement { grant: Some(grant.clone()), ttl_us: 1_000_000, actual: vec![2], fixed: 0 };
+    let mut packer = FramePacker::default();
+    packer.check(0, &[LimitRef { policy: PolicyId(1), key: b"acme", cost: Cost::ONE }], false, None);
+    let check = packer.pack(&FrameHead::default());
     vec![
+        ("claim", forwarded(recorded(None, Retention::KeyForUs(600_000_000)))),
+        ("check", forwarded(recorded(Some(Command::Frame(check)), Retention::KeyUntilUs(1 << 50)))),
+        ("refund", forwarded(recorded(Some(Command::Refund(grant)), Retention::HandleUntilUs(1 << 50)))),
+        ("settle", forwarded(recorded(Some(Command::Settle(settlement)), Retention::HandleUntilUs(1 << 50)))),
         ("credit", forwarded(Call::Credit(v1::CreditsChangeRequest::new("api", lot)))),
         ("sync", forwarded(Call::SyncPlan(v1::PlanSyncRequest::new("acme", sync)))),
         ("change", forwarded(Call::Change(v1::PlanChangeRequest { changes, ..Default::default() }))),
