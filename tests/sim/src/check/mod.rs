@@ -3,7 +3,7 @@
 //! The checkers see the clients' calls ([`History`](crate::workload::history::History)) and what the [`observer`]
 //! recorded about the nodes, but not the nodes' internals. The online checkers run during the simulation:
 //! [`one_cluster`], [`one_leader`], [`log_matching`], [`corruption`], [`durable`], [`members`], [`versions`], [`stays_up`],
-//! and parts of [`bounded`], [`digests`] and [`it_comes_back`]. [`final_checks`] runs the others at the end. [`replay`],
+//! [`leader_lease`], and parts of [`bounded`], [`digests`] and [`it_comes_back`]. [`final_checks`] runs the others at the end. [`replay`],
 //! [`lineage`], [`periods`], [`traffic`], [`cluster_view`], [`records`], [`whole`], [`losses`] and [`capacity`] are helpers, not
 //! checkers.
 
@@ -22,6 +22,7 @@ pub mod final_checks;
 pub mod floods;
 pub mod forfeits;
 pub mod it_comes_back;
+pub mod leader_lease;
 pub mod leases;
 pub mod lineage;
 pub mod log_matching;

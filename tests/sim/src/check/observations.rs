@@ -10,6 +10,7 @@ use quorate_node::identity::ClusterId;
 use quorate_node::log::Ballot;
 
 use super::cluster_view::Committed;
+use super::leader_lease::GrantedLeases;
 use crate::common::layout::MachineId;
 use crate::environment::clock::CommonStep;
 use crate::workload::billing::Account;
@@ -93,6 +94,8 @@ pub struct Observations {
     pub digests: BTreeMap<(GroupId, u64), Vec<DigestSample>>,
     /// The node that sent appends, by group and term.
     pub leaders: BTreeMap<(GroupId, u64), NodeId>,
+    /// The leader leases that followers have granted.
+    pub leader_leases: GrantedLeases,
     /// The machines whose nodes became leaders since the nemesis last took this list.
     pub elected: Vec<MachineId>,
     /// The voters of each group, from its last applied membership entry. A joint configuration has two sets.

@@ -17,9 +17,10 @@ use quorate_node::control::ControlState;
 use quorate_node::log::dump::{Payload, decode_payload};
 use quorate_node::log::{Entry, EntryKind};
 use quorate_node::node::Node;
-use quorate_node::raft::messages::Message as _;
+use quorate_node::raft::messages::{Appended, Message as _};
 use quorate_node::raft::types::Vote;
 use quorate_node::services::Cluster;
+use quorate_proto::v1::peer_request::Kind;
 
 use super::bounded::{GrowthCheck, PurgeCheck};
 use super::it_comes_back::PolicyLagCheck;
@@ -75,6 +76,34 @@ impl Observer {
             }
             Ok(false) => {}
             Err(problem) => self.trace.violation("one leader a term", problem),
+        }
+    }
+
+    /// Returns the function that checks the response of `node` to a call that is being sent now.
+    pub fn response_check(
+        &self,
+        machine: MachineId,
+        node: NodeId,
+        group: GroupId,
+        kind: Kind,
+    ) -> impl FnOnce(&Bytes) + use<> {
+        let (observer, sent) = (self.clone(), self.trace.now());
+        move |body| match kind {
+            Kind::Append => {
+                let Appended { response, patience } = Appended::decode(body.clone()).expect("a node has encoded it");
+                if let Some(vote_timeout) = patience
+                    && response.is_success()
+                {
+                    observer.observations().leader_leases.grant(machine, node, group, sent, vote_timeout);
+                }
+            }
+            Kind::Vote | Kind::PreVote => {
+                let found = observer.observations().leader_leases.vote(machine, node, group, observer.trace.now());
+                if let Err(problem) = found {
+                    observer.trace.defer_violation("receipts", problem);
+                }
+            }
+            _ => {}
         }
     }
 

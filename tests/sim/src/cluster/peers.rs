@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
-use futures::future::{BoxFuture, FutureExt as _, ready};
+use futures::future::{BoxFuture, FutureExt as _, TryFutureExt as _, ready};
 use futures::stream::{self, StreamExt as _, TryStreamExt as _};
 use prost::Message as _;
 use quorate_core::{GroupId, Index, NodeId};
@@ -207,7 +207,9 @@ impl Transport for Links {
                 self.peers.delivery(destination, move |nodes| handle(nodes, destination, from, to, copied), None)
             })
         };
-        let pending = self.peers.send_call(destination, move |nodes| handle(nodes, destination, from, to, call), copy);
+        let check = self.peers.observer.response_check(destination, to, call.group, call.kind);
+        let work = move |nodes: &Nodes| handle(nodes, destination, from, to, call).inspect_ok(check).boxed();
+        let pending = self.peers.send_call(destination, work, copy);
         await_response(to, pending, timeout).boxed()
     }
 

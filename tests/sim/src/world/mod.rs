@@ -286,6 +286,7 @@ impl World {
 
     /// Starts the node on machine `machine_id`.
     fn start(&mut self, machine_id: MachineId) {
+        self.shared.observer.observations().leader_leases.restart(machine_id);
         self.machines[machine_id].start(&self.plan);
     }
 
