@@ -63,6 +63,13 @@ impl ClusterClock {
         self.steps.subscribe()
     }
 
+    /// Returns whether the estimate has jumped since the last call with `seen`, which is a channel of [`steps`](Self::steps).
+    pub(crate) fn has_stepped(&self, seen: &mut watch::Receiver<TimeLag>) -> bool {
+        // An estimate is published just before its step, under this lock.
+        let _estimator = locked(&self.estimator);
+        seen.borrow_and_update().has_changed()
+    }
+
     /// Waits until a majority of the voters' clocks have been sampled. Nothing may be stamped before that, because this
     /// node's own clock may be wrong.
     pub async fn trusted(&self) {

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use quorate_core::{PolicyDefs, Receipt, Stamp, Term, TimeLag};
+use tokio::sync::watch;
 
 use super::proposer::Proposer;
 use super::queue::Queue;
@@ -20,6 +21,8 @@ pub(super) struct Context<S> {
     stamper: Stamper,
     /// The estimate by which the latest stamp was made.
     estimate: Estimate,
+    /// Tells a step of the clocks from the drift that adds up while the shard is idle.
+    steps: watch::Receiver<TimeLag>,
     /// The latest stamp that was handed out.
     last_stamp: Stamp,
     /// The earliest stamp that may be handed out next.
@@ -34,8 +37,9 @@ impl<S: Proposer> Context<S> {
         let last_stamp = shard.stamp();
         let logged = shard.read(|shard, _| shard.time_lag()).unwrap_or_default();
         clock.observe_stamp(lag::clock_at(logged, last_stamp));
+        let steps = clock.steps();
         let (now, estimate) = clock.read();
-        let behind = lag::inherited(logged, last_stamp, *clock.steps().borrow(), estimate.at(now));
+        let behind = lag::inherited(logged, last_stamp, *steps.borrow(), estimate.at(now));
         let start = Estimate { offset: estimate.offset.saturating_sub(behind.0), ..estimate };
         let (stamper, policies) = (Stamper::new(&start, now, last_stamp), shard.policy_defs());
         Context {
@@ -46,6 +50,7 @@ impl<S: Proposer> Context<S> {
             policies,
             stamper,
             estimate,
+            steps,
             last_stamp,
             min_stamp: last_stamp,
             unlogged_answers: 0,
@@ -60,7 +65,9 @@ impl<S: Proposer> Context<S> {
     /// Returns the node's monotonic time and the stamp for it, which is never earlier than a previous stamp.
     pub(super) fn stamp(&mut self) -> (Monotonic, Stamp) {
         let (now, estimate) = self.clock.read();
-        if estimate.offset.abs_diff(self.estimate.offset) > caps::CLOCK_STEP_THRESHOLD.0.unsigned_abs() {
+        if estimate.offset.abs_diff(self.estimate.offset) > caps::CLOCK_STEP_THRESHOLD.0.unsigned_abs()
+            && self.clock.has_stepped(&mut self.steps)
+        {
             // The time before a step must not count toward its correction, or an idle shard would get ahead of the others.
             self.stamper.stamp(&self.estimate, now);
         }

@@ -139,3 +139,27 @@ async fn winner_without_a_trusted_clock_rejects_the_frames_that_it_held() {
     harness.fake.lead(1, ME);
     assert_eq!(harness.failure().await, (1, Failure::NotLeader { leader: Some(ME) }));
 }
+
+#[tokio::test(start_paused = true)]
+async fn idle_time_counts_toward_the_correction_of_a_drift_but_not_of_a_step() {
+    const SECOND: i64 = 1_000_000;
+    // In a minute of the monotonic clock, the wall clock gains or loses 3 s: gradually, or at once.
+    for (samples, gain, expected) in [(60, 3, 63), (60, -3, 57), (1, 3, 60), (1, -3, 60)] {
+        let time = ManualClock::at(Wall(START));
+        let clock = ClusterClock::new(ME, std::sync::Arc::new(time.clone()));
+        clock.set_voters(vec![ME]);
+        let harness = harness_with(LARGE_QUEUE, clock.clone(), time.clone());
+        harness.fake.lead(1, ME);
+        harness.settle().await;
+        for _ in 0..samples {
+            time.advance(quorate_core::Micros(60 * SECOND / samples));
+            time.set_wall(Wall(time.wall().0 + gain * SECOND / samples));
+            clock.set_voters(vec![ME]);
+        }
+        assert_eq!(
+            harness.sequencer.time().unwrap().stamp.0 - START,
+            expected * SECOND,
+            "{gain} s in {samples} samples"
+        );
+    }
+}
