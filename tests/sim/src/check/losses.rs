@@ -3,7 +3,8 @@
 //! The reference model has no memory limit and cannot predict these, and no answer names them. So a copy of the shard
 //! applies the entry up to just before and just after each command that may have lost something, and the keys' statuses
 //! are compared. This file checks that the shard lacked the memory, and [`never_over`](super::never_over) that the
-//! semantics allow the loss. Copying is too slow for larger shards, so on those every loss is a violation.
+//! semantics allow the loss. Copying is too slow for larger shards, so on those every loss is a violation, except in an
+//! entry with an overrun while a cut of the capacity below cluster version 5 has left the shard full.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -45,8 +46,16 @@ pub struct Tracer<'a> {
 impl<'a> Tracer<'a> {
     /// Prepares to trace `entry`, which `shard` applies next, and adds its keys to `keys`. Returns `None` if the shard is
     /// too large, or the entry neither names a key nor resizes the shard.
-    pub fn new(shard: &Shard, index: u64, entry: &'a Entry, keys: &'a mut BTreeSet<KeyId>) -> Option<Tracer<'a>> {
-        let commands = (shard.bounds().keys <= MAX_TRACED_KEYS).then(|| entry.commands())?;
+    pub fn new(
+        shard: &Shard,
+        index: u64,
+        entry: &'a Entry,
+        keys: &'a mut BTreeSet<KeyId>,
+        is_cut: bool,
+    ) -> Option<Tracer<'a>> {
+        let is_traced =
+            shard.bounds().keys <= MAX_TRACED_KEYS || (is_cut && entry.commands().into_iter().any(has_overrun));
+        let commands = is_traced.then(|| entry.commands())?;
         let resizes = commands.iter().any(|command| matches!(command, ShardCommand::Resize { .. }));
         let named: Vec<KeyId> = commands.into_iter().flat_map(named_keys).collect();
         keys.extend(&named);
@@ -140,6 +149,11 @@ impl<'a> Tracer<'a> {
             .expect("the whole entry applies");
         shard
     }
+}
+
+fn has_overrun(command: &ShardCommand) -> bool {
+    let ShardCommand::Settle { charges, actual, .. } = command.unwrapped() else { return false };
+    charges.iter().zip(actual).any(|(charge, actual)| *actual > charge.cost)
 }
 
 fn has_changed(before: &Shard, after: &Shard, (policy, key): KeyId) -> bool {

@@ -94,7 +94,7 @@ fn apply(mut shard: Shard, lineage: &Lineage, log: &BTreeMap<u64, Entry>) -> Who
         if let Some(proposal) = &entry.proposal {
             let capacity = *shard.bounds();
             let before = (capacity.keys < caps::KEYS).then(|| Room::of(&shard));
-            let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys);
+            let tracer = losses::Tracer::new(&shard, *index, entry, &mut keys, cut == Some(Cut::Fixed));
             let applied = shard.apply_log_entry(Term(entry.term), Index(*index), proposal, true);
             let applied = applied.expect("a replica has applied the entry");
             if cut != Some(Cut::Fixed)
