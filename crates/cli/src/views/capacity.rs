@@ -106,9 +106,9 @@ impl Loads {
 }
 
 impl Bottleneck {
-    fn of(shards: &[ShardStatus], version: ShardVersion) -> Bottleneck {
+    fn of(shards: &[ShardStatus]) -> Bottleneck {
         let mut budgets = shards.iter().flat_map(|shard| reports(shard, MemoryBudget::IdempotencyKeys));
-        match budgets.all(|status| status.ceiling >= Budget::IdempotencyKeys.cap_at(version)) {
+        match budgets.all(|status| status.ceiling >= status.cap) {
             true => Bottleneck::Shards,
             false => Bottleneck::Memory,
         }
@@ -155,7 +155,7 @@ impl From<&ClusterStatus> for CapacityView {
         } else if let Some(shard) = shards.iter().find(|shard| reports(shard, MemoryBudget::Keys).next().is_none()) {
             format!("no replica of shard {} reports its memory; retry once the shard is serving", shard.id.0)
         } else {
-            let limited_by = Bottleneck::of(shards, ShardVersion::for_cluster(status.cluster_version));
+            let limited_by = Bottleneck::of(shards);
             return CapacityView::Known { sustains: Loads::of(shards), held: Held::of(shards), limited_by };
         };
         CapacityView::Unknown { unknown }
@@ -210,8 +210,7 @@ mod tests {
     }
 
     fn view(status: v1::ClusterStatusResponse, cluster_version: u32) -> HealthWithCapacity {
-        let mut status = ClusterStatus::from_proto(status);
-        status.cluster_version = cluster_version;
+        let mut status = ClusterStatus::from_proto(v1::ClusterStatusResponse { cluster_version, ..status });
         for (at, shard) in (0..).zip(&mut status.shards) {
             shard.first = u64::MAX / 3 * at;
             shard.last = shard.first + u64::MAX / 3 - 1;

@@ -1,5 +1,6 @@
 //! The statuses of forwarded calls, and their trailers.
 
+use quorate_core::reasons;
 use quorate_proto::trailers;
 use quorate_proto::v1::{self, ErrorCode};
 use tonic::metadata::MetadataValue;
@@ -36,6 +37,12 @@ pub(crate) fn refused(reason: &str, message: impl Into<String>) -> Status {
 
 pub(crate) fn has_reason(status: &Status, reason: &str) -> bool {
     status.metadata().get(trailers::REASON).is_some_and(|value| value == reason)
+}
+
+/// Returns whether a shard has refused a command because its record would already have expired. The text identifies this
+/// refusal: the nodes of earlier releases send no reason for it, and would report a new reason as an unknown error.
+pub(crate) fn is_record_expired(status: &Status) -> bool {
+    status.code() == Code::InvalidArgument && status.message().ends_with(reasons::KEY_EXPIRED)
 }
 
 /// Sets whether the failed call may have changed something.

@@ -33,13 +33,13 @@ use quorate_proto::convert::receipt_to_wire;
 use quorate_proto::{trailers, v1};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, timeout_at};
-use tonic::{Code, Status};
+use tonic::Status;
 
 use super::execute::Decisions;
 use super::records::{Scope, Step};
 use super::sharded::{Decided, Part, ShardedCheck};
 use crate::caps;
-use crate::services::forward::errors::{DIVIDED, charged, has_reason, may_have_charged};
+use crate::services::forward::errors::{DIVIDED, charged, has_reason, is_record_expired, may_have_charged};
 use crate::services::forward::{Call, Denials, Outgoing, RetrySafety};
 
 /// The state of one part in a round.
@@ -126,8 +126,8 @@ impl Call {
             check.keep(&outcomes);
             let is_divided = failure.as_ref().is_some_and(|status| has_reason(status, DIVIDED));
             match (failure.filter(|_| !is_divided), outcomes.iter().any(Outcome::may_be_charged)) {
-                // The clock of a node that has just started may be far behind. A shard refuses an expired record as invalid.
-                (Some(failure), false) if scope.ends_by_clock && failure.code() == Code::InvalidArgument => {
+                // The clock of a node that has just started may be far behind.
+                (Some(failure), false) if scope.ends_by_clock && is_record_expired(&failure) => {
                     let times = try_join_all(check.parts.iter().map(|part| self.shard_time(part.hash))).await;
                     let times = times.map_err(|status| charged(status, check.has_kept()))?;
                     scope.restart_at(times.into_iter().max().expect("a part has failed"));
