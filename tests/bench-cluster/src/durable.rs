@@ -2,7 +2,7 @@
 //!
 //! Each round measures Redis, and then a new cluster with default settings. A ratio is computed within each round, and
 //! the report shows its median. Concurrent calls share log entries, so those of a lone caller are counted as well.
-//! Each check of a batch or a pipeline counts as one call.
+//! Each check of a batch or a pipeline counts as one call. Redis has two load generators, and a ratio uses the faster.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -25,7 +25,9 @@ use crate::report::median;
 use crate::servers::Servers;
 use crate::{gateway, machine};
 
-const REDIS_CASES: [Case; 3] = [REDIS_DEDUPLICATED, REDIS_BENCHMARK, REDIS_BENCHMARK_PIPELINED];
+const REDIS_CASES: [Case; 5] = [REDIS_DEDUPLICATED, REDIS_BENCHMARK, REDIS, REDIS_BENCHMARK_PIPELINED, REDIS_PIPELINED];
+/// Pairs of cases that put the same load on Redis, from `redis-benchmark` and from this program.
+const GENERATORS: [[Case; 2]; 2] = [[REDIS_BENCHMARK, REDIS], [REDIS_BENCHMARK_PIPELINED, REDIS_PIPELINED]];
 const QUORATE_CASES: [Case; 8] =
     [HTTP_EXACT, HTTP_REQUEST_ID, CHECK_50_CLIENTS, ESCROW_LARGE, ESCROW_SMALL, ESCROW_MIXED, HTTP_KEYED, HTTP_BATCH];
 /// The number of distinct keys, which is enough for a limit of 100 to grant every check.
@@ -125,8 +127,10 @@ async fn run_redis(case: Case, keys: &KeySequence, duration: Duration) -> Result
         let rate = benchmark(WARM_UP_CALLS).await?.per_second;
         benchmark((rate * duration.as_secs_f64()) as u64).await?
     } else {
-        let port = redis::start(&mut servers, Durability::Replicas).await?;
-        let callers = RedisCaller::connect(port, case, true).await?;
+        let is_replicated = case == REDIS_DEDUPLICATED;
+        let port =
+            redis::start(&mut servers, if is_replicated { Durability::Replicas } else { Durability::Memory }).await?;
+        let callers = RedisCaller::connect(port, case, is_replicated).await?;
         measure(callers, case, keys, Timing { warm: WARM_UP, measured: duration }, &servers.pids()).await?
     };
     // Redis has no gateway.
@@ -289,10 +293,21 @@ fn print_cases(rounds: &[Round]) {
     println!("{table}\n");
 }
 
+/// Returns the case with the load of `case` whose generator has the higher median rate.
+fn with_faster_generator(rounds: &[Round], case: Case) -> Case {
+    let rate = |case| median_of(rounds, |round| Some(round.get(&case)?.measured.per_second));
+    match GENERATORS.into_iter().find(|pair| pair.contains(&case)) {
+        Some([first, second]) if rate(first) >= rate(second) => first,
+        Some([_, second]) => second,
+        None => case,
+    }
+}
+
 fn print_ratios(rounds: &[Round]) {
     for ratio in DURABLE_RATIOS {
+        let peer = ratio.to.map(|case| with_faster_generator(rounds, case));
         let figure = |round: &Round, case: Case| round.get(&case).map(|run| (ratio.figure)(&run.measured));
-        if let Some(value) = median_of(rounds, |round| Some(figure(round, ratio.of)? / figure(round, ratio.to?)?)) {
+        if let Some(value) = median_of(rounds, |round| Some(figure(round, ratio.of)? / figure(round, peer?)?)) {
             println!("{value:>8.3}  {} {}", ratio.what, ratio.goal.map(|goal| goal.verdict(value)).unwrap_or_default());
         }
     }

@@ -21,7 +21,7 @@ use quorate_core::{AlgorithmDef, Micros, NodeId, PolicyDef, Rate, ShardId};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
-use crate::quorate::{Nodes, SPREAD_LEADERS, client_error, connect, wait_until_ready};
+use crate::quorate::{Nodes, client_error, connect, wait_until_ready};
 use crate::servers::Servers;
 
 /// Maximum time for a shard to elect a new leader and decide a check.
@@ -49,9 +49,9 @@ pub(crate) struct Args {
     /// Background checks per second across all callers
     #[arg(long, default_value_t = 10_000, value_parser = clap::value_parser!(u64).range(1..))]
     rate: u64,
-    /// Number of shards
-    #[arg(long, default_value_t = 12)]
-    shards: u32,
+    /// Number of shards [default: the cluster's default]
+    #[arg(long)]
+    shards: Option<u32>,
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u64).range(3..=9))]
     nodes: u64,
@@ -72,9 +72,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
     let quorated = crate::quorated(args.quorated.as_deref())?;
     crate::on_one_thread(async {
         let mut servers = Servers::under(&std::env::temp_dir())?;
-        let arguments = [SPREAD_LEADERS.to_owned()];
-        let nodes =
-            Nodes { arguments: &arguments, count: args.nodes as usize, shards: Some(args.shards), program: &quorated };
+        let nodes = Nodes { count: args.nodes as usize, shards: args.shards, ..Nodes::with_defaults(&quorated) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
         let refill = Rate { units: 1_000_000, period: Micros(1_000_000) };
         let policies = vec![PolicyDef::new(POLICY, AlgorithmDef::TokenBucket { capacity: 1_000_000, refill })];
@@ -118,15 +116,15 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         }
         load.stopped.set(true);
         try_join_all(callers).await.map_err(|error| error.to_string())?;
-        print_report(args, &mut took, &load);
+        print_report(args, keys.len(), &mut took, &load);
         Ok(())
     })
 }
 
-fn print_report(args: &Args, took: &mut [Duration], load: &Load) {
+fn print_report(args: &Args, shards: usize, took: &mut [Duration], load: &Load) {
     took.sort_unstable();
     let at = |percent: usize| took[(took.len() * percent / 100).min(took.len() - 1)];
-    println!("{} shards on {} nodes, {} checks/s offered, {}", args.shards, args.nodes, args.rate, machine::describe());
+    println!("{shards} shards on {} nodes, {} checks/s offered, {}", args.nodes, args.rate, machine::describe());
     println!(
         "{} shard failovers: p50 {:.2?}, p90 {:.2?}, p99 {:.2?}, longest {:.2?}",
         took.len(),

@@ -17,7 +17,7 @@ use quorate_core::{AlgorithmDef, Micros, PolicyDef, Rate};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::machine;
-use crate::quorate::{Nodes, client_error, connect, wait_until_ready};
+use crate::quorate::{Nodes, client_error, connect, wait_until_gathered, wait_until_ready};
 use crate::servers::{Servers, resident};
 
 /// Number of clients. Each has its own sessions.
@@ -106,7 +106,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
         let program = crate::this_program()?;
         let arguments = ["node", "--sync-ms", &args.sync_ms.to_string(), "--sync-kib", &args.sync_kib.to_string()];
         let arguments = arguments.map(ToOwned::to_owned);
-        let nodes = Nodes { arguments: &arguments, shards: Some(12), ..Nodes::with_defaults(&program) };
+        let nodes = Nodes { arguments: &arguments, ..Nodes::with_defaults(&program) };
         let (admin, addresses) = nodes.start(&mut servers).await?;
         let refill = Rate { units: 100, period: Micros(60_000_000) };
         let policies = vec![PolicyDef::new(POLICY, AlgorithmDef::TokenBucket { capacity: 1_000_000_000, refill })];
@@ -117,6 +117,7 @@ pub(crate) fn run(args: &Args) -> Result<(), String> {
             clients.push(connect(Client::builder().deadline(deadline), &addresses).await?);
         }
         wait_until_ready(&clients[0], POLICY).await?;
+        wait_until_gathered(&admin).await;
         let (nodes, ms, kib) = (nodes.count, args.sync_ms, args.sync_kib);
         println!("{nodes} nodes, each fsync delayed by {ms} ms plus 1 s per {kib} KiB, {}", machine::describe());
         let peak = peak(args, &clients).await?;

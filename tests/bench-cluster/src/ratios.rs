@@ -74,15 +74,15 @@ impl Ratio {
 /// The ratios of `bench-cluster durable`.
 pub(crate) const DURABLE_RATIOS: &[Ratio] = &[
     ratio("HTTP request_id / plain check without escrow", RATE, HTTP_REQUEST_ID, HTTP_EXACT).at_least(0.75),
-    ratio("HTTP request_id / redis-benchmark", RATE, HTTP_REQUEST_ID, REDIS_BENCHMARK).at_least(0.33),
+    ratio("HTTP request_id / redis lua", RATE, HTTP_REQUEST_ID, REDIS).at_least(0.33),
     ratio("HTTP request_id / redis deduplicated", RATE, HTTP_REQUEST_ID, REDIS_DEDUPLICATED).at_least(1.2),
-    ratio("HTTP batch of 16, request_id / redis-benchmark", RATE, HTTP_BATCH, REDIS_BENCHMARK).at_least(1.5),
-    ratio("HTTP batch of 16, request_id / redis-benchmark -P 16", RATE, HTTP_BATCH, REDIS_BENCHMARK_PIPELINED),
+    ratio("HTTP batch of 16, request_id / redis lua", RATE, HTTP_BATCH, REDIS).at_least(1.5),
+    ratio("HTTP batch of 16, request_id / redis lua, pipelined by 16", RATE, HTTP_BATCH, REDIS_PIPELINED),
     ratio("HTTP Idempotency-Key / plain check without escrow", RATE, HTTP_KEYED, HTTP_EXACT),
-    ratio("HTTP Idempotency-Key / redis-benchmark", RATE, HTTP_KEYED, REDIS_BENCHMARK),
+    ratio("HTTP Idempotency-Key / redis lua", RATE, HTTP_KEYED, REDIS),
     ratio("HTTP Idempotency-Key / redis deduplicated", RATE, HTTP_KEYED, REDIS_DEDUPLICATED),
-    ratio("50 clients without escrow / redis-benchmark", RATE, CHECK_50_CLIENTS, REDIS_BENCHMARK).at_least(0.5),
-    ratio("50 clients with escrow / redis-benchmark", RATE, ESCROW_LARGE, REDIS_BENCHMARK).at_least(1.1),
+    ratio("50 clients without escrow / redis lua", RATE, CHECK_50_CLIENTS, REDIS).at_least(0.5),
+    ratio("50 clients with escrow / redis lua", RATE, ESCROW_LARGE, REDIS).at_least(1.1),
     ratio("2% escrow, limit of 100 / limit of a million", RATE, ESCROW_SMALL, ESCROW_LARGE).at_least(0.9),
 ];
 

@@ -209,8 +209,9 @@ mod tests {
         status
     }
 
-    fn view(status: v1::ClusterStatusResponse, cluster_version: u32) -> HealthWithCapacity {
-        let mut status = ClusterStatus::from_proto(v1::ClusterStatusResponse { cluster_version, ..status });
+    fn view(mut status: v1::ClusterStatusResponse, cluster_version: u32) -> HealthWithCapacity {
+        status.nodes.iter_mut().for_each(|node| node.cluster_version = cluster_version);
+        let mut status = ClusterStatus::from_proto(status);
         for (at, shard) in (0..).zip(&mut status.shards) {
             shard.first = u64::MAX / 3 * at;
             shard.last = shard.first + u64::MAX / 3 - 1;
