@@ -80,7 +80,7 @@ impl Reader {
 
     /// Starts the program that `line` leaves running in a terminal, and waits until it serves.
     async fn start(&mut self, line: &str) {
-        if line == "target/release/quorated dev" {
+        if matches!(line, "quorated dev" | "target/release/quorated dev") {
             let dev = self.dev.insert(Dev::start(self.directory.path(), three_ports()));
             until("dev prints its banner", || async { dev.printed().contains("Ctrl-C").then_some(()) }).await;
         } else if let Some(program) = line.strip_prefix(&format!("LISTEN={SERVICE} target/release/")) {
@@ -237,7 +237,7 @@ async fn pages_on_paid_quotas_print_what_they_show() {
     let example = read("examples/paid-quotas/README.md")
         .replace("examples/paid-quotas/", concat!(env!("CARGO_MANIFEST_DIR"), "/../../examples/paid-quotas/"));
     // This page shares the example's cluster, whose policies have other names.
-    let credits = read("docs/recipes/prepaid-credits.md").replace("target/release/quorated dev\n", "");
+    let credits = read("docs/recipes/prepaid-credits.md").replace("quorated dev\n", "");
     for pages in [recipe + BEYOND_THE_RECIPE, example + credits.as_str()] {
         Reader::new().follow(&pages).await.unwrap_or_else(|difference| panic!("{difference}"));
     }
