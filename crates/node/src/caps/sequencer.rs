@@ -26,6 +26,9 @@ pub const ADMISSION_OVERLOAD_WINDOW: Micros = Micros(500_000);
 pub const ADMISSION_MIN_COMMANDS: usize = 64;
 /// A shard removes its admission limit this long after the last late or rejected command.
 pub const ADMISSION_RESET_DELAY: Micros = Micros(1_000_000);
+/// A shard expects another wave of overload for this long after a large batch has timed out, and after each rejection
+/// since. It exceeds the time for which the clients' circuit breakers stay open once the shard is timely again.
+pub(crate) const ADMISSION_SATURATION_TIMEOUT: Micros = Micros(3_000_000);
 /// Admission control treats shorter caller timeouts as if they were this long.
 pub const ADMISSION_MIN_TIMEOUT: Micros = Micros(10_000);
 /// Longest time for which a replica holds frames in each phase of an election: until there is a winner, and until the

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use bytes::Bytes;
 use quorate_core::{Applied, CommandList, Micros, ShardCommand, ShardEntry, ShardStep, Stamp};
 
-use super::admission::TimeoutUsage;
+use super::admission::{Sample, TimeoutUsage};
 use super::queue::QueuedFrame;
 use super::reply::{Failure, ReplySlot};
 use crate::caps;
@@ -174,15 +174,15 @@ impl Pipeline {
         self.entries.pop_front()
     }
 
-    /// Updates the baseline latency from an entry that was applied at `now`. Returns the average fraction of their
-    /// timeouts that its callers waited, if it had any.
-    pub(super) fn measure(&mut self, applied: &InFlight, now: Monotonic) -> Option<f64> {
+    /// Updates the baseline latency from an entry that was applied at `now`. Returns its sample for admission
+    /// control, if it had callers.
+    pub(super) fn measure(&mut self, applied: &InFlight, now: Monotonic) -> Option<Sample> {
         let timeout_used = applied.contents.timeout_usage.fraction_at(now)?;
         let latency = applied.contents.timeout_usage.age(now);
         if !applied.contents.is_read && (applied.is_baseline_sample || latency < self.baseline_latency) {
             self.baseline_latency = latency;
         }
-        Some(timeout_used)
+        Some(Sample { commands: applied.contents.waiting_commands, timeout_used })
     }
 
     /// Fails the waiting frames whose deadline has passed.

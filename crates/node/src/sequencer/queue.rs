@@ -19,7 +19,7 @@ use std::task::{Context, Poll, Waker};
 
 use quorate_core::{CommandList, NodeId, TimeLag};
 
-use super::admission::{AdmissionLimit, fits_share};
+use super::admission::{AdmissionLimit, Sample, fits_share};
 use super::reply::{Failure, ReplySlot};
 use crate::caps;
 use crate::clock::Monotonic;
@@ -278,13 +278,12 @@ impl Queue {
         self.lock().in_flight += commands;
     }
 
-    /// Records that the oldest batch in flight has completed, leaving `in_flight` commands in flight. `timeout_used` is
-    /// the average fraction of their timeouts that its callers waited, if the batch gives a sample.
-    pub(super) fn batch_completed(&self, in_flight: usize, timeout_used: Option<f64>, now: Monotonic) {
+    /// Records that the oldest batch in flight has completed, leaving `in_flight` commands in flight.
+    pub(super) fn batch_completed(&self, in_flight: usize, sample: Option<Sample>, now: Monotonic) {
         let mut inner = self.lock();
         let held = inner.waiting.size.commands + inner.in_flight;
-        if let Some(timeout_used) = timeout_used {
-            inner.admission.adjust(held, timeout_used, now);
+        if let Some(sample) = sample {
+            inner.admission.adjust(held, sample, now);
         }
         inner.in_flight = in_flight;
     }

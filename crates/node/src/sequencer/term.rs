@@ -257,10 +257,10 @@ impl<S: Proposer> LeaderTerm<S> {
         if completed.contents.changes_policies {
             self.context.policies = self.context.shard.policy_defs();
         }
-        let (now, mut timeout_used) = (self.context.now(), None);
+        let (now, mut sample) = (self.context.now(), None);
         match &outcome {
             Ok(applied) if !completed.was_ignored(applied) => {
-                timeout_used = self.pipeline.measure(&completed, now);
+                sample = self.pipeline.measure(&completed, now);
                 self.escrow.applied(&self.context, &completed.entry, applied);
                 for (at, group) in completed.awaited_groups() {
                     self.denied.record_denials(group, applied.groups.get(at).map_or(&[], Vec::as_slice));
@@ -271,7 +271,7 @@ impl<S: Proposer> LeaderTerm<S> {
                 self.escrow.failed(&self.context, &completed.entry, outcome.is_ok());
             }
         }
-        self.context.queue.batch_completed(self.waiting_commands(), timeout_used, now);
+        self.context.queue.batch_completed(self.waiting_commands(), sample, now);
         if let ShardEntry::Forfeit { .. } = completed.entry {
             // A leader that cannot commit the forfeit has probably been replaced, so send its clients elsewhere.
             if outcome.is_ok() { self.context.queue.open(self.me) } else { self.context.queue.close(None) }
@@ -282,8 +282,8 @@ impl<S: Proposer> LeaderTerm<S> {
     fn complete_read(&mut self, completed: InFlight, confirmed: Result<Applied, ProposeError>) {
         let outcome = confirmed.and_then(|_| peeks::answer(&mut self.context, &completed.entry));
         let now = self.context.now();
-        let timeout_used = if outcome.is_ok() { self.pipeline.measure(&completed, now) } else { None };
-        self.context.queue.batch_completed(self.waiting_commands(), timeout_used, now);
+        let sample = if outcome.is_ok() { self.pipeline.measure(&completed, now) } else { None };
+        self.context.queue.batch_completed(self.waiting_commands(), sample, now);
         completed.send_replies(outcome);
     }
 

@@ -75,3 +75,16 @@ pub(crate) fn refusal(error: &v1::Error) -> Status {
 pub(crate) fn mismatch() -> Status {
     Status::internal("the reply of the shard's leader does not match the request")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_invalid_commands_do_not_count_as_expired_records() {
+        for (reason, is_expired) in [(reasons::KEY_EXPIRED, true), (reasons::KEY_REUSED, false)] {
+            let error = v1::Error { code: ErrorCode::Invalid.into(), message: reason.to_owned(), ..Default::default() };
+            assert_eq!(is_record_expired(&refusal(&error)), is_expired, "{reason}");
+        }
+    }
+}
