@@ -4,7 +4,8 @@
 //! separated from that answer take another round trip.
 //!
 //! Invariant: a reservation is reported as expired only if the follow-up that [decides](super::corrections) for its
-//! handle is still empty when its own shard's time has reached the expiry.
+//! handle is still empty when its own shard's time has reached the expiry. The others must be empty too: a backup saves each
+//! shard at its own time, so after a restore they may hold a correction that the deciding one lacks.
 
 use quorate_proto::v1;
 use quorate_proto::v1::ended::Cause;
@@ -42,7 +43,8 @@ impl Call {
                     (Cause::Unspecified, _) => {
                         if is_deciding && has_expired(check.kind, decided, &state) {
                             ended.set_cause(Cause::Expired);
-                            return Ok(Some(ended));
+                        } else if ended.cause() == Cause::Expired && state.until_us.is_none() {
+                            return Ok(None);
                         }
                         continue;
                     }

@@ -169,6 +169,16 @@ impl MemoryCluster {
         *state = Arc::new(restored);
     }
 
+    /// Saves shard 1, and returns a function that restores a backup with that copy and the other shards' current state.
+    pub(super) fn start_backup(&self) -> impl FnOnce() {
+        let mut bytes = Vec::new();
+        self.world().shards[0].capture().write(&mut bytes).unwrap();
+        move || {
+            self.world().shards[0] = Shard::restore(&mut &bytes[..]).unwrap();
+            self.restore();
+        }
+    }
+
     /// Halves shard 1. [`keys`](Self::keys) then returns a key of each half.
     pub(super) fn split(&self) {
         let World { state, shards, index, .. } = &mut *self.world();

@@ -130,6 +130,22 @@ async fn part_that_an_interrupted_settlement_missed_keeps_its_estimate() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn settlement_that_a_backup_holds_in_part_is_not_reported_as_an_expiry() {
+    let settled = ended(Cause::Settled, &[30, 7]);
+    for (version, expected) in [(ShardVersion::NEWEST, settled), (ShardVersion::REQUEST_IDS, None)] {
+        let cluster = MemoryCluster::at(version);
+        let limits = cluster.keys().map(|key| limit("bucket", &key, 30));
+        let handle = reserve(&cluster, &limits, "").await.handle.unwrap().text;
+        let restore = cluster.start_backup();
+        cluster.settle(&handle, &[7]).await.unwrap();
+        restore();
+        cluster.upgrade_shards();
+        cluster.advance(60);
+        assert_eq!(reserve(&cluster, &limits, "").await.ended, expected, "{version:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn overrun_without_memory_is_reported_once_it_is_charged() {
     let cluster = MemoryCluster::new();
     cluster.apply_policies("policy = [{ name = 'second', algorithm = 'sliding_log', limit = 9, window = '1s' }]");
