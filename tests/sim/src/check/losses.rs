@@ -3,15 +3,15 @@
 //! The reference model has no memory limit and cannot predict these, and no answer names them. So a copy of the shard
 //! applies the entry up to just before and just after each command that may have lost something, and the keys' statuses
 //! are compared. This file checks that the shard lacked the memory, and [`never_over`](super::never_over) that the
-//! semantics allow the loss. Copying is too slow for larger shards, so on those every loss is a violation, except in an
-//! entry with an overrun while a cut of the capacity below cluster version 5 has left the shard full.
+//! semantics allow the loss. Copying is too slow for larger shards, so on those every loss is a violation, except while a
+//! cut of the capacity below cluster version 5 has left the shard full.
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet};
 
 use quorate_core::{
-    Answer, Applied, CapturedState, Check, Cost, Decision, Fingerprint, Index, Limit, Mode, PolicyId, Position, Shard,
-    ShardCommand, ShardEntry, Term,
+    Answer, Applied, CapturedState, Check, Cost, Decision, Fingerprint, Index, Limit, Mode, OnFull, PolicyId, Position,
+    Shard, ShardCommand, ShardEntry, Term,
 };
 
 use super::capacity::Room;
@@ -39,6 +39,8 @@ pub struct Tracer<'a> {
     snapshot: OnceCell<Vec<u8>>,
     index: u64,
     entry: &'a Entry,
+    /// Whether each of the entry's commands is traced. A degraded check always is.
+    traced: Vec<bool>,
     /// Every key that the log has named so far.
     keys: &'a BTreeSet<KeyId>,
 }
@@ -53,13 +55,14 @@ impl<'a> Tracer<'a> {
         keys: &'a mut BTreeSet<KeyId>,
         is_cut: bool,
     ) -> Option<Tracer<'a>> {
-        let is_traced =
-            shard.bounds().keys <= MAX_TRACED_KEYS || (is_cut && entry.commands().into_iter().any(has_overrun));
-        let commands = is_traced.then(|| entry.commands())?;
+        let commands = entry.commands();
         let resizes = commands.iter().any(|command| matches!(command, ShardCommand::Resize { .. }));
-        let named: Vec<KeyId> = commands.into_iter().flat_map(named_keys).collect();
+        let named: Vec<KeyId> = commands.iter().copied().flat_map(named_keys).collect();
         keys.extend(&named);
-        (resizes || !named.is_empty()).then(|| Tracer {
+        let is_small = shard.bounds().keys <= MAX_TRACED_KEYS;
+        let traced = commands.iter().map(|command| is_small || (is_cut && may_lose(shard, command))).collect();
+        ((is_small || is_cut) && (resizes || !named.is_empty())).then(|| Tracer {
+            traced,
             state: shard.capture(),
             snapshot: OnceCell::new(),
             index,
@@ -75,6 +78,7 @@ impl<'a> Tracer<'a> {
             let place = result.receipt.place as usize;
             let loss = match &result.answer {
                 Answer::Decision(decision) if decision.degraded => self.of_check(place, commands[place], decision)?,
+                _ if !self.traced.get(place).is_some_and(|is_traced| *is_traced) => continue,
                 Answer::Undone(_) if matches!(commands[place], ShardCommand::Resize { .. }) => self.of_resize(place)?,
                 Answer::Undone(_) => self.of_correction(place, commands[place]),
                 // A rollback lists the charges that it has left in recorded totals.
@@ -149,6 +153,12 @@ impl<'a> Tracer<'a> {
             .expect("the whole entry applies");
         shard
     }
+}
+
+/// Returns whether a correction may need memory: it is an overrun, or its key may have been evicted.
+fn may_lose(shard: &Shard, command: &ShardCommand) -> bool {
+    let mut policies = named_keys(command).into_iter().filter_map(|(policy, _)| shard.policy_defs().get(policy));
+    has_overrun(command) || policies.any(|policy| policy.on_full == OnFull::Evict || policy.mode != Mode::Enforce)
 }
 
 fn has_overrun(command: &ShardCommand) -> bool {
