@@ -45,6 +45,8 @@ impl ShardVersion {
     pub(crate) const DENIAL_REASONS: ShardVersion = ShardVersion(6);
     /// The first version whose budgets of bytes grow beyond 256 MiB. An older node would cut them, or ask for a split.
     pub(crate) const LARGE_BUDGETS: ShardVersion = ShardVersion(6);
+    /// The first version in which a new anchor of a plan or policy voids no charge of a key that has its own.
+    pub(crate) const ANCHORED_REFUNDS: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(6);
 

@@ -12,7 +12,7 @@ use crate::codec::state::put_state;
 use crate::digest::{Hash, Part};
 use crate::ids::{PolicyId, Position};
 use crate::limit::{ForfeitedFraction, State};
-use crate::policy::{Assignment, PolicyDef, Portion};
+use crate::policy::{Anchor, Assignment, PolicyDef, Portion};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -124,7 +124,7 @@ impl PolicyHistory {
         if key.anchor.is_none() || boundaries.is_empty() {
             return of_plan;
         }
-        boundaries.get(&*anchored(&key.plan)).map_or(of_plan, |of_anchored| of_plan.max(*of_anchored))
+        boundaries.get(&*anchored(&key.plan)).copied().unwrap_or(of_plan)
     }
 
     /// Replaces the policy `before` by `after`, at `position` and time `t`. `plans` are those that have keys. Returns
@@ -165,6 +165,14 @@ impl PolicyHistory {
             let name: Arc<str> = anchored(plan).into();
             if moves_anchors && version >= ShardVersion::SUBSCRIPTIONS {
                 boundaries.insert(name, position);
+            } else if version >= ShardVersion::ANCHORED_REFUNDS {
+                // A key's anchor replaces that of its plan and policy, so any anchor shows whether such keys are affected.
+                let key = key.with_anchor(Anchor::new(0, false));
+                let has_same_pace = before.algorithm_for(&key).has_same_pace(&after.algorithm_for(&key));
+                let of_anchored = if has_same_pace { self.void_before_for(&key) } else { position };
+                if of_anchored != of_plan {
+                    boundaries.insert(name, of_anchored);
+                }
             } else if let Some(earlier) = self.plans.void_before.get(&name).filter(|_| has_same_pace) {
                 boundaries.insert(name, *earlier);
             }

@@ -105,6 +105,32 @@ fn plan_that_starts_to_name_a_calendar_voids_the_charges_of_its_anchored_keys() 
 }
 
 #[test]
+fn new_anchor_of_a_plan_voids_no_charge_of_a_key_that_has_its_own() {
+    let policies = |hour: u32| {
+        format!(
+            "policy = [{{ name = 'p', algorithm = 'fixed_window', limit = 10, calendar = 'day' }}]
+            plan = [{{ name = 'pro', limits.p = {{ anchor = '1970-01-01T{hour}:00:00' }} }}]"
+        )
+    };
+    // Below version 6, a replica must decide as the released ones do.
+    for (version, of_anchored) in [(ShardVersion::NEWEST, 1), (ShardVersion::SUBSCRIPTIONS, 0)] {
+        let mut fixture = Fixture::at(version, &[WINDOW]);
+        install(&mut fixture, &policies(10));
+        let noon = Some("1970-01-01T12:00:00Z".parse().unwrap());
+        let grants = [(0, noon), (1, None)].map(|(key, anchor)| {
+            fixture.operate(assign(key, Some(Assignment::new(key_text(key), "pro").with_anchor(anchor)), false));
+            (key, named(&mut fixture, key, ShardCommand::Check(check(key, 1))).receipt)
+        });
+        install(&mut fixture, &policies(11));
+        let refunded = grants.map(|(key, grant)| {
+            let charges = [Charge { policy: POLICY, key: fingerprint(0, key), cost: Cost::ONE, mark: None }].into();
+            fixture.operate(ShardCommand::Refund { receipt: grant.position(), at: grant.stamp, charges })
+        });
+        assert_eq!(refunded, [Answer::Undone(of_anchored), Answer::Undone(0)], "{version}");
+    }
+}
+
+#[test]
 fn unlimited_key_reports_its_usage_and_no_limit() {
     let mut fixture = with_policies(RECORDED);
     assert_eq!(join(&mut fixture, 0, "max"), Answer::Undone(1));

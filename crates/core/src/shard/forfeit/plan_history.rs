@@ -27,7 +27,7 @@ pub(in crate::shard) fn anchored(plan: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PlanHistory {
     /// The plans whose keys have another boundary of void charges than the policy's own. The keys with an anchor
-    /// may have a later one, under the plan's [`anchored`] name.
+    /// may have yet another, under the plan's [`anchored`] name.
     pub(crate) void_before: BTreeMap<Arc<str>, Position>,
     /// The policy's default state before the first event.
     pub(crate) initial: State,
