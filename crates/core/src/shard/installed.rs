@@ -24,7 +24,7 @@ use crate::caps;
 use crate::digest::Hash;
 use crate::ids::{PolicyId, Position};
 use crate::limit::{EffectiveLimit, ForfeitedFraction, State};
-use crate::policy::{Assignment, Override, PolicyDef, PolicyDefs, Portion};
+use crate::policy::{AlgorithmDef, Assignment, Override, PolicyDef, PolicyDefs, Portion};
 use crate::units::Stamp;
 use crate::version::ShardVersion;
 
@@ -92,7 +92,14 @@ impl InstalledPolicies {
         t: Stamp,
     ) -> bool {
         let Some(at) = self.find(id) else { return false };
-        let (algorithm, default) = (self.policy(at).algorithm.clone(), default.unwrap_or(State::NEW));
+        let default = default.unwrap_or(State::NEW);
+        let algorithm = match (&self.policy(at).algorithm, &default) {
+            // Only a later section of the snapshot says that the policy's windows start at their first use.
+            (&AlgorithmDef::FixedWindow { limit, window }, State::FirstUse { .. }) => {
+                AlgorithmDef::FirstUseWindow { limit, window }
+            }
+            (algorithm, _) => algorithm.clone(),
+        };
         let is_possible = default.is_possible_default(&algorithm, t);
         let history = &mut self.histories[at];
         history.default = DefaultState::new(default, &algorithm);
@@ -406,7 +413,6 @@ impl InstalledPolicies {
 mod tests {
     use super::*;
     use crate::ids::PolicyVersion;
-    use crate::policy::AlgorithmDef;
     use crate::units::Micros;
 
     #[test]

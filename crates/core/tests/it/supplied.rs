@@ -42,6 +42,16 @@ fn refund_does_not_reach_a_later_window_that_starts_at_the_same_time() {
     assert!(!fixture.check(1, 1).allowed);
 }
 
+#[test]
+fn snapshot_keeps_a_forfeit_after_the_policy_changes_to_other_windows() {
+    for fields in [FIRST_USE, DAILY, "algorithm = 'fixed_window', limit = 10, calendar = 'quarter'"] {
+        let mut fixture = Fixture::new(&format!("{WINDOW}, escrow = 3"));
+        fixture.forfeit();
+        fixture.install(fields);
+        assert_eq!(fixture.status(1).remaining, 7, "{fields}");
+    }
+}
+
 /// Returns whether a leader with an open escrow grants `command` early.
 fn is_early(fixture: &mut Fixture, command: ShardCommand) -> bool {
     fixture.apply(ShardEntry::OpenEscrow { stamp: Stamp(fixture.now) });
