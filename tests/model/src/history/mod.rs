@@ -423,7 +423,7 @@ impl History {
         tally.resets += 1;
         let had_state = self.keys[i][place].has_state();
         self.keys[i][place].reset();
-        if (self.has_escrow || self.has_operations) && self.kinds[i] == Kind::TokenBucket {
+        if (self.has_escrow || self.has_operations || !had_state) && self.kinds[i] == Kind::TokenBucket {
             // `docs/semantics.md` lets such a charge stay refundable after a reset, which these histories make visible.
             self.open.retain(|open| (open.policy, open.key) != (i, place) || !open.is_limit_lowered);
         }
