@@ -147,7 +147,7 @@ bench-cluster what *args:
 
 # Runs the long form of the property tests: a million events per algorithm.
 long:
-    QUORATE_LONG=1 cargo test --release --package quorate-core -- --include-ignored
+    QUORATE_LONG=1 cargo test --release --package quorate-core --config profile.release.package.num-bigint.opt-level=2 -- --include-ignored
 
 # Runs the long form of the crash, power-loss and slow-disk tests, for about an hour.
 deaths:

@@ -206,6 +206,11 @@ impl Key {
         self.assignment.as_ref().filter(|_| self.planned.is_some())
     }
 
+    /// Returns the key's plan, even if that does not name the policy.
+    pub(crate) fn plan(&self) -> Option<&str> {
+        Some(&self.assignment.as_ref()?.plan)
+    }
+
     /// Returns the override in force.
     pub fn overridden(&self) -> Option<&Override> {
         self.overridden.as_ref()

@@ -280,6 +280,10 @@ impl Subject {
         assert!(matches!(answer, Answer::Undone(_)), "{answer:?}");
     }
 
+    pub(crate) fn installed(&self, id: PolicyId) -> &PolicyDef {
+        self.shard.policy_defs().get(id).expect("a history deletes no policy")
+    }
+
     /// Resets one key.
     pub fn reset(&mut self, policies: &[PolicyDef], t: Stamp, policy: usize, key: usize) {
         let (policy, key) = (policies[policy].id, fingerprint(policy, key));

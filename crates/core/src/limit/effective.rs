@@ -26,7 +26,7 @@ pub(crate) struct EffectiveLimit<'a> {
     pub(crate) forfeited: Option<&'a ForfeitedFraction>,
     /// The key's assignment. Its plan need not name the policy.
     pub(crate) assignment: Option<&'a Assignment>,
-    /// The shard's version, which decides what an answer states.
+    /// The shard's version, which decides what an answer states and what an override leaves behind.
     pub(crate) version: ShardVersion,
 }
 
@@ -124,7 +124,7 @@ impl<'a> EffectiveLimit<'a> {
         if let Some(end) = state.override_end().filter(|end| *end <= t) {
             self.end_window(state, end);
             let carried = self.carried(state, end);
-            state.end_override(&self.base(), t);
+            state.end_override((&self.base(), self.version), t);
             self.carry(state, carried, end);
         }
         self.end_window(state, t);

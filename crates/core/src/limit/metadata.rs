@@ -16,6 +16,7 @@ use crate::digest::{Hash, Part};
 use crate::ids::Position;
 use crate::policy::{AlgorithmDef, Override, PolicyDef};
 use crate::units::Stamp;
+use crate::version::ShardVersion;
 
 /// A key's usage with its annotations.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -55,6 +56,12 @@ pub(crate) struct VoidBefore {
     pub(crate) keep_until: Stamp,
 }
 
+impl VoidBefore {
+    pub(crate) fn at(position: Position) -> Self {
+        VoidBefore { position, ..VoidBefore::default() }
+    }
+}
+
 impl HashedOverride {
     pub(crate) fn new(value: Arc<Override>) -> Self {
         let Override { key, limit, window, anchor, capacity, refill, queue, rate, unlimited, until, reason } = &*value;
@@ -81,10 +88,33 @@ impl StateWithMetadata {
     }
 
     /// Replaces the override at `t` for a key whose other numbers are `base`.
-    fn change_override(&mut self, base: &AlgorithmDef, value: Option<HashedOverride>, t: Stamp, void: VoidBefore) {
-        let old = self.algorithm(base);
+    fn change_override(
+        &mut self,
+        (base, version): (&AlgorithmDef, ShardVersion),
+        value: Option<HashedOverride>,
+        t: Stamp,
+        void: VoidBefore,
+    ) {
+        let (old, noted_until) = (self.algorithm(base), self.noted_until());
         self.overridden = value;
         self.change_numbers(&old, &self.algorithm(base), t, void);
+        if version >= ShardVersion::KEPT_BOUNDARIES {
+            // The boundary is dropped only once the key is back at the rate of `base`.
+            self.keep_void(base, noted_until.max(t.saturating_add(base.refundable_for(old.size()))));
+        }
+    }
+
+    /// Returns the latest time until which the annotations expect a refund of an earlier charge.
+    pub(crate) fn noted_until(&self) -> Stamp {
+        self.void.unwrap_or_default().keep_until.max(self.refundable_until)
+    }
+
+    /// Keeps a token bucket's boundary of void charges at least `until` that time. A charge from under a larger capacity
+    /// outlasts those that the present numbers allow.
+    pub(crate) fn keep_void(&mut self, algorithm: &AlgorithmDef, until: Stamp) {
+        if let (AlgorithmDef::TokenBucket { .. }, Some(void)) = (algorithm, &mut self.void) {
+            void.keep_until = void.keep_until.max(until.min(Stamp(caps::LONGEST_US + 1)));
+        }
     }
 
     /// Migrates the usage from the key's `old` numbers to its `new` ones at `t`. If its window or rate changes, the
@@ -194,8 +224,7 @@ impl State {
     /// be refunded then, and it annotates the key.
     pub(crate) fn void_ended_window(&mut self, position: Position) {
         if let State::WithMetadata(annotated) = self {
-            let keep_until = annotated.void.unwrap_or_default().keep_until.max(annotated.refundable_until);
-            annotated.void = Some(VoidBefore { position, stamp: Stamp(0), keep_until });
+            annotated.void = Some(VoidBefore { position, stamp: Stamp(0), keep_until: annotated.noted_until() });
         }
     }
 
@@ -203,7 +232,7 @@ impl State {
     /// override and has the numbers `base`.
     pub(crate) fn correctable_until(&self, base: &AlgorithmDef, t: Stamp) -> Stamp {
         let span = base.refundable_for(base.size().max(self.algorithm(base).size())).max(caps::RESERVATION);
-        let noted = self.annotations().map(|it| it.refundable_until.max(it.void.unwrap_or_default().keep_until));
+        let noted = self.annotations().map(StateWithMetadata::noted_until);
         t.saturating_add(span).max(self.recovered_at(base)).max(noted.unwrap_or_default()).min(Stamp(caps::LONGEST_US))
     }
 
@@ -227,27 +256,26 @@ impl State {
     /// boundary of void charges.
     pub(crate) fn set_override(
         &mut self,
-        base: &AlgorithmDef,
+        base: (&AlgorithmDef, ShardVersion),
         value: Option<Arc<Override>>,
         t: Stamp,
         position: Position,
         policy_void: Position,
     ) {
-        let annotated = self.annotate();
         if value.as_ref().is_some_and(|value| value.sets_pace()) {
-            // From now on, a change of the policy's window or rate does not affect this key.
-            annotated.void.get_or_insert(VoidBefore { position: policy_void, ..VoidBefore::default() });
+            self.adopt_void(policy_void);
         }
-        annotated.change_override(
-            base,
-            value.map(HashedOverride::new),
-            t,
-            VoidBefore { position, ..Default::default() },
-        );
+        self.annotate().change_override(base, value.map(HashedOverride::new), t, VoidBefore::at(position));
+    }
+
+    /// Makes the boundary of void charges at `position` the key's own, unless it has one. It then stays when that of the
+    /// policy or plan moves.
+    pub(crate) fn adopt_void(&mut self, position: Position) {
+        self.annotate().void.get_or_insert(VoidBefore::at(position));
     }
 
     /// Removes the key's override if it has ended by `t`.
-    pub(crate) fn end_override(&mut self, base: &AlgorithmDef, t: Stamp) {
+    pub(crate) fn end_override(&mut self, base: (&AlgorithmDef, ShardVersion), t: Stamp) {
         if crate::planted!(OverrideOutlivesEnd) {
             return;
         }

@@ -149,31 +149,29 @@ impl PolicyHistory {
             return affects_keys;
         }
         let of_policy = if old.has_same_pace(new) { self.void_before } else { position };
+        let has_same_pace = |key: &Assignment| before.algorithm_for(key).has_same_pace(&after.algorithm_for(key));
+        let boundary = |key: &Assignment| if has_same_pace(key) { self.void_before_for(key) } else { position };
         let mut boundaries = BTreeMap::new();
         for plan in plans {
             let key = Assignment::new("", Arc::clone(plan));
-            let algorithm = after.algorithm_for(&key);
-            let has_same_pace = before.algorithm_for(&key).has_same_pace(&algorithm);
-            let of_plan = if has_same_pace { self.void_before_for(&key) } else { position };
+            let of_plan = boundary(&key);
             if of_plan != of_policy {
                 boundaries.insert(Arc::clone(plan), of_plan);
             }
 
             // A key's anchor applies only while its plan names the policy.
-            let moves_anchors =
-                algorithm.calendar().is_some() && before.plan(plan).is_some() != after.plan(plan).is_some();
+            let moves_anchors = after.algorithm_for(&key).calendar().is_some()
+                && before.plan(plan).is_some() != after.plan(plan).is_some();
             let name: Arc<str> = anchored(plan).into();
             if moves_anchors && version >= ShardVersion::SUBSCRIPTIONS {
                 boundaries.insert(name, position);
             } else if version >= ShardVersion::ANCHORED_REFUNDS {
                 // A key's anchor replaces that of its plan and policy, so any anchor shows whether such keys are affected.
-                let key = key.with_anchor(Anchor::new(0, false));
-                let has_same_pace = before.algorithm_for(&key).has_same_pace(&after.algorithm_for(&key));
-                let of_anchored = if has_same_pace { self.void_before_for(&key) } else { position };
+                let of_anchored = boundary(&key.with_anchor(Anchor::new(0, false)));
                 if of_anchored != of_plan {
                     boundaries.insert(name, of_anchored);
                 }
-            } else if let Some(earlier) = self.plans.void_before.get(&name).filter(|_| has_same_pace) {
+            } else if let Some(earlier) = self.plans.void_before.get(&name).filter(|_| has_same_pace(&key)) {
                 boundaries.insert(name, *earlier);
             }
         }

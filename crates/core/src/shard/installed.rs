@@ -248,7 +248,7 @@ impl InstalledPolicies {
     /// Returns the limit under which a key's state changes to or from the policy's present numbers.
     pub(super) fn limit_for_change<'a>(&'a self, at: usize, assignment: Option<&'a Assignment>) -> EffectiveLimit<'a> {
         let forfeited = self.histories[at].carried_fraction(self.version);
-        EffectiveLimit { forfeited, ..EffectiveLimit::of(self.policy(at), assignment) }
+        EffectiveLimit { forfeited, version: self.version, ..EffectiveLimit::of(self.policy(at), assignment) }
     }
 
     /// Sets, replaces or removes the override in a `state` of the current generation, for the command at `position`.
@@ -265,7 +265,7 @@ impl InstalledPolicies {
             limit.track(state, t);
         }
         let carried = limit.carried(state, t);
-        state.set_override(&limit.base(), value, t, position, self.void_before(at, member));
+        state.set_override((&limit.base(), self.version), value, t, position, self.void_before(at, member));
         limit.carry(state, carried, t);
     }
 

@@ -21,6 +21,8 @@ use quorate_law::{Calendar, ZONES};
 const EVENTS_PER_HISTORY: u64 = 250;
 const SHORT: u64 = 20_000;
 const LONG: u64 = 1_000_000;
+/// A long run goes on after a failure, so that one fault does not hide the others.
+const MAX_FAILURES: usize = 10;
 
 fn run(test: &str, kinds: impl Fn(&mut Random) -> Vec<Kind>, modes: bool) -> Tally {
     run_histories(test, |seed| History::new(Random::new(seed), &kinds(&mut Random::new(!seed)), modes))
@@ -32,22 +34,24 @@ fn run_histories(test: &str, new_history: impl Fn(u64) -> History) -> Tally {
     let events = if number("QUORATE_LONG").is_some_and(|long| long > 0) { LONG } else { SHORT };
     let mut tally = Tally::default();
     let mut seed = only.or(number("QUORATE_FIRST_SEED")).unwrap_or(1);
-    while tally.events < events {
+    let mut failed = Vec::new();
+    while tally.events < events && failed.len() < MAX_FAILURES {
         let mut history = new_history(seed);
-        for _ in 0..EVENTS_PER_HISTORY {
-            let step = catch_unwind(AssertUnwindSafe(|| history.step(&mut tally)));
-            if let Err(panic) = step {
-                let trace = history.trace.join("\n  ");
-                eprintln!("history of seed {seed}:\n  {trace}");
-                eprintln!("reproduce with: QUORATE_SEED={seed} cargo test -p quorate-core --test it model::{test}");
+        let steps = AssertUnwindSafe(|| (0..EVENTS_PER_HISTORY).for_each(|_| history.step(&mut tally)));
+        if let Err(panic) = catch_unwind(steps) {
+            eprintln!("history of seed {seed}:\n  {}", history.trace.join("\n  "));
+            eprintln!("reproduce with: QUORATE_SEED={seed} cargo test -p quorate-core --test it model::{test}");
+            if only.is_some() || events == SHORT {
                 resume_unwind(panic);
             }
+            failed.push(seed);
         }
         if only.is_some() {
             return tally;
         }
         seed += 1;
     }
+    assert!(failed.is_empty(), "the shard and the model differ for the seeds {failed:?}");
     println!("{test}: {tally:?}");
     let share = 100 * tally.denied / tally.asked;
     assert!(

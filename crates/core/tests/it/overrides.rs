@@ -190,3 +190,41 @@ fn early_grant_waits_for_an_override_in_flight_and_for_one_with_an_end() {
     assert_eq!(decision(answers.remove(0).1).limits[0].remaining, 99);
     assert_eq!([ending, in_flight], [WaitReason::NoEscrow, WaitReason::UnknownKey].map(EarlyDecision::Wait));
 }
+
+#[test]
+fn key_with_its_own_window_keeps_its_refunds_after_a_new_kind_of_window() {
+    for (version, is_refunded) in [(ShardVersion::SUBSCRIPTIONS, false), (ShardVersion::NEWEST, true)] {
+        let mut fixture = Fixture::at(version, &[&format!("{WINDOW}, align = 'first_use'")]);
+        fixture.operate(set_override(1, "window = '1h'", None));
+        let void = fixture.take(1, 1);
+        fixture.install(WINDOW);
+        let receipt = fixture.take(1, 4);
+        fixture.install("algorithm = 'fixed_window', limit = 10, window = '2m'");
+        assert!(!fixture.refund(void, 1, 1));
+        assert_eq!(fixture.refund(receipt, 1, 4), is_refunded);
+        assert_eq!(fixture.numbers(1), (10, if is_refunded { 9 } else { 5 }));
+    }
+}
+
+#[test]
+fn charge_under_a_larger_bucket_stays_void_after_a_second_override() {
+    for (version, remaining) in [(ShardVersion::SUBSCRIPTIONS, 10), (ShardVersion::NEWEST, 0)] {
+        for until in [None, Some(SECOND)] {
+            let mut fixture = Fixture::at(version, &[BUCKET]);
+            fixture.operate(set_override(1, "capacity = 1000000, refill = '1000/s'", None));
+            let receipt = fixture.take(1, 1_000_000);
+            fixture.operate(set_override(1, "refill = '2000/s'", until));
+            if until.is_none() {
+                fixture.operate(remove(1));
+            }
+            fixture.now = 2 * DAY;
+            fixture.sweep();
+            fixture.take(1, 10);
+            fixture.refund(receipt, 1, 1_000_000);
+            assert_eq!(fixture.numbers(1), (10, remaining), "{version:?} {until:?}");
+            fixture.now = 70 * DAY;
+            fixture.sweep();
+            assert_eq!(fixture.shard.usage(), Usage::default());
+        }
+    }
+}

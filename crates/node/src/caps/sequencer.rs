@@ -20,11 +20,11 @@ pub const QUEUE_SHARE_FACTOR: usize = 8;
 /// time they are answered. Above it, the shard admits fewer commands.
 pub const ADMISSION_TARGET_RATIO: f64 = 0.7;
 /// Time for which every batch must miss the latency target before the admission limit is lowered, so that a single disk
-/// stall does not count as overload.
+/// stall does not count as overload. Once a large batch has timed out, the pauses between waves of load count too.
 pub const ADMISSION_OVERLOAD_WINDOW: Micros = Micros(500_000);
 /// Lower bound of a shard's admission limit: this many commands may be queued or in flight regardless of latency.
 pub const ADMISSION_MIN_COMMANDS: usize = 64;
-/// A shard removes its admission limit this long after the last late or rejected command.
+/// A shard removes its admission limit this long after the last late or rejected command, unless it expects another wave.
 pub const ADMISSION_RESET_DELAY: Micros = Micros(1_000_000);
 /// A shard expects another wave of overload for this long after a large batch has timed out, and after each rejection
 /// since. It exceeds the time for which the clients' circuit breakers stay open once the shard is timely again.

@@ -11,6 +11,7 @@ mod checks;
 mod erasures;
 mod escrow;
 mod floors;
+mod older_versions;
 mod operations;
 mod options;
 mod plans;
@@ -18,7 +19,7 @@ mod subscriptions;
 mod syncs;
 
 use quorate_core::{
-    AlgorithmDef, Cost, Micros, Mode, PolicyDef, PolicyId, Position, Revision, ShardVersion, Stamp, caps,
+    AlgorithmDef, Cost, Micros, Mode, Override, PolicyDef, PolicyId, Position, Revision, ShardVersion, Stamp, caps,
 };
 
 use crate::charge::Charge;
@@ -162,6 +163,8 @@ pub struct History {
     tops_up: [bool; KEYS],
     /// The version to which the history has raised the shard.
     version: ShardVersion,
+    /// The overrides, with their policies, that have seen a new kind of window at an [older version](older_versions).
+    overrides_without_boundary: Vec<(usize, Override)>,
     keys: Vec<Vec<Key>>,
     now: i64,
     /// The stamp for the next entry: equal to `now`, or earlier if the clock has stepped back.
@@ -235,6 +238,7 @@ impl History {
             subscribers: std::array::from_fn(|key| Subscriber::new(&key_text(key))),
             tops_up: [false; KEYS],
             version: ShardVersion::FIRST,
+            overrides_without_boundary: Vec::new(),
             keys,
             now,
             stamp: now,
@@ -344,7 +348,7 @@ impl History {
     }
 
     fn undo(&mut self, tally: &mut Tally) {
-        let Some(open) = self.take_open() else { return };
+        let Some(open) = self.take_open().filter(|open| !self.may_outlast_its_boundary(open)) else { return };
         let t = self.t();
         self.trace.push(format!("{} refund of {:?} {:?}", self.now, open.receipt, open.cost));
         let key = &mut self.keys[open.policy][open.key];

@@ -92,7 +92,9 @@ impl History {
         for key in 0..=KEYS {
             self.keys[policy][key].pass(self.now.into());
             self.remove_override_unless_valid(policy, key);
+            let before = self.keys[policy][key].rule();
             self.keys[policy][key].change_policy(&self.policies[policy]);
+            self.forget_wrongly_voided(policy, key, before);
         }
         let options: Vec<_> = self.policies[policy].options().collect();
         self.trace.push(format!("{} install p{policy} {rule:?} {options:?}", self.now));

@@ -19,10 +19,6 @@ use crate::shard::member::{Member, Transition};
 use crate::table::Key;
 use crate::units::{Cost, Stamp};
 
-fn void(position: Position) -> VoidBefore {
-    VoidBefore { position, ..VoidBefore::default() }
-}
-
 impl Keys {
     /// Stores what time alone has changed about the member `id`.
     #[cold]
@@ -72,7 +68,7 @@ impl Keys {
             let at = resolved.policy_index;
             let boundary = self.installed.void_before(at, Some(&before));
             if !is_idle && boundary != self.installed.void_before(at, self.member(&resolved)) {
-                state.annotate().void.get_or_insert(void(boundary));
+                state.adopt_void(boundary);
             }
             let position = (!is_idle).then_some(self.position);
             let state = self.transit(at, before.current(), transition, state, position, self.stamp);
@@ -147,17 +143,13 @@ impl Keys {
         let carried = old.carried(&state, t);
         if let Some(position) = position {
             let annotated = state.annotate();
-            let keep_until = annotated.void.unwrap_or_default().keep_until.max(annotated.refundable_until);
+            let noted_until = annotated.noted_until();
             if ends_period {
-                annotated.void = Some(void(position));
+                annotated.void = Some(VoidBefore::at(position));
             }
-            annotated.change_numbers(&from, &to, t, void(position));
-            // A charge from under a larger capacity outlasts those that the present numbers allow.
-            if self.tracks_totals()
-                && matches!(to, AlgorithmDef::TokenBucket { .. })
-                && let Some(void) = &mut annotated.void
-            {
-                void.keep_until = void.keep_until.max(keep_until);
+            annotated.change_numbers(&from, &to, t, VoidBefore::at(position));
+            if self.tracks_totals() {
+                annotated.keep_void(&to, noted_until);
             }
         } else {
             state = state.change_policy(&from, &to, t);

@@ -13,6 +13,7 @@ use crate::limit::composite::{LimitToPeek, peek};
 use crate::policy::Override;
 use crate::table::{Entry, Key, Origin};
 use crate::units::{Micros, Stamp};
+use crate::version::ShardVersion;
 
 /// A limit's state, migrated to the current policy.
 pub(in crate::shard) struct Loaded {
@@ -131,7 +132,14 @@ impl Keys {
     /// Stores a changed state, or drops the key if the policy's default can replace it. `origin` describes the entry that
     /// the state was loaded from.
     pub(in crate::shard) fn store(&mut self, resolved: &ResolvedLimit, mut state: State, origin: Option<Origin>) {
-        if state.annotations().is_some() {
+        if let Some(annotated) = state.annotations() {
+            // A new kind of window takes the key's boundary, although its override still decides the length or anchor.
+            if annotated.void.is_none()
+                && annotated.value().is_some_and(Override::sets_pace)
+                && self.version >= ShardVersion::KEPT_BOUNDARIES
+            {
+                state.adopt_void(self.installed.void_before(resolved.policy_index, self.member(resolved)));
+            }
             state = state.tidy(&self.base(resolved), self.installed.policy(resolved.policy_index), self.stamp);
         }
         let old_generation = origin.map(|origin| origin.generation);
