@@ -99,8 +99,8 @@ impl StateWithMetadata {
         self.overridden = value;
         self.change_numbers(&old, &self.algorithm(base), t, void);
         if version >= ShardVersion::KEPT_BOUNDARIES {
-            // The boundary is dropped only once the key is back at the rate of `base`.
-            self.keep_void(base, noted_until.max(t.saturating_add(base.refundable_for(old.size()))));
+            self.keep_void(base, noted_until);
+            self.keep_void_for(base, old.size(), t);
         }
     }
 
@@ -115,6 +115,12 @@ impl StateWithMetadata {
         if let (AlgorithmDef::TokenBucket { .. }, Some(void)) = (algorithm, &mut self.void) {
             void.keep_until = void.keep_until.max(until.min(Stamp(caps::LONGEST_US + 1)));
         }
+    }
+
+    /// Keeps that boundary for as long as a charge of `units` at `t` lasts under `base`, the numbers that the key has when the
+    /// boundary is dropped.
+    pub(crate) fn keep_void_for(&mut self, base: &AlgorithmDef, units: u64, t: Stamp) {
+        self.keep_void(base, t.saturating_add(base.refundable_for(units)));
     }
 
     /// Migrates the usage from the key's `old` numbers to its `new` ones at `t`. If its window or rate changes, the

@@ -5,7 +5,8 @@ use std::sync::Arc;
 
 use super::forfeit::default_state::DefaultState;
 use super::forfeit::generation::{NO_FORFEIT, PastGeneration};
-use super::forfeit::plan_history::{PlanHistory, anchored};
+use super::forfeit::plan_history::{PLANNED_SINCE, PlanHistory, anchored};
+use super::member::Member;
 use super::plan_codec::put_plan_history;
 use crate::codec::options::put_past_options;
 use crate::codec::state::put_state;
@@ -117,8 +118,22 @@ impl PolicyHistory {
         (version >= ShardVersion::KEY_FORFEITS && self.forfeited.ppm > 0).then_some(&self.forfeited)
     }
 
+    /// Returns whether an assignment can affect the state of a key, if `policy` is the current one.
+    pub(super) fn is_planned(&self, policy: &PolicyDef) -> bool {
+        !policy.plans.is_empty() || !self.plans.is_empty() || self.past.iter().any(|past| !past.policy.plans.is_empty())
+    }
+
+    /// Returns the log position before which the charges of a key with an assignment are void.
+    pub(super) fn void_before_of(&self, member: &Member) -> Position {
+        let of_plan = self.void_before_for(&member.assignment);
+        match self.plans.void_before.get(PLANNED_SINCE) {
+            Some(since) if member.void_before <= *since => of_plan,
+            _ => of_plan.max(member.void_before),
+        }
+    }
+
     /// Returns the log position before which the charges of the keys with this plan and anchor are void.
-    pub(super) fn void_before_for(&self, key: &Assignment) -> Position {
+    fn void_before_for(&self, key: &Assignment) -> Position {
         let boundaries = &self.plans.void_before;
         let of_plan = boundaries.get(&key.plan).copied().unwrap_or(self.void_before);
         if key.anchor.is_none() || boundaries.is_empty() {
@@ -142,6 +157,9 @@ impl PolicyHistory {
             return false;
         }
         let affects_keys = self.has_keys();
+        let gains_plans =
+            version >= ShardVersion::KEPT_BOUNDARIES && !self.is_planned(before) && !after.plans.is_empty();
+        let planned_since = gains_plans.then_some(position).or(self.plans.void_before.get(PLANNED_SINCE).copied());
         self.end_generation((before, after), t, NO_FORFEIT, version);
         self.default = DefaultState::new(self.default.at(t).clone().migrate(old, new, t), new);
         self.forfeited.migrate(new, t);
@@ -152,6 +170,10 @@ impl PolicyHistory {
         let has_same_pace = |key: &Assignment| before.algorithm_for(key).has_same_pace(&after.algorithm_for(key));
         let boundary = |key: &Assignment| if has_same_pace(key) { self.void_before_for(key) } else { position };
         let mut boundaries = BTreeMap::new();
+        let mut plans = plans.peekable();
+        if let Some(since) = planned_since.filter(|_| affects_keys && plans.peek().is_some()) {
+            boundaries.insert(PLANNED_SINCE.into(), since);
+        }
         for plan in plans {
             let key = Assignment::new("", Arc::clone(plan));
             let of_plan = boundary(&key);

@@ -149,10 +149,7 @@ impl InstalledPolicies {
 
     /// Returns whether an assignment can affect the state of a key of the policy.
     pub(crate) fn is_planned(&self, at: usize) -> bool {
-        let history = &self.histories[at];
-        !self.policy(at).plans.is_empty()
-            || !history.plans.is_empty()
-            || history.past.iter().any(|past| !past.policy.plans.is_empty())
+        self.histories[at].is_planned(self.policy(at))
     }
 
     #[inline]
@@ -242,7 +239,7 @@ impl InstalledPolicies {
     /// Returns the log position before which a key's charges are void, unless its state has a boundary of its own.
     pub(crate) fn void_before(&self, at: usize, member: Option<&Member>) -> Position {
         let history = &self.histories[at];
-        member.map_or(history.void_before, |it| history.void_before_for(&it.assignment).max(it.void_before))
+        member.map_or(history.void_before, |member| history.void_before_of(member))
     }
 
     /// Returns the limit under which a key's state changes to or from the policy's present numbers.

@@ -26,8 +26,8 @@ pub(super) const STALE: Refusal = Refusal::Invalid(reasons::STALE_CHANGE);
 pub(crate) struct Member {
     /// May be the [stand-in](Assignment::none).
     pub(crate) assignment: Assignment,
-    /// Charges before this log position are void under every policy with plans. It stands in for an annotation of each
-    /// state when a key without any gets another window or rate, so that importing idle keys takes no further memory.
+    /// Charges before this log position are void under every policy that had plans then. It stands in for an annotation
+    /// of each state when a key without any gets another window or rate, so that importing idle keys takes no further memory.
     pub(crate) void_before: Position,
     /// `None` if it would be the default.
     pub(crate) timeline: Option<Box<Timeline>>,

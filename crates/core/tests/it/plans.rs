@@ -292,3 +292,49 @@ fn file_changes_only_the_plans_that_it_defines() {
     assert_eq!(problems[0].to_string(), "f:2: plan \"x\": there is no policy \"z\"");
     assert!(problems[1].to_string().starts_with("f:5: plan \"y\": policy \"a\": "), "{}", problems[1]);
 }
+
+fn refund(fixture: &mut Fixture, receipt: Receipt, cost: u64) -> Answer {
+    let charges = [Charge { key: fingerprint(0, 0), ..crate::fixture::charge(0, cost) }].into_iter().collect();
+    fixture.operate(ShardCommand::Refund { receipt: receipt.position(), at: receipt.stamp, charges })
+}
+
+#[test]
+fn first_plan_of_a_policy_keeps_the_refunds_from_before_an_assignment() {
+    let file = |limit: &str| {
+        format!(
+            "policy = [{{ name = 'p', {WINDOW} }}, {{ name = 'q', {WINDOW} }}]
+            plan = [{{ name = 'pro', limits.q = {{ window = '1h' }} {limit} }}]"
+        )
+    };
+    for (version, undone) in [(ShardVersion::SUBSCRIPTIONS, 0), (ShardVersion::NEWEST, 1)] {
+        let mut fixture = Fixture::at(version, &[WINDOW]);
+        install(&mut fixture, &file(""));
+        let receipts = [(); 2].map(|()| fixture.run(ShardCommand::Check(check(0, 4))).receipt);
+        join(&mut fixture, 0, "pro");
+        for (receipt, limit) in receipts.into_iter().zip([20, 30]) {
+            install(&mut fixture, &file(&format!(", limits.p = {{ limit = {limit} }}")));
+            assert_eq!(refund(&mut fixture, receipt, 4), Answer::Undone(undone), "{version:?}");
+        }
+    }
+}
+
+#[test]
+fn slower_plan_voids_a_charge_from_before_a_smaller_override() {
+    let mut fixture = with_policies(
+        "policy = [{ name = 'p', algorithm = 'token_bucket', capacity = 1000000, refill = '1000000/s' }]
+        plan = [{ name = 'free', limits.p = { capacity = 10, refill = '10/m' } }]",
+    );
+    let receipt = fixture.run(ShardCommand::Check(check(0, 1_000_000))).receipt;
+    let mut value = Override::new(key_text(0));
+    (value.capacity, value.until) = (Some(5), Some(Stamp(MINUTE)));
+    fixture.operate(ShardCommand::SetOverride {
+        policy: POLICY,
+        key: fingerprint(0, 0),
+        value: value.into(),
+        top_up: false,
+    });
+    join(&mut fixture, 0, "free");
+    fixture.now = 2 * DAY;
+    assert!(decision(charge(&mut fixture, 0, 10)).allowed);
+    assert_eq!(refund(&mut fixture, receipt, 1_000_000), Answer::Undone(0));
+}

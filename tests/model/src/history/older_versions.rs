@@ -22,28 +22,34 @@ impl History {
             && matches!(key.rule(), Rule::TokenBucket { capacity, .. } if open.cost.get() > capacity)
     }
 
-    /// Forgets the charges that the shard may void along with those of the key's plan or policy. Call it when only the model
-    /// has the changed `policy`. The key had the rule `before`.
-    pub(super) fn forget_wrongly_voided(&mut self, policy: usize, key: usize, before: Rule) {
-        if !self.is_older() {
-            return;
+    /// Forgets the charges of a key whose refund a change of `policy` may wrongly allow or prevent. Call it when only the
+    /// model has the change. The key had the rule `before`.
+    pub(super) fn forget_misjudged_charges(&mut self, policy: usize, key: usize, before: Rule) {
+        if self.is_older() && self.may_misjudge(policy, key, before) {
+            self.open.retain(|open| (open.policy, open.key) != (policy, key));
         }
+    }
+
+    fn may_misjudge(&mut self, policy: usize, key: usize, before: Rule) -> bool {
         let (model, new) = (&self.keys[policy][key], &self.policies[policy]);
+        let old = self.subject.installed(new.id);
+        let unanchored = model.plan().map(|plan| Assignment::new("", plan));
+        let shared_rule = |def: &PolicyDef| {
+            Key::planned(unanchored.as_ref(), def).iter().fold(Rule::from(&def.algorithm), Rule::overridden)
+        };
+        let voids_others = !shared_rule(old).preserves_charges_under(&shared_rule(new));
         let own = model.overridden().filter(|it| it.window.is_some() || it.anchor.is_some());
         let own = own.map(|value| (policy, value.clone()));
         if !before.preserves_charges_under(&model.rule()) {
-            return self.overrides_without_boundary.extend(own);
+            self.overrides_without_boundary.extend(own);
+            // Only the key's anchor has started or stopped to apply.
+            return !voids_others && self.version < ShardVersion::SUBSCRIPTIONS;
         }
         let shares_boundary = match own {
             Some(own) => self.overrides_without_boundary.contains(&own),
             None => model.assignment().is_some_and(|it| it.anchor.is_some()),
         };
-        let unanchored = model.plan().map(|plan| Assignment::new("", plan));
-        let shared_rule = |def: &PolicyDef| {
-            Key::planned(unanchored.as_ref(), def).iter().fold(Rule::from(&def.algorithm), Rule::overridden)
-        };
-        if shares_boundary && !shared_rule(self.subject.installed(new.id)).preserves_charges_under(&shared_rule(new)) {
-            self.open.retain(|open| (open.policy, open.key) != (policy, key));
-        }
+        let gains_plans = old.plans.is_empty() && !new.plans.is_empty();
+        (shares_boundary && voids_others) || (gains_plans && unanchored.is_some())
     }
 }

@@ -19,6 +19,10 @@ pub(crate) const MAX_EVENTS: usize = 32;
 /// The most by which a change of a zone's offset makes a calendar window longer than its nominal length.
 const MAX_OFFSET_CHANGE_US: i64 = 2 * 24 * 3_600 * 1_000_000;
 
+/// The name under which a policy notes where it got its first plan. An earlier boundary of a
+/// [member](crate::shard::member::Member) concerns only other policies. No plan has this name, because it contains a space.
+pub(in crate::shard) const PLANNED_SINCE: &str = "planned since";
+
 /// Returns the name of those keys of `plan` that have an anchor. No plan has it, because it contains a space.
 pub(in crate::shard) fn anchored(plan: &str) -> String {
     format!("{plan} anchored")
@@ -27,7 +31,7 @@ pub(in crate::shard) fn anchored(plan: &str) -> String {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PlanHistory {
     /// The plans whose keys have another boundary of void charges than the policy's own. The keys with an anchor
-    /// may have yet another, under the plan's [`anchored`] name.
+    /// may have yet another, under the plan's [`anchored`] name. See also [`PLANNED_SINCE`].
     pub(crate) void_before: BTreeMap<Arc<str>, Position>,
     /// The policy's default state before the first event.
     pub(crate) initial: State,

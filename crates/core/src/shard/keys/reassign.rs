@@ -18,6 +18,7 @@ use crate::policy::{AlgorithmDef, Assignment};
 use crate::shard::member::{Member, Transition};
 use crate::table::Key;
 use crate::units::{Cost, Stamp};
+use crate::version::ShardVersion;
 
 impl Keys {
     /// Stores what time alone has changed about the member `id`.
@@ -150,6 +151,9 @@ impl Keys {
             annotated.change_numbers(&from, &to, t, VoidBefore::at(position));
             if self.tracks_totals() {
                 annotated.keep_void(&to, noted_until);
+            }
+            if self.version >= ShardVersion::KEPT_BOUNDARIES {
+                annotated.keep_void_for(&new.base(), from.size().max(old.base().size()), t);
             }
         } else {
             state = state.change_policy(&from, &to, t);
