@@ -47,7 +47,7 @@ impl ShardVersion {
     pub(crate) const LARGE_BUDGETS: ShardVersion = ShardVersion(6);
     /// The first version in which a new anchor of a plan or policy voids no charge of a key that has its own.
     pub(crate) const ANCHORED_REFUNDS: ShardVersion = ShardVersion(6);
-    /// The first version in which a key's boundary of void charges survives later changes of overrides and plans.
+    /// The first version in which a key's boundary of void charges survives overrides, plans and adjustments.
     pub(crate) const KEPT_BOUNDARIES: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(6);

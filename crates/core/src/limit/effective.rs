@@ -26,7 +26,7 @@ pub(crate) struct EffectiveLimit<'a> {
     pub(crate) forfeited: Option<&'a ForfeitedFraction>,
     /// The key's assignment. Its plan need not name the policy.
     pub(crate) assignment: Option<&'a Assignment>,
-    /// The shard's version, which decides what an answer states and what an override leaves behind.
+    /// The shard's version, which decides what an answer states and what a change leaves behind.
     pub(crate) version: ShardVersion,
 }
 
@@ -285,8 +285,9 @@ impl<'a> EffectiveLimit<'a> {
         let paid_at = self.takes_credits(state).then_some(t);
         self.correct_credits(state, t, units, paid_at);
         self.count(state, t, units, None);
-        // A later refund may end a first-use window in which other charges remain.
-        let may_end_early = units < 0 && algorithm.is_first_use() && t < before;
+        // A later refund may take the last units while other charges remain. A reset must still void those.
+        let may_end_early =
+            units < 0 && t < before && (algorithm.is_first_use() || self.version >= ShardVersion::KEPT_BOUNDARIES);
         if may_end_early || state.usage().recovered_at(&algorithm).max(t) < before {
             let annotated = state.annotate();
             annotated.refundable_until = annotated.refundable_until.max(before);

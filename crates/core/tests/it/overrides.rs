@@ -228,3 +228,19 @@ fn charge_under_a_larger_bucket_stays_void_after_a_second_override() {
         }
     }
 }
+
+#[test]
+fn reset_voids_a_charge_that_an_adjustment_and_a_refund_have_hidden() {
+    for (version, remaining) in [(ShardVersion::SUBSCRIPTIONS, 2), (ShardVersion::NEWEST, 0)] {
+        for policy in [WINDOW, LOG, COUNTER, DAILY] {
+            let mut fixture = Fixture::at(version, &[policy]);
+            let (hidden, other) = (fixture.take(1, 2), fixture.take(1, 5));
+            fixture.adjust(1, -2);
+            assert!(fixture.refund(other, 1, 5));
+            fixture.reset(1);
+            fixture.take(1, 10);
+            fixture.refund(hidden, 1, 2);
+            assert_eq!(fixture.numbers(1), (10, remaining), "{version:?} {policy}");
+        }
+    }
+}

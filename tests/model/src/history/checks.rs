@@ -150,7 +150,16 @@ impl History {
                 tally.fixed_parts += u64::from(extras[i].is_fixed);
                 // The end of an override may lower the limit.
                 let (mark, is_limit_lowered) = (answer.mark, self.keys[policy][key].overridden().is_some());
-                self.open.push(OpenCharge { policy, key, receipt, cost, mark, is_limit_lowered, model });
+                self.open.push(OpenCharge {
+                    policy,
+                    key,
+                    receipt,
+                    cost,
+                    mark,
+                    is_limit_lowered,
+                    is_adjusted: false,
+                    model,
+                });
             } else {
                 assert!(!answer.charged);
             }

@@ -120,6 +120,8 @@ struct OpenCharge {
     mark: Option<i128>,
     /// Whether the key's limit may have been lowered since.
     is_limit_lowered: bool,
+    /// Whether an adjustment has given a part of the key's usage back since.
+    is_adjusted: bool,
     model: Charge,
 }
 
@@ -427,6 +429,9 @@ impl History {
         tally.resets += 1;
         let had_state = self.keys[i][place].has_state();
         self.keys[i][place].reset();
+        if !had_state {
+            self.forget_adjusted_charges(i, place);
+        }
         if (self.has_escrow || self.has_operations || !had_state) && self.kinds[i] == Kind::TokenBucket {
             // `docs/semantics.md` lets such a charge stay refundable after a reset, which these histories make visible.
             self.open.retain(|open| (open.policy, open.key) != (i, place) || !open.is_limit_lowered);

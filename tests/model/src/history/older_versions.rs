@@ -22,6 +22,13 @@ impl History {
             && matches!(key.rule(), Rule::TokenBucket { capacity, .. } if open.cost.get() > capacity)
     }
 
+    /// Forgets the charges that a reset misses, because an adjustment and a refund have left the key without usage.
+    pub(super) fn forget_adjusted_charges(&mut self, policy: usize, key: usize) {
+        if self.is_older() && !matches!(self.keys[policy][key].rule(), Rule::TokenBucket { .. }) {
+            self.open.retain(|open| (open.policy, open.key) != (policy, key) || !open.is_adjusted);
+        }
+    }
+
     /// Forgets the charges of a key whose refund a change of `policy` may wrongly allow or prevent. Call it when only the
     /// model has the change. The key had the rule `before`.
     pub(super) fn forget_misjudged_charges(&mut self, policy: usize, key: usize, before: Rule) {

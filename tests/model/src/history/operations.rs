@@ -150,6 +150,10 @@ impl History {
         tally.adjustments += 1;
         let Answer::Decision(decision) = answer else { panic!("a valid adjustment was answered with {answer:?}") };
         self.compare_status(policy, key, None, &decision.limits[0]);
+        if units < 0 && self.keys[policy][key].has_state() {
+            let of_key = self.open.iter_mut().filter(|open| (open.policy, open.key) == (policy, key));
+            of_key.for_each(|open| open.is_adjusted = true);
+        }
     }
 
     /// Renews any charge, whether or not it is a permit that still counts.
