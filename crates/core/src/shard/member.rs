@@ -28,6 +28,7 @@ pub(crate) struct Member {
     pub(crate) assignment: Assignment,
     /// Charges before this log position are void under every policy that had plans then. It stands in for an annotation
     /// of each state when a key without any gets another window or rate, so that importing idle keys takes no further memory.
+    /// It also outlasts those annotations if a bucket gets a slower rate.
     pub(crate) void_before: Position,
     /// `None` if it would be the default.
     pub(crate) timeline: Option<Box<Timeline>>,

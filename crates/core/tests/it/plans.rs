@@ -338,3 +338,30 @@ fn slower_plan_voids_a_charge_from_before_a_smaller_override() {
     assert!(decision(charge(&mut fixture, 0, 10)).allowed);
     assert_eq!(refund(&mut fixture, receipt, 1_000_000), Answer::Undone(0));
 }
+
+#[test]
+fn second_downgrade_keeps_an_old_charge_void_and_other_policies_refundable() {
+    let mut fixture = with_policies(
+        "policy = [
+            { name = 'p', algorithm = 'token_bucket', capacity = 1000000, refill = '1000000/s' },
+            { name = 'q', algorithm = 'fixed_window', limit = 10, calendar = 'month' },
+        ]
+        plan = [
+            { name = 'pro', limits.p = { capacity = 10, refill = '1000/s' }, limits.q = {} },
+            { name = 'free', limits.p = { capacity = 10, refill = '10/m' }, limits.q = {} },
+        ]",
+    );
+    let receipt = fixture.run(ShardCommand::Check(check(0, 1_000_000))).receipt;
+    let (policy, key, cost) = (PolicyId(2), fingerprint(1, 0), Cost::new(3).unwrap());
+    let limits = [Limit { policy, key, cost }].into_iter().collect();
+    let monthly = fixture.run(ShardCommand::Check(Check { limits, ..Check::default() })).receipt;
+    for plan in ["pro", "free"] {
+        join(&mut fixture, 0, plan);
+        fixture.now += 2 * DAY;
+        assert!(decision(charge(&mut fixture, 0, 10)).allowed);
+    }
+    assert_eq!(refund(&mut fixture, receipt, 1_000_000), Answer::Undone(0));
+    let charges = [Charge { policy, key, ..crate::fixture::charge(0, 3) }].into_iter().collect();
+    let answer = fixture.operate(ShardCommand::Refund { receipt: monthly.position(), at: monthly.stamp, charges });
+    assert_eq!(answer, Answer::Undone(1));
+}

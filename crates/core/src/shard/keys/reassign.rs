@@ -14,11 +14,21 @@ use super::states::Loaded;
 use crate::ids::Position;
 use crate::key::Fingerprint;
 use crate::limit::{State, UsageRecord, VoidBefore};
-use crate::policy::{AlgorithmDef, Assignment};
+use crate::policy::{AlgorithmDef, Assignment, PolicyDef};
 use crate::shard::member::{Member, Transition};
 use crate::table::Key;
 use crate::units::{Cost, Stamp};
 use crate::version::ShardVersion;
+
+/// Returns whether `policy` is a token bucket that refills more slowly for `next` than it did `before`.
+fn slows_bucket(policy: &PolicyDef, before: &Member, next: &Member) -> bool {
+    match [before, next].map(|member| policy.algorithm_for(&member.assignment)) {
+        [AlgorithmDef::TokenBucket { refill: old, .. }, AlgorithmDef::TokenBucket { refill: new, .. }] => {
+            i128::from(new.units) * i128::from(old.period.0) < i128::from(old.units) * i128::from(new.period.0)
+        }
+        _ => false,
+    }
+}
 
 impl Keys {
     /// Stores what time alone has changed about the member `id`.
@@ -51,7 +61,11 @@ impl Keys {
 
         let states = self.load_planned(id, &before.assignment.key, transition.at);
         let is_idle = next.current().is_some() && states.iter().all(|(_, loaded)| loaded.origin.is_none());
-        if is_idle {
+        // A state drops its own boundary in time, but at a slower rate, a bucket's charge of any age may count again.
+        let voids_for_good = self.version >= ShardVersion::KEPT_BOUNDARIES
+            && next.current().is_some()
+            && states.iter().any(|(it, _)| slows_bucket(self.installed.policy(it.policy_index), &before, &next));
+        if is_idle || voids_for_good {
             let boundaries = states.iter().map(|(resolved, _)| {
                 let policy = self.installed.policy(resolved.policy_index);
                 match policy.algorithm_for(&before.assignment).has_same_pace(&policy.algorithm_for(&next.assignment)) {
@@ -68,7 +82,8 @@ impl Keys {
         for (resolved, Loaded { mut state, origin }) in states {
             let at = resolved.policy_index;
             let boundary = self.installed.void_before(at, Some(&before));
-            if !is_idle && boundary != self.installed.void_before(at, self.member(&resolved)) {
+            let needs_boundary = if voids_for_good { origin.is_some() } else { !is_idle };
+            if needs_boundary && boundary != self.installed.void_before(at, self.member(&resolved)) {
                 state.adopt_void(boundary);
             }
             let position = (!is_idle).then_some(self.position);
