@@ -280,6 +280,16 @@ impl State {
         self.annotate().void.get_or_insert(VoidBefore::at(position));
     }
 
+    /// Keeps the key's own boundary of void charges until its usage under `algorithm` has recovered. A renewed permit keeps
+    /// its receipt, which the plan's boundary may void.
+    pub(crate) fn keep_void_while_used(&mut self, algorithm: &AlgorithmDef) {
+        if let State::WithMetadata(annotated) = self
+            && let Some(void) = &mut annotated.void
+        {
+            void.keep_until = void.keep_until.max(annotated.usage.recovered_at(algorithm));
+        }
+    }
+
     /// Removes the key's override if it has ended by `t`.
     pub(crate) fn end_override(&mut self, base: (&AlgorithmDef, ShardVersion), t: Stamp) {
         if crate::planted!(OverrideOutlivesEnd) {

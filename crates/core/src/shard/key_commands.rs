@@ -13,6 +13,7 @@ use crate::key::Fingerprint;
 use crate::limit::{AdjustError, State};
 use crate::policy::{AlgorithmDef, Mode, Override};
 use crate::units::{Cost, Micros};
+use crate::version::ShardVersion;
 use crate::{caps, reasons};
 
 impl Shard {
@@ -71,6 +72,9 @@ impl Shard {
         let Loaded { mut state, origin } = self.keys.load(&resolved);
         let algorithm = self.keys.effective(&resolved).algorithm(&state);
         let is_renewed = state.usage_mut().renew(&algorithm, self.stamp(), receipt);
+        if is_renewed && self.version() >= ShardVersion::KEPT_BOUNDARIES {
+            state.keep_void_while_used(&algorithm);
+        }
         // A state with permits is stored outside its slot, so putting it back stores the change.
         self.keys.put_back(&resolved, state, origin);
         is_renewed

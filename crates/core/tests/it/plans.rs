@@ -365,3 +365,22 @@ fn second_downgrade_keeps_an_old_charge_void_and_other_policies_refundable() {
     let answer = fixture.operate(ShardCommand::Refund { receipt: monthly.position(), at: monthly.stamp, charges });
     assert_eq!(answer, Answer::Undone(1));
 }
+
+#[test]
+fn permit_that_is_renewed_long_after_a_downgrade_can_be_released() {
+    let mut fixture = with_policies(
+        "policy = [
+            { name = 'p', algorithm = 'concurrency', limit = 1, ttl = '30m' },
+            { name = 'q', algorithm = 'token_bucket', capacity = 10, refill = '10/s' },
+        ]
+        plan = [{ name = 'free', limits.p = {}, limits.q = { refill = '10/m' } }]",
+    );
+    let receipt = fixture.run(ShardCommand::Check(check(0, 1))).receipt;
+    join(&mut fixture, 0, "free");
+    while fixture.now < 2 * DAY {
+        fixture.now += 20 * MINUTE;
+        let charges = vec![Charge { key: fingerprint(0, 0), ..crate::fixture::charge(0, 1) }];
+        assert_eq!(fixture.operate(ShardCommand::Renew { receipt: receipt.position(), charges }), Answer::Undone(1));
+    }
+    assert_eq!(refund(&mut fixture, receipt, 1), Answer::Undone(1));
+}
