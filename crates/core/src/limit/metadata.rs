@@ -113,14 +113,14 @@ impl StateWithMetadata {
     /// outlasts those that the present numbers allow.
     pub(crate) fn keep_void(&mut self, algorithm: &AlgorithmDef, until: Stamp) {
         if let (AlgorithmDef::TokenBucket { .. }, Some(void)) = (algorithm, &mut self.void) {
-            void.keep_until = void.keep_until.max(until.min(Stamp(caps::LONGEST_US + 1)));
+            void.keep_until = void.keep_until.max(until);
         }
     }
 
     /// Keeps that boundary for as long as a charge of `units` at `t` lasts under `base`, the numbers that the key has when the
     /// boundary is dropped.
     pub(crate) fn keep_void_for(&mut self, base: &AlgorithmDef, units: u64, t: Stamp) {
-        self.keep_void(base, t.saturating_add(base.refundable_for(units)));
+        self.keep_void(base, t.saturating_add(base.refundable_for(units)).min(Stamp(caps::LONGEST_US + 1)));
     }
 
     /// Migrates the usage from the key's `old` numbers to its `new` ones at `t`. If its window or rate changes, the

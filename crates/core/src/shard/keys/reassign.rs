@@ -63,6 +63,7 @@ impl Keys {
         let is_idle = next.current().is_some() && states.iter().all(|(_, loaded)| loaded.origin.is_none());
         // A state drops its own boundary in time, but at a slower rate, a bucket's charge of any age may count again.
         let voids_for_good = self.version >= ShardVersion::KEPT_BOUNDARIES
+            && !is_idle
             && next.current().is_some()
             && states.iter().any(|(it, _)| slows_bucket(self.installed.policy(it.policy_index), &before, &next));
         if is_idle || voids_for_good {
