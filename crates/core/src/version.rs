@@ -49,6 +49,8 @@ impl ShardVersion {
     pub(crate) const ANCHORED_REFUNDS: ShardVersion = ShardVersion(6);
     /// The first version in which a key's boundary of void charges survives overrides, plans and adjustments.
     pub(crate) const KEPT_BOUNDARIES: ShardVersion = ShardVersion(6);
+    /// The first version in which the sweep after a split takes longer in a large shard, instead of going faster.
+    pub(crate) const PACED_SPLITS: ShardVersion = ShardVersion(6);
     /// The newest version that this build supports.
     pub const NEWEST: ShardVersion = ShardVersion(6);
 

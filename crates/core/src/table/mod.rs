@@ -277,6 +277,11 @@ impl Table {
         })
     }
 
+    /// Returns the number of states that are stored outside their slots.
+    pub(crate) fn overflow_len(&self) -> u64 {
+        self.overflow.len()
+    }
+
     /// Prepares for a sweep from the first key that drops about half of the keys. It changes only the memory layout.
     pub(crate) fn start_halving(&mut self) {
         self.slots.start_halving();

@@ -261,6 +261,32 @@ fn sweep_drops_foreign_keys_and_the_counts_add_up() {
 }
 
 #[test]
+fn sweep_of_a_large_shard_has_a_bounded_pace_from_version_6_on() {
+    const KEYS: u64 = 40_000;
+    // An entry of one command earns three visits, besides those for its time.
+    for (version, policy, visits) in [
+        (ShardVersion::SUBSCRIPTIONS, DAILY, KEYS),
+        (ShardVersion::NEWEST, DAILY, 25_003),
+        (ShardVersion::NEWEST, PERMITS, 5_003),
+    ] {
+        let mut parent = Fixture::at(version, &[policy]);
+        for first in (AT..AT + KEYS).step_by(1_000) {
+            assert_eq!(granted(&mut parent, POLICY, first..first + 1_000).len(), 1_000);
+        }
+        split(&mut parent);
+        let mut tick_at = |now| {
+            parent.now = now;
+            let tick = parent.batch(CommandList::of([ShardCommand::Tick]));
+            apply_in_place(&mut parent, &tick);
+            (parent.shard.keys(), parent.shard.has_foreign_keys())
+        };
+        assert_eq!(KEYS - tick_at(SWEEP_START).0, visits, "{policy} at {version}");
+        let is_swept = (1..=50).any(|tenths| tick_at(SWEEP_START + tenths * SECOND / 10) == (0, false));
+        assert!(is_swept, "{policy} at {version}");
+    }
+}
+
+#[test]
 fn replica_restored_during_the_sweep_equals_one_that_replayed_the_log() {
     const KEYS: u64 = 1_000;
     let mut parent = Fixture::new(LOG);

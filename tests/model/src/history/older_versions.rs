@@ -1,7 +1,7 @@
 //! The corrections that shard versions below 6 can get wrong, as `docs/operations/upgrade.md` lists them.
 //!
-//! Those versions must keep their results, because their replicas may run a released build. The results depend on when
-//! the shard has swept a key, which the model does not know. A history therefore leaves those corrections out.
+//! Those versions must keep their results, because their replicas may run a released build. The model has only the right
+//! results, so a history at such a version leaves those corrections out. One at version 6 makes them all.
 
 use quorate_core::{Assignment, PolicyDef, ShardVersion};
 

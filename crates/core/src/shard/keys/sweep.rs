@@ -16,14 +16,22 @@ use crate::digest::Hash;
 use crate::shard::assignments::place;
 use crate::table::{Entry, Key};
 use crate::units::{Cost, Micros, Stamp};
+use crate::version::ShardVersion;
 
 /// The maximum duration of one round over the table, provided that entries keep arriving.
 const ROUND_DURATION: Micros = Micros(20_000_000);
 /// The time for which the round after a split waits, unless a key is due. The child's first snapshot holds on to the
 /// pages meanwhile, so dropping keys would only copy them.
 const SPLIT_DELAY: Micros = Micros(5_000_000);
-/// The duration of that round. It is short, because every write until then copies a page that both halves share.
+/// The least duration of that round. It is short, because every write until then copies a page that both halves share.
 const SPLIT_ROUND_DURATION: Micros = Micros(5_000_000);
+/// The least time that earns one visit in that round. It is about 20 times the work, which each half does between its
+/// checks. At a pace that grew with the shard, entries would arrive faster than a replica can apply them.
+const SPLIT_VISIT_INTERVAL: Micros = Micros(4);
+/// The further time that a member, or a state outside its slot, adds to that round.
+const SPLIT_SLOW_VISIT_INTERVAL: Micros = Micros(16);
+/// The most time that earns visits for one entry in that round. An idle shard ticks at this interval.
+const SPLIT_MAX_STEP: Micros = Micros(100_000);
 /// The number of keys visited per applied command.
 const KEYS_PER_COMMAND: u64 = 2;
 /// The minimum number of keys visited at once, which amortizes the seek to the cursor.
@@ -146,14 +154,28 @@ impl Keys {
         let elapsed = self.elapsed(before);
         let foreign_assignments = self.assignments.sweep_cursor.map_or(0, |_| self.assignments.len());
         self.sweep.peak_len = self.sweep.peak_len.max(self.table.len() + self.resets.len()).max(foreign_assignments);
-        let round =
-            if self.sweep.has_foreign_keys || foreign_assignments > 0 { SPLIT_ROUND_DURATION } else { ROUND_DURATION };
-        let earned = KEYS_PER_COMMAND * commands + self.sweep.peak_len.saturating_mul(elapsed) / round.0 as u64 + 1;
+        let follows_split = self.sweep.has_foreign_keys || foreign_assignments > 0;
+        let round = if follows_split { SPLIT_ROUND_DURATION } else { ROUND_DURATION };
+        let mut by_time = self.sweep.peak_len.saturating_mul(elapsed) / round.0 as u64;
+        if follows_split && self.version >= ShardVersion::PACED_SPLITS {
+            by_time = by_time.min(self.max_visits_after_split(elapsed));
+        }
+        let earned = KEYS_PER_COMMAND * commands + by_time + 1;
         self.sweep.credit = self.sweep.credit.saturating_add(earned);
         if self.sweep.credit >= MIN_STEP_KEYS {
             let credit = std::mem::take(&mut self.sweep.credit).min(MAX_STEP_KEYS);
             self.sweep_step(credit, DueChanges::Skip);
         }
+    }
+
+    /// Returns the most visits that `elapsed` microseconds earn in the round after a split.
+    #[cold]
+    fn max_visits_after_split(&self, elapsed: u64) -> u64 {
+        // One visit covers a key and a member.
+        let all = self.table.len().max(self.assignments.len()).max(1);
+        let slow = self.table.overflow_len() + self.assignments.len();
+        let interval = SPLIT_VISIT_INTERVAL.0 as u64 + SPLIT_SLOW_VISIT_INTERVAL.0 as u64 * slow / all;
+        elapsed.min(SPLIT_MAX_STEP.0 as u64) / interval
     }
 
     /// Returns the microseconds since `before` that earn visits.
@@ -241,8 +263,8 @@ impl Keys {
                 slow_path_keys.push(key);
                 return false;
             }
-            let due = installed.droppable_at(at, &state, drops_equal);
-            if due > now && is_owned {
+            let due = if is_owned { installed.droppable_at(at, &state, drops_equal) } else { now };
+            if due > now {
                 visited_due = visited_due.min(due);
                 return false;
             }
