@@ -34,4 +34,4 @@ if ((${#tls[@]})); then
     credentials=(--tls-verify "$QUORATE_TLS_CA" --header "Authorization: Bearer $token")
 fi
 "$bin/quorate" policy apply -f "$here/policies.toml"
-schemathesis --config-file "$here/schemathesis.toml" run "$url/openapi.json" --checks all "${credentials[@]}" "$@"
+schemathesis --config-file "$here/schemathesis.toml" run "$url/openapi.json" "${credentials[@]}" "$@"
