@@ -1,8 +1,7 @@
 // Compares the client and the store for express-rate-limit with a Lua script in Redis. Each figure is the median of five
 // alternating runs, after one to warm up. Arguments select among `ROWS`, and QUORATE_BENCH_SECONDS sets the length of a run.
 //
-// Needs redis-server, and the packages express and redis (Debian's node-express and node-redis, with
-// NODE_PATH=/usr/share/nodejs). Without express-rate-limit, both sides use a stand-in that sets the same headers.
+// Needs redis-server, the packages that `npm ci` installs, and one more: `npm install --no-save redis@4`.
 // QUORATE_BINARIES names the directory of an optimized quorated and quorate. QUORATE_BASELINE may name the directory of
 // another version of this package, whose CPU per check is then compared too.
 "use strict";
@@ -14,6 +13,7 @@ const net = require("node:net");
 const path = require("node:path");
 const { setTimeout: sleep } = require("node:timers/promises");
 const express = require("express");
+const { rateLimit } = require("express-rate-limit");
 const { createClient } = require("redis");
 const { Client, QuorateStore } = require("..");
 const { startCluster } = require("../tests/cluster.js");
@@ -84,21 +84,7 @@ async function compare(name, measure, ours, theirs) {
  * @returns {express.RequestHandler}
  */
 function limiter(store) {
-  const options = { store, windowMs: WINDOW_MS, limit: LIMIT, keyGenerator: (request) => request.get("x-user") };
-  try {
-    return require("express-rate-limit").rateLimit({ ...options, validate: false });
-  } catch (error) {
-    if (error.code !== "MODULE_NOT_FOUND") throw error;
-  }
-  store.init?.(options);
-  return (request, response, next) => {
-    store.increment(options.keyGenerator(request)).then(({ totalHits, resetTime }) => {
-      response.setHeader("X-RateLimit-Limit", LIMIT);
-      response.setHeader("X-RateLimit-Remaining", Math.max(0, LIMIT - totalHits));
-      response.setHeader("X-RateLimit-Reset", Math.ceil(resetTime / 1000));
-      return totalHits > LIMIT ? response.sendStatus(429) : next();
-    }, next);
-  };
+  return rateLimit({ store, windowMs: WINDOW_MS, limit: LIMIT, keyGenerator: (request) => request.get("x-user"), validate: false });
 }
 
 /**
