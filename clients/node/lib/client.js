@@ -19,7 +19,7 @@ const { RESERVATION_TTL_MS, Wait } = require("./waiting/wait.js");
 const { Waiters } = require("./waiting/waiters.js");
 
 /** Names a method that only the store may call. */
-const GIVE_BACK = Symbol("give back");
+const ADJUST_UNSTORED = Symbol("adjustUnstored");
 
 /** @implements {Api.Client} */
 class Client {
@@ -141,13 +141,15 @@ class Client {
   }
 
   /**
-   * Gives one unit back at most once. Unlike `adjust`, it stores no answer, so any rate of these takes no memory.
+   * Adjusts a key at most once. Unlike `adjust`, it stores no answer, so any rate of these takes no memory.
    * @param {string} policy
    * @param {string} key
-   * @returns {Promise<void>}
+   * @param {number} units
+   * @param {number} [windowMs]
+   * @returns {ReturnType<Api.Client["adjust"]>}
    */
-  async [GIVE_BACK](policy, key) {
-    await this.#operate({ route: "adjust", body: { policy, key, units: -1 } }, {});
+  async [ADJUST_UNSTORED](policy, key, units, windowMs) {
+    return camelCased((await this.#operate({ route: "adjust", body: { policy, key, units, window_ms: windowMs } }, {})).body);
   }
 
   /** @type {Api.Client["block"]} */
@@ -404,4 +406,4 @@ class Client {
   }
 }
 
-module.exports = { Client, GIVE_BACK };
+module.exports = { Client, ADJUST_UNSTORED };

@@ -1,16 +1,19 @@
-// A store for express-rate-limit. That library compares the count with its limit, so by default the cluster only counts.
-// With `aligned` the cluster gets the real limit, so that it can grant from escrow, and deny without a log entry.
+// A store for express-rate-limit and express-slow-down. A hit is a check with the library's limit, so that the cluster sees
+// denials, and applies blocks and overrides. The library only compares a count with its limit, so each verdict becomes a count.
+//
+// By default an adjustment counts a hit that exceeds the limit. With `aligned` it stays uncounted, and needs no log entry.
 "use strict";
 /** @import * as Api from "../types.d.ts" */
 
-const { Client, GIVE_BACK } = require("./client.js");
+const { ADJUST_UNSTORED, Client } = require("./client.js");
+const { DenialCounts } = require("./denial-counts.js");
 const { QuorateError } = require("./error.js");
 const { bounded, ifShort } = require("./keys.js");
 const { CLIENT, flag, only } = require("./options.js");
 
 /** The policy in deploy/adapter-policy.toml. */
 const DEFAULT_POLICY = "counters";
-/** The largest limit that a caller may supply. Checks are batched, and adjustments are not. */
+/** The largest limit that a caller may supply. It stands in for an unknown limit, and is the count of a blocked key. */
 const NO_LIMIT = 1e12;
 /** The suffixes of the policies in deploy/adapter-policy-aligned.toml, by the window's milliseconds. */
 const ALIGNED_WINDOWS = new Map([
@@ -34,31 +37,43 @@ const ALIGNED_WINDOWS = new Map([
  */
 
 /**
- * Returns the limit, if the cluster can enforce it in an aligned window.
+ * Returns the limit, if the cluster can enforce it.
  * @param {LimiterOptions} options
  * @returns {number | undefined}
  */
-function alignedLimit({ windowMs, max, limit = max, skipFailedRequests, skipSuccessfulRequests }) {
-  // The library may then decrement after a denial. If that was not counted, each denial would admit another request.
-  if (skipFailedRequests || skipSuccessfulRequests) return undefined;
-  // A function needs the request, which a store never sees.
-  if (typeof limit !== "number" || !ALIGNED_WINDOWS.has(windowMs)) return undefined;
-  return limit >= 0 && limit <= NO_LIMIT ? Math.floor(limit) : undefined;
+function knownLimit({ max, limit = max }) {
+  // A function needs the request, which a store never sees. express-slow-down has the limit 0, and denies nothing.
+  return typeof limit === "number" && limit > 0 && limit <= NO_LIMIT ? Math.floor(limit) : undefined;
 }
 
 /**
+ * Returns the verdict of the decision's only limit, which can deny in shadow mode too.
  * @param {Api.Decision} decision
- * @param {number} [limit] The limit of an aligned window.
- * @returns {Api.Hits}
+ * @returns {Api.Verdict & { shadow?: boolean }}
  */
-function hits({ allowed, decidedBy, used, resetAfterMs = 0 }, limit) {
-  if (decidedBy === "local" || decidedBy === "fail_open") {
+function verdictOf(decision) {
+  if (decision.decidedBy === "local" || decision.decidedBy === "fail_open") {
     throw new QuorateError("unavailable", "the cluster gave no count", { mayHaveCharged: true });
   }
-  // Without a limit, only an operator's override denies.
-  const denied = limit === undefined ? NO_LIMIT : limit + 1;
-  // A key that no limit applies to has no count, and the library needs at least 1.
-  return { totalHits: allowed ? (used ?? 1) : denied, resetTime: new Date(Date.now() + resetAfterMs) };
+  return decision.limits?.[0] ?? decision;
+}
+
+/**
+ * Returns whether a denial comes from a block or a ban. Clusters below version 6 name no block.
+ * @param {Api.Verdict} denial
+ * @returns {boolean}
+ */
+function isLockedOut({ reason, used = 0, limit = 0 }) {
+  return reason === "block" || limit === 0 || used < limit;
+}
+
+/**
+ * @param {number} totalHits
+ * @param {number} [resetAfterMs]
+ * @returns {Api.Hits}
+ */
+function hits(totalHits, resetAfterMs = 0) {
+  return { totalHits, resetTime: new Date(Date.now() + resetAfterMs) };
 }
 
 /** @implements {Api.QuorateStore} */
@@ -68,8 +83,12 @@ class QuorateStore {
   /** @type {number | undefined} */
   #windowMs;
   #wantsAligned;
-  /** @type {number | undefined} Set only if the store counts in aligned windows. */
+  #isAligned = false;
+  /** Whether the library may decrement after a denial. If that was not counted, it would admit another request. */
+  #decrements = false;
+  /** @type {number | undefined} */
   #limit;
+  #denials = new DenialCounts();
 
   /** @param {Api.StoreOptions | string} [options] */
   constructor(options = {}) {
@@ -87,36 +106,36 @@ class QuorateStore {
    */
   init(options) {
     this.#windowMs = Math.ceil(options.windowMs);
-    this.#limit = this.#wantsAligned ? alignedLimit(options) : undefined;
+    this.#limit = knownLimit(options);
+    this.#decrements = Boolean(options.skipFailedRequests || options.skipSuccessfulRequests);
+    this.#isAligned = this.#wantsAligned && this.#limit !== undefined && !this.#decrements && ALIGNED_WINDOWS.has(options.windowMs);
   }
 
   /** @type {Api.QuorateStore["get"]} */
   async get(key) {
-    const limit = this.#limit;
     const decision = await this.#call(key, (policy, name) =>
-      this.#client.peek(policy, name, { cost: 0, limit, onUnavailable: "throw" }),
+      this.#client.peek(policy, name, { cost: 0, limit: this.#limit, onUnavailable: "throw" }),
     );
-    const found = hits(decision, limit);
-    return decision.used ? found : undefined;
+    const verdict = verdictOf(decision);
+    return verdict.used ? hits(this.#shifted(verdict.used, verdict), verdict.resetAfterMs) : undefined;
   }
 
   /** @type {Api.QuorateStore["increment"]} */
   async increment(key) {
-    const limit = this.#limit;
-    const windowMs = limit === undefined ? this.#window() : undefined;
-    const decision = await this.#call(key, (policy, name) =>
-      this.#client.check(policy, name, { limit: limit ?? NO_LIMIT, windowMs, onUnavailable: "throw" }),
-    );
-    return hits(decision, limit);
+    const limit = this.#limit ?? NO_LIMIT;
+    const windowMs = this.#isAligned ? undefined : this.#window();
+    return this.#call(key, async (policy, name) => {
+      const verdict = verdictOf(await this.#client.check(policy, name, { limit, windowMs, onUnavailable: "throw" }));
+      if (!verdict.allowed && !(verdict.shadow && this.#isAligned)) return this.#countDenial(policy, name, verdict);
+      // A key that no limit applies to has no count, and the library needs at least 1.
+      return hits(this.#shifted(verdict.used ?? 1, verdict), verdict.resetAfterMs);
+    });
   }
 
   /** @type {Api.QuorateStore["decrement"]} */
   async decrement(key) {
     try {
-      await this.#call(key, async (policy, name) => {
-        if (this.#client instanceof Client) await this.#client[GIVE_BACK](policy, name);
-        else await this.#client.adjust(policy, name, -1);
-      });
+      await this.#call(key, (policy, name) => this.#adjust(policy, name, -1));
     } catch (error) {
       // The library calls this after the response and ignores the promise, so a rejection would end the process.
       console.warn(`quorate: a request stays counted, because it could not be given back: ${error}`);
@@ -125,7 +144,59 @@ class QuorateStore {
 
   /** @type {Api.QuorateStore["resetKey"]} */
   async resetKey(key) {
-    await this.#call(key, (policy, name) => this.#client.reset(policy, name));
+    await this.#call(key, async (policy, name) => {
+      await this.#client.reset(policy, name);
+      this.#denials.delete(name);
+    });
+  }
+
+  /**
+   * Returns the count that is as far from the library's limit as `used` is from the key's, which an override can change.
+   * @param {number} used
+   * @param {Api.Verdict & { shadow?: boolean }} verdict
+   * @returns {number}
+   */
+  #shifted(used, { limit, shadow }) {
+    return this.#limit === undefined || limit === undefined || shadow ? used : Math.max(1, used + this.#limit - limit);
+  }
+
+  /**
+   * @param {string} policy
+   * @param {string} name
+   * @param {Api.Verdict & { shadow?: boolean }} denial
+   * @returns {Promise<Api.Hits>}
+   */
+  async #countDenial(policy, name, denial) {
+    const windowMs = this.#window();
+    // A ban has no end, and its callers should not come back at once.
+    const resetAfterMs = denial.resetAfterMs || windowMs;
+    // Without a limit, only an operator denies.
+    const isFinal = !denial.shadow && (this.#limit === undefined || isLockedOut(denial));
+    if (this.#decrements || !(isFinal || this.#isAligned)) {
+      try {
+        const after = await this.#adjust(policy, name, 1, windowMs);
+        // If the window has ended since the denial, this hit is the first of the next.
+        if (!isFinal) return hits(this.#shifted(after.used ?? 1, denial), after.resetAfterMs);
+      } catch (error) {
+        // The denial stands. Under `passOnStoreError`, an error would admit the request.
+        if (this.#decrements && !isFinal) throw error;
+      }
+    }
+    if (isFinal) return hits(NO_LIMIT, resetAfterMs);
+    const counted = Math.max(this.#shifted(denial.used ?? 0, denial), this.#limit ?? 0);
+    return hits(counted + this.#denials.add(name, resetAfterMs, windowMs), resetAfterMs);
+  }
+
+  /**
+   * @param {string} policy
+   * @param {string} name
+   * @param {number} units
+   * @param {number} [windowMs]
+   * @returns {Promise<{ used?: number, resetAfterMs?: number }>}
+   */
+  #adjust(policy, name, units, windowMs) {
+    if (this.#client instanceof Client) return this.#client[ADJUST_UNSTORED](policy, name, units, windowMs);
+    return this.#client.adjust(policy, name, units, { windowMs });
   }
 
   /** @returns {number} */
@@ -144,7 +215,7 @@ class QuorateStore {
   async #call(key, send) {
     const suffix = this.#wantsAligned ? ALIGNED_WINDOWS.get(this.#window()) : undefined;
     const name = ifShort(this.prefix + key) ?? (await bounded(this.prefix + key));
-    const isAligned = this.#limit !== undefined;
+    const isAligned = this.#isAligned;
     try {
       return await send(isAligned ? `${this.#policy}-${suffix}` : this.#policy, name);
     } catch (cause) {
