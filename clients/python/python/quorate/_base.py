@@ -74,6 +74,7 @@ class BaseClient:
                 "fake": _fake,
             }
         )
+        self._timeout = timeout
         _clients.add(self)
 
     def __repr__(self) -> str:
