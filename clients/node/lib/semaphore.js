@@ -1,5 +1,6 @@
 // Bounds how many tasks run at once. A released permit goes straight to the next task, so a newcomer cannot take it.
 "use strict";
+/** @import { Stop } from "./stop.js" */
 
 const { within } = require("./time.js");
 
@@ -30,7 +31,7 @@ class Semaphore {
   /**
    * Waits for a permit, in the order of arrival.
    * @param {() => number} leftMs Returns how much longer to wait. It is asked again when that time has passed.
-   * @param {{ signal?: AbortSignal, isUrgent?: boolean }} [options] An urgent task passes those that are not.
+   * @param {{ signal?: AbortSignal | Stop, isUrgent?: boolean }} [options] An urgent task passes those that are not.
    * @returns {Promise<boolean>} Whether the caller has a permit.
    */
   async acquire(leftMs, { signal, isUrgent } = {}) {
@@ -44,14 +45,14 @@ class Semaphore {
     return !queue.delete(wake);
   }
 
-  /** @returns {void} */
-  release() {
+  /** @param {"oldest" | "newest"} [next] The waiting task that gets the permit. */
+  release(next = "oldest") {
     const queue = this.#urgent.size > 0 ? this.#urgent : this.#others;
     if (queue.size === 0) {
       this.#free++;
       return;
     }
-    const [wake] = queue;
+    const [wake] = next === "oldest" ? queue : [...queue].slice(-1);
     queue.delete(wake);
     wake();
   }

@@ -10,6 +10,8 @@ class Stalls {
   #pastMs = 0;
   /** Infinite outside a burst. */
   #nextTickAt = Infinity;
+  /** @type {ReturnType<typeof setTimeout> | undefined} */
+  #ticker;
 
   /** The length of all stalls so far, including the present one. */
   get totalMs() {
@@ -31,7 +33,10 @@ class Stalls {
 
   /** @returns {void} */
   leave() {
-    this.#calls--;
+    if (--this.#calls > 0 || this.#nextTickAt === Infinity) return;
+    // A test's fake timer may never fire, which would stop the clock for good.
+    clearTimeout(this.#ticker);
+    this.#tick();
   }
 
   /**
@@ -57,7 +62,7 @@ class Stalls {
     this.#nextTickAt = Infinity;
     if (this.#calls < BURST_CALLS) return;
     this.#nextTickAt = performance.now() + TICK_INTERVAL_MS;
-    setTimeout(() => this.#tick(), TICK_INTERVAL_MS);
+    this.#ticker = setTimeout(() => this.#tick(), TICK_INTERVAL_MS);
   }
 }
 

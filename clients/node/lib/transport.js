@@ -6,6 +6,7 @@
 /** @import * as Api from "../types.d.ts" */
 /** @import { Attempt, Outcome } from "./http/answers.js" */
 /** @import { Identity } from "./identity.js" */
+/** @import { Admitted } from "./in-flight.js" */
 
 const { Breaker, timedOut } = require("./breaker.js");
 const { Deadlines } = require("./deadlines.js");
@@ -14,17 +15,17 @@ const { noAnswer } = require("./http/answers.js");
 const { postWithFetch } = require("./http/fetch.js");
 const { Gateway } = require("./http/gateway.js");
 const { canBypassFetch } = require("./http/runtime.js");
+const { InFlight } = require("./in-flight.js");
 const { flag } = require("./options.js");
 const { Semaphore } = require("./semaphore.js");
 const { Stalls } = require("./stalls.js");
 const { Stop } = require("./stop.js");
-const { backoffMs, sleep, within } = require("./time.js");
+const { backoffMs, within } = require("./time.js");
 
 /** Exceeds the gateway's default deadline, so that a policy's own `on_unavailable` decides first. */
 const CHECK_TIMEOUT_MS = 1500;
 /** The least default timeout of calls that wait for a commit. It covers the election of a leader. */
 const OPERATION_TIMEOUT_MS = 5000;
-const DEFAULT_MAX_CONNECTIONS = 128;
 const MAX_QUEUED_CALLS = 65_536;
 const LATE_ANSWER_TIMEOUT_MS = 10_000;
 const FIRST_BACKOFF_MS = 20;
@@ -72,7 +73,7 @@ class Transport {
   #latestHeaders;
   /** The index of the gateway in use. */
   #current = 0;
-  #connections;
+  #inFlight;
   /** The requests that outlive their calls have their own bound, so that a hung gateway cannot keep calls from the next one. */
   #lateConnections;
   #stalls = new Stalls();
@@ -82,12 +83,9 @@ class Transport {
   breaker = new Breaker();
 
   /** @param {Api.ClientOptions} options */
-  constructor({ url = "http://127.0.0.1:8080", token, timeoutMs, batch, maxConnections = DEFAULT_MAX_CONNECTIONS }) {
-    if (!(maxConnections >= 1 && Math.floor(maxConnections) === maxConnections)) {
-      throw new RangeError(`maxConnections must be a whole number above 0, not ${maxConnections}`);
-    }
-    this.#connections = new Semaphore(maxConnections);
-    this.#lateConnections = new Semaphore(maxConnections);
+  constructor({ url = "http://127.0.0.1:8080", token, timeoutMs, batch, maxConnections }) {
+    this.#inFlight = new InFlight(this.#stalls, maxConnections);
+    this.#lateConnections = new Semaphore(this.#inFlight.maxConnections);
     this.timeoutMs = timeoutMs ?? CHECK_TIMEOUT_MS;
     this.#urls = (typeof url === "string" ? url.split(",") : url).map((one) => baseUrl(one.trim()));
     this.#token = token;
@@ -108,8 +106,9 @@ class Transport {
     const boundedMs = Math.min(timeoutMs, call.identity?.longestTimeoutMs ?? timeoutMs);
     this.#stalls.enter();
     let leftMs = boundedMs;
+    let admitted = this.#inFlight.tryEnter();
     try {
-      if (!this.#connections.tryAcquire()) leftMs = await this.#queue(call, boundedMs);
+      if (!admitted) [admitted, leftMs] = await this.#queue(call, boundedMs);
     } catch (error) {
       this.#stalls.leave();
       throw error;
@@ -120,7 +119,7 @@ class Transport {
     signal?.addEventListener("abort", abort);
     try {
       signal?.throwIfAborted();
-      return await this.#retry(call, leftMs, stop);
+      return await this.#retry(call, admitted, leftMs, stop);
     } catch (error) {
       signal?.throwIfAborted();
       if (stop.aborted && error instanceof QuorateError) timedOut.add(error);
@@ -129,7 +128,7 @@ class Transport {
     } finally {
       this.#deadlines.release(stop);
       signal?.removeEventListener("abort", abort);
-      this.#connections.release();
+      this.#inFlight.leave(admitted);
       this.#stalls.leave();
     }
   }
@@ -138,16 +137,17 @@ class Transport {
    * Waits for a connection. It gives up only if no call gets an answer for as long as it takes to open the breaker.
    * @param {Call} call
    * @param {number} timeoutMs
-   * @returns {Promise<number>} The time that the call has left.
+   * @returns {Promise<[Admitted, number]>} Also the time that the call has left.
    */
   async #queue(call, timeoutMs) {
     const start = this.#stalls.now();
     const silenceMs = Math.max(timeoutMs, this.timeoutMs);
     const leftMs = () => Math.ceil(Math.max(start, this.#answeredAt) + silenceMs - this.#stalls.now());
-    const isFull = this.#connections.queued >= MAX_QUEUED_CALLS && !call.isUrgent;
-    if (!isFull && (await this.#connections.acquire(leftMs, call))) {
-      if (leftMs() >= Math.min(SHORTEST_REPEAT_MS, timeoutMs / 4)) return Math.min(timeoutMs, leftMs());
-      this.#connections.release();
+    const isFull = this.#inFlight.queued >= MAX_QUEUED_CALLS && !call.isUrgent;
+    const admitted = isFull ? undefined : await this.#inFlight.enter(leftMs, call);
+    if (admitted) {
+      if (leftMs() >= Math.min(SHORTEST_REPEAT_MS, timeoutMs / 4)) return [admitted, Math.min(timeoutMs, leftMs())];
+      this.#inFlight.leave(admitted);
     }
     call.signal?.throwIfAborted();
     const error = isFull
@@ -159,11 +159,12 @@ class Transport {
 
   /**
    * @param {Call} call
+   * @param {Admitted} admitted
    * @param {number} timeoutMs The time that the call has left.
    * @param {Stop} stop
    * @returns {Promise<Answer>}
    */
-  async #retry(call, timeoutMs, stop) {
+  async #retry(call, admitted, timeoutMs, stop) {
     const { identity } = call;
     const lastRepeatAt = performance.now() + timeoutMs - Math.min(SHORTEST_REPEAT_MS, timeoutMs / 4);
     const common = this.#headers(await (typeof this.#token === "function" ? this.#token() : this.#token));
@@ -181,6 +182,7 @@ class Transport {
       if (!(result instanceof QuorateError)) {
         identity?.recordAnswer(result.body.degraded === true);
         this.breaker.recordAnswer();
+        if (result.body.degraded !== true) this.#inFlight.recordAnswer(admitted);
         return result;
       }
       mayHaveCharged ||= result.mayHaveCharged && !call.isReadOnly;
@@ -198,8 +200,8 @@ class Transport {
       if (identity) identity.isDeferred = false;
       if (call.isProbe && attempt >= this.#urls.length) throw result;
       if (attempt >= this.#urls.length && !stop.aborted) {
-        await sleep(backoffMs(attempt - this.#urls.length, FIRST_BACKOFF_MS, LONGEST_BACKOFF_MS), stop);
-        if (!stop.aborted && performance.now() > lastRepeatAt) await sleep(Infinity, stop);
+        await this.#inFlight.backOff(admitted, backoffMs(attempt - this.#urls.length, FIRST_BACKOFF_MS, LONGEST_BACKOFF_MS), stop);
+        if (!stop.aborted && performance.now() > lastRepeatAt) await this.#inFlight.backOff(admitted, Infinity, stop);
       }
       if (stop.aborted) throw outage;
     }

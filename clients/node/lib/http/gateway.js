@@ -1,22 +1,22 @@
-// Collects the attempts of one turn of the event loop for one gateway, and sends them in batches if it has offered that.
+// Collects the attempts of one turn of the event loop for one gateway, and sends them in batches if those reach it.
 //
 // Invariant: the attempts of a batch have the same `stop`. So the connection closes exactly when their callers give up, and
 // the gateway drops or refunds the unfinished ones, as it does for a single request.
 "use strict";
 /** @import { Attempt, Outcome } from "./answers.js" */
 /** @import { Receiver } from "./request.js" */
+/** @import { Context } from "./runtime.js" */
 
 const { QuorateError } = require("../error.js");
 const { PROXY_OUTAGES, networkError, noAnswer, parse, read } = require("./answers.js");
+const { Batching } = require("./batching.js");
 const { Endpoint } = require("./request.js");
-const { afterPoll, builtin } = require("./runtime.js");
+const { builtin, captureContext, nextTurn } = require("./runtime.js");
 
 const ROUTES = new Set("check peek refund reserve settle adjust block reset permits/take permits/renew permits/release".split(" "));
 const MAX_BATCH_BYTES = 65_536;
 const BATCH_OVERHEAD_BYTES = '{"calls":[]}'.length;
 const CALL_OVERHEAD_BYTES = '{"":},'.length;
-/** How long calls go singly after a refused batch. */
-const PAUSE_MS = 60_000;
 /** A proxy may send these after it has forwarded the request, so they do not show that nothing ran. */
 const PROXY_TIMEOUTS = [408, 499];
 /** Some firewalls refuse a request without a user agent. */
@@ -26,7 +26,7 @@ const BATCH_HEADERS = { ...ASKING_HEADERS, accept: "application/x-ndjson" };
 
 const byteLength = builtin("node:buffer")?.Buffer.byteLength;
 
-/** @typedef {{ attempt: Attempt, resolve: (outcome: Outcome) => void }} Pending */
+/** @typedef {{ attempt: Attempt, context: Context, resolve: (outcome: Outcome) => void }} Pending */
 /** @typedef {{ calls: Pending[], bytes: number }} Batch */
 
 /**
@@ -65,9 +65,7 @@ function fail({ attempt, resolve }, cause, isSent) {
 class Gateway {
   #endpoint;
   #mayBatch;
-  /** The most calls in a batch, as the gateway has last said. */
-  #maxCalls = 1;
-  #pausedUntil = -Infinity;
+  #batching;
   /** @type {Pending[]} */
   #pending = [];
 
@@ -78,6 +76,7 @@ class Gateway {
   constructor(base, mayBatch) {
     this.#endpoint = new Endpoint(base);
     this.#mayBatch = mayBatch;
+    this.#batching = new Batching(this.#endpoint);
   }
 
   /**
@@ -88,18 +87,19 @@ class Gateway {
   post(attempt) {
     return new Promise((resolve) => {
       // A server gets each request in a callback of its own, so a microtask would find only one call.
-      if (this.#pending.push({ attempt, resolve }) === 1) afterPoll(() => this.#flush());
+      if (this.#pending.push({ attempt, context: captureContext(), resolve }) === 1) void nextTurn().then(() => this.#flush());
     });
   }
 
   #flush() {
+    const maxCalls = this.#mayBatch ? this.#batching.maxCalls : 1;
     /** @type {Map<unknown, Batch[]>} */
     const byStop = new Map();
     /** @type {Pending[][]} */
     const requests = [];
     for (const pending of this.#pending.splice(0)) {
       const { attempt } = pending;
-      if (this.#maxCalls === 1 || !isBatchable(attempt)) {
+      if (maxCalls === 1 || !isBatchable(attempt)) {
         requests.push([pending]);
         continue;
       }
@@ -107,7 +107,7 @@ class Gateway {
       if (!batches) byStop.set(attempt.stop, (batches = []));
       const bytes = byteLength(attempt.body) + attempt.call.route.length + CALL_OVERHEAD_BYTES;
       let batch = batches.findLast((one) => haveSameHeaders(one.calls[0].attempt, attempt));
-      if (!batch || batch.calls.length >= this.#maxCalls || batch.bytes + bytes > MAX_BATCH_BYTES) {
+      if (!batch || batch.calls.length >= maxCalls || batch.bytes + bytes > MAX_BATCH_BYTES) {
         batch = { calls: [], bytes: BATCH_OVERHEAD_BYTES };
         batches.push(batch);
         requests.push(batch.calls);
@@ -126,10 +126,11 @@ class Gateway {
     const { call, url, headers, body, stop } = pending.attempt;
     let head = { status: 0, headers: {} };
     let text = "";
-    this.#endpoint.post(call.route, Object.assign({}, headers, this.#mayBatch ? ASKING_HEADERS : PLAIN_HEADERS), body, stop, {
+    /** @type {Receiver} */
+    const receiver = {
       start: (status, received) => {
         head = { status, headers: received };
-        this.#recordOffer(received);
+        this.#batching.recordOffer(received);
         call.identity?.recordDelivery();
       },
       read: (more) => {
@@ -138,14 +139,22 @@ class Gateway {
       },
       end: () => pending.resolve(read(url, head.status, head.headers, parse(text))),
       fail: (cause, isSent) => fail(pending, cause, isSent),
-    });
+    };
+    const allHeaders = Object.assign({}, headers, this.#mayBatch ? ASKING_HEADERS : PLAIN_HEADERS);
+    pending.context.runInAsyncScope(() => this.#endpoint.post(call.route, allHeaders, body, stop, receiver));
   }
 
   /** @param {Pending[]} calls */
   #sendBatch(calls) {
     const { headers, stop } = calls[0].attempt;
+    const allHeaders = Object.assign({}, headers, BATCH_HEADERS);
+    if (!this.#batching.isOn) {
+      this.#batching.probe(allHeaders);
+      for (const pending of calls) this.#sendOne(pending);
+      return;
+    }
     const body = `{"calls":[${calls.map(({ attempt }) => `{"${attempt.call.route}":${attempt.body}}`).join()}]}`;
-    this.#endpoint.post("batch", Object.assign({}, headers, BATCH_HEADERS), body, stop, this.#batchReceiver(calls));
+    calls[0].context.runInAsyncScope(() => this.#endpoint.post("batch", allHeaders, body, stop, this.#batchReceiver(calls)));
   }
 
   /**
@@ -161,12 +170,15 @@ class Gateway {
       const pending = calls[answer?.index];
       if (unanswered.delete(pending)) pending.resolve(read(pending.attempt.url, answer.status, answer.headers ?? {}, answer.body));
     };
+    const recordOutcome = (/** @type {boolean} */ isRefused) => {
+      if (unanswered.size < calls.length) this.#batching.recordAnswer();
+      else this.#batching.recordFailure(isRefused);
+    };
     return {
       start: (received, headers) => {
         status = received;
-        this.#recordOffer(headers);
+        this.#batching.recordOffer(headers);
         for (const { attempt } of calls) attempt.call.identity?.recordDelivery();
-        if (status !== 200 && !PROXY_OUTAGES.includes(status)) this.#pause();
       },
       read: (more) => {
         text += more;
@@ -178,7 +190,7 @@ class Gateway {
       },
       end: () => {
         if (status === 200 && text !== "") readLine(text);
-        if (status === 200 && unanswered.size === calls.length) this.#pause();
+        recordOutcome(!PROXY_OUTAGES.includes(status));
         for (const pending of unanswered) {
           const { url } = pending.attempt;
           if (isRefusal(status)) this.#sendOne(pending);
@@ -188,23 +200,13 @@ class Gateway {
         }
       },
       fail: (cause, isSent) => {
+        if (isSent) recordOutcome(isRefusal(status));
         for (const pending of unanswered) {
           if (isRefusal(status)) this.#sendOne(pending);
           else fail(pending, cause, isSent);
         }
       },
     };
-  }
-
-  /** @param {Record<string, string>} headers */
-  #recordOffer(headers) {
-    const calls = Number(headers["quorate-batch"]);
-    if (this.#mayBatch && Number.isInteger(calls) && calls > 0 && performance.now() >= this.#pausedUntil) this.#maxCalls = calls;
-  }
-
-  #pause() {
-    this.#maxCalls = 1;
-    this.#pausedUntil = performance.now() + PAUSE_MS;
   }
 }
 
@@ -214,7 +216,7 @@ class Gateway {
  * @returns {boolean}
  */
 function isRefusal(status) {
-  return status >= 400 && status < 500 && !PROXY_TIMEOUTS.includes(status);
+  return status >= 300 && status < 500 && !PROXY_TIMEOUTS.includes(status);
 }
 
 module.exports = { Gateway };

@@ -5,7 +5,7 @@
 "use strict";
 /** @import { Stop } from "../stop.js" */
 
-const { afterPoll, builtin } = require("./runtime.js");
+const { builtin, captureContext, nextTurn } = require("./runtime.js");
 
 /** Shorter than the idle timeouts of common proxies, so that the client closes first. */
 const IDLE_TIMEOUT_MS = 4000;
@@ -21,6 +21,7 @@ const MAX_RESPONSE_CHARACTERS = 64 * 2 ** 20;
  * @property {(text: string) => boolean} read Returns whether it needs more.
  * @property {() => void} end
  * @property {(cause: unknown, isSent: boolean) => void} fail
+ * @property {boolean} [isBackground] Whether the process may exit before the response.
  */
 
 /**
@@ -63,6 +64,7 @@ class Endpoint {
     } catch (error) {
       return receiver.fail(error, false);
     }
+    const context = captureContext();
     let isSent = false;
     let isFinished = false;
     /** @type {ReturnType<typeof setTimeout> | undefined} */
@@ -77,7 +79,7 @@ class Endpoint {
       if (isFinished) return;
       finish();
       request.destroy();
-      if (request.reusedSocket && !isSent) this.post(route, headers, body, stop, receiver);
+      if (request.reusedSocket && !isSent) context.runInAsyncScope(() => this.post(route, headers, body, stop, receiver));
       else receiver.fail(cause, isSent);
     };
     const write = () => {
@@ -91,6 +93,7 @@ class Endpoint {
     request.on("error", fail);
     request.on("socket", (/** @type {any} */ socket) => {
       if (isFinished) return;
+      if (receiver.isBackground) socket.unref();
       if (!request.reusedSocket) {
         timer = setTimeout(fail, CONNECT_TIMEOUT_MS, new Error(`no connection in ${CONNECT_TIMEOUT_MS} ms`));
         socket.setNoDelay(true).once(protocol === "https:" ? "secureConnect" : "connect", write);
@@ -100,7 +103,7 @@ class Endpoint {
       const idleMs = performance.now() - (idleSince.get(socket) ?? -Infinity);
       if (idleMs > IDLE_TIMEOUT_MS) return fail();
       // The gateway may have closed the connection while the event loop was busy.
-      afterPoll(write);
+      void nextTurn().then(write);
     });
     request.on("response", (/** @type {any} */ response) => {
       // Some proxies send a 408 when they close an idle connection.

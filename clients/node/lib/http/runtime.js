@@ -18,11 +18,26 @@ function builtin(name) {
 }
 
 const http = builtin("node:http");
+const scheduler = builtin("node:timers/promises")?.scheduler;
+const AsyncResource = builtin("node:async_hooks")?.AsyncResource;
+
 /**
- * Runs a task after the pending I/O callbacks, even if a test has faked the global timers.
- * @type {(task: () => void) => void}
+ * Waits until the pending I/O callbacks have run. Fake timers replace every `setImmediate`, but not `scheduler.yield`.
+ * @returns {Promise<void>}
  */
-const afterPoll = builtin("node:timers")?.setImmediate;
+function nextTurn() {
+  return scheduler ? scheduler.yield() : new Promise((resolve) => setTimeout(resolve));
+}
+
+/** @typedef {{ runInAsyncScope: (task: () => void) => void }} Context */
+
+/**
+ * Returns the caller's async context, in which tracers find the parent of a request.
+ * @returns {Context}
+ */
+function captureContext() {
+  return AsyncResource ? new AsyncResource("quorate") : { runInAsyncScope: (task) => task() };
+}
 
 /**
  * Returns `test` with a cache of its latest result.
@@ -77,4 +92,4 @@ function canBypassFetch() {
   return isOwnRequest(http?.request) && isOwnFetch(globals.fetch) && isDefault1(globals[DISPATCHER_1]) && isDefault2(globals[DISPATCHER_2]);
 }
 
-module.exports = { afterPoll, builtin, canBypassFetch };
+module.exports = { builtin, canBypassFetch, captureContext, nextTurn };

@@ -1,0 +1,99 @@
+// Decides whether calls may go to one URL in batches.
+//
+// A gateway's offer does not show that a proxy in front of it forwards batches, and a charge in a failed batch cannot be
+// repeated. So batches start only after a probe has come through, and again after a batch that got no answer.
+"use strict";
+/** @import { Endpoint } from "./request.js" */
+
+const { Stop } = require("../stop.js");
+const { parse } = require("./answers.js");
+const { captureContext } = require("./runtime.js");
+
+/** Its call names no route, so the gateway refuses that call without executing or counting it. */
+const PROBE_BODY = '{"calls":[{}]}';
+const PROBE_TIMEOUT_MS = 5000;
+/** The pause after the second failure in a row. It doubles with each further one. */
+const FIRST_PAUSE_MS = 1000;
+const LONGEST_PAUSE_MS = 8000;
+const REFUSED_PAUSE_MS = 60_000;
+
+/** A probe belongs to no caller's trace. */
+const rootContext = captureContext();
+
+class Batching {
+  #endpoint;
+  /** @type {"off" | "probing" | "on"} */
+  #state = "off";
+  #failures = 0;
+  #pausedUntil = -Infinity;
+  /** The most calls in a batch, as the gateway has last said. */
+  maxCalls = 1;
+
+  /** @param {Endpoint} endpoint */
+  constructor(endpoint) {
+    this.#endpoint = endpoint;
+  }
+
+  get isOn() {
+    return this.#state === "on";
+  }
+
+  /** @param {Record<string, string>} headers Those of a response. */
+  recordOffer(headers) {
+    const calls = Number(headers["quorate-batch"]);
+    if (Number.isInteger(calls) && calls > 0) this.maxCalls = calls;
+  }
+
+  /** Records that a call in a batch got its answer. */
+  recordAnswer() {
+    this.#failures = 0;
+  }
+
+  /**
+   * Records that no call of a batch got its answer.
+   * @param {boolean} isRefused Whether the response shows that this was no outage.
+   */
+  recordFailure(isRefused) {
+    if (this.isOn) this.#pause(isRefused);
+  }
+
+  /**
+   * Sends a probe in the background, if one is due.
+   * @param {Record<string, string>} headers Those of a batch.
+   */
+  probe(headers) {
+    if (this.#state !== "off" || performance.now() < this.#pausedUntil) return;
+    this.#state = "probing";
+    const stop = new Stop();
+    // Unlike other timers, this one lets the process exit.
+    AbortSignal.timeout(PROBE_TIMEOUT_MS).addEventListener("abort", () => stop.abort());
+    let status = 0;
+    let text = "";
+    const end = () => {
+      if (status === 200 && parse(text)?.index === 0) this.#state = "on";
+      else this.#pause(status > 0 && status < 500);
+    };
+    rootContext.runInAsyncScope(() => {
+      this.#endpoint.post("batch", headers, PROBE_BODY, stop, {
+        isBackground: true,
+        start: (received) => (status = received),
+        read: (more) => {
+          text += more;
+          return !more.includes("\n");
+        },
+        end,
+        fail: end,
+      });
+    });
+  }
+
+  /** @param {boolean} isRefused */
+  #pause(isRefused) {
+    const backoffMs = this.#failures === 0 ? 0 : Math.min(FIRST_PAUSE_MS * 2 ** (this.#failures - 1), LONGEST_PAUSE_MS);
+    this.#failures++;
+    this.#state = "off";
+    this.#pausedUntil = performance.now() + (isRefused ? REFUSED_PAUSE_MS : backoffMs);
+  }
+}
+
+module.exports = { Batching };
