@@ -81,7 +81,7 @@ def test_flask_request_makes_one_call_for_each_limit(recorder: Recorder, aligned
     assert [get() for _ in range(3)] == [(200, 1), (200, 0), (429, 0)]
     limit = "5/minute;9/hour"
     assert get() == (200, 4)
-    assert recorder.calls == ["check" if aligned else "adjust"] * 5
+    assert recorder.calls == ["check"] * 3 + ["adjust"] * (not aligned) + ["check"] * 2
 
 
 @pytest.mark.parametrize("way", ["sync", "async", SlowAPIMiddleware, SlowAPIASGIMiddleware])
@@ -102,7 +102,7 @@ def test_slowapi_request_makes_one_call(recorder: Recorder, way: Any) -> None:
         app.add_middleware(way)
         app.add_route("/", view)
     assert [outcome(TestClient(app).get("/")) for _ in range(3)] == [(200, 1), (200, 0), (429, 0)]
-    assert recorder.calls == ["adjust"] * 3
+    assert recorder.calls == ["check"] * 3 + ["adjust"]
 
 
 @both_modes
@@ -121,21 +121,54 @@ def test_overlapping_requests_show_their_own_hits_and_direct_reads_are_fresh(rec
 
 @both_modes
 @pytest.mark.parametrize(("query", "remaining", "peeks"), [("", 9, 0), ("?fresh_headers=true", 6, 2)])
-def test_only_fresh_headers_show_hits_during_the_view(
+def test_only_fresh_headers_show_other_processes_hits_during_the_view(
     recorder: Recorder, aligned: bool, query: str, remaining: int, peeks: int
 ) -> None:
     app = flask.Flask(__name__)
     options: dict[str, Any] = {**settings(recorder, aligned), "storage_uri": f"quorate://{query}"}
     limiter: Any = flask_limiter.Limiter(lambda: "k", app=app, default_limits=["10/minute"], **options)
-    app.get("/")(lambda: str(limiter.limiter.hit(TEN, *limiter.current_limit.request_args, cost=3)))
+    other = strategies.FixedWindowRateLimiter(storage_from_string("quorate://", **options["storage_options"]))
+    app.get("/")(lambda: str(other.hit(TEN, *limiter.current_limit.request_args, cost=3)))
     assert outcome(app.test_client().get("/")) == (200, remaining)
-    assert recorder.calls == ["check" if aligned else "adjust"] * 2 + ["peek"] * peeks
+    assert recorder.calls == ["check"] * 2 + ["peek"] * peeks
+
+
+@both_modes
+@pytest.mark.parametrize(("action", "remaining"), [("clear", 10), ("hit", 6), ("give back", 10), ("other key", 9)])
+def test_headers_show_what_the_view_did_to_its_limit(
+    recorder: Recorder, aligned: bool, action: str, remaining: int
+) -> None:
+    def view(limiter: Any) -> None:
+        own = limiter.current_limit
+        if action == "clear":
+            limiter.storage.clear(own.key)
+        elif action == "other key":
+            limiter.limiter.clear(TEN, "other")
+        else:
+            limiter.limiter.hit(TEN, *own.request_args, cost=3 if action == "hit" else -1)
+
+    assert flask_app(recorder, aligned, "10/minute", view)() == (200, remaining)
+    assert recorder.calls.count("peek") == (action != "other key") + (aligned and action == "give back")
+
+
+def test_headers_show_all_hits_of_a_request_on_one_key(recorder: Recorder) -> None:
+    app: Any = fastapi.FastAPI()
+    limiter = app.state.limiter = slowapi.Limiter(lambda: "k", **settings(recorder, False))
+
+    @limiter.limit("10/minute", cost=3)
+    @limiter.limit("10/minute")
+    def view(request: fastapi.Request) -> fastapi.Response:
+        return fastapi.Response()
+
+    app.get("/")(view)
+    assert TestClient(app).get("/").headers.get_list("X-RateLimit-Remaining") == ["6", "6"]
+    assert recorder.calls == ["check"] * 2
 
 
 def test_evicted_hit_is_read_again(recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(_own_hits, "MAX_HITS", 1)
     assert flask_app(recorder, False, "2/minute;9/hour")() == (200, 1)
-    assert recorder.calls == ["adjust", "adjust", "peek"]
+    assert recorder.calls == ["check", "check", "peek"]
 
 
 def test_ended_window_is_read_again(fake: FakeCluster, recorder: Recorder, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -145,7 +178,7 @@ def test_ended_window_is_read_again(fake: FakeCluster, recorder: Recorder, monke
         fake.advance(61)
 
     assert flask_app(recorder, False, "2/minute", view)() == (200, 2)
-    assert recorder.calls == ["adjust", "peek"]
+    assert recorder.calls == ["check", "peek"]
 
 
 @both_modes
@@ -154,7 +187,7 @@ def test_deduction_counts_even_if_it_does_not_fit(recorder: Recorder, aligned: b
     options = {"cost": lambda: flask.g.get("cost", 1), "deduct_when": lambda _: next(deducts)}
     get = flask_app(recorder, aligned, "10/minute", lambda _: flask.g.setdefault("cost", 7), **options)
     assert [get(), get()] == [(200, 10), (200, 3)]
-    assert recorder.calls == ["peek", "peek", "check" if aligned else "adjust"]
+    assert recorder.calls == ["peek", "peek", "check"]
     assert [get(), get()] == [(200, 0), (429, 0)]
 
 

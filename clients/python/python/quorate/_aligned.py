@@ -4,10 +4,10 @@ A hit is a check with the real limit, so the leader can grant it from escrow, an
 passes the limit only as part of the key. The key alone selects the policy, so that hits, reads and resets agree.
 """
 
-import functools
 from typing import NamedTuple, TypeVar
 
-from ._counters import Count, Counters
+from ._counters import Counters
+from ._counts import MAX_LIMIT, Count, rate_of
 from ._errors import InvalidError, UnknownPolicyError
 from ._native import Call, Decision, LimitSpec
 from ._run import Steps
@@ -16,23 +16,12 @@ T = TypeVar("T")
 
 # The suffixes of the policies in deploy/adapter-policy-aligned.toml, by the window's seconds.
 WINDOWS = {1: "1s", 10: "10s", 60: "1m", 300: "5m", 600: "10m", 900: "15m", 3600: "1h", 86_400: "1d"}
-_UNIT_SECONDS = {"second": 1, "minute": 60, "hour": 3600, "day": 86_400}
-_MAX_LIMIT = 10**12
 
 
 class _Window(NamedTuple):
     policy: str
     limit: int
     seconds: int
-
-
-@functools.lru_cache(maxsize=256)
-def _parse_window(policy: str, limit: str, multiple: str, unit: str) -> _Window | None:
-    if limit.isdecimal() and multiple.isdecimal():
-        seconds = int(multiple) * _UNIT_SECONDS.get(unit, 0)
-        if seconds in WINDOWS and int(limit) <= _MAX_LIMIT:
-            return _Window(f"{policy}-{WINDOWS[seconds]}", int(limit), seconds)
-    return None
 
 
 def _explained(call: Call[T]) -> Steps[T]:
@@ -46,24 +35,27 @@ def _explained(call: Call[T]) -> Steps[T]:
 
 class AlignedCounters(Counters):
     def _window(self, key: str) -> _Window | None:
-        """Parses a key such as "LIMITER/alice/100/5/minute". Returns None if it has no aligned policy."""
-        parts = key.rsplit("/", 3)
-        return _parse_window(self._policy, parts[1], parts[2], parts[3]) if len(parts) == 4 else None
+        """Returns None if the key has no aligned policy."""
+        rate = rate_of(key)
+        if rate is None or rate.seconds not in WINDOWS or rate.limit > MAX_LIMIT:
+            return None
+        return _Window(f"{self._policy}-{WINDOWS[rate.seconds]}", *rate)
 
     def add(self, key: str, expiry: int, amount: int, is_deduction: bool = False) -> Steps[tuple[int, Count]]:
         window = self._window(key)
         if window is None:
-            return (yield from super().add(key, expiry, amount))
+            return (yield from super().add(key, expiry, amount, is_deduction))
         if expiry != window.seconds:
             raise InvalidError(f"with `aligned`, the expiry must be the key's {window.seconds} s, not {expiry} s")
         connection, name = self.client._connection, self._key(key)
         if amount >= 0:
             spec = LimitSpec(window.policy, name, amount, window.limit)
             decision: Decision = yield from _explained(connection.check((spec,), on_unavailable="fail_closed"))
+            count = Count.decided(decision, window.limit)
             if decision.allowed:
-                return decision.used, Count.of(decision)
+                return count.used, count
             if not (is_deduction and decision.remaining):
-                return max(decision.used + amount, window.limit + 1), Count.of(decision)
+                return max(count.used + amount, window.limit + 1), count
         # Units are given back, or work is done that did not fit. Left uncounted, it could be repeated without end.
         yield from _explained(connection.adjust(window.policy, name, amount, None, fails_fast=True))
         # An adjustment does not know the limit, on which a forfeit's part of the count depends.
@@ -75,7 +67,8 @@ class AlignedCounters(Counters):
         if window is None:
             return (yield from super().count(key))
         spec = LimitSpec(window.policy, self._key(key), 0, window.limit)
-        return Count.of((yield from _explained(self.client._connection.peek(spec, None, "fail_closed"))))
+        decision = yield from _explained(self.client._connection.peek(spec, None, "fail_closed"))
+        return Count.decided(decision, window.limit)
 
     def clear(self, key: str) -> Steps[None]:
         if window := self._window(key):

@@ -6,7 +6,8 @@ Flask-Limiter and SlowAPI build one list of identifiers for each limit of each r
 hit and the headers. This module finds it in the calling frame.
 
 Invariant: a count is returned only for the list that it was stored with. Any caller that is not recognized, such as a
-library whose internals have changed, reads from the cluster.
+library whose internals have changed, reads from the cluster. A change of a key that is not a request's hit, such as a
+view's `clear`, ends all counts of that key.
 """
 
 import contextlib
@@ -14,9 +15,11 @@ import functools
 import sys
 import time
 from collections import OrderedDict
+from dataclasses import dataclass
 from typing import NamedTuple
+from weakref import WeakValueDictionary
 
-from ._counters import Count
+from ._counts import Count
 
 # A request that outlasts this many later hits reads its headers from the cluster.
 MAX_HITS = 1024
@@ -29,6 +32,8 @@ class Caller(NamedTuple):
     reads_headers: bool = False
     # Whether the hit records work that is already done, as under `deduct_when`.
     is_deduction: bool = False
+    # The `id` of the request that makes a hit. Several of its limits can have the same key.
+    request: int | None = None
 
 
 @functools.lru_cache(maxsize=256)
@@ -44,10 +49,11 @@ def find_caller() -> Caller:
     if frame is None or package not in ("flask_limiter", "slowapi"):
         return Caller()
     match frame.f_code.co_name:
-        case "__evaluate_limits":
-            return Caller(frame.f_locals.get("args"))
-        case "__check_conditional_deductions":
-            return Caller(frame.f_locals.get("args"), is_deduction=True)
+        case "__evaluate_limits" | "__check_conditional_deductions" as name:
+            variables = frame.f_locals
+            request = variables.get("request") if package == "slowapi" else sys.modules["flask"].request.environ
+            is_deduction = name == "__check_conditional_deductions"
+            return Caller(variables.get("args"), False, is_deduction, None if request is None else id(request))
         case "window":
             return Caller(getattr(frame.f_locals.get("self"), "request_args", None), reads_headers=True)
         case "_inject_headers" | "_inject_asgi_headers":
@@ -57,29 +63,54 @@ def find_caller() -> Caller:
     return Caller()
 
 
+class Generation:
+    """The time between two changes of a key that are not requests' hits."""
+
+
+@dataclass
+class _Hit:
+    generation: Generation
+    count: Count
+
+
 class OwnHits:
-    """The latest counts of requests. Each step is atomic, so there is no lock that a fork could leave held."""
+    """The latest counts of requests. There is no lock that a fork could leave held, and a race only costs a read."""
 
     def __init__(self, is_enabled: bool) -> None:
         self._is_enabled = is_enabled
         # An entry holds its list, so that no other object can get the same `id`.
-        self._hits: OrderedDict[int, tuple[object, str, Count]] = OrderedDict()
+        self._hits: OrderedDict[int, tuple[object, _Hit]] = OrderedDict()
+        # These entries last only while `_hits`, or a call in flight, refers to them.
+        self._generations: WeakValueDictionary[str, Generation] = WeakValueDictionary()
+        self._by_request: WeakValueDictionary[tuple[int, str], _Hit] = WeakValueDictionary()
 
-    def store(self, caller: Caller, key: str, count: Count) -> None:
+    def generation(self, key: str) -> Generation:
+        """Returns the value for `store`. Get it before the call, whose answer a `forget` may overtake."""
+        return self._generations.setdefault(key, Generation())
+
+    def forget(self, key: str) -> None:
+        self._generations.pop(key, None)
+
+    def store(self, caller: Caller, key: str, generation: Generation, count: Count) -> None:
         if not (self._is_enabled and isinstance(caller.identifiers, list)):
             return
-        self._hits[id(caller.identifiers)] = (caller.identifiers, key, count)
+        hit = _Hit(generation, count)
+        if caller.request is not None:
+            hit = self._by_request.setdefault((caller.request, key), hit)
+            hit.generation, hit.count = generation, count
+        self._hits[id(caller.identifiers)] = (caller.identifiers, hit)
         if len(self._hits) > MAX_HITS:
             with contextlib.suppress(KeyError):
                 self._hits.popitem(last=False)
 
     def find(self, caller: Caller, key: str) -> Count | None:
         """Returns the count for the caller's headers, unless its window has ended."""
-        if not caller.reads_headers or (hit := self._hits.get(id(caller.identifiers))) is None:
+        if not caller.reads_headers or (entry := self._hits.get(id(caller.identifiers))) is None:
             return None
-        _, stored_key, count = hit
-        if stored_key != key:
+        _, hit = entry
+        if hit.generation is not self._generations.get(key):
             return None
+        count = hit.count
         now = time.time()
         if now < count.reset_at:
             return count

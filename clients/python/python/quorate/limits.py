@@ -7,6 +7,7 @@ The option `aligned` also needs one for each window, such as `counters-1m`.
 """
 
 from collections.abc import Callable, Iterable
+from datetime import timedelta
 from typing import Any, NoReturn, cast
 from urllib.parse import parse_qsl
 
@@ -16,8 +17,10 @@ from limits.storage import MovingWindowSupport, SlidingWindowCounterSupport, Sto
 from limits.storage.base import TimestampedSlidingWindow
 
 from ._aligned import AlignedCounters
+from ._base import BaseClient
 from ._clients import Client
-from ._counters import DEFAULT_POLICY, Count, Counters
+from ._counters import DEFAULT_POLICY, Counters
+from ._counts import Count
 from ._errors import Error
 from ._own_hits import Caller, OwnHits, find_caller
 from ._run import finish_steps, wait_for_steps
@@ -72,6 +75,13 @@ def _endpoints(hosts: str, scheme: str) -> list[str]:
     return [host if host.isdigit() else scheme + host for host in map(str.strip, hosts.rstrip("/").split(",")) if host]
 
 
+def _hit_timeout(client: object) -> float | None:
+    """Returns a timeout with which a fixed window's hit waits out an election, unless the client's own does."""
+    timeout = client._timeout if isinstance(client, BaseClient) else _TIMEOUT_SECONDS
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    return _TIMEOUT_SECONDS if seconds < _TIMEOUT_SECONDS else None
+
+
 def _configure(uri: str | None, options: dict[str, Any]) -> tuple[Counters, bool]:
     """Returns the counters, and the option `fresh_headers`."""
     scheme, _, rest = (uri or "").partition("://")
@@ -93,7 +103,7 @@ def _configure(uri: str | None, options: dict[str, Any]) -> tuple[Counters, bool
         client = options.pop("client", None) or Client(endpoints, remember_denials=0, **options)
     except ValueError as error:
         raise ConfigurationError(f"the Quorate storage cannot be configured: {error}") from error
-    return kind(client, policy, prefix), fresh_headers
+    return kind(client, policy, prefix, _hit_timeout(client)), fresh_headers
 
 
 def _no_reset() -> NoReturn:
@@ -128,15 +138,21 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
     def _count(self, caller: Caller, key: str) -> Count:
         count = self._own_hits.find(caller, key)
         if count is None:
+            generation = self._own_hits.generation(key)
             count = wait_for_steps(self._counters.count(key))
-            self._own_hits.store(caller, key, count)
+            self._own_hits.store(caller, key, generation, count)
         return count
 
     def incr(self, key: str, expiry: int, amount: int = 1) -> int:
         caller = find_caller()
         hit = self._counters.add(key, expiry, _whole(amount), caller.is_deduction)
-        total, count = wait_for_steps(self._counters.logged(hit))
-        self._own_hits.store(caller, key, count)
+        generation = self._own_hits.generation(key)
+        try:
+            total, count = wait_for_steps(self._counters.logged(hit))
+        finally:
+            if caller.identifiers is None:
+                self._own_hits.forget(key)
+        self._own_hits.store(caller, key, generation, count)
         return total
 
     def get(self, key: str) -> int:
@@ -149,7 +165,10 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return wait_for_steps(self._counters.is_healthy())
 
     def clear(self, key: str) -> None:
-        wait_for_steps(self._counters.clear(key))
+        try:
+            wait_for_steps(self._counters.clear(key))
+        finally:
+            self._own_hits.forget(key)
 
     def reset(self) -> NoReturn:
         _no_reset()
@@ -158,7 +177,7 @@ class QuorateStorage(Storage, MovingWindowSupport, SlidingWindowCounterSupport, 
         return wait_for_steps(self._counters.logged(self._counters.append(key, limit, expiry, _whole(amount))))
 
     def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        return wait_for_steps(self._counters.entries(key, expiry))
+        return wait_for_steps(self._counters.entries(key, limit, expiry))
 
     def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         return wait_for_steps(self._counters.logged(self._counters.take(key, limit, expiry, _whole(amount))))
@@ -210,7 +229,7 @@ class AsyncQuorateStorage(
         return await finish_steps(self._counters.logged(self._counters.append(key, limit, expiry, _whole(amount))))
 
     async def get_moving_window(self, key: str, limit: int, expiry: int) -> tuple[float, int]:
-        return await finish_steps(self._counters.entries(key, expiry))
+        return await finish_steps(self._counters.entries(key, limit, expiry))
 
     async def acquire_sliding_window_entry(self, key: str, limit: int, expiry: int, amount: int = 1) -> bool:
         return await finish_steps(self._counters.logged(self._counters.take(key, limit, expiry, _whole(amount))))
