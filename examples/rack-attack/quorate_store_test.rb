@@ -8,8 +8,10 @@ require_relative 'quorate_store'
 # Loses answers after the cluster has executed their calls.
 class LossyStore < QuorateStore
   attr_accessor :losses
+  attr_reader :routes
 
-  def post(...)
+  def post(route, body, timeout)
+    (@routes ||= []) << route
     super.tap { raise EOFError if (self.losses -= 1) >= 0 }
   end
 end
@@ -34,6 +36,32 @@ class QuorateStoreTest < Minitest::Test
       assert_equal([200, 200, 200, 429], Array.new(4) { APP.get('/a').status })
       assert_equal 200, APP.get('/b').status
     end
+  end
+
+  def block(key)
+    store.send(:call, 'block', { policy: 'counters', key:, duration_ms: 600_000 })
+  end
+
+  def test_cluster_denies_what_the_throttle_denies_and_every_request_counts
+    Rack::Attack.throttle('seen', limit: 2, period: 600, &:path)
+    counting = store
+    assert_equal([1, 2, 3, 4], Array.new(4) { counting.increment('rack::attack:7:seen:/', 1, expires_in: 600) })
+    assert_equal %w[batch batch batch adjust batch adjust], counting.routes
+  end
+
+  def test_block_outlasts_periods
+    Rack::Attack.cache.store = store
+    Rack::Attack.throttle('by:path', limit: ->(_) { 3 }, period: 60, &:path)
+    block('rack::attack:by:path:/blocked')
+    [CENTURY, CENTURY + 60].each do |now|
+      Time.stub(:now, Time.at(now)) { assert_equal([429, 200], %w[/blocked /free].map { |path| APP.get(path).status }) }
+    end
+  end
+
+  def test_block_is_a_ban
+    Rack::Attack.cache.store = store
+    block('rack::attack:fail2ban:ban:bob')
+    assert Rack::Attack::Fail2Ban.banned?('bob')
   end
 
   def test_ban_holds_until_it_is_reset
