@@ -1,7 +1,7 @@
 "use strict";
 
-const globals = ["AbortController", "AbortSignal", "Response", "TextEncoder", "URL", "crypto", "fetch", "performance"];
-const nodeGlobals = ["__dirname", "clearTimeout", "console", "process", "setTimeout", "structuredClone"];
+const globals = ["AbortController", "AbortSignal", "Request", "Response", "TextEncoder", "URL", "crypto", "fetch", "performance"];
+const nodeGlobals = ["__dirname", "clearInterval", "clearTimeout", "console", "process", "setInterval", "setTimeout", "structuredClone"];
 const rules = [
   ...["curly", "eqeqeq", "no-constant-condition", "no-dupe-keys", "no-empty", "no-fallthrough", "no-shadow", "no-undef"],
   ...["no-unreachable", "no-unsafe-finally", "no-unsafe-optional-chaining", "no-unused-vars", "no-useless-escape"],

@@ -1,3 +1,6 @@
+// @ts-ignore Express's types are optional. Without them, this type is `any`.
+import type { Request as DefaultRequest } from "express";
+
 /** Who or what is limited, in 1 to 1,024 bytes. */
 export type Key = string | number | bigint;
 
@@ -6,28 +9,31 @@ export type OnUnavailable = "throw" | "allow" | "deny";
 
 export interface ClientOptions {
   /** One gateway, or several to fail over between. The default is `http://127.0.0.1:8080`. */
-  url?: string | readonly string[];
+  url?: string | readonly string[] | undefined;
   /** A bearer token, or a function that returns the current one. */
-  token?: string | (() => string | Promise<string>);
+  token?: string | (() => string | Promise<string>) | undefined;
   /** How long a check or peek may take, with all retries. The default is 1,500. Other calls get at least 5,000. */
-  timeoutMs?: number;
+  timeoutMs?: number | undefined;
   /** Applies if the gateway is unreachable or the policy fails closed. The default is "throw". */
-  onUnavailable?: OnUnavailable;
+  onUnavailable?: OnUnavailable | undefined;
   /** Set it behind a proxy that resends requests. Every request ID then counts as a `retry`. */
-  proxyRetries?: boolean;
+  proxyRetries?: boolean | undefined;
   /** Whether the denials of generated request IDs are stored, so that a late copy is not charged. The default is true. */
-  keepDenials?: boolean;
-  /** The most calls in flight. Others queue, and do not time out while those get answers. The default is 128. */
-  maxConnections?: number;
+  keepDenials?: boolean | undefined;
+  /**
+   * The most calls in flight. Others queue, and do not time out while those get answers. The default is 128, plus up to 4,096
+   * that wait for a shard that is down.
+   */
+  maxConnections?: number | undefined;
   /** Whether the calls of one turn of the event loop share a request, if the gateway offers that. The default is true. */
-  batch?: boolean;
+  batch?: boolean | undefined;
 }
 
 export interface CallOptions {
   /** Replaces the client's timeout. */
-  timeoutMs?: number;
+  timeoutMs?: number | undefined;
   /** Cancels the call, which then rejects with the signal's reason. It may still be charged, and a started settlement or refund completes. */
-  signal?: AbortSignal;
+  signal?: AbortSignal | undefined;
 }
 
 export interface KeyedOptions extends CallOptions {
@@ -35,13 +41,13 @@ export interface KeyedOptions extends CallOptions {
    * Makes the call safe to repeat: a repeat for the key of the first limit gets the first grant. It has 1 to 255 bytes.
    * Every call but a plain check gets a random one.
    */
-  requestId?: string;
+  requestId?: string | undefined;
   /** How long the answer to `requestId` is kept, from 10 seconds to 24 hours. The default is 600,000. */
-  requestTtlMs?: number;
+  requestTtlMs?: number | undefined;
   /** Whether an earlier call with `requestId` may still arrive. A denial is then kept too, and errors cover that call. */
-  retry?: boolean;
+  retry?: boolean | undefined;
   /** In place of `requestId`, makes a repeat within 10 minutes return the first answer, even a denial. */
-  idempotencyKey?: string;
+  idempotencyKey?: string | undefined;
 }
 
 export interface Replayable {
@@ -51,13 +57,13 @@ export interface Replayable {
 
 export interface Amounts {
   /** The units to charge. The default is 1. */
-  cost?: number;
+  cost?: number | undefined;
   /** The key's limit, under a policy with `caller_limit = true`. */
-  limit?: number;
+  limit?: number | undefined;
   /** The length of the window that this call may start, under a policy with `caller_window = true`. */
-  windowMs?: number;
+  windowMs?: number | undefined;
   /** A floor, in units or as "30%" of the limit. The cost is granted only if that much more would be. */
-  leave?: number | string;
+  leave?: number | string | undefined;
 }
 
 export interface Limit extends Amounts {
@@ -67,26 +73,26 @@ export interface Limit extends Amounts {
 
 export interface ReservedLimit extends Limit {
   /** Charges the limit as a check does. The settlement needs no amount for it. */
-  fixed?: boolean;
+  fixed?: boolean | undefined;
 }
 
 export interface PeekOptions extends CallOptions {
   /** Under a leaky bucket, the longest `delayMs` to accept. */
-  maxDelayMs?: number;
+  maxDelayMs?: number | undefined;
   /** Replaces the client's choice. */
-  onUnavailable?: OnUnavailable;
+  onUnavailable?: OnUnavailable | undefined;
 }
 
 export interface CheckOptions extends PeekOptions, KeyedOptions {
   /** Asks for a `handle` for `refund`. */
-  refundable?: boolean;
+  refundable?: boolean | undefined;
   /**
    * If the call ends without a grant although the cluster may make one, refunds that in the background. `"gateway"` leaves that
    * to the gateway. `true` also covers the gateway's death, by giving the check a request ID if it has none.
    */
-  refundIfLate?: boolean | "gateway";
+  refundIfLate?: boolean | "gateway" | undefined;
   /** If the grant of `requestId` has been refunded, decides and charges the call anew. */
-  chargeIfRefunded?: boolean;
+  chargeIfRefunded?: boolean | undefined;
 }
 
 /** The used units: by policy name, as one amount for all limits that are not fixed, or in the order of the reserved limits. */
@@ -94,25 +100,25 @@ export type Actual = Readonly<Record<string, number>> | number | readonly number
 
 export interface WaitOptions {
   /** Whether to keep waiting if only a settlement, a refund, a release or more credits could help in time. The default is true. */
-  waitForSettlements?: boolean;
+  waitForSettlements?: boolean | undefined;
 }
 
 export interface ReserveOptions extends KeyedOptions, WaitOptions {
   /** How long the reservation can be settled. The default is 60,000. */
-  ttlMs?: number;
+  ttlMs?: number | undefined;
   /** Waits up to this long, as `acquire` does. It excludes `idempotencyKey`. With a leaky bucket, it extends `ttlMs`. */
-  waitMs?: number;
+  waitMs?: number | undefined;
   /** Allows `waitMs` together with `requestId`. A repeat needs the same `waitMs`, and waits on after a stored denial. */
-  waitWithId?: boolean;
+  waitWithId?: boolean | undefined;
 }
 
 export interface AcquireOptions extends Omit<KeyedOptions, "idempotencyKey">, WaitOptions {
   /** The longest wait. The default is 10,000. A repeat of a `requestId` needs the same one. `timeoutMs` applies to each attempt. */
-  waitMs?: number;
+  waitMs?: number | undefined;
   /** Replaces the client's choice. Unless it is "allow", the call waits for the cluster. */
-  onUnavailable?: OnUnavailable;
+  onUnavailable?: OnUnavailable | undefined;
   /** Asks for a `handle` for `refund`. A call with a `signal` and no `requestId` gets one too, to refund itself if it is canceled. */
-  refundable?: boolean;
+  refundable?: boolean | undefined;
 }
 
 /** The state of a limit. Its members are absent if no limit applies. */
@@ -172,29 +178,42 @@ export interface Decision extends Verdict, Replayable {
   cause?: QuorateError;
 }
 
+interface GrantWithHandle extends Decision {
+  allowed: true;
+  /** A string. It is declared as `any` so that a plain `Decision`, as from a mock or a subclass, is assignable to this type. */
+  handle?: any;
+}
+
+interface Denial extends Decision {
+  allowed: false;
+}
+
+/** A decision that has a `handle` if it is `allowed`. */
+export type DecisionWithHandle = GrantWithHandle | Denial;
+
 /** A `Date`, RFC 3339 with an offset, or Unix seconds. Milliseconds are refused. Results have RFC 3339 in UTC. */
 export type Instant = Date | string | number;
 
 export interface NamedChangeOptions extends CallOptions {
   /** Names the change, so that a copy within an hour does nothing. The default is random, and covers the call's retries. */
-  idempotencyKey?: string;
+  idempotencyKey?: string | undefined;
 }
 
 export interface UnscheduleOptions extends NamedChangeOptions {
   /** The time of the event in the billing system. A change that is older than the key's last one is ignored. */
-  asOf?: Instant;
+  asOf?: Instant | undefined;
 }
 
 export interface ChangeOptions extends UnscheduleOptions {
   /** Schedules the change for an instant, or for "period-end". */
-  at?: Instant;
+  at?: Instant | undefined;
   /** Whether the key's running calendar windows end when the change takes effect. */
-  endPeriod?: boolean;
+  endPeriod?: boolean | undefined;
 }
 
 export interface AssignOptions extends ChangeOptions {
   /** The subscription's original billing anchor. A string without an offset is in each policy's time zone. */
-  anchor?: Instant;
+  anchor?: Instant | undefined;
 }
 
 /** The whole state of a subscription. */
@@ -202,9 +221,9 @@ export interface PlanState {
   /** The plan in force, or null for none. */
   plan: string | null;
   /** The subscription's original billing anchor. Without it, the key keeps its anchor. */
-  anchor?: Instant | null;
+  anchor?: Instant | null | undefined;
   /** Without it, no change is scheduled. */
-  next?: NextPlan | null;
+  next?: NextPlan | null | undefined;
 }
 
 export interface NextPlan {
@@ -212,7 +231,7 @@ export interface NextPlan {
   plan: string | null;
   /** If it has passed, this is the present state. Prefer an instant to "period-end", which moves if the sync is repeated later. */
   at: Instant;
-  anchor?: Instant | null;
+  anchor?: Instant | null | undefined;
 }
 
 /** Reads a subscription from the billing system, anew on each call. */
@@ -220,9 +239,9 @@ export type ReadPlanState = () => PlanState | Promise<PlanState>;
 
 export interface SyncOptions extends NamedChangeOptions {
   /** The result of `planRevision`. If it is out of date, the call fails with "stale_revision". Without it, a state always applies. */
-  revision?: string;
+  revision?: string | undefined;
   /** Returns the result, and changes nothing. */
-  dryRun?: boolean;
+  dryRun?: boolean | undefined;
 }
 
 /** A change that has yet to take effect. Without a `plan`, it ends the assignment. */
@@ -279,10 +298,10 @@ export interface Usage {
 
 export interface UsageOptions extends CallOptions {
   /** Lists the final windows in place of the running ones. */
-  ended?: boolean;
+  ended?: boolean | undefined;
   /** Lists only usage of at least this whole percentage of the limit. */
-  overPercent?: number;
-  plan?: string;
+  overPercent?: number | undefined;
+  plan?: string | undefined;
 }
 
 export interface UsageListing extends AsyncIterable<Usage> {
@@ -297,7 +316,7 @@ export interface LotOptions extends CallOptions {
 
 export interface AddCreditsOptions extends LotOptions {
   /** An instant, or "period-end". By default the lot never expires. */
-  expires?: Instant;
+  expires?: Instant | undefined;
 }
 
 export interface Credited {
@@ -344,11 +363,13 @@ export interface OverrideNumbers {
   unlimited?: boolean;
 }
 
-export interface OverrideOptions extends OverrideNumbers, NamedChangeOptions {
-  anchor?: Instant;
+type OrUndefined<T> = { [Name in keyof T]: T[Name] | undefined };
+
+export interface OverrideOptions extends OrUndefined<OverrideNumbers>, NamedChangeOptions {
+  anchor?: Instant | undefined;
   /** The time after which the override ends. By default it stays. */
-  ttlMs?: number;
-  reason?: string;
+  ttlMs?: number | undefined;
+  reason?: string | undefined;
 }
 
 export interface KeyOverride extends OverrideNumbers {
@@ -404,9 +425,9 @@ export interface Explanation {
 
 export interface EraseOptions extends NamedChangeOptions {
   /** Discards recorded totals and a balance too. Without it, a key that has any fails with "needs_force". */
-  force?: boolean;
+  force?: boolean | undefined;
   /** Reports what `force` would remove, and changes nothing. */
-  dryRun?: boolean;
+  dryRun?: boolean | undefined;
 }
 
 export interface ErasedPolicy {
@@ -439,7 +460,7 @@ export interface Erasure {
 
 /** A call has no result. A denial is not an error. */
 export class QuorateError extends Error {
-  constructor(code: string, message: string, details?: { mayHaveCharged?: boolean; cause?: unknown });
+  constructor(code: string, message: string, details?: { mayHaveCharged?: boolean | undefined; cause?: unknown });
   /** A code of the HTTP API, "deadline", "protocol", or "queue_full". */
   readonly code: string;
   /** If this is false, the call changed nothing. */
@@ -464,8 +485,8 @@ export class Client {
   acquire(policy: string, key: Key, options?: Amounts & AcquireOptions): Promise<Decision>;
   acquireAll(limits: readonly Limit[], options?: AcquireOptions): Promise<Decision>;
   /** Charges an estimate. Pass the decision's `handle` to `settle` or `refund`. */
-  reserve(policy: string, key: Key, options?: Amounts & ReserveOptions): Promise<Decision>;
-  reserveAll(limits: readonly ReservedLimit[], options?: ReserveOptions): Promise<Decision>;
+  reserve(policy: string, key: Key, options?: Amounts & ReserveOptions): Promise<DecisionWithHandle>;
+  reserveAll(limits: readonly ReservedLimit[], options?: ReserveOptions): Promise<DecisionWithHandle>;
   /** Corrects a reservation to the units that were used. Returns how many limits changed. */
   settle(handle: string, actual: Actual, options?: CallOptions): Promise<number>;
   /** Like `settle`, and also returns the state of the limit that has the least remaining and is not fixed. */
@@ -480,7 +501,7 @@ export class Client {
    */
   refund(grant: string | Decision, options?: CallOptions): Promise<number>;
   /** Takes a place under a concurrency limit. It lasts for the policy's `ttl` unless it is renewed. */
-  takePermit(policy: string, key: Key, options?: Amounts & KeyedOptions): Promise<Decision>;
+  takePermit(policy: string, key: Key, options?: Amounts & KeyedOptions): Promise<DecisionWithHandle>;
   /** Returns a later handle, or undefined if the permit no longer counts. */
   renewPermit(handle: string, options?: CallOptions): Promise<string | undefined>;
   /** Returns whether the permit still counted. */
@@ -490,7 +511,7 @@ export class Client {
     policy: string,
     key: Key,
     units: number,
-    options?: { windowMs?: number } & KeyedOptions,
+    options?: { windowMs?: number | undefined } & KeyedOptions,
   ): Promise<Allowance & WithCredits & Replayable>;
   /** Denies the key's calls for `durationMs`, for all clients. Returns the time until its block ends, which it never shortens. */
   block(policy: string, key: Key, durationMs: number, options?: CallOptions): Promise<number>;
@@ -501,7 +522,7 @@ export class Client {
   /** Like `reset`, and also returns the recorded total that was cleared, if there was one. */
   resetOutcome(policy: string, key: Key, options?: CallOptions): Promise<{ hadState: boolean; cleared?: number }>;
   /** Reports a key under `policy`, or under each policy that knows it. It charges nothing. */
-  explain(key: Key, options?: { policy?: string } & CallOptions): Promise<Explanation>;
+  explain(key: Key, options?: { policy?: string | undefined } & CallOptions): Promise<Explanation>;
   /** Removes all that the cluster holds under a key, within the token's policy patterns. */
   erase(key: Key, options?: EraseOptions): Promise<Erasure>;
   /** Gives a key other numbers, and replaces its whole earlier override. */
@@ -525,7 +546,7 @@ export class Client {
   /** Removes a key's scheduled change. */
   unschedulePlan(key: Key, options?: UnscheduleOptions): Promise<PlanChangeResult>;
   /** Yields the keys of one plan or of all, and with `upcoming` those that are only scheduled to get it. */
-  planMembers(plan?: string, options?: { upcoming?: boolean } & CallOptions): AsyncIterable<PlanMember>;
+  planMembers(plan?: string, options?: { upcoming?: boolean | undefined } & CallOptions): AsyncIterable<PlanMember>;
   /** Returns a key's ended and closing windows, oldest first, and then its running one. */
   usage(policy: string, key: Key, options?: CallOptions): Promise<Usage[]>;
   /** Yields the windows of every key. The timeout applies to each page. */
@@ -537,7 +558,7 @@ export class Client {
   /** Returns a key's balance and lots. */
   credits(policy: string, key: Key, options?: CallOptions): Promise<KeyCredits>;
   /** Yields the keys that have a debt or a lot, and with `below` only lower balances. The timeout applies to each page. */
-  listCredits(policy: string, options?: { below?: number } & CallOptions): AsyncIterable<KeyBalance>;
+  listCredits(policy: string, options?: { below?: number | undefined } & CallOptions): AsyncIterable<KeyBalance>;
 }
 
 /**
@@ -548,60 +569,122 @@ export function parseRetryAfter(value: string | null | undefined, now?: Date | n
 
 /** The parts of Express's request that the middleware uses. */
 export interface ExpressRequest {
-  ip?: string;
+  ip?: string | undefined;
 }
 
 /** The parts of Express's response that the middleware uses. */
 export interface ExpressResponse {
   statusCode: number;
-  locals?: Record<string, unknown>;
+  locals?: Record<string, unknown> | undefined;
   getHeader(name: string): unknown;
   setHeader(name: string, value: string): unknown;
   end(body: string): unknown;
 }
 
+/** The parts of a request that name its caller. Express and Fastify have them. */
+export interface AddressedRequest {
+  ip?: string | undefined;
+  ips?: readonly string[] | undefined;
+  socket?: { remoteAddress?: string | undefined } | undefined;
+}
+
+/**
+ * Returns the key of an IP address: without its port, and in IPv6 as its /64. Other text has no key. Given a request, it returns
+ * the middleware's default key: that of `ip`, or of the proxy if that has forwarded no valid address.
+ */
+export function addressKey(source: AddressedRequest | string | null | undefined): string | undefined;
+// With `key: addressKey`, the middleware's other functions get the request type of the last signature.
+export function addressKey(request: DefaultRequest): string | undefined;
+
+type FromRequest<Request, Value> = (request: Request) => Value | PromiseLike<Value>;
+
 export interface MiddlewareLimit<Request> {
   /** The policy's name, or a function that returns it. Undefined exempts a request. */
-  policy: string | ((request: Request) => string | undefined);
-  /** A request without a key gets 400. The default is `request.ip`, with IPv6 addresses grouped by /64. */
-  key?: (request: Request) => Key | null | undefined | Promise<Key | null | undefined>;
-  cost?: number | ((request: Request) => number);
+  policy: string | FromRequest<Request, string | undefined>;
+  /** A request without a key gets 400. The default is `addressKey`. */
+  key?: ((request: Request) => Key | null | undefined | Promise<Key | null | undefined>) | undefined;
+  cost?: number | FromRequest<Request, number> | undefined;
+  /** Exempts a request, before the other functions are called. */
+  skip?: FromRequest<Request, boolean | undefined> | undefined;
 }
 
-export interface MiddlewareOptions<Request> extends MiddlewareLimit<Request> {
-  client: Client;
+export interface MiddlewareOptions<Request, Checker = Client> extends MiddlewareLimit<Request> {
+  client: Checker;
   limits?: undefined;
   /** Returns the request's ID, if it has one. A repeat is not charged, so the handler must check the decision's `replayed`. */
-  requestId?: (request: Request) => string | null | undefined | Promise<string | null | undefined>;
+  requestId?: ((request: Request) => string | null | undefined | Promise<string | null | undefined>) | undefined;
   /** How long a repeat of `requestId` is recognized. The default is 600,000. */
-  requestTtlMs?: number;
+  requestTtlMs?: number | undefined;
   /** Whether a refused request's late grant is refunded. The default is `"gateway"`; see `CheckOptions`. */
-  refundIfLate?: boolean | "gateway";
+  refundIfLate?: boolean | "gateway" | undefined;
 }
 
-export interface SeveralLimitsOptions<Request> extends Omit<MiddlewareOptions<Request>, "policy" | "limits"> {
+export interface SeveralLimitsOptions<Request, Checker = Client> extends Omit<MiddlewareOptions<Request, Checker>, "policy" | "limits"> {
   policy?: undefined;
   /** Either all of these are charged, or none is. `key` and `cost` are their defaults. */
   limits: readonly MiddlewareLimit<Request>[];
 }
 
+/** The calls that middleware makes: `check` for one limit, and `checkAll` for several. A unit test can pass its own. */
+export type CheckingClient = Pick<Client, "check" | "checkAll">;
+
+export type RequestLimiterOptions<Request> = MiddlewareOptions<Request, CheckingClient> | SeveralLimitsOptions<Request, CheckingClient>;
+
+/** A request that may proceed. */
+export interface Admitted {
+  allowed: true;
+  /** The headers to set on the response. */
+  headers: Record<string, string>;
+  /** It is absent if the request is exempt. */
+  decision?: Decision;
+}
+
+/** The response to a request that may not proceed. */
+export interface Rejected {
+  allowed: false;
+  /** 429 for a denial, 400 for a missing key, and 503 for an outage. */
+  status: number;
+  headers: Record<string, string>;
+  /** Problem details, as JSON. */
+  body: string;
+  decision?: Decision;
+}
+
+export type Admission = Admitted | Rejected;
+
+/** A response that may have the rate limit headers of earlier limiters. */
+export interface HeaderSource {
+  getHeader(name: string): unknown;
+}
+
+/** Checks a request, and under a leaky bucket waits for its turn. It only reads `response`. */
+export type RequestLimiter<Request> = (request: Request, response?: HeaderSource) => Promise<Admission>;
+
+/** Returns the check of `expressMiddleware`, for another framework's hook. It rejects with the errors that would go to `next`. */
+export function requestLimiter<Request = AddressedRequest>(options: RequestLimiterOptions<Request>): RequestLimiter<Request>;
+
 /**
  * Returns middleware that answers a denial with 429 and an outage with 503, and passes other errors to `next`. The
  * decision is in `response.locals.quorate`.
  */
-export function expressMiddleware<Request extends ExpressRequest = ExpressRequest>(
-  options: MiddlewareOptions<Request> | SeveralLimitsOptions<Request>,
-): (request: Request, response: ExpressResponse, next: (error?: unknown) => void) => void;
+export function expressMiddleware<Request extends ExpressRequest = DefaultRequest>(
+  options: RequestLimiterOptions<Request>,
+): (
+  // Express's own type here would keep a route from inferring the types of its parameters.
+  request: DefaultRequest extends Request ? ExpressRequest : Request,
+  response: ExpressResponse,
+  next: (error?: unknown) => void,
+) => void;
 
 export interface StoreOptions extends Omit<ClientOptions, "onUnavailable"> {
   /** A client to use in place of a new one. */
-  client?: Client;
+  client?: Client | undefined;
   /** The default is "counters". */
-  policy?: string;
+  policy?: string | undefined;
   /** Precedes every key. Give each limiter its own. The default is "rl:". */
-  prefix?: string;
+  prefix?: string | undefined;
   /** Whether to count in windows that are aligned to the clock, which is faster. The default is false. */
-  aligned?: boolean;
+  aligned?: boolean | undefined;
 }
 
 export interface Hits {
@@ -613,7 +696,7 @@ export interface Hits {
 export class QuorateStore {
   constructor(options?: StoreOptions | string);
   readonly prefix: string;
-  init(options: { windowMs: number; limit?: unknown; skipFailedRequests?: boolean; skipSuccessfulRequests?: boolean }): void;
+  init(options: { windowMs: number; limit?: unknown; skipFailedRequests?: boolean | undefined; skipSuccessfulRequests?: boolean | undefined }): void;
   get(key: string): Promise<Hits | undefined>;
   increment(key: string): Promise<Hits>;
   /** Needs a token that may give units back. A failure is logged, and the request stays counted. */
@@ -621,3 +704,6 @@ export class QuorateStore {
   /** Needs a token that may reset. */
   resetKey(key: string): Promise<void>;
 }
+
+// Keeps the declarations without `export` private.
+export {};

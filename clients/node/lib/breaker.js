@@ -5,6 +5,7 @@
 "use strict";
 
 const { QuorateError } = require("./error.js");
+const { nextTurn } = require("./http/runtime.js");
 
 const PROBE_INTERVAL_MS = 100;
 /** Probing ends, and the outage is forgotten, if no check has asked for this long. */
@@ -27,7 +28,7 @@ class Breaker {
    */
   async run(check, probe, hasWholeTimeout) {
     // Without a turn of the event loop, a caller that repeats its check would keep the probe from running.
-    if (this.#outage) await new Promise((resolve) => setTimeout(resolve));
+    if (this.#outage) await nextTurn();
     if (this.#outage) {
       // The latest check's shard may be up although the first one's is not.
       Object.assign(this.#outage, { probe, askedAt: performance.now() });

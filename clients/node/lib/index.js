@@ -1,5 +1,7 @@
 "use strict";
 
+const { addressKey } = require("./address.js");
+const { requestLimiter } = require("./admission.js");
 const { Client } = require("./client.js");
 const { QuorateError } = require("./error.js");
 const { expressMiddleware } = require("./express.js");
@@ -7,4 +9,4 @@ const { parseRetryAfter } = require("./retry-after.js");
 const { QuorateStore } = require("./store.js");
 
 /** @satisfies {Record<keyof typeof import("../types.d.ts"), unknown>} */
-module.exports = { Client, QuorateError, QuorateStore, expressMiddleware, parseRetryAfter };
+module.exports = { Client, QuorateError, QuorateStore, addressKey, expressMiddleware, parseRetryAfter, requestLimiter };

@@ -13,13 +13,26 @@ const BINARIES = process.env.QUORATE_BINARIES ?? path.join(__dirname, "../../../
 const PORT = 24200;
 
 /**
+ * @typedef {object} Cluster
+ * @property {string} url
+ * @property {(...words: string[]) => any} quorate Runs the command-line tool.
+ * @property {(test: import("node:test").TestContext, settings: Record<string, string>) => Promise<string>} startGateway
+ *   Runs a gateway until the test ends, and returns its URL.
+ * @property {() => number} logEntries
+ * @property {(key: string) => void} killLeaderOf
+ * @property {() => Promise<void>} stop
+ */
+
+/**
  * Starts `quorated dev` with additional policies.
  * @param {string} policies
- * @returns {Promise<{ url: string, logEntries: () => number, killLeaderOf: (key: string) => void, stop: () => Promise<void> }>}
+ * @param {number} [portOffset] Test files run at the same time, so each needs ten ports of its own.
+ * @returns {Promise<Cluster>}
  */
-async function startCluster(policies) {
+async function startCluster(policies, portOffset = 0) {
+  const port = PORT + portOffset;
   const directory = fs.mkdtempSync(path.join(os.tmpdir(), "quorate-"));
-  const options = ["dev", "--data-dir", path.join(directory, "data"), "--port", `${PORT}`, "--http", `${PORT + 3}`];
+  const options = ["dev", "--data-dir", path.join(directory, "data"), "--port", `${port}`, "--http", `${port + 3}`];
   const dev = spawn(path.join(BINARIES, "quorated"), options, { env: {}, stdio: ["ignore", "pipe", "inherit"] });
   /** @type {Map<string, number>} */
   const pids = new Map();
@@ -36,9 +49,27 @@ async function startCluster(policies) {
     return JSON.parse(execFileSync(path.join(BINARIES, "quorate"), [...flags, ...words], { env: {} }).toString());
   };
   fs.writeFileSync(path.join(directory, "policies.toml"), policies);
-  quorate("policy", "apply", "-f", path.join(directory, "policies.toml"));
+  try {
+    quorate("policy", "apply", "--yes", "-f", path.join(directory, "policies.toml"));
+  } catch (error) {
+    // A running cluster would keep the failed test from ending.
+    dev.kill();
+    throw error;
+  }
   return {
-    url: `http://127.0.0.1:${PORT + 3}`,
+    url: `http://127.0.0.1:${port + 3}`,
+    quorate,
+    async startGateway(test, settings) {
+      const hosts = { HOST: "127.0.0.1", GRPC_HOST: "127.0.0.1", DEBUG_HOST: "127.0.0.1" };
+      const ports = { PORT: `${port + 4}`, GRPC_PORT: `${port + 5}`, DEBUG_PORT: `${port + 6}` };
+      const env = { ...hosts, ...ports, QUORATE_ENDPOINTS: [...pids.keys()].join(), QUORATE_GATEWAY_DEADLINE: "10s", ...settings };
+      const gateway = spawn(path.join(BINARIES, "quorate-gateway"), { env, stdio: "ignore" });
+      const exited = once(gateway, "exit");
+      test.after(() => gateway.kill("SIGKILL") && exited);
+      const url = `http://127.0.0.1:${ports.PORT}`;
+      await untilServing(`${url}/healthcheck`);
+      return url;
+    },
     logEntries() {
       const { shards } = quorate("cluster", "status");
       return shards.reduce((sum, shard) => sum + Math.max(...shard.replicas.map((replica) => replica.last_index)), 0);
@@ -94,4 +125,13 @@ async function until(condition) {
   }
 }
 
-module.exports = { collect, serve, startCluster, until };
+/**
+ * Waits until a GET of `url` succeeds.
+ * @param {string} url
+ * @returns {Promise<void>}
+ */
+function untilServing(url) {
+  return until(() => fetch(url).then((response) => response.ok, () => false));
+}
+
+module.exports = { PORT, collect, serve, startCluster, until, untilServing };

@@ -15,7 +15,8 @@ pub(crate) fn with_extension(directory: &Path, extension: &str) -> Vec<PathBuf> 
         let entry = entry.expect("the directory can be listed");
         let (path, name) = (entry.path(), entry.file_name());
         if entry.file_type().expect("the entry exists").is_dir() {
-            if name != "target" && name != "quorate-dev" && !name.to_string_lossy().starts_with('.') {
+            let is_generated = name == "target" || name == "node_modules" || name == "quorate-dev";
+            if !is_generated && !name.to_string_lossy().starts_with('.') {
                 files.extend(with_extension(&path, extension));
             }
         } else if path.extension().is_some_and(|found| found == extension) {

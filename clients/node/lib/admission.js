@@ -1,0 +1,153 @@
+// Decides whether an HTTP request of any framework may proceed, with the responses of the Rust client's tower layer.
+"use strict";
+/** @import * as Api from "../types.d.ts" */
+
+const { QuorateError } = require("./error.js");
+const { stackedHeaders } = require("./headers.js");
+const { addressKey, bounded } = require("./keys.js");
+const { flag, only } = require("./options.js");
+const { sleep } = require("./time.js");
+
+/** @typedef {Record<string, unknown>} Problem */
+
+const RULE = ["policy", "key", "cost", "skip"];
+const LONGEST_REQUEST_ID_BYTES = 255;
+const NO_ADDRESS =
+  'quorate: requests without a client address get 400; on a Unix socket, set "trust proxy" to the number of proxies, ' +
+  "and if the framework has no request.ip, pass a key function";
+
+/**
+ * @param {Problem} problem
+ * @param {Record<string, string>} [limitHeaders]
+ * @returns {Api.Rejected}
+ */
+function rejected(problem, limitHeaders) {
+  /** @type {Record<string, string>} */
+  const headers = { ...limitHeaders, "content-type": "application/problem+json", "cache-control": "no-store" };
+  if (problem.retry_after_seconds !== undefined) headers["retry-after"] = `${problem.retry_after_seconds}`;
+  return { allowed: false, status: Number(problem.status), headers, body: JSON.stringify(problem) };
+}
+
+/** @type {Record<"noKey" | "aboveMax" | "outage", (policies: string[]) => Problem>} */
+const PROBLEMS = {
+  noKey: (policies) => ({
+    status: 400,
+    title: "Bad Request",
+    detail: "cannot check the rate limit: the request has no valid caller identity",
+    policies,
+  }),
+  aboveMax: (policies) => ({
+    status: 429,
+    title: "Too Many Requests",
+    detail: `this request costs more than the limit ${policies.join(" or ")} lets one request cost; waiting does not help`,
+    policies,
+  }),
+  outage: (policies) => ({
+    status: 503,
+    title: "Service Unavailable",
+    detail: "the rate limit for this request could not be checked; try again a little later",
+    policies,
+    retry_after_seconds: 1,
+  }),
+};
+
+/**
+ * Returns the limits of the middleware. Its own `key` and `cost` are their defaults.
+ * @template Request
+ * @param {string} factory
+ * @param {Api.RequestLimiterOptions<Request>} settings
+ * @returns {Api.MiddlewareLimit<Request>[]}
+ */
+function rulesOf(factory, { client, policy, limits, key, cost = 1 }) {
+  if (policy && limits) throw new TypeError(`${factory} takes either policy or limits`);
+  const rules = policy ? [{ policy }] : limits;
+  if (!client || !Array.isArray(rules) || rules.length === 0 || !rules.every((rule) => only(rule, RULE).policy)) {
+    throw new TypeError(`${factory} needs the options client and policy, or limits that each have a policy`);
+  }
+  return rules.map((rule) => ({ policy: rule.policy, key: rule.key ?? key, cost: rule.cost ?? cost, skip: rule.skip }));
+}
+
+/**
+ * Returns a function that checks a request's limits. Its caller must wait for the `delayMs` of a grant.
+ * @template Request
+ * @param {string} factory The public function to name in errors.
+ * @param {Api.RequestLimiterOptions<Request>} settings
+ * @returns {Api.RequestLimiter<Request>}
+ */
+function admitter(factory, settings) {
+  const { client, skip, requestId, requestTtlMs } = only(settings, RULE, ["client", "limits", "requestId", "requestTtlMs", "refundIfLate"]);
+  const rules = rulesOf(factory, settings);
+  if ([settings, ...rules].some((one) => one.skip !== undefined && typeof one.skip !== "function")) {
+    throw new TypeError("skip must be a function of the request");
+  }
+  const refundIfLate = (settings.refundIfLate ?? "gateway") === "gateway" ? "gateway" : flag(settings, "refundIfLate", true);
+  // One ID for all requests would serve all but the first for free.
+  if (requestId !== undefined && typeof requestId !== "function") throw new TypeError("requestId must be a function of the request");
+  if (requestTtlMs !== undefined && !requestId) throw new TypeError("requestTtlMs needs a requestId");
+  let hasWarned = false;
+
+  /**
+   * @param {Request} request
+   * @param {Api.Limit[]} limits
+   * @returns {Promise<Api.Decision>}
+   */
+  async function check(request, limits) {
+    /** @type {Api.CheckOptions} */
+    const options = { refundIfLate };
+    const id = (await requestId?.(request)) ?? "";
+    if (id !== "") {
+      options.requestId = typeof id === "string" ? await bounded(id, LONGEST_REQUEST_ID_BYTES) : id;
+      options.requestTtlMs = requestTtlMs;
+      options.chargeIfRefunded = true;
+    }
+    const [{ policy, key, cost }] = limits;
+    return limits.length === 1 ? client.check(policy, key, { cost, ...options }) : client.checkAll(limits, options);
+  }
+
+  return async (request, response) => {
+    if (skip && (await skip(request))) return { allowed: true, headers: {} };
+    const limits = [];
+    for (const { policy, key, cost, skip: skipLimit } of rules) {
+      if (skipLimit && (await skipLimit(request))) continue;
+      const name = typeof policy === "function" ? await policy(request) : policy;
+      if (name === undefined) continue;
+      const caller = (key === undefined ? addressKey(/** @type {Api.AddressedRequest} */ (request)) : await key(request)) ?? "";
+      if (caller === "") {
+        if (!key && !hasWarned) console.warn(NO_ADDRESS);
+        hasWarned ||= !key;
+        return rejected(PROBLEMS.noKey([name]));
+      }
+      const units = typeof cost === "function" ? await cost(request) : cost;
+      limits.push({ policy: name, key: typeof caller === "string" ? await bounded(caller) : caller, cost: units });
+    }
+    if (limits.length === 0) return { allowed: true, headers: {} };
+    const names = limits.map((one) => one.policy);
+    let decision;
+    try {
+      decision = await check(request, limits);
+    } catch (error) {
+      if (!(error instanceof QuorateError)) throw error;
+      if (error.code === "cost_above_max") return rejected(PROBLEMS.aboveMax(names));
+      if (error.isUnavailable || ["full", "queue_full"].includes(error.code)) return rejected(PROBLEMS.outage(names));
+      throw error;
+    }
+    const headers = stackedHeaders(decision, response);
+    if (decision.allowed) return { allowed: true, headers, decision };
+    return { ...rejected(decision.problem ?? PROBLEMS.outage(names), headers), decision };
+  };
+}
+
+/** @type {typeof Api.requestLimiter} */
+function requestLimiter(settings) {
+  const admit = admitter("requestLimiter", settings);
+  return async (request, response) => {
+    if (response !== undefined && typeof response?.getHeader !== "function") {
+      throw new TypeError("the second argument must be a response with getHeader, or be left out; nothing was charged");
+    }
+    const admission = await admit(request, response);
+    if (admission.allowed && admission.decision?.delayMs) await sleep(admission.decision.delayMs);
+    return admission;
+  };
+}
+
+module.exports = { admitter, requestLimiter };

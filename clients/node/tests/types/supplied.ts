@@ -1,0 +1,21 @@
+// The names that the manual leaves to its reader.
+import type { Express as Application, RequestHandler } from "express";
+import type * as quorate from "quorate";
+
+export declare const authenticate: RequestHandler;
+
+declare global {
+  namespace Express {
+    interface Request {
+      user?: { id: string };
+      customer: { id: string };
+    }
+  }
+  const app: Application;
+  const authenticate: RequestHandler;
+  const client: quorate.Client;
+  const expressMiddleware: typeof quorate.expressMiddleware;
+  const customer: string;
+  const billing: { subscription(id: string): Promise<{ isActive: boolean; plan: string; anchor?: Date; cancelAt?: Date }> };
+  const reports: { find(name: unknown): Promise<object | undefined>; createOnce(name: unknown, body: unknown): Promise<object> };
+}
