@@ -27,6 +27,7 @@ pub mod exit;
 pub mod global;
 pub mod human;
 mod input;
+mod key_spelling;
 mod listing;
 pub mod names;
 pub mod output;

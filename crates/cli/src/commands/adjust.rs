@@ -10,7 +10,7 @@ use crate::connect;
 use crate::exit::{Code, Outcome};
 use crate::global::Global;
 use crate::output::{note, show};
-use crate::views::keys::{block_warning, debt_warning, takes_caller_limit, units_used, unused_warning};
+use crate::views::keys::{block_warning, debt_warning, takes_caller_limit, units_used};
 
 /// Arguments of `adjust`.
 #[derive(Debug, Args)]
@@ -47,7 +47,7 @@ pub(super) fn parse_units(text: &str) -> Result<i64, ArgumentError> {
 /// Fails if the key was not adjusted, or if the outcome is unknown.
 pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
     let AdjustArgs { policy, key, units, request } = args;
-    // Afterwards, a key that got everything back looks like one that was never used.
+    let key = Box::pin(connect::counted_key(global, Some(&policy), key)).await;
     let before = if units < 0 { connect::key_report(global, &policy, &key).await } else { None };
     let mut adjusted = connect::adjust(global, &policy, &key, units, request.into_id()).await?;
     if adjusted.replayed {
@@ -60,11 +60,7 @@ pub async fn run(global: &Global, args: AdjustArgs) -> Outcome {
         (adjusted.takes_caller_limit, adjusted.used) = (takes_caller_limit(report), units_used(report));
     }
     show(global.output, &adjusted)?;
-    let warning = match before {
-        Some(report) if report.has_state => block_warning(&report),
-        Some(_) => unused_warning(&connect::similar_keys(global, Some(&policy), &key).await),
-        None => None,
-    };
+    let warning = before.as_ref().and_then(block_warning);
     for warning in warning.into_iter().chain(after.as_ref().and_then(debt_warning)) {
         note(&warning);
     }

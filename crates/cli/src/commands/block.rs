@@ -21,9 +21,9 @@ use crate::{connect, duration};
 )]
 pub struct BlockArgs {
     /// Name of the policy
-    policy: String,
+    pub(super) policy: String,
     /// Key to block
-    key: String,
+    pub(super) key: String,
     /// Length of the block, such as 30s
     #[arg(value_parser = duration::parse_nonzero)]
     duration: Duration,

@@ -21,7 +21,7 @@ use crate::{connect, consent};
 )]
 pub struct EraseArgs {
     /// Key to erase, exactly as it is counted
-    key: String,
+    pub(super) key: String,
     /// Discard recorded totals and a balance without asking
     #[arg(long)]
     yes: bool,

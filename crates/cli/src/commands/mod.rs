@@ -16,6 +16,7 @@ pub mod credits;
 pub mod debug;
 pub mod erase;
 pub mod explain;
+mod key_warnings;
 pub mod keys;
 pub mod man;
 pub mod node;
@@ -74,7 +75,15 @@ pub fn run(cli: Cli) -> Outcome {
         Command::Bench(args) => args.targets_url() || global.endpoints.is_some(),
         _ => global.endpoints.is_some(),
     };
-    dispatch(&global, command).map_err(|mut failure| {
+    let warnings = key_warnings::find(&global, &command);
+    let outcome = dispatch(&global, command);
+    // No other failure comes from the choice of the key.
+    if outcome.as_ref().err().is_none_or(|failure| failure.code == Code::NotFound) {
+        for warning in warnings {
+            output::note(&format!("quorate: warning: {warning}"));
+        }
+    }
+    outcome.map_err(|mut failure| {
         if failure.code == Code::Unreachable && !target_given {
             failure.message +=
                 "\nstart a local cluster with `quorated dev`, or use --endpoints to connect to another cluster";

@@ -11,8 +11,8 @@ use crate::assignments::times::parse_anchor;
 use crate::exit::{Code, Failure, Outcome};
 use crate::global::Global;
 use crate::output::{Format, note, show};
-use crate::views::keys::{block_warning, caller_limit_warning, debt_warning, unused_warning, window_warning};
-use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView, literal_key_warning};
+use crate::views::keys::{block_warning, caller_limit_warning, debt_warning, window_warning};
+use crate::views::overrides::{OverrideListView, OverrideRemovedView, OverrideSetView};
 use crate::{connect, duration};
 
 /// The subcommands of `override`.
@@ -184,10 +184,7 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
             if let Some(warning) = change.previous.as_ref().and_then(|old| relative.cut_warning(old, &change.current)) {
                 note(&warning);
             }
-            if let Some(warning) = literal_key_warning(&change.current.key) {
-                note(&format!("quorate: warning: {warning}"));
-            }
-            for warning in view.replacement_warning().into_iter().chain(key_warnings(global, &change).await) {
+            for warning in view.replacement_warning().into_iter().chain(effect_warnings(global, &change).await) {
                 note(&warning);
             }
         }
@@ -211,17 +208,13 @@ pub async fn run(global: &Global, command: OverrideCommand) -> Outcome {
     Ok(Code::Ok)
 }
 
-/// Returns warnings if the override may not do what was meant: the key is still denied, loses its usage or its
-/// callers' limit, or looks like a misspelling of an active one.
-async fn key_warnings(global: &Global, change: &OverrideChange) -> Vec<String> {
+/// Returns warnings if the override may not do what was meant: the key is still denied, or loses its usage or its
+/// callers' limit.
+async fn effect_warnings(global: &Global, change: &OverrideChange) -> Vec<String> {
     let (policy, key) = (&change.policy, &change.current.key);
     let Some(report) = connect::key_report(global, policy, key).await else { return Vec::new() };
-    if report.has_state || report.denials > 0 || change.previous.is_some() {
-        let warnings = [caller_limit_warning, block_warning, debt_warning, window_warning];
-        return warnings.iter().filter_map(|warning| warning(&report)).collect();
-    }
-    let similar = connect::similar_keys(global, Some(policy), key).await;
-    caller_limit_warning(&report).into_iter().chain(unused_warning(&similar)).collect()
+    let warnings = [caller_limit_warning, block_warning, debt_warning, window_warning];
+    warnings.iter().filter_map(|warning| warning(&report)).collect()
 }
 
 /// Completes `new` with the parts that depend on its policy and on the cluster's time.

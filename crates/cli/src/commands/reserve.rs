@@ -21,9 +21,9 @@ use crate::{connect, duration};
                         `quorate refund`, with the same credentials.\n\nExits 0 if allowed and 8 if denied.")]
 pub struct ReserveArgs {
     /// Name of the policy
-    policy: String,
+    pub(super) policy: String,
     /// Key to apply the policy to, such as a user ID
-    key: String,
+    pub(super) key: String,
     /// Estimated cost, in whole units
     #[arg(long, value_name = "UNITS", default_value_t = 1, value_parser = parse_cost, allow_negative_numbers = true)]
     cost: u64,
@@ -38,10 +38,10 @@ pub struct ReserveArgs {
     leave: Option<Floor>,
     /// Additional limit to reserve; can be repeated
     #[arg(long, num_args = 3, value_names = ["POLICY", "KEY", "COST"], allow_hyphen_values = true)]
-    limit: Vec<String>,
+    pub(super) limit: Vec<String>,
     /// Additional limit that a settlement leaves alone, such as a count of requests; can be repeated
     #[arg(long, num_args = 3, value_names = ["POLICY", "KEY", "COST"], allow_hyphen_values = true)]
-    fixed: Vec<String>,
+    pub(super) fixed: Vec<String>,
     #[command(flatten)]
     request: RequestArgs,
 }

@@ -15,9 +15,9 @@ use crate::output::{View, show};
 #[command(after_help = "The key keeps its usage. Under block_for, its next denial blocks it again.")]
 pub struct UnblockArgs {
     /// Name of the policy
-    policy: String,
+    pub(super) policy: String,
     /// Key whose block to lift
-    key: String,
+    pub(super) key: String,
 }
 
 #[derive(Serialize)]

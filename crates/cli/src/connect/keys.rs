@@ -1,7 +1,6 @@
 //! Calls about single keys: adjustments, permits, and the search for a key that was misspelled.
 
 use std::collections::BTreeSet;
-use std::net::Ipv6Addr;
 use std::time::Duration;
 
 use quorate_client::admin::{KeyReport, MemoryOwner, PressureState, TopQuery};
@@ -15,6 +14,7 @@ use super::clients::{admin, client};
 use crate::exit::Failure;
 use crate::global::Global;
 use crate::human::micros;
+use crate::key_spelling::is_similar;
 use crate::output::note;
 use crate::views::check::CheckView;
 use crate::views::keys::AdjustView;
@@ -101,8 +101,18 @@ pub(crate) async fn permit(
 
 /// Returns the state of `key` under `policy`, for a hint. Returns `None` if the cluster does not tell.
 pub(crate) async fn key_report(global: &Global, policy: &str, key: &str) -> Option<KeyReport> {
+    key_reports(global, Some(policy), key).await?.pop()
+}
+
+/// Like [`key_report`]. Without a policy, it covers those under which the key has any state.
+pub(crate) async fn key_reports(global: &Global, policy: Option<&str>, key: &str) -> Option<Vec<KeyReport>> {
     let admin = admin(global).ok()?.deadline(global.timeout.min(HINT_TIMEOUT));
-    admin.explain(key, Some(policy)).await.ok()?.policies.pop()
+    Some(admin.explain(key, policy).await.ok()?.policies)
+}
+
+/// Returns whether `key` looks like an Envoy descriptor that a gateway may shorten.
+pub(crate) fn is_long_descriptor(key: &str) -> bool {
+    key.len() > SHORT_KEY_BYTES && key.contains('|') && key.contains('=')
 }
 
 /// Returns the key under which a gateway counts the Envoy descriptor `key`, which it may have shortened. Returns any other
@@ -110,7 +120,7 @@ pub(crate) async fn key_report(global: &Global, policy: &str, key: &str) -> Opti
 ///
 /// The form depends on a setting of the gateway. The one with usage wins, and then the one with a block or an override.
 pub(crate) async fn counted_key(global: &Global, policy: Option<&str>, key: String) -> String {
-    if key.len() <= SHORT_KEY_BYTES || !(key.contains('|') && key.contains('=')) {
+    if !is_long_descriptor(&key) {
         return key;
     }
     let Ok(admin) = admin(global) else { return key };
@@ -137,6 +147,18 @@ pub(crate) async fn counted_key(global: &Global, policy: Option<&str>, key: Stri
 
 /// Returns a few recently active keys that `key` may have been meant as. Returns none if the cluster does not tell.
 pub(crate) async fn similar_keys(global: &Global, policy: Option<&str>, key: &str) -> Vec<String> {
+    most_similar(active_keys(global, policy).await, key)
+}
+
+/// Returns the first few of the `active` keys that `key` may have been meant as.
+pub(crate) fn most_similar(active: Vec<String>, key: &str) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    let similar = active.into_iter().filter(|active| is_similar(active, key) && seen.insert(active.clone()));
+    similar.take(SIMILAR_KEYS).collect()
+}
+
+/// Returns the most denied keys, and then the most checked ones. Returns none if the cluster does not tell.
+pub(crate) async fn active_keys(global: &Global, policy: Option<&str>) -> Vec<String> {
     let Ok(admin) = admin(global) else { return Vec::new() };
     let admin = admin.deadline(global.timeout.min(HINT_TIMEOUT));
     let top = async |denied| {
@@ -146,9 +168,7 @@ pub(crate) async fn similar_keys(global: &Global, policy: Option<&str>, key: &st
         admin.keys_top(query).await.map(|top| top.keys).unwrap_or_default()
     };
     let (denied, checked) = tokio::join!(top(true), top(false));
-    let mut seen = BTreeSet::new();
-    let active = denied.into_iter().chain(checked).map(|active| active.key);
-    active.filter(|active| is_similar(active, key) && seen.insert(active.clone())).take(SIMILAR_KEYS).collect()
+    denied.into_iter().chain(checked).map(|active| active.key).collect()
 }
 
 /// Returns the policies that `shard` has recently refused memory. Returns none if the cluster does not tell.
@@ -157,40 +177,4 @@ pub(crate) async fn full_policies(global: &Global, shard: ShardId) -> BTreeSet<S
     let pressure = status.await.into_iter().flat_map(|status| status.nodes).flat_map(|node| node.memory_pressure);
     let refused = pressure.filter(|entry| entry.state == PressureState::Refused && entry.shards.contains(&shard));
     refused.filter_map(|entry| if let MemoryOwner::Policy(name) = entry.owner { Some(name) } else { None }).collect()
-}
-
-/// Returns whether `active` is another key that contains each word of `typed`, or the network of that IPv6 address.
-fn is_similar(active: &str, typed: &str) -> bool {
-    if active == typed {
-        return false;
-    }
-    if let Ok(address) = typed.parse::<Ipv6Addr>() {
-        return active.contains(&format!("{}/64", Ipv6Addr::from_bits(address.to_bits() >> 64 << 64)));
-    }
-    let words = |text: &str| -> BTreeSet<String> {
-        let words = text.split(|c: char| !c.is_alphanumeric() && c != '.');
-        words.filter(|word| !word.is_empty()).map(str::to_lowercase).collect()
-    };
-    let typed = words(typed);
-    !typed.is_empty() && typed.is_subset(&words(active))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn keys_that_extractors_make_are_similar_to_what_operators_type() {
-        for (active, typed) in [
-            ("{acme}|alice", "alice"),
-            ("{acme}|alice", "{acme}/Alice"),
-            ("%or:203.0.113.7", "203.0.113.7"),
-            ("2001:db8:1:2::/64", "2001:db8:1:2::5"),
-        ] {
-            assert!(is_similar(active, typed), "{active} {typed}");
-        }
-        for (active, typed) in [("alice", "alice"), ("malice", "alice"), ("203.0.113.70", "203.0.113.7"), ("a", "{}")] {
-            assert!(!is_similar(active, typed), "{active} {typed}");
-        }
-    }
 }

@@ -5,6 +5,7 @@ use quorate_core::text::escape;
 use serde::Serialize;
 
 use crate::human::{count, duration, micros, signed, to_the_second};
+use crate::key_spelling;
 use crate::output::{View, columns};
 
 /// The caveat under every table: what the nodes cannot count.
@@ -178,14 +179,8 @@ pub(crate) fn spelling_hint(similar: &[String]) -> String {
         return "keys must match byte for byte; `quorate keys top --denied` shows how the denied keys are spelled\n"
             .into();
     }
-    let quoted: Vec<_> = similar.iter().map(|key| format!("'{}'", escape::line(key).replace('\'', r"'\''"))).collect();
+    let quoted: Vec<_> = similar.iter().map(|key| key_spelling::quoted(key)).collect();
     format!("did you mean {}?\n", quoted.join(" or "))
-}
-
-/// Returns the warning for a change to a key without usage, if `similar` has keys that may have been meant.
-pub(crate) fn unused_warning(similar: &[String]) -> Option<String> {
-    (!similar.is_empty())
-        .then(|| format!("quorate: warning: the key had no usage; {}", spelling_hint(similar).trim_end()))
 }
 
 /// Returns the warning for a key that stays blocked after an operator has given it more.

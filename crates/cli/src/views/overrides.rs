@@ -1,13 +1,12 @@
 //! The output of the `quorate override` commands.
 
-use std::net::Ipv4Addr;
-
 use quorate_client::admin::{KeyOverride, OverrideChange};
 use quorate_core::Override;
 use quorate_core::text::escape;
 use serde::Serialize;
 
 use crate::human::{count, to_the_second};
+use crate::key_spelling;
 use crate::output::{View, columns};
 use crate::views::or_dash;
 
@@ -101,16 +100,7 @@ impl OverrideView {
 
 /// Returns a warning, without a prefix, if an override for `key` probably matches nothing.
 pub(crate) fn literal_key_warning(key: &str) -> Option<String> {
-    let is_network = |(address, bits): (&str, &str)| address.parse::<Ipv4Addr>().is_ok() && bits.parse::<u8>().is_ok();
-    let problem = if key.contains('*') {
-        "has a *, which is not a wildcard"
-    } else if key.trim() != key {
-        "starts or ends with whitespace"
-    } else if key.split_once('/').is_some_and(is_network) {
-        "is a network, which does not stand for its addresses"
-    } else {
-        return None;
-    };
+    let problem = key_spelling::problem(key)?;
     Some(format!(
         "the override's key \"{}\" {problem}; it applies only to a key with exactly this text",
         escape::line(key)

@@ -29,6 +29,18 @@ name = "jobs"
 algorithm = "concurrency"
 limit = 1
 ttl = "1h"
+[[policy]]
+name = "counters"
+algorithm = "sliding_log"
+limit = 5
+window = "1d"
+caller_limit = true
+[[policy]]
+name = "trial"
+algorithm = "sliding_log"
+limit = 5
+window = "1d"
+mode = "shadow"
 "#;
 
 const ALICE: &str = "{acme}|alice";
@@ -67,6 +79,7 @@ async fn operator_finds_explains_and_helps_a_denied_key() {
     overrides_and_adjusts(&operator);
     lifts_a_block(&operator);
     runs_a_command_under_a_permit(&operator);
+    warns_of_commands_without_effect(&operator);
 }
 
 fn finds_and_explains(operator: &Operator) {
@@ -161,4 +174,40 @@ fn runs_a_command_under_a_permit(operator: &Operator) {
     operator.says(1, "permit jobs acme -- /no/such/program", &["cannot run /no/such/program"]);
     operator.says(0, "permit jobs acme --wait 1m -- echo exported", &["exported"]);
     assert_eq!(operator.json("peek jobs acme")["limits"][0]["remaining"], 1);
+}
+
+fn warns_of_commands_without_effect(operator: &Operator) {
+    let warns = |line: &str, expected: &str| {
+        let stderr = operator.run(0, line).stderr;
+        assert!(stderr.contains(expected), "{line}: {stderr}");
+    };
+    let is_silent = |line: &str| assert_eq!(operator.run(0, line).stderr, "", "{line}");
+    let lines = [
+        "block api KEY 1h",
+        "unblock api KEY",
+        "reset api KEY",
+        "adjust api KEY 1",
+        "override set api KEY --unlimited",
+        "explain KEY",
+        "erase KEY --dry-run",
+        "plan revision KEY",
+        "check api ann --limit api KEY 1",
+        "reserve api KEY",
+    ];
+    for (number, line) in lines.iter().enumerate() {
+        warns(&line.replace("KEY", &format!("2001:db8:1:2::a{number}")), "count as '2001:db8:1:2::/64'");
+    }
+    is_silent("block api 2001:db8:7:7::/64 1h");
+    warns("block api 203.0.113.0/24 1h", "does not stand for its addresses");
+    operator.run(0, "check api 198.51.100.0/24");
+    is_silent("block api 198.51.100.0/24 1h");
+    warns("block api 198.51.100.7 1h", "did you mean '198.51.100.0/24'?");
+    warns("override set trial ann --limit 0", "policy trial is not enforced");
+
+    operator.run(0, "check counters {LIMITER/ann/5/1/hour}/499");
+    warns("block counters {LIMITER/ann/5/1/hour}/499 1d", "for all periods, use 'LIMITER/ann/5/1/hour'");
+    warns("block counters ann 1d", "did you mean 'LIMITER/ann/5/1/hour'?");
+    is_silent("block counters LIMITER/ann/5/1/hour 1d");
+    warns("block counters 192.0.2.1 1d", "the adapters' keys have more parts");
+    warns("block counters globex 1d", "did you mean the policy plan?");
 }

@@ -25,7 +25,7 @@ use crate::views::plans::{AssignedView, RevisionView};
 )]
 pub struct SyncArgs {
     /// Key whose subscription to set
-    key: String,
+    pub(in crate::commands) key: String,
     /// Name of the plan in force
     #[arg(required_unless_present = "none", value_parser = NonEmptyStringValueParser::new())]
     plan: Option<String>,
