@@ -34,11 +34,33 @@ struct Inner {
     decision: Decision,
     decided_at: Instant,
     taken: AtomicBool,
+    is_skipped: bool,
 }
 
 impl Decided {
     pub(super) fn new(decision: Decision) -> Self {
-        Decided(Arc::new(Inner { decision, decided_at: Instant::now(), taken: AtomicBool::new(false) }))
+        Decided(Arc::new(Inner {
+            decision,
+            decided_at: Instant::now(),
+            taken: AtomicBool::new(false),
+            is_skipped: false,
+        }))
+    }
+
+    pub(super) fn skipped() -> Self {
+        let decision = Decision { allowed: true, limit: u64::MAX, remaining: u64::MAX, ..Decision::default() };
+        Decided(Arc::new(Inner {
+            decision,
+            decided_at: Instant::now(),
+            taken: AtomicBool::new(true),
+            is_skipped: true,
+        }))
+    }
+
+    /// Returns whether the request passed without a check, because of [`skip`](super::RateLimitLayer::skip). The decision
+    /// then reads like that of a disabled policy: it is allowed, lists no limits, and has [`u64::MAX`] remaining.
+    pub fn is_skipped(&self) -> bool {
+        self.0.is_skipped
     }
 
     /// Takes the charge, so that a request that turned out to cost nothing can be refunded with

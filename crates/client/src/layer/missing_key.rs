@@ -14,7 +14,7 @@
 #[non_exhaustive]
 pub enum MissingKey {
     /// Skips the limit, so a caller can avoid it by omitting the key. Use this only if another limit covers such
-    /// callers.
+    /// callers. For health probes, use [`RateLimitLayer::skip`](super::RateLimitLayer::skip).
     Skip,
     /// Rejects the request with 400 Bad Request; see
     /// [`RateLimitLayer::on_missing_key`](super::RateLimitLayer::on_missing_key).

@@ -11,6 +11,7 @@
 //! let by_user = FromExtension::new(|user: &User| Some(user.id.to_string()));
 //! let layer = RateLimitLayer::new(client, "per-user")
 //!     .key(by_user.or_else(ClientIp::trusted(["10.0.0.0/8"])?))
+//!     .skip(|request| request.uri.path() == "/health")
 //!     .headers([Dialect::XRateLimit]);
 //! # let _ = layer; Ok(()) }
 //! ```
@@ -46,8 +47,8 @@
 //! ```
 //! # fn f(limit: quorate_client::layer::RateLimitLayer) {
 //! use tonic::service::LayerExt as _;
-//! let (_, health) = tonic_health::server::health_reporter();
-//! let server = tonic::transport::Server::builder().add_service(limit.named_layer(health));
+//! # let (_, orders) = tonic_health::server::health_reporter();
+//! let server = tonic::transport::Server::builder().add_service(limit.named_layer(orders));
 //! # drop(server) }
 //! ```
 
@@ -263,6 +264,26 @@ impl RateLimitLayer {
         limit: impl Fn(&Parts) -> Option<u64> + Send + Sync + 'static,
     ) -> Self {
         self.with(|rules| rules.others.push(Rule { limit: Some(Arc::new(limit)), ..Rule::new(policy, key) }))
+    }
+
+    /// Passes the requests for which `skip` returns `true` without a check, such as health probes. They need no key, are
+    /// not charged, get no rate limit headers, and pass during an outage. None of the layer's extractors or other
+    /// closures runs for them. If you call this several times, a request is skipped if any of the closures says so.
+    ///
+    /// The handler still finds a [`Decided`]: that of an outer layer, or else one that [is skipped](Decided::is_skipped).
+    ///
+    /// Never skip by something that a caller can add to any request, such as a `User-Agent`.
+    ///
+    /// ```
+    /// # fn f(layer: quorate_client::layer::RateLimitLayer) {
+    /// let layer = layer
+    ///     .skip(|request| request.uri.path() == "/health")
+    ///     .skip(|request| request.uri.path().starts_with("/grpc.health.v1.Health/"));
+    /// # }
+    /// ```
+    #[must_use]
+    pub fn skip(self, skip: impl Fn(&Parts) -> bool + Send + Sync + 'static) -> Self {
+        self.with(|rules| rules.skips.push(Arc::new(skip)))
     }
 
     /// Sets the handling of requests without a key. The default is [`MissingKey::Reject`].

@@ -31,6 +31,7 @@ use crate::types::request::RequestId;
 /// The cause recorded in the placeholder decision if a limit in shadow mode finds no key.
 const NO_KEY: &str = "the request has no rate limit key, so no limit was checked";
 
+type Skip = dyn Fn(&Parts) -> bool + Send + Sync;
 type ChoosePolicy = dyn Fn(&Parts) -> Option<Arc<str>> + Send + Sync;
 type ChooseLimit = dyn Fn(&Parts) -> Option<u64> + Send + Sync;
 type ChooseFloor = dyn Fn(&Parts) -> Floor + Send + Sync;
@@ -61,6 +62,7 @@ impl Rule {
 #[derive(Clone)]
 pub(super) struct Rules {
     client: Client,
+    pub(super) skips: Vec<Arc<Skip>>,
     pub(super) first: Rule,
     /// Returns the policy that replaces that of `first` for a request.
     pub(super) choose_policy: Option<Arc<ChoosePolicy>>,
@@ -98,10 +100,19 @@ fn pass_undecided(why: Error) -> Verdict {
     Verdict::Pass(Some((Decided::new(decision), Duration::ZERO)), None)
 }
 
+/// Forwards a skipped request. An outer layer's decision stays, because the handler may have to act on its replay or delay.
+fn pass_skipped(request: &Parts) -> Verdict {
+    if request.extensions.get::<Decided>().is_some() {
+        return Verdict::Pass(None, None);
+    }
+    Verdict::Pass(Some((Decided::skipped(), Duration::ZERO)), None)
+}
+
 impl Rules {
     pub(super) fn new(client: Client, first: Rule) -> Rules {
         Rules {
             client,
+            skips: Vec::new(),
             first,
             choose_policy: None,
             others: Vec::new(),
@@ -140,6 +151,9 @@ impl Rules {
 
     /// Checks all limits that apply to the request.
     pub(super) async fn check_request(&self, request: &Parts) -> Verdict {
+        if self.skips.iter().any(|skip| skip(request)) {
+            return pass_skipped(request);
+        }
         let chosen = self.choose_policy.as_ref().and_then(|choose| choose(request));
         let first = chosen.as_deref().unwrap_or(&self.first.policy);
         let mut spec = CheckSpec { shadow: self.shadow, ..CheckSpec::default() };

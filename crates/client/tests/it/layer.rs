@@ -833,3 +833,27 @@ async fn floor_sheds_the_requests_of_low_priority_first() {
         assert_eq!(service.clone().oneshot(request).await.unwrap().status(), status, "{method}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn skipped_request_runs_no_extractor_and_passes_in_an_outage() {
+    let (fake, layer) = by_user("per-user").await;
+    let layer = layer
+        .choose_policy(|_| -> Option<&'static str> { panic!("chose a policy") })
+        .key(|_: &Parts| -> Option<String> { panic!("looked for a key") })
+        .skip(|_| true);
+    fake.set_all_down(true);
+    let skipped = ask(&layer, from("alice")).await;
+    assert_eq!((skipped.status, skipped.headers.len(), skipped.body), (StatusCode::OK, 0, placeholder_body()));
+}
+
+#[tokio::test(start_paused = true)]
+async fn skipped_request_keeps_the_decision_of_the_layer_that_checks_it() {
+    let (_fake, checks) = by_user("per-user").await;
+    let skips = checks.clone().skip(|_| true);
+    for (outer, inner, left) in [(&checks, &skips, "2"), (&skips, &checks, "1")] {
+        let service = outer.layer(inner.layer(tower::service_fn(handle)));
+        let response = service.oneshot(from("alice")).await.unwrap();
+        assert_eq!(response.headers()["x-ratelimit-remaining"], left);
+        assert_eq!(response.into_body().collect().await.unwrap().to_bytes(), left);
+    }
+}

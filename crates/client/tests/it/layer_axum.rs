@@ -9,7 +9,7 @@ use http::{Request, Response, StatusCode};
 use http_body_util::{BodyExt as _, Full};
 use hyper_util::client::legacy::Client as Http;
 use hyper_util::rt::TokioExecutor;
-use quorate_client::identity::{ClientIp, Header, Identify as _};
+use quorate_client::identity::{ClientIp, Everyone, Header, Identify as _};
 use quorate_client::layer::{Decided, RateLimitLayer};
 use quorate_client::limit;
 use tokio::net::TcpListener;
@@ -24,7 +24,11 @@ async fn serve(app: Router) -> SocketAddr {
     address
 }
 
-async fn fetch(address: SocketAddr, path: &str, headers: &[(&str, &str)]) -> (StatusCode, http::HeaderMap, String) {
+pub(crate) async fn fetch(
+    address: SocketAddr,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> (StatusCode, http::HeaderMap, String) {
     let http = Http::builder(TokioExecutor::new()).build_http::<Full<Bytes>>();
     let mut request = Request::get(format!("http://{address}{path}"));
     for (name, value) in headers {
@@ -103,4 +107,25 @@ async fn concurrent_requests_are_granted_exactly_the_limit() {
     }
     assert_eq!(granted.values().copied().collect::<Vec<_>>(), [10, 10, 10, 10]);
     assert!(!client.check_all([limit("ten", "user-0")]).await.unwrap().allowed);
+}
+
+#[tokio::test]
+async fn handler_extracts_a_decision_for_a_skipped_request() {
+    let fake = Fake::new(3);
+    let layer = RateLimitLayer::new(fake.connect().await, "ten")
+        .key(Header::new("x-user").unwrap())
+        .also("plenty", Everyone)
+        .skip(|request| request.uri.path() == "/health")
+        .skip(|request| request.uri.path() == "/ready");
+    let describe = |decided: Decided| async move {
+        assert!(decided.allowed && !decided.degraded);
+        format!("skipped: {}, charged: {}", decided.is_skipped(), decided.take_charge().is_some())
+    };
+    let address = serve(Router::new().fallback(describe).layer(layer)).await;
+    for path in ["/health", "/ready"] {
+        assert_eq!(fetch(address, path, &[]).await.2, "skipped: true, charged: false");
+    }
+    assert_eq!(fetch(address, "/", &[]).await.0, StatusCode::BAD_REQUEST, "other requests still need a key");
+    assert_eq!(fetch(address, "/", &[("x-user", "alice")]).await.2, "skipped: false, charged: true");
+    assert_eq!(fake.used("plenty", "everyone"), 1);
 }

@@ -123,3 +123,24 @@ async fn each_service_of_a_server_can_have_a_policy_of_its_own() {
     }
     assert_eq!((fake.used("ten", "all"), fake.used("plenty", "all")), (1, 2));
 }
+
+#[tokio::test]
+async fn skipped_health_checks_pass_beyond_the_limit_and_in_an_outage() {
+    let fake = Fake::new(3);
+    let limit = RateLimitLayer::new(fake.connect().await, "ten")
+        .cost(10)
+        .skip(|request| request.uri.path().starts_with("/grpc.health.v1.Health/"));
+    let (_, health) = tonic_health::server::health_reporter();
+    let services = Server::builder().layer(limit).add_service(health).add_service(TopologyServer::new(EmptyTopology));
+    let (incoming, channel) = listen().await;
+    tokio::spawn(services.serve_with_incoming(incoming));
+    let mut health = HealthClient::new(channel.clone());
+    let mut topology = TopologyClient::new(channel);
+    call(&mut health, None).await.unwrap();
+    topology.watch(v1::WatchTopologyRequest::default()).await.unwrap();
+    let denied = topology.watch(v1::WatchTopologyRequest::default()).await.unwrap_err();
+    assert_eq!(denied.code(), Code::ResourceExhausted);
+    call(&mut health, None).await.unwrap();
+    fake.set_all_down(true);
+    call(&mut health, None).await.unwrap();
+}
