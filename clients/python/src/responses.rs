@@ -83,6 +83,13 @@ impl Responder {
     }
 }
 
+/// Parses an address as a proxy writes it, for example with a port. A server that resolves proxies by itself reports that
+/// text as the peer.
+fn forwarded_address(text: &str) -> Option<IpAddr> {
+    let request = Request::builder().header("x-forwarded-for", text).body(()).ok()?;
+    identity::ClientIp::peer().local_proxy().address(&request.into_parts().0)
+}
+
 #[pyclass(frozen, module = "quorate._native")]
 pub(crate) struct ClientIp(identity::ClientIp);
 
@@ -98,7 +105,7 @@ impl ClientIp {
 
     /// Returns the key of the client behind `peer`, or `None` if that is no IP address.
     fn key(&self, peer: &str, forwarded_for: Vec<String>) -> Option<String> {
-        let address: IpAddr = peer.split('%').next()?.parse().ok()?;
+        let address = peer.split('%').next()?.parse().ok().or_else(|| forwarded_address(peer))?;
         let mut request = Request::builder().extension(Peer(SocketAddr::new(address, 0)));
         for value in forwarded_for {
             // A caller must not lose its key by sending a header that cannot be represented.

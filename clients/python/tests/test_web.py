@@ -5,7 +5,7 @@ import io
 import os
 import signal
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from typing import Any, TypeAlias
 from wsgiref.util import FileWrapper
 
@@ -327,3 +327,59 @@ def test_grant_that_arrives_after_the_503_is_refunded(cluster: Cluster) -> None:
     # This check is queued behind that of the request.
     assert client.check("counters", "late", timeout=20)
     eventually(lambda: client.peek("counters", "late", 0, timeout=20).used == 2 + (status == 200))
+
+
+def test_skipped_request_needs_no_key_and_no_cluster(build: Build, fake: FakeCluster) -> None:
+    fake.set_unavailable()
+    unused = dict.fromkeys(["policy", "key", "cost", "also", "request_id"], lambda _: 1 / 0)
+    response = build({"client": fake.client(), "skip": lambda _: True, **unused}).get("/")
+    assert (response.status_code, limit_headers(response)) == (200, {})
+
+
+def test_skip_affects_only_its_requests_and_its_limits(build: Build, fake: FakeCluster, client: Client) -> None:
+    skips = iter([True, False, False, False, True])
+    inner = {"client": client, "policy": "two", "skip": lambda _: next(skips)}
+    web = build({"client": client, "policy": "monthly"}, inner)
+    assert [web.get("/").status_code for _ in range(5)] == [200, 200, 200, 429, 200]
+    assert fake.granted("monthly", "10.0.0.1") == 5
+
+
+def test_skip_must_be_a_function(build: Build, client: Client) -> None:
+    with pytest.raises(InvalidError, match="skip must be a function"):
+        build({"client": client, "policy": "two", "skip": ["/health"]}).get("/")
+
+
+# A result for each setting that can be a function of the request.
+RESULTS = {"skip": False, "policy": "monthly", "key": "ann", "cost": 7, "also": Limit("two", "all"), "request_id": "r"}
+
+
+def later(result: object) -> Callable[[object], Awaitable[object]]:
+    return lambda _: asyncio.sleep(0, result)
+
+
+@pytest.mark.parametrize("build", [asgi, dependency])
+def test_async_functions_are_awaited(build: Build, fake: FakeCluster, client: Client) -> None:
+    web = build({"client": client, **{name: later(result) for name, result in RESULTS.items()}})
+    assert [web.get("/").status_code for _ in range(3)] == [200] * 3
+    assert (fake.remaining("monthly", "ann"), fake.remaining("two", "all")) == (4993, 1)
+
+
+@pytest.mark.parametrize("name", RESULTS)
+def test_async_function_that_fails_or_cannot_be_awaited_charges_nothing(
+    build: Build, fake: FakeCluster, client: Client, name: str
+) -> None:
+    async def look_up(_: object) -> None:
+        raise LookupError("look_up failed")
+
+    with pytest.raises(LookupError if build in (asgi, dependency) else InvalidError, match="look_up"):
+        build({"client": client, "policy": "two", name: look_up}).get("/")
+    assert fake.granted("two", "10.0.0.1") == 0
+
+
+def test_further_limit_can_count_the_address(build: Build, fake: FakeCluster, client: Client) -> None:
+    address = (quorate.asgi if build in (asgi, dependency) else quorate.wsgi).client_address(["10.0.0.0/8"])
+    also = [lambda request: Limit("two", address(request.META if build is drf else request)), Limit("counters", "all")]
+    web = build({"client": client, "policy": "monthly", "key": lambda _: "ann", "also": also})
+    statuses = [web.get("/", headers={"x-forwarded-for": f"2001:db8::{n}"}).status_code for n in range(3)]
+    assert (statuses, fake.remaining("two", "2001:db8::/64")) == ([200, 200, 429], 0)
+    assert (fake.remaining("monthly", "ann"), fake.remaining("counters", "all")) == (4998, 998)

@@ -1,7 +1,8 @@
 """The part of the web integrations that no framework affects. It behaves like the Rust client's tower layer."""
 
-from collections.abc import Callable, Container, Iterable, Mapping, Sequence
-from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar
+import inspect
+from collections.abc import Awaitable, Callable, Container, Iterable, Mapping, Sequence
+from typing import Any, Generic, NamedTuple, TypeAlias, TypeVar, cast
 from uuid import UUID
 
 from ._addresses import NO_ADDRESS, Addresses
@@ -14,11 +15,15 @@ from ._run import Steps
 from ._types import Key, Limit, spec_of
 
 Request = TypeVar("Request")
+T = TypeVar("T")
+# A function of the request, which may be asynchronous if the framework is.
+Callback: TypeAlias = Callable[[Request], T | Awaitable[T]]
 Headers: TypeAlias = list[tuple[str, str]]
 # The address of a request's peer, and its X-Forwarded-For headers.
 Origin: TypeAlias = tuple[str, list[str]]
 # A further limit of a request. A policy's name takes the key and the cost of the first limit.
 Also: TypeAlias = str | Limit | Callable[[Request], Limit | None]
+AsyncAlso: TypeAlias = str | Limit | Callback[Request, Limit | None]
 
 # The name under which the ASGI scope or the WSGI environment has the decision.
 DECISION = "quorate.decision"
@@ -38,11 +43,16 @@ class Admitted(NamedTuple):
     responder: Responder
 
     def rate_limit_headers(self, status: int, present: Iterable[tuple[str, str]]) -> Headers:
-        """Returns the rate limit headers for a response that has `present`. Of nested limits, the tightest shows."""
-        return self.responder.headers(self.decision, status, [one for one in present if _is_rate_limit(one)])
+        """Returns the rate limit headers to set on a response to which outer limits have added `present`."""
+        # The tightest limit shows, and the inner one on a tie. The responder would keep the one that is present.
+        ties = [(name, str(self.decision.remaining)) for name in ("x-ratelimit-remaining", "ratelimit-remaining")]
+        outer = [one for one in present if _is_rate_limit(one) and one not in ties]
+        return self.responder.headers(self.decision, status, outer)
 
     def all_headers(self, status: int, present: Headers) -> Headers:
-        return [one for one in present if not _is_rate_limit(one)] + self.rate_limit_headers(status, present)
+        """Returns all headers of a response that has `present` from the application and from inner limits."""
+        limits = self.responder.headers(self.decision, status, [one for one in present if _is_rate_limit(one)])
+        return [one for one in present if not _is_rate_limit(one)] + limits
 
 
 class Rejected(NamedTuple):
@@ -81,33 +91,45 @@ def _bounded(key: Key) -> Key:
     return bounded(key) if isinstance(key, str) else key
 
 
+def address_key(trusted_proxies: Sequence[str], origin: Callable[[Request], Origin]) -> Callable[[Request], str | None]:
+    """Returns the default key function."""
+    addresses = Addresses(_listed(trusted_proxies))
+    return lambda request: addresses.key(*origin(request))
+
+
+def _call(function: Callback[Request, T], request: Request) -> Steps[T]:
+    result = function(request)
+    return cast("T", (yield result) if inspect.isawaitable(result) else result)
+
+
 class Guard(Generic[Request]):
     def __init__(
         self,
         client: BaseClient,
-        policy: str | Callable[[Request], str | None],
-        key: Callable[[Request], Key | None] | None,
-        cost: int | Callable[[Request], int],
+        policy: str | Callback[Request, str | None],
+        key: Callback[Request, Key | None] | None,
+        cost: int | Callback[Request, int],
         trusted_proxies: Sequence[str],
         headers: Sequence[str],
         origin: Callable[[Request], Origin],
         *,
-        also: Sequence[Also[Request]],
-        request_id: Callable[[Request], Key | None] | None,
+        also: Sequence[AsyncAlso[Request]],
+        request_id: Callback[Request, Key | None] | None,
         refund_on: Container[int],
+        skip: Callback[Request, bool] | None = None,
         falls_back_to_address: bool = False,
     ) -> None:
-        self._also: list[Also[Request]] = [also] if isinstance(also, str | Limit) or callable(also) else list(also)
+        self._also: list[AsyncAlso[Request]] = [also] if isinstance(also, str | Limit) or callable(also) else list(also)
         if not all(isinstance(one, str | Limit) or callable(one) for one in self._also):
             raise InvalidError(f"also must list names of policies, Limits, or functions of the request, not {also!r}")
-        if request_id is not None and not callable(request_id):
-            raise InvalidError(f"request_id must be a function of the request, not {request_id!r}")
+        for name, function in [("request_id", request_id), ("skip", skip)]:
+            if function is not None and not callable(function):
+                raise InvalidError(f"{name} must be a function of the request, not {function!r}")
         if isinstance(refund_on, str) or not isinstance(refund_on, Container):
             raise InvalidError(f"refund_on must hold statuses, as in [422, 500], not {refund_on!r}")
-        self._request_id, self._refund_on = request_id, refund_on
-        addresses = Addresses(_listed(trusted_proxies))
+        self._request_id, self._refund_on, self._skip = request_id, refund_on, skip
         self._client, self._policy, self._cost = client, policy, cost
-        self._address: Callable[[Request], str | None] = lambda request: addresses.key(*origin(request))
+        self._address = address_key(trusted_proxies, origin)
         self._key, self._falls_back_to_address = key, falls_back_to_address
         self._responder = Responder(client._connection, _listed(headers))
         self._warn = Warnings().warn
@@ -116,21 +138,23 @@ class Guard(Generic[Request]):
         self._warn("a request has no key for the policy %s, so it gets 400: %s", policy, advice)
         return Rejected(*self._responder.missing_key(policy))
 
-    def _limits(self, request: Request) -> list[Limit] | Rejected | None:
-        policy = self._policy(request) if callable(self._policy) else self._policy
+    def _limits(self, request: Request) -> Steps[list[Limit] | Rejected | None]:
+        if self._skip is not None and (yield from _call(self._skip, request)):
+            return None
+        policy = (yield from _call(self._policy, request)) if callable(self._policy) else self._policy
         if policy is None:
             return None
-        key = self._key(request) if self._key else None
+        key = (yield from _call(self._key, request)) if self._key else None
         uses_address = self._key is None or (key is None and self._falls_back_to_address)
         if uses_address:
             key = self._address(request)
         if key is None or key == "":
             return self._missing_key(policy, NO_ADDRESS if uses_address else "the function `key` returned none")
-        cost = self._cost(request) if callable(self._cost) else self._cost
+        cost = (yield from _call(self._cost, request)) if callable(self._cost) else self._cost
         first = Limit(policy, _bounded(key), cost)
         limits = [first]
         for rule in self._also:
-            one = rule(request) if callable(rule) else rule
+            one = (yield from _call(rule, request)) if callable(rule) else rule
             if isinstance(one, str):
                 limits.append(Limit(one, first.key, cost))
             elif one is not None:
@@ -139,8 +163,8 @@ class Guard(Generic[Request]):
                 limits.append(one._replace(key=_bounded(one.key)))
         return limits
 
-    def _id(self, request: Request) -> str | None:
-        value = self._request_id(request) if self._request_id else None
+    def _id(self, request: Request) -> Steps[str | None]:
+        value = (yield from _call(self._request_id, request)) if self._request_id else None
         if value is None or value == "":
             return None
         if isinstance(value, bool) or not isinstance(value, str | int | UUID):
@@ -148,14 +172,15 @@ class Guard(Generic[Request]):
         return bounded(str(value).encode(errors="backslashreplace").decode(), REQUEST_ID_BYTES)
 
     def admit(self, request: Request) -> Steps[Admitted | Rejected | None]:
-        """Checks the request's limits, and serves a leaky bucket's delay. Returns None if the request has no policy."""
-        limits = self._limits(request)
+        """Checks the request's limits, and serves a leaky bucket's delay. Returns None if the request is exempt."""
+        limits = yield from self._limits(request)
         if not isinstance(limits, list):
             return limits
         policies = [one.policy for one in limits]
         policy = " and ".join(policies)
         try:
-            decision, permit = yield self._client._connection.admit([spec_of(one) for one in limits], self._id(request))
+            request_id = yield from self._id(request)
+            decision, permit = yield self._client._connection.admit([spec_of(one) for one in limits], request_id)
         except Error as error:
             if error._failure is None:
                 raise

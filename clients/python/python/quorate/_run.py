@@ -6,10 +6,10 @@ import inspect
 import itertools
 import os
 import weakref
-from collections.abc import Callable, Coroutine, Generator
-from typing import Any, ParamSpec, TypeAlias, TypeVar, cast, get_args
+from collections.abc import Awaitable, Callable, Coroutine, Generator
+from typing import Any, NoReturn, ParamSpec, TypeAlias, TypeVar, cast, get_args
 
-from ._errors import Error, UnsupportedError
+from ._errors import Error, InvalidError, UnsupportedError
 from ._fairness import should_yield
 from ._green import current_waiters
 from ._native import Call, Poller
@@ -17,8 +17,9 @@ from ._native import Call, Poller
 T = TypeVar("T")
 P = ParamSpec("P")
 
-# An operation of several calls. It yields each call, and receives its result or its `Error`.
-Steps: TypeAlias = Generator[Call[Any], Any, T]
+# An operation of several calls. It yields each call, and receives its result or its `Error`. On an event loop,
+# it may also yield an awaitable that a function of the application has returned.
+Steps: TypeAlias = Generator[Call[Any] | Awaitable[Any], Any, T]
 
 
 class _Waiters:
@@ -74,12 +75,19 @@ async def finish(call: Call[T]) -> T:
     return cast("T", result)
 
 
+def _refuse(pending: Awaitable[object]) -> NoReturn:
+    if inspect.iscoroutine(pending):
+        pending.close()
+    name = getattr(pending, "__qualname__", type(pending).__name__)
+    raise InvalidError(f"cannot await {name} in synchronous code; use a plain function, or the middleware for ASGI")
+
+
 def wait_for_steps(steps: Steps[T]) -> T:
     try:
         call = next(steps)
         while True:
             try:
-                result = wait(call)
+                result = wait(call) if isinstance(call, Call) else _refuse(call)
             except Error as error:
                 call = steps.throw(error)
             else:
@@ -93,7 +101,7 @@ async def finish_steps(steps: Steps[T]) -> T:
         call = next(steps)
         while True:
             try:
-                result = await finish(call)
+                result = await (finish(call) if isinstance(call, Call) else call)
             except Error as error:
                 call = steps.throw(error)
             else:

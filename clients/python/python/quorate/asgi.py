@@ -1,14 +1,25 @@
 """Middleware for ASGI applications, such as those of Starlette, FastAPI, Quart and Django."""
 
-from collections.abc import Awaitable, Callable, Container, MutableMapping, Sequence
+from collections.abc import Awaitable, Callable, Container, Mapping, MutableMapping, Sequence
 from typing import Any, TypeAlias
 
 from ._clients import AsyncClient, Client
-from ._guard import DECISION, TRY_AGAIN_LATER, Also, Guard, Headers, Rejected, asgi_origin, can_respond
+from ._guard import (
+    DECISION,
+    TRY_AGAIN_LATER,
+    AsyncAlso,
+    Callback,
+    Guard,
+    Headers,
+    Rejected,
+    address_key,
+    asgi_origin,
+    can_respond,
+)
 from ._run import finish_steps
 from ._types import Key
 
-__all__ = ["RateLimitMiddleware"]
+__all__ = ["RateLimitMiddleware", "client_address"]
 
 Scope: TypeAlias = MutableMapping[str, Any]
 Message: TypeAlias = MutableMapping[str, Any]
@@ -29,15 +40,26 @@ async def _reject(scope: Scope, send: Send, rejected: Rejected) -> None:
     await send({"type": f"{prefix}http.response.body", "body": rejected.body})
 
 
+def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:
+    """Returns the default key function, for use in your own `key` or `also`.
+
+    It takes a scope or a Starlette `Request`, and returns the client's IPv4 address or IPv6 /64, or None.
+    """
+    return address_key(trusted_proxies, asgi_origin)
+
+
 class RateLimitMiddleware:
     """Checks a limit before each request or WebSocket handshake, and answers denials with 429.
 
     The application finds the decision in `scope["quorate.decision"]`. A concurrency limit is held until it returns.
+    Each function of the scope may be asynchronous.
 
     Args:
         app: The application.
         client: The client.
         policy: The policy's name, or a function of the scope that returns it. None exempts a request.
+        skip: A function of the scope that returns whether to pass the request without a check, as for a health probe.
+            No other function runs for such a request, and it gets no decision.
         key: A function of the scope that returns the key. None gets 400. The default is the client's IP address.
         cost: The cost, or a function of the scope that returns it.
         also: Further limits, which are charged with the first or not at all. Each is the name of a policy, with the
@@ -54,12 +76,13 @@ class RateLimitMiddleware:
         self,
         app: Callable[[Scope, Receive, Send], Awaitable[None]],
         client: AsyncClient | Client,
-        policy: str | Callable[[Scope], str | None],
+        policy: str | Callback[Scope, str | None],
         *,
-        key: Callable[[Scope], Key | None] | None = None,
-        cost: int | Callable[[Scope], int] = 1,
-        also: Sequence[Also[Scope]] = (),
-        request_id: Callable[[Scope], Key | None] | None = None,
+        skip: Callback[Scope, bool] | None = None,
+        key: Callback[Scope, Key | None] | None = None,
+        cost: int | Callback[Scope, int] = 1,
+        also: Sequence[AsyncAlso[Scope]] = (),
+        request_id: Callback[Scope, Key | None] | None = None,
         refund_on: Container[int] = (),
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
@@ -76,6 +99,7 @@ class RateLimitMiddleware:
             also=also,
             request_id=request_id,
             refund_on=refund_on,
+            skip=skip,
         )
 
     async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:

@@ -47,6 +47,13 @@ def _response(rejected: Rejected) -> HttpResponse:
     return HttpResponse(rejected.body, status=rejected.status, headers=dict(rejected.headers))
 
 
+def _with_missing_headers(response: HttpResponseBase, rejected: Rejected) -> HttpResponseBase:
+    for name, value in combined(rejected.headers).items():
+        if name != "content-type":
+            response.setdefault(name, value)
+    return response
+
+
 def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted | Rejected) -> None:
     """Adds the headers to the view's response, or replaces it. A throttle has no other way to reach it."""
     handle, finalize = view.handle_exception, view.finalize_response
@@ -62,30 +69,33 @@ def _amend_response(view: "APIView", guard: "Guard[Request]", verdict: Admitted 
                 raise
         if _formats_errors(view):
             with contextlib.suppress(Throttled, _Failure):
-                return handle(error)
+                # Earlier throttles append to these headers when the response is finalized.
+                return _with_missing_headers(handle(error), verdict)
         return _response(verdict)
 
     def finalize_with_verdict(*arguments: Any, **options: Any) -> HttpResponseBase:
         response: HttpResponseBase = finalize(*arguments, **options)
-        if isinstance(verdict, Admitted):
-            verdict.permit.discard()
-            wait_for_steps(guard.conclude(verdict, response.status_code))
-            headers = verdict.rate_limit_headers(response.status_code, response.items())
-        else:
-            headers = [(name, value) for name, value in verdict.headers if not response.has_header(name)]
-        for name, value in combined([one for one in headers if one[0] != "content-type"]).items():
+        if isinstance(verdict, Rejected):
+            return _with_missing_headers(response, verdict)
+        verdict.permit.discard()
+        wait_for_steps(guard.conclude(verdict, response.status_code))
+        # An exception handler may give a later throttle's denial any status.
+        status = 429 if getattr(view, "_quorate_denied", False) else response.status_code
+        for name, value in combined(verdict.rate_limit_headers(status, response.items())).items():
             response[name] = value
         return response
 
     # Each request has its own view object.
     view.__dict__.update(handle_exception=handle_with_verdict, finalize_response=finalize_with_verdict)
     view.__dict__["_quorate_rejected"] = isinstance(verdict, Rejected)
+    view.__dict__["_quorate_denied"] = isinstance(verdict, Rejected) and verdict.status == 429
 
 
 def throttle(
     client: Client,
     policy: "str | Callable[[Request], str | None]",
     *,
+    skip: "Callable[[Request], bool] | None" = None,
     key: "Callable[[Request], Key | None] | None" = None,
     cost: "int | Callable[[Request], int]" = 1,
     also: "Sequence[Also[Request]]" = (),
@@ -114,6 +124,7 @@ def throttle(
         also=also,
         request_id=request_id,
         refund_on=refund_on,
+        skip=skip,
         falls_back_to_address=not require_key,
     )
 

@@ -1,7 +1,7 @@
 """A FastAPI dependency that limits single routes or routers."""
 
 import json
-from collections.abc import AsyncIterator, Callable, Container, Sequence
+from collections.abc import AsyncIterator, Container, Sequence
 from typing import cast
 
 from fastapi import HTTPException, Request, Response, WebSocketException
@@ -10,7 +10,7 @@ from fastapi.requests import HTTPConnection
 from starlette.exceptions import HTTPException as StarletteException
 
 from ._clients import AsyncClient, Client
-from ._guard import TRY_AGAIN_LATER, Also, Guard, Rejected, asgi_origin, can_respond, combined
+from ._guard import TRY_AGAIN_LATER, Admitted, AsyncAlso, Callback, Guard, Rejected, asgi_origin, can_respond, combined
 from ._native import Decision
 from ._run import finish_steps
 from ._types import Key
@@ -22,9 +22,17 @@ class _Rejection(HTTPException):
     """Has the right status and headers even if its own handler does not run."""
 
     def __init__(self, rejected: Rejected) -> None:
-        headers = {name: value for name, value in rejected.headers if name != "content-type"}
-        super().__init__(rejected.status, json.loads(rejected.body)["detail"], headers)
-        self.response = Response(rejected.body, rejected.status, dict(rejected.headers))
+        super().__init__(rejected.status, json.loads(rejected.body)["detail"])
+        self._describe(rejected)
+
+    def _describe(self, rejected: Rejected) -> None:
+        self._rejected = rejected
+        self.headers = combined([one for one in rejected.headers if one[0] != "content-type"])
+        self.response = Response(rejected.body, rejected.status, combined(rejected.headers))
+
+    def add_outer(self, outer: Admitted) -> None:
+        """Adds the headers of an earlier dependency, which FastAPI drops if a later one raises."""
+        self._describe(self._rejected._replace(headers=outer.all_headers(self.status_code, self._rejected.headers)))
 
 
 async def _respond(_: HTTPConnection, rejection: _Rejection) -> Response:
@@ -39,7 +47,7 @@ def _status(error: Exception) -> int:
 
 
 class RateLimit:
-    """Checks a limit before the route runs, and answers denials with 429. Its value is the decision.
+    """Checks a limit before the route runs, and answers denials with 429. Its value is the decision, or None if exempt.
 
         @app.get("/search", dependencies=[Depends(RateLimit(limiter, "per-address"))])
 
@@ -51,12 +59,13 @@ class RateLimit:
     def __init__(
         self,
         client: AsyncClient | Client,
-        policy: str | Callable[[Request], str | None],
+        policy: str | Callback[Request, str | None],
         *,
-        key: Callable[[Request], Key | None] | None = None,
-        cost: int | Callable[[Request], int] = 1,
-        also: Sequence[Also[Request]] = (),
-        request_id: Callable[[Request], Key | None] | None = None,
+        skip: Callback[Request, bool] | None = None,
+        key: Callback[Request, Key | None] | None = None,
+        cost: int | Callback[Request, int] = 1,
+        also: Sequence[AsyncAlso[Request]] = (),
+        request_id: Callback[Request, Key | None] | None = None,
         refund_on: Container[int] = (),
         trusted_proxies: Sequence[str] = (),
         headers: Sequence[str] = ("x-ratelimit",),
@@ -72,6 +81,7 @@ class RateLimit:
             also=also,
             request_id=request_id,
             refund_on=refund_on,
+            skip=skip,
         )
 
     async def __call__(self, request: HTTPConnection, response: Response) -> AsyncIterator[Decision | None]:
@@ -90,6 +100,8 @@ class RateLimit:
             try:
                 yield verdict.decision
             except Exception as error:
+                if isinstance(error, _Rejection):
+                    error.add_outer(verdict)
                 # A WebSocket that was served also ends with an exception.
                 if request.scope["type"] == "http":
                     await finish_steps(self._guard.conclude(verdict, _status(error)))

@@ -1,16 +1,16 @@
 """Middleware for WSGI applications, such as those of Flask and Django."""
 
-from collections.abc import Callable, Container, Iterable, Iterator, Sequence, Sized
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence, Sized
 from http import HTTPStatus
 from typing import Any, TypeAlias, cast
 
 from ._clients import Client
-from ._guard import DECISION, Also, Guard, Headers, Rejected, wsgi_origin
+from ._guard import DECISION, Also, Guard, Headers, Rejected, address_key, wsgi_origin
 from ._native import Permit
 from ._run import wait_for_steps
 from ._types import Key
 
-__all__ = ["RateLimitMiddleware"]
+__all__ = ["RateLimitMiddleware", "client_address"]
 
 Environ: TypeAlias = dict[str, Any]
 StartResponse: TypeAlias = Callable[..., Any]
@@ -38,11 +38,20 @@ class _SizedBody(_Body):
         return len(cast("Sized", self._body))
 
 
+def client_address(trusted_proxies: Sequence[str] = ()) -> Callable[[Mapping[str, Any]], str | None]:
+    """Returns the default key function, for use in your own `key` or `also`.
+
+    It takes a WSGI environment, and returns the client's IPv4 address or IPv6 /64, or None.
+    """
+    return address_key(trusted_proxies, wsgi_origin)
+
+
 class RateLimitMiddleware:
     """Checks a limit before each request, and answers denials with 429.
 
     The application finds the decision in `environ["quorate.decision"]`. A concurrency limit is held until the response
-    is sent. The arguments are those of `quorate.asgi.RateLimitMiddleware`, with functions of the WSGI environment.
+    is sent. The arguments are those of `quorate.asgi.RateLimitMiddleware`, with synchronous functions of the WSGI
+    environment.
     """
 
     def __init__(
@@ -51,6 +60,7 @@ class RateLimitMiddleware:
         client: Client,
         policy: str | Callable[[Environ], str | None],
         *,
+        skip: Callable[[Environ], bool] | None = None,
         key: Callable[[Environ], Key | None] | None = None,
         cost: int | Callable[[Environ], int] = 1,
         also: Sequence[Also[Environ]] = (),
@@ -71,6 +81,7 @@ class RateLimitMiddleware:
             also=also,
             request_id=request_id,
             refund_on=refund_on,
+            skip=skip,
         )
 
     def __call__(self, environ: Environ, start_response: StartResponse) -> Iterable[bytes]:
