@@ -15,7 +15,7 @@ const MAX_STUCK_CALLS = 4096;
 const SWEEP_INTERVAL_MS = 25;
 /** A stuck call has taken this long, and this many times the mean latency. */
 const STUCK_AFTER_MS = 50;
-const STUCK_LATENCY_FACTOR = 4;
+const STUCK_LATENCY_FACTOR = 2;
 /** The weight of one answer in the mean latency. */
 const LATENCY_WEIGHT = 1 / 16;
 

@@ -134,7 +134,7 @@ test("a request is made in the async context of its own caller", async (context)
   for (const [settings, ...batches] of [
     [{ isCold: true, batch: false }],
     [{ isCold: true, maxConnections: 1 }],
-    [{ isCold: true }, "/v1/batch undefined"],
+    [{ isCold: true, onProbe: (response) => response.destroy() }, "/v1/batch undefined"],
     [{ onBatch: (_, response) => response.writeHead(404).end() }, "/v1/batch b"],
   ]) {
     const { client } = await start(context, settings);

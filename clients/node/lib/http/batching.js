@@ -6,12 +6,16 @@
 /** @import { Endpoint } from "./request.js" */
 
 const { Stop } = require("../stop.js");
+const { sleep } = require("../time.js");
 const { parse } = require("./answers.js");
 const { captureContext } = require("./runtime.js");
 
 /** Its call names no route, so the gateway refuses that call without executing or counting it. */
 const PROBE_BODY = '{"calls":[{}]}';
 const PROBE_TIMEOUT_MS = 5000;
+/** How long calls wait for the first probe, both as a share of their timeout and in milliseconds. */
+const WAIT_SHARE = 0.1;
+const LONGEST_WAIT_MS = 1000;
 /** The pause after the second failure in a row. It doubles with each further one. */
 const FIRST_PAUSE_MS = 1000;
 const LONGEST_PAUSE_MS = 8000;
@@ -24,6 +28,8 @@ class Batching {
   #endpoint;
   /** @type {"off" | "probing" | "on"} */
   #state = "off";
+  /** Aborts once the first probe has ended, or a call has waited for it in vain. */
+  #firstProbe = new Stop();
   #failures = 0;
   #pausedUntil = -Infinity;
   /** The most calls in a batch, as the gateway has last said. */
@@ -58,11 +64,19 @@ class Batching {
   }
 
   /**
-   * Sends a probe in the background, if one is due.
+   * Sends a probe if one is due. It waits briefly for the first one, which saves a burst a connection for each call.
    * @param {Record<string, string>} headers Those of a batch.
+   * @param {number} timeoutMs That of its calls.
+   * @returns {Promise<void>}
    */
-  probe(headers) {
-    if (this.#state !== "off" || performance.now() < this.#pausedUntil) return;
+  async probe(headers, timeoutMs) {
+    if (this.#state === "off" && performance.now() >= this.#pausedUntil) this.#sendProbe(headers);
+    await sleep(Math.min(timeoutMs * WAIT_SHARE, LONGEST_WAIT_MS), this.#firstProbe);
+    this.#firstProbe.abort();
+  }
+
+  /** @param {Record<string, string>} headers */
+  #sendProbe(headers) {
     this.#state = "probing";
     const stop = new Stop();
     // Unlike other timers, this one lets the process exit.
@@ -72,6 +86,7 @@ class Batching {
     const end = () => {
       if (status === 200 && parse(text)?.index === 0) this.#state = "on";
       else this.#pause(status > 0 && status < 500);
+      this.#firstProbe.abort();
     };
     rootContext.runInAsyncScope(() => {
       this.#endpoint.post("batch", headers, PROBE_BODY, stop, {

@@ -117,7 +117,7 @@ class Gateway {
     }
     for (const calls of requests) {
       if (calls.length === 1) this.#sendOne(calls[0]);
-      else this.#sendBatch(calls);
+      else void this.#sendBatch(calls);
     }
   }
 
@@ -145,11 +145,11 @@ class Gateway {
   }
 
   /** @param {Pending[]} calls */
-  #sendBatch(calls) {
-    const { headers, stop } = calls[0].attempt;
+  async #sendBatch(calls) {
+    const { headers, stop, timeoutMs } = calls[0].attempt;
     const allHeaders = Object.assign({}, headers, BATCH_HEADERS);
+    if (!this.#batching.isOn) await this.#batching.probe(allHeaders, timeoutMs);
     if (!this.#batching.isOn) {
-      this.#batching.probe(allHeaders);
       for (const pending of calls) this.#sendOne(pending);
       return;
     }
