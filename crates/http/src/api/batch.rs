@@ -30,6 +30,8 @@ use crate::metrics;
 pub(super) const PATH: &str = "/v1/batch";
 /// The response to a single call with this header has it too, with the most calls of a batch.
 pub(super) const DISCOVERY: HeaderName = HeaderName::from_static("quorate-batch");
+/// Keeps nginx from holding back the lines until the slowest call has completed.
+const UNBUFFERED: (&str, &str) = ("x-accel-buffering", "no");
 const LINES: &str = "application/x-ndjson";
 /// The size that the result of a check of one limit fits in.
 const USUAL_RESULT_BYTES: usize = 640;
@@ -77,7 +79,8 @@ pub(super) async fn serve(executor: Arc<Executor>, request: Request) -> Result<R
     // Waiting for the first lines lets them share a packet with the headers.
     let first = receiver.recv().await;
     let chunks = stream::iter(first).chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
-    Ok(respond(LINES, Body::from_stream(chunks.map(Ok::<_, Infallible>))))
+    let lines = respond(LINES, Body::from_stream(chunks.map(Ok::<_, Infallible>)));
+    Ok(([UNBUFFERED], lines).into_response())
 }
 
 fn respond(media_type: &'static str, body: Body) -> Response {

@@ -40,8 +40,9 @@ async fn unknown_calls_fail_alone_and_a_malformed_batch_charges_nothing() {
     }
     let keyed = post(&api, "/v1/batch", &[("idempotency-key", "k")], json!({ "calls": [check("api", 1)] })).await;
     assert_eq!(keyed.outcome(), (400, "malformed"));
-    let calls = [json!({ "erase": { "key": "a" } }), json!({ "check": {}, "peek": {} }), json!(7), check("api", 3)];
-    assert_eq!(statuses(&results(&api, &[], &calls).await), [400, 400, 400, 200]);
+    let calls =
+        [json!({ "erase": { "key": "a" } }), json!({ "check": {}, "peek": {} }), json!(7), json!({}), check("api", 3)];
+    assert_eq!(statuses(&results(&api, &[], &calls).await), [400, 400, 400, 400, 200]);
 }
 
 #[tokio::test(start_paused = true)]
@@ -87,7 +88,9 @@ async fn lines_do_not_wait_for_slower_calls() {
     fake.nodes.set_unavailable(true);
     let body = Body::from(json!({ "calls": [check("api", 1), check("api", -1)] }).to_string());
     let request = Request::post("/v1/batch").header("accept", "application/x-ndjson").body(body).unwrap();
-    let mut lines = api.router().oneshot(request).await.unwrap().into_body();
+    let response = api.router().oneshot(request).await.unwrap();
+    assert_eq!(response.headers()["x-accel-buffering"], "no");
+    let mut lines = response.into_body();
     for expected in [[1, 400], [0, 503]] {
         let line: Value = serde_json::from_slice(&lines.frame().await.unwrap().unwrap().into_data().unwrap()).unwrap();
         assert_eq!(["index", "status"].map(|name| line[name].as_u64().unwrap()), expected);
