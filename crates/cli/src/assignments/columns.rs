@@ -63,9 +63,11 @@ fn select(fields: &[Sampled], layout: &Layout, out: &mut Collector<'_>) -> Resul
         let is_unused =
             |field: &&Sampled| !field.name.is_empty() && !wanted.iter().any(|it| names::is(&field.name, it));
         let mut unused = Vec::from_iter(fields.iter().filter(is_unused));
-        unused.retain(|field| !is_filtered(&field.name) || field.name.to_lowercase().contains("anchor"));
+        unused.retain(|field| !is_filtered(&field.name) || is_named_like_anchor(field));
         if let Some(anchor) = find_anchor(&unused, out)? {
             wanted[2] = anchor;
+        } else {
+            out.ignores_anchor_column = unused.iter().any(|field| is_named_like_anchor(field));
         }
     }
     out.anchors_are_utc = wanted[2].to_lowercase().contains("utc");
@@ -77,7 +79,7 @@ fn find_anchor(unused: &[&Sampled], out: &mut Collector<'_>) -> Result<Option<St
     let list = |fields: &[&Sampled]| listed(fields.iter().map(|field| &*field.name));
     let has_times = |field: &Sampled| field.values.iter().any(|value| names::is_time(value));
     let mut found = unused.to_vec();
-    found.retain(|field| field.name.to_lowercase().contains("anchor"));
+    found.retain(|field| is_named_like_anchor(field));
     if found.iter().any(|field| has_times(field)) {
         found.retain(|field| has_times(field));
     } else {
@@ -102,6 +104,10 @@ fn find_anchor(unused: &[&Sampled], out: &mut Collector<'_>) -> Result<Option<St
         }
     }
     Ok(None)
+}
+
+fn is_named_like_anchor(field: &Sampled) -> bool {
+    field.name.to_lowercase().contains("anchor")
 }
 
 fn names_other_anchor(name: &str) -> bool {

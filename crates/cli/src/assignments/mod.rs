@@ -118,6 +118,8 @@ pub(crate) struct File {
     /// The rows, whose keys are distinct.
     pub(crate) rows: Vec<Row>,
     pub(crate) warnings: Vec<String>,
+    /// True if no column is read as the anchor, although one is named like it and the user has not ruled that out.
+    pub(crate) ignores_anchor_column: bool,
 }
 
 /// Reads the file at `path`, or standard input for `-`. `plans` are the valid names, and `defs` give their time zones.

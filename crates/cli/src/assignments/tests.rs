@@ -170,6 +170,22 @@ fn flags_decide_whether_a_row_schedules_a_change() {
 }
 
 #[test]
+fn ignored_anchor_column_is_reported_unless_the_anchors_are_settled() {
+    for (text, expected) in [
+        ("key,plan,next_billing_anchor\na,pro,2026-03-01", true),
+        ("key,plan,Anchor Day\na,pro,first", true),
+        (r#"{"key":"a","plan":"pro","lastAnchor":null}"#, true),
+        ("key,plan,anchor,old_anchor\na,pro,,2026-03-01", false),
+        ("key,plan,billing_anchor\na,pro,", false),
+        ("key,plan,note\na,pro,x", false),
+    ] {
+        let ignores =
+            |no_anchor| read_with(text, &Layout { no_anchor, ..Layout::default() }).unwrap().ignores_anchor_column;
+        assert_eq!([ignores(false), ignores(true)], [expected, false], "{text}");
+    }
+}
+
+#[test]
 fn guessed_anchor_and_quoted_spaces_get_warnings_and_flags() {
     let text = "key,plan,household_anchor\n\"K1 \",pro,2026-03-15";
     let file = read_with(text, &Layout::default()).unwrap();
