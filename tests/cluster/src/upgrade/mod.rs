@@ -44,7 +44,7 @@ pub enum Step {
 pub fn steps(release: Release) -> &'static [Step] {
     match release {
         Release::V0_1_0 => FROM_0_1_0,
-        Release::V0_2_0 | Release::V0_3_0 | Release::V0_4_0 => FROM_LATER_RELEASES,
+        Release::V0_2_0 | Release::V0_3_0 | Release::V0_4_0 | Release::V0_5_0 => FROM_LATER_RELEASES,
     }
 }
 

@@ -30,6 +30,9 @@ pub enum Release {
     /// Commit ccf175b6, with cluster version 5
     #[value(name = "0.4.0")]
     V0_4_0,
+    /// Commit 7e3f96ff, with cluster version 6
+    #[value(name = "0.5.0")]
+    V0_5_0,
 }
 
 impl Release {
@@ -40,6 +43,7 @@ impl Release {
             Release::V0_2_0 => 3,
             Release::V0_3_0 => 4,
             Release::V0_4_0 => 5,
+            Release::V0_5_0 => 6,
         }
     }
 
@@ -49,6 +53,7 @@ impl Release {
             Release::V0_2_0 => "63bd9d3430a113a42903d447fe6d0e09e3a3c257",
             Release::V0_3_0 => "ff4b472ddf7c0c7597dbd09cad01ce8ef92f3b47",
             Release::V0_4_0 => "ccf175b6dbbddc3d1f5d5af01bb996bc00cbe54a",
+            Release::V0_5_0 => "7e3f96ffab3f26f44eaf5a7e39fc66e360f13c76",
         }
     }
 
@@ -59,7 +64,9 @@ impl Release {
             Release::V0_2_0 | Release::V0_3_0 => {
                 &["backup", "cli", "client", "core", "gateway", "node", "proto", "tls"]
             }
-            Release::V0_4_0 => &["backup", "cli", "client", "core", "gateway", "http", "node", "proto", "tls"],
+            Release::V0_4_0 | Release::V0_5_0 => {
+                &["backup", "cli", "client", "core", "gateway", "http", "node", "proto", "tls"]
+            }
         }
     }
 }
